@@ -22,14 +22,16 @@ mod space;
 mod sums;
 mod view;
 
-use std::{fmt, sync::Arc};
+use std::{fmt, iter::Peekable, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 use kvraft_base::{
     Checkpoint, Damage, Disk, DiskError, META_APPLIED, META_MEMBERS, Members, Position, Reader,
     Records, RowVisitor, TableId, TableOp, Writer,
 };
-use redb::{Database, Durability, ReadableDatabase, TableDefinition, WriteTransaction};
+use redb::{
+    CursorError, Database, Durability, ReadableDatabase, TableDefinition, WriteTransaction,
+};
 
 pub(crate) use self::fill::Fill;
 use self::{
@@ -456,12 +458,15 @@ fn apply(
     space: &mut RowSpace,
 ) -> Result<(), redb::Error> {
     for table in TableId::ALL {
-        let mut open = None;
-        for op in ops.iter().filter(|op| table_of(op) == table) {
-            if open.is_none() {
-                open = Some(transaction.open_table(definition(table))?);
-            }
-            let Some(rows) = &mut open else { continue };
+        let mut ops = ops.iter().filter(|op| table_of(op) == table).peekable();
+        if ops.peek().is_none() {
+            continue;
+        }
+        let mut rows = transaction.open_table(definition(table))?;
+        if table == TableId::Records {
+            append(&mut rows, &mut ops, space)?;
+        }
+        for op in ops {
             let (key, before) = match op {
                 TableOp::Put { key, value, .. } => {
                     space.add(key, value.len());
@@ -475,6 +480,25 @@ fn apply(
         }
     }
     Ok(())
+}
+
+/// Takes puts for as long as each sorts after the last row, as new records do. redb then fills
+/// whole pages, and does not search the tree for each row.
+fn append<'a>(
+    rows: &mut redb::Table<'_, &'static [u8], &'static [u8]>,
+    ops: &mut Peekable<impl Iterator<Item = &'a TableOp>>,
+    space: &mut RowSpace,
+) -> Result<(), redb::Error> {
+    let mut end = rows.upper_bound_mut(Bound::<&[u8]>::Unbounded)?;
+    while let Some(TableOp::Put { key, value, .. }) = ops.peek() {
+        match end.insert_before(&key[..], &value[..]) {
+            Ok(()) => space.add(key, value.len()),
+            Err(CursorError::UnorderedKey) => break,
+            Err(error) => return Err(error.into()),
+        }
+        ops.next();
+    }
+    Ok(end.close()?)
 }
 
 fn table_of(op: &TableOp) -> TableId {
