@@ -34,6 +34,11 @@ pub(crate) const HIDING_PLACE: &str = ".volatile";
 /// What in a data directory is none of the store's.
 const EDGE_NAMES: [&str; 4] = [LOCK_FILE, GUARD_FILE, HIDING_PLACE, FLIGHT_DIRECTORY];
 
+/// What is given to the system in one call. Linux caches a file in pieces as large as the writes
+/// that made them, and each later write and sync goes through all blocks of its piece: the journal's
+/// small batches would pay for the megabyte of zeroes that was written ahead of them.
+const WRITE_SIZE_BYTES_MAX: usize = 64 << 10;
+
 /// A directory of the real file system. Clones share the lock.
 #[derive(Clone, Debug)]
 pub struct RealDisk {
@@ -230,7 +235,9 @@ impl DiskFile for RealFile {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
-        let written = self.file.write_all_at(bytes, offset);
+        let places = (offset..).step_by(WRITE_SIZE_BYTES_MAX);
+        let mut pieces = bytes.chunks(WRITE_SIZE_BYTES_MAX).zip(places);
+        let written = pieces.try_for_each(|(piece, at)| self.file.write_all_at(piece, at));
         written.map_err(|error| failure("write", &self.path, &error))
     }
 
