@@ -169,7 +169,7 @@ pub(crate) async fn run(args: BenchArgs) -> Result<()> {
     let events = match args.operation {
         Operation::Lease => return lease::run(&args, &channels(&args, &endpoints).await?).await,
         Operation::Watch => {
-            Some(watch::Watchers::start(&args, &load, &channels(&args, &endpoints).await?).await?)
+            Some(watch::Watchers::start(&args, &load, wires(&endpoints).await?).await?)
         }
         Operation::Put | Operation::Range | Operation::Mixed => None,
     };
@@ -209,12 +209,14 @@ async fn prepare(args: &BenchArgs, load: &Arc<Load>, endpoints: &[Server]) -> Re
             let (load, wire, bar) = (Arc::clone(load), Arc::clone(&wire), bar.clone());
             let failure = Arc::clone(&failure);
             async move {
-                for key in (first as u64..load.key_count()).step_by(step) {
-                    if let Err(error) = load.put(&wire, key).await {
+                let count = load.batch_key_count();
+                for start in (0..load.key_count()).step_by(count).skip(first).step_by(step) {
+                    let end = start.saturating_add(count as u64).min(load.key_count());
+                    if let Err(error) = load.put_many(&wire, start..end).await {
                         *failure.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
                         return;
                     }
-                    bar.inc(1);
+                    bar.inc(end - start);
                 }
             }
         });

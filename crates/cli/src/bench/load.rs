@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     num::{NonZeroU32, NonZeroU64},
+    ops::Range,
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -14,7 +15,10 @@ use std::{
 use bytes::Bytes;
 use hdrhistogram::Histogram;
 use kvraft_base::Prng;
-use kvraft_client::proto::etcdserverpb::{PutRequest, PutResponse, RangeRequest, RangeResponse};
+use kvraft_client::proto::etcdserverpb::{
+    PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
+    request_op::Request,
+};
 use tokio::sync::Semaphore;
 use tonic::Status;
 
@@ -25,6 +29,10 @@ const LATENCY_US_MAX: u64 = 600_000_000;
 
 /// How long a client rests after an error, so that a dead server is not hammered.
 pub(super) const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(10);
+
+/// What a transaction writes at most, unless a single value is larger.
+const BATCH_KEY_COUNT_MAX: usize = 100;
+const BATCH_SIZE_BYTES: usize = 32 << 10;
 
 /// What is sent; shared by all clients.
 #[derive(Debug)]
@@ -110,10 +118,25 @@ impl Load {
         (self.done_count.load(Ordering::Relaxed), self.error_count.load(Ordering::Relaxed))
     }
 
-    /// Writes one key.
-    pub(super) async fn put(&self, wire: &Wire, key: u64) -> Result<(), String> {
-        let (key, value) = (name(key), self.value.clone());
-        let request = PutRequest { key, value, ..PutRequest::default() };
+    /// How many keys [`Load::put_many`] may be given.
+    pub(super) fn batch_key_count(&self) -> usize {
+        (BATCH_SIZE_BYTES / self.value.len().max(1)).clamp(1, BATCH_KEY_COUNT_MAX)
+    }
+
+    /// Writes keys in one transaction.
+    pub(super) async fn put_many(&self, wire: &Wire, keys: Range<u64>) -> Result<(), String> {
+        let put = |key| RequestOp { request: Some(Request::RequestPut(self.put_request(key))) };
+        let request = TxnRequest { success: keys.map(put).collect(), ..TxnRequest::default() };
+        let answer = wire.call::<TxnResponse>("/etcdserverpb.KV/Txn", &request);
+        in_time(self.timeout, answer).await.map(drop)
+    }
+
+    fn put_request(&self, key: u64) -> PutRequest {
+        PutRequest { key: name(key), value: self.value.clone(), ..PutRequest::default() }
+    }
+
+    async fn put(&self, wire: &Wire, key: u64) -> Result<(), String> {
+        let request = self.put_request(key);
         let answer = wire.call::<PutResponse>("/etcdserverpb.KV/Put", &request);
         if let Some(header) = in_time(self.timeout, answer).await?.header {
             self.acknowledged.note(header.revision);
@@ -137,7 +160,7 @@ pub(super) async fn answer<R>(
     in_time(timeout, async { answer.await.map_err(|status| describe(&status)) }).await
 }
 
-async fn in_time<R>(
+pub(super) async fn in_time<R>(
     timeout: Duration,
     answer: impl Future<Output = Result<R, String>>,
 ) -> Result<R, String> {
@@ -179,15 +202,18 @@ impl Acknowledged {
         place.store((round << Self::TIME_BITS) | self.time_us(Instant::now()), Ordering::Relaxed);
     }
 
-    /// For how long a write has been acknowledged at `now`, in µs; 0 if it has not. One that is too
-    /// old to be remembered counts as a later one.
-    pub(super) fn age_us(&self, revision: i64, now: Instant) -> u64 {
-        let (place, round) = self.place(revision);
-        let noted = place.load(Ordering::Relaxed);
-        if noted >> Self::TIME_BITS < round {
-            return 0;
+    /// Says for how long the write of a revision has been acknowledged at `now`, in µs; 0 if it has
+    /// not. One that is too old to be remembered counts as a later one.
+    pub(super) fn ages_us(&self, now: Instant) -> impl Fn(i64) -> u64 {
+        let now_us = self.time_us(now);
+        move |revision| {
+            let (place, round) = self.place(revision);
+            let noted = place.load(Ordering::Relaxed);
+            if noted >> Self::TIME_BITS < round {
+                return 0;
+            }
+            now_us.saturating_sub(noted & ((1 << Self::TIME_BITS) - 1))
         }
-        self.time_us(now).saturating_sub(noted & ((1 << Self::TIME_BITS) - 1))
     }
 }
 

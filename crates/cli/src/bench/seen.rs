@@ -1,18 +1,22 @@
-//! What a watcher reads of a `WatchResponse`.
+//! What a watcher reads of a stream of `WatchResponse`s.
 //!
-//! Watchers share the machine with the servers that they measure. So values are passed over, and
-//! nothing is read after an event's revision.
+//! Watchers share the machine with the servers that they measure. So messages are read where they
+//! arrive, field by field; values are passed over, and nothing is read after an event's revision.
 
-use prost::encoding::{WireType, decode_key, decode_varint};
+use super::wire::PREFIX_SIZE;
 
-/// The parts that count.
+/// The parts that count, of all messages so far.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Seen {
-    pub(super) created: bool,
-    pub(super) canceled: bool,
-    pub(super) cancel_reason: String,
-    /// Of each event.
+    pub(super) created_count: usize,
+    /// There once a watch was canceled.
+    pub(super) cancel_reason: Option<String>,
+    /// Of each event, until they are taken.
     pub(super) revisions: Vec<i64>,
+    /// What is left of the message that has begun, in bytes.
+    message_size: usize,
+    /// The beginning of a field or prefix whose end has not come.
+    partial: Vec<u8>,
 }
 
 enum Value<'a> {
@@ -20,22 +24,66 @@ enum Value<'a> {
     Bytes(&'a [u8]),
 }
 
+/// What is added to a partial field before it is tried again: at least so many bytes.
+const STEP_SIZE_BYTES: usize = 512;
+
 impl Seen {
-    /// `None` if the bytes are no such message.
-    pub(super) fn decode(mut message: &[u8]) -> Option<Self> {
-        let mut seen = Self::default();
-        while !message.is_empty() {
-            match field(&mut message)? {
-                (3, Value::Number(created)) => seen.created = created != 0,
-                (4, Value::Number(canceled)) => seen.canceled = canceled != 0,
-                (6, Value::Bytes(reason)) => {
-                    seen.cancel_reason = String::from_utf8_lossy(reason).into_owned();
-                }
-                (11, Value::Bytes(event)) => seen.revisions.push(revision(event)?),
-                _ => {}
+    /// Takes the next bytes of the stream. `None` if they are not such messages.
+    pub(super) fn read(&mut self, mut bytes: &[u8]) -> Option<()> {
+        while !self.partial.is_empty() && !bytes.is_empty() {
+            let mut partial = std::mem::take(&mut self.partial);
+            let before = partial.len();
+            let added = before.max(STEP_SIZE_BYTES).min(bytes.len());
+            partial.extend_from_slice(&bytes[..added]);
+            match self.read_whole(&partial)? {
+                0 => (self.partial, bytes) = (partial, &bytes[added..]),
+                size => bytes = &bytes[size.checked_sub(before)?..],
             }
         }
-        Some(seen)
+        let size = self.read_whole(bytes)?;
+        self.partial.extend_from_slice(&bytes[size..]);
+        Some(())
+    }
+
+    pub(super) fn is_amid_message(&self) -> bool {
+        0 < self.message_size
+    }
+
+    /// Reads the prefixes and fields that are whole, and says how many bytes those are.
+    fn read_whole(&mut self, bytes: &[u8]) -> Option<usize> {
+        let mut rest = bytes;
+        loop {
+            if self.message_size == 0 {
+                let Some((prefix, after)) = rest.split_first_chunk::<PREFIX_SIZE>() else { break };
+                let [0, size @ ..] = *prefix else { return None };
+                (self.message_size, rest) = (u32::from_be_bytes(size) as usize, after);
+                continue;
+            }
+            let within = &rest[..rest.len().min(self.message_size)];
+            let mut after = within;
+            match field(&mut after) {
+                Some(field) => self.note(field)?,
+                None if within.len() < self.message_size => break,
+                None => return None,
+            }
+            let size = within.len() - after.len();
+            self.message_size -= size;
+            rest = &rest[size..];
+        }
+        Some(bytes.len() - rest.len())
+    }
+
+    fn note(&mut self, field: (u64, Value<'_>)) -> Option<()> {
+        match field {
+            (3, Value::Number(1..)) => self.created_count += 1,
+            (4, Value::Number(1..)) => self.cancel_reason = Some("no reason was given".to_owned()),
+            (6, Value::Bytes(reason)) => {
+                self.cancel_reason = Some(String::from_utf8_lossy(reason).into_owned());
+            }
+            (11, Value::Bytes(event)) => self.revisions.push(revision(event)?),
+            _ => {}
+        }
+        Some(())
     }
 }
 
@@ -46,7 +94,8 @@ fn revision(event: &[u8]) -> Option<i64> {
     Some(revision.cast_signed())
 }
 
-fn find(mut message: &[u8], wanted: u32) -> Option<Value<'_>> {
+#[inline(always)]
+fn find(mut message: &[u8], wanted: u64) -> Option<Value<'_>> {
     loop {
         let (number, value) = field(&mut message)?;
         if number == wanted {
@@ -55,19 +104,34 @@ fn find(mut message: &[u8], wanted: u32) -> Option<Value<'_>> {
     }
 }
 
-/// Takes the next field; `None` at the end.
-fn field<'a>(message: &mut &'a [u8]) -> Option<(u32, Value<'a>)> {
-    let (number, kind) = decode_key(message).ok()?;
-    let value = decode_varint(message).ok()?;
-    match kind {
-        WireType::Varint => Some((number, Value::Number(value))),
-        WireType::LengthDelimited => {
+/// Takes the next field, with its number; `None` if it is not whole.
+#[inline(always)]
+fn field<'a>(message: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
+    let key = varint(message)?;
+    let value = varint(message)?;
+    match key & 7 {
+        0 => Some((key >> 3, Value::Number(value))),
+        2 => {
             let (bytes, rest) = message.split_at_checked(usize::try_from(value).ok()?)?;
             *message = rest;
-            Some((number, Value::Bytes(bytes)))
+            Some((key >> 3, Value::Bytes(bytes)))
         }
         _ => None,
     }
+}
+
+/// Why not `prost`'s: it is not inlined, and would take a quarter of a watcher's time.
+#[inline(always)]
+fn varint(message: &mut &[u8]) -> Option<u64> {
+    let mut value = 0;
+    for shift in (0..u64::BITS).step_by(7) {
+        let byte = *message.split_off_first()?;
+        value |= u64::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return Some(value);
+        }
+    }
+    None
 }
 
 #[cfg(test)]
@@ -76,41 +140,48 @@ mod tests {
         etcdserverpb::WatchResponse,
         mvccpb::{Event, KeyValue},
     };
-    use prost::Message as _;
 
-    use super::*;
+    use super::{super::wire::framed, *};
 
-    #[test]
-    fn revisions_are_read() {
-        let event = |mod_revision| {
-            let value = vec![7; 300].into();
-            let kv = KeyValue {
-                key: "k".into(),
-                value,
-                mod_revision,
-                version: 3,
-                lease: 5,
-                ..KeyValue::default()
-            };
+    fn messages() -> Vec<u8> {
+        let event = |(mod_revision, size)| {
+            let (key, value) = ("k".into(), vec![7; size].into());
+            let kv = KeyValue { key, value, mod_revision, version: 3, ..KeyValue::default() };
             Event { kv: Some(kv), ..Event::default() }
         };
-        let (created, cancel_reason) = (true, "why".to_owned());
-        let events = vec![event(2), event(1 << 40)];
-        let response = WatchResponse {
-            watch_id: 9,
-            created,
-            cancel_reason,
-            events,
-            ..WatchResponse::default()
-        };
-        let bytes = response.encode_to_vec();
-        let seen = Seen {
-            created,
-            canceled: false,
-            cancel_reason: "why".to_owned(),
-            revisions: vec![2, 1 << 40],
-        };
-        assert_eq!(Seen::decode(&bytes), Some(seen));
-        assert_eq!(Seen::decode(&bytes[..bytes.len() - 1]), None);
+        let events = [(2, 300), (3, 0), (1 << 40, 3 * STEP_SIZE_BYTES)].map(event).into();
+        let cancel_reason = "why".to_owned();
+        let responses = [
+            WatchResponse { watch_id: 9, created: true, ..WatchResponse::default() },
+            WatchResponse::default(),
+            WatchResponse { watch_id: 9, events, ..WatchResponse::default() },
+            WatchResponse { canceled: true, cancel_reason, ..WatchResponse::default() },
+        ];
+        responses.iter().flat_map(framed).collect()
+    }
+
+    #[test]
+    fn messages_are_read_wherever_they_are_cut() {
+        let bytes = messages();
+        let (cancel_reason, revisions) = (Some("why".to_owned()), vec![2, 3, 1 << 40]);
+        let expected = Seen { created_count: 1, cancel_reason, revisions, ..Seen::default() };
+        for size in 1..=bytes.len() {
+            let mut seen = Seen::default();
+            bytes.chunks(size).for_each(|part| seen.read(part).unwrap());
+            assert_eq!(seen, expected, "in parts of {size} bytes");
+        }
+    }
+
+    #[test]
+    fn a_field_that_is_longer_than_its_message_is_refused() {
+        assert_eq!(Seen::default().read(&[0, 0, 0, 0, 3, 0x32, 2, b'n', b'o']), None);
+    }
+
+    #[test]
+    fn damaged_messages_are_refused_or_read() {
+        kvraft_fuzzing::read_mutated(&[messages()], 3000, |bytes| {
+            let mut seen = Seen::default();
+            bytes.chunks(700).try_for_each(|part| seen.read(part));
+        });
     }
 }

@@ -12,30 +12,21 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Result, ensure};
-use bytes::Buf as _;
-use futures::{StreamExt as _, stream};
+use anyhow::{Context as _, Result};
 use hdrhistogram::Histogram;
 use kvraft_client::{
     prefix_end,
     proto::etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request::RequestUnion},
 };
 use serde::Serialize;
-use tokio::task::JoinSet;
-use tonic::{
-    Request, Status, Streaming,
-    client::Grpc,
-    codec::{Codec, DecodeBuf, Decoder},
-    codegen::http::uri::PathAndQuery,
-};
-use tonic_prost::ProstCodec;
+use tokio::{sync::oneshot, task::JoinSet};
 
 use super::{
     BenchArgs,
-    load::{Load, answer, describe, latencies},
+    load::{Load, in_time, latencies},
     report::Latency,
     seen::Seen,
-    server::Channel,
+    wire::{Answer, Io, Wire},
 };
 
 /// How often to look whether all events have come.
@@ -77,27 +68,39 @@ impl Watchers {
     pub(super) async fn start(
         args: &BenchArgs,
         load: &Arc<Load>,
-        channels: &[Channel],
+        wires: Vec<(Arc<Wire>, Io)>,
     ) -> Result<Self> {
         let watcher_count = args.watchers.get();
         let stream_count = args.streams.map_or_else(|| args.connection_count(), Into::into);
         let stream_count = stream_count.min(watcher_count);
-        let mut opening = JoinSet::new();
-        for (number, channel) in (0..stream_count).zip(channels.iter().cycle()) {
-            let mine = (number..watcher_count).step_by(stream_count as usize).count();
-            opening.spawn(answer(args.command_timeout, open(channel.clone(), mine)));
+        let (mut readers, mut tallies, mut opening) = (JoinSet::new(), Vec::new(), Vec::new());
+        let wire_count = wires.len();
+        for (first, (wire, io)) in (0..).zip(wires) {
+            let mut streams = Vec::new();
+            for number in (first..stream_count).step_by(wire_count) {
+                let count = (number..watcher_count).step_by(stream_count as usize).count();
+                let tally = Tally { latencies: latencies(), last_at: Instant::now(), error: None };
+                let tally = Arc::new(Mutex::new(tally));
+                let (opened, is_open) = oneshot::channel();
+                tallies.push(Arc::clone(&tally));
+                opening.push(is_open);
+                let (wire, load, timeout) =
+                    (Arc::clone(&wire), Arc::clone(load), args.command_timeout);
+                streams.push(async move {
+                    match in_time(timeout, Stream::open(&wire, count)).await {
+                        Ok(stream) => {
+                            drop(opened.send(Ok(())));
+                            stream.read(&load, &tally).await;
+                        }
+                        Err(error) => drop(opened.send(Err(error))),
+                    }
+                });
+            }
+            readers.spawn(async move { wire.run(io, streams).await });
         }
-        let mut readers = JoinSet::new();
-        let mut tallies = Vec::new();
-        let start = Instant::now();
-        while let Some(opened) = opening.join_next().await {
-            let responses = opened?.map_err(anyhow::Error::msg)?;
-            let tally = Tally { latencies: latencies(), last_at: start, error: None };
-            let tally = Arc::new(Mutex::new(tally));
-            tallies.push(Arc::clone(&tally));
-            readers.spawn(read(responses, Arc::clone(load), tally));
+        for is_open in opening {
+            is_open.await?.map_err(anyhow::Error::msg).context("opening watches")?;
         }
-        ensure!(!tallies.is_empty(), "there is no stream to watch on");
         Ok(Self { watcher_count, tallies, readers, start: Instant::now() })
     }
 
@@ -156,78 +159,54 @@ impl Events {
     }
 }
 
-/// Opens a stream with so many watches.
-async fn open(channel: Channel, count: usize) -> Result<Streaming<Seen>, Status> {
-    let create = WatchCreateRequest {
-        key: "key".into(),
-        range_end: prefix_end(b"key"),
-        ..WatchCreateRequest::default()
-    };
-    let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    // The end of the requests would be the end of the watches.
-    let requests = stream::iter(vec![create; count]).chain(stream::pending());
-    let mut client = Grpc::new(channel).max_decoding_message_size(usize::MAX);
-    client.ready().await.map_err(|error| Status::from_error(error.into()))?;
-    let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
-    let streaming = client.streaming(Request::new(requests), path, SeenCodec);
-    let mut responses = streaming.await?.into_inner();
-    for _ in 0..count {
-        match responses.message().await? {
-            Some(response) if response.created && !response.canceled => {}
-            Some(response) => return Err(Status::cancelled(response.cancel_reason)),
-            None => return Err(Status::cancelled("the stream has ended")),
+/// A stream of watches.
+struct Stream {
+    answer: Answer,
+    seen: Seen,
+}
+
+impl Stream {
+    /// Opens one with so many watches.
+    async fn open(wire: &Wire, count: usize) -> Result<Self, String> {
+        let create = WatchCreateRequest {
+            key: "key".into(),
+            range_end: prefix_end(b"key"),
+            ..WatchCreateRequest::default()
+        };
+        let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let answer = wire.stream("/etcdserverpb.Watch/Watch", &create, count).await?;
+        let mut stream = Self { answer, seen: Seen::default() };
+        while stream.seen.created_count < count {
+            stream.receive().await?;
         }
-    }
-    Ok(responses)
-}
-
-/// Decodes a message in one piece: byte by byte through a buffer is slower.
-#[derive(Default)]
-struct SeenCodec;
-
-type Plain = ProstCodec<WatchRequest, ()>;
-
-impl Codec for SeenCodec {
-    type Encode = WatchRequest;
-    type Decode = Seen;
-    type Encoder = <Plain as Codec>::Encoder;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self::Encoder {
-        Plain::default().encoder()
+        Ok(stream)
     }
 
-    fn decoder(&mut self) -> Self {
-        Self
-    }
-}
-
-impl Decoder for SeenCodec {
-    type Item = Seen;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Seen>, Status> {
-        let message = buffer.copy_to_bytes(buffer.remaining());
-        let seen = Seen::decode(&message).map(Some);
-        seen.ok_or_else(|| Status::internal("a message that is no WatchResponse"))
-    }
-}
-
-/// Notes every event until the stream ends.
-async fn read(mut responses: Streaming<Seen>, load: Arc<Load>, tally: Arc<Mutex<Tally>>) {
-    let tally = || tally.lock().unwrap_or_else(PoisonError::into_inner);
-    let error = loop {
-        match responses.message().await {
-            Ok(Some(response)) => {
-                let (mut tally, now) = (tally(), Instant::now());
-                for revision in response.revisions {
-                    tally.latencies.saturating_record(load.acknowledged.age_us(revision, now));
-                }
-                tally.last_at = now;
+    async fn receive(&mut self) -> Result<(), String> {
+        let part = self.answer.next().await?.ok_or("closed by the server")?;
+        self.seen.read(&part).ok_or("a message that is no WatchResponse")?;
+        match &self.seen.cancel_reason {
+            Some(reason) if !self.seen.is_amid_message() => {
+                Err(format!("a watch was canceled: {reason}"))
             }
-            Ok(None) => break "by the server".to_owned(),
-            Err(status) => break describe(&status),
+            Some(_) | None => Ok(()),
         }
-    };
-    tally().error = Some(error);
+    }
+
+    /// Notes every event until the stream ends.
+    async fn read(mut self, load: &Load, tally: &Mutex<Tally>) {
+        loop {
+            let received = self.receive().await;
+            let mut tally = tally.lock().unwrap_or_else(PoisonError::into_inner);
+            tally.last_at = Instant::now();
+            let age_us = load.acknowledged.ages_us(tally.last_at);
+            for revision in self.seen.revisions.drain(..) {
+                tally.latencies.saturating_record(age_us(revision));
+            }
+            if let Err(error) = received {
+                tally.error = Some(error);
+                return;
+            }
+        }
+    }
 }

@@ -1,4 +1,4 @@
-//! Puts and reads on HTTP/2 alone.
+//! Puts, reads and watches on HTTP/2 alone.
 //!
 //! Why without the library for gRPC: with it, a request costs the load generator as much CPU time as
 //! its server, and they often share a machine. Here, the clients of a connection are part of the
@@ -14,7 +14,10 @@ use std::{
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use h2::client::{Builder, Connection, SendRequest};
+use h2::{
+    RecvStream, SendStream,
+    client::{Builder, Connection, SendRequest},
+};
 use kvraft_tls::Stream;
 use prost::Message;
 use tokio::{
@@ -32,7 +35,7 @@ use super::{
 };
 
 /// What stands before a message: whether it is compressed, and its size.
-const PREFIX_SIZE: usize = 5;
+pub(super) const PREFIX_SIZE: usize = 5;
 
 /// Answers are taken at once, so that nothing needs to hold them back.
 const WINDOW_SIZE_BYTES: u32 = 1 << 30;
@@ -94,22 +97,39 @@ impl Wire {
         path: &'static str,
         message: &impl Message,
     ) -> Result<A, String> {
+        let mut parts = self.send(path, framed(message), true).await?;
+        let mut answer = BytesMut::new();
+        while let Some(part) = parts.next().await? {
+            answer.extend_from_slice(&part);
+        }
+        let message = answer.get(PREFIX_SIZE..).ok_or("an answer without a message")?;
+        A::decode(message).map_err(|error| error.to_string())
+    }
+
+    /// Opens a stream with so many copies of a message. It stays open until the answer is dropped.
+    pub(super) async fn stream(
+        &self,
+        path: &'static str,
+        message: &impl Message,
+        count: usize,
+    ) -> Result<Answer, String> {
+        self.send(path, framed(message).repeat(count).into(), false).await
+    }
+
+    async fn send(
+        &self,
+        path: &'static str,
+        messages: Bytes,
+        is_all: bool,
+    ) -> Result<Answer, String> {
         let requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let requests = requests.ok_or_else(|| "not connected".to_owned())?;
         let mut requests = requests.ready().await.map_err(text)?;
-        let (answer, mut body) = requests.send_request(self.head(path), false).map_err(text)?;
-        body.send_data(framed(message), true).map_err(text)?;
-        let (head, mut body) = answer.await.map_err(text)?.into_parts();
+        let (answer, mut request) = requests.send_request(self.head(path), false).map_err(text)?;
+        request.send_data(messages, is_all).map_err(text)?;
+        let (head, body) = answer.await.map_err(text)?.into_parts();
         check(&head.headers)?;
-        let mut answer = BytesMut::new();
-        while let Some(part) = body.data().await {
-            let part = part.map_err(text)?;
-            body.flow_control().release_capacity(part.len()).map_err(text)?;
-            answer.extend_from_slice(&part);
-        }
-        check(&body.trailers().await.map_err(text)?.unwrap_or_default())?;
-        let message = answer.get(PREFIX_SIZE..).ok_or("an answer without a message")?;
-        A::decode(message).map_err(|error| error.to_string())
+        Ok(Answer { body, _request: request })
     }
 
     fn head(&self, path: &'static str) -> Request<()> {
@@ -130,6 +150,24 @@ impl Wire {
     }
 }
 
+/// What a server sends to a call, as it arrives.
+pub(super) struct Answer {
+    body: RecvStream,
+    _request: SendStream<Bytes>,
+}
+
+impl Answer {
+    /// The next bytes, which may end within a message; `None` when the call has ended well.
+    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, String> {
+        let Some(part) = self.body.data().await.transpose().map_err(text)? else {
+            check(&self.body.trailers().await.map_err(text)?.unwrap_or_default())?;
+            return Ok(None);
+        };
+        self.body.flow_control().release_capacity(part.len()).map_err(text)?;
+        Ok(Some(part))
+    }
+}
+
 async fn connect(server: &Server) -> Result<(SendRequest<Bytes>, Io), String> {
     let stream = server.connect().await.map_err(|error| error.to_string())?;
     let mut settings = Builder::new();
@@ -142,7 +180,7 @@ fn text(error: h2::Error) -> String {
     error.to_string()
 }
 
-fn framed(message: &impl Message) -> Bytes {
+pub(super) fn framed(message: &impl Message) -> Bytes {
     let size = message.encoded_len();
     let mut bytes = BytesMut::with_capacity(PREFIX_SIZE + size);
     // Not compressed.
