@@ -2,6 +2,9 @@
 //! leader, and while a follower catches up. All on one machine, which the load generator shares.
 
 mod compare;
+mod growth;
+mod setup;
+mod watchers;
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -17,12 +20,30 @@ use crate::processes::Guard;
 use crate::run::{build_kvraft, need, output, signal, target_folder, wait_for};
 
 pub(crate) use compare::{BenchOptions, bench_etcd};
+pub(crate) use growth::{GrowthOptions, bench_growth};
+pub(crate) use watchers::{WatchersOptions, bench_watchers};
 
 /// The profile of what is shipped.
 const PROFILE: &str = "dist";
 
 /// How long a follower may take to catch up.
 const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(300);
+
+/// What `kvraft bench -w json` printed of a run in which no operation failed.
+struct Report(Value);
+
+impl Report {
+    fn parse(text: &str) -> Result<Self> {
+        let report = Self(serde_json::from_str(text).with_context(|| text.to_owned())?);
+        ensure!(report.number("/error_count")? <= 0.0, "some operations failed: {text}");
+        Ok(report)
+    }
+
+    fn number(&self, pointer: &str) -> Result<f64> {
+        let value = self.0.pointer(pointer).and_then(Value::as_f64);
+        value.with_context(|| format!("no number {pointer} in {}", self.0))
+    }
+}
 
 /// What the load generator saw.
 #[derive(Clone, Copy, Debug)]
@@ -36,17 +57,12 @@ struct Reading {
 impl Reading {
     /// Reads what `kvraft bench -w json` printed.
     fn parse(report: &str) -> Result<Self> {
-        let report: Value = serde_json::from_str(report).with_context(|| report.to_owned())?;
-        let number = |name: &str| {
-            let value = report.pointer(name).and_then(Value::as_f64);
-            value.with_context(|| format!("no number {name} in {report}"))
-        };
-        ensure!(number("/error_count")? <= 0.0, "some operations failed: {report}");
+        let report = Report::parse(report)?;
         Ok(Self {
-            operations: number("/operations")?,
-            per_second: number("/operations_per_second")?,
-            p50_ms: number("/latency_us/p50")? / 1_000.0,
-            p99_ms: number("/latency_us/p99")? / 1_000.0,
+            operations: report.number("/operations")?,
+            per_second: report.number("/operations_per_second")?,
+            p50_ms: report.number("/latency_us/p50")? / 1_000.0,
+            p99_ms: report.number("/latency_us/p99")? / 1_000.0,
         })
     }
 

@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use crate::certificate::Certificate;
 use crate::processes::Guard;
-use crate::run::{output, wait_for};
+use crate::run::{output, signal, wait_for};
 
 /// How long a cluster may take to start, to elect, or to agree.
 pub(crate) const WAIT_TIME_MAX: Duration = Duration::from_secs(20);
@@ -205,6 +205,13 @@ impl Cluster {
     /// Kills a server.
     pub(crate) fn kill(&mut self, at: usize) {
         self.servers[at].running = None;
+    }
+
+    /// Sends a server a signal, and waits until it has ended, in whatever way.
+    pub(crate) fn end_with(&mut self, at: usize, name: &str) -> Result<()> {
+        let mut running = self.servers[at].running.take().context("the server does not run")?;
+        signal(running.pid(), name)?;
+        running.wait_for_end(WAIT_TIME_MAX).map(drop)
     }
 
     /// Kills all servers at once, as a power loss does.

@@ -80,7 +80,7 @@ pub(crate) fn conformance(root: &Path, options: &ConformanceOptions) -> Result<(
     let binary = binary.canonicalize().with_context(|| binary.display().to_string())?;
     let mut servers = vec![binary.clone()];
     if options.beside_etcd {
-        servers.insert(0, go.tool("etcd", "go.etcd.io/etcd/server/v3")?);
+        servers.insert(0, go.etcd()?);
     }
     let mut steps = own_steps(&binary);
     steps.extend(etcdctl_steps(&binary, &servers, "etcdctl", || Ok("etcdctl".into())));

@@ -22,7 +22,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 use clap::Parser;
 
-use bench::{BenchOptions, RejoinOptions};
+use bench::{BenchOptions, GrowthOptions, RejoinOptions, WatchersOptions};
 use bugs::BugOptions;
 use conformance::ConformanceOptions;
 
@@ -69,6 +69,10 @@ enum Job {
     SeedDemo,
     /// etcd, kvraft and servers that do nothing, side by side: a markdown table
     BenchEtcd(BenchOptions),
+    /// What watchers get and what they cost writers, beside etcd
+    BenchWatchers(WatchersOptions),
+    /// Speed, memory, idle CPU and the time of a start, by the number of keys, beside etcd
+    BenchGrowth(GrowthOptions),
     /// How long writes pause when leaders are killed, or stopped without closing connections
     FailOver {
         /// How many leaders
@@ -96,6 +100,8 @@ fn main() -> Result<()> {
         }
         Job::SeedDemo => seed_demo::seed_demo(&root, &run::build_debug(&root)?),
         Job::BenchEtcd(options) => bench::bench_etcd(&root, &options),
+        Job::BenchWatchers(options) => bench::bench_watchers(&root, &options),
+        Job::BenchGrowth(options) => bench::bench_growth(&root, &options),
         Job::FailOver { count } => bench::fail_over(&root, usize::from(count)),
         Job::Rejoin(options) => bench::rejoin(&root, &options),
     }

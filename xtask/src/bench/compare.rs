@@ -3,16 +3,16 @@
 //!
 //! The systems take turns, and medians count. Every server syncs its log before it acknowledges.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result};
 use kvraft_ports::free_ports;
 
-use super::{PROFILE, Reading, load_generator};
-use crate::cluster::Cluster;
-use crate::processes::{Guard, usage};
-use crate::run::{build_kvraft, need, output, target_folder};
+use super::setup::{Servers, Setup, SetupOptions, Usage, medians};
+use super::{Reading, load_generator};
+use crate::processes::Guard;
+use crate::run::output;
 
 /// Offered load of the second table, in percent of what etcd reached at most.
 const RATE_PERCENT: f64 = 70.0;
@@ -38,9 +38,8 @@ pub(crate) struct BenchOptions {
     /// Size of each value in bytes
     #[arg(long, default_value_t = 256)]
     value_size: usize,
-    /// Folder for the data of the servers: must lie on a real disk [default: in target]
-    #[arg(long)]
-    data_dir: Option<PathBuf>,
+    #[command(flatten)]
+    setup: SetupOptions,
 }
 
 /// Three servers and how to reach them.
@@ -58,38 +57,35 @@ const COLUMNS: &str = "operations/s | p50 ms | p99 ms | CPU µs/operation | RSS 
 /// # Errors
 /// When a program is missing, a server does not start, or the load generator fails.
 pub(crate) fn bench_etcd(root: &Path, options: &BenchOptions) -> Result<()> {
-    need("etcd", "etcd-server")?;
-    need("etcdctl", "etcd-client")?;
-    let kvraft = build_kvraft(root, PROFILE)?;
-    let parent = options.data_dir.clone().map_or_else(|| target_folder(root), Ok)?;
-    let folder = tempfile::tempdir_in(parent).context("a folder for the servers' data")?;
-    let (_no_op, no_op) = start_no_op(&kvraft)?;
-    let etcd_folder = folder.path().join("etcd");
-    std::fs::create_dir(&etcd_folder)?;
-    let etcd = Cluster::start(Path::new("etcd"), &etcd_folder, 0, &["--log-level", "error"])?;
-    let own = Cluster::start(&kvraft, folder.path(), 0, &[])?;
-    let system = |name, cluster: &Cluster| System {
+    let setup = Setup::build(root, &options.setup)?;
+    let kvraft = &setup.kvraft;
+    let (_no_op, no_op) = start_no_op(kvraft)?;
+    let (etcd, own) = (setup.start_etcd()?, setup.start_kvraft()?);
+    let system = |Servers { name, cluster, .. }: &Servers| System {
         name,
         endpoints: cluster.endpoints(),
         pids: cluster.pids(),
     };
-    let systems = [no_op, system("etcd", &etcd), system("kvraft", &own)];
+    let systems = [no_op, system(&etcd), system(&own)];
     println!(
         "{} cores; {}, values of {} bytes.",
         std::thread::available_parallelism()?,
         options.operation,
         options.value_size
     );
-    println!("{}", output(Command::new("etcd").arg("--version"))?.lines().next().unwrap_or(""));
+    println!(
+        "{}",
+        output(Command::new(&setup.etcd).arg("--version"))?.lines().next().unwrap_or("")
+    );
     println!("\n| clients | system | {COLUMNS} |\n|---|---|--:|--:|--:|--:|--:|");
     let mut etcd_most = 0.0_f64;
     for clients in &options.clients {
-        let medians = rounds(&kvraft, &systems, options, *clients, None)?;
+        let medians = rounds(kvraft, &systems, options, *clients, None)?;
         etcd_most = etcd_most.max(medians[1][0]);
     }
     let rate = format!("{:.0}", etcd_most * RATE_PERCENT / 100.0).parse()?;
     println!("\nThe same with {rate} operations/s offered, {RATE_PERCENT} % of etcd's most:\n");
-    rounds(&kvraft, &systems, options, RATE_CLIENT_COUNT, Some(rate)).map(drop)
+    rounds(kvraft, &systems, options, RATE_CLIENT_COUNT, Some(rate)).map(drop)
 }
 
 /// Starts three servers that do nothing.
@@ -113,16 +109,12 @@ fn rounds(
     rate: Option<u64>,
 ) -> Result<Vec<[f64; 5]>> {
     let operation = &options.operation;
-    let mut rows = vec![Vec::new(); systems.len()];
-    for _ in 0..options.rounds {
-        for (system, rows) in systems.iter().zip(&mut rows) {
-            let mut load = load_generator(kvraft, operation, &system.endpoints, clients, rate);
-            load.args(["--duration", &format!("{}s", options.seconds)]);
-            load.args(["--value-size", &options.value_size.to_string()]);
-            rows.push(measure(system, &mut load).with_context(|| system.name)?);
-        }
-    }
-    let medians: Vec<_> = rows.iter().map(|rows| medians(rows)).collect();
+    let medians = medians(systems, options.rounds, |system| {
+        let mut load = load_generator(kvraft, operation, &system.endpoints, clients, rate);
+        load.args(["--duration", &format!("{}s", options.seconds)]);
+        load.args(["--value-size", &options.value_size.to_string()]);
+        measure(system, &mut load).context(system.name)
+    })?;
     for (system, [per_second, p50, p99, cpu, memory]) in systems.iter().zip(&medians) {
         let latency = format!("{per_second:.0} | {p50:.2} | {p99:.2}");
         println!("| {clients} | {} | {latency} | {cpu:.1} | {memory:.0} |", system.name);
@@ -132,22 +124,9 @@ fn rounds(
 
 /// One run of the load generator.
 fn measure(system: &System, load: &mut Command) -> Result<[f64; 5]> {
-    let used = || {
-        let used = system.pids.iter().map(|pid| usage(*pid)).collect::<Result<Vec<_>>>()?;
-        Ok::<_, anyhow::Error>(used.iter().fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1)))
-    };
-    let (before_us, _) = used()?;
+    let before = Usage::of(&system.pids)?;
     let reading = Reading::parse(&output(load)?)?;
-    let (after_us, resident_kib) = used()?;
-    let cpu_us = (after_us - before_us) as f64 / reading.operations;
-    let resident_mib = resident_kib as f64 / 1_024.0;
-    Ok([reading.per_second, reading.p50_ms, reading.p99_ms, cpu_us, resident_mib])
-}
-
-fn medians(rows: &[[f64; 5]]) -> [f64; 5] {
-    std::array::from_fn(|column| {
-        let mut values: Vec<f64> = rows.iter().map(|row| row[column]).collect();
-        values.sort_by(f64::total_cmp);
-        values[values.len() / 2]
-    })
+    let after = Usage::of(&system.pids)?;
+    let cpu_us = (after.cpu_us - before.cpu_us) / reading.operations;
+    Ok([reading.per_second, reading.p50_ms, reading.p99_ms, cpu_us, after.resident_mib])
 }

@@ -16,7 +16,7 @@ use crate::run::{Step, output, signal, wait_for};
 pub(crate) fn there_and_back<'a>(go: &'a Go, kvraft: &'a Path) -> Step<'a> {
     Step::new("backups: from kvraft to etcd and back", || {
         let tools = Tools {
-            etcd: go.tool("etcd", "go.etcd.io/etcd/server/v3")?,
+            etcd: go.etcd()?,
             etcdutl: go.tool("etcdutl", "go.etcd.io/etcd/etcdutl/v3")?,
             kvraft: kvraft.to_path_buf(),
         };

@@ -22,7 +22,7 @@ const DELETED_COUNT: usize = 300;
 /// `kvraft follow`, from a snapshot to the change-over.
 pub(crate) fn replaced<'a>(go: &'a Go, kvraft: &'a Path) -> Step<'a> {
     Step::new("kvraft follow: a running etcd is replaced", || {
-        let etcd = go.tool("etcd", "go.etcd.io/etcd/server/v3")?;
+        let etcd = go.etcd()?;
         let folder = tempfile::tempdir().context("a temporary folder")?;
         let [old, new] = ["old", "new"].map(|name| folder.path().join(name));
         fs::create_dir(&old)?;

@@ -144,6 +144,11 @@ impl Go {
         Ok(program)
     }
 
+    /// Builds etcd, in the release that `go.mod` names.
+    pub(crate) fn etcd(&self) -> Result<PathBuf> {
+        self.tool("etcd", "go.etcd.io/etcd/server/v3")
+    }
+
     /// Compiles the tests of a package.
     pub(crate) fn tests(&self, package: &str) -> Result<Tests> {
         self.tests_with(package, &[])

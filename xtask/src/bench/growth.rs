@@ -1,0 +1,97 @@
+//! How speed, memory and the time of a start change with the number of keys.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+
+use super::setup::{Servers, Setup, SetupOptions, Usage};
+use super::{Reading, load_generator};
+use crate::cluster::{Cluster, etcdctl};
+use crate::run::{output, wait_for};
+
+const CLIENT_COUNT: u32 = 256;
+
+/// How long idle servers are watched: the system counts their time in hundredths of a second.
+const IDLE_TIME: Duration = Duration::from_secs(15);
+
+/// What servers get to finish their writing before they count as idle.
+const SETTLING_TIME: Duration = Duration::from_secs(3);
+
+const START_TIME_MAX: Duration = Duration::from_secs(600);
+
+/// What to measure.
+#[derive(clap::Args)]
+pub(crate) struct GrowthOptions {
+    /// Numbers of keys; ten millions take 15 GB of disk
+    #[arg(long, value_delimiter = ',', default_values_t = [10_000, 100_000, 1_000_000, 10_000_000])]
+    keys: Vec<u64>,
+    /// Measure etcd, too, up to so many keys
+    #[arg(long, value_name = "KEYS", default_value_t = 1_000_000)]
+    etcd_up_to: u64,
+    /// Length of the runs of reads and of puts
+    #[arg(long, default_value_t = 5)]
+    seconds: u64,
+    #[command(flatten)]
+    setup: SetupOptions,
+}
+
+/// Measures a new cluster for each number of keys, and prints a markdown table.
+///
+/// # Errors
+/// When a server does not start, or the load generator fails.
+pub(crate) fn bench_growth(root: &Path, options: &GrowthOptions) -> Result<()> {
+    let setup = Setup::build(root, &options.setup)?;
+    println!(
+        "| keys | system | reads/s | puts/s | MiB a server | idle CPU % a server \
+         | start after a kill, s | after a stop, s |\n|--:|---|--:|--:|--:|--:|--:|--:|"
+    );
+    for keys in &options.keys {
+        measure(&setup, setup.start_kvraft()?, *keys, options.seconds)?;
+        if *keys <= options.etcd_up_to {
+            measure(&setup, setup.start_etcd()?, *keys, options.seconds)?;
+        }
+    }
+    Ok(())
+}
+
+fn measure(setup: &Setup, mut servers: Servers, keys: u64, seconds: u64) -> Result<()> {
+    let (endpoints, pids) = (servers.cluster.endpoints(), servers.cluster.pids());
+    let per_second = |operation| {
+        let mut load = load_generator(&setup.kvraft, operation, &endpoints, CLIENT_COUNT, None);
+        load.args(["--key-space", &keys.to_string(), "--duration", &format!("{seconds}s")]);
+        Reading::parse(&output(&mut load)?).map(|reading| reading.per_second)
+    };
+    // To read at random, the generator writes every key first.
+    let reads = per_second("range")?;
+    std::thread::sleep(SETTLING_TIME);
+    let before = Usage::of(&pids)?;
+    std::thread::sleep(IDLE_TIME);
+    let after = Usage::of(&pids)?;
+    let server_count = pids.len() as f64;
+    let memory = after.resident_mib / server_count;
+    let idle = (after.cpu_us - before.cpu_us) / IDLE_TIME.as_micros() as f64 / server_count * 100.0;
+    let puts = per_second("put")?;
+    let killed = restart(&mut servers.cluster, "KILL")?;
+    let stopped = restart(&mut servers.cluster, "TERM")?;
+    println!(
+        "| {keys} | {} | {reads:.0} | {puts:.0} | {memory:.0} | {idle:.2} | {killed:.1} | {stopped:.1} |",
+        servers.name
+    );
+    Ok(())
+}
+
+/// Ends a follower with a signal, and starts it: the seconds until it answers a linearizable read.
+fn restart(cluster: &mut Cluster, name: &str) -> Result<f64> {
+    let follower = (cluster.leader()? + 1) % cluster.known.len();
+    cluster.end_with(follower, name)?;
+    let start = Instant::now();
+    cluster.start_founder(follower)?;
+    // gRPC waits a second before it connects again, so each attempt is a short one.
+    let read = || {
+        let mut get = etcdctl(&cluster.servers[follower].client);
+        output(get.args(["--command-timeout=100ms", "get", "key0000000000"]))
+    };
+    wait_for("a server that starts", START_TIME_MAX, read)?;
+    Ok(start.elapsed().as_secs_f64())
+}

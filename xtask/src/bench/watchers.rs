@@ -1,0 +1,105 @@
+//! What watchers get and what they cost, beside etcd.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+
+use super::setup::{Servers, Setup, SetupOptions, Usage, medians};
+use super::{Report, load_generator};
+use crate::processes::Guard;
+use crate::run::output;
+
+/// Watchers that get hardly any event, for their memory, and how long they have to begin.
+const IDLE_WATCHER_COUNT: u32 = 10_000;
+const IDLE_TIME: Duration = Duration::from_secs(5);
+
+/// What to measure, and for how long.
+#[derive(clap::Args)]
+pub(crate) struct WatchersOptions {
+    /// Length of one run
+    #[arg(long, default_value_t = 5)]
+    seconds: u64,
+    /// Runs of each system at each load; the median counts
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
+    rounds: u32,
+    /// Numbers of clients that write
+    #[arg(long, value_delimiter = ',', default_values_t = [16, 256])]
+    clients: Vec<u32>,
+    /// Numbers of watchers, each of all keys
+    #[arg(long, value_delimiter = ',', default_values_t = [0, 100, 1000])]
+    watchers: Vec<u32>,
+    #[command(flatten)]
+    setup: SetupOptions,
+}
+
+/// Measures both systems, and prints markdown.
+///
+/// # Errors
+/// When a server does not start, the load generator fails, or an event is missing.
+pub(crate) fn bench_watchers(root: &Path, options: &WatchersOptions) -> Result<()> {
+    let setup = Setup::build(root, &options.setup)?;
+    let systems = [setup.start_etcd()?, setup.start_kvraft()?];
+    // First, while the servers have no freed memory that they could use again.
+    for servers in &systems {
+        let memory = idle_memory(&setup, servers)?;
+        println!("{IDLE_WATCHER_COUNT} idle watchers take {memory:.0} MiB of {}.", servers.name);
+    }
+    println!("\n| writers | watchers | system | puts/s | events/s | delay p99 ms |");
+    println!("|--:|--:|---|--:|--:|--:|");
+    for clients in &options.clients {
+        // All numbers of watchers take turns, too: their puts are compared.
+        let pairs =
+            options.watchers.iter().flat_map(|count| systems.iter().map(move |it| (count, it)));
+        let pairs: Vec<_> = pairs.collect();
+        let medians = medians(&pairs, options.rounds, |(watchers, servers)| {
+            let mut load = load(&setup, servers, *clients, **watchers, None);
+            load.args(["--duration", &format!("{}s", options.seconds)]);
+            measure(&mut load, **watchers).context(servers.name)
+        })?;
+        for ((watchers, servers), [puts, events, delay]) in pairs.iter().zip(medians) {
+            let name = servers.name;
+            println!("| {clients} | {watchers} | {name} | {puts:.0} | {events:.0} | {delay:.1} |");
+        }
+    }
+    Ok(())
+}
+
+fn load(
+    setup: &Setup,
+    servers: &Servers,
+    clients: u32,
+    watchers: u32,
+    rate: Option<u64>,
+) -> Command {
+    let operation = if watchers == 0 { "put" } else { "watch" };
+    let endpoints = servers.cluster.endpoints();
+    let mut load = load_generator(&setup.kvraft, operation, &endpoints, clients, rate);
+    load.args(["--watchers", &watchers.max(1).to_string()]);
+    load
+}
+
+fn measure(load: &mut Command, watchers: u32) -> Result<[f64; 3]> {
+    let report = Report::parse(&output(load)?)?;
+    let puts = report.number("/operations_per_second")?;
+    if watchers == 0 {
+        return Ok([puts, 0.0, 0.0]);
+    }
+    let missing = report.number("/events/missing")?;
+    ensure!(missing <= 0.0, "{missing} events are missing");
+    let delay_ms = report.number("/events/latency_us/p99")? / 1_000.0;
+    Ok([puts, report.number("/events/per_second")?, delay_ms])
+}
+
+/// By how many MiB the servers grow.
+fn idle_memory(setup: &Setup, servers: &Servers) -> Result<f64> {
+    let pids = servers.cluster.pids();
+    let before = Usage::of(&pids)?;
+    let mut load = load(setup, servers, 16, IDLE_WATCHER_COUNT, Some(1));
+    let running = Guard::spawn(load.args(["--duration", "1h"]))?;
+    std::thread::sleep(IDLE_TIME);
+    let during = Usage::of(&pids)?;
+    Report::parse(&running.interrupt()?)?;
+    Ok(during.resident_mib - before.resident_mib)
+}
