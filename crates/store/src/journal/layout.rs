@@ -34,6 +34,9 @@ const FILE_SIZE_OFFSET: usize = SECTOR_BYTES - 4 - 4;
 pub(super) const BATCH_HEADER_BYTES: usize = 96;
 const SEGMENT_MAGIC: u64 = u64::from_le_bytes(*b"kvraftJ1");
 const BATCH_MAGIC: u32 = u32::from_le_bytes(*b"kvBA");
+/// No journal counts so far, so a header with a greater sequence or index is damaged, whatever its
+/// checksum says. Keeps arithmetic on them far from overflow.
+const NUMBER_MAX: u64 = 1 << 63;
 
 /// How a segment relates to those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,7 +113,11 @@ impl SegmentHeader {
         if FORMAT_VERSION < needed {
             return Err(HeaderFault::Newer { needed });
         }
-        Self::decode_fields(&mut reader).map_err(damaged)
+        let header = Self::decode_fields(&mut reader).map_err(damaged)?;
+        if NUMBER_MAX < header.sequence.max(header.prev.index.0) {
+            return Err(HeaderFault::Damaged("header has a number out of range"));
+        }
+        Ok(header)
     }
 
     fn decode_fields(reader: &mut Reader) -> Result<Self, DecodeError> {
@@ -223,7 +230,9 @@ impl BatchHeader {
         if sum != checksum_seeded(place, &bytes[8..BATCH_HEADER_BYTES]) {
             return None;
         }
-        Self::decode_fields(&mut reader).ok()
+        let header = Self::decode_fields(&mut reader).ok()?;
+        let is_counted = (1..=NUMBER_MAX).contains(&header.sequence);
+        (is_counted && header.prev.index.0 <= NUMBER_MAX).then_some(header)
     }
 
     fn decode_fields(reader: &mut Reader) -> Result<Self, DecodeError> {
