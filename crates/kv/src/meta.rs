@@ -157,6 +157,10 @@ impl Meta {
         if row != row_version(meta.cluster_version) {
             return Err(DecodeError::Unknown { what: "state version", value: row.into() });
         }
+        if REVISION_MAX < meta.revision {
+            let (value, limit) = (meta.revision.cast_unsigned(), REVISION_MAX.cast_unsigned());
+            return Err(DecodeError::TooLarge { what: "revision", value, limit });
+        }
         if has_leader_clock {
             meta.leader_clock = LeaderClock {
                 term: Term(reader.u64("leader's term")?),
@@ -199,3 +203,6 @@ pub fn check_state_row(row: &Bytes, versions: Versions) -> Result<(), Unsupporte
 /// Key of the row in [`TableId::Meta`] with the single values of the state.
 pub const META_STATE: &[u8] = b"state";
 const VERSION_OFFSET: usize = 1 + 8 + 8 + 8;
+/// A greater revision is damage: a restore begins below half of the range, and no store counts
+/// through another quarter. Keeps the next revisions far from overflow.
+const REVISION_MAX: i64 = i64::MAX / 4 * 3;

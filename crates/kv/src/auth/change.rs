@@ -51,7 +51,7 @@ impl Auth {
                 self.revoke_permission(&role, (key, range_end), to)?
             }
         };
-        self.status.revision += u64::from(has_changed);
+        self.status.revision = self.status.revision.saturating_add(has_changed.into());
         let state = encode_state(self.status, &self.token_key);
         if state != before {
             self.put(index, state_key(), was_there.then_some(&before), state, overlay);
@@ -83,7 +83,7 @@ impl Auth {
             return Err(RequestError::UserExists);
         }
         let password = Password { hash: Bytes::copy_from_slice(&password.hash), ..password };
-        let since = self.status.revision + 1;
+        let since = self.status.revision.saturating_add(1);
         self.put_user(name, User { password, since, ..User::default() }, to)
     }
 
@@ -99,7 +99,7 @@ impl Auth {
         if !user.password.none {
             user.password.hash = Bytes::copy_from_slice(hash);
         }
-        user.since = self.status.revision + 1;
+        user.since = self.status.revision.saturating_add(1);
         self.put_user(name, user, to)
     }
 
