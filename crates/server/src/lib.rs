@@ -26,6 +26,8 @@ mod driver;
 mod edge;
 mod expiry;
 mod flight;
+#[cfg(fuzzing)]
+pub mod fuzzing;
 mod gateway;
 mod grpc;
 mod guard;

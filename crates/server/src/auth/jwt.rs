@@ -56,15 +56,23 @@ impl Jwt {
         let public = settings.public_key.as_deref().filter(|_| !keys::is_secret(algorithm));
         let public = public.map(|path| read(path, |pem| keys::public(algorithm, pem)));
         let checks = public.transpose()?.or(own).ok_or("a key is missing")?;
+        let jwt = Self::of_keys(algorithm, signs, checks, settings.time_to_live);
+        jwt.check_pair(settings).map(|()| jwt)
+    }
+
+    pub(super) fn of_keys(
+        algorithm: Algorithm,
+        signs: Option<EncodingKey>,
+        checks: DecodingKey,
+        time_to_live: Duration,
+    ) -> Self {
         let mut validation = Validation::new(algorithm);
         validation.leeway = 0;
         validation.validate_nbf = true;
         validation.validate_aud = false;
         validation.required_spec_claims.clear();
         let signs = signs.map(|key| (Header::new(algorithm), key));
-        let jwt =
-            Self { signs, checks, validation, time_to_live_s: settings.time_to_live.as_secs() };
-        jwt.check_pair(settings).map(|()| jwt)
+        Self { signs, checks, validation, time_to_live_s: time_to_live.as_secs() }
     }
 
     /// Otherwise every login would succeed, and every request after it fail.

@@ -9,6 +9,8 @@
 //! - how many wait for that is bounded.
 
 mod caller;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzzing;
 mod in_use;
 mod jwt;
 mod keys;

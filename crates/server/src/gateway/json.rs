@@ -81,7 +81,7 @@ impl Decoder for JsonCodec {
     }
 }
 
-fn text(kind: MessageDescriptor, message: impl Buf) -> Result<Vec<u8>, Status> {
+pub(super) fn text(kind: MessageDescriptor, message: impl Buf) -> Result<Vec<u8>, Status> {
     convert(message.remaining(), || {
         let message = DynamicMessage::decode(kind, message);
         let message = message.map_err(|error| Status::internal(error.to_string()))?;
@@ -96,7 +96,10 @@ fn text(kind: MessageDescriptor, message: impl Buf) -> Result<Vec<u8>, Status> {
 mod tests {
     use kvraft_fuzzing::read_mutated;
 
-    use super::{super::paths::find, *};
+    use super::{
+        super::{fuzzing::read_body, paths::find},
+        *,
+    };
     use crate::blocking::tests::{large_answer, others_go_on_during};
 
     #[test]
@@ -115,12 +118,6 @@ mod tests {
             "failure":[{"request_range":{"key":"YQ==","limit":3,"keys_only":true}}]}"#;
         assert_eq!(parse(text, &kind).unwrap().len(), 1);
         assert_eq!(parsed_size(br#"{"a":[{},{}]}"#), 5 * VALUE_SIZE_BYTES);
-        read_mutated(&[text], 3000, |bytes| {
-            for message in parse(bytes, &kind).unwrap_or_default() {
-                let encoded = message.encode_to_vec();
-                let decoded = DynamicMessage::decode(kind.clone(), &encoded[..]).unwrap();
-                assert_eq!(decoded.encode_to_vec(), encoded);
-            }
-        });
+        read_mutated(&[text], 3000, |bytes| read_body(bytes, &kind));
     }
 }

@@ -13,6 +13,8 @@
 //! show them what is here; requests of a stream that come after its first answer.
 
 mod call;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzzing;
 mod health;
 mod json;
 mod paths;

@@ -34,7 +34,7 @@ fn describe(path: &'static str) -> Method {
     Method { path: PathAndQuery::from_static(path), descriptor }
 }
 
-const PATHS: &[(&str, &str)] = &[
+pub(super) const PATHS: &[(&str, &str)] = &[
     ("kv/range", "/etcdserverpb.KV/Range"),
     ("kv/put", "/etcdserverpb.KV/Put"),
     ("kv/deleterange", "/etcdserverpb.KV/DeleteRange"),
