@@ -6,13 +6,14 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use kvraft_base::{Instant, MemberId, Prng, Ticket};
-use kvraft_kv::{Command, Origin, Request, Requester, VERSION_LEASES};
+use kvraft_kv::{Command, LeaseTime, Origin, Request, Requester, VERSION_LEASES};
 use kvraft_replica::{ClientRequest, LeaseAsk, NodeIn, Outcome, Reply};
 
 use super::{
     leased_keys::LeaseEnd,
     server::{LaneIn, Waiter},
     sometimes::Sometimes,
+    states::States,
     violation::Check,
     world::{Event, LANE_DELAY, World},
 };
@@ -24,6 +25,10 @@ const ENDPOINT_FIRST: u64 = 3_000;
 pub(crate) const LOCK_COUNT: i64 = 2;
 /// Shortest and longest time to live, in seconds.
 const TTL_S: (u64, u64) = (1, 6);
+/// One keep-alive in so many is late: by then the log says that less of the lease is left.
+const LATE_ONE_IN: u64 = 4;
+/// Instead of one keep-alive in so many, a holder lets go.
+const SILENT_ONE_IN: u64 = 12;
 
 /// What happens to holders.
 #[derive(Debug)]
@@ -63,6 +68,8 @@ struct Holder {
     since: Instant,
     /// It lets go by saying nothing any more.
     is_silent: bool,
+    /// Its next keep-alive is late.
+    is_late: bool,
     /// What it has asked for, and when.
     sent: BTreeMap<u64, (Instant, HolderRequest)>,
 }
@@ -71,11 +78,36 @@ impl Holder {
     fn new(id: u64, prng: &Prng) -> Self {
         let prng = prng.fork(&format!("holder {id}"));
         let sent = BTreeMap::new();
-        Self { prng, lock: 1, ttl_s: 1, until: None, since: Instant::ZERO, is_silent: false, sent }
+        Self {
+            prng,
+            lock: 1,
+            ttl_s: 1,
+            until: None,
+            since: Instant::ZERO,
+            is_silent: false,
+            is_late: false,
+            sent,
+        }
     }
 
     fn ttl(&self) -> Duration {
         Duration::from_secs(self.ttl_s.unsigned_abs())
+    }
+
+    /// The keep-alive that is due, unless it has let go.
+    fn keep(&mut self) -> Option<HolderRequest> {
+        self.is_silent |= self.prng.chance(1, SILENT_ONE_IN);
+        self.is_late = !self.is_silent && self.prng.chance(1, LATE_ONE_IN);
+        (!self.is_silent).then_some(HolderRequest::Keep { lock: self.lock, ttl_s: self.ttl_s })
+    }
+
+    /// How long it waits before it looks at its lock again.
+    fn pause(&mut self) -> Duration {
+        let ttl = self.ttl();
+        match self.is_late {
+            true => self.prng.duration(ttl * 3 / 5, ttl * 9 / 10),
+            false => self.prng.duration(ttl / 6, ttl / 3),
+        }
     }
 
     fn counts_on(&self, lock: i64, now: Instant) -> bool {
@@ -131,16 +163,14 @@ impl Holders {
             it.until = None;
         }
         let request = if it.until.is_none() {
-            it.is_silent = false;
+            (it.is_silent, it.is_late) = (false, false);
             it.lock = 1 + i64::try_from(it.prng.below(LOCK_COUNT.unsigned_abs())).expect("small");
             it.ttl_s = it.prng.between(TTL_S.0, TTL_S.1).cast_signed();
             Some(HolderRequest::Acquire { lock: it.lock, ttl_s: it.ttl_s })
         } else {
-            it.is_silent |= it.prng.chance(1, 12);
-            (!it.is_silent).then_some(HolderRequest::Keep { lock: it.lock, ttl_s: it.ttl_s })
+            it.keep()
         };
-        let third = it.ttl() / 3;
-        let pause = it.prng.duration(third / 2, third);
+        let pause = it.pause();
         let server = it.prng.pick(servers).copied();
         let request = request.zip(server).map(|(request, server)| {
             self.request_count += 1;
@@ -194,6 +224,24 @@ impl Holders {
         // It may have waited for the end of the last one to get it.
         if !has_won && self.ends.get(&lock).is_some_and(|end| sent <= *end) {
             return Err(format!("lock {lock} has ended since holder {holder} asked for it"));
+        }
+        Ok(())
+    }
+
+    /// A new leader goes on from what the log says is left of a lease. That is checked whether or not
+    /// one comes, since few runs change their leader at just the wrong moment.
+    ///
+    /// # Errors
+    /// In words, when the holder counts on more than that.
+    fn check_log(&self, holder: usize, now: Instant, states: &States) -> Result<(), String> {
+        let Holder { lock, until: Some(until), .. } = self.all[holder] else { return Ok(()) };
+        let Some(LeaseTime { left_ms, .. }) = states.lease(lock) else { return Ok(()) };
+        let promised = until.since(now);
+        if u128::from(left_ms) < promised.as_millis() {
+            return Err(format!(
+                "holder {holder} has lock {lock} for {promised:?} more, but a new leader would end \
+                 it after the {left_ms} ms that the log says"
+            ));
         }
         Ok(())
     }
@@ -314,6 +362,7 @@ impl World {
 
     fn on_holder_hears(&mut self, holder: usize, number: u64, has_it: bool) {
         let heard = self.holders.hear(holder, number, has_it, self.now, &mut self.sometimes);
+        let heard = heard.and_then(|()| self.holders.check_log(holder, self.now, &self.states));
         self.check_lease(heard);
     }
 

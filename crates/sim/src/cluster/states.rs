@@ -16,7 +16,7 @@ use bytes::Bytes;
 use kvraft_base::{Damage, Index, MemberId, Records, RowVisitor, TableId};
 use kvraft_kv::{
     Answer, Applied, AuthAnswer, AuthQuery, ChangesWanted, Cursor, Event, Feed, KeyChange,
-    KeyValue, Kv, Query, Requester, Response, WorkBudget,
+    KeyValue, Kv, LeaseTime, Query, Requester, Response, WorkBudget,
 };
 
 use super::{
@@ -162,6 +162,11 @@ impl States {
             Ok(Ok(Answer::Auth { answer: AuthAnswer::Names(names), .. })) => names.len() as u64,
             other => unreachable!("users are in memory: {other:?}"),
         }
+    }
+
+    /// What the log says of a lease's time.
+    pub(crate) fn lease(&self, lease: i64) -> Option<LeaseTime> {
+        self.replayed.lease(lease)
     }
 
     /// Leases there are.
