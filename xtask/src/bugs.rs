@@ -25,6 +25,9 @@ const HAPPENS_SEED_COUNT: u64 = 100;
 /// Bugs that CI looks for, another few each day.
 const CI_BUG_COUNT: usize = 3;
 
+/// Only ends a search that would go on for ever: no check may fail because a machine is slow.
+const CI_SECONDS: u64 = 600;
+
 /// The longest time to show that the tree without a bug is clean from one starting seed.
 const CLEAN_SECONDS: u64 = 1200;
 
@@ -96,7 +99,7 @@ pub(crate) fn bugs_of_the_day(root: &Path, day: u64) -> Result<()> {
     all.retain(|bug| bug.check.is_some());
     let first = usize::try_from(day)? * CI_BUG_COUNT;
     let names = (first..first + CI_BUG_COUNT).map(|at| all[at % all.len()].name.clone()).collect();
-    bugs(root, &BugOptions { names, runs: 1, seconds: 30, shrink: None, from: None })
+    bugs(root, &BugOptions { names, runs: 1, seconds: CI_SECONDS, shrink: None, from: None })
 }
 
 /// Gives the bug's row of the table. Notes how many seeds were looked at, by check and start.

@@ -6,19 +6,21 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-use crate::run::{build, build_debug, output};
+use crate::planted::Scratch;
+use crate::run::{build_debug, output};
 
 /// Runs the same seeds in a debug build on one thread and in a release build on three, and demands
 /// the same fingerprint of everything that happened.
 ///
-/// Why the search for bugs: it is the simulator and little more, and built in a minute.
+/// Why the search for bugs: it is the simulator and little more, and the planted bugs need the same
+/// build of it.
 ///
 /// # Errors
 /// When they differ, or a run breaks a rule.
 pub(crate) fn determinism(root: &Path) -> Result<()> {
     let kvraft = build_debug(root)?;
     let debug = trace_hash(&kvraft, &["sim", "--seeds", "0..30", "--json", "--jobs", "1"])?;
-    let hunt = build(root, "kvraft-hunt", "hunt", "release")?;
+    let hunt = Scratch::new(root)?.build("kvraft-hunt", "hunt")?;
     let release = trace_hash(&hunt, &["--seeds", "30", "--seconds", "600", "--jobs", "3"])?;
     ensure!(debug == release, "the trace hash is {debug} in debug and {release} in release");
     println!("the trace hash is {debug} in debug on one thread and in release on three");

@@ -102,13 +102,8 @@ pub(crate) fn target_folder(root: &Path) -> Result<PathBuf> {
 
 /// Builds `kvraft` with a profile and gives its path.
 pub(crate) fn build_kvraft(root: &Path, profile: &str) -> Result<PathBuf> {
-    build(root, "kvraft", "kvraft", profile)
-}
-
-/// Builds a program of a package with a profile and gives its path.
-pub(crate) fn build(root: &Path, package: &str, binary: &str, profile: &str) -> Result<PathBuf> {
-    run(cargo(root).args(["build", "--locked", "--package", package, "--profile", profile]))?;
-    Ok(target_folder(root)?.join(profile).join(binary))
+    run(cargo(root).args(["build", "--locked", "--package", "kvraft", "--profile", profile]))?;
+    Ok(target_folder(root)?.join(profile).join("kvraft"))
 }
 
 /// The program as the tests use it. Why not `cargo build`: without the tests libraries have fewer
