@@ -143,14 +143,14 @@ impl World {
     fn add_needed(&self, mended: &mut BTreeSet<MemberId>) {
         let reachable = self.reachable_members(None);
         let is_there = |id: &MemberId| self.servers.contains_key(id) && self.is_sound(*id);
-        for members in &reachable {
-            let promoted = members.learners().iter().filter(|learner| learner.promote);
-            mended.extend(promoted.map(|learner| learner.id).filter(is_there));
-        }
         // A server whose table was hit votes still: it goes on where there are not enough others.
         let is_able = |id: &MemberId| {
             self.servers.get(id).is_some_and(|server| server.lifecycle == Lifecycle::InUse)
         };
+        for members in &reachable {
+            let promoted = members.learners().iter().filter(|learner| learner.promote);
+            mended.extend(promoted.map(|learner| learner.id).filter(is_able));
+        }
         for members in &reachable {
             let ids = members.ids();
             let sound = ids.iter().filter(|id| is_there(id));
