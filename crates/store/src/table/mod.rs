@@ -13,6 +13,7 @@
 //!   nothing and does not panic.
 
 mod blocks;
+mod changes;
 #[cfg(test)]
 mod crashes;
 mod fill;
@@ -22,20 +23,19 @@ mod space;
 mod sums;
 mod view;
 
-use std::{fmt, iter::Peekable, ops::Bound, sync::Arc};
+use std::{fmt, sync::Arc};
 
 use bytes::Bytes;
 use kvraft_base::{
     Checkpoint, Damage, Disk, DiskError, META_APPLIED, META_MEMBERS, Members, Position, Reader,
     Records, RowVisitor, TableId, TableOp, Writer,
 };
-use redb::{
-    CursorError, Database, Durability, ReadableDatabase, TableDefinition, WriteTransaction,
-};
+use redb::{Database, Durability, ReadableDatabase, TableDefinition, WriteTransaction};
 
 pub(crate) use self::fill::Fill;
 use self::{
     blocks::{Backend, Blocks},
+    changes::apply,
     space::RowSpace,
 };
 pub use self::{
@@ -449,62 +449,6 @@ fn records_its_position(checkpoint: &Checkpoint) -> bool {
         TableOp::Put { .. } | TableOp::Delete { .. } => None,
     });
     recorded == Some(&expected)
-}
-
-/// Makes the changes, and keeps the account of what the rows need.
-fn apply(
-    transaction: &WriteTransaction,
-    ops: &[TableOp],
-    space: &mut RowSpace,
-) -> Result<(), redb::Error> {
-    for table in TableId::ALL {
-        let mut ops = ops.iter().filter(|op| table_of(op) == table).peekable();
-        if ops.peek().is_none() {
-            continue;
-        }
-        let mut rows = transaction.open_table(definition(table))?;
-        if table == TableId::Records {
-            append(&mut rows, &mut ops, space)?;
-        }
-        for op in ops {
-            let (key, before) = match op {
-                TableOp::Put { key, value, .. } => {
-                    space.add(key, value.len());
-                    (key, rows.insert(&key[..], &value[..])?)
-                }
-                TableOp::Delete { key, .. } => (key, rows.remove(&key[..])?),
-            };
-            if let Some(before) = before {
-                space.remove(key, before.value().len());
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Takes puts for as long as each sorts after the last row, as new records do. redb then fills
-/// whole pages, and does not search the tree for each row.
-fn append<'a>(
-    rows: &mut redb::Table<'_, &'static [u8], &'static [u8]>,
-    ops: &mut Peekable<impl Iterator<Item = &'a TableOp>>,
-    space: &mut RowSpace,
-) -> Result<(), redb::Error> {
-    let mut end = rows.upper_bound_mut(Bound::<&[u8]>::Unbounded)?;
-    while let Some(TableOp::Put { key, value, .. }) = ops.peek() {
-        match end.insert_before(&key[..], &value[..]) {
-            Ok(()) => space.add(key, value.len()),
-            Err(CursorError::UnorderedKey) => break,
-            Err(error) => return Err(error.into()),
-        }
-        ops.next();
-    }
-    Ok(end.close()?)
-}
-
-fn table_of(op: &TableOp) -> TableId {
-    match op {
-        TableOp::Put { table, .. } | TableOp::Delete { table, .. } => *table,
-    }
 }
 
 /// Read access to the newest committed state; cheap to clone, usable from any lane.

@@ -20,8 +20,8 @@ use bytes::Bytes;
 use kvraft_base::{Disk, Records, TableId, TableOp};
 
 use super::{
-    Store, Table, apply, begin_temp, close_temp, name_temp, remove_temp, size_in_memory,
-    space::RowSpace, table_of,
+    Store, Table, apply, begin_temp, changes::table_of, close_temp, name_temp, remove_temp,
+    size_in_memory, space::RowSpace,
 };
 use crate::{Options, TableError};
 

@@ -109,7 +109,7 @@ const SPACE: Definition = TableDefinition::new("space");
 /// Not "rows": there earlier builds have left an estimate that is up to twice as high.
 const NEED: &[u8] = b"need";
 /// redb's page.
-const PAGE_BYTES: u64 = super::sums::BLOCK_SIZE;
+pub(super) const PAGE_BYTES: u64 = super::sums::BLOCK_SIZE;
 const PAGE_OVERHEAD_BYTES: u64 = 4;
 /// The lengths of key and value.
 const ROW_OVERHEAD_BYTES: usize = 8;

@@ -163,3 +163,36 @@ fn the_need_of_rows_is_near_what_they_take() {
         assert!(in_use * 5 < taken * 3, "half of the rows of {size}: {in_use} of {taken}");
     }
 }
+
+/// A store that is written slowly takes no more room than one that is filled at once.
+#[test]
+fn small_checkpoints_fill_their_pages() {
+    let disk = formatted();
+    let mut table = Table::open(&disk, &OPTIONS).unwrap();
+    let empty = table.space().size_bytes;
+    for index in 1..=1000 {
+        table.commit(&checkpoint(&[entry(1, index, 600)])).unwrap();
+    }
+    let space = table.space();
+    assert!((space.size_bytes - empty) * 3 < space.in_use_bytes * 4, "{empty}, then {space:?}");
+}
+
+/// Many new rows take another way into the table than few, and what follows them the usual one.
+#[test]
+fn a_large_checkpoint_is_whole_or_not_there() {
+    let filled = filled(2000, 100);
+    let before = opened(&filled.fork()).table;
+    let before = (before.applied(), rows(&before.reader()));
+    for last in 0.. {
+        let disk = filled.fork();
+        let mut at = opened(&disk);
+        disk.set_fuse(Some(last));
+        let mut states = vec![before.clone()];
+        let result = commit(&mut at, 2000, &mut states);
+        let table = opened(&disk.crash(Loss::Torn(last))).table;
+        assert!(states.contains(&(table.applied(), rows(&table.reader()))), "operation {last}");
+        if result.is_ok() {
+            return assert!(5 < last, "the checkpoint has only {last} operations");
+        }
+    }
+}
