@@ -18,6 +18,9 @@ const IDLE_TIME: Duration = Duration::from_secs(15);
 /// What servers get to finish their writing before they count as idle.
 const SETTLING_TIME: Duration = Duration::from_secs(3);
 
+/// Puts in the second before a server is ended, so that its log holds more than its table.
+const PUT_COUNT_BEFORE_END: u64 = 2_000;
+
 const START_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// What to measure.
@@ -57,13 +60,13 @@ pub(crate) fn bench_growth(root: &Path, options: &GrowthOptions) -> Result<()> {
 
 fn measure(setup: &Setup, mut servers: Servers, keys: u64, seconds: u64) -> Result<()> {
     let (endpoints, pids) = (servers.cluster.endpoints(), servers.cluster.pids());
-    let per_second = |operation| {
-        let mut load = load_generator(&setup.kvraft, operation, &endpoints, CLIENT_COUNT, None);
+    let per_second = |operation, rate, seconds| {
+        let mut load = load_generator(&setup.kvraft, operation, &endpoints, CLIENT_COUNT, rate);
         load.args(["--key-space", &keys.to_string(), "--duration", &format!("{seconds}s")]);
         Reading::parse(&output(&mut load)?).map(|reading| reading.per_second)
     };
     // To read at random, the generator writes every key first.
-    let reads = per_second("range")?;
+    let reads = per_second("range", None, seconds)?;
     std::thread::sleep(SETTLING_TIME);
     let before = Usage::of(&pids)?;
     std::thread::sleep(IDLE_TIME);
@@ -71,9 +74,13 @@ fn measure(setup: &Setup, mut servers: Servers, keys: u64, seconds: u64) -> Resu
     let server_count = pids.len() as f64;
     let memory = after.resident_mib / server_count;
     let idle = (after.cpu_us - before.cpu_us) / IDLE_TIME.as_micros() as f64 / server_count * 100.0;
-    let puts = per_second("put")?;
-    let killed = restart(&mut servers.cluster, "KILL")?;
-    let stopped = restart(&mut servers.cluster, "TERM")?;
+    let mut restart_after_puts = |signal| {
+        per_second("put", Some(PUT_COUNT_BEFORE_END), 1)?;
+        restart(&mut servers.cluster, signal)
+    };
+    let (killed, stopped) = (restart_after_puts("KILL")?, restart_after_puts("TERM")?);
+    // Last, since a start would have to read all revisions that these make.
+    let puts = per_second("put", None, seconds)?;
     println!(
         "| {keys} | {} | {reads:.0} | {puts:.0} | {memory:.0} | {idle:.2} | {killed:.1} | {stopped:.1} |",
         servers.name
