@@ -43,8 +43,10 @@ pub(crate) fn bench_watchers(root: &Path, options: &WatchersOptions) -> Result<(
     let systems = [setup.start_etcd()?, setup.start_kvraft()?];
     // First, while the servers have no freed memory that they could use again.
     for servers in &systems {
-        let memory = idle_memory(&setup, servers)?;
-        println!("{IDLE_WATCHER_COUNT} idle watchers take {memory:.0} MiB of {}.", servers.name);
+        let one = idle_memory(&setup, servers, 1)?;
+        let many = idle_memory(&setup, servers, IDLE_WATCHER_COUNT)?;
+        let name = servers.name;
+        println!("{name}: {one:.0} MiB with one idle watcher, {many:.0} with {IDLE_WATCHER_COUNT}");
     }
     println!("\n| writers | watchers | system | puts/s | events/s | delay p99 ms |");
     println!("|--:|--:|---|--:|--:|--:|");
@@ -92,14 +94,12 @@ fn measure(load: &mut Command, watchers: u32) -> Result<[f64; 3]> {
     Ok([puts, report.number("/events/per_second")?, delay_ms])
 }
 
-/// By how many MiB the servers grow.
-fn idle_memory(setup: &Setup, servers: &Servers) -> Result<f64> {
-    let pids = servers.cluster.pids();
-    let before = Usage::of(&pids)?;
-    let mut load = load(setup, servers, 16, IDLE_WATCHER_COUNT, Some(1));
+/// The servers' MiB with so many watchers that get an event a second.
+fn idle_memory(setup: &Setup, servers: &Servers, watchers: u32) -> Result<f64> {
+    let mut load = load(setup, servers, 16, watchers, Some(1));
     let running = Guard::spawn(load.args(["--duration", "1h"]))?;
     std::thread::sleep(IDLE_TIME);
-    let during = Usage::of(&pids)?;
+    let used = Usage::of(&servers.cluster.pids())?;
     Report::parse(&running.interrupt()?)?;
-    Ok(during.resident_mib - before.resident_mib)
+    Ok(used.resident_mib)
 }
