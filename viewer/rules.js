@@ -38,7 +38,7 @@ export const RULES = {
   "exactly-once": "An operation takes effect once, however often it is sent.",
   "failed-is-honest": "What is said to have failed has no effect.",
   "watch-is-complete": "A watcher hears of every change once, and in order.",
-  "lease-lives-its-time": "A lease never ends while its holder was promised more time, and would not under a new leader.",
+  "lease-lives-its-time": "A lease never ends before the time promised to its holder, even if the leader changes.",
   // Progress and bounds.
   "progress": "A majority that can talk serves its clients, whatever is wrong with the others.",
   "convergence": "When the faults have ended, all servers agree, and every client is served.",

@@ -12,8 +12,8 @@ use crate::run::{build_debug, output};
 /// Runs the same seeds in a debug build on one thread and in a release build on three, and demands
 /// the same fingerprint of everything that happened.
 ///
-/// Why the search for bugs: it is the simulator and little more, and the planted bugs need the same
-/// build of it.
+/// The release build is `kvraft-hunt`: it holds little besides the simulator, and the check of
+/// planted bugs builds it anyway.
 ///
 /// # Errors
 /// When they differ, or a run breaks a rule.

@@ -34,9 +34,9 @@ pub(crate) const HIDING_PLACE: &str = ".volatile";
 /// What in a data directory is none of the store's.
 const EDGE_NAMES: [&str; 4] = [LOCK_FILE, GUARD_FILE, HIDING_PLACE, FLIGHT_DIRECTORY];
 
-/// What is given to the system in one call. Linux caches a file in pieces as large as the writes
-/// that made them, and each later write and sync goes through all blocks of its piece: the journal's
-/// small batches would pay for the megabyte of zeroes that was written ahead of them.
+/// The largest write in one system call. Linux sizes its page cache folios by the write that
+/// creates them, and each later write or sync walks all blocks of its folio. Without this limit,
+/// the journal's small batches would pay for the megabyte of zeroes written ahead of them.
 const WRITE_SIZE_BYTES_MAX: usize = 64 << 10;
 
 /// A directory of the real file system. Clones share the lock.

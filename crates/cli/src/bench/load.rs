@@ -202,8 +202,8 @@ impl Acknowledged {
         place.store((round << Self::TIME_BITS) | self.time_us(Instant::now()), Ordering::Relaxed);
     }
 
-    /// Says for how long the write of a revision has been acknowledged at `now`, in µs; 0 if it has
-    /// not. One that is too old to be remembered counts as a later one.
+    /// Microseconds from the acknowledgement of a revision's write until `now`; 0 if there is none
+    /// yet. For a revision too old to be remembered, the time of a later one is used.
     pub(super) fn ages_us(&self, now: Instant) -> impl Fn(i64) -> u64 {
         let now_us = self.time_us(now);
         move |revision| {

@@ -1,7 +1,7 @@
 //! Any bytes as a token, or as what another server says of its tokens, for tests and for the target
 //! `tokens` in `fuzz/`.
 //!
-//! Why some are signed here: no search finds a signature, so what is behind it would not be read.
+//! Some inputs are signed here: a fuzzer cannot guess a signature, so it would never get past it.
 
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ fn signed_jwt(text: &[u8]) -> String {
     format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature(signed.as_bytes())))
 }
 
-/// A token is remembered, and told to other servers, just when it is believed.
+/// A token is remembered, and passed to other servers, if and only if it is accepted.
 fn read_simple(text: &[u8]) -> Option<Requester> {
     let token = SimpleTokens::read(text)?;
     let login = Login {
@@ -62,7 +62,7 @@ fn read_simple(text: &[u8]) -> Option<Requester> {
     found
 }
 
-/// A token that is believed is of the user whom it says to be of.
+/// An accepted token belongs to the user that it names.
 fn read_jwt(text: &[u8]) -> Option<Requester> {
     let jwt = Jwt::of_keys(Algorithm::HS256, None, DecodingKey::from_secret(KEY), TIME_TO_LIVE);
     let user = Jwt::user(text);

@@ -228,8 +228,8 @@ impl Holders {
         Ok(())
     }
 
-    /// A new leader goes on from what the log says is left of a lease. That is checked whether or not
-    /// one comes, since few runs change their leader at just the wrong moment.
+    /// The time left in the log must cover what the holder was promised, since a new leader starts
+    /// from it. Checked at every answer, as few runs change leader at just the wrong moment.
     ///
     /// # Errors
     /// In words, when the holder counts on more than that.

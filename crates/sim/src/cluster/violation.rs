@@ -92,7 +92,7 @@ checks! {
     /// Who watches hears of every change that it wants, once, in order and by whole revisions, and of
     /// progress only after everything that belongs to it.
     WatchIsComplete: "watch-is-complete",
-    /// A lease never ends while its holder was promised more time, and would not under a new leader.
+    /// A lease never ends before the time promised to its holder, even if the leader changes.
     LeaseLivesItsTime: "lease-lives-its-time",
     /// Nobody is served without the right to it, at the index at which that was decided, and nobody
     /// is refused who had it.

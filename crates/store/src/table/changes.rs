@@ -10,8 +10,8 @@ use super::{
     space::{PAGE_BYTES, RowSpace},
 };
 
-/// Fewer bytes of new rows are inserted one by one. A cursor may leave its last two pages half
-/// full, which would be all pages of a table that is written slowly.
+/// Below this size, new rows are inserted one by one. A cursor may leave its last two pages half
+/// full, so with small checkpoints every page of the table would be half full.
 const APPEND_SIZE_BYTES_MIN: usize = 64 << 10;
 
 /// Makes the changes, and keeps the account of what the rows need.
