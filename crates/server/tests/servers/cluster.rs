@@ -5,10 +5,10 @@ use std::{sync::Arc, time::Duration};
 
 use kvraft_base::ClusterId;
 use kvraft_proto::etcdserverpb::{
-    CompactionRequest, DefragmentRequest, DeleteRangeRequest, HashKvRequest, LeaseGrantRequest,
-    LeaseRevokeRequest, MemberListRequest, PutRequest, RangeRequest, RangeResponse, StatusRequest,
-    cluster_client::ClusterClient, kv_client::KvClient, lease_client::LeaseClient,
-    maintenance_client::MaintenanceClient,
+    CompactionRequest, DefragmentRequest, DeleteRangeRequest, DowngradeRequest, HashKvRequest,
+    LeaseGrantRequest, LeaseRevokeRequest, MemberListRequest, PutRequest, RangeRequest,
+    RangeResponse, StatusRequest, cluster_client::ClusterClient, kv_client::KvClient,
+    lease_client::LeaseClient, maintenance_client::MaintenanceClient,
 };
 use kvraft_server::{Server, ServerConfig};
 use tempfile::TempDir;
@@ -159,7 +159,10 @@ async fn refuse_and_answer() {
     let status = maintenance.status(StatusRequest {}).await.unwrap().into_inner();
     assert_eq!(status.leader, cluster.configs[leader].member.0);
     assert!(0 < status.db_size);
+    assert_eq!((status.version.as_str(), status.storage_version.as_str()), ("3.7.4", "3.6.0"));
     assert!(status.downgrade_info.is_some_and(|info| !info.enabled));
+    let refused = maintenance.downgrade(DowngradeRequest::default()).await.unwrap_err();
+    assert_eq!(refused.code(), Code::Unimplemented);
     let mut members = ClusterClient::connect(cluster.url(follower)).await.unwrap();
     let list = members.member_list(MemberListRequest { linearizable: true }).await.unwrap();
     assert_eq!(list.into_inner().members.len(), 3);
