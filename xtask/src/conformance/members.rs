@@ -56,7 +56,9 @@ impl Members<'_> {
         let printed = self.run(&add)?;
         let first = printed.lines().next().unwrap_or_default();
         let id = first.split_whitespace().nth(1).unwrap_or_default().to_owned();
-        ensure!(first.contains("added to cluster") && !id.is_empty(), "member add: {printed:?}");
+        // Only newer releases of etcdctl say that it is a learner.
+        let is_added = first.replace(" as learner", "").contains("added to cluster");
+        ensure!(is_added && !id.is_empty(), "member add: {printed:?}");
         let environment = format!("ETCD_NAME=\"{}\"", new.name);
         ensure!(printed.contains(&environment), "{environment} is missing: {printed:?}");
         let unstarted = format!("{id}, unstarted, , http://{}, , true", new.peer);
