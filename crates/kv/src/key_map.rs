@@ -64,6 +64,16 @@ impl<V> KeyMap<V> {
     /// Gives `change` the value of a key, if there is one. What it returns becomes the value; with
     /// `None`, what is there stays.
     pub(crate) fn update(&mut self, key: &[u8], change: impl FnOnce(Option<&mut V>) -> Option<V>) {
+        // Keys often ascend, above all while a table is loaded. They need no search.
+        if let Some(last) = self.blocks.values_mut().next_back()
+            && last.entries.len() < BLOCK_COUNT_MAX
+            && last.entries.last().is_some_and(|(greatest, _)| **greatest < *key)
+        {
+            if let Some(value) = change(None) {
+                last.insert(last.entries.len(), key, value);
+            }
+            return;
+        }
         let (_, block) = (self.blocks.range_mut::<[u8], _>(upto(key)).next_back())
             .expect("the block with the empty bound is there");
         if let Some(at) = block.find(key) {
