@@ -5,7 +5,7 @@ use kvraft_base::{Damage, Revision, limits};
 
 use crate::{
     history::History,
-    index::IndexedChange,
+    index::{Index, IndexedChange},
     key_value::KeyValue,
     request::{RangeRequest, TxnRequest},
     request_error::RequestError,
@@ -83,9 +83,13 @@ pub(crate) struct RangeReading {
 }
 
 impl RangeReading {
+    /// A range at this revision, of which nothing has been read.
+    pub(crate) fn at(revision: i64) -> Self {
+        Self { at: revision, ..Self::default() }
+    }
+
     pub(crate) fn begin(view: &View<'_>, request: &RangeRequest) -> Result<Self, RequestError> {
-        let (at, read_max) = (view.resolve(request.revision)?, request.read_max());
-        Ok(Self { at, read_max, ..Self::default() })
+        Ok(Self { read_max: request.read_max(), ..Self::at(view.resolve(request.revision)?) })
     }
 
     /// Begins one answer of a stream, which may end before the range does.
@@ -128,6 +132,34 @@ impl RangeReading {
             }
         }
         Ok(true)
+    }
+
+    /// Adds the table keys of the records that [`RangeReading::advance`] reads next. Adds none for
+    /// a range that takes most of its answer from memory.
+    pub(crate) fn upcoming_records(
+        &self,
+        index: &Index,
+        request: &RangeRequest,
+        budget: &mut WorkBudget,
+        keys: &mut Vec<Bytes>,
+    ) {
+        if request.is_filtered() || !request.needs_values() {
+            return;
+        }
+        let mut left = request.read_max().saturating_sub(self.pairs.len());
+        let span = Span::new(&request.key, &request.range_end);
+        let mut histories = index.walk(span, self.after.as_deref());
+        while 0 < left
+            && !budget.is_spent()
+            && let Some((_, history)) = histories.next()
+        {
+            budget.spend_key();
+            if let Some(change) = history.at(self.at) {
+                budget.spend_record(change.size_bytes as usize);
+                keys.push(change.rev.encode());
+                left -= 1;
+            }
+        }
     }
 
     pub(crate) fn size_bytes(&self) -> usize {

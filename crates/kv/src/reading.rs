@@ -218,6 +218,26 @@ impl Kv {
         Ok(answer.transpose())
     }
 
+    /// Adds the keys in [`TableId::Records`](kvraft_base::TableId::Records) that a plain range will
+    /// read next within the budget. It is a forecast for filling caches, and checks nothing.
+    pub fn upcoming_records(
+        &self,
+        reading: &Reading,
+        budget: &mut WorkBudget,
+        keys: &mut Vec<Bytes>,
+    ) {
+        let (Query::Range(request) | Query::RangePage(request)) = &*reading.query else { return };
+        let unbegun = RangeReading::at(match request.revision.0 {
+            revision @ 1.. => revision,
+            _ => self.meta.revision,
+        });
+        let range = match &reading.progress {
+            Some(Progress { current: Current::Range(range), .. }) => range,
+            _ => &unbegun,
+        };
+        range.upcoming_records(&self.index, request, budget, keys);
+    }
+
     fn advance(
         &self,
         records: &dyn Records,

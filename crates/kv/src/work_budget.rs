@@ -29,7 +29,13 @@ impl WorkBudget {
     /// A quarter of what is left, so that one reader leaves something to the next.
     #[must_use]
     pub fn take_part(&mut self) -> Self {
-        let part = self.left.div_ceil(4);
+        self.take_share(usize::MAX)
+    }
+
+    /// An equal share for one of so many readers, but at least a quarter.
+    #[must_use]
+    pub fn take_share(&mut self, reader_count: usize) -> Self {
+        let part = self.left.div_ceil(reader_count.clamp(1, 4));
         self.left -= part;
         Self { left: part }
     }

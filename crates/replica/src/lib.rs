@@ -59,7 +59,7 @@ pub use lane_output::{
     ClientRequest, ConnectionKind, Failure, JournalIn, LaneOutput, MachineIn, NodeIn, NotSent, Now,
     Outcome, Reply, TableIn,
 };
-pub use machine::{MachineLane, MachineOptions};
+pub use machine::{MachineLane, MachineOptions, ReadAhead};
 pub use node::{Node, NodeOptions};
 pub use open::{OpenOptions, Replica, ReplicaError, open};
 pub use operation_counts::OperationCounts;

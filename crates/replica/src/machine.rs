@@ -20,8 +20,10 @@ use crate::{
 };
 
 mod image;
+mod read_ahead;
 
 pub(crate) use image::MachineImage;
+pub use read_ahead::ReadAhead;
 
 /// Sizes and paces of the machine.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -73,6 +75,7 @@ pub struct MachineLane {
     options: MachineOptions,
     kv: Kv,
     table: TableReads,
+    read_ahead: Option<Box<dyn ReadAhead>>,
     /// Committed, not applied yet: the overlay is full, or the turn was. The first one may be half
     /// applied.
     backlog: VecDeque<Entry>,
@@ -121,6 +124,7 @@ impl MachineLane {
             options,
             kv,
             table: TableReads::new(reader),
+            read_ahead: None,
             backlog: VecDeque::new(),
             queries: BTreeMap::new(),
             readings: VecDeque::new(),
@@ -212,6 +216,7 @@ impl MachineLane {
         out.extend(removed.map(|removed| LaneOutput::Table(TableIn::Remove(removed))));
         self.begin_readings();
         self.pace_reading(now.instant);
+        self.read_ahead();
         self.read_on(out)?;
         self.tell_changes(out)?;
         self.reading_since = Some(now.instant).filter(|_| !self.readings.is_empty());

@@ -12,6 +12,8 @@
 //!
 //! What it lacks: caching, direct IO, and anything asynchronous.
 
+pub(crate) mod page_cache;
+
 use std::{
     fs::{self, DirBuilder, File, OpenOptions, TryLockError},
     io::{self, Read, Write},
@@ -223,6 +225,9 @@ impl RealFile {
 
 impl DiskFile for RealFile {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), DiskError> {
+        if page_cache::try_read(&self.file, offset, buffer) {
+            return Ok(());
+        }
         let read = off_the_runtime(|| self.file.read_exact_at(buffer, offset));
         read.map_err(|error| {
             let mut failed = failure("read", &self.path, &error);

@@ -14,6 +14,7 @@
 mod core;
 mod disk_lanes;
 mod inbox;
+mod read_ahead;
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -43,6 +44,7 @@ use self::{
     core::Core,
     disk_lanes::{TableMsg, run_journal, run_table},
     inbox::CoreInbox,
+    read_ahead::ParallelReads,
 };
 use crate::{
     edge::ServerEdge,
@@ -200,6 +202,7 @@ impl Driver {
             clock,
             auth: None,
         };
+        core.machine.set_read_ahead(Box::new(ParallelReads));
         core.begin();
         let core = Arc::new(CoreInbox::new(core, clock));
         let ask_core = Arc::clone(&core);

@@ -1,9 +1,11 @@
 //! Queries read in slices: the same answers as in one go, whatever happens between the slices.
 
-use bytes::Bytes;
-use kvraft_base::{Prng, Revision};
+use std::cell::RefCell;
 
-use super::harness::Machine;
+use bytes::Bytes;
+use kvraft_base::{Damage, Prng, Records, Revision, RowVisitor, TableId};
+
+use super::harness::{Machine, Memory};
 use crate::{
     Answer, CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest,
     Query, RangeRequest, Reading, Request, RequestError, RequestOp, SortOrder, SortTarget,
@@ -240,4 +242,47 @@ fn a_part_is_bounded_in_bytes() {
         (part.kvs.len(), part.more)
     };
     assert_eq!((part(0), part(2), part(4)), ((2, true), (2, true), (0, false)));
+}
+
+/// A table that notes which rows are read.
+struct Noting<'a>(&'a Memory, RefCell<Vec<Bytes>>);
+
+impl Records for Noting<'_> {
+    fn read(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, Damage> {
+        self.1.borrow_mut().push(Bytes::copy_from_slice(key));
+        self.0.read(table, key)
+    }
+
+    fn scan(
+        &self,
+        _: TableId,
+        _: &[u8],
+        _: Option<&[u8]>,
+        _: &mut RowVisitor<'_>,
+    ) -> Result<(), Damage> {
+        unreachable!("a range reads records one by one")
+    }
+}
+
+#[test]
+fn the_upcoming_records_are_those_that_the_next_slice_reads() {
+    let mut machine = filled();
+    while machine.write_checkpoint(usize::MAX) {}
+    let slice = || WorkBudget::of_bytes(30_000);
+    let mut read_count = 0;
+    for query in queries() {
+        let Query::Range(range) = &query else { continue };
+        let mut reading = Reading::new(query.clone());
+        let mut is_done = range.is_filtered();
+        while !is_done {
+            let mut upcoming = Vec::new();
+            machine.kv.upcoming_records(&reading, &mut slice(), &mut upcoming);
+            let table = Noting(&machine.memory, RefCell::default());
+            let answer = machine.kv.read_within(&table, &mut reading, &mut slice()).unwrap();
+            assert_eq!(upcoming, table.1.into_inner(), "{query:?}");
+            read_count += upcoming.len();
+            is_done = answer.is_some();
+        }
+    }
+    assert!(100 < read_count, "{read_count}");
 }

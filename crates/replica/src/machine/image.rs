@@ -67,6 +67,7 @@ impl MachineLane {
             options: image.options,
             kv: image.kv,
             table: TableReads::for_replay(),
+            read_ahead: None,
             backlog: image.backlog,
             queries: BTreeMap::new(),
             readings: VecDeque::new(),

@@ -1,0 +1,38 @@
+//! Reads that the system answers from memory, and a note of those that it cannot.
+
+use std::{cell::Cell, fs::File};
+
+thread_local! {
+    /// For each thread, since misses of the table's thread say nothing about the reads of clients.
+    static HAS_MISSED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether a read of this thread has needed the disk since the last call.
+pub(crate) fn take_miss() -> bool {
+    HAS_MISSED.take()
+}
+
+/// Fills all of `buffer` if that needs no disk. Otherwise the caller reads in the usual way, which
+/// also reports errors.
+#[cfg(target_os = "linux")]
+pub(super) fn try_read(file: &File, offset: u64, buffer: &mut [u8]) -> bool {
+    use rustix::io::{Errno, ReadWriteFlags, preadv2};
+
+    // This offset would mean the file's own position.
+    if offset == u64::MAX {
+        return false;
+    }
+    let size = buffer.len();
+    match preadv2(file, &mut [std::io::IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT) {
+        Ok(read) if read == size => return true,
+        Ok(_) | Err(Errno::AGAIN) => HAS_MISSED.set(true),
+        // Not every file system can tell.
+        Err(_) => {}
+    }
+    false
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(super) fn try_read(_: &File, _: u64, _: &mut [u8]) -> bool {
+    false
+}
