@@ -279,8 +279,10 @@ fn the_upcoming_records_are_those_that_the_next_slice_reads() {
             machine.kv.upcoming_records(&reading, &mut slice(), &mut upcoming);
             let table = Noting(&machine.memory, RefCell::default());
             let answer = machine.kv.read_within(&table, &mut reading, &mut slice()).unwrap();
-            assert_eq!(upcoming, table.1.into_inner(), "{query:?}");
-            read_count += upcoming.len();
+            let read = table.1.into_inner();
+            // The forecast knows the size of a record, but not that of its pair in memory.
+            assert!(upcoming.starts_with(&read) && upcoming.len() <= read.len() + 1, "{query:?}");
+            read_count += read.len();
             is_done = answer.is_some();
         }
     }
