@@ -1,5 +1,7 @@
 //! Every check that must pass before a change moves on.
 
+use std::fs::File;
+use std::io::Seek as _;
 use std::path::Path;
 use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -10,6 +12,7 @@ use crate::bugs::bugs_of_the_day;
 use crate::conformance::{ConformanceOptions, Go, conformance};
 use crate::determinism::determinism;
 use crate::packages::packages;
+use crate::processes::Guard;
 use crate::run::{Step, build_debug, cargo, need, run, run_steps};
 use crate::seed_demo::seed_demo;
 
@@ -17,43 +20,88 @@ use crate::seed_demo::seed_demo;
 const README_RUN: &str = "cargo run -- cluster -n 3 --data-dir data";
 const README_TEST: &str = "cargo test --workspace";
 
-/// Runs every check, cheap ones first, and ends at the first that fails.
+/// Runs every check, and ends at the first failure that it sees.
+///
+/// Tests with real servers mostly wait, so [`background_checks`] run beside them.
 ///
 /// # Errors
-/// What failed first.
+/// What failed.
 pub(crate) fn ci(root: &Path) -> Result<()> {
     need("etcdctl", "etcd-client")?;
     need("chromium", "chromium")?;
-    let day = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() / (24 * 60 * 60);
-    let cargo = |arguments: &str| {
-        let mut command = cargo(root);
-        command.args(arguments.split(' ')).env("RUSTDOCFLAGS", "-D warnings");
-        // Otherwise nobody would look for what the usual cases do not show.
-        command.env("PROPTEST_RNG_SEED", day.to_string());
-        run(&mut command)
-    };
+    let day = today()?;
     run_steps(vec![
         Step::new("the README's commands", || readme(root)),
         Step::new("no conflict markers", || no_conflict_markers(root)),
-        Step::new("format", || cargo("fmt --all --check")),
-        Step::new("clippy", || cargo("clippy --workspace --all-targets --locked -- -D warnings")),
-        Step::new("documentation", || cargo("doc --workspace --no-deps --locked")),
+        Step::new("format", || run(cargo(root).args(["fmt", "--all", "--check"]))),
+        Step::new("the tests build", || build_debug(root).map(drop)),
+    ])?;
+    // Asked now: later, cargo would wait for the builds in the background.
+    let kvraft = build_debug(root)?;
+    let background = Background::start(&kvraft.with_file_name("xtask"))?;
+    run_steps(vec![
         Step::new(format!("the README's test command, with PROPTEST_RNG_SEED={day}"), || {
-            cargo(&README_TEST["cargo ".len()..])
+            let mut test = cargo(root);
+            // Otherwise nobody would look for what the usual cases do not show.
+            test.env("PROPTEST_RNG_SEED", day.to_string());
+            run(test.args(README_TEST.split(' ').skip(1)))
         }),
-        Step::new("simulation", || {
-            let kvraft = build_debug(root)?;
-            run(Command::new(kvraft).args(["sim", "--seeds", "0..200", "--jobs", "2"]))
-        }),
+        Step::new("the older system's example", || seed_demo(root, &kvraft)),
+        Step::new("packages", || packages(root, &kvraft)),
+        Step::new("Go code", || Go::find(root)?.check()),
+        Step::new("conformance", || conformance(root, &ConformanceOptions::quick(kvraft.clone()))),
+        Step::new("the checks in the background", || background.finish()),
+    ])
+}
+
+/// The checks that only need CPU time.
+///
+/// # Errors
+/// What failed first.
+pub(crate) fn background_checks(root: &Path) -> Result<()> {
+    let (day, kvraft) = (today()?, build_debug(root)?);
+    let cargo = |arguments: &str| {
+        run(cargo(root).args(arguments.split(' ')).env("RUSTDOCFLAGS", "-D warnings"))
+    };
+    run_steps(vec![
         Step::new("determinism", || determinism(root)),
         Step::new("planted bugs of the day", || bugs_of_the_day(root, day)),
-        Step::new("the older system's example", || seed_demo(root, &build_debug(root)?)),
-        Step::new("packages", || packages(root, &build_debug(root)?)),
-        Step::new("Go code", || Go::find(root)?.check()),
-        Step::new("conformance", || {
-            conformance(root, &ConformanceOptions::quick(build_debug(root)?))
+        Step::new("clippy", || cargo("clippy --workspace --all-targets --locked -- -D warnings")),
+        Step::new("documentation", || cargo("doc --workspace --no-deps --locked")),
+        Step::new("simulation", || {
+            run(Command::new(kvraft).args(["sim", "--seeds", "0..200", "--jobs", "2"]))
         }),
     ])
+}
+
+/// Days since 1970.
+fn today() -> Result<u64> {
+    Ok(SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() / (24 * 60 * 60))
+}
+
+/// A process that runs [`background_checks`] at the lowest priority, and what it prints.
+struct Background {
+    process: Guard,
+    log: File,
+}
+
+impl Background {
+    fn start(xtask: &Path) -> Result<Self> {
+        let log = tempfile::tempfile().context("a file for the background checks' output")?;
+        let mut command = Command::new("nice");
+        command.args(["-n", "19"]).arg(xtask).arg("ci-background");
+        let process = Guard::spawn(command.stdout(log.try_clone()?).stderr(log.try_clone()?))?;
+        Ok(Self { process, log })
+    }
+
+    /// Waits for the checks and prints their output.
+    fn finish(mut self) -> Result<()> {
+        let status = self.process.child.wait()?;
+        self.log.rewind()?;
+        std::io::copy(&mut self.log, &mut std::io::stdout())?;
+        ensure!(status.success(), "cargo xtask ci-background ended with {status}");
+        Ok(())
+    }
 }
 
 /// The README shows the two commands that the checks run.

@@ -32,6 +32,8 @@ use conformance::ConformanceOptions;
 enum Job {
     /// Every check that must pass before a change moves on
     Ci,
+    /// The part of `ci` that starts no server: determinism, planted bugs, clippy, docs, simulation
+    CiBackground,
     /// The program under etcd's clients and Kubernetes, with servers killed, added and removed, and
     /// its pages in a browser
     Conformance(ConformanceOptions),
@@ -87,6 +89,7 @@ fn main() -> Result<()> {
     let root = run::workspace_root();
     match Job::parse() {
         Job::Ci => ci::ci(&root),
+        Job::CiBackground => ci::background_checks(&root),
         Job::Conformance(options) => conformance::conformance(&root, &options),
         Job::Determinism => determinism::determinism(&root),
         Job::Bugs(options) => bugs::bugs(&root, &options),
