@@ -58,7 +58,7 @@ mod tests {
         Checkpoint, ClusterId, Disk as _, Index, META_APPLIED, MemberId, Members, Position,
         TableOp, Term, Writer,
     };
-    use kvraft_store::{Identity, Options, format, open};
+    use kvraft_store::{Identity, Options, Table, format, open};
 
     use super::*;
     use crate::disk::RealDisk;
@@ -88,7 +88,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let disk = RealDisk::open(directory.path()).unwrap();
         fill(&disk);
-        let reader = open(&disk, &Options::default(), None).unwrap().table.reader();
+        let reader = Table::open(&disk, &Options::default()).unwrap().reader();
         let keys: Vec<_> = (0..500).step_by(5).map(key).collect();
         ParallelReads.fetch(&reader, keys.clone());
         disk.open("table").unwrap().set_len(0).unwrap();
