@@ -64,7 +64,8 @@ impl<V> KeyMap<V> {
     /// Gives `change` the value of a key, if there is one. What it returns becomes the value; with
     /// `None`, what is there stays.
     pub(crate) fn update(&mut self, key: &[u8], change: impl FnOnce(Option<&mut V>) -> Option<V>) {
-        // Keys often ascend, above all while a table is loaded. They need no search.
+        // Keys often arrive in ascending order, especially while a table loads. A key that is
+        // greater than all others can be appended without a search.
         if let Some(last) = self.blocks.values_mut().next_back()
             && last.entries.len() < BLOCK_COUNT_MAX
             && last.entries.last().is_some_and(|(greatest, _)| **greatest < *key)

@@ -134,8 +134,8 @@ impl RangeReading {
         Ok(true)
     }
 
-    /// Adds the table keys of the records that [`RangeReading::advance`] reads next. Adds none for
-    /// a range that takes most of its answer from memory.
+    /// Adds the table keys of the records that [`RangeReading::advance`] reads next. Adds none if
+    /// the range needs no values or filters by revision, since it may then skip most records.
     pub(crate) fn upcoming_records(
         &self,
         index: &Index,

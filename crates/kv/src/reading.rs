@@ -218,8 +218,9 @@ impl Kv {
         Ok(answer.transpose())
     }
 
-    /// Adds the keys in [`TableId::Records`](kvraft_base::TableId::Records) that a plain range will
-    /// read next within the budget. It is a forecast for filling caches, and checks nothing.
+    /// Adds the [`TableId::Records`](kvraft_base::TableId::Records) keys that a range query will
+    /// read next within the budget. Other queries add none. The keys are only a hint for
+    /// prefetching, so neither permissions nor the revision are checked.
     pub fn upcoming_records(
         &self,
         reading: &Reading,
@@ -227,13 +228,13 @@ impl Kv {
         keys: &mut Vec<Bytes>,
     ) {
         let (Query::Range(request) | Query::RangePage(request)) = &*reading.query else { return };
-        let unbegun = RangeReading::at(match request.revision.0 {
+        let not_started = RangeReading::at(match request.revision.0 {
             revision @ 1.. => revision,
             _ => self.meta.revision,
         });
         let range = match &reading.progress {
             Some(Progress { current: Current::Range(range), .. }) => range,
-            _ => &unbegun,
+            _ => &not_started,
         };
         range.upcoming_records(&self.index, request, budget, keys);
     }

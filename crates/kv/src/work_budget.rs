@@ -29,13 +29,13 @@ impl WorkBudget {
     /// A quarter of what is left, so that one reader leaves something to the next.
     #[must_use]
     pub fn take_part(&mut self) -> Self {
-        self.take_share(usize::MAX)
+        self.take_share(SHARE_COUNT_MAX)
     }
 
-    /// An equal share for one of so many readers, but at least a quarter.
+    /// Takes `1 / reader_count` of what is left, but at least a quarter.
     #[must_use]
     pub fn take_share(&mut self, reader_count: usize) -> Self {
-        let part = self.left.div_ceil(reader_count.clamp(1, 4));
+        let part = self.left.div_ceil(reader_count.clamp(1, SHARE_COUNT_MAX));
         self.left -= part;
         Self { left: part }
     }
@@ -67,6 +67,9 @@ impl WorkBudget {
         self.left = self.left.saturating_sub(CHANGE_WORK_BYTES + size_bytes);
     }
 }
+
+/// A budget is split into at most this many shares, so that each is large enough to be useful.
+const SHARE_COUNT_MAX: usize = 4;
 
 /// What seeing that a key has one change costs, as bytes.
 const GLANCE_WORK_BYTES: usize = 8;

@@ -216,7 +216,7 @@ impl MachineLane {
         out.extend(removed.map(|removed| LaneOutput::Table(TableIn::Remove(removed))));
         self.begin_readings();
         self.pace_reading(now.instant);
-        self.read_ahead();
+        self.read_ahead()?;
         self.read_on(out)?;
         self.tell_changes(out)?;
         self.reading_since = Some(now.instant).filter(|_| !self.readings.is_empty());

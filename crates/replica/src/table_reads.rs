@@ -60,6 +60,14 @@ impl TableReads {
         }
     }
 
+    /// The view that reads go through; none in a replay.
+    pub(crate) fn view(&self) -> Result<Option<&TableView>, Damage> {
+        match &self.source {
+            Source::Table(reader, view) => view_of(reader, view).map(Some),
+            Source::Replay(_) => Ok(None),
+        }
+    }
+
     /// A checkpoint has left the overlay: the next read needs a newer view.
     pub(crate) fn refresh(&mut self) {
         if let Source::Table(_, view) = &mut self.source {

@@ -3,6 +3,7 @@
 //! Node and Machine are stepped together (an output between threads costs more than either does for a
 //! put), by a thread of their own or by whoever brings an input; see [`inbox`]. The journal's fsync
 //! and the table's writing have a thread each.
+//! Short-lived threads prefetch records from the disk; see [`read_ahead`].
 //! Replies cross to the async edge once per batch.
 //!
 //! Invariants:

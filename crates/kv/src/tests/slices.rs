@@ -272,15 +272,18 @@ fn the_upcoming_records_are_those_that_the_next_slice_reads() {
     let mut read_count = 0;
     for query in queries() {
         let Query::Range(range) = &query else { continue };
-        let mut reading = Reading::new(query.clone());
-        let mut is_done = range.is_filtered();
+        // Filtered ranges are not prefetched.
+        if range.is_filtered() {
+            continue;
+        }
+        let (mut reading, mut is_done) = (Reading::new(query.clone()), false);
         while !is_done {
             let mut upcoming = Vec::new();
             machine.kv.upcoming_records(&reading, &mut slice(), &mut upcoming);
             let table = Noting(&machine.memory, RefCell::default());
             let answer = machine.kv.read_within(&table, &mut reading, &mut slice()).unwrap();
             let read = table.1.into_inner();
-            // The forecast knows the size of a record, but not that of its pair in memory.
+            // The forecast ignores a pair's size in memory, so it may list one extra record.
             assert!(upcoming.starts_with(&read) && upcoming.len() <= read.len() + 1, "{query:?}");
             read_count += read.len();
             is_done = answer.is_some();

@@ -1,39 +1,43 @@
-//! Tells the owner of the machine which records are about to be read.
+//! A hook that prefetches the records that this turn will read.
 //!
-//! The machine reads one record at a time, and a disk serves many at once in about the same time. An
-//! owner with threads can use that to fill the table's cache first. No output depends on it.
+//! The state machine reads one record at a time, but a disk serves many reads in parallel. This
+//! crate has no threads, so the server supplies the prefetcher. No answer depends on it.
 
 use std::fmt;
 
 use bytes::Bytes;
+use kvraft_base::Damage;
 use kvraft_kv::WorkBudget;
-use kvraft_store::TableReader;
+use kvraft_store::TableView;
 
 use super::MachineLane;
 
 /// Brings records into the table's cache.
 pub trait ReadAhead: fmt::Debug + Send {
-    /// Whether reads have lately had to wait for the disk. Asked once in each turn that reads.
+    /// Whether a read has needed the disk since the last call. Called once per turn that reads.
     fn is_wanted(&mut self) -> bool;
 
-    /// Reads these rows of the records table. Errors are left for the machine's own read to find.
-    fn fetch(&mut self, table: &TableReader, keys: Vec<Bytes>);
+    /// Reads these rows of the records table. It gets the machine's own view, since opening another
+    /// one may have to wait for the writer's sync.
+    ///
+    /// # Errors
+    /// [`Damage`] when a row cannot be read.
+    fn fetch(&mut self, table: &TableView, keys: Vec<Bytes>) -> Result<(), Damage>;
 }
 
 impl MachineLane {
-    /// From now on, `read_ahead` hears of records before they are read for clients.
+    /// Installs the prefetcher. Without one, records are read on demand.
     pub fn set_read_ahead(&mut self, read_ahead: Box<dyn ReadAhead>) {
         self.read_ahead = Some(read_ahead);
     }
 
-    /// Announces about as much as this turn will read.
-    pub(super) fn read_ahead(&mut self) {
-        let (Some(read_ahead), Some(table)) = (&mut self.read_ahead, self.table.reader()) else {
-            return;
-        };
+    /// Prefetches roughly the records that this turn will read, and blocks until that is done.
+    pub(super) fn read_ahead(&mut self) -> Result<(), Damage> {
+        let Some(read_ahead) = &mut self.read_ahead else { return Ok(()) };
         if self.readings.is_empty() || !read_ahead.is_wanted() {
-            return;
+            return Ok(());
         }
+        let Some(table) = self.table.view()? else { return Ok(()) };
         let (mut budget, mut keys) = (WorkBudget::of_bytes(self.reading_size_bytes), Vec::new());
         for (place, (_, reading)) in self.readings.iter().enumerate() {
             if budget.is_spent() {
@@ -43,6 +47,6 @@ impl MachineLane {
             self.kv.upcoming_records(reading, &mut share, &mut keys);
             budget.give_back(share);
         }
-        read_ahead.fetch(table, keys);
+        read_ahead.fetch(table, keys)
     }
 }

@@ -1,9 +1,9 @@
-//! Reads that the system answers from memory, and a note of those that it cannot.
+//! Reads from the page cache without blocking, and records misses to trigger read-ahead.
 
 use std::{cell::Cell, fs::File};
 
 thread_local! {
-    /// For each thread, since misses of the table's thread say nothing about the reads of clients.
+    /// Per thread, so that misses on the table's thread do not trigger read-ahead for clients.
     static HAS_MISSED: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -18,7 +18,7 @@ pub(crate) fn take_miss() -> bool {
 pub(super) fn try_read(file: &File, offset: u64, buffer: &mut [u8]) -> bool {
     use rustix::io::{Errno, ReadWriteFlags, preadv2};
 
-    // This offset would mean the file's own position.
+    // `preadv2` takes this offset to mean the file's current position.
     if offset == u64::MAX {
         return false;
     }
@@ -26,7 +26,7 @@ pub(super) fn try_read(file: &File, offset: u64, buffer: &mut [u8]) -> bool {
     match preadv2(file, &mut [std::io::IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT) {
         Ok(read) if read == size => return true,
         Ok(_) | Err(Errno::AGAIN) => HAS_MISSED.set(true),
-        // Not every file system can tell.
+        // Not a miss: the file system may not support `RWF_NOWAIT`.
         Err(_) => {}
     }
     false

@@ -1,18 +1,18 @@
-//! Reads the records of one turn on several threads, while they come from the disk.
+//! Prefetches one turn's records on several threads when reads miss the page cache.
 //!
-//! The threads end with each turn. Starting one costs less than one wait for the disk, and none is
-//! left to hold a table that is closed or replaced.
+//! There is no thread pool. Starting a thread costs less than a few disk reads, and no thread
+//! outlives the turn, so none keeps a closed or replaced table open.
 
-use std::thread;
+use std::{panic::resume_unwind, thread};
 
 use bytes::Bytes;
-use kvraft_base::{Records as _, TableId};
+use kvraft_base::{Damage, Records as _, TableId};
 use kvraft_replica::ReadAhead;
-use kvraft_store::TableReader;
+use kvraft_store::TableView;
 
 use crate::{blocking::off_the_runtime, disk::page_cache};
 
-/// Reads that wait for the disk at the same time, at most.
+/// Bounds the concurrent disk reads. The calling thread counts as one.
 const THREAD_COUNT_MAX: usize = 16;
 
 /// Fewer records are not worth a thread.
@@ -26,30 +26,42 @@ impl ReadAhead for ParallelReads {
         page_cache::take_miss()
     }
 
-    fn fetch(&mut self, table: &TableReader, mut keys: Vec<Bytes>) {
+    fn fetch(&mut self, table: &TableView, mut keys: Vec<Bytes>) -> Result<(), Damage> {
         // Neighbours share a page, so they go to the same thread.
         keys.sort_unstable();
         keys.dedup();
-        let share_count = keys.len().div_ceil(THREAD_COUNT_MAX).max(RECORDS_PER_THREAD_MIN);
-        let mut shares = keys.chunks(share_count);
-        let Some(own) = shares.next().filter(|_| 0 < shares.len()) else { return };
-        off_the_runtime(|| {
-            thread::scope(|scope| {
-                for share in shares {
-                    let builder = thread::Builder::new().name("kvraft-read".into());
-                    // If no thread can be had, the machine reads that share itself.
-                    drop(builder.spawn_scoped(scope, || read(table, share)));
-                }
-                // This thread's misses decide whether the next turn reads ahead, too.
-                read(table, own);
-            });
-        });
+        let keys_per_thread = keys.len().div_ceil(THREAD_COUNT_MAX).max(RECORDS_PER_THREAD_MIN);
+        // With work for only one thread, prefetching gains nothing.
+        if keys.len() <= keys_per_thread {
+            return Ok(());
+        }
+        off_the_runtime(|| read_in_parallel(table, &keys, keys_per_thread))
     }
 }
 
-fn read(table: &TableReader, keys: &[Bytes]) {
-    let Ok(view) = table.view() else { return };
-    drop(keys.iter().try_for_each(|key| view.read(TableId::Records, key).map(drop)));
+fn read_in_parallel(
+    table: &TableView,
+    keys: &[Bytes],
+    keys_per_thread: usize,
+) -> Result<(), Damage> {
+    let (own, others) = keys.split_at(keys_per_thread);
+    thread::scope(|scope| {
+        let spawn = |share| {
+            let builder = thread::Builder::new().name("kvraft-read".into());
+            // If no thread can be started, the machine reads that share on demand.
+            builder.spawn_scoped(scope, move || read(table, share)).ok()
+        };
+        let threads: Vec<_> = others.chunks(keys_per_thread).filter_map(spawn).collect();
+        // Misses are tracked per thread: this one must read too, or prefetching stops.
+        read(table, own)?;
+        threads
+            .into_iter()
+            .try_for_each(|it| it.join().unwrap_or_else(|panic| resume_unwind(panic)))
+    })
+}
+
+fn read(table: &TableView, keys: &[Bytes]) -> Result<(), Damage> {
+    keys.iter().try_for_each(|key| table.read(TableId::Records, key).map(drop))
 }
 
 #[cfg(test)]
@@ -88,13 +100,15 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let disk = RealDisk::open(directory.path()).unwrap();
         fill(&disk);
-        let reader = Table::open(&disk, &Options::default()).unwrap().reader();
-        let keys: Vec<_> = (0..500).step_by(5).map(key).collect();
-        ParallelReads.fetch(&reader, keys.clone());
+        let view = Table::open(&disk, &Options::default()).unwrap().reader().view().unwrap();
+        let mut keys: Vec<_> = (0..500).step_by(5).map(key).collect();
+        ParallelReads.fetch(&view, keys.clone()).unwrap();
         disk.open("table").unwrap().set_len(0).unwrap();
-        for key in keys {
-            assert_eq!(reader.read(TableId::Records, &key).unwrap().unwrap(), [7; 1_000][..]);
+        for key in &keys {
+            assert_eq!(view.read(TableId::Records, key).unwrap().unwrap(), [7; 1_000][..]);
         }
-        assert!(reader.read(TableId::Records, &key(750)).is_err(), "it was not fetched");
+        // The greatest key goes to another thread, whose error must come back.
+        keys.push(key(750));
+        assert!(ParallelReads.fetch(&view, keys).is_err());
     }
 }

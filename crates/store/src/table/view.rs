@@ -6,7 +6,11 @@
 //! While a view lives, redb keeps the pages of its state: who holds one lets go of it at every
 //! checkpoint, or the file grows.
 
-use std::{cell::OnceCell, fmt, ops::Bound, sync::Arc};
+use std::{
+    fmt,
+    ops::Bound,
+    sync::{Arc, OnceLock},
+};
 
 use bytes::Bytes;
 use kvraft_base::{Damage, Records, RowVisitor, TableId};
@@ -20,7 +24,7 @@ type Rows = ReadOnlyTable<&'static [u8], &'static [u8]>;
 pub struct TableView {
     transaction: ReadTransaction,
     /// Opened when first asked for; in the order of [`TableId::ALL`].
-    tables: [OnceCell<Rows>; TableId::ALL.len()],
+    tables: [OnceLock<Rows>; TableId::ALL.len()],
     store: Arc<Store>,
 }
 
