@@ -13,14 +13,15 @@ use crate::conformance::{ConformanceOptions, Go, conformance};
 use crate::determinism::determinism;
 use crate::packages::packages;
 use crate::processes::Guard;
-use crate::run::{Step, build_debug, cargo, need, run, run_steps};
+use crate::run::{CI_SECONDS, Step, build_debug, cargo, need, run, run_steps};
 use crate::seed_demo::seed_demo;
 
 /// What the README tells newcomers to run.
 const README_RUN: &str = "cargo run -- cluster -n 3 --data-dir data";
 const README_TEST: &str = "cargo test --workspace";
 
-/// Runs every check, and ends at the first failure that it sees.
+/// Runs every check. A failure ends the checks in the foreground or those in the background, and
+/// the output of the latter comes last.
 ///
 /// Tests with real servers mostly wait, so [`background_checks`] run beside them.
 ///
@@ -36,10 +37,10 @@ pub(crate) fn ci(root: &Path) -> Result<()> {
         Step::new("format", || run(cargo(root).args(["fmt", "--all", "--check"]))),
         Step::new("the tests build", || build_debug(root).map(drop)),
     ])?;
-    // Asked now: later, cargo would wait for the builds in the background.
+    // Get the program's path now: later, cargo would block on the background build's lock.
     let kvraft = build_debug(root)?;
     let background = Background::start(&kvraft.with_file_name("xtask"))?;
-    run_steps(vec![
+    let foreground = run_steps(vec![
         Step::new(format!("the README's test command, with PROPTEST_RNG_SEED={day}"), || {
             let mut test = cargo(root);
             // Otherwise nobody would look for what the usual cases do not show.
@@ -50,8 +51,11 @@ pub(crate) fn ci(root: &Path) -> Result<()> {
         Step::new("packages", || packages(root, &kvraft)),
         Step::new("Go code", || Go::find(root)?.check()),
         Step::new("conformance", || conformance(root, &ConformanceOptions::quick(kvraft.clone()))),
-        Step::new("the checks in the background", || background.finish()),
-    ])
+    ]);
+    // Also after a failure: killing the background would orphan its builds and lose its findings.
+    println!("\n── waiting for the checks in the background");
+    let background = background.finish();
+    foreground.and(background)
 }
 
 /// The checks that only need CPU time.
@@ -69,7 +73,8 @@ pub(crate) fn background_checks(root: &Path) -> Result<()> {
         Step::new("clippy", || cargo("clippy --workspace --all-targets --locked -- -D warnings")),
         Step::new("documentation", || cargo("doc --workspace --no-deps --locked")),
         Step::new("simulation", || {
-            run(Command::new(kvraft).args(["sim", "--seeds", "0..200", "--jobs", "2"]))
+            let sweep = ["sim", "--seeds", "0..200", "--jobs", "2"];
+            run(Command::new(kvraft).args(sweep).arg(format!("--seed-seconds-max={CI_SECONDS}")))
         }),
     ])
 }

@@ -6,6 +6,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
+/// Only ends a simulation that would go on for ever. CI simulates at the lowest priority, and no
+/// check may fail because a machine is slow or busy.
+pub(crate) const CI_SECONDS: u64 = 1800;
+
 /// One step of a longer job.
 pub(crate) struct Step<'a> {
     /// What the step shows when it passes.
@@ -32,7 +36,7 @@ pub(crate) fn run_steps(steps: Vec<Step<'_>>) -> Result<()> {
         println!("── {verdict} in {}: {}", seconds(step_start.elapsed()), step.name);
         result.with_context(|| format!("step {number}/{count}, {}", step.name))?;
     }
-    println!("\nall {count} steps passed in {}", seconds(start.elapsed()));
+    println!("\n{count} steps passed in {}", seconds(start.elapsed()));
     Ok(())
 }
 
