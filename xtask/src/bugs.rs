@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use crate::planted::{Bug, Scratch, planted};
 use crate::processes::Guard;
-use crate::run::{CI_SECONDS, output, target_folder};
+use crate::run::{output, target_folder};
 
 /// Seeds in which something has to happen once.
 const HAPPENS_SEED_COUNT: u64 = 100;
@@ -25,8 +25,11 @@ const HAPPENS_SEED_COUNT: u64 = 100;
 /// Bugs that CI looks for, another few each day.
 const CI_BUG_COUNT: usize = 3;
 
+/// Only ends a search that would go on for ever: no check may fail because a machine is slow.
+const CI_SECONDS: u64 = 600;
+
 /// The longest time to show that the tree without a bug is clean from one starting seed.
-const CLEAN_SECONDS: u64 = 2 * CI_SECONDS;
+const CLEAN_SECONDS: u64 = 1200;
 
 /// How to look for bugs.
 #[derive(clap::Args)]

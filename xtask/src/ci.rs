@@ -12,25 +12,23 @@ use crate::bugs::bugs_of_the_day;
 use crate::conformance::{ConformanceOptions, Go, conformance};
 use crate::determinism::determinism;
 use crate::packages::packages;
+use crate::planted::Scratch;
 use crate::processes::Guard;
-use crate::run::{CI_SECONDS, Step, build_debug, cargo, need, run, run_steps};
+use crate::run::{Step, build_debug, cargo, need, run, run_steps};
 use crate::seed_demo::seed_demo;
 
 /// What the README tells newcomers to run.
 const README_RUN: &str = "cargo run -- cluster -n 3 --data-dir data";
 const README_TEST: &str = "cargo test --workspace";
 
-/// Runs every check. A failure ends the checks in the foreground or those in the background, and
-/// the output of the latter comes last.
-///
-/// Tests with real servers mostly wait, so [`background_checks`] run beside them.
+/// Runs every check. Tests with real servers mostly wait, so [`background_checks`] run beside them.
 ///
 /// # Errors
 /// What failed.
 pub(crate) fn ci(root: &Path) -> Result<()> {
     need("etcdctl", "etcd-client")?;
     need("chromium", "chromium")?;
-    let day = today()?;
+    let day = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() / (24 * 60 * 60);
     run_steps(vec![
         Step::new("the README's commands", || readme(root)),
         Step::new("no conflict markers", || no_conflict_markers(root)),
@@ -55,33 +53,33 @@ pub(crate) fn ci(root: &Path) -> Result<()> {
     // Also after a failure: killing the background would orphan its builds and lose its findings.
     println!("\n── waiting for the checks in the background");
     let background = background.finish();
-    foreground.and(background)
+    foreground.and(background)?;
+    // These have time limits, so they must not starve in the background.
+    run_steps(vec![
+        Step::new("simulation", || {
+            run(Command::new(&kvraft).args(["sim", "--seeds", "0..200", "--jobs", "2"]))
+        }),
+        Step::new("determinism", || determinism(root)),
+        Step::new("planted bugs of the day", || bugs_of_the_day(root, day)),
+    ])
 }
 
-/// The checks that only need CPU time.
+/// The work that only needs CPU time, and has no time limit.
 ///
 /// # Errors
 /// What failed first.
 pub(crate) fn background_checks(root: &Path) -> Result<()> {
-    let (day, kvraft) = (today()?, build_debug(root)?);
     let cargo = |arguments: &str| {
         run(cargo(root).args(arguments.split(' ')).env("RUSTDOCFLAGS", "-D warnings"))
     };
     run_steps(vec![
-        Step::new("determinism", || determinism(root)),
-        Step::new("planted bugs of the day", || bugs_of_the_day(root, day)),
+        // First, since it does not need the lock that `cargo test` is about to take.
+        Step::new("the simulator's release build", || {
+            Scratch::new(root)?.build("kvraft-hunt", "hunt").map(drop)
+        }),
         Step::new("clippy", || cargo("clippy --workspace --all-targets --locked -- -D warnings")),
         Step::new("documentation", || cargo("doc --workspace --no-deps --locked")),
-        Step::new("simulation", || {
-            let sweep = ["sim", "--seeds", "0..200", "--jobs", "2"];
-            run(Command::new(kvraft).args(sweep).arg(format!("--seed-seconds-max={CI_SECONDS}")))
-        }),
     ])
-}
-
-/// Days since 1970.
-fn today() -> Result<u64> {
-    Ok(SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() / (24 * 60 * 60))
 }
 
 /// A process that runs [`background_checks`] at the lowest priority, and what it prints.

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 use crate::planted::Scratch;
-use crate::run::{CI_SECONDS, build_debug, output};
+use crate::run::{build_debug, output};
 
 /// Runs the same seeds in a debug build on one thread and in a release build on three, and demands
 /// the same fingerprint of everything that happened.
@@ -19,11 +19,9 @@ use crate::run::{CI_SECONDS, build_debug, output};
 /// When they differ, or a run breaks a rule.
 pub(crate) fn determinism(root: &Path) -> Result<()> {
     let kvraft = build_debug(root)?;
-    let limit = CI_SECONDS.to_string();
-    let sweep = ["sim", "--seeds", "0..30", "--json", "--jobs", "1", "--seed-seconds-max", &limit];
-    let debug = trace_hash(&kvraft, &sweep)?;
+    let debug = trace_hash(&kvraft, &["sim", "--seeds", "0..30", "--json", "--jobs", "1"])?;
     let hunt = Scratch::new(root)?.build("kvraft-hunt", "hunt")?;
-    let release = trace_hash(&hunt, &["--seeds", "30", "--seconds", &limit, "--jobs", "3"])?;
+    let release = trace_hash(&hunt, &["--seeds", "30", "--seconds", "600", "--jobs", "3"])?;
     ensure!(debug == release, "the trace hash is {debug} in debug and {release} in release");
     println!("the trace hash is {debug} in debug on one thread and in release on three");
     Ok(())

@@ -32,7 +32,7 @@ use conformance::ConformanceOptions;
 enum Job {
     /// Every check that must pass before a change moves on
     Ci,
-    /// The part of `ci` that starts no server: determinism, planted bugs, clippy, docs, simulation
+    /// What `ci` runs in the background: the simulator's release build, clippy and rustdoc
     CiBackground,
     /// The program under etcd's clients and Kubernetes, with servers killed, added and removed, and
     /// its pages in a browser

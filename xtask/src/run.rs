@@ -6,10 +6,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
-/// Only ends a simulation that would go on for ever. CI simulates at the lowest priority, and no
-/// check may fail because a machine is slow or busy.
-pub(crate) const CI_SECONDS: u64 = 1800;
-
 /// One step of a longer job.
 pub(crate) struct Step<'a> {
     /// What the step shows when it passes.
