@@ -68,7 +68,7 @@ impl WorkBudget {
     }
 }
 
-/// A budget is split into at most this many shares, so that each is large enough to be useful.
+/// More readers than this do not make a share smaller: each must be large enough to be useful.
 const SHARE_COUNT_MAX: usize = 4;
 
 /// What seeing that a key has one change costs, as bytes.

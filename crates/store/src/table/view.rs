@@ -23,7 +23,8 @@ type Rows = ReadOnlyTable<&'static [u8], &'static [u8]>;
 /// One committed state of the table. It keeps the file open, like [`super::TableReader`].
 pub struct TableView {
     transaction: ReadTransaction,
-    /// Opened when first asked for; in the order of [`TableId::ALL`].
+    /// Opened when first asked for; in the order of [`TableId::ALL`]. A `OnceLock`, since the
+    /// server shares a view with the threads that prefetch.
     tables: [OnceLock<Rows>; TableId::ALL.len()],
     store: Arc<Store>,
 }
