@@ -72,6 +72,25 @@ function latest(history, event, isMeant) {
   return -1;
 }
 
+/**
+ * In a trace, a slow follower's answer may be the last thing that the leader heard without being the
+ * cause of anything. Finds the real cause of an Append or a commit; -1 if the trace does not say.
+ */
+function causeAtLeader(history, event, kind) {
+  const { run, target } = history;
+  const isHeard = (one, kinds) => isReceive(run, one) && kinds.test(kindOf(run, one));
+  if (kind === "Append") {
+    const isEarlierAppend = (one) =>
+      isSend(run, one) && kindOf(run, one) === "Append" && target[one] === target[event];
+    const found = latest(history, event, (one) => isEarlierAppend(one) || isHeard(one, /^(Put|Forward)$/));
+    return found >= 0 && isReceive(run, found) ? found : -1;
+  }
+  if (kind !== "PutCommitted") return -1;
+  const commit = history.servers[run.node[event]]?.commit.at(event);
+  return latest(history, event, (one) =>
+    isHeard(one, /^AppendAnswer$/) && fieldOf(run, one, "MatchIndex") >= commit);
+}
+
 /** The event that `event` had to wait for; -1 if it began something. */
 function before(history, event) {
   const { run } = history;
@@ -80,6 +99,8 @@ function before(history, event) {
   const written = kind === "Durable" || kind === "Applied" ? ofState(history, event, kind) : -1;
   if (written >= 0) return written;
   const isTrace = run.clock === "logical";
+  const cause = isTrace ? causeAtLeader(history, event, kind) : -1;
+  if (cause >= 0) return cause;
   const table = isTrace ? AFTER_IN_TRACES : AFTER;
   const isOfAny = FOLLOWS_ANY.test(kind);
   if (!isOfAny && !Object.hasOwn(table, kind)) return -1;
