@@ -6,8 +6,8 @@
 //! - only one in [`SAMPLE`] requests is counted, and counts for as many, so that it costs little.
 //!   Which ones looks random: each sixteenth would be the same client's, if clients take turns.
 //!
-//! What it lacks: requests through the JSON gateway, compressed ones, and those before the server
-//! was started.
+//! What it lacks: requests through the JSON gateway, compressed ones, `RangeStream`, and those
+//! before the server was started.
 
 mod changes;
 mod ranking;

@@ -141,7 +141,9 @@ async fn silence(mut pings: PingPong) -> Signal {
 fn direct(request: &Request<RecvStream>) -> Option<DirectMethod> {
     let method = DirectMethod::of(request.uri().path())?;
     let headers = request.headers();
-    let is_plain = headers.get(header::CONTENT_TYPE).is_some_and(|it| it == "application/grpc")
+    let is_plain = headers
+        .get(header::CONTENT_TYPE)
+        .is_some_and(|it| it == "application/grpc" || it == "application/grpc+proto")
         && headers.get(&GRPC_ENCODING).is_none_or(|it| it == "identity");
     is_plain.then_some(method)
 }

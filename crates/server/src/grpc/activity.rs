@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvraft_proto::{
-    etcdserverpb::{self as pb, request_op::Request as Op},
+    etcdserverpb::{self as pb, request_op::Request as Op, response_op::Response},
     kvraft::v1::{
         ChangesRequest, ChangesResponse, TopRequest, TopResponse,
         activity_server::Activity as ActivityService,
@@ -12,10 +12,7 @@ use kvraft_proto::{
 };
 use prost::Message as _;
 
-use super::{
-    GrpcRequest, GrpcResult, Service,
-    direct::{DirectRequest, Done},
-};
+use super::{GrpcRequest, GrpcResult, Service, direct::DirectRequest};
 use crate::{
     activity::{Access, Changed},
     auth::{Caller, ClientName},
@@ -26,10 +23,57 @@ const LIMIT_DEFAULT: usize = 10;
 const LIMIT_MAX: usize = 1000;
 
 /// The changes that a request asks for, until it is known which of them were made.
+pub(super) enum Touched {
+    Nothing,
+    Keys(Changed),
+    /// One for each operation, in the order of the answers.
+    Txn {
+        success: Vec<Self>,
+        failure: Vec<Self>,
+    },
+}
+
+/// The changes that a request has made.
 #[derive(Default)]
-pub(super) struct Touched {
-    success: Vec<Changed>,
-    failure: Vec<Changed>,
+pub(super) struct Done {
+    revision: i64,
+    changes: Vec<Changed>,
+}
+
+impl Touched {
+    /// What a put or a deletion did. A deletion that finds no key changes nothing.
+    pub(super) fn done(self, header: Option<&pb::ResponseHeader>, has_changed: bool) -> Done {
+        match self {
+            Self::Keys(change) if has_changed => Done::new(header, vec![change]),
+            _ => Done::default(),
+        }
+    }
+
+    /// What a transaction did.
+    pub(super) fn done_by_txn(self, answer: &pb::TxnResponse) -> Done {
+        let mut changes = Vec::new();
+        self.collect(answer, &mut changes);
+        Done::new(answer.header.as_ref(), changes)
+    }
+
+    fn collect(self, answer: &pb::TxnResponse, changes: &mut Vec<Changed>) {
+        let Self::Txn { success, failure } = self else { return };
+        let branch = if answer.succeeded { success } else { failure };
+        for (touched, answer) in branch.into_iter().zip(&answer.responses) {
+            match (touched, &answer.response) {
+                (_, Some(Response::ResponseDeleteRange(answer))) if answer.deleted == 0 => {}
+                (Self::Keys(change), _) => changes.push(change),
+                (nested, Some(Response::ResponseTxn(answer))) => nested.collect(answer, changes),
+                _ => {}
+            }
+        }
+    }
+}
+
+impl Done {
+    fn new(header: Option<&pb::ResponseHeader>, changes: Vec<Changed>) -> Self {
+        Self { revision: header.map_or(0, |header| header.revision), changes }
+    }
 }
 
 impl DirectRequest {
@@ -40,15 +84,7 @@ impl DirectRequest {
             Self::Put(put) => (Access::Write, &put.key, put.encoded_len()),
             Self::DeleteRange(delete) => (Access::Write, &delete.key, delete.encoded_len()),
             Self::Txn(txn) => {
-                let operations = txn.success.iter().chain(&txn.failure);
-                let keys = operations.filter_map(|operation| match operation.request.as_ref()? {
-                    Op::RequestPut(put) => Some((Access::Write, put.key.as_ref())),
-                    Op::RequestDeleteRange(delete) => Some((Access::Write, delete.key.as_ref())),
-                    Op::RequestRange(range) => Some((Access::Read, range.key.as_ref())),
-                    Op::RequestTxn(_) => None,
-                });
-                let key = keys.min_by_key(|(access, _)| *access == Access::Read);
-                let (access, key) = key.unwrap_or((Access::Read, &[]));
+                let (access, key) = main_key(txn).unwrap_or((Access::Read, &[]));
                 (access, key, txn.encoded_len())
             }
         }
@@ -56,42 +92,53 @@ impl DirectRequest {
 
     pub(super) fn touched(&self) -> Touched {
         match self {
-            Self::Range(_) => Touched::default(),
-            Self::Put(put) => Touched { success: vec![of_put(put)], failure: Vec::new() },
-            Self::DeleteRange(delete) => {
-                Touched { success: vec![of_delete(delete)], failure: Vec::new() }
-            }
-            Self::Txn(txn) => {
-                Touched { success: of_all(&txn.success), failure: of_all(&txn.failure) }
-            }
+            Self::Range(_) => Touched::Nothing,
+            Self::Put(put) => of_put(put),
+            Self::DeleteRange(delete) => of_delete(delete),
+            Self::Txn(txn) => of_txn(txn),
         }
     }
 }
 
+/// The first key that a transaction may write, or else the first that it may read.
+fn main_key(txn: &pb::TxnRequest) -> Option<(Access, &[u8])> {
+    let operations = txn.success.iter().chain(&txn.failure);
+    let keys = operations.filter_map(|operation| match operation.request.as_ref()? {
+        Op::RequestPut(put) => Some((Access::Write, put.key.as_ref())),
+        Op::RequestDeleteRange(delete) => Some((Access::Write, delete.key.as_ref())),
+        Op::RequestRange(range) => Some((Access::Read, range.key.as_ref())),
+        Op::RequestTxn(nested) => main_key(nested),
+    });
+    keys.min_by_key(|(access, _)| *access == Access::Read)
+}
+
 // A slice of the request would keep all of it in memory: keys are copied.
 
-fn of_put(put: &pb::PutRequest) -> Changed {
-    Changed { key: Bytes::copy_from_slice(&put.key), ..Changed::default() }
+fn of_put(put: &pb::PutRequest) -> Touched {
+    Touched::Keys(Changed { key: Bytes::copy_from_slice(&put.key), ..Changed::default() })
 }
 
-fn of_delete(delete: &pb::DeleteRangeRequest) -> Changed {
+fn of_delete(delete: &pb::DeleteRangeRequest) -> Touched {
     let [key, range_end] = [&delete.key, &delete.range_end].map(|it| Bytes::copy_from_slice(it));
-    Changed { key, range_end, is_delete: true, ..Changed::default() }
+    Touched::Keys(Changed { key, range_end, is_delete: true, ..Changed::default() })
 }
 
-fn of_all(operations: &[pb::RequestOp]) -> Vec<Changed> {
-    let changes = operations.iter().filter_map(|operation| match operation.request.as_ref()? {
-        Op::RequestPut(put) => Some(of_put(put)),
-        Op::RequestDeleteRange(delete) => Some(of_delete(delete)),
-        Op::RequestRange(_) | Op::RequestTxn(_) => None,
-    });
-    changes.collect()
+fn of_txn(txn: &pb::TxnRequest) -> Touched {
+    let of_operation = |operation: &pb::RequestOp| match &operation.request {
+        Some(Op::RequestPut(put)) => of_put(put),
+        Some(Op::RequestDeleteRange(delete)) => of_delete(delete),
+        Some(Op::RequestTxn(nested)) => of_txn(nested),
+        Some(Op::RequestRange(_)) | None => Touched::Nothing,
+    };
+    let [success, failure] =
+        [&txn.success, &txn.failure].map(|branch| branch.iter().map(of_operation).collect());
+    Touched::Txn { success, failure }
 }
 
 impl Service {
     /// Remembers what was changed, and by whom.
-    pub(super) fn note(&self, touched: Touched, done: Done, client: &ClientName, caller: &Caller) {
-        let changes = if done.succeeded { touched.success } else { touched.failure };
+    pub(super) fn note(&self, done: Done, client: &ClientName, caller: &Caller) {
+        let Done { revision, changes } = done;
         if changes.is_empty() {
             return;
         }
@@ -101,7 +148,7 @@ impl Service {
         let time_ms = self.0.driver.wall_ms();
         let client = client.address();
         self.0.edge.metrics.activity.changed(changes.into_iter().map(|change| Changed {
-            revision: done.revision,
+            revision,
             time_ms,
             client: Arc::clone(client),
             user: user.clone(),

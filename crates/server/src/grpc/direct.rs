@@ -10,7 +10,7 @@ use kvraft_replica::Failure;
 use prost::Message;
 use tonic::{Code, Extensions, Status, codegen::http::HeaderMap, metadata::MetadataMap};
 
-use super::{Front, Service, errors, front::in_time, txn_size};
+use super::{Front, Service, activity::Done, errors, front::in_time, txn_size};
 use crate::{blocking::convert, metrics::Call, request_memory::RequestMemory};
 
 /// A method that is answered like this.
@@ -28,14 +28,6 @@ pub(crate) enum DirectRequest {
     Put(pb::PutRequest),
     DeleteRange(pb::DeleteRangeRequest),
     Txn(pb::TxnRequest),
-}
-
-/// What became of a request that was done.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Done {
-    pub(super) revision: i64,
-    /// Which part of a transaction was done.
-    pub(super) succeeded: bool,
 }
 
 /// Metadata, and the message as it is sent: its prefix, then its bytes.
@@ -126,7 +118,6 @@ impl Front {
                 let caller = self.caller(&headers);
                 let activity = &self.edge().metrics.activity;
                 activity.count(self.client().address(), || request.describe());
-                let touched = request.touched();
                 // Pinned here: each function that it is given to would have room for it twice.
                 let answering = pin!(async {
                     self.service().ready(request.size_bytes()).await?;
@@ -134,7 +125,7 @@ impl Front {
                 });
                 let answering = in_time(time_max, caller.clone().run(answering));
                 answering.await.unwrap_or_else(Err).and_then(|((metadata, message), done)| {
-                    self.service().note(touched, done, self.client(), &caller);
+                    self.service().note(done, self.client(), &caller);
                     let message = self.unread().keep(message);
                     Ok((metadata, message.ok_or_else(errors::too_many_unread)?))
                 })
@@ -154,32 +145,28 @@ impl Service {
         request: DirectRequest,
     ) -> Result<((HeaderMap, Bytes), Done), Status> {
         let metadata = MetadataMap::from_headers(headers);
+        let touched = request.touched();
         match request {
             DirectRequest::Range(range) => {
                 let request = tonic::Request::from_parts(metadata, extensions, range);
-                encode(self.range(request).await?, |_| Done { revision: 0, succeeded: true })
+                encode(self.range(request).await?, |_| Done::default())
             }
             DirectRequest::Put(put) => {
                 let request = tonic::Request::from_parts(metadata, extensions, put);
-                encode(self.put(request).await?, |it| done(it.header.as_ref(), true))
+                encode(self.put(request).await?, |it| touched.done(it.header.as_ref(), true))
             }
             DirectRequest::DeleteRange(delete) => {
                 let request = tonic::Request::from_parts(metadata, extensions, delete);
-                // Without keys there was nothing to change.
                 encode(self.delete_range(request).await?, |it| {
-                    done(it.header.as_ref(), 0 < it.deleted)
+                    touched.done(it.header.as_ref(), 0 < it.deleted)
                 })
             }
             DirectRequest::Txn(txn) => {
                 let request = tonic::Request::from_parts(metadata, extensions, txn);
-                encode(self.txn(request).await?, |it| done(it.header.as_ref(), it.succeeded))
+                encode(self.txn(request).await?, |it| touched.done_by_txn(it))
             }
         }
     }
-}
-
-fn done(header: Option<&pb::ResponseHeader>, succeeded: bool) -> Done {
-    Done { revision: header.map_or(0, |header| header.revision), succeeded }
 }
 
 fn encode<T: Message>(
@@ -223,7 +210,7 @@ mod tests {
     fn a_large_answer_delays_no_other_task() {
         let answer = large_answer();
         others_go_on_during(move || {
-            let done = |_: &_| Done { revision: 0, succeeded: true };
+            let done = |_: &_| Done::default();
             encode(tonic::Response::new(answer.clone()), done).unwrap();
         });
     }
