@@ -15,6 +15,7 @@
 mod core;
 mod disk_lanes;
 mod inbox;
+mod quota_warning;
 mod read_ahead;
 
 use std::{

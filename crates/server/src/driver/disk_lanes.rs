@@ -11,7 +11,7 @@ use kvraft_replica::{
 };
 use tokio::sync::oneshot;
 
-use super::{Clock, CoreIn, inbox::CoreInbox};
+use super::{Clock, CoreIn, inbox::CoreInbox, quota_warning::QuotaWarning};
 use crate::edge::ServerEdge;
 
 pub(super) enum JournalMsg {
@@ -87,6 +87,7 @@ pub(super) fn run_table(
     clock: Clock,
 ) {
     let (mut inbox, mut outputs, mut waiting) = (Vec::new(), Vec::new(), Vec::new());
+    let mut quota_warning = QuotaWarning::new(edge.metrics.quota);
     loop {
         // While the lane has work left it waits for nobody, and takes at most one new message before it
         // goes on.
@@ -119,7 +120,9 @@ pub(super) fn run_table(
                 .filter_map(of_table),
         );
         route_outputs(&mut outputs, core, edge);
-        edge.board.set_space(lane.space());
+        let space = lane.space();
+        edge.board.set_space(space);
+        quota_warning.observe(space.in_use_bytes);
         waiting = still_waiting(waiting, &lane);
         // One checkpoint may hold only a part of what is not checkpointed yet.
         let may_need = is_asked || before < lane.checkpointed();

@@ -1,0 +1,53 @@
+//! Warns in the log before the quota refuses puts.
+
+/// The warning comes when so many percent of the quota are in use.
+const HIGH_PERCENT: u64 = 80;
+/// It is taken back below this share, so that a size near the threshold does not fill the log.
+const LOW_PERCENT: u64 = 70;
+
+pub(super) struct QuotaWarning {
+    /// In bytes; 0 if there is none.
+    quota: u64,
+    is_raised: bool,
+}
+
+impl QuotaWarning {
+    pub(super) fn new(quota: u64) -> Self {
+        Self { quota, is_raised: false }
+    }
+
+    /// Logs when the table comes near the quota, and when it has shrunk again.
+    pub(super) fn observe(&mut self, in_use_bytes: u64) {
+        let quota = self.quota;
+        let Some(percent) = in_use_bytes.saturating_mul(100).checked_div(quota) else { return };
+        if !self.is_raised && HIGH_PERCENT <= percent {
+            self.is_raised = true;
+            tracing::warn!(
+                in_use_bytes,
+                quota,
+                "{percent} % of the quota is in use, and puts are refused beyond 100 %: delete \
+                 keys and compact, or raise limits.quota (etcd's --quota-backend-bytes)"
+            );
+        } else if self.is_raised && percent < LOW_PERCENT {
+            self.is_raised = false;
+            tracing::info!(in_use_bytes, quota, "only {percent} % of the quota is in use now");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_warning_lasts_until_there_is_clearly_room() {
+        let (mut limited, mut unlimited) = (QuotaWarning::new(1000), QuotaWarning::new(0));
+        for (in_use_bytes, expected) in
+            [(799, false), (800, true), (u64::MAX, true), (700, true), (699, false), (799, false)]
+        {
+            limited.observe(in_use_bytes);
+            unlimited.observe(in_use_bytes);
+            assert_eq!((limited.is_raised, unlimited.is_raised), (expected, false));
+        }
+    }
+}
