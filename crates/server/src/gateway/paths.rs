@@ -101,4 +101,19 @@ mod tests {
         }
         assert!(find("/v3beta/kv/put").is_some() && find("/v3/kv/put/").is_none());
     }
+
+    /// A new method must not be served before somebody has decided who may call it.
+    #[test]
+    fn every_method_is_in_the_table_of_permissions() {
+        let rows = include_str!("../../tests/permissions.txt").lines();
+        let grpc_path = |path| PATHS.iter().find(|it| it.0 == path).map_or(path, |it| it.1);
+        let listed: Vec<_> =
+            rows.filter_map(|row| Some(grpc_path(row.split_once(" | ")?.0))).collect();
+        for service in POOL.services() {
+            for method in service.methods() {
+                let path = format!("/{}/{}", service.full_name(), method.name());
+                assert!(listed.contains(&path.as_str()), "permissions.txt lacks {path}");
+            }
+        }
+    }
 }

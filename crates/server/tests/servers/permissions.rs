@@ -8,11 +8,13 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures::{StreamExt as _, stream};
+use kvraft_proto::DESCRIPTORS;
 use kvraft_proto::etcdserverpb::{
     PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse, kv_client::KvClient,
     watch_client::WatchClient, watch_request::RequestUnion,
 };
 use kvraft_server::{AuthToken, JwtSettings, Server, ServerConfig};
+use prost_reflect::{DescriptorPool, DynamicMessage};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::{
@@ -20,7 +22,8 @@ use tokio::{
     net::TcpStream,
     sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
 };
-use tonic::{Code, Request, Streaming};
+use tonic::{Code, Request, Streaming, client::Grpc, transport::Endpoint};
+use tonic_prost::ProstCodec;
 
 use super::{TEST_TIME_MAX, cluster_configs, run};
 
@@ -66,6 +69,25 @@ async fn call(server: &Server, path: &str, body: &Value, token: &str) -> Value {
         answer.read_to_string(&mut text).await.unwrap();
     }
     serde_json::from_str(&text).unwrap()
+}
+
+/// Calls a method over gRPC. The answer is empty, or an error as the gateway would write it.
+async fn call_grpc(server: &Server, path: &'static str, body: &Value, token: &str) -> Value {
+    let (service, name) = path[1..].split_once('/').unwrap();
+    let service = DescriptorPool::decode(DESCRIPTORS).unwrap().get_service_by_name(service);
+    let method = service.unwrap().methods().find(|method| method.name() == name).unwrap();
+    let message = DynamicMessage::deserialize(method.input(), body).unwrap();
+    let request = if token.is_empty() { Request::new(message) } else { with_token(message, token) };
+    let endpoint = Endpoint::from_shared(format!("http://{}", server.local_addr())).unwrap();
+    let mut client = Grpc::new(endpoint.connect().await.unwrap());
+    client.ready().await.unwrap();
+    let (path, codec) = (path.parse().unwrap(), ProstCodec::<_, ()>::default());
+    let answer =
+        async { client.server_streaming(request, path, codec).await?.into_inner().message().await };
+    match answer.await {
+        Ok(_) => json!({}),
+        Err(status) => json!({ "code": status.code() as i32, "message": status.message() }),
+    }
 }
 
 /// Does something for which the caller must have the right.
@@ -165,7 +187,10 @@ async fn judge_every_call() {
         let (path, body) = (columns.next().unwrap(), columns.next().unwrap());
         let body = encoded(serde_json::from_str(body).unwrap());
         for (place, expected) in columns.enumerate().filter(|(_, expected)| *expected != "-") {
-            let found = said(&call(server, path, &body, &tokens[place]).await);
+            let found = said(&match path.starts_with('/') {
+                true => call_grpc(server, path, &body, &tokens[place]).await,
+                false => call(server, path, &body, &tokens[place]).await,
+            });
             let is_refused = ["name", "token", "denied"].contains(&found.as_str());
             if found != expected && (expected != "any" || is_refused) {
                 wrong.push(format!("column {place}, {found}: {line}"));
