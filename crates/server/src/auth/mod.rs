@@ -162,6 +162,10 @@ impl Passwords {
 
 #[cfg(test)]
 mod tests {
+    use std::{sync::mpsc::RecvTimeoutError, time::Duration};
+
+    use tokio::task::unconstrained;
+
     use super::*;
 
     /// As in etcd, a password may have 72 bytes, and all of them count.
@@ -173,5 +177,29 @@ mod tests {
         assert!(passwords.matches(longest.clone(), hash.clone()).await.unwrap());
         assert!(!passwords.matches("p".repeat(71), hash).await.unwrap());
         assert!(matches!(passwords.hash(longest + "p").await, Err(NoHash::TooLong)));
+    }
+
+    /// The runtime has one thread here: a hash that ran on it would keep the test from releasing it.
+    #[tokio::test]
+    async fn a_storm_of_logins_blocks_no_other_task_and_is_bounded() {
+        let passwords = Passwords::new(4);
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        let released = Arc::new(std::sync::Mutex::new(released));
+        let login = || {
+            let released = Arc::clone(&released);
+            passwords.run(move || released.lock().unwrap().recv_timeout(Duration::from_secs(60)))
+        };
+        // Unconstrained, or the runtime would stop polling them before each has its place.
+        let mut storm: Vec<_> =
+            (0..WAITING_COUNT_MAX).map(|_| Box::pin(unconstrained(login()))).collect();
+        for login in &mut storm {
+            assert!(futures::poll!(login).is_pending());
+        }
+        assert!(matches!(login().await, Err(NoHash::Busy)));
+        drop(release);
+        for ended in futures::future::join_all(storm).await {
+            assert_eq!(ended.unwrap(), Err(RecvTimeoutError::Disconnected));
+        }
+        assert!(login().await.is_ok(), "logins work again after the storm");
     }
 }

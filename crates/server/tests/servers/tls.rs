@@ -11,7 +11,7 @@ use std::{
 use kvraft_base::MemberId;
 use kvraft_client::{Client, Error, proto::etcdserverpb::AlarmRequest};
 use kvraft_server::{Server, ServerConfig, TlsSettings, check_tls, probe_peer};
-use kvraft_tls::{Acceptor, Connector, TlsVersion};
+use kvraft_tls::{Acceptor, Connector, HANDSHAKE_MAX, TlsVersion};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType,
     IsCa, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber, date_time_ymd,
@@ -281,6 +281,40 @@ async fn renew() {
     // The file of the old CA holds the new one by now, and so the client believes the server.
     let error = refusal(&url, &earlier).await;
     assert!(error.contains("UnknownCA"), "{error}");
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_certificate_is_revoked_while_the_server_runs() {
+    tokio::time::timeout(TEST_TIME_MAX, revoke()).await.unwrap();
+}
+
+async fn revoke() {
+    let directory = tempfile::tempdir().unwrap();
+    let ours = Authority::new(directory.path(), "ours");
+    let files = TlsSettings { crl_file: ours.revoke(7), ..ours.issue("server", 1, YEAR_FAR) };
+    let (server, address) = start_alone(&directory, files).await;
+    let (url, client) = (format!("https://{address}"), ours.issue("me", 2, YEAR_FAR));
+    put(&url, &client).await;
+    ours.revoke(2);
+    while try_to_put(&url, &client, REFUSAL_TIME).await.is_ok() {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    let error = refusal(&url, &client).await;
+    assert!(error.contains("CertificateRevoked"), "{error}");
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_handshake_that_stalls_is_ended() {
+    let directory = tempfile::tempdir().unwrap();
+    let files = Authority::new(directory.path(), "ours").issue("server", 1, YEAR_FAR);
+    let (server, address) = start_alone(&directory, files).await;
+    let mut stream = TcpStream::connect(address).await.unwrap();
+    // The head of a handshake record, whose 100 bytes never come.
+    stream.write_all(&[22, 3, 1, 0, 100]).await.unwrap();
+    let ended = tokio::time::timeout(3 * HANDSHAKE_MAX, stream.read_to_end(&mut Vec::new())).await;
+    assert!(ended.is_ok(), "the connection is still open");
     server.stop().await;
 }
 
