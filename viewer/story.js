@@ -82,13 +82,16 @@ function causeAtLeader(history, event, kind) {
   if (kind === "Append") {
     const isEarlierAppend = (one) =>
       isSend(run, one) && kindOf(run, one) === "Append" && target[one] === target[event];
-    const found = latest(history, event, (one) => isEarlierAppend(one) || isHeard(one, /^(Put|Forward)$/));
-    return found >= 0 && isReceive(run, found) ? found : -1;
+    // What a server heard before it was elected is not why it sends now.
+    const found = latest(history, event, (one) => isEarlierAppend(one) || isHeard(one, /^(Put|Forward|VoteAnswer)$/));
+    return found >= 0 && isHeard(found, /^(Put|Forward)$/) ? found : -1;
   }
-  if (kind !== "PutCommitted") return -1;
-  const commit = history.servers[run.node[event]]?.commit.at(event);
-  return latest(history, event, (one) =>
-    isHeard(one, /^AppendAnswer$/) && fieldOf(run, one, "MatchIndex") >= commit);
+  const commit = history.servers[run.node[event]]?.commit;
+  if (kind !== "PutCommitted" || !commit) return -1;
+  // An answer that came after the commit index rose did not raise it.
+  const rose = commit.events.findLast((one) => one <= event) ?? event;
+  return latest(history, rose, (one) =>
+    isHeard(one, /^AppendAnswer$/) && fieldOf(run, one, "MatchIndex") >= commit.at(event));
 }
 
 /** The event that `event` had to wait for; -1 if it began something. */
