@@ -1,6 +1,7 @@
 //! What is measured by hand: against etcd and against servers that do nothing, after the death of a
 //! leader, and while a follower catches up. All on one machine, which the load generator shares.
 
+mod compaction;
 mod compare;
 mod growth;
 mod setup;
@@ -19,6 +20,7 @@ use crate::load::{Load, Writer, longest_pause};
 use crate::processes::Guard;
 use crate::run::{build_kvraft, need, output, signal, target_folder, wait_for};
 
+pub(crate) use compaction::{CompactionOptions, bench_compaction};
 pub(crate) use compare::{BenchOptions, bench_etcd};
 pub(crate) use growth::{GrowthOptions, bench_growth};
 pub(crate) use watchers::{WatchersOptions, bench_watchers};

@@ -202,6 +202,14 @@ impl Cluster {
         Ok(())
     }
 
+    /// Stops a founder, and starts it with another program, which the cluster uses from now on.
+    pub(crate) fn restart_as(&mut self, at: usize, binary: &Path) -> Result<()> {
+        self.end_with(at, "TERM")?;
+        binary.clone_into(&mut self.binary);
+        self.start_founder(at)?;
+        self.caught_up(at).map_err(|error| self.explain(error))
+    }
+
     /// Kills a server.
     pub(crate) fn kill(&mut self, at: usize) {
         self.servers[at].running = None;

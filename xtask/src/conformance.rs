@@ -15,6 +15,7 @@ mod go;
 mod judges;
 mod members;
 mod patroni;
+mod upgrade;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -51,10 +52,13 @@ pub(crate) struct ConformanceOptions {
     /// This kvraft instead of a released build
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
+    /// The kvraft to upgrade from [default: a build of the oldest supported commit]
+    #[arg(long, value_name = "FILE")]
+    older: Option<PathBuf>,
     /// Other etcdctl programs to use, too
     #[arg(long, value_name = "PROGRAM")]
     etcdctl: Vec<PathBuf>,
-    /// Without etcd's own programs and tests, Kubernetes, Patroni, and clients for Node and Java
+    /// Without the upgrade, etcd's programs and tests, Kubernetes, Patroni, and clients for Node and Java
     #[arg(long)]
     quick: bool,
     /// Run the tests that were written for etcd with etcd 3.7, too
@@ -91,6 +95,7 @@ pub(crate) fn conformance(root: &Path, options: &ConformanceOptions) -> Result<(
     steps.push(judges::client(&go, &servers));
     steps.push(clients::python(root, &servers, options.quick));
     if !options.quick {
+        steps.push(upgrade::step(root, &binary, options.older.as_deref()));
         steps.push(backups::there_and_back(&go, &binary));
         steps.push(following::replaced(&go, &binary));
         let build = || go.tool("etcdctl", "go.etcd.io/etcd/etcdctl/v3");

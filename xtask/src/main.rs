@@ -22,7 +22,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 use clap::Parser;
 
-use bench::{BenchOptions, GrowthOptions, RejoinOptions, WatchersOptions};
+use bench::{BenchOptions, CompactionOptions, GrowthOptions, RejoinOptions, WatchersOptions};
 use bugs::BugOptions;
 use conformance::ConformanceOptions;
 
@@ -75,6 +75,8 @@ enum Job {
     BenchWatchers(WatchersOptions),
     /// Speed, memory, idle CPU and the time of a start, by the number of keys, beside etcd
     BenchGrowth(GrowthOptions),
+    /// What a compaction does to the latency of puts
+    BenchCompaction(CompactionOptions),
     /// How long writes pause when leaders are killed, or stopped without closing connections
     FailOver {
         /// How many leaders
@@ -105,6 +107,7 @@ fn main() -> Result<()> {
         Job::BenchEtcd(options) => bench::bench_etcd(&root, &options),
         Job::BenchWatchers(options) => bench::bench_watchers(&root, &options),
         Job::BenchGrowth(options) => bench::bench_growth(&root, &options),
+        Job::BenchCompaction(options) => bench::bench_compaction(&root, &options),
         Job::FailOver { count } => bench::fail_over(&root, usize::from(count)),
         Job::Rejoin(options) => bench::rejoin(&root, &options),
     }

@@ -1,0 +1,79 @@
+//! What a compaction does to the latency of puts.
+
+use std::path::Path;
+use std::time::Instant;
+
+use anyhow::{Context, Result, ensure};
+
+use super::setup::{Setup, SetupOptions};
+use super::{Reading, load_generator};
+use crate::cluster::{Cluster, etcdctl};
+use crate::processes::Guard;
+use crate::run::output;
+
+/// Enough that the rate is kept while answers are late.
+const CLIENT_COUNT: u32 = 256;
+
+/// How much the 99th percentile may grow.
+const FACTOR_MAX: f64 = 1.5;
+
+/// What to measure.
+#[derive(clap::Args)]
+pub(crate) struct CompactionOptions {
+    /// How long puts at full speed make the history that is compacted
+    #[arg(long, default_value_t = 10)]
+    seconds: u64,
+    /// Puts per second that are offered before and meanwhile
+    #[arg(long, default_value_t = 2_000)]
+    rate: u64,
+    /// Compactions; the median counts
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
+    rounds: u32,
+    #[command(flatten)]
+    setup: SetupOptions,
+}
+
+/// Measures puts before and during compactions, and prints a markdown table.
+///
+/// # Errors
+/// When a server or the load generator fails, or the 99th percentile grows too much.
+pub(crate) fn bench_compaction(root: &Path, options: &CompactionOptions) -> Result<()> {
+    let setup = Setup::build(root, &options.setup)?;
+    let servers = setup.start_kvraft()?;
+    println!("| up to revision | took | p99 ms before | during |\n|--:|--:|--:|--:|");
+    let factors = (0..options.rounds).map(|_| round(&setup.kvraft, &servers.cluster, options));
+    let mut factors = factors.collect::<Result<Vec<_>>>()?;
+    factors.sort_by(f64::total_cmp);
+    let factor = factors[factors.len() / 2];
+    println!("\nDuring a compaction, p99 is {factor:.2} times that before.");
+    ensure!(factor <= FACTOR_MAX, "that is more than {FACTOR_MAX} times");
+    Ok(())
+}
+
+/// Makes history and compacts it. Gives the factor by which the 99th percentile grew.
+fn round(kvraft: &Path, cluster: &Cluster, options: &CompactionOptions) -> Result<f64> {
+    let endpoints = cluster.endpoints();
+    let load = |rate, seconds: u64| {
+        let mut command = load_generator(kvraft, "put", &endpoints, CLIENT_COUNT, rate);
+        command.args(["--duration", &format!("{seconds}s")]);
+        command
+    };
+    output(&mut load(None, options.seconds))?;
+    // The table is still taking in the history, which would flatter the comparison.
+    output(&mut load(Some(options.rate), 3))?;
+    let before = Reading::parse(&output(&mut load(Some(options.rate), 5))?)?;
+    let revision = cluster.ask(&["get", "any"])?["header"]["revision"].as_u64();
+    let revision = revision.context("an answer without a revision")?.to_string();
+    let running = Guard::spawn(&mut load(Some(options.rate), 3_600))?;
+    let start = Instant::now();
+    output(etcdctl(&endpoints).args([
+        "--command-timeout=10m",
+        "compact",
+        "--physical",
+        &revision,
+    ]))?;
+    let took = start.elapsed();
+    let during = Reading::parse(&running.interrupt()?)?;
+    println!("| {revision} | {took:.1?} | {:.2} | {:.2} |", before.p99_ms, during.p99_ms);
+    Ok(during.p99_ms / before.p99_ms)
+}
