@@ -11,7 +11,7 @@ use std::{
 use kvraft_base::MemberId;
 use kvraft_client::{Client, Error, proto::etcdserverpb::AlarmRequest};
 use kvraft_server::{Server, ServerConfig, TlsSettings, check_tls, probe_peer};
-use kvraft_tls::{Acceptor, Connector, HANDSHAKE_MAX, TlsVersion};
+use kvraft_tls::{Acceptor, Connector, HANDSHAKE_MAX, LOOK_INTERVAL, TlsVersion};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType,
     IsCa, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber, date_time_ymd,
@@ -297,11 +297,11 @@ async fn revoke() {
     let (url, client) = (format!("https://{address}"), ours.issue("me", 2, YEAR_FAR));
     put(&url, &client).await;
     ours.revoke(2);
-    while try_to_put(&url, &client, REFUSAL_TIME).await.is_ok() {
-        tokio::time::sleep(Duration::from_millis(100)).await;
+    // Until the server has read the list, a put succeeds, or times out on a busy machine.
+    let is_revoked = |error: Error| error.to_string().contains("CertificateRevoked");
+    while !try_to_put(&url, &client, REFUSAL_TIME).await.is_err_and(is_revoked) {
+        tokio::time::sleep(LOOK_INTERVAL).await;
     }
-    let error = refusal(&url, &client).await;
-    assert!(error.contains("CertificateRevoked"), "{error}");
     server.stop().await;
 }
 
