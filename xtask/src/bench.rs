@@ -1,5 +1,6 @@
 //! What is measured by hand: against etcd and against servers that do nothing, after the death of a
-//! leader, and while a follower catches up. All on one machine, which the load generator shares.
+//! leader, during a compaction, and while a follower catches up. All on one machine, which the load
+//! generator shares.
 
 mod compaction;
 mod compare;

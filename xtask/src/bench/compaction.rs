@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 
-use super::setup::{Setup, SetupOptions};
+use super::setup::{Setup, SetupOptions, medians};
 use super::{Reading, load_generator};
 use crate::cluster::{Cluster, etcdctl};
 use crate::processes::Guard;
@@ -41,10 +41,8 @@ pub(crate) fn bench_compaction(root: &Path, options: &CompactionOptions) -> Resu
     let setup = Setup::build(root, &options.setup)?;
     let servers = setup.start_kvraft()?;
     println!("| up to revision | took | p99 ms before | during |\n|--:|--:|--:|--:|");
-    let factors = (0..options.rounds).map(|_| round(&setup.kvraft, &servers.cluster, options));
-    let mut factors = factors.collect::<Result<Vec<_>>>()?;
-    factors.sort_by(f64::total_cmp);
-    let factor = factors[factors.len() / 2];
+    let measure = |cluster: &&Cluster| Ok([round(&setup.kvraft, cluster, options)?]);
+    let [factor] = medians(&[&servers.cluster], options.rounds, measure)?[0];
     println!("\nDuring a compaction, p99 is {factor:.2} times that before.");
     ensure!(factor <= FACTOR_MAX, "that is more than {FACTOR_MAX} times");
     Ok(())
@@ -59,7 +57,7 @@ fn round(kvraft: &Path, cluster: &Cluster, options: &CompactionOptions) -> Resul
         command
     };
     output(&mut load(None, options.seconds))?;
-    // The table is still taking in the history, which would flatter the comparison.
+    // Let the checkpoints catch up first, or they would raise the baseline.
     output(&mut load(Some(options.rate), 3))?;
     let before = Reading::parse(&output(&mut load(Some(options.rate), 5))?)?;
     let revision = cluster.ask(&["get", "any"])?["header"]["revision"].as_u64();
