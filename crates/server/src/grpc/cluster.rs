@@ -36,6 +36,7 @@ impl Cluster for Service {
     ) -> GrpcResult<pb::MemberListResponse> {
         if request.into_inner().linearizable {
             self.barrier().await?;
+            self.wait_for_committed_members().await?;
         }
         let (header, members) = (self.cluster_header(), self.members());
         Ok(tonic::Response::new(pb::MemberListResponse { header, members }))
@@ -135,6 +136,18 @@ impl Service {
     fn members(&self) -> Vec<pb::Member> {
         let membership = self.board().members().borrow().committed().clone();
         self.view(&membership.members).list()
+    }
+
+    /// A server that catches up can get several configurations at once, and Raft reports only the
+    /// newest. Until that one is committed, the board's committed one may be out of date.
+    async fn wait_for_committed_members(&self) -> Result<(), Status> {
+        let mut known = self.board().members();
+        let newest = known.borrow().in_force().index;
+        let current =
+            known.wait_for(|it| it.in_force().committed || newest <= it.committed().index);
+        let waited = tokio::time::timeout(self.0.request_timeout, current).await;
+        let waited = waited.map_err(|_| errors::timed_out(Certainty::Failed))?;
+        waited.map(drop).map_err(|_| errors::stopped(Certainty::Failed))
     }
 
     /// Has the leader make the change that `plan` finds right for the configuration in force.
