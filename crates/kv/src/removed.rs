@@ -62,6 +62,12 @@ impl Removing {
         self.compactions.is_empty()
     }
 
+    /// How many compactions have records left in the table.
+    #[must_use]
+    pub fn compaction_count(&self) -> usize {
+        self.compactions.len()
+    }
+
     /// Whether the table still has something that entries up to here have removed.
     #[must_use]
     pub fn has_any(&self, upto: Index) -> bool {

@@ -28,11 +28,6 @@ use crate::{
 /// millisecond at 1 Gb/s.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 128 * 1024;
 
-/// So much as in this many chunks is copied at once when the table is written anew, or removed after
-/// a compaction: 4 MiB. A commit of that size delays the journal's sync on the same disk by some
-/// milliseconds.
-const SLICE_CHUNKS: usize = 32;
-
 /// Settles the machine's state in the table, removes what was compacted, moves whole tables between
 /// servers, and gives back the room of what was removed.
 ///
@@ -59,6 +54,8 @@ pub struct TableLane {
     rewriting: Rewriting,
     /// The lane has told itself to go on, and will hear of it in a later turn.
     will_go_on: bool,
+    /// Upkeep is done in small slices.
+    is_gentle: bool,
     failed: bool,
     /// What the node was told last of the table's size.
     told_over_quota: bool,
@@ -112,6 +109,7 @@ impl TableLane {
             lacks_room: None,
             rewriting: Rewriting::default(),
             will_go_on: false,
+            is_gentle: false,
             failed: false,
         }
     }

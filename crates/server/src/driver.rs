@@ -17,6 +17,7 @@ mod disk_lanes;
 mod inbox;
 mod quota_warning;
 mod read_ahead;
+mod upkeep_pace;
 
 use std::{
     collections::{HashMap, VecDeque},

@@ -364,6 +364,36 @@ fn a_table_is_written_anew_while_it_is_sent() {
     assert_eq!(opened.applied(), position(11));
 }
 
+/// Gentle slices take more turns to the same end.
+#[test]
+fn gentle_upkeep_removes_the_same_in_more_slices() {
+    let remove = |is_gentle| {
+        let mut lane = lane(A);
+        export(&mut lane, A, 8);
+        lane.set_gentle(is_gentle);
+        let said = run(&mut lane, removal(10));
+        assert!(lane.is_compacted(Index(10)));
+        let commits = said.iter().filter(|output| matches!(output, LaneOutput::Machine(_)));
+        (commits.count(), lane.space().in_use_bytes)
+    };
+    let ((full_count, full_left), (gentle_count, gentle_left)) = (remove(false), remove(true));
+    assert_eq!(gentle_left, full_left);
+    assert!(full_count + 4 <= gentle_count, "{full_count} and {gentle_count} commits");
+}
+
+#[test]
+fn upkeep_is_urgent_when_compactions_queue_up_or_defrag_waits() {
+    let mut behind = lane(A);
+    for (index, is_urgent) in [(10, false), (11, true)] {
+        behind.step(Now::default(), &mut removal(index), &mut Vec::new());
+        assert_eq!(behind.is_upkeep_urgent(), is_urgent);
+    }
+    run(&mut behind, vec![TableIn::GoOn]);
+    assert!(!behind.is_upkeep_urgent());
+    step(&mut behind, TableIn::Defragment);
+    assert!(behind.is_upkeep_urgent());
+}
+
 /// What was removed makes room within the table's file, and the node hears of it.
 #[test]
 fn room_within_the_table_is_told() {

@@ -5,13 +5,29 @@
 use kvraft_base::{Instant, TableId};
 use kvraft_store::ReservedDisk;
 
-use super::{SLICE_CHUNKS, TableLane};
+use super::TableLane;
 use crate::{
     fatal::Fatal,
     lane_output::{LaneOutput, MachineIn, Now},
 };
 
+/// A full slice has the size of so many snapshot chunks: 4 MiB. A commit of that size delays the
+/// journal's sync on the same disk by some milliseconds.
+const SLICE_CHUNKS: usize = 32;
+
 impl TableLane {
+    /// Whether the upkeep should not be slowed: somebody waits for `defrag`, or a compaction has
+    /// arrived before the last one was removed.
+    #[must_use]
+    pub fn is_upkeep_urgent(&self) -> bool {
+        self.rewriting.outcome().is_none() || 1 < self.removing.compaction_count()
+    }
+
+    /// Makes the next slices as small as one snapshot chunk, or full again.
+    pub fn set_gentle(&mut self, is_gentle: bool) {
+        self.is_gentle = is_gentle;
+    }
+
     /// Whether something can be done that nobody waits for.
     pub(super) fn has_work(&self, now: Instant) -> bool {
         self.removing.has_any(self.checkpointed()) || self.can_rewrite(now)
@@ -27,7 +43,7 @@ impl TableLane {
     /// Does a slice of what can be done.
     pub(super) fn go_on(&mut self, now: Now, out: &mut Vec<LaneOutput>) -> Result<(), Fatal> {
         self.will_go_on = false;
-        let size_bytes = SLICE_CHUNKS * self.chunk_size_bytes;
+        let size_bytes = self.chunk_size_bytes * if self.is_gentle { 1 } else { SLICE_CHUNKS };
         if self.removing.has_any(self.checkpointed()) {
             self.remove(now, size_bytes, out)
         } else if self.can_rewrite(now.instant) {

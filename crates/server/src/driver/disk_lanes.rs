@@ -1,7 +1,7 @@
 //! The threads of journal and table, which wait for the disk.
 
 use std::{
-    sync::mpsc::{Receiver, TryRecvError},
+    sync::mpsc::{Receiver, RecvTimeoutError},
     time::Instant as StdInstant,
 };
 
@@ -11,7 +11,9 @@ use kvraft_replica::{
 };
 use tokio::sync::oneshot;
 
-use super::{Clock, CoreIn, inbox::CoreInbox, quota_warning::QuotaWarning};
+use super::{
+    Clock, CoreIn, inbox::CoreInbox, quota_warning::QuotaWarning, upkeep_pace::UpkeepPace,
+};
 use crate::edge::ServerEdge;
 
 pub(super) enum JournalMsg {
@@ -88,12 +90,14 @@ pub(super) fn run_table(
 ) {
     let (mut inbox, mut outputs, mut waiting) = (Vec::new(), Vec::new(), Vec::new());
     let mut quota_warning = QuotaWarning::new(edge.metrics.quota);
+    let mut pace = UpkeepPace::default();
+    // When the next slice of upkeep is due, if there is one.
+    let mut slice_due: Option<StdInstant> = None;
     loop {
-        // While the lane has work left it waits for nobody, and takes at most one new message before it
-        // goes on.
-        let message = match inbox.is_empty() {
-            true => inputs.recv().map_err(|_| TryRecvError::Disconnected),
-            false => inputs.try_recv(),
+        // At most one message comes between two slices that are due, so a flood cannot starve them.
+        let message = match slice_due {
+            None => inputs.recv().map_err(RecvTimeoutError::from),
+            Some(due) => inputs.recv_timeout(due.saturating_duration_since(StdInstant::now())),
         };
         let is_asked = matches!(message, Ok(TableMsg::Request(..)));
         match message {
@@ -106,19 +110,19 @@ pub(super) fn run_table(
             }
             // A client that has gone away wants none.
             Ok(TableMsg::Backup(waiter)) => drop(waiter.send(lane.begin_backup())),
-            Err(TryRecvError::Empty) => {}
-            Ok(TableMsg::Stop) | Err(TryRecvError::Disconnected) => return,
+            Err(RecvTimeoutError::Timeout) => {}
+            Ok(TableMsg::Stop) | Err(RecvTimeoutError::Disconnected) => return,
         }
         let (began, before) = (StdInstant::now(), lane.checkpointed());
+        inbox.extend(slice_due.take_if(|due| *due <= began).map(|_| TableIn::GoOn));
         lane.step(clock.now(), &mut inbox, &mut outputs);
         if before < lane.checkpointed() {
             edge.metrics.on_checkpoint(began.elapsed());
         }
-        inbox.extend(
-            outputs
-                .extract_if(.., |output| matches!(output, LaneOutput::Table(_)))
-                .filter_map(of_table),
-        );
+        let goes_on = |output: &mut LaneOutput| matches!(output, LaneOutput::Table(TableIn::GoOn));
+        if 0 < outputs.extract_if(.., goes_on).count() {
+            slice_due = Some(pace.plan_slice(&mut lane, edge, &quota_warning, began.elapsed()));
+        }
         route_outputs(&mut outputs, core, edge);
         let space = lane.space();
         edge.board.set_space(space);
@@ -129,13 +133,6 @@ pub(super) fn run_table(
         if may_need && waiting.iter().any(|(request, _)| request.needs_checkpoint(&lane)) {
             core.send(CoreIn::Machine(MachineIn::Checkpoint));
         }
-    }
-}
-
-fn of_table(output: LaneOutput) -> Option<TableIn> {
-    match output {
-        LaneOutput::Table(input) => Some(input),
-        _ => None,
     }
 }
 

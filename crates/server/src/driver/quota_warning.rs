@@ -16,6 +16,10 @@ impl QuotaWarning {
         Self { quota, is_raised: false }
     }
 
+    pub(super) fn is_raised(&self) -> bool {
+        self.is_raised
+    }
+
     /// Logs when the table comes near the quota, and when it has shrunk again.
     pub(super) fn observe(&mut self, in_use_bytes: u64) {
         let quota = self.quota;
