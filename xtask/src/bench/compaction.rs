@@ -14,6 +14,9 @@ use crate::run::output;
 /// Enough that the rate is kept while answers are late.
 const CLIENT_COUNT: u32 = 256;
 
+/// About as long as a compaction: a shorter baseline would miss the machine's rare stalls.
+const BASELINE_SECONDS: u64 = 30;
+
 /// How much the 99th percentile may grow.
 const FACTOR_MAX: f64 = 1.5;
 
@@ -59,7 +62,7 @@ fn round(kvraft: &Path, cluster: &Cluster, options: &CompactionOptions) -> Resul
     output(&mut load(None, options.seconds))?;
     // Let the checkpoints catch up first, or they would raise the baseline.
     output(&mut load(Some(options.rate), 3))?;
-    let before = Reading::parse(&output(&mut load(Some(options.rate), 5))?)?;
+    let before = Reading::parse(&output(&mut load(Some(options.rate), BASELINE_SECONDS))?)?;
     let revision = cluster.ask(&["get", "any"])?["header"]["revision"].as_u64();
     let revision = revision.context("an answer without a revision")?.to_string();
     let running = Guard::spawn(&mut load(Some(options.rate), 3_600))?;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-use super::setup::{Servers, Setup, SetupOptions, Usage};
+use super::setup::{Servers, Setup, SetupOptions, Usage, medians};
 use super::{Reading, load_generator};
 use crate::cluster::{Cluster, etcdctl};
 use crate::run::{output, wait_for};
@@ -35,6 +35,9 @@ pub(crate) struct GrowthOptions {
     /// Length of the runs of reads and of puts
     #[arg(long, default_value_t = 5)]
     seconds: u64,
+    /// New clusters for each row; the median counts
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    rounds: u32,
     #[command(flatten)]
     setup: SetupOptions,
 }
@@ -49,16 +52,29 @@ pub(crate) fn bench_growth(root: &Path, options: &GrowthOptions) -> Result<()> {
         "| keys | system | reads/s | puts/s | MiB a server | idle CPU % a server \
          | start after a kill, s | after a stop, s |\n|--:|---|--:|--:|--:|--:|--:|--:|"
     );
-    for keys in &options.keys {
-        measure(&setup, setup.start_kvraft()?, *keys, options.seconds)?;
-        if *keys <= options.etcd_up_to {
-            measure(&setup, setup.start_etcd()?, *keys, options.seconds)?;
+    for &keys in &options.keys {
+        let mut systems: Vec<(&str, Start)> = vec![("kvraft", Setup::start_kvraft)];
+        if keys <= options.etcd_up_to {
+            systems.push(("etcd", Setup::start_etcd));
+        }
+        let rows = medians(&systems, options.rounds, |(_, start)| {
+            measure(&setup, start(&setup)?, keys, options.seconds)
+        })?;
+        for ((name, _), [reads, puts, memory, idle, killed, stopped]) in systems.iter().zip(rows) {
+            println!(
+                "| {keys} | {name} | {reads:.0} | {puts:.0} | {memory:.0} | {idle:.2} \
+                 | {killed:.2} | {stopped:.2} |"
+            );
         }
     }
     Ok(())
 }
 
-fn measure(setup: &Setup, mut servers: Servers, keys: u64, seconds: u64) -> Result<()> {
+/// Starts a new cluster of one system.
+type Start = fn(&Setup) -> Result<Servers>;
+
+/// The figures of one row, in the order of the table's columns.
+fn measure(setup: &Setup, mut servers: Servers, keys: u64, seconds: u64) -> Result<[f64; 6]> {
     let (endpoints, pids) = (servers.cluster.endpoints(), servers.cluster.pids());
     let per_second = |operation, rate, seconds| {
         let mut load = load_generator(&setup.kvraft, operation, &endpoints, CLIENT_COUNT, rate);
@@ -81,11 +97,7 @@ fn measure(setup: &Setup, mut servers: Servers, keys: u64, seconds: u64) -> Resu
     let (killed, stopped) = (restart_after_puts("KILL")?, restart_after_puts("TERM")?);
     // Last, since a start would have to read all revisions that these make.
     let puts = per_second("put", None, seconds)?;
-    println!(
-        "| {keys} | {} | {reads:.0} | {puts:.0} | {memory:.0} | {idle:.2} | {killed:.1} | {stopped:.1} |",
-        servers.name
-    );
-    Ok(())
+    Ok([reads, puts, memory, idle, killed, stopped])
 }
 
 /// Ends a follower with a signal, and starts it: the seconds until it answers a linearizable read.
