@@ -36,13 +36,15 @@ pub struct Removing {
     loaded: Position,
     /// By that entry. A heap, since sorting millions takes seconds.
     compactions: VecDeque<(Index, BinaryHeap<Reverse<RevKey>>)>,
+    /// The newest compaction had to queue.
+    is_behind: bool,
 }
 
 impl Removing {
     /// Nothing yet, for a table that was opened with everything up to `applied`.
     #[must_use]
     pub fn from_table(applied: Position) -> Self {
-        Self { loaded: applied, compactions: VecDeque::new() }
+        Self { loaded: applied, ..Self::default() }
     }
 
     /// These are to be removed, too.
@@ -53,6 +55,7 @@ impl Removing {
         let count = removed.records.iter().map(Vec::len).sum();
         let mut records = Vec::with_capacity(count);
         records.extend(removed.records.into_iter().flatten().map(Reverse));
+        self.is_behind = !self.is_empty();
         self.compactions.push_back((removed.at, records.into()));
     }
 
@@ -62,10 +65,10 @@ impl Removing {
         self.compactions.is_empty()
     }
 
-    /// How many compactions have records left in the table.
+    /// Whether a compaction has arrived before the last one was removed. That lasts until all are.
     #[must_use]
-    pub fn compaction_count(&self) -> usize {
-        self.compactions.len()
+    pub fn is_behind(&self) -> bool {
+        self.is_behind && !self.is_empty()
     }
 
     /// Whether the table still has something that entries up to here have removed.

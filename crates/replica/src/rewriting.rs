@@ -45,6 +45,10 @@ impl Rewriting {
         (!self.is_asked).then(|| self.refusal.as_ref().map_or(Ok(()), Err))
     }
 
+    pub(crate) fn is_under_way(&self) -> bool {
+        self.under_way.is_some()
+    }
+
     /// Whether there is something to do.
     pub(crate) fn is_wanted(&self, now: Instant, space: Space, options: &Options) -> bool {
         let free = space.free_bytes().saturating_sub(self.residue_bytes);

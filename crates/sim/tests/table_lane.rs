@@ -381,17 +381,32 @@ fn gentle_upkeep_removes_the_same_in_more_slices() {
     assert!(full_count + 4 <= gentle_count, "{full_count} and {gentle_count} commits");
 }
 
+/// Otherwise regular compactions could keep the table from ever being written anew.
 #[test]
-fn upkeep_is_urgent_when_compactions_queue_up_or_defrag_waits() {
-    let mut behind = lane(A);
+fn upkeep_that_fell_behind_is_urgent_until_it_has_caught_up() {
+    let mut lane = lane(A);
+    lane.set_gentle(true);
     for (index, is_urgent) in [(10, false), (11, true)] {
-        behind.step(Now::default(), &mut removal(index), &mut Vec::new());
-        assert_eq!(behind.is_upkeep_urgent(), is_urgent);
+        lane.step(Now::default(), &mut removal(index), &mut Vec::new());
+        assert_eq!(lane.is_upkeep_urgent(), is_urgent);
     }
-    run(&mut behind, vec![TableIn::GoOn]);
-    assert!(!behind.is_upkeep_urgent());
-    step(&mut behind, TableIn::Defragment);
-    assert!(behind.is_upkeep_urgent());
+    while !lane.is_compacted(Index(11)) {
+        assert!(lane.is_upkeep_urgent());
+        step(&mut lane, TableIn::GoOn);
+    }
+    assert!(!lane.is_upkeep_urgent());
+}
+
+#[test]
+fn a_copy_makes_upkeep_urgent_when_a_compaction_holds_it_up() {
+    let mut lane = lane(A);
+    export(&mut lane, A, 8);
+    lane.set_gentle(true);
+    step(&mut lane, TableIn::Defragment);
+    step(&mut lane, TableIn::GoOn);
+    assert_eq!((lane.defragmented(), lane.is_upkeep_urgent()), (None, false));
+    lane.step(Now::default(), &mut removal(10), &mut Vec::new());
+    assert!(lane.is_upkeep_urgent());
 }
 
 /// What was removed makes room within the table's file, and the node hears of it.

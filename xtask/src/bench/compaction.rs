@@ -1,13 +1,13 @@
 //! What a compaction does to the latency of puts.
 
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
 use super::setup::{Setup, SetupOptions, medians};
 use super::{Reading, load_generator};
-use crate::cluster::{Cluster, etcdctl};
+use crate::cluster::Cluster;
 use crate::processes::Guard;
 use crate::run::output;
 
@@ -16,6 +16,10 @@ const CLIENT_COUNT: u32 = 256;
 
 /// About as long as a compaction: a shorter baseline would miss the machine's rare stalls.
 const BASELINE_SECONDS: u64 = 30;
+
+/// A compaction is over when the tables have not shrunk for so long. It begins with the next
+/// checkpoint, within two seconds.
+const POLL_INTERVAL: Duration = Duration::from_secs(4);
 
 /// How much the 99th percentile may grow.
 const FACTOR_MAX: f64 = 1.5;
@@ -67,14 +71,27 @@ fn round(kvraft: &Path, cluster: &Cluster, options: &CompactionOptions) -> Resul
     let revision = revision.context("an answer without a revision")?.to_string();
     let running = Guard::spawn(&mut load(Some(options.rate), 3_600))?;
     let start = Instant::now();
-    output(etcdctl(&endpoints).args([
-        "--command-timeout=10m",
-        "compact",
-        "--physical",
-        &revision,
-    ]))?;
+    let mut in_use = in_use_bytes(cluster)?;
+    // Not `--physical`: a server hurries when somebody waits.
+    cluster.etcdctl(&["compact", &revision])?;
+    loop {
+        std::thread::sleep(POLL_INTERVAL);
+        let earlier = std::mem::replace(&mut in_use, in_use_bytes(cluster)?);
+        if earlier <= in_use {
+            break;
+        }
+    }
     let took = start.elapsed();
+    ensure!(POLL_INTERVAL * 2 <= took, "the tables did not shrink: offer a lower --rate");
     let during = Reading::parse(&running.interrupt()?)?;
-    println!("| {revision} | {took:.1?} | {:.2} | {:.2} |", before.p99_ms, during.p99_ms);
+    println!("| {revision} | {took:.0?} | {:.2} | {:.2} |", before.p99_ms, during.p99_ms);
     Ok(during.p99_ms / before.p99_ms)
+}
+
+/// What the rows of all servers' tables need.
+fn in_use_bytes(cluster: &Cluster) -> Result<u64> {
+    let statuses = cluster.ask(&["endpoint", "status"])?;
+    let statuses = statuses.as_array().context("no list of statuses")?;
+    let sizes = statuses.iter().map(|server| server["Status"]["dbSizeInUse"].as_u64());
+    sizes.sum::<Option<u64>>().context("a status without dbSizeInUse")
 }

@@ -9,6 +9,7 @@ use super::TableLane;
 use crate::{
     fatal::Fatal,
     lane_output::{LaneOutput, MachineIn, Now},
+    rewriting::check_room,
 };
 
 /// A full slice has the size of so many snapshot chunks: 4 MiB. A commit of that size delays the
@@ -16,11 +17,14 @@ use crate::{
 const SLICE_CHUNKS: usize = 32;
 
 impl TableLane {
-    /// Whether the upkeep should not be slowed: somebody waits for `defrag`, or a compaction has
-    /// arrived before the last one was removed.
+    /// Whether the upkeep must not be slowed, since it has fallen behind or is short of room.
     #[must_use]
     pub fn is_upkeep_urgent(&self) -> bool {
-        self.rewriting.outcome().is_none() || 1 < self.removing.compaction_count()
+        // A copy waits for removals, and the longer it takes, the more writes it must hold.
+        let is_copy_at_risk = self.rewriting.is_under_way()
+            && (!self.removing.is_empty()
+                || check_room(&*self.disk, &self.options, self.table.space()).is_err());
+        self.removing.is_behind() || is_copy_at_risk
     }
 
     /// Makes the next slices as small as one snapshot chunk, or full again.

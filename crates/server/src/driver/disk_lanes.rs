@@ -12,7 +12,10 @@ use kvraft_replica::{
 use tokio::sync::oneshot;
 
 use super::{
-    Clock, CoreIn, inbox::CoreInbox, quota_warning::QuotaWarning, upkeep_pace::UpkeepPace,
+    Clock, CoreIn,
+    inbox::CoreInbox,
+    quota_warning::QuotaWarning,
+    upkeep_pace::{Demand, UpkeepPace},
 };
 use crate::edge::ServerEdge;
 
@@ -40,6 +43,11 @@ pub(crate) enum TableRequest {
 }
 
 impl TableRequest {
+    /// Whether it waits for rows to be removed or copied.
+    fn needs_upkeep(self) -> bool {
+        matches!(self, Self::Compacted(_) | Self::Defragmented)
+    }
+
     /// Whether the machine has to write something down for it first.
     fn needs_checkpoint(self, lane: &TableLane) -> bool {
         match self {
@@ -119,15 +127,20 @@ pub(super) fn run_table(
         if before < lane.checkpointed() {
             edge.metrics.on_checkpoint(began.elapsed());
         }
-        let goes_on = |output: &mut LaneOutput| matches!(output, LaneOutput::Table(TableIn::GoOn));
-        if 0 < outputs.extract_if(.., goes_on).count() {
-            slice_due = Some(pace.plan_slice(&mut lane, edge, &quota_warning, began.elapsed()));
-        }
+        let is_go_on = |output: &mut LaneOutput| matches!(output, LaneOutput::Table(TableIn::GoOn));
+        let goes_on = 0 < outputs.extract_if(.., is_go_on).count();
         route_outputs(&mut outputs, core, edge);
         let space = lane.space();
         edge.board.set_space(space);
         quota_warning.observe(space.in_use_bytes);
         waiting = still_waiting(waiting, &lane);
+        if goes_on {
+            let is_awaited = waiting.iter().any(|(request, _)| request.needs_upkeep());
+            let is_urgent = is_awaited || quota_warning.is_raised() || lane.is_upkeep_urgent();
+            let rest = pace.rest(began, began.elapsed(), Demand::of(edge, is_urgent));
+            lane.set_gentle(rest.is_some());
+            slice_due = Some(StdInstant::now() + rest.unwrap_or_default());
+        }
         // One checkpoint may hold only a part of what is not checkpointed yet.
         let may_need = is_asked || before < lane.checkpointed();
         if may_need && waiting.iter().any(|(request, _)| request.needs_checkpoint(&lane)) {

@@ -5,9 +5,8 @@
 
 use std::time::{Duration, Instant};
 
-use kvraft_replica::{OperationCounts, TableLane};
+use kvraft_replica::OperationCounts;
 
-use super::quota_warning::QuotaWarning;
 use crate::edge::ServerEdge;
 
 /// Clients count as active for so long after an operation.
@@ -17,37 +16,43 @@ const REST_FACTOR: u32 = 9;
 /// A slow disk must not stretch the upkeep without limit.
 const REST_MAX: Duration = Duration::from_millis(100);
 
+/// What speaks for and against resting.
+#[derive(Clone, Copy)]
+pub(super) struct Demand {
+    counts: OperationCounts,
+    is_urgent: bool,
+}
+
+impl Demand {
+    /// Refused puts make the upkeep urgent, too: they wait for the room that it frees.
+    pub(super) fn of(edge: &ServerEdge, is_urgent: bool) -> Self {
+        let status = edge.board.snapshot();
+        let is_urgent = is_urgent || !status.refusing_growth.is_empty();
+        Self { counts: status.operation_counts, is_urgent }
+    }
+}
+
 #[derive(Default)]
 pub(super) struct UpkeepPace {
     counts: OperationCounts,
-    /// When the counts were last seen to change.
+    /// When the counts were last seen to change. They are read only during upkeep, so its first
+    /// second is slow even if the last operation is older.
     active_at: Option<Instant>,
 }
 
 impl UpkeepPace {
-    /// Sets the size of the lane's next slice, and says when it is due. The last one `took` so long.
-    pub(super) fn plan_slice(
+    /// How long to rest after a slice that `took` so long; `None` means full speed.
+    pub(super) fn rest(
         &mut self,
-        lane: &mut TableLane,
-        edge: &ServerEdge,
-        quota_warning: &QuotaWarning,
+        now: Instant,
         took: Duration,
-    ) -> Instant {
-        let (now, status) = (Instant::now(), edge.board.snapshot());
-        let needs_room = quota_warning.is_raised() || !status.refusing_growth.is_empty();
-        let is_urgent = needs_room || lane.is_upkeep_urgent();
-        let rest = self.rest(now, status.operation_counts, took).filter(|_| !is_urgent);
-        lane.set_gentle(rest.is_some());
-        now + rest.unwrap_or_default()
-    }
-
-    /// How long to rest after a slice; `None` if no client would notice full speed.
-    fn rest(&mut self, now: Instant, counts: OperationCounts, took: Duration) -> Option<Duration> {
-        if self.counts != counts {
-            (self.counts, self.active_at) = (counts, Some(now));
+        demand: Demand,
+    ) -> Option<Duration> {
+        if self.counts != demand.counts {
+            (self.counts, self.active_at) = (demand.counts, Some(now));
         }
         let is_active = self.active_at.is_some_and(|at| now < at + ACTIVE_FOR);
-        is_active.then(|| (took * REST_FACTOR).min(REST_MAX))
+        (is_active && !demand.is_urgent).then(|| (took * REST_FACTOR).min(REST_MAX))
     }
 }
 
@@ -56,17 +61,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn upkeep_rests_only_while_clients_are_active() {
+    fn upkeep_rests_only_while_clients_are_active_and_nothing_is_urgent() {
         let (mut pace, start, ms) = (UpkeepPace::default(), Instant::now(), Duration::from_millis);
-        for (at_ms, puts, ranges, took_ms, rest_ms) in [
-            (0, 0, 0, 2, None),
-            (10, 1, 0, 2, Some(18)),
-            (1_000, 1, 0, 500, Some(100)),
-            (1_010, 1, 0, 2, None),
-            (1_020, 1, 1, 1, Some(9)),
+        for (at_ms, puts, ranges, is_urgent, took_ms, rest_ms) in [
+            (0, 0, 0, false, 2, None),
+            (10, 1, 0, false, 2, Some(18)),
+            (20, 1, 0, true, 2, None),
+            (1_000, 1, 0, false, 500, Some(100)),
+            (1_010, 1, 0, false, 2, None),
+            (1_020, 1, 1, false, 1, Some(9)),
         ] {
             let counts = OperationCounts { puts, ranges, ..OperationCounts::default() };
-            assert_eq!(pace.rest(start + ms(at_ms), counts, ms(took_ms)), rest_ms.map(ms));
+            let rest = pace.rest(start + ms(at_ms), ms(took_ms), Demand { counts, is_urgent });
+            assert_eq!(rest, rest_ms.map(ms), "at {at_ms} ms");
         }
     }
 }
