@@ -126,11 +126,14 @@ pub(crate) fn fail_over(root: &Path, count: usize) -> Result<()> {
 /// How long no write is acknowledged when the leader gets this signal. It is back afterwards.
 fn pause(kvraft: &Path, cluster: &mut Cluster, name: &str) -> Result<Duration> {
     let leader = cluster.leader()?;
-    let written = Load::run(kvraft, cluster, &[Writer::Kvraft], |cluster, load| {
-        load.wait_for_more(100)?;
-        signal(cluster.pid(leader)?, name)?;
-        load.wait_for_more(100)
-    })?;
+    // A client of a stopped server would measure its own timeout, and not the cluster.
+    let followers: Vec<usize> = cluster.known.iter().copied().filter(|at| *at != leader).collect();
+    let written =
+        Load::run_through(&followers, kvraft, cluster, &[Writer::Kvraft], |cluster, load| {
+            load.wait_for_more(100)?;
+            signal(cluster.pid(leader)?, name)?;
+            load.wait_for_more(100)
+        })?;
     cluster.kill(leader);
     cluster.start_founder(leader)?;
     cluster.caught_up(leader)?;

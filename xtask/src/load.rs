@@ -48,9 +48,21 @@ impl Load {
         writers: &[Writer],
         work: impl FnOnce(&mut Cluster, &Self) -> Result<()>,
     ) -> Result<Vec<Write>> {
+        // All servers, past and future.
+        let servers: Vec<usize> = (0..cluster.servers.len()).collect();
+        Self::run_through(&servers, binary, cluster, writers, work)
+    }
+
+    /// As [`Load::run`], but the writers know only these servers.
+    pub(crate) fn run_through(
+        servers: &[usize],
+        binary: &Path,
+        cluster: &mut Cluster,
+        writers: &[Writer],
+        work: impl FnOnce(&mut Cluster, &Self) -> Result<()>,
+    ) -> Result<Vec<Write>> {
         let load = Self::default();
-        // Of all servers, past and future.
-        let endpoints: Vec<&str> = cluster.servers.iter().map(|one| one.client.as_str()).collect();
+        let endpoints: Vec<&str> = servers.iter().map(|at| &*cluster.servers[*at].client).collect();
         let endpoints = endpoints.join(",");
         std::thread::scope(|scope| {
             let (load, endpoints) = (&load, &endpoints);
