@@ -36,7 +36,7 @@ pub struct Removing {
     loaded: Position,
     /// By that entry. A heap, since sorting millions takes seconds.
     compactions: VecDeque<(Index, BinaryHeap<Reverse<RevKey>>)>,
-    /// The newest compaction had to queue.
+    /// The newest compaction arrived while an earlier one was still being removed.
     is_behind: bool,
 }
 
@@ -65,7 +65,7 @@ impl Removing {
         self.compactions.is_empty()
     }
 
-    /// Whether a compaction has arrived before the last one was removed. That lasts until all are.
+    /// Whether compactions arrive faster than they are removed. Stays true until the queue is empty.
     #[must_use]
     pub fn is_behind(&self) -> bool {
         self.is_behind && !self.is_empty()

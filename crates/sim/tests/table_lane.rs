@@ -452,7 +452,9 @@ fn a_full_disk_leaves_the_table_as_it_is() {
     let disk = SimDisk::new("disk", DiskCosts::FREE);
     let mut lane = lane_on(&disk, A);
     export(&mut lane, A, 9);
+    assert!(!lane.is_upkeep_urgent());
     disk.set_capacity(Some(disk.size_bytes() + 100_000));
+    assert!(lane.is_upkeep_urgent());
     assert_eq!(moves(&run(&mut lane, vec![TableIn::Defragment])), 0);
     let refused = lane.defragmented().expect("it is over").expect_err("there was no room");
     assert_eq!(refused.kind, DiskErrorKind::Full);

@@ -17,8 +17,8 @@ const CLIENT_COUNT: u32 = 256;
 /// About as long as a compaction: a shorter baseline would miss the machine's rare stalls.
 const BASELINE_SECONDS: u64 = 30;
 
-/// A compaction is over when the tables have not shrunk for so long. It begins with the next
-/// checkpoint, within two seconds.
+/// A compaction counts as finished when the tables do not shrink for this long. It must exceed the
+/// 2 s for which the removal may wait for a checkpoint.
 const POLL_INTERVAL: Duration = Duration::from_secs(4);
 
 /// How much the 99th percentile may grow.
@@ -71,21 +71,28 @@ fn round(kvraft: &Path, cluster: &Cluster, options: &CompactionOptions) -> Resul
     let revision = revision.context("an answer without a revision")?.to_string();
     let running = Guard::spawn(&mut load(Some(options.rate), 3_600))?;
     let start = Instant::now();
-    let mut in_use = in_use_bytes(cluster)?;
-    // Not `--physical`: a server hurries when somebody waits.
-    cluster.etcdctl(&["compact", &revision])?;
-    loop {
-        std::thread::sleep(POLL_INTERVAL);
-        let earlier = std::mem::replace(&mut in_use, in_use_bytes(cluster)?);
-        if earlier <= in_use {
-            break;
-        }
-    }
+    compact(cluster, &revision)?;
     let took = start.elapsed();
-    ensure!(POLL_INTERVAL * 2 <= took, "the tables did not shrink: offer a lower --rate");
     let during = Reading::parse(&running.interrupt()?)?;
     println!("| {revision} | {took:.0?} | {:.2} | {:.2} |", before.p99_ms, during.p99_ms);
     Ok(during.p99_ms / before.p99_ms)
+}
+
+/// Compacts, and waits until the tables have stopped shrinking.
+fn compact(cluster: &Cluster, revision: &str) -> Result<()> {
+    let before = in_use_bytes(cluster)?;
+    // Not `--physical`: a server hurries when somebody waits.
+    cluster.etcdctl(&["compact", revision])?;
+    let (mut earlier, mut latest) = (u64::MAX, before);
+    while latest < earlier {
+        std::thread::sleep(POLL_INTERVAL);
+        (earlier, latest) = (latest, in_use_bytes(cluster)?);
+    }
+    ensure!(
+        latest < before / 2,
+        "the tables shrank only from {before} to {latest} bytes: lower --rate, or raise --seconds"
+    );
+    Ok(())
 }
 
 /// What the rows of all servers' tables need.

@@ -1,4 +1,4 @@
-//! What the lane does while nobody waits: it removes what was compacted, and writes the table anew.
+//! Upkeep, the lane's background work: it removes compacted revisions and rewrites the table.
 //!
 //! Invariant: a slice at a time, so that checkpoints and snapshots have their turn in between.
 
@@ -12,19 +12,18 @@ use crate::{
     rewriting::check_room,
 };
 
-/// A full slice has the size of so many snapshot chunks: 4 MiB. A commit of that size delays the
-/// journal's sync on the same disk by some milliseconds.
+/// The number of snapshot chunks in a full slice, which makes 4 MiB. A commit of that size delays
+/// the journal's sync on the same disk by some milliseconds.
 const SLICE_CHUNKS: usize = 32;
 
 impl TableLane {
     /// Whether the upkeep must not be slowed, since it has fallen behind or is short of room.
     #[must_use]
     pub fn is_upkeep_urgent(&self) -> bool {
-        // A copy waits for removals, and the longer it takes, the more writes it must hold.
-        let is_copy_at_risk = self.rewriting.is_under_way()
-            && (!self.removing.is_empty()
-                || check_room(&*self.disk, &self.options, self.table.space()).is_err());
-        self.removing.is_behind() || is_copy_at_risk
+        let is_copy_paused = self.rewriting.is_under_way() && !self.removing.is_empty();
+        // Clients can fill the disk faster than gentle upkeep frees it.
+        let is_disk_tight = check_room(&*self.disk, &self.options, self.table.space()).is_err();
+        self.removing.is_behind() || is_copy_paused || is_disk_tight
     }
 
     /// Makes the next slices as small as one snapshot chunk, or full again.
@@ -32,7 +31,7 @@ impl TableLane {
         self.is_gentle = is_gentle;
     }
 
-    /// Whether something can be done that nobody waits for.
+    /// Whether a slice of upkeep can be done now.
     pub(super) fn has_work(&self, now: Instant) -> bool {
         self.removing.has_any(self.checkpointed()) || self.can_rewrite(now)
     }

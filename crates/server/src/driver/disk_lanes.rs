@@ -12,10 +12,8 @@ use kvraft_replica::{
 use tokio::sync::oneshot;
 
 use super::{
-    Clock, CoreIn,
-    inbox::CoreInbox,
-    quota_warning::QuotaWarning,
-    upkeep_pace::{Demand, UpkeepPace},
+    Clock, CoreIn, ServerStatus, inbox::CoreInbox, quota_warning::QuotaWarning,
+    upkeep_pace::UpkeepPace,
 };
 use crate::edge::ServerEdge;
 
@@ -102,7 +100,7 @@ pub(super) fn run_table(
     // When the next slice of upkeep is due, if there is one.
     let mut slice_due: Option<StdInstant> = None;
     loop {
-        // At most one message comes between two slices that are due, so a flood cannot starve them.
+        // Once a slice is due, at most one message goes before it, so a flood cannot starve it.
         let message = match slice_due {
             None => inputs.recv().map_err(RecvTimeoutError::from),
             Some(due) => inputs.recv_timeout(due.saturating_duration_since(StdInstant::now())),
@@ -135,9 +133,9 @@ pub(super) fn run_table(
         quota_warning.observe(space.in_use_bytes);
         waiting = still_waiting(waiting, &lane);
         if goes_on {
-            let is_awaited = waiting.iter().any(|(request, _)| request.needs_upkeep());
-            let is_urgent = is_awaited || quota_warning.is_raised() || lane.is_upkeep_urgent();
-            let rest = pace.rest(began, began.elapsed(), Demand::of(edge, is_urgent));
+            let status = edge.board.snapshot();
+            let is_urgent = is_upkeep_urgent(&lane, &waiting, &quota_warning, &status);
+            let rest = pace.rest(began, began.elapsed(), status.operation_counts, is_urgent);
             lane.set_gentle(rest.is_some());
             slice_due = Some(StdInstant::now() + rest.unwrap_or_default());
         }
@@ -147,6 +145,18 @@ pub(super) fn run_table(
             core.send(CoreIn::Machine(MachineIn::Checkpoint));
         }
     }
+}
+
+/// Whether the upkeep must run at full speed, although clients will notice.
+fn is_upkeep_urgent(
+    lane: &TableLane,
+    waiting: &[(TableRequest, TableWaiter)],
+    quota_warning: &QuotaWarning,
+    status: &ServerStatus,
+) -> bool {
+    let is_awaited = waiting.iter().any(|(request, _)| request.needs_upkeep());
+    let needs_room = quota_warning.is_raised() || !status.refusing_growth.is_empty();
+    is_awaited || needs_room || lane.is_upkeep_urgent()
 }
 
 /// Tells those whose request is done, or cannot be, and forgets those who have gone away.

@@ -7,30 +7,12 @@ use std::time::{Duration, Instant};
 
 use kvraft_replica::OperationCounts;
 
-use crate::edge::ServerEdge;
-
-/// Clients count as active for so long after an operation.
+/// Clients count as active for this long after an operation.
 const ACTIVE_FOR: Duration = Duration::from_secs(1);
-/// A rest is so many times as long as the slice before it.
+/// A rest is this many times as long as the slice before it.
 const REST_FACTOR: u32 = 9;
 /// A slow disk must not stretch the upkeep without limit.
 const REST_MAX: Duration = Duration::from_millis(100);
-
-/// What speaks for and against resting.
-#[derive(Clone, Copy)]
-pub(super) struct Demand {
-    counts: OperationCounts,
-    is_urgent: bool,
-}
-
-impl Demand {
-    /// Refused puts make the upkeep urgent, too: they wait for the room that it frees.
-    pub(super) fn of(edge: &ServerEdge, is_urgent: bool) -> Self {
-        let status = edge.board.snapshot();
-        let is_urgent = is_urgent || !status.refusing_growth.is_empty();
-        Self { counts: status.operation_counts, is_urgent }
-    }
-}
 
 #[derive(Default)]
 pub(super) struct UpkeepPace {
@@ -41,18 +23,19 @@ pub(super) struct UpkeepPace {
 }
 
 impl UpkeepPace {
-    /// How long to rest after a slice that `took` so long; `None` means full speed.
+    /// How long to rest after a slice that lasted `took`; `None` means full speed.
     pub(super) fn rest(
         &mut self,
         now: Instant,
         took: Duration,
-        demand: Demand,
+        counts: OperationCounts,
+        is_urgent: bool,
     ) -> Option<Duration> {
-        if self.counts != demand.counts {
-            (self.counts, self.active_at) = (demand.counts, Some(now));
+        if self.counts != counts {
+            (self.counts, self.active_at) = (counts, Some(now));
         }
         let is_active = self.active_at.is_some_and(|at| now < at + ACTIVE_FOR);
-        (is_active && !demand.is_urgent).then(|| (took * REST_FACTOR).min(REST_MAX))
+        (is_active && !is_urgent).then(|| (took * REST_FACTOR).min(REST_MAX))
     }
 }
 
@@ -72,7 +55,7 @@ mod tests {
             (1_020, 1, 1, false, 1, Some(9)),
         ] {
             let counts = OperationCounts { puts, ranges, ..OperationCounts::default() };
-            let rest = pace.rest(start + ms(at_ms), ms(took_ms), Demand { counts, is_urgent });
+            let rest = pace.rest(start + ms(at_ms), ms(took_ms), counts, is_urgent);
             assert_eq!(rest, rest_ms.map(ms), "at {at_ms} ms");
         }
     }
