@@ -19,7 +19,7 @@ const EXIT_UNKNOWN: u8 = 3;
     about = "Check whether a recorded history is linearizable",
     long_about = "Check whether what clients were told can be explained by one store on which \
         every operation took effect at one moment between its call and its return. The file has \
-        one event a line: docs/simulation.md shows them under Histories.\n\n\
+        one event a line: docs/guides/simulation.md shows them under Histories.\n\n\
         Revisions are judged, too: the store must count them as etcd does, it must have been new \
         when the history begins, and the file must have every write.\n\n\
         What came first is decided by `at`: if several machines have written it, name the greatest \

@@ -35,7 +35,7 @@ use crate::{
 /// Run one server
 ///
 /// By flags, or by a file in TOML that holds the same; flags win over the file. Every key of the
-/// file is described in docs/configuration.md, and --print-config shows them all.
+/// file is described in docs/reference/configuration.md, and --print-config shows them all.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft server --config server.toml

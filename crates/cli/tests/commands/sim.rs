@@ -100,7 +100,7 @@ fn the_documented_history_is_linearizable() {
         fs::write(&history, text).unwrap();
         run(&["check", history.to_str().unwrap()])
     };
-    let document = include_str!("../../../../docs/simulation.md");
+    let document = include_str!("../../../../docs/guides/simulation.md");
     let lines: Vec<&str> = document.lines().filter(|line| line.starts_with("{\"at\"")).collect();
     let output = check(&lines.join("\n"));
     assert!(output.status.success() && said(&output).starts_with("5 operations"), "{output:?}");

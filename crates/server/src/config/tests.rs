@@ -186,7 +186,7 @@ fn keys_are_set_one_by_one() {
 /// Every key stands in the documentation, and so do the defaults of the bounds.
 #[test]
 fn every_key_is_documented() {
-    let text = include_str!("../../../../docs/configuration.md");
+    let text = include_str!("../../../../docs/reference/configuration.md");
     let mut config = ConfigFile::parse(SMALLEST).unwrap().resolve().unwrap();
     config.request_timeout = Some(Duration::from_secs(7));
     config.client_tls = tls_of("client");
@@ -201,7 +201,7 @@ fn every_key_is_documented() {
         keys.push(format!("| `{key}` | {} |", value.to_string().trim_matches('"')));
     }
     for key in keys {
-        assert!(text.contains(&key), "docs/configuration.md lacks a row {key}");
+        assert!(text.contains(&key), "docs/reference/configuration.md lacks a row {key}");
     }
 }
 

@@ -160,11 +160,14 @@ mod tests {
     #[test]
     fn viewer_and_documents_name_each_check() {
         let rules = include_str!("../../../../viewer/rules.js");
-        let page = include_str!("../../../../docs/simulation.md");
+        let page = include_str!("../../../../docs/guides/simulation.md");
         for check in Check::ALL {
             let rule = format!("\n  \"{check}\": \"");
             assert!(rules.contains(&rule), "viewer/rules.js lacks {check}");
-            assert!(page.contains(&format!("`{check}`")), "docs/simulation.md lacks {check}");
+            assert!(
+                page.contains(&format!("`{check}`")),
+                "docs/guides/simulation.md lacks {check}"
+            );
         }
     }
 }
