@@ -179,10 +179,18 @@ impl Disk for RealDisk {
     }
 
     fn free_bytes(&self) -> Result<u64, DiskError> {
-        let told = rustix::fs::statvfs(&self.root.path);
-        let told = told.map_err(|error| failure("measure", &self.root.path, &error.into()))?;
-        // What a user may write: some file systems keep a part for root.
-        Ok(told.f_bavail.saturating_mul(told.f_frsize))
+        free_bytes(&self.root.path)
+    }
+}
+
+/// Free bytes on a directory's file system, without the blocks that are reserved for root.
+/// `u64::MAX` if the file system reports no size, as ramfs and many FUSE file systems do.
+pub(crate) fn free_bytes(directory: &Path) -> Result<u64, DiskError> {
+    match rustix::fs::statvfs(directory) {
+        Ok(stats) if stats.f_blocks == 0 || stats.f_frsize == 0 => Ok(u64::MAX),
+        Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => Ok(u64::MAX),
+        Ok(stats) => Ok(stats.f_bavail.saturating_mul(stats.f_frsize)),
+        Err(error) => Err(failure("measure", directory, &error.into())),
     }
 }
 

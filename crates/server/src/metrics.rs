@@ -89,8 +89,7 @@ impl Metrics {
 
     /// What the disk of the data directory has left.
     fn free_size_bytes(&self) -> u64 {
-        let told = rustix::fs::statvfs(&self.data_dir);
-        told.map_or(0, |told| told.f_bavail.saturating_mul(told.f_frsize))
+        crate::disk::free_bytes(&self.data_dir).unwrap_or(0)
     }
 
     /// How large the table's file can become: etcd's alerts compare this with its size. The quota is

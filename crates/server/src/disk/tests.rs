@@ -135,3 +135,11 @@ fn full_disk_is_told_apart() {
     assert_eq!(error.kind, DiskErrorKind::Full);
     assert!(error.path.ends_with("/full"), "{error}");
 }
+
+/// Like ramfs, procfs reports zero blocks.
+#[cfg(target_os = "linux")]
+#[test]
+fn file_system_without_size_is_not_full() {
+    let disk = RealDisk::inspect(Path::new("/proc/self")).unwrap();
+    assert_eq!(disk.free_bytes().unwrap(), u64::MAX);
+}
