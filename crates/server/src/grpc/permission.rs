@@ -68,8 +68,8 @@ impl Service {
         }
     }
 
-    /// Whether the client of a stream is still who it was. Its token is as old as the stream, since
-    /// it cannot send another: so it counts here until the password changes.
+    /// Revalidates the caller while a response is still being sent. A changed password ends the
+    /// response, but an expired token does not, so this must never authorize a new request.
     pub(super) async fn still(&self, known: Requester) -> Result<Requester, Status> {
         let Caller::Token(_) = Caller::current() else {
             return self.identity(Urgency::Urgent).await;

@@ -80,13 +80,14 @@ impl WatchRights {
     }
 
     async fn judge(&mut self, service: &Service, span: Span) -> Result<Span, Status> {
-        let (client, by) = if self.client.user.is_empty() {
-            let by = service.identity(Urgency::Urgent).await?;
-            (by.clone(), by)
-        } else {
-            let client = service.still(self.client.clone()).await?;
-            (client.clone(), Requester { auth_revision: u64::MAX, ..client })
-        };
+        // Every new watcher needs a token that is valid now.
+        let client = service.identity(Urgency::Urgent).await?;
+        let mut by = client.clone();
+        if !self.client.user.is_empty() {
+            // The client cannot replace a stream's token, so later changes to users and roles do
+            // not outdate it. The user's current permissions apply.
+            by.auth_revision = u64::MAX;
+        }
         if service.watchable(by, vec![span.clone()]).await? != [true] {
             return Err(errors::permission_denied());
         }

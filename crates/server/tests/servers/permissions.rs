@@ -7,11 +7,12 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use futures::{StreamExt as _, stream};
+use futures::{Stream, StreamExt as _, stream};
 use kvraft_proto::DESCRIPTORS;
 use kvraft_proto::etcdserverpb::{
-    PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse, kv_client::KvClient,
-    watch_client::WatchClient, watch_request::RequestUnion,
+    LeaseKeepAliveRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest,
+    WatchResponse, kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient,
+    watch_request::RequestUnion,
 };
 use kvraft_server::{AuthToken, JwtSettings, Server, ServerConfig};
 use prost_reflect::{DescriptorPool, DynamicMessage};
@@ -25,7 +26,7 @@ use tokio::{
 use tonic::{Code, Request, Streaming, client::Grpc, transport::Endpoint};
 use tonic_prost::ProstCodec;
 
-use super::{TEST_TIME_MAX, cluster_configs, run};
+use super::{TEST_TIME_MAX, cluster_configs, run, soon};
 
 /// Starts a cluster of so many servers.
 async fn start(count: u64) -> (Vec<Server>, TempDir) {
@@ -303,18 +304,17 @@ async fn a_json_web_token_ends_with_its_password() {
     tokio::time::timeout(TEST_TIME_MAX, change_a_password()).await.unwrap();
 }
 
+fn use_jwt(config: &mut ServerConfig, directory: &Path, time_to_live: Duration) {
+    let key = directory.join("key");
+    std::fs::write(&key, "secret").unwrap();
+    let (sign_method, private_key) = ("HS256".to_owned(), Some(key));
+    config.auth_token =
+        AuthToken::Jwt(JwtSettings { sign_method, public_key: None, private_key, time_to_live });
+}
+
 async fn change_a_password() {
-    let (servers, _directory) = start_with(1, |config, directory| {
-        let key = directory.join("key");
-        std::fs::write(&key, "secret").unwrap();
-        config.auth_token = AuthToken::Jwt(JwtSettings {
-            sign_method: "HS256".to_owned(),
-            public_key: None,
-            private_key: Some(key),
-            time_to_live: TEST_TIME_MAX,
-        });
-    })
-    .await;
+    let (servers, _directory) =
+        start_with(1, |config, directory| use_jwt(config, directory, TEST_TIME_MAX)).await;
     let server = &servers[0];
     prepare(server).await;
     let stolen = login(server, "root").await;
@@ -347,6 +347,71 @@ async fn change_a_password() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn expired_token_is_rejected_on_open_streams() {
+    let both = async { tokio::join!(outlive_a_token(true), outlive_a_token(false)) };
+    tokio::time::timeout(TEST_TIME_MAX, both).await.unwrap();
+}
+
+async fn outlive_a_token(is_jwt: bool) {
+    let time_to_live = Duration::from_secs(1);
+    let (mut servers, _directory) = start_with(1, |config, directory| match is_jwt {
+        true => use_jwt(config, directory, time_to_live),
+        false => config.auth_token_ttl = time_to_live,
+    })
+    .await;
+    let server = servers.remove(0);
+    prepare(&server).await;
+    let url = format!("http://{}", server.local_addr());
+    let mut leases = LeaseClient::connect(url).await.unwrap();
+    let renewal = LeaseKeepAliveRequest { id: 78 };
+    // On a busy machine the token may expire before its first use. Then the next one is tried.
+    let (token, creations, mut watching, renewals, mut renewed) = soon(async || {
+        let token = login(&server, "u").await;
+        let (creations, mut watching) = watch(&server, &token).await;
+        creations.send(create("a1")).unwrap();
+        let is_created = !watching.message().await.unwrap().unwrap().canceled;
+        let (renewals, sent) = request_stream();
+        renewals.send(renewal).unwrap();
+        let renewed = leases.lease_keep_alive(with_token(sent, &token)).await;
+        let mut renewed = renewed.ok()?.into_inner();
+        renewed.message().await.ok()?;
+        is_created.then_some((token, creations, watching, renewals, renewed))
+    })
+    .await;
+    // Each use extends a simple token, so the pause is longer than its time to live.
+    let read = encoded(json!({ "key": "@a1" }));
+    loop {
+        tokio::time::sleep(time_to_live * 5 / 4).await;
+        if said(&call(&server, "kv/range", &read, &token).await) == "token" {
+            break;
+        }
+    }
+    creations.send(create("c")).unwrap();
+    let rejection = watching.message().await.unwrap().unwrap();
+    assert!(rejection.canceled && rejection.cancel_reason.ends_with("invalid auth token"));
+    renewals.send(renewal).unwrap();
+    assert_eq!(renewed.message().await.unwrap_err().code(), Code::Unauthenticated);
+    // As in etcd, the existing watcher continues.
+    soon(async || {
+        let token = login(&server, "u").await;
+        (said(&call(&server, "kv/put", &read, &token).await) == "ok").then_some(())
+    })
+    .await;
+    assert_eq!(watching.message().await.unwrap().unwrap().events.len(), 1);
+    drop((creations, renewals));
+    server.stop().await;
+}
+
+fn request_stream<T>() -> (UnboundedSender<T>, impl Stream<Item = T>) {
+    let (requests, sent) = unbounded_channel();
+    let sent = stream::unfold(sent, |mut sent: UnboundedReceiver<_>| async {
+        let request = sent.recv().await?;
+        Some((request, sent))
+    });
+    (requests, sent)
+}
+
 fn create(key: &str) -> WatchRequest {
     WatchRequest {
         request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
@@ -361,11 +426,7 @@ async fn watch(
     server: &Server,
     token: &str,
 ) -> (UnboundedSender<WatchRequest>, Streaming<WatchResponse>) {
-    let (requests, sent) = unbounded_channel();
-    let sent = stream::unfold(sent, |mut sent: UnboundedReceiver<_>| async {
-        let request = sent.recv().await?;
-        Some((request, sent))
-    });
+    let (requests, sent) = request_stream();
     let url = format!("http://{}", server.local_addr());
     let mut watch = WatchClient::connect(url).await.unwrap();
     let answers = watch.watch(with_token(sent, token)).await.unwrap();
