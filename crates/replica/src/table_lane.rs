@@ -6,10 +6,8 @@ mod upkeep;
 
 use std::collections::BTreeMap;
 
-use kvraft_base::{
-    Damage, Disk, DiskError, DiskFile, Index, Instant, MemberId, Position, TableId, Term,
-};
-use kvraft_kv::{Kv, META_STATE, PendingCheckpoint, Removing, Versions, check_state_row};
+use kvraft_base::{Damage, Disk, DiskError, DiskFile, Index, Instant, MemberId, Position, Term};
+use kvraft_kv::{Kv, PendingCheckpoint, Removing, StateError, Versions};
 use kvraft_store::{Import, ImportError, Options, ReservedDisk, Space, Table, TableView};
 
 use self::{
@@ -37,7 +35,8 @@ pub const SNAPSHOT_CHUNK_BYTES: usize = 128 * 1024;
 ///   has in flight;
 /// - a chunk that comes early is answered with what was taken last, one that comes again with its
 ///   own number;
-/// - a received table replaces the old one only on [`TableIn::Install`], durably.
+/// - a received table replaces the old one only on [`TableIn::Install`], durably, and only if
+///   its content is a valid state.
 #[derive(Debug)]
 pub struct TableLane {
     /// Without its reserve, which snapshots must not use up.
@@ -50,6 +49,8 @@ pub struct TableLane {
     incoming: Option<Incoming>,
     /// There was no room for the last snapshot that arrived.
     lacks_room: Option<Lack>,
+    /// The defect of the last rejected snapshot, until the owner takes it for the log.
+    rejection: Option<Damage>,
     removing: Removing,
     rewriting: Rewriting,
     /// The lane has told itself to go on, and will hear of it in a later turn.
@@ -107,6 +108,7 @@ impl TableLane {
             outgoing: BTreeMap::new(),
             incoming: None,
             lacks_room: None,
+            rejection: None,
             rewriting: Rewriting::default(),
             will_go_on: false,
             is_gentle: false,
@@ -145,6 +147,11 @@ impl TableLane {
     #[must_use]
     pub fn defragmented(&self) -> Option<Result<(), &DiskError>> {
         self.rewriting.outcome()
+    }
+
+    /// Why a received snapshot was rejected as invalid, if one was since the last call.
+    pub fn take_rejection(&mut self) -> Option<Damage> {
+        self.rejection.take()
     }
 
     /// Begins a backup of the table as it is.
@@ -365,10 +372,24 @@ impl TableLane {
             "an older snapshot never replaces newer state"
         );
         let mut import = incoming.import;
-        // Before anything is replaced: a build that knows the version shall find all as it was.
-        if let Some(row) = import.row(TableId::Meta, META_STATE)? {
-            check_state_row(&row, self.versions)?;
-        }
+        // Loading validates every row, so it comes before anything is replaced. It runs on this
+        // lane because it takes long.
+        let kv = match load_state(&mut import, self.versions) {
+            Ok(kv) => Box::new(kv),
+            Err(error) => {
+                match error {
+                    StateError::Damage(Damage::Disk(error)) if error.is_want_of_room() => {
+                        self.lacks_room = Some(lack);
+                    }
+                    StateError::Damage(defect @ Damage::Lost { .. }) => {
+                        self.rejection = Some(defect)
+                    }
+                    fatal => return Err(fatal.into()),
+                }
+                out.push(LaneOutput::Node(NodeIn::InstallRefused(position)));
+                return Ok(import.abandon()?);
+            }
+        };
         self.outgoing.clear(); // Their views are of the table that goes away.
         let installed = if keeps_log { import.install_keeping_log() } else { import.install() };
         match installed {
@@ -390,9 +411,17 @@ impl TableLane {
         self.tell_space(out);
         assert_eq!(self.table.applied(), position, "the installed table is the announced one");
         let reader = self.table.reader();
-        // Here, and not at the machine: reading every record back takes long.
-        let kv = Box::new(Kv::load(&reader, self.versions)?);
         out.push(LaneOutput::Node(NodeIn::Installed { position, reader, kv }));
         Ok(())
     }
+}
+
+/// The state in a complete snapshot, if it is consistent and of the announced position.
+fn load_state(import: &mut Import, versions: Versions) -> Result<Kv, StateError> {
+    let kv = Kv::load(import.rows()?, versions)?;
+    if kv.applied() != import.position() {
+        let detail = format!("its rows are of {}, not of {}", kv.applied(), import.position());
+        return Err(Damage::Lost { what: "snapshot".to_owned(), detail }.into());
+    }
+    Ok(kv)
 }

@@ -128,6 +128,13 @@ pub(super) fn run_table(
         let is_go_on = |output: &mut LaneOutput| matches!(output, LaneOutput::Table(TableIn::GoOn));
         let goes_on = 0 < outputs.extract_if(.., is_go_on).count();
         route_outputs(&mut outputs, core, edge);
+        if let Some(defect) = lane.take_rejection() {
+            tracing::error!(
+                %defect,
+                "rejected an invalid snapshot and kept the table; if this repeats, move leadership \
+                 to another member and replace the sender"
+            );
+        }
         let space = lane.space();
         edge.board.set_space(space);
         quota_warning.observe(space.in_use_bytes);

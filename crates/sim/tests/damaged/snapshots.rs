@@ -4,7 +4,8 @@
 //! their size in one byte. Chunks get checksums and totals that are right.
 //!
 //! What must hold:
-//! - the server ends only over a snapshot that it has been told to install, and can start again;
+//! - a snapshot that is not installed leaves the table as it was, and ends the server only if its
+//!   cluster version is unknown;
 //! - a state that is installed answers and goes on, and a start finds the same one.
 
 use bytes::Bytes;
@@ -14,7 +15,7 @@ use kvraft_base::{
 };
 use kvraft_kv::{AuthQuery, Kv, Query, RangeRequest, StateError, Versions};
 use kvraft_replica::{
-    LaneOutput, NodeIn, Now, SNAPSHOT_CHUNK_BYTES, SnapshotChunk, TableIn, TableLane,
+    Fatal, LaneOutput, NodeIn, Now, SNAPSHOT_CHUNK_BYTES, SnapshotChunk, TableIn, TableLane,
 };
 use kvraft_sim::{DiskCosts, SimDisk};
 use kvraft_store::{Identity, Options, TableReader, format, open};
@@ -149,21 +150,24 @@ fn install(disk: &SimDisk, mut lane: TableLane, sender: Sender) -> bool {
     let Some(position) = ready else { return false };
     let mut hash = None;
     for output in step(&mut lane, TableIn::Install { position, keeps_log: false }) {
-        if let LaneOutput::Node(NodeIn::Installed { reader, mut kv, .. }) = output {
-            assert_eq!(kv.applied(), position);
-            hash = Some(kv.state_hash());
-            drop(serve(&mut kv, &reader, &sender.commands));
+        match output {
+            LaneOutput::Node(NodeIn::Installed { reader, mut kv, .. }) => {
+                assert_eq!(kv.applied(), position);
+                hash = Some(kv.state_hash());
+                drop(serve(&mut kv, &reader, &sender.commands));
+            }
+            LaneOutput::Node(NodeIn::InstallRefused(_)) => assert!(lane.take_rejection().is_some()),
+            LaneOutput::Fatal(fatal) => assert!(matches!(fatal, Fatal::Unsupported(_)), "{fatal}"),
+            _ => {}
         }
     }
     drop(lane);
-    let loaded = match open(disk, &options(), None) {
-        Ok(opened) => Kv::load(&opened.table.reader(), Versions::OF_BUILD).ok(),
-        Err(error) => {
-            assert!(error.table_damage().is_some(), "only a table can be rebuilt: {error}");
-            None
-        }
-    };
-    assert!(hash.is_none() || loaded.map(|kv| kv.state_hash()) == hash);
+    let table = open(disk, &options(), None).expect("the server starts again").table;
+    let loaded = Kv::load(&table.reader(), Versions::OF_BUILD).expect("the table is valid");
+    match hash {
+        Some(hash) => assert_eq!(loaded.state_hash(), hash),
+        None => assert_eq!(loaded.applied(), Position::ZERO),
+    }
     hash.is_some()
 }
 

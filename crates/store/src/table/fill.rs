@@ -1,6 +1,6 @@
 //! A new table that is filled with rows beside the old one, if there is any.
 
-use kvraft_base::{Disk, Position, TableOp};
+use kvraft_base::{Damage, Disk, Position, TableOp};
 
 use super::{Store, apply, begin_temp, close_temp, name_temp, size_in_memory, space::RowSpace};
 use crate::TableError;
@@ -29,7 +29,7 @@ impl Fill {
 
     pub(crate) fn add(&mut self, row: TableOp) -> Result<(), TableError> {
         let size_bytes = size_in_memory(&row);
-        if BATCH_BYTES <= self.hold([row], size_bytes) { self.flush(None) } else { Ok(()) }
+        if BATCH_BYTES <= self.hold([row], size_bytes) { Ok(self.flush(None)?) } else { Ok(()) }
     }
 
     /// Keeps rows of so many bytes until the next [`Fill::flush`]. Says how many bytes wait by now.
@@ -52,14 +52,13 @@ impl Fill {
     }
 
     /// Writes what is pending; from then on the table is of `position`, if that is given.
-    pub(super) fn flush(&mut self, position: Option<Position>) -> Result<(), TableError> {
+    pub(super) fn flush(&mut self, position: Option<Position>) -> Result<(), Damage> {
         let ops = std::mem::take(&mut self.pending);
         self.pending_bytes = 0;
         self.store.write(|transaction| {
             apply(transaction, &ops, &mut self.space)?;
             position.map_or(Ok(()), |position| self.space.record(transaction, position))
-        })?;
-        Ok(())
+        })
     }
 }
 

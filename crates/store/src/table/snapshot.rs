@@ -12,8 +12,8 @@ use std::{fmt, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 use kvraft_base::{
-    DecodeError, Disk, META_APPLIED, Members, Position, Reader, TableId, TableOp, Writer,
-    checksum_seeded,
+    Damage, DecodeError, Disk, META_APPLIED, Members, Position, Reader, Records, TableId, TableOp,
+    Writer, checksum_seeded,
 };
 use redb::{ReadTransaction, ReadableDatabase};
 
@@ -217,7 +217,7 @@ impl Import {
         self.number += 1;
         self.complete = chunk.last;
         if IMPORT_BATCH_BYTES <= self.fill.hold(chunk.ops, chunk.rows.len()) {
-            self.fill.flush(Some(self.position))?;
+            self.fill.flush(Some(self.position)).map_err(TableError::from)?;
         }
         Ok(())
     }
@@ -232,13 +232,13 @@ impl Import {
         remove_temp(&*disk)
     }
 
-    /// A row of what has been received so far.
+    /// The rows received so far, for validation before the install.
     ///
     /// # Errors
-    /// [`TableError::Damage`] when the disk fails.
-    pub fn row(&mut self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, TableError> {
+    /// [`Damage`] when the disk fails or is full.
+    pub fn rows(&mut self) -> Result<&dyn Records, Damage> {
         self.fill.flush(Some(self.position))?;
-        Ok(self.fill.store.read(table, key)?)
+        Ok(&self.fill.store)
     }
 
     /// Makes what was received the table: synced, marked as an install under way, renamed, the
@@ -276,7 +276,7 @@ impl Import {
             let detail = format!("ended before chunk {}", self.number);
             return Err(ImportError::Incomplete { detail });
         }
-        self.fill.flush(Some(self.position))?;
+        self.fill.flush(Some(self.position)).map_err(TableError::from)?;
         let Fill { disk, store, .. } = self.fill;
         let applied = store.applied().map_err(TableError::from)?;
         if applied != self.position {

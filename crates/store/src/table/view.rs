@@ -66,17 +66,46 @@ impl Records for TableView {
         end: Option<&[u8]>,
         visit: &mut RowVisitor<'_>,
     ) -> Result<(), Damage> {
-        if end.is_some_and(|end| end <= first) {
-            return Ok(());
-        }
-        let fault = |error: redb::StorageError| self.store.fault(&error);
-        let bounds = (Bound::Included(first), end.map_or(Bound::Unbounded, Bound::Excluded));
-        for row in self.rows(table)?.range::<&[u8]>(bounds).map_err(fault)? {
-            let (key, value) = row.map_err(fault)?;
-            if visit(key.value(), value.value()).is_break() {
-                break;
-            }
-        }
-        Ok(())
+        scan(&self.store, self.rows(table)?, first, end, visit)
     }
+}
+
+/// Each call opens its own transaction.
+impl Records for Store {
+    fn read(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, Damage> {
+        Self::read(self, table, key)
+    }
+
+    fn scan(
+        &self,
+        table: TableId,
+        first: &[u8],
+        end: Option<&[u8]>,
+        visit: &mut RowVisitor<'_>,
+    ) -> Result<(), Damage> {
+        let transaction = self.database.begin_read().map_err(|error| self.fault(&error))?;
+        let rows = transaction.open_table(definition(table)).map_err(|error| self.fault(&error))?;
+        scan(self, &rows, first, end, visit)
+    }
+}
+
+fn scan(
+    store: &Store,
+    rows: &Rows,
+    first: &[u8],
+    end: Option<&[u8]>,
+    visit: &mut RowVisitor<'_>,
+) -> Result<(), Damage> {
+    if end.is_some_and(|end| end <= first) {
+        return Ok(());
+    }
+    let fault = |error: redb::StorageError| store.fault(&error);
+    let bounds = (Bound::Included(first), end.map_or(Bound::Unbounded, Bound::Excluded));
+    for row in rows.range::<&[u8]>(bounds).map_err(fault)? {
+        let (key, value) = row.map_err(fault)?;
+        if visit(key.value(), value.value()).is_break() {
+            break;
+        }
+    }
+    Ok(())
 }
