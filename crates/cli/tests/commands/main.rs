@@ -10,6 +10,7 @@ mod nodes;
 mod operating;
 mod readme;
 mod recover;
+mod released;
 mod replay;
 mod scenarios;
 mod secure;
