@@ -13,9 +13,16 @@ use crate::tls_args::ServiceTls;
 /// Names the file, and what is wrong in it.
 pub(crate) fn read<T: DeserializeOwned + Default>(path: Option<&Path>) -> Result<T> {
     let Some(path) = path else { return Ok(T::default()) };
+    parse(&read_text(path)?, path)
+}
+
+fn read_text(path: &Path) -> Result<String> {
+    kvraft_server::read_settings(path).with_context(|| format!("cannot read {}", path.display()))
+}
+
+fn parse<T: DeserializeOwned>(text: &str, path: &Path) -> Result<T> {
     let name = path.display();
-    let text = kvraft_server::read_settings(path).with_context(|| format!("cannot read {name}"))?;
-    toml::from_str(&text).with_context(|| format!("{name} is no configuration for this program"))
+    toml::from_str(text).with_context(|| format!("{name} is no configuration for this program"))
 }
 
 /// Reads the file of a program that may speak TLS: its settings, and its certificates.
@@ -26,14 +33,16 @@ pub(crate) fn read_secure<T: DeserializeOwned + Default>(
     path: Option<&Path>,
 ) -> Result<(T, ServiceTls)> {
     let Some(path) = path else { return Ok(Default::default()) };
-    let mut keys: toml::Table = read(Some(path))?;
+    // A pipe can be read only once.
+    let text = read_text(path)?;
+    let mut keys: toml::Table = parse(&text, path)?;
     let named = || format!("{} is no configuration for this program", path.display());
     let directory = path.parent().unwrap_or_else(|| Path::new(""));
     let count = keys.len();
     let tls = ServiceTls::take(&mut keys, directory).with_context(named)?;
     // An error of the text itself says in which line it is.
     let settings = if keys.len() == count {
-        read(Some(path))?
+        parse(&text, path)?
     } else {
         keys.try_into().with_context(named)?
     };

@@ -3,7 +3,7 @@
 //! Such a token says itself at which revision of users and roles it was made, so that it is of no use
 //! after any change of them, as in etcd. Clients then log in again.
 
-use std::{fs, path::Path, time::Duration};
+use std::{path::Path, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
@@ -118,7 +118,7 @@ impl Jwt {
 }
 
 fn read<T>(path: &Path, key: impl Fn(&[u8]) -> Result<T, String>) -> Result<T, String> {
-    let bytes = fs::read(path).map_err(|error| error.to_string());
+    let bytes = kvraft_input::Limit::CREDENTIALS.read_file(path).map_err(|error| error.to_string());
     bytes.and_then(|bytes| key(&bytes)).map_err(|why| format!("{}: {why}", path.display()))
 }
 
@@ -142,7 +142,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| {
             let path = directory.path().join(name);
-            fs::write(&path, text).unwrap();
+            std::fs::write(&path, text).unwrap();
             Some(path)
         };
         let settings = |sign_method: &str, public_key, private_key| JwtSettings {

@@ -3,14 +3,17 @@
 //! Why not guess: a file in a code page says something else in another one, and a name that is read
 //! wrongly makes another server. What is not UTF-8 is refused with the way to mend it.
 
-use std::{fs, io, path::Path};
+use std::{io, path::Path};
+
+use kvraft_input::Limit;
 
 /// Reads a file of settings, without the byte-order mark that some editors put before it.
 ///
 /// # Errors
 /// The system's own words; or, for a file in another encoding, how to save it.
 pub fn read_settings(path: &Path) -> io::Result<String> {
-    decode(fs::read(path)?).map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))
+    decode(Limit::CONFIG.read_file(path)?)
+        .map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))
 }
 
 fn decode(bytes: Vec<u8>) -> Result<String, String> {
