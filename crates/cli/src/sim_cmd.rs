@@ -18,8 +18,7 @@ use std::{
 
 use clap::Args;
 use kvraft_sim::{
-    Check, Choices, FaultChoice, FaultKind, Profile, Report, Scenario, record_scenario,
-    run_scenario,
+    Check, Choices, FaultChoice, FaultKind, PlanRun, Profile, Report, Scenario, run_plan,
 };
 use serde_json::{Value, json};
 
@@ -236,9 +235,10 @@ fn scenario_of(args: &SimArgs) -> Result<(Scenario, Origin), String> {
     let trace_line_count = if args.trace { usize::MAX } else { LAST_EVENT_COUNT };
     if let Some(path) = &args.plan {
         let mut scenario = plan_files::read(path)?;
-        for fault in scenario.plan.faults() {
+        // Without the page, the run itself reports this.
+        for fault in scenario.plan.faults().iter().filter(|_| args.ui) {
             if let Some(absent) = plan_files::absent_server(&scenario, &fault.fault) {
-                eprintln!("note: nothing comes of \"{fault}\": {absent}");
+                eprintln!("note: \"{fault}\" has no effect: {absent}");
             }
         }
         for beyond in scenario.beyond_assumptions() {
@@ -309,11 +309,15 @@ fn run_one_scenario(args: &SimArgs) -> Result<ExitCode, String> {
 
 /// Runs it, and writes what shows it: a page, its traces.
 fn run_as_asked(args: &SimArgs, scenario: Scenario, origin: &Origin) -> Result<Report, String> {
-    if args.html.is_none() && args.trace_dir.is_none() {
-        return Ok(run_scenario(scenario, &|| true));
+    let is_recorded = args.html.is_some() || args.trace_dir.is_some();
+    let PlanRun { report, recording, notes, .. } = run_plan(scenario, is_recorded);
+    if args.plan.is_some() {
+        plan_files::print_notes(&notes, args.trace);
     }
-    let (report, recorded) = record_scenario(scenario);
-    let recorded = plan_files::titled(recorded, origin)?;
+    if !is_recorded {
+        return Ok(report);
+    }
+    let recorded = plan_files::titled(recording, origin)?;
     if let Some(path) = &args.html {
         plan_files::write_page(path, &recorded)?;
     }

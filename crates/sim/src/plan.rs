@@ -18,6 +18,7 @@ mod fault_text;
 mod kinds;
 mod members;
 mod simpler;
+mod syntax;
 #[cfg(test)]
 mod tests;
 mod text;
@@ -36,7 +37,7 @@ pub use kinds::{FaultChoice, FaultKind, FaultKinds, Profile};
 pub use members::{MemberChange, MemberChoice};
 pub(crate) use simpler::{GRAINS, rounded};
 pub use text::PlanError;
-pub(crate) use text::{PlanLine, PlanReader, parse_seconds, read_lines, seconds};
+pub(crate) use text::{PlanLine, PlanReader, header_error, parse_time, read_lines, seconds};
 
 /// What a simulated server wants to keep free on its disk, where it does: some times what its table
 /// grows by at once.

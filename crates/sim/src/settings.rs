@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::plan::{parse_seconds, seconds};
+use crate::plan::{parse_time, seconds};
 
 /// A value of a setting as one word.
 pub(crate) trait Setting: Sized {
@@ -56,7 +56,7 @@ impl Setting for Duration {
     }
 
     fn parse(word: &str) -> Option<Self> {
-        parse_seconds(word).ok().map(Self::from_nanos)
+        parse_time(word).ok().map(Self::from_nanos)
     }
 }
 

@@ -9,6 +9,8 @@ use std::{
 use kvraft_sim::{Fault, Scenario};
 use kvraft_trace::run::Run;
 
+const NOTE_COUNT_MAX: usize = 20;
+
 /// Where a run comes from: how a person is told to run it again.
 #[derive(Clone, Debug)]
 pub(super) enum Origin {
@@ -28,20 +30,38 @@ impl Origin {
     }
 }
 
-/// Reads a scenario.
+/// Reads a scenario, and prints a note for each line that a later one overrides.
 ///
 /// # Errors
-/// In words: the file, the line and the word.
+/// The file cannot be read, is empty, or has a syntax error.
 pub(super) fn read(path: &Path) -> Result<Scenario, String> {
-    let text = std::fs::read_to_string(path)
-        .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
-    text.parse().map_err(|error| with_names(format!("{}: {error}", path.display())))
+    let name = path.display();
+    let text =
+        std::fs::read_to_string(path).map_err(|error| format!("cannot read {name}: {error}"))?;
+    if text.lines().map(str::trim).all(|line| line.is_empty() || line.starts_with('#')) {
+        return Err(format!(
+            "{name}: the plan is empty; `kvraft sim --write-plan FILE` writes an example"
+        ));
+    }
+    let scenario: Scenario = text.parse().map_err(|error| format!("{name}: {error}"))?;
+    for note in Scenario::overridden_lines(&text) {
+        eprintln!("note: {note}");
+    }
+    if scenario.plan.is_empty() {
+        eprintln!("note: the plan has no operations and no faults");
+    }
+    Ok(scenario)
 }
 
-/// An error of a plan, with the names that there are if it is about one that is not.
-pub(super) fn with_names(error: String) -> String {
-    let is_name = error.contains("no such fault");
-    if is_name { format!("{error}\nthere are {}", Fault::NAMES) } else { error }
+/// Prints the notes of a run. A drawn plan can have hundreds, so `is_complete` asks for all.
+pub(super) fn print_notes(notes: &[String], is_complete: bool) {
+    let count = if is_complete { notes.len() } else { notes.len().min(NOTE_COUNT_MAX) };
+    for note in &notes[..count] {
+        eprintln!("note: {note}");
+    }
+    if notes.len() > count {
+        eprintln!("note: {} more notes; --trace shows all", notes.len() - count);
+    }
 }
 
 /// Says so when a fault is of a server that does not exist. Where a plan adds servers nobody knows

@@ -85,6 +85,29 @@ fn names_that_do_not_exist_are_answered_with_those_that_do() {
 }
 
 #[test]
+fn an_empty_plan_is_an_error() {
+    let plan = file("empty.plan");
+    for text in ["", "\n# nothing\n"] {
+        fs::write(&plan, text).unwrap();
+        let output = run(&["sim", "--plan", plan.to_str().unwrap()]);
+        assert_eq!(output.status.code(), Some(2), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains("the plan is empty"));
+    }
+}
+
+#[test]
+fn the_plan_reference_lists_every_form() {
+    let page = include_str!("../../../../docs/reference/plans.md").replace("\\|", "|");
+    let rows = page.lines().filter_map(|line| line.strip_prefix("| `")?.split(" | ").next());
+    let mut listed: Vec<&str> =
+        rows.flat_map(|cell| cell.trim_end_matches('`').split("`, `")).collect();
+    let mut forms = kvraft_sim::Plan::forms();
+    listed.sort_unstable();
+    forms.sort_unstable();
+    assert_eq!(listed, forms);
+}
+
+#[test]
 fn the_example_is_a_page() {
     let page = file("example.html");
     let output = run(&["sim", "--example", "--html", page.to_str().unwrap()]);

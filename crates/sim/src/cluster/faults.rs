@@ -64,6 +64,7 @@ impl World {
         if let Some(recording) = &mut self.recording {
             recording.on_world(self.now, "Fault", timed.fault.to_string());
         }
+        self.note_if_ineffective(item, &timed.fault);
         self.inject(item, &timed.fault);
     }
 
@@ -104,7 +105,10 @@ impl World {
             Fault::Unhang(target) => {
                 self.each(*target, |world, id| world.set_disk_hangs(id, false));
             }
-            Fault::BadSector { server, part, draw } => self.break_sector(*server, *part, *draw),
+            Fault::BadSector { server, part, draw } => {
+                let result = self.break_sector(*server, *part, *draw);
+                self.plan_notes.add_error(item, result);
+            }
             Fault::Slow { .. }
             | Fault::Stall { .. }
             | Fault::SyncError { .. }
@@ -128,7 +132,8 @@ impl World {
             | Fault::Unthrottle { .. }
             | Fault::Heal => self.inject_links(fault),
             Fault::Rot { decay, server, part, draw } => {
-                self.rot(*server, *decay, *part, *draw);
+                let result = self.rot(*server, *decay, *part, *draw);
+                self.plan_notes.add_error(item, result);
             }
             Fault::ClientCrash { client, down } => self.crash_client(*client, *down),
             Fault::ClientPause { client, lasts } => self.pause_client(*client, *lasts),

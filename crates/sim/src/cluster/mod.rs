@@ -19,6 +19,7 @@ mod membership;
 mod mistakes;
 mod operator;
 mod phase;
+mod plan_notes;
 mod quorums;
 mod recording;
 mod room;
@@ -46,7 +47,9 @@ pub(crate) use recording::{EVENT_COUNT_MAX, Recording, Sent as RecordingSent};
 
 pub use config::{Choices, ClusterConfig};
 pub use live::{Ending, Live};
-pub use run::{Report, first_difference, record_scenario, run, run_bounded, run_scenario};
+pub use run::{
+    PlanRun, Report, first_difference, record_scenario, run, run_bounded, run_plan, run_scenario,
+};
 pub use scenario::Scenario;
 pub use smaller::Trial;
 pub use sometimes::Sometimes;

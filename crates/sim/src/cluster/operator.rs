@@ -31,6 +31,9 @@ const ENDPOINT_FIRST: u64 = 1_000;
 /// An operator gives a task up after so many requests.
 const TRY_COUNT_MAX: u32 = 12;
 
+const NO_SUCH_VOTER: &str = "had no effect: no voter matches";
+const UNSAFE_CHANGE: &str = "was abandoned: the change could leave the cluster without a quorum";
+
 /// A task of the plan.
 #[derive(Clone, Debug)]
 pub(crate) enum Task {
@@ -68,6 +71,8 @@ impl fmt::Display for OperatorCommand {
 
 #[derive(Debug)]
 struct Current {
+    /// Index of the task among the plan's faults.
+    item: usize,
     task: Task,
     /// What is asked of servers for it, once that is clear.
     command: Option<OperatorCommand>,
@@ -76,6 +81,8 @@ struct Current {
     waits_for: Option<u64>,
     /// A request may have taken effect.
     maybe_done: bool,
+    /// The latest rejection by a server.
+    refusal: Option<Refusal>,
 }
 
 /// One operator.
@@ -83,7 +90,7 @@ struct Current {
 struct Operator {
     id: u64,
     prng: Prng,
-    waiting: VecDeque<Task>,
+    waiting: VecDeque<(usize, Task)>,
     current: Option<Current>,
     request_count: u64,
 }
@@ -109,9 +116,17 @@ impl Operator {
     /// Takes what is next, if nothing is under way.
     fn take_up(&mut self) -> Option<&mut Current> {
         if self.current.is_none() {
-            let task = self.waiting.pop_front()?;
+            let (item, task) = self.waiting.pop_front()?;
             let (command, try_count, waits_for, maybe_done) = (None, 0, None, false);
-            self.current = Some(Current { task, command, try_count, waits_for, maybe_done });
+            self.current = Some(Current {
+                item,
+                task,
+                command,
+                try_count,
+                waits_for,
+                maybe_done,
+                refusal: None,
+            });
         }
         self.current.as_mut()
     }
@@ -151,6 +166,13 @@ impl Operators {
             id_given: MemberId::ZERO,
             prng: prng.fork("members"),
         }
+    }
+
+    /// Indexes of the plan's faults whose tasks are queued or in progress.
+    pub(crate) fn unfinished_items(&self) -> Vec<usize> {
+        let current = self.all.iter().filter_map(|it| Some(it.current.as_ref()?.item));
+        let queued = self.all.iter().flat_map(|it| it.waiting.iter().map(|(item, _)| *item));
+        current.chain(queued).collect()
     }
 
     /// None does anything any more but hear how its last request ended.
@@ -217,7 +239,7 @@ impl World {
     /// The plan wants something of an operator; they take turns.
     pub(crate) fn on_operator_task(&mut self, item: usize, task: Task) {
         let operator = item % self.operators.all.len();
-        self.operators.all[operator].waiting.push_back(task);
+        self.operators.all[operator].waiting.push_back((item, task));
         self.after(Duration::ZERO, Event::OperatorWake { operator });
     }
 
@@ -231,6 +253,10 @@ impl World {
         }
         current.try_count += 1;
         if TRY_COUNT_MAX < current.try_count {
+            let last = current.refusal.as_ref().map(|refusal| format!(": {refusal}"));
+            let note =
+                format!("was abandoned after {TRY_COUNT_MAX} attempts{}", last.unwrap_or_default());
+            self.note_task(operator, note);
             self.end_task(operator);
             return;
         }
@@ -247,9 +273,18 @@ impl World {
             return;
         }
         match self.prepare_command(operator, &known, leader) {
-            Some(command) => self.send_request(operator, server, command),
-            None => self.end_task(operator),
+            Ok(command) => self.send_request(operator, server, command),
+            Err(note) => {
+                self.note_task(operator, note);
+                self.end_task(operator);
+            }
         }
+    }
+
+    /// Reports that the operator's current task is not carried out as the plan describes it.
+    fn note_task(&mut self, operator: usize, note: impl Into<String>) {
+        let current = self.operators.all[operator].current.as_ref().expect("a task is under way");
+        self.plan_notes.add(current.item, note);
     }
 
     fn send_request(&mut self, operator: usize, server: MemberId, command: OperatorCommand) {
@@ -329,8 +364,14 @@ impl World {
             return;
         }
         current.waits_for = None;
+        current.refusal = refusal_of(result);
         match next_step(result) {
-            NextStep::End => self.end_task(operator),
+            NextStep::End => {
+                if let Some(refusal) = current.refusal.take() {
+                    self.note_task(operator, format!("was rejected: {refusal}"));
+                }
+                self.end_task(operator);
+            }
             NextStep::Doubt => {
                 current.maybe_done = true;
                 self.sometimes.change_unknown += u64::from(request.change_request.is_some());
@@ -406,12 +447,15 @@ impl World {
 
     /// What the task comes to, as far as the asked server knows the members. What it needs is done
     /// first: a disk is lost, or a server set up.
+    ///
+    /// # Errors
+    /// The reason why the task ends without a request.
     fn prepare_command(
         &mut self,
         operator: usize,
         known: &Members,
         leader: Option<MemberId>,
-    ) -> Option<OperatorCommand> {
+    ) -> Result<OperatorCommand, &'static str> {
         let current = self.operators.all[operator].current.as_ref().expect("a task is under way");
         if let Some(command) = &current.command {
             // It was allowed when it was asked first; since then a disk may have been hit.
@@ -419,20 +463,28 @@ impl World {
                 OperatorCommand::Change(changes) => self.leaves_quorums(changes),
                 OperatorCommand::Transfer(_) => true,
             };
-            return Some(command.clone()).filter(|_| is_harmless);
+            return is_harmless.then(|| command.clone()).ok_or(UNSAFE_CHANGE);
         }
         let changes = match current.task.clone() {
-            Task::Transfer(None) => return Some(OperatorCommand::Transfer(None)),
+            Task::Transfer(None) => return Ok(OperatorCommand::Transfer(None)),
             Task::Transfer(Some(whom)) => {
-                return whom
-                    .choose(known.voters(), leader)
-                    .map(|id| OperatorCommand::Transfer(Some(id)));
+                let to = whom.choose(known.voters(), leader).ok_or(NO_SUCH_VOTER)?;
+                return Ok(OperatorCommand::Transfer(Some(to)));
             }
-            Task::Change(planned) => self.operators.changes_of(&planned, known, leader),
+            Task::Change(planned) => {
+                let changes = self.operators.changes_of(&planned, known, leader);
+                if !changes.is_empty() && changes.len() < planned.len() {
+                    self.note_task(operator, "was reduced to the changes that match a member");
+                }
+                changes
+            }
             Task::Replace(whom) => self.replacement(operator, whom, known, leader)?,
         };
-        if changes.is_empty() || !self.may_ask(&changes) {
-            return None;
+        if changes.is_empty() {
+            return Err("had no effect: no member matches the change");
+        }
+        if !self.may_ask(&changes) {
+            return Err(UNSAFE_CHANGE);
         }
         for change in &changes {
             if let Change::AddVoter { id, .. } | Change::AddLearner { id, .. } = change
@@ -441,7 +493,7 @@ impl World {
                 self.set_up(*id, known);
             }
         }
-        Some(OperatorCommand::Change(changes))
+        Ok(OperatorCommand::Change(changes))
     }
 
     /// A disk is lost, and a new server is to take its place: in one step, or by way of a learner.
@@ -451,27 +503,26 @@ impl World {
         whom: MemberChoice,
         known: &Members,
         leader: Option<MemberId>,
-    ) -> Option<Vec<Change>> {
-        let id = whom.choose(known.voters(), leader)?;
+    ) -> Result<Vec<Change>, &'static str> {
+        let id = whom.choose(known.voters(), leader).ok_or(NO_SUCH_VOTER)?;
         if !self.servers.contains_key(&id) || !self.may_lose(id) {
             self.sometimes.change_forbidden += 1;
-            return None;
+            return Err("had no effect: no quorum would be left without this server's data");
         }
         let mut prng = self.operators.all[operator].prng.fork(&format!("disk of {id}"));
         self.lose_disk(id, &mut prng);
         let remove = MemberChange::Remove(MemberChoice::Member(id));
         let it = &mut self.operators.all[operator];
+        let current = it.current.as_mut().expect("a task is under way");
         let planned = if it.prng.chance(1, 2) {
             vec![remove, MemberChange::AddVoter]
         } else {
-            it.waiting.push_front(Task::Change(vec![remove]));
+            it.waiting.push_front((current.item, Task::Change(vec![remove])));
             vec![MemberChange::AddLearner { promote: true }]
         };
-        if let Some(current) = &mut it.current {
-            // Whatever becomes of this request, no other disk is lost.
-            current.task = Task::Change(planned.clone());
-        }
-        Some(self.operators.changes_of(&planned, known, leader))
+        // Whatever becomes of this request, no other disk is lost.
+        current.task = Task::Change(planned.clone());
+        Ok(self.operators.changes_of(&planned, known, leader))
     }
 }
 
@@ -486,6 +537,14 @@ enum NextStep {
     Anew,
 }
 
+fn refusal_of(result: &AttemptResult) -> Option<Refusal> {
+    let AttemptResult::Reply(reply) = result else { return None };
+    match &reply.outcome {
+        Outcome::Changed(Err(refusal)) | Outcome::Transferred(Err(refusal)) => Some(*refusal),
+        _ => None,
+    }
+}
+
 fn next_step(result: &AttemptResult) -> NextStep {
     let reply = match result {
         AttemptResult::NoAnswer => return NextStep::Doubt,
@@ -493,6 +552,8 @@ fn next_step(result: &AttemptResult) -> NextStep {
         AttemptResult::Reply(reply) => reply,
     };
     match &reply.outcome {
+        // Unlike a change of members, a transfer is not forwarded to the leader.
+        Outcome::Transferred(Err(Refusal::NotLeader { .. })) => NextStep::Again,
         Outcome::Changed(Ok(_)) | Outcome::Transferred(_) => NextStep::End,
         Outcome::Unknown(_) => NextStep::Doubt,
         Outcome::Failed(_) => NextStep::Again,

@@ -100,12 +100,23 @@ impl Disks {
 
 impl World {
     /// Power is lost, and when it comes back the disk does not have what was written.
-    pub(crate) fn rot(&mut self, id: MemberId, decay: Decay, part: Part, draw: u64) {
+    ///
+    /// # Errors
+    /// The reason why nothing was damaged.
+    pub(crate) fn rot(
+        &mut self,
+        id: MemberId,
+        decay: Decay,
+        part: Part,
+        draw: u64,
+    ) -> Result<(), &'static str> {
+        const ONLY_CRASHED: &str =
+            "only crashed the server: the file has no data to damage in this way";
         let in_use = |world: &Self| {
             world.servers.get(&id).is_some_and(|server| server.lifecycle == Lifecycle::InUse)
         };
         if !in_use(self) {
-            return;
+            return Err("had no effect: the server is not in use");
         }
         self.find_healed();
         let may_hit = match part {
@@ -115,12 +126,12 @@ impl World {
             Part::Table => self.may_lose(id) || self.may_be_led_past(id),
         };
         if !may_hit {
-            return;
+            return Err("had no effect: no quorum would be left without this server's data");
         }
         self.crash(id);
         let disk = self.servers[&id].disk.reboot();
         let mut prng = Prng::new(draw);
-        let Some(place) = choose(&disk, part, &mut prng) else { return };
+        let place = choose(&disk, part, &mut prng).ok_or(ONLY_CRASHED)?;
         let is_hit = match decay {
             Decay::Flip => choose_byte(&disk, &place, &mut prng)
                 .is_some_and(|offset| disk.damage(&place.path, offset, 1 << prng.below(8))),
@@ -130,7 +141,7 @@ impl World {
         };
         let _: std::time::Duration = disk.take_cost();
         if !is_hit {
-            return;
+            return Err(ONLY_CRASHED);
         }
         self.disks.on_hit(id);
         match part {
@@ -144,18 +155,29 @@ impl World {
             Decay::Misread => self.sometimes.misreads += 1,
         }
         self.sometimes.newest_rotted += u64::from(place.is_newest);
+        Ok(())
     }
 
     /// A sector cannot be read any more: whoever needs it ends, and cannot start before it can.
-    pub(crate) fn break_sector(&mut self, id: MemberId, part: Part, draw: u64) {
-        let Some(server) = self.servers.get(&id) else { return };
-        let disk = server.disk.clone();
+    ///
+    /// # Errors
+    /// The reason why no sector was broken.
+    pub(crate) fn break_sector(
+        &mut self,
+        id: MemberId,
+        part: Part,
+        draw: u64,
+    ) -> Result<(), &'static str> {
+        const NO_SECTOR: &str = "had no effect: the file has no sector to break";
+        let disk = self.servers.get(&id).ok_or(NO_SECTOR)?.disk.clone();
         let mut prng = Prng::new(draw);
-        let Some(place) = choose_whole(&disk, part, &mut prng) else { return };
-        let Some(offset) = choose_byte(&disk, &place, &mut prng) else { return };
-        if disk.break_sector(&place.path, offset) {
-            self.sometimes.bad_sectors += 1;
+        let place = choose_whole(&disk, part, &mut prng).ok_or(NO_SECTOR)?;
+        let offset = choose_byte(&disk, &place, &mut prng).ok_or(NO_SECTOR)?;
+        if !disk.break_sector(&place.path, offset) {
+            return Err(NO_SECTOR);
         }
+        self.sometimes.bad_sectors += 1;
+        Ok(())
     }
 
     pub(crate) fn find_healed(&mut self) {

@@ -117,24 +117,42 @@ fn difference(left: &Report, right: &Report) -> Option<String> {
 /// Runs a scenario, drawn or edited, and asks now and then whether it may go on.
 #[must_use]
 pub fn run_scenario(scenario: Scenario, may_go_on: &dyn Fn() -> bool) -> Report {
-    run_and_record(scenario, may_go_on, false).0
+    run_and_record(scenario, may_go_on, false).report
 }
 
 /// Runs a scenario as [`run_scenario`] does, and records it for people to look at. `None` instead
 /// of a recording when there was no world to look at.
 #[must_use]
 pub fn record_scenario(scenario: Scenario) -> (Report, Option<Run>) {
-    run_and_record(scenario, &|| true, true)
+    let PlanRun { report, recording, .. } = run_plan(scenario, true);
+    (report, recording)
 }
 
-fn run_and_record(
-    scenario: Scenario,
-    may_go_on: &dyn Fn() -> bool,
-    is_recorded: bool,
-) -> (Report, Option<Run>) {
+/// The result of [`run_plan`].
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct PlanRun {
+    /// The verdict and the history.
+    pub report: Report,
+    /// The recording, if one was requested and the cluster could be set up.
+    pub recording: Option<Run>,
+    /// One message for each item of the plan that was not carried out as written.
+    pub notes: Vec<String>,
+}
+
+/// Runs a scenario as [`run_scenario`] does, and also reports the items that had no effect.
+#[must_use]
+pub fn run_plan(scenario: Scenario, is_recorded: bool) -> PlanRun {
+    run_and_record(scenario, &|| true, is_recorded)
+}
+
+fn run_and_record(scenario: Scenario, may_go_on: &dyn Fn() -> bool, is_recorded: bool) -> PlanRun {
     let mut world = match World::new(&scenario) {
         Ok(world) => world,
-        Err(violation) => return (Report::of_nothing(scenario, violation), None),
+        Err(violation) => {
+            let report = Report::of_nothing(scenario, violation);
+            return PlanRun { report, recording: None, notes: Vec::new() };
+        }
     };
     if is_recorded {
         let clients: Vec<u64> = world.clients.keys().copied().collect();
@@ -154,6 +172,7 @@ fn run_and_record(
     if violation.is_some() {
         world.place_operations();
     }
+    let notes = world.finish_plan_notes();
     let report = Report {
         scenario,
         violation,
@@ -170,7 +189,7 @@ fn run_and_record(
         sometimes: world.sometimes,
         last_events: world.trace.lines().map(ToString::to_string).collect(),
     };
-    (report, recorded)
+    PlanRun { report, recording: recorded, notes }
 }
 
 impl Report {

@@ -20,7 +20,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::{fmt, str::FromStr};
+use std::{collections::BTreeMap, fmt, str::FromStr};
 
 use kvraft_base::{Instant, MemberId};
 use kvraft_kv::Versions;
@@ -33,8 +33,8 @@ use super::{
     world::CLUSTER,
 };
 use crate::plan::{
-    ClientPlan, Fault, Plan, PlanError, PlanLine, PlanReader, RATE_PPM, TimedFault, read_lines,
-    seconds,
+    ClientPlan, Fault, Plan, PlanError, PlanLine, PlanReader, RATE_PPM, TimedFault, header_error,
+    read_lines, seconds,
 };
 
 /// Everything that decides a run.
@@ -162,7 +162,10 @@ impl FromStr for Scenario {
             }
             match reader.read(statement)? {
                 PlanLine::Client(client) => validate_client(client, &scenario.config),
-                PlanLine::Operation => Ok(()),
+                PlanLine::Operation(intent) if scenario.config.has_leased_keys() => {
+                    leased_keys::validate(intent)
+                }
+                PlanLine::Operation(_) => Ok(()),
                 PlanLine::Fault(timed) => validate_fault(timed, &scenario.config),
             }
         })?;
@@ -175,17 +178,42 @@ impl FromStr for Scenario {
 const TIMINGS: [&str; 3] = ["set election-timeout", "set heartbeat", "set lease-drift"];
 
 impl Scenario {
+    /// Describes each `seed`, `check` or `set` line of `text` that a later line overrides.
+    #[must_use]
+    pub fn overridden_lines(text: &str) -> Vec<String> {
+        let mut latest = BTreeMap::new();
+        let mut notes = Vec::new();
+        let read = read_lines(text, |statement| {
+            let words: Vec<&str> = statement.split_whitespace().collect();
+            if let [name @ ("seed" | "check"), _] | ["set", name, _] = words[..] {
+                let line = words.join(" ");
+                let earlier = latest.insert(name.to_owned(), line.clone());
+                if let Some(earlier) = earlier.filter(|earlier| *earlier != line) {
+                    notes.push(format!("\"{earlier}\" is overridden by \"{line}\""));
+                }
+            }
+            Ok(())
+        });
+        read.expect("no line is rejected");
+        notes
+    }
+
     /// Takes a line that is not of the plan; returns whether it is such a line.
     fn read_head(&mut self, statement: &str) -> Result<bool, String> {
         let words: Vec<&str> = statement.split_whitespace().collect();
         match words[..] {
             ["seed", word] => {
-                self.seed = word.parse().map_err(|_| format!("not a seed: {word}"))?;
+                let wrong = |_| header_error(&format!("not a seed: {word}"), &words);
+                self.seed = word.parse().map_err(wrong)?;
             }
-            ["check", word] => self.check = Some(word.parse()?),
+            ["check", word] => {
+                let names: Vec<_> = Check::ALL.iter().map(|check| check.name()).collect();
+                let wrong = |reason| format!("{reason}\nexpected one of {}", names.join(", "));
+                self.check = Some(word.parse().map_err(wrong)?);
+            }
             ["set", name, word] => self.config.set(name, word)?,
             ["seed" | "check" | "set", ..] => {
-                return Err("write seed NUMBER, check NAME or set NAME VALUE".to_owned());
+                return Err(header_error("wrong number of words", &words));
             }
             _ => return Ok(false),
         }

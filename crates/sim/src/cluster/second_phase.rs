@@ -96,6 +96,7 @@ impl World {
     pub(crate) fn begin_second_phase(&mut self) {
         // What the others suffer is drawn apart, however many are drawn here.
         let prng = &mut self.second_phase.prng.clone();
+        self.note_unfinished_items();
         self.operators.dismiss();
         if let Some(administrator) = &mut self.administrator {
             administrator.dismiss();
@@ -116,9 +117,9 @@ impl World {
             }
         }
         for (id, client) in &mut self.clients {
-            if client.asks_only(&mended)
-                && let Some(pause) = client.grant()
-            {
+            if !client.asks_only(&mended) {
+                self.plan_notes.on_reserve_skipped(*id);
+            } else if let Some(pause) = client.grant() {
                 self.heap.push(self.now + pause, Event::ClientWake { client: *id });
             }
         }

@@ -30,6 +30,7 @@ use super::{
     coordinator::{CoordinatorEvent, SimCoordinator},
     leases::{HolderEvent, Holders},
     operator::{OperatorCommand, OperatorRequest, Operators},
+    plan_notes::PlanNotes,
     recording::{Recording, Sent},
     rot::Disks,
     scenario::Scenario,
@@ -192,6 +193,7 @@ pub(crate) struct World {
     /// The coordinator, if there is one.
     pub(crate) coordinator: Option<SimCoordinator>,
     pub(crate) plan: Plan,
+    pub(crate) plan_notes: PlanNotes,
     pub(crate) second_phase: SecondPhase,
     pub(crate) processes: Processes,
     pub(crate) disks: Disks,
@@ -239,6 +241,7 @@ impl World {
             administrator: config.accounts.then(|| Administrator::new(&root)),
             coordinator: config.coordinator.then(|| SimCoordinator::new(&config, &root)),
             plan,
+            plan_notes: PlanNotes::default(),
             second_phase: SecondPhase::new(root.fork("core")),
             processes: Processes::new(&root),
             disks: Disks::new(root.fork("disk costs")),

@@ -64,6 +64,12 @@ impl SimDisk {
         lock(&self.state).read_failure = Some(read_count);
     }
 
+    /// Whether a failure of a sync, of a write and of a read is still pending, in this order.
+    pub(crate) fn pending_failures(&self) -> [bool; 3] {
+        let state = lock(&self.state);
+        [state.sync_failure, state.write_failure, state.read_failure].map(|count| count.is_some())
+    }
+
     /// Whether a read has failed since this was asked last.
     pub(crate) fn take_read_failure(&self) -> bool {
         std::mem::take(&mut lock(&self.state).has_read_failed)

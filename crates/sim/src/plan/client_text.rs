@@ -115,7 +115,12 @@ impl Words<'_> {
         if client.home == MemberId::ZERO {
             return Err("servers have numbers from 1: 0".to_owned());
         }
+        let mut seen = Vec::new();
         while let Some(word) = self.0.next() {
+            if seen.contains(&word) {
+                return Err(format!("{word} is given twice"));
+            }
+            seen.push(word);
             match word {
                 "pinned" => client.is_pinned = true,
                 "session" => client.session = Some(self.at_least(Duration::from_millis(1))?),
@@ -141,7 +146,7 @@ impl Words<'_> {
         let after = self.duration()?;
         let intent = match self.next("operation")? {
             "together" => Intent::Together(self.together()?),
-            "swap" => Intent::Swap { key: self.key()?, value: self.key()? },
+            "swap" => Intent::Swap { key: self.key()?, value: self.word("value")? },
             "stale-get" => Intent::Stale(self.action("get")?),
             "past-get" => {
                 let (key, end) = self.range()?;
@@ -159,9 +164,9 @@ impl Words<'_> {
             let verb = self.next("put or get")?;
             let action = self.action(verb)?;
             match &action {
-                Action::Delete { .. } => return Err(format!("only puts and gets go {verb}")),
+                Action::Delete { .. } => return Err("a step cannot be a delete".to_owned()),
                 Action::Put { key, .. } if puts(&actions, key) => {
-                    return Err(format!("one key is put once together: {}", word(key)));
+                    return Err(format!("a key is put twice in one transaction: {}", word(key)));
                 }
                 Action::Put { .. } | Action::Range { .. } => actions.push(action),
             }
@@ -175,7 +180,7 @@ impl Words<'_> {
 
     fn action(&mut self, verb: &str) -> Result<Action, String> {
         Ok(match verb {
-            "put" => Action::Put { key: self.key()?, value: self.key()? },
+            "put" => Action::Put { key: self.key()?, value: self.word("value")? },
             "get" => {
                 let (key, end) = self.range()?;
                 Action::Range { key, end }
@@ -189,9 +194,17 @@ impl Words<'_> {
     }
 
     fn key(&mut self) -> Result<Bytes, String> {
-        let word = self.next("key or value")?;
-        if WORD_SIZE_BYTES_MAX < word.len() || word.contains("..") {
-            return Err(format!("not a key or value: {word}"));
+        let key = self.word("key")?;
+        if key.windows(2).any(|pair| pair == b"..") {
+            return Err(format!("a key cannot contain ..: {}", word(&key)));
+        }
+        Ok(key)
+    }
+
+    fn word(&mut self, what: &str) -> Result<Bytes, String> {
+        let word = self.next(what)?;
+        if word.len() > WORD_SIZE_BYTES_MAX {
+            return Err(format!("the {what} is longer than {WORD_SIZE_BYTES_MAX} bytes"));
         }
         Ok(Bytes::copy_from_slice(word.as_bytes()))
     }

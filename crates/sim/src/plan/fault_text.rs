@@ -6,7 +6,7 @@ use kvraft_base::MemberId;
 
 use super::{
     Build, CoordinatorFault, Decay, Fault, MemberChange, MemberChoice, Part, Target,
-    text::{NUMBER_MAX, Words, seconds},
+    text::{NUMBER_MAX, Words, parse_time, seconds},
 };
 use crate::{
     disk::ChangePoint,
@@ -117,17 +117,19 @@ macro_rules! joined {
     ($first:literal $(, $next:literal)*) => { concat!($first $(, ", ", $next)*) };
 }
 
-/// Gives each fault its text, to write and to read. A row has the name in a plan, the variant, and
-/// what follows the name: one value in parentheses, or fields in braces, each with the method of
-/// [`Words`] that reads it. Brackets tell the kinds of [`Fault::Rot`] apart.
+/// Gives each fault its text, to write and to read. A row has the name in a plan, the forms of its
+/// arguments, the variant, and then one value in parentheses or fields in braces, each with the
+/// method of [`Words`] that reads it. Brackets after [`Fault::Rot`] name its kind.
 macro_rules! faults {
     ($(
-        $name:literal $fault:ident $([$decay:ident])? $(($one:ident))?
+        $name:literal [$($form:literal),+] $fault:ident $([$decay:ident])? $(($one:ident))?
         $({ $($field:ident: $read:ident($($what:expr),*)),* })?;
     )*) => {
         impl Fault {
             /// The first words of all faults, for whoever has written another one.
             pub const NAMES: &str = joined!($($name),*);
+
+            pub(super) const FORMS: &[&str] = &[$($(concat!($name, $form)),+),*];
         }
 
         impl fmt::Display for Fault {
@@ -159,55 +161,64 @@ macro_rules! faults {
 }
 
 faults! {
-    "crash" Crash(target);
-    "kill" Kill(target);
-    "fuse" Fuse { target: target(), change_count: positive("change") };
-    "ambush" Ambush { target: target(), point: point(), change_count: positive("change") };
-    "restart" Restart(target);
-    "pause" Pause(target);
-    "suspend" Suspend(target);
-    "sleep" Sleep(target);
-    "resume" Resume(target);
-    "stop" Stop(target);
-    "install" Install { target: target(), build: build() };
-    "jump" Jump { target: target(), by_ms: milliseconds() };
-    "drift" Drift { target: target(), rate_ppm: rate() };
-    "slow" Slow { target: target(), factor: factor() };
-    "stall" Stall { target: target(), lasts: duration() };
-    "hang" Hang(target);
-    "unhang" Unhang(target);
-    "sync-error" SyncError { target: target(), sync_count: positive("sync") };
-    "false-clean" FalseClean { target: target(), sync_count: positive("sync") };
-    "write-error" WriteError { target: target(), write_count: positive("write") };
-    "read-error" ReadError { target: target(), read_count: positive("read") };
-    "full" Full { target: target(), left_bytes: bounded("count of bytes", NUMBER_MAX) };
-    "space" Space(target);
-    "rot" Rot[Flip] { server: server(), part: part(), draw: number("draw") };
-    "misdirect" Rot[Misdirect] { server: server(), part: part(), draw: number("draw") };
-    "lost-write" Rot[Lose] { server: server(), part: part(), draw: number("draw") };
-    "misread" Rot[Misread] { server: server(), part: part(), draw: number("draw") };
-    "bad-sector" BadSector { server: server(), part: part(), draw: number("draw") };
-    "good-sectors" GoodSectors(target);
-    "disconnect" Disconnect(target);
-    "reconnect" Reconnect(target);
-    "isolate" Isolate(target);
-    "partition" Partition(partition);
-    "block" Block { from: endpoint(), to: endpoint() };
-    "unblock" Unblock { from: endpoint(), to: endpoint() };
-    "clog" Clog { from: endpoint(), to: endpoint(), lasts: duration() };
-    "lag" Lag { from: endpoint(), to: endpoint(), mean: duration() };
-    "throttle" Throttle {
+    "crash" [" TARGET"] Crash(target);
+    "kill" [" TARGET"] Kill(target);
+    "fuse" [" TARGET N"] Fuse { target: target(), change_count: positive("change") };
+    "ambush" [" TARGET write|sync|sync-dir|create|rename|remove N"]
+        Ambush { target: target(), point: point(), change_count: positive("change") };
+    "restart" [" TARGET"] Restart(target);
+    "pause" [" TARGET"] Pause(target);
+    "suspend" [" TARGET"] Suspend(target);
+    "sleep" [" TARGET"] Sleep(target);
+    "resume" [" TARGET"] Resume(target);
+    "stop" [" TARGET"] Stop(target);
+    "install" [" TARGET old|new"] Install { target: target(), build: build() };
+    "jump" [" TARGET OFFSET"] Jump { target: target(), by_ms: milliseconds() };
+    "drift" [" TARGET PPM"] Drift { target: target(), rate_ppm: rate() };
+    "slow" [" TARGET FACTOR"] Slow { target: target(), factor: factor() };
+    "stall" [" TARGET TIME"] Stall { target: target(), lasts: duration() };
+    "hang" [" TARGET"] Hang(target);
+    "unhang" [" TARGET"] Unhang(target);
+    "sync-error" [" TARGET N"] SyncError { target: target(), sync_count: positive("sync") };
+    "false-clean" [" TARGET N"] FalseClean { target: target(), sync_count: positive("sync") };
+    "write-error" [" TARGET N"] WriteError { target: target(), write_count: positive("write") };
+    "read-error" [" TARGET N"] ReadError { target: target(), read_count: positive("read") };
+    "full" [" TARGET BYTES"]
+        Full { target: target(), left_bytes: bounded("count of bytes", NUMBER_MAX) };
+    "space" [" TARGET"] Space(target);
+    "rot" [" SERVER table|journal SEED"]
+        Rot[Flip] { server: server(), part: part(), draw: number("draw") };
+    "misdirect" [" SERVER table|journal SEED"]
+        Rot[Misdirect] { server: server(), part: part(), draw: number("draw") };
+    "lost-write" [" SERVER table|journal SEED"]
+        Rot[Lose] { server: server(), part: part(), draw: number("draw") };
+    "misread" [" SERVER table|journal SEED"]
+        Rot[Misread] { server: server(), part: part(), draw: number("draw") };
+    "bad-sector" [" SERVER table|journal SEED"]
+        BadSector { server: server(), part: part(), draw: number("draw") };
+    "good-sectors" [" TARGET"] GoodSectors(target);
+    "disconnect" [" TARGET"] Disconnect(target);
+    "reconnect" [" TARGET"] Reconnect(target);
+    "isolate" [" TARGET"] Isolate(target);
+    "partition" [" isolate|deaf|mute|bridge SERVER", " split|oneway SERVERS", " ring"]
+        Partition(partition);
+    "block" [" FROM TO"] Block { from: endpoint(), to: endpoint() };
+    "unblock" [" FROM TO"] Unblock { from: endpoint(), to: endpoint() };
+    "clog" [" FROM TO TIME"] Clog { from: endpoint(), to: endpoint(), lasts: duration() };
+    "lag" [" FROM TO TIME"] Lag { from: endpoint(), to: endpoint(), mean: duration() };
+    "throttle" [" FROM TO BYTES_PER_SECOND QUEUE_BYTES"] Throttle {
         from: endpoint(), to: endpoint(),
         rate_bytes: positive("rate"), queue_bytes: bounded("count of bytes", NUMBER_MAX)
     };
-    "unthrottle" Unthrottle { from: endpoint(), to: endpoint() };
-    "heal" Heal;
-    "client-crash" ClientCrash { client: positive("client"), down: duration() };
-    "client-pause" ClientPause { client: positive("client"), lasts: duration() };
-    "change" Change(member_changes);
-    "transfer" Transfer(successor);
-    "replace" Replace(member_choice);
-    "coordinator" Coordinator(coordinator_fault);
+    "unthrottle" [" FROM TO"] Unthrottle { from: endpoint(), to: endpoint() };
+    "heal" [""] Heal;
+    "client-crash" [" CLIENT TIME"] ClientCrash { client: positive("client"), down: duration() };
+    "client-pause" [" CLIENT TIME"] ClientPause { client: positive("client"), lasts: duration() };
+    "change" [" CHANGES"] Change(member_changes);
+    "transfer" [" MEMBER|any"] Transfer(successor);
+    "replace" [" MEMBER"] Replace(member_choice);
+    "coordinator" [" crash|restart|pause|resume|lie|mend", " cut TARGET", " late TIME"]
+        Coordinator(coordinator_fault);
 }
 
 impl Words<'_> {
@@ -234,7 +245,18 @@ impl Words<'_> {
 
     fn milliseconds(&mut self) -> Result<i64, String> {
         let word = self.next("milliseconds")?;
-        let milliseconds: i64 = word.parse().map_err(|_| format!("not milliseconds: {word}"))?;
+        let with_unit = || {
+            let nanos = parse_time(word.strip_prefix(['-', '+']).unwrap_or(word)).ok()?;
+            let size = i64::try_from(nanos / 1_000_000).ok()?;
+            nanos.is_multiple_of(1_000_000).then_some(if word.starts_with('-') {
+                -size
+            } else {
+                size
+            })
+        };
+        let milliseconds = word.parse().ok().or_else(with_unit);
+        let milliseconds: i64 =
+            milliseconds.ok_or_else(|| format!("not a whole number of milliseconds: {word}"))?;
         if NUMBER_MAX < milliseconds.unsigned_abs() {
             return Err(format!("more than {NUMBER_MAX} milliseconds: {word}"));
         }
@@ -293,7 +315,7 @@ impl Words<'_> {
     }
 
     fn coordinator_fault(&mut self) -> Result<CoordinatorFault, String> {
-        Ok(match self.next("what happens to it")? {
+        Ok(match self.next("coordinator fault")? {
             "crash" => CoordinatorFault::Crash,
             "restart" => CoordinatorFault::Restart,
             "pause" => CoordinatorFault::Pause,
@@ -302,7 +324,7 @@ impl Words<'_> {
             "late" => CoordinatorFault::Late(self.duration()?),
             "lie" => CoordinatorFault::Lie,
             "mend" => CoordinatorFault::Mend,
-            word => return Err(format!("nothing that happens to a coordinator: {word}")),
+            word => return Err(format!("no such coordinator fault: {word}")),
         })
     }
 

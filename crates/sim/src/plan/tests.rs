@@ -5,6 +5,7 @@ use proptest::prelude::*;
 
 use super::{
     Fault, FaultChoice, FaultKind, FaultKinds, Plan, Profile, RunConfig, Target, TimedFault,
+    syntax::OPERATION_FORMS,
 };
 
 const EVERYTHING: &str = "\
@@ -124,12 +125,13 @@ fn remarks_are_skipped() {
 #[test]
 fn errors_name_the_line() {
     let error = |text: &str| text.parse::<Plan>().unwrap_err().to_string();
+    let error = |text: &str| error(text).lines().next().unwrap().to_owned();
     assert_eq!(error("\nat 1s explode"), "line 2: no such fault: explode: at 1s explode");
     assert_eq!(
         error("client 1 home 2\nclient 1 sits 5"),
         "line 2: not home, after or reserve: sits: client 1 sits 5"
     );
-    assert_eq!(error("at 1 heal"), "line 1: not a time such as 1.250s: 1: at 1 heal");
+    assert_eq!(error("at 1 heal"), "line 1: not a time such as 1.250s or 500ms: 1: at 1 heal");
     assert_eq!(error("at 1s crash"), "line 1: missing: server, leader or all: at 1s crash");
     for wrong in [
         "crash 1",
@@ -160,12 +162,18 @@ fn errors_name_the_line() {
         "client 1 home 1 session 0s",
         "client 1 home 1 pause 0.001s",
         "client 1 home 1 tall",
+        "client 1 home 1 pause 1s pause 2s",
+        "at 1.5ns heal",
+        "at 1.2.3s heal",
+        "at 1s jump 1 1.5ms",
+        "at 1s jump 1 --1s",
+        "client 1 home 1\nclient 1 after 1s put color #fff",
         "client 1 home 1\nclient 1 home 2",
         "client 1 after 1s get k0",
         "client 1 home 1\nclient 1 after 1s",
         "client 1 home 1\nclient 1 after 1s take k0",
         "client 1 home 1\nclient 1 after 1s put k0",
-        "client 1 home 1\nclient 1 after 1s put k0 a..b",
+        "client 1 home 1\nclient 1 after 1s put a..b v",
         "client 1 home 1\nclient 1 after 1s get k9..k0",
         "client 1 home 1\nclient 1 after 1s get ..k0",
         "client 1 home 1\nclient 1 after 1s get k0 k1",
@@ -246,6 +254,73 @@ proptest! {
     #[test]
     fn any_text_is_read_or_refused(text in "((at [0-9.s]{0,6}|client [0-3] [a-z]{4,7} [0-9.s]{0,4}) [a-z]{0,9} ?[s0-9, ]{0,6}\n?){0,3}|.*") {
         let _read = text.parse::<Plan>();
+    }
+}
+
+#[test]
+fn times_accept_units() {
+    let read = |text: &str| text.parse::<Plan>().unwrap().to_string();
+    assert_eq!(read("at 500ms stall 1 0.5m"), "at 0.500s stall 1 30.000s\n");
+    assert_eq!(read("at 1.5us clog s1 s2 7ns"), "at 0.0000015s clog s1 s2 0.000000007s\n");
+    assert_eq!(read("at 1s jump 1 -2.5s"), "at 1.000s jump 1 -2500\n");
+}
+
+#[test]
+fn keys_and_values_keep_a_hash_sign() {
+    let text = "client 1 home 1# a\nclient 1 after 1s put C# http://x/../#top # b\nat 1s heal#c";
+    let expected =
+        "client 1 home 1\nclient 1 after 1.000s put C# http://x/../#top\nat 1.000s heal\n";
+    assert_eq!(text.parse::<Plan>().unwrap().to_string(), expected);
+}
+
+#[test]
+fn syntax_errors_show_the_expected_form() {
+    for (text, expected) in [
+        ("at 1s crash", "expected: at TIME crash TARGET\n"),
+        ("at 1s crash 1 2", "TARGET is a server's number, leader or all"),
+        ("at 1 heal", "TIME is a number and a unit"),
+        ("at 1s partition split 1 2", "expected: at TIME partition split|oneway SERVERS\n  TIME"),
+        ("at 1s partition", "or: at TIME partition ring"),
+        ("at 1s crsh 1", "FAULT is one of crash, kill"),
+        ("crash 1", "expected: at TIME FAULT"),
+        ("client 1 put k v", "or: client N after|reserve TIME OPERATION"),
+        ("client 1 after 1s get k", "expected: client N home SERVER"),
+        (
+            "client 1 after 1s put k two words",
+            "expected: client N after TIME put KEY VALUE\n  TIME",
+        ),
+        ("client 1 reserve 1s del k", "or: client N reserve TIME delete RANGE"),
+    ] {
+        let error = text.parse::<Plan>().unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+/// Replaces the placeholders of a form with examples, once for each choice in it.
+fn examples_of(form: &str) -> Vec<String> {
+    let example = |word| match word {
+        "TIME" => "5ms",
+        "FROM" | "TO" => "s1",
+        "CHANGES" => "add-voter",
+        "STEP" => "get k",
+        _ if word == word.to_uppercase() => "1",
+        _ => word,
+    };
+    let required = form.split(" [").next().unwrap();
+    required.split(' ').fold(vec![String::new()], |starts, choices| {
+        let extend =
+            |start| choices.split('|').map(move |word| format!("{start} {}", example(word)));
+        starts.into_iter().flat_map(extend).collect()
+    })
+}
+
+#[test]
+fn parser_accepts_every_form() {
+    let faults = Fault::FORMS.iter().map(|form| format!("at TIME {form}"));
+    let operations = OPERATION_FORMS.iter().map(|form| format!("client N after TIME {form}"));
+    for line in faults.chain(operations).flat_map(|form| examples_of(&form)) {
+        let plan = format!("client 1 home 1\n{line}").parse::<Plan>();
+        assert_eq!(plan.map(|plan| plan.len()), Ok(1), "{line}");
     }
 }
 

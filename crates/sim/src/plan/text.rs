@@ -1,5 +1,5 @@
-//! Plans as text: one fault or operation a line, words and numbers only, `#` to the end of a line
-//! for remarks.
+//! Plans as text: one fault or operation per line. `#` starts a comment, except inside a key or
+//! a value.
 //!
 //! ```text
 //! client 1 home 2 pinned
@@ -20,8 +20,12 @@ use std::{
 use kvraft_base::{Instant, MemberId};
 
 use super::{
-    ClientPlan, Fault, Plan, TimedFault,
+    ClientPlan, Fault, Intent, Plan, TimedFault,
     client_text::{ClientLine, write_client},
+    syntax::{
+        CLIENT_FORM, FAULT_FORM, HEADER_FORMS, OPERATION_FORM, OPERATION_FORMS, matching,
+        with_expected,
+    },
 };
 
 /// No time in a plan is longer: more than any run lasts.
@@ -37,7 +41,7 @@ pub struct PlanError {
     pub line_number: usize,
     /// The line.
     pub line: String,
-    /// What is wrong with it.
+    /// The cause. Further lines show the expected form.
     pub reason: String,
 }
 
@@ -52,7 +56,9 @@ impl PlanError {
 
 impl fmt::Display for PlanError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "line {}: {}: {}", self.line_number, self.reason, self.line)
+        let (cause, help) =
+            self.reason.split_at(self.reason.find('\n').unwrap_or(self.reason.len()));
+        write!(f, "line {}: {cause}: {}{help}", self.line_number, self.line)
     }
 }
 
@@ -72,18 +78,59 @@ fn write_seconds(f: &mut impl fmt::Write, nanos: u64) -> fmt::Result {
     write!(f, "{}.{}s", nanos / 1_000_000_000, &decimals[..used])
 }
 
-/// The reverse of [`seconds`], in nanoseconds.
-pub(crate) fn parse_seconds(text: &str) -> Result<u64, String> {
-    let wrong = || format!("not a time such as 1.250s: {text}");
-    let number = text.strip_suffix('s').ok_or_else(wrong)?;
-    let (seconds, decimals) = number.split_once('.').unwrap_or((number, ""));
-    let is_digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
-    if !is_digits(seconds) || !is_digits(decimals) || 9 < decimals.len() {
-        return Err(wrong());
+/// Parses a number with a unit, such as `1.250s` or `500ms`, into nanoseconds. Never rounds.
+pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
+    let wrong = || format!("not a time such as 1.250s or 500ms: {text}");
+    let unit = text.trim_start_matches(|it: char| it.is_ascii_digit() || it == '.');
+    let number = &text[..text.len() - unit.len()];
+    let unit_ns: u128 = match unit {
+        "ns" => 1,
+        "us" | "µs" => 1_000,
+        "ms" => 1_000_000,
+        "s" => 1_000_000_000,
+        "m" => 60_000_000_000,
+        _ => return Err(wrong()),
+    };
+    let (whole, decimals) = number.split_once('.').unwrap_or((number, ""));
+    let digits: u128 = format!("{whole}{decimals}").parse().map_err(|_| wrong())?;
+    let scale = u32::try_from(decimals.len()).ok().and_then(|count| 10_u128.checked_pow(count));
+    let (scaled, scale) = digits.checked_mul(unit_ns).zip(scale).ok_or_else(wrong)?;
+    if !scaled.is_multiple_of(scale) {
+        return Err(format!("not a whole number of nanoseconds: {text}"));
     }
-    let seconds: u64 = seconds.parse().map_err(|_| wrong())?;
-    let nanos: u64 = format!("{decimals:0<9}").parse().map_err(|_| wrong())?;
-    seconds.checked_mul(1_000_000_000).and_then(|whole| whole.checked_add(nanos)).ok_or_else(wrong)
+    u64::try_from(scaled / scale).map_err(|_| wrong())
+}
+
+/// Appends the expected form of a `seed`, `check` or `set` line to an error.
+pub(crate) fn header_error(reason: &str, words: &[&str]) -> String {
+    with_expected(reason, "", &matching(HEADER_FORMS, words))
+}
+
+/// Appends the expected form of the fault in `words` to an error, or the names of all faults.
+fn fault_error(reason: &str, prefix: &str, words: &[&str]) -> String {
+    let forms = matching(Fault::FORMS, words);
+    if forms.is_empty() {
+        return format!(
+            "{}\n  FAULT is one of {}",
+            with_expected(reason, prefix, &["FAULT"]),
+            Fault::NAMES
+        );
+    }
+    with_expected(reason, prefix, &forms)
+}
+
+/// Appends the expected form of a `client` line to an error.
+fn client_error(reason: &str, statement: &str) -> String {
+    let words: Vec<&str> = statement.split_whitespace().collect();
+    match words.get(2).copied() {
+        Some("home") => with_expected(reason, "", &[CLIENT_FORM]),
+        Some(when @ ("after" | "reserve")) => {
+            let forms = matching(OPERATION_FORMS, words.get(4..).unwrap_or_default());
+            let forms = if forms.is_empty() { OPERATION_FORMS } else { &forms };
+            with_expected(reason, &format!("client N {when} TIME "), forms)
+        }
+        _ => with_expected(reason, "", &[CLIENT_FORM, OPERATION_FORM]),
+    }
 }
 
 impl fmt::Display for TimedFault {
@@ -130,9 +177,15 @@ pub(crate) fn read_lines(
     Ok(())
 }
 
-/// A line without its remark.
+/// Removes the comment from a line. Keys and values may contain `#`, so in an operation a comment
+/// must follow white space.
 fn statement_of(line: &str) -> &str {
-    line.split('#').next().unwrap_or("").trim()
+    let mut words = line.split_whitespace();
+    let is_operation =
+        words.next() == Some("client") && matches!(words.nth(1), Some("after" | "reserve"));
+    let starts_comment = |at: &usize| !is_operation || line[..*at].ends_with(char::is_whitespace);
+    let end = line.match_indices('#').map(|(at, _)| at).find(starts_comment);
+    line[..end.unwrap_or(line.len())].trim()
 }
 
 /// What a line of a plan was.
@@ -141,7 +194,7 @@ pub(crate) enum PlanLine<'a> {
     /// What a client is like.
     Client(&'a ClientPlan),
     /// What it does.
-    Operation,
+    Operation(&'a Intent),
     /// What goes wrong.
     Fault(&'a TimedFault),
 }
@@ -164,19 +217,18 @@ impl PlanReader {
             self.faults.push(statement.parse()?);
             return Ok(PlanLine::Fault(self.faults.last().expect("pushed above")));
         }
-        let line = words.client()?;
-        words.end()?;
-        match line {
+        let line = words.client().and_then(|line| words.end().map(|()| line));
+        match line.map_err(|reason| client_error(&reason, statement))? {
             ClientLine::Is(client) => match self.clients.entry(client.id) {
                 Entry::Vacant(vacant) => Ok(PlanLine::Client(vacant.insert(client))),
                 Entry::Occupied(_) => Err(format!("there is another client {}", client.id)),
             },
             ClientLine::Does(id, operation) => {
                 let client = self.clients.get_mut(&id).ok_or_else(|| {
-                    format!("client {id} does something before a line: client {id} home SERVER")
+                    with_expected(&format!("client {id} is not declared above"), "", &[CLIENT_FORM])
                 })?;
                 client.operations.push(operation);
-                Ok(PlanLine::Operation)
+                Ok(PlanLine::Operation(&client.operations.last().expect("pushed above").intent))
             }
         }
     }
@@ -190,10 +242,8 @@ impl FromStr for Fault {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let mut words = Words(text.split_whitespace());
-        let fault = words.fault()?;
-        words.end()?;
-        Ok(fault)
+        let all: Vec<&str> = text.split_whitespace().collect();
+        Words(text.split_whitespace()).last_fault().map_err(|reason| fault_error(&reason, "", &all))
     }
 }
 
@@ -201,15 +251,16 @@ impl FromStr for TimedFault {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
+        let all: Vec<&str> = text.split_whitespace().collect();
         let mut words = Words(text.split_whitespace());
-        if words.next("at")? != "at" {
-            let word = text.split_whitespace().next().unwrap_or("");
-            return Err(format!("a line begins with at TIME or client NUMBER, not with {word}"));
+        let first = words.next("at")?;
+        if first != "at" {
+            let forms = [&[FAULT_FORM, CLIENT_FORM, OPERATION_FORM], HEADER_FORMS].concat();
+            return Err(with_expected(&format!("a line cannot start with {first}"), "", &forms));
         }
-        let at = Instant(words.nanos()?);
-        let fault = words.fault()?;
-        words.end()?;
-        Ok(Self { at, fault })
+        let timed =
+            words.nanos().and_then(|at| Ok(Self { at: Instant(at), fault: words.last_fault()? }));
+        timed.map_err(|reason| fault_error(&reason, "at TIME ", all.get(2..).unwrap_or_default()))
     }
 }
 
@@ -224,13 +275,20 @@ impl<'a> Words<'a> {
     fn end(&mut self) -> Result<(), String> {
         match self.0.next() {
             None => Ok(()),
-            Some(word) => Err(format!("nothing belongs here any more: {word}")),
+            Some(word) => Err(format!("unexpected word: {word}")),
         }
+    }
+
+    /// Reads a fault that ends the line.
+    fn last_fault(&mut self) -> Result<Fault, String> {
+        let fault = self.fault()?;
+        self.end()?;
+        Ok(fault)
     }
 
     fn nanos(&mut self) -> Result<u64, String> {
         let word = self.next("time")?;
-        match parse_seconds(word)? {
+        match parse_time(word)? {
             nanos if u128::from(nanos) <= TIME_MAX.as_nanos() => Ok(nanos),
             _ => Err(format!("longer than a day: {word}")),
         }

@@ -9,7 +9,7 @@ use crate::{
     network::NetworkConfig,
     plan::{
         CLIENT_MAX, Fault, FaultChoice, FaultKind, FaultKinds, Plan, PlanError, RunConfig, Target,
-        TimedFault, parse_seconds, read_lines, seconds,
+        TimedFault, header_error, parse_time, read_lines, seconds,
     },
     settings::settings,
 };
@@ -249,7 +249,7 @@ impl<O> Script<O> {
                 Ok(())
             }
             ["set", name, word] => self.config.set(name, word),
-            _ => Err("write seed NUMBER, check NAME or set NAME VALUE".to_owned()),
+            _ => Err(header_error("wrong number of words", &words)),
         }
     }
 }
@@ -264,7 +264,7 @@ fn read_line<O: FromStr<Err: fmt::Display>>(statement: &str) -> Result<Line<O>, 
     if after_word != "after" || CLIENT_MAX < client {
         return Err(wrong());
     }
-    let after = Duration::from_nanos(parse_seconds(time)?);
+    let after = Duration::from_nanos(parse_time(time)?);
     let operation = rest.trim().parse().map_err(|error: O::Err| format!("{error}: {rest}"))?;
     Ok(Line { client, after, operation })
 }

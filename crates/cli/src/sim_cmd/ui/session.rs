@@ -7,7 +7,7 @@ use kvraft_sim::{Ending, Fault, Live, Scenario};
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
-use crate::sim_cmd::plan_files::{absent_server, with_names};
+use crate::sim_cmd::plan_files::absent_server;
 
 /// How often a run that goes on looks for commands.
 const TURN: Duration = Duration::from_millis(10);
@@ -158,7 +158,7 @@ impl Owner {
             }
             "fault" => {
                 let text = command["text"].as_str().ok_or("a fault has a text")?;
-                let fault = text.parse::<Fault>().map_err(with_names)?;
+                let fault = text.parse::<Fault>()?;
                 if let Some(absent) = absent_server(&self.live.scenario(), &fault) {
                     return Err(absent);
                 }

@@ -90,8 +90,11 @@ fn simpler_runs_keep_to_what_is_assumed() {
 #[test]
 fn errors_name_line_and_word() {
     let error = |text: &str| text.parse::<Scenario>().unwrap_err().to_string();
-    assert_eq!(error("seed x"), "line 1: not a seed: x: seed x");
-    assert_eq!(error("\ncheck x"), "line 2: no such check: x: check x");
+    assert_eq!(error("seed x"), "line 1: not a seed: x: seed x\nexpected: seed N");
+    assert!(error("\ncheck x").starts_with("line 2: no such check: x: check x\nexpected one of "));
+    assert!(error("set servers = 3").contains("\nexpected: set NAME VALUE"));
+    let swap = "set lock-holders 1\nclient 1 home 1\nclient 1 after 1s swap lock-1 v";
+    assert!(error(swap).starts_with("line 3: with lock-holders"));
     assert_eq!(error("set servers 9"), "line 1: servers must be 1 to 7, not 9: set servers 9");
     assert!(error("set cake 9").starts_with("line 1: no such setting: cake; there are servers,"));
     assert_eq!(
@@ -108,6 +111,13 @@ fn errors_name_line_and_word() {
     for wrong in ["set servers", "seed", "seed 1 2", "check", "set leave-broken maybe", "clients"] {
         assert!(wrong.parse::<Scenario>().is_err(), "{wrong}");
     }
+}
+
+#[test]
+fn overridden_lines_are_reported() {
+    let text = "seed 1\nset servers 3\nset watchers 1\nseed  1\nset servers 5 # more";
+    let expected = "\"set servers 3\" is overridden by \"set servers 5\"";
+    assert_eq!(Scenario::overridden_lines(text), [expected]);
 }
 
 proptest! {
