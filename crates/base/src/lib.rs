@@ -14,6 +14,7 @@ mod checksum;
 mod codec;
 mod disk;
 mod entry;
+mod escaped;
 mod ids;
 pub mod limits;
 mod members;
@@ -25,6 +26,7 @@ pub use checksum::{checksum, checksum_append, checksum_seeded};
 pub use codec::{DecodeError, Reader, Writer};
 pub use disk::{Disk, DiskError, DiskErrorKind, DiskFile, write_zeroes};
 pub use entry::{Entry, EntryKind, HardState, Position, Write};
+pub use escaped::Escaped;
 pub use ids::{
     ClientId, ClusterId, Index, MemberId, OpId, Revision, SessionOp, Term, Ticket, WriteId, id_text,
 };

@@ -49,7 +49,7 @@ fn span(key: &Bytes, end: Option<&Bytes>) -> String {
 
 /// Content as people read it.
 pub(crate) fn word(bytes: &Bytes) -> String {
-    bytes.escape_ascii().to_string()
+    kvraft_base::Escaped(bytes).to_string()
 }
 
 fn describe_condition(condition: &Condition) -> String {
