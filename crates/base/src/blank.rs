@@ -14,7 +14,7 @@ use crate::codec::{DecodeError, Reader, Writer};
 static ZEROES: [u8; 64 * 1024] = [0; 64 * 1024];
 
 /// The longest that is believed, in bytes: longer than any entry or part of a snapshot.
-const SIZE_BYTES_MAX: usize = 16 << 20;
+const SIZE_BYTES_MAX: usize = crate::limits::FRAME_SIZE_BYTES_CEILING;
 
 /// A constant, and too long to be part of the program.
 static LONG: LazyLock<Bytes> = LazyLock::new(|| vec![0; SIZE_BYTES_MAX].into());

@@ -1,17 +1,36 @@
 //! Bounds that more than one crate must agree on, with their reasons. "Bounded" means numbers.
 
-/// Greatest client request, as etcd's default `--max-request-bytes`.
+/// Default limit of a client request, as etcd's `--max-request-bytes`. Fixed before cluster
+/// version 7.
 pub const REQUEST_SIZE_BYTES_MAX: usize = 1_572_864;
 
-/// Greatest entry payload: a request and its envelope.
+/// Greatest entry payload under the default limits: a request and its envelope.
 pub const ENTRY_SIZE_BYTES_MAX: usize = REQUEST_SIZE_BYTES_MAX + 64 * 1024;
 
-/// Greatest frame between peers: a batch of appends, or one snapshot chunk, and headers. Twice the
-/// greatest entry, so that one entry always fits.
+/// Greatest frame between peers under the default limits: a batch of appends, or one snapshot
+/// chunk, and headers. Twice the greatest entry, so that one entry always fits.
 pub const FRAME_SIZE_BYTES_MAX: usize = 2 * ENTRY_SIZE_BYTES_MAX;
 
-/// Most operations in one branch of a transaction, as etcd's default `--max-txn-ops`.
+/// Default limit of the operations in one branch of a transaction, as etcd's `--max-txn-ops`.
+/// Fixed before cluster version 7.
 pub const TXN_OPS_MAX: usize = 128;
+
+/// Highest configurable request size. Raising a ceiling needs a new cluster version.
+pub const REQUEST_SIZE_BYTES_CEILING: usize = 32 << 20;
+
+/// Highest configurable number of operations in one branch of a transaction.
+pub const TXN_OPS_CEILING: usize = 65_536;
+
+/// Upper bound on how much larger a comparison and one operation of each branch are in the log,
+/// whose fields have a fixed width, than in protobuf.
+pub const TXN_OP_OVERHEAD_BYTES: usize = 160;
+
+/// Greatest entry payload under any limits.
+pub const ENTRY_SIZE_BYTES_CEILING: usize =
+    REQUEST_SIZE_BYTES_CEILING + 64 * 1024 + TXN_OPS_CEILING * TXN_OP_OVERHEAD_BYTES;
+
+/// Greatest frame under any limits: the greatest entry or row on top of an ordinary frame.
+pub const FRAME_SIZE_BYTES_CEILING: usize = ENTRY_SIZE_BYTES_CEILING + FRAME_SIZE_BYTES_MAX;
 
 /// Most voters, in each half of a joint configuration. Seven survive three failures; more only make
 /// every commit slower.
@@ -49,6 +68,11 @@ pub const PEER_RESERVE_SIZE_BYTES: usize = 1 << 20;
 const _: () = assert!(
     2 * FRAME_SIZE_BYTES_MAX <= PEER_QUEUE_SIZE_BYTES_MAX,
     "the greatest frame must find room"
+);
+
+const _: () = assert!(
+    FRAME_SIZE_BYTES_CEILING + PEER_QUEUE_SIZE_BYTES_MAX <= PEER_INBOX_SIZE_BYTES_MAX,
+    "the greatest frame must leave room for ordinary traffic"
 );
 
 /// What a frame of this size counts while it waits.

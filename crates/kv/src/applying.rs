@@ -231,7 +231,8 @@ impl Kv {
         command: Command,
         budget: &mut WorkBudget,
     ) -> Result<Work, Damage> {
-        if let Err(refused) = command.request.check() {
+        let checked = command.request.check(self.limits.txn_ops_max);
+        if let Err(refused) = checked.and_then(|()| self.alarms.check(&command.request)) {
             return Ok(Work::Finished(Err(refused)));
         }
         let at = entry.index;
@@ -285,6 +286,15 @@ impl Kv {
                 let version = self.meta.cluster_version;
                 Ok(Response::VersionRaised { revision, version })
             }
+            Request::SetLimits(limits) => {
+                limits.store(at, &mut self.overlay);
+                let has_changed = std::mem::replace(&mut self.limits, limits) != limits;
+                Ok(Response::Set { revision, has_changed })
+            }
+            Request::SetAlarm { alarm, is_raised } => self
+                .alarms
+                .set(at, alarm, is_raised, &mut self.overlay)
+                .map(|was_raised| Response::Set { revision, has_changed: was_raised != is_raised }),
         };
         Ok(Work::Finished(result))
     }

@@ -19,15 +19,15 @@ use crate::{
 };
 
 impl Request {
-    /// Checks what can be checked without the state.
+    /// Validates the request; `txn_ops_max` is the cluster's limit on operations.
     ///
     /// # Errors
     /// The refusal that etcd gives for it.
-    pub fn check(&self) -> Result<(), RequestError> {
+    pub fn check(&self, txn_ops_max: usize) -> Result<(), RequestError> {
         match self {
             Self::Put(put) => put.check(),
             Self::DeleteRange(delete) => delete.check(),
-            Self::Txn(txn) => txn.check(),
+            Self::Txn(txn) => txn.check_within(txn_ops_max),
             Self::Compact(_)
             | Self::OpenSession { .. }
             | Self::CloseSession { .. }
@@ -35,6 +35,8 @@ impl Request {
             | Self::RevokeLease { .. }
             | Self::TendLeases { .. }
             | Self::Auth(_)
+            | Self::SetLimits(_)
+            | Self::SetAlarm { .. }
             | Self::RaiseVersion { .. } => Ok(()),
         }
     }
@@ -72,12 +74,20 @@ impl DeleteRangeRequest {
 }
 
 impl TxnRequest {
-    /// Checks what can be checked without the state.
+    /// Validates the transaction against the default limit on operations.
+    ///
+    /// # Errors
+    /// As [`Self::check_within`].
+    pub fn check(&self) -> Result<(), RequestError> {
+        self.check_within(limits::TXN_OPS_MAX)
+    }
+
+    /// Validates the transaction.
     ///
     /// # Errors
     /// The refusal that etcd gives for it: empty keys, too many operations, keys written twice.
-    pub fn check(&self) -> Result<(), RequestError> {
-        self.check_ops(limits::TXN_OPS_MAX)?;
+    pub fn check_within(&self, ops_max: usize) -> Result<(), RequestError> {
+        self.check_ops(ops_max)?;
         for branch in [&self.success, &self.failure] {
             WrittenKeys::of(branch)?;
         }

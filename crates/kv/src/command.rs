@@ -23,7 +23,7 @@ use kvraft_base::{ClientId, DecodeError, MemberId, OpId, Reader, Ticket, Writer}
 use crate::{
     auth::Requester,
     request::Request,
-    request_codec::{KIND_RAISE_VERSION, KIND_TEND_LEASES},
+    request_codec::{KIND_RAISE_VERSION, KIND_SET_LIMITS, KIND_TEND_LEASES},
 };
 
 /// What a put takes in the log beside its key and its value: this much is allocated at once.
@@ -157,7 +157,7 @@ impl Command {
 /// give; only the fixed part is read.
 pub fn set_time(payload: &Bytes, time_ms: u64) -> Result<Bytes, DecodeError> {
     let header = Header::decode(&mut Reader::new(payload.clone()))?;
-    if matches!(header.kind, KIND_RAISE_VERSION | KIND_TEND_LEASES) {
+    if matches!(header.kind, KIND_RAISE_VERSION | KIND_SET_LIMITS | KIND_TEND_LEASES) {
         let (what, value) = ("kind of a client's command", u64::from(header.kind));
         return Err(DecodeError::Unknown { what, value });
     }

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use bytes::Bytes;
+use kvraft_base::Escaped;
 
 use crate::{
     command::Command,
@@ -12,9 +13,9 @@ use crate::{
     },
 };
 
-/// The command in an entry's payload, as `Put(k12,val12)`. Unprintable bytes are escaped, and what
-/// is long is cut; the line is never over a few hundred characters. What cannot be decoded is said
-/// so.
+/// Formats the command in an entry's payload, as in `Put(k12,val12)`.
+///
+/// Every key is printed in full, so that it can be searched for. Long values are truncated.
 #[must_use]
 pub fn describe(payload: &Bytes) -> String {
     let command = match Command::decode(payload.clone()) {
@@ -44,12 +45,15 @@ fn describe_request(request: &Request) -> String {
         }
         Request::Auth(request) => request.name().to_owned(),
         Request::RaiseVersion { version } => format!("RaiseVersion({version})"),
+        Request::SetLimits(limits) => format!("SetLimits({limits})"),
+        Request::SetAlarm { alarm, is_raised: true } => format!("RaiseAlarm({alarm})"),
+        Request::SetAlarm { alarm, is_raised: false } => format!("DisarmAlarm({alarm})"),
     }
 }
 
 fn describe_put(put: &PutRequest) -> String {
-    let value = if put.ignore_value { "(same)".to_owned() } else { shown(&put.value) };
-    format!("Put({},{value})", shown(&put.key))
+    let value = if put.ignore_value { "(same)".to_owned() } else { describe_value(&put.value) };
+    format!("Put({},{value})", Escaped(&put.key))
 }
 
 fn describe_range(range: &RangeRequest) -> String {
@@ -62,9 +66,9 @@ fn describe_delete(delete: &DeleteRangeRequest) -> String {
 
 fn describe_span(key: &[u8], range_end: &[u8]) -> String {
     match range_end {
-        [] => shown(key),
-        [0] => format!("{}..", shown(key)),
-        end => format!("{}..{}", shown(key), shown(end)),
+        [] => Escaped(key).to_string(),
+        [0] => format!("{}..", Escaped(key)),
+        end => format!("{}..{}", Escaped(key), Escaped(end)),
     }
 }
 
@@ -85,21 +89,16 @@ fn describe_txn(txn: &TxnRequest) -> String {
 }
 
 fn list<T>(items: &[T], between: &str, describe: fn(&T) -> String) -> String {
-    let shown: Vec<String> = items.iter().take(LIST_COUNT_MAX).map(describe).collect();
-    let mut text = shown.join(between);
-    if LIST_COUNT_MAX < items.len() {
-        let _ = write!(text, "{between}… {} more", items.len() - LIST_COUNT_MAX);
-    }
-    text
+    items.iter().map(describe).collect::<Vec<_>>().join(between)
 }
 
-/// A nested transaction is only named, so that the line stays short.
+/// Recursive; the decoder bounds the depth.
 fn describe_op(op: &RequestOp) -> String {
     match op {
         RequestOp::Range(range) => describe_range(range),
         RequestOp::Put(put) => describe_put(put),
         RequestOp::DeleteRange(delete) => describe_delete(delete),
-        RequestOp::Txn(_) => "Txn(…)".to_owned(),
+        RequestOp::Txn(txn) => describe_txn(txn),
     }
 }
 
@@ -114,22 +113,22 @@ fn describe_compare(compare: &Compare) -> String {
         CompareTarget::Version(version) => ("version", version.to_string()),
         CompareTarget::Create(revision) => ("create", revision.to_string()),
         CompareTarget::Mod(revision) => ("mod", revision.to_string()),
-        CompareTarget::Value(value) => ("value", shown(value)),
+        CompareTarget::Value(value) => ("value", describe_value(value)),
         CompareTarget::Lease(lease) => ("lease", lease.to_string()),
     };
     format!("{field}({}){sign}{value}", describe_span(&compare.key, &compare.range_end))
 }
 
-/// Bytes as text: printable ASCII as it is, the rest escaped, cut after some bytes.
-fn shown(bytes: &[u8]) -> String {
-    let mut text = bytes[..bytes.len().min(SHOWN_BYTES_MAX)].escape_ascii().to_string();
-    if SHOWN_BYTES_MAX < bytes.len() {
-        let _ = write!(text, "… {} bytes", bytes.len());
+/// Formats a value, truncated at a character boundary if it is long.
+fn describe_value(value: &[u8]) -> String {
+    if value.len() <= VALUE_SIZE_BYTES_MAX {
+        return Escaped(value).to_string();
     }
-    text
+    let is_continuation = |at: &usize| value[*at] & 0xc0 == 0x80;
+    let mut ends = (VALUE_SIZE_BYTES_MAX - 3..=VALUE_SIZE_BYTES_MAX).rev();
+    let end = ends.find(|at| !is_continuation(at)).unwrap_or(VALUE_SIZE_BYTES_MAX);
+    format!("{}… {} bytes", Escaped(&value[..end]), value.len())
 }
 
-/// Most bytes of a key or value that are shown.
-const SHOWN_BYTES_MAX: usize = 32;
-/// Most comparisons or operations that are shown.
-const LIST_COUNT_MAX: usize = 3;
+/// Most bytes of a value that are printed.
+const VALUE_SIZE_BYTES_MAX: usize = 32;

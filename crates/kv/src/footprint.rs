@@ -23,24 +23,26 @@ impl Footprint {
     /// Of the payload of a log entry. What is no command changes nothing.
     #[must_use]
     pub fn of(payload: &Bytes) -> Self {
-        match Command::decode(payload.clone()).map(|command| command.request) {
-            Ok(Request::Put(_) | Request::GrantLease { .. }) => Self::Grows,
+        let command = Command::decode(payload.clone());
+        command.map_or(Self::Stays, |command| Self::of_request(&command.request))
+    }
+
+    pub(crate) fn of_request(request: &Request) -> Self {
+        match request {
+            Request::Put(_) | Request::GrantLease { .. } => Self::Grows,
             // The leader only notes how long leases still live.
-            Ok(Request::TendLeases { ended, .. }) if ended.is_empty() => Self::Stays,
-            Ok(
-                Request::DeleteRange(_)
-                | Request::Compact(_)
-                | Request::RevokeLease { .. }
-                | Request::TendLeases { .. },
-            ) => Self::Shrinks,
-            Ok(Request::Txn(txn)) => Self::of_txn(&txn),
-            Ok(
-                Request::OpenSession { .. }
-                | Request::CloseSession { .. }
-                | Request::Auth(_)
-                | Request::RaiseVersion { .. },
-            )
-            | Err(_) => Self::Stays,
+            Request::TendLeases { ended, .. } if ended.is_empty() => Self::Stays,
+            Request::DeleteRange(_)
+            | Request::Compact(_)
+            | Request::RevokeLease { .. }
+            | Request::TendLeases { .. } => Self::Shrinks,
+            Request::Txn(txn) => Self::of_txn(txn),
+            Request::OpenSession { .. }
+            | Request::CloseSession { .. }
+            | Request::Auth(_)
+            | Request::SetLimits(_)
+            | Request::SetAlarm { .. }
+            | Request::RaiseVersion { .. } => Self::Stays,
         }
     }
 

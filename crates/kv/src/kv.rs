@@ -4,11 +4,13 @@ use kvraft_base::{Members, Position, Records, Revision, checksum, mix};
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    alarms::{Alarm, Alarms},
     applying::EntryInProgress,
     auth::{Auth, AuthStatus},
     command::Origin,
     index::{self, Index},
     leases::{self, LeaseTime, Leases},
+    limits::RequestLimits,
     meta::Meta,
     overlay::Overlay,
     pending_checkpoint::PendingCheckpoint,
@@ -32,6 +34,8 @@ pub struct Kv {
     pub(crate) sessions: Sessions,
     pub(crate) leases: Leases,
     pub(crate) auth: Auth,
+    pub(crate) limits: RequestLimits,
+    pub(crate) alarms: Alarms,
     pub(crate) overlay: Overlay,
     /// What the build knows, which is no part of the state.
     pub(crate) versions: Versions,
@@ -129,6 +133,8 @@ impl Kv {
             sessions,
             leases,
             auth: Auth::default(),
+            limits: RequestLimits::DEFAULT,
+            alarms: Alarms::default(),
             overlay: Overlay::default(),
             applying: None,
             loaded: Position::ZERO,
@@ -183,6 +189,17 @@ impl Kv {
     #[must_use]
     pub fn auth_status(&self) -> AuthStatus {
         self.auth.status()
+    }
+
+    /// Returns the request limits of the cluster.
+    #[must_use]
+    pub fn limits(&self) -> RequestLimits {
+        self.limits
+    }
+
+    /// Returns the alarms that were raised through the API, in order.
+    pub fn alarms(&self) -> impl Iterator<Item = Alarm> {
+        self.alarms.iter()
     }
 
     /// How long a lease lives; `None` if it does not exist. Only between two entries.
@@ -274,8 +291,8 @@ impl Kv {
             u64::from(members),
             index.digest,
             sessions.digest,
-            // An entry changes users and roles at once, so that no half of one shows.
-            leases.digest ^ self.auth.digest(),
+            // Users, roles, limits and alarms change in one step, so they need no summary.
+            leases.digest ^ self.auth.digest() ^ self.limits.digest() ^ self.alarms.digest(),
         ];
         parts.into_iter().fold(0, |digest, part| mix(digest ^ part))
     }

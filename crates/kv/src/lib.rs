@@ -15,8 +15,9 @@
 //!   the sessions by the numbers here;
 //! - whether somebody may do something is decided by the state at the entry that asks for it.
 //!
-//! What it lacks: alarms and quotas.
+//! Quotas and free disk space are local to a member, and are checked before a proposal.
 
+mod alarms;
 mod applying;
 mod auth;
 mod beginning;
@@ -33,6 +34,7 @@ mod key_map;
 mod key_value;
 mod kv;
 mod leases;
+mod limits;
 mod load;
 mod meta;
 mod overlay;
@@ -62,6 +64,7 @@ mod work_budget;
 #[cfg(test)]
 mod tests;
 
+pub use alarms::{Alarm, AlarmKind};
 pub use applying::Progress;
 pub use auth::{
     AUTH_SIZE_BYTES_MAX, Accounts, Action, AuthAnswer, AuthQuery, AuthRequest, AuthStatus, Login,
@@ -75,6 +78,7 @@ pub use footprint::Footprint;
 pub use key_value::KeyValue;
 pub use kv::{Applied, Kv, Stats};
 pub use leases::{LEASE_COUNT_MAX, LEASE_TTL_S_MAX, LeaseTime};
+pub use limits::RequestLimits;
 pub use meta::{META_STATE, check_state_row};
 pub use pending_checkpoint::PendingCheckpoint;
 pub use reading::{ANSWER_SIZE_BYTES_MAX, Reading};
@@ -94,7 +98,9 @@ pub use sessions::{
     SESSION_RESULTS_SIZE_BYTES_MAX, SESSION_TTL_MS_DEFAULT, SESSION_TTL_MS_MAX, SESSION_TTL_MS_MIN,
 };
 pub use span_set::SpanSet;
-pub use version::{StateError, Unsupported, VERSION_AUTH, VERSION_LEASES, Versions};
+pub use version::{
+    StateError, Unsupported, VERSION_AUTH, VERSION_LEASES, VERSION_LIMITS, Versions,
+};
 pub use watch::{
     Event, WATCHER_COUNT_MAX, WatchIn, WatchOptions, WatchOut, WatchRequest, WatchResponse,
     Watching, decode_events,

@@ -15,12 +15,14 @@ use kvraft_base::{
 };
 
 use crate::{
+    alarms::Alarms,
     auth::Auth,
     damage::{lost, undecodable},
     index::{Generation, Index, IndexedChange},
     key_value::Fields,
     kv::{Kv, Summary},
     leases::Leases,
+    limits::RequestLimits,
     meta::Meta,
     overlay::Overlay,
     removed::Removed,
@@ -80,6 +82,8 @@ impl Kv {
             sessions,
             leases,
             auth,
+            limits: RequestLimits::load(records)?,
+            alarms: Alarms::load(records)?,
             overlay,
             versions,
             summary,

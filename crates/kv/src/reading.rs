@@ -348,7 +348,7 @@ impl Kv {
                 (None, Current::Range(RangeReading::begin_part(&view, range)?))
             }
             Query::Txn(txn) => {
-                txn.check()?;
+                txn.check_within(self.limits.txn_ops_max)?;
                 if !txn.is_readonly() {
                     return Err(RequestError::NotReadonly.into());
                 }

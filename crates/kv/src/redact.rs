@@ -58,6 +58,8 @@ impl Redaction {
             | Request::GrantLease { .. }
             | Request::RevokeLease { .. }
             | Request::TendLeases { .. }
+            | Request::SetLimits(_)
+            | Request::SetAlarm { .. }
             | Request::RaiseVersion { .. } => {}
         }
         let redacted = command.encode();

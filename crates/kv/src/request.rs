@@ -9,9 +9,11 @@ use bytes::Bytes;
 use kvraft_base::{ClientId, Revision};
 
 use crate::{
+    alarms::Alarm,
     auth::{Action, AuthQuery, AuthRequest, Requester},
+    limits::RequestLimits,
     request_error::RequestError,
-    version::{VERSION_AUTH, VERSION_FIRST, VERSION_LEASES},
+    version::{VERSION_AUTH, VERSION_FIRST, VERSION_LEASES, VERSION_LIMITS},
 };
 
 /// In which order a range is returned. Numbers are etcd's.
@@ -303,6 +305,15 @@ pub enum Request {
         /// Which.
         version: u32,
     },
+    /// Change the request limits from the next entry on. Only a leader proposes it.
+    SetLimits(RequestLimits),
+    /// Raise or disarm an alarm.
+    SetAlarm {
+        /// The alarm.
+        alarm: Alarm,
+        /// Its new state.
+        is_raised: bool,
+    },
 }
 
 impl Request {
@@ -313,6 +324,7 @@ impl Request {
                 VERSION_LEASES
             }
             Self::Auth(_) => VERSION_AUTH,
+            Self::SetLimits(_) | Self::SetAlarm { .. } => VERSION_LIMITS,
             Self::Put(_)
             | Self::DeleteRange(_)
             | Self::Txn(_)

@@ -8,7 +8,9 @@ use kvraft_base::{ClientId, DecodeError, Reader, Revision, Writer, limits};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
 use crate::{
+    alarms::Alarm,
     auth::{Action, AuthQuery, AuthRequest, Requester},
+    limits::RequestLimits,
     request::{
         CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest,
         Query, RangeRequest, Request, RequestOp, SortOrder, SortTarget, TxnRequest,
@@ -30,6 +32,8 @@ impl Request {
             Self::RevokeLease { .. } => KIND_REVOKE_LEASE,
             Self::TendLeases { .. } => KIND_TEND_LEASES,
             Self::Auth(_) => KIND_AUTH,
+            Self::SetLimits(_) => KIND_SET_LIMITS,
+            Self::SetAlarm { .. } => KIND_SET_ALARM,
         }
     }
 
@@ -62,6 +66,8 @@ impl Request {
                 encode_leases(ended, writer);
             }
             Self::Auth(request) => request.encode(writer),
+            Self::SetLimits(limits) => limits.encode(writer),
+            Self::SetAlarm { alarm, is_raised } => alarm.encode(writer.bool(*is_raised)),
         }
     }
 
@@ -89,6 +95,11 @@ impl Request {
                 Self::TendLeases { left, ended: decode_leases(reader)? }
             }
             KIND_AUTH => Self::Auth(AuthRequest::decode(reader)?),
+            KIND_SET_LIMITS => Self::SetLimits(RequestLimits::decode(reader)?),
+            KIND_SET_ALARM => Self::SetAlarm {
+                is_raised: reader.bool("alarm state")?,
+                alarm: Alarm::decode(reader)?,
+            },
             other => return Err(unknown("command kind", other)),
         })
     }
@@ -339,8 +350,8 @@ fn unknown(what: &'static str, value: u8) -> DecodeError {
     DecodeError::Unknown { what, value: u64::from(value) }
 }
 
-/// Deepest nesting of transactions. A level needs one operation of its parent's allowance, so no
-/// request that passes [`Request::check`] is deeper.
+/// Deepest nesting of transactions. The protobuf decoder rejects deeper requests, whatever the
+/// limit on operations is.
 const DEPTH_MAX: usize = limits::TXN_OPS_MAX;
 
 pub(crate) fn check_depth(depth: usize) -> Result<(), DecodeError> {
@@ -373,5 +384,7 @@ const KIND_GRANT_LEASE: u8 = 9;
 const KIND_REVOKE_LEASE: u8 = 10;
 pub(crate) const KIND_TEND_LEASES: u8 = 11;
 const KIND_AUTH: u8 = 12;
+pub(crate) const KIND_SET_LIMITS: u8 = 13;
+const KIND_SET_ALARM: u8 = 14;
 
 const QUERY_AS: u8 = 10;

@@ -25,6 +25,8 @@ pub enum Code {
     Unimplemented = 12,
     /// What arrived cannot be understood.
     Internal = 13,
+    /// The data is marked as corrupt.
+    DataLoss = 15,
 }
 
 /// Why a request was not done. `Display` is the exact text that clients see.
@@ -42,7 +44,7 @@ pub enum RequestError {
     /// A put both keeps the lease and gives one.
     #[error("etcdserver: lease is provided")]
     LeaseProvided,
-    /// More than [`kvraft_base::limits::TXN_OPS_MAX`] comparisons or operations.
+    /// More than [`crate::RequestLimits::txn_ops_max`] comparisons or operations.
     #[error("etcdserver: too many operations in txn request")]
     TooManyOps,
     /// A transaction writes one key twice, or writes what it also deletes.
@@ -51,7 +53,7 @@ pub enum RequestError {
     /// Sort order or target is not a known number.
     #[error("etcdserver: invalid sort option")]
     InvalidSortOption,
-    /// The request is over [`kvraft_base::limits::REQUEST_SIZE_BYTES_MAX`].
+    /// The request is over [`crate::RequestLimits::size_bytes_max`].
     #[error("etcdserver: request is too large")]
     TooLarge,
     /// Comparison result or target is not a known number. etcd lets such a comparison hold.
@@ -159,6 +161,15 @@ pub enum RequestError {
     /// Users and roles would take more than [`crate::AUTH_SIZE_BYTES_MAX`], or one of them too much.
     #[error("kvraft: users and roles take too much; delete some, or grant ranges instead of keys")]
     AuthFull,
+    /// A `NOSPACE` alarm is raised.
+    #[error("etcdserver: mvcc: database space exceeded")]
+    NoSpace,
+    /// A `CORRUPT` alarm is raised.
+    #[error("etcdserver: corrupt cluster")]
+    Corrupt,
+    /// The number of raised alarms is at its limit.
+    #[error("kvraft: too many alarms are raised; disarm some")]
+    TooManyAlarms,
     /// The command in the log cannot be decoded by this version.
     #[error("kvraft: command cannot be decoded")]
     Undecodable,
@@ -203,14 +214,17 @@ impl RequestError {
             | Self::TooManySessions
             | Self::TooManyLeases
             | Self::AnswerTooLarge
+            | Self::NoSpace
+            | Self::TooManyAlarms
             | Self::AuthFull => Code::ResourceExhausted,
+            Self::Corrupt => Code::DataLoss,
             Self::NotReadonly => Code::Unimplemented,
             Self::Undecodable => Code::Internal,
         }
     }
 
     /// Those without fields, each at the place of its number in the encoding.
-    const PLAIN: [Self; 36] = [
+    const PLAIN: [Self; 39] = [
         Self::EmptyKey,
         Self::KeyNotFound,
         Self::ValueProvided,
@@ -247,6 +261,9 @@ impl RequestError {
         Self::PermissionNotGranted,
         Self::PermissionDenied,
         Self::AuthFull,
+        Self::NoSpace,
+        Self::Corrupt,
+        Self::TooManyAlarms,
     ];
 
     /// Appends the encoding: a number, then the fields if there are any.

@@ -145,6 +145,13 @@ pub enum Response {
         /// The cluster's version.
         version: u32,
     },
+    /// The request limits or an alarm were set.
+    Set {
+        /// The store's revision.
+        revision: Revision,
+        /// Whether the setting had another value before.
+        has_changed: bool,
+    },
 }
 
 impl Response {
@@ -162,6 +169,7 @@ impl Response {
             | Self::LeaseRevoked { revision, .. }
             | Self::LeasesTended { revision, .. }
             | Self::Auth { revision }
+            | Self::Set { revision, .. }
             | Self::VersionRaised { revision, .. } => *revision,
         }
     }
@@ -192,6 +200,7 @@ impl Response {
             | Self::SessionOpened { .. }
             | Self::SessionClosed { .. }
             | Self::Auth { .. }
+            | Self::Set { .. }
             | Self::VersionRaised { .. } => &[],
         }
     }
@@ -213,6 +222,7 @@ impl Response {
             | Self::LeaseRevoked { .. }
             | Self::LeasesTended { .. }
             | Self::Auth { .. }
+            | Self::Set { .. }
             | Self::VersionRaised { .. } => {}
         }
         left.is_none()

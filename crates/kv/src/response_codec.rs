@@ -74,6 +74,9 @@ impl Response {
             Self::Auth { revision } => {
                 writer.u8(11).i64(revision.0);
             }
+            Self::Set { revision, has_changed } => {
+                writer.u8(12).i64(revision.0).bool(*has_changed);
+            }
         }
     }
 
@@ -106,6 +109,7 @@ impl Response {
                 Self::LeasesTended { revision: revision(reader)?, leases: decode_leases(reader)? }
             }
             11 => Self::Auth { revision: revision(reader)? },
+            12 => Self::Set { revision: revision(reader)?, has_changed: reader.bool("changed")? },
             other => return Err(unknown("response kind", other)),
         })
     }

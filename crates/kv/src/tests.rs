@@ -1,10 +1,12 @@
 //! What the state machine is held to: scenarios in text, a naive model, and damaged input.
 
+mod alarms;
 mod applying;
 mod auth;
 mod codec;
 mod harness;
 mod leases;
+mod limits;
 mod model;
 mod random;
 mod scenarios;

@@ -12,6 +12,7 @@
 //! | 4 | there are leases; before, a request for one is a command that nobody can decode |
 //! | 5 | there are users and roles, likewise |
 //! | 6 | transactions check leases before keys, and may read more than they may answer |
+//! | 7 | request limits and alarms are part of the state; entries may exceed the default size |
 //!
 //! In version 1 a leader whose wall clock is ahead expires all sessions, and one whose clock is
 //! behind keeps them alive. From version 2 on the time between two leaders does not count, so that
@@ -36,7 +37,7 @@ pub struct Versions {
 
 impl Versions {
     /// The versions that this build supports.
-    pub const OF_BUILD: Self = Self { oldest: 1, newest: VERSION_TXN_REFUSALS };
+    pub const OF_BUILD: Self = Self { oldest: 1, newest: VERSION_LIMITS };
 
     /// The version is one of them.
     #[must_use]
@@ -100,3 +101,6 @@ pub const VERSION_AUTH: u32 = 5;
 
 /// From here on transactions are refused as in etcd.
 pub(crate) const VERSION_TXN_REFUSALS: u32 = 6;
+
+/// First version in which request limits can be changed and alarms can be raised.
+pub const VERSION_LIMITS: u32 = 7;

@@ -362,7 +362,7 @@ pub(crate) fn entries_are_sound(prev: Position, entries: &[Entry], term: Term) -
             EntryKind::Noop | EntryKind::Command => true,
             EntryKind::Config => Members::decode(entry.payload.clone()).is_ok(),
         };
-        let fits = entry.payload.len() <= limits::ENTRY_SIZE_BYTES_MAX;
+        let fits = entry.payload.len() <= limits::ENTRY_SIZE_BYTES_CEILING;
         follows && readable && fits && entry.is_intact()
     }) && before.term <= term
 }

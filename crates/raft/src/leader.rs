@@ -98,7 +98,7 @@ impl Leader {
         if kind == EntryKind::Config {
             return Err(Refusal::Unsupported);
         }
-        if limits::ENTRY_SIZE_BYTES_MAX < payload.len() {
+        if payload.len() > limits::ENTRY_SIZE_BYTES_CEILING {
             return Err(Refusal::TooLarge);
         }
         self.refuse_proposal(core)?;

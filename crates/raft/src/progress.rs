@@ -305,9 +305,15 @@ impl Inflight {
         if *seen < received {
             (*seen, *moved_at) = (received, now);
         }
+        // A follower reports no progress while one large Append is in transit.
+        let periods = 1 + oldest.size_bytes / TRANSFER_BYTES_PER_PERIOD;
+        let patience = patience.saturating_mul(u32::try_from(periods).unwrap_or(u32::MAX));
         missing && patience <= now.since(*moved_at)
     }
 }
+
+/// An Append gets one more election timeout to arrive for each multiple of this size.
+const TRANSFER_BYTES_PER_PERIOD: usize = 4 << 20;
 
 /// Entries that are sent again rather than searched any further.
 const GAP_COUNT_MAX: u64 = 64;

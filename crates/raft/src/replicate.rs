@@ -1,7 +1,7 @@
 //! How a leader sends its log to one follower: it looks for the place where the logs match, sends
 //! ahead from there, and asks for a snapshot where the journal no longer reaches.
 
-use kvraft_base::{Entry, Index, MemberId, Position};
+use kvraft_base::{Entry, Index, MemberId, Position, limits};
 
 use crate::{
     Body, Event, Fetch, IgnoreReason, SnapshotRequest,
@@ -79,11 +79,15 @@ fn send_probe(core: &mut Core, peer: MemberId, progress: &mut Progress, round: u
     let first = prev.index.next();
     let last = core.log.last().index;
     let hopeful = search.is_hopeful(prev.index) && core.log.window_first() <= first;
-    let entries = if hopeful {
+    let mut entries = if hopeful {
         core.log.slice(first, last, core.config.append_size_bytes_max)
     } else {
         Vec::new()
     };
+    // Probes share a connection with heartbeats, which an oversized entry would delay.
+    if entries.iter().any(|entry| entry.payload.len() > limits::ENTRY_SIZE_BYTES_MAX) {
+        entries.clear();
+    }
     search.wait(round);
     core.send(peer, Body::Append { prev, commit: core.commit, entries });
 }

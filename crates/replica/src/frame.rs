@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use kvraft_base::{Index, MemberId, Members, Position, Term, Ticket};
-use kvraft_kv::{LeaseTime, Versions};
+use kvraft_kv::{LeaseTime, RequestLimits, Versions};
 use kvraft_raft::{Change, ChangeError, Message};
 use serde::{Deserialize, Serialize};
 
@@ -93,6 +93,8 @@ pub enum Frame {
         /// enter the log.
         refuses_growth: bool,
     },
+    /// The request limits that the sender is configured with, for the leader.
+    Limits(RequestLimits),
     /// Part of a snapshot.
     SnapshotChunk(SnapshotChunk),
     /// A part has arrived, and all before it: the acknowledgement.

@@ -6,7 +6,7 @@ use kvraft_base::{
 };
 use kvraft_kv::{
     Answer, ChangesFound, ChangesWanted, Kv, LeaseTime, PendingCheckpoint, Query, Removed,
-    RequestError, Response,
+    RequestError, RequestLimits, Response,
 };
 use kvraft_raft::{Change, Fetch, Membership, Refusal};
 use kvraft_store::{Directories, Needs, TableReader};
@@ -199,6 +199,8 @@ pub enum NodeIn {
         /// See [`Kv::founding`].
         founding: u64,
     },
+    /// The request limits in the applied state have changed.
+    Limits(RequestLimits),
     /// The journal's lane has written down whom this server has met.
     Remembered(Directories),
     /// A checkpoint is durable.

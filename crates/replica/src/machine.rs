@@ -271,6 +271,9 @@ impl MachineLane {
             "a snapshot never takes the state back"
         );
         let position = kv.applied();
+        if kv.limits() != self.kv.limits() {
+            out.push(LaneOutput::Node(NodeIn::Limits(kv.limits())));
+        }
         self.kv = kv;
         self.read_from(reader, out);
         (self.checkpoint_under_way, self.checkpoint_excess_bytes) = (None, 0);
@@ -297,7 +300,7 @@ impl MachineLane {
 
     fn apply_backlog(&mut self, out: &mut Vec<LaneOutput>) -> Result<(), StateError> {
         let before = self.kv.applied().index;
-        let version = self.kv.cluster_version();
+        let (version, limits) = (self.kv.cluster_version(), self.kv.limits());
         let (mut answered, mut leases) = (Vec::new(), Vec::new());
         self.table.set_recording(self.is_recorded);
         let mut budget = WorkBudget::of_bytes(self.options.slice_size_bytes);
@@ -328,6 +331,10 @@ impl MachineLane {
         self.table.set_recording(false);
         if !leases.is_empty() {
             out.push(LaneOutput::Node(NodeIn::Leases { all: false, leases }));
+        }
+        // Before the index: a leader that has applied an entry must know the limits after it.
+        if limits != self.kv.limits() {
+            out.push(LaneOutput::Node(NodeIn::Limits(self.kv.limits())));
         }
         let index = self.kv.applied().index;
         if before < index {

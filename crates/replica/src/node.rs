@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use kvraft_base::{Entry, Index, Instant, MemberId, Members, Position, Term, Ticket};
-use kvraft_kv::{Kv, Versions};
+use kvraft_kv::{Kv, RequestLimits, Versions};
 use kvraft_raft::{Input, Output, Raft, Refusal, SnapshotRequest, Status};
 use kvraft_store::{Needs, TableReader};
 
@@ -23,6 +23,7 @@ use crate::{
 use disk_space::DiskSpace;
 use greetings::Greetings;
 use leases::{LEASE_TICKET, LeaseTimers};
+use limits::{LIMITS_TICKET, LimitReports};
 use members::MembershipState;
 use serde::{Deserialize, Serialize};
 use version::{VERSION_TICKET, VersionRounds};
@@ -32,6 +33,7 @@ mod disk_space;
 mod greetings;
 mod image;
 mod leases;
+mod limits;
 mod members;
 mod snapshots;
 mod version;
@@ -63,6 +65,8 @@ pub struct NodeOptions {
     /// Who founds a cluster alone also waits for others that may know it by another disk, and have
     /// joined it then. In vain where nobody can reach it.
     pub lone_founder_waits: bool,
+    /// The configured request limits. The cluster uses the highest of all members.
+    pub request_limits: RequestLimits,
 }
 
 impl Default for NodeOptions {
@@ -77,6 +81,7 @@ impl Default for NodeOptions {
             clock_drift_ppm_max: 500,
             version_interval: Duration::from_secs(2),
             lone_founder_waits: false,
+            request_limits: RequestLimits::DEFAULT,
         }
     }
 }
@@ -110,6 +115,7 @@ pub struct Node {
     parked_retry_at: Instant,
     membership_state: MembershipState,
     version_rounds: VersionRounds,
+    limit_reports: LimitReports,
     lease_timers: LeaseTimers,
     greetings: Greetings,
     outgoing_snapshots: OutgoingSnapshots,
@@ -157,6 +163,7 @@ impl Node {
             parked_retry_at: Instant::ZERO,
             membership_state: MembershipState::default(),
             version_rounds: VersionRounds::new(versions, options.version_interval, version),
+            limit_reports: LimitReports::new(version),
             lease_timers: LeaseTimers::new(options.clock_drift_ppm_max),
             greetings: Greetings::default(),
             outgoing_snapshots: OutgoingSnapshots::default(),
@@ -223,6 +230,7 @@ impl Node {
         self.retry_parked(now, out);
         self.tick_snapshots(now.instant, out);
         self.tick_version(now, out);
+        self.tick_limits(now, out);
         self.tick_leases(now, out);
         self.tick_greetings(now.instant, out);
         let mut output = std::mem::take(&mut self.output);
@@ -277,8 +285,10 @@ impl Node {
             NodeIn::Leases { all, leases } => self.on_leases(instant, all, leases, out),
             NodeIn::Version { version, founding } => {
                 self.version_rounds.on_version(version);
+                self.limit_reports.on_version(version);
                 self.greetings.on_founding(founding);
             }
+            NodeIn::Limits(limits) => self.on_limits(limits),
             NodeIn::Remembered(met) => self.on_remembered(met, out),
             NodeIn::Checkpointed(position) => self.on_checkpointed(position),
             NodeIn::SnapshotChunk { to, chunk } => self.pace.push(to, chunk),
@@ -369,6 +379,7 @@ impl Node {
             | Frame::ForwardLost { .. } => self.on_forward_frame(now, from, frame, out),
             Frame::VersionsWanted { round } => self.on_versions_wanted(from, round, out),
             Frame::Versions { round, versions } => self.on_versions(from, round, versions),
+            Frame::Limits(limits) => self.on_limits_reported(from, limits),
             Frame::Room { refuses_growth } => {
                 self.on_peer_room(now.instant, from, refuses_growth);
             }
@@ -440,6 +451,7 @@ impl Node {
         for (ticket, result) in proposed.drain(..) {
             match result {
                 Err(_) if ticket == VERSION_TICKET => self.version_rounds.on_refused(),
+                result if ticket == LIMITS_TICKET => self.on_limits_proposed(result.ok()),
                 result if ticket == LEASE_TICKET => {
                     let at = result.ok().map(|position| position.index);
                     self.on_lease_entry(now, at);

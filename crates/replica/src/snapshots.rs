@@ -30,6 +30,9 @@ mod pace;
 /// Without a sign of the follower for this long, what was sent is sent once more.
 const RESEND_INTERVAL: Duration = Duration::from_millis(500);
 
+/// A chunk with one large row gets another [`RESEND_INTERVAL`] for each multiple of this size.
+const TRANSFER_BYTES_PER_INTERVAL: usize = 2 << 20;
+
 /// After so many repeats without a sign the transfer is given up, and raft asks again later: half a
 /// minute, so that a connection that comes back within that goes on where it was.
 const RESEND_COUNT_MAX: u32 = 60;
@@ -207,7 +210,9 @@ impl OutgoingSnapshots {
         if let Some(transfer) = self.by_peer.get_mut(&to)
             && transfer.position == Some(chunk.position)
         {
-            transfer.resend_at = now + RESEND_INTERVAL;
+            let periods = 1 + chunk.bytes.len() / TRANSFER_BYTES_PER_INTERVAL;
+            let wait = RESEND_INTERVAL.saturating_mul(u32::try_from(periods).unwrap_or(u32::MAX));
+            transfer.resend_at = transfer.resend_at.max(now + wait);
             if transfer.sent < Some(chunk.seq) {
                 transfer.sent = Some(chunk.seq);
                 transfer.growth.snapshot_bytes += chunk.bytes.len() as u64;

@@ -23,10 +23,7 @@ use tonic::{
 };
 
 use crate::{
-    grpc::{
-        MESSAGE_SIZE_BYTES_MAX,
-        errors::{self, message_too_large},
-    },
+    grpc::errors::{self, message_too_large},
     request_memory::{Arrived, RequestMemory},
 };
 
@@ -92,7 +89,7 @@ pub(crate) fn unpack(
         return Ok(message);
     }
     let mut plain = vec![0; PREFIX_SIZE];
-    let size_bytes_max = MESSAGE_SIZE_BYTES_MAX as u64;
+    let size_bytes_max = memory.message_size_bytes_max() as u64;
     let mut unpacked = GzDecoder::new(packed).take(size_bytes_max + 1);
     let Ok(size) = unpacked.read_to_end(&mut plain) else { return Ok(message) };
     let size = u32::try_from(size).ok().filter(|size| u64::from(*size) <= size_bytes_max);
@@ -234,8 +231,8 @@ mod tests {
             Bytes::from(packed)
         };
         assert_eq!(unpack(packed(9000)).unwrap(), message(9000));
-        assert!(unpack(packed(MESSAGE_SIZE_BYTES_MAX)).is_ok());
-        assert!(unpack(packed(MESSAGE_SIZE_BYTES_MAX + 1)).is_err());
+        assert!(unpack(packed(memory.message_size_bytes_max())).is_ok());
+        assert!(unpack(packed(memory.message_size_bytes_max() + 1)).is_err());
         let cut = packed(9000).slice(..20);
         for other in [cut, message(3).into(), Bytes::new()] {
             assert_eq!(unpack(other.clone()).unwrap(), other);

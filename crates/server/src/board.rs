@@ -5,11 +5,11 @@
 
 use std::sync::{
     Condvar, Mutex, PoisonError,
-    atomic::{AtomicBool, AtomicU64, Ordering},
+    atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
 };
 
 use kvraft_base::{Index, Position};
-use kvraft_kv::AuthStatus;
+use kvraft_kv::{AuthStatus, RequestLimits};
 use kvraft_raft::Membership;
 use kvraft_store::Space;
 use tokio::{sync::watch, time::Instant};
@@ -25,6 +25,9 @@ pub(crate) struct Board {
     term: AtomicU64,
     /// Whether authentication is on (the lowest bit), and the revision of users and roles.
     auth: AtomicU64,
+    /// Copies of the request limits, which every write reads.
+    request_size_bytes_max: AtomicUsize,
+    txn_ops_max: AtomicUsize,
     /// Whether a leader is known: what health is about.
     led: watch::Sender<bool>,
     /// When the last leader was lost, or the start; `None` while one is known.
@@ -95,6 +98,8 @@ impl Board {
     /// Replaces what was there.
     pub(crate) fn publish(&self, snapshot: ServerStatus) {
         self.term.store(snapshot.raft.term.0, Ordering::Relaxed);
+        self.request_size_bytes_max.store(snapshot.limits.size_bytes_max, Ordering::Release);
+        self.txn_ops_max.store(snapshot.limits.txn_ops_max, Ordering::Release);
         let led = snapshot.raft.leader.is_some();
         self.has_been_led.fetch_or(led, Ordering::Relaxed);
         let mut since = self.leaderless_since.lock().unwrap_or_else(PoisonError::into_inner);
@@ -131,6 +136,14 @@ impl Board {
     pub(crate) fn auth_status(&self) -> AuthStatus {
         let auth = self.auth.load(Ordering::Acquire);
         AuthStatus { enabled: auth & 1 == 1, revision: auth >> 1 }
+    }
+
+    /// Returns the request limits of the cluster.
+    pub(crate) fn request_limits(&self) -> RequestLimits {
+        RequestLimits {
+            size_bytes_max: self.request_size_bytes_max.load(Ordering::Acquire),
+            txn_ops_max: self.txn_ops_max.load(Ordering::Acquire),
+        }
     }
 
     pub(crate) fn term(&self) -> u64 {

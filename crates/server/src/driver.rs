@@ -15,6 +15,7 @@
 mod core;
 mod disk_lanes;
 mod inbox;
+mod limits_observer;
 mod quota_warning;
 mod read_ahead;
 mod upkeep_pace;
@@ -32,7 +33,7 @@ use std::{
 
 use bytes::Bytes;
 use kvraft_base::{Damage, DiskError, Instant, MemberId, Ticket, limits};
-use kvraft_kv::WatchOptions;
+use kvraft_kv::{Alarm, AlarmKind, RequestLimits, WatchOptions};
 use kvraft_raft::Status;
 use kvraft_replica::{
     BackupSource, ClientRequest, MachineIn, NodeIn, Now, OperationCounts, Outcome, Replica, Reply,
@@ -47,6 +48,7 @@ use self::{
     core::Core,
     disk_lanes::{TableMsg, run_journal, run_table},
     inbox::CoreInbox,
+    limits_observer::LimitsObserver,
     read_ahead::ParallelReads,
 };
 use crate::{
@@ -69,6 +71,24 @@ pub(crate) struct ServerStatus {
     pub(crate) cluster_version: u32,
     /// Members without room: while there are any, nothing that writes a value is accepted.
     pub(crate) refusing_growth: Vec<MemberId>,
+    /// Alarms raised through the API.
+    pub(crate) raised_alarms: Vec<Alarm>,
+    /// The request limits of the cluster.
+    pub(crate) limits: RequestLimits,
+    /// The request limits in this member's configuration.
+    pub(crate) configured_limits: RequestLimits,
+}
+
+impl ServerStatus {
+    /// Returns all alarms in order: those raised through the API, and those of full disks.
+    pub(crate) fn alarms(&self) -> Vec<Alarm> {
+        let of_disk = |member: &MemberId| Alarm { member: *member, kind: AlarmKind::NoSpace };
+        let mut alarms: Vec<_> = self.refusing_growth.iter().map(of_disk).collect();
+        alarms.extend(&self.raised_alarms);
+        alarms.sort();
+        alarms.dedup();
+        alarms
+    }
 }
 
 /// Reads both clocks.
@@ -185,7 +205,9 @@ impl Driver {
         tokio::spawn(hand_out(answered));
         let (watchers, watch, watch_task) = watchers(watch_options);
         let peer_frames_size = Arc::new(AtomicUsize::new(0));
+        let request_memory = RequestMemory::new(waiting_size_max);
         let mut core = Core {
+            limits: LimitsObserver::new(request_memory.clone(), replica.node.configured_limits()),
             node: replica.node,
             machine: replica.machine,
             node_inbox: Vec::new(),
@@ -230,7 +252,7 @@ impl Driver {
             core,
             table: table_tx,
             ticket_next: AtomicU64::new(first_ticket),
-            request_memory: RequestMemory::new(waiting_size_max),
+            request_memory,
             peer_frames_size,
             threads: Mutex::new(threads),
             clock,

@@ -226,10 +226,15 @@ impl Flight {
 
     fn flush_turns(&mut self, machine: &mut MachineLane) {
         let Some(turns) = &mut self.turns else { return };
+        let size_bytes = turns.bytes().len();
         let has_room = self.sink.push_records(turns.bytes(), self.is_urgent);
         turns.clear();
         if !has_room {
-            tracing::warn!("flight recorder: the disk is too slow, turns are left out");
+            if size_bytes > BUFFER_SIZE_BYTES_MAX / 2 {
+                tracing::debug!(size_bytes, "flight recorder: skipped a turn with large requests");
+            } else {
+                tracing::warn!("flight recorder: the disk is too slow, turns are left out");
+            }
             self.pause(machine, Some(Cut::Lost));
         }
     }

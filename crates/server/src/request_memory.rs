@@ -4,8 +4,13 @@
 //! Large writes also take turns. Otherwise a busy leader would refuse many of them, which would
 //! then be sent to it again and again, and later ones could find room first.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering},
+};
 
+use kvraft_base::limits;
+use kvraft_kv::RequestLimits;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit},
     time::{Instant, error::Elapsed, timeout_at},
@@ -28,6 +33,21 @@ const SMALL_WRITE_SIZE_BYTES: usize = 16 << 10;
 /// three servers, and a connection to it for twice as much.
 const LARGE_WRITES_SIZE_BYTES_MAX: usize = 8 << 20;
 
+/// A message is decoded up to this much above the request limit, so that a request that is slightly
+/// too large gets etcd's error text.
+const MESSAGE_MARGIN_BYTES: usize = 512 * 1024;
+
+/// Greatest message that is decoded under any limits.
+pub(crate) const MESSAGE_SIZE_BYTES_CEILING: usize =
+    limits::REQUEST_SIZE_BYTES_CEILING + MESSAGE_MARGIN_BYTES;
+
+/// Arriving requests get this many bytes for each byte by which the request limit is raised: enough
+/// for eight of the largest over gRPC, or for two through the gateway.
+const ARRIVING_GROWTH_FACTOR: usize = 8;
+
+/// Memory of a comparison and two operations while the gateway parses them.
+const TXN_OP_SIZE_BYTES: usize = 16 << 10;
+
 /// The memory that clients' requests may take. Cheap to copy.
 #[derive(Clone)]
 pub(crate) struct RequestMemory {
@@ -40,6 +60,8 @@ pub(crate) struct RequestMemory {
     arriving: Arc<Semaphore>,
     /// What is left for large writes, in bytes.
     large_writes: Arc<Semaphore>,
+    /// Greatest message that is decoded.
+    message_size_bytes_max: Arc<AtomicUsize>,
 }
 
 /// Whether a request may be refused like any other.
@@ -64,13 +86,35 @@ pub(crate) struct Arrived {
 
 impl RequestMemory {
     pub(crate) fn new(size_bytes_max: usize) -> Self {
-        let size_bytes_max = size_bytes_max.min(Semaphore::MAX_PERMITS);
+        let size_bytes_max = size_bytes_max.min(Semaphore::MAX_PERMITS / 2);
         Self {
             all: Arc::new(Semaphore::new(size_bytes_max)),
             urgent: Arc::new(Semaphore::new(URGENT_SIZE_BYTES_MAX)),
             arriving: Arc::new(Semaphore::new(size_bytes_max)),
             large_writes: Arc::new(Semaphore::new(LARGE_WRITES_SIZE_BYTES_MAX)),
+            message_size_bytes_max: Arc::new(AtomicUsize::new(
+                limits::REQUEST_SIZE_BYTES_MAX + MESSAGE_MARGIN_BYTES,
+            )),
         }
+    }
+
+    /// Returns the size of the greatest message that is decoded.
+    pub(crate) fn message_size_bytes_max(&self) -> usize {
+        self.message_size_bytes_max.load(Ordering::Relaxed)
+    }
+
+    /// Accepts messages up to this request limit from now on.
+    pub(crate) fn set_request_size_limit(&self, size_bytes: usize) {
+        self.message_size_bytes_max.store(size_bytes + MESSAGE_MARGIN_BYTES, Ordering::Relaxed);
+    }
+
+    /// Enlarges the budgets from limits `before` to the higher limits `after`. Without that, the
+    /// largest requests would never fit.
+    pub(crate) fn grow(&self, before: RequestLimits, after: RequestLimits) {
+        let (before, after) = (before.above_default(), after.above_default());
+        let (size_bytes, ops) = (after.0 - before.0, after.1 - before.1);
+        self.all.add_permits(size_bytes);
+        self.arriving.add_permits(size_bytes * ARRIVING_GROWTH_FACTOR + ops * TXN_OP_SIZE_BYTES);
     }
 
     /// Takes the memory of a request of about this size, if there is as much.
@@ -115,7 +159,9 @@ impl RequestMemory {
         if size_bytes <= SMALL_WRITE_SIZE_BYTES {
             return Ok(None);
         }
-        let turn = timeout_at(until, self.large_writes.acquire_many(cost(size_bytes))).await?;
+        // A write above the whole budget goes alone.
+        let cost = cost(size_bytes.min(LARGE_WRITES_SIZE_BYTES_MAX - REQUEST_OVERHEAD_BYTES));
+        let turn = timeout_at(until, self.large_writes.acquire_many(cost)).await?;
         Ok(turn.ok())
     }
 

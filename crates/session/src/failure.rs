@@ -72,6 +72,8 @@ impl Failure {
             3 | 5 | 6 | 7 | 9 | 11 | 12 | 16 => Self::Refused,
             // No server would take a message of this size.
             8 if message.starts_with("grpc: received message larger than max") => Self::Refused,
+            // The CORRUPT alarm is raised.
+            15 if message == "etcdserver: corrupt cluster" => Self::Refused,
             // Among them "database space exceeded": etcd says so of a put that it has not made, and
             // also of the one that it has made and that went beyond the quota.
             _ => Self::Unknown,

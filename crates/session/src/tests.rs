@@ -298,6 +298,7 @@ fn answers_are_classified() {
         (2, "etcdserver: too many requests", Failure::NotSent),
         (8, "etcdserver: too many requests", Failure::NotSent),
         (8, "etcdserver: mvcc: database space exceeded", Failure::Unknown),
+        (15, "etcdserver: corrupt cluster", Failure::Refused),
         (8, "grpc: received message larger than max (3 vs. 2)", Failure::Refused),
         (3, "etcdserver: key is not provided", Failure::Refused),
         (11, "etcdserver: mvcc: required revision has been compacted", Failure::Refused),

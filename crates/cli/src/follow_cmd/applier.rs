@@ -102,7 +102,14 @@ impl Applier {
     /// Takes the next answer.
     pub(super) async fn take(&mut self, answer: Answer) -> Result<()> {
         let change = self.sent.front().context("an answer belongs to a change")?;
-        let refused = || format!("the new cluster does not take revision {}", change.revision);
+        let refused = || {
+            let (revision, size_bytes) = (change.revision, change.size_bytes());
+            let advice = match size_bytes > kvraft_base::limits::REQUEST_SIZE_BYTES_MAX {
+                true => format!(" of about {size_bytes} bytes; check its --max-request-bytes"),
+                false => String::new(),
+            };
+            format!("the new cluster does not take revision {revision}{advice}")
+        };
         let answer = answer.with_context(refused)?;
         if !answer.succeeded {
             return self.send_again().await;
@@ -148,14 +155,8 @@ impl Applier {
             with_ranges(&change.operations, async |key, end| self.count(key, end).await);
         let operations = operations.await?;
         let smaller = Change { operations, revision: change.revision, checksum: change.checksum };
-        smaller.transaction(None).with_context(|| {
-            let key = change.operations[0].key().escape_ascii();
-            format!(
-                "revision {} of etcd, which begins with the key \"{key}\", is larger than 1.5 MiB, and \
-                 kvraft takes no such request",
-                change.revision
-            )
-        })
+        // The new cluster's request limit may have been raised, so the cluster decides.
+        Ok(smaller.request(None))
     }
 
     async fn count(&self, key: &Bytes, range_end: &Bytes) -> Result<usize> {

@@ -135,8 +135,14 @@ impl Change {
         })
     }
 
-    /// One transaction that does all of it, if `after` holds. `None`: it is larger than the servers take.
+    /// Returns [`Self::request`], unless it exceeds the default request limit.
     pub(super) fn transaction(&self, after: Option<Compare>) -> Option<TxnRequest> {
+        let request = self.request(after);
+        (request.encoded_len() <= limits::REQUEST_SIZE_BYTES_MAX).then_some(request)
+    }
+
+    /// Builds one transaction that makes the whole change if `after` holds.
+    pub(super) fn request(&self, after: Option<Compare>) -> TxnRequest {
         let mut success: Vec<RequestOp> = self.operations.iter().map(Operation::request).collect();
         while WIDTH < success.len() {
             let inner = success.chunks(WIDTH).map(|some| {
@@ -146,8 +152,7 @@ impl Change {
             success = inner.collect();
         }
         let compare = after.into_iter().collect();
-        let request = TxnRequest { compare, success, ..Default::default() };
-        (request.encoded_len() <= limits::REQUEST_SIZE_BYTES_MAX).then_some(request)
+        TxnRequest { compare, success, ..Default::default() }
     }
 }
 

@@ -73,7 +73,7 @@ impl AccessCheck<'_> {
             Request::Put(put) => self.put(put),
             Request::DeleteRange(delete) => self.delete(delete),
             Request::Txn(txn) => self.txn(txn),
-            Request::Compact(_) | Request::Auth(_) => self.admin(),
+            Request::Compact(_) | Request::Auth(_) | Request::SetAlarm { .. } => self.admin(),
             Request::OpenSession { .. }
             | Request::CloseSession { .. }
             | Request::GrantLease { .. } => self.logged_in(),
@@ -82,7 +82,9 @@ impl AccessCheck<'_> {
                 self.lease(Access::Write, *lease)
             }
             // Only a leader asks for these, and no client can.
-            Request::TendLeases { .. } | Request::RaiseVersion { .. } => Ok(()),
+            Request::TendLeases { .. } | Request::RaiseVersion { .. } | Request::SetLimits(_) => {
+                Ok(())
+            }
         }
     }
 

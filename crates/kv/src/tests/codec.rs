@@ -191,7 +191,7 @@ fn refusals_round_trip() {
         RequestError::decode(&mut Reader::new(Bytes::copy_from_slice(&[tag]))).ok()
     });
     with_fields.extend(plain);
-    assert_eq!(with_fields.len(), 39);
+    assert_eq!(with_fields.len(), 42);
     let mut text = String::new();
     for refused in with_fields {
         let mut writer = Writer::new();
@@ -239,6 +239,9 @@ fn refusals_round_trip() {
         9 etcdserver: permission is not granted to the role
         7 etcdserver: permission denied
         8 kvraft: users and roles take too much; delete some, or grant ranges instead of keys
+        8 etcdserver: mvcc: database space exceeded
+        15 etcdserver: corrupt cluster
+        8 kvraft: too many alarms are raised; disarm some
     "#]]
     .assert_eq(&text);
 }
@@ -341,7 +344,7 @@ fn descriptions() {
         Put(k12,val12)
         Put(\x00\xff\n,xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx… 100 bytes)
         DeleteRange(a..)
-        Txn(if mod(k)=3 then Put(k,v); Txn(…) else Get(k))
+        Txn(if mod(k)=3 then Put(k,v); Txn() else Get(k))
         Compact(5)
         OpenSession(5000ms)
         CloseSession(7)
@@ -350,6 +353,22 @@ fn descriptions() {
         Undecodable(command version: 2 is not a known value)
     "#]]
     .assert_eq(&text);
+}
+
+#[test]
+fn descriptions_contain_every_key_in_full() {
+    let key = |n| format!("/registry/pods/kube-system/{}/müller's-{n}", "long".repeat(100));
+    let put = |n| {
+        let value = format!("a{}", "ü".repeat(20)).into();
+        RequestOp::Put(PutRequest { key: key(n).into(), value, ..PutRequest::default() })
+    };
+    let inner = RequestOp::Txn(TxnRequest { success: vec![put(9)], ..TxnRequest::default() });
+    let success = (0..9).map(put).chain([inner]).collect();
+    let text =
+        describe(&command(Request::Txn(TxnRequest { success, ..Default::default() })).encode());
+    for n in 0..10 {
+        assert!(text.contains(&format!("Put({},a{}… 41 bytes)", key(n), "ü".repeat(15))), "{text}");
+    }
 }
 
 /// Values go wherever they stand, keys where that is wanted, and all else stays.
@@ -388,8 +407,8 @@ fn redacted_commands_say_what_was_done() {
     for key in [b"k1", b"k2", b"k3", b"k4"] {
         assert!(holds(&values, key) && !holds(&both, key) && !holds(asked.as_slice(), key));
     }
-    expect!["Txn(if value(k1)=xxxxxxx then Put(k4,xxxxxxx); Txn(…) else DeleteRange(k2..)) session=6 op=7"]
+    expect!["Txn(if value(k1)=xxxxxxx then Put(k4,xxxxxxx); Txn( else Put(k3,xxxxxxx)) else DeleteRange(k2..)) session=6 op=7"]
         .assert_eq(&describe(&values));
-    expect!["Txn(if value(xx)=xxxxxxx then Put(xx,xxxxxxx); Txn(…) else DeleteRange(xx..)) session=6 op=7"]
+    expect!["Txn(if value(xx)=xxxxxxx then Put(xx,xxxxxxx); Txn( else Put(xx,xxxxxxx)) else DeleteRange(xx..)) session=6 op=7"]
         .assert_eq(&describe(&both));
 }

@@ -173,7 +173,7 @@ impl Model {
     }
 
     fn execute(&mut self, index: u64, request: &Request) -> Outcome {
-        request.check()?;
+        request.check(kvraft_base::limits::TXN_OPS_MAX)?;
         let revision = Revision(self.revision());
         match request {
             Request::Put(put) => {
@@ -218,6 +218,7 @@ impl Model {
             | Request::RevokeLease { .. }
             | Request::TendLeases { .. } => self.execute_for_leases(request),
             Request::Auth(_) => unreachable!("users have tests of their own"),
+            Request::SetLimits(_) | Request::SetAlarm { .. } => unreachable!("tested separately"),
             Request::RaiseVersion { version } => {
                 if self.version < 2 && 2 <= *version {
                     self.leader_ms = Some(self.time_ms);

@@ -112,7 +112,7 @@ fn show_response(response: &Response) -> String {
         Response::Compact(compact) => format!("rev={}", compact.revision),
         Response::SessionOpened { client, .. } => format!("client={client}"),
         Response::SessionClosed { revision } => format!("closed rev={revision}"),
-        Response::Auth { .. } => "done".to_owned(),
+        Response::Auth { .. } | Response::Set { .. } => "done".to_owned(),
         Response::VersionRaised { version, .. } => format!("version={version}"),
         Response::LeaseGranted { lease, ttl_s, .. } => format!("lease={lease} ttl={ttl_s}"),
         Response::LeaseRevoked { revision, .. } => format!("revoked rev={revision}"),

@@ -155,7 +155,7 @@ fn table_of_an_unknown_version_is_refused() {
     row.push(0);
     machine.memory.0.insert(place.clone(), row.into());
     let refused = Kv::load(&machine.memory, Versions::OF_BUILD).unwrap_err();
-    let said = "the cluster has version 77, and this build knows versions 1 to 6: install a build \
+    let said = "the cluster has version 77, and this build knows versions 1 to 7: install a build \
                 that knows it";
     assert_eq!(refused.to_string(), said);
     assert!(check_state_row(&machine.memory.0[&place], Versions::OF_BUILD).is_err());

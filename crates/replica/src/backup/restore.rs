@@ -303,12 +303,12 @@ impl Copying {
             return Err(row_error(KEY, key)(error));
         }
         self.last = place;
-        if limits::ENTRY_SIZE_BYTES_MAX < row.len() {
+        if row.len() > limits::ENTRY_SIZE_BYTES_CEILING {
             return Err(BackupError::TooLarge {
-                key: record.key.escape_ascii().to_string(),
+                key: kvraft_base::Escaped(record.key).to_string(),
                 revision: record.revision.0,
                 size: row.len(),
-                most: limits::ENTRY_SIZE_BYTES_MAX,
+                most: limits::ENTRY_SIZE_BYTES_CEILING,
             });
         }
         if record.lease != 0 && !self.leases.contains(&record.lease) {

@@ -5,7 +5,7 @@ use kvraft_base::{
     DecodeError, Entry, EntryKind, Index, MemberId, Members, Position, Reader, Term, Ticket,
     WriteId, Writer, blank,
 };
-use kvraft_kv::{LeaseTime, Query};
+use kvraft_kv::{LeaseTime, Query, RequestLimits};
 
 use crate::{
     frame::{CHUNK_HEAD_BYTES, Frame, LeaseAsk, SnapshotChunk, decode_changes, encode_changes},
@@ -67,6 +67,7 @@ pub(super) fn encode_node(input: &NodeIn, writer: &mut Writer) -> bool {
             writer.u8(27).count(met.len());
             met.iter().for_each(|(id, directory)| _ = writer.u64(id.0).u64(*directory));
         }
+        NodeIn::Limits(limits) => limits.encode(writer.u8(40)),
         NodeIn::Room(left) => _ = writer.u8(28).u64(*left),
         NodeIn::OverQuota(is_over) => _ = writer.u8(31).bool(*is_over),
         NodeIn::TableRoom(has_room) => _ = writer.u8(32).bool(*has_room),
@@ -226,6 +227,7 @@ fn decode_later(kind: u8, reader: &mut Reader) -> Result<NodeIn, DecodeError> {
         },
         31 => NodeIn::OverQuota(reader.bool("over quota")?),
         32 => NodeIn::TableRoom(reader.bool("room in the table")?),
+        40 => NodeIn::Limits(RequestLimits::decode(reader)?),
         other => return Err(DecodeError::Unknown { what: "input", value: u64::from(other) }),
     })
 }
@@ -264,7 +266,7 @@ fn decode_chunk(reader: &mut Reader) -> Result<SnapshotChunk, DecodeError> {
 }
 
 fn chunk_size(size: u32) -> Result<usize, DecodeError> {
-    let limit = kvraft_base::limits::FRAME_SIZE_BYTES_MAX;
+    let limit = kvraft_base::limits::FRAME_SIZE_BYTES_CEILING;
     match usize::try_from(size) {
         Ok(size) if size <= limit => Ok(size),
         _ => {

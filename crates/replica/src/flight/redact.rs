@@ -107,6 +107,7 @@ fn redact_input(input: NodeIn, redaction: Redaction) -> NodeIn {
         | NodeIn::InstallRefused(_)
         | NodeIn::LeaderSuspected
         | NodeIn::Version { .. }
+        | NodeIn::Limits(_)
         | NodeIn::Remembered(_)
         | NodeIn::Leases { .. }
         | NodeIn::Room(_)
@@ -160,6 +161,7 @@ fn redact_frame(bytes: &Bytes, redaction: Redaction) -> Bytes {
         | Frame::VersionsWanted { .. }
         | Frame::Versions { .. }
         | Frame::Greeting(_)
+        | Frame::Limits(_)
         | Frame::Room { .. } => bytes.clone(),
     };
     // What a peer has encoded otherwise than this build would keeps its length and no more.

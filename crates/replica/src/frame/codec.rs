@@ -4,12 +4,12 @@ use bytes::Bytes;
 use kvraft_base::{
     DecodeError, Entry, Index, Members, Position, Reader, Term, Ticket, Writer, limits,
 };
-use kvraft_kv::{LeaseTime, Versions};
+use kvraft_kv::{LeaseTime, RequestLimits, Versions};
 use kvraft_raft::{CHANGES_MAX, Change, Message};
 
 use super::{Attempt, ForwardRefusal, Frame, Greeting, LeaseAsk, Round, SnapshotChunk};
 
-// Kinds of frames. The next free one is 16.
+// Kinds of frames. The next free one is 17.
 const KIND_RAFT: u8 = 1;
 const KIND_FORWARD: u8 = 2;
 const KIND_FORWARD_REFUSED: u8 = 3;
@@ -25,6 +25,7 @@ const KIND_GREETING: u8 = 12;
 const KIND_ROOM: u8 = 13;
 const KIND_FORWARD_LEASE: u8 = 14;
 const KIND_LEASE_TOLD: u8 = 15;
+const KIND_LIMITS: u8 = 16;
 
 impl Frame {
     /// Bytes to hand to the transport.
@@ -73,6 +74,7 @@ impl Frame {
             }
             Self::Greeting(greeting) => greeting.encode(writer.u8(KIND_GREETING)),
             Self::Room { refuses_growth } => _ = writer.u8(KIND_ROOM).bool(*refuses_growth),
+            Self::Limits(limits) => limits.encode(writer.u8(KIND_LIMITS)),
             Self::SnapshotChunk(chunk) => {
                 writer.u8(KIND_SNAPSHOT_CHUNK).u64(chunk.term.0);
                 chunk.position.encode(&mut writer);
@@ -106,6 +108,7 @@ impl Frame {
                 | Self::Versions { .. }
                 | Self::Greeting(_)
                 | Self::Room { .. }
+                | Self::Limits(_)
                 | Self::SnapshotTaken { .. }
                 | Self::SnapshotUnknown { .. } => 0,
             }
@@ -117,11 +120,11 @@ impl Frame {
     /// Any [`DecodeError`]: the frame is dropped and the peer named in a warning.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let size = bytes.len();
-        if limits::FRAME_SIZE_BYTES_MAX < size {
+        if size > limits::FRAME_SIZE_BYTES_CEILING {
             return Err(DecodeError::TooLarge {
                 what: "frame",
                 value: size as u64,
-                limit: limits::FRAME_SIZE_BYTES_MAX as u64,
+                limit: limits::FRAME_SIZE_BYTES_CEILING as u64,
             });
         }
         let mut reader = Reader::new(bytes);
@@ -168,6 +171,7 @@ impl Frame {
             },
             KIND_GREETING => Self::Greeting(Greeting::decode(&mut reader)?),
             KIND_ROOM => Self::Room { refuses_growth: reader.bool("nearly full")? },
+            KIND_LIMITS => Self::Limits(RequestLimits::decode(&mut reader)?),
             KIND_FORWARD_LEASE => Self::ForwardLease {
                 attempt: Attempt::decode(&mut reader)?,
                 ask: LeaseAsk { lease: reader.i64("lease")?, renew: reader.bool("renew")? },
@@ -226,6 +230,7 @@ impl Frame {
             | Self::Versions { .. }
             | Self::Greeting(_)
             | Self::Room { .. }
+            | Self::Limits(_)
             | Self::SnapshotChunk(_)
             | Self::SnapshotTaken { .. }
             | Self::SnapshotUnknown { .. } => None,

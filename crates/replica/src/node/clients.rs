@@ -88,7 +88,7 @@ impl Node {
         original: OriginalRequest,
         out: &mut Vec<LaneOutput>,
     ) {
-        if limits::ENTRY_SIZE_BYTES_MAX < original.request.size_bytes() {
+        if original.request.size_bytes() > self.entry_size_bytes_max() {
             reply(ticket, Outcome::Failed(Failure::TooLarge), out);
             return;
         }
@@ -185,13 +185,16 @@ impl Node {
         self.attempt_count += 1;
         let number = self.attempt_count;
         let attempt = Attempt { incarnation: self.incarnation, ticket, number };
+        // An oversized command would delay the responses to heartbeats.
+        let is_oversized = original.request.size_bytes() > limits::ENTRY_SIZE_BYTES_MAX;
+        let kind = if is_oversized { ConnectionKind::Bulk } else { ConnectionKind::Control };
         let frame = match original.request.clone() {
             LeaderRequest::Command(command) => Frame::Forward { attempt, command },
             LeaderRequest::Members(changes) => Frame::ForwardChange { attempt, changes },
             LeaderRequest::Lease(ask) => Frame::ForwardLease { attempt, ask },
         };
         self.pending.on_forward(ticket, ForwardedTo { leader, term, number }, original);
-        send(leader, ConnectionKind::Control, &frame, out);
+        send(leader, kind, &frame, out);
     }
 
     pub(super) fn is_leading(&self) -> bool {
@@ -290,8 +293,11 @@ impl Node {
         if self.is_leading() && (self.is_overloaded() || self.lacks_room_for(command)) {
             return refuse_forward(remote, ForwardRefusal::Busy, out);
         }
-        if limits::ENTRY_SIZE_BYTES_MAX < command.len() {
-            return refuse_forward(remote, ForwardRefusal::TooLarge, out);
+        // The follower has checked the size against limits that this member may not have applied
+        // yet. Raft enforces the ceiling.
+        let is_oversized = command.len() > limits::ENTRY_SIZE_BYTES_MAX;
+        if is_oversized && !self.limit_reports.is_supported {
+            return refuse_forward(remote, ForwardRefusal::Busy, out);
         }
         let Ok(payload) = kvraft_kv::set_time(command, now.wall_ms) else {
             return refuse_forward(remote, ForwardRefusal::Malformed, out);

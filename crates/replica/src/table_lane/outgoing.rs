@@ -16,6 +16,10 @@ use crate::{
 /// first is on its way.
 pub(super) const CHUNKS_IN_FLIGHT_MAX: usize = 4;
 
+/// No further chunk is read while this much is in flight. Only rows above the default request limit
+/// reach it, and four of those would overflow the connection's queue.
+const IN_FLIGHT_SIZE_BYTES_MAX: usize = 8 << 20;
+
 /// A snapshot on its way to a follower. Its view of the table never changes.
 #[derive(Debug)]
 pub(super) struct Outgoing {
@@ -35,6 +39,11 @@ pub(super) struct Outgoing {
 }
 
 impl Outgoing {
+    fn has_room(&self) -> bool {
+        let size_bytes: usize = self.in_flight.iter().map(|chunk| chunk.bytes.len()).sum();
+        self.in_flight.len() < CHUNKS_IN_FLIGHT_MAX && size_bytes < IN_FLIGHT_SIZE_BYTES_MAX
+    }
+
     /// The chunk after `taken` if it was overtaken by one behind it, or lost, when `taken` is said
     /// once more. Alone in flight it is not missed: nothing has come after it.
     fn missed(&mut self, taken: u64) -> Option<SnapshotChunk> {
@@ -76,7 +85,7 @@ impl TableLane {
         let Some(outgoing) = self.outgoing.get_mut(&to) else {
             return Ok(());
         };
-        while !outgoing.exhausted && outgoing.in_flight.len() < CHUNKS_IN_FLIGHT_MAX {
+        while !outgoing.exhausted && outgoing.has_room() {
             let Some(bytes) = outgoing.export.next_chunk(self.chunk_size_bytes)? else {
                 outgoing.exhausted = true;
                 break;

@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-use kvraft_base::limits::ENTRY_SIZE_BYTES_MAX;
-use kvraft_kv::WatchOptions;
+use kvraft_base::limits::{ENTRY_SIZE_BYTES_MAX, REQUEST_SIZE_BYTES_CEILING, TXN_OPS_CEILING};
+use kvraft_kv::{RequestLimits, WatchOptions};
 use kvraft_replica::{MachineOptions, NodeOptions};
 use kvraft_store::Options;
 use serde::{Deserialize, Serialize};
@@ -77,6 +77,12 @@ pub struct Limits {
     /// How often a watcher to which nothing has happened is told so, if its client wants that.
     #[serde(with = "units::time")]
     pub watch_progress_notify_interval: Duration,
+    /// Size of a write request, up to 32 MiB. The cluster uses the highest value of all members.
+    #[serde(with = "units::size")]
+    pub max_request_bytes: u64,
+    /// Operations in one branch of a transaction, up to 65,536. The cluster uses the highest value
+    /// of all members.
+    pub max_txn_ops: u64,
 }
 
 impl Default for Limits {
@@ -105,6 +111,8 @@ impl Default for Limits {
             inflight_size: raft.inflight_bytes_max as u64,
             snapshot_rate: node.snapshot_rate,
             watch_progress_notify_interval: WatchOptions::default().progress_interval,
+            max_request_bytes: node.request_limits.size_bytes_max as u64,
+            max_txn_ops: node.request_limits.txn_ops_max as u64,
         }
     }
 }
@@ -125,9 +133,18 @@ impl Limits {
             ("append-size", self.append_size),
             ("inflight-appends", self.inflight_appends),
             ("inflight-size", self.inflight_size),
+            ("max-request-bytes", self.max_request_bytes),
+            ("max-txn-ops", self.max_txn_ops),
         ];
         if let Some((key, _)) = numbers.iter().find(|(_, number)| *number == 0) {
             return Err(limit(key, 0, "is too small: at least 1"));
+        }
+        if size(self.max_request_bytes) > REQUEST_SIZE_BYTES_CEILING {
+            let number = self.max_request_bytes;
+            return Err(limit("max-request-bytes", number, "is too large: at most 32MiB"));
+        }
+        if size(self.max_txn_ops) > TXN_OPS_CEILING {
+            return Err(limit("max-txn-ops", self.max_txn_ops, "is too large: at most 65536"));
         }
         if self.journal_segment_size < SEGMENT_SIZE_MIN {
             let number = self.journal_segment_size;
@@ -181,6 +198,10 @@ impl Limits {
             retain_count: self.retained_entries,
             reserve_size_bytes: self.disk_reserve,
             snapshot_rate: self.snapshot_rate,
+            request_limits: RequestLimits {
+                size_bytes_max: size(self.max_request_bytes),
+                txn_ops_max: size(self.max_txn_ops),
+            },
             ..NodeOptions::default()
         }
     }

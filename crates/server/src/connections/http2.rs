@@ -29,7 +29,7 @@ use super::{
 };
 use crate::{
     arriving::{PREFIX_SIZE, declared_size, headers_size},
-    grpc::{DirectAnswer, DirectMethod, Front, MESSAGE_SIZE_BYTES_MAX},
+    grpc::{DirectAnswer, DirectMethod, Front},
     request_memory::{Arrived, RequestMemory},
 };
 
@@ -232,7 +232,7 @@ async fn receive(
             }
             joined.extend_from_slice(&part);
         }
-        if PREFIX_SIZE + MESSAGE_SIZE_BYTES_MAX < joined.len() {
+        if joined.len() > PREFIX_SIZE + memory.message_size_bytes_max() {
             break false;
         }
         if is_last {

@@ -18,6 +18,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use super::{
     Answers, Clock, CoreIn, ServerStatus, Waiter,
     disk_lanes::{JournalMsg, TableMsg},
+    limits_observer::LimitsObserver,
 };
 use crate::{edge::ServerEdge, flight::Flight, watch};
 
@@ -49,6 +50,7 @@ pub(super) struct Core {
     pub(super) clock: Clock,
     /// What the edge was told last.
     pub(super) auth: Option<AuthStatus>,
+    pub(super) limits: LimitsObserver,
 }
 
 impl Core {
@@ -190,8 +192,9 @@ impl Core {
         }
     }
 
-    fn publish(&self) {
+    fn publish(&mut self) {
         let kv = self.machine.kv();
+        self.limits.observe(kv);
         self.edge.on_status(ServerStatus {
             raft: self.node.status(),
             revision: kv.revision().0,
@@ -200,6 +203,9 @@ impl Core {
             operation_counts: self.machine.operation_counts(),
             cluster_version: kv.cluster_version(),
             refusing_growth: self.node.members_refusing_growth(),
+            raised_alarms: kv.alarms().collect(),
+            limits: kv.limits(),
+            configured_limits: self.node.configured_limits(),
         });
     }
 }

@@ -26,13 +26,9 @@ use super::{
 };
 use crate::{
     arriving::{keep, receive, take_memory},
-    grpc::{Front, MESSAGE_SIZE_BYTES_MAX, errors},
+    grpc::{Front, errors},
     request_memory::Arrived,
 };
-
-/// A body may be this large: a message is a third longer in base64, and has names. What it holds is
-/// measured again as a message.
-const BODY_SIZE_BYTES_MAX: usize = 2 * MESSAGE_SIZE_BYTES_MAX;
 
 pub(super) async fn call(front: Front, method: &Method, request: Request<Body>) -> Response<Body> {
     match answer(front, &method.path, &method.descriptor, request).await {
@@ -50,7 +46,8 @@ async fn answer(
     let (head, body) = request.into_parts();
     let (memory, unread) = (front.request_memory().clone(), front.unread().clone());
     let mut arrived = Arrived::default();
-    let body = receive(&memory, body, BODY_SIZE_BYTES_MAX, &mut arrived).await?;
+    // Base64 and field names make a body larger than its message, which is checked separately.
+    let body = receive(&memory, body, 2 * memory.message_size_bytes_max(), &mut arrived).await?;
     take_memory(&memory, parsed_size(&body), &mut arrived)?;
     let mut messages = parse(&body, &method.input())?;
     drop(body);

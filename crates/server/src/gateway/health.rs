@@ -3,6 +3,7 @@
 
 use std::fmt::Write as _;
 
+use kvraft_kv::AlarmKind;
 use kvraft_proto::etcdserverpb::{RangeRequest, kv_client::KvClient};
 use tonic::{
     Code, Status,
@@ -21,7 +22,7 @@ pub(super) enum Check {
     SerializableRead,
     LinearizableRead,
     NonLearner,
-    /// Whoever finds damage ends its process, so that one that answers has found none.
+    /// Fails while a `CORRUPT` alarm is raised. A server that detects damage itself exits.
     DataCorruption,
 }
 
@@ -36,7 +37,9 @@ impl Check {
     }
 
     async fn run(self, front: &Front) -> Result<(), String> {
-        let raft = front.edge().board.snapshot().raft;
+        let status = front.edge().board.snapshot();
+        let is_corrupt = status.alarms().iter().any(|alarm| alarm.kind == AlarmKind::Corrupt);
+        let raft = status.raft;
         let check = |serializable| async move {
             read(front, serializable).await.map_err(|status| status.message().to_owned())
         };
@@ -55,6 +58,7 @@ impl Check {
             Self::NonLearner if raft.membership.members.learner(raft.id).is_some() => {
                 Err("this member is a learner".to_owned())
             }
+            Self::DataCorruption if is_corrupt => Err("alarm activated: CORRUPT".to_owned()),
             Self::NonLearner | Self::DataCorruption => Ok(()),
         }
     }
@@ -104,8 +108,9 @@ pub(super) async fn probe(front: &Front, checks: &[Check], query: &str) -> Respo
 pub(super) async fn health(front: &Front, query: &str) -> Response<Body> {
     let serializable = says(query, "serializable", "true");
     let snapshot = front.edge().board.snapshot();
-    let reason = if !snapshot.refusing_growth.is_empty() && !says(query, "exclude", "NOSPACE") {
-        "ALARM NOSPACE".to_owned()
+    let mut alarms = snapshot.alarms().into_iter().map(|alarm| alarm.kind.name());
+    let reason = if let Some(name) = alarms.find(|name| !says(query, "exclude", name)) {
+        format!("ALARM {name}")
     } else if !serializable && snapshot.raft.leader.is_none() {
         "RAFT NO LEADER".to_owned()
     } else {

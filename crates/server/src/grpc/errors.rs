@@ -11,8 +11,6 @@ use kvraft_raft::Refusal;
 use kvraft_replica::{Failure, backup::BackupError};
 use tonic::{Code, Status, codegen::http::HeaderMap, metadata::MetadataValue};
 
-use super::MESSAGE_SIZE_BYTES_MAX;
-
 pub(crate) const NO_LEADER: &str = "etcdserver: no leader";
 
 /// Whether a request without an answer can have had an effect.
@@ -35,6 +33,7 @@ pub(crate) fn refused(refused: RequestError) -> Status {
         kvraft_kv::Code::OutOfRange => Code::OutOfRange,
         kvraft_kv::Code::Unimplemented => Code::Unimplemented,
         kvraft_kv::Code::Internal => Code::Internal,
+        kvraft_kv::Code::DataLoss => Code::DataLoss,
     };
     let status = Status::new(code, refused.to_string());
     match code {
@@ -91,8 +90,7 @@ pub(crate) fn of_library(status: &Status) -> Option<Status> {
 
 /// A message that is not even decoded.
 pub(crate) fn message_too_large() -> Status {
-    let max = MESSAGE_SIZE_BYTES_MAX;
-    Status::resource_exhausted(format!("grpc: received message larger than max ({max} bytes)"))
+    Status::resource_exhausted("grpc: received message larger than max (see max-request-bytes)")
 }
 
 /// This server is going away.

@@ -24,7 +24,7 @@ use tonic::{
 };
 
 use super::{
-    DirectMethod, MESSAGE_SIZE_BYTES_MAX, Service as Services,
+    DirectMethod, Service as Services,
     errors::{self, Certainty},
     permission, streams,
 };
@@ -139,7 +139,7 @@ impl Front {
         if !has_one_message {
             return Ok(Request::from_parts(head, count_messages(body, memory.clone())));
         }
-        let size_bytes_max = PREFIX_SIZE + MESSAGE_SIZE_BYTES_MAX;
+        let size_bytes_max = PREFIX_SIZE + memory.message_size_bytes_max();
         let message = receive(memory, body, size_bytes_max, arrived).await?;
         let message = unpack(memory, message, &head.headers, arrived)?;
         if let Some(method) = DirectMethod::of(head.uri.path()) {

@@ -1,7 +1,7 @@
 //! The service `etcdserverpb.KV`.
 
-use kvraft_base::{ClientId, OpId, limits};
-use kvraft_kv::{Answer, CompactRequest, Query, Request, RequestError, Response, SessionOp};
+use kvraft_base::{ClientId, OpId};
+use kvraft_kv::{Answer, CompactRequest, Query, Request, Response, SessionOp};
 use kvraft_proto::{
     METADATA_ACKED, METADATA_CLIENT, METADATA_OP, METADATA_TRACE,
     etcdserverpb::{self as pb, kv_server::Kv},
@@ -54,7 +54,7 @@ impl Kv for Service {
     async fn put(&self, request: GrpcRequest<pb::PutRequest>) -> GrpcResult<pb::PutResponse> {
         let session = session_of(request.metadata())?;
         let (metadata, _, put) = request.into_parts();
-        let size_bytes = checked_size(&put)?;
+        let size_bytes = put.encoded_len();
         let seen = self.0.edge.recorder.as_deref().map(|recorder| {
             let seen = PutSeen::new(session, &put.key, &put.value);
             (recorder, recorder.on_request(trace_token(&metadata), &seen.received()), seen)
@@ -79,7 +79,7 @@ impl Kv for Service {
     ) -> GrpcResult<pb::DeleteRangeResponse> {
         let session = session_of(request.metadata())?;
         let delete = request.into_inner();
-        let size_bytes = checked_size(&delete)?;
+        let size_bytes = delete.encoded_len();
         let delete = Request::DeleteRange(convert::delete_request(delete));
         match self.propose(delete, size_bytes, session).await? {
             Response::DeleteRange(response) => {
@@ -93,10 +93,10 @@ impl Kv for Service {
     async fn txn(&self, request: GrpcRequest<pb::TxnRequest>) -> GrpcResult<pb::TxnResponse> {
         let session = session_of(request.metadata())?;
         let txn = request.into_inner();
-        let size_bytes = checked_size(&txn)?;
+        let size_bytes = txn.encoded_len();
         let txn = convert::txn_request(txn).map_err(errors::refused)?;
         let response = if txn.is_readonly() {
-            txn.check().map_err(errors::refused)?;
+            self.check_limits(size_bytes, |ops_max| txn.check_within(ops_max)).await?;
             let linearizable = !txn.is_serializable();
             match self.read_keys(Query::Txn(txn), linearizable).await? {
                 Answer::Txn(response) => response,
@@ -147,14 +147,6 @@ fn with_token<T>(mut response: tonic::Response<T>, token: Option<String>) -> ton
     response
 }
 
-fn checked_size(message: &impl Message) -> Result<usize, Status> {
-    let size_bytes = message.encoded_len();
-    if limits::REQUEST_SIZE_BYTES_MAX < size_bytes {
-        return Err(errors::refused(RequestError::TooLarge));
-    }
-    Ok(size_bytes)
-}
-
 /// A session that reuses an operation's number for another kind of operation gets the first one's
 /// result, which does not fit.
 fn mismatch(response: &Response) -> Status {
@@ -171,6 +163,7 @@ fn mismatch(response: &Response) -> Status {
             Response::LeaseRevoked { .. } => "revoke lease",
             Response::LeasesTended { .. } => "tend leases",
             Response::Auth { .. } => "change of users",
+            Response::Set { .. } => "change of limits or alarms",
             Response::VersionRaised { .. } => "raise version",
         }
     ))

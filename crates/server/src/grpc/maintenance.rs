@@ -1,11 +1,10 @@
 //! The service `etcdserverpb.Maintenance`, as far as it exists here: `Status`, `Defragment`,
-//! `HashKV`, `Hash`, `Snapshot`, `MoveLeader`, and `Alarm`, of which there is one: a member's disk
-//! is nearly full.
+//! `HashKV`, `Hash`, `Snapshot`, `MoveLeader`, and `Alarm`.
 
 use std::time::Duration;
 
 use kvraft_base::{MemberId, Revision};
-use kvraft_kv::{Action, Answer, Query};
+use kvraft_kv::{Answer, Query};
 use kvraft_proto::etcdserverpb::{self as pb, maintenance_server::Maintenance};
 use kvraft_replica::{ClientRequest, Outcome, backup::STORAGE_VERSION};
 use tokio::time::Instant;
@@ -34,17 +33,14 @@ impl Maintenance for Service {
     async fn status(&self, _: GrpcRequest<pb::StatusRequest>) -> GrpcResult<pb::StatusResponse> {
         drop(tokio::time::timeout(STATUS_WAIT_MAX, self.local_reads_open()).await);
         let snapshot = self.published();
-        let raft = snapshot.raft;
+        let raft = &snapshot.raft;
         let space = self.board().space();
         let bytes = |size| i64::try_from(size).unwrap_or(i64::MAX);
         let mut errors = Vec::new();
         if raft.leader.is_none() {
             errors.push("etcdserver: no leader".to_owned());
         }
-        // As etcd words it.
-        errors.extend(
-            snapshot.refusing_growth.iter().map(|id| format!("memberID:{} alarm:NOSPACE", id.0)),
-        );
+        errors.extend(snapshot.alarms().iter().map(ToString::to_string));
         Ok(tonic::Response::new(pb::StatusResponse {
             header: self.header(Revision(snapshot.revision)),
             version: ETCD_VERSION.to_owned(),
@@ -91,35 +87,8 @@ impl Maintenance for Service {
         }
     }
 
-    /// An alarm begins and ends with its cause, so clients cannot raise one. Disarming ends none, but
-    /// answers as in etcd, since scripts that make room do it.
     async fn alarm(&self, request: GrpcRequest<pb::AlarmRequest>) -> GrpcResult<pb::AlarmResponse> {
-        let snapshot = self.published();
-        let nospace = pb::AlarmType::Nospace.into();
-        let told = snapshot
-            .refusing_growth
-            .iter()
-            .map(|id| pb::AlarmMember { member_id: id.0, alarm: nospace });
-        let request = request.into_inner();
-        let action = request.action();
-        if action != pb::alarm_request::AlarmAction::Get {
-            self.permit(Action::Admin).await?;
-        }
-        let (id, kind) = (request.member_id, request.alarm);
-        let alarms = match action {
-            pb::alarm_request::AlarmAction::Get => {
-                let is_any = request.alarm() == pb::AlarmType::None;
-                told.filter(|told| is_any || told.alarm == kind).collect()
-            }
-            pb::alarm_request::AlarmAction::Deactivate => {
-                told.filter(|told| (told.member_id, told.alarm) == (id, kind)).collect()
-            }
-            pb::alarm_request::AlarmAction::Activate => {
-                return Err(errors::not_here("raising an alarm"));
-            }
-        };
-        let header = self.header(Revision(snapshot.revision));
-        Ok(tonic::Response::new(pb::AlarmResponse { header, alarms }))
+        self.serve_alarm(request.into_inner()).await.map(tonic::Response::new)
     }
 
     /// Answers when this server's table is written anew, however long that takes: nothing waits for

@@ -10,6 +10,7 @@
 //! - a waiting request is bounded in time and gives its place back when its client goes away.
 
 mod activity;
+mod alarms;
 mod auth;
 mod catching_up;
 mod cluster;
@@ -20,6 +21,7 @@ pub(crate) mod errors;
 mod front;
 mod kv;
 mod lease;
+mod limits;
 mod lock;
 mod maintenance;
 mod membership;
@@ -38,7 +40,7 @@ mod watch_rights;
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use kvraft_base::{ClusterId, MemberId, Revision, Ticket, limits};
+use kvraft_base::{ClusterId, MemberId, Revision, Ticket};
 use kvraft_kv::{
     Answer, Command, Origin, Query, RangeRequest, Request, RequestError, RequestOp, Requester,
     Response, SessionOp,
@@ -71,7 +73,7 @@ use crate::{
     driver::{Driver, Overloaded, Pending, ServerStatus, TableRequest},
     edge::ServerEdge,
     gateway,
-    request_memory::Urgency,
+    request_memory::{MESSAGE_SIZE_BYTES_CEILING, Urgency},
     unread::Unread,
 };
 
@@ -111,10 +113,6 @@ pub(crate) struct Service(Arc<Inner>);
 type GrpcRequest<T> = tonic::Request<T>;
 type GrpcResult<T> = Result<tonic::Response<T>, Status>;
 
-/// Greatest message that is decoded at all: beyond a request's own limit, so that one that is a
-/// little too large is answered with etcd's text.
-pub(crate) const MESSAGE_SIZE_BYTES_MAX: usize = limits::REQUEST_SIZE_BYTES_MAX + 512 * 1024;
-
 /// Greatest message about leases, which is a few numbers: the streams of leases are many and long,
 /// and keep a buffer for the largest message that was unpacked.
 const LEASE_MESSAGE_SIZE_BYTES_MAX: usize = 4 << 10;
@@ -131,8 +129,8 @@ const KEY_COUNT_QUICK: i64 = 1000;
 /// All services, ready to be served.
 pub(crate) fn routes(service: &Service) -> Routes {
     let service = Arc::new(service.clone());
-    // Of what is compressed, the limit holds for both sizes.
-    let (limit, gzip) = (MESSAGE_SIZE_BYTES_MAX, CompressionEncoding::Gzip);
+    // The current limit is enforced earlier, while a request arrives.
+    let (limit, gzip) = (MESSAGE_SIZE_BYTES_CEILING, CompressionEncoding::Gzip);
     macro_rules! serve {
         ($server:ident) => {
             $server::from_arc(Arc::clone(&service))
@@ -202,7 +200,7 @@ impl Service {
         size_bytes: usize,
         session: Option<SessionOp>,
     ) -> Result<Response, Status> {
-        request.check().map_err(errors::refused)?;
+        self.check_limits(size_bytes, |ops_max| request.check(ops_max)).await?;
         let by = self.identity(Urgency::Ordinary).await?;
         if by.user.is_empty() {
             let done = self.propose_once(by, request, size_bytes, session).await?;

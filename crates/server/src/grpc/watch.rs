@@ -27,8 +27,7 @@ use tonic::{
 use tonic_prost::ProstDecoder;
 
 use super::{
-    MESSAGE_SIZE_BYTES_MAX, Service, errors, streams::unreadable, watch_frames::WatchFrames,
-    watch_rights::WatchRights,
+    Service, errors, streams::unreadable, watch_frames::WatchFrames, watch_rights::WatchRights,
 };
 use crate::{metrics::WatchStreamCount, watch::WatchStream};
 
@@ -70,7 +69,7 @@ fn watch(service: Service, request: http::Request<Body>) -> Result<http::Respons
     let (head, body) = request.into_parts();
     let encoding = encoding(&head.headers)?;
     let size_bytes_max = Some(match encoding {
-        None => MESSAGE_SIZE_BYTES_MAX,
+        None => service.0.driver.request_memory().message_size_bytes_max(),
         Some(_) => UNPACKED_SIZE_BYTES_MAX,
     });
     let decoder = ProstDecoder::default();

@@ -3,6 +3,7 @@
 //! Invariants:
 //! - at most [`limits::PEER_QUEUE_SIZE_BYTES_MAX`] wait, whatever the peer does, and a reserve
 //!   beyond for small frames: the newest heartbeat is sent when data has filled the queue;
+//! - a frame above the default size may exceed that bound by its own size;
 //! - nothing waits while there is no connection: a frame goes out on the connection that is up, or
 //!   it is dropped and counted. Old news would only delay the new after a reconnect.
 
@@ -55,7 +56,12 @@ impl Queue {
             return Err(SendError::Closed);
         }
         let most = limits::PEER_QUEUE_SIZE_BYTES_MAX;
-        if !limits::peer_frame_finds_room(frame.len(), waiting.size_bytes, most) {
+        let is_oversized = frame.len() > limits::FRAME_SIZE_BYTES_MAX;
+        let has_room = match is_oversized {
+            true => waiting.size_bytes <= most,
+            false => limits::peer_frame_finds_room(frame.len(), waiting.size_bytes, most),
+        };
+        if !has_room {
             return Err(SendError::Full);
         }
         waiting.size_bytes += limits::peer_frame_cost(frame.len());

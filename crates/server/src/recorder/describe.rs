@@ -221,7 +221,11 @@ fn command(payload: &Bytes) -> Command {
         | Request::RevokeLease { .. }
         | Request::TendLeases { .. }
         | Request::Auth(_)
-        | Request::RaiseVersion { .. } => (4, String::new(), kvraft_kv::describe(payload)),
+        | Request::SetLimits(_)
+        | Request::SetAlarm { .. }
+        | Request::RaiseVersion { .. } => {
+            (4, String::new(), text(kvraft_kv::describe(payload).as_bytes()))
+        }
     };
     let client_info = decoded.session.map(client_info).unwrap_or_default();
     Command { kind, key, val, client_info }

@@ -263,6 +263,7 @@ pub(crate) fn seen_of_response(response: &Response) -> Option<Seen> {
         | Response::LeaseRevoked { .. }
         | Response::LeasesTended { .. }
         | Response::Auth { .. }
+        | Response::Set { .. }
         | Response::VersionRaised { .. } => return None,
     };
     Some(Seen { revision: response.revision().0, succeeded, answers })

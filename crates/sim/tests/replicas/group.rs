@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use kvraft_base::{ClusterId, Disk, Instant, MemberId, Members, Ticket};
-use kvraft_kv::{Command, Origin, PutRequest, Request};
+use kvraft_kv::{Command, Kv, Origin, PutRequest, Request, Versions};
 use kvraft_raft::{Change, Config, PeerState, RoleName};
 use kvraft_replica::{
     ClientRequest, Fatal, Frame, JournalIn, LaneOutput, MachineIn, MachineOptions, NodeIn,
@@ -79,7 +79,10 @@ pub(crate) struct Group {
     /// Who installs no snapshot before which time: its disk is slow.
     pub(crate) slow: Option<(MemberId, Instant)>,
     wire: Vec<(MemberId, MemberId, Bytes)>,
-    node_options: NodeOptions,
+    /// The options of processes that start from now on.
+    pub(crate) node_options: NodeOptions,
+    /// The cluster versions that processes support that start from now on.
+    pub(crate) versions: Versions,
     ticket: u64,
 }
 
@@ -108,6 +111,7 @@ impl Group {
             slow: None,
             wire: Vec::new(),
             node_options,
+            versions: Versions::OF_BUILD,
             told: Vec::new(),
             ticket: 0,
         };
@@ -173,7 +177,7 @@ impl Group {
             node: NodeOptions { retain_count: 0, ..self.node_options },
             machine,
             snapshot_chunk_bytes: SNAPSHOT_CHUNK_BYTES,
-            versions: kvraft_kv::Versions::OF_BUILD,
+            versions: self.versions,
             cluster: CLUSTER,
             incarnation: self.now.0,
             seed: id.0,
@@ -190,6 +194,10 @@ impl Group {
 
     pub(crate) fn status(&self, id: MemberId) -> kvraft_raft::Status {
         self.server(id).replica.node.status()
+    }
+
+    pub(crate) fn kv(&self, id: MemberId) -> &Kv {
+        self.server(id).replica.machine.kv()
     }
 
     pub(crate) fn leads(&self, id: MemberId) -> bool {
@@ -286,14 +294,16 @@ impl Group {
 
     /// A put under one of a few keys, others for other sizes.
     pub(crate) fn put(&mut self, id: MemberId, value_size: usize) -> Ticket {
-        let ticket = Ticket(self.ticket + 1);
-        let incarnation = self.server(id).incarnation;
-        let origin = Origin { member: id, incarnation, ticket };
         let key = Bytes::from(format!("key {value_size} {}", self.ticket % 64));
         let value = Bytes::from(vec![7; value_size]);
         let put = PutRequest { key, value, ..PutRequest::default() };
-        let command = Command::new(origin, 0, Request::Put(put)).encode();
-        self.request(id, ClientRequest::Propose(command))
+        self.propose(id, Request::Put(put))
+    }
+
+    pub(crate) fn propose(&mut self, id: MemberId, request: Request) -> Ticket {
+        let (incarnation, ticket) = (self.server(id).incarnation, Ticket(self.ticket + 1));
+        let origin = Origin { member: id, incarnation, ticket };
+        self.request(id, ClientRequest::Propose(Command::new(origin, 0, request).encode()))
     }
 
     /// What this client was answered, if it was.

@@ -4,6 +4,7 @@
 
 mod flight_recorder;
 mod group;
+mod limits;
 mod recordings;
 mod redacted;
 mod requests;

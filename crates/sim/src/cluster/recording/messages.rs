@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvraft_base::{Entry, EntryKind, Instant, Members};
+use kvraft_base::{Entry, EntryKind, Escaped, Instant, Members};
 use kvraft_kv::{Command, Request, RequestOp};
 use kvraft_raft::{AppendOutcome, Body, Event as Raft, Message};
 use kvraft_replica::{Frame, Outcome};
@@ -54,6 +54,7 @@ pub(super) fn describe_frame(
         Frame::Room { refuses_growth } => {
             event("Room").with("nearly full", refuses_growth.to_string())
         }
+        Frame::Limits(limits) => event("Limits").with("what", limits.to_string()),
         Frame::SnapshotChunk(chunk) => event("SnapshotChunk")
             .with("term", chunk.term.0)
             .with("index", chunk.position.index.0)
@@ -224,10 +225,12 @@ fn key_of(request: &Request) -> Option<String> {
         | Request::RevokeLease { .. }
         | Request::TendLeases { .. }
         | Request::Auth(_)
+        | Request::SetLimits(_)
+        | Request::SetAlarm { .. }
         | Request::RaiseVersion { .. } => None,
     }
 }
 
 fn shown(key: &Bytes) -> String {
-    key.escape_ascii().to_string()
+    Escaped(key).to_string()
 }

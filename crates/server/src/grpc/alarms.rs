@@ -1,0 +1,78 @@
+//! `Maintenance.Alarm`.
+//!
+//! An alarm raised through the API is replicated and lasts until it is disarmed. The `NOSPACE` alarm
+//! of a full disk ends with its cause; disarming it succeeds without effect, because scripts written
+//! for etcd do that after they have freed space.
+
+use std::time::Duration;
+
+use kvraft_base::{MemberId, Revision};
+use kvraft_kv::{Action, Alarm, AlarmKind, Request, Response, VERSION_LIMITS};
+use kvraft_proto::etcdserverpb::{self as pb, AlarmType, alarm_request::AlarmAction};
+use tonic::Status;
+
+use super::Service;
+
+/// Longest wait for a linearizable list. Operators also list alarms when there is no quorum.
+const LIST_WAIT_MAX: Duration = Duration::from_secs(1);
+
+impl Service {
+    pub(super) async fn serve_alarm(
+        &self,
+        request: pb::AlarmRequest,
+    ) -> Result<pb::AlarmResponse, Status> {
+        let unknown = |what| Status::invalid_argument(format!("kvraft: unknown alarm {what}"));
+        let action = AlarmAction::try_from(request.action).map_err(|_| unknown("action"))?;
+        let kind = match AlarmType::try_from(request.alarm).map_err(|_| unknown("type"))? {
+            AlarmType::None => None,
+            AlarmType::Nospace => Some(AlarmKind::NoSpace),
+            AlarmType::Corrupt => Some(AlarmKind::Corrupt),
+        };
+        if action != AlarmAction::Get {
+            self.permit(Action::Admin).await?;
+        }
+        let alarm = kind.map(|kind| Alarm { member: MemberId(request.member_id), kind });
+        let alarms = match (action, alarm) {
+            (AlarmAction::Get, _) => self.list_alarms(kind).await,
+            (AlarmAction::Activate, Some(alarm)) => {
+                self.wait_for_version(VERSION_LIMITS).await?;
+                self.set_alarm(alarm, true).await?;
+                vec![alarm]
+            }
+            (AlarmAction::Deactivate, Some(alarm)) => {
+                Vec::from_iter(self.disarm(alarm).await?.then_some(alarm))
+            }
+            (AlarmAction::Activate | AlarmAction::Deactivate, None) => Vec::new(),
+        };
+        let to_proto =
+            |alarm: Alarm| pb::AlarmMember { member_id: alarm.member.0, alarm: alarm.kind as i32 };
+        let header = self.header(Revision(self.published().revision));
+        Ok(pb::AlarmResponse { header, alarms: alarms.into_iter().map(to_proto).collect() })
+    }
+
+    async fn list_alarms(&self, kind: Option<AlarmKind>) -> Vec<Alarm> {
+        if self.board().is_led() {
+            drop(tokio::time::timeout(LIST_WAIT_MAX, self.barrier()).await);
+        }
+        let alarms = self.published().alarms().into_iter();
+        alarms.filter(|alarm| kind.is_none_or(|kind| alarm.kind == kind)).collect()
+    }
+
+    /// Returns whether the alarm was raised.
+    async fn disarm(&self, alarm: Alarm) -> Result<bool, Status> {
+        self.barrier().await?;
+        let status = self.published();
+        if status.raised_alarms.contains(&alarm) {
+            return self.set_alarm(alarm, false).await;
+        }
+        Ok(status.alarms().contains(&alarm))
+    }
+
+    /// Returns whether the alarm's state has changed.
+    async fn set_alarm(&self, alarm: Alarm, is_raised: bool) -> Result<bool, Status> {
+        match self.propose(Request::SetAlarm { alarm, is_raised }, 0, None).await? {
+            Response::Set { has_changed, .. } => Ok(has_changed),
+            other => unreachable!("unexpected response to an alarm request: {other:?}"),
+        }
+    }
+}
