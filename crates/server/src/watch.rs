@@ -1,17 +1,29 @@
 //! Runs the watchers of this server: a task that hears of changes from the core, and tells streams.
 //!
-//! Invariant: what waits for a stream is bounded by [`Watching`], which hears what was taken.
+//! Invariant: [`Watching`] bounds the queued responses. A large response counts until its last chunk
+//! has been copied out, and stays in the stream's [`Queue`] until then, so an eviction frees it.
+
+#[cfg(test)]
+mod tests;
 
 use std::{
     collections::HashMap,
-    sync::atomic::{AtomicU64, Ordering},
+    future::poll_fn,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+    task::{Context, Poll, Waker, ready},
 };
 
+use bytes::Bytes;
 use kvraft_base::{Instant, Revision};
 use kvraft_kv::{
     ChangesWanted, WatchIn, WatchOptions, WatchOut, WatchRequest, WatchResponse, Watching,
 };
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+
+use crate::blocking::{convert, off_the_runtime};
 
 /// Inputs taken in one turn at most.
 const TURN_INPUT_COUNT_MAX: usize = 4096;
@@ -24,7 +36,7 @@ const PART_SIZE_BYTES: usize = 32 << 10;
 /// Into the task.
 pub(crate) enum Message {
     /// A stream begins.
-    Open(u64, UnboundedSender<WatchResponse>),
+    Open(u64, UnboundedSender<WatchResponse>, SharedQueue),
     In(WatchIn),
 }
 
@@ -38,7 +50,7 @@ pub(crate) struct Watchers {
 pub(crate) struct WatchTask {
     inbox: UnboundedReceiver<Message>,
     watching: Watching,
-    streams: HashMap<u64, UnboundedSender<WatchResponse>>,
+    streams: HashMap<u64, (UnboundedSender<WatchResponse>, SharedQueue)>,
 }
 
 /// Makes both ends.
@@ -71,23 +83,41 @@ impl WatchTask {
             {
                 self.take(message, &mut inputs);
             }
-            self.watching.step(now(), &mut inputs, &mut outputs);
+            // Encoding a large revision must not delay the heartbeats on this thread.
+            let is_partial = self.watching.has_partial_revision();
+            let size_bytes = inputs.iter().map(changes_size_bytes).sum();
+            let step = || self.watching.step(now(), &mut inputs, &mut outputs);
+            if is_partial {
+                off_the_runtime(step)
+            } else {
+                convert(size_bytes, step)
+            }
             for output in outputs.drain(..) {
                 match output {
                     WatchOut::Ask(wanted) => ask(wanted),
                     // One that is not here has ended, and so will its watchers.
                     WatchOut::Tell { stream, response } => {
-                        drop(self.streams.get(&stream).map(|stream| stream.send(response)));
+                        drop(self.streams.get(&stream).map(|(sender, _)| sender.send(response)));
                     }
+                    WatchOut::Evict(stream) => self.evict(stream),
                 }
             }
         }
     }
 
+    fn evict(&mut self, stream: u64) {
+        let Some((_sender, queue)) = self.streams.remove(&stream) else { return };
+        tracing::warn!(
+            stream,
+            "closed a watch stream whose client stopped reading; other watchers need its memory"
+        );
+        *queue.lock() = None;
+    }
+
     fn take(&mut self, message: Message, inputs: &mut Vec<WatchIn>) {
         match message {
-            Message::Open(stream, sender) => {
-                self.streams.insert(stream, sender);
+            Message::Open(stream, sender, queue) => {
+                self.streams.insert(stream, (sender, queue));
             }
             Message::In(input) => {
                 if let WatchIn::Close(stream) = &input {
@@ -99,15 +129,83 @@ impl WatchTask {
     }
 }
 
+fn changes_size_bytes(input: &WatchIn) -> usize {
+    let WatchIn::Changes(changes) = input else { return 0 };
+    let changes = changes.found.iter().flat_map(|page| &page.changes);
+    changes.map(|change| change.kv.len() + change.prev_kv.as_ref().map_or(0, Bytes::len)).sum()
+}
+
 impl Watchers {
     /// A new stream, of which nobody has asked for anything yet.
     pub(crate) fn open(&self) -> WatchStream {
         let id = self.stream_next.fetch_add(1, Ordering::Relaxed);
         let (sender, responses) = unbounded_channel();
         let inbox = self.inbox.clone();
-        let stream = WatchStream { id, inbox, responses, begun: None, taken: 0 };
-        stream.send(Message::Open(id, sender));
+        let queue = Queue { responses, begun: None, sending: Bytes::new() };
+        let queue = SharedQueue(Arc::new(Mutex::new(Some(queue))));
+        let stream = WatchStream { id, inbox, queue: queue.clone(), taken: 0, is_large: false };
+        stream.send(Message::Open(id, sender, queue));
         stream
+    }
+}
+
+/// The reason why a stream has no more responses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StreamEnd {
+    ServerStopped,
+    /// The client stopped reading while other streams waited for memory.
+    Evicted,
+}
+
+/// The unsent responses of one stream.
+struct Queue {
+    responses: UnboundedReceiver<WatchResponse>,
+    /// The current response, until it has been returned for each of its watchers.
+    begun: Option<WatchResponse>,
+    /// The unsent events of a large response.
+    sending: Bytes,
+}
+
+/// A stream's [`Queue`], or `None` after an eviction. The task must be able to drop it, because the
+/// transport does not poll a stream whose client has stopped reading.
+#[derive(Clone)]
+pub(crate) struct SharedQueue(Arc<Mutex<Option<Queue>>>);
+
+impl SharedQueue {
+    fn lock(&self) -> MutexGuard<'_, Option<Queue>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Sends the events of a large response in chunks.
+pub(crate) struct LargeEvents {
+    stream: u64,
+    inbox: UnboundedSender<Message>,
+    queue: SharedQueue,
+}
+
+impl LargeEvents {
+    pub(crate) fn start(&self, events: Bytes) {
+        if let Some(queue) = self.queue.lock().as_mut() {
+            queue.sending = events;
+        }
+    }
+
+    /// Returns a copy of the next chunk; a slice would keep the whole buffer in memory.
+    pub(crate) fn next_chunk(&self) -> Result<Option<Bytes>, StreamEnd> {
+        let mut queue = self.queue.lock();
+        let sending = &mut queue.as_mut().ok_or(StreamEnd::Evicted)?.sending;
+        if sending.is_empty() {
+            return Ok(None);
+        }
+        let chunk = sending.split_to(sending.len().min(WatchOptions::LARGE_SIZE_BYTES));
+        if sending.is_empty() {
+            *sending = Bytes::new();
+        } else {
+            let progress = WatchIn::Taken { stream: self.stream, size_bytes: 0 };
+            drop(self.inbox.send(Message::In(progress)));
+        }
+        Ok(Some(Bytes::copy_from_slice(&chunk)))
     }
 }
 
@@ -115,10 +213,11 @@ impl Watchers {
 pub(crate) struct WatchStream {
     id: u64,
     inbox: UnboundedSender<Message>,
-    responses: UnboundedReceiver<WatchResponse>,
-    /// The last one, while not all of its watchers have been told.
-    begun: Option<WatchResponse>,
+    queue: SharedQueue,
+    /// The size of the dequeued responses that have not been reported to the task.
     taken: usize,
+    /// Whether the last dequeued response is large, and is reported only after it has been sent.
+    is_large: bool,
 }
 
 impl WatchStream {
@@ -141,41 +240,57 @@ impl WatchStream {
         self.send(Message::In(WatchIn::Progress { stream: self.id, revision }));
     }
 
+    pub(crate) fn large_events(&self) -> LargeEvents {
+        LargeEvents { stream: self.id, inbox: self.inbox.clone(), queue: self.queue.clone() }
+    }
+
     /// How many responses the client has not taken.
     pub(crate) fn waiting_count(&self) -> usize {
-        self.responses.len()
+        self.queue.lock().as_ref().map_or(0, |queue| queue.responses.len())
     }
 
-    /// The next response; `None`: the server is stopping. May be dropped and called again.
-    pub(crate) async fn next(&mut self) -> Option<WatchResponse> {
-        if self.begun.is_none() {
-            let response = self.responses.recv().await?;
-            self.begin(response);
-        }
-        self.next_part()
+    /// Waits for the next response. The caller must have sent any previous large one. Cancel safe.
+    pub(crate) async fn next(&mut self) -> Result<WatchResponse, StreamEnd> {
+        poll_fn(|context| self.poll_next(context)).await
     }
 
-    /// One that has come already.
+    /// Returns the next response if it has arrived.
     pub(crate) fn next_ready(&mut self) -> Option<WatchResponse> {
-        if self.begun.is_none() {
-            let response = self.responses.try_recv().ok()?;
-            self.begin(response);
+        match self.poll_next(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(response) => response.ok(),
+            Poll::Pending => None,
         }
-        self.next_part()
     }
 
-    fn next_part(&mut self) -> Option<WatchResponse> {
-        let part = self.begun.as_mut()?.split_off(PART_SIZE_BYTES);
-        part.or_else(|| self.begun.take())
-    }
-
-    fn begin(&mut self, response: WatchResponse) {
-        self.taken += response.size_bytes();
-        if TAKEN_SIZE_BYTES <= self.taken || self.responses.is_empty() {
-            let size_bytes = std::mem::take(&mut self.taken);
-            self.send(Message::In(WatchIn::Taken { stream: self.id, size_bytes }));
-        }
-        self.begun = Some(response);
+    fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Result<WatchResponse, StreamEnd>> {
+        let Self { id, inbox, queue, taken, is_large } = self;
+        let report = |taken: &mut usize| {
+            let size_bytes = std::mem::take(taken);
+            drop(inbox.send(Message::In(WatchIn::Taken { stream: *id, size_bytes })));
+        };
+        let mut queue = queue.lock();
+        let queue = queue.as_mut().ok_or(StreamEnd::Evicted)?;
+        let mut response = match queue.begun.take() {
+            Some(response) => response,
+            None => {
+                if std::mem::take(is_large) {
+                    report(taken);
+                }
+                let response = ready!(queue.responses.poll_recv(context));
+                let response = response.ok_or(StreamEnd::ServerStopped)?;
+                *taken += response.size_bytes();
+                *is_large = response.events.len() >= WatchOptions::LARGE_SIZE_BYTES;
+                if !*is_large && (*taken >= TAKEN_SIZE_BYTES || queue.responses.is_empty()) {
+                    report(taken);
+                }
+                response
+            }
+        };
+        let Some(part) = response.split_off(PART_SIZE_BYTES) else {
+            return Poll::Ready(Ok(response));
+        };
+        queue.begun = Some(response);
+        Poll::Ready(Ok(part))
     }
 }
 

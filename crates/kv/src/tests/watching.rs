@@ -1,6 +1,8 @@
 //! Watchers get what has happened: every change that they want, once and in order, however slowly
 //! they read and whatever is checkpointed or compacted in the meantime.
 
+mod large;
+
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
@@ -79,6 +81,7 @@ impl Run {
                         self.wanted.push(wanted);
                     }
                     WatchOut::Tell { stream, response } => self.hear(stream, &response, &mut inbox),
+                    WatchOut::Evict(_) => panic!("the stall timeout is longer than the run"),
                 }
             }
             let Machine { kv, memory, .. } = &self.machine;
@@ -215,6 +218,9 @@ fn run(steps: Vec<Step>, slice_size_bytes: usize) {
     // A response or two, so that who is slow is left behind.
     let options = WatchOptions {
         stream_size_bytes_max: 300,
+        large_size_bytes: 40,
+        large_buffers_size_bytes_max: 100,
+        stall_timeout: Duration::from_secs(1_000_000),
         gathering_time: Duration::from_millis(3),
         ..WatchOptions::default()
     };
@@ -247,6 +253,7 @@ fn run(steps: Vec<Step>, slice_size_bytes: usize) {
     }
     run.take_all(slice_size_bytes);
     run.check();
+    assert_eq!(run.watching.large_buffers_size_bytes(), 0);
 }
 
 proptest! {
@@ -352,7 +359,7 @@ fn repeated_progress_requests_are_answered() {
     for is_asked in [true, true, true, false, false] {
         let asked = out.iter().rev().find_map(|message| match message {
             WatchOut::Ask(wanted) => Some(wanted.clone()),
-            WatchOut::Tell { .. } => None,
+            WatchOut::Tell { .. } | WatchOut::Evict(_) => None,
         });
         let mut budget = WorkBudget::of_bytes(1 << 20);
         let changes = machine.kv.changes(&machine.memory, &asked.unwrap(), &mut budget).unwrap();
@@ -407,6 +414,7 @@ impl History {
             WatchOut::Tell { stream, response } => {
                 Some((stream, response.size_bytes(), response.revision))
             }
+            WatchOut::Evict(_) => panic!("no response is large"),
         });
         told.collect()
     }
@@ -565,6 +573,7 @@ fn a_large_revision_is_told_as_a_whole() {
                     assert!(events.iter().all(|event| event.prev_kv.is_some()));
                     *told.entry(stream).or_default() += events.len();
                 }
+                WatchOut::Evict(_) => panic!("no response is large"),
             }
         }
     }
@@ -596,7 +605,7 @@ fn what_is_there_does_not_gather() {
         watching.step(Instant::ZERO, &mut inbox, &mut out);
         told.extend(out.iter().filter_map(|message| match message {
             WatchOut::Tell { stream: 0, response } => Some(response.revision),
-            WatchOut::Tell { .. } | WatchOut::Ask(_) => None,
+            _ => None,
         }));
     }
     assert_eq!(told.last(), Some(&machine.kv.revision().0), "{told:?}");

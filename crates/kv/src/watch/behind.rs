@@ -27,6 +27,10 @@ impl Behind {
         self.watchers.retain(stays);
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.watchers.len()
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.watchers.is_empty()
     }

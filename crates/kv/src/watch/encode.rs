@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use kvraft_base::{DecodeError, Writer};
 
+use super::{WatchOptions, large::BufferId};
 use crate::{
     KeyValue,
     changes::KeyChange,
@@ -24,11 +25,16 @@ pub(super) struct Events<'a> {
     with_prev: bool,
     /// All of them, encoded when first asked for.
     whole: Option<Bytes>,
+    /// The encoded size of all changes.
+    pub(super) size_bytes: usize,
+    /// The charge for `whole`, once a large response uses it.
+    pub(super) buffer: Option<BufferId>,
 }
 
 impl<'a> Events<'a> {
     pub(super) fn new(changes: Vec<&'a KeyChange>, with_prev: bool) -> Self {
-        Self { changes, with_prev, whole: None }
+        let size_bytes = encoded_size(&changes, with_prev);
+        Self { changes, with_prev, whole: None, size_bytes, buffer: None }
     }
 
     /// The revision of the first one from `revision` on.
@@ -46,37 +52,63 @@ impl<'a> Events<'a> {
         &self.changes[begin..]
     }
 
-    /// Those from a revision on, in one piece.
-    pub(super) fn encoded_from(&mut self, revision: i64) -> Bytes {
-        let wanted = self.from(revision);
-        if wanted.len() < self.changes.len() {
-            return encode(wanted, self.with_prev);
-        }
-        if self.whole.is_none() {
-            self.whole = Some(encode(wanted, self.with_prev));
-        }
-        self.whole.clone().expect("encoded just now")
+    /// The encoded size of the events from `revision` on.
+    pub(super) fn size_from(&self, revision: i64) -> usize {
+        let skipped = &self.changes[..self.changes.len() - self.from(revision).len()];
+        self.size_bytes - encoded_size(skipped, self.with_prev)
     }
 
-    /// The events from a revision on, encoded in pieces that are not much longer than
-    /// `size_bytes_max`.
-    pub(super) fn pieces_from(&self, revision: i64, size_bytes_max: usize) -> Vec<Bytes> {
+    /// Encodes the events from `revision` on, as one piece or as fragments.
+    ///
+    /// All large pieces are slices of one shared buffer. A small piece is never a slice of a large
+    /// buffer, since it would keep the buffer in memory without being charged for it.
+    pub(super) fn pieces_from(
+        &mut self,
+        revision: i64,
+        is_fragmented: bool,
+        options: &WatchOptions,
+    ) -> Vec<Bytes> {
+        let mut rest = self.size_from(revision);
+        let mut first = self.changes.len() - self.from(revision).len();
         let mut pieces = Vec::new();
-        let mut writer = Writer::new();
-        for change in self.from(revision) {
-            if !writer.is_empty() && size_bytes_max < writer.len() + change.kv.len() {
-                pieces.push(std::mem::take(&mut writer).finish());
-            }
-            encode_event(change, self.with_prev, &mut writer);
+        while first < self.changes.len() {
+            let (count, size) = match is_fragmented {
+                true => self.fragment_at(first, options.fragment_size_bytes),
+                false => (self.changes.len() - first, rest),
+            };
+            pieces.push(if size == self.size_bytes || size >= options.large_size_bytes {
+                let whole = self.whole.get_or_insert_with(|| encode(&self.changes, self.with_prev));
+                let start = whole.len() - rest;
+                whole.slice(start..start + size)
+            } else {
+                encode(&self.changes[first..first + count], self.with_prev)
+            });
+            first += count;
+            rest -= size;
         }
-        pieces.push(writer.finish());
         pieces
+    }
+
+    /// The event count and encoded size of the fragment that starts at index `first`.
+    fn fragment_at(&self, first: usize, size_bytes_max: usize) -> (usize, usize) {
+        let (mut count, mut size) = (0, 0);
+        for change in &self.changes[first..] {
+            if count > 0 && size + change.kv.len() > size_bytes_max {
+                break;
+            }
+            count += 1;
+            size += field_size(event_size(change, self.with_prev));
+        }
+        (count, size)
     }
 }
 
+fn encoded_size(changes: &[&KeyChange], with_prev: bool) -> usize {
+    changes.iter().map(|change| field_size(event_size(change, with_prev))).sum()
+}
+
 fn encode(changes: &[&KeyChange], with_prev: bool) -> Bytes {
-    let sizes = changes.iter().map(|change| field_size(event_size(change, with_prev)));
-    let mut writer = Writer::with_capacity(sizes.sum());
+    let mut writer = Writer::with_capacity(encoded_size(changes, with_prev));
     changes.iter().for_each(|change| encode_event(change, with_prev, &mut writer));
     writer.finish()
 }

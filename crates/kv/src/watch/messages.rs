@@ -60,7 +60,8 @@ pub enum WatchIn {
         /// The server's, when the message came.
         revision: Revision,
     },
-    /// A client has taken so much of what waited for it, as [`WatchResponse::size_bytes`] has it.
+    /// Responses of this total [`WatchResponse::size_bytes`] have left the stream's queue. A size
+    /// of 0 reports progress within a large response.
     Taken {
         /// The stream.
         stream: u64,
@@ -85,6 +86,9 @@ pub enum WatchOut {
     },
     /// To the state machine. Replaces an earlier question for the same feed.
     Ask(ChangesWanted),
+    /// Ends a stalled stream and drops its queued responses, because other streams need the memory.
+    /// Its inputs are ignored until [`WatchIn::Close`].
+    Evict(u64),
 }
 
 /// What a client is told, as in etcd's message.
@@ -140,6 +144,12 @@ pub struct WatchOptions {
     pub stream_size_bytes_max: usize,
     /// With so much waiting for all streams together, whoever has not read is left behind.
     pub streams_size_bytes_max: usize,
+    /// Encoded events of at least this size need a large buffer.
+    pub large_size_bytes: usize,
+    /// Total size of large buffers at which further large responses wait.
+    pub large_buffers_size_bytes_max: usize,
+    /// Time without progress after which a stream with a large buffer can be evicted.
+    pub stall_timeout: Duration,
     /// Changes gather for so long for each response to the last ones. Telling many streams costs about
     /// as much for one change as for ten, and whoever writes would wait for that.
     pub gathering_time: Duration,
@@ -154,6 +164,9 @@ const GATHERING_TIME_MAX_BUSY: Duration = Duration::from_millis(30);
 const BUSY_CHANGE_COUNT: usize = 50;
 
 impl WatchOptions {
+    /// The default of [`Self::large_size_bytes`].
+    pub const LARGE_SIZE_BYTES: usize = 64 << 10;
+
     /// How long changes gather after so many responses, each with so many changes.
     pub(super) fn gathering_time(&self, response_count: usize, change_count: usize) -> Duration {
         let count = u32::try_from(response_count).unwrap_or(u32::MAX);
@@ -173,6 +186,9 @@ impl Default for WatchOptions {
             fragment_size_bytes: kvraft_base::limits::REQUEST_SIZE_BYTES_MAX + 512 * 1024,
             stream_size_bytes_max: 1 << 20,
             streams_size_bytes_max: 128 << 20,
+            large_size_bytes: Self::LARGE_SIZE_BYTES,
+            large_buffers_size_bytes_max: 128 << 20,
+            stall_timeout: Duration::from_secs(5),
             gathering_time: Duration::from_micros(300),
         }
     }

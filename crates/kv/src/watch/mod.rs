@@ -7,11 +7,14 @@
 //! Invariants:
 //! - a watcher gets every change that it wants, once, in order, whole revisions at a time;
 //! - progress is said to a stream only when all its watchers have everything up to it;
-//! - what waits for a stream that does not read is bounded, and nobody else waits for it.
+//! - the queue of a stream that does not read is bounded, and delays only other streams' large
+//!   responses, until it is evicted.
 
 mod behind;
+mod delivery;
 mod encode;
 mod interests;
+mod large;
 mod messages;
 mod ranges;
 mod source;
@@ -28,7 +31,7 @@ use kvraft_base::Instant;
 use self::{
     behind::Behind,
     interests::{Interest, Interests},
-    messages::WATCH_ID_SIZE_BYTES,
+    large::LargeBuffers,
     source::Source,
     stream::{State, Stream, Watcher},
 };
@@ -36,7 +39,7 @@ pub use self::{
     encode::{Event, decode_events},
     messages::{WatchIn, WatchOptions, WatchOut, WatchRequest, WatchResponse},
 };
-use crate::changes::{ChangesFound, ChangesWanted, Cursor, Feed, KeyChange};
+use crate::changes::{ChangesFound, ChangesWanted, Cursor, Feed};
 
 /// Watchers of one server at most.
 pub const WATCHER_COUNT_MAX: usize = 1 << 20;
@@ -66,6 +69,9 @@ pub struct Watching {
     /// When idle watchers of a stream are told so.
     progress_due: BTreeSet<(Instant, u64)>,
     waiting_size_bytes: usize,
+    large: LargeBuffers,
+    /// Evicted streams that the edge has not closed yet.
+    evicted: BTreeSet<u64>,
 }
 
 impl Watching {
@@ -81,10 +87,28 @@ impl Watching {
         self.watcher_count
     }
 
+    /// The number of watchers that are catching up from history.
+    #[must_use]
+    pub fn behind_count(&self) -> usize {
+        self.behind.len()
+    }
+
     /// What waits for streams, in bytes.
     #[must_use]
     pub fn waiting_size_bytes(&self) -> usize {
         self.waiting_size_bytes
+    }
+
+    /// The memory of the large buffers that queued responses use.
+    #[must_use]
+    pub fn large_buffers_size_bytes(&self) -> usize {
+        self.large.size_bytes()
+    }
+
+    /// Whether a revision has been read in part, so the next step may encode a large response.
+    #[must_use]
+    pub fn has_partial_revision(&self) -> bool {
+        self.live.next.sub > 0 || self.catch_up.next.sub > 0
     }
 
     /// When to step again without input.
@@ -92,13 +116,15 @@ impl Watching {
     pub fn deadline(&self) -> Instant {
         let is_gathering = self.live.asked.is_none() && 0 < self.watcher_count;
         let live_due = if is_gathering { self.live_due } else { Instant::NEVER };
-        self.progress_due.first().map_or(live_due, |(due, _)| live_due.min(*due))
+        let progress_due = self.progress_due.first().map_or(Instant::NEVER, |(due, _)| *due);
+        live_due.min(progress_due).min(self.large.deadline())
     }
 
     /// Takes what has arrived.
     pub fn step(&mut self, now: Instant, inbox: &mut Vec<WatchIn>, out: &mut Vec<WatchOut>) {
         for input in inbox.drain(..) {
             match input {
+                WatchIn::Create { stream, .. } if self.evicted.contains(&stream) => {}
                 WatchIn::Create { stream, request, revision } => {
                     self.create(now, stream, request, revision.0, out);
                 }
@@ -114,11 +140,17 @@ impl Watching {
                     if let Some(found) = self.streams.get_mut(&stream) {
                         found.waiting_size_bytes -= size_bytes;
                         self.waiting_size_bytes -= size_bytes;
+                        self.large.on_sent(now, stream, size_bytes);
                     }
                 }
                 WatchIn::Close(stream) => self.close(stream),
                 WatchIn::Changes(changes) => self.on_changes(now, changes, out),
             }
+        }
+        for stream in self.large.make_room(now, &self.options) {
+            self.close(stream);
+            self.evicted.insert(stream);
+            out.push(WatchOut::Evict(stream));
         }
         self.tell_idle(now, out);
         self.tell_progress(out);
@@ -237,7 +269,9 @@ impl Watching {
     }
 
     fn close(&mut self, id: u64) {
+        self.evicted.remove(&id);
         let Some(stream) = self.streams.remove(&id) else { return };
+        self.large.on_closed(id);
         self.asking.remove(&id);
         self.progress_due.remove(&(stream.progress_due, id));
         self.waiting_size_bytes -= stream.waiting_size_bytes;
@@ -293,7 +327,7 @@ impl Watching {
             Feed::CatchUp => self.catch_up.take(page, &self.interests),
         };
         let told_before = out.len();
-        self.tell_changes(wanted.feed, (begin, end), &whole, out);
+        self.deliver(now, wanted.feed, (begin, end), &whole, out);
         match wanted.feed {
             Feed::Live if has_more => self.live_due = now,
             Feed::Live => {
@@ -339,68 +373,6 @@ impl Watching {
         }
     }
 
-    /// Tells who wants to know of whole revisions, from the first up to and without the last.
-    fn tell_changes(
-        &mut self,
-        feed: Feed,
-        (begin, end): (i64, i64),
-        changes: &[KeyChange],
-        out: &mut Vec<WatchOut>,
-    ) {
-        let Self { interests, streams, behind, catch_up, waiting_size_bytes, options, .. } = self;
-        for mut matched in interests.matched(changes) {
-            // The stream that was told of everything last, and where that is in `out`.
-            let mut shared = None;
-            for &(id, watch_id) in matched.members {
-                let stream = streams.get_mut(&id).expect("a watcher has a stream");
-                let has_room = stream.has_room(*waiting_size_bytes, options);
-                let watcher = stream.watchers.get_mut(&watch_id).expect("a member is there");
-                let Some(from) = watcher.wants_from(feed, begin) else { continue };
-                let Some(first) = matched.events.first_from(from) else { continue };
-                let is_shared = !watcher.fragment && matched.events.is_whole_from(from);
-                if let Some((_, place)) = shared.filter(|(last, _)| is_shared && *last == id)
-                    && let Some(WatchOut::Tell { response, .. }) = out.get_mut(place)
-                {
-                    watcher.is_idle = false;
-                    response.also.push(watch_id);
-                    stream.waiting_size_bytes += WATCH_ID_SIZE_BYTES;
-                    *waiting_size_bytes += WATCH_ID_SIZE_BYTES;
-                    continue;
-                }
-                if !has_room {
-                    if !watcher.is_behind() {
-                        behind.push((id, watch_id));
-                    }
-                    watcher.state = State::Behind { next: first };
-                    watcher.is_passed_over = feed == Feed::CatchUp || catch_up.is_amid(first);
-                    continue;
-                }
-                watcher.is_idle = false;
-                let pieces = if watcher.fragment {
-                    matched.events.pieces_from(from, options.fragment_size_bytes)
-                } else {
-                    vec![matched.events.encoded_from(from)]
-                };
-                if is_shared {
-                    shared = Some((id, out.len()));
-                }
-                let last = pieces.len() - 1;
-                for (place, events) in pieces.into_iter().enumerate() {
-                    let (revision, fragment) = (end - 1, place < last);
-                    let response = WatchResponse {
-                        watch_id,
-                        revision,
-                        fragment,
-                        events,
-                        ..Default::default()
-                    };
-                    *waiting_size_bytes += stream.add(&response);
-                    out.push(WatchOut::Tell { stream: id, response });
-                }
-            }
-        }
-    }
-
     /// A watcher that was behind has everything up to `end` now, unless its stream had no room.
     fn go_on_behind(&mut self, begin: i64, end: i64) {
         let (live, streams) = (self.live.untouched(), &mut self.streams);
@@ -442,11 +414,11 @@ impl Watching {
             self.catch_up = Source::default();
             return;
         }
-        let Self { streams, waiting_size_bytes, options, .. } = self;
-        let needed = |(stream, watch_id): &WatcherId| {
-            let stream = &streams[stream];
+        let Self { streams, waiting_size_bytes, options, large, .. } = self;
+        let needed = |(id, watch_id): &WatcherId| {
+            let stream = &streams[id];
             let next = stream.watchers[watch_id].next_behind();
-            next.filter(|_| stream.has_room(*waiting_size_bytes, options))
+            next.filter(|_| stream.has_room(*waiting_size_bytes, options) && !large.is_blocked(*id))
         };
         let read_upto = self.catch_up.next.revision;
         let Some(next) = self.behind.next(read_upto, needed) else { return };

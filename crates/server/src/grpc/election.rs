@@ -123,8 +123,8 @@ impl Observer {
                 self.find().await?;
                 continue;
             };
-            let stopped = || super::errors::stopped(super::errors::Certainty::Unknown);
-            let response = watch.next().await.ok_or_else(stopped)?;
+            let stopped = |_| super::errors::stopped(super::errors::Certainty::Unknown);
+            let response = watch.next().await.map_err(stopped)?;
             if self.auth != self.service.auth_status() {
                 self.leader = None; // Looking again shows whether it still may be read.
                 continue;
@@ -161,7 +161,7 @@ impl Observer {
             ..WatchRequest::default()
         };
         watch.create(request, revision.0);
-        while let Some(response) = watch.next().await {
+        while let Ok(response) = watch.next().await {
             if response.canceled || !response.events.is_empty() {
                 break;
             }

@@ -219,7 +219,7 @@ impl Store for Service {
         let mut stopping = self.0.stopping.clone();
         loop {
             let response = tokio::select! {
-                response = watch.next() => response,
+                response = watch.next() => response.ok(),
                 _ = stopping.wait_for(|stop| *stop) => None,
             };
             let response = response.ok_or_else(|| errors::stopped(errors::Certainty::Unknown))?;

@@ -29,7 +29,10 @@ use tonic_prost::ProstDecoder;
 use super::{
     Service, errors, streams::unreadable, watch_frames::WatchFrames, watch_rights::WatchRights,
 };
-use crate::{metrics::WatchStreamCount, watch::WatchStream};
+use crate::{
+    metrics::WatchStreamCount,
+    watch::{StreamEnd, WatchStream},
+};
 
 /// A client that does not read its responses is not listened to beyond this many.
 const UNREAD_COUNT_MAX: usize = 10_000;
@@ -79,10 +82,11 @@ fn watch(service: Service, request: http::Request<Body>) -> Result<http::Respons
     let watch = service.0.driver.watch();
     let count = service.0.edge.metrics.watch_stream();
     let rights = WatchRights::new(service.auth_status());
+    let frames = WatchFrames::new(watch.large_events());
     let client =
         Client { service, requests: Some(requests), watch, rights, count, unchecked: None };
     // Boxed, since it is moved for every frame.
-    let state = Box::new(FrameSource { client, ending, frames: WatchFrames::default() });
+    let state = Box::new(FrameSource { client, ending, frames });
     let frames = stream::unfold(Some(state), |state| async {
         let mut state = state?;
         match state.next().await {
@@ -125,7 +129,7 @@ impl FrameSource {
     async fn next(&mut self) -> Result<Bytes, Status> {
         let Self { client, ending, frames } = self;
         loop {
-            if let Some(frame) = frames.take() {
+            if let Some(frame) = frames.take().map_err(ended)? {
                 return Ok(frame);
             }
             let told = tokio::select! {
@@ -183,7 +187,7 @@ impl Client {
             };
             tokio::select! {
                 response = self.watch.next() => {
-                    let response = response.ok_or_else(|| errors::stopped(errors::Certainty::Failed))?;
+                    let response = response.map_err(ended)?;
                     if let Some(told) = self.checked_message(response).await? {
                         return Ok(told);
                     }
@@ -247,6 +251,15 @@ impl Client {
             events: Vec::new(),
         };
         Some((message, response.also, response.events))
+    }
+}
+
+fn ended(end: StreamEnd) -> Status {
+    match end {
+        StreamEnd::ServerStopped => errors::stopped(errors::Certainty::Failed),
+        StreamEnd::Evicted => Status::unavailable(
+            "kvraft: watch stream closed because the client stopped reading; resume the watch",
+        ),
     }
 }
 

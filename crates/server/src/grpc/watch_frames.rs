@@ -5,11 +5,13 @@
 use std::{collections::VecDeque, iter};
 
 use bytes::{Bytes, BytesMut};
+use kvraft_kv::WatchOptions;
 use kvraft_proto::etcdserverpb::WatchResponse;
 use prost::Message as _;
 use tonic::Status;
 
 use super::{direct::put_prefix, watch::WatchMessage};
+use crate::watch::{LargeEvents, StreamEnd};
 
 /// What a frame of HTTP/2 holds, unless the client wants more. Responses that are ready gather
 /// until they fill one. Events that do so alone are sent without a copy.
@@ -19,15 +21,21 @@ const FRAME_SIZE_BYTES: usize = 16 << 10;
 const HEAD_SIZE_BYTES: usize = 64;
 
 /// Responses on their way, in order.
-#[derive(Default)]
 pub(super) struct WatchFrames {
     /// Complete frames, which leave first.
     ready: VecDeque<Bytes>,
     /// Encoded responses, to which more can be added.
     written: BytesMut,
+    /// The events of a large response, which leave after `ready`.
+    large: LargeEvents,
+    is_sending_large: bool,
 }
 
 impl WatchFrames {
+    pub(super) fn new(large: LargeEvents) -> Self {
+        Self { ready: VecDeque::new(), written: BytesMut::new(), large, is_sending_large: false }
+    }
+
     /// Whether another response can be added.
     pub(super) fn has_room(&self) -> bool {
         self.ready.is_empty() && self.written.len() < FRAME_SIZE_BYTES
@@ -36,6 +44,8 @@ impl WatchFrames {
     pub(super) fn add(&mut self, told: WatchMessage) -> Result<(), Status> {
         let (mut message, also, events) = told;
         let is_shared = FRAME_SIZE_BYTES <= events.len();
+        // `WatchStream` returns a large response separately for each of its watchers.
+        let is_large = events.len() >= WatchOptions::LARGE_SIZE_BYTES && also.is_empty();
         let copied_size = if is_shared { 0 } else { events.len() };
         self.written.reserve((1 + also.len()) * (HEAD_SIZE_BYTES + copied_size));
         // The header is the same for all. Protobuf joins what is encoded in parts.
@@ -48,7 +58,11 @@ impl WatchFrames {
             self.written.extend_from_slice(&header);
             message.encode(&mut self.written).expect("it grows");
             // Events are the message's last field.
-            if is_shared {
+            if is_large {
+                self.ready.push_back(std::mem::take(&mut self.written).freeze());
+                self.large.start(events.clone());
+                self.is_sending_large = true;
+            } else if is_shared {
                 self.ready.extend([std::mem::take(&mut self.written).freeze(), events.clone()]);
             } else {
                 self.written.extend_from_slice(&events);
@@ -58,11 +72,18 @@ impl WatchFrames {
     }
 
     /// The next frame; `None` when everything is taken.
-    pub(super) fn take(&mut self) -> Option<Bytes> {
+    pub(super) fn take(&mut self) -> Result<Option<Bytes>, StreamEnd> {
+        if let Some(frame) = self.ready.pop_front() {
+            return Ok(Some(frame));
+        }
+        if self.is_sending_large {
+            let chunk = self.large.next_chunk()?;
+            self.is_sending_large = chunk.is_some();
+            return Ok(chunk);
+        }
         // An idle stream keeps no buffer.
-        let frame = self.ready.pop_front();
-        let frame = frame.unwrap_or_else(|| std::mem::take(&mut self.written).freeze());
-        (!frame.is_empty()).then_some(frame)
+        let frame = std::mem::take(&mut self.written).freeze();
+        Ok((!frame.is_empty()).then_some(frame))
     }
 }
 
@@ -76,7 +97,7 @@ mod tests {
     #[test]
     fn frames_are_the_messages_in_order() {
         let sizes = [10, FRAME_SIZE_BYTES, 0, 3 * FRAME_SIZE_BYTES, FRAME_SIZE_BYTES - 1, 7];
-        let (mut frames, mut sent) = (WatchFrames::default(), Vec::new());
+        let (mut frames, mut sent) = (new_frames(), Vec::new());
         let mut told = sizes.iter().zip(1..).peekable();
         while told.peek().is_some() {
             while frames.has_room()
@@ -88,7 +109,7 @@ mod tests {
                 let message = WatchResponse { header, watch_id: revision, ..Default::default() };
                 frames.add((message, vec![0, i64::MAX], events.into())).unwrap();
             }
-            while let Some(frame) = frames.take() {
+            while let Some(frame) = frames.take().unwrap() {
                 sent.extend_from_slice(&frame);
             }
         }
@@ -104,6 +125,22 @@ mod tests {
             }
         }
         assert!(rest.is_empty());
+    }
+
+    #[test]
+    fn large_events_leave_in_chunks_after_their_header() {
+        let events = Bytes::from(vec![7; 2 * WatchOptions::LARGE_SIZE_BYTES + 1]);
+        let mut frames = new_frames();
+        frames.add((WatchResponse::default(), Vec::new(), events.clone())).unwrap();
+        assert!(!frames.has_room());
+        let sent: Vec<_> = iter::from_fn(|| frames.take().unwrap()).collect();
+        assert_eq!(sent.len(), 4);
+        assert_eq!(sent[1..].concat(), events);
+    }
+
+    fn new_frames() -> WatchFrames {
+        let (watchers, ..) = crate::watch::watchers(WatchOptions::default());
+        WatchFrames::new(watchers.open().large_events())
     }
 
     fn varint(value: usize) -> Vec<u8> {

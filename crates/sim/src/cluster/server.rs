@@ -89,6 +89,8 @@ pub(crate) struct Lanes {
     pub(crate) stale_term: Option<Term>,
     /// On its way to streams.
     pub(crate) told: Vec<(u64, WatchResponse)>,
+    /// Watch streams that were evicted in this turn.
+    pub(crate) evicted: Vec<u64>,
     /// Lanes whose last step still costs time: inputs gather meanwhile, which is group commit.
     pub(crate) busy: [bool; LANE_COUNT],
     /// When the world will look at the deadline of node and machine.
@@ -252,6 +254,7 @@ impl Server {
             backlog: Backlog::default(),
             stale_term: None,
             told: Vec::new(),
+            evicted: Vec::new(),
             busy: [false; LANE_COUNT],
             wake_at: [None; LANE_COUNT],
         });
@@ -414,6 +417,7 @@ impl Lanes {
                     outputs.push(LaneOutput::Machine(MachineIn::Changes(wanted)))
                 }
                 WatchOut::Tell { stream, response } => self.told.push((stream, response)),
+                WatchOut::Evict(stream) => self.evicted.push(stream),
             }
         }
     }

@@ -245,6 +245,8 @@ sometimes! {
     watches_resumed: "watch resumed",
     /// A watcher had to skip what was compacted.
     watches_compacted: "watch behind a compaction",
+    /// A server ended a stalled watch stream to free its memory.
+    watches_evicted: "watch stream evicted",
     /// A client got a lock.
     locks_acquired: "lock acquired",
     /// A client kept its lock.

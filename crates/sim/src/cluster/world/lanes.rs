@@ -146,10 +146,7 @@ impl World {
             }
         }
         self.outputs = outputs;
-        let told = self.server(id).lanes.as_mut().map(|lanes| std::mem::take(&mut lanes.told));
-        for (stream, response) in told.unwrap_or_default() {
-            self.tell_watcher(id, stream, response);
-        }
+        self.flush_watch_streams(id);
         if cost != Duration::ZERO && self.servers[&id].is_up() {
             let incarnation = self.servers[&id].incarnation;
             if let Some(lanes) = self.server(id).lanes.as_mut() {

@@ -1,0 +1,159 @@
+//! Large responses stay within their memory limit, and stalled streams cannot block other streams.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use kvraft_base::Instant;
+
+use crate::{
+    ChangesWanted, PutRequest, Request, WatchIn, WatchOptions, WatchOut, WatchRequest, Watching,
+    WorkBudget, tests::harness::Machine,
+};
+
+const VALUE_SIZE_BYTES: usize = 100_000;
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A store whose limit admits two large buffers.
+struct Store {
+    machine: Machine,
+    watching: Watching,
+    wanted: Vec<ChangesWanted>,
+    now: Instant,
+    /// The size and events of each stream's unread responses.
+    unread: BTreeMap<u64, Vec<(usize, Bytes)>>,
+    evicted: Vec<u64>,
+}
+
+impl Store {
+    fn new() -> Self {
+        let options = WatchOptions {
+            large_buffers_size_bytes_max: 2 * VALUE_SIZE_BYTES,
+            stall_timeout: STALL_TIMEOUT,
+            gathering_time: Duration::ZERO,
+            ..WatchOptions::default()
+        };
+        Self {
+            machine: Machine::default(),
+            watching: Watching::new(options),
+            wanted: Vec::new(),
+            now: Instant::ZERO,
+            unread: BTreeMap::new(),
+            evicted: Vec::new(),
+        }
+    }
+
+    fn put(&mut self, key: &'static str, size_bytes: usize) {
+        let (key, value) = (key.into(), vec![7; size_bytes].into());
+        self.machine.request(Request::Put(PutRequest { key, value, ..PutRequest::default() }));
+        self.run(Vec::new());
+    }
+
+    fn watch(&mut self, stream: u64, key: &'static str, start_revision: i64) {
+        let fragment = stream % 2 == 1;
+        let request =
+            WatchRequest { key: key.into(), start_revision, fragment, ..WatchRequest::default() };
+        self.run(vec![WatchIn::Create { stream, request, revision: self.machine.kv.revision() }]);
+    }
+
+    fn read(&mut self, stream: u64) {
+        let size_bytes = self.unread.remove(&stream).unwrap().iter().map(|(size, _)| size).sum();
+        self.run(vec![WatchIn::Taken { stream, size_bytes }]);
+    }
+
+    fn advance(&mut self, time: Duration) {
+        self.now = self.now + time;
+        self.run(Vec::new());
+    }
+
+    /// Steps until idle. Only responses without events are read automatically.
+    fn run(&mut self, mut inbox: Vec<WatchIn>) {
+        for _ in 0..100 {
+            let mut out = Vec::new();
+            self.watching.step(self.now, &mut inbox, &mut out);
+            for output in out {
+                match output {
+                    WatchOut::Ask(wanted) => self.wanted.push(wanted),
+                    WatchOut::Evict(stream) => {
+                        self.unread.remove(&stream);
+                        self.evicted.push(stream);
+                    }
+                    WatchOut::Tell { stream, response } if response.events.is_empty() => {
+                        inbox.push(WatchIn::Taken { stream, size_bytes: response.size_bytes() });
+                    }
+                    WatchOut::Tell { stream, response } => {
+                        let unread = (response.size_bytes(), response.events);
+                        self.unread.entry(stream).or_default().push(unread);
+                    }
+                }
+            }
+            self.wanted.retain(|wanted| {
+                let mut budget = WorkBudget::of_bytes(1 << 20);
+                let found = self.machine.kv.changes(&self.machine.memory, wanted, &mut budget);
+                found.unwrap().map(|found| inbox.push(WatchIn::Changes(found))).is_none()
+            });
+            if inbox.is_empty() {
+                return;
+            }
+        }
+        panic!("history is read in a loop");
+    }
+
+    fn streams_with_events(&self) -> Vec<u64> {
+        self.unread.keys().copied().collect()
+    }
+}
+
+/// Streams 0 and 1 hold the memory, and streams 2 to 4 wait for it.
+fn store_at_limit() -> Store {
+    let mut store = Store::new();
+    store.put("large", VALUE_SIZE_BYTES);
+    (0..5).for_each(|stream| store.watch(stream, "large", 2));
+    store
+}
+
+#[test]
+fn slow_watchers_wait_for_memory_instead_of_copying_a_large_revision() {
+    let mut store = store_at_limit();
+    assert_eq!(store.streams_with_events(), [0, 1]);
+    store.read(0);
+    assert_eq!(store.streams_with_events(), [1, 2, 3, 4], "the waiting streams share one buffer");
+    (1..5).for_each(|stream| store.read(stream));
+    assert_eq!(store.watching.large_buffers_size_bytes(), 0);
+    assert!(store.evicted.is_empty());
+}
+
+#[test]
+fn live_watchers_share_one_large_buffer() {
+    let mut store = Store::new();
+    (0..50).for_each(|stream| store.watch(stream, "large", 0));
+    store.put("large", VALUE_SIZE_BYTES);
+    let addresses: Vec<_> = store.unread.values().map(|unread| unread[0].1.as_ptr()).collect();
+    assert_eq!(addresses, [addresses[0]; 50]);
+    assert!(store.watching.large_buffers_size_bytes() < 2 * VALUE_SIZE_BYTES);
+}
+
+#[test]
+fn small_events_do_not_wait_for_memory() {
+    let mut store = store_at_limit();
+    store.watch(9, "small", 0);
+    store.put("small", 10);
+    assert_eq!(store.streams_with_events(), [0, 1, 9]);
+}
+
+#[test]
+fn stalled_stream_is_evicted_only_while_others_wait() {
+    let mut store = store_at_limit();
+    assert_eq!(store.watching.deadline(), Instant::ZERO + STALL_TIMEOUT);
+    store.advance(STALL_TIMEOUT / 2);
+    // Stream 0 is slow, but still sends.
+    store.run(vec![WatchIn::Taken { stream: 0, size_bytes: 0 }]);
+    store.advance(STALL_TIMEOUT / 2);
+    assert_eq!(store.evicted, [1]);
+    assert_eq!(store.streams_with_events(), [0, 2, 3, 4]);
+
+    // Messages that were sent before the eviction must not reopen the stream.
+    store.watch(1, "large", 2);
+    store.run(vec![WatchIn::Taken { stream: 1, size_bytes: VALUE_SIZE_BYTES }]);
+    store.advance(10 * STALL_TIMEOUT);
+    assert_eq!((store.evicted.len(), store.watching.watcher_count()), (1, 4));
+}

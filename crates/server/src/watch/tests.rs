@@ -1,0 +1,68 @@
+//! The watch task releases the memory of an evicted stream, even if the stream is never polled.
+
+use std::{sync::Weak, time::Duration};
+
+use kvraft_kv::{ChangePage, ChangesFound, Cursor, Feed, KeyChange};
+
+use super::*;
+
+const VALUE_SIZE_BYTES: usize = 4 * WatchOptions::LARGE_SIZE_BYTES;
+
+/// Starts the task for a store with one large change at revision 2, and memory for one copy of it.
+fn start() -> Watchers {
+    let options = WatchOptions {
+        large_buffers_size_bytes_max: VALUE_SIZE_BYTES,
+        stall_timeout: Duration::from_millis(10),
+        ..WatchOptions::default()
+    };
+    let (watchers, inbox, task) = watchers(options);
+    let started = std::time::Instant::now();
+    tokio::spawn(task.run(
+        move || Instant::ZERO + started.elapsed(),
+        move |wanted| {
+            if wanted.feed == Feed::CatchUp {
+                let (key, kv) = ("k".into(), vec![7; VALUE_SIZE_BYTES].into());
+                let change = KeyChange { revision: 2, key, is_delete: false, kv, prev_kv: None };
+                let found = Ok(ChangePage { changes: vec![change], next: Cursor::at(3) });
+                drop(inbox.send(Message::In(WatchIn::Changes(ChangesFound { wanted, found }))));
+            }
+        },
+    ));
+    watchers
+}
+
+async fn watch_large_change(watchers: &Watchers) -> (WatchStream, Bytes) {
+    let mut stream = watchers.open();
+    stream.create(WatchRequest { key: "k".into(), start_revision: 2, ..Default::default() }, 2);
+    assert!(stream.next().await.unwrap().created);
+    let events = stream.next().await.unwrap().events;
+    (stream, events)
+}
+
+/// Returns the same bytes, and a handle that can be upgraded while they are in memory.
+fn track(events: &Bytes) -> (Bytes, Weak<[u8]>) {
+    let owner: Arc<[u8]> = events.as_ref().into();
+    let handle = Arc::downgrade(&owner);
+    (Bytes::from_owner(owner), handle)
+}
+
+#[tokio::test]
+async fn eviction_frees_a_partly_sent_response() {
+    let watchers = start();
+    let (mut stalled, events) = watch_large_change(&watchers).await;
+    let (events, memory) = track(&events);
+    let large = stalled.large_events();
+    large.start(events);
+    let _sent = large.next_chunk().unwrap().unwrap();
+    assert!(memory.upgrade().is_some());
+
+    let (healthy, events) = watch_large_change(&watchers).await;
+    assert!(memory.upgrade().is_none());
+    assert_eq!(large.next_chunk(), Err(StreamEnd::Evicted));
+    assert_eq!(stalled.next().await, Err(StreamEnd::Evicted));
+
+    let large = healthy.large_events();
+    large.start(events.clone());
+    let chunks: Vec<_> = std::iter::from_fn(|| large.next_chunk().unwrap()).collect();
+    assert_eq!(chunks.concat(), events);
+}
