@@ -3,6 +3,7 @@
 use std::{
     error::Error,
     io::{self, ErrorKind},
+    path::Path,
     pin::Pin,
     sync::{Arc, Mutex, PoisonError, Weak},
     task::{Context, Poll},
@@ -11,7 +12,10 @@ use std::{
 
 use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
 use kvraft_tls::{Connector, Stream};
-use tokio::time::{Instant, timeout};
+use tokio::{
+    net::UnixStream,
+    time::{Instant, timeout},
+};
 use tonic::codegen::{Service, http::Uri};
 
 use crate::greeting::Greeted;
@@ -35,6 +39,8 @@ pub(crate) type LastFailure = Mutex<Option<(Instant, String)>>;
 #[derive(Clone, Debug)]
 pub(crate) struct Dialer {
     tcp: HttpConnector,
+    /// A Unix socket to connect to instead of the address in the URI.
+    socket: Option<Arc<Path>>,
     /// `None` for plain text.
     tls: Option<Arc<Connector>>,
     time_max: Duration,
@@ -53,7 +59,11 @@ impl Dialer {
         tcp.set_keepalive(Some(KEEP_ALIVE_TIME));
         tcp.set_keepalive_interval(Some(KEEP_ALIVE_INTERVAL));
         tcp.set_keepalive_retries(Some(KEEP_ALIVE_RETRIES));
-        Self { tcp, tls, time_max, last_failure: Arc::default() }
+        Self { tcp, socket: None, tls, time_max, last_failure: Arc::default() }
+    }
+
+    pub(crate) fn with_socket(self, socket: Option<Arc<Path>>) -> Self {
+        Self { socket, ..self }
     }
 
     /// Something that lives as long as this and its clones.
@@ -79,6 +89,13 @@ impl Dialer {
     }
 
     async fn open(&self, uri: Uri) -> io::Result<Stream> {
+        if let Some(path) = &self.socket {
+            let socket = UnixStream::connect(path).await?;
+            let Some(tls) = &self.tls else { return Ok(Stream::open(socket)) };
+            // As in etcd's client, the certificate must match the socket's file name.
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            return Ok(Stream::open(Greeted::new(tls.connect(&name, socket).await?).await?));
+        }
         let tcp = self.tcp.clone().call(uri.clone()).await.map_err(io::Error::other)?.into_inner();
         let Some(tls) = &self.tls else { return Ok(Stream::open(tcp)) };
         let address = uri.authority().map_or("", |authority| authority.as_str());

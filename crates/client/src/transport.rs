@@ -2,6 +2,7 @@
 
 use std::{
     error::Error as _,
+    path::Path,
     sync::{Arc, Mutex, PoisonError, Weak},
     time::Duration,
 };
@@ -24,6 +25,8 @@ pub(crate) struct Server {
     /// As the user wrote it.
     pub(crate) name: String,
     endpoint: Endpoint,
+    /// The path of a `unix://` or `unixs://` endpoint.
+    socket: Option<Arc<Path>>,
     connect_timeout: Duration,
     tls: Option<Arc<Connector>>,
     /// One for each runtime that uses it.
@@ -46,11 +49,15 @@ impl Server {
         connect_timeout: Duration,
         tls: Option<Arc<Connector>>,
     ) -> Result<Self, String> {
-        let address = match name.split_once("://") {
-            None => name,
-            Some(("http" | "https", address)) => address,
+        let (address, socket) = match name.split_once("://") {
+            None => (name, None),
+            Some(("http" | "https", address)) => (address, None),
+            // HTTP/2 needs an authority, which servers ignore.
+            Some(("unix" | "unixs", path)) => ("localhost:2379", Some(Path::new(path).into())),
             Some((scheme, _)) => {
-                return Err(format!("scheme {scheme} is not supported, use http or https"));
+                return Err(format!(
+                    "scheme {scheme} is not supported, use http, https, unix or unixs"
+                ));
             }
         };
         let scheme = if tls.is_some() { "https" } else { "http" };
@@ -67,7 +74,7 @@ impl Server {
             .http2_keep_alive_interval(Duration::from_secs(10))
             .keep_alive_timeout(Duration::from_secs(5));
         let channels = Mutex::default();
-        Ok(Self { name: name.to_owned(), endpoint, connect_timeout, tls, channels })
+        Ok(Self { name: name.to_owned(), endpoint, socket, connect_timeout, tls, channels })
     }
 
     /// Its connection, which reconnects by itself. The first one needs a running tokio.
@@ -79,7 +86,8 @@ impl Server {
         if let Some(known) = channels.iter().find(is_ours) {
             return known.channel.clone();
         }
-        let dialer = Dialer::new(self.connect_timeout, self.tls.clone());
+        let dialer =
+            Dialer::new(self.connect_timeout, self.tls.clone()).with_socket(self.socket.clone());
         let life = dialer.life();
         let channel = self.endpoint.connect_with_connector_lazy(dialer);
         let known = |runtime| RuntimeChannel { runtime, channel: channel.clone(), life };
@@ -108,7 +116,9 @@ impl Server {
 /// Whether an endpoint is spoken to over TLS: as its scheme says, or else if there are settings for
 /// that.
 pub(crate) fn needs_tls(endpoint: &str, has_settings: bool) -> bool {
-    endpoint.split_once("://").map_or(has_settings, |(scheme, _)| scheme == "https")
+    endpoint
+        .split_once("://")
+        .map_or(has_settings, |(scheme, _)| matches!(scheme, "https" | "unixs"))
 }
 
 /// gRPC's ResourceExhausted as a number.

@@ -12,40 +12,54 @@
 //!   it may have begun with lists that name no clients but each server's own, so that what this
 //!   server sees in its own is news to the others. Then it is told once.
 //!
-//! What it lacks: a name or an address that is taken back. Without one in the configuration the
-//! cluster keeps the last.
+//! Without a name or an address in the configuration, the cluster keeps the last one. A member that
+//! would have no client address gets a default, because etcd's clients replace their endpoints with
+//! the advertised ones.
 
-use std::{sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use kvraft_base::{MemberId, MemberInfo};
 use kvraft_raft::{Change, InfoUpdate, Membership};
 use kvraft_replica::{ClientRequest, Outcome};
 use tokio::sync::watch;
 
-use crate::{board::Board, config::is_of_this_machine, driver::Driver};
+use crate::{
+    board::Board,
+    config::{default_client_address, is_of_this_machine},
+    driver::Driver,
+};
 
 /// After a refusal: another change is under way, or somebody has just become leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Runs until the server stops.
+/// Runs until the server stops. `bound` is the main client address with its actual port.
 pub(crate) async fn announce(
     driver: Arc<Driver>,
     board: Arc<Board>,
     me: MemberId,
     own: MemberInfo,
+    bound: SocketAddr,
     mut stopping: watch::Receiver<bool>,
 ) {
     tokio::select! {
         _ = stopping.wait_for(|stop| *stop) => {}
-        () = keep_announced(&driver, &board, me, &own) => {}
+        () = keep_announced(&driver, &board, me, &own, bound) => {}
     }
 }
 
-async fn keep_announced(driver: &Driver, board: &Board, me: MemberId, own: &MemberInfo) {
+async fn keep_announced(
+    driver: &Driver,
+    board: &Board,
+    me: MemberId,
+    own: &MemberInfo,
+    bound: SocketAddr,
+) {
     let (mut led, mut members) = (board.led(), board.members());
     let mut has_told = false;
     loop {
-        let update = update_to_announce(members.borrow_and_update().in_force(), me, own, has_told);
+        let membership = members.borrow_and_update().in_force().clone();
+        let own = with_client_address(own, membership.members.info(me), bound);
+        let update = update_to_announce(&membership, me, &own, has_told);
         let is_led = *led.borrow_and_update();
         match update {
             Some(info) if is_led => {
@@ -69,6 +83,33 @@ async fn keep_announced(driver: &Driver, board: &Board, me: MemberId, own: &Memb
             }
         }
     }
+}
+
+/// Adds the default client address to `own` if none is configured. The default for a wildcard is
+/// a guess, so it replaces only an earlier guess and never an address that was once configured.
+fn with_client_address(
+    own: &MemberInfo,
+    known: Option<&MemberInfo>,
+    bound: SocketAddr,
+) -> MemberInfo {
+    let mut own = own.clone();
+    let Some(known) = known.filter(|_| own.client_addresses.is_empty() && bound.port() != 0) else {
+        return own;
+    };
+    if !bound.ip().is_unspecified() {
+        own.client_addresses.push(bound.to_string());
+        return own;
+    }
+    let is_guess = |address: &String| {
+        let port = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
+        let guesses =
+            |port| [&known.peer_addresses[..], &[]].map(|it| default_client_address(it, port));
+        port.is_some_and(|port| guesses(port).contains(address))
+    };
+    if known.client_addresses.iter().all(is_guess) {
+        own.client_addresses.push(default_client_address(&known.peer_addresses, bound.port()));
+    }
+    own
 }
 
 /// What the cluster should know of this server, when it knows something else, or may do so and
@@ -99,9 +140,14 @@ fn update_to_announce(
     let is_out_of_reach = !known.peer_addresses.is_empty()
         && known.peer_addresses.iter().all(|it| is_of_this_machine(it))
         && peers.iter().any(|it| !is_of_this_machine(it));
+    // `kvraft restore` without --initial-cluster lists its only member at the default address.
+    let is_placeholder = members.ids().len() == 1
+        && known.peer_addresses == ["127.0.0.1:2380"]
+        && !peers.is_empty()
+        && *peers != known.peer_addresses;
     let update = InfoUpdate {
         name: (name != known.name).then_some(name),
-        peer_addresses: is_out_of_reach.then(|| peers.clone()),
+        peer_addresses: (is_out_of_reach || is_placeholder).then(|| peers.clone()),
         client_addresses: tell_clients.then(|| clients.clone()),
         peer_addresses_if_none: tell_peers.then(|| peers.clone()),
     };
@@ -117,7 +163,7 @@ mod tests {
     use kvraft_base::{Index, MemberId, MemberInfo, MembersDraft};
     use kvraft_raft::{InfoUpdate, Membership};
 
-    use super::update_to_announce;
+    use super::{update_to_announce, with_client_address};
 
     const ME: MemberId = MemberId(2);
 
@@ -194,6 +240,24 @@ mod tests {
         ];
         for (what, known, own, update) in cases {
             assert_eq!(update_to_announce(&known, ME, own, true), update, "{what}");
+        }
+    }
+
+    #[test]
+    fn member_without_a_client_address_gets_a_default() {
+        for (peer, client, bound, expected) in [
+            ("0.0.0.0:2380", "", "0.0.0.0:2379", "localhost:2379"),
+            ("b:2380", "", "[::]:2379", "b:2379"),
+            ("b:2380", "localhost:2379", "0.0.0.0:2379", "b:2379"),
+            ("b:2380", "b:2389", "0.0.0.0:2379", "b:2379"),
+            ("b:2380", "public:443", "0.0.0.0:2379", ""),
+            ("b:2380", "127.0.0.1:40000", "127.0.0.1:40001", "127.0.0.1:40001"),
+        ] {
+            let (known, bound) = (info("b", peer, client), bound.parse().unwrap());
+            let own = with_client_address(&info("b", "", ""), Some(&known), bound);
+            assert_eq!(own, info("b", "", expected), "{known:?}");
+            let configured = info("b", "", "c:1");
+            assert_eq!(with_client_address(&configured, Some(&known), bound), configured);
         }
     }
 

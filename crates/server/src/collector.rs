@@ -28,7 +28,7 @@ use kvraft_trace::{clock, record::Record};
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::{ReadHalf, split},
-    net::{TcpListener, TcpStream},
+    net::TcpListener,
     sync::{mpsc, watch},
     task::{JoinHandle, JoinSet},
     time::timeout,
@@ -40,7 +40,7 @@ use self::{
 };
 use crate::{
     config::listen_address,
-    listener::{Gate, Listener},
+    listener::{Gate, Listener, Port, Remote, Socket, tcp},
     recorder::wire::{Frame, Reader, Writer},
 };
 
@@ -136,8 +136,7 @@ impl Collector {
         let address = config.listen;
         let failed = |error| CollectorError::Listen { address, error };
         let gate = Gate::new(tls).map_err(|error| failed(io::Error::other(error)))?;
-        let listener = TcpListener::bind(address).await.map_err(failed)?;
-        let local_address = listener.local_addr().map_err(failed)?;
+        let (listener, local_address) = tcp::bind(address).map_err(failed)?;
         let files = Files::create(&config)?;
         let (to_files, batches) = mpsc::channel(BATCHES_MAX);
         let stopping = watch::Sender::new(false);
@@ -174,7 +173,7 @@ impl Collector {
 
 /// Serves nodes until told to stop.
 async fn accept(listener: TcpListener, shared: Arc<Shared>, files: mpsc::Sender<Batch>) {
-    let mut listener = Listener::new(listener, "nodes");
+    let mut listener = Listener::new(vec![Port::Tcp(listener)], "nodes");
     let mut nodes = JoinSet::new();
     let mut stop = shared.stop.clone();
     loop {
@@ -199,12 +198,7 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>, files: mpsc::Sender<
 }
 
 /// Serves one node until it goes, sends rubbish, or the server stops.
-async fn serve(
-    stream: TcpStream,
-    from: SocketAddr,
-    shared: Arc<Shared>,
-    files: mpsc::Sender<Batch>,
-) {
+async fn serve(stream: Socket, from: Remote, shared: Arc<Shared>, files: mpsc::Sender<Batch>) {
     let mut stop = shared.stop.clone();
     let mut identity = String::new();
     let ended = tokio::select! {
@@ -221,7 +215,7 @@ async fn serve(
 }
 
 async fn converse(
-    stream: TcpStream,
+    stream: Socket,
     shared: &Shared,
     files: &mpsc::Sender<Batch>,
     identity: &mut String,

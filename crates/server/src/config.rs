@@ -11,10 +11,13 @@ mod bounds;
 mod composed;
 mod file;
 mod join;
+mod listen;
+mod problems;
 mod retention;
 mod text;
 mod tls;
 mod units;
+mod unix_url;
 
 use std::{
     collections::BTreeMap,
@@ -29,16 +32,21 @@ use kvraft_tls::TlsSettings;
 use kvraft_trace::clock::{IDENTITY_SIZE_BYTES_MAX, is_identity};
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::address::{is_of_this_machine, listen_address};
 pub use self::{
     address::{AddressError, parse_listen_address},
     auth_token::{AuthToken, AuthTokenError, JwtSettings},
     bounds::Limits,
     file::{ConfigFile, MemberEntry, derived_id},
     join::JoinInfo,
+    listen::{LISTEN_OFF, describe_listen},
     retention::{Retention, RetentionError},
     text::read_settings,
     units::{UnitError, parse_size, parse_size_or_off, parse_time},
+    unix_url::UnixUrl,
+};
+pub(crate) use self::{
+    address::{is_of_this_machine, listen_address, strip_http_scheme},
+    listen::{ListenAddress, TlsMode, default_client_address},
 };
 use crate::logs::{LogError, parse_filter};
 
@@ -53,12 +61,14 @@ pub struct ServerConfig {
     pub cluster: ClusterId,
     /// Where everything is kept.
     pub data_dir: PathBuf,
-    /// Where clients are served. Port 0 lets the system choose.
+    /// Where clients are served. Port 0 lets the system choose. May be [`LISTEN_OFF`].
     pub listen_client: SocketAddr,
     /// Further addresses where clients are served just the same.
     pub listen_client_also: Vec<SocketAddr>,
     /// Further addresses where clients are served without TLS, whatever the others have.
     pub listen_client_plain: Vec<SocketAddr>,
+    /// Unix sockets for clients.
+    pub listen_client_unix: Vec<UnixUrl>,
     /// Where metrics and health checks are served besides the clients' addresses.
     pub listen_metrics: Option<SocketAddr>,
     /// Whether that is over TLS, as for clients.
@@ -67,14 +77,20 @@ pub struct ServerConfig {
     pub listen_metrics_also: Vec<SocketAddr>,
     /// Further addresses where they are served without TLS.
     pub listen_metrics_plain: Vec<SocketAddr>,
+    /// Unix sockets for metrics and health checks.
+    pub listen_metrics_unix: Vec<UnixUrl>,
     /// How much is measured for whoever reads the metrics.
     pub metrics: MetricsDetail,
     /// Whether clients may send JSON over HTTP.
     pub enable_grpc_gateway: bool,
     /// The names under which HTTP in plain text is answered, and not gRPC; any if there are none.
     pub host_whitelist: Vec<String>,
-    /// Where peers are listened for.
+    /// The main address for peers. May be [`LISTEN_OFF`].
     pub listen_peer: SocketAddr,
+    /// Further addresses for peers.
+    pub listen_peer_also: Vec<SocketAddr>,
+    /// Unix sockets for peers.
+    pub listen_peer_unix: Vec<UnixUrl>,
     /// How often a leader is heard from.
     pub heartbeat_interval: Duration,
     /// How long a silent leader is waited for before a campaign.
@@ -134,10 +150,10 @@ pub struct MemberConfig {
     pub id: MemberId,
     /// Its name for people; `server-ID` if empty.
     pub name: String,
-    /// `host:port` where it listens for peers.
+    /// Its peer addresses, separated by commas: `host:port` or `unix://PATH`.
     pub peer: String,
-    /// `host:port` where it serves clients, as told to them; may be left out. With `https://` or
-    /// `http://` before it, they are told that, whatever this server speaks itself.
+    /// The addresses that are advertised to clients, separated by commas; may be empty. An address
+    /// with a scheme is advertised as it is, regardless of this server's TLS settings.
     pub client: String,
 }
 
@@ -359,9 +375,7 @@ impl ServerConfig {
         if ids.first() == Some(&MemberId::ZERO) || ids.windows(2).any(|pair| pair[0] == pair[1]) {
             return Err(ConfigError::Members("they need different ids from 1 up"));
         }
-        if self.members.iter().any(|member| !member.peer.contains(':')) {
-            return Err(ConfigError::Members("each needs its peer address as host:port"));
-        }
+        self.validate_addresses()?;
         if !(4..=31).contains(&self.bcrypt_cost) {
             return Err(ConfigError::BcryptCost(self.bcrypt_cost));
         }
@@ -422,6 +436,16 @@ impl ServerConfig {
             draft.id_max = draft.id_max.max(member.id);
             draft.infos.insert(member.id, member.info());
         }
+        // Members of a larger cluster must announce the default through the log: see `announce`.
+        if let [own] = &self.members[..]
+            && let Some(info) = draft.infos.get_mut(&own.id)
+            && info.client_addresses.is_empty()
+            && self.listen_client.ip().is_unspecified()
+            && self.listen_client.port() != 0
+        {
+            let address = default_client_address(&info.peer_addresses, self.listen_client.port());
+            info.client_addresses.push(address);
+        }
         draft.finish().map_err(|error| match error {
             MembersError::InfoTooLarge(_) => {
                 ConfigError::Members("names and addresses have at most 261 bytes")
@@ -432,45 +456,6 @@ impl ServerConfig {
 
     fn own(&self) -> Option<&MemberConfig> {
         self.members.iter().find(|member| member.id == self.member)
-    }
-
-    /// Where this server is reached by peers and by clients: as it is configured, or else where it
-    /// listens.
-    #[must_use]
-    pub fn own_addresses(&self) -> (String, String) {
-        let or_listen = |told: Option<&String>, listen: SocketAddr| {
-            told.filter(|told| !told.is_empty()).cloned().unwrap_or_else(|| listen.to_string())
-        };
-        let own = self.own();
-        let peer = or_listen(own.map(|own| &own.peer), self.listen_peer);
-        let client = or_listen(own.map(|own| &own.client), self.listen_client);
-        let address = client.split_once("://").map(|(_, address)| address.to_owned());
-        (peer, address.unwrap_or(client))
-    }
-
-    /// How this server wants to be called and reached: as it is configured, else where it listens,
-    /// if that says where. Without a name when none is configured.
-    #[must_use]
-    pub fn own_info(&self) -> MemberInfo {
-        let mut info = self.own().map(MemberConfig::info).unwrap_or_default();
-        let named = self.own().is_some_and(|own| !own.name.is_empty());
-        if !named {
-            info.name.clone_from(&self.name);
-        }
-        // The list may have been written for a cluster of one that was alone on its machine.
-        if !is_of_this_machine(&self.listen_peer.to_string()) {
-            info.peer_addresses.retain(|address| !is_of_this_machine(address));
-        }
-        let listening = [
-            (&mut info.peer_addresses, self.listen_peer),
-            (&mut info.client_addresses, self.listen_client),
-        ];
-        for (addresses, listen) in listening {
-            if addresses.is_empty() && !listen.ip().is_unspecified() && listen.port() != 0 {
-                addresses.push(listen.to_string());
-            }
-        }
-        info
     }
 
     /// What consensus is told.
@@ -487,21 +472,11 @@ impl ServerConfig {
         raft
     }
 
-    /// Every address at which something is served.
-    pub(crate) fn listen_addresses(&self) -> impl Iterator<Item = SocketAddr> {
-        let further = self.listen_client_also.iter().chain(&self.listen_client_plain);
-        let metrics = self.listen_metrics_also.iter().chain(&self.listen_metrics_plain);
-        [self.listen_client, self.listen_peer]
-            .into_iter()
-            .chain(further.copied())
-            .chain(self.listen_metrics)
-            .chain(metrics.copied())
-    }
-
-    /// Where every configured member listens for peers.
+    /// The first peer address of every configured member.
     #[must_use]
     pub fn peer_addresses(&self) -> BTreeMap<MemberId, String> {
-        self.members.iter().map(|member| (member.id, member.peer.clone())).collect()
+        let first = |member: &MemberConfig| member.info().peer_addresses.into_iter().next();
+        self.members.iter().filter_map(|member| Some((member.id, first(member)?))).collect()
     }
 
     /// What it shows to a coordinator and a tracing server, and whom it believes there: as among peers,
@@ -538,9 +513,8 @@ impl MemberConfig {
     /// As the cluster's configuration carries it.
     #[must_use]
     pub fn info(&self) -> MemberInfo {
-        let list = |address: &String| match address.as_str() {
-            "" => Vec::new(),
-            address => vec![address.to_owned()],
+        let list = |text: &str| {
+            text.split(',').map(str::trim).filter(|it| !it.is_empty()).map(str::to_owned).collect()
         };
         MemberInfo {
             name: self.display_name(),

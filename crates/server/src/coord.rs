@@ -30,7 +30,7 @@ use kvraft_tls::TlsSettings;
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::split,
-    net::{TcpListener, TcpStream},
+    net::TcpListener,
     sync::{mpsc, watch},
     task::JoinSet,
     time::MissedTickBehavior,
@@ -41,7 +41,7 @@ pub(crate) use self::member::{Following, follow_coordinator};
 use self::said::Teller;
 use crate::{
     config::listen_address,
-    listener::{Gate, Listener},
+    listener::{Gate, Listener, Port, Socket, tcp},
     recorder::{Recorder, Recording},
 };
 
@@ -166,9 +166,8 @@ impl CoordServer {
         tell: fn(&str),
     ) -> io::Result<Self> {
         let gate = Gate::new(&tls).map_err(io::Error::other)?;
-        let servers = listen(config.listen_servers).await?;
-        let clients = listen(config.listen_clients).await?;
-        let (servers_at, clients_at) = (servers.local_addr()?, clients.local_addr()?);
+        let (servers, servers_at) = listen(config.listen_servers)?;
+        let (clients, clients_at) = listen(config.listen_clients)?;
         let stopping = watch::Sender::new(false);
         let recorder = config.tracing_server.as_ref().map(|_| {
             Recorder::of_coordinator(&config.tracing_identity, crate::server::random_u64() >> 1)
@@ -222,11 +221,11 @@ impl CoordServer {
     }
 }
 
-async fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+fn listen(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
     let failed = |error: io::Error| {
         io::Error::new(error.kind(), format!("cannot listen on {address}: {error}"))
     };
-    TcpListener::bind(address).await.map_err(failed)
+    tcp::bind(address).map_err(failed)
 }
 
 /// The task that runs the coordinator.
@@ -338,7 +337,7 @@ async fn accept(
     mut stop: watch::Receiver<bool>,
 ) {
     let mut listener = Listener::new(
-        listener,
+        vec![Port::Tcp(listener)],
         match role {
             Role::Servers => "servers",
             Role::Clients => "clients",
@@ -371,7 +370,7 @@ async fn accept(
 
 /// Carries lines of one connection, both ways, until either side has enough.
 async fn converse(
-    stream: TcpStream,
+    stream: Socket,
     gate: &Gate,
     role: Role,
     link: LinkId,

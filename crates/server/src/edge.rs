@@ -38,10 +38,10 @@ pub(crate) struct ServerEdge {
     me: MemberId,
     cluster: ClusterId,
     /// Where the configuration says that members listen for peers, this one included.
-    configured: BTreeMap<MemberId, String>,
+    configured: BTreeMap<MemberId, Vec<String>>,
     /// Where members listen for peers, by name: who has joined has another id than the one that
     /// follows from its name.
-    configured_names: BTreeMap<String, String>,
+    configured_names: BTreeMap<String, Vec<String>>,
     /// Members without room, as was logged last.
     refusing_growth: Mutex<Vec<MemberId>>,
     /// Held while the peers are told of a configuration, so that the newest is told last.
@@ -54,8 +54,10 @@ impl ServerEdge {
         recorder: Option<Arc<Recorder>>,
         on_fatal: FatalHandler,
     ) -> Self {
-        let mut configured = config.peer_addresses();
-        if let Some(own) = config.own_info().peer_addresses.into_iter().next() {
+        let configured = config.members.iter().map(|it| (it.id, it.info().peer_addresses));
+        let mut configured: BTreeMap<_, _> = configured.collect();
+        let own = config.own_info().peer_addresses;
+        if !own.is_empty() {
             configured.insert(config.member, own);
         }
         let others = config.members.iter().filter(|it| it.id != config.member);
@@ -69,7 +71,7 @@ impl ServerEdge {
             me: config.member,
             cluster: config.cluster,
             configured,
-            configured_names: named.map(|it| (it.name.clone(), it.peer.clone())).collect(),
+            configured_names: named.map(|it| (it.name.clone(), it.info().peer_addresses)).collect(),
             refusing_growth: Mutex::default(),
             telling: Mutex::default(),
         }
@@ -95,7 +97,7 @@ impl ServerEdge {
         }
         for (id, known) in &mut addresses {
             let by_name = names.get(id).and_then(|name| self.configured_names.get(*name));
-            add_new(known, self.configured.get(id).into_iter().chain(by_name));
+            add_new(known, self.configured.get(id).into_iter().chain(by_name).flatten());
         }
         Peers {
             addresses,

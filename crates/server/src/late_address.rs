@@ -17,7 +17,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Waits until this machine has all of these addresses, or for long enough.
 pub(crate) async fn wait_for(addresses: impl IntoIterator<Item = IpAddr>) {
     let end = Instant::now() + ADDRESS_WAIT_MAX;
-    for address in addresses {
+    // A wildcard needs no address, and falls back to IPv4 on a host without IPv6.
+    for address in addresses.into_iter().filter(|address| !address.is_unspecified()) {
         if is_missing(address) {
             tracing::warn!("{address} is not an address of this machine yet: waiting for a minute");
         }

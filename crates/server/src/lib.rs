@@ -51,9 +51,9 @@ mod watch;
 pub use collector::{Collector, CollectorConfig, CollectorError};
 pub use config::{
     AddressError, AuthToken, AuthTokenError, ConfigError, ConfigFile, JoinInfo, JwtSettings,
-    Limits, LogFormat, MemberConfig, MemberEntry, MetricsDetail, Retention, RetentionError,
-    ServerConfig, UnitError, derived_id, parse_listen_address, parse_size, parse_size_or_off,
-    parse_time, read_settings,
+    LISTEN_OFF, Limits, LogFormat, MemberConfig, MemberEntry, MetricsDetail, Retention,
+    RetentionError, ServerConfig, UnitError, UnixUrl, derived_id, describe_listen,
+    parse_listen_address, parse_size, parse_size_or_off, parse_time, read_settings,
 };
 pub use connections::CLIENT_STREAMS_MAX;
 pub use coord::{
@@ -64,6 +64,7 @@ pub use edge::FatalHandler;
 pub use flight::{FLIGHT_DIRECTORY, flight_file_name, flight_files, flush_flight_recorders};
 /// Certificates and keys of a port.
 pub use kvraft_tls::{TlsError, TlsSettings};
+pub use listener::{check_ports, check_socket_paths};
 pub use logs::{LOG_COLOUR_VARIABLE, LogError, start_logs};
 pub use memory::use_small_pages;
 pub use open_files::raise_open_files_limit;

@@ -5,26 +5,34 @@
 //! - clients never use up the descriptors that the server needs for its own files;
 //! - a handshake delays nobody else, and whoever fails in it is named at a bounded rate.
 
+mod port;
+pub(crate) mod tcp;
+mod unix;
+
 use std::{
     fmt,
+    future::poll_fn,
     io::{self, ErrorKind},
-    net::SocketAddr,
     sync::{Arc, Mutex, PoisonError},
+    task::Poll,
     time::{Duration, Instant},
 };
 
 use kvraft_tls::{Acceptor, Stream, TlsError, TlsSettings};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
-    net::{TcpListener, TcpStream},
+    io::{AsyncBufReadExt as _, BufReader},
+    net::TcpStream,
     sync::Semaphore,
 };
 
+pub(crate) use self::port::{Port, Remote, Socket, connect};
+pub use self::port::{check_ports, check_socket_paths};
 use crate::{
     auth::ClientName,
     authority::Lenient,
+    config::TlsMode,
     open_files::{PROBES_MAX, clients_max, open_files_max},
-    server::StartError,
 };
 
 /// Delay after a failed accept. The usual reason, too many open files, does not go away at once.
@@ -32,10 +40,6 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Minimum time between two warnings about the same problem.
 const COMPLAINT_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Connections that wait to be accepted: after a restart, all clients come at once. The standard
-/// library asks for 128.
-const UNACCEPTED_MAX: i32 = 4096;
 
 /// TCP keepalive as in etcd. Three unanswered probes end the connection.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
@@ -48,35 +52,32 @@ const UNDELIVERED_TIME_MAX: Duration = Duration::from_secs(120);
 /// How long a new connection may stay silent, as in gRPC for Go.
 const SILENCE_MAX: Duration = Duration::from_secs(120);
 
-/// Takes a port.
-pub(crate) fn listen(
-    role: &'static str,
-    address: SocketAddr,
-) -> Result<std::net::TcpListener, StartError> {
-    let failed = |error| StartError::Listen { role, address, error };
-    let listener = std::net::TcpListener::bind(address).map_err(failed)?;
-    SockRef::from(&listener).listen(UNACCEPTED_MAX).map_err(failed)?;
-    listener.set_nonblocking(true).map_err(failed)?;
-    Ok(listener)
-}
+/// The first byte of every TLS connection: the record type `handshake` (RFC 8446 §5.1).
+const TLS_HANDSHAKE: u8 = 22;
 
 /// Accepts connections and survives errors.
 pub(crate) struct Listener {
-    port: TcpListener,
+    ports: Vec<Port>,
     /// Who connects here, for the log.
     role: &'static str,
     complaints: Complaints,
 }
 
 impl Listener {
-    pub(crate) fn new(port: TcpListener, role: &'static str) -> Self {
-        Self { port, role, complaints: Complaints::default() }
+    pub(crate) fn new(ports: Vec<Port>, role: &'static str) -> Self {
+        Self { ports, role, complaints: Complaints::default() }
     }
 
     /// The next connection.
-    pub(crate) async fn accept(&mut self) -> (TcpStream, SocketAddr) {
+    pub(crate) async fn accept(&mut self) -> (Socket, Remote) {
         loop {
-            match self.port.accept().await {
+            // A flood of connections on one port must not starve the others.
+            self.ports.rotate_left(1);
+            let accepted = poll_fn(|context| {
+                let mut polls = self.ports.iter().map(|port| port.poll_accept(context));
+                polls.find(Poll::is_ready).unwrap_or(Poll::Pending)
+            });
+            match accepted.await {
                 Ok(accepted) => return accepted,
                 // The other side has already given up.
                 Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
@@ -135,22 +136,26 @@ impl ConnectionPermits {
 /// Client connections, up to the limit. Further ones are closed at once, so that the client can try
 /// another server.
 pub(crate) fn clients(
-    port: TcpListener,
+    port: Port,
+    mode: TlsMode,
     gate: Option<Arc<ClientGate>>,
     permits: &ConnectionPermits,
 ) -> impl futures::Stream<Item = Lenient<Stream>> + use<> {
     let ConnectionPermits { free: permits, limit } = permits.clone();
-    let listener = Listener::new(port, "clients");
+    let listener = Listener::new(vec![port], "clients");
+    let gate = gate.filter(|_| mode != TlsMode::Off);
     futures::stream::unfold((listener, Complaints::default()), move |(mut listener, mut full)| {
         let (permits, gate, limit) = (Arc::clone(&permits), gate.clone(), Arc::clone(&limit));
         async move {
             loop {
                 let (stream, address) = listener.accept().await;
                 if let Ok(permit) = permits.clone().try_acquire_owned() {
-                    // An error means that the connection is already closed; reading shows it.
-                    drop(set_options(&stream, UNDELIVERED_TIME_MAX));
-                    let name = ClientName::at(address, gate.is_some());
-                    let stream = let_in(gate, stream, address, name.clone());
+                    if let Socket::Left(stream) = &stream {
+                        // An error means that the connection is already closed; reading shows it.
+                        drop(set_options(stream, UNDELIVERED_TIME_MAX));
+                    }
+                    let name = ClientName::at(address);
+                    let stream = let_in(gate, mode, stream, address, name.clone());
                     let stream = Lenient::new(stream, SILENCE_MAX, permit).named(name);
                     return Some((stream, (listener, full)));
                 }
@@ -174,8 +179,7 @@ impl Gate {
         Ok(Self(Some(Arc::new(Acceptor::new(tls, &[])?))))
     }
 
-    pub(crate) async fn let_in(&self, stream: TcpStream) -> io::Result<Stream> {
-        stream.set_nodelay(true)?;
+    pub(crate) async fn let_in(&self, stream: Socket) -> io::Result<Stream> {
         match &self.0 {
             Some(acceptor) => acceptor.accept(stream).await,
             None => Ok(Stream::open(stream)),
@@ -200,14 +204,21 @@ impl ClientGate {
 /// The handshake takes place when the connection is first read, and that is in a task of its own.
 fn let_in(
     gate: Option<Arc<ClientGate>>,
-    stream: TcpStream,
-    address: SocketAddr,
+    mode: TlsMode,
+    stream: Socket,
+    address: Remote,
     client: ClientName,
 ) -> Stream {
     let Some(gate) = gate else { return Stream::open(stream) };
     Stream::opening(async move {
+        // Reads that are larger than the buffer bypass it.
+        let mut stream = BufReader::with_capacity(1, stream);
+        if mode == TlsMode::Optional && stream.fill_buf().await? != [TLS_HANDSHAKE] {
+            return Ok(Stream::open(stream));
+        }
         let accepted = gate.tls.accept_named(stream).await;
         let (stream, name) = accepted.inspect_err(|error| gate.refusals.tell(address, error))?;
+        client.set_secure();
         name.filter(|_| gate.names_user).into_iter().for_each(|name| client.set(name));
         Ok(stream)
     })
@@ -226,7 +237,7 @@ impl Refusals {
         Self { role, complaints: Mutex::default() }
     }
 
-    pub(crate) fn tell(&self, address: SocketAddr, error: &io::Error) {
+    pub(crate) fn tell(&self, address: Remote, error: &io::Error) {
         let role = self.role;
         // A probe of the port connects and leaves.
         if error.kind() == ErrorKind::UnexpectedEof {
@@ -237,7 +248,7 @@ impl Refusals {
     }
 
     /// Of any error, at a bounded rate.
-    pub(crate) fn complain(&self, address: SocketAddr, error: &dyn fmt::Display) {
+    pub(crate) fn complain(&self, address: Remote, error: &dyn fmt::Display) {
         let role = self.role;
         let count = self.complaints.lock().unwrap_or_else(PoisonError::into_inner).add();
         if let Some(count) = count {
@@ -247,7 +258,6 @@ impl Refusals {
 }
 
 fn set_options(stream: &TcpStream, undelivered_time_max: Duration) -> io::Result<()> {
-    stream.set_nodelay(true)?;
     let probes = TcpKeepalive::new().with_time(KEEP_ALIVE_INTERVAL);
     let probes = probes.with_interval(KEEP_ALIVE_INTERVAL).with_retries(KEEP_ALIVE_RETRIES);
     let socket = SockRef::from(stream);
@@ -277,7 +287,7 @@ impl Complaints {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::AsyncWriteExt as _;
+    use tokio::{io::AsyncWriteExt as _, net::TcpListener};
 
     use super::*;
 
@@ -290,16 +300,5 @@ mod tests {
         set_options(&stream, Duration::from_millis(100)).unwrap();
         let writing = async { while stream.write_all(&[0; 1 << 16]).await.is_ok() {} };
         tokio::time::timeout(Duration::from_secs(60), writing).await.unwrap();
-    }
-
-    /// The system of a client that is not let in tries again only after a second or more.
-    #[test]
-    fn many_clients_may_come_at_once() {
-        let listener = listen("clients", ([127, 0, 0, 1], 0).into()).unwrap();
-        let address = listener.local_addr().unwrap();
-        let connect =
-            |_| std::net::TcpStream::connect_timeout(&address, Duration::from_secs(60)).unwrap();
-        let connected: Vec<_> = (0..300).map(connect).collect();
-        assert_eq!(connected.len(), 300);
     }
 }

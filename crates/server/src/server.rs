@@ -31,7 +31,7 @@ use crate::{
     auth::Tokens,
     board::Board,
     compactor::Compactor,
-    config::{ConfigError, ServerConfig},
+    config::{ConfigError, ServerConfig, describe_listen},
     coord::{Following, follow_coordinator},
     disk::RealDisk,
     driver::Driver,
@@ -40,7 +40,7 @@ use crate::{
     flight::{self, FLIGHT_DIRECTORY, Flight, FlightConfig},
     guard::keep_etcd_out,
     late_address,
-    listener::listen,
+    listener::Port,
     logs::hex,
     output::flush_output,
     peer_events::PeerEvents,
@@ -144,7 +144,7 @@ impl Server {
         let tls = start_tls(&config)?;
         late_address::wait_for(config.listen_addresses().map(|address| address.ip())).await;
         let ports = Ports::take(&config)?;
-        let peers = listen("peers", config.listen_peer)?;
+        let peers = Port::bind_peers(&config)?;
         let incarnation = draw_incarnation();
         let opening = config.clone();
         let replica = tokio::task::spawn_blocking(move || open(&opening, incarnation));
@@ -170,8 +170,8 @@ impl Server {
         tracing::info!(
             member = %hex(config.member),
             cluster = format_args!("{:x}", config.cluster),
-            clients = %client_address,
-            peers = %config.listen_peer,
+            clients = %describe_listen(client_address, &config.listen_client_unix),
+            peers = %describe_listen(config.listen_peer, &config.listen_peer_unix),
             data = %config.data_dir.display(),
             version = env!("CARGO_PKG_VERSION"),
             "serving"
@@ -182,6 +182,7 @@ impl Server {
             Arc::clone(&edge.board),
             config.member,
             config.own_info(),
+            client_address,
             stopping.subscribe(),
         ));
         tokio::spawn(abandon_when_removed(
@@ -203,7 +204,7 @@ impl Server {
         Ok(Self { client_address, driver, edge, hand_over_time_max, stopping, serving, recording })
     }
 
-    /// Where clients are served.
+    /// The main client address, with the bound port; [`LISTEN_OFF`](crate::LISTEN_OFF) if it is off.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.client_address
@@ -360,7 +361,7 @@ fn open(config: &ServerConfig, incarnation: u64) -> Result<Replica, StartError> 
             // before the client's time is up, since that one could only say that nobody knows.
             parked_time_max: config.request_time_max() * 7 / 8,
             clock_drift_ppm_max: config.clock_drift_max,
-            lone_founder_waits: !config.listen_peer.ip().is_loopback(),
+            lone_founder_waits: config.accepts_remote_peers(),
             ..config.limits.node()
         },
         machine: config.limits.machine(),
@@ -468,7 +469,7 @@ fn start_tls(config: &ServerConfig) -> Result<Tls, StartError> {
 fn start_peers(
     config: &ServerConfig,
     incarnation: u64,
-    listener: std::net::TcpListener,
+    ports: Vec<Port>,
     tls: Option<Arc<PeerTls>>,
     tokens: Arc<Tokens>,
     driver: &Arc<Driver>,
@@ -495,7 +496,7 @@ fn start_peers(
         // The edge owns the transport, which owns this.
         edge: Arc::downgrade(edge),
     };
-    let net = PeerNet::start_with(listener, peers, events)?;
+    let net = PeerNet::start_with_ports(ports, peers, events)?;
     edge.peers.set(net).expect("the transport is started once");
     // What has come in between was told to nobody.
     edge.tell_peers();

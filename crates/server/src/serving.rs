@@ -3,12 +3,11 @@
 //! Invariant: what only probes need is all that the port for metrics serves, since it may have no
 //! TLS.
 
-use std::{convert::Infallible, io, net::SocketAddr, sync::Arc};
+use std::{convert::Infallible, net::SocketAddr, sync::Arc};
 
 use futures::{StreamExt as _, stream};
 use kvraft_tls::Acceptor;
 use tokio::{
-    net::TcpListener,
     sync::{Semaphore, watch},
     task::JoinHandle,
 };
@@ -17,13 +16,13 @@ use tonic_health::{ServingStatus, server::HealthReporter};
 
 use crate::{
     auth::{Passwords, Tokens},
-    config::ServerConfig,
+    config::{ListenAddress, ServerConfig, TlsMode},
     connections,
     driver::Driver,
     edge::ServerEdge,
     gateway,
     grpc::{self, CatchingUp},
-    listener::{self, ClientGate, ConnectionPermits, listen},
+    listener::{self, ClientGate, ConnectionPermits, Port},
     server::StartError,
     unread::Unread,
 };
@@ -31,38 +30,27 @@ use crate::{
 /// The ports, and the keys of tokens, taken before anything else is started.
 pub(crate) struct Ports {
     client_address: SocketAddr,
-    clients: Vec<TcpListener>,
-    /// Without TLS.
-    plain: Vec<TcpListener>,
-    /// Each with whether it has TLS.
-    metrics: Vec<(TcpListener, bool)>,
+    clients: Vec<(Port, TlsMode)>,
+    metrics: Vec<(Port, TlsMode)>,
     tokens: Arc<Tokens>,
 }
 
 impl Ports {
     pub(crate) fn take(config: &ServerConfig) -> Result<Self, StartError> {
-        let take = |role, address| -> Result<TcpListener, StartError> {
-            let failed = |error: io::Error| StartError::Listen { role, address, error };
-            TcpListener::from_std(listen(role, address)?).map_err(failed)
-        };
-        let first = take("clients", config.listen_client)?;
-        let failed =
-            |error| StartError::Listen { role: "clients", address: config.listen_client, error };
-        let client_address = first.local_addr().map_err(failed)?;
-        let mut clients = vec![first];
-        for address in &config.listen_client_also {
-            clients.push(take("clients", *address)?);
+        let mut client_address = config.listen_client;
+        let mut clients = Vec::new();
+        for (address, mode) in config.client_listeners() {
+            let port = Port::bind("clients", &address)?;
+            if address == ListenAddress::Tcp(client_address) {
+                client_address.set_port(port.number().unwrap_or_default());
+            }
+            clients.push((port, mode));
         }
-        let plain = config.listen_client_plain.iter().map(|address| take("clients", *address));
-        let plain = plain.collect::<Result<_, _>>()?;
-        let secure = config.listen_metrics.iter().chain(&config.listen_metrics_also);
-        let secure = secure.map(|address| (*address, config.listen_metrics_tls));
-        let plain_metrics = config.listen_metrics_plain.iter().map(|address| (*address, false));
-        let metrics = secure.chain(plain_metrics);
-        let metrics = metrics.map(|(address, has_tls)| Ok((take("metrics", address)?, has_tls)));
+        let metrics = config.metrics_listeners().into_iter();
+        let metrics = metrics.map(|(address, mode)| Ok((Port::bind("metrics", &address)?, mode)));
         let metrics = metrics.collect::<Result<_, StartError>>()?;
         let tokens = Arc::new(Tokens::new(config).map_err(StartError::Tokens)?);
-        Ok(Self { client_address, clients, plain, metrics, tokens })
+        Ok(Self { client_address, clients, metrics, tokens })
     }
 
     /// For what other servers say of them.
@@ -119,14 +107,13 @@ impl Ports {
         let permits = ConnectionPermits::new();
         let gate = tls.map(|tls| Arc::new(ClientGate::new(tls, config.client_cert_auth)));
         let probe_permits = ConnectionPermits::of_probes();
-        for (port, has_tls) in self.metrics {
+        for (port, mode) in self.metrics {
             let front = front.clone();
             let probes = tower::service_fn(move |request| {
                 let front = front.clone();
                 async move { Ok::<_, Infallible>(gateway::probe(front, request).await) }
             });
-            let gate = gate.clone().filter(|_| has_tls);
-            let connections = listener::clients(port, gate, &probe_permits);
+            let connections = listener::clients(port, mode, gate.clone(), &probe_permits);
             let connections = connections.map(Ok::<_, Infallible>);
             let stopped = stopped(stopping.subscribe());
             let serving = tonic::transport::Server::builder()
@@ -134,10 +121,8 @@ impl Ports {
                 .serve_with_incoming_shutdown(probes, connections, stopped);
             tokio::spawn(serving);
         }
-        let secure = self.clients.into_iter().map(|port| (port, gate.clone()));
-        let ports = secure.chain(self.plain.into_iter().map(|port| (port, None)));
-        let clients = ports.map(|(port, gate)| listener::clients(port, gate, &permits).boxed());
-        let clients = stream::select_all(clients);
+        let accept = |(port, mode)| listener::clients(port, mode, gate.clone(), &permits).boxed();
+        let clients = stream::select_all(self.clients.into_iter().map(accept));
         tokio::spawn(connections::serve(clients, front, stopping.subscribe()))
     }
 }

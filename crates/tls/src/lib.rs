@@ -29,7 +29,10 @@ use std::{
     time::Duration,
 };
 
-use tokio::{net::TcpStream, time::timeout};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    time::timeout,
+};
 use tokio_rustls::{
     TlsAcceptor, TlsConnector,
     rustls::{
@@ -74,7 +77,10 @@ impl Acceptor {
     /// # Errors
     /// [`ErrorKind::UnexpectedEof`] when the other side has left without a word, as a probe of the
     /// port does. Otherwise what is wrong with it, in words.
-    pub async fn accept(&self, stream: TcpStream) -> io::Result<Stream> {
+    pub async fn accept(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    ) -> io::Result<Stream> {
         Ok(self.accept_named(stream).await?.0)
     }
 
@@ -83,7 +89,10 @@ impl Acceptor {
     ///
     /// # Errors
     /// As [`Acceptor::accept`].
-    pub async fn accept_named(&self, stream: TcpStream) -> io::Result<(Stream, Option<String>)> {
+    pub async fn accept_named(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    ) -> io::Result<(Stream, Option<String>)> {
         let accepting = TlsAcceptor::from(self.config.get()).accept(stream);
         let stream = in_time(accepting).await?;
         let connection = stream.get_ref().1;
@@ -117,7 +126,11 @@ impl Connector {
     ///
     /// # Errors
     /// What is wrong with the server, in words.
-    pub async fn connect(&self, address: &str, stream: TcpStream) -> io::Result<Stream> {
+    pub async fn connect(
+        &self,
+        address: &str,
+        stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    ) -> io::Result<Stream> {
         let connecting = TlsConnector::from(self.config.get()).connect(host(address)?, stream);
         let stream = in_time(connecting).await?;
         check_name(stream.get_ref().1, &self.allowed_cn)?;

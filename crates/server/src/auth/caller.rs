@@ -5,9 +5,11 @@
 //! Invariant: work of which nobody says for whom it is done is done for nobody.
 
 use std::{
-    net::SocketAddr,
     pin::Pin,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use bytes::Bytes;
@@ -44,15 +46,19 @@ pub(crate) enum Caller {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClientName {
     address: Arc<str>,
-    /// Whether it is over TLS.
-    is_secure: bool,
+    /// Set when the TLS handshake has succeeded.
+    is_secure: Arc<AtomicBool>,
     /// The common name in the certificate, once the handshake is done.
     certificate: Arc<OnceLock<Arc<str>>>,
 }
 
 impl ClientName {
-    pub(crate) fn at(address: SocketAddr, is_secure: bool) -> Self {
-        Self { address: address.to_string().into(), is_secure, certificate: Arc::default() }
+    pub(crate) fn at(address: impl std::fmt::Display) -> Self {
+        Self { address: address.to_string().into(), ..Self::default() }
+    }
+
+    pub(crate) fn set_secure(&self) {
+        self.is_secure.store(true, Ordering::Relaxed);
     }
 
     /// The same connection, whose certificate logs nobody in.
@@ -61,7 +67,7 @@ impl ClientName {
     }
 
     pub(crate) fn is_secure(&self) -> bool {
-        self.is_secure
+        self.is_secure.load(Ordering::Relaxed)
     }
 
     pub(crate) fn address(&self) -> &Arc<str> {

@@ -9,7 +9,10 @@ use kvraft_trace::{
 use tempfile::TempDir;
 use tokio::{
     io::AsyncWriteExt as _,
-    net::tcp::{OwnedReadHalf, OwnedWriteHalf},
+    net::{
+        TcpStream,
+        tcp::{OwnedReadHalf, OwnedWriteHalf},
+    },
 };
 
 use super::*;

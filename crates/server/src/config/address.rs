@@ -3,7 +3,9 @@
 
 use std::net::{SocketAddr, ToSocketAddrs as _};
 
-use serde::{Deserialize as _, Deserializer, de::Error as _};
+use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
+
+use super::{LISTEN_OFF, UnixUrl};
 
 /// A text that says nowhere to listen.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -13,17 +15,25 @@ pub struct AddressError {
     why: String,
 }
 
+impl AddressError {
+    pub(super) fn new(text: &str, why: String) -> Self {
+        Self { text: text.to_owned(), why }
+    }
+}
+
 /// Reads `127.0.0.1:2379`, `[::1]:2379` or `localhost:2379`. A name is looked up now; of several
 /// addresses the first of IPv4 is taken, as etcd does.
 ///
 /// # Errors
 /// [`AddressError`], which says what could be written.
 pub fn parse_listen_address(text: &str) -> Result<SocketAddr, AddressError> {
-    let failed = |why: String| AddressError { text: text.to_owned(), why };
-    let address = text.trim();
-    // Whether it is served over TLS, the certificates say.
-    let schemeless = ["http://", "https://"].iter().find_map(|scheme| address.strip_prefix(scheme));
-    let address = schemeless.unwrap_or(address).trim_end_matches('/');
+    let failed = |why: String| AddressError::new(text, why);
+    if text.parse::<UnixUrl>().is_ok() {
+        let keys = "listen-client-unix, listen-peer-unix or listen-metrics-unix";
+        return Err(failed(format!("list a Unix socket in the setting {keys}")));
+    }
+    // The certificates decide whether TLS is used.
+    let address = strip_http_scheme(text.trim()).trim_end_matches('/');
     if let Ok(address) = address.parse() {
         return Ok(address);
     }
@@ -60,10 +70,31 @@ pub(crate) fn listen_addresses<'de, D: Deserializer<'de>>(
     texts.iter().map(|text| parse_listen_address(text).map_err(D::Error::custom)).collect()
 }
 
-/// Loopback, or the address that means all of a machine's.
+/// For `#[serde(with)]`: an address, or `off` for [`LISTEN_OFF`].
+pub(super) mod address_or_off {
+    use super::*;
+
+    pub(crate) fn serialize<S: Serializer>(it: &SocketAddr, out: S) -> Result<S::Ok, S::Error> {
+        if *it == LISTEN_OFF { out.serialize_str("off") } else { out.collect_str(it) }
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<SocketAddr, D::Error> {
+        match String::deserialize(from)?.as_str() {
+            "off" => Ok(LISTEN_OFF),
+            text => parse_listen_address(text).map_err(D::Error::custom),
+        }
+    }
+}
+
+/// Removes `http://` or `https://`. The URL of a Unix socket keeps its scheme.
+pub(crate) fn strip_http_scheme(url: &str) -> &str {
+    url.strip_prefix("http://").or_else(|| url.strip_prefix("https://")).unwrap_or(url)
+}
+
+/// Whether this is a loopback address, a wildcard or a Unix socket.
 pub(crate) fn is_of_this_machine(address: &str) -> bool {
-    let address = address.parse::<SocketAddr>().map(|address| address.ip());
-    address.is_ok_and(|address| address.is_loopback() || address.is_unspecified())
+    let ip = address.parse::<SocketAddr>().map(|address| address.ip());
+    ip.is_ok_and(|ip| ip.is_loopback() || ip.is_unspecified()) || address.parse::<UnixUrl>().is_ok()
 }
 
 #[cfg(test)]

@@ -17,9 +17,10 @@ use strsim::levenshtein;
 
 use super::{
     AuthToken, ConfigError, Limits, LogFormat, MemberConfig, MetricsDetail, Retention,
-    ServerConfig,
-    address::{listen_address, listen_address_option, listen_addresses},
+    ServerConfig, UnixUrl,
+    address::{address_or_off, listen_address_option, listen_addresses},
     composed::composed,
+    problems,
     text::read_settings,
     tls, units,
 };
@@ -43,7 +44,7 @@ pub struct ConfigFile {
     /// Where everything is kept. Relative to the file that names it.
     pub data_dir: PathBuf,
     /// Where clients are served.
-    #[serde(deserialize_with = "listen_address")]
+    #[serde(with = "address_or_off")]
     pub listen_client: SocketAddr,
     /// Further addresses where clients are served just the same.
     #[serde(default, skip_serializing_if = "Vec::is_empty", deserialize_with = "listen_addresses")]
@@ -51,6 +52,9 @@ pub struct ConfigFile {
     /// Further addresses where clients are served without TLS, whatever the others have.
     #[serde(default, skip_serializing_if = "Vec::is_empty", deserialize_with = "listen_addresses")]
     pub listen_client_plain: Vec<SocketAddr>,
+    /// Unix sockets for clients.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub listen_client_unix: Vec<UnixUrl>,
     /// Where metrics and health checks are served besides the clients' addresses.
     #[serde(
         default,
@@ -67,6 +71,9 @@ pub struct ConfigFile {
     /// Further addresses where they are served without TLS.
     #[serde(default, skip_serializing_if = "Vec::is_empty", deserialize_with = "listen_addresses")]
     pub listen_metrics_plain: Vec<SocketAddr>,
+    /// Unix sockets for metrics and health checks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub listen_metrics_unix: Vec<UnixUrl>,
     /// How much is measured for whoever reads the metrics.
     #[serde(default)]
     pub metrics: MetricsDetail,
@@ -77,8 +84,14 @@ pub struct ConfigFile {
     #[serde(default)]
     pub host_whitelist: Vec<String>,
     /// Where peers are listened for.
-    #[serde(deserialize_with = "listen_address")]
+    #[serde(with = "address_or_off")]
     pub listen_peer: SocketAddr,
+    /// Further addresses for peers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty", deserialize_with = "listen_addresses")]
+    pub listen_peer_also: Vec<SocketAddr>,
+    /// Unix sockets for peers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub listen_peer_unix: Vec<UnixUrl>,
     /// How often a leader is heard from.
     #[serde(default = "default_heartbeat", with = "units::time")]
     pub heartbeat_interval: Duration,
@@ -208,9 +221,9 @@ pub struct MemberEntry {
     /// Its name.
     #[serde(default)]
     pub name: String,
-    /// `host:port` where it listens for peers.
+    /// Its peer addresses, separated by commas.
     pub peer: String,
-    /// `host:port` where it serves clients.
+    /// Its client addresses, separated by commas.
     #[serde(default)]
     pub client: String,
 }
@@ -225,13 +238,18 @@ impl ConfigFile {
             .map_err(|error| ConfigError::Read { path: path.to_path_buf(), error })?;
         let mut file = Self::parse(&text).map_err(|error| ConfigError::Parse {
             path: path.to_path_buf(),
-            hint: lookalike(&text, &error).unwrap_or_else(|| hint(error.message())),
+            hint: lookalike(&text, &error).unwrap_or_else(|| hint(error.message()))
+                + &problems::summary(&text),
             error: Box::new(error),
         })?;
         if let Some(parent) = path.parent() {
             file.data_dir = parent.join(&file.data_dir);
             file.tls_files().for_each(|path| *path = parent.join(&path));
             file.auth_token.files().for_each(|path| *path = parent.join(&path));
+            let sockets = file.listen_client_unix.iter_mut().chain(&mut file.listen_peer_unix);
+            for url in sockets.chain(&mut file.listen_metrics_unix) {
+                url.path = parent.join(&url.path);
+            }
         }
         Ok(file)
     }
@@ -321,6 +339,10 @@ impl ConfigFile {
             enable_grpc_gateway: self.enable_grpc_gateway,
             host_whitelist: self.host_whitelist,
             listen_peer: self.listen_peer,
+            listen_peer_also: self.listen_peer_also,
+            listen_peer_unix: self.listen_peer_unix,
+            listen_client_unix: self.listen_client_unix,
+            listen_metrics_unix: self.listen_metrics_unix,
             heartbeat_interval: self.heartbeat_interval,
             election_timeout: self.election_timeout,
             fail_over_jitter: self
@@ -377,6 +399,10 @@ impl From<&ServerConfig> for ConfigFile {
             enable_grpc_gateway: config.enable_grpc_gateway,
             host_whitelist: config.host_whitelist.clone(),
             listen_peer: config.listen_peer,
+            listen_peer_also: config.listen_peer_also.clone(),
+            listen_peer_unix: config.listen_peer_unix.clone(),
+            listen_client_unix: config.listen_client_unix.clone(),
+            listen_metrics_unix: config.listen_metrics_unix.clone(),
             heartbeat_interval: config.heartbeat_interval,
             election_timeout: config.election_timeout,
             fail_over_jitter: Some(config.fail_over_jitter),
@@ -485,7 +511,7 @@ fn lookalike(text: &str, error: &toml::de::Error) -> Option<String> {
 }
 
 /// "did you mean", when the parser met a key that does not exist and one is near.
-fn hint(message: &str) -> String {
+pub(super) fn hint(message: &str) -> String {
     let quoted: Vec<&str> = message.split('`').skip(1).step_by(2).collect();
     let Some((unknown, known)) = quoted.split_first().filter(|_| message.contains("unknown field"))
     else {

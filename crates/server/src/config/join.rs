@@ -11,7 +11,7 @@
 use kvraft_base::{MemberId, MemberInfo, Members, MembersDraft, MembersError, limits};
 use kvraft_proto::etcdserverpb as pb;
 
-use super::ConfigError;
+use super::{ConfigError, strip_http_scheme};
 
 /// The cluster that a new server joins, as one of the cluster's members has listed it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,6 +76,5 @@ impl JoinInfo {
 }
 
 fn without_scheme(urls: &[String]) -> Vec<String> {
-    let strip = |url: &String| url.split_once("://").map_or(&**url, |(_, rest)| rest).to_owned();
-    urls.iter().map(strip).collect()
+    urls.iter().map(|url| strip_http_scheme(url).to_owned()).collect()
 }

@@ -6,7 +6,10 @@ use kvraft_client::LeaderWatch;
 use kvraft_coord::{Hello, LogEnd, Report, ToServer};
 use kvraft_tls::Stream;
 use kvraft_trace::{record::Log, verify::verify};
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, WriteHalf};
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, WriteHalf},
+    net::TcpStream,
+};
 
 use super::*;
 

@@ -157,7 +157,8 @@ impl View<'_> {
     }
 }
 
-/// Addresses as `host:port` from what clients send, in order: `http` or `https`, no path.
+/// Addresses as `host:port` from what clients send, in order: `http` or `https`, no path. The URL
+/// of a Unix socket is kept whole.
 pub(super) fn peer_addresses(urls: &[String]) -> Result<Vec<String>, Status> {
     let bad = || Status::invalid_argument("etcdserver: given member URLs are invalid");
     let mut addresses: Vec<String> =
@@ -169,6 +170,9 @@ pub(super) fn peer_addresses(urls: &[String]) -> Result<Vec<String>, Status> {
 }
 
 fn peer_address(url: &str) -> Option<String> {
+    if let Ok(url) = url.parse::<crate::UnixUrl>() {
+        return Some(url.to_string()).filter(|url| url.len() <= limits::MEMBER_TEXT_SIZE_BYTES_MAX);
+    }
     let (scheme, address) = url.trim().split_once("://")?;
     let (host, port) = address.rsplit_once(':')?;
     let has_host = !host.is_empty() && !host.contains(['/', '?', '#', '@', ' ']);

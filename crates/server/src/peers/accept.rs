@@ -10,12 +10,7 @@ use bytes::Bytes;
 use futures::{FutureExt, SinkExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use kvraft_base::{DecodeError, Index, MemberId};
 use kvraft_tls::Stream;
-use tokio::{
-    net::{TcpListener, TcpStream},
-    sync::Semaphore,
-    task::JoinSet,
-    time,
-};
+use tokio::{sync::Semaphore, task::JoinSet, time};
 use tokio_tungstenite::{
     WebSocketStream,
     tungstenite::{
@@ -36,7 +31,7 @@ use super::{
     web_socket_config, while_moving,
 };
 use crate::{
-    listener::{Listener, Refusals},
+    listener::{self, Listener, Port, Refusals},
     logs::hex,
     open_files::{open_files_max, strangers_max},
 };
@@ -84,8 +79,8 @@ enum AcceptError {
 }
 
 /// Takes connections until the server stops.
-pub(super) async fn accept(net: Arc<Net>, listener: TcpListener) {
-    let mut listener = Listener::new(listener, "peers");
+pub(super) async fn accept(net: Arc<Net>, ports: Vec<Port>) {
+    let mut listener = Listener::new(ports, "peers");
     let strangers = Arc::new(Semaphore::new(strangers_max(open_files_max())));
     let refusals = Arc::new(Refusals::new("peer"));
     let mut connections = JoinSet::new();
@@ -138,8 +133,7 @@ struct Greeted {
 }
 
 /// Performs the handshake and answers the greeting.
-async fn greet(net: &Arc<Net>, stream: TcpStream) -> Result<Greeted, AcceptError> {
-    stream.set_nodelay(true).map_err(|error| AcceptError::Socket(error.into()))?;
+async fn greet(net: &Arc<Net>, stream: listener::Socket) -> Result<Greeted, AcceptError> {
     let stream = match &net.config.tls {
         Some(tls) => tls.acceptor.accept(stream).await.map_err(AcceptError::Tls)?,
         None => Stream::open(stream),

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use futures::{FutureExt, SinkExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use kvraft_base::{DecodeError, Index, Prng, limits::MEMBER_ADDRESSES_MAX};
 use kvraft_tls::Stream;
-use tokio::{net::TcpStream, time};
+use tokio::time;
 use tokio_tungstenite::{
     WebSocketStream,
     tungstenite::{self, Message},
@@ -33,7 +33,7 @@ use super::{
     link::Peer,
     web_socket_config, while_moving,
 };
-use crate::logs::hex;
+use crate::{listener::connect, logs::hex};
 
 pub(super) type Socket = WebSocketStream<Stream>;
 
@@ -271,13 +271,15 @@ pub(super) async fn exchange_hello(
     tls: Option<&PeerTls>,
     hello: &Hello,
 ) -> Result<(Socket, Answer), DialError> {
-    let stream = TcpStream::connect(address).await.map_err(DialError::Connect)?;
-    stream.set_nodelay(true).map_err(DialError::Connect)?;
+    let (stream, name) = connect(address).await.map_err(DialError::Connect)?;
+    // A path is not a valid host in a URL.
+    let host =
+        if matches!(stream, crate::listener::Socket::Left(_)) { address } else { "localhost" };
     let stream = match tls {
-        Some(tls) => tls.connector.connect(address, stream).await.map_err(DialError::Tls)?,
+        Some(tls) => tls.connector.connect(&name, stream).await.map_err(DialError::Tls)?,
         None => Stream::open(stream),
     };
-    let url = format!("ws://{address}/kvraft/peer");
+    let url = format!("ws://{host}/kvraft/peer");
     let config = Some(web_socket_config());
     let connected = tokio_tungstenite::client_async_with_config(url, stream, config).await;
     let (mut socket, _) = connected.map_err(|error| match tls {

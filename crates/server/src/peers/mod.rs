@@ -51,7 +51,11 @@ pub use probe::{ask_members, probe_peer};
 use roster::Roster;
 pub use roster::{Introduction, Peers};
 
-use crate::{logs::hex, metrics::Histogram};
+use crate::{
+    listener::{Port, tcp},
+    logs::hex,
+    metrics::Histogram,
+};
 
 /// Who is where, and how patient to be.
 #[derive(Clone, Debug)]
@@ -357,9 +361,10 @@ impl PeerNet {
         events: impl Fn(PeerEvent) -> bool + Send + Sync + 'static,
     ) -> Result<Self, PeerError> {
         let address = config.listen;
-        let listener =
-            TcpListener::bind(address).map_err(|source| PeerError::Listen { address, source })?;
-        Self::start_on(listener, config, events)
+        Handle::try_current().map_err(|_| PeerError::NoRuntime)?;
+        let (listener, _) =
+            tcp::bind(address).map_err(|source| PeerError::Listen { address, source })?;
+        Self::start_with_ports(vec![Port::Tcp(listener)], config, events)
     }
 
     /// As [`PeerNet::start`], on a socket that listens already.
@@ -379,13 +384,28 @@ impl PeerNet {
         config: PeerConfig,
         events: impl PeerListener,
     ) -> Result<Self, PeerError> {
-        let runtime = Handle::try_current().map_err(|_| PeerError::NoRuntime)?;
+        Handle::try_current().map_err(|_| PeerError::NoRuntime)?;
         let address = config.listen;
         let refused = |source| PeerError::Listen { address, source };
         listener.set_nonblocking(true).map_err(refused)?;
         let local_address = listener.local_addr().map_err(refused)?;
         let listener = tokio::net::TcpListener::from_std(listener).map_err(refused)?;
+        let mut net = Self::start_with_ports(vec![Port::Tcp(listener)], config, events)?;
+        net.local_address = local_address;
+        Ok(net)
+    }
 
+    /// Accepts peers on all of `ports`.
+    pub(crate) fn start_with_ports(
+        ports: Vec<Port>,
+        config: PeerConfig,
+        events: impl PeerListener,
+    ) -> Result<Self, PeerError> {
+        let runtime = Handle::try_current().map_err(|_| PeerError::NoRuntime)?;
+        let mut local_address = config.listen;
+        if local_address.port() == 0 {
+            local_address.set_port(ports.first().and_then(Port::number).unwrap_or_default());
+        }
         let peers = config.peers.clone();
         let net = Arc::new(Net {
             config,
@@ -396,7 +416,7 @@ impl PeerNet {
             tasks: Mutex::new(Some(JoinSet::new())),
         });
         net.set_peers(peers);
-        net.spawn(accept::accept(Arc::clone(&net), listener));
+        net.spawn(accept::accept(Arc::clone(&net), ports));
         Ok(Self { net, local_address })
     }
 

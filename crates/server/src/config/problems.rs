@@ -1,0 +1,63 @@
+//! Lists every invalid key of a TOML file, because the parser stops at the first one.
+
+use toml::{Table, Value};
+
+use super::{ConfigFile, file::hint};
+
+/// The required keys, with valid values.
+const REQUIRED: [(&str, &str); 3] =
+    [("data-dir", "."), ("listen-client", "off"), ("listen-peer", "off")];
+
+/// Text to append to the parser's error. Empty unless the file has several problems.
+pub(super) fn summary(text: &str) -> String {
+    let Ok(file) = text.parse::<Table>() else { return String::new() };
+    let missing = REQUIRED.iter().filter(|(key, _)| !file.contains_key(*key));
+    let mut problems: Vec<_> = missing.map(|(key, _)| format!("{key}: it is required")).collect();
+    for (key, value) in file {
+        match value {
+            Value::Table(limits) if key == "limits" => {
+                problems.extend(limits.into_iter().filter_map(|(name, value)| {
+                    let label = format!("limits.{name}");
+                    check(&label, &key, Table::from_iter([(name, value)]).into())
+                }));
+            }
+            value => problems.extend(check(&key, &key, value)),
+        }
+    }
+    match problems.len() {
+        0 | 1 => String::new(),
+        count => format!("\nthe file has {count} problems:\n- {}", problems.join("\n- ")),
+    }
+}
+
+/// Parses a file that has only this key and the required ones.
+fn check(label: &str, key: &str, value: Value) -> Option<String> {
+    let mut file = Table::from_iter(REQUIRED.map(|(key, value)| (key.to_owned(), value.into())));
+    file.insert(key.to_owned(), value);
+    let error = file.try_into::<ConfigFile>().err()?;
+    let message = error.message().trim_end();
+    let cause = message.split(", expected one of").next().unwrap_or(message);
+    Some(format!("{label}: {cause}{}", hint(message).replace('\n', "; ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::summary;
+
+    #[test]
+    fn all_invalid_keys_are_listed() {
+        let text = "datadir = 'd'\nlisten-client = '127.0.0.1:1'\nlisten-peer = '127.0.0.1:2'\n\
+                    election-timeout = 'soon'\n[limits]\nquota = 'much'\nretained-entries = 5";
+        let found = summary(text);
+        for expected in [
+            "4 problems",
+            "- data-dir: it is required",
+            "- datadir: unknown field `datadir`; did you mean `data-dir`?",
+            "- election-timeout: ",
+            "- limits.quota: ",
+        ] {
+            assert!(found.contains(expected), "{expected}: {found}");
+        }
+        assert_eq!(summary("data-dir = 'd'\nlisten-client = '127.0.0.1:1'"), "");
+    }
+}
