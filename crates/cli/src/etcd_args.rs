@@ -6,6 +6,7 @@
 //! Invariant: nothing is ignored in silence. What would change nothing here is named once; what
 //! cannot be done is refused.
 
+mod addresses;
 mod file;
 mod flags;
 mod values;
@@ -13,14 +14,14 @@ mod values;
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use anyhow::{Result, bail};
+use kvraft_server::UnixUrl;
 use kvraft_store::Identity;
 use kvraft_tls::TlsSettings;
 
 use self::{
     flags::{Fate, SETTINGS, fate, is_known, is_switch, switch},
-    values::{Url, duration, list, urls},
+    values::{duration, list},
 };
-use crate::server_cmd::is_of_this_machine;
 
 /// Where etcd's clients find a server of which only the peer address is known.
 const CLIENT_PORT: u16 = 2379;
@@ -36,6 +37,8 @@ const OURS: [&str; 2] = ["check-config", "print-config"];
 pub(crate) struct Translated {
     pub(crate) flags: Vec<String>,
     pub(crate) notes: Vec<String>,
+    /// Settings that prevent a start. They are missing from `flags`.
+    pub(crate) problems: Vec<String>,
 }
 
 /// A value, and what to call its setting: a flag, a variable, or a key of the file.
@@ -52,14 +55,14 @@ type Settings = BTreeMap<String, Given>;
 /// configuration file alone, if one is named.
 ///
 /// # Errors
-/// Names the setting that cannot be followed.
+/// If the command line or the file cannot be parsed.
 pub(crate) fn translate(
     arguments: impl IntoIterator<Item = String>,
     environment: impl IntoIterator<Item = (String, String)>,
 ) -> Result<Translated> {
     let mut out = Translated::default();
     let mut given = variables(environment, &mut out.notes);
-    given.extend(read_flags(arguments)?);
+    given.extend(read_flags(arguments, &mut out.problems)?);
     for ours in OURS {
         if given.remove(ours).is_some_and(|given| switch(&given.value) == "true") {
             out.flags.push(format!("--{ours}"));
@@ -71,19 +74,19 @@ pub(crate) fn translate(
             let (file, ignored) = (path.value.as_str(), ignored.join(", "));
             out.notes.push(format!("{file} alone counts, so these are ignored: {ignored}"));
         }
-        given = file::read(Path::new(&path.value))?;
+        given = file::read(Path::new(&path.value), &mut out)?;
     }
     for (_, given) in given.iter_mut().filter(|(name, _)| is_switch(name)) {
         given.value = switch(&given.value).to_owned();
     }
     let mut translation = Translation { name: String::new(), identity: None, given, out };
-    translation.schemes()?;
-    translation.place()?;
-    translation.cluster()?;
-    translation.timing()?;
+    translation.attempt(Translation::place);
+    translation.addresses();
+    translation.attempt(Translation::cluster);
+    translation.timing();
     translation.logging();
-    translation.compaction()?;
-    translation.rest()?;
+    translation.attempt(Translation::compaction);
+    translation.rest();
     Ok(translation.out)
 }
 
@@ -110,12 +113,18 @@ fn variables(
     given
 }
 
-fn read_flags(arguments: impl IntoIterator<Item = String>) -> Result<Settings> {
+fn read_flags(
+    arguments: impl IntoIterator<Item = String>,
+    problems: &mut Vec<String>,
+) -> Result<Settings> {
     let mut given = Settings::new();
     let mut arguments = arguments.into_iter().peekable();
     while let Some(argument) = arguments.next() {
         if ["gateway", "grpc-proxy"].contains(&argument.as_str()) {
             bail!("kvraft has no {argument}: use etcd's, which also works in front of kvraft");
+        }
+        if argument == "--" && arguments.peek().is_none() {
+            break;
         }
         let Some(flag) = argument.strip_prefix("--").or_else(|| argument.strip_prefix('-')) else {
             bail!("etcd takes flags only: '{argument}' is not a flag");
@@ -129,7 +138,8 @@ fn read_flags(arguments: impl IntoIterator<Item = String>) -> Result<Settings> {
             },
         };
         if !is_known(name) && !OURS.contains(&name) {
-            bail!("etcd has no flag --{name}");
+            problems.push(format!("etcd has no flag --{name}"));
+            continue;
         }
         given.insert(name.to_owned(), Given { value, said: format!("--{name}") });
     }
@@ -159,80 +169,54 @@ impl Translation {
         self.given.get(name).is_some_and(|given| !matches!(given.value.as_str(), "" | "false"))
     }
 
-    /// Compares the schemes of URLs with whether there is TLS.
-    fn schemes(&mut self) -> Result<()> {
-        let (clients, peers) = (["cert-file", "auto-tls"], ["peer-cert-file", "peer-auto-tls"]);
-        for (name, [cert, auto]) in [
-            ("listen-client-urls", clients),
-            ("listen-client-http-urls", clients),
-            ("listen-metrics-urls", clients),
-            ("listen-peer-urls", peers),
-        ] {
-            let Some(Given { value, said }) = self.given.get(name) else { continue };
-            let has_tls = self.has(cert) || self.has(auto);
-            if !has_tls && value.contains("https://") {
-                bail!("{said} has https:// and there is no certificate: give '{cert}' or '{auto}'");
-            }
-            // Servers speak to each other over TLS, or all of them without.
-            if has_tls && name == "listen-peer-urls" && value.contains("http://") {
-                let note = format!("{said}: TLS is spoken at addresses with http://, too");
-                self.out.notes.push(note);
-            }
-        }
-        Ok(())
+    /// Records an error instead of returning it, so that all problems are reported together.
+    fn record<T>(&mut self, result: Result<T>) -> Option<T> {
+        result.map_err(|error| self.out.problems.push(format!("{error:#}"))).ok()
     }
 
-    /// Who this server is, and where.
+    fn attempt(&mut self, step: fn(&mut Self) -> Result<()>) {
+        let result = step(self);
+        self.record(result);
+    }
+
+    /// Reports a setting with which etcd 3.7 and kvraft both start, but which would break existing
+    /// clients. It fails `--check-config` before the switch, and is a warning otherwise.
+    fn fail_check(&mut self, text: String) {
+        if self.identity.is_none() && self.out.flags.iter().any(|flag| flag == "--check-config") {
+            self.out.problems.push(text);
+        } else {
+            self.out.notes.push(text);
+        }
+    }
+
+    /// The name and the data directory.
     fn place(&mut self) -> Result<()> {
         let name = self.take("name").map_or_else(|| "default".to_owned(), |name| name.value);
         let data_dir = self.take("data-dir");
         let data_dir = data_dir.map_or_else(|| format!("{name}.etcd"), |data_dir| data_dir.value);
         self.name.clone_from(&name);
         let identity = kvraft_server::read_identity(Path::new(&data_dir));
+        self.identity = identity.as_ref().ok().cloned().flatten();
+        self.add("name", name);
+        self.add("data-dir", &data_dir);
         match (Path::new(&data_dir).join("member/snap").exists(), &identity) {
-            (false, _) => {}
-            (true, Ok(None)) => self.refuse_data_of_etcd(&data_dir)?,
+            (false, _) => Ok(()),
+            (true, Ok(None)) => self.refuse_data_of_etcd(&data_dir),
             (true, _) => bail!(
                 "an etcd was started on {data_dir}, which is kvraft's. The data of kvraft is still \
                  there: look whether clients have written to that etcd, move {data_dir}/member away, \
                  and start again"
             ),
         }
-        self.identity = identity.ok().flatten();
-        self.add("name", name);
-        self.add("data-dir", data_dir);
-        let lacks_scheme = self.client_addresses()?;
-        self.metrics_addresses()?;
-        for (name, flag) in [
-            ("listen-peer-urls", "listen-peer"),
-            ("advertise-client-urls", "advertise-client"),
-            ("initial-advertise-peer-urls", "advertise-peer"),
-        ] {
-            if let Some(given) = self.take(name) {
-                let Url { address, is_https } = self.only(&given)?;
-                // Port 0 is any free one: others are told which it has become.
-                if !flag.starts_with("advertise") {
-                    self.add(flag, address);
-                } else if !address.ends_with(":0") {
-                    let scheme = match (flag, is_https) {
-                        ("advertise-client", _) if lacks_scheme => "",
-                        (_, true) => "https://",
-                        (_, false) => "http://",
-                    };
-                    self.add(flag, format!("{scheme}{address}"));
-                }
-            }
-        }
-        Ok(())
     }
 
     /// Says how to take it over. Servers that did so one by one would each be alone afterwards.
     fn refuse_data_of_etcd(&mut self, data_dir: &str) -> Result<()> {
-        let members = match self.take("initial-cluster") {
-            Some(members) => self.members(&members)?,
+        let members = match self.given.get("initial-cluster") {
+            Some(members) => values::members(members)?,
             None => Vec::new(),
         };
-        if members.len() < 2 {
+        if members.iter().all(|(name, _)| *name == members[0].0) {
             bail!(
                 "{data_dir} holds the data of an etcd. If that was alone, take it over with \
                  'kvraft import {data_dir} --data-dir NEW', and start with --data-dir NEW. If it \
@@ -251,66 +235,6 @@ impl Translation {
         )
     }
 
-    fn metrics_addresses(&mut self) -> Result<()> {
-        let Some(given) = self.take("listen-metrics-urls") else { return Ok(()) };
-        let all = urls(&given)?;
-        let has_https = all.iter().any(|url| url.is_https);
-        let (mut also, plain) = by_scheme(&all, has_https)?;
-        self.add("set", format!("listen-metrics={}", also.remove(0)));
-        if has_https {
-            self.add("set", "listen-metrics-tls=true");
-        }
-        self.add_addresses("listen-metrics-also", &also);
-        self.add_addresses("listen-metrics-plain", &plain);
-        Ok(())
-    }
-
-    fn add_addresses(&mut self, key: &str, addresses: &[String]) {
-        if !addresses.is_empty() {
-            self.add("set", format!("{key}={addresses:?}"));
-        }
-    }
-
-    /// Every address serves gRPC and HTTP, also where etcd would separate them. As there, the scheme
-    /// says whether there is TLS. A certificate without any https:// is taken for a forgotten
-    /// scheme, since nobody should be served in plain text by accident; returns whether that is so.
-    fn client_addresses(&mut self) -> Result<bool> {
-        let has_certificate = self.has("cert-file") || self.has("auto-tls");
-        let main = self.take("listen-client-urls");
-        let of_http = self.take("listen-client-http-urls");
-        let mut all = Vec::new();
-        for given in [&main, &of_http].into_iter().flatten() {
-            all.extend(urls(given)?);
-        }
-        let has_https = all.iter().any(|url| url.is_https);
-        let lacks_scheme = has_certificate && !has_https;
-        if let Some(Given { said, .. }) = main.as_ref().or(of_http.as_ref())
-            && lacks_scheme
-        {
-            self.out.notes.push(format!(
-                "{said} has no https://, and there is a certificate: TLS is spoken at all addresses"
-            ));
-        }
-        let (mut also, plain) = by_scheme(&all, has_https)?;
-        if main.is_some() {
-            self.add("listen-client", also.remove(0));
-        }
-        self.add_addresses("listen-client-also", &also);
-        self.add_addresses("listen-client-plain", &plain);
-        Ok(lacks_scheme)
-    }
-
-    /// One address of a list, with TLS and for other machines if there is one; others are given up.
-    fn only(&mut self, given: &Given) -> Result<Url> {
-        let mut all = urls(given)?;
-        all.sort_by_key(|url| (!url.is_https, is_of_this_machine(&url.address)));
-        let (count, url) = (all.len(), all.swap_remove(0));
-        if 1 < count {
-            self.out.notes.push(format!("{}: only {} is used", given.said, url.address));
-        }
-        Ok(url)
-    }
-
     fn cluster(&mut self) -> Result<()> {
         let token = self.take("initial-cluster-token").map(|token| token.value);
         let token = token.unwrap_or_else(|| "etcd-cluster".to_owned());
@@ -323,7 +247,7 @@ impl Translation {
             ("new", members) => {
                 self.add("initial-cluster-token", token);
                 if let Some(members) = members {
-                    let members = self.members(&members)?;
+                    let members = grouped_members(&members)?;
                     self.add("set", setting(&members));
                 }
             }
@@ -335,8 +259,11 @@ impl Translation {
                         members.said
                     );
                 }
-                let peers: Vec<_> = others.into_iter().map(|(_, address)| address).collect();
-                let hosts = peers.iter().filter_map(|address| Some(address.rsplit_once(':')?.0));
+                let peers: Vec<_> = others.iter().flat_map(|(_, peers)| list(peers)).collect();
+                let hosts = peers.iter().filter_map(|address| match address.parse::<UnixUrl>() {
+                    Ok(_) => Some("localhost"),
+                    Err(_) => Some(address.rsplit_once(':')?.0),
+                });
                 let clients: Vec<_> = hosts.map(|host| format!("{host}:{CLIENT_PORT}")).collect();
                 self.add("join", clients.join(","));
                 self.add("join-peers", peers.join(","));
@@ -347,24 +274,9 @@ impl Translation {
         Ok(())
     }
 
-    /// Names and addresses. etcd takes several addresses of a member; the first is used.
-    fn members(&mut self, given: &Given) -> Result<Vec<(String, String)>> {
-        let mut members: Vec<(String, String)> = Vec::new();
-        for (name, address) in values::members(given)? {
-            if members.iter().any(|(known, _)| *known == name) {
-                let note =
-                    format!("{}: {address} is not used, but the first of {name}", given.said);
-                self.out.notes.push(note);
-            } else {
-                members.push((name, address));
-            }
-        }
-        Ok(members)
-    }
-
     /// All but this server, which may also have had another name.
-    fn others(&mut self, given: &Given, earlier: &str) -> Result<Vec<(String, String)>> {
-        let mut members = self.members(given)?;
+    fn others(&self, given: &Given, earlier: &str) -> Result<Vec<(String, String)>> {
+        let mut members = grouped_members(given)?;
         members.retain(|(name, _)| *name != self.name && name != earlier);
         Ok(members)
     }
@@ -383,21 +295,26 @@ impl Translation {
         Ok(())
     }
 
-    fn timing(&mut self) -> Result<()> {
+    fn timing(&mut self) {
         for name in ["heartbeat-interval", "election-timeout"] {
             if let Some(Given { value, said }) = self.take(name) {
                 if value.parse::<u64>().is_err() {
-                    bail!("{said} is a number of milliseconds, not '{value}'");
+                    let problem = format!("{said} is a number of milliseconds, not '{value}'");
+                    self.out.problems.push(problem);
+                } else {
+                    self.add(name, format!("{value}ms"));
                 }
-                self.add(name, format!("{value}ms"));
             }
         }
-        Ok(())
     }
 
     fn logging(&mut self) {
         if let Some(Given { value, .. }) = self.take("log-level") {
-            let level = if matches!(value.as_str(), "panic" | "fatal") { "error" } else { &value };
+            let level = if ["dpanic", "panic", "fatal"].contains(&value.to_lowercase().as_str()) {
+                "error"
+            } else {
+                &value
+            };
             self.add("log-level", level);
         }
         if let Some(Given { value, .. }) = self.take("log-format") {
@@ -408,7 +325,9 @@ impl Translation {
     fn compaction(&mut self) -> Result<()> {
         let mode = self.take("auto-compaction-mode");
         let kept = self.take("auto-compaction-retention");
-        let Some(kept) = kept.filter(|kept| kept.value != "0") else { return Ok(()) };
+        let Some(kept) = kept.filter(|kept| kept.value.parse::<u64>() != Ok(0)) else {
+            return Ok(());
+        };
         let Given { value, said } = &kept;
         let is_number = value.parse::<u64>().is_ok();
         let kept = match mode.as_ref().map_or("periodic", |mode| &mode.value) {
@@ -418,7 +337,17 @@ impl Translation {
                 time => format!("{time}ms"),
             },
             "revision" if is_number => format!("{value} revisions"),
-            "revision" => bail!("{said} is a number of revisions: not {value}"),
+            // etcd takes the time's nanoseconds as the number of revisions.
+            "revision" => match u64::try_from(duration(&kept)?.as_nanos()).unwrap_or(u64::MAX) {
+                0 => return Ok(()),
+                count => {
+                    self.out.notes.push(format!(
+                        "{said}: as in etcd, {value} means {count} revisions; to keep history for \
+                         that time, set 'auto-compaction-mode' to periodic"
+                    ));
+                    format!("{count} revisions")
+                }
+            },
             other => bail!("--auto-compaction-mode is periodic or revision, not '{other}'"),
         };
         self.add("set", format!("auto-compaction={kept}"));
@@ -444,7 +373,35 @@ impl Translation {
         all.into_iter().filter(|name| !weak.contains(name)).collect()
     }
 
-    fn rest(&mut self) -> Result<()> {
+    /// The value of kvraft's setting for one of [`SETTINGS`]; `None` for the default.
+    fn setting_value(&mut self, name: &str, given: Given) -> Result<Option<String>> {
+        let Given { value, said } = &given;
+        Ok(Some(match name {
+            "peer-cert-allowed-cn" | "host-whitelist" => {
+                format!("{:?}", list(value).collect::<Vec<_>>())
+            }
+            "cipher-suites" => format!("{:?}", self.cipher_suites(&given)),
+            "auth-token" => auth_token(&given, &mut self.out.notes)?,
+            "auth-token-ttl" if value == "0" => return Ok(None),
+            "auth-token-ttl" => format!("{value}s"),
+            "bcrypt-cost" if value.parse::<u64>().is_ok_and(|cost| !(4..=31).contains(&cost)) => {
+                self.out.notes.push(format!("{said} is not from 4 to 31: using the default"));
+                return Ok(None);
+            }
+            "metrics" if !["basic", "extensive"].contains(&value.as_str()) => {
+                self.out.notes.push(format!("{said} is not basic or extensive: using basic"));
+                return Ok(None);
+            }
+            "quota-backend-bytes" if value.starts_with('-') => "off".to_owned(),
+            _ if name.ends_with("interval") => match duration(&given)? {
+                Duration::ZERO => return Ok(None),
+                time => format!("{}ms", time.max(PROGRESS_INTERVAL_MIN).as_millis()),
+            },
+            _ => given.value,
+        }))
+    }
+
+    fn rest(&mut self) {
         // kvraft shows other servers one certificate, whichever side connects. So etcd's separate files
         // for outgoing connections say nothing new if they are the same.
         for (both, client) in
@@ -457,23 +414,10 @@ impl Translation {
         }
         for (name, setting) in SETTINGS {
             let Some(given) = self.take(name) else { continue };
-            let value = match *name {
-                "peer-cert-allowed-cn" | "host-whitelist" => {
-                    format!("{:?}", list(&given.value).collect::<Vec<_>>())
-                }
-                "cipher-suites" => format!("{:?}", self.cipher_suites(&given)),
-                "auth-token" => auth_token(&given)?,
-                // The default, as there.
-                "auth-token-ttl" if given.value == "0" => continue,
-                "auth-token-ttl" => format!("{}s", given.value),
-                "quota-backend-bytes" if given.value.starts_with('-') => "off".to_owned(),
-                _ if name.ends_with("interval") => match duration(&given)? {
-                    Duration::ZERO => continue,
-                    time => format!("{}ms", time.max(PROGRESS_INTERVAL_MIN).as_millis()),
-                },
-                _ => given.value,
-            };
-            self.add("set", format!("{setting}={value}"));
+            let value = self.setting_value(name, given);
+            if let Some(value) = self.record(value).flatten() {
+                self.add("set", format!("{setting}={value}"));
+            }
         }
         for (name, Given { value, said }) in std::mem::take(&mut self.given) {
             match fate(&name, &value) {
@@ -485,42 +429,50 @@ impl Translation {
                 Fate::RefusedWhenNew(why) if self.identity.is_some() => {
                     self.out.notes.push(format!("{said} changes nothing here: {why}"));
                 }
-                Fate::RefusedWhenNew(instead) | Fate::Refused(instead) => {
-                    bail!("{said} cannot be followed here: {instead}")
+                // etcd 3.7 rejects this flag, but ignores the variable and the key.
+                Fate::RefusedWhenNew(instead) if name.contains("v2") && !said.starts_with("--") => {
+                    self.fail_check(format!("{said} cannot be followed here: {instead}"));
                 }
-                Fate::Unknown => bail!("etcd has no setting '{said}'"),
+                Fate::RefusedWhenNew(instead) | Fate::Refused(instead) => {
+                    self.out.problems.push(format!("{said} cannot be followed here: {instead}"));
+                }
+                Fate::Unknown => self.out.problems.push(format!("etcd has no setting '{said}'")),
             }
         }
-        Ok(())
     }
 }
 
-/// Addresses with TLS, if there is any, and those without beside them.
-fn by_scheme(all: &[Url], has_https: bool) -> Result<(Vec<String>, Vec<String>)> {
-    let addresses = |is_plain: bool| {
-        let chosen = all.iter().filter(|url| (has_https && !url.is_https) == is_plain);
-        chosen.map(|url| url.address.clone()).collect::<Vec<_>>()
-    };
-    let (main, plain) = (addresses(false), addresses(true));
-    if let Some(both) = plain.iter().find(|address| main.contains(address)) {
-        bail!(
-            "{both} has http:// and https://, but an address can have only one of them here: use \
-             two ports"
-        );
-    }
-    Ok((main, plain))
-}
-
-/// The same kind of token, whose `ttl` is a time as Go writes it.
-fn auth_token(Given { value, said }: &Given) -> Result<String> {
-    let option = |option: &str| match option.strip_prefix("ttl=") {
-        Some(ttl) => {
-            let given = Given { value: ttl.to_owned(), said: format!("{said}: ttl") };
-            Ok(format!("ttl={}ms", duration(&given)?.as_millis()))
+/// Each member's name, and its peer addresses separated by commas.
+fn grouped_members(given: &Given) -> Result<Vec<(String, String)>> {
+    let mut members: Vec<(String, String)> = Vec::new();
+    for (name, address) in values::members(given)? {
+        match members.iter_mut().find(|(known, _)| *known == name) {
+            Some((_, addresses)) => *addresses = format!("{addresses},{address}"),
+            None => members.push((name, address)),
         }
-        None => Ok(option.to_owned()),
-    };
-    Ok(value.split(',').map(option).collect::<Result<Vec<_>>>()?.join(","))
+    }
+    Ok(members)
+}
+
+/// Converts `ttl` from Go's syntax, and drops the options that etcd ignores.
+fn auth_token(Given { value, said }: &Given, notes: &mut Vec<String>) -> Result<String> {
+    let mut options = value.split(',');
+    let kind = options.next().unwrap_or_default();
+    let mut kept = vec![kind.to_owned()];
+    for option in options {
+        match (kind, option.split_once('=')) {
+            ("jwt", Some(("ttl" | "pub-key" | "priv-key", ""))) => {}
+            ("jwt", Some(("ttl", ttl))) => {
+                let given = Given { value: ttl.to_owned(), said: format!("{said}: ttl") };
+                kept.push(format!("ttl={}ms", duration(&given)?.as_millis()));
+            }
+            ("jwt", Some(("sign-method" | "pub-key" | "priv-key", _))) | (_, None) => {
+                kept.push(option.to_owned());
+            }
+            (_, Some((key, _))) => notes.push(format!("{said}: '{key}' is ignored, as in etcd")),
+        }
+    }
+    Ok(kept.join(","))
 }
 
 /// As a setting of `kvraft server`, in which a name may be a number, too.

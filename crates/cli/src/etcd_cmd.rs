@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, bail};
 use clap::Parser as _;
 
 use crate::{Arguments, Command, etcd_args, output, server_cmd};
@@ -43,7 +43,18 @@ pub(crate) async fn run(args: EtcdArgs) -> Result<ExitCode> {
         let line = serde_json::json!({"level": "WARN", "message": note});
         kvraft_server::stderr().line(&if is_json { line.to_string() } else { note });
     }
-    let words = ["kvraft", "server"].map(str::to_owned).into_iter().chain(translated.flags);
+    let mut problems = translated.problems;
+    match parse(translated.flags) {
+        Ok(args) if problems.is_empty() => return server_cmd::run(args).await,
+        // The remaining settings may have problems of their own.
+        Ok(args) => problems.extend(server_cmd::check(args).err().map(|it| format!("{it:#}"))),
+        Err(error) => problems.push(error.to_string()),
+    }
+    bail!("{}", problems.join("\n"))
+}
+
+fn parse(flags: Vec<String>) -> Result<server_cmd::ServerArgs> {
+    let words = ["kvraft", "server"].map(str::to_owned).into_iter().chain(flags);
     let arguments = Arguments::try_parse_from(words).map_err(|error| {
         // The other lines show the usage of `kvraft server`, and the user has typed etcd's flags.
         let text = error.to_string();
@@ -51,7 +62,7 @@ pub(crate) async fn run(args: EtcdArgs) -> Result<ExitCode> {
         anyhow!("{}", reason.trim_start_matches("error: "))
     })?;
     match arguments.command {
-        Command::Server(args) => server_cmd::run(*args).await,
+        Command::Server(args) => Ok(*args),
         _ => unreachable!("the second word names the command"),
     }
 }

@@ -3,6 +3,7 @@
 //! Invariant: a data directory that has been formatted is what it is; who a server is comes from
 //! there unless it is told, and what it is told must then be the same.
 
+mod advertise;
 mod identity;
 mod join;
 
@@ -16,7 +17,7 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use kvraft_base::{MemberId, id_text};
 use kvraft_server::{
-    ConfigFile, LogFormat, MemberConfig, MemberEntry, Server, ServerConfig, StartError,
+    ConfigError, ConfigFile, LogFormat, MemberEntry, Server, ServerConfig, StartError, UnixUrl,
     join_coordinator_over, parse_listen_address, parse_size_or_off, parse_time, stderr,
 };
 use sd_notify::NotifyState;
@@ -24,7 +25,7 @@ use tokio::io::AsyncReadExt as _;
 
 pub(crate) use self::join::is_of_this_machine;
 use crate::{
-    connection::{parse_client_address, parse_member_address, parse_service},
+    connection::parse_service,
     data_dir::refuse_folder_above,
     output, panics,
     signals::Stop,
@@ -107,11 +108,11 @@ pub(crate) struct ServerArgs {
     #[arg(long, requires = "join")]
     learner: bool,
     /// Where other servers reach this one, when that is not where it listens
-    #[arg(long, value_name = "HOST:PORT", value_parser = parse_member_address)]
+    #[arg(long, value_name = "HOST:PORT,…", value_parser = advertise::parse_peers)]
     advertise_peer: Option<String>,
     /// Where clients reach this one, when that is not where it listens; with https:// or http://, when
     /// they need another than this server speaks
-    #[arg(long, value_name = "HOST:PORT", value_parser = parse_client_address)]
+    #[arg(long, value_name = "HOST:PORT,…", value_parser = advertise::parse_clients)]
     advertise_client: Option<String>,
     /// How often a leader reports: 100ms, 3s, or a number of milliseconds [default: 100ms]
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
@@ -179,6 +180,7 @@ pub(crate) async fn run(mut args: ServerArgs) -> Result<ExitCode> {
         refuse_folder_above(&config.data_dir)?;
     }
     if checks_only {
+        kvraft_server::check_socket_paths(&config)?;
         let is_told = matches!(origin, Origin::Cluster(_) | Origin::Coordinator { .. });
         output::print(identity::check(&config, is_told)?.as_bytes())?;
         return Ok(ExitCode::SUCCESS);
@@ -221,6 +223,14 @@ pub(crate) async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     tell_systemd(NotifyState::Stopping);
     server.stop().await;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Checks the settings and the files that they name, but not the data directory.
+pub(crate) fn check(args: ServerArgs) -> Result<()> {
+    let (config, _) = resolve(args)?;
+    kvraft_server::check_socket_paths(&config)?;
+    kvraft_server::check_tls(&config)?;
+    Ok(kvraft_server::check_tokens(&config)?)
 }
 
 /// Tells systemd, if that started this process. A server is ready when it serves, even without a
@@ -302,10 +312,35 @@ fn resolve(args: ServerArgs) -> Result<(ServerConfig, Origin)> {
     };
     identity::complete(&mut file, &args, identity.as_ref().ok().and_then(Option::as_ref));
     let path = args.config.as_deref();
-    let mut config =
-        file.resolve().map_err(|error| identity::explain(error, path, &data_dir, identity))?;
-    advertise(&mut config, args.advertise_peer, args.advertise_client);
+    let needs_members = origin == Origin::Settings && file.members.is_empty();
+    let missing = needs_members.then(|| missing_members(&file, path));
+    let mut config = match (file.resolve(), &missing) {
+        (Err(ConfigError::WhoAmI | ConfigError::NoSuchName { .. }), Some(missing)) => {
+            bail!("{missing}")
+        }
+        (config, _) => config.map_err(|it| identity::explain(it, path, &data_dir, identity))?,
+    };
+    advertise::apply(&mut config, args.advertise_peer, args.advertise_client);
+    if let Some(missing) = missing.filter(|_| config.members.is_empty() && !args.print_config) {
+        bail!("{missing}");
+    }
+    config.validate()?;
     Ok((config, origin))
+}
+
+/// The error for a new server without `members`. It must not default to a cluster of one: the file
+/// of a member that has joined looks the same, and its volume may be missing.
+fn missing_members(file: &ConfigFile, path: Option<&Path>) -> String {
+    let path = path.map(|path| format!("{}: ", path.display())).unwrap_or_default();
+    let (id, peer, data_dir) =
+        (file.member.unwrap_or(1), file.listen_peer, file.data_dir.display());
+    let member = if file.member.is_none() { "    member = 1\n" } else { "" };
+    format!(
+        "{path}`members` is missing, and a new server needs it. For a cluster of one, add:\n\
+         {member}    members = [{{ id = {id}, peer = \"{peer}\" }}]\n\
+         To join a running cluster, set `join` instead. If this server has run before, note that \
+         data directory {data_dir} is empty: is a volume not mounted?"
+    )
 }
 
 /// The file, overlaid by the flags; or the flags over the defaults.
@@ -341,9 +376,9 @@ fn overlay(args: &ServerArgs) -> Result<ConfigFile> {
         let is_named = args.member.is_none();
         file.members = named(&args.initial_cluster, args.name.as_deref().filter(|_| is_named));
     }
-    for set in &args.set {
-        file.set(set).context("--set")?;
-    }
+    let errors = args.set.iter().filter_map(|set| file.set(set).err());
+    let errors: Vec<_> = errors.map(|error| format!("--set: {error}")).collect();
+    ensure!(errors.is_empty(), "{}", errors.join("\n"));
     Ok(file)
 }
 
@@ -415,29 +450,6 @@ async fn be_gathered(config: &mut ServerConfig, wanted: Option<MemberId>) -> Res
     Ok(config.validate()?)
 }
 
-/// Others learn this server's addresses from itself at least.
-fn advertise(config: &mut ServerConfig, peer: Option<String>, client: Option<String>) {
-    let (me, listen) = (config.member, config.listen_client);
-    // What this server speaks needs no saying.
-    let own_scheme = if config.client_tls.is_server_secure() { "https://" } else { "http://" };
-    let client = client.map(|url| url.strip_prefix(own_scheme).unwrap_or(&url).to_owned());
-    if !config.members.iter().any(|member| member.id == me) && (peer.is_some() || client.is_some())
-    {
-        config.members.push(MemberConfig {
-            id: me,
-            name: config.name.clone(),
-            peer: config.listen_peer.to_string(),
-            client: String::new(),
-        });
-    }
-    let Some(own) = config.members.iter_mut().find(|member| member.id == me) else { return };
-    own.peer = peer.unwrap_or_else(|| own.peer.clone());
-    own.client = client.unwrap_or_else(|| own.client.clone());
-    if own.client.is_empty() && !listen.ip().is_unspecified() {
-        own.client = listen.to_string();
-    }
-}
-
 /// `ID=HOST:PORT` or `NAME=HOST:PORT`.
 pub(crate) fn parse_member(text: &str) -> Result<MemberEntry, String> {
     let (who, peer) = text.split_once('=').ok_or("expected ID=HOST:PORT or NAME=HOST:PORT")?;
@@ -446,6 +458,9 @@ pub(crate) fn parse_member(text: &str) -> Result<MemberEntry, String> {
         Err(_) if who.is_empty() => return Err("a member needs an id or a name".to_owned()),
         Err(_) => (None, who.to_owned()),
     };
+    if let Ok(url) = peer.parse::<UnixUrl>() {
+        return Ok(MemberEntry { id, name, peer: url.into(), client: String::new() });
+    }
     let schemeless = ["http://", "https://"].iter().find_map(|scheme| peer.strip_prefix(scheme));
     let peer = schemeless.unwrap_or(peer);
     let port = peer.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
@@ -463,7 +478,15 @@ pub(crate) fn named(members: &[MemberEntry], own_name: Option<&str>) -> Vec<Memb
             member.name = member.id.take().map(|id| id.to_string()).unwrap_or_default();
         }
     }
-    members
+    // As in etcd, a name that is repeated has several addresses.
+    let mut merged: Vec<MemberEntry> = Vec::new();
+    for member in members {
+        match merged.iter_mut().find(|it| !it.name.is_empty() && it.name == member.name) {
+            Some(first) => first.peer = format!("{},{}", first.peer, member.peer),
+            None => merged.push(member),
+        }
+    }
+    merged
 }
 
 /// From 1, and below 2^63 as in a file; with `0x` in hexadecimal, as commands show ids.
@@ -513,6 +536,31 @@ mod tests {
         let id = |id, name: &str| (id, name.to_owned());
         assert!(of(Some("a")).chain(of(None)).all(|(id, name)| id.is_some() && name.is_empty()));
         assert!(of(Some("1")).eq([id(None, "1"), id(None, "2")]));
+    }
+
+    #[test]
+    fn repeated_name_is_one_member_with_several_addresses() {
+        let members = ["a=a:1", "b=b:1", "a=unix:/s"].map(|member| parse_member(member).unwrap());
+        let peers = named(&members, None).into_iter().map(|member| member.peer);
+        assert!(peers.eq(["a:1,unix:///s", "b:1"]));
+    }
+
+    #[test]
+    fn file_without_members_is_rejected_with_lines_that_fix_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("server.toml");
+        let read = |text: &str| {
+            std::fs::write(&path, text).unwrap();
+            resolve(Line::parse_from(["server", "--config", path.to_str().unwrap()]).args)
+        };
+        let required = "data-dir = 'd'\nlisten-client = '127.0.0.1:1'\nlisten-peer = '127.0.0.1:2'";
+        for more in ["", "name = 'a'", "member = 2", "name = 'a'\ncluster-token = 't'"] {
+            let error = read(&format!("{required}\n{more}")).unwrap_err().to_string();
+            assert!(error.contains("`members` is missing"), "{error}");
+            let fix: Vec<_> = error.lines().filter(|line| line.starts_with(' ')).collect();
+            let (config, _) = read(&format!("{required}\n{more}\n{}", fix.join("\n"))).unwrap();
+            config.first_members().unwrap();
+        }
     }
 
     /// A scheme is kept where clients would be told another.

@@ -1,16 +1,16 @@
 //! etcd's configuration file: its keys become flags.
 //!
 //! It is read as etcd reads it: names in any case, `yes` for `true`, and the last of two equal keys
-//! counts. Unlike there, a key that nobody knows is refused: etcd ignores `cert-file` outside of its
-//! section, and then serves without TLS.
+//! counts. A key that etcd ignores gets a warning, because it may be misspelt or misplaced: etcd
+//! ignores `cert-file` outside of its section, and then serves without TLS.
 
 use std::{fs::File, path::Path};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use serde_json::{Map, Value};
 use serde_saphyr::DuplicateKeyPolicy;
 
-use super::{Given, Settings, flags::is_known};
+use super::{Given, OURS, Settings, Translated, flags::is_known};
 
 /// Keys of a section about TLS, and their flags for clients and for peers.
 const SECURITY: &[(&str, &str, &str)] = &[
@@ -33,17 +33,25 @@ const SECURITY: &[(&str, &str, &str)] = &[
 const CLIENTS: &str = "client-transport-security";
 const PEERS: &str = "peer-transport-security";
 
-/// Reads the file.
+/// Fields of etcd's `Config` struct that its parser also fills. Ignoring them could disable a
+/// security check, such as `CRLFile`.
+const GO_FIELDS: &[(&str, &str)] = &[
+    ("clienttlsinfo", "use 'client-transport-security' and 'client-crl-file'"),
+    ("hostwhitelist", "use 'host-whitelist'"),
+    ("peertlsinfo", "use 'peer-transport-security' and 'peer-crl-file'"),
+];
+
+/// Reads the file, and adds its ignored and invalid keys to `out`.
 ///
 /// # Errors
-/// Names the file, and the key that etcd does not have.
-pub(super) fn read(path: &Path) -> Result<Settings> {
+/// If the file cannot be read or is not a YAML mapping.
+pub(super) fn read(path: &Path, out: &mut Translated) -> Result<Settings> {
     let name = path.display();
     let file = File::open(path).with_context(|| format!("cannot read {name}"))?;
-    settings(file).with_context(|| format!("{name} cannot be used"))
+    settings(file, out).with_context(|| format!("{name} cannot be used"))
 }
 
-fn settings(file: impl std::io::Read) -> Result<Settings> {
+fn settings(file: impl std::io::Read, out: &mut Translated) -> Result<Settings> {
     let options = serde_saphyr::options! {
         duplicate_keys: DuplicateKeyPolicy::LastWins,
         leading_zero_numbers_as_strings: true,
@@ -55,24 +63,39 @@ fn settings(file: impl std::io::Read) -> Result<Settings> {
     let mut settings = Settings::new();
     for (key, value) in keys.unwrap_or_default() {
         let lower = key.to_lowercase();
-        match (lower.as_str(), value) {
-            (_, Value::Null) => {}
-            (CLIENTS | PEERS | "discovery-config" | "socket-options", Value::Object(section)) => {
-                for (inner, value) in section {
-                    let flag = flag_of(&lower, &inner.to_lowercase());
+        let is_section = matches!(&*lower, CLIENTS | PEERS | "discovery-config" | "socket-options");
+        if let Some((_, fix)) = GO_FIELDS.iter().find(|(name, _)| *name == lower) {
+            out.problems.push(format!("'{key}' is not supported: {fix}"));
+            continue;
+        }
+        let is_setting = is_known(&lower) && lower != "config-file" && !OURS.contains(&&*lower);
+        let section = section_of(&lower);
+        match value {
+            Value::Object(keys) if is_section => {
+                for (inner, value) in keys {
                     let said = format!("{key}: {inner}");
-                    let flag = flag.with_context(|| format!("etcd has no setting '{said}'"))?;
-                    add(&mut settings, flag, said, &value);
+                    let inner = inner.to_lowercase();
+                    match flag_of(&lower, &inner) {
+                        Some(flag) => add(&mut settings, flag, said, &value),
+                        None => out.notes.push(ignored(&said, hint_in_section(&inner))),
+                    }
                 }
             }
-            (_, Value::Object(_)) => bail!("'{key}' has one value, not keys of its own"),
-            (_, value) => {
-                refuse_misplaced(&lower)?;
-                add(&mut settings, lower, key, &value);
+            Value::Null if is_section || is_setting => {}
+            _ if is_section => out.problems.push(format!("'{key}' is a section, not one value")),
+            _ if !is_setting || section.is_some() => out.notes.push(ignored(&key, section)),
+            Value::Object(_) => {
+                out.problems.push(format!("'{key}' has one value, not keys of its own"));
             }
+            value => add(&mut settings, lower, key, &value),
         }
     }
     Ok(settings)
+}
+
+fn ignored(key: &str, hint: Option<String>) -> String {
+    let hint = hint.unwrap_or_else(|| "there is no such setting".to_owned());
+    format!("'{key}' is ignored, as in etcd: {hint}")
 }
 
 /// The flag that a key of a section stands for.
@@ -86,19 +109,25 @@ fn flag_of(section: &str, key: &str) -> Option<String> {
     }
 }
 
-/// Refuses keys that etcd does not have, or not here.
-fn refuse_misplaced(key: &str) -> Result<()> {
-    for (inner, client, peer) in SECURITY {
-        for (flag, section) in [(client, CLIENTS), (peer, PEERS)] {
-            if *flag == key {
-                bail!("'{key}' belongs in the section '{section}', as '{inner}'");
-            }
-        }
+/// Names the section in which a top-level TLS key would take effect.
+fn section_of(key: &str) -> Option<String> {
+    SECURITY.iter().find_map(|(inner, client, peer)| {
+        let sections = [(peer, PEERS), (client, CLIENTS)];
+        let (_, section) = sections.into_iter().find(|(flag, _)| **flag == key)?;
+        Some(format!("to take effect, it belongs in the section '{section}', as '{inner}'"))
+    })
+}
+
+/// Names the key that was probably meant by an unknown key of a section.
+fn hint_in_section(key: &str) -> Option<String> {
+    match key {
+        "ca-file" => Some("to verify certificates, use 'trusted-ca-file'".to_owned()),
+        "crl-file" | "client-crl-file" | "peer-crl-file" => Some(
+            "to check revocation, set 'client-crl-file' or 'peer-crl-file' outside of any section"
+                .to_owned(),
+        ),
+        _ => section_of(key),
     }
-    if !is_known(key) {
-        bail!("etcd has no setting '{key}'");
-    }
-    Ok(())
 }
 
 fn add(settings: &mut Settings, flag: String, said: String, value: &Value) {
@@ -134,7 +163,7 @@ mod tests {
     use super::*;
 
     fn of(text: &str) -> Result<Vec<String>> {
-        let settings = settings(text.as_bytes())?;
+        let settings = settings(text.as_bytes(), &mut Translated::default())?;
         Ok(settings.into_iter().map(|(flag, given)| format!("{flag}={}", given.value)).collect())
     }
 
@@ -180,24 +209,38 @@ mod tests {
             laughs += &format!("log-outputs: &l{level} [{last}]\n");
         }
         assert!(of(&laughs).is_err());
-        read_mutated(&[text], 3000, |bytes| drop(settings(bytes)));
+        read_mutated(&[text], 3000, |bytes| drop(settings(bytes, &mut Translated::default())));
     }
 
     #[test]
-    fn other_keys_are_refused_by_name() {
+    fn keys_that_etcd_ignores_get_a_warning() {
         for (text, expected) in [
-            ("nonsense: 3", "no setting 'nonsense'"),
+            ("log-output: default", "'log-output' is ignored, as in etcd: there is no such"),
+            ("nonsense: {a: b}", "'nonsense' is ignored"),
+            ("nonsense:", "'nonsense' is ignored"),
+            ("config-file: other.yml", "'config-file' is ignored"),
             ("cert-file: a", "section 'client-transport-security', as 'cert-file'"),
             ("peer-auto-tls: true", "section 'peer-transport-security', as 'auto-tls'"),
-            (
-                "client-transport-security: {name: a}",
-                "no setting 'client-transport-security: name'",
-            ),
-            ("name: {a: b}", "'name' has one value"),
-            ("name: [", "line 1"),
+            ("client-transport-security: {name: a}", "'client-transport-security: name' is"),
+            ("peer-transport-security: {ca-file: }", "use 'trusted-ca-file'"),
+            ("peer-transport-security: {peer-client-cert-auth: true}", "as 'client-cert-auth'"),
         ] {
-            let error = format!("{:#}", of(text).unwrap_err());
-            assert!(error.contains(expected), "{text}: {error}");
+            let mut out = Translated::default();
+            assert!(settings(text.as_bytes(), &mut out).unwrap().is_empty(), "{text}");
+            assert!(out.problems.is_empty() && out.notes[0].contains(expected), "{text}: {out:?}");
         }
+    }
+
+    #[test]
+    fn invalid_keys_are_all_reported() {
+        let text = "name: {a: b}\npeer-transport-security: on\nClientTLSInfo: {CRLFile: a}";
+        let mut out = Translated::default();
+        settings(text.as_bytes(), &mut out).unwrap();
+        let problems = out.problems.join("\n");
+        for expected in ["'name' has one value", "is a section", "'ClientTLSInfo' is not supported"]
+        {
+            assert!(problems.contains(expected), "{problems}");
+        }
+        assert!(format!("{:#}", of("name: [").unwrap_err()).contains("line 1"));
     }
 }

@@ -49,17 +49,44 @@ const REFUSED: &[(&str, &str)] = &[
         "without it, every certificate of 'trusted-ca-file' is let in: give these clients a CA of \
          their own, or turn on authentication, with 'client-cert-auth' and a user for each",
     ),
-    ("discovery", "name all members in 'initial-cluster'"),
-    ("discovery-endpoints", "name all members in 'initial-cluster'"),
-    ("discovery-srv", "name all members in 'initial-cluster'"),
-    ("discovery-token", "name all members in 'initial-cluster'"),
-    ("enable-distributed-tracing", "leave it out: there is no OpenTelemetry"),
     ("force-new-cluster", "'kvraft recover --force-new-cluster' does that here"),
-    ("memory-mlock", "leave it out, and turn the system's swap off"),
     ("peer-cert-allowed-hostname", "use 'peer-cert-allowed-cn'"),
     ("peer-client-*-file", "leave it out: 'peer-cert-file' is shown to others, too"),
     ("proxy", "there is no proxy"),
-    ("wal-dir", "leave it out: the journal is in the data directory"),
+];
+
+/// Flags that only a server without data rejects, and the fix. etcd, too, uses discovery only for
+/// a new data directory.
+const REFUSED_WHEN_NEW: &[(&str, &str)] = &[
+    ("discovery", NO_DISCOVERY),
+    ("discovery-endpoints", NO_DISCOVERY),
+    ("discovery-srv", NO_DISCOVERY),
+    ("discovery-token", NO_DISCOVERY),
+    ("enable-v2", NO_V2),
+    ("experimental-enable-v2v3", NO_V2),
+];
+
+const NO_DISCOVERY: &str = "there is no discovery; name all members in 'initial-cluster'";
+const NO_V2: &str = "there is no v2 API, so v2 clients get HTTP 404; move them and their keys to \
+                     the v3 API, then remove this setting";
+
+/// Flags of etcd 0.4 that etcd 3.7 still accepts and ignores. They need no value.
+const OBSOLETE: &[&str] = &[
+    "cluster-active-size",
+    "cluster-remove-delay",
+    "cluster-sync-interval",
+    "config",
+    "force",
+    "max-result-buffer",
+    "max-retry-attempts",
+    "peer-election-timeout",
+    "peer-heartbeat-interval",
+    "retry-interval",
+    "snapshot",
+    "test.coverprofile",
+    "test.outputdir",
+    "v",
+    "vv",
 ];
 
 /// Flags that change nothing here, and why.
@@ -77,7 +104,7 @@ const WITHOUT_EFFECT: &[(&str, &str)] = &[
     ("discovery-*", "there is no discovery"),
     ("distributed-tracing-*", "there is no OpenTelemetry"),
     ("downgrade-check-time", "versions are compared all the time"),
-    ("enable-v2", "there is no v2"),
+    ("enable-distributed-tracing", "there is no OpenTelemetry"),
     ("enable-log-rotation", "logs go to standard error"),
     ("enable-pprof", "there is no profile to serve"),
     ("experimental-*", "it belongs to etcd's own inside"),
@@ -95,6 +122,7 @@ const WITHOUT_EFFECT: &[(&str, &str)] = &[
     ("max-snapshots", "old files are removed by size"),
     ("max-txn-ops", "the limit is etcd's default"),
     ("max-wals", "old files are removed by size"),
+    ("memory-mlock", "memory is not locked; turn the system's swap off instead"),
     ("peer-skip-client-san-verification", "nobody's own address is compared"),
     ("pre-vote", "it is always on"),
     ("proxy-*", "there is no proxy"),
@@ -105,6 +133,7 @@ const WITHOUT_EFFECT: &[(&str, &str)] = &[
     ("strict-reconfig-check", "it is always on"),
     ("unsafe-no-fsync", "every write is synced all the same"),
     ("v2-deprecation", "there is no v2"),
+    ("wal-dir", "the journal is in the data directory, so put that on your fastest disk"),
     ("warning-*", "slow requests are not logged"),
 ];
 
@@ -215,6 +244,12 @@ pub(super) fn fate(name: &str, value: &str) -> Fate {
     let find = |table: &[(&str, &'static str)]| {
         table.iter().find(|(pattern, _)| matches(pattern, name)).map(|(_, why)| *why)
     };
+    if let Some(instead) = find(REFUSED_WHEN_NEW) {
+        return Fate::RefusedWhenNew(instead);
+    }
+    if OBSOLETE.contains(&name) {
+        return Fate::WithoutEffect("etcd ignores it, too");
+    }
     match (find(REFUSED), find(WITHOUT_EFFECT)) {
         (Some(instead), _) => Fate::Refused(instead),
         (None, Some(why)) => Fate::WithoutEffect(why),
@@ -224,14 +259,15 @@ pub(super) fn fate(name: &str, value: &str) -> Fate {
 
 /// Whether etcd has such a flag, or this program in its place.
 pub(super) fn is_known(name: &str) -> bool {
-    let tables = [SETTINGS, WITHOUT_EFFECT, REFUSED].into_iter().flatten();
-    let patterns = tables.map(|(pattern, _)| pattern).chain(READ);
+    let tables = [SETTINGS, WITHOUT_EFFECT, REFUSED, REFUSED_WHEN_NEW].into_iter().flatten();
+    let patterns = tables.map(|(pattern, _)| pattern).chain(READ).chain(OBSOLETE);
     name.starts_with(ROOT_PASSWORD) || patterns.into_iter().any(|pattern| matches(pattern, name))
 }
 
 /// Whether it is on or off.
 pub(super) fn is_switch(name: &str) -> bool {
-    SWITCHES.iter().any(|pattern| matches(pattern, name))
+    let takes_prefix = name == "experimental-enable-v2v3";
+    !takes_prefix && SWITCHES.iter().chain(OBSOLETE).any(|pattern| matches(pattern, name))
 }
 
 /// On or off, as Go and YAML have it.
@@ -304,7 +340,7 @@ mod tests {
         ] {
             assert_eq!(fate(name, value), expected, "{name}={value}");
         }
-        assert!(matches!(fate("discovery", "http://x"), Fate::Refused(_)));
+        assert!(matches!(fate("discovery", "http://x"), Fate::RefusedWhenNew(_)));
         for (limit, most) in [("max-request-bytes", 1_572_864), ("max-txn-ops", 128)] {
             assert!(matches!(fate(limit, &most.to_string()), Fate::WithoutEffect(_)), "{limit}");
             assert!(

@@ -4,7 +4,9 @@ use super::*;
 
 fn of(line: &str, environment: &[(&str, &str)]) -> Result<Translated> {
     let environment = environment.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned()));
-    translate(line.split_whitespace().map(ToOwned::to_owned), environment)
+    let translated = translate(line.split_whitespace().map(ToOwned::to_owned), environment)?;
+    anyhow::ensure!(translated.problems.is_empty(), "{}", translated.problems.join("\n"));
+    Ok(translated)
 }
 
 #[test]
@@ -68,11 +70,12 @@ fn data_of_etcd_is_taken_over_by_all_servers_alike() {
 
 /// RKE2 has etcd listen at loopback first.
 #[test]
-fn the_address_that_others_reach_is_used() {
+fn remote_addresses_come_before_loopback() {
     let urls = "https://127.0.0.1:2380,https://10.0.0.1:2380";
     let line = format!("--peer-auto-tls --listen-peer-urls {urls} --advertise-client-urls {urls}");
     let flags = of(&line, &[]).unwrap().flags.join(" ");
-    let expected = "--listen-peer 10.0.0.1:2380 --advertise-client https://10.0.0.1:2380";
+    let expected = "--listen-peer 10.0.0.1:2380 --set listen-peer-also=[\"127.0.0.1:2380\"] \
+                    --advertise-client https://10.0.0.1:2380,https://127.0.0.1:2380";
     assert!(flags.contains(expected), "{flags}");
 }
 
@@ -93,7 +96,7 @@ fn every_address_is_served() {
 fn schemes_decide() {
     let of = |urls: &str, metrics: &str| {
         let line = format!("--listen-client-urls {urls} --listen-metrics-urls {metrics}");
-        let Translated { flags, notes } = of(&format!("{line} --auto-tls"), &[]).unwrap();
+        let Translated { flags, notes, .. } = of(&format!("{line} --auto-tls"), &[]).unwrap();
         (flags[4..].join(" "), notes.len())
     };
     let (flags, notes) = of("http://127.0.0.1:1,https://10.0.0.1:1", "https://10.0.0.1:2");
@@ -137,7 +140,8 @@ fn weak_cipher_suites_are_left_out() {
         (weak.to_owned(), format!("[\"{weak}\"]"), 0),
         (format!("{good},X"), format!("[\"{good}\", \"X\"]"), 0),
     ] {
-        let Translated { flags, notes } = of(&format!("--cipher-suites {suites}"), &[]).unwrap();
+        let Translated { flags, notes, .. } =
+            of(&format!("--cipher-suites {suites}"), &[]).unwrap();
         assert_eq!(flags.last(), Some(&format!("cipher-suites={used}")));
         assert_eq!(notes.len(), note_count, "{notes:?}");
     }
@@ -169,6 +173,9 @@ fn numbers_keep_their_meaning() {
         ("--watch-progress-notify-interval=50ms", "progress-notify-interval=100ms"),
         ("--auto-compaction-mode revision --auto-compaction-retention 5", "=5 revisions"),
         ("--auth-token jwt,priv-key=k,ttl=1h30m", "auth-token=jwt,priv-key=k,ttl=5400000ms"),
+        ("--auto-compaction-mode revision --auto-compaction-retention 1s", "=1000000000 revisions"),
+        ("--auth-token simple,ttl=5m", "auth-token=simple"),
+        ("--watch-progress-notify-interval=0", "etcd-cluster"),
         ("--auth-token-ttl 0", "etcd-cluster"),
         ("--enable-grpc-gateway=f", "enable-grpc-gateway=false"),
         ("--host-whitelist a,b", "host-whitelist=[\"a\", \"b\"]"),
@@ -190,10 +197,11 @@ fn a_member_that_was_added_joins() {
 #[test]
 fn members_are_named() {
     let line = "--name 0 --initial-cluster 0=http://a:2380,1=http://b:2380,0=http://c:2380";
-    let Translated { flags, notes } = of(line, &[]).unwrap();
-    let expected = "members=[{name = \"0\", peer = \"a:2380\"}, {name = \"1\", peer = \"b:2380\"}]";
+    let Translated { flags, notes, .. } = of(line, &[]).unwrap();
+    let expected =
+        "members=[{name = \"0\", peer = \"a:2380,c:2380\"}, {name = \"1\", peer = \"b:2380\"}]";
     assert_eq!(flags.last().map(String::as_str), Some(expected));
-    assert!(notes[0].contains("c:2380 is not used"), "{notes:?}");
+    assert!(notes.is_empty(), "{notes:?}");
 }
 
 #[test]
@@ -204,7 +212,9 @@ fn what_cannot_be_followed_is_refused_by_name() {
         ("--name", "--name needs a value"),
         ("--listen-client-urls 10.0.0.1:2379", "such as http://"),
         ("--listen-client-urls http://10.0.0.1:x", "such as http://"),
-        ("--auto-tls --listen-client-urls http://a:1,https://a:1", "a:1 has http:// and https://"),
+        ("--listen-client-urls unixs://s", "has unixs:// and there is no certificate"),
+        ("--enable-v2", "there is no v2 API"),
+        ("--experimental-enable-v2v3 /v2", "there is no v2 API"),
         ("--listen-metrics-urls https://10.0.0.1:1", "give 'cert-file' or 'auto-tls'"),
         ("--initial-cluster-state existing --initial-cluster default=http://a:1", "no other"),
         ("--election-timeout 1s", "milliseconds"),
@@ -219,5 +229,48 @@ fn what_cannot_be_followed_is_refused_by_name() {
     ] {
         let error = of(line, &[]).unwrap_err().to_string();
         assert!(error.contains(expected), "{line}: {error}");
+    }
+}
+
+#[test]
+fn harmless_flags_are_accepted_with_a_warning() {
+    for line in [
+        "--wal-dir /wal",
+        "--memory-mlock",
+        "--enable-distributed-tracing",
+        "--bcrypt-cost 0",
+        "--metrics all",
+        "-vv --",
+        "--peer-election-timeout=5",
+    ] {
+        let Translated { flags, notes, .. } = of(line, &[]).unwrap();
+        assert_eq!((flags, notes.len()), (of("", &[]).unwrap().flags, 1), "{line}");
+    }
+}
+
+#[test]
+fn settings_that_break_clients_fail_the_check_until_there_is_data() {
+    let directory = tempfile::tempdir().unwrap();
+    let data_dir = format!("--data-dir {}", directory.path().display());
+    let cases = [
+        ("--enable-v2=true", &[][..], false),
+        ("--discovery-srv example.com", &[], false),
+        ("", &[("ETCD_ENABLE_V2", "true")], true),
+        ("--auto-tls --listen-client-urls http://a:1", &[], true),
+    ];
+    for (line, environment, starts) in cases {
+        of(&format!("{data_dir} {line} --check-config"), environment).unwrap_err();
+        assert_eq!(of(&format!("{data_dir} {line}"), environment).is_ok(), starts, "{line}");
+    }
+    assert!(of("--enable-v2=false --check-config", &[]).unwrap().notes.is_empty());
+
+    let member = kvraft_base::MemberId(1);
+    let members = kvraft_base::Members::new([member]).unwrap();
+    let identity = Identity { cluster: kvraft_base::ClusterId(1), member, members, directory: 1 };
+    let disk = kvraft_server::RealDisk::open(directory.path()).unwrap();
+    kvraft_store::format(&disk, &identity).unwrap();
+    for (line, environment, _) in cases {
+        let translated = of(&format!("{data_dir} {line} --check-config"), environment).unwrap();
+        assert_eq!(translated.notes.len(), 1, "{line}");
     }
 }

@@ -3,19 +3,28 @@
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
+use kvraft_server::UnixUrl;
 
 use super::Given;
 
-/// The host and port of a URL, and its scheme.
+/// A listen URL or an advertised URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Url {
+    /// `host:port`, or the whole URL of a Unix socket.
     pub(super) address: String,
-    pub(super) is_https: bool,
+    pub(super) has_tls: bool,
+    pub(super) is_unix: bool,
 }
 
-/// At least one URL.
+/// Parses a non-empty list of URLs, and removes duplicates.
 pub(super) fn urls(Given { value, said }: &Given) -> Result<Vec<Url>> {
-    let all: Vec<_> = list(value).map(|text| url(said, text)).collect::<Result<_>>()?;
+    let mut all = Vec::new();
+    for text in list(value) {
+        let url = url(said, text)?;
+        if !all.contains(&url) {
+            all.push(url);
+        }
+    }
     if all.is_empty() { Err(no_url(said, value)) } else { Ok(all) }
 }
 
@@ -34,32 +43,37 @@ pub(super) fn list(text: &str) -> impl Iterator<Item = &str> {
 }
 
 fn url(said: &str, text: &str) -> Result<Url> {
-    let (is_https, rest) = match (text.strip_prefix("https://"), text.strip_prefix("http://")) {
-        (Some(rest), _) => (true, rest),
-        (None, Some(rest)) => (false, rest),
-        (None, None) => return Err(no_url(said, text)),
+    if let Ok(url) = text.parse::<UnixUrl>() {
+        return Ok(Url { address: url.to_string(), has_tls: url.has_tls(), is_unix: true });
+    }
+    let (scheme, rest) = text.split_once("://").ok_or_else(|| no_url(said, text))?;
+    let has_tls = match scheme.to_ascii_lowercase().as_str() {
+        "https" => true,
+        "http" => false,
+        _ => return Err(no_url(said, text)),
     };
     let address = rest.trim_end_matches('/');
     match address.rsplit_once(':') {
         Some((_, port)) if port.parse::<u16>().is_ok() => {
-            Ok(Url { address: address.to_owned(), is_https })
+            Ok(Url { address: address.to_owned(), has_tls, is_unix: false })
         }
         _ => Err(no_url(said, text)),
     }
 }
 
 fn no_url(said: &str, text: &str) -> anyhow::Error {
-    anyhow!("{said} has URLs such as http://10.0.0.1:2379, not '{text}'")
+    anyhow!("{said} has URLs such as http://10.0.0.1:2379 or unix:///run/etcd.sock, not '{text}'")
 }
 
 /// Seconds in each of Go's units of time.
-const UNITS: [(&str, f64); 7] = [
+const UNITS: [(&str, f64); 8] = [
     ("h", 3600.0),
     ("m", 60.0),
     ("s", 1.0),
     ("ms", 1e-3),
     ("us", 1e-6),
     ("µs", 1e-6),
+    ("\u{3bc}s", 1e-6),
     ("ns", 1e-9),
 ];
 
@@ -68,7 +82,8 @@ pub(super) fn duration(Given { value, said }: &Given) -> Result<Duration> {
     let wrong = || anyhow!("{said} is a time such as 8h or 1h30m, not '{value}'");
     let is_number = |letter: char| letter.is_ascii_digit() || letter == '.';
     let mut time = Duration::ZERO;
-    let mut rest = value.as_str();
+    // Zero is the only number that needs no unit.
+    let mut rest = if value == "0" { "" } else { value.as_str() };
     while !rest.is_empty() {
         let (number, after) = rest.split_at(rest.find(|it| !is_number(it)).ok_or_else(wrong)?);
         let (unit, after) = after.split_at(after.find(is_number).unwrap_or(after.len()));
@@ -94,6 +109,7 @@ mod tests {
             ("1.5h", Some(5_400_000)),
             ("500ms", Some(500)),
             ("0h", Some(0)),
+            ("0", Some(0)),
             ("50000µs", Some(50)),
             ("1day", None),
             ("-1h", None),

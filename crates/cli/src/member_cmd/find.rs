@@ -38,7 +38,10 @@ fn names<'a>(members: impl Iterator<Item = &'a Member>) -> String {
     members.map(name).collect::<Vec<_>>().join(", ")
 }
 
-/// `host:port` of `http://host:port`.
+/// `host:port` of `http://host:port`. The URL of a Unix socket is kept whole.
 pub(crate) fn without_scheme(url: &str) -> &str {
-    url.split_once("://").map_or(url, |(_, rest)| rest).trim_end_matches('/')
+    url.split_once("://")
+        .filter(|(scheme, _)| !scheme.starts_with("unix"))
+        .map_or(url, |(_, rest)| rest)
+        .trim_end_matches('/')
 }

@@ -174,7 +174,8 @@ pub(super) fn check(config: &ServerConfig, is_told: bool) -> Result<String> {
         true => format!("member {member} of cluster {cluster}"),
         false => "a new member, whose id the cluster will choose".to_owned(),
     };
-    let (clients, peers) = (config.listen_client, config.listen_peer);
+    let clients = kvraft_server::describe_listen(config.listen_client, &config.listen_client_unix);
+    let peers = kvraft_server::describe_listen(config.listen_peer, &config.listen_peer_unix);
     Ok(format!(
         "the configuration is right: {who}, clients at {clients}, peers at {peers}; data directory \
          {} {state}\n",

@@ -14,10 +14,7 @@
 
 mod cluster;
 
-use std::{
-    net::TcpListener,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use kvraft_base::{ClusterId, MemberId};
@@ -77,16 +74,15 @@ pub(super) async fn join(
     login: Login,
 ) -> Result<()> {
     let info = config.own_info();
-    let Some(peer) = info.peer_addresses.into_iter().next() else {
+    let peer = info.peer_addresses.join(",");
+    if peer.is_empty() {
         bail!(
             "nobody can reach peers at {}: say where with --advertise-peer HOST:PORT",
             config.listen_peer
         );
-    };
-    // What cannot be started must not be added.
-    for address in [config.listen_client, config.listen_peer] {
-        TcpListener::bind(address).with_context(|| format!("cannot listen on {address}"))?;
     }
+    // What cannot be started must not be added.
+    kvraft_server::check_ports(config)?;
     let own_tls = Some(&config.client_tls).filter(|tls| tls.is_server_secure());
     let own_tls = own_tls.map(|tls| as_client(tls, &config.peer_tls));
     let cluster = Cluster {
@@ -127,6 +123,7 @@ fn say(text: &str) {
 /// Who wants to join.
 struct Own {
     name: String,
+    /// Its peer addresses, separated by commas.
     peer: String,
     kind: NewMember,
 }
@@ -168,7 +165,7 @@ async fn attempt(cluster: &Cluster, own: &Own) -> Result<Membership, Setback> {
         // Whatever became of an answer that was lost: the next look at the list shows it.
         client.member_remove(member).await.map_err(setback)?;
     }
-    let added = match client.member_add([&own.peer], own.kind).await {
+    let added = match client.member_add(own.peer.split(','), own.kind).await {
         Ok(added) => added,
         // Perhaps it was added all the same: the next look at the list shows it.
         Err(error @ Error::Unknown { .. }) => return Err(Setback::Passing(error.into())),
@@ -181,7 +178,7 @@ async fn attempt(cluster: &Cluster, own: &Own) -> Result<Membership, Setback> {
 /// Refuses a cluster with a voter that no other machine can reach: this server would receive the
 /// log, and could never answer.
 async fn refuse_hidden(members: &[Member], own: &Own) -> Result<()> {
-    if is_of_this_machine(&own.peer) {
+    if own.peer.split(',').all(is_of_this_machine) {
         return Ok(());
     }
     for voter in members.iter().filter(|member| !member.is_learner) {
@@ -224,8 +221,8 @@ enum Found {
 
 /// This server's place, if the list has one; an error if it must not be started at its address.
 fn find_own(members: &[Member], own: &Own) -> Result<Option<Found>> {
-    let is_at_home =
-        |member: &&Member| member.peer_ur_ls.iter().any(|url| without_scheme(url) == own.peer);
+    let is_own = |url: &String| own.peer.split(',').any(|peer| peer == without_scheme(url));
+    let is_at_home = |member: &&Member| member.peer_ur_ls.iter().any(is_own);
     let Some(found) = members.iter().find(is_at_home) else {
         let namesake = |member: &&Member| !own.name.is_empty() && member.name == own.name;
         if let Some(other) = members.iter().find(namesake) {
@@ -276,7 +273,7 @@ const PASSING_REFUSALS: [&str; 4] =
 
 #[cfg(test)]
 mod tests {
-    use std::{fs, path::PathBuf};
+    use std::{fs, net::TcpListener, path::PathBuf};
 
     use rcgen::{CertificateParams, CertifiedIssuer, DnType, KeyPair};
 

@@ -35,6 +35,21 @@ fn a_configuration_file_takes_the_place_of_flags() {
     assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));
 }
 
+#[test]
+fn check_reports_all_problems_and_ignored_keys_at_once() {
+    let folder = folder("problems");
+    let text = "log-output: default\nelection-timeout: 1s\nforce-new-cluster: true\n\
+                listen-peer-urls: nowhere\nquota-backend-bytes: much\nauth-token: magic";
+    fs::write(folder.join("etcd.yml"), text).unwrap();
+    let check = Launch::new("etcd --config-file etcd.yml --check-config", &[]);
+    let output = check.to_command(&folder).output().unwrap();
+    let errors = String::from_utf8(output.stderr).unwrap();
+    assert!(!output.status.success());
+    for key in ["log-output", "election-timeout", "force-new", "listen-peer", "quota", "magic"] {
+        assert!(errors.contains(key), "{key}: {errors}");
+    }
+}
+
 /// Whoever goes on with the printed file joins, too, and founds no cluster.
 #[test]
 fn a_server_that_is_to_join_prints_that() {

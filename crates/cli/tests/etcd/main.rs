@@ -9,3 +9,4 @@ mod joining;
 mod launch;
 mod manifests;
 mod metrics;
+mod network;

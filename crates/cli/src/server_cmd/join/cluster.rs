@@ -108,9 +108,12 @@ impl Cluster {
 
 /// Whether an address means, on every machine, that machine.
 pub(crate) fn is_of_this_machine(address: &str) -> bool {
+    let is_unix = address.parse::<kvraft_server::UnixUrl>().is_ok();
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let address = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
-    host == "localhost" || address.is_ok_and(|it| it.is_loopback() || it.is_unspecified())
+    is_unix
+        || host == "localhost"
+        || address.is_ok_and(|it| it.is_loopback() || it.is_unspecified())
 }
 
 #[cfg(test)]
