@@ -114,6 +114,16 @@ enum Command {
     Exit,
 }
 
+/// The user pressed Ctrl-C during a command. Holds what became of the command.
+#[derive(Debug)]
+struct Interrupted(&'static str);
+
+impl std::fmt::Display for Interrupted {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.write_str(self.0)
+    }
+}
+
 /// A prompt and what it talks to.
 struct Prompt {
     client: Client,
@@ -151,7 +161,7 @@ pub(crate) async fn run(args: ClientArgs) -> Result<()> {
         Some(capacity) => Some(Pipelined::start(&client, capacity, is_terminal).await?),
         None => None,
     };
-    let mut editor = Editor::new(history)?;
+    let editor = Editor::new(history)?;
     let leader = client.find_leader().await;
     if is_terminal {
         println!("{} Type help for the commands.", leader_text(&client, leader).await);
@@ -199,7 +209,11 @@ impl Prompt {
     async fn talk(&mut self) -> Result<()> {
         loop {
             let text = match self.editor.read("kvraft> ").await? {
-                Line::Text(text) if text.trim().is_empty() || text.starts_with('#') => continue,
+                Line::Text(text)
+                    if text.trim().is_empty() || text.trim_start().starts_with('#') =>
+                {
+                    continue;
+                }
                 Line::Text(text) => text,
                 Line::Cancelled => continue,
                 Line::End => return Ok(()),
@@ -207,6 +221,10 @@ impl Prompt {
             match self.obey(&text).await {
                 Ok(true) => {}
                 Ok(false) => return Ok(()),
+                Err(error) if error.is::<Interrupted>() => {
+                    self.editor.discard_pending()?;
+                    eprintln!("error: {error}");
+                }
                 Err(error) => {
                     self.failed_count += 1;
                     let lacks_sessions = matches!(
@@ -259,7 +277,9 @@ impl Prompt {
             Command::Del(options) => {
                 tokio::select! {
                     () = warn_of_range(&options) => {}
-                    _ = tokio::signal::ctrl_c(), if self.is_terminal => bail!("nothing was deleted"),
+                    _ = tokio::signal::ctrl_c(), if self.is_terminal => {
+                        bail!(Interrupted("nothing was deleted"));
+                    }
                 }
                 self.patiently(del_with(&client, options)).await?
             }
@@ -298,7 +318,7 @@ impl Prompt {
             tokio::select! {
                 reply = &mut reply => return reply,
                 _ = tokio::signal::ctrl_c(), if self.is_terminal => {
-                    bail!("given up; a change that was sent may still be made");
+                    bail!(Interrupted("given up; a change that was sent may still be made"));
                 }
                 _ = ticks.tick() => {
                     if self.is_terminal {
@@ -324,31 +344,46 @@ impl Prompt {
                 Line::End => true,
                 Line::Text(line) => match sections.push(&line) {
                     Ok(is_over) => is_over,
-                    // At a terminal the line can be typed again; the rest of a script would be
-                    // taken for commands, so it is read to the end of the transaction.
-                    Err(error) if self.is_terminal => {
-                        eprintln!("error: {error:#}");
-                        false
-                    }
+                    // The rest of the transaction is still read, or it would run as commands.
                     Err(error) => {
+                        if self.is_terminal {
+                            eprintln!("error: {error:#}");
+                        }
                         failure = failure.or(Some(error));
                         false
                     }
                 },
             };
-            match (is_over, failure.take()) {
-                (true, Some(error)) => return Err(error),
-                (true, None) => return sections.finish().map(Some),
-                (false, earlier) => failure = earlier,
+            if is_over {
+                return match failure {
+                    Some(error) if !self.is_terminal => Err(error),
+                    Some(_) if !self.confirm_partial_txn().await? => {
+                        bail!("the transaction was not run")
+                    }
+                    Some(_) | None => sections.finish().map(Some),
+                };
             }
         }
+    }
+
+    /// Asks whether to run a transaction without its rejected lines. A typed line may have been
+    /// corrected, but a pasted transaction would run without one of its conditions.
+    async fn confirm_partial_txn(&mut self) -> Result<bool> {
+        let question = "run it without the rejected lines? (yes/no) ";
+        let Line::Text(line) = self.editor.read(question).await? else { return Ok(false) };
+        match line.trim() {
+            "yes" | "y" => return Ok(true),
+            "no" | "n" => {}
+            // The next command of a paste.
+            _ => self.editor.unread(line),
+        }
+        Ok(false)
     }
 }
 
 /// Says when the leader changes, above the line that is being typed.
-async fn watch(client: Client, leader: Option<EndpointId>, printer: Option<Printer>) {
+async fn watch(client: Client, leader: Option<EndpointId>, printer: Printer) {
     let mut changes = std::pin::pin!(client.leader_changes(leader, LEADER_CHECK_INTERVAL));
-    let Some(mut printer) = printer else { return };
     while let Some(leader) = changes.next().await {
         printer.print(format!("{}\n", leader_text(&client, leader).await));
     }

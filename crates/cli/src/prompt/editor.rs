@@ -1,6 +1,15 @@
 //! Lines from a terminal, with history and completion, or from a script.
+//!
+//! Every line of a paste is returned by itself. A terminal with bracketed paste delivers all lines as
+//! one input, which is split here. From other terminals, rustyline reads ahead, and keeps the rest
+//! only with its feature `buffer-redux`.
 
-use std::path::PathBuf;
+use std::{
+    collections::VecDeque,
+    io::{self, IsTerminal as _},
+    path::PathBuf,
+    sync::{Arc, Mutex, PoisonError},
+};
 
 use anyhow::{Context as _, Result};
 use clap::CommandFactory as _;
@@ -23,59 +32,101 @@ pub(super) enum Line {
 /// Reads lines on a thread that may block.
 pub(super) struct Editor {
     /// `None` only while a line is being read.
-    editor: Option<rustyline::Editor<Completions, DefaultHistory>>,
+    editor: Option<LineEditor>,
     history: Option<PathBuf>,
+    /// Lines that were entered and not returned yet.
+    pending: VecDeque<String>,
+    printer: Printer,
 }
 
-/// Prints above the line that is being typed.
-pub(super) struct Printer(Box<dyn ExternalPrinter + Send>);
+type LineEditor = rustyline::Editor<Completions, DefaultHistory>;
+
+/// Prints above the line that is being typed, if the terminal supports that.
+#[derive(Clone, Default)]
+pub(super) struct Printer(Arc<Mutex<Option<Box<dyn ExternalPrinter + Send>>>>);
 
 impl Printer {
     /// Prints a whole line.
-    pub(super) fn print(&mut self, line: String) {
-        // A terminal that is gone ends the prompt by itself.
-        let _gone = self.0.print(line);
+    pub(super) fn print(&self, line: String) {
+        if let Some(printer) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner) {
+            // A terminal that is gone ends the prompt by itself.
+            let _gone = printer.print(line);
+        }
     }
 }
 
 impl Editor {
     pub(super) fn new(history: Option<PathBuf>) -> Result<Self> {
-        let config = Config::builder()
-            .auto_add_history(true)
-            .history_ignore_dups(true)
-            .context("setting up the prompt")?
-            .build();
-        let mut editor = rustyline::Editor::with_config(config).context("setting up the prompt")?;
-        editor.set_helper(Some(Completions::default()));
+        let printer = Printer::default();
+        let mut editor = line_editor(DefaultHistory::new(), &printer)?;
         if let Some(path) = &history {
             // There is none the first time.
             let _missing = editor.load_history(path);
         }
-        Ok(Self { editor: Some(editor), history })
+        Ok(Self { editor: Some(editor), history, pending: VecDeque::new(), printer })
     }
 
-    /// A printer, if this terminal can have one.
-    pub(super) fn printer(&mut self) -> Option<Printer> {
-        let printer = self.editor.as_mut()?.create_external_printer().ok()?;
-        Some(Printer(Box::new(printer)))
+    pub(super) fn printer(&self) -> Printer {
+        self.printer.clone()
     }
 
     /// Reads the next line.
     pub(super) async fn read(&mut self, prompt: &'static str) -> Result<Line> {
+        if let Some(line) = self.pending.pop_front() {
+            // Shows which command the following output belongs to.
+            println!("{prompt}{line}");
+            return Ok(Line::Text(line));
+        }
+        if !io::stdin().is_terminal() {
+            // rustyline would read a line of any length.
+            let read = || kvraft_input::Limit::REQUEST.read_line(io::stdin().lock());
+            let line = tokio::task::spawn_blocking(read).await?.context("reading a line")?;
+            return Ok(line.map_or(Line::End, Line::Text));
+        }
         let mut editor = self.editor.take().context("the last line was never finished")?;
-        let (editor, line) = tokio::task::spawn_blocking(move || {
-            let line = editor.readline(prompt);
-            (editor, line)
+        let (editor, input) = tokio::task::spawn_blocking(move || {
+            let input = editor.readline(prompt);
+            (editor, input)
         })
         .await?;
-        self.editor = Some(editor);
-        match line {
-            Ok(text) => Ok(Line::Text(text)),
-            Err(ReadlineError::Interrupted) => Ok(Line::Cancelled),
-            Err(ReadlineError::Eof) => Ok(Line::End),
-            Err(error) => Err(error).context("reading a line"),
+        let editor = self.editor.insert(editor);
+        let input = match input {
+            Ok(input) => input,
+            Err(ReadlineError::Interrupted) => return Ok(Line::Cancelled),
+            Err(ReadlineError::Eof) => return Ok(Line::End),
+            Err(error) => return Err(error).context("reading a line"),
+        };
+        for line in input.split('\n') {
+            editor.add_history_entry(line).context("updating the history")?;
+            self.pending.push_back(line.to_owned());
         }
+        Ok(Line::Text(self.pending.pop_front().unwrap_or_default()))
     }
+
+    /// Makes a line the next one that is read.
+    pub(super) fn unread(&mut self, line: String) {
+        self.pending.push_front(line);
+    }
+
+    /// Discards the rest of a paste after Ctrl-C.
+    pub(super) fn discard_pending(&mut self) -> Result<()> {
+        self.pending.clear();
+        // rustyline's read-ahead buffer can be dropped only together with the editor.
+        let history = self.editor.take().map(|mut old| std::mem::take(old.history_mut()));
+        self.editor = Some(line_editor(history.unwrap_or_default(), &self.printer)?);
+        Ok(())
+    }
+}
+
+/// Creates an editor, and attaches `printer` to it.
+fn line_editor(history: DefaultHistory, printer: &Printer) -> Result<LineEditor> {
+    let editor = LineEditor::with_history(Config::default(), history);
+    let mut editor = editor.context("setting up the prompt")?;
+    editor.set_helper(Some(Completions::default()));
+    let external = editor.create_external_printer().ok();
+    *printer.0.lock().unwrap_or_else(PoisonError::into_inner) =
+        external.map(|external| Box::new(external) as _);
+    Ok(editor)
 }
 
 impl Drop for Editor {
