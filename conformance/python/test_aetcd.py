@@ -232,3 +232,21 @@ async def test_errors_have_their_kind(client):
         await client.put(b"", b"1")
     with pytest.raises(aetcd.ClientError, match="etcdserver: requested lease not found"):
         await client.put(b"a", b"1", lease=4711)
+
+
+async def test_alarms(clients):
+    """A raised alarm is listed by every server, and rejects puts until it is disarmed."""
+    member = (await clients[0].status()).leader.id
+    for member_id in [0, member]:
+        (raised,) = await clients[0].create_alarm(member_id)
+        try:
+            assert (raised.member_id, raised.alarm_type) == (member_id, aetcd.rpc.NOSPACE)
+            for client in clients:
+                assert [alarm.member_id async for alarm in client.list_alarms()] == [member_id]
+            with pytest.raises(aetcd.ClientError, match="database space exceeded"):
+                await clients[1].put(b"a", b"1")
+        finally:
+            disarmed = await clients[1].disarm_alarm(member_id)
+        assert [alarm.member_id for alarm in disarmed] == [member_id]
+        assert [alarm async for alarm in clients[0].list_alarms()] == []
+        await clients[0].put(b"a", b"1")

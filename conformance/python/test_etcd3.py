@@ -13,6 +13,7 @@ import pytest
 os.environ["PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION"] = "python"
 
 import etcd3
+import grpc
 from etcd3.events import DeleteEvent, PutEvent
 from etcd3.exceptions import PreconditionFailedError, RevisionCompactedError, WatchTimedOut
 
@@ -226,3 +227,21 @@ def test_snapshots_are_whole(client):
     client.snapshot(file)
     content, checksum = file.getvalue()[:-32], file.getvalue()[-32:]
     assert hashlib.sha256(content).digest() == checksum
+
+
+def test_alarms(clients):
+    """A raised alarm is listed by every server, and rejects puts until it is disarmed."""
+    member = clients[0].status().leader.id
+    for member_id in [0, member]:
+        (raised,) = clients[0].create_alarm(member_id)
+        try:
+            assert (raised.member_id, raised.alarm_type) == (member_id, etcd3.etcdrpc.NOSPACE)
+            for client in clients:
+                assert [alarm.member_id for alarm in client.list_alarms()] == [member_id]
+            with pytest.raises(grpc.RpcError, match="database space exceeded"):
+                clients[1].put("a", "1")
+        finally:
+            disarmed = clients[1].disarm_alarm(member_id)
+        assert [alarm.member_id for alarm in disarmed] == [member_id]
+        assert list(clients[0].list_alarms()) == []
+        clients[0].put("a", "1")
