@@ -14,6 +14,7 @@ mod values;
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use anyhow::{Result, bail};
+use kvraft_base::limits::{REQUEST_SIZE_BYTES_CEILING, TXN_OPS_CEILING};
 use kvraft_server::UnixUrl;
 use kvraft_store::Identity;
 use kvraft_tls::TlsSettings;
@@ -382,7 +383,11 @@ impl Translation {
             }
             "cipher-suites" => format!("{:?}", self.cipher_suites(&given)),
             "auth-token" => auth_token(&given, &mut self.out.notes)?,
-            "auth-token-ttl" if value == "0" => return Ok(None),
+            "auth-token-ttl" | "max-request-bytes" | "max-txn-ops" if value == "0" => {
+                return Ok(None);
+            }
+            "max-request-bytes" => self.request_limit(&given, REQUEST_SIZE_BYTES_CEILING)?,
+            "max-txn-ops" => self.request_limit(&given, TXN_OPS_CEILING)?,
             "auth-token-ttl" => format!("{value}s"),
             "bcrypt-cost" if value.parse::<u64>().is_ok_and(|cost| !(4..=31).contains(&cost)) => {
                 self.out.notes.push(format!("{said} is not from 4 to 31: using the default"));
@@ -399,6 +404,19 @@ impl Translation {
             },
             _ => given.value,
         }))
+    }
+
+    /// Rejects a request limit above its ceiling. A server that has data starts with the ceiling.
+    fn request_limit(&mut self, Given { value, said }: &Given, ceiling: usize) -> Result<String> {
+        if !value.parse::<usize>().is_ok_and(|limit| limit > ceiling) {
+            return Ok(value.clone());
+        }
+        anyhow::ensure!(
+            self.identity.is_some(),
+            "{said} can be at most {ceiling} here: lower it, unless a client needs more"
+        );
+        self.out.notes.push(format!("{said} is lowered to its maximum, {ceiling}"));
+        Ok(ceiling.to_string())
     }
 
     fn rest(&mut self) {

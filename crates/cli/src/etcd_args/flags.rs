@@ -1,7 +1,5 @@
 //! etcd's flags: which there are, and what becomes of each that is not read one by one.
 
-use kvraft_base::limits;
-
 /// Flags that are on or off, and need no value.
 const SWITCHES: &[&str] = &[
     "auto-tls",
@@ -118,9 +116,7 @@ const WITHOUT_EFFECT: &[(&str, &str)] = &[
     ("logger", "there is one logger"),
     ("max-concurrent-streams", "a connection has up to 65536 requests at once"),
     ("max-learners", "there may be 8"),
-    ("max-request-bytes", "the limit is etcd's default"),
     ("max-snapshots", "old files are removed by size"),
-    ("max-txn-ops", "the limit is etcd's default"),
     ("max-wals", "old files are removed by size"),
     ("memory-mlock", "memory is not locked; turn the system's swap off instead"),
     ("peer-skip-client-san-verification", "nobody's own address is compared"),
@@ -186,22 +182,10 @@ pub(super) const SETTINGS: &[(&str, &str)] = &[
     ("tls-max-version", "tls-max-version"),
     ("metrics", "metrics"),
     ("experimental-watch-progress-notify-interval", "limits.watch-progress-notify-interval"),
+    ("max-request-bytes", "limits.max-request-bytes"),
+    ("max-txn-ops", "limits.max-txn-ops"),
     ("quota-backend-bytes", "limits.quota"),
     ("watch-progress-notify-interval", "limits.watch-progress-notify-interval"),
-];
-
-/// Limits that are as in etcd's default, and cannot be raised.
-const LIMITS: &[(&str, usize, &str)] = &[
-    (
-        "max-request-bytes",
-        limits::REQUEST_SIZE_BYTES_MAX,
-        "a request has at most 1572864 bytes; leave it out if no client sends more",
-    ),
-    (
-        "max-txn-ops",
-        limits::TXN_OPS_MAX,
-        "a transaction has at most 128 operations; leave it out if no client sends more",
-    ),
 ];
 
 /// Begins `ETCD_ROOT_PASSWORD` and `ETCD_ROOT_PASSWORD_FILE`, with which Bitnami's image turns
@@ -229,12 +213,6 @@ pub(super) fn fate(name: &str, value: &str) -> Fate {
     let is_usual = (value == "false") != ALWAYS_ON.contains(&name);
     if value.is_empty() || is_usual || REDUNDANT_VALUES.iter().any(is_so) {
         return Fate::Redundant;
-    }
-    let limit = LIMITS.iter().find(|(flag, ..)| *flag == name);
-    if let Some((_, most, instead)) = limit
-        && value.parse::<usize>().is_ok_and(|asked| *most < asked)
-    {
-        return Fate::RefusedWhenNew(instead);
     }
     if name.starts_with(ROOT_PASSWORD) {
         return Fate::RefusedWhenNew(
@@ -341,12 +319,5 @@ mod tests {
             assert_eq!(fate(name, value), expected, "{name}={value}");
         }
         assert!(matches!(fate("discovery", "http://x"), Fate::RefusedWhenNew(_)));
-        for (limit, most) in [("max-request-bytes", 1_572_864), ("max-txn-ops", 128)] {
-            assert!(matches!(fate(limit, &most.to_string()), Fate::WithoutEffect(_)), "{limit}");
-            assert!(
-                matches!(fate(limit, &(most + 1).to_string()), Fate::RefusedWhenNew(_)),
-                "{limit}"
-            );
-        }
     }
 }

@@ -169,6 +169,8 @@ fn numbers_keep_their_meaning() {
         ("--auto-compaction-retention=500ms", "auto-compaction=500ms"),
         ("--auto-compaction-retention=0h", "etcd-cluster"),
         ("--quota-backend-bytes=-1", "limits.quota=off"),
+        ("--max-request-bytes=33554432", "limits.max-request-bytes=33554432"),
+        ("--max-txn-ops=10000", "limits.max-txn-ops=10000"),
         ("--watch-progress-notify-interval=0s", "etcd-cluster"),
         ("--watch-progress-notify-interval=50ms", "progress-notify-interval=100ms"),
         ("--auto-compaction-mode revision --auto-compaction-retention 5", "=5 revisions"),
@@ -272,5 +274,13 @@ fn settings_that_break_clients_fail_the_check_until_there_is_data() {
     for (line, environment, _) in cases {
         let translated = of(&format!("{data_dir} {line} --check-config"), environment).unwrap();
         assert_eq!(translated.notes.len(), 1, "{line}");
+    }
+}
+
+#[test]
+fn request_limit_above_its_ceiling_is_rejected() {
+    for (flag, ceiling) in [("--max-request-bytes", 32 << 20), ("--max-txn-ops", 65_536)] {
+        let error = of(&format!("{flag}={}", ceiling + 1), &[]).unwrap_err().to_string();
+        assert!(error.contains(&format!("{flag} can be at most {ceiling}")), "{error}");
     }
 }
