@@ -4,6 +4,8 @@
 #   docker run -p 127.0.0.1:2379:2379 -v kvraft:/var/lib/kvraft kvraft
 #   docker run kvraft etcd --name a --initial-cluster …
 FROM rust:1.95-slim-bookworm AS build
+RUN apt-get update \
+ && apt-get install --yes --no-install-recommends libssl-dev pkg-config
 WORKDIR /src
 COPY . .
 RUN cargo build --profile dist --locked --package kvraft \
@@ -11,7 +13,7 @@ RUN cargo build --profile dist --locked --package kvraft \
 
 FROM debian:bookworm-slim
 RUN apt-get update \
- && apt-get install --yes --no-install-recommends etcd-client \
+ && apt-get install --yes --no-install-recommends etcd-client libssl3 \
  && rm -rf /var/lib/apt/lists/*
 COPY --from=build /src/target/dist/kvraft /usr/local/bin/kvraft
 RUN ln -s kvraft /usr/local/bin/etcd \

@@ -205,10 +205,10 @@ pub(crate) fn refused_by_all(asked: &[Asked]) -> Option<String> {
 
 /// What to do if a server is there, and yet has not answered for this cause.
 pub(crate) fn advice(cause: &str) -> Option<&'static str> {
-    if cause.contains("invalid peer certificate: UnknownIssuer") {
+    if cause.contains("is signed by the unknown authority") {
         return Some("Name the CA that signed the server's certificate, with --cacert.");
     }
-    if cause.contains("its certificate has expired") {
+    if cause.contains(" expired on ") {
         return Some("Replace the file of that certificate at the server: no restart is needed.");
     }
     let cause = cause.to_lowercase();
@@ -286,7 +286,7 @@ mod tests {
         closed.answer = Err("stream closed because of a broken pipe".into());
         assert!(describe(&[closed]).contains("is this the port for clients"));
         let mut expired = asked("a:1", false);
-        expired.answer = Err("its certificate has expired on 2026-12-17".into());
+        expired.answer = Err(r#"certificate "CN=a" expired on 2026-12-17"#.into());
         assert!(describe(&[expired]).contains("Replace the file"));
         let text = describe(&[asked("a:1", true), asked("b:1", true)]);
         assert!(text.contains("no leader") && text.contains("a:1, b:1"), "{text}");

@@ -1,25 +1,32 @@
-//! Warns of certificates that expire soon. Open connections stay open, so that otherwise nobody
-//! notices before a server or a client is started again.
+//! Warns about expiring certificates and stale revocation lists. Open connections are not affected
+//! by either, so the problem would otherwise go unnoticed until a restart.
 
 use std::{collections::BTreeSet, time::Duration};
 
+use kvraft_tls::revocation_warnings;
 use tokio::sync::watch;
 
-use crate::config::ServerConfig;
+use crate::{config::ServerConfig, security_check};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// How long before its end a certificate is warned of, at most.
+/// The earliest warning before a certificate expires.
 const NOTICE: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
-/// Looks at once, and then every day until the server stops.
+/// Checks at start, and then daily until the server stops.
 pub(crate) async fn warn_of_expiry(config: ServerConfig, mut stopping: watch::Receiver<bool>) {
+    security_check::log_findings(&config);
     loop {
-        // Both ports often have the same.
-        let ending = [&config.client_tls, &config.peer_tls].map(|tls| tls.check_expiry(NOTICE));
-        let ending = ending.into_iter().filter_map(Result::err).map(|error| error.to_string());
-        for error in ending.collect::<BTreeSet<_>>() {
-            tracing::warn!("{error}. Replace the file; no restart is needed");
+        // Both ports often use the same files.
+        let mut warnings = BTreeSet::new();
+        for tls in [&config.client_tls, &config.peer_tls] {
+            if let Err(error) = tls.check_expiry(NOTICE) {
+                warnings.insert(format!("{error}. Replace the file; no restart is needed"));
+            }
+            warnings.extend(revocation_warnings(tls));
+        }
+        for warning in warnings {
+            tracing::warn!("{warning}");
         }
         tokio::select! {
             _ = stopping.wait_for(|stop| *stop) => return,

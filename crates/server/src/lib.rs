@@ -42,6 +42,7 @@ mod peer_events;
 mod peers;
 mod recorder;
 mod request_memory;
+mod security_check;
 mod server;
 mod serving;
 mod unread;

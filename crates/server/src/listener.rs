@@ -10,6 +10,7 @@ pub(crate) mod tcp;
 mod unix;
 
 use std::{
+    collections::BTreeMap,
     fmt,
     future::poll_fn,
     io::{self, ErrorKind},
@@ -40,6 +41,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Minimum time between two warnings about the same problem.
 const COMPLAINT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Distinct reasons for refusals that are logged within one interval.
+const REFUSAL_REASONS_MAX: usize = 16;
 
 /// TCP keepalive as in etcd. Three unanswered probes end the connection.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
@@ -229,7 +233,8 @@ fn let_in(
 pub(crate) struct Refusals {
     /// Who they want to be, for the log.
     role: &'static str,
-    complaints: Mutex<Complaints>,
+    /// By reason, so that a misconfigured probe cannot hide a rejected certificate.
+    complaints: Mutex<BTreeMap<String, Complaints>>,
 }
 
 impl Refusals {
@@ -250,10 +255,21 @@ impl Refusals {
     /// Of any error, at a bounded rate.
     pub(crate) fn complain(&self, address: Remote, error: &dyn fmt::Display) {
         let role = self.role;
-        let count = self.complaints.lock().unwrap_or_else(PoisonError::into_inner).add();
-        if let Some(count) = count {
+        if let Some(count) = self.count(error.to_string()) {
             tracing::warn!(%address, count, "refused a {role}: {error}");
         }
+    }
+
+    /// Counts a refusal. Returns the count since the last warning if a new one is due.
+    fn count(&self, reason: String) -> Option<u64> {
+        let mut reasons = self.complaints.lock().unwrap_or_else(PoisonError::into_inner);
+        if !reasons.contains_key(&reason) {
+            reasons.retain(|_, complaints| complaints.is_suppressed());
+            if reasons.len() >= REFUSAL_REASONS_MAX {
+                return None;
+            }
+        }
+        reasons.entry(reason).or_default().add()
     }
 }
 
@@ -277,11 +293,15 @@ impl Complaints {
     /// Counts one more. Returns the count since the last warning if a new one is due.
     fn add(&mut self) -> Option<u64> {
         self.count += 1;
-        if self.told.is_some_and(|told| told.elapsed() < COMPLAINT_INTERVAL) {
+        if self.is_suppressed() {
             return None;
         }
         self.told = Some(Instant::now());
         Some(std::mem::take(&mut self.count))
+    }
+
+    fn is_suppressed(&self) -> bool {
+        self.told.is_some_and(|told| told.elapsed() < COMPLAINT_INTERVAL)
     }
 }
 
@@ -290,6 +310,17 @@ mod tests {
     use tokio::{io::AsyncWriteExt as _, net::TcpListener};
 
     use super::*;
+
+    #[test]
+    fn each_reason_for_a_refusal_is_logged() {
+        let refusals = Refusals::new("client");
+        assert_eq!(refusals.count("plain text".to_owned()), Some(1));
+        assert_eq!(refusals.count("revoked".to_owned()), Some(1));
+        for subject in 0..100 {
+            refusals.count(subject.to_string());
+        }
+        assert!(refusals.complaints.lock().unwrap().len() <= REFUSAL_REASONS_MAX);
+    }
 
     #[cfg(target_os = "linux")]
     #[tokio::test]

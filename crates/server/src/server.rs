@@ -435,17 +435,14 @@ struct Tls {
     peers: Option<Arc<PeerTls>>,
 }
 
-/// Reads the certificates and keys of a configuration, as a start does, and looks whether a
-/// certificate has expired.
+/// Reads the certificates and keys of a configuration, and verifies the server's own certificates
+/// against the trusted CAs and the advertised hosts. Logs security settings that have no effect.
 ///
 /// # Errors
 /// [`StartError::Tls`], which names the file.
 pub fn check_tls(config: &ServerConfig) -> Result<(), StartError> {
     start_tls(config)?;
-    for (role, tls) in [("clients", &config.client_tls), ("peers", &config.peer_tls)] {
-        tls.check_expiry(Duration::ZERO).map_err(|error| StartError::Tls { role, error })?;
-    }
-    Ok(())
+    crate::security_check::check(config)
 }
 
 /// Reads the keys that tokens are signed with, as a start does.

@@ -1,4 +1,4 @@
-//! What one end of a connection shows, and whom it believes.
+//! The TLS settings of one side of a connection.
 
 use std::{
     path::{Path, PathBuf},
@@ -7,44 +7,43 @@ use std::{
 
 use time::OffsetDateTime;
 use tokio_rustls::rustls;
-use webpki::{EndEntityCert, anchor_from_trusted_cert};
 
 use crate::{
-    expiry::expiry,
-    material::read_certificates,
-    versions::{Spoken, TlsVersion},
+    files::read_certificates,
+    self_check::expires_soon,
+    versions::{TlsParameters, TlsVersion},
 };
 
-/// Files of certificates and keys, and what else is asked of the other side. All files are in PEM;
-/// a revocation list may be in DER, too.
+/// Certificates, keys and requirements for the other side. All files are in PEM; a revocation list
+/// may also be in DER.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsSettings {
-    /// The certificate of this end, and behind it those that lead to its CA. A server needs one.
+    /// The certificate of this side, followed by its intermediate CAs. A server needs one.
     pub cert_file: Option<PathBuf>,
     /// The private key of that certificate.
     pub key_file: Option<PathBuf>,
-    /// The CAs whose certificates are believed. A server that has them refuses whoever shows no
-    /// such certificate; a client that has none believes those of the system.
+    /// The trusted CAs. A server that has them requires client certificates. A client without them
+    /// trusts the CAs of the system.
     pub trusted_ca_file: Option<PathBuf>,
-    /// Certificates that are not believed any more, as their CA has signed that.
+    /// One or more certificate revocation lists.
     pub crl_file: Option<PathBuf>,
-    /// The common names that the other side's certificate may have; empty: any.
+    /// The common names that the other side's certificate may have. Empty allows any.
     pub allowed_cn: Vec<String>,
-    /// For a server without a certificate: make one for as long as it runs, that nobody can check.
-    /// Whoever listens on the way learns nothing; whoever takes the server's place is not noticed.
+    /// For a server without a certificate: generate one at start. It protects against
+    /// eavesdropping, but not against impersonation.
     pub self_signed: bool,
-    /// The cipher suites that may be used, by etcd's names; empty: all that are safe. A list without
-    /// any of TLS 1.3 allows all of those.
+    /// The enabled cipher suites, by etcd's names. Empty enables all supported ones. A list without
+    /// a TLS 1.3 suite enables all TLS 1.3 suites.
     pub cipher_suites: Vec<String>,
-    /// The oldest version that is spoken.
+    /// The oldest enabled version.
     pub min_version: Option<TlsVersion>,
-    /// The newest version that is spoken.
+    /// The newest enabled version.
     pub max_version: Option<TlsVersion>,
-    /// DANGER: believe any server. Whoever is on the way can read and change everything.
+    /// DANGER: trust any server. An attacker on the network can then read and change everything.
     pub skip_verify: bool,
 }
 
-/// Why certificates or keys cannot be used.
+/// Why TLS settings cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsError {
@@ -53,73 +52,74 @@ pub enum TlsError {
     Read {
         /// The file.
         path: PathBuf,
-        /// The system's own words.
+        /// The error of the operating system.
         why: std::io::Error,
     },
-    /// A file does not hold what it should.
+    /// A file has invalid content.
     #[error("{path}: {why}")]
     Content {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// The problem.
         why: String,
     },
     /// There is a certificate without its key, or a key without its certificate.
     #[error("a certificate and its key go together: one of the two files is not given")]
     Half,
-    /// A server has nothing to show.
+    /// A server has no certificate.
     #[error("a server with TLS needs a certificate and its key")]
     Nothing,
-    /// There are revocation lists of nobody.
+    /// There is a revocation list, but no trusted CA.
     #[error("a revocation list needs the CA that has signed it: no trusted CA is given")]
     NoCa,
-    /// There is no such cipher suite, or it is not safe.
-    #[error("the cipher suite {name:?} is not spoken here. Those that are: {known}")]
+    /// A server has allowed common names, but no trusted CA.
+    #[error("allowed common names need a trusted CA: without one, certificates are not verified")]
+    AllowedNamesWithoutCa,
+    /// The cipher suite is unknown or insecure.
+    #[error("the cipher suite {name:?} is not supported. Supported are: {known}")]
     CipherSuite {
-        /// As it was given.
+        /// The given name.
         name: String,
-        /// Names of all others.
+        /// The supported names.
         known: String,
     },
-    /// There is no such version of TLS, or it is not safe.
-    #[error("{0:?} is not spoken here: only TLS1.2 and TLS1.3 are")]
+    /// The TLS version is unknown or insecure.
+    #[error("{0:?} is not supported: use TLS1.2 or TLS1.3")]
     Version(String),
     /// Versions and cipher suites exclude each other.
     #[error("no version of TLS is left with these cipher suites, and between these versions")]
     NoVersion,
-    /// The TLS library refuses it.
+    /// An error of the TLS library.
     #[error(transparent)]
     Library(#[from] rustls::Error),
 }
 
 impl TlsSettings {
-    /// Whether a server with these settings speaks TLS.
+    /// Whether a server with these settings uses TLS.
     #[must_use]
     pub fn is_server_secure(&self) -> bool {
         self.cert_file.is_some() || self.self_signed
     }
 
-    /// Whether a CA of this file seems to have signed the certificate of this end: by its name.
+    /// Whether a certificate in `cert_file` names a CA in `ca_file` as its issuer. Signatures are
+    /// not verified.
     #[must_use]
     pub fn is_signed_by(&self, ca_file: &Path) -> bool {
         let certificates = |path| read_certificates(path).unwrap_or_default();
         let own = self.cert_file.as_deref().map(certificates).unwrap_or_default();
-        let own: Vec<_> = own.iter().filter_map(|own| EndEntityCert::try_from(own).ok()).collect();
-        let cas = certificates(ca_file);
-        let mut cas = cas.iter().filter_map(|ca| anchor_from_trusted_cert(ca).ok());
-        cas.any(|ca| own.iter().any(|own| *own.issuer() == *ca.subject))
+        certificates(ca_file).iter().any(|ca| own.iter().any(|own| own.issuer == ca.subject))
     }
 
-    /// Looks whether the certificate of this end is valid for so long from now on, or has more than
-    /// a tenth of its life left.
+    /// Checks that the certificates in `cert_file` stay valid for `notice`, or have more than a
+    /// tenth of their lifetime left.
     ///
     /// # Errors
-    /// [`TlsError`], which says when it expires.
+    /// [`TlsError`], with the date of expiry.
     pub fn check_expiry(&self, notice: Duration) -> Result<(), TlsError> {
         let Some(path) = &self.cert_file else { return Ok(()) };
         let now = OffsetDateTime::now_utc();
-        let certificates = read_certificates(path)?;
-        match certificates.iter().filter_map(|it| expiry(it, now, notice)).min() {
+        let periods = read_certificates(path)?.into_iter().map(|it| it.validity());
+        match periods.filter(|period| expires_soon(*period, now, notice)).map(|it| it.1).min() {
             Some(end) => {
                 let verb = if end <= now { "has expired" } else { "expires" };
                 Err(TlsError::content(path, format!("the certificate {verb} on {}", end.date())))
@@ -128,18 +128,12 @@ impl TlsSettings {
         }
     }
 
-    /// Checks versions and cipher suites, without a look at any file.
+    /// Checks versions and cipher suites. Reads no file.
     ///
     /// # Errors
-    /// [`TlsError`], which says what can be spoken.
+    /// [`TlsError`], which lists the supported values.
     pub fn check_versions(&self) -> Result<(), TlsError> {
-        Spoken::new(self).map(drop)
-    }
-
-    /// All files that are read.
-    pub(crate) fn files(&self) -> Vec<PathBuf> {
-        let files = [&self.cert_file, &self.key_file, &self.trusted_ca_file, &self.crl_file];
-        files.into_iter().flatten().cloned().collect()
+        TlsParameters::new(self).map(drop)
     }
 }
 

@@ -13,6 +13,8 @@ use std::{
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf, empty};
 
+use crate::rejection::explain;
+
 /// A connection, whether TLS is on it or not, and whether it has come about yet or not.
 pub struct Stream {
     state: State,
@@ -82,7 +84,8 @@ impl AsyncRead for Stream {
         let before = to.filled().len();
         let polled = ready!(self.poll_open(context))?.poll_read(context, to);
         self.count(to.filled().len().saturating_sub(before));
-        polled
+        // In TLS 1.3, the server's rejection of a certificate arrives after the handshake.
+        polled.map_err(explain)
     }
 }
 

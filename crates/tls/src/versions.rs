@@ -1,4 +1,4 @@
-//! Which versions of TLS are spoken, and with which cipher suites. Names are etcd's.
+//! The enabled TLS versions and cipher suites, by etcd's names.
 
 use std::{fmt, str::FromStr, sync::Arc};
 
@@ -38,14 +38,14 @@ impl FromStr for TlsVersion {
     }
 }
 
-/// What the TLS library may use.
+/// The algorithms and versions that rustls may use.
 #[derive(Debug)]
-pub(crate) struct Spoken {
+pub(crate) struct TlsParameters {
     pub(crate) provider: Arc<CryptoProvider>,
     pub(crate) versions: Vec<&'static SupportedProtocolVersion>,
 }
 
-impl Spoken {
+impl TlsParameters {
     pub(crate) fn new(settings: &TlsSettings) -> Result<Self, TlsError> {
         let mut provider = provider();
         let all = std::mem::take(&mut provider.cipher_suites);
@@ -57,7 +57,7 @@ impl Spoken {
                 known: all.iter().map(name).collect::<Vec<_>>().join(", "),
             })?);
         }
-        // As in etcd, where nobody can choose among those of TLS 1.3.
+        // As in etcd, where the TLS 1.3 suites are not configurable.
         let lacks_13 = !named.iter().any(|suite| suite.tls13().is_some());
         let is_in = |suite: &SupportedCipherSuite| {
             named.is_empty() || named.contains(suite) || (lacks_13 && suite.tls13().is_some())
@@ -102,19 +102,19 @@ mod tests {
     use super::*;
 
     /// Versions, and the number of cipher suites.
-    fn spoken(suites: &[&str], min: &str, max: &str) -> Result<(usize, usize), TlsError> {
+    fn enabled(suites: &[&str], min: &str, max: &str) -> Result<(usize, usize), TlsError> {
         let settings = TlsSettings {
             cipher_suites: suites.iter().map(|name| (*name).to_owned()).collect(),
             min_version: Some(min.parse()?),
             max_version: Some(max.parse()?),
             ..TlsSettings::default()
         };
-        let Spoken { provider, versions } = Spoken::new(&settings)?;
+        let TlsParameters { provider, versions } = TlsParameters::new(&settings)?;
         Ok((versions.len(), provider.cipher_suites.len()))
     }
 
     #[test]
-    fn what_is_not_named_is_not_spoken() {
+    fn only_named_suites_and_versions_are_enabled() {
         let (old, new) = ("TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_AES_128_GCM_SHA256");
         let short = "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305";
         for (suites, min, max, expected) in [
@@ -124,7 +124,7 @@ mod tests {
             (&[old, new], "TLS1.2", "TLS1.3", (2, 2)),
             (&[new], "TLS1.2", "TLS1.3", (1, 1)),
         ] {
-            assert_eq!(spoken(suites, min, max).unwrap(), expected, "{suites:?} {min} {max}");
+            assert_eq!(enabled(suites, min, max).unwrap(), expected, "{suites:?} {min} {max}");
         }
         for (suites, min, max, expected) in [
             (
@@ -137,7 +137,7 @@ mod tests {
             (&[], "TLS1.3", "TLS1.2", "no version of TLS"),
             (&[new], "TLS1.2", "TLS1.2", "no version of TLS"),
         ] {
-            let error = spoken(suites, min, max).unwrap_err().to_string();
+            let error = enabled(suites, min, max).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
     }

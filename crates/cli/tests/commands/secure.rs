@@ -4,7 +4,7 @@ use std::{fs, path::Path, process::Command};
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, KeyUsagePurpose};
 
-use crate::nodes::{KVRAFT, Node, Running, found, nodes, text};
+use crate::nodes::{KVRAFT, Node, Running, first_members, found, nodes, run, text};
 
 /// Runs beside the servers. The first argument names its log.
 fn start(arguments: &[&str], directory: &Path) -> Running {
@@ -108,5 +108,43 @@ fn the_load_generator_logs_in_over_tls() {
     }
     let stranger = ["bench", "put", "--cert", &files.cert, "--key", &files.key];
     let refused = said(server, &stranger).unwrap_err();
-    assert!(refused.contains("UnknownIssuer"), "{refused}");
+    assert!(refused.contains("unknown authority"), "{refused}");
+}
+
+/// Runs the commands of the security guide, with loopback addresses for its three hosts.
+#[test]
+fn documented_certificates_secure_a_cluster() {
+    let guide = include_str!("../../../../docs/guides/security.md");
+    let recipe = guide.split("```").find(|block| block.contains("openssl x509 -req")).unwrap();
+    let recipe = recipe.strip_prefix("sh").unwrap();
+    let recipe =
+        (1..=3).fold(recipe.to_owned(), |it, n| it.replace(&format!("10.0.0.{n}"), "127.0.0.1"));
+    let mut nodes = nodes("secure-recipe", 3);
+    let directory = nodes[0].data.parent().unwrap().to_path_buf();
+    let made = Command::new("sh").args(["-ec", &recipe]).current_dir(&directory).output().unwrap();
+    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+
+    let path = |name: &str| text(&directory.join(name)).to_owned();
+    let (ca, members) = (path("ca.crt"), first_members(&nodes));
+    for (node, name) in nodes.iter_mut().zip(["a", "b", "c"]) {
+        let (cert, key) = (path(&format!("{name}.crt")), path(&format!("{name}.key")));
+        let flags = [
+            &["--initial-cluster-token", "prod", "--initial-cluster", &members][..],
+            &["--cert-file", &cert, "--key-file", &key, "--trusted-ca-file", &ca],
+            &["--peer-cert-file", &cert, "--peer-key-file", &key, "--peer-trusted-ca-file", &ca],
+            &["--peer-cert-allowed-cn", "a,b,c"],
+        ]
+        .concat();
+        let check =
+            ["server", "--check-config", "--name", &node.name, "--data-dir", text(&node.data)];
+        let listen = ["--listen-client", &node.client, "--listen-peer", &node.peer];
+        let checked = run(&[&check[..], &listen, &flags].concat());
+        assert!(checked.status.success() && checked.stderr.is_empty(), "{checked:?}");
+        node.start(&flags);
+    }
+    let (cert, key) = (path("root.crt"), path("root.key"));
+    for node in &nodes {
+        let put = ["put", "k", "v", "--cacert", &ca, "--cert", &cert, "--key", &key];
+        node.wait(&put, |output| output == "OK\n");
+    }
 }

@@ -24,6 +24,9 @@ pub(super) fn private(
     file: &[u8],
 ) -> Result<(EncodingKey, DecodingKey), String> {
     if is_secret(algorithm) {
+        if file.trim_ascii().is_empty() {
+            return Err("the secret is empty, so anyone could sign tokens".to_owned());
+        }
         return Ok((EncodingKey::from_secret(file), DecodingKey::from_secret(file)));
     }
     let key = PrivateKeyDer::from_pem_slice(file)
@@ -114,5 +117,6 @@ mod tests {
         }
         assert_eq!(count, 6);
         assert!(private(Algorithm::ES256, b"x").err().unwrap().contains("no private key"));
+        assert!(private(Algorithm::HS256, b"\n").err().unwrap().contains("secret is empty"));
     }
 }

@@ -87,6 +87,14 @@ pub(super) fn validate(client: &TlsSettings, peer: &TlsSettings) -> Result<(), C
         let why = "needs peer-trusted-ca-file: servers check each other's certificates";
         return Err(ConfigError::Tls { key: PEER.cert, why: why.to_owned() });
     }
+    // etcd ignores these settings beside peer-auto-tls, and then accepts any peer.
+    let verifies_peers = peer.trusted_ca_file.is_some() || !peer.allowed_cn.is_empty();
+    if peer.cert_file.is_none() && verifies_peers {
+        let why = "generates certificates that no CA has signed: set peer-cert-file and \
+                   peer-key-file, or remove peer-trusted-ca-file, peer-client-cert-auth and \
+                   peer-cert-allowed-cn to accept any peer";
+        return Err(ConfigError::Tls { key: "peer-auto-tls", why: why.to_owned() });
+    }
     Ok(())
 }
 
@@ -100,6 +108,7 @@ fn check(keys: &Keys, settings: &TlsSettings) -> Result<(), ConfigError> {
         (Some(_), None) => return needs(keys.cert, keys.key, "the certificate's private key"),
         (None, Some(_)) => return needs(keys.key, keys.cert, "the certificate of this key"),
         (Some(_), Some(_)) => {}
+        (None, None) if settings.self_signed => {}
         (None, None) => {
             let idle = [
                 (trusted_ca_file.is_some(), keys.trusted_ca),
@@ -131,5 +140,22 @@ impl ConfigFile {
             &mut self.peer_crl_file,
         ];
         files.into_iter().flatten()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn auto_tls_can_verify_clients_but_not_peers() {
+        let none = TlsSettings::default();
+        let auto = TlsSettings { self_signed: true, ..none.clone() };
+        let with_ca = TlsSettings { trusted_ca_file: Some("ca".into()), ..auto.clone() };
+        validate(&with_ca, &auto).unwrap();
+        for peer in [with_ca, TlsSettings { allowed_cn: vec!["a".to_owned()], ..auto }] {
+            let error = validate(&none, &peer).unwrap_err().to_string();
+            assert!(error.contains("set peer-cert-file"), "{error}");
+        }
     }
 }

@@ -17,6 +17,10 @@ use crate::{
     request_memory::Urgency,
 };
 
+/// The user of a trusted certificate without a common name. As in etcd, it is authenticated but has
+/// no permissions. No real user has this name, because it is not valid UTF-8.
+const NAMELESS_CERTIFICATE: &[u8] = b"\xff(no common name)";
+
 /// How often something is asked for again because users or roles have changed in the meantime.
 const ATTEMPT_COUNT_MAX: u32 = 5;
 
@@ -58,7 +62,10 @@ impl Service {
             Caller::Nobody => Ok(Requester::default()),
             Caller::Server => Ok(Requester::server()),
             Caller::Certificate(name) => Ok(Requester {
-                user: Bytes::copy_from_slice(name.as_bytes()),
+                user: match &*name {
+                    "" => Bytes::from_static(NAMELESS_CERTIFICATE),
+                    name => Bytes::copy_from_slice(name.as_bytes()),
+                },
                 auth_revision: status.revision,
             }),
             Caller::Token(token) => {

@@ -10,7 +10,7 @@ use std::{
 
 use kvraft_base::MemberId;
 use kvraft_client::{Client, Error, proto::etcdserverpb::AlarmRequest};
-use kvraft_server::{Server, ServerConfig, TlsSettings, check_tls, probe_peer};
+use kvraft_server::{Server, ServerConfig, TlsSettings, ask_members, check_tls, probe_peer};
 use kvraft_tls::{Acceptor, Connector, HANDSHAKE_MAX, LOOK_INTERVAL, TlsVersion};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType,
@@ -19,7 +19,7 @@ use rcgen::{
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
+    net::{TcpListener, TcpStream},
 };
 
 use super::{TEST_TIME_MAX, cluster_configs, free_address, lone_config, run};
@@ -49,7 +49,11 @@ impl Authority {
     /// Signs a certificate for this machine, and says where it is.
     fn issue(&self, name: &str, serial: u64, last_year: i32) -> TlsSettings {
         let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
-        params.distinguished_name.push(DnType::CommonName, name);
+        params.distinguished_name.push(DnType::OrganizationName, "example");
+        params.distinguished_name.remove(DnType::CommonName);
+        if !name.is_empty() {
+            params.distinguished_name.push(DnType::CommonName, name);
+        }
         params.serial_number = Some(SerialNumber::from(serial));
         params.not_after = date_time_ymd(last_year, 1, 1);
         let key = KeyPair::generate().unwrap();
@@ -135,7 +139,7 @@ async fn let_in() {
     let other = Authority::new(directory.path(), "other");
     let server = TlsSettings { crl_file: ours.revoke(7), ..ours.issue("server", 1, YEAR_FAR) };
     let (server, address) = start_alone(&directory, server).await;
-    let (https, plain) = (format!("https://{address}"), format!("http://{address}"));
+    let https = format!("https://{address}");
 
     let good = ours.issue("good", 2, YEAR_FAR);
     put(&https, &good).await;
@@ -150,7 +154,7 @@ async fn let_in() {
         (ours.issue("revoked", 7, YEAR_FAR), "CertificateRevoked"),
         (ours.issue("expired", 8, 2020), "CertificateExpired"),
         // The client does not believe the server.
-        (stranger, "UnknownIssuer"),
+        (stranger, "unknown authority"),
     ] {
         let error = refusal(&https, &tls).await;
         assert!(error.contains(expected), "{expected}: {error}");
@@ -158,12 +162,11 @@ async fn let_in() {
     let daring = TlsSettings { skip_verify: true, trusted_ca_file: None, ..good.clone() };
     put(&https, &daring).await;
 
-    try_to_put(&plain, &good, REFUSAL_TIME).await.unwrap_err();
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(b"GET /health HTTP/1.1\r\nHost: h\r\n\r\n").await.unwrap();
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).await.ok();
-    assert!(!answer.is_ascii() || answer.len() < 8, "an alert of TLS at most: {answer:?}");
+    assert!(matches!(answer[..], [21, 3, _, 0, 2, 2, _]), "only a fatal TLS alert: {answer:?}");
     server.stop().await;
 }
 
@@ -181,19 +184,31 @@ fn an_expired_certificate_is_named() {
     assert!(error.ends_with("server.crt: the certificate has expired on 2020-01-01"), "{error}");
 }
 
-/// The library has no such curve, and would say so only to each client.
 #[test]
-fn keys_that_cannot_be_used_are_named() {
+fn check_verifies_own_certificates() {
     let directory = tempfile::tempdir().unwrap();
-    let good = Authority::new(directory.path(), "ours").issue("server", 1, YEAR_FAR);
-    let path = directory.path().join("p521.pem");
-    fs::write(&path, include_str!("../p521.pem")).unwrap();
-    for settings in [
-        TlsSettings { key_file: Some(path.clone()), ..good.clone() },
-        TlsSettings { trusted_ca_file: Some(path), ..good },
+    let ours = Authority::new(directory.path(), "ours");
+    let good = ours.issue("server", 1, YEAR_FAR);
+    let foreign = Authority::new(directory.path(), "other").issue("server", 1, YEAR_FAR);
+    let foreign = TlsSettings { trusted_ca_file: good.trusted_ca_file.clone(), ..foreign };
+    let revoked = TlsSettings { crl_file: ours.revoke(1), ..good.clone() };
+    let here = "127.0.0.1:1";
+    for (client, peer, addresses, expected) in [
+        (&good, &good, [here, here], None),
+        // Clients may trust another CA than their own.
+        (&foreign, &good, ["http://other:1", here], None),
+        (&good, &foreign, [here, here], Some("unknown authority \"CN=other\"")),
+        (&good, &revoked, [here, here], Some("is revoked")),
+        (&foreign, &good, ["https://db:1", here], Some("not valid for db")),
+        (&good, &good, [here, "[::1]:1"], Some("not valid for ::1")),
     ] {
-        let error = Acceptor::new(&settings, &[]).unwrap_err().to_string();
-        assert!(error.contains("p521.pem: ") && error.contains("P-256"), "{error}");
+        let mut config = cluster_configs(directory.path(), 2).remove(0);
+        (config.client_tls, config.peer_tls) = (client.clone(), peer.clone());
+        let own = &mut config.members[0];
+        [own.client, own.peer] = addresses.map(str::to_owned);
+        let error = check_tls(&config).err().map(|error| error.to_string());
+        assert_eq!(error.is_some(), expected.is_some(), "{expected:?}: {error:?}");
+        assert!(error.iter().all(|error| error.contains(expected.unwrap())), "{error:?}");
     }
 }
 
@@ -237,15 +252,16 @@ async fn log_in_by_certificate() {
     let url = format!("https://{}", config.listen_client);
     let server = run(&config).await;
     put(&url, &root).await;
-    for (name, expected) in [("guest", "permission denied"), ("stranger", "permission denied")] {
-        let error = refusal(&url, &ours.issue(name, 3, YEAR_FAR)).await;
-        assert!(error.contains(expected), "{name}: {error}");
+    // A user without roles, a name that is not a user, and no common name.
+    for name in ["guest", "stranger", ""] {
+        let tls = ours.issue(name, 3, YEAR_FAR);
+        let error = refusal(&url, &tls).await;
+        assert!(error.contains("permission denied"), "{name}: {error}");
+        // The health check of etcdctl needs these calls.
+        let client = Client::builder().endpoints([&url]).tls(tls).build().unwrap();
+        client.alarm(AlarmRequest::default()).await.unwrap();
+        client.member_list().await.unwrap();
     }
-    // It may look how the server is, as etcdctl does to judge its health.
-    let stranger = ours.issue("stranger", 4, YEAR_FAR);
-    let stranger = Client::builder().endpoints([&url]).tls(stranger).build().unwrap();
-    stranger.alarm(AlarmRequest::default()).await.unwrap();
-    stranger.member_list().await.unwrap();
     server.stop().await;
 }
 
@@ -363,15 +379,15 @@ async fn encrypt() {
     assert!(answer.starts_with(b"HTTP/1.1 200 "), "{answer:?}");
     let careful = Authority::new(directory.path(), "other").issue("me", 1, YEAR_FAR);
     let error = refusal(&url, &careful).await;
-    assert!(error.contains("UnknownIssuer"), "{error}");
+    assert!(error.contains("unknown authority"), "{error}");
     for server in servers {
         server.stop().await;
     }
 }
 
-/// Three servers that speak to each other over TLS elect a leader, and let nobody else in.
+/// A server rejects revoked and unlisted peers in both directions, and elects a leader with others.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn peers_speak_over_tls() {
+async fn peers_are_verified_in_both_directions() {
     tokio::time::timeout(TEST_TIME_MAX, elect()).await.unwrap();
 }
 
@@ -380,16 +396,24 @@ async fn elect() {
     let ours = Authority::new(directory.path(), "ours");
     let configs = cluster(&directory, 3, |name| {
         let tls = ours.issue(name, 1, YEAR_FAR);
-        // The third is not among them.
-        let allowed_cn = vec!["m1".to_owned(), "m2".to_owned()];
-        (tls.clone(), TlsSettings { allowed_cn, ..tls })
+        let allowed_cn = vec!["m1".to_owned(), "m2".to_owned(), "revoked".to_owned()];
+        (tls.clone(), TlsSettings { allowed_cn, crl_file: ours.revoke(7), ..tls })
     });
+    let third = TcpListener::bind(configs[2].listen_peer).await.unwrap();
     let one = run(&configs[0]).await;
     let client = ours.issue("client", 9, YEAR_FAR);
     let url = format!("https://{}", one.local_addr());
-    let stranger = run(&configs[2]).await;
-    tokio::time::sleep(Duration::from_secs(3)).await;
-    assert!(!one.is_leader() && !stranger.is_leader(), "one of them has no allowed name");
+    let address = configs[0].listen_peer.to_string();
+    for (name, serial, alert) in [("m3", 1, "AccessDenied"), ("revoked", 7, "CertificateRevoked")] {
+        let tls = ours.issue(name, serial, YEAR_FAR);
+        let incoming = ask_members(&address, &tls).await.unwrap_err();
+        assert!(incoming.contains(alert), "{name} connects: {incoming}");
+        let (stream, _) = third.accept().await.unwrap();
+        let outgoing = Acceptor::new(&tls, &[]).unwrap().accept(stream).await.unwrap_err();
+        assert!(outgoing.to_string().contains(alert), "{name} is dialled: {outgoing}");
+    }
+    drop(third);
+    ask_members(&address, &configs[1].peer_tls).await.unwrap();
 
     let other = run(&configs[1]).await;
     put(&url, &client).await;
@@ -398,9 +422,9 @@ async fn elect() {
     let urls = list.unwrap().members.into_iter().flat_map(|member| member.peer_ur_ls);
     assert!(urls.into_iter().all(|url| url.starts_with("https://127.0.0.1:")));
     // In plain text, nobody learns who is there, but that somebody is.
-    let (address, cluster) = (configs[0].listen_peer.to_string(), configs[0].cluster);
+    let cluster = configs[0].cluster;
     assert!(probe_peer(&address, cluster, MemberId(2), MemberId(1), TEST_TIME_MAX).await);
-    for server in [one, other, stranger] {
+    for server in [one, other] {
         server.stop().await;
     }
 }

@@ -1,0 +1,120 @@
+//! A value that is loaded from files, and loaded again when they change.
+
+use std::{
+    fmt,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+use crate::TlsError;
+
+/// Minimum time between two checks for changed files.
+pub const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+
+type Load<T> = Box<dyn Fn() -> Result<T, TlsError> + Send + Sync>;
+
+pub(crate) struct Reloading<T> {
+    files: Vec<PathBuf>,
+    load: Load<T>,
+    /// The effect of a failed reload, for the log.
+    consequence: &'static str,
+    state: Mutex<State<T>>,
+}
+
+struct State<T> {
+    value: Arc<T>,
+    checked_at: Instant,
+    /// The versions of the files at the last attempt to load them.
+    versions: Vec<Option<Version>>,
+    /// The error of the last attempt.
+    failure: Option<String>,
+    is_failure_logged: bool,
+}
+
+/// Changes whenever a file is written or replaced. Unlike mtime, ctime cannot be set back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Version {
+    inode: u64,
+    size: u64,
+    changed: (i64, i64),
+}
+
+impl<T> Reloading<T> {
+    pub(crate) fn new(
+        files: &[&Option<PathBuf>],
+        consequence: &'static str,
+        load: impl Fn() -> Result<T, TlsError> + Send + Sync + 'static,
+    ) -> Result<Self, TlsError> {
+        let files: Vec<_> = files.iter().copied().flatten().cloned().collect();
+        // Before loading, so that the next check sees a concurrent change.
+        let versions = versions(&files);
+        let (value, checked_at) = (Arc::new(load()?), Instant::now());
+        let state = State { value, checked_at, versions, failure: None, is_failure_logged: false };
+        Ok(Self { files, load: Box::new(load), consequence, state: Mutex::new(state) })
+    }
+
+    /// The last value that could be loaded.
+    pub(crate) fn last_valid(&self) -> Arc<T> {
+        Arc::clone(&self.refresh().value)
+    }
+
+    /// The value of the current files, or why they cannot be loaded.
+    pub(crate) fn current(&self) -> Result<Arc<T>, String> {
+        let state = self.refresh();
+        state.failure.clone().map_or_else(|| Ok(Arc::clone(&state.value)), Err)
+    }
+
+    fn refresh(&self) -> MutexGuard<'_, State<T>> {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_due = state.checked_at.elapsed() >= LOOK_INTERVAL;
+        // After a failure, the repair takes effect at once.
+        if !is_due && state.failure.is_none() {
+            return state;
+        }
+        let versions = versions(&self.files);
+        let has_changed = versions != state.versions;
+        if is_due || has_changed {
+            state.checked_at = Instant::now();
+        }
+        // Unchanged files are retried, because the cause may be transient, such as `EMFILE`.
+        if has_changed || is_due && state.failure.is_some() {
+            state.versions = versions;
+            self.reload(&mut state, has_changed);
+        }
+        state
+    }
+
+    fn reload(&self, state: &mut State<T>, has_changed: bool) {
+        match (self.load)() {
+            Ok(value) => {
+                tracing::info!(files = ?self.files, "reloaded TLS files");
+                (state.value, state.failure) = (Arc::new(value), None);
+            }
+            Err(error) => {
+                // Only the second failure is logged: a certificate and its key are replaced in turn.
+                if !has_changed && !state.is_failure_logged {
+                    tracing::warn!("cannot reload TLS files: {error}; {}", self.consequence);
+                }
+                (state.failure, state.is_failure_logged) = (Some(error.to_string()), !has_changed);
+            }
+        }
+    }
+}
+
+fn versions(files: &[PathBuf]) -> Vec<Option<Version>> {
+    files.iter().map(|path| version(path)).collect()
+}
+
+fn version(path: &Path) -> Option<Version> {
+    let found = path.metadata().ok()?;
+    let changed = (found.ctime(), found.ctime_nsec());
+    Some(Version { inode: found.ino(), size: found.size(), changed })
+}
+
+impl<T> fmt::Debug for Reloading<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Reloading").field("files", &self.files).finish_non_exhaustive()
+    }
+}
