@@ -93,6 +93,7 @@ pub(crate) fn conformance(root: &Path, options: &ConformanceOptions) -> Result<(
         steps.extend(etcdctl_steps(&binary, &servers, &name, move || Ok(program.clone())));
     }
     steps.push(judges::client(&go, &servers));
+    steps.push(judges::certificates(&go, &binary));
     steps.push(clients::python(root, &servers, options.quick));
     if !options.quick {
         steps.push(upgrade::step(root, &binary, options.older.as_deref()));

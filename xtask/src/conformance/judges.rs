@@ -32,6 +32,17 @@ pub(crate) fn client<'a>(go: &'a Go, servers: &'a [PathBuf]) -> Step<'a> {
     })
 }
 
+/// kvraft and Go's `crypto/x509` reach the same verdict on generated certificate chains.
+pub(crate) fn certificates<'a>(go: &'a Go, binary: &'a Path) -> Step<'a> {
+    Step::new("certificates, compared with Go's crypto/x509", || {
+        let program = format!("-kvraft={}", binary.display());
+        let mut command = go.tests("./certificates")?.command(&[&program]);
+        let score = score(&mut command, &go.log("certificates"))?;
+        ensure!(score.failed.is_empty(), "kvraft and Go disagree about certificates");
+        Ok(())
+    })
+}
+
 /// Kubernetes' tests of what it keeps in etcd, and of its cache in front of it.
 pub(crate) fn storage<'a>(go: &'a Go, servers: &'a [PathBuf], package: &'a str) -> Step<'a> {
     Step::new(format!("Kubernetes' storage tests: {package}"), move || {
