@@ -340,7 +340,7 @@ impl Compacting {
         }
         if !self.removed.is_empty() {
             let records = std::mem::take(&mut self.removed);
-            kv.removed.push(Removed { loaded: kv.loaded, at, records });
+            kv.removed.push(Removed { loaded: kv.loaded, at, records, pins: kv.pins.rotate() });
         }
         kv.meta.compacted = self.revision;
         Some(Response::Compact(CompactResponse { revision: kv.revision() }))

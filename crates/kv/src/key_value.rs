@@ -53,6 +53,11 @@ impl KeyValue {
         writer.finish()
     }
 
+    /// Drops the value. Copies the key, which would otherwise keep the whole row in memory.
+    pub(crate) fn without_value(self) -> Self {
+        Self { key: Bytes::copy_from_slice(&self.key), value: Bytes::new(), ..self }
+    }
+
     /// Reads the encoding back; byte strings are shared with it.
     ///
     /// # Errors

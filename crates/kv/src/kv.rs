@@ -14,7 +14,7 @@ use crate::{
     meta::Meta,
     overlay::Overlay,
     pending_checkpoint::PendingCheckpoint,
-    removed::Removed,
+    removed::{PinSource, Removed},
     request_error::RequestError,
     response::Response,
     sessions::{self, Sessions},
@@ -50,6 +50,8 @@ pub struct Kv {
     /// What compactions have removed, until the table is told.
     #[serde(skip)]
     pub(crate) removed: Vec<Removed>,
+    #[serde(skip)]
+    pub(crate) pins: PinSource,
 }
 
 /// What the state says of itself. It is taken between two entries, so that half an entry never
@@ -139,6 +141,7 @@ impl Kv {
             applying: None,
             loaded: Position::ZERO,
             removed: Vec::new(),
+            pins: PinSource::default(),
         }
     }
 
@@ -180,9 +183,9 @@ impl Kv {
     }
 
     pub(crate) fn view_at<'a>(&'a self, records: &'a dyn Records, revision: i64) -> View<'a> {
-        let Self { index, overlay, leases, meta, .. } = self;
+        let Self { index, overlay, leases, meta, pins, .. } = self;
         let Meta { compacted, cluster_version, .. } = *meta;
-        View { index, overlay, leases, records, revision, compacted, cluster_version }
+        View { index, overlay, leases, records, pins, revision, compacted, cluster_version }
     }
 
     /// Whether clients have to say who they are, and at which revision users and roles are.

@@ -7,6 +7,7 @@
 use std::{
     collections::BTreeMap,
     ops::{ControlFlow, Range},
+    sync::Weak,
 };
 
 use bytes::Bytes;
@@ -25,7 +26,7 @@ use crate::{
     limits::RequestLimits,
     meta::Meta,
     overlay::Overlay,
-    removed::Removed,
+    removed::{PinSource, Removed},
     rev_key::RevKey,
     sessions::Sessions,
     version::{StateError, VERSION_FIRST, Versions},
@@ -90,6 +91,7 @@ impl Kv {
             applying,
             loaded,
             removed,
+            pins: PinSource::default(),
         })
     }
 }
@@ -139,7 +141,12 @@ impl Pile {
     fn finish(mut self, index: &mut Index, loaded: Position) -> Option<Removed> {
         self.flush(index);
         let records = vec![self.removed];
-        (!records[0].is_empty()).then_some(Removed { loaded, at: loaded.index, records })
+        (!records[0].is_empty()).then_some(Removed {
+            loaded,
+            at: loaded.index,
+            records,
+            pins: Weak::new(),
+        })
     }
 
     fn flush(&mut self, index: &mut Index) {

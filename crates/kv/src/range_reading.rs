@@ -1,16 +1,17 @@
 //! The comparisons of a transaction and the pairs of a range, read within budgets.
 
 use bytes::Bytes;
-use kvraft_base::{Damage, Revision, limits};
+use kvraft_base::{Damage, Revision};
 
 use crate::{
+    deferred::{self, InlineAllowance, PairLoader, PairRef},
     history::History,
     index::{Index, IndexedChange},
     key_value::KeyValue,
-    request::{RangeRequest, TxnRequest},
+    request::{RangeRequest, SortTarget, TxnRequest},
     request_error::RequestError,
     response::RangeResponse,
-    sorted_pairs::SortedPairs,
+    sorted_pairs::{Rank, SortedPairs},
     span::Span,
     view::View,
     work_budget::WorkBudget,
@@ -63,7 +64,7 @@ impl CompareReading {
     }
 }
 
-/// A range of which some keys have been read.
+/// A range in progress. It first selects its pairs from the index, and then reads or defers them.
 ///
 /// As in etcd, the limit is applied while reading if the natural order is asked for and nothing is
 /// filtered. Else everything is read, and of a limited range only the best pairs so far are kept.
@@ -76,10 +77,12 @@ pub(crate) struct RangeReading {
     read_max: usize,
     /// It ends when that is read, or as much as one answer of a stream should have.
     is_part: bool,
-    /// It has ended before that was read.
-    is_cut: bool,
+    /// Whether pairs were left out.
+    more: bool,
     count: i64,
     pairs: SortedPairs,
+    /// Set once all pairs are selected.
+    loader: Option<PairLoader>,
 }
 
 impl RangeReading {
@@ -100,8 +103,29 @@ impl RangeReading {
         Ok(Self { is_part: true, ..Self::begin(view, request)? })
     }
 
-    /// Walks on; true when the end is reached.
+    /// Continues within the budget. Returns true when the range is complete.
     pub(crate) fn advance(
+        &mut self,
+        view: &View<'_>,
+        request: &RangeRequest,
+        allowance: &mut InlineAllowance,
+        budget: &mut WorkBudget,
+    ) -> Result<bool, Damage> {
+        if self.loader.is_none() && !self.select(view, request, budget)? {
+            return Ok(false);
+        }
+        let loader = self.loader.get_or_insert_with(|| {
+            let mut pairs = std::mem::take(&mut self.pairs);
+            let limit = limit_of(request).unwrap_or(usize::MAX);
+            self.more |= pairs.len() > limit;
+            pairs.truncate(limit);
+            PairLoader::new(view, pairs.into_ordered(), allowance)
+        });
+        loader.advance(view, budget)
+    }
+
+    /// Walks the index. Returns true when the end is reached.
+    fn select(
         &mut self,
         view: &View<'_>,
         request: &RangeRequest,
@@ -113,17 +137,19 @@ impl RangeReading {
             if let Some(change) = history.at(self.at) {
                 self.count += 1;
                 if self.pairs.len() < self.read_max
-                    && let Some(kv) = wanted(view, request, (key, history, change), budget)?
+                    && let Some((rank, pair)) =
+                        self.pick(view, request, (key, history, change), budget)?
                 {
-                    self.pairs.add(request, kv);
+                    self.pairs.add(request, rank, pair);
                     self.pairs.truncate(request.kept_max());
                 }
             }
             if self.is_part && self.read_max <= self.pairs.len() {
                 return Ok(true);
             }
-            if self.is_part && limits::REQUEST_SIZE_BYTES_MAX <= self.size_bytes() {
-                self.is_cut = true;
+            let part_size = self.pairs.encoded_size() + self.pairs.len() * PAIR_OVERHEAD_BYTES;
+            if self.is_part && part_size >= PART_SIZE_BYTES {
+                self.more = true;
                 return Ok(true);
             }
             if budget.is_spent() {
@@ -134,8 +160,45 @@ impl RangeReading {
         Ok(true)
     }
 
-    /// Adds the table keys of the records that [`RangeReading::advance`] reads next. Adds none if
-    /// the range needs no values or filters by revision, since it may then skip most records.
+    /// Returns the rank and the reference of a key's pair, unless a filter rejects it. Reads the
+    /// record only if the index cannot decide that.
+    fn pick(
+        &self,
+        view: &View<'_>,
+        request: &RangeRequest,
+        (key, history, change): (&[u8], &History, &IndexedChange),
+        budget: &mut WorkBudget,
+    ) -> Result<Option<(Option<Rank>, PairRef)>, Damage> {
+        if request.sort_target == SortTarget::Key && !request.is_filtered() && !request.keys_only {
+            return Ok(Some((None, PairRef::record(change))));
+        }
+        let stores_head = self.pairs.memory_size() < HEADS_SIZE_BYTES_MAX;
+        let needs_record =
+            request.sort_target == SortTarget::Value || (request.keys_only && !stores_head);
+        let kv = match view.head(key, history, change) {
+            Some(head) if !needs_record || !request.admits(&head) => {
+                budget.spend_put(key.len());
+                head
+            }
+            _ => read(view, change, budget)?,
+        };
+        if !request.admits(&kv) {
+            return Ok(None);
+        }
+        let rank = Rank::of(request, &kv);
+        // The lease stays, as in etcd 3.6. etcd 3.7 leaves it out as well, but not when it sorts by
+        // value: an answer should not depend on the order in which it is wanted.
+        let head = KeyValue { value: Bytes::new(), ..kv };
+        let pair = match (request.keys_only, stores_head) {
+            (false, _) => PairRef::record(change),
+            (true, true) => PairRef::head(&head),
+            (true, false) => PairRef::record_without_value(change, &head),
+        };
+        Ok(Some((rank, pair)))
+    }
+
+    /// Adds the table keys of the records that [`RangeReading::advance`] reads next. Before the
+    /// pairs are selected, it adds them only if they follow from the order of keys.
     pub(crate) fn upcoming_records(
         &self,
         index: &Index,
@@ -143,7 +206,15 @@ impl RangeReading {
         budget: &mut WorkBudget,
         keys: &mut Vec<Bytes>,
     ) {
-        if request.is_filtered() || !request.needs_values() {
+        if let Some(loader) = &self.loader {
+            return deferred::upcoming_records(&loader.pending, budget, keys);
+        }
+        let is_predictable = match request.sort_target {
+            SortTarget::Value => !request.is_filtered(),
+            SortTarget::Key => request.is_natural() && !request.keys_only && self.after.is_none(),
+            SortTarget::Version | SortTarget::Create | SortTarget::Mod => false,
+        };
+        if !is_predictable {
             return;
         }
         let mut left = request.read_max().saturating_sub(self.pairs.len());
@@ -162,22 +233,15 @@ impl RangeReading {
         }
     }
 
+    /// Approximate memory use.
     pub(crate) fn size_bytes(&self) -> usize {
-        self.pairs.size_bytes()
+        self.loader.as_ref().map_or_else(|| self.pairs.memory_size(), |loader| loader.size_bytes)
     }
 
-    pub(crate) fn finish(self, view: &View<'_>, request: &RangeRequest) -> RangeResponse {
-        let Self { count, pairs, is_cut, .. } = self;
-        let mut kvs = pairs.into_vec();
-        let limit = limit_of(request);
-        let more = is_cut || limit.is_some_and(|limit| limit < kvs.len());
-        kvs.truncate(limit.unwrap_or(usize::MAX));
-        if request.keys_only {
-            // The lease stays, as in etcd 3.6. etcd 3.7 leaves it out as well, but not when it sorts by
-            // value: an answer should not depend on the order in which it is wanted.
-            kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
-        }
-        RangeResponse { revision: Revision(view.revision), kvs, more, count }
+    pub(crate) fn finish(self, view: &View<'_>) -> RangeResponse {
+        let Self { count, more, loader, .. } = self;
+        let PairLoader { kvs, deferred, .. } = loader.expect("the range is complete");
+        RangeResponse { revision: Revision(view.revision), kvs, deferred, more, count }
     }
 }
 
@@ -197,30 +261,6 @@ impl RangeRequest {
     }
 }
 
-/// The pair of a key, if a range wants it. The value is read only where the answer depends on it: it may
-/// lie on a disk.
-fn wanted(
-    view: &View<'_>,
-    request: &RangeRequest,
-    (key, history, change): (&[u8], &History, &IndexedChange),
-    budget: &mut WorkBudget,
-) -> Result<Option<KeyValue>, Damage> {
-    if request.is_filtered() || !request.needs_values() {
-        let head = view.head(key, history, change);
-        if let Some(head) = head.filter(|head| !request.needs_values() || !request.admits(head)) {
-            budget.spend_put(key.len());
-            return Ok(Some(head).filter(|head| request.admits(head)));
-        }
-    }
-    let mut kv = read(view, change, budget)?;
-    if !request.needs_values() {
-        // The key is a part of the row: alone, it must not keep the value.
-        kv.key = Bytes::copy_from_slice(key);
-        kv.value = Bytes::new();
-    }
-    Ok(Some(kv).filter(|kv| request.admits(kv)))
-}
-
 fn read(
     view: &View<'_>,
     change: &IndexedChange,
@@ -234,6 +274,13 @@ fn read(
 fn limit_of(request: &RangeRequest) -> Option<usize> {
     usize::try_from(request.limit).ok().filter(|limit| 0 < *limit)
 }
+
+/// Target size of one message of a `RangeStream`. Clients accept 4 MiB by default.
+pub const PART_SIZE_BYTES: usize = 1536 << 10;
+
+/// Memory for keys that a `keys_only` range copies from the index. Further keys are read from their
+/// records while the response is sent, which is slower.
+const HEADS_SIZE_BYTES_MAX: usize = 64 << 20;
 
 /// What a pair takes beside its bytes.
 pub(crate) const PAIR_OVERHEAD_BYTES: usize = 128;

@@ -17,6 +17,7 @@ use kvraft_base::{Damage, Index, Records, Revision};
 
 use crate::{
     auth::{Action, Operation, Requester},
+    deferred::{self, InlineAllowance, PairRef},
     hash::{HashReading, hash_kv_response},
     kv::Kv,
     range_reading::{CompareReading, RangeReading},
@@ -27,8 +28,8 @@ use crate::{
     work_budget::WorkBudget,
 };
 
-/// The greatest answer to a query or a change, in bytes of its pairs. etcd has no bound and a
-/// single request can end it for want of memory; clients read more with a limit, page by page.
+/// Bound on the memory that one request uses to select and sort its pairs. Values count only if the
+/// request sorts by them.
 pub const ANSWER_SIZE_BYTES_MAX: usize = 256 << 20;
 
 /// A query and how far it has been read.
@@ -53,6 +54,7 @@ struct Progress {
     /// Answers to the ranges of a transaction that are done, and their bytes.
     done: Vec<RangeResponse>,
     done_size_bytes: usize,
+    allowance: InlineAllowance,
     current: Current,
 }
 
@@ -61,6 +63,8 @@ enum Current {
     /// The comparisons of a transaction, before its branch is known.
     Compare(CompareReading),
     Range(RangeReading),
+    /// The pairs of a batch that have been read.
+    Pairs(Vec<Bytes>),
     Hash(HashReading),
     /// All ranges are done.
     Nothing,
@@ -95,6 +99,7 @@ impl Reading {
         match &*self.query {
             Query::Range(range) | Query::RangePage(range) => range.range_end.is_empty(),
             Query::Lease { .. } | Query::Leases | Query::Auth(_) | Query::CheckAccess(_) => true,
+            Query::Pairs(_) => false,
             Query::Txn(_) | Query::HashKv { .. } | Query::Hash | Query::OnBehalfOf { .. } => false,
         }
     }
@@ -105,6 +110,7 @@ impl Reading {
         let Some(progress) = &self.progress else { return 0 };
         let current = match &progress.current {
             Current::Range(range) => range.size_bytes(),
+            Current::Pairs(rows) => rows.iter().map(Bytes::len).sum(),
             Current::Compare(_) | Current::Hash(_) | Current::Nothing => 0,
         };
         current + progress.done_size_bytes
@@ -117,6 +123,7 @@ impl Reading {
             (Query::Txn(txn), Some(succeeded)) => (None, txn.branch(succeeded)),
             (
                 Query::Txn(_)
+                | Query::Pairs(_)
                 | Query::HashKv { .. }
                 | Query::Hash
                 | Query::Lease { .. }
@@ -160,6 +167,7 @@ impl Query {
                 .iter()
                 .map(|(key, end)| size_of::<(Bytes, Bytes)>() + key.len() + end.len())
                 .sum(),
+            Self::Pairs(batch) => size_of::<PairRef>() * batch.pairs.len(),
             Self::OnBehalfOf { by, query } => by.user.len() + query.size_bytes(),
             Self::HashKv { .. }
             | Self::Hash
@@ -195,6 +203,8 @@ impl Kv {
             Query::Lease { .. } | Query::Leases => return !self.is_applying(),
             // Users and roles change in one go, and keep-alives must not wait for long.
             Query::CheckAccess(_) => return true,
+            // The records are pinned, and are not looked up in the index.
+            Query::Pairs(_) => return true,
             _ => {}
         }
         let Some(revision) = self.compacting() else { return true };
@@ -218,8 +228,8 @@ impl Kv {
         Ok(answer.transpose())
     }
 
-    /// Adds the [`TableId::Records`](kvraft_base::TableId::Records) keys that a range query will
-    /// read next within the budget. Other queries add none. The keys are only a hint for
+    /// Adds the [`TableId::Records`](kvraft_base::TableId::Records) keys that a range or a batch
+    /// will read next within the budget. Other queries add none. The keys are only a hint for
     /// prefetching, so neither permissions nor the revision are checked.
     pub fn upcoming_records(
         &self,
@@ -227,6 +237,13 @@ impl Kv {
         budget: &mut WorkBudget,
         keys: &mut Vec<Bytes>,
     ) {
+        if let Query::Pairs(batch) = &*reading.query {
+            let read_count = match &reading.progress {
+                Some(Progress { current: Current::Pairs(rows), .. }) => rows.len(),
+                _ => 0,
+            };
+            return deferred::upcoming_records(&batch.pairs[read_count..], budget, keys);
+        }
         let (Query::Range(request) | Query::RangePage(request)) = &*reading.query else { return };
         let not_started = RangeReading::at(match request.revision.0 {
             revision @ 1.. => revision,
@@ -275,17 +292,24 @@ impl Kv {
                 Current::Range(range) => {
                     let request = reading.ranges(progress.succeeded).nth(progress.done.len());
                     let request = request.expect("the current range is one of the branch's");
-                    let is_done = range.advance(&view, request, budget)?;
-                    if is_done {
+                    if range.advance(&view, request, &mut progress.allowance, budget)? {
                         let range = std::mem::take(range);
                         if progress.succeeded.is_none() {
-                            return Ok(Some(Answer::Range(range.finish(&view, request))));
+                            return Ok(Some(Answer::Range(range.finish(&view))));
                         }
                         progress.done_size_bytes += range.size_bytes();
-                        progress.done.push(range.finish(&view, request));
+                        progress.done.push(range.finish(&view));
                         let next = reading.ranges(progress.succeeded).nth(progress.done.len());
                         progress.current = current(&view, next)?;
                         continue;
+                    }
+                }
+                Current::Pairs(rows) => {
+                    let Query::Pairs(batch) = &*reading.query else {
+                        unreachable!("only batches read deferred pairs");
+                    };
+                    if batch.advance(&view, rows, budget)? {
+                        return Ok(Some(Answer::Pairs(std::mem::take(rows))));
                     }
                 }
                 Current::Hash(hash) => {
@@ -328,6 +352,7 @@ impl Kv {
             }
             Query::Range(_)
             | Query::RangePage(_)
+            | Query::Pairs(_)
             | Query::Txn(_)
             | Query::HashKv { .. }
             | Query::Hash
@@ -357,6 +382,7 @@ impl Kv {
             Query::HashKv { revision } => {
                 (None, Current::Hash(HashReading::of_revision(&view, *revision)?))
             }
+            Query::Pairs(batch) => (None, Current::Pairs(Vec::with_capacity(batch.pairs.len()))),
             Query::Hash => (None, Current::Hash(HashReading::of_everything())),
             Query::Lease { .. } | Query::Leases | Query::Auth(_) | Query::CheckAccess(_) => {
                 unreachable!("they are answered at once")
@@ -364,8 +390,8 @@ impl Kv {
             Query::OnBehalfOf { .. } => unreachable!("it was taken apart"),
         };
         let (revision, compacted) = (self.meta.revision, self.meta.compacted);
-        let (done, done_size_bytes) = (Vec::new(), 0);
-        Ok(Progress { revision, compacted, succeeded, done, done_size_bytes, current })
+        let (done, done_size_bytes, allowance) = (Vec::new(), 0, InlineAllowance::default());
+        Ok(Progress { revision, compacted, succeeded, done, done_size_bytes, allowance, current })
     }
 }
 
@@ -390,7 +416,7 @@ impl Progress {
             Current::Range(range) => compacted <= range.at,
             Current::Compare(_) => compacted <= self.revision,
             Current::Hash(_) => compacted == self.compacted,
-            Current::Nothing => true,
+            Current::Pairs(_) | Current::Nothing => true,
         }
     }
 

@@ -80,7 +80,8 @@ impl Redaction {
                 blank(&mut by.user);
                 self.query(query);
             }
-            Query::HashKv { .. }
+            Query::Pairs(_)
+            | Query::HashKv { .. }
             | Query::Hash
             | Query::Lease { .. }
             | Query::Leases

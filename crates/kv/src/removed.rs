@@ -7,17 +7,53 @@
 //! - none leaves the table before that says what is compacted: until then a crash needs them;
 //! - of each key the oldest leaves first. What a crash leaves behind is then a history without gaps,
 //!   of which [`Kv::load`](crate::Kv::load) finds again what has to go;
+//! - a record stays while a response that was selected before its compaction is being sent, but for
+//!   at most [`PIN_TIME_MAX`];
 //! - what the state of a replaced table has removed says nothing of the table that came after it.
 
 use std::{
     cmp::Reverse,
     collections::{BinaryHeap, VecDeque},
+    sync::{Arc, Weak},
+    time::Duration,
 };
 
 use bytes::Bytes;
-use kvraft_base::{Index, Position};
+use kvraft_base::{Index, Instant, Position};
 
 use crate::rev_key::RevKey;
+
+/// How long a slow client can delay the removal of compacted records.
+pub(crate) const PIN_TIME_MAX: Duration = Duration::from_secs(120);
+
+/// Keeps the records that later compactions remove in the table, until it is dropped.
+#[derive(Clone, Debug)]
+pub(crate) struct RecordPin {
+    _count: Arc<()>,
+}
+
+/// Issues the pins that the next compaction has to wait for. Compactions are carried out in order,
+/// so all later ones wait as well.
+#[derive(Debug, Default)]
+pub(crate) struct PinSource(Arc<()>);
+
+impl PinSource {
+    pub(crate) fn pin(&self) -> RecordPin {
+        RecordPin { _count: Arc::clone(&self.0) }
+    }
+
+    /// Returns a handle that counts the pins issued so far, and starts a new count.
+    pub(crate) fn rotate(&mut self) -> Weak<()> {
+        Arc::downgrade(&std::mem::take(&mut self.0))
+    }
+}
+
+/// A copy of the state must not pin the records of the original.
+impl Clone for PinSource {
+    fn clone(&self) -> Self {
+        Self::default()
+    }
+}
 
 /// What one compaction has removed, in no order.
 #[derive(Clone, Debug)]
@@ -28,14 +64,26 @@ pub struct Removed {
     pub(crate) at: Index,
     /// In parts, since a list that grows is copied.
     pub(crate) records: Vec<Vec<RevKey>>,
+    /// Counts the responses that may still read these records.
+    pub(crate) pins: Weak<()>,
+}
+
+/// The remaining records of one compaction.
+#[derive(Clone, Debug)]
+struct Compaction {
+    at: Index,
+    /// A heap, since sorting millions takes seconds.
+    records: BinaryHeap<Reverse<RevKey>>,
+    pins: Weak<()>,
+    pins_expire: Instant,
 }
 
 /// What a table still has to remove.
 #[derive(Clone, Debug, Default)]
 pub struct Removing {
     loaded: Position,
-    /// By that entry. A heap, since sorting millions takes seconds.
-    compactions: VecDeque<(Index, BinaryHeap<Reverse<RevKey>>)>,
+    /// In log order.
+    compactions: VecDeque<Compaction>,
     /// The newest compaction arrived while an earlier one was still being removed.
     is_behind: bool,
 }
@@ -48,7 +96,7 @@ impl Removing {
     }
 
     /// These are to be removed, too.
-    pub fn add(&mut self, removed: Removed) {
+    pub fn add(&mut self, now: Instant, removed: Removed) {
         if removed.loaded != self.loaded {
             return;
         }
@@ -56,7 +104,9 @@ impl Removing {
         let mut records = Vec::with_capacity(count);
         records.extend(removed.records.into_iter().flatten().map(Reverse));
         self.is_behind = !self.is_empty();
-        self.compactions.push_back((removed.at, records.into()));
+        let Removed { at, pins, .. } = removed;
+        let (records, pins_expire) = (records.into(), now + PIN_TIME_MAX);
+        self.compactions.push_back(Compaction { at, records, pins, pins_expire });
     }
 
     /// Whether nothing is to be removed, now or later.
@@ -74,12 +124,24 @@ impl Removing {
     /// Whether the table still has something that entries up to here have removed.
     #[must_use]
     pub fn has_any(&self, upto: Index) -> bool {
-        self.compactions.front().is_some_and(|(at, _)| *at <= upto)
+        self.compactions.front().is_some_and(|first| first.at <= upto)
+    }
+
+    /// Whether [`Removing::next_key`] would return a key.
+    #[must_use]
+    pub fn is_due(&self, now: Instant, checkpointed: Index) -> bool {
+        self.compactions.front().is_some_and(|first| {
+            let is_pinned = first.pins.strong_count() > 0 && now < first.pins_expire;
+            first.at <= checkpointed && !is_pinned
+        })
     }
 
     /// The key of the next record to remove from a table with everything up to `checkpointed`.
-    pub fn next_key(&mut self, checkpointed: Index) -> Option<Bytes> {
-        let (_, records) = self.compactions.front_mut().filter(|(at, _)| *at <= checkpointed)?;
+    pub fn next_key(&mut self, now: Instant, checkpointed: Index) -> Option<Bytes> {
+        if !self.is_due(now, checkpointed) {
+            return None;
+        }
+        let records = &mut self.compactions.front_mut()?.records;
         let next = records.pop();
         if records.is_empty() {
             self.compactions.pop_front();

@@ -11,6 +11,7 @@ use kvraft_base::{ClientId, Revision};
 use crate::{
     alarms::Alarm,
     auth::{Action, AuthQuery, AuthRequest, Requester},
+    deferred::PairBatch,
     limits::RequestLimits,
     request_error::RequestError,
     version::{VERSION_AUTH, VERSION_FIRST, VERSION_LEASES, VERSION_LIMITS},
@@ -345,6 +346,8 @@ pub enum Query {
     RangePage(RangeRequest),
     /// A transaction that only reads: see [`TxnRequest::is_readonly`].
     Txn(TxnRequest),
+    /// Read deferred pairs of an earlier response.
+    Pairs(PairBatch),
     /// etcd's hash over the records up to a revision; 0 is the newest.
     HashKv {
         /// Up to and with.

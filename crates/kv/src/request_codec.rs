@@ -10,6 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use crate::{
     alarms::Alarm,
     auth::{Action, AuthQuery, AuthRequest, Requester},
+    deferred::PairBatch,
     limits::RequestLimits,
     request::{
         CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest,
@@ -124,6 +125,10 @@ impl Query {
                 writer.u8(6);
             }
             Self::RangePage(range) => range.encode(writer.u8(7)),
+            // A replay reads nothing, so the batch is omitted.
+            Self::Pairs(_) => {
+                writer.u8(QUERY_PAIRS);
+            }
             Self::Auth(query) => query.encode(writer.u8(8)),
             Self::CheckAccess(action) => action.encode(writer.u8(9)),
             Self::OnBehalfOf { by, query } => {
@@ -156,6 +161,7 @@ impl Query {
             5 => Self::Lease { lease: reader.i64("lease")? },
             6 => Self::Leases,
             7 => Self::RangePage(RangeRequest::decode(reader)?),
+            QUERY_PAIRS => Self::Pairs(PairBatch::default()),
             8 => Self::Auth(AuthQuery::decode(reader)?),
             9 => Self::CheckAccess(Action::decode(reader)?),
             other => return Err(unknown("query kind", other)),
@@ -388,3 +394,4 @@ pub(crate) const KIND_SET_LIMITS: u8 = 13;
 const KIND_SET_ALARM: u8 = 14;
 
 const QUERY_AS: u8 = 10;
+const QUERY_PAIRS: u8 = 20;

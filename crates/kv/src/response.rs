@@ -7,6 +7,7 @@ use kvraft_base::{ClientId, Revision};
 
 use crate::{
     auth::{AuthAnswer, AuthStatus},
+    deferred::DeferredPairs,
     key_value::KeyValue,
 };
 
@@ -17,6 +18,8 @@ pub struct RangeResponse {
     pub revision: Revision,
     /// The pairs, in the order asked for.
     pub kvs: Vec<KeyValue>,
+    /// Replaces `kvs` if the pairs are too large to be held inline.
+    pub deferred: Option<Box<DeferredPairs>>,
     /// Whether the limit cut the pairs.
     pub more: bool,
     /// How many keys the range holds at that revision, whatever the limit and the filters.
@@ -30,6 +33,8 @@ pub struct PutResponse {
     pub revision: Revision,
     /// The pair as it was before, if asked for and there.
     pub prev_kv: Option<KeyValue>,
+    /// Replaces `prev_kv` if the pair is too large to be held inline.
+    pub deferred: Option<Box<DeferredPairs>>,
 }
 
 /// Keys were deleted.
@@ -41,6 +46,8 @@ pub struct DeleteRangeResponse {
     pub deleted: i64,
     /// The pairs as they were before, if asked for.
     pub prev_kvs: Vec<KeyValue>,
+    /// Replaces `prev_kvs` if the pairs are too large to be held inline.
+    pub deferred: Option<Box<DeferredPairs>>,
 }
 
 /// The answer to one operation of a transaction.
@@ -207,14 +214,13 @@ impl Response {
 }
 
 impl Response {
-    /// Whether the encoding of its pairs is certain to take more than this, in bytes. Looks at no
-    /// more pairs than that needs.
-    pub(crate) fn is_over(&self, size_bytes: usize) -> bool {
-        let mut left = Some(size_bytes);
+    /// Whether any of its pairs are deferred.
+    #[must_use]
+    pub fn has_deferred(&self) -> bool {
         match self {
-            Self::Put(put) => take_pairs(&mut left, &put.prev_kv),
-            Self::DeleteRange(delete) => take_pairs(&mut left, &delete.prev_kvs),
-            Self::Txn(txn) => txn.take_pairs(&mut left),
+            Self::Put(put) => put.deferred.is_some(),
+            Self::DeleteRange(delete) => delete.deferred.is_some(),
+            Self::Txn(txn) => txn.has_deferred(),
             Self::Compact(_)
             | Self::SessionOpened { .. }
             | Self::SessionClosed { .. }
@@ -223,33 +229,21 @@ impl Response {
             | Self::LeasesTended { .. }
             | Self::Auth { .. }
             | Self::Set { .. }
-            | Self::VersionRaised { .. } => {}
+            | Self::VersionRaised { .. } => false,
         }
-        left.is_none()
     }
 }
 
 impl TxnResponse {
-    fn take_pairs(&self, left: &mut Option<usize>) {
-        for response in &self.responses {
-            match response {
-                ResponseOp::Range(range) => take_pairs(left, &range.kvs),
-                ResponseOp::Put(put) => take_pairs(left, &put.prev_kv),
-                ResponseOp::DeleteRange(delete) => take_pairs(left, &delete.prev_kvs),
-                ResponseOp::Txn(txn) => txn.take_pairs(left),
-            }
-        }
-    }
-}
-
-/// Takes the least that pairs need off what is left; nothing is left once they need more.
-fn take_pairs<'a>(left: &mut Option<usize>, kvs: impl IntoIterator<Item = &'a KeyValue>) {
-    for kv in kvs {
-        let size_bytes = size_of::<u32>() + kv.key.len() + kv.value.len();
-        *left = left.and_then(|left| left.checked_sub(size_bytes));
-        if left.is_none() {
-            return;
-        }
+    /// Whether any of its operations has deferred pairs.
+    #[must_use]
+    pub fn has_deferred(&self) -> bool {
+        self.responses.iter().any(|response| match response {
+            ResponseOp::Range(range) => range.deferred.is_some(),
+            ResponseOp::Put(put) => put.deferred.is_some(),
+            ResponseOp::DeleteRange(delete) => delete.deferred.is_some(),
+            ResponseOp::Txn(txn) => txn.has_deferred(),
+        })
     }
 }
 
@@ -260,6 +254,8 @@ pub enum Answer {
     Range(RangeResponse),
     /// A read-only transaction.
     Txn(TxnResponse),
+    /// A batch of deferred pairs, each encoded as an `mvccpb.KeyValue`.
+    Pairs(Vec<Bytes>),
     /// etcd's hash.
     HashKv(HashKvResponse),
     /// A hash over every record.

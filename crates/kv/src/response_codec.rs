@@ -126,6 +126,7 @@ impl RangeResponse {
         Ok(Self {
             revision: revision(reader)?,
             kvs: decode_kvs(reader)?,
+            deferred: None,
             more: reader.bool("more")?,
             count: reader.i64("count")?,
         })
@@ -144,7 +145,7 @@ impl PutResponse {
         let revision = revision(reader)?;
         let has_prev = reader.bool("prev_kv flag")?;
         let prev_kv = has_prev.then(|| decode_kv(reader)).transpose()?;
-        Ok(Self { revision, prev_kv })
+        Ok(Self { revision, prev_kv, deferred: None })
     }
 }
 
@@ -159,6 +160,7 @@ impl DeleteRangeResponse {
             revision: revision(reader)?,
             deleted: reader.i64("deleted")?,
             prev_kvs: decode_kvs(reader)?,
+            deferred: None,
         })
     }
 }

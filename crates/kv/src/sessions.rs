@@ -272,8 +272,8 @@ impl Sessions {
     ) {
         let SessionOp { client, op, .. } = done;
         let Some(session) = self.sessions.get_mut(&client) else { return };
-        // Not encoded if it is certain to be too large: an answer may have hundreds of megabytes.
-        let is_huge = result.as_ref().is_ok_and(|answer| answer.is_over(RESULT_SIZE_BYTES_MAX));
+        // Pairs are deferred only if the result is too large to be kept.
+        let is_huge = result.as_ref().is_ok_and(Response::has_deferred);
         let row = (!is_huge).then(|| encode_result(result));
         let row = row.filter(|row| row.len() <= RESULT_SIZE_BYTES_MAX);
         let row =

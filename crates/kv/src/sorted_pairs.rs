@@ -9,14 +9,14 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
+    deferred::PairRef,
     key_value::KeyValue,
-    range_reading::pair_size,
     request::{RangeRequest, SortOrder, SortTarget},
 };
 
 /// What a pair is sorted by.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Rank {
+pub(crate) enum Rank {
     Number(i64),
     NumberDescending(Reverse<i64>),
     Value(Bytes),
@@ -25,7 +25,7 @@ enum Rank {
 
 impl Rank {
     /// `None` if the answer is in the order of keys.
-    fn of(request: &RangeRequest, kv: &KeyValue) -> Option<Self> {
+    pub(crate) fn of(request: &RangeRequest, kv: &KeyValue) -> Option<Self> {
         let descends = request.sort_order == SortOrder::Descend;
         let number = match request.sort_target {
             SortTarget::Key => return None,
@@ -41,38 +41,52 @@ impl Rank {
             if descends { Self::NumberDescending(Reverse(number)) } else { Self::Number(number) };
         Some(rank)
     }
+
+    /// Approximate memory use, including the share of the tree.
+    fn memory_size(&self) -> usize {
+        let value_size = match self {
+            Self::Number(_) | Self::NumberDescending(_) => 0,
+            Self::Value(value) | Self::ValueDescending(Reverse(value)) => value.len(),
+        };
+        2 * size_of::<(Self, u64)>() + value_size
+    }
 }
 
 /// Pairs in the order that a range asks for.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SortedPairs {
-    by_key: VecDeque<KeyValue>,
+    by_key: VecDeque<PairRef>,
     /// Equals are in the order in which they were added.
-    by_rank: BTreeMap<(Rank, u64), KeyValue>,
+    by_rank: BTreeMap<(Rank, u64), PairRef>,
     added_count: u64,
-    size_bytes: usize,
+    memory_size: usize,
+    encoded_size: usize,
 }
 
 impl SortedPairs {
     /// Adds a pair whose key comes after those of all others.
-    pub(crate) fn add(&mut self, request: &RangeRequest, kv: KeyValue) {
-        self.size_bytes += pair_size(&kv);
+    pub(crate) fn add(&mut self, request: &RangeRequest, rank: Option<Rank>, pair: PairRef) {
+        self.memory_size += pair.memory_size() + rank.as_ref().map_or(0, Rank::memory_size);
+        self.encoded_size += pair.encoded_size();
         self.added_count += 1;
-        match Rank::of(request, &kv) {
+        match rank {
             Some(rank) => {
-                self.by_rank.insert((rank, self.added_count), kv);
+                self.by_rank.insert((rank, self.added_count), pair);
             }
-            None if request.sort_order == SortOrder::Descend => self.by_key.push_front(kv),
-            None => self.by_key.push_back(kv),
+            None if request.sort_order == SortOrder::Descend => self.by_key.push_front(pair),
+            None => self.by_key.push_back(pair),
         }
     }
 
     /// Drops the pairs after the first `count`.
     pub(crate) fn truncate(&mut self, count: usize) {
-        while count < self.len() {
-            let ranked = self.by_rank.pop_last().map(|(_, kv)| kv);
-            let last = ranked.or_else(|| self.by_key.pop_back()).expect("there are more");
-            self.size_bytes -= pair_size(&last);
+        while self.len() > count {
+            let (rank_size, last) = match self.by_rank.pop_last() {
+                Some(((rank, _), last)) => (rank.memory_size(), last),
+                None => (0, self.by_key.pop_back().expect("there are more")),
+            };
+            self.memory_size -= last.memory_size() + rank_size;
+            self.encoded_size -= last.encoded_size();
         }
     }
 
@@ -80,15 +94,15 @@ impl SortedPairs {
         self.by_key.len() + self.by_rank.len()
     }
 
-    pub(crate) fn size_bytes(&self) -> usize {
-        self.size_bytes
+    pub(crate) fn memory_size(&self) -> usize {
+        self.memory_size
     }
 
-    pub(crate) fn into_vec(self) -> Vec<KeyValue> {
-        if self.by_rank.is_empty() {
-            self.by_key.into()
-        } else {
-            self.by_rank.into_values().collect()
-        }
+    pub(crate) fn encoded_size(&self) -> usize {
+        self.encoded_size
+    }
+
+    pub(crate) fn into_ordered(self) -> VecDeque<PairRef> {
+        if self.by_rank.is_empty() { self.by_key } else { self.by_rank.into_values().collect() }
     }
 }

@@ -4,6 +4,7 @@ mod alarms;
 mod applying;
 mod auth;
 mod codec;
+mod deferred;
 mod harness;
 mod leases;
 mod limits;

@@ -10,22 +10,29 @@
 //!   sub-revision;
 //! - the revision moves with the last slice, so that no reader sees what the others have changed.
 
+use std::collections::VecDeque;
+
 use kvraft_base::{Damage, Records, Revision};
 
 use crate::{
+    deferred::{InlineAllowance, PairLoader, PairRef},
     index::Generation,
     key_value::KeyValue,
     kv::Kv,
     range_reading::{CompareReading, PAIR_OVERHEAD_BYTES, RangeReading, pair_size},
     reading::ANSWER_SIZE_BYTES_MAX,
-    request::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest},
+    request::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, SortTarget, TxnRequest},
     request_error::RequestError,
     response::{DeleteRangeResponse, PutResponse, ResponseOp, TxnResponse},
     span::Span,
-    version::VERSION_TXN_REFUSALS,
-    view::{Stop, View, read_record},
+    version::{VERSION_LIMITS, VERSION_TXN_REFUSALS},
+    view::{Stop, View},
     work_budget::WorkBudget,
 };
+
+/// Streamed records use no memory, but a response must fit into a gRPC message of 2 GiB, which is
+/// eight times [`ANSWER_SIZE_BYTES_MAX`].
+const STREAMED_WEIGHT_DIVISOR: usize = 8;
 
 impl TxnRequest {
     pub(crate) fn branch(&self, succeeded: bool) -> &[RequestOp] {
@@ -58,7 +65,7 @@ enum Step {
 enum Stage {
     PickBranches(BranchPicker),
     Check(StepChecker),
-    Execute(StepProgress),
+    Execute(Box<StepProgress>),
 }
 
 /// Which branches are taken: of the outermost transaction first, then of the nested ones of its
@@ -155,6 +162,9 @@ impl StepChecker {
             ..VERSION_TXN_REFUSALS => (usize::MAX, true),
             VERSION_TXN_REFUSALS.. => (range.kept_max(), range.needs_values()),
         };
+        let is_streamed = view.cluster_version >= VERSION_LIMITS
+            && range.sort_target != SortTarget::Value
+            && !range.keys_only;
         let span = Span::new(&range.key, &range.range_end);
         let revision = if range.revision.0 <= 0 { view.revision } else { range.revision.0 };
         let after = self.after.take();
@@ -165,7 +175,8 @@ impl StepChecker {
             budget.spend_key();
             if let Some(change) = history.at(revision) {
                 let record_size = usize::try_from(change.size_bytes).unwrap_or(usize::MAX);
-                self.read.add(if has_values { record_size } else { key.len() });
+                let size = if has_values { record_size } else { key.len() };
+                self.read.add(if is_streamed { size / STREAMED_WEIGHT_DIVISOR } else { size });
                 if self.left < self.read.size_bytes_max(kept_max) {
                     return Err(RequestError::AnswerTooLarge);
                 }
@@ -208,6 +219,7 @@ struct StepProgress {
     answers: Vec<ResponseOp>,
     range: Option<RangeReading>,
     delete: DeleteProgress,
+    allowance: InlineAllowance,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -215,6 +227,10 @@ struct DeleteProgress {
     /// The last key that was walked.
     after: Option<Box<[u8]>>,
     response: DeleteRangeResponse,
+    /// The deleted pairs, if the request asks for them.
+    previous: VecDeque<PairRef>,
+    /// Set once the last key is deleted.
+    loader: Option<PairLoader>,
 }
 
 impl TxnExecution {
@@ -249,7 +265,7 @@ impl TxnExecution {
                 self.place += 1;
             }
             self.place = 0;
-            self.stage = Stage::Execute(StepProgress::default());
+            self.stage = Stage::Execute(Box::default());
         }
         let Stage::Execute(progress) = &mut self.stage else {
             unreachable!("it is the last stage");
@@ -345,7 +361,7 @@ impl<'a> RevisionWriter<'a> {
         budget: &mut WorkBudget,
     ) -> Result<PutResponse, Stop> {
         put.check_state(&self.view())?;
-        let response = self.put(put, budget)?;
+        let response = self.put(put, &mut InlineAllowance::default(), budget)?;
         self.commit();
         Ok(response)
     }
@@ -357,7 +373,7 @@ impl<'a> RevisionWriter<'a> {
         progress: &mut StepProgress,
         budget: &mut WorkBudget,
     ) -> Result<bool, Damage> {
-        let StepProgress { answers, range, delete } = progress;
+        let StepProgress { answers, range, delete, allowance } = progress;
         let response = match step {
             Step::Do(RequestOp::Range(request)) => {
                 let view = self.view();
@@ -365,18 +381,26 @@ impl<'a> RevisionWriter<'a> {
                     let begun = RangeReading::begin(&view, request);
                     begun.expect("revisions were checked before any change")
                 });
-                if !reading.advance(&view, request, budget)? {
+                if !reading.advance(&view, request, allowance, budget)? {
                     return Ok(false);
                 }
-                ResponseOp::Range(std::mem::take(reading).finish(&view, request))
+                ResponseOp::Range(std::mem::take(reading).finish(&view))
             }
-            Step::Do(RequestOp::Put(put)) => ResponseOp::Put(self.put(put, budget)?),
+            Step::Do(RequestOp::Put(put)) => ResponseOp::Put(self.put(put, allowance, budget)?),
             Step::Do(RequestOp::DeleteRange(request)) => {
-                if !self.delete(request, delete, budget)? {
+                if delete.loader.is_none() && !self.delete(request, delete, budget)? {
                     return Ok(false);
                 }
-                let response = std::mem::take(&mut delete.response);
-                ResponseOp::DeleteRange(response)
+                let (view, previous) = (self.view(), std::mem::take(&mut delete.previous));
+                let loader = delete
+                    .loader
+                    .get_or_insert_with(|| PairLoader::new(&view, previous, allowance));
+                if !loader.advance(&view, budget)? {
+                    return Ok(false);
+                }
+                let PairLoader { kvs: prev_kvs, deferred, .. } = std::mem::take(loader);
+                let response = std::mem::take(delete).response;
+                ResponseOp::DeleteRange(DeleteRangeResponse { prev_kvs, deferred, ..response })
             }
             Step::Do(RequestOp::Txn(_)) => unreachable!("its operations are steps"),
             Step::End { succeeded, count } => {
@@ -390,11 +414,22 @@ impl<'a> RevisionWriter<'a> {
         Ok(true)
     }
 
-    fn put(&mut self, put: &PutRequest, budget: &mut WorkBudget) -> Result<PutResponse, Damage> {
+    fn put(
+        &mut self,
+        put: &PutRequest,
+        allowance: &mut InlineAllowance,
+        budget: &mut WorkBudget,
+    ) -> Result<PutResponse, Damage> {
         budget.spend_put(put.key.len() + put.value.len());
-        let needs_before = put.prev_kv || put.ignore_value || put.ignore_lease;
-        let newest = if needs_before { self.kv.index.newest(&put.key) } else { None };
-        let before = newest.map(|change| self.view().record(change)).transpose()?;
+        let keeps_part = put.ignore_value || put.ignore_lease;
+        let newest = if put.prev_kv || keeps_part { self.kv.index.newest(&put.key) } else { None };
+        let mut previous = PairLoader::default();
+        if let Some(change) = newest.filter(|_| put.prev_kv) {
+            previous = PairLoader::new(&self.view(), [PairRef::record(change)].into(), allowance);
+            previous.advance(&self.view(), budget)?;
+        }
+        let before = newest.filter(|_| keeps_part).map(|change| self.view().record(change));
+        let before = before.transpose()?;
         before.iter().for_each(|kv| budget.spend_record(pair_size(kv)));
         let kept = || before.as_ref().expect("a put that keeps something was checked to find it");
         let value = if put.ignore_value { kept().value.clone() } else { put.value.clone() };
@@ -419,8 +454,8 @@ impl<'a> RevisionWriter<'a> {
         });
         leases.attach(&put.key, lease);
         self.count += 1;
-        let prev_kv = before.filter(|_| put.prev_kv);
-        Ok(PutResponse { revision: Revision(main), prev_kv })
+        let (prev_kv, deferred) = (previous.kvs.pop(), previous.deferred);
+        Ok(PutResponse { revision: Revision(main), prev_kv, deferred })
     }
 
     /// Deletes on; true when the last key is deleted.
@@ -432,15 +467,13 @@ impl<'a> RevisionWriter<'a> {
     ) -> Result<bool, Damage> {
         let span = Span::new(&delete.key, &delete.range_end);
         let main = self.begin + 1;
-        let Self { kv, records, count, .. } = self;
+        let Self { kv, count, .. } = self;
         let Kv { index, overlay, leases, .. } = &mut **kv;
-        let DeleteProgress { after, response } = progress;
+        let DeleteProgress { after, response, previous, .. } = progress;
         let walked = after.take();
         *after = index.delete(span, walked.as_deref(), budget, |key, before, budget| {
             if delete.prev_kv {
-                let kv = read_record(overlay, *records, before)?;
-                budget.spend_record(pair_size(&kv));
-                response.prev_kvs.push(kv);
+                previous.push_back(PairRef::record(before));
             }
             budget.spend_changes(1);
             response.deleted += 1;

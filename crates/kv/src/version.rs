@@ -12,7 +12,7 @@
 //! | 4 | there are leases; before, a request for one is a command that nobody can decode |
 //! | 5 | there are users and roles, likewise |
 //! | 6 | transactions check leases before keys, and may read more than they may answer |
-//! | 7 | request limits and alarms are part of the state; entries may exceed the default size |
+//! | 7 | request limits and alarms are part of the state; entries may exceed the default size; writes may return more than 256 MiB |
 //!
 //! In version 1 a leader whose wall clock is ahead expires all sessions, and one whose clock is
 //! behind keeps them alive. From version 2 on the time between two leaders does not count, so that

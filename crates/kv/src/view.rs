@@ -12,6 +12,7 @@ use crate::{
     key_value::KeyValue,
     leases::Leases,
     overlay::Overlay,
+    removed::PinSource,
     request::{Compare, CompareResult, CompareTarget, RangeRequest, SortOrder, SortTarget},
     request_error::RequestError,
 };
@@ -53,6 +54,7 @@ pub(crate) struct View<'a> {
     pub(crate) overlay: &'a Overlay,
     pub(crate) leases: &'a Leases,
     pub(crate) records: &'a dyn Records,
+    pub(crate) pins: &'a PinSource,
     /// The store's revision for this reader; within a transaction that has changed something, the
     /// one that it is about to make.
     pub(crate) revision: i64,
@@ -64,7 +66,18 @@ pub(crate) struct View<'a> {
 impl View<'_> {
     /// The record of a change.
     pub(crate) fn record(&self, change: &IndexedChange) -> Result<KeyValue, Damage> {
-        read_record(self.overlay, self.records, change)
+        let row = self.row(change)?;
+        KeyValue::decode(row).map_err(|error| undecodable(record_name(change), &error))
+    }
+
+    /// The encoded record of a put, verified against the index.
+    pub(crate) fn row(&self, change: &IndexedChange) -> Result<Bytes, Damage> {
+        let row = self.overlay.read_record(self.records, change.rev)?;
+        let row: Bytes = row.ok_or_else(|| lost(record_name(change), "missing"))?;
+        if row.len() as u64 != u64::from(change.size_bytes) || checksum(&row) != change.checksum {
+            return Err(lost(record_name(change), "checksum mismatch"));
+        }
+        Ok(row)
     }
 
     /// The record of a change without its value, from memory; `None` if the key has changed since.
@@ -107,19 +120,8 @@ impl View<'_> {
     }
 }
 
-/// The record of a change that was a put.
-pub(crate) fn read_record(
-    overlay: &Overlay,
-    records: &dyn Records,
-    change: &IndexedChange,
-) -> Result<KeyValue, Damage> {
-    let what = || format!("record {}_{}", change.rev.main, change.rev.sub);
-    let row = overlay.read_record(records, change.rev)?;
-    let row: Bytes = row.ok_or_else(|| lost(what(), "missing"))?;
-    if row.len() as u64 != u64::from(change.size_bytes) || checksum(&row) != change.checksum {
-        return Err(lost(what(), "checksum mismatch"));
-    }
-    KeyValue::decode(row).map_err(|error| undecodable(what(), &error))
+fn record_name(change: &IndexedChange) -> String {
+    format!("record {}_{}", change.rev.main, change.rev.sub)
 }
 
 impl RangeRequest {

@@ -7,8 +7,8 @@ use std::{
 
 use kvraft_base::{Damage, Entry, Index, Instant, MemberId, Position, Ticket};
 use kvraft_kv::{
-    ANSWER_SIZE_BYTES_MAX, Applied, ChangesWanted, Kv, Progress, Query, Reading, Response,
-    StateError, Versions, WorkBudget,
+    Applied, ChangesWanted, Kv, Progress, Query, Reading, Response, StateError, Versions,
+    WorkBudget,
 };
 use kvraft_store::TableReader;
 use serde::{Deserialize, Serialize};
@@ -58,6 +58,9 @@ impl Default for MachineOptions {
 
 /// A turn that reads for clients should take no longer: heartbeats wait for it.
 const READING_TIME_MAX: Duration = Duration::from_millis(50);
+
+/// Once all queries together use more memory than this, large ones are read one at a time.
+const GATHERED_SIZE_BYTES_MAX: usize = 32 << 20;
 
 /// One part in so many of a slice is read in any case: other work can make turns long, too.
 const SLICE_PARTS: usize = 8;
@@ -391,7 +394,7 @@ impl MachineLane {
     /// bound, the first large one goes on until it is answered, and small ones beside it.
     fn read_on(&mut self, out: &mut Vec<LaneOutput>) -> Result<(), Damage> {
         let mut budget = WorkBudget::of_bytes(self.reading_size_bytes);
-        let is_full = ANSWER_SIZE_BYTES_MAX < self.gathered_size_bytes();
+        let is_full = self.gathered_size_bytes() > GATHERED_SIZE_BYTES_MAX;
         let mut is_turn_of_small = false;
         while !budget.is_spent() {
             is_turn_of_small = is_full && !is_turn_of_small;
@@ -407,7 +410,7 @@ impl MachineLane {
                 }
                 let outcome = Outcome::Answered(answer);
                 out.push(LaneOutput::Reply(Reply { ticket, outcome, index: reading.index() }));
-            } else if ANSWER_SIZE_BYTES_MAX < self.gathered_size_bytes() {
+            } else if self.gathered_size_bytes() > GATHERED_SIZE_BYTES_MAX {
                 self.readings.push_front((ticket, reading));
             } else {
                 self.readings.push_back((ticket, reading));

@@ -186,7 +186,7 @@ impl TableLane {
     fn handle(&mut self, now: Now, input: TableIn, out: &mut Vec<LaneOutput>) -> Result<(), Fatal> {
         match input {
             TableIn::Commit(pending) => self.commit(now, &pending, out)?,
-            TableIn::Remove(removed) => self.removing.add(removed),
+            TableIn::Remove(removed) => self.removing.add(now.instant, removed),
             TableIn::Export { to, term } => self.open_export(to, term, out)?,
             TableIn::ExportTaken { to, position, seq } => {
                 self.on_export_taken(to, position, seq, out)?;

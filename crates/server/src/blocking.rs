@@ -1,10 +1,19 @@
 //! Work that takes long on a thread of the runtime. Meanwhile, another one reads the sockets and
 //! watches the timers: heartbeats leave by the same threads.
 
-use tokio::runtime::{Handle, RuntimeFlavor};
+use std::{num::NonZero, panic::resume_unwind, sync::LazyLock, thread::available_parallelism};
+
+use tokio::{
+    runtime::{Handle, RuntimeFlavor},
+    sync::Semaphore,
+};
 
 /// Less is converted within milliseconds.
-const LARGE_SIZE_BYTES: usize = 1 << 20;
+const LARGE_SIZE_BYTES: usize = 512 << 10;
+
+/// Background conversions use at most half of the cores, so that consensus keeps the others.
+static CONVERTERS: LazyLock<Semaphore> =
+    LazyLock::new(|| Semaphore::new(available_parallelism().map_or(1, NonZero::get).div_ceil(2)));
 
 /// Does work that may wait for a disk.
 pub(crate) fn off_the_runtime<R>(work: impl FnOnce() -> R) -> R {
@@ -17,6 +26,23 @@ pub(crate) fn off_the_runtime<R>(work: impl FnOnce() -> R) -> R {
 /// Encodes or converts an answer of this size.
 pub(crate) fn convert<R>(size_bytes: usize, work: impl FnOnce() -> R) -> R {
     if size_bytes < LARGE_SIZE_BYTES { work() } else { off_the_runtime(work) }
+}
+
+/// Runs CPU-bound work on the blocking pool, in order of arrival.
+pub(crate) async fn convert_in_background<R: Send + 'static>(
+    work: impl FnOnce() -> R + Send + 'static,
+) -> R {
+    let permit = CONVERTERS.acquire().await;
+    let running = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        work()
+    });
+    match running.await.map_err(|error| error.try_into_panic()) {
+        Ok(result) => result,
+        Err(Ok(panic)) => resume_unwind(panic),
+        // The runtime is shutting down, and is about to drop this task.
+        Err(Err(_)) => std::future::pending().await,
+    }
 }
 
 #[cfg(test)]

@@ -3,14 +3,11 @@
 //! Invariant: what only probes need is all that the port for metrics serves, since it may have no
 //! TLS.
 
-use std::{convert::Infallible, net::SocketAddr, sync::Arc};
+use std::{net::SocketAddr, sync::Arc};
 
 use futures::{StreamExt as _, stream};
 use kvraft_tls::Acceptor;
-use tokio::{
-    sync::{Semaphore, watch},
-    task::JoinHandle,
-};
+use tokio::{sync::watch, task::JoinHandle};
 use tonic::codec::CompressionEncoding;
 use tonic_health::{ServingStatus, server::HealthReporter};
 
@@ -93,7 +90,7 @@ impl Ports {
                 hosts: config.host_whitelist.clone(),
             },
             unread: Unread::new(config.limits.unread_size_max()),
-            backup_turn: Arc::new(Semaphore::new(1)),
+            snapshot_files: Arc::default(),
             passwords: Passwords::new(config.bcrypt_cost),
             tokens: self.tokens,
         });
@@ -108,27 +105,17 @@ impl Ports {
         let gate = tls.map(|tls| Arc::new(ClientGate::new(tls, config.client_cert_auth)));
         let probe_permits = ConnectionPermits::of_probes();
         for (port, mode) in self.metrics {
-            let front = front.clone();
-            let probes = tower::service_fn(move |request| {
-                let front = front.clone();
-                async move { Ok::<_, Infallible>(gateway::probe(front, request).await) }
-            });
             let connections = listener::clients(port, mode, gate.clone(), &probe_permits);
-            let connections = connections.map(Ok::<_, Infallible>);
-            let stopped = stopped(stopping.subscribe());
-            let serving = tonic::transport::Server::builder()
-                .accept_http1(true)
-                .serve_with_incoming_shutdown(probes, connections, stopped);
-            tokio::spawn(serving);
+            tokio::spawn(connections::serve_probes(
+                connections,
+                front.clone(),
+                stopping.subscribe(),
+            ));
         }
         let accept = |(port, mode)| listener::clients(port, mode, gate.clone(), &permits).boxed();
         let clients = stream::select_all(self.clients.into_iter().map(accept));
         tokio::spawn(connections::serve(clients, front, stopping.subscribe()))
     }
-}
-
-async fn stopped(mut stopping: watch::Receiver<bool>) {
-    drop(stopping.wait_for(|stop| *stop).await);
 }
 
 /// The server as a whole is healthy while it runs, since a restart would not bring a leader back.

@@ -1,54 +1,128 @@
-//! Answers that clients have not read yet, within the memory that there is for them.
+//! The memory budget for responses, from before they are encoded until the client has read them.
 //!
-//! Why: whatever speaks HTTP takes an answer of any size, and keeps it for as long as its client likes.
+//! Why: the HTTP libraries accept a response of any size, and keep it for as long as its client
+//! likes.
 //!
-//! What it lacks: what watchers are told. They share it, and it is bounded where it waits.
+//! Invariant: streamed responses use at most three quarters of the budget and queue for it, so they
+//! cannot crowd out smaller responses, which never wait.
+//!
+//! Not covered: events for gRPC watchers, which are shared and have a budget of their own.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Smaller answers take no more than the open call does anyway.
+/// Smaller responses use no more than the open call does anyway.
 const SMALL_SIZE_BYTES: usize = 4 << 10;
 
-/// The memory that such answers may take. Cheap to copy.
+/// The budget. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Unread(Arc<Semaphore>);
-
-struct Answer {
-    bytes: Bytes,
-    _memory: OwnedSemaphorePermit,
+pub(crate) struct Unread {
+    all: Arc<Semaphore>,
+    /// The share of `all` that streamed responses may use.
+    streamed: Arc<Semaphore>,
+    streamed_size_max: u32,
 }
 
-impl AsRef<[u8]> for Answer {
+/// A part of the budget, which is returned when the last clone is dropped.
+///
+/// As an extension of an HTTP response, it marks a body whose memory is already reserved.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Reservation(Option<Arc<Permits>>);
+
+#[derive(Debug)]
+struct Permits {
+    all: OwnedSemaphorePermit,
+    _streamed: Option<OwnedSemaphorePermit>,
+}
+
+struct ReservedBytes {
+    bytes: Bytes,
+    _reservation: Reservation,
+}
+
+impl AsRef<[u8]> for ReservedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-impl Unread {
-    pub(crate) fn new(size_bytes_max: usize) -> Self {
-        Self(Arc::new(Semaphore::new(size_bytes_max.min(Semaphore::MAX_PERMITS))))
+impl Reservation {
+    fn new(all: OwnedSemaphorePermit, streamed: Option<OwnedSemaphorePermit>) -> Self {
+        Self(Some(Arc::new(Permits { all, _streamed: streamed })))
     }
 
-    /// Has an answer count until nobody needs its bytes any more. `None`: there is no room for it.
-    pub(crate) fn keep(&self, bytes: Bytes) -> Option<Bytes> {
-        if bytes.len() <= SMALL_SIZE_BYTES {
-            return Some(bytes);
+    /// Keeps the reservation until every part of the returned bytes has been dropped.
+    pub(crate) fn attach(&self, bytes: Bytes) -> Bytes {
+        match self.0 {
+            Some(_) => Bytes::from_owner(ReservedBytes { bytes, _reservation: self.clone() }),
+            None => bytes,
         }
-        let size = u32::try_from(bytes.len()).ok()?;
-        let memory = Arc::clone(&self.0).try_acquire_many_owned(size).ok()?;
-        Some(Bytes::from_owner(Answer { bytes, _memory: memory }))
+    }
+}
+
+impl Unread {
+    pub(crate) fn new(size_bytes_max: usize) -> Self {
+        let size = size_bytes_max.min(Semaphore::MAX_PERMITS);
+        let streamed_size = size - size / 4;
+        Self {
+            all: Arc::new(Semaphore::new(size)),
+            streamed: Arc::new(Semaphore::new(streamed_size)),
+            streamed_size_max: u32::try_from(streamed_size).unwrap_or(u32::MAX),
+        }
+    }
+
+    /// Reserves memory for a response that is built in one piece. `None`: the budget is exhausted.
+    pub(crate) fn try_reserve(&self, size_bytes: usize) -> Option<Reservation> {
+        if size_bytes <= SMALL_SIZE_BYTES {
+            return Some(Reservation::default());
+        }
+        let size = u32::try_from(size_bytes).ok()?;
+        Some(Reservation::new(Arc::clone(&self.all).try_acquire_many_owned(size).ok()?, None))
+    }
+
+    /// Charges bytes that already exist until they are dropped. `None`: the budget is exhausted.
+    pub(crate) fn keep(&self, bytes: Bytes) -> Option<Bytes> {
+        Some(self.try_reserve(bytes.len())?.attach(bytes))
+    }
+
+    /// Reserves the working memory of a streamed response, if that needs no waiting.
+    pub(crate) fn try_reserve_streamed(&self, size_bytes: usize) -> Option<Reservation> {
+        let size = self.streamed_cost(size_bytes);
+        let streamed = Arc::clone(&self.streamed).try_acquire_many_owned(size).ok()?;
+        let all = Arc::clone(&self.all).try_acquire_many_owned(size).ok()?;
+        Some(Reservation::new(all, Some(streamed)))
+    }
+
+    /// Waits for the working memory of a streamed response, in order of arrival.
+    pub(crate) async fn reserve_streamed(&self, size_bytes: usize) -> Reservation {
+        let size = self.streamed_cost(size_bytes);
+        let streamed = Arc::clone(&self.streamed).acquire_many_owned(size).await;
+        let all = Arc::clone(&self.all).acquire_many_owned(size).await;
+        Reservation::new(all.expect("the budget is never closed"), streamed.ok())
+    }
+
+    /// Whether a reservation is sufficient for a streamed response.
+    pub(crate) fn covers(&self, reservation: &Reservation, size_bytes: usize) -> bool {
+        let cost = self.streamed_cost(size_bytes) as usize;
+        reservation.0.as_ref().is_some_and(|permits| permits.all.num_permits() >= cost)
+    }
+
+    /// A response that needs more than the whole share takes all of it, and so is sent alone.
+    fn streamed_cost(&self, size_bytes: usize) -> u32 {
+        u32::try_from(size_bytes).unwrap_or(u32::MAX).min(self.streamed_size_max)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
+
     use super::*;
 
     #[test]
-    fn an_answer_counts_until_its_last_part_is_gone() {
+    fn a_response_counts_until_its_last_part_is_dropped() {
         let unread = Unread::new(10_000);
         let answer = |size| Bytes::from(vec![7; size]);
         let mut first = unread.keep(answer(6000)).unwrap();
@@ -58,5 +132,20 @@ mod tests {
         assert!(unread.keep(answer(6000)).is_none() && unread.keep(answer(100)).is_some());
         drop(end);
         assert!(unread.keep(answer(6000)).is_some());
+    }
+
+    #[test]
+    fn streamed_responses_queue_and_leave_room_for_small_ones() {
+        let unread = Unread::new(100_000);
+        let first = unread.try_reserve_streamed(50_000).unwrap();
+        let mut oversized = Box::pin(unread.reserve_streamed(1 << 40));
+        assert!(oversized.as_mut().now_or_never().is_none());
+        assert!(unread.try_reserve_streamed(10_000).is_none(), "it must not overtake the queue");
+        assert!(unread.try_reserve(50_000).is_some());
+        assert!(unread.covers(&first, 50_000) && !unread.covers(&first, 50_001));
+        drop(first);
+        let oversized = oversized.now_or_never().unwrap();
+        assert!(unread.covers(&oversized, 1 << 40));
+        assert!(unread.try_reserve(25_000).is_some() && unread.try_reserve(25_001).is_none());
     }
 }

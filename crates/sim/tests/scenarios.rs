@@ -75,3 +75,17 @@ fn scenarios_of_the_older_system() {
     }
     assert!(failed.is_empty(), "{failed:#?}");
 }
+
+/// The values add up to more than a response holds inline, so its pairs are deferred.
+#[test]
+fn ranges_with_deferred_pairs_are_linearizable() {
+    let mut text = "# answered: 114\n# shows: leader elected\nseed 1\nset servers 3\n".to_owned();
+    text += "set first-phase 30s\nset value-bytes 10000\nclient 1 home 1\n";
+    let puts = (0..110).map(|number| format!("put k{number} v{number}"));
+    let reads = ["get k..l", "together put k0 new + get k..l", "compact 0", "get k..l"];
+    for operation in puts.chain(reads.map(str::to_owned)) {
+        text += &format!("client 1 after 0.001s {operation}\n");
+    }
+    let scenario: Scenario = text.parse().expect("the plan is valid");
+    assert_eq!(judge(&text, &run_scenario(scenario, &|| true)), Ok(()));
+}

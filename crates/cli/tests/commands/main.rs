@@ -6,6 +6,8 @@ mod backup;
 mod bad_input;
 mod continuous;
 mod coordination;
+#[cfg(target_os = "linux")]
+mod memory;
 mod nodes;
 mod operating;
 mod readme;

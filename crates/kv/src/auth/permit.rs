@@ -94,6 +94,8 @@ impl AccessCheck<'_> {
                 self.span(Access::Read, &range.key, &range.range_end)
             }
             Query::Txn(txn) => self.txn(txn),
+            // Only the server sends this. The client's request was checked when it was executed.
+            Query::Pairs(_) => self.admin(),
             Query::HashKv { .. } | Query::Hash => self.admin(),
             Query::Lease { lease } => {
                 self.logged_in()?;

@@ -120,8 +120,14 @@ proptest! {
 fn damaged_answers_are_refused_or_read() {
     let pair = KeyValue { key: "k".into(), value: "v".into(), version: 3, ..KeyValue::default() };
     let revision = Revision(7);
-    let range = RangeResponse { kvs: vec![pair.clone(); 3], more: true, count: 5, revision };
-    let put = PutResponse { prev_kv: Some(pair.clone()), revision };
+    let range = RangeResponse {
+        kvs: vec![pair.clone(); 3],
+        deferred: None,
+        more: true,
+        count: 5,
+        revision,
+    };
+    let put = PutResponse { prev_kv: Some(pair.clone()), deferred: None, revision };
     let responses = vec![ResponseOp::Range(range), ResponseOp::Put(put)];
     let inner = TxnResponse { succeeded: true, responses, revision };
     let responses = vec![ResponseOp::Txn(inner.clone()), ResponseOp::Txn(inner)];

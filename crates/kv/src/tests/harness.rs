@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, ops::ControlFlow};
 
 use bytes::Bytes;
 use kvraft_base::{
-    Checkpoint, Damage, Entry, EntryKind, Index, MemberId, Records, RowVisitor, TableId, TableOp,
-    Term, Ticket,
+    Checkpoint, Damage, Entry, EntryKind, Index, Instant, MemberId, Records, RowVisitor, TableId,
+    TableOp, Term, Ticket,
 };
 
 use crate::{
@@ -97,7 +97,7 @@ impl Machine {
         assert_eq!(sliced, applied, "an answer does not depend on the slices");
         assert_eq!(self.kv.state_hash(), whole.state_hash(), "nor does the state");
         assert_eq!(self.kv.stats(), whole.stats());
-        applied
+        sliced
     }
 
     /// Applies an entry in slices of a size, and counts them. Nothing shows before the last one.
@@ -134,7 +134,7 @@ impl Machine {
     /// to do.
     pub(super) fn write_checkpoint(&mut self, size_bytes_max: usize) -> bool {
         for removed in self.kv.take_removed() {
-            self.removing.add(removed);
+            self.removing.add(Instant::ZERO, removed);
         }
         let checkpoint = self.checkpoint(size_bytes_max);
         let has_written = checkpoint.is_some();
@@ -143,7 +143,7 @@ impl Machine {
             self.memory.commit(checkpoint);
             self.kv.on_checkpointed(applied);
         }
-        let removed = self.removing.next_key(applied.index);
+        let removed = self.removing.next_key(Instant::ZERO, applied.index);
         if let Some(key) = &removed {
             let row = self.memory.0.remove(&(TableId::Records, key.clone()));
             assert!(row.is_some(), "only what is there is removed");

@@ -74,7 +74,8 @@ impl Work {
         let sub = self.rows.len() as i64;
         self.rows.push((self.main, sub, false, put.key.clone(), kv.encode()));
         self.pairs.insert(put.key.clone(), kv);
-        PutResponse { revision: Revision(self.main), prev_kv: before.filter(|_| put.prev_kv) }
+        let prev_kv = before.filter(|_| put.prev_kv);
+        PutResponse { revision: Revision(self.main), prev_kv, deferred: None }
     }
 
     fn delete_if(&mut self, is_gone: impl Fn(&KeyValue) -> bool) -> Pairs {
@@ -94,6 +95,7 @@ impl Work {
             revision: Revision(self.revision()),
             deleted: gone.len() as i64,
             prev_kvs: gone.into_values().filter(|_| delete.prev_kv).collect(),
+            deferred: None,
         }
     }
 }
@@ -479,7 +481,7 @@ fn range_of(pairs: &Pairs, range: &RangeRequest, revision: i64) -> RangeResponse
     if range.keys_only {
         kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
     }
-    RangeResponse { revision, kvs, more, count }
+    RangeResponse { revision, kvs, deferred: None, more, count }
 }
 
 fn sign(value: i64, range: &RangeRequest) -> i64 {

@@ -85,6 +85,7 @@ fn query(machine: &Machine, query: &Query) -> String {
             hash.revision, hash.hash, hash.compact_revision, hash.hash_revision
         ),
         Answer::Hash { hash, .. } => format!("{hash}"),
+        Answer::Pairs(_) => unreachable!("no script has a large response"),
         Answer::Lease(LeaseAnswer { ttl_s, keys, .. }) => format!("ttl={ttl_s:?} keys={keys:?}"),
         Answer::Leases { leases, .. } => format!("{leases:?}"),
         Answer::Auth { .. } | Answer::Allowed { .. } => unreachable!("no script asks for users"),

@@ -5,7 +5,10 @@ use std::cell::RefCell;
 use bytes::Bytes;
 use kvraft_base::{Damage, Prng, Records, Revision, RowVisitor, TableId};
 
-use super::harness::{Machine, Memory};
+use super::{
+    deferred::read_all,
+    harness::{Machine, Memory},
+};
 use crate::{
     Answer, CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest,
     Query, RangeRequest, Reading, Request, RequestError, RequestOp, SortOrder, SortTarget,
@@ -176,7 +179,7 @@ fn a_compaction_makes_a_query_begin_again() {
             | Query::Auth(_)
             | Query::CheckAccess(_)
             | Query::OnBehalfOf { .. } => true,
-            Query::RangePage(_) => unreachable!("it is not among them"),
+            Query::RangePage(_) | Query::Pairs(_) => unreachable!("it is not among them"),
         };
         if 3 <= slices && began_again {
             assert_eq!(sliced, after, "{query:?}");
@@ -187,16 +190,23 @@ fn a_compaction_makes_a_query_begin_again() {
     }
 }
 
-/// What a query may gather is bounded.
+/// The memory for selecting pairs is bounded. Values count only if they decide the order.
 #[test]
-fn a_huge_answer_is_refused() {
+fn a_huge_response_is_deferred_unless_it_is_sorted_by_value() {
     let mut machine = Machine::default();
     let value = "x".repeat(1 << 20);
     let count = crate::ANSWER_SIZE_BYTES_MAX as u64 / (1 << 20) + 1;
     for n in 0..count {
         machine.request(put(n, value.clone()));
     }
-    let (answer, _) = read(&mut machine, &Query::Range(all()), |_, _| ());
+    for keys_only in [false, true] {
+        let query = Query::Range(RangeRequest { keys_only, ..all() });
+        let Ok(Answer::Range(range)) = read(&mut machine, &query, |_, _| ()).0 else { panic!() };
+        let kvs = range.deferred.map_or(range.kvs, |mut it| read_all(&machine, &mut it).unwrap());
+        assert_eq!(kvs.len() as u64, count);
+    }
+    let by_value = RangeRequest { sort_target: SortTarget::Value, ..all() };
+    let (answer, _) = read(&mut machine, &Query::Range(by_value), |_, _| ());
     assert_eq!(answer, Err(RequestError::AnswerTooLarge));
     let before = machine.kv.revision();
     let ops = vec![RequestOp::Put(PutRequest { key: key(1), ..PutRequest::default() })];
@@ -205,7 +215,7 @@ fn a_huge_answer_is_refused() {
     assert_eq!(machine.request(txn).result, Err(RequestError::AnswerTooLarge));
     let zero = Bytes::from_static(b"\0");
     let delete = DeleteRangeRequest { key: zero.clone(), range_end: zero, prev_kv: true };
-    let applied = machine.request(Request::DeleteRange(delete));
+    let applied = machine.request(Request::DeleteRange(delete.clone()));
     assert_eq!(applied.result, Err(RequestError::AnswerTooLarge));
     assert_eq!(machine.kv.revision(), before, "nothing was changed");
     let part = RangeRequest { limit: 100, ..all() };
@@ -225,6 +235,8 @@ fn a_huge_answer_is_refused() {
             assert_eq!(machine.request(txn).result.is_ok(), version == 6, "{range:?}");
         }
     }
+    machine.request(Request::RaiseVersion { version: 7 });
+    assert!(machine.request(Request::DeleteRange(delete)).result.unwrap().has_deferred());
 }
 
 /// However small the first keys of a stream were, a part of it stays one that clients take.
@@ -239,7 +251,8 @@ fn a_part_is_bounded_in_bytes() {
         let Ok(Answer::Range(part)) = machine.query(&Query::RangePage(range)) else {
             panic!("a range")
         };
-        (part.kvs.len(), part.more)
+        let kvs = part.deferred.map_or(part.kvs, |mut it| read_all(&machine, &mut it).unwrap());
+        (kvs.len(), part.more)
     };
     assert_eq!((part(0), part(2), part(4)), ((2, true), (2, true), (0, false)));
 }
@@ -272,11 +285,12 @@ fn the_upcoming_records_are_those_that_the_next_slice_reads() {
     let mut read_count = 0;
     for query in queries() {
         let Query::Range(range) = &query else { continue };
-        // Filtered ranges are not prefetched.
-        if range.is_filtered() {
+        // These read records to select their pairs, which is not forecast exactly.
+        if range.is_filtered() || range.sort_target == SortTarget::Value {
             continue;
         }
         let (mut reading, mut is_done) = (Reading::new(query.clone()), false);
+        let mut is_forecast = range.is_natural();
         while !is_done {
             let mut upcoming = Vec::new();
             machine.kv.upcoming_records(&reading, &mut slice(), &mut upcoming);
@@ -284,10 +298,13 @@ fn the_upcoming_records_are_those_that_the_next_slice_reads() {
             let answer = machine.kv.read_within(&table, &mut reading, &mut slice()).unwrap();
             let read = table.1.into_inner();
             // The forecast ignores a pair's size in memory, so it may list one extra record.
-            assert!(upcoming.starts_with(&read) && upcoming.len() <= read.len() + 1, "{query:?}");
+            let is_right = upcoming.starts_with(&read) && upcoming.len() <= read.len() + 1;
+            assert!(if is_forecast { is_right } else { upcoming.is_empty() }, "{query:?}");
+            // The first slice selects the pairs. From then on their order is known.
+            is_forecast = true;
             read_count += read.len();
             is_done = answer.is_some();
         }
     }
-    assert!(100 < read_count, "{read_count}");
+    assert!(read_count > 70, "{read_count}");
 }

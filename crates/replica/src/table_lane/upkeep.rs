@@ -31,9 +31,16 @@ impl TableLane {
         self.is_gentle = is_gentle;
     }
 
+    /// Whether compacted records remain in the table. While a response pins them, the lane does not
+    /// schedule itself, so the caller must step it periodically.
+    #[must_use]
+    pub fn has_compacted_records(&self) -> bool {
+        self.removing.has_any(self.checkpointed())
+    }
+
     /// Whether a slice of upkeep can be done now.
     pub(super) fn has_work(&self, now: Instant) -> bool {
-        self.removing.has_any(self.checkpointed()) || self.can_rewrite(now)
+        self.removing.is_due(now, self.checkpointed()) || self.can_rewrite(now)
     }
 
     /// What is about to be removed is not copied before.
@@ -47,7 +54,7 @@ impl TableLane {
     pub(super) fn go_on(&mut self, now: Now, out: &mut Vec<LaneOutput>) -> Result<(), Fatal> {
         self.will_go_on = false;
         let size_bytes = self.chunk_size_bytes * if self.is_gentle { 1 } else { SLICE_CHUNKS };
-        if self.removing.has_any(self.checkpointed()) {
+        if self.removing.is_due(now.instant, self.checkpointed()) {
             self.remove(now, size_bytes, out)
         } else if self.can_rewrite(now.instant) {
             self.rewrite(now, size_bytes, out)
@@ -65,7 +72,7 @@ impl TableLane {
     ) -> Result<(), Fatal> {
         let Self { table, removing, .. } = self;
         let applied = table.applied();
-        let mut next = || removing.next_key(applied.index);
+        let mut next = || removing.next_key(now.instant, applied.index);
         let ops = table.remove(TableId::Records, &mut next, size_bytes)?;
         out.push(LaneOutput::Machine(MachineIn::Checkpointed(applied)));
         self.tell_space(out);

@@ -29,7 +29,7 @@ use super::{
 };
 use crate::{
     arriving::{PREFIX_SIZE, declared_size, headers_size},
-    grpc::{DirectAnswer, DirectMethod, Front},
+    grpc::{DirectAnswer, DirectMessage, DirectMethod, Front},
     request_memory::{Arrived, RequestMemory},
 };
 
@@ -253,6 +253,13 @@ fn send(mut respond: SendResponse<Bytes>, answer: DirectAnswer) -> Result<(), h2
     *response.headers_mut() = metadata;
     let content_type = HeaderValue::from_static("application/grpc");
     response.headers_mut().insert(header::CONTENT_TYPE, content_type);
+    let message = match message {
+        DirectMessage::Whole(message) => message,
+        DirectMessage::Streamed(large) => {
+            tokio::spawn(streamed::send(large.into_http(response), respond, false, None));
+            return Ok(());
+        }
+    };
     let mut stream: SendStream<Bytes> = respond.send_response(response, false)?;
     stream.send_data(message, false)?;
     let mut trailers = HeaderMap::with_capacity(1);

@@ -7,12 +7,14 @@ use std::{
     future::poll_fn,
     pin::Pin,
     task::{Context, Poll, ready},
+    time::Duration,
 };
 
 use bytes::Bytes;
 use h2::{Reason, RecvStream, SendStream, server::SendResponse};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::BodyExt as _;
+use tokio::time::timeout;
 use tonic::{
     body::Body,
     codegen::{
@@ -23,8 +25,13 @@ use tonic::{
 
 use crate::{
     grpc::{Front, errors},
-    unread::Unread,
+    unread::{Reservation, Unread},
 };
+
+/// A response with reserved memory is reset if its client takes longer than this for one piece.
+/// Other responses may be queuing for that memory.
+const STALL_TIME_MAX: Duration = Duration::from_secs(120);
+const PIECE_SIZE_BYTES: usize = 256 << 10;
 
 /// The body of a request.
 pub(super) struct Received {
@@ -101,13 +108,15 @@ pub(super) async fn answer(
     drop(send(response, respond, is_head, unread).await);
 }
 
-async fn send(
+/// Sends a response. Charges its frames to `unread`, unless it has reserved their memory.
+pub(super) async fn send(
     response: Response<Body>,
     mut respond: SendResponse<Bytes>,
     is_head: bool,
     unread: Option<Unread>,
 ) -> Result<(), h2::Error> {
     let (mut head, mut body) = response.into_parts();
+    let is_reserved = head.extensions.remove::<Reservation>().is_some();
     let is_end = is_head || body.is_end_stream();
     if let Some(size) = body.size_hint().exact().filter(|_| !body.is_end_stream()) {
         head.headers.entry(header::CONTENT_LENGTH).or_insert_with(|| HeaderValue::from(size));
@@ -129,6 +138,7 @@ async fn send(
             return Ok(());
         };
         match frame.into_data() {
+            Ok(data) if is_reserved => send_or_reset(&mut stream, data).await?,
             Ok(data) => {
                 let kept = match &unread {
                     Some(unread) => unread.keep(data),
@@ -150,6 +160,19 @@ async fn send(
             }
         }
     }
+}
+
+async fn send_or_reset(stream: &mut SendStream<Bytes>, mut data: Bytes) -> Result<(), h2::Error> {
+    while !data.is_empty() {
+        let piece = data.split_to(data.len().min(PIECE_SIZE_BYTES));
+        let Ok(sent) = timeout(STALL_TIME_MAX, send_data(stream, piece)).await else {
+            // Not CANCEL, after which etcd's Go client would repeat even a write.
+            stream.send_reset(Reason::INTERNAL_ERROR);
+            return Err(Reason::INTERNAL_ERROR.into());
+        };
+        sent?;
+    }
+    Ok(())
 }
 
 /// Waits until the client takes more.

@@ -11,7 +11,6 @@ use hyper::rt::{Sleep, Timer};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
-use tonic::codegen::http::Response;
 
 /// Notes how long it is to wait, and waits for ever.
 #[derive(Clone, Default)]

@@ -2,7 +2,7 @@
 
 use std::{
     sync::mpsc::{Receiver, RecvTimeoutError},
-    time::Instant as StdInstant,
+    time::{Duration, Instant as StdInstant},
 };
 
 use kvraft_base::{Damage, DiskError, Index};
@@ -16,6 +16,9 @@ use super::{
     upkeep_pace::UpkeepPace,
 };
 use crate::edge::ServerEdge;
+
+/// How often the table checks whether responses still pin compacted records.
+const PIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) enum JournalMsg {
     In(JournalIn),
@@ -102,6 +105,7 @@ pub(super) fn run_table(
     loop {
         // Once a slice is due, at most one message goes before it, so a flood cannot starve it.
         let message = match slice_due {
+            None if lane.has_compacted_records() => inputs.recv_timeout(PIN_POLL_INTERVAL),
             None => inputs.recv().map_err(RecvTimeoutError::from),
             Some(due) => inputs.recv_timeout(due.saturating_duration_since(StdInstant::now())),
         };

@@ -4,7 +4,7 @@ use prost::Message as _;
 use prost_reflect::MessageDescriptor;
 
 use super::{
-    json::{parse, text},
+    json::{parse, write_json},
     paths::{PATHS, find},
 };
 
@@ -20,7 +20,8 @@ pub(crate) fn read(input: &[u8]) {
 pub(super) fn read_body(body: &[u8], kind: &MessageDescriptor) {
     for message in parse(body, kind).unwrap_or_default() {
         let encoded = message.encode_to_vec();
-        let json = text(kind.clone(), &encoded[..]).expect("it was encoded just now");
+        let mut json = Vec::new();
+        write_json(kind.clone(), &encoded, &mut json).expect("it was encoded just now");
         let again = parse(&json, kind).expect("it was written just now");
         assert_eq!(Vec::from_iter(again.iter().map(|it| it.encode_to_vec())), [encoded]);
     }

@@ -1,15 +1,12 @@
 //! etcd's messages as JSON: names as in the `.proto` files, 64-bit numbers as text, bytes in
 //! base64, nothing that is unset.
 
-use bytes::Buf;
-use prost::Message as _;
 use prost_reflect::{DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions};
-use tonic::{
-    Status,
-    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
-};
+use serde::Deserialize as _;
+use serde_json::{Deserializer, Value, de::SliceRead};
+use tonic::Status;
 
-use crate::blocking::convert;
+use super::line_breaks::remove_line_breaks;
 
 /// Messages in one body at most: small ones take many times their text in memory.
 const MESSAGE_COUNT_MAX: usize = 1000;
@@ -28,68 +25,44 @@ pub(super) fn parsed_size(text: &[u8]) -> usize {
 
 /// The messages of a body, one after the other.
 pub(super) fn parse(text: &[u8], kind: &MessageDescriptor) -> Result<Vec<DynamicMessage>, Status> {
-    let mut json = serde_json::Deserializer::from_slice(text);
+    let mut json = Deserializer::from_slice(text);
+    let has_escapes = text.contains(&b'\\');
     let mut messages = Vec::new();
     while json.end().is_err() {
         if messages.len() == MESSAGE_COUNT_MAX {
             let text = format!("kvraft: more than {MESSAGE_COUNT_MAX} messages in one body");
             return Err(Status::invalid_argument(text));
         }
-        let message = DynamicMessage::deserialize_with_options(kind.clone(), &mut json, &READING);
+        let message = parse_message(&mut json, kind, has_escapes);
         messages.push(message.map_err(|error| Status::invalid_argument(error.to_string()))?);
     }
     Ok(messages)
 }
 
-/// Sends messages as they are, and receives JSON.
-#[derive(Clone)]
-pub(super) struct JsonCodec {
-    /// What is received.
-    pub(super) answer: MessageDescriptor,
+fn parse_message(
+    json: &mut Deserializer<SliceRead<'_>>,
+    kind: &MessageDescriptor,
+    has_escapes: bool,
+) -> Result<DynamicMessage, serde_json::Error> {
+    // A line break in a string is always escaped, so most requests skip the intermediate tree.
+    if !has_escapes {
+        return DynamicMessage::deserialize_with_options(kind.clone(), json, &READING);
+    }
+    let mut message = Value::deserialize(json)?;
+    remove_line_breaks(&mut message, kind);
+    DynamicMessage::deserialize_with_options(kind.clone(), message, &READING)
 }
 
-impl Codec for JsonCodec {
-    type Encode = DynamicMessage;
-    type Decode = Vec<u8>;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        self.clone()
-    }
-
-    fn decoder(&mut self) -> Self {
-        self.clone()
-    }
-}
-
-impl Encoder for JsonCodec {
-    type Item = DynamicMessage;
-    type Error = Status;
-
-    fn encode(&mut self, message: Self::Item, to: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        message.encode(to).map_err(|error| Status::internal(error.to_string()))
-    }
-}
-
-impl Decoder for JsonCodec {
-    type Item = Vec<u8>;
-    type Error = Status;
-
-    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Vec<u8>>, Status> {
-        text(self.answer.clone(), from).map(Some)
-    }
-}
-
-pub(super) fn text(kind: MessageDescriptor, message: impl Buf) -> Result<Vec<u8>, Status> {
-    convert(message.remaining(), || {
-        let message = DynamicMessage::decode(kind, message);
-        let message = message.map_err(|error| Status::internal(error.to_string()))?;
-        let mut json = serde_json::Serializer::new(Vec::new());
-        let written = message.serialize_with_options(&mut json, &WRITING);
-        written.map_err(|error| Status::internal(error.to_string()))?;
-        Ok(json.into_inner())
-    })
+/// Appends the JSON form of an encoded message.
+pub(super) fn write_json(
+    kind: MessageDescriptor,
+    encoded: &[u8],
+    json: &mut Vec<u8>,
+) -> Result<(), Status> {
+    let message = DynamicMessage::decode(kind, encoded);
+    let message = message.map_err(|error| Status::internal(error.to_string()))?;
+    let written = message.serialize_with_options(&mut serde_json::Serializer::new(json), &WRITING);
+    written.map_err(|error| Status::internal(error.to_string()))
 }
 
 #[cfg(test)]
@@ -100,13 +73,24 @@ mod tests {
         super::{fuzzing::read_body, paths::find},
         *,
     };
-    use crate::blocking::tests::{large_answer, others_go_on_during};
 
     #[test]
-    fn a_large_answer_delays_no_other_task() {
-        let kind = find("/v3/kv/range").unwrap().descriptor.output();
-        let answer = large_answer().encode_to_vec();
-        others_go_on_during(move || drop(text(kind.clone(), &answer[..]).unwrap()));
+    fn line_breaks_are_skipped_in_base64_and_kept_in_text() {
+        let parsed =
+            |path, text: &str| parse(text.as_bytes(), &find(path).unwrap().descriptor.input());
+        let plain = r#"{"compare":[{"key":"YWJjZA==","value":"Pz8/"}],
+            "success":[{"requestTxn":{"failure":[
+                {"request_put":{"key":"YWJjZA==","lease":7}}]}}]}"#;
+        for key in [r"YWJj\nZA==\n", r"\r\nYW\r\nJjZA=\n=", r"YWJj\u000aZA"] {
+            let broken = plain.replace("YWJjZA==", key).replace('/', r"\/");
+            assert_eq!(
+                parsed("/v3/kv/txn", &broken).unwrap(),
+                parsed("/v3/kv/txn", plain).unwrap()
+            );
+        }
+        assert!(parsed("/v3/kv/put", r#"{"key":"YWJj\tZA=="}"#).is_err());
+        let login = parsed("/v3/auth/authenticate", r#"{"password":"a\nb"}"#).unwrap();
+        assert_eq!(login[0].get_field_by_name("password").unwrap().as_str(), Some("a\nb"));
     }
 
     /// Whatever a body holds, it is refused, or is a message that can travel on.

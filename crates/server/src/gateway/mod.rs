@@ -17,7 +17,10 @@ mod call;
 pub(crate) mod fuzzing;
 mod health;
 mod json;
+mod line_breaks;
 mod paths;
+mod responses;
+mod transcoder;
 
 use std::sync::LazyLock;
 
@@ -76,6 +79,9 @@ pub(crate) async fn answer(front: Front, request: Request<Body>) -> Response<Bod
         let text = format!("kvraft: {host:?} is not in host-whitelist: add it, or use TLS\n");
         return respond(StatusCode::MISDIRECTED_REQUEST, TEXT, text);
     }
+    if request.method() == Method::OPTIONS {
+        return probe(front, request).await;
+    }
     if let Some(location) = without_second_slash(&request) {
         let mut response = respond(StatusCode::TEMPORARY_REDIRECT, TEXT, "");
         response.headers_mut().insert(header::LOCATION, location);
@@ -122,7 +128,9 @@ pub(crate) async fn probe(front: Front, request: Request<Body>) -> Response<Body
     let is_read = [Method::GET, Method::HEAD].contains(request.method());
     let query = request.uri().query().unwrap_or_default();
     match path {
-        "/version" | "/health" | "/metrics" | "/livez" | "/readyz" if !is_read => not_allowed(),
+        // HAProxy's default health check. As in etcd, it only shows that the process is serving.
+        _ if request.method() == Method::OPTIONS => Response::new(Body::empty()),
+        "/version" | "/health" | "/livez" | "/readyz" if !is_read => not_allowed(),
         "/version" => respond(StatusCode::OK, JSON, version()),
         "/metrics" => respond(StatusCode::OK, METRICS, metrics::page(front.edge())),
         "/health" => health::health(&front, query).await,

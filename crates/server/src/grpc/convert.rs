@@ -116,7 +116,7 @@ fn compare_target(
 // Responses. The outermost header is the caller's; those within a transaction carry the revision
 // only, as in etcd.
 
-fn inner_header(revision: Revision) -> Option<pb::ResponseHeader> {
+pub(super) fn inner_header(revision: Revision) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader { revision: revision.0, ..Default::default() })
 }
 

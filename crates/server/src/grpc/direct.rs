@@ -10,8 +10,10 @@ use kvraft_replica::Failure;
 use prost::Message;
 use tonic::{Code, Extensions, Status, codegen::http::HeaderMap, metadata::MetadataMap};
 
-use super::{Front, Service, activity::Done, errors, front::in_time, txn_size};
-use crate::{blocking::convert, metrics::Call, request_memory::RequestMemory};
+use super::{
+    Front, Service, activity::Done, errors, front::in_time, large_response::LargeResponse, txn_size,
+};
+use crate::{blocking::convert, metrics::Call, request_memory::RequestMemory, unread::Unread};
 
 /// A method that is answered like this.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,8 +32,14 @@ pub(crate) enum DirectRequest {
     Txn(pb::TxnRequest),
 }
 
-/// Metadata, and the message as it is sent: its prefix, then its bytes.
-pub(crate) type DirectAnswer = Result<(HeaderMap, Bytes), Status>;
+/// Metadata and message of a response.
+pub(crate) type DirectAnswer = Result<(HeaderMap, DirectMessage), Status>;
+
+pub(crate) enum DirectMessage {
+    /// The prefix, followed by the encoded message.
+    Whole(Bytes),
+    Streamed(Box<LargeResponse>),
+}
 
 impl DirectMethod {
     const ALL: [Self; 4] = [Self::Range, Self::Put, Self::DeleteRange, Self::Txn];
@@ -124,10 +132,9 @@ impl Front {
                     self.service().answer(headers, extensions, request).await
                 });
                 let answering = in_time(time_max, caller.clone().run(answering));
-                answering.await.unwrap_or_else(Err).and_then(|((metadata, message), done)| {
+                answering.await.unwrap_or_else(Err).and_then(|(answer, done)| {
                     self.service().note(done, self.client(), &caller);
-                    let message = self.unread().keep(message);
-                    Ok((metadata, message.ok_or_else(errors::too_many_unread)?))
+                    answer
                 })
             }
             Err(refusal) => Err(refusal),
@@ -143,50 +150,63 @@ impl Service {
         headers: HeaderMap,
         extensions: Extensions,
         request: DirectRequest,
-    ) -> Result<((HeaderMap, Bytes), Done), Status> {
+    ) -> Result<(DirectAnswer, Done), Status> {
+        let unread = &self.0.unread;
         let metadata = MetadataMap::from_headers(headers);
         let touched = request.touched();
-        match request {
+        Ok(match request {
             DirectRequest::Range(range) => {
                 let request = tonic::Request::from_parts(metadata, extensions, range);
-                encode(self.range(request).await?, |_| Done::default())
+                encode(unread, self.range(request).await?, |_| Done::default())
             }
             DirectRequest::Put(put) => {
                 let request = tonic::Request::from_parts(metadata, extensions, put);
-                encode(self.put(request).await?, |it| touched.done(it.header.as_ref(), true))
+                encode(unread, self.put(request).await?, |it| {
+                    touched.done(it.header.as_ref(), true)
+                })
             }
             DirectRequest::DeleteRange(delete) => {
                 let request = tonic::Request::from_parts(metadata, extensions, delete);
-                encode(self.delete_range(request).await?, |it| {
+                encode(unread, self.delete_range(request).await?, |it| {
                     touched.done(it.header.as_ref(), 0 < it.deleted)
                 })
             }
             DirectRequest::Txn(txn) => {
                 let request = tonic::Request::from_parts(metadata, extensions, txn);
-                encode(self.txn(request).await?, |it| touched.done_by_txn(it))
+                encode(unread, self.txn(request).await?, |it| touched.done_by_txn(it))
             }
-        }
+        })
     }
 }
 
 fn encode<T: Message>(
+    unread: &Unread,
     response: tonic::Response<T>,
     done: impl FnOnce(&T) -> Done,
-) -> Result<((HeaderMap, Bytes), Done), Status> {
-    let (metadata, message, _) = response.into_parts();
+) -> (DirectAnswer, Done) {
+    let (metadata, message, mut extensions) = response.into_parts();
+    let done = done(&message);
+    let message = match extensions.remove::<LargeResponse>() {
+        Some(large) => Ok(DirectMessage::Streamed(Box::new(large))),
+        None => encode_whole(unread, message).map(DirectMessage::Whole),
+    };
+    (message.map(|message| (metadata.into_headers(), message)), done)
+}
+
+fn encode_whole(unread: &Unread, message: impl Message) -> Result<Bytes, Status> {
     let size = message.encoded_len();
+    let reservation = unread.try_reserve(size).ok_or_else(errors::too_many_unread)?;
     let mut bytes = Vec::<u8>::with_capacity(1 + size_of::<u32>() + size);
     put_prefix(size, &mut bytes)?;
-    let done = done(&message);
     convert(size, || {
         message.encode(&mut bytes).expect("there is room for all of it");
         drop(message);
     });
-    Ok(((metadata.into_headers(), Bytes::from(bytes)), done))
+    Ok(reservation.attach(bytes.into()))
 }
 
 /// Writes what gRPC puts before a message: whether it is compressed, and its size.
-pub(super) fn put_prefix(size: usize, bytes: &mut impl BufMut) -> Result<(), Status> {
+pub(crate) fn put_prefix(size: usize, bytes: &mut impl BufMut) -> Result<(), Status> {
     let declared = u32::try_from(size);
     let declared = declared.map_err(|_| Status::resource_exhausted("the answer is too large"))?;
     // Not compressed.
@@ -211,7 +231,9 @@ mod tests {
         let answer = large_answer();
         others_go_on_during(move || {
             let done = |_: &_| Done::default();
-            encode(tonic::Response::new(answer.clone()), done).unwrap();
+            assert!(
+                encode(&Unread::new(1 << 30), tonic::Response::new(answer.clone()), done).0.is_ok()
+            );
         });
     }
 

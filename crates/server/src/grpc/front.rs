@@ -26,6 +26,7 @@ use tonic::{
 use super::{
     DirectMethod, Service as Services,
     errors::{self, Certainty},
+    large_response::LargeResponse,
     permission, streams,
 };
 use crate::{
@@ -124,7 +125,7 @@ impl Front {
             self.service.ready(0).await?;
         }
         let response = self.serve(request).await.unwrap_or_else(|never| match never {});
-        Ok(keep(arrived, response))
+        Ok(keep(arrived, LargeResponse::substitute(response)))
     }
 
     async fn receive(

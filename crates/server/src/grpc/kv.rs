@@ -9,7 +9,10 @@ use kvraft_proto::{
 use prost::Message;
 use tonic::{Status, codegen::BoxStream, metadata::MetadataMap};
 
-use super::{GrpcRequest, GrpcResult, Service, convert, errors};
+use super::{
+    GrpcRequest, GrpcResult, Service, convert, errors,
+    large_response::{LargeResponse, with_large},
+};
 use crate::{
     driver::TableRequest,
     recorder::{GetSeen, PutSeen},
@@ -30,8 +33,14 @@ impl Kv for Service {
         let range = range.map_err(errors::refused)?;
         range.check().map_err(errors::refused)?;
         let linearizable = !range.serializable;
-        match self.read_keys(Query::Range(range), linearizable).await? {
-            Answer::Range(response) => {
+        let query = Query::Range(range);
+        match self.read_keys(query.clone(), linearizable).await? {
+            // A trace needs the value, so a traced read of one key is never streamed.
+            Answer::Range(response) if response.deferred.is_some() && seen.is_none() => {
+                Box::pin(self.large_answer(Answer::Range(response), query, linearizable)).await
+            }
+            Answer::Range(mut response) => {
+                self.load_range(&mut response).await?;
                 let header = self.header(response.revision);
                 let token = seen.and_then(|(recorder, trace, seen)| {
                     let value = response.kvs.first().map(|kv| kv.value.as_ref());
@@ -60,14 +69,16 @@ impl Kv for Service {
             (recorder, recorder.on_request(trace_token(&metadata), &seen.received()), seen)
         });
         let put = Request::Put(convert::put_request(put));
-        match self.propose(put, size_bytes, session).await? {
+        let mut response = self.propose(put, size_bytes, session).await?;
+        let large = self.take_large(&mut response).await?;
+        match response {
             Response::Put(response) => {
                 let header = self.header(response.revision);
                 let token = seen.and_then(|(recorder, trace, seen)| {
                     recorder.on_answer(trace, &seen.committed(response.revision.0))
                 });
                 let response = convert::put_response(response, header);
-                Ok(with_token(tonic::Response::new(response), token))
+                Ok(with_token(with_large(response, large), token))
             }
             other => Err(mismatch(&other)),
         }
@@ -81,10 +92,12 @@ impl Kv for Service {
         let delete = request.into_inner();
         let size_bytes = delete.encoded_len();
         let delete = Request::DeleteRange(convert::delete_request(delete));
-        match self.propose(delete, size_bytes, session).await? {
+        let mut response = self.propose(delete, size_bytes, session).await?;
+        let large = self.take_large(&mut response).await?;
+        match response {
             Response::DeleteRange(response) => {
                 let header = self.header(response.revision);
-                Ok(tonic::Response::new(convert::delete_response(response, header)))
+                Ok(with_large(convert::delete_response(response, header), large))
             }
             other => Err(mismatch(&other)),
         }
@@ -95,21 +108,28 @@ impl Kv for Service {
         let txn = request.into_inner();
         let size_bytes = txn.encoded_len();
         let txn = convert::txn_request(txn).map_err(errors::refused)?;
-        let response = if txn.is_readonly() {
+        let (response, large) = if txn.is_readonly() {
             self.check_limits(size_bytes, |ops_max| txn.check_within(ops_max)).await?;
             let linearizable = !txn.is_serializable();
-            match self.read_keys(Query::Txn(txn), linearizable).await? {
-                Answer::Txn(response) => response,
+            let query = Query::Txn(txn);
+            match self.read_keys(query.clone(), linearizable).await? {
+                Answer::Txn(response) if response.has_deferred() => {
+                    let answer = Answer::Txn(response);
+                    return Box::pin(self.large_answer(answer, query, linearizable)).await;
+                }
+                Answer::Txn(response) => (response, None),
                 other => unreachable!("a transaction is answered by one, not {other:?}"),
             }
         } else {
-            match self.propose(Request::Txn(txn), size_bytes, session).await? {
-                Response::Txn(response) => response,
+            let mut response = self.propose(Request::Txn(txn), size_bytes, session).await?;
+            let large = self.take_large(&mut response).await?;
+            match response {
+                Response::Txn(response) => (response, large),
                 other => return Err(mismatch(&other)),
             }
         };
         let header = self.header(response.revision);
-        Ok(tonic::Response::new(convert::txn_response(response, header)))
+        Ok(with_large(convert::txn_response(response, header), large))
     }
 
     async fn compact(
@@ -131,6 +151,17 @@ impl Kv for Service {
             }
             other => Err(mismatch(&other)),
         }
+    }
+}
+
+impl Service {
+    /// Returns the streamed form of a write's response, if it needs one.
+    async fn take_large(&self, response: &mut Response) -> Result<Option<LargeResponse>, Status> {
+        if !response.has_deferred() {
+            return Ok(None);
+        }
+        // Boxed, so that the futures of small requests stay small.
+        Box::pin(self.large_result(response)).await.map(Some)
     }
 }
 

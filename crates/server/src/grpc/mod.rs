@@ -20,6 +20,7 @@ mod election;
 pub(crate) mod errors;
 mod front;
 mod kv;
+mod large_response;
 mod lease;
 mod limits;
 mod lock;
@@ -30,6 +31,7 @@ mod queue;
 mod range_stream;
 mod session;
 mod snapshot;
+mod snapshot_files;
 mod streams;
 mod txn_size;
 mod unserved;
@@ -55,15 +57,16 @@ use kvraft_proto::{
     v3lockpb::lock_server::LockServer,
 };
 use kvraft_replica::{ClientRequest, Failure, Outcome, Reply};
-use tokio::{sync::Semaphore, time::Instant};
+use tokio::{sync::Mutex, time::Instant};
 use tonic::{Status, codec::CompressionEncoding, service::Routes};
 
 pub(crate) use self::{
     catching_up::CatchingUp,
-    direct::{DirectAnswer, DirectMethod},
+    direct::{DirectAnswer, DirectMessage, DirectMethod, put_prefix},
     front::Front,
     maintenance::{ETCD_CLUSTER_VERSION, ETCD_VERSION},
     membership::Schemes,
+    snapshot_files::SnapshotFiles,
 };
 use self::{errors::Certainty, streams::LEADERLESS_TIMEOUTS, watch::WatchServer};
 use crate::{
@@ -100,8 +103,8 @@ pub(crate) struct Inner {
     pub(crate) schemes: Schemes,
     pub(crate) gateway: gateway::Settings,
     pub(crate) unread: Unread,
-    /// Only one backup is written at a time.
-    pub(crate) backup_turn: Arc<Semaphore>,
+    /// Locked while a file is written.
+    pub(crate) snapshot_files: Arc<Mutex<SnapshotFiles>>,
     pub(crate) passwords: Passwords,
     pub(crate) tokens: Arc<Tokens>,
 }
@@ -437,7 +440,7 @@ fn cheapest_query() -> Query {
 /// Whether a query may read any number of records, which takes longer the more there are.
 fn is_long(query: &Query) -> bool {
     match query {
-        Query::HashKv { .. } | Query::Hash => true,
+        Query::Pairs(_) | Query::HashKv { .. } | Query::Hash => true,
         Query::Range(range) | Query::RangePage(range) => is_long_range(range),
         Query::Txn(txn) => {
             txn.success.iter().chain(&txn.failure).any(

@@ -194,7 +194,7 @@ impl Store for Service {
     async fn commit(&self, txn: TxnRequest) -> Result<TxnResponse, Status> {
         let done = self.propose(Request::Txn(txn), 0, None).await;
         match done.map_err(|status| as_by_client(&status))? {
-            Response::Txn(done) => Ok(done),
+            Response::Txn(mut done) => self.load_txn(&mut done).await.map(|()| done),
             other => unreachable!("a transaction is answered by one, not {other:?}"),
         }
     }
@@ -202,7 +202,10 @@ impl Store for Service {
     async fn read(&self, range: RangeRequest) -> Result<(Revision, Option<KeyValue>), Status> {
         let answer = self.query(Query::Range(range), true).await;
         match answer.map_err(|status| as_by_client(&status))? {
-            Answer::Range(mut range) => Ok((range.revision, range.kvs.pop())),
+            Answer::Range(mut range) => {
+                self.load_range(&mut range).await?;
+                Ok((range.revision, range.kvs.pop()))
+            }
             other => unreachable!("a range is answered by a range, not {other:?}"),
         }
     }

@@ -2,8 +2,10 @@
 
 use bytes::Bytes;
 use futures::stream;
-use kvraft_base::{Revision, limits};
-use kvraft_kv::{Answer, Query, RangeRequest, RangeResponse, Requester, SortOrder, SortTarget};
+use kvraft_base::Revision;
+use kvraft_kv::{
+    Answer, PART_SIZE_BYTES, Query, RangeRequest, RangeResponse, Requester, SortOrder, SortTarget,
+};
 use kvraft_proto::etcdserverpb as pb;
 use tonic::{Status, codegen::BoxStream};
 
@@ -14,8 +16,6 @@ use crate::request_memory::Urgency;
 const FIRST_COUNT: i64 = 10;
 /// Keys of a part at most.
 const COUNT_MAX: i64 = 10_000;
-/// A part should be about as large as a request may be.
-const PART_SIZE_BYTES: usize = limits::REQUEST_SIZE_BYTES_MAX;
 
 /// What is left of a range.
 struct Parts {
@@ -98,7 +98,10 @@ impl Parts {
             let page = Box::new(Query::RangePage(range));
             self.service.read_keys_as(Some(by), page, false).await?
         };
-        let Answer::Range(found) = answer else { unreachable!("a range is answered by a range") };
+        let Answer::Range(mut found) = answer else {
+            unreachable!("a range is answered by a range")
+        };
+        self.service.load_range(&mut found).await?;
         if is_first {
             self.client = self.service.identity(Urgency::Ordinary).await?;
             (self.count, self.revision) = (found.count, found.revision);

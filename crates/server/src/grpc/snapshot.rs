@@ -4,7 +4,7 @@
 //! no old pages of the table, and the size is known before the first byte leaves.
 //!
 //! One such file is written at a time. So what is free on the disk is measured when all files before it
-//! are whole, and two cannot count on the same room.
+//! are whole, and two cannot count on the same room. `snapshot_files` limits their number.
 //!
 //! As in etcd, parts have 32 KiB, the SHA-256 of the file follows in a part of its own, and it is
 //! the state of the server that is asked: a backup needs no quorum.
@@ -12,140 +12,158 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::stream;
-use kvraft_base::{DiskError, DiskFile};
+use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream};
+use kvraft_base::Index;
 use kvraft_proto::etcdserverpb as pb;
 use kvraft_replica::{
     BackupSource,
     backup::{BackupError, BackupMembers, STORAGE_VERSION, write_backup},
 };
 use sha2::{Digest as _, Sha256};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use tokio::{
+    sync::{OwnedMutexGuard, oneshot, watch},
+    task::spawn_blocking,
+};
 use tonic::{Status, codegen::BoxStream};
 
 use super::{
     Service,
     errors::{self, Certainty},
+    snapshot_files::{SnapshotFile, SnapshotFiles},
 };
 use crate::driver::TableRequest;
 
 /// As etcd has it.
-const PART_SIZE_BYTES: u64 = 32 * 1024;
-/// Parts that wait for one client.
-const PARTS_WAITING: usize = 8;
+const PART_SIZE_BYTES: usize = 32 * 1024;
+/// Bytes that are read from the file at a time.
+const BLOCK_SIZE_BYTES: u64 = 8 * PART_SIZE_BYTES as u64;
 
-type Part = Result<pb::SnapshotResponse, Status>;
-
-/// Where the parts go.
-struct Sink {
-    parts: mpsc::Sender<Part>,
-    stopping: watch::Receiver<bool>,
-}
+/// Resolves when the file is complete. Dropping it cancels the writing.
+type PendingFile = oneshot::Receiver<Result<Arc<SnapshotFile>, Status>>;
 
 impl Service {
     pub(super) async fn stream_snapshot(&self) -> Result<BoxStream<pb::SnapshotResponse>, Status> {
         // One that has lost its state, or has none yet, would save an empty one.
         self.read_state(false).await?;
         self.local_reads_open().await?;
-        let (parts, waiting) = mpsc::channel(PARTS_WAITING);
-        let sink = Sink { parts, stopping: self.0.stopping.clone() };
-        let turn = Arc::clone(&self.0.backup_turn);
-        if let Ok(turn) = Arc::clone(&turn).try_acquire_owned() {
-            self.begin_snapshot(sink, turn).await?;
-        } else {
-            let service = self.clone();
-            tokio::spawn(async move {
-                let Some(turn) = sink.wait_for(turn).await else { return };
-                let parts = sink.parts.clone();
-                if let Err(status) = service.begin_snapshot(sink, turn).await {
-                    // Without a client nobody wants to know.
-                    drop(parts.send(Err(status)).await);
-                }
+        let applied = self.published().raft.applied;
+        // Unless the client has to queue, an error is returned before the response headers.
+        let pending = match Arc::clone(&self.0.snapshot_files).try_lock_owned() {
+            Ok(files) if files.has_room() => Some(self.begin_snapshot(files, applied).await?),
+            Ok(_) | Err(_) => None,
+        };
+        let service = self.clone();
+        let parts = async move {
+            let pending = match pending {
+                Some(pending) => pending,
+                None => service.queue_for_snapshot(applied).await?,
+            };
+            let file = pending.await.map_err(|_| stopped())??;
+            let stopping = service.0.stopping.clone();
+            let download = Download { file, offset: 0, sum: Sha256::new(), stopping };
+            let blocks = stream::try_unfold(Some(download), |download| async {
+                let Some(download) = download else { return Ok::<_, Status>(None) };
+                let read = spawn_blocking(|| download.next_parts()).await;
+                read.map_err(|_| stopped())?.map(Some)
             });
-        }
-        let parts = stream::unfold(waiting, |mut waiting| async {
-            let part = waiting.recv().await?;
-            Some((part, waiting))
-        });
-        Ok(Box::pin(parts))
+            Ok::<_, Status>(
+                blocks.map_ok(|parts| stream::iter(parts).map(Ok::<_, Status>)).try_flatten(),
+            )
+        };
+        Ok(Box::pin(parts.try_flatten_stream()))
     }
 
-    /// Looks whether there is room, and has the file written and sent.
-    async fn begin_snapshot(&self, sink: Sink, turn: OwnedSemaphorePermit) -> Result<(), Status> {
+    async fn queue_for_snapshot(&self, applied: Index) -> Result<PendingFile, Status> {
+        let turn = async {
+            let mut files = Arc::clone(&self.0.snapshot_files).lock_owned().await;
+            let shared = files.find(applied);
+            if shared.is_none() {
+                files.make_room().await;
+            }
+            (files, shared)
+        };
+        let mut stopping = self.0.stopping.clone();
+        let (files, _shared) = tokio::select! {
+            turn = turn => turn,
+            _ = stopping.wait_for(|stop| *stop) => return Err(stopped()),
+        };
+        self.begin_snapshot(files, applied).await
+    }
+
+    /// Shares a file that has the entries up to `applied`, or starts to write a new one.
+    async fn begin_snapshot(
+        &self,
+        mut files: OwnedMutexGuard<SnapshotFiles>,
+        applied: Index,
+    ) -> Result<PendingFile, Status> {
+        let (client, pending) = oneshot::channel();
+        if let Some(file) = files.find(applied) {
+            drop(client.send(Ok(file)));
+            return Ok(pending);
+        }
+        // The newest state, so that all clients in the queue can share the file.
         let raft = self.published().raft;
         self.ask_table(TableRequest::Checkpointed(raft.applied)).await?;
-        let begun = self.0.driver.begin_backup().await;
-        let source = begun.ok_or_else(|| errors::stopped(Certainty::Unknown))?;
+        let source = self.0.driver.begin_backup().await.ok_or_else(stopped)?;
         let source = source.map_err(|damage| errors::no_backup(&damage.into()))?;
         let members = BackupMembers {
             members: (*raft.membership.members).clone(),
             peer_scheme: self.0.schemes.peer,
             client_scheme: self.0.schemes.client,
         };
-        // Its end closes the stream, so that a server which stops has let go of its table then.
-        tokio::task::spawn_blocking(move || {
-            let written = write(source, &members, &sink);
-            drop(turn);
-            let sent = written.and_then(|file| sink.send_file(&*file));
-            if let Err(status) = sent {
-                // Without a client nobody wants to know.
-                drop(sink.parts.blocking_send(Err(status)));
-            }
+        let (stopping, applied) = (self.0.stopping.clone(), raft.applied);
+        spawn_blocking(move || {
+            let BackupSource { view, file } = source;
+            let mut is_wanted = |_| !client.is_closed() && !*stopping.borrow();
+            let written = write_backup(&view, &members, &*file, &mut is_wanted);
+            // Before the stream can end, so that a stopping server has released its table by then.
+            drop(view);
+            let file = match written.and_then(|_| Ok(file.size()?)) {
+                Ok(size_bytes) => Ok(files.add(file, size_bytes, applied)),
+                Err(BackupError::GivenUp) => Err(stopped()),
+                Err(error) => Err(errors::no_backup(&error)),
+            };
+            drop(client.send(file));
         });
-        Ok(())
+        Ok(pending)
     }
 }
 
-/// Writes the file, and lets go of the table.
-fn write(
-    source: BackupSource,
-    members: &BackupMembers,
-    sink: &Sink,
-) -> Result<Box<dyn DiskFile>, Status> {
-    let BackupSource { view, file } = source;
-    let written = write_backup(&view, members, &*file, &mut |_| !sink.is_over());
-    written.map_err(|error| match error {
-        BackupError::GivenUp => errors::stopped(Certainty::Unknown),
-        error => errors::no_backup(&error),
-    })?;
-    Ok(file)
+/// One client's position in a file.
+struct Download {
+    file: Arc<SnapshotFile>,
+    offset: u64,
+    sum: Sha256,
+    stopping: watch::Receiver<bool>,
 }
 
-impl Sink {
-    /// Waits until the files before this one are written; `None` when nobody wants it any more.
-    async fn wait_for(&self, turn: Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
-        let mut stopping = self.stopping.clone();
-        tokio::select! {
-            turn = turn.acquire_owned() => turn.ok(),
-            () = self.parts.closed() => None,
-            _ = stopping.wait_for(|stop| *stop) => None,
+impl Download {
+    /// Reads the next parts from the disk. Also returns itself, unless they are the last ones.
+    fn next_parts(mut self) -> Result<(Vec<pb::SnapshotResponse>, Option<Self>), Status> {
+        if *self.stopping.borrow() {
+            return Err(stopped());
         }
-    }
-
-    /// The client has gone away, or the server stops.
-    fn is_over(&self) -> bool {
-        self.parts.is_closed() || *self.stopping.borrow()
-    }
-
-    fn send_file(&self, file: &dyn DiskFile) -> Result<(), Status> {
-        let failed = |error: DiskError| errors::no_backup(&error.into());
-        let size = file.size().map_err(failed)?;
-        let (mut sum, mut at) = (Sha256::new(), 0);
-        while at < size {
-            let part = PART_SIZE_BYTES.min(size - at);
-            let bytes = usize::try_from(part).expect("a part is small");
-            let blob = file.read_vec(at, bytes).map_err(failed)?;
-            sum.update(&blob);
-            at += part;
-            self.send(blob.into(), size - at)?;
+        let mut remaining = self.file.size_bytes - self.offset;
+        if remaining == 0 {
+            return Ok((vec![part(Bytes::copy_from_slice(&self.sum.finalize()), 0)], None));
         }
-        self.send(Bytes::copy_from_slice(&sum.finalize()), 0)
+        let size = usize::try_from(remaining.min(BLOCK_SIZE_BYTES)).expect("a block is small");
+        let block = Bytes::from(self.file.read(self.offset, size)?);
+        self.sum.update(&block);
+        self.offset += size as u64;
+        let parts = block.chunks(PART_SIZE_BYTES).map(|blob| {
+            remaining -= blob.len() as u64;
+            part(block.slice_ref(blob), remaining)
+        });
+        Ok((parts.collect(), Some(self)))
     }
+}
 
-    fn send(&self, blob: Bytes, remaining_bytes: u64) -> Result<(), Status> {
-        let version = STORAGE_VERSION.to_owned();
-        let part = pb::SnapshotResponse { header: None, remaining_bytes, blob, version };
-        let sent = !self.is_over() && self.parts.blocking_send(Ok(part)).is_ok();
-        if sent { Ok(()) } else { Err(errors::stopped(Certainty::Unknown)) }
-    }
+fn part(blob: Bytes, remaining_bytes: u64) -> pb::SnapshotResponse {
+    let version = STORAGE_VERSION.to_owned();
+    pb::SnapshotResponse { header: None, remaining_bytes, blob, version }
+}
+
+fn stopped() -> Status {
+    errors::stopped(Certainty::Unknown)
 }

@@ -98,6 +98,55 @@ async fn backups_wait_for_one_another() {
     server.stop().await;
 }
 
+/// Counts the snapshot files in a directory, which are open but have no name.
+#[cfg(target_os = "linux")]
+fn snapshot_file_count(directory: &Path) -> usize {
+    let name = directory.canonicalize().unwrap().join("data/backup.new (deleted)");
+    let descriptors = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
+    descriptors.filter(|it| std::fs::read_link(it.path()).is_ok_and(|path| path == name)).count()
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread")]
+async fn stalled_clients_hold_at_most_two_snapshot_files() {
+    let directory = tempfile::tempdir().unwrap();
+    let (server, mut kv, _) = start(directory.path(), |_| {}).await;
+    for key in ["a", "b"] {
+        let (key, value) = (key.into(), vec![7; 1 << 20].into());
+        kv.put(PutRequest { key, value, ..PutRequest::default() }).await.unwrap();
+    }
+    let endpoint = Channel::from_shared(format!("http://{}", server.local_addr())).unwrap();
+    let endpoint = endpoint.initial_stream_window_size(64 << 10);
+    let begin = async || {
+        let mut maintenance = MaintenanceClient::new(endpoint.connect_lazy());
+        let mut parts = maintenance.snapshot(SnapshotRequest {}).await.unwrap().into_inner();
+        tokio::time::timeout(TEST_TIME_MAX, parts.message()).await.unwrap().unwrap();
+        parts
+    };
+    // Clients that arrive at the same state share a file.
+    let mut stalled = Vec::new();
+    for number in 0..3 {
+        put(&mut kv, number).await;
+        // The status that the server publishes can lag behind the response to the put.
+        kv.put(PutRequest { key: "c".into(), ..PutRequest::default() }).await.unwrap();
+        stalled.extend(futures::future::join_all([begin(), begin(), begin()]).await);
+        assert!((1..=2).contains(&snapshot_file_count(directory.path())));
+    }
+    let mut outcomes = Vec::new();
+    for mut parts in stalled {
+        outcomes.push(loop {
+            match parts.message().await {
+                Ok(Some(_)) => {}
+                Ok(None) => break None,
+                Err(status) => break Some(status.code()),
+            }
+        });
+    }
+    assert!(outcomes[..6].contains(&Some(Code::Unavailable)), "{outcomes:?}");
+    assert_eq!(outcomes[6..], [None; 3]);
+    server.stop().await;
+}
+
 /// A client that reads no further keeps no server from stopping, nor its data directory locked.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_stops_beside_a_slow_client() {

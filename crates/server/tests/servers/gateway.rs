@@ -206,6 +206,7 @@ async fn probe() {
         ("GET /readyz/non_learner", 200, "ok\n"),
         ("GET /readyz/nothing", 404, "gRPC"),
         ("GET /", 404, "gRPC"),
+        ("POST /metrics", 200, "etcd_server_has_leader"),
         ("POST /health", 405, "Method Not Allowed"),
         ("GET /v3/kv/range", 501, "Method Not Allowed"),
     ] {
@@ -243,6 +244,37 @@ async fn probe() {
     // Probes read, too.
     let none = "etcd_server_range_duration_seconds_count{success=\"true\"} 0\n";
     assert!(!page.contains(none), "{page}");
+    server.stop().await;
+}
+
+/// HAProxy sends OPTIONS by default, and `nc -N` closes its side right after the request.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn load_balancer_and_shell_probes_succeed_on_every_port() {
+    let metrics = free_address();
+    let (server, _directory) = start_with(|it| it.listen_metrics_plain = vec![metrics]).await;
+    let probes = ["OPTIONS /", "OPTIONS *", "OPTIONS /health", "OPTIONS /v3/kv/range"];
+    let probes = probes.into_iter().chain(["GET /health", "HEAD /readyz", "GET /metrics"]);
+    let endings = ["HTTP/1.0\r\n\r\n", "HTTP/1.0\n\n", "HTTP/1.1\r\nHost: x\r\n\r\n"];
+    for (probe, ending) in probes.flat_map(|probe| endings.map(|ending| (probe, ending))) {
+        for address in [server.local_addr(), metrics] {
+            let mut stream = TcpStream::connect(address).await.unwrap();
+            stream.write_all(format!("{probe} {ending}").as_bytes()).await.unwrap();
+            stream.shutdown().await.unwrap();
+            let mut response = String::new();
+            let read = tokio::time::timeout(TEST_TIME_MAX, stream.read_to_string(&mut response));
+            read.await.unwrap().unwrap();
+            assert_eq!(response.split(' ').nth(1), Some("200"), "{probe} {ending:?}: {response}");
+            let is_complete = !response.contains("# HELP") || response.contains("\nprocess_");
+            assert!(is_complete, "{response}");
+        }
+    }
+    assert!(!ends_with_headers(metrics, "GET", "/health").await);
+
+    // A watcher that closes its side has left, and its stream ends.
+    let mut watch = send(&server, "POST /v3/watch", r#"{"create_request":{"key":"YQ=="}}"#).await;
+    watch.read_u8().await.unwrap();
+    watch.shutdown().await.unwrap();
+    drop(tokio::time::timeout(TEST_TIME_MAX, watch.read_to_end(&mut Vec::new())).await.unwrap());
     server.stop().await;
 }
 

@@ -8,6 +8,7 @@ mod backup;
 mod cluster;
 mod coordinator;
 mod gateway;
+mod large_responses;
 mod locks;
 mod membership;
 mod permissions;

@@ -350,17 +350,18 @@ impl World {
             let server = &self.servers[&id];
             let Some(lanes) = &server.lanes else { continue };
             let kv = lanes.machine.kv();
+            let damaged =
+                |damage| Violation::new(Check::Recovery, format!("server {}: {damage}", server.id));
             let ask = |query: &Query| {
                 let query =
                     Query::OnBehalfOf { by: Requester::server(), query: Box::new(query.clone()) };
-                kv.query(lanes.machine.reader(), &query).map_err(|damage| {
-                    Violation::new(Check::Recovery, format!("server {}: {damage}", server.id))
-                })
+                kv.query(lanes.machine.reader(), &query).map_err(damaged)
             };
             let all = bytes::Bytes::from_static(b"\0");
             let range =
                 RangeRequest { key: all.clone(), range_end: all, ..RangeRequest::default() };
-            if let Ok(Answer::Range(range)) = ask(&Query::Range(range))? {
+            if let Ok(Answer::Range(mut range)) = ask(&Query::Range(range))? {
+                super::workload::load_deferred(&lanes.machine, &mut range).map_err(damaged)?;
                 let is_equal = range.kvs.len() == expected.shown().len()
                     && range.kvs.iter().map(shown).zip(expected.shown()).all(|(l, r)| l == *r);
                 if !is_equal || range.revision.0 != expected.revision() {

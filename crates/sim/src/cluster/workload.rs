@@ -6,12 +6,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kvraft_base::{Prng, Revision};
+use kvraft_base::{Damage, Prng, Revision};
 use kvraft_kv::{
     Answer as KvAnswer, CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest,
-    KeyValue, PutRequest, Query, RangeRequest, RangeResponse, Request, RequestError, RequestOp,
-    Response, ResponseOp, TxnRequest,
+    INLINE_SIZE_BYTES_MAX, KeyValue, PutRequest, Query, RangeRequest, RangeResponse, Request,
+    RequestError, RequestOp, Requester, Response, ResponseOp, TxnRequest,
 };
+use kvraft_replica::MachineLane;
 
 use super::config::ClusterConfig;
 use crate::{
@@ -248,6 +249,25 @@ fn compare(condition: &Condition) -> Compare {
     Compare { result, target, key: condition.key.clone(), range_end: Bytes::new() }
 }
 
+/// Reads the deferred pairs of a range, as a server does while it sends the response.
+pub(crate) fn load_deferred(
+    machine: &MachineLane,
+    range: &mut RangeResponse,
+) -> Result<(), Damage> {
+    let Some(mut pairs) = range.deferred.take() else { return Ok(()) };
+    while let Some(batch) = pairs.next_batch(INLINE_SIZE_BYTES_MAX / 4) {
+        let query = Box::new(Query::Pairs(batch));
+        let query = Query::OnBehalfOf { by: Requester::server(), query };
+        let Ok(KvAnswer::Pairs(rows)) = machine.kv().query(machine.reader(), &query)? else {
+            unreachable!("the records are pinned");
+        };
+        let pairs =
+            rows.into_iter().map(|row| KeyValue::decode(row).expect("its checksum matches"));
+        range.kvs.extend(pairs);
+    }
+    Ok(())
+}
+
 /// What a client sees of a response from the log; `None` for what is no operation on the store.
 pub(crate) fn seen_of_response(response: &Response) -> Option<Seen> {
     let (succeeded, answers) = match response {
@@ -287,6 +307,7 @@ pub(crate) fn seen_of_answer(answer: &KvAnswer) -> Option<Seen> {
             answers: vec![Answer::Range(shown_in(range))],
         }),
         KvAnswer::Txn(_)
+        | KvAnswer::Pairs(_)
         | KvAnswer::HashKv(_)
         | KvAnswer::Hash { .. }
         | KvAnswer::Lease(_)

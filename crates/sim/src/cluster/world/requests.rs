@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kvraft_base::{Instant, MemberId, Ticket};
-use kvraft_kv::{Command, Origin, Query, Requester};
+use kvraft_kv::{Answer, Command, Origin, Query, RangeResponse, Requester, ResponseOp};
 use kvraft_replica::{ClientRequest, Failure, NodeIn, Outcome, Reply};
 
 use super::{Event, LANE_DELAY, NOTICE_MAX, World};
@@ -97,7 +97,9 @@ impl World {
         };
         match waiter {
             Waiter::Client(client, attempt, name) => {
-                self.answer_client(id, (client, attempt, name), reply);
+                if let Some(reply) = self.with_deferred_pairs(id, reply) {
+                    self.answer_client(id, (client, attempt, name), reply);
+                }
             }
             Waiter::Operator(request) => self.answer_operator(id, request, reply),
             Waiter::Holder(holder, number) => self.answer_holder(id, (holder, number), &reply),
@@ -108,6 +110,28 @@ impl World {
             }
             Waiter::Stop => self.after(LANE_DELAY, Event::Stop { server: id, incarnation }),
         }
+    }
+
+    /// Completes a large response. `None`: it is lost, because the server cannot read its records.
+    fn with_deferred_pairs(&self, id: MemberId, mut reply: Reply) -> Option<Reply> {
+        let load = |range: &mut RangeResponse| {
+            if range.deferred.is_some() {
+                workload::load_deferred(&self.servers[&id].lanes.as_ref()?.machine, range).ok()?;
+            }
+            Some(())
+        };
+        match &mut reply.outcome {
+            Outcome::Answered(Ok(Answer::Range(range))) => load(range)?,
+            Outcome::Done(Ok(kvraft_kv::Response::Txn(txn))) => {
+                for response in &mut txn.responses {
+                    if let ResponseOp::Range(range) = response {
+                        load(range)?;
+                    }
+                }
+            }
+            _ => {}
+        }
+        Some(reply)
     }
 
     fn answer_client(

@@ -1,0 +1,93 @@
+//! A server stays within its documented memory bounds while many clients request large responses.
+
+use std::process::{Command, Stdio};
+
+use bytes::Bytes;
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use kvraft_client::Client;
+use tokio::{net::TcpStream, time::timeout};
+use tonic::codegen::http::Request;
+
+use crate::nodes::{KVRAFT, Running, TEST_TIME_MAX, folder};
+
+/// The kernel refuses the server any writable memory beyond this, including its thread stacks.
+const DATA_LIMIT_MIB: usize = 384;
+
+/// The program itself, the caches, one copy of the data in the overlay, and `unread-size`.
+const RESIDENT_MIB_MAX: usize = 256;
+
+const VALUE_COUNT: usize = 24;
+const VALUE_SIZE_BYTES: usize = 1_000_000;
+
+/// Together, their responses are 1.4 GB.
+const CLIENT_COUNT: usize = 60;
+
+/// All keys from `k` to `l`, as a `RangeRequest` or `DeleteRangeRequest`.
+const RANGE: &[u8] = b"\x0a\x01k\x12\x01l";
+
+/// Starts one of several kinds of large request, and reads only the first frame of its response.
+async fn begin_response(address: &str, number: usize) -> h2::RecvStream {
+    let grpc = |message: &[u8]| [&(message.len() as u64).to_be_bytes()[3..], message].concat();
+    let sorted = |target: u8| grpc(&[RANGE, &[0x28, 2, 0x30, target]].concat());
+    let in_txn = [b"\x12\x08\x0a\x06", RANGE].concat();
+    let beside_put = [&in_txn[..], b"\x12\x05\x12\x03\x0a\x01z"].concat();
+    let (path, encoding, body) = match number % 6 {
+        0 => ("/etcdserverpb.KV/Range", "identity", grpc(RANGE)),
+        1 => ("/etcdserverpb.KV/Range", "gzip", sorted(3)),
+        2 => ("/etcdserverpb.KV/Range", "identity", sorted(4)),
+        3 => ("/etcdserverpb.KV/Txn", "identity", grpc(&in_txn)),
+        4 => ("/etcdserverpb.KV/Txn", "gzip", grpc(&beside_put)),
+        _ => ("/v3/kv/range", "identity", br#"{"key":"aw==","range_end":"bA=="}"#.to_vec()),
+    };
+    let content = if path.starts_with("/v3") { "application/json" } else { "application/grpc" };
+    let request = Request::post(format!("http://x{path}")).header("content-type", content);
+    let request = request.header("grpc-encoding", encoding).body(()).unwrap();
+    let socket = TcpStream::connect(address).await.unwrap();
+    let (mut client, connection) = h2::client::handshake(socket).await.unwrap();
+    tokio::spawn(connection);
+    let (response, mut sending) = client.send_request(request, false).unwrap();
+    sending.send_data(Bytes::from(body), true).unwrap();
+    let (head, mut body) = response.await.unwrap().into_parts();
+    assert!(head.status == 200 && !head.headers.contains_key("grpc-status"), "{number}: {head:?}");
+    body.data().await.unwrap().unwrap();
+    body
+}
+
+fn peak_resident_mib(process: u32) -> usize {
+    let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap();
+    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+    peak.trim_end_matches("kB").trim().parse::<usize>().unwrap() >> 10
+}
+
+#[tokio::test]
+async fn large_responses_take_turns_under_a_memory_cap() {
+    let port = kvraft_ports::free_ports(2).unwrap();
+    let (clients, peers) = (format!("127.0.0.1:{port}"), format!("127.0.0.1:{}", port + 1));
+    let capped = format!("ulimit -d {} && exec \"$@\"", DATA_LIMIT_MIB << 10);
+    let mut command = Command::new("sh");
+    command.args(["-c", &capped, "sh", KVRAFT, "server", "--listen-client", &clients]);
+    command.args(["--set", "limits.unread-size=64MiB", "--set", "limits.table-cache-size=8MiB"]);
+    command.args(["--listen-peer", &peers, "--data-dir"]).arg(folder("memory").join("data"));
+    // Otherwise the number of thread stacks depends on the machine.
+    command.env("TOKIO_WORKER_THREADS", "2").stdin(Stdio::null()).stderr(Stdio::null());
+    let server = Running(command.spawn().unwrap());
+    let test = async {
+        let client = Client::builder().endpoints([&clients]).request_timeout(TEST_TIME_MAX);
+        let client = client.build().unwrap();
+        for number in 0..VALUE_COUNT {
+            client.put(format!("k{number}"), vec![7; VALUE_SIZE_BYTES]).await.unwrap();
+        }
+        let mut waiting: FuturesUnordered<_> =
+            (0..CLIENT_COUNT).map(|number| begin_response(&clients, number)).collect();
+        // Eight clients stall at any time. Each one that disconnects admits another.
+        let mut stalled = Vec::new();
+        while let Some(body) = waiting.next().await {
+            stalled.insert(0, body);
+            stalled.truncate(8);
+        }
+        client.put("small", "requests are still served").await.unwrap();
+    };
+    timeout(TEST_TIME_MAX, test).await.unwrap();
+    let peak = peak_resident_mib(server.0.id());
+    assert!(peak <= RESIDENT_MIB_MAX, "the server used {peak} MiB");
+}
