@@ -22,13 +22,13 @@ use tokio_tungstenite::{
 use super::{
     FAREWELL_MAX, HANDSHAKE_MAX, Net,
     frame::{
-        Answer, ConnectionKind, FEATURES, Hello, LeaseTerms, PROTOCOL_LEASE, PROTOCOL_MAX,
-        PROTOCOL_MEMBERS, seal, unseal,
+        Answer, ConnectionKind, FEATURES, Hello, LeaseTerms, MESSAGE_SIZE_BYTES_MAX,
+        PROTOCOL_LEASE, PROTOCOL_MAX, PROTOCOL_MEMBERS, seal, unseal,
     },
     link::Peer,
     probe::ask_if_replaced,
     roster::GreetingAnswer,
-    web_socket_config, while_moving,
+    web_socket_config, web_socket_config_for, while_moving,
 };
 use crate::{
     listener::{self, Listener, Port, Refusals},
@@ -189,6 +189,11 @@ async fn greet(net: &Arc<Net>, stream: listener::Socket) -> Result<Greeted, Acce
     let protocol = hello.protocol_max.min(PROTOCOL_MAX);
     let incarnation = net.config.incarnation;
     say(&mut socket, &Answer::Welcome { protocol, incarnation, features: FEATURES }).await?;
+    // Only accepted peers may send the largest frames. No buffered input is lost, because a peer
+    // sends nothing between its greeting and the response.
+    let config = Some(web_socket_config_for(MESSAGE_SIZE_BYTES_MAX));
+    let role = tungstenite::protocol::Role::Server;
+    let socket = WebSocketStream::from_raw_socket(socket.into_inner(), role, config).await;
     Ok(Greeted { socket, peer, kind: hello.kind, incarnation: hello.incarnation })
 }
 

@@ -28,7 +28,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kvraft_base::{
     ClusterId, DecodeError, Index, MemberId, Reader, Writer, checksum_seeded,
-    limits::{FRAME_SIZE_BYTES_MAX, MEMBER_ADDRESSES_MAX, MEMBER_TEXT_SIZE_BYTES_MAX},
+    limits::{FRAME_SIZE_BYTES_CEILING, MEMBER_ADDRESSES_MAX, MEMBER_TEXT_SIZE_BYTES_MAX},
 };
 use kvraft_proto::etcdserverpb::MemberListResponse;
 pub use kvraft_replica::ConnectionKind;
@@ -54,7 +54,7 @@ const MAGIC: u32 = u32::from_le_bytes(*b"kvrp");
 const SEAL_SIZE: usize = 4;
 
 /// Greatest WebSocket message: the greatest payload and its checksum.
-pub(super) const MESSAGE_SIZE_BYTES_MAX: usize = FRAME_SIZE_BYTES_MAX + SEAL_SIZE;
+pub(super) const MESSAGE_SIZE_BYTES_MAX: usize = FRAME_SIZE_BYTES_CEILING + SEAL_SIZE;
 
 /// The first frame of a connection: who is there and what it wants.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -289,7 +289,7 @@ fn decode_reason(reader: &mut Reader) -> Result<String, DecodeError> {
 
 /// Puts the checksum in front of a payload.
 pub(super) fn seal(number: u64, payload: &[u8]) -> Bytes {
-    assert!(payload.len() <= FRAME_SIZE_BYTES_MAX, "oversized frames are refused by send");
+    assert!(payload.len() <= FRAME_SIZE_BYTES_CEILING, "oversized frames are refused by send");
     let mut frame = Vec::with_capacity(SEAL_SIZE + payload.len());
     frame.extend_from_slice(&checksum_seeded(number, payload).to_le_bytes());
     frame.extend_from_slice(payload);
@@ -301,8 +301,8 @@ pub(super) fn unseal(number: u64, frame: Bytes) -> Result<Bytes, DecodeError> {
     let mut reader = Reader::new(frame);
     let expected = reader.u32("checksum")?;
     let payload = reader.rest();
-    if payload.len() > FRAME_SIZE_BYTES_MAX {
-        let (value, limit) = (payload.len() as u64, FRAME_SIZE_BYTES_MAX as u64);
+    if payload.len() > FRAME_SIZE_BYTES_CEILING {
+        let (value, limit) = (payload.len() as u64, FRAME_SIZE_BYTES_CEILING as u64);
         return Err(DecodeError::TooLarge { what: "frame", value, limit });
     }
     if checksum_seeded(number, &payload) != expected {

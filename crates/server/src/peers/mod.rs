@@ -28,7 +28,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use kvraft_base::{ClusterId, Index, MemberId, limits::FRAME_SIZE_BYTES_MAX};
+use kvraft_base::{
+    ClusterId, Index, MemberId,
+    limits::{FRAME_SIZE_BYTES_CEILING, FRAME_SIZE_BYTES_MAX},
+};
 use kvraft_tls::{Acceptor, Connector, TlsError, TlsSettings};
 use tokio::{
     runtime::Handle,
@@ -231,7 +234,7 @@ pub enum SendError {
     /// Too much is waiting for the connection already.
     #[error("too much is waiting")]
     Full,
-    /// The frame is over [`FRAME_SIZE_BYTES_MAX`].
+    /// The frame is over [`FRAME_SIZE_BYTES_CEILING`].
     #[error("too large for a frame")]
     TooLarge,
     /// The addressee is no peer.
@@ -447,7 +450,7 @@ impl PeerNet {
         let roster = self.net.roster();
         let peer = roster.peers.get(&to).ok_or(SendError::Stranger)?;
         let size = payload.len();
-        let sent = if size <= FRAME_SIZE_BYTES_MAX {
+        let sent = if size <= FRAME_SIZE_BYTES_CEILING {
             peer.queue(kind).push(payload)
         } else {
             let peer = hex(to);
@@ -521,13 +524,18 @@ async fn while_moving<T>(
     }
 }
 
-/// Limits of the WebSocket layer: whatever is larger than a frame is refused before it is read.
+/// WebSocket limits of outgoing connections, and of incoming ones until the greeting is accepted.
 fn web_socket_config() -> WebSocketConfig {
+    web_socket_config_for(FRAME_SIZE_BYTES_MAX)
+}
+
+/// Rejects larger messages before they are read.
+fn web_socket_config_for(size_bytes_max: usize) -> WebSocketConfig {
     WebSocketConfig::default()
         // The library clears the whole buffer before each read.
         .read_buffer_size(READ_BUFFER_SIZE_BYTES)
-        .max_message_size(Some(frame::MESSAGE_SIZE_BYTES_MAX))
-        .max_frame_size(Some(frame::MESSAGE_SIZE_BYTES_MAX))
+        .max_message_size(Some(size_bytes_max))
+        .max_frame_size(Some(size_bytes_max))
 }
 
 /// Most frames are smaller; a larger one is read in several steps.

@@ -1,6 +1,8 @@
 //! Requests as etcd's clients really send them: all that etcd serves is served, and what it refuses
 //! is refused in its words.
 
+mod limits;
+
 use std::{net::SocketAddr, time::Duration};
 
 use kvraft_proto::{

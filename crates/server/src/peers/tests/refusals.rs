@@ -4,7 +4,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
-use kvraft_base::{ClusterId, Index, MemberId, limits::FRAME_SIZE_BYTES_MAX};
+use kvraft_base::{ClusterId, Index, MemberId, limits::FRAME_SIZE_BYTES_CEILING};
 use kvraft_fuzzing::read_mutated;
 use kvraft_proto::etcdserverpb::{Member, MemberListResponse};
 use kvraft_tls::TlsSettings;
@@ -131,7 +131,7 @@ async fn bad_frames_end_the_connection() {
         Message::Binary(Bytes::from(flipped)),
         Message::Binary(good.clone()),
         Message::Binary(Bytes::from_static(b"abc")),
-        Message::Binary(Bytes::from(vec![0; FRAME_SIZE_BYTES_MAX + 5])),
+        Message::Binary(Bytes::from(vec![0; FRAME_SIZE_BYTES_CEILING + 5])),
         Message::text("hello"),
     ];
     let count = bad.len() as u64;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvraft_base::limits::{
-    FRAME_SIZE_BYTES_MAX, PEER_FRAME_OVERHEAD_BYTES, PEER_QUEUE_SIZE_BYTES_MAX,
+    FRAME_SIZE_BYTES_CEILING, PEER_FRAME_OVERHEAD_BYTES, PEER_QUEUE_SIZE_BYTES_MAX,
     PEER_RESERVE_SIZE_BYTES,
 };
 
@@ -32,7 +32,7 @@ async fn frames_arrive_on_both_connections() {
     let (mut a, mut b) = pair();
     a.wait_for(&PeerEvent::Connected { peer: B }).await;
     b.wait_for(&PeerEvent::Connected { peer: A }).await;
-    let largest = Bytes::from(vec![7; FRAME_SIZE_BYTES_MAX]);
+    let largest = Bytes::from(vec![7; FRAME_SIZE_BYTES_CEILING]);
     for (kind, payload) in
         [(ConnectionKind::Control, Bytes::from_static(b"x")), (ConnectionKind::Bulk, largest)]
     {
@@ -44,7 +44,7 @@ async fn frames_arrive_on_both_connections() {
     let counts = b.net.counts()[&A];
     assert!(counts.connected);
     assert_eq!((counts.frames_received, counts.connects), (2, 2));
-    assert_eq!(counts.bytes_received, 1 + FRAME_SIZE_BYTES_MAX as u64);
+    assert_eq!(counts.bytes_received, 1 + FRAME_SIZE_BYTES_CEILING as u64);
 }
 
 /// A stranger as addressee, a frame over the limit and a frame without a connection are dropped.
@@ -52,7 +52,7 @@ async fn frames_arrive_on_both_connections() {
 async fn undeliverable_frames_are_dropped_and_counted() {
     let ((a, _), (_unused, nobody)) = (listener(), listener());
     let a = start(a, config(A, &[(B, nobody)]));
-    let oversized = Bytes::from(vec![0; FRAME_SIZE_BYTES_MAX + 1]);
+    let oversized = Bytes::from(vec![0; FRAME_SIZE_BYTES_CEILING + 1]);
     assert_eq!(a.net.send(C, ConnectionKind::Control, Bytes::new()), Err(SendError::Stranger));
     assert_eq!(a.net.send(B, ConnectionKind::Control, oversized), Err(SendError::TooLarge));
     assert_eq!(a.net.send(B, ConnectionKind::Control, Bytes::new()), Err(SendError::Closed));
