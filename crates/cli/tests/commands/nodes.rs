@@ -53,6 +53,10 @@ impl Node {
         self.running = Some(Running::start(&mut command, &self.data.with_extension("log")));
     }
 
+    pub(crate) fn signal(&self, name: &str) {
+        signal(&self.running.as_ref().unwrap().0, name);
+    }
+
     pub(crate) fn kill(&mut self) {
         self.running = None;
     }

@@ -1,6 +1,8 @@
 //! What an operator's ordinary steps lead to, with real servers: growing from one server to two,
 //! finding all servers through one, losing a majority, and starting on half a data directory.
 
+mod prompt;
+
 use std::{
     fs,
     io::{BufRead as _, BufReader},

@@ -1,0 +1,88 @@
+//! Pasting into `kvraft client` at a terminal, which util-linux's `script` provides.
+
+use std::{
+    fs::{self, File},
+    io::Write as _,
+    process::{Command, Stdio},
+};
+
+use crate::nodes::{KVRAFT, Node, Running, nodes, text};
+
+/// A prompt on a pseudo-terminal.
+struct Terminal<'a> {
+    node: &'a Node,
+    script: Running,
+}
+
+impl<'a> Terminal<'a> {
+    fn open(node: &'a Node) -> Self {
+        node.wait(&["put", "config/db", "v"], |_| true);
+        let client = format!("exec '{KVRAFT}' client --endpoints {}", node.client);
+        let mut script = Command::new("script");
+        script.args(["--quiet", "--flush", "--command", &client, "/dev/null"]);
+        script.env("TERM", "xterm").env("SHELL", "/bin/sh");
+        script.env("HOME", text(node.data.parent().unwrap())).stdin(Stdio::piped());
+        script.stdout(File::create(node.data.with_extension("screen")).unwrap());
+        let terminal = Self { node, script: Running(script.spawn().unwrap()) };
+        terminal.wait_for("kvraft> ");
+        terminal
+    }
+
+    fn send(&mut self, input: &str) {
+        self.script.0.stdin.as_mut().unwrap().write_all(input.as_bytes()).unwrap();
+    }
+
+    fn wait_for(&self, expected: &str) {
+        self.node.wait_for(|| {
+            let screen = fs::read(self.node.data.with_extension("screen")).unwrap();
+            let screen = String::from_utf8_lossy(&screen).into_owned();
+            if screen.contains(expected) { Ok(()) } else { Err(screen) }
+        });
+    }
+
+    /// Returns all keys as soon as `last` exists.
+    fn keys_after(&self, last: &str) -> String {
+        let keys = self.node.wait(&["get", "", "--prefix", "--keys-only"], |it| it.contains(last));
+        keys.split_whitespace().collect::<Vec<_>>().join(" ")
+    }
+}
+
+fn paste_runs_line_by_line(name: &str, paste: fn(&str) -> String) {
+    let mut node = nodes(name, 1).remove(0);
+    node.start(&[]);
+    let mut terminal = Terminal::open(&node);
+    terminal.send(&paste("# comment\rput a 1\rput cache 2\rdel cache\rstatus\rput done1 x"));
+    assert_eq!(terminal.keys_after("done1"), "a config/db done1");
+
+    // The first transaction loses its condition to a typing error.
+    let txns = "txn\rvalu(\"a\") = \"9\"\r\rdel a\r\r\rtxn\r\rput b 2\r\r\rput done2 x";
+    terminal.send(&paste(txns));
+    assert_eq!(terminal.keys_after("done2"), "a b config/db done1 done2");
+    terminal.wait_for("the transaction was not run");
+}
+
+#[test]
+fn plain_paste_runs_line_by_line() {
+    paste_runs_line_by_line("plain-paste", |lines| format!("{lines}\r"));
+}
+
+#[test]
+fn bracketed_paste_runs_line_by_line() {
+    paste_runs_line_by_line("bracketed-paste", |lines| format!("\x1b[200~{lines}\x1b[201~\r"));
+}
+
+#[test]
+fn ctrl_c_discards_the_rest_of_a_paste() {
+    let mut node = nodes("interrupted-paste", 1).remove(0);
+    node.start(&[]);
+    let mut terminal = Terminal::open(&node);
+    // The first command cannot finish before the interrupt.
+    node.signal("STOP");
+    terminal.send("get a\rdel config/db\r");
+    terminal.wait_for("no answer yet");
+    terminal.send("\x03");
+    terminal.wait_for("given up");
+    node.signal("CONT");
+    terminal.send("put done x\r");
+    assert_eq!(terminal.keys_after("done"), "config/db done");
+}
