@@ -330,7 +330,7 @@ impl ClusterConfig {
     }
 
     /// By how much clocks may run apart where leases are relied on.
-    fn clock_drift_ppm_max(&self) -> u32 {
+    pub(crate) fn clock_drift_ppm_max(&self) -> u32 {
         let default = NodeOptions::default().clock_drift_ppm_max;
         self.lease.map_or(default, |lease| lease.drift_ppm_max)
     }

@@ -72,11 +72,12 @@ impl ClusterConfig {
 
 impl World {
     pub(crate) fn on_lease_end(&mut self, end: &LeaseEnd) {
-        if !self.config.has_leased_keys() {
+        let locks = end.leases.iter().copied().filter(|lease| *lease <= LOCK_COUNT);
+        let keys: Vec<Bytes> = locks.map(key_of).collect();
+        if !self.config.has_leased_keys() || keys.is_empty() {
             return;
         }
         self.sometimes.leased_keys_ended += end.deleted.len() as u64;
-        let keys: Vec<Bytes> = end.leases.iter().copied().map(key_of).collect();
         let answer = |key| Answer::Deleted(i64::from(end.deleted.contains(key)));
         let answers = keys.iter().map(answer).collect();
         let mut actions: Vec<Action> =

@@ -10,6 +10,7 @@ use kvraft_kv::{Command, LeaseTime, Origin, Request, Requester, VERSION_LEASES};
 use kvraft_replica::{ClientRequest, LeaseAsk, NodeIn, Outcome, Reply};
 
 use super::{
+    late_renewals::{LateRenewer, Renewal},
     leased_keys::LeaseEnd,
     server::{LaneIn, Waiter},
     sometimes::Sometimes,
@@ -35,6 +36,8 @@ const SILENT_ONE_IN: u64 = 12;
 pub(crate) enum HolderEvent {
     /// One wants a lock, or wants to keep it.
     Wake { holder: usize },
+    /// A step of a holder's [`LateRenewer`] is due.
+    Renew { holder: usize, renewal: Renewal },
     /// A request arrives at its server.
     Arrives { holder: usize, number: u64, server: MemberId, request: HolderRequest },
     /// One is answered.
@@ -72,6 +75,7 @@ struct Holder {
     is_late: bool,
     /// What it has asked for, and when.
     sent: BTreeMap<u64, (Instant, HolderRequest)>,
+    renewer: LateRenewer,
 }
 
 impl Holder {
@@ -79,6 +83,7 @@ impl Holder {
         let prng = prng.fork(&format!("holder {id}"));
         let sent = BTreeMap::new();
         Self {
+            renewer: LateRenewer::new(LOCK_COUNT + 1 + id.cast_signed(), &prng),
             prng,
             lock: 1,
             ttl_s: 1,
@@ -253,6 +258,7 @@ impl Holders {
         if let Some(late) = self.gone_by.filter(|by| *by < now).map(|by| now.since(by)) {
             return Err(format!("lock {lease} ends {late:?} too late: nobody has kept it alive"));
         }
+        self.all.iter_mut().try_for_each(|holder| holder.renewer.on_expired(lease, now))?;
         match self.all.iter().position(|holder| holder.counts_on(lease, now)) {
             None => Ok(()),
             Some(holder) => {
@@ -271,12 +277,14 @@ impl World {
     pub(crate) fn start_holders(&mut self) {
         for holder in 0..self.holders.all.len() {
             self.after(LANE_DELAY, Event::Holder(HolderEvent::Wake { holder }));
+            self.schedule_renewals(holder, [(LANE_DELAY, Renewal::FIRST)]);
         }
     }
 
     pub(crate) fn on_holder_event(&mut self, event: HolderEvent) {
         match event {
             HolderEvent::Wake { holder } => self.on_holder_wake(holder),
+            HolderEvent::Renew { holder, renewal } => self.on_renewal(holder, renewal),
             HolderEvent::Arrives { holder, number, server, request } => {
                 self.on_holder_request(holder, number, server, request);
             }
@@ -293,12 +301,47 @@ impl World {
         let servers = self.servers_in_use();
         let Turn { request, pause } = self.holders.wake(holder, self.now, &servers);
         if let Some((number, server, request)) = request {
-            for at in self.send(endpoint(holder), Endpoint::Server(server)) {
-                let event = HolderEvent::Arrives { holder, number, server, request };
-                self.heap.push(at, Event::Holder(event));
-            }
+            self.send_holder_request(holder, number, server, request);
         }
         self.after(pause, Event::Holder(HolderEvent::Wake { holder }));
+    }
+
+    fn on_renewal(&mut self, holder: usize, renewal: Renewal) {
+        if self.holders.gone_by.is_some() {
+            return;
+        }
+        let (servers, leader) = (self.servers_in_use(), self.leader());
+        self.holders.request_count += 1;
+        let number = self.holders.request_count;
+        let renewer = &mut self.holders.all[holder].renewer;
+        let Some(request) = renewer.request(renewal, number, self.now) else { return };
+        if let Some(server) = renewer.pick_server(&servers, leader) {
+            self.send_holder_request(holder, number, server, request);
+        }
+        self.schedule_renewals(holder, renewal.retry());
+    }
+
+    fn schedule_renewals(
+        &mut self,
+        holder: usize,
+        steps: impl IntoIterator<Item = (Duration, Renewal)>,
+    ) {
+        for (delay, renewal) in steps {
+            self.after(delay, Event::Holder(HolderEvent::Renew { holder, renewal }));
+        }
+    }
+
+    fn send_holder_request(
+        &mut self,
+        holder: usize,
+        number: u64,
+        server: MemberId,
+        request: HolderRequest,
+    ) {
+        for at in self.send(endpoint(holder), Endpoint::Server(server)) {
+            let event = HolderEvent::Arrives { holder, number, server, request };
+            self.heap.push(at, Event::Holder(event));
+        }
     }
 
     fn on_holder_request(
@@ -355,6 +398,15 @@ impl World {
             // The next keep-alive will tell.
             _ => return,
         };
+        if has_it {
+            let drift_ppm = self.config.clock_drift_ppm_max();
+            let renewer = &mut self.holders.all[holder].renewer;
+            let exists = self.states.lease(renewer.lease()).is_some();
+            match renewer.on_acknowledged(number, exists, drift_ppm) {
+                Ok(steps) => self.schedule_renewals(holder, steps),
+                Err(detail) => self.check_lease(Err(detail)),
+            }
+        }
         for at in self.send(Endpoint::Server(id), endpoint(holder)) {
             self.heap.push(at, Event::Holder(HolderEvent::Hears { holder, number, has_it }));
         }

@@ -12,6 +12,7 @@ mod crash_trials;
 mod draw_clients;
 mod faults;
 mod last_client;
+mod late_renewals;
 mod leased_keys;
 mod leases;
 mod live;

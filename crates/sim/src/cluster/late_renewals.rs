@@ -1,0 +1,151 @@
+//! A client that renews a short lease at the moment of its expiry.
+//!
+//! Lock holders renew in time or not at all, so their keep-alives almost never arrive while an
+//! expiry is being committed. This client aims at that window, with a lease of its own.
+//!
+//! Invariant that it checks: after a grant or keep-alive sent at `t` is acknowledged, the lease
+//! does not expire before `t + ttl`. The id is reused, but a later lease with the same id expires
+//! later still, so the check needs no knowledge of which one was renewed.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use kvraft_base::{Instant, MemberId, Prng};
+
+use super::leases::HolderRequest;
+
+/// Mostly 1 s: for longer leases the leader logs the remaining time, and then a keep-alive waits
+/// for the log as well.
+const TTLS_S: [i64; 5] = [1, 1, 1, 2, 3];
+/// Keep-alives sent around one expiry.
+const KEEP_ALIVE_COUNT: usize = 3;
+/// Bounds for the distance between a keep-alive and the expiry. Commit latency varies this much.
+const SPREADS_US: [u64; 4] = [300, 2_000, 10_000, 50_000];
+/// Time between the expected expiry and the next grant.
+const GRANT_DELAY: Duration = Duration::from_millis(100);
+const GRANT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A scheduled request.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Renewal {
+    /// The request is dropped if an acknowledgement has started another round since.
+    round: u64,
+    is_grant: bool,
+}
+
+impl Renewal {
+    pub(super) const FIRST: Self = Self { round: 0, is_grant: true };
+
+    /// A grant is repeated until one is acknowledged.
+    pub(super) fn retry(self) -> Option<(Duration, Self)> {
+        self.is_grant.then_some((GRANT_RETRY_INTERVAL, self))
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct LateRenewer {
+    prng: Prng,
+    lease: i64,
+    /// Constant, so that a delayed keep-alive promises the same time for every lease with this id.
+    ttl_s: i64,
+    round: u64,
+    /// Send times by request number.
+    sent: BTreeMap<u64, Instant>,
+    promised_until: Instant,
+    expired_at: Instant,
+}
+
+impl LateRenewer {
+    pub(super) fn new(lease: i64, prng: &Prng) -> Self {
+        let mut prng = prng.fork("late renewals");
+        Self {
+            ttl_s: prng.one_of(&TTLS_S),
+            prng,
+            lease,
+            round: 0,
+            sent: BTreeMap::new(),
+            promised_until: Instant::ZERO,
+            expired_at: Instant::ZERO,
+        }
+    }
+
+    pub(super) fn lease(&self) -> i64 {
+        self.lease
+    }
+
+    /// Builds the request for a step, unless the step belongs to an earlier round.
+    pub(super) fn request(
+        &mut self,
+        renewal: Renewal,
+        number: u64,
+        now: Instant,
+    ) -> Option<HolderRequest> {
+        if renewal.round != self.round {
+            return None;
+        }
+        self.sent.insert(number, now);
+        let (lock, ttl_s) = (self.lease, self.ttl_s);
+        Some(match renewal.is_grant {
+            true => HolderRequest::Acquire { lock, ttl_s },
+            false => HolderRequest::Keep { lock, ttl_s },
+        })
+    }
+
+    /// Prefers the leader, because forwarding blurs the timing.
+    pub(super) fn pick_server(
+        &mut self,
+        servers: &[MemberId],
+        leader: Option<MemberId>,
+    ) -> Option<MemberId> {
+        leader.filter(|_| self.prng.chance(1, 2)).or_else(|| self.prng.pick(servers).copied())
+    }
+
+    /// Handles a successful response as it leaves the server, and returns the next steps with their
+    /// delays. Ignores requests of other clients. `exists` is true if the lease is in the applied log.
+    ///
+    /// # Errors
+    /// The lease has already expired, earlier than the response promises.
+    pub(super) fn on_acknowledged(
+        &mut self,
+        number: u64,
+        exists: bool,
+        drift_ppm: u32,
+    ) -> Result<Vec<(Duration, Renewal)>, String> {
+        let Some(sent) = self.sent.remove(&number) else { return Ok(Vec::new()) };
+        let ttl = Duration::from_secs(self.ttl_s.unsigned_abs());
+        self.promised_until = self.promised_until.max(sent + ttl);
+        if !exists {
+            self.check_expiry()?;
+        }
+        self.round += 1;
+        let round = self.round;
+        // The leader adds twice the drift bound to a lease's time.
+        let expiry = ttl + ttl * drift_ppm * 2 / 1_000_000;
+        let mut steps = vec![(expiry + GRANT_DELAY, Renewal { round, is_grant: true })];
+        for _ in 0..KEEP_ALIVE_COUNT {
+            let spread = Duration::from_micros(self.prng.one_of(&SPREADS_US));
+            let delay = self.prng.duration(expiry - spread / 4, expiry + spread);
+            steps.push((delay, Renewal { round, is_grant: false }));
+        }
+        Ok(steps)
+    }
+
+    /// # Errors
+    /// `lease` is this client's, and has expired earlier than a response has promised.
+    pub(super) fn on_expired(&mut self, lease: i64, now: Instant) -> Result<(), String> {
+        if lease != self.lease {
+            return Ok(());
+        }
+        self.expired_at = now;
+        self.check_expiry()
+    }
+
+    fn check_expiry(&self) -> Result<(), String> {
+        if self.expired_at >= self.promised_until {
+            return Ok(());
+        }
+        let (lease, early) = (self.lease, self.promised_until.since(self.expired_at));
+        Err(format!(
+            "lease {lease} expired {early:?} earlier than an acknowledged keep-alive promised"
+        ))
+    }
+}
