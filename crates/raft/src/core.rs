@@ -31,7 +31,7 @@ pub(crate) struct Core {
     pub(crate) vote: Option<MemberId>,
     pub(crate) log: Log,
     pub(crate) disk_progress: DiskProgress,
-    /// Since when the disk has finished none of the writes that it has.
+    /// Since when the disk has finished none of its outstanding writes and fetches.
     disk_silent_since: Instant,
     pub(crate) commit: Index,
     /// Last entry given to the machine.
@@ -63,6 +63,8 @@ pub(crate) struct Core {
     /// Leadership that is being handed over. Outlives the role, until a leader is known again.
     pub(crate) transfer: Option<Transfer>,
     next_fetch: u64,
+    /// The latest fetch that the journal has completed. Equals `next_fetch` if none is outstanding.
+    completed_fetch: u64,
     next_context: u64,
     /// Empty between turns.
     #[serde(skip)]
@@ -104,6 +106,7 @@ impl Core {
             bound_by_lease_until: Instant::ZERO,
             transfer: None,
             next_fetch: 1,
+            completed_fetch: 1,
             next_context,
             outbox: Output::default(),
             log: Log::new(start.released, base, start.tail),
@@ -145,6 +148,7 @@ impl Core {
             bound_by_lease_until: _,
             transfer: _,
             next_fetch: _,
+            completed_fetch: _,
             next_context: _,
             outbox: _,
         } = self;
@@ -259,8 +263,22 @@ impl Core {
     }
 
     pub(crate) fn next_fetch(&mut self) -> u64 {
+        if self.is_disk_idle() {
+            self.disk_silent_since = self.now;
+        }
         self.next_fetch += 1;
         self.next_fetch
+    }
+
+    /// The journal has completed this fetch and all before it.
+    pub(crate) fn on_fetched(&mut self, id: u64) {
+        self.disk_silent_since = self.now;
+        self.completed_fetch = self.completed_fetch.max(id);
+    }
+
+    /// Fetches count as well: a leader without writes still needs its disk for lagging followers.
+    fn is_disk_idle(&self) -> bool {
+        self.disk_progress.is_idle() && self.completed_fetch >= self.next_fetch
     }
 
     pub(crate) fn next_context(&mut self) -> u64 {
@@ -390,7 +408,7 @@ impl Core {
     /// Whether the disk hangs. Nothing new is applied here then, and so nobody is answered.
     pub(crate) fn disk_hangs(&self) -> bool {
         let patience = self.config.election_timeout * DISK_PATIENCE_ELECTION_TIMEOUTS;
-        !self.disk_progress.is_idle() && patience <= self.now.since(self.disk_silent_since)
+        !self.is_disk_idle() && patience <= self.now.since(self.disk_silent_since)
     }
 
     /// The disk has caught up: a repaired log is whole again.
@@ -453,7 +471,7 @@ impl Core {
 
     /// The one write of this turn.
     pub(crate) fn issue_write(&mut self) -> Option<Write> {
-        if self.disk_progress.is_idle() {
+        if self.is_disk_idle() {
             self.disk_silent_since = self.now;
         }
         // While the journal is being replaced, its entries are not added to.

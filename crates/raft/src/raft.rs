@@ -121,6 +121,7 @@ impl Raft {
             Input::Applied { index } => self.core.on_applied(index),
             Input::Released { position } => self.core.on_released(position),
             Input::Fetched { id, entries } => {
+                self.core.on_fetched(id);
                 if let Role::Leader(leader) = &mut self.role {
                     leader.on_fetched(&mut self.core, id, entries);
                 }
