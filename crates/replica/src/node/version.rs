@@ -7,10 +7,11 @@
 //! or over a connection that has closed since, does not count: its sender may run an older build by
 //! now.
 //!
-//! A new cluster does not wait for members that were never started: if nobody but this leader has
-//! ever sent entries, and it was never connected to a member, that one has no state of any version.
-//! It is left out when a round ends without its answer. If it comes with an older build, it says
-//! which one it needs.
+//! A new cluster does not wait for founding members that were never started: if only this leader
+//! has ever sent entries, and it was never connected to a founder, that founder has no state of any
+//! version. It is left out when a round ends without its response. If it later starts with an older
+//! build, it exits and names the version that it needs. A member that was added later always counts:
+//! it is about to start, possibly with an older build.
 //!
 //! Invariants:
 //! - an entry that raises the version is proposed only by a leader, and only to a version that it
@@ -148,7 +149,7 @@ impl Node {
         let mut asked = self.raft.members().ids();
         asked.insert(self.me);
         if self.version_rounds.asks_left == 0 && self.raft.leads_from_the_beginning() {
-            asked.retain(|id| *id == self.me || self.was_ever_connected(*id));
+            asked.retain(|id| !self.is_absent_founder(*id));
         }
         if let Some(version) = self.version_rounds.agreed(&asked) {
             let known = self.version_rounds.known;
@@ -162,9 +163,14 @@ impl Node {
         }
     }
 
-    /// In this life, which is all that counts for who leads from the beginning.
-    fn was_ever_connected(&self, member: MemberId) -> bool {
-        self.greetings.has_met(member) || self.unreachable.contains(&member)
+    /// Whether this process has had no contact with a founding member. The first leader of a
+    /// cluster has no earlier process that could have sent it entries.
+    fn is_absent_founder(&self, member: MemberId) -> bool {
+        let is_known = member == self.me
+            || self.version_rounds.said.contains_key(&member)
+            || self.greetings.has_met(member)
+            || self.unreachable.contains(&member);
+        self.bootstrap.contains(member) && !is_known
     }
 
     /// Asks who has not answered in this round, or everybody in the next one.

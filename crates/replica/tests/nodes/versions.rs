@@ -78,6 +78,33 @@ fn member_that_never_came_is_left_out() {
     }
 }
 
+/// A leads a new cluster, and has a connection to B only.
+fn new_cluster(known: impl Fn(MemberId) -> Versions) -> Group {
+    let mut group = group(known);
+    let now = group.now;
+    let leader = group.nodes.get_mut(&A).expect("it was started");
+    leader.introduce(now, 1, Default::default(), 0, false);
+    group.input(A, vec![NodeIn::Connected(B)]);
+    group
+}
+
+#[test]
+fn new_cluster_waits_for_an_added_member_that_has_not_started() {
+    let mut group = new_cluster(|_| NEW);
+    let (id, info, promote) = (MemberId(4), MemberInfo::default(), false);
+    group.change(A, vec![Change::AddLearner { id, info, promote }]);
+    group.advance(INTERVAL * 3);
+    assert!(group.nodes[&A].raft().members().contains(id));
+    assert_eq!(raises(&group), [0; 0]);
+}
+
+#[test]
+fn founder_that_reports_an_old_build_counts_before_its_greeting() {
+    let mut group = new_cluster(|id| if id == C { OLD } else { NEW });
+    group.advance(INTERVAL * 3);
+    assert_eq!(raises(&group), [0; 0]);
+}
+
 /// An answer that got lost is asked for again in the same round, and nobody else is.
 #[test]
 fn who_has_not_answered_is_asked_again() {

@@ -28,6 +28,9 @@ use super::{
 /// Between two attempts, unless the members change in the meantime.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Longer than one round of version requests, after which absent founders are left out.
+const FIRST_VERSION_WAIT_MAX: Duration = Duration::from_secs(3);
+
 #[tonic::async_trait]
 impl Cluster for Service {
     async fn member_list(
@@ -55,6 +58,7 @@ impl Cluster for Service {
         }
         let info =
             MemberInfo { peer_addresses: peer_addresses(&peer_ur_ls)?, ..Default::default() };
+        self.wait_for_first_version().await;
         let plan = |view: &View<'_>| {
             view.check_addresses(MemberId::ZERO, &info.peer_addresses)?;
             view.check_add(is_learner)?;
@@ -122,6 +126,15 @@ impl Cluster for Service {
 }
 
 impl Service {
+    /// Gives a new cluster time to raise its version. A member that is added before that would
+    /// hold the version at 1, without leases and users, until it starts.
+    async fn wait_for_first_version(&self) {
+        let until = Instant::now() + FIRST_VERSION_WAIT_MAX;
+        while self.published().cluster_version <= 1 && Instant::now() < until {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
     /// As etcd has it in this service: without a revision.
     fn cluster_header(&self) -> Option<pb::ResponseHeader> {
         self.header(Revision(0))

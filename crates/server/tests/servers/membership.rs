@@ -635,3 +635,17 @@ async fn members_are_refused_and_moved_as_in_etcd() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_that_is_added_at_once_and_never_starts_does_not_block_leases() {
+    use kvraft_proto::etcdserverpb::{LeaseGrantRequest, lease_client::LeaseClient};
+
+    within(async {
+        let fleet = Fleet::start(1).await;
+        let leader = fleet.leader().await;
+        fleet.add(leader, free_address(), false).await.unwrap();
+        let mut leases = LeaseClient::new(fleet.channel(leader));
+        leases.lease_grant(LeaseGrantRequest { ttl: 60, id: 0 }).await.unwrap();
+    })
+    .await;
+}

@@ -61,7 +61,7 @@ impl World {
 
     /// Somebody has taken an entry that raises the version as committed: every member of the
     /// configuration that was in force there must have been able to say that it knows the version,
-    /// unless it has never had an entry.
+    /// unless it is a founder that has never had an entry.
     pub(crate) fn check_raises(&mut self) {
         for raise in self.checks.take_raises() {
             self.sometimes.versions_raised += 1;
@@ -69,7 +69,8 @@ impl World {
             let knows = |id: &MemberId| {
                 let was_told =
                     self.servers.get(id).is_some_and(|it| raise.version <= it.newest_known);
-                was_told || !self.checks.has_log(*id)
+                let is_founder = id.0 <= self.config.servers;
+                was_told || (is_founder && !self.checks.has_log(*id))
             };
             let unable = raise.members.ids().into_iter().find(|id| !knows(id));
             if let Some(id) = unable {
