@@ -6,6 +6,7 @@ use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
+use kvraft_input::Limit;
 use kvraft_sim::{History, Searched, history::OpName, judge};
 
 use crate::{connection::parse_duration, exit_codes::EXIT_VIOLATION};
@@ -46,7 +47,7 @@ pub(crate) struct CheckArgs {
 pub(crate) fn run(args: &CheckArgs) -> Result<ExitCode> {
     let name = args.history.display();
     let text =
-        std::fs::read_to_string(&args.history).with_context(|| format!("cannot read {name}"))?;
+        Limit::HISTORY.read_text(&args.history).with_context(|| format!("cannot read {name}"))?;
     let history = History::from_logs_within(&text, args.clock_error.unwrap_or_default())
         .with_context(|| format!("{name} is no history"))?;
     // A test that has recorded nothing must not pass.

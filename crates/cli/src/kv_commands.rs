@@ -11,13 +11,11 @@ mod simple;
 mod txn_text;
 mod words;
 
-use std::{
-    io::{IsTerminal as _, Read as _},
-    time::Duration,
-};
+use std::{io::IsTerminal as _, time::Duration};
 
 use anyhow::{Context as _, Result, bail};
 use kvraft_client::{Client, proto::etcdserverpb::TxnRequest};
+use kvraft_input::Limit;
 
 pub(crate) use self::{
     options::{
@@ -115,8 +113,7 @@ pub(crate) struct CompactArgs {
 pub(crate) async fn put(args: PutArgs) -> Result<()> {
     let mut options = args.options;
     if options.wants_value() {
-        let mut value = Vec::new();
-        std::io::stdin().read_to_end(&mut value).context("reading the value")?;
+        let value = Limit::REQUEST.read_stream(std::io::stdin()).context("reading the value")?;
         options.set_value(value);
     }
     show(args.common, async |client| put_with(client, options).await).await
@@ -141,8 +138,12 @@ pub(crate) async fn txn(args: TxnArgs) -> Result<()> {
         println!("{}", sections.title());
     }
     let mut is_complete = false;
-    for line in std::io::stdin().lines() {
-        is_complete = sections.push(&line.context("reading the transaction")?)?;
+    let mut size_bytes = 0;
+    let read_line = || Limit::REQUEST.read_line(std::io::stdin().lock());
+    while let Some(line) = read_line().context("reading the transaction")? {
+        size_bytes += line.len() as u64 + 1;
+        Limit::REQUEST.check(size_bytes).context("reading the transaction")?;
+        is_complete = sections.push(&line)?;
         if is_complete {
             break;
         }

@@ -163,7 +163,7 @@ fn read(directory: &Path) -> Result<Vec<NamedSegment>> {
     let mut segments = Vec::new();
     for (_, path) in files {
         let name = path.display().to_string();
-        let bytes = match std::fs::read(&path) {
+        let bytes = match kvraft_input::Limit::RECORDING.read_file(&path) {
             // The ring of a running server has let go of it meanwhile.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
             bytes => bytes.with_context(|| format!("cannot read {name}"))?,

@@ -129,7 +129,9 @@ fn window_size(text: &str) -> Result<usize, String> {
 /// Reads a trace; says so if its end is missing.
 fn read(path: &Path) -> Result<Log> {
     let name = path.display();
-    let bytes = std::fs::read(path).with_context(|| format!("cannot read {name}"))?;
+    let bytes = kvraft_input::Limit::TRACE
+        .read_file(path)
+        .with_context(|| format!("cannot read {name}"))?;
     let log = Log::read(&bytes).with_context(|| format!("{name} is no trace"))?;
     if log.cut_short {
         eprintln!("note: the last line of {name} ends in the middle and is left out");

@@ -4,13 +4,14 @@
 
 use std::{
     fmt,
-    io::{self, BufRead as _, IsTerminal as _},
+    io::{self, IsTerminal as _},
     path::PathBuf,
     sync::{Arc, OnceLock},
 };
 
 use anyhow::{Context as _, Result, ensure};
 use kvraft_client::Builder;
+use kvraft_input::Limit;
 
 /// A text that is not shown.
 #[derive(Clone, PartialEq, Eq)]
@@ -84,7 +85,8 @@ impl ClientUser {
             (Some(password), ..) => (user, password.clone()),
             (None, Some(file), _) => {
                 let path = file.display();
-                let text = std::fs::read_to_string(file)
+                let text = Limit::PASSWORD
+                    .read_text(file)
                     .with_context(|| format!("password-file: cannot read {path}"))?;
                 (user, Secret(text.trim_end_matches(['\r', '\n']).to_owned()))
             }
@@ -107,9 +109,8 @@ pub(crate) fn ask_password(prompt: &str) -> Result<Secret> {
 
 /// The next line of standard input.
 pub(crate) fn read_password() -> Result<Secret> {
-    let mut line = String::new();
-    let size = io::stdin().lock().read_line(&mut line).context("reading a password")?;
-    ensure!(0 < size, "a password is needed, and standard input has none");
+    let line = Limit::PASSWORD.read_line(io::stdin().lock()).context("reading a password")?;
+    let line = line.context("a password is needed, and standard input has none")?;
     Ok(Secret(line.trim_end_matches(['\r', '\n']).to_owned()))
 }
 

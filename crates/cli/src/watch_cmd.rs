@@ -19,10 +19,8 @@ use kvraft_client::{
     Client, Error, Watch,
     proto::{etcdserverpb::WatchResponse, mvccpb::Event},
 };
-use tokio::{
-    io::{AsyncBufReadExt as _, BufReader},
-    task::JoinSet,
-};
+use kvraft_input::Limit;
+use tokio::task::{JoinSet, spawn_blocking};
 
 use crate::{
     arguments::brief,
@@ -112,12 +110,14 @@ async fn tell_of_outages(client: &Client, connection: &Connection) -> Infallible
 
 /// Follows every watch that is read, until there are no more lines or one of them fails.
 async fn follow_lines(client: &Client, write_out: WriteOut) -> Result<()> {
-    let mut lines = BufReader::new(tokio::io::stdin()).lines();
+    let read_line = || spawn_blocking(|| Limit::REQUEST.read_line(std::io::stdin().lock()));
+    let mut next_line = read_line();
     let mut watches = JoinSet::new();
     loop {
         tokio::select! {
-            line = lines.next_line() => {
-                let Some(line) = line.context("reading standard input")? else { return Ok(()) };
+            line = &mut next_line => {
+                let Some(line) = line?.context("reading standard input")? else { return Ok(()) };
+                next_line = read_line();
                 if line.trim().is_empty() {
                     continue;
                 }

@@ -4,9 +4,10 @@
 //! counts. A key that etcd ignores gets a warning, because it may be misspelt or misplaced: etcd
 //! ignores `cert-file` outside of its section, and then serves without TLS.
 
-use std::{fs::File, path::Path};
+use std::path::Path;
 
 use anyhow::{Context as _, Result};
+use kvraft_input::Limit;
 use serde_json::{Map, Value};
 use serde_saphyr::DuplicateKeyPolicy;
 
@@ -47,8 +48,8 @@ const GO_FIELDS: &[(&str, &str)] = &[
 /// If the file cannot be read or is not a YAML mapping.
 pub(super) fn read(path: &Path, out: &mut Translated) -> Result<Settings> {
     let name = path.display();
-    let file = File::open(path).with_context(|| format!("cannot read {name}"))?;
-    settings(file, out).with_context(|| format!("{name} cannot be used"))
+    let bytes = Limit::CONFIG.read_file(path).with_context(|| format!("cannot read {name}"))?;
+    settings(&bytes[..], out).with_context(|| format!("{name} cannot be used"))
 }
 
 fn settings(file: impl std::io::Read, out: &mut Translated) -> Result<Settings> {

@@ -6,6 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use kvraft_input::Limit;
 use kvraft_sim::{Fault, Scenario};
 use kvraft_trace::run::Run;
 
@@ -37,7 +38,7 @@ impl Origin {
 pub(super) fn read(path: &Path) -> Result<Scenario, String> {
     let name = path.display();
     let text =
-        std::fs::read_to_string(path).map_err(|error| format!("cannot read {name}: {error}"))?;
+        Limit::PLAN.read_text(path).map_err(|error| format!("cannot read {name}: {error}"))?;
     if text.lines().map(str::trim).all(|line| line.is_empty() || line.starts_with('#')) {
         return Err(format!(
             "{name}: the plan is empty; `kvraft sim --write-plan FILE` writes an example"

@@ -332,3 +332,29 @@ fn plans_are_read_or_refused() {
     }
     refused(&run(&["sim", "--plan", "/nowhere.plan"]), &["/nowhere.plan"]);
 }
+
+/// `/dev/zero` never ends, and the sparse file is larger than every limit.
+#[test]
+fn oversized_input_is_rejected() {
+    let root = folder("oversized");
+    let (sparse, data) = (root.join("sparse"), root.join("data"));
+    fs::File::create(&sparse).unwrap().set_len(5 << 30).unwrap();
+    let (sparse, data) = (sparse.to_str().unwrap(), data.to_str().unwrap());
+    let client = ["get", "key", "--endpoints", "127.0.0.1:1"];
+    for (arguments, limit) in [
+        (&["server", "--data-dir", data, "--config", "/dev/zero"][..], "4 MiB"),
+        (&["coord", "--config", "/dev/zero"], "4 MiB"),
+        (&["etcd", "--config-file", "/dev/zero"], "4 MiB"),
+        (&["sim", "--plan", sparse], "64 MiB"),
+        (&["check", sparse], "1024 MiB"),
+        (&["trace", "verify", sparse], "1024 MiB"),
+        (&["trace", "verify", "/dev/zero"], "256 MiB"),
+    ] {
+        refused(&run(arguments), &["input is larger than", limit]);
+    }
+    fs::remove_file(sparse).unwrap();
+
+    let mut command = Command::new(KVRAFT);
+    command.args(client).args(["--user", "name"]).stdin(fs::File::open("/dev/zero").unwrap());
+    refused(&command.output().unwrap(), &["the limit for a password"]);
+}

@@ -87,7 +87,7 @@ fn names_that_do_not_exist_are_answered_with_those_that_do() {
 #[test]
 fn an_empty_plan_is_an_error() {
     let plan = file("empty.plan");
-    for text in ["", "\n# nothing\n"] {
+    for text in ["", "\u{feff}\n# nothing\n"] {
         fs::write(&plan, text).unwrap();
         let output = run(&["sim", "--plan", plan.to_str().unwrap()]);
         assert_eq!(output.status.code(), Some(2), "{output:?}");
