@@ -22,7 +22,7 @@ fn parse_list(text: &str, parse: fn(&str) -> Result<String, String>) -> Result<S
 /// Writes the advertised addresses into this server's entry of the member list.
 pub(super) fn apply(config: &mut ServerConfig, peer: Option<String>, client: Option<String>) {
     let (me, listen) = (config.member, config.listen_client);
-    // The member list adds this server's own scheme by itself.
+    // The member list restores this server's own scheme.
     let own_scheme = if config.client_tls.is_server_secure() { "https://" } else { "http://" };
     let client = client.map(|urls| {
         let urls = urls.split(',').map(|url| url.strip_prefix(own_scheme).unwrap_or(url));

@@ -195,8 +195,12 @@ fn reachable(listen: SocketAddr, unix: &[UnixUrl]) -> Vec<String> {
 /// The client address of a member that listens on a wildcard and advertises none: the host of its
 /// peer address, or `localhost` as in etcd.
 pub(crate) fn default_client_address(peer_addresses: &[String], port: u16) -> String {
-    let remote = peer_addresses.iter().find(|address| !is_of_this_machine(address));
-    let host = remote.and_then(|address| address.rsplit_once(':'));
+    let has_host = |address: &&String| {
+        let is_wildcard = address.parse().is_ok_and(|it: SocketAddr| it.ip().is_unspecified());
+        !is_wildcard && address.parse::<UnixUrl>().is_err()
+    };
+    let best = peer_addresses.iter().filter(has_host).min_by_key(|it| is_of_this_machine(it));
+    let host = best.and_then(|address| address.rsplit_once(':'));
     format!("{}:{port}", host.map_or("localhost", |(host, _)| host))
 }
 
@@ -257,7 +261,12 @@ mod tests {
 
     #[test]
     fn lone_member_on_a_wildcard_has_a_client_address_from_the_start() {
-        for (peer, expected) in [("0.0.0.0:2", "localhost:1"), ("[fd00::1]:2", "[fd00::1]:1")] {
+        for (peer, expected) in [
+            ("0.0.0.0:2", "localhost:1"),
+            ("unix://s:2", "localhost:1"),
+            ("[::1]:2", "[::1]:1"),
+            ("[::1]:2,[fd00::1]:2", "[fd00::1]:1"),
+        ] {
             let members = format!("members=[{{id = 1, peer = '{peer}'}}]");
             let config = config(&["listen-client=0.0.0.0:1", &members]).unwrap();
             let members = config.first_members().unwrap();
