@@ -1,6 +1,6 @@
 //! Lines from a terminal, with history and completion, or from a script.
 //!
-//! Every line of a paste is returned by itself. A terminal with bracketed paste delivers all lines as
+//! Every line of a paste is returned separately. A terminal with bracketed paste delivers all lines as
 //! one input, which is split here. From other terminals, rustyline reads ahead, and keeps the rest
 //! only with its feature `buffer-redux`.
 
@@ -49,7 +49,7 @@ impl Printer {
     /// Prints a whole line.
     pub(super) fn print(&self, line: String) {
         if let Some(printer) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner) {
-            // A terminal that is gone ends the prompt by itself.
+            // The next read fails too if the terminal is closed.
             let _gone = printer.print(line);
         }
     }
