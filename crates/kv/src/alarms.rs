@@ -70,7 +70,10 @@ impl Alarm {
 /// Formats it as etcd's status does.
 impl fmt::Display for Alarm {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "memberID:{} alarm:{}", self.member.0, self.kind.name())
+        if self.member != MemberId::ZERO {
+            write!(out, "memberID:{} ", self.member.0)?;
+        }
+        write!(out, "alarm:{}", self.kind.name())
     }
 }
 

@@ -88,6 +88,20 @@ pub struct Removing {
     is_behind: bool,
 }
 
+impl Removed {
+    /// Returns the index of the compaction's entry.
+    #[must_use]
+    pub fn index(&self) -> Index {
+        self.at
+    }
+
+    /// Returns the number of records.
+    #[must_use]
+    pub fn record_count(&self) -> usize {
+        self.records.iter().map(Vec::len).sum()
+    }
+}
+
 impl Removing {
     /// Nothing yet, for a table that was opened with everything up to `applied`.
     #[must_use]

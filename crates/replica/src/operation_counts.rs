@@ -14,6 +14,10 @@ pub struct OperationCounts {
     pub deletes: u64,
     /// Transactions, without those within others.
     pub txns: u64,
+    /// Leases granted.
+    pub lease_grants: u64,
+    /// Leases that clients revoked.
+    pub lease_revokes: u64,
 }
 
 impl OperationCounts {
@@ -23,6 +27,8 @@ impl OperationCounts {
             Response::Put(_) => self.puts += 1,
             Response::DeleteRange(_) => self.deletes += 1,
             Response::Txn(txn) => self.add_txn(txn),
+            Response::LeaseGranted { .. } => self.lease_grants += 1,
+            Response::LeaseRevoked { .. } => self.lease_revokes += 1,
             _ => {}
         }
     }

@@ -54,6 +54,7 @@ use self::{
 use crate::{
     edge::ServerEdge,
     flight::Flight,
+    metrics::{Metrics, ReadTimer, TurnObserver},
     request_memory::{Admitted, RequestMemory, Urgency},
     watch::{WatchStream, Watchers, watchers},
 };
@@ -151,6 +152,7 @@ pub(crate) struct Driver {
     threads: Mutex<Vec<JoinHandle<()>>>,
     clock: Clock,
     watchers: Watchers,
+    metrics: Arc<Metrics>,
 }
 
 /// A request was not admitted: too many are waiting.
@@ -162,6 +164,8 @@ pub(crate) struct Pending<'a> {
     driver: &'a Driver,
     ticket: Ticket,
     receiver: Option<oneshot::Receiver<Reply>>,
+    /// Set for a linearizable read.
+    read_timer: Option<ReadTimer<'a>>,
 }
 
 impl Pending<'_> {
@@ -169,6 +173,9 @@ impl Pending<'_> {
     pub(crate) async fn reply(mut self) -> Option<Reply> {
         let receiver = self.receiver.take()?;
         let reply = receiver.await.ok();
+        if let Some(timer) = self.read_timer.take() {
+            timer.finish(!matches!(reply, Some(Reply { outcome: Outcome::Answered(_), .. })));
+        }
         self.ticket = Ticket::ZERO; // Answered: nothing to cancel.
         reply
     }
@@ -207,6 +214,10 @@ impl Driver {
         let peer_frames_size = Arc::new(AtomicUsize::new(0));
         let request_memory = RequestMemory::new(waiting_size_max);
         let mut core = Core {
+            turns: TurnObserver::new(
+                Arc::clone(&edge.metrics),
+                replica.machine.kv().applied().index,
+            ),
             limits: LimitsObserver::new(request_memory.clone(), replica.node.configured_limits()),
             node: replica.node,
             machine: replica.machine,
@@ -232,10 +243,12 @@ impl Driver {
         let core = Arc::new(CoreInbox::new(core, clock));
         let ask_core = Arc::clone(&core);
         tokio::spawn(watch_task.run(
+            Arc::clone(&edge.metrics.watch),
             move || clock.instant(),
             move |wanted| ask_core.put_and_step(CoreIn::Machine(MachineIn::Changes(wanted))),
         ));
         let (journal, table) = (replica.journal, replica.table);
+        let metrics = Arc::clone(&edge.metrics);
         let [run_core, journal_core, table_core] = [(); 3].map(|()| Arc::clone(&core));
         edge.board.set_space(table.space());
         let (journal_edge, table_edge) = (Arc::clone(&edge), edge);
@@ -257,6 +270,7 @@ impl Driver {
             threads: Mutex::new(threads),
             clock,
             watchers,
+            metrics,
         })
     }
 
@@ -291,8 +305,11 @@ impl Driver {
         let (reply, receiver) = oneshot::channel();
         // When the core has stopped, the waiter is dropped here, which tells the receiver.
         let waiter = Waiter { reply, _admission: admission };
-        self.core.put_and_step(CoreIn::Request(ticket, make(ticket), waiter));
-        Ok(Pending { driver: self, ticket, receiver: Some(receiver) })
+        let request = make(ticket);
+        let is_timed = matches!(request, ClientRequest::Query { linearizable: true, .. });
+        let read_timer = is_timed.then(|| self.metrics.operations.time_read());
+        self.core.put_and_step(CoreIn::Request(ticket, request, waiter));
+        Ok(Pending { driver: self, ticket, receiver: Some(receiver), read_timer })
     }
 
     /// Has the core do something small for this server itself, and waits for what becomes of it.

@@ -10,10 +10,15 @@
 mod calls;
 mod client_versions;
 mod histogram;
+mod messages;
+mod operations;
 mod own;
 mod page;
+mod peers;
 mod process;
 mod text;
+mod turns;
+mod watch;
 
 use std::{
     path::PathBuf,
@@ -29,8 +34,15 @@ use kvraft_store::Space;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::io::{InspectReader, InspectWriter};
 
-use self::calls::Calls;
-pub(crate) use self::{calls::Call, histogram::Histogram, page::page};
+pub(crate) use self::{
+    calls::Call,
+    histogram::Histogram,
+    operations::{Operations, ReadTimer},
+    page::page,
+    turns::{ApplyStep, TurnObserver},
+    watch::{PendingEvents, WatchCounts},
+};
+use self::{calls::Calls, peers::PeerMetrics, turns::TurnCounts};
 use crate::{
     activity::Activity,
     config::{MetricsDetail, ServerConfig},
@@ -40,6 +52,11 @@ use crate::{
 pub(crate) struct Metrics {
     pub(crate) calls: Calls,
     pub(crate) activity: Activity,
+    pub(crate) operations: Operations,
+    turns: TurnCounts,
+    pub(crate) watch: Arc<WatchCounts>,
+    peers: PeerMetrics,
+    heartbeat_interval: Duration,
     began: SystemTime,
     /// Whose file system says how large the table can become.
     data_dir: PathBuf,
@@ -68,6 +85,11 @@ impl Metrics {
         Self {
             activity: Activity::new(),
             calls: Calls::new(config.metrics == MetricsDetail::Extensive),
+            operations: Operations::new(),
+            turns: TurnCounts::default(),
+            watch: Arc::default(),
+            peers: PeerMetrics::default(),
+            heartbeat_interval: config.heartbeat_interval,
             began: SystemTime::now(),
             data_dir: config.data_dir.clone(),
             quota: config.limits.quota,
@@ -206,6 +228,11 @@ impl Drop for WatchStreamCount {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    pub(super) fn metrics() -> Arc<Metrics> {
+        let address = ([127, 0, 0, 1], 0).into();
+        Arc::new(Metrics::new(&ServerConfig::alone(PathBuf::new(), address, address)))
+    }
 
     /// etcd's alerts fire when a cluster is unstable, and when puts are about to be refused.
     #[test]

@@ -23,7 +23,10 @@ use kvraft_kv::{
 };
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
-use crate::blocking::{convert, off_the_runtime};
+use crate::{
+    blocking::{convert, off_the_runtime},
+    metrics::{PendingEvents, WatchCounts},
+};
 
 /// Inputs taken in one turn at most.
 const TURN_INPUT_COUNT_MAX: usize = 4096;
@@ -33,10 +36,12 @@ const TAKEN_SIZE_BYTES: usize = 64 << 10;
 /// client are heard in between.
 const PART_SIZE_BYTES: usize = 32 << 10;
 
+type Queued = (WatchResponse, PendingEvents);
+
 /// Into the task.
 pub(crate) enum Message {
     /// A stream begins.
-    Open(u64, UnboundedSender<WatchResponse>, SharedQueue),
+    Open(u64, UnboundedSender<Queued>, SharedQueue),
     In(WatchIn),
 }
 
@@ -50,7 +55,7 @@ pub(crate) struct Watchers {
 pub(crate) struct WatchTask {
     inbox: UnboundedReceiver<Message>,
     watching: Watching,
-    streams: HashMap<u64, (UnboundedSender<WatchResponse>, SharedQueue)>,
+    streams: HashMap<u64, (UnboundedSender<Queued>, SharedQueue)>,
 }
 
 /// Makes both ends.
@@ -65,6 +70,7 @@ impl WatchTask {
     /// Runs until the server stops. `ask` reaches the core.
     pub(crate) async fn run(
         mut self,
+        counts: Arc<WatchCounts>,
         now: impl Fn() -> Instant + Send,
         ask: impl Fn(ChangesWanted) + Send,
     ) {
@@ -92,12 +98,14 @@ impl WatchTask {
             } else {
                 convert(size_bytes, step)
             }
+            counts.set_slow_watchers(self.watching.behind_count());
             for output in outputs.drain(..) {
                 match output {
                     WatchOut::Ask(wanted) => ask(wanted),
                     // One that is not here has ended, and so will its watchers.
                     WatchOut::Tell { stream, response } => {
-                        drop(self.streams.get(&stream).map(|(sender, _)| sender.send(response)));
+                        let pending = counts.enqueue(&response);
+                        drop(self.streams.get(&stream).map(|it| it.0.send((response, pending))));
                     }
                     WatchOut::Evict(stream) => self.evict(stream),
                 }
@@ -159,7 +167,7 @@ pub(crate) enum StreamEnd {
 
 /// The unsent responses of one stream.
 struct Queue {
-    responses: UnboundedReceiver<WatchResponse>,
+    responses: UnboundedReceiver<Queued>,
     /// The current response, until it has been returned for each of its watchers.
     begun: Option<WatchResponse>,
     /// The unsent events of a large response.
@@ -277,7 +285,8 @@ impl WatchStream {
                     report(taken);
                 }
                 let response = ready!(queue.responses.poll_recv(context));
-                let response = response.ok_or(StreamEnd::ServerStopped)?;
+                let (response, pending) = response.ok_or(StreamEnd::ServerStopped)?;
+                pending.mark_sent();
                 *taken += response.size_bytes();
                 *is_large = response.events.len() >= WatchOptions::LARGE_SIZE_BYTES;
                 if !*is_large && (*taken >= TAKEN_SIZE_BYTES || queue.responses.is_empty()) {

@@ -20,7 +20,12 @@ use super::{
     disk_lanes::{JournalMsg, TableMsg},
     limits_observer::LimitsObserver,
 };
-use crate::{edge::ServerEdge, flight::Flight, watch};
+use crate::{
+    edge::ServerEdge,
+    flight::Flight,
+    metrics::{ApplyStep, TurnObserver},
+    watch,
+};
 
 /// Inputs taken in one turn at most, so that a flood cannot starve deadlines.
 const TURN_INPUT_COUNT_MAX: usize = 4096;
@@ -51,6 +56,7 @@ pub(super) struct Core {
     /// What the edge was told last.
     pub(super) auth: Option<AuthStatus>,
     pub(super) limits: LimitsObserver,
+    pub(super) turns: TurnObserver,
 }
 
 impl Core {
@@ -124,6 +130,7 @@ impl Core {
             let node = (&mut self.node, self.node_inbox.as_slice());
             flight.begin(now, node, (&mut self.machine, &self.machine_inbox));
         }
+        self.turns.on_begin(now.instant, &self.node_inbox);
         self.node.step(now, &mut self.node_inbox, &mut self.outputs);
         if let Some(flight) = &mut self.flight {
             flight.node_done(&self.node, &self.outputs);
@@ -132,7 +139,9 @@ impl Core {
         if 1 < self.waiters.len() || self.machine_inbox.iter().any(is_of_several) {
             self.crowded_at = now.instant;
         }
+        let machine_began = self.clock.instant();
         self.machine.step(now, &mut self.machine_inbox, &mut self.outputs);
+        self.observe_machine(machine_began);
         if let Some(flight) = &mut self.flight {
             flight.end(&mut self.machine, &self.outputs);
         }
@@ -142,7 +151,17 @@ impl Core {
         self.answer();
     }
 
+    fn observe_machine(&mut self, began: Instant) {
+        let kv = self.machine.kv();
+        self.turns.on_applied(ApplyStep {
+            duration: self.clock.instant().since(began),
+            applied: kv.applied().index,
+            is_applying: kv.is_applying(),
+        });
+    }
+
     fn route(&mut self) {
+        self.turns.on_outputs(&self.outputs, || self.node.status());
         tell_of_leadership_first(&mut self.outputs);
         for output in self.outputs.drain(..) {
             match output {
@@ -195,8 +214,11 @@ impl Core {
     fn publish(&mut self) {
         let kv = self.machine.kv();
         self.limits.observe(kv);
+        let raft = self.node.status();
+        let followers = (raft.leader == Some(raft.id)).then_some(raft.peers.len());
+        self.turns.on_end(followers, self.machine.operation_counts().lease_revokes);
         self.edge.on_status(ServerStatus {
-            raft: self.node.status(),
+            raft,
             revision: kv.revision().0,
             compacted: kv.compacted().0,
             key_count: kv.stats().key_count,
@@ -204,7 +226,7 @@ impl Core {
             cluster_version: kv.cluster_version(),
             refusing_growth: self.node.members_refusing_growth(),
             raised_alarms: kv.alarms().collect(),
-            limits: kv.limits(),
+            limits: self.limits.enforced(kv),
             configured_limits: self.node.configured_limits(),
         });
     }

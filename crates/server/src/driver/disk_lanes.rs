@@ -1,5 +1,7 @@
 //! The threads of journal and table, which wait for the disk.
 
+mod upkeep_timer;
+
 use std::{
     sync::mpsc::{Receiver, RecvTimeoutError},
     time::{Duration, Instant as StdInstant},
@@ -11,6 +13,7 @@ use kvraft_replica::{
 };
 use tokio::sync::oneshot;
 
+use self::upkeep_timer::UpkeepTimer;
 use super::{
     Clock, CoreIn, ServerStatus, inbox::CoreInbox, quota_warning::QuotaWarning,
     upkeep_pace::UpkeepPace,
@@ -99,7 +102,7 @@ pub(super) fn run_table(
 ) {
     let (mut inbox, mut outputs, mut waiting) = (Vec::new(), Vec::new(), Vec::new());
     let mut quota_warning = QuotaWarning::new(edge.metrics.quota);
-    let mut pace = UpkeepPace::default();
+    let (mut pace, mut timer) = (UpkeepPace::default(), UpkeepTimer::default());
     // When the next slice of upkeep is due, if there is one.
     let mut slice_due: Option<StdInstant> = None;
     loop {
@@ -125,7 +128,9 @@ pub(super) fn run_table(
         }
         let (began, before) = (StdInstant::now(), lane.checkpointed());
         inbox.extend(slice_due.take_if(|due| *due <= began).map(|_| TableIn::GoOn));
+        timer.before_step(&inbox, &edge.metrics.operations);
         lane.step(clock.now(), &mut inbox, &mut outputs);
+        timer.after_step(&lane, &edge.metrics.operations);
         if before < lane.checkpointed() {
             edge.metrics.on_checkpoint(began.elapsed());
         }

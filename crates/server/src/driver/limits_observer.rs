@@ -1,7 +1,7 @@
 //! Reacts to changes of the replicated request limits and alarms: logs them, and resizes the memory
 //! for requests.
 
-use kvraft_kv::{Alarm, Kv, RequestLimits};
+use kvraft_kv::{Alarm, Kv, RequestLimits, VERSION_LIMITS};
 
 use crate::{logs::hex, request_memory::RequestMemory};
 
@@ -36,6 +36,19 @@ impl LimitsObserver {
         if !kv.alarms().eq(self.alarms.iter().copied()) {
             let before = std::mem::replace(&mut self.alarms, kv.alarms().collect());
             log_alarms(&before, &self.alarms);
+        }
+    }
+
+    /// Returns the limits that this member enforces. Until the state can hold limits, a configured
+    /// one below the default applies locally, so that a new cluster has it from the first request.
+    pub(super) fn enforced(&self, kv: &Kv) -> RequestLimits {
+        let Self { current, configured, .. } = *self;
+        if kv.cluster_version() >= VERSION_LIMITS {
+            return current;
+        }
+        RequestLimits {
+            size_bytes_max: current.size_bytes_max.min(configured.size_bytes_max),
+            txn_ops_max: current.txn_ops_max.min(configured.txn_ops_max),
         }
     }
 

@@ -148,9 +148,13 @@ impl Service {
     }
 
     async fn keep_alive(&self, id: i64) -> Result<pb::LeaseKeepAliveResponse, Status> {
+        self.0.edge.metrics.calls.on_stream_request("/etcdserverpb.Lease/LeaseKeepAlive");
         self.permit(Action::KeepAlive { lease: id }).await?;
         let header = self.header(self.revision());
         let time = self.ask_lease(LeaseAsk { lease: id, renew: true }).await?;
+        if time.is_some() {
+            self.0.edge.metrics.operations.on_lease_renewed();
+        }
         Ok(pb::LeaseKeepAliveResponse { header, id, ttl: time.map_or(0, |time| time.ttl_s) })
     }
 

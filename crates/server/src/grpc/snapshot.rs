@@ -112,6 +112,7 @@ impl Service {
             client_scheme: self.0.schemes.client,
         };
         let (stopping, applied) = (self.0.stopping.clone(), raft.applied);
+        let (metrics, began) = (Arc::clone(&self.0.edge.metrics), std::time::Instant::now());
         spawn_blocking(move || {
             let BackupSource { view, file } = source;
             let mut is_wanted = |_| !client.is_closed() && !*stopping.borrow();
@@ -119,7 +120,10 @@ impl Service {
             // Before the stream can end, so that a stopping server has released its table by then.
             drop(view);
             let file = match written.and_then(|_| Ok(file.size()?)) {
-                Ok(size_bytes) => Ok(files.add(file, size_bytes, applied)),
+                Ok(size_bytes) => {
+                    metrics.operations.on_backup_written(began.elapsed());
+                    Ok(files.add(file, size_bytes, applied))
+                }
                 Err(BackupError::GivenUp) => Err(stopped()),
                 Err(error) => Err(errors::no_backup(&error)),
             };

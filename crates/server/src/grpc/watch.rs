@@ -214,6 +214,7 @@ impl Client {
 
     /// Does what is asked.
     async fn take(&mut self, request: pb::WatchRequest) -> Result<(), Status> {
+        self.service.0.edge.metrics.calls.on_stream_request("/etcdserverpb.Watch/Watch");
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
                 let mut request = watch_request(create);

@@ -17,7 +17,9 @@ use tonic::{
     codegen::http::{HeaderMap, Response},
 };
 
-use super::{Histogram, Metrics, client_versions::ClientVersions, text::Text};
+use super::{
+    Histogram, Metrics, client_versions::ClientVersions, messages::MessageCounter, text::Text,
+};
 use crate::gateway::POOL;
 
 /// Every code, by its number, as Go names it.
@@ -63,6 +65,9 @@ struct Method {
     name: String,
     kind: &'static str,
     started: AtomicU64,
+    /// Messages on streams. Those of unary calls follow from `started` and `handled`.
+    stream_received: AtomicU64,
+    stream_sent: AtomicU64,
     /// By code.
     handled: [AtomicU64; CODES.len()],
     /// There if it is wanted.
@@ -76,6 +81,8 @@ impl Method {
             name: name.to_owned(),
             kind,
             started: AtomicU64::new(0),
+            stream_received: AtomicU64::new(0),
+            stream_sent: AtomicU64::new(0),
             handled: Default::default(),
             times: has_times.then(|| Histogram::new(TIME_BOUNDS_MS.map(Duration::from_millis))),
         }
@@ -97,6 +104,13 @@ impl Calls {
         Self { by_path: by_path.collect(), methods, versions: ClientVersions::new() }
     }
 
+    /// Counts a message on a request stream of the method at `path`.
+    pub(crate) fn on_stream_request(&self, path: &str) {
+        if let Some(method) = self.by_path.get(path) {
+            self.methods[*method].stream_received.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
     pub(super) fn write(&self, text: &mut Text) {
         const STARTED: &str = "grpc_server_started_total";
         const HANDLED: &str = "grpc_server_handled_total";
@@ -113,8 +127,26 @@ impl Calls {
                 text.sample(HANDLED, &labels, count.load(Ordering::Relaxed));
             }
         }
+        self.write_messages(text);
         self.write_times(text);
         self.versions.write(text);
+    }
+
+    fn write_messages(&self, text: &mut Text) {
+        const RECEIVED: &str = "grpc_server_msg_received_total";
+        const SENT: &str = "grpc_server_msg_sent_total";
+        text.head(RECEIVED, "counter", "gRPC messages received from clients.");
+        for method in &self.methods {
+            let has_one = matches!(method.kind, UNARY | SERVER_STREAM);
+            let count = if has_one { &method.started } else { &method.stream_received };
+            text.sample(RECEIVED, &method.labels(), count.load(Ordering::Relaxed));
+        }
+        text.head(SENT, "counter", "gRPC messages sent to clients.");
+        for method in &self.methods {
+            let succeeded = &method.handled[Code::Ok as usize];
+            let count = if method.kind == UNARY { succeeded } else { &method.stream_sent };
+            text.sample(SENT, &method.labels(), count.load(Ordering::Relaxed));
+        }
     }
 
     fn write_times(&self, text: &mut Text) {
@@ -195,9 +227,14 @@ impl Call {
         } else if self.metrics.calls.methods[method].kind == UNARY {
             self.end(Code::Ok);
         } else {
+            let mut counter = MessageCounter::default();
             // The trailers say at the end of a stream how that came.
             return response.map(|body| {
                 Body::new(body.inspect_frame(move |frame| {
+                    let count = frame.data_ref().map_or(0, |data| counter.count(data));
+                    self.metrics.calls.methods[method]
+                        .stream_sent
+                        .fetch_add(count, Ordering::Relaxed);
                     if let Some(code) = frame.trailers_ref().and_then(code_of) {
                         self.end(code);
                     }

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::atomic::Ordering};
 
 use kvraft_base::MemberId;
+use kvraft_kv::{Alarm, AlarmKind};
 use kvraft_raft::RoleName;
 
 use super::{Metrics, process, text::Text};
@@ -21,6 +22,11 @@ pub(crate) fn page(edge: &ServerEdge) -> String {
     metrics.write_store(&mut text, &snapshot, edge);
     metrics.write_disk(&mut text);
     metrics.write_clients(&mut text);
+    metrics.turns.write(&mut text);
+    metrics.watch.write(&mut text);
+    metrics.operations.write(&mut text);
+    metrics.peers.write(&mut text, &snapshot.raft);
+    write_limits(&mut text, &snapshot);
     if let Some(peers) = edge.peers.get() {
         write_peers(&mut text, snapshot.raft.id, peers);
     }
@@ -99,6 +105,9 @@ impl Metrics {
         ] {
             text.counter(name, &format!("Total number of {what} seen by this member."), count);
         }
+        text.counter("etcd_debugging_lease_granted_total", "Leases granted.", done.lease_grants);
+        let help = "Number of changes of users and roles.";
+        text.gauge("etcd_debugging_auth_revision", help, edge.board.auth_status().revision);
         let gauge = |count: &std::sync::atomic::AtomicI64| count.load(Ordering::Relaxed);
         let key_count = i64::try_from(snapshot.key_count).unwrap_or(i64::MAX);
         for (name, help, value) in [
@@ -149,6 +158,22 @@ impl Metrics {
     }
 }
 
+fn write_limits(text: &mut Text, status: &ServerStatus) {
+    let help = "The cluster's limit on the size of a write request.";
+    text.gauge("kvraft_max_request_bytes", help, status.limits.size_bytes_max);
+    let help = "The cluster's limit on the operations in a transaction branch.";
+    text.gauge("kvraft_max_txn_ops", help, status.limits.txn_ops_max);
+    let name = "etcd_debugging_server_alarms";
+    text.head(name, "gauge", "1 while an alarm of this type names this member.");
+    let own = AlarmKind::ALL.map(|kind| (Alarm { member: status.raft.id, kind }, 0));
+    let mut alarms = BTreeMap::from(own);
+    alarms.extend(status.alarms().into_iter().map(|alarm| (alarm, 1)));
+    for (Alarm { member, kind }, value) in alarms {
+        let id = format!("{:x}", member.0);
+        text.sample(name, &[("alarm_type", kind.name()), ("server_id", &id)], value);
+    }
+}
+
 /// What is in labels only.
 fn write_names(text: &mut Text, me: MemberId) {
     let minor = ETCD_VERSION.rsplit_once('.').map_or(ETCD_VERSION, |(minor, _)| minor);
@@ -184,7 +209,7 @@ fn write_peers(text: &mut Text, me: MemberId, peers: &PeerNet) {
     let counts: BTreeMap<_, _> =
         peers.counts().into_iter().map(|(id, counts)| (format!("{:x}", id.0), counts)).collect();
     let me = format!("{:x}", me.0);
-    let columns: [(&str, &str, &str, PeerCount); 3] = [
+    let columns: [(&str, &str, &str, PeerCount); 4] = [
         ("sent_bytes_total", "The total number of bytes sent to peers.", "To", |it| it.bytes_sent),
         ("received_bytes_total", "The total number of bytes received from peers.", "From", |it| {
             it.bytes_received
@@ -192,6 +217,12 @@ fn write_peers(text: &mut Text, me: MemberId, peers: &PeerNet) {
         ("sent_failures_total", "The total number of send failures from peers.", "To", |it| {
             it.frames_dropped
         }),
+        (
+            "received_failures_total",
+            "Frames from a peer that were invalid or found no room.",
+            "From",
+            |it| it.bad_frames + it.frames_refused,
+        ),
     ];
     for (name, help, label, of) in columns {
         let name = format!("etcd_network_peer_{name}");

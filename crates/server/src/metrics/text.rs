@@ -1,6 +1,9 @@
 //! The text format of Prometheus, version 0.0.4.
 
-use std::fmt::{Display, Write as _};
+use std::{
+    fmt::{Display, Write as _},
+    time::Duration,
+};
 
 use super::Histogram;
 
@@ -46,13 +49,24 @@ impl Text {
 
     /// The samples of a histogram.
     pub(super) fn histogram(&mut self, name: &str, labels: &[Label<'_>], of: &Histogram) {
-        let bounds = of.bounds().map(|bound| bound.as_secs_f64().to_string());
+        self.histogram_in(Duration::from_secs(1), name, labels, of);
+    }
+
+    /// Writes the samples of a histogram in multiples of `unit`.
+    pub(super) fn histogram_in(
+        &mut self,
+        unit: Duration,
+        name: &str,
+        labels: &[Label<'_>],
+        of: &Histogram,
+    ) {
+        let bounds = of.bounds().map(|bound| bound.div_duration_f64(unit).to_string());
         let totals = of.totals();
         for (bound, total) in bounds.chain(["+Inf".to_owned()]).zip(&totals) {
             let labels = [labels, &[("le", bound.as_str())]].concat();
             self.sample(&format!("{name}_bucket"), &labels, total);
         }
-        self.sample(&format!("{name}_sum"), labels, of.sum().as_secs_f64());
+        self.sample(&format!("{name}_sum"), labels, of.sum().div_duration_f64(unit));
         self.sample(&format!("{name}_count"), labels, totals.last().unwrap_or(&0));
     }
 

@@ -18,6 +18,7 @@ fn start() -> Watchers {
     let (watchers, inbox, task) = watchers(options);
     let started = std::time::Instant::now();
     tokio::spawn(task.run(
+        Arc::default(),
         move || Instant::ZERO + started.elapsed(),
         move |wanted| {
             if wanted.feed == Feed::CatchUp {

@@ -1,6 +1,8 @@
 //! Three real servers in one process, on loopback and on disk: what is acknowledged on one is read
 //! on another, survives the loss of the leader, and reaches it again when it is back.
 
+mod metrics;
+
 use std::{sync::Arc, time::Duration};
 
 use kvraft_base::ClusterId;

@@ -1,0 +1,186 @@
+//! Metrics derived from the inputs, outputs and timing of the core's turns.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use kvraft_base::{Entry, Index, Instant};
+use kvraft_raft::Status;
+use kvraft_replica::{JournalIn, LaneOutput, NodeIn};
+
+use super::{Metrics, text::Text};
+
+/// etcd's default `--warning-apply-duration`.
+const SLOW_APPLY_DURATION: Duration = Duration::from_millis(100);
+
+/// The counters that a [`TurnObserver`] updates.
+#[derive(Default)]
+pub(super) struct TurnCounts {
+    slow_applies: AtomicU64,
+    late_heartbeats: AtomicU64,
+    journal_size_bytes: AtomicU64,
+    ended_leases: AtomicU64,
+    expired_leases: AtomicU64,
+}
+
+impl TurnCounts {
+    pub(super) fn write(&self, text: &mut Text) {
+        for (name, help, count) in [
+            (
+                "etcd_server_slow_apply_total",
+                "Entries, or batches of entries, that took more than 100 ms to apply.",
+                &self.slow_applies,
+            ),
+            (
+                "etcd_server_heartbeat_send_failures_total",
+                "Heartbeats, per follower, that this leader sent more than one interval late.",
+                &self.late_heartbeats,
+            ),
+            (
+                "etcd_debugging_lease_revoked_total",
+                "Leases that were revoked or have expired.",
+                &self.ended_leases,
+            ),
+            (
+                "etcd_debugging_server_lease_expired_total",
+                "Leases that expired while this member was the leader.",
+                &self.expired_leases,
+            ),
+        ] {
+            text.counter(name, help, count.load(Ordering::Relaxed));
+        }
+        // A gauge in etcd, too.
+        let help = "Bytes of log entries written to the journal.";
+        let size_bytes = self.journal_size_bytes.load(Ordering::Relaxed);
+        text.gauge("etcd_disk_wal_write_bytes_total", help, size_bytes);
+    }
+}
+
+/// One step of the state machine.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ApplyStep {
+    pub(crate) duration: Duration,
+    pub(crate) applied: Index,
+    /// An entry is partly applied.
+    pub(crate) is_applying: bool,
+}
+
+/// Observes the turns of the core, which owns it.
+pub(crate) struct TurnObserver {
+    metrics: Arc<Metrics>,
+    applied: Index,
+    /// Leases that clients had revoked by the previous turn.
+    revoked_leases: u64,
+    /// Time spent on the entry that is partly applied.
+    apply_time: Duration,
+    /// Leases that ended in this turn.
+    ended_leases: u64,
+    /// The start of the previous turn, and the number of followers after it.
+    last_turn: (Instant, usize),
+}
+
+impl TurnObserver {
+    pub(crate) fn new(metrics: Arc<Metrics>, applied: Index) -> Self {
+        Self {
+            metrics,
+            applied,
+            revoked_leases: 0,
+            apply_time: Duration::ZERO,
+            ended_leases: 0,
+            last_turn: (Instant::ZERO, 0),
+        }
+    }
+
+    pub(crate) fn on_begin(&mut self, now: Instant, inputs: &[NodeIn]) {
+        // A leader takes a turn for every heartbeat, so a longer gap means that one was late.
+        let (last, followers) = self.last_turn;
+        if now.since(last) > self.metrics.heartbeat_interval * 2 {
+            add(&self.metrics.turns.late_heartbeats, followers as u64);
+        }
+        self.last_turn.0 = now;
+        inputs.iter().for_each(|input| self.metrics.peers.on_input(input));
+    }
+
+    /// `status` is called only when a snapshot transfer ends.
+    pub(crate) fn on_outputs(&mut self, outputs: &[LaneOutput], status: impl Fn() -> Status) {
+        for output in outputs {
+            match output {
+                LaneOutput::Journal(JournalIn::Write(write)) => {
+                    let size_bytes: usize = write.entries.iter().map(Entry::size_bytes).sum();
+                    add(&self.metrics.turns.journal_size_bytes, size_bytes as u64);
+                }
+                LaneOutput::Node(NodeIn::Leases { all: false, leases }) => {
+                    self.ended_leases += leases.iter().filter(|it| it.1.is_none()).count() as u64;
+                }
+                other => self.metrics.peers.on_output(other, self.last_turn.0, &status),
+            }
+        }
+    }
+
+    pub(crate) fn on_applied(&mut self, step: ApplyStep) {
+        let has_applied = std::mem::replace(&mut self.applied, step.applied) < step.applied;
+        if has_applied || step.is_applying {
+            self.apply_time += step.duration;
+        }
+        if has_applied && std::mem::take(&mut self.apply_time) > SLOW_APPLY_DURATION {
+            add(&self.metrics.turns.slow_applies, 1);
+        }
+    }
+
+    /// `followers` is `None` unless this member is the leader. `revoked_leases` is a running total.
+    pub(crate) fn on_end(&mut self, followers: Option<usize>, revoked_leases: u64) {
+        self.last_turn.1 = followers.unwrap_or(0);
+        let ended = std::mem::take(&mut self.ended_leases);
+        let revoked = revoked_leases - std::mem::replace(&mut self.revoked_leases, revoked_leases);
+        if ended > 0 {
+            add(&self.metrics.turns.ended_leases, ended);
+            if followers.is_some() {
+                add(&self.metrics.turns.expired_leases, ended.saturating_sub(revoked));
+            }
+        }
+    }
+}
+
+fn add(counter: &AtomicU64, count: u64) {
+    counter.fetch_add(count, Ordering::Relaxed);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::tests::metrics, *};
+
+    fn at(ms: u64) -> Instant {
+        Instant::ZERO + Duration::from_millis(ms)
+    }
+
+    #[test]
+    fn slices_of_one_entry_add_up_to_a_slow_apply() {
+        let metrics = metrics();
+        let mut observer = TurnObserver::new(Arc::clone(&metrics), Index(1));
+        // A slow read, a quick entry, and an entry in two slices.
+        for (ms, applied, is_applying, expected) in
+            [(500, 1, false, 0), (60, 2, false, 0), (60, 2, true, 0), (60, 3, false, 1)]
+        {
+            let (duration, applied) = (Duration::from_millis(ms), Index(applied));
+            observer.on_applied(ApplyStep { duration, applied, is_applying });
+            assert_eq!(metrics.turns.slow_applies.load(Ordering::Relaxed), expected);
+        }
+    }
+
+    #[test]
+    fn late_turn_of_a_leader_counts_once_per_follower() {
+        let metrics = metrics();
+        let mut observer = TurnObserver::new(Arc::clone(&metrics), Index::ZERO);
+        for (ms, followers, expected) in
+            [(1000, None, 0), (2000, Some(2), 0), (2190, Some(2), 0), (2400, Some(2), 2)]
+        {
+            observer.on_begin(at(ms), &[]);
+            observer.on_end(followers, 0);
+            assert_eq!(metrics.turns.late_heartbeats.load(Ordering::Relaxed), expected);
+        }
+    }
+}
