@@ -46,7 +46,7 @@ pub(crate) struct Translated {
 #[derive(Debug)]
 struct Given {
     value: String,
-    said: String,
+    label: String,
 }
 
 /// What was given, by the names of etcd's flags.
@@ -70,7 +70,7 @@ pub(crate) fn translate(
         }
     }
     if let Some(path) = given.remove("config-file").filter(|path| !path.value.is_empty()) {
-        let ignored: Vec<_> = given.into_values().map(|given| given.said).collect();
+        let ignored: Vec<_> = given.into_values().map(|given| given.label).collect();
         if !ignored.is_empty() {
             let (file, ignored) = (path.value.as_str(), ignored.join(", "));
             out.notes.push(format!("{file} alone counts, so these are ignored: {ignored}"));
@@ -103,7 +103,7 @@ fn variables(
         let Some(name) = variable.strip_prefix("ETCD_") else { continue };
         let name = name.to_lowercase().replace('_', "-");
         if is_known(&name) {
-            given.insert(name, Given { value, said: variable });
+            given.insert(name, Given { value, label: variable });
         } else if !variable.contains("_SERVICE_") && !variable.contains("_PORT") {
             unknown.push(variable);
         }
@@ -142,7 +142,7 @@ fn read_flags(
             problems.push(format!("etcd has no flag --{name}"));
             continue;
         }
-        given.insert(name.to_owned(), Given { value, said: format!("--{name}") });
+        given.insert(name.to_owned(), Given { value, label: format!("--{name}") });
     }
     Ok(given)
 }
@@ -257,7 +257,7 @@ impl Translation {
                 if others.is_empty() {
                     bail!(
                         "{} names no other member, and this server is to join some",
-                        members.said
+                        members.label
                     );
                 }
                 let peers: Vec<_> = others.iter().flat_map(|(_, peers)| list(peers)).collect();
@@ -298,9 +298,9 @@ impl Translation {
 
     fn timing(&mut self) {
         for name in ["heartbeat-interval", "election-timeout"] {
-            if let Some(Given { value, said }) = self.take(name) {
+            if let Some(Given { value, label }) = self.take(name) {
                 if value.parse::<u64>().is_err() {
-                    let problem = format!("{said} is a number of milliseconds, not '{value}'");
+                    let problem = format!("{label} is a number of milliseconds, not '{value}'");
                     self.out.problems.push(problem);
                 } else {
                     self.add(name, format!("{value}ms"));
@@ -329,7 +329,7 @@ impl Translation {
         let Some(kept) = kept.filter(|kept| kept.value.parse::<u64>() != Ok(0)) else {
             return Ok(());
         };
-        let Given { value, said } = &kept;
+        let Given { value, label } = &kept;
         let is_number = value.parse::<u64>().is_ok();
         let kept = match mode.as_ref().map_or("periodic", |mode| &mode.value) {
             "periodic" if is_number => format!("{value}h"),
@@ -343,7 +343,7 @@ impl Translation {
                 0 => return Ok(()),
                 count => {
                     self.out.notes.push(format!(
-                        "{said}: as in etcd, {value} means {count} revisions; to keep history for \
+                        "{label}: as in etcd, {value} means {count} revisions; to keep history for \
                          that time, set 'auto-compaction-mode' to periodic"
                     ));
                     format!("{count} revisions")
@@ -356,7 +356,7 @@ impl Translation {
     }
 
     /// Those that are spoken here. Of Go's others, the weaker ones, nobody needs any beside them.
-    fn cipher_suites(&mut self, Given { value, said }: &Given) -> Vec<String> {
+    fn cipher_suites(&mut self, Given { value, label }: &Given) -> Vec<String> {
         let all: Vec<_> = list(value).map(ToOwned::to_owned).collect();
         let is_spoken = |name: &String| {
             let cipher_suites = vec![name.clone()];
@@ -370,13 +370,13 @@ impl Translation {
         if weak.is_empty() || !all.iter().any(is_spoken) {
             return all;
         }
-        self.out.notes.push(format!("{said}: not spoken here, since weak: {}", weak.join(", ")));
+        self.out.notes.push(format!("{label}: not spoken here, since weak: {}", weak.join(", ")));
         all.into_iter().filter(|name| !weak.contains(name)).collect()
     }
 
     /// The value of kvraft's setting for one of [`SETTINGS`]; `None` for the default.
     fn setting_value(&mut self, name: &str, given: Given) -> Result<Option<String>> {
-        let Given { value, said } = &given;
+        let Given { value, label } = &given;
         Ok(Some(match name {
             "peer-cert-allowed-cn" | "host-whitelist" => {
                 format!("{:?}", list(value).collect::<Vec<_>>())
@@ -390,11 +390,11 @@ impl Translation {
             "max-txn-ops" => self.request_limit(&given, TXN_OPS_CEILING)?,
             "auth-token-ttl" => format!("{value}s"),
             "bcrypt-cost" if value.parse::<u64>().is_ok_and(|cost| !(4..=31).contains(&cost)) => {
-                self.out.notes.push(format!("{said} is not from 4 to 31: using the default"));
+                self.out.notes.push(format!("{label} is not from 4 to 31: using the default"));
                 return Ok(None);
             }
             "metrics" if !["basic", "extensive"].contains(&value.as_str()) => {
-                self.out.notes.push(format!("{said} is not basic or extensive: using basic"));
+                self.out.notes.push(format!("{label} is not basic or extensive: using basic"));
                 return Ok(None);
             }
             "quota-backend-bytes" if value.starts_with('-') => "off".to_owned(),
@@ -407,15 +407,15 @@ impl Translation {
     }
 
     /// Rejects a request limit above its ceiling. A server that has data starts with the ceiling.
-    fn request_limit(&mut self, Given { value, said }: &Given, ceiling: usize) -> Result<String> {
+    fn request_limit(&mut self, Given { value, label }: &Given, ceiling: usize) -> Result<String> {
         if !value.parse::<usize>().is_ok_and(|limit| limit > ceiling) {
             return Ok(value.clone());
         }
         anyhow::ensure!(
             self.identity.is_some(),
-            "{said} can be at most {ceiling} here: lower it, unless a client needs more"
+            "{label} can be at most {ceiling} here: lower it, unless a client needs more"
         );
-        self.out.notes.push(format!("{said} is lowered to its maximum, {ceiling}"));
+        self.out.notes.push(format!("{label} is lowered to its maximum, {ceiling}"));
         Ok(ceiling.to_string())
     }
 
@@ -437,24 +437,26 @@ impl Translation {
                 self.add("set", format!("{setting}={value}"));
             }
         }
-        for (name, Given { value, said }) in std::mem::take(&mut self.given) {
+        for (name, Given { value, label }) in std::mem::take(&mut self.given) {
             match fate(&name, &value) {
                 Fate::Redundant => {}
                 Fate::WithoutEffect(why) => {
-                    self.out.notes.push(format!("{said} changes nothing here: {why}"));
+                    self.out.notes.push(format!("{label} changes nothing here: {why}"));
                 }
                 // A server that serves already goes on.
                 Fate::RefusedWhenNew(why) if self.identity.is_some() => {
-                    self.out.notes.push(format!("{said} changes nothing here: {why}"));
+                    self.out.notes.push(format!("{label} changes nothing here: {why}"));
                 }
                 // etcd 3.7 rejects this flag, but ignores the variable and the key.
-                Fate::RefusedWhenNew(instead) if name.contains("v2") && !said.starts_with("--") => {
-                    self.fail_check(format!("{said} cannot be followed here: {instead}"));
+                Fate::RefusedWhenNew(instead)
+                    if name.contains("v2") && !label.starts_with("--") =>
+                {
+                    self.fail_check(format!("{label} cannot be followed here: {instead}"));
                 }
                 Fate::RefusedWhenNew(instead) | Fate::Refused(instead) => {
-                    self.out.problems.push(format!("{said} cannot be followed here: {instead}"));
+                    self.out.problems.push(format!("{label} cannot be followed here: {instead}"));
                 }
-                Fate::Unknown => self.out.problems.push(format!("etcd has no setting '{said}'")),
+                Fate::Unknown => self.out.problems.push(format!("etcd has no setting '{label}'")),
             }
         }
     }
@@ -473,7 +475,7 @@ fn grouped_members(given: &Given) -> Result<Vec<(String, String)>> {
 }
 
 /// Converts `ttl` from Go's syntax, and drops the options that etcd ignores.
-fn auth_token(Given { value, said }: &Given, notes: &mut Vec<String>) -> Result<String> {
+fn auth_token(Given { value, label }: &Given, notes: &mut Vec<String>) -> Result<String> {
     let mut options = value.split(',');
     let kind = options.next().unwrap_or_default();
     let mut kept = vec![kind.to_owned()];
@@ -481,13 +483,13 @@ fn auth_token(Given { value, said }: &Given, notes: &mut Vec<String>) -> Result<
         match (kind, option.split_once('=')) {
             ("jwt", Some(("ttl" | "pub-key" | "priv-key", ""))) => {}
             ("jwt", Some(("ttl", ttl))) => {
-                let given = Given { value: ttl.to_owned(), said: format!("{said}: ttl") };
+                let given = Given { value: ttl.to_owned(), label: format!("{label}: ttl") };
                 kept.push(format!("ttl={}ms", duration(&given)?.as_millis()));
             }
             ("jwt", Some(("sign-method" | "pub-key" | "priv-key", _))) | (_, None) => {
                 kept.push(option.to_owned());
             }
-            (_, Some((key, _))) => notes.push(format!("{said}: '{key}' is ignored, as in etcd")),
+            (_, Some((key, _))) => notes.push(format!("{label}: '{key}' is ignored, as in etcd")),
         }
     }
     Ok(kept.join(","))

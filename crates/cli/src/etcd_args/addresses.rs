@@ -32,7 +32,7 @@ impl Translation {
     fn take_listen_urls(&mut self, name: &str, tls: [&str; 2]) -> Option<(Vec<Url>, String)> {
         let given = self.take(name)?;
         let parsed = parse_listen_urls(&given, tls, self.has_any(tls));
-        Some((self.record(parsed)?, given.said))
+        Some((self.record(parsed)?, given.label))
     }
 
     /// Every address serves both gRPC and HTTP, even where etcd separates them. Returns whether
@@ -83,11 +83,11 @@ impl Translation {
     }
 
     fn listen_for_peers(&mut self) {
-        let Some((mut all, said)) = self.take_listen_urls("listen-peer-urls", PEER_TLS) else {
+        let Some((mut all, label)) = self.take_listen_urls("listen-peer-urls", PEER_TLS) else {
             return;
         };
         if self.has_any(PEER_TLS) && all.iter().any(|url| !url.has_tls) {
-            self.out.notes.push(format!("{said}: with a peer certificate, all addresses use TLS"));
+            self.out.notes.push(format!("{label}: with a peer certificate, all addresses use TLS"));
         }
         sort_by_preference(&mut all);
         let mut also = [tcp(&all, true), tcp(&all, false)].concat();
@@ -116,7 +116,7 @@ impl Translation {
             let dropped = all.drain(MEMBER_ADDRESSES_MAX..).map(|url| url.address);
             self.out.notes.push(format!(
                 "{}: at most {MEMBER_ADDRESSES_MAX} URLs are advertised; omitted {}",
-                given.said,
+                given.label,
                 dropped.collect::<Vec<_>>().join(", ")
             ));
         }
@@ -140,8 +140,8 @@ impl Translation {
 fn parse_listen_urls(given: &Given, [cert, auto]: [&str; 2], has_tls: bool) -> Result<Vec<Url>> {
     let all = urls(given)?;
     if let Some(url) = all.iter().find(|url| url.has_tls && !has_tls) {
-        let (said, scheme) = (&given.said, if url.is_unix { "unixs" } else { "https" });
-        bail!("{said} has {scheme}:// and there is no certificate: give '{cert}' or '{auto}'");
+        let (label, scheme) = (&given.label, if url.is_unix { "unixs" } else { "https" });
+        bail!("{label} has {scheme}:// and there is no certificate: give '{cert}' or '{auto}'");
     }
     Ok(all)
 }

@@ -52,7 +52,7 @@ pub(super) fn read(path: &Path, out: &mut Translated) -> Result<Settings> {
     settings(&bytes[..], out).with_context(|| format!("{name} cannot be used"))
 }
 
-fn settings(file: impl std::io::Read, out: &mut Translated) -> Result<Settings> {
+fn settings(mut file: impl std::io::Read, out: &mut Translated) -> Result<Settings> {
     let options = serde_saphyr::options! {
         duplicate_keys: DuplicateKeyPolicy::LastWins,
         leading_zero_numbers_as_strings: true,
@@ -60,7 +60,13 @@ fn settings(file: impl std::io::Read, out: &mut Translated) -> Result<Settings> 
         strict_booleans: true,
         with_snippet: false,
     };
-    let keys: Option<Map<String, Value>> = serde_saphyr::from_reader_with_options(file, options)?;
+    // etcd reads only the first document.
+    let mut documents =
+        serde_saphyr::read_with_options::<_, Map<String, Value>>(&mut file, options);
+    let keys = documents.next().transpose()?;
+    if documents.next().transpose()?.is_some() {
+        out.notes.push("YAML documents after the first are ignored, as in etcd".to_owned());
+    }
     let mut settings = Settings::new();
     for (key, value) in keys.unwrap_or_default() {
         let lower = key.to_lowercase();
@@ -74,11 +80,11 @@ fn settings(file: impl std::io::Read, out: &mut Translated) -> Result<Settings> 
         match value {
             Value::Object(keys) if is_section => {
                 for (inner, value) in keys {
-                    let said = format!("{key}: {inner}");
+                    let label = format!("{key}: {inner}");
                     let inner = inner.to_lowercase();
                     match flag_of(&lower, &inner) {
-                        Some(flag) => add(&mut settings, flag, said, &value),
-                        None => out.notes.push(ignored(&said, hint_in_section(&inner))),
+                        Some(flag) => add(&mut settings, flag, label, &value),
+                        None => out.notes.push(ignored(&label, hint_in_section(&inner))),
                     }
                 }
             }
@@ -131,7 +137,7 @@ fn hint_in_section(key: &str) -> Option<String> {
     }
 }
 
-fn add(settings: &mut Settings, flag: String, said: String, value: &Value) {
+fn add(settings: &mut Settings, flag: String, label: String, value: &Value) {
     let mut value = text(value);
     // etcd's file has times as numbers of nanoseconds.
     if flag.ends_with("watch-progress-notify-interval")
@@ -139,7 +145,7 @@ fn add(settings: &mut Settings, flag: String, said: String, value: &Value) {
     {
         value = format!("{}ms", ns / 1_000_000);
     }
-    settings.insert(flag, Given { value, said });
+    settings.insert(flag, Given { value, label });
 }
 
 /// A value as a flag has it.
@@ -192,7 +198,7 @@ mod tests {
             "watch-progress-notify-interval=600000ms",
         ];
         assert_eq!(of(text).unwrap(), expected);
-        for empty in ["", "# nothing\n", "---\n"] {
+        for empty in ["", "# nothing\n", "---\n", "{}\n---\n"] {
             assert!(of(empty).unwrap().is_empty(), "{empty:?}");
         }
     }
@@ -218,6 +224,7 @@ mod tests {
         for (text, expected) in [
             ("log-output: default", "'log-output' is ignored, as in etcd: there is no such"),
             ("nonsense: {a: b}", "'nonsense' is ignored"),
+            ("{}\n---\nname: b", "documents after the first are ignored"),
             ("nonsense:", "'nonsense' is ignored"),
             ("config-file: other.yml", "'config-file' is ignored"),
             ("cert-file: a", "section 'client-transport-security', as 'cert-file'"),

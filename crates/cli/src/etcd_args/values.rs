@@ -17,22 +17,22 @@ pub(super) struct Url {
 }
 
 /// Parses a non-empty list of URLs, and removes duplicates.
-pub(super) fn urls(Given { value, said }: &Given) -> Result<Vec<Url>> {
+pub(super) fn urls(Given { value, label }: &Given) -> Result<Vec<Url>> {
     let mut all = Vec::new();
     for text in list(value) {
-        let url = url(said, text)?;
+        let url = url(label, text)?;
         if !all.contains(&url) {
             all.push(url);
         }
     }
-    if all.is_empty() { Err(no_url(said, value)) } else { Ok(all) }
+    if all.is_empty() { Err(no_url(label, value)) } else { Ok(all) }
 }
 
 /// Names and addresses of `NAME=URL,…`.
-pub(super) fn members(Given { value, said }: &Given) -> Result<Vec<(String, String)>> {
+pub(super) fn members(Given { value, label }: &Given) -> Result<Vec<(String, String)>> {
     let member = |member: &str| match member.split_once('=') {
-        Some((name, text)) => Ok((name.to_owned(), url(said, text)?.address)),
-        None => bail!("{said} is NAME=URL,…, not '{member}'"),
+        Some((name, text)) => Ok((name.to_owned(), url(label, text)?.address)),
+        None => bail!("{label} is NAME=URL,…, not '{member}'"),
     };
     list(value).map(member).collect()
 }
@@ -42,27 +42,27 @@ pub(super) fn list(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|part| !part.is_empty())
 }
 
-fn url(said: &str, text: &str) -> Result<Url> {
+fn url(label: &str, text: &str) -> Result<Url> {
     if let Ok(url) = text.parse::<UnixUrl>() {
         return Ok(Url { address: url.to_string(), has_tls: url.has_tls(), is_unix: true });
     }
-    let (scheme, rest) = text.split_once("://").ok_or_else(|| no_url(said, text))?;
+    let (scheme, rest) = text.split_once("://").ok_or_else(|| no_url(label, text))?;
     let has_tls = match scheme.to_ascii_lowercase().as_str() {
         "https" => true,
         "http" => false,
-        _ => return Err(no_url(said, text)),
+        _ => return Err(no_url(label, text)),
     };
     let address = rest.trim_end_matches('/');
     match address.rsplit_once(':') {
         Some((_, port)) if port.parse::<u16>().is_ok() => {
             Ok(Url { address: address.to_owned(), has_tls, is_unix: false })
         }
-        _ => Err(no_url(said, text)),
+        _ => Err(no_url(label, text)),
     }
 }
 
-fn no_url(said: &str, text: &str) -> anyhow::Error {
-    anyhow!("{said} has URLs such as http://10.0.0.1:2379 or unix:///run/etcd.sock, not '{text}'")
+fn no_url(label: &str, text: &str) -> anyhow::Error {
+    anyhow!("{label} has URLs such as http://10.0.0.1:2379 or unix:///run/etcd.sock, not '{text}'")
 }
 
 /// Seconds in each of Go's units of time.
@@ -78,8 +78,8 @@ const UNITS: [(&str, f64); 8] = [
 ];
 
 /// A time as Go writes it, such as `1h30m` or `1.5h`.
-pub(super) fn duration(Given { value, said }: &Given) -> Result<Duration> {
-    let wrong = || anyhow!("{said} is a time such as 8h or 1h30m, not '{value}'");
+pub(super) fn duration(Given { value, label }: &Given) -> Result<Duration> {
+    let wrong = || anyhow!("{label} is a time such as 8h or 1h30m, not '{value}'");
     let is_number = |letter: char| letter.is_ascii_digit() || letter == '.';
     let mut time = Duration::ZERO;
     // Zero is the only number that needs no unit.
@@ -103,7 +103,7 @@ mod tests {
     #[test]
     fn times_are_read_as_in_go() {
         let read =
-            |value: &str| duration(&Given { value: value.to_owned(), said: String::new() }).ok();
+            |value: &str| duration(&Given { value: value.to_owned(), label: String::new() }).ok();
         for (text, expected) in [
             ("1h30m0s", Some(5_400_000)),
             ("1.5h", Some(5_400_000)),
