@@ -12,6 +12,7 @@ mod nodes;
 mod operating;
 mod readme;
 mod recover;
+mod reference;
 mod released;
 mod replay;
 mod scenarios;
