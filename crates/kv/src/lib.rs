@@ -81,7 +81,7 @@ pub use key_value::KeyValue;
 pub use kv::{Applied, Kv, Stats};
 pub use leases::{LEASE_COUNT_MAX, LEASE_TTL_S_MAX, LeaseTime};
 pub use limits::RequestLimits;
-pub use meta::{META_STATE, check_state_row};
+pub use meta::META_STATE;
 pub use pending_checkpoint::PendingCheckpoint;
 pub use range_reading::PART_SIZE_BYTES;
 pub use reading::{ANSWER_SIZE_BYTES_MAX, Reading};

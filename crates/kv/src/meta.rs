@@ -15,9 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     damage::{lost, undecodable},
-    version::{
-        StateError, Unsupported, VERSION_FIRST, VERSION_FOUNDING, VERSION_TERM_CLOCK, Versions,
-    },
+    version::{StateError, VERSION_FIRST, VERSION_FOUNDING, VERSION_TERM_CLOCK, Versions},
 };
 
 /// The single values.
@@ -189,15 +187,6 @@ fn cluster_version(state: &Bytes) -> Result<u32, DecodeError> {
     let mut reader = Reader::new(state.clone());
     reader.take("state", VERSION_OFFSET)?;
     reader.u32("cluster version")
-}
-
-/// Whether a build can take over the state whose row in [`TableId::Meta`] under [`META_STATE`] this
-/// is. A row that cannot be read is for whoever loads the state to judge.
-///
-/// # Errors
-/// [`Unsupported`], which names both versions.
-pub fn check_state_row(row: &Bytes, versions: Versions) -> Result<(), Unsupported> {
-    cluster_version(row).map_or(Ok(()), |version| versions.check(version))
 }
 
 /// Key of the row in [`TableId::Meta`] with the single values of the state.

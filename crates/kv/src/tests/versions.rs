@@ -5,7 +5,7 @@ use expect_test::expect;
 use kvraft_base::{Entry, EntryKind, Index, TableId, Term};
 
 use super::{harness::Machine, script::check};
-use crate::{Command, Kv, META_STATE, Origin, Request, StateError, Versions, check_state_row};
+use crate::{Command, Kv, META_STATE, Origin, Request, StateError, Versions};
 
 const OLD: Versions = Versions { oldest: 1, newest: 1 };
 
@@ -153,11 +153,9 @@ fn table_of_an_unknown_version_is_refused() {
     let mut row = machine.memory.0[&place].to_vec();
     (row[0], row[25]) = (9, 77);
     row.push(0);
-    machine.memory.0.insert(place.clone(), row.into());
+    machine.memory.0.insert(place, row.into());
     let refused = Kv::load(&machine.memory, Versions::OF_BUILD).unwrap_err();
     let said = "the cluster has version 77, and this build knows versions 1 to 7: install a build \
                 that knows it";
     assert_eq!(refused.to_string(), said);
-    assert!(check_state_row(&machine.memory.0[&place], Versions::OF_BUILD).is_err());
-    assert!(check_state_row(&Bytes::from_static(b"short"), OLD).is_ok());
 }
