@@ -89,10 +89,12 @@ pub enum Frame {
     Greeting(Greeting),
     /// Whether the sender has room. Said again as long as it has none.
     Room {
-        /// Its disk is nearly full, or its table over the quota: nothing that writes a value should
-        /// enter the log.
+        /// The sender is a voter over its quota, or the quorum needs its nearly full disk. No
+        /// command that writes a value should enter the log.
         refuses_growth: bool,
     },
+    /// The sender's health, repeated while any member is degraded. Earlier builds drop it.
+    Health(Health),
     /// The request limits that the sender is configured with, for the leader.
     Limits(RequestLimits),
     /// Part of a snapshot.
@@ -201,4 +203,27 @@ pub struct SnapshotChunk {
     /// Checksummed by the store.
     #[serde(with = "kvraft_base::blank::field")]
     pub bytes: Bytes,
+}
+
+/// Whether a member can take over from a degraded one. The values are those on the wire.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Health {
+    /// The member replicates and applies entries.
+    Healthy = 0,
+    /// The member has not known a leader for several election timeouts.
+    Leaderless = 1,
+    /// The member's disk is nearly full.
+    DiskLow = 2,
+    /// The member has a [`Stall`](crate::Stall).
+    Stalled = 3,
+}
+
+impl Health {
+    pub(crate) const ALL: [Self; 4] =
+        [Self::Healthy, Self::Leaderless, Self::DiskLow, Self::Stalled];
+
+    /// Whether the member has a fault of its own.
+    pub(crate) fn is_degraded(self) -> bool {
+        matches!(self, Self::DiskLow | Self::Stalled)
+    }
 }

@@ -170,7 +170,7 @@ pub enum NodeIn {
     TableRoom(bool),
     /// The journal is empty and starts after this position.
     ResetDone(Position),
-    /// The machine has applied up to here.
+    /// The machine has applied up to here. Repeated after each slice of a large entry.
     Applied {
         /// Last applied index.
         index: Index,
@@ -203,6 +203,13 @@ pub enum NodeIn {
     Limits(RequestLimits),
     /// The journal's lane has written down whom this server has met.
     Remembered(Directories),
+    /// The machine has sent a checkpoint to the table.
+    CheckpointStarted {
+        /// The last entry in the checkpoint.
+        index: Index,
+        /// The size of its rows.
+        size_bytes: u64,
+    },
     /// A checkpoint is durable.
     Checkpointed(Position),
     /// A snapshot chunk to send.
@@ -437,8 +444,7 @@ pub enum Failure {
     /// sent that.
     #[error("this server waits for a peer to send it the state that it has lost")]
     StateMissing,
-    /// This server's disk hangs, so that it could not tell what became of the request. Another one
-    /// leads.
-    #[error("the disk of this server hangs")]
-    DiskHangs,
+    /// This server is [stalled](crate::Stall), and another server leads.
+    #[error("this server is stalled")]
+    Stalled,
 }

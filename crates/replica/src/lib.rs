@@ -53,14 +53,14 @@ mod table_reads;
 
 pub use fatal::Fatal;
 pub use force_new_cluster::{RecoverError, Survey, force_new_cluster, survey};
-pub use frame::{Attempt, ForwardRefusal, Frame, Greeting, LeaseAsk, Round, SnapshotChunk};
+pub use frame::{Attempt, ForwardRefusal, Frame, Greeting, Health, LeaseAsk, Round, SnapshotChunk};
 pub use journal_lane::JournalLane;
 pub use lane_output::{
     ClientRequest, ConnectionKind, Failure, JournalIn, LaneOutput, MachineIn, NodeIn, NotSent, Now,
     Outcome, Reply, TableIn,
 };
 pub use machine::{MachineLane, MachineOptions, ReadAhead};
-pub use node::{Node, NodeOptions};
+pub use node::{Node, NodeOptions, Stall};
 pub use open::{OpenOptions, Replica, ReplicaError, open};
 pub use operation_counts::OperationCounts;
 pub use table_lane::{BACKUP_PATH, BackupSource, SNAPSHOT_CHUNK_BYTES, TableLane};

@@ -340,7 +340,7 @@ impl MachineLane {
             out.push(LaneOutput::Node(NodeIn::Limits(self.kv.limits())));
         }
         let index = self.kv.applied().index;
-        if before < index {
+        if before < index || self.kv.is_applying() {
             out.push(LaneOutput::Node(NodeIn::Applied { index, answered }));
         }
         if version < self.kv.cluster_version() {
@@ -469,7 +469,9 @@ impl MachineLane {
             self.checkpoint_under_way = Some(pending.applied());
             let size_bytes_max = self.options.checkpoint_size_bytes;
             self.checkpoint_excess_bytes = pending.size_bytes().saturating_sub(size_bytes_max);
+            let (index, size_bytes) = (pending.applied().index, pending.size_bytes() as u64);
             out.push(LaneOutput::Table(TableIn::Commit(pending)));
+            out.push(LaneOutput::Node(NodeIn::CheckpointStarted { index, size_bytes }));
         }
     }
 }

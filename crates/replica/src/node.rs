@@ -22,20 +22,25 @@ use crate::{
 
 use disk_space::DiskSpace;
 use greetings::Greetings;
+use health::ClusterHealth;
 use leases::{LEASE_TICKET, LeaseTimers};
 use limits::{LIMITS_TICKET, LimitReports};
 use members::MembershipState;
 use serde::{Deserialize, Serialize};
+pub use stall::Stall;
+use stall::StallDetector;
 use version::{VERSION_TICKET, VersionRounds};
 
 mod clients;
 mod disk_space;
 mod greetings;
+mod health;
 mod image;
 mod leases;
 mod limits;
 mod members;
 mod snapshots;
+mod stall;
 mod version;
 
 /// Bounds of the node.
@@ -131,6 +136,8 @@ pub struct Node {
     checkpoint: Position,
     checkpoint_previous: Position,
     disk_space: DiskSpace,
+    stalls: StallDetector,
+    health: ClusterHealth,
     /// Frames that could not be decoded, per server life. Shown in metrics.
     frames_refused: u64,
 }
@@ -174,6 +181,8 @@ impl Node {
             checkpoint,
             checkpoint_previous: Position::ZERO,
             disk_space: DiskSpace::new(options.reserve_size_bytes),
+            stalls: StallDetector::default(),
+            health: ClusterHealth::default(),
             frames_refused: 0,
         }
     }
@@ -216,7 +225,7 @@ impl Node {
         let removed = self.membership_state.removal_deadline(self.is_leading());
         let snapshots = self.outgoing_snapshots.deadline().min(self.pace.deadline());
         let others = self.version_rounds.deadline().min(self.disk_space.deadline());
-        let others = others.min(self.lease_timers.deadline());
+        let others = others.min(self.lease_timers.deadline()).min(self.health.deadline());
         let greetings = self.greetings.deadline();
         self.raft.deadline().min(parked).min(snapshots).min(removed).min(others).min(greetings)
     }
@@ -224,8 +233,10 @@ impl Node {
     /// One turn over everything that has arrived; queued messages go before deadlines.
     pub fn step(&mut self, now: Now, inbox: &mut Vec<NodeIn>, out: &mut Vec<LaneOutput>) {
         for input in inbox.drain(..) {
+            self.stalls.observe(&input);
             self.handle(now, input, out);
         }
+        self.tick_health(now.instant, out);
         self.pending.end_lost_forwards(now.instant, out);
         self.retry_parked(now, out);
         self.tick_snapshots(now.instant, out);
@@ -279,9 +290,9 @@ impl Node {
                 self.on_leases_applied(instant, index, out);
                 self.raft.step(instant, Input::Applied { index });
             }
-            NodeIn::Room(left) => self.on_room(left, out),
-            NodeIn::OverQuota(is_over) => self.on_quota(is_over, out),
-            NodeIn::TableRoom(has_room) => self.on_table_room(has_room, out),
+            NodeIn::Room(left) => self.disk_space.on_measured(left),
+            NodeIn::OverQuota(is_over) => self.disk_space.is_over_quota = is_over,
+            NodeIn::TableRoom(has_room) => self.disk_space.has_table_room = has_room,
             NodeIn::Leases { all, leases } => self.on_leases(instant, all, leases, out),
             NodeIn::Version { version, founding } => {
                 self.version_rounds.on_version(version);
@@ -290,6 +301,9 @@ impl Node {
             }
             NodeIn::Limits(limits) => self.on_limits(limits),
             NodeIn::Remembered(met) => self.on_remembered(met, out),
+            NodeIn::CheckpointStarted { index, size_bytes } => {
+                self.stalls.on_checkpoint_started(index, size_bytes);
+            }
             NodeIn::Checkpointed(position) => self.on_checkpointed(position),
             NodeIn::SnapshotChunk { to, chunk } => self.pace.push(to, chunk),
             NodeIn::ExportOpened { to, position } => {
@@ -304,11 +318,7 @@ impl Node {
             NodeIn::ImportReady { from, term, position } => {
                 self.on_import_ready(instant, from, term, position, out);
             }
-            NodeIn::InstallRefused(position) => {
-                assert_eq!(self.installing, Some(position), "the table answers what was asked");
-                self.installing = None;
-                self.raft.step(instant, Input::SnapshotAbandoned);
-            }
+            NodeIn::InstallRefused(position) => self.on_install_refused(instant, position),
             NodeIn::Installed { position, reader, kv } => {
                 self.on_table_installed(position, reader, kv, out);
             }
@@ -359,7 +369,7 @@ impl Node {
             Frame::Greeting(_) => unreachable!("greetings are heard from everybody"),
             Frame::Raft(messages) => {
                 for message in messages {
-                    if self.lacks_room_to_take(&message) {
+                    if self.disk_space.drops(&message) {
                         continue; // As if it had been lost.
                     }
                     if message.from == from {
@@ -383,6 +393,7 @@ impl Node {
             Frame::Room { refuses_growth } => {
                 self.on_peer_room(now.instant, from, refuses_growth);
             }
+            Frame::Health(health) => self.on_peer_health(now.instant, from, health),
             Frame::SnapshotChunk(chunk) => self.on_chunk(now, from, chunk, out),
             Frame::SnapshotTaken { position, seq: SEQ_INSTALLED } => {
                 self.outgoing_snapshots.on_installed(from, position);
@@ -398,7 +409,7 @@ impl Node {
                     let term = self.raft.hard_state().term;
                     self.pace.forget(from);
                     out.push(LaneOutput::Table(TableIn::ExportClose { to: from }));
-                    out.push(LaneOutput::Table(TableIn::Export { to: from, term }));
+                    self.request_export(from, term, out);
                 }
             }
         }
@@ -497,7 +508,7 @@ impl Node {
             if self.unreachable.contains(&request.to) {
                 self.outgoing_snapshots.refuse(request.to, now);
             } else if self.outgoing_snapshots.begin(request.to, request.state_only, now) {
-                out.push(LaneOutput::Table(TableIn::Export { to: request.to, term: request.term }));
+                self.request_export(request.to, request.term, out);
             }
         }
     }

@@ -10,17 +10,22 @@ use std::sync::{
 
 use kvraft_base::{Index, Position};
 use kvraft_kv::{AuthStatus, RequestLimits};
-use kvraft_raft::Membership;
+use kvraft_raft::{Membership, RoleName};
+use kvraft_replica::Stall;
 use kvraft_store::Space;
 use tokio::{sync::watch, time::Instant};
 
-use crate::driver::ServerStatus;
+use crate::driver::{Condition, ServerStatus};
 
 /// The newest published state.
 #[derive(Default)]
 pub(crate) struct Board {
     snapshot: Mutex<Option<ServerStatus>>,
     first: Condvar,
+    /// Changes only while `snapshot` is locked.
+    publish_count: AtomicU64,
+    /// A copy of the snapshot's condition, for tasks that wait for a change.
+    condition: watch::Sender<Condition>,
     /// Apart from the rest, since every response's header carries it.
     term: AtomicU64,
     /// Whether authentication is on (the lowest bit), and the revision of users and roles.
@@ -106,11 +111,56 @@ impl Board {
         *since = if led { None } else { since.or_else(|| Some(Instant::now())) };
         drop(since);
         self.led.send_if_modified(|known| std::mem::replace(known, led) != led);
-        let before = self.snapshot.lock().unwrap_or_else(PoisonError::into_inner).replace(snapshot);
+        let mut published = self.snapshot.lock().unwrap_or_else(PoisonError::into_inner);
+        self.publish_count.fetch_add(1, Ordering::Relaxed);
+        if published.as_ref().is_none_or(|before| before.condition != snapshot.condition) {
+            self.set_condition(snapshot.condition);
+        }
+        let before = published.replace(snapshot);
+        drop(published);
         // Each call takes a system call, and there are many turns.
         if before.is_none() {
             self.first.notify_all();
         }
+    }
+
+    pub(crate) fn publish_count(&self) -> u64 {
+        self.publish_count.load(Ordering::Relaxed)
+    }
+
+    /// Reports a blocked core, unless it has published again since `publish_count`.
+    pub(crate) fn mark_core_blocked(&self, publish_count: u64) {
+        let mut published = self.snapshot.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(status) = published.as_mut() else { return };
+        if self.publish_count() != publish_count {
+            return;
+        }
+        // A blocked core sends no heartbeats, so any other voters have elected a new leader.
+        (status.raft.role, status.raft.leader) = (RoleName::Follower, None);
+        status.condition.stall = Some(Stall::Core);
+        status.condition.is_stepping_aside = true;
+        self.set_condition(status.condition);
+    }
+
+    fn set_condition(&self, condition: Condition) {
+        let before = *self.condition.borrow();
+        if before != condition {
+            self.condition.send_replace(condition);
+            condition.log_change(before);
+        }
+    }
+
+    pub(crate) fn stall(&self) -> Option<Stall> {
+        self.condition.borrow().stall
+    }
+
+    /// Returns as soon as this server steps aside for a cause that `is_relevant` accepts.
+    pub(crate) async fn stepping_aside(&self, is_relevant: impl Fn(Stall) -> bool) -> Stall {
+        let cause =
+            |it: &Condition| it.stall.filter(|stall| it.is_stepping_aside && is_relevant(*stall));
+        let mut condition = self.condition.subscribe();
+        let found = condition.wait_for(|it| cause(it).is_some()).await;
+        found.ok().and_then(|it| cause(&it)).expect("the board outlives this call")
     }
 
     /// The newest published state.

@@ -12,6 +12,7 @@
 //!   bound and refused beyond; frames from peers beyond a bound are dropped, which raft tolerates;
 //! - the first [`LaneOutput::Fatal`] ends the process through `on_fatal`; nothing is retried.
 
+mod condition;
 mod core;
 mod disk_lanes;
 mod inbox;
@@ -19,13 +20,14 @@ mod limits_observer;
 mod quota_warning;
 mod read_ahead;
 mod upkeep_pace;
+mod watchdog;
 
 use std::{
     collections::{HashMap, VecDeque},
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicU64, AtomicUsize, Ordering},
-        mpsc::{Sender, channel},
+        mpsc::{Receiver, Sender, channel},
     },
     thread::JoinHandle,
     time::{Instant as StdInstant, SystemTime, UNIX_EPOCH},
@@ -36,17 +38,18 @@ use kvraft_base::{Damage, DiskError, Instant, MemberId, Ticket, limits};
 use kvraft_kv::{Alarm, AlarmKind, RequestLimits, WatchOptions};
 use kvraft_raft::Status;
 use kvraft_replica::{
-    BackupSource, ClientRequest, MachineIn, NodeIn, Now, OperationCounts, Outcome, Replica, Reply,
+    BackupSource, ClientRequest, JournalLane, MachineIn, NodeIn, Now, OperationCounts, Outcome,
+    Replica, Reply, Stall, TableLane,
 };
 use tokio::sync::{
     mpsc::{UnboundedReceiver, unbounded_channel},
     oneshot,
 };
 
-pub(crate) use self::disk_lanes::TableRequest;
+pub(crate) use self::{condition::Condition, disk_lanes::TableRequest};
 use self::{
     core::Core,
-    disk_lanes::{TableMsg, run_journal, run_table},
+    disk_lanes::{JournalMsg, TableMsg, run_journal, run_table},
     inbox::CoreInbox,
     limits_observer::LimitsObserver,
     read_ahead::ParallelReads,
@@ -72,6 +75,7 @@ pub(crate) struct ServerStatus {
     pub(crate) cluster_version: u32,
     /// Members without room: while there are any, nothing that writes a value is accepted.
     pub(crate) refusing_growth: Vec<MemberId>,
+    pub(crate) condition: Condition,
     /// Alarms raised through the API.
     pub(crate) raised_alarms: Vec<Alarm>,
     /// The request limits of the cluster.
@@ -213,6 +217,8 @@ impl Driver {
         let (watchers, watch, watch_task) = watchers(watch_options);
         let peer_frames_size = Arc::new(AtomicUsize::new(0));
         let request_memory = RequestMemory::new(waiting_size_max);
+        let core_timeout = Stall::core_timeout(replica.node.raft().election_timeout());
+        let (alive, watchdog) = watchdog::start(Arc::clone(&edge.board), core_timeout)?;
         let mut core = Core {
             turns: TurnObserver::new(
                 Arc::clone(&edge.metrics),
@@ -237,30 +243,23 @@ impl Driver {
             flight,
             clock,
             auth: None,
+            _alive: alive,
         };
         core.machine.set_read_ahead(Box::new(ParallelReads));
         core.begin();
         let core = Arc::new(CoreInbox::new(core, clock));
+        tokio::spawn(Arc::clone(&core).step_for_readers());
         let ask_core = Arc::clone(&core);
         tokio::spawn(watch_task.run(
             Arc::clone(&edge.metrics.watch),
             move || clock.instant(),
             move |wanted| ask_core.put_and_step(CoreIn::Machine(MachineIn::Changes(wanted))),
         ));
-        let (journal, table) = (replica.journal, replica.table);
+        edge.board.set_space(replica.table.space());
+        let (journal, table) = ((replica.journal, journal_rx), (replica.table, table_rx));
         let metrics = Arc::clone(&edge.metrics);
-        let [run_core, journal_core, table_core] = [(); 3].map(|()| Arc::clone(&core));
-        edge.board.set_space(table.space());
-        let (journal_edge, table_edge) = (Arc::clone(&edge), edge);
-        let threads = vec![
-            spawn("kvraft-core", move || run_core.run())?,
-            spawn("kvraft-journal", move || {
-                run_journal(journal, &journal_rx, &journal_core, &journal_edge, clock);
-            })?,
-            spawn("kvraft-table", move || {
-                run_table(table, &table_rx, &table_core, &table_edge, clock);
-            })?,
-        ];
+        let mut threads = spawn_lanes(&core, journal, table, edge, clock)?;
+        threads.push(watchdog);
         Ok(Self {
             core,
             table: table_tx,
@@ -308,7 +307,13 @@ impl Driver {
         let request = make(ticket);
         let is_timed = matches!(request, ClientRequest::Query { linearizable: true, .. });
         let read_timer = is_timed.then(|| self.metrics.operations.time_read());
-        self.core.put_and_step(CoreIn::Request(ticket, request, waiter));
+        let is_read = matches!(request, ClientRequest::Query { .. });
+        let input = CoreIn::Request(ticket, request, waiter);
+        if is_read {
+            self.core.put_read(input);
+        } else {
+            self.core.put_and_step(input);
+        }
         Ok(Pending { driver: self, ticket, receiver: Some(receiver), read_timer })
     }
 
@@ -393,6 +398,27 @@ async fn hand_out(mut answers: UnboundedReceiver<Answers>) {
     while let Some(batch) = answers.recv().await {
         batch.into_iter().for_each(Waiter::answer);
     }
+}
+
+/// Starts the threads of the core, the journal and the table.
+fn spawn_lanes(
+    core: &Arc<CoreInbox>,
+    (journal, journal_inputs): (JournalLane, Receiver<JournalMsg>),
+    (table, table_inputs): (TableLane, Receiver<TableMsg>),
+    edge: Arc<ServerEdge>,
+    clock: Clock,
+) -> std::io::Result<Vec<JoinHandle<()>>> {
+    let [run_core, journal_core, table_core] = [(); 3].map(|()| Arc::clone(core));
+    let (journal_edge, table_edge) = (Arc::clone(&edge), edge);
+    Ok(vec![
+        spawn("kvraft-core", move || run_core.run())?,
+        spawn("kvraft-journal", move || {
+            run_journal(journal, &journal_inputs, &journal_core, &journal_edge, clock);
+        })?,
+        spawn("kvraft-table", move || {
+            run_table(table, &table_inputs, &table_core, &table_edge, clock);
+        })?,
+    ])
 }
 
 fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> std::io::Result<JoinHandle<()>> {

@@ -71,6 +71,9 @@ pub(super) fn encode_node(input: &NodeIn, writer: &mut Writer) -> bool {
         NodeIn::Room(left) => _ = writer.u8(28).u64(*left),
         NodeIn::OverQuota(is_over) => _ = writer.u8(31).bool(*is_over),
         NodeIn::TableRoom(has_room) => _ = writer.u8(32).bool(*has_room),
+        NodeIn::CheckpointStarted { index, size_bytes } => {
+            _ = writer.u8(41).u64(index.0).u64(*size_bytes)
+        }
         NodeIn::Leases { all, leases } => {
             writer.u8(30).bool(*all).count(leases.len());
             for (lease, time) in leases {
@@ -227,6 +230,10 @@ fn decode_later(kind: u8, reader: &mut Reader) -> Result<NodeIn, DecodeError> {
         },
         31 => NodeIn::OverQuota(reader.bool("over quota")?),
         32 => NodeIn::TableRoom(reader.bool("room in the table")?),
+        41 => NodeIn::CheckpointStarted {
+            index: Index(reader.u64("checkpoint")?),
+            size_bytes: reader.u64("checkpoint size")?,
+        },
         40 => NodeIn::Limits(RequestLimits::decode(reader)?),
         other => return Err(DecodeError::Unknown { what: "input", value: u64::from(other) }),
     })

@@ -98,6 +98,7 @@ fn redact_input(input: NodeIn, redaction: Redaction) -> NodeIn {
         | NodeIn::Released(_)
         | NodeIn::ResetDone(_)
         | NodeIn::Applied { .. }
+        | NodeIn::CheckpointStarted { .. }
         | NodeIn::Reloaded { .. }
         | NodeIn::Checkpointed(_)
         | NodeIn::ExportOpened { .. }
@@ -162,6 +163,7 @@ fn redact_frame(bytes: &Bytes, redaction: Redaction) -> Bytes {
         | Frame::Versions { .. }
         | Frame::Greeting(_)
         | Frame::Limits(_)
+        | Frame::Health(_)
         | Frame::Room { .. } => bytes.clone(),
     };
     // What a peer has encoded otherwise than this build would keeps its length and no more.

@@ -7,9 +7,9 @@ use kvraft_base::{
 use kvraft_kv::{LeaseTime, RequestLimits, Versions};
 use kvraft_raft::{CHANGES_MAX, Change, Message};
 
-use super::{Attempt, ForwardRefusal, Frame, Greeting, LeaseAsk, Round, SnapshotChunk};
+use super::{Attempt, ForwardRefusal, Frame, Greeting, Health, LeaseAsk, Round, SnapshotChunk};
 
-// Kinds of frames. The next free one is 17.
+// Kinds of frames. The next free one is 18.
 const KIND_RAFT: u8 = 1;
 const KIND_FORWARD: u8 = 2;
 const KIND_FORWARD_REFUSED: u8 = 3;
@@ -26,6 +26,7 @@ const KIND_ROOM: u8 = 13;
 const KIND_FORWARD_LEASE: u8 = 14;
 const KIND_LEASE_TOLD: u8 = 15;
 const KIND_LIMITS: u8 = 16;
+const KIND_HEALTH: u8 = 17;
 
 impl Frame {
     /// Bytes to hand to the transport.
@@ -74,6 +75,7 @@ impl Frame {
             }
             Self::Greeting(greeting) => greeting.encode(writer.u8(KIND_GREETING)),
             Self::Room { refuses_growth } => _ = writer.u8(KIND_ROOM).bool(*refuses_growth),
+            Self::Health(health) => _ = writer.u8(KIND_HEALTH).u8(*health as u8),
             Self::Limits(limits) => limits.encode(writer.u8(KIND_LIMITS)),
             Self::SnapshotChunk(chunk) => {
                 writer.u8(KIND_SNAPSHOT_CHUNK).u64(chunk.term.0);
@@ -108,6 +110,7 @@ impl Frame {
                 | Self::Versions { .. }
                 | Self::Greeting(_)
                 | Self::Room { .. }
+                | Self::Health(_)
                 | Self::Limits(_)
                 | Self::SnapshotTaken { .. }
                 | Self::SnapshotUnknown { .. } => 0,
@@ -171,18 +174,13 @@ impl Frame {
             },
             KIND_GREETING => Self::Greeting(Greeting::decode(&mut reader)?),
             KIND_ROOM => Self::Room { refuses_growth: reader.bool("nearly full")? },
+            KIND_HEALTH => Self::Health(decode_health(&mut reader)?),
             KIND_LIMITS => Self::Limits(RequestLimits::decode(&mut reader)?),
             KIND_FORWARD_LEASE => Self::ForwardLease {
                 attempt: Attempt::decode(&mut reader)?,
                 ask: LeaseAsk { lease: reader.i64("lease")?, renew: reader.bool("renew")? },
             },
-            KIND_LEASE_TOLD => {
-                let attempt = Attempt::decode(&mut reader)?;
-                let is_there = reader.bool("lease is there")?;
-                let time =
-                    LeaseTime { ttl_s: reader.i64("ttl")?, left_ms: reader.u64("time left")? };
-                Self::LeaseTold { attempt, told: is_there.then_some(time) }
-            }
+            KIND_LEASE_TOLD => decode_lease_response(&mut reader)?,
             other => {
                 return Err(DecodeError::Unknown { what: "frame kind", value: u64::from(other) });
             }
@@ -230,6 +228,7 @@ impl Frame {
             | Self::Versions { .. }
             | Self::Greeting(_)
             | Self::Room { .. }
+            | Self::Health(_)
             | Self::Limits(_)
             | Self::SnapshotChunk(_)
             | Self::SnapshotTaken { .. }
@@ -338,4 +337,17 @@ fn decode_messages(reader: &mut Reader) -> Result<Vec<Message>, DecodeError> {
 pub(crate) fn message_size_bytes_max(message: &Message) -> usize {
     const FIXED_BYTES: usize = 96;
     FIXED_BYTES + message.body.entries().iter().map(Entry::size_bytes).sum::<usize>()
+}
+
+fn decode_lease_response(reader: &mut Reader) -> Result<Frame, DecodeError> {
+    let attempt = Attempt::decode(reader)?;
+    let is_there = reader.bool("lease is there")?;
+    let time = LeaseTime { ttl_s: reader.i64("ttl")?, left_ms: reader.u64("time left")? };
+    Ok(Frame::LeaseTold { attempt, told: is_there.then_some(time) })
+}
+
+fn decode_health(reader: &mut Reader) -> Result<Health, DecodeError> {
+    let value = reader.u8("health")?;
+    let known = Health::ALL.into_iter().find(|health| *health as u8 == value);
+    known.ok_or_else(|| DecodeError::Unknown { what: "health", value: value.into() })
 }

@@ -111,6 +111,7 @@ fn frames() -> Vec<Frame> {
         Frame::Versions { round, versions },
         Frame::Greeting(greeting),
         Frame::Room { refuses_growth: true },
+        Frame::Health(Health::DiskLow),
         Frame::Limits(RequestLimits::DEFAULT),
         Frame::SnapshotChunk(SnapshotChunk { term: Term(4), position, seq: 6, bytes }),
         Frame::SnapshotTaken { position, seq: SEQ_INSTALLED },

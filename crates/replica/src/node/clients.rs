@@ -74,8 +74,8 @@ impl Node {
         query: Box<Query>,
         out: &mut Vec<LaneOutput>,
     ) {
-        if self.disk_keeps_answers() {
-            return reply(ticket, Outcome::Failed(Failure::DiskHangs), out);
+        if self.rejects_as_stalled() {
+            return reply(ticket, Outcome::Failed(Failure::Stalled), out);
         }
         self.pending.on_read(ticket, arrived, query);
         self.raft.step(now, Input::Read { ticket });
@@ -105,8 +105,8 @@ impl Node {
                 return self.on_lease_asked(ticket, ask);
             }
             LeaderRequest::Lease(_) => return self.pass_on(ticket, original, out),
-            LeaderRequest::Command(_) if self.disk_keeps_answers() => {
-                return reply(ticket, Outcome::Failed(Failure::DiskHangs), out);
+            LeaderRequest::Command(_) if self.rejects_as_stalled() => {
+                return reply(ticket, Outcome::Failed(Failure::Stalled), out);
             }
             LeaderRequest::Command(_) if self.is_overloaded() => {
                 reply(ticket, Outcome::Failed(Failure::Busy), out);
@@ -131,10 +131,10 @@ impl Node {
         self.raft.step(now.instant, input);
     }
 
-    /// Whether clients would wait here in vain, and not elsewhere: nothing new is applied while the
-    /// disk hangs.
-    fn disk_keeps_answers(&self) -> bool {
-        self.raft.disk_hangs() && self.raft.knows_leader() && !self.is_leading()
+    /// Whether a request would time out here while another server, the leader, can serve it.
+    fn rejects_as_stalled(&self) -> bool {
+        let is_stalled = self.raft.disk_hangs() || self.is_stepping_aside();
+        is_stalled && self.raft.knows_leader() && !self.is_leading()
     }
 
     fn is_overloaded(&self) -> bool {

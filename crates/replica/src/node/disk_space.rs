@@ -1,20 +1,19 @@
-//! What the node does about disks that are nearly full, its own and those of others.
-//! A table that takes more than its quota counts as one. One whose file has room within makes up for
-//! a disk that has none: what is written goes there, and the log needs only little beside it.
+//! Protects nearly full disks, and enforces the table's quota.
 //!
-//! Every server looks at its disk again and again. One whose disk is nearly full tells all members,
-//! every second, after each look: a disk that hangs stops nobody. Who has heard that, or finds it of
-//! itself, refuses what may write a value; deletion, compaction, changes of members and reads pass.
-//! So a follower's disk stops the cluster's growth before it stops the follower, whoever leads.
+//! A disk is low when less than the reserve is free, unless the table's file has enough free pages.
 //!
-//! A server of an older build does not know the word and is not told apart: as a leader it goes on
-//! to send entries. A follower with next to nothing left therefore leaves Appends that bring any
-//! alone, as if they had been lost, until there is room: it keeps up with the term and the leader,
-//! and catches up later.
+//! - If the quorum does not need the member, it falls behind alone. It gives up leadership, and at
+//!   half of the reserve it drops Appends that write values until there is space again.
+//! - If the quorum needs the member, it asks all members to reject commands that write values, and
+//!   uses its reserve for deletions, compactions and membership changes.
+//! - A voter over its quota makes the same request. Falling behind would keep the deletions from it.
+//! - With almost no space left, a follower drops all entries, since a leader that runs an older
+//!   build ignores the request.
 //!
 //! Invariants:
-//! - what refuses is known before something is proposed: nothing in the log is refused for room;
-//! - a word from a peer counts for [`PEER_PATIENCE`] only, so that one which is gone stops nobody.
+//! - a command is rejected before it is proposed, never when it is applied;
+//! - a request is repeated only after the disk was measured, and expires after [`PEER_PATIENCE`],
+//!   so neither a dead member nor a hung disk blocks writes.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -49,11 +48,17 @@ pub(super) struct DiskSpace {
     left: u64,
     is_scarce: bool,
     /// The table's rows take more than they may.
-    is_over_quota: bool,
+    pub(super) is_over_quota: bool,
     /// The table can take as much as the reserve without growing.
-    has_table_room: bool,
+    pub(super) has_table_room: bool,
     /// Something was deleted or compacted since the disk became nearly full.
     is_relieved: bool,
+    /// The disk is low and the quorum does not need this follower, so it accepts no new values.
+    is_paused: bool,
+    /// Entries were dropped for lack of space, and the cause persists.
+    has_dropped_entries: bool,
+    /// The last value that was sent in [`Frame::Room`].
+    reported_refusal: bool,
     look_at: Instant,
     /// Others are told when the disk has been looked at.
     is_told_next: bool,
@@ -72,6 +77,9 @@ impl DiskSpace {
             is_over_quota: false,
             has_table_room: false,
             is_relieved: false,
+            is_paused: false,
+            has_dropped_entries: false,
+            reported_refusal: false,
             look_at: Instant::ZERO,
             is_told_next: false,
             peers: BTreeMap::new(),
@@ -90,10 +98,7 @@ impl DiskSpace {
     }
 
     pub(super) fn on_committed(&mut self, entries: &[Entry]) {
-        let shrinks = |entry: &Entry| {
-            entry.kind == EntryKind::Command && Footprint::of(&entry.payload) == Footprint::Shrinks
-        };
-        if self.is_scarce && !self.is_relieved && entries.iter().any(shrinks) {
+        if self.is_scarce && !self.is_relieved && has_footprint(entries, Footprint::Shrinks) {
             self.is_relieved = true;
         }
     }
@@ -102,18 +107,36 @@ impl DiskSpace {
         self.look_at
     }
 
-    fn refuses_growth(&self) -> bool {
-        self.is_over_quota || (self.is_scarce && !self.has_room_within())
+    /// Whether to treat a message as lost, because there is no space for its entries.
+    pub(super) fn drops(&mut self, message: &Message) -> bool {
+        let Body::Append { entries, .. } = &message.body else { return false };
+        let drops = (self.is_spent() && !entries.is_empty())
+            || (self.is_paused && has_footprint(entries, Footprint::Grows));
+        self.has_dropped_entries |= drops;
+        drops
     }
 
-    /// Whether the table takes what comes, and the disk what the log needs until then.
-    fn has_room_within(&self) -> bool {
-        self.has_table_room && self.reserve / 2 <= self.left
+    pub(super) fn is_falling_behind(&self) -> bool {
+        self.is_paused || self.has_dropped_entries
+    }
+
+    /// Free pages in the table make up for a scarce disk, as long as the journal has space.
+    fn is_low(&self) -> bool {
+        self.is_scarce && (!self.has_table_room || self.is_half_spent())
+    }
+
+    fn is_half_spent(&self) -> bool {
+        self.left < self.reserve / 2
     }
 
     fn is_spent(&self) -> bool {
         self.left < self.reserve / SPENT_PART
     }
+}
+
+fn has_footprint(entries: &[Entry], footprint: Footprint) -> bool {
+    let mut commands = entries.iter().filter(|entry| entry.kind == EntryKind::Command);
+    commands.any(|entry| Footprint::of(&entry.payload) == footprint)
 }
 
 impl Node {
@@ -123,10 +146,26 @@ impl Node {
         self.disk_space.is_scarce
     }
 
+    /// Whether this server has too little space to keep accepting values.
+    #[must_use]
+    pub fn is_disk_low(&self) -> bool {
+        self.disk_space.is_low()
+    }
+
+    /// Whether the whole cluster must reject values because of this server.
+    fn refuses_growth(&self) -> bool {
+        let disk = &self.disk_space;
+        // A leader cannot fall behind, so it is needed until its transfer has succeeded.
+        let is_needed =
+            || self.is_needed_for_quorum() || (self.is_leading() && disk.is_half_spent());
+        (disk.is_over_quota && self.raft.members().is_voter(self.me))
+            || (disk.is_low() && is_needed())
+    }
+
     /// Members, this server among them, for whose disks values are refused now.
     #[must_use]
     pub fn members_refusing_growth(&self) -> Vec<MemberId> {
-        let own = self.disk_space.refuses_growth().then_some(self.me);
+        let own = self.refuses_growth().then_some(self.me);
         own.into_iter().chain(self.disk_space.peers.keys().copied()).collect()
     }
 
@@ -137,33 +176,17 @@ impl Node {
 
     /// Whether something that is wanted must wait for room on some disk.
     pub(super) fn lacks_room_for(&self, command: &bytes::Bytes) -> bool {
-        let is_refused = self.disk_space.refuses_growth() || !self.disk_space.peers.is_empty();
+        let is_refused = self.refuses_growth() || !self.disk_space.peers.is_empty();
         is_refused && Footprint::of(command) == Footprint::Grows
     }
 
-    /// Whether a message brings entries for which there is no room.
-    pub(super) fn lacks_room_to_take(&self, message: &Message) -> bool {
-        let brings = matches!(&message.body, Body::Append { entries, .. } if !entries.is_empty());
-        brings && self.disk_space.is_spent()
-    }
-
-    pub(super) fn on_room(&mut self, left: u64, out: &mut Vec<LaneOutput>) {
-        self.change_room(out, |room| room.on_measured(left));
-    }
-
-    pub(super) fn on_quota(&mut self, is_over: bool, out: &mut Vec<LaneOutput>) {
-        self.change_room(out, |room| room.is_over_quota = is_over);
-    }
-
-    pub(super) fn on_table_room(&mut self, has_room: bool, out: &mut Vec<LaneOutput>) {
-        self.change_room(out, |room| room.has_table_room = has_room);
-    }
-
-    /// Learns something, and tells the others if that changes what is refused.
-    fn change_room(&mut self, out: &mut Vec<LaneOutput>, change: impl FnOnce(&mut DiskSpace)) {
-        let refused = self.disk_space.refuses_growth();
-        change(&mut self.disk_space);
-        if refused != self.disk_space.refuses_growth() {
+    /// Decides whether this server falls behind, or the cluster rejects values.
+    pub(super) fn update_disk_policy(&mut self, out: &mut Vec<LaneOutput>) {
+        let may_pause = self.is_disk_low() && !self.is_leading() && !self.is_needed_for_quorum();
+        let disk = &mut self.disk_space;
+        disk.is_paused = may_pause && (disk.is_paused || disk.is_half_spent());
+        disk.has_dropped_entries &= disk.is_paused || disk.is_spent();
+        if self.refuses_growth() != self.disk_space.reported_refusal {
             self.tell_room(out);
         }
     }
@@ -174,16 +197,17 @@ impl Node {
     }
 
     pub(super) fn on_peer_room(&mut self, now: Instant, from: MemberId, refuses_growth: bool) {
-        // The disk of a removed member does not matter.
-        if refuses_growth && self.raft.members().contains(from) {
+        // A learner that runs an older build asks too.
+        if refuses_growth && self.raft.members().is_voter(from) {
             self.disk_space.peers.insert(from, now + PEER_PATIENCE);
         } else {
             self.disk_space.peers.remove(&from);
         }
     }
 
-    fn tell_room(&self, out: &mut Vec<LaneOutput>) {
-        let refuses_growth = self.disk_space.refuses_growth();
+    fn tell_room(&mut self, out: &mut Vec<LaneOutput>) {
+        let refuses_growth = self.refuses_growth();
+        self.disk_space.reported_refusal = refuses_growth;
         for to in self.raft.members().ids().into_iter().filter(|id| *id != self.me) {
             send(to, ConnectionKind::Control, &Frame::Room { refuses_growth }, out);
         }
@@ -216,7 +240,7 @@ impl Node {
 
     /// The disk has been looked at.
     pub(super) fn on_look(&mut self, out: &mut Vec<LaneOutput>) {
-        if std::mem::take(&mut self.disk_space.is_told_next) && self.disk_space.refuses_growth() {
+        if std::mem::take(&mut self.disk_space.is_told_next) && self.refuses_growth() {
             self.tell_room(out);
         }
     }

@@ -39,6 +39,8 @@ impl Node {
             checkpoint: self.checkpoint,
             checkpoint_previous: self.checkpoint_previous,
             disk_space: self.disk_space.clone(),
+            stalls: self.stalls.clone(),
+            health: self.health.clone(),
             frames_refused: self.frames_refused,
         })
     }
@@ -78,6 +80,8 @@ impl Node {
             checkpoint: _,
             checkpoint_previous: _,
             disk_space: _,
+            stalls: _,
+            health: _,
             frames_refused: _,
         } = self;
         raft.replace_commands(&mut |payload| redaction.command(payload));

@@ -20,6 +20,11 @@ impl Node {
         self.outgoing_snapshots.deadline() != Instant::NEVER
     }
 
+    pub(super) fn request_export(&mut self, to: MemberId, term: Term, out: &mut Vec<LaneOutput>) {
+        self.stalls.on_export_requested();
+        out.push(LaneOutput::Table(TableIn::Export { to, term }));
+    }
+
     /// Ends what is over, repeats what is overdue, and sends what may leave by now.
     pub(super) fn tick_snapshots(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
         self.end_finished_snapshots(now, out);
@@ -139,6 +144,12 @@ impl Node {
             let keeps_log = self.raft.keeps_log(position);
             out.push(LaneOutput::Table(TableIn::Install { position, keeps_log }));
         }
+    }
+
+    pub(super) fn on_install_refused(&mut self, now: Instant, position: Position) {
+        assert_eq!(self.installing, Some(position), "the table answers what was asked");
+        self.installing = None;
+        self.raft.step(now, Input::SnapshotAbandoned);
     }
 
     /// The journal begins after the snapshot: the machine takes its state over.

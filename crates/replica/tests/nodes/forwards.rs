@@ -85,8 +85,8 @@ fn a_server_whose_disk_hangs_refuses_clients() {
     let query = Query::Range(RangeRequest::default()).into();
     let read = group.request(B, ClientRequest::Query { query, linearizable: true });
     group.settle();
-    assert_eq!(failure(group.reply(B, late)), Some(Failure::DiskHangs));
-    assert_eq!(failure(group.reply(B, read)), Some(Failure::DiskHangs));
+    assert_eq!(failure(group.reply(B, late)), Some(Failure::Stalled));
+    assert_eq!(failure(group.reply(B, read)), Some(Failure::Stalled));
     assert_eq!(attempts(&group).len(), 1);
     // It works again.
     group.hung.clear();

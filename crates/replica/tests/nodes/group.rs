@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use kvraft_base::{Entry, Index, Instant, MemberId, Members, Position, Ticket};
+use kvraft_base::{Entry, Index, Instant, MemberId, Members, Position, Ticket, WriteId};
 use kvraft_kv::{Command, LeaseTime, Origin, PutRequest, Request, Versions};
 use kvraft_raft::{Change, Config, Event, Membership, Raft, RoleName, Start};
 use kvraft_replica::{
@@ -46,6 +46,8 @@ pub(crate) struct Group {
     pub(crate) lazy: Vec<MemberId>,
     /// The disks of these servers finish nothing.
     pub(crate) hung: Vec<MemberId>,
+    /// The last write that each hung disk has received.
+    pub(crate) hung_writes: BTreeMap<MemberId, WriteId>,
     /// Outcomes that nodes decided.
     pub(crate) replies: Vec<(MemberId, Ticket, Outcome)>,
     /// Commands that the machine of the server that took them from a client has applied.
@@ -130,6 +132,7 @@ impl Group {
             wire: VecDeque::new(),
             lazy: Vec::new(),
             hung: Vec::new(),
+            hung_writes: BTreeMap::new(),
             replies: Vec::new(),
             done: Vec::new(),
             written: BTreeMap::new(),
@@ -192,7 +195,9 @@ impl Group {
             LaneOutput::Journal(JournalIn::Write(write)) => {
                 let entries = write.entries.into_iter();
                 self.written.extend(entries.map(|entry| ((id, entry.index), entry)));
-                if !self.hung.contains(&id) {
+                if self.hung.contains(&id) {
+                    self.hung_writes.insert(id, write.id);
+                } else {
                     inbox.push(NodeIn::Durable(write.id));
                 }
             }

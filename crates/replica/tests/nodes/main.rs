@@ -7,5 +7,6 @@ mod group;
 mod leases;
 mod members;
 mod room;
+mod stalls;
 mod transfers;
 mod versions;

@@ -16,7 +16,7 @@ use kvraft_replica::{Frame, LaneOutput, MachineIn, MachineLane, Node, NodeIn};
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::{
-    Answers, Clock, CoreIn, ServerStatus, Waiter,
+    Answers, Clock, Condition, CoreIn, ServerStatus, Waiter,
     disk_lanes::{JournalMsg, TableMsg},
     limits_observer::LimitsObserver,
 };
@@ -55,6 +55,8 @@ pub(super) struct Core {
     pub(super) clock: Clock,
     /// What the edge was told last.
     pub(super) auth: Option<AuthStatus>,
+    /// Dropping it ends the watchdog.
+    pub(super) _alive: Sender<()>,
     pub(super) limits: LimitsObserver,
     pub(super) turns: TurnObserver,
 }
@@ -225,6 +227,11 @@ impl Core {
             operation_counts: self.machine.operation_counts(),
             cluster_version: kv.cluster_version(),
             refusing_growth: self.node.members_refusing_growth(),
+            condition: Condition {
+                stall: self.node.stall(),
+                is_stepping_aside: self.node.is_stepping_aside(),
+                is_disk_low: self.node.is_disk_low(),
+            },
             raised_alarms: kv.alarms().collect(),
             limits: self.limits.enforced(kv),
             configured_limits: self.node.configured_limits(),

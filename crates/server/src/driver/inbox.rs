@@ -11,11 +11,12 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Condvar, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use kvraft_base::Instant;
+use tokio::sync::Notify;
 
 use super::{Clock, CoreIn, core::Core};
 
@@ -32,6 +33,7 @@ const CALLER_TURN_COUNT_MAX: usize = 2;
 pub(super) struct CoreInbox {
     state: Mutex<State>,
     filled: Condvar,
+    has_read: Notify,
     clock: Clock,
 }
 
@@ -52,7 +54,7 @@ impl CoreInbox {
             sleeps_until: None,
             stops: false,
         };
-        Self { state: Mutex::new(state), filled: Condvar::new(), clock }
+        Self { state: Mutex::new(state), filled: Condvar::new(), has_read: Notify::new(), clock }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -84,12 +86,41 @@ impl CoreInbox {
         self.visit(state);
     }
 
+    /// Like [`CoreInbox::put_and_step`], for an input that may block in a table read. The caller's
+    /// task serves a connection and must stay able to end its streams, so another task makes the
+    /// turn. The runtime normally runs that task next on the same thread.
+    pub(super) fn put_read(&self, input: CoreIn) {
+        let mut state = self.state();
+        state.put(input);
+        if state.core.as_ref().is_none_or(|core| self.is_crowded(core)) {
+            return self.wake(state);
+        }
+        drop(state);
+        self.has_read.notify_one();
+    }
+
+    /// The task that makes the turns for [`CoreInbox::put_read`].
+    pub(super) async fn step_for_readers(self: Arc<Self>) {
+        loop {
+            self.has_read.notified().await;
+            let state = self.state();
+            if state.stops {
+                return;
+            }
+            self.visit(state);
+        }
+    }
+
+    fn is_crowded(&self, core: &Core) -> bool {
+        self.clock.instant().since(core.crowded_at) < CROWD_TIME
+    }
+
     fn visit<'a>(&'a self, mut state: MutexGuard<'a, State>) {
         // Whoever steps the core already will see what has come.
         let Some(core) = state.core.as_ref().filter(|_| !state.inputs.is_empty()) else {
             return;
         };
-        if CROWD_TIME <= self.clock.instant().since(core.crowded_at) {
+        if !self.is_crowded(core) {
             state = self.turns(state, CALLER_TURN_COUNT_MAX);
         }
         if state.sleeps_until.is_some_and(|until| state.due() < until) {
@@ -154,6 +185,7 @@ impl CoreInbox {
     /// Ends the core's thread. What no turn has taken yet is dropped.
     pub(super) fn stop(&self) {
         self.state().stops = true;
+        self.has_read.notify_one();
         self.filled.notify_one();
     }
 }

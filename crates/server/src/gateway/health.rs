@@ -41,6 +41,9 @@ impl Check {
         let is_corrupt = status.alarms().iter().any(|alarm| alarm.kind == AlarmKind::Corrupt);
         let raft = status.raft;
         let check = |serializable| async move {
+            if let Some(cause) = front.edge().board.stall() {
+                return Err(format!("this server is stalled: {cause}"));
+            }
             read(front, serializable).await.map_err(|status| status.message().to_owned())
         };
         match self {
@@ -104,13 +107,16 @@ pub(super) async fn probe(front: &Front, checks: &[Check], query: &str) -> Respo
     respond(StatusCode::OK, TEXT, if is_verbose { told + "ok\n" } else { "ok\n".to_owned() })
 }
 
-/// `/health`: an alarm, no leader, or a failed read.
+/// `/health`: an alarm, a stall, no leader, or a failed read. The serializable form serves as a
+/// liveness probe and ignores stalls, since a restart would interrupt a snapshot transfer.
 pub(super) async fn health(front: &Front, query: &str) -> Response<Body> {
     let serializable = says(query, "serializable", "true");
     let snapshot = front.edge().board.snapshot();
     let mut alarms = snapshot.alarms().into_iter().map(|alarm| alarm.kind.name());
     let reason = if let Some(name) = alarms.find(|name| !says(query, "exclude", name)) {
         format!("ALARM {name}")
+    } else if let Some(cause) = snapshot.condition.stall.filter(|_| !serializable) {
+        format!("STALLED: {cause}")
     } else if !serializable && snapshot.raft.leader.is_none() {
         "RAFT NO LEADER".to_owned()
     } else {

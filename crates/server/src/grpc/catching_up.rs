@@ -11,6 +11,7 @@
 
 use std::time::Duration;
 
+use kvraft_replica::Stall;
 use tokio::sync::watch;
 use tonic::Status;
 
@@ -88,8 +89,11 @@ impl Service {
     }
 
     /// Has a request of about this size wait for this server to catch up, if another one leads.
-    /// Refuses when that takes long.
+    /// Refuses when that takes long, or when the core is blocked and cannot reject it itself.
     pub(super) async fn ready(&self, size_bytes: usize) -> Result<(), Status> {
+        if self.board().stall() == Some(Stall::Core) {
+            return Err(errors::elsewhere());
+        }
         if self.has_caught_up() || !self.follows() {
             return Ok(());
         }

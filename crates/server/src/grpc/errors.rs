@@ -8,7 +8,7 @@ use kvraft_base::DiskError;
 use kvraft_kv::RequestError;
 use kvraft_proto::METADATA_OUTCOME;
 use kvraft_raft::Refusal;
-use kvraft_replica::{Failure, backup::BackupError};
+use kvraft_replica::{Failure, Stall, backup::BackupError};
 use tonic::{Code, Status, codegen::http::HeaderMap, metadata::MetadataValue};
 
 pub(crate) const NO_LEADER: &str = "etcdserver: no leader";
@@ -54,7 +54,7 @@ pub(crate) fn failed(failure: Failure) -> Status {
         Failure::StateMissing => Status::unavailable(
             "kvraft: this member has lost its state and waits for a peer to send it",
         ),
-        Failure::DiskHangs => elsewhere(),
+        Failure::Stalled => elsewhere(),
     };
     with_certainty(status, Certainty::Failed)
 }
@@ -131,6 +131,12 @@ pub(crate) fn no_leader_now() -> Status {
 /// to.
 pub(crate) fn elsewhere() -> Status {
     with_certainty(Status::unavailable("there is no connection available"), Certainty::Failed)
+}
+
+/// Ends a stream or a wait at a stalled server. Clients reconnect to another one after this code.
+pub(crate) fn stalled(cause: Stall) -> Status {
+    let text = format!("kvraft: this server is stalled: {cause}; use another endpoint");
+    with_certainty(Status::unavailable(text), Certainty::Unknown)
 }
 
 /// Nobody can log in here at the moment. Not in etcd's words: the Go client ends its watches for good

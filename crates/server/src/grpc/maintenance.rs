@@ -40,6 +40,7 @@ impl Maintenance for Service {
         if raft.leader.is_none() {
             errors.push("etcdserver: no leader".to_owned());
         }
+        errors.extend(snapshot.condition.stall.map(|cause| format!("kvraft: stalled: {cause}")));
         errors.extend(snapshot.alarms().iter().map(ToString::to_string));
         Ok(tonic::Response::new(pb::StatusResponse {
             header: self.header(Revision(snapshot.revision)),

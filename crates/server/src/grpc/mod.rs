@@ -56,7 +56,7 @@ use kvraft_proto::{
     v3electionpb::election_server::ElectionServer,
     v3lockpb::lock_server::LockServer,
 };
-use kvraft_replica::{ClientRequest, Failure, Outcome, Reply};
+use kvraft_replica::{ClientRequest, Failure, Outcome, Reply, Stall};
 use tokio::{sync::Mutex, time::Instant};
 use tonic::{Status, codec::CompressionEncoding, service::Routes};
 
@@ -171,7 +171,13 @@ impl Service {
 
     /// Waits until this server's table has done something.
     async fn ask_table(&self, request: TableRequest) -> Result<(), Status> {
-        match self.0.driver.ask_table(request).await {
+        // A server that only lags behind can still be backed up and defragmented.
+        let blocks_table = |stall| !matches!(stall, Stall::DiskFull | Stall::Snapshot);
+        let outcome = tokio::select! {
+            outcome = self.0.driver.ask_table(request) => outcome,
+            cause = self.board().stepping_aside(blocks_table) => return Err(errors::stalled(cause)),
+        };
+        match outcome {
             Some(Ok(())) => Ok(()),
             Some(Err(error)) => Err(errors::no_room_to_defragment(&error)),
             None => Err(errors::stopped(Certainty::Unknown)),

@@ -224,6 +224,7 @@ impl Store for Service {
             let response = tokio::select! {
                 response = watch.next() => response.ok(),
                 _ = stopping.wait_for(|stop| *stop) => None,
+                status = self.stalled() => return Err(status),
             };
             let response = response.ok_or_else(|| errors::stopped(errors::Certainty::Unknown))?;
             if !response.events.is_empty() || response.canceled {

@@ -65,6 +65,11 @@ impl Service {
         }
     }
 
+    /// Returns when this server is stalled and its clients must move to another one.
+    pub(super) async fn stalled(&self) -> Status {
+        errors::stalled(self.board().stepping_aside(|_| true).await)
+    }
+
     /// Why a stream ends that needs a leader.
     fn leaderless_status(&self) -> Status {
         match self.board().has_been_led() {
@@ -87,7 +92,10 @@ impl Ending {
     pub(super) async fn reached(&mut self) -> Status {
         let Self { service, stopping, led, leaderless_time_max, lost_at, deadline } = self;
         tokio::select! {
+            // A stall comes before "no leader", after which etcd's clients give up.
+            biased;
             _ = stopping.wait_for(|stop| *stop) => errors::stopped(Certainty::Unknown),
+            status = service.stalled() => status,
             () = leader_lost(led, *leaderless_time_max, lost_at) => service.leaderless_status(),
             Some(()) = OptionFuture::from(deadline.map(sleep_until)) => {
                 Status::deadline_exceeded("context deadline exceeded")

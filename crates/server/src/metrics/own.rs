@@ -18,8 +18,13 @@ impl Metrics {
         for (name, help, is_so) in [
             (
                 "kvraft_disk_nearly_full",
-                "1 if this server's disk is so full that the cluster refuses puts.",
-                snapshot.refusing_growth.contains(&raft.id),
+                "1 if this server is below its disk reserve, or its quota makes the cluster reject puts.",
+                snapshot.condition.is_disk_low || snapshot.refusing_growth.contains(&raft.id),
+            ),
+            (
+                "kvraft_stalled",
+                "1 if this server makes no progress. The log and /readyz name the cause.",
+                snapshot.condition.stall.is_some(),
             ),
             (
                 "kvraft_log_incomplete",

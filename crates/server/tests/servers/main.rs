@@ -16,6 +16,7 @@ mod proxy;
 mod released;
 mod requests;
 mod room;
+mod stalls;
 mod tls;
 mod tracing;
 mod undone;

@@ -387,6 +387,7 @@ impl World {
         self.servers[&id].disk.clear_crash_point();
         self.servers[&id].disk.mend();
         self.set_disk_hangs(id, false);
+        self.set_hung_lane(id, None);
         self.resume(id);
         self.set_rate(id, RATE_PPM);
         self.start(id);

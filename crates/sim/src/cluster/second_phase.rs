@@ -3,12 +3,14 @@
 //! Faults that come and go heal by luck and hide what one that stays would show: a deaf server that
 //! forces election after election, a leader that cannot be heard and does not notice.
 
+mod stalls;
+
 use std::{collections::BTreeSet, time::Duration};
 
 use kvraft_base::{Index, MemberId, Prng};
 
 use super::{
-    server::{Lanes, Lifecycle},
+    server::{LaneId, Lanes, Lifecycle},
     violation::{Check, Violation},
     world::{Event, World},
 };
@@ -35,7 +37,7 @@ enum Fate {
     Slow,
     /// Its disk hangs.
     Hung,
-    /// As the first phase left it, but for links.
+    /// As the first phase left it, but for links. Its table or its machine may also hang.
     Left,
 }
 
@@ -211,7 +213,11 @@ impl World {
             Fate::Flapping => self.after(Duration::ZERO, Event::Flap { server: id }),
             Fate::Slow => self.servers[&id].disk.set_slowness(SLOWNESS),
             Fate::Hung => self.set_disk_hangs(id, true),
-            Fate::Left => {}
+            Fate::Left => {
+                let mut prng = self.second_phase.prng.fork(&format!("hung lane {id}"));
+                let lane = prng.one_of(&[None, Some(LaneId::Table), Some(LaneId::Machine)]);
+                self.set_hung_lane(id, lane);
+            }
         }
     }
 
@@ -255,6 +261,7 @@ impl World {
         let leads = self.leader().and_then(|id| self.servers[&id].lanes.as_ref());
         let mut clients = self.clients.values();
         leads.is_some_and(|lanes| !is_behind(lanes))
+            && self.have_stalled_stepped_aside()
             && clients
                 .all(|client| client.is_done() || !client.asks_only(&self.second_phase.mended))
             && self.members_in_use().iter().filter(|id| self.second_phase.mended.contains(id)).all(

@@ -145,6 +145,8 @@ pub(crate) struct Server {
     pub(crate) paused: bool,
     /// Its disk finishes nothing.
     pub(crate) disk_hangs: bool,
+    /// This lane takes no steps, while the others do.
+    pub(crate) hung_lane: Option<LaneId>,
     /// It is paused, and goes on when a client asks it although another server leads.
     pub(crate) sleeps: bool,
     /// Which build its next process is of.
@@ -196,6 +198,7 @@ impl Server {
             clock: Clock::new(WALL_ORIGIN_MS),
             paused: false,
             disk_hangs: false,
+            hung_lane: None,
             sleeps: false,
             build,
             newest_known: 0,
@@ -205,7 +208,7 @@ impl Server {
     /// Whether this lane does nothing for now, whatever waits for it.
     pub(crate) fn stands_still(&self, lane: LaneId) -> bool {
         let needs_disk = matches!(lane, LaneId::Journal | LaneId::Table);
-        self.paused || (self.disk_hangs && needs_disk)
+        self.paused || (self.disk_hangs && needs_disk) || self.hung_lane == Some(lane)
     }
 
     /// Both clocks, as this server sees them.

@@ -56,7 +56,10 @@ impl World {
         // A server that stands still, or was left broken for good, is not connected in a useful sense.
         let is_well = |id: &MemberId| {
             let server = &self.servers[id];
-            !server.paused && !server.disk_hangs && self.second_phase.is_mended(*id)
+            !server.paused
+                && !server.disk_hangs
+                && server.hung_lane.is_none()
+                && self.second_phase.is_mended(*id)
         };
         let open = open && is_well(&leader) && is_well(&follower);
         let (Some(leads), Some(follows), true) = (lanes(&leader), lanes(&follower), open) else {

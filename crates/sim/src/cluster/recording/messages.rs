@@ -55,6 +55,7 @@ pub(super) fn describe_frame(
             event("Room").with("nearly full", refuses_growth.to_string())
         }
         Frame::Limits(limits) => event("Limits").with("what", limits.to_string()),
+        Frame::Health(health) => event("Health").with("health", format!("{health:?}")),
         Frame::SnapshotChunk(chunk) => event("SnapshotChunk")
             .with("term", chunk.term.0)
             .with("index", chunk.position.index.0)

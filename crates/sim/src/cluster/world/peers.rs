@@ -102,6 +102,7 @@ impl World {
                 | Frame::Versions { .. }
                 | Frame::Greeting(_)
                 | Frame::Room { .. }
+                | Frame::Health(_)
                 | Frame::Limits(_)
                 | Frame::SnapshotChunk(_)
                 | Frame::SnapshotTaken { .. }

@@ -1,0 +1,172 @@
+//! Decides whether a server that is stalled or short of disk space steps aside.
+//!
+//! That depends on the other members. While any member is degraded, every member that knows of it
+//! broadcasts its own [`Health`] once a second. A healthy cluster sends nothing.
+//!
+//! Invariants:
+//! - leadership moves only to a voter that has recently reported itself healthy, so a fault that
+//!   hits all servers does not pass leadership around;
+//! - a leader that no other server can replace keeps serving its clients;
+//! - a silent member, such as one that runs an older build, is not counted on for the quorum.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use kvraft_base::{Instant, MemberId, Ticket};
+use kvraft_raft::Input;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    Node,
+    stall::{Stall, timeout_unit},
+};
+use crate::{
+    frame::{Frame, Health},
+    lane_output::{ConnectionKind, LaneOutput},
+    outgoing::send,
+};
+
+/// Ticket of a degraded leader's own transfer. Outside the range of client and peer tickets.
+const TRANSFER_TICKET: Ticket = Ticket(u64::MAX - 3);
+
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Three reports in a row may be lost.
+const REPORT_TIME_TO_LIVE: Duration = Duration::from_secs(4);
+
+/// An ordinary election does not make a member [`Health::Leaderless`].
+const LEADERLESS_TIMEOUT_UNITS: u32 = 3;
+
+/// A failing transfer blocks proposals for one election timeout, so retries are spaced out.
+const TRANSFER_RETRY_ELECTION_TIMEOUTS: u32 = 3;
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct ClusterHealth {
+    /// The latest report of each peer, and when it expires.
+    peers: BTreeMap<MemberId, (Health, Instant)>,
+    /// The last broadcast, and when to repeat it; `None` while no member is degraded.
+    reported: Option<(Health, Instant)>,
+    degraded_since: Option<Instant>,
+    /// This server has been degraded for so long that every live peer has reported.
+    are_reports_complete: bool,
+    leaderless_since: Option<Instant>,
+    /// The target of the last transfer, and the earliest time for another attempt.
+    last_transfer: Option<(MemberId, Instant)>,
+}
+
+impl ClusterHealth {
+    pub(super) fn deadline(&self) -> Instant {
+        self.reported.map_or(Instant::NEVER, |(_, repeat_at)| repeat_at)
+    }
+
+    fn of(&self, peer: MemberId) -> Option<Health> {
+        self.peers.get(&peer).map(|(health, _)| *health)
+    }
+}
+
+impl Node {
+    /// Whether clients are better served elsewhere. The node then rejects writes and linearizable
+    /// reads, and the owner must end all streams.
+    #[must_use]
+    pub fn is_stepping_aside(&self) -> bool {
+        match self.stall() {
+            None => false,
+            Some(_) if self.is_leading() => false,
+            // This server still applies entries, so it serves if no other voter is better off.
+            Some(Stall::Table) => self.healthy_voters().next().is_some(),
+            Some(_) => true,
+        }
+    }
+
+    /// Whether the healthy voters are too few to commit without this server.
+    pub(super) fn is_needed_for_quorum(&self) -> bool {
+        let is_available = |voter| match self.health.of(voter) {
+            _ if voter == self.me || self.unreachable.contains(&voter) => false,
+            Some(health) => health == Health::Healthy,
+            None => !self.health.are_reports_complete,
+        };
+        let members = self.raft.members();
+        members.is_voter(self.me) && !members.is_quorum(is_available)
+    }
+
+    fn healthy_voters(&self) -> impl Iterator<Item = MemberId> {
+        let is_healthy = |voter: &MemberId| self.health.of(*voter) == Some(Health::Healthy);
+        self.raft.members().voters().iter().copied().filter(is_healthy)
+    }
+
+    pub(super) fn on_peer_health(&mut self, now: Instant, from: MemberId, health: Health) {
+        if self.raft.members().contains(from) {
+            self.health.peers.insert(from, (health, now + REPORT_TIME_TO_LIVE));
+        }
+    }
+
+    pub(super) fn tick_health(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
+        self.health.peers.retain(|_, (_, expires_at)| now < *expires_at);
+        self.update_disk_policy(out);
+        self.detect_stall(now);
+        let own = self.update_own_health(now);
+        self.report_health(now, own, out);
+        let gives_up_leadership = match own {
+            // Raft itself replaces a leader with a hung journal, and does so earlier.
+            Health::Stalled => self.stall() != Some(Stall::Journal),
+            Health::DiskLow => !self.is_needed_for_quorum(),
+            Health::Healthy | Health::Leaderless => false,
+        };
+        if gives_up_leadership && self.is_leading() {
+            self.transfer_to_healthy_voter(now);
+        }
+    }
+
+    fn update_own_health(&mut self, now: Instant) -> Health {
+        let has_lasted =
+            |since: Option<Instant>, time| since.is_some_and(|at| now.since(at) >= time);
+        let since = self.health.leaderless_since.unwrap_or(now);
+        self.health.leaderless_since = (!self.raft.knows_leader()).then_some(since);
+        let timeout = timeout_unit(self.raft.election_timeout()) * LEADERLESS_TIMEOUT_UNITS;
+        let own = if self.stall().is_some() {
+            Health::Stalled
+        } else if self.is_disk_low() {
+            Health::DiskLow
+        } else if has_lasted(self.health.leaderless_since, timeout) {
+            Health::Leaderless
+        } else {
+            Health::Healthy
+        };
+        let health = &mut self.health;
+        health.degraded_since = own.is_degraded().then_some(health.degraded_since.unwrap_or(now));
+        health.are_reports_complete = has_lasted(health.degraded_since, REPORT_TIME_TO_LIVE);
+        own
+    }
+
+    fn report_health(&mut self, now: Instant, own: Health, out: &mut Vec<LaneOutput>) {
+        let state = &mut self.health;
+        let is_any_degraded =
+            own.is_degraded() || state.peers.values().any(|(health, _)| health.is_degraded());
+        let is_due = match state.reported {
+            None => is_any_degraded,
+            Some((reported, repeat_at)) => reported != own || (is_any_degraded && now >= repeat_at),
+        };
+        if is_due {
+            state.reported = Some((own, now + REPORT_INTERVAL));
+            for to in self.raft.members().ids().into_iter().filter(|id| *id != self.me) {
+                send(to, ConnectionKind::Control, &Frame::Health(own), out);
+            }
+        }
+        if !is_any_degraded {
+            state.reported = None;
+        }
+    }
+
+    fn transfer_to_healthy_voter(&mut self, now: Instant) {
+        let last = self.health.last_transfer;
+        if last.is_some_and(|(_, retry_at)| now < retry_at) {
+            return;
+        }
+        let candidates = self.healthy_voters().filter(|voter| self.raft.is_up_to_date(*voter));
+        // The last target comes last, since that transfer may have failed.
+        let was_tried = |voter: &MemberId| last.is_some_and(|(target, _)| target == *voter);
+        let Some(target) = candidates.min_by_key(was_tried) else { return };
+        let retry_at = now + self.raft.election_timeout() * TRANSFER_RETRY_ELECTION_TIMEOUTS;
+        self.health.last_transfer = Some((target, retry_at));
+        self.raft.step(now, Input::Transfer { ticket: TRANSFER_TICKET, to: Some(target) });
+    }
+}

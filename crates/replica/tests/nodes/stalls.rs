@@ -1,0 +1,126 @@
+//! A group in which a stage of one server, or of all, stops finishing its work.
+
+use std::time::Duration;
+
+use kvraft_base::{Index, MemberId, Position};
+use kvraft_raft::Event;
+use kvraft_replica::{Failure, Frame, NodeIn, NodeOptions, Outcome, Stall};
+
+use super::group::{A, B, C, Group};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn group() -> Group {
+    Group::led_by_a(NodeOptions::default())
+}
+
+fn start_checkpoint(group: &mut Group, id: MemberId, size_bytes: u64) {
+    group.input(id, vec![NodeIn::CheckpointStarted { index: Index(1), size_bytes }]);
+}
+
+/// Stops a stage, and gives it work.
+fn stall(group: &mut Group, id: MemberId, stall: Stall) {
+    match stall {
+        Stall::Journal => group.hung.push(id),
+        Stall::Apply => group.lazy.push(id),
+        Stall::Table => start_checkpoint(group, id, 0),
+        Stall::Checkpoint => {
+            group.lazy.push(id);
+            start_checkpoint(group, id, 0);
+        }
+        Stall::Snapshot | Stall::DiskFull | Stall::Core => unreachable!("tested elsewhere"),
+    }
+    group.put(A);
+    group.settle();
+}
+
+fn transfer_count(group: &Group) -> usize {
+    group.events.iter().filter(|(_, event)| matches!(event, Event::TransferBegun { .. })).count()
+}
+
+#[test]
+fn stalled_server_steps_aside_and_returns() {
+    for cause in [Stall::Journal, Stall::Apply, Stall::Checkpoint, Stall::Table] {
+        for id in [A, B] {
+            let mut group = group();
+            stall(&mut group, id, cause);
+            group.advance(SECOND);
+            assert_eq!(group.nodes[&id].stall(), None, "{cause:?} is reported too early");
+            group.advance(SECOND * 11);
+            assert_eq!(group.nodes[&id].stall(), Some(cause));
+            assert!(group.nodes[&id].is_stepping_aside() && !group.follows(C, id), "{cause:?}");
+            let (rejected, served) = (group.put(id), group.put(C));
+            group.settle();
+            assert!(matches!(group.reply(id, rejected), Some(Outcome::Failed(Failure::Stalled))));
+            assert!(group.is_done(C, served));
+
+            group.hung.clear();
+            if let Some(write) = group.hung_writes.remove(&id) {
+                group.input(id, vec![NodeIn::Durable(write)]);
+            }
+            group.lazy.clear();
+            group.put(C);
+            group.advance(SECOND * 3);
+            group.put(C);
+            group.settle();
+            let term = group.nodes[&id].raft().term_at(Index(1)).expect("the log is short");
+            group.input(id, vec![NodeIn::Checkpointed(Position::new(term, Index(1)))]);
+            let served = group.put(id);
+            group.settle();
+            assert!(group.is_done(id, served), "{cause:?} at {id}");
+            group.said.clear();
+            group.advance(SECOND * 3);
+            assert!(!group.said.iter().any(|sent| matches!(sent.frame, Frame::Health(_))));
+        }
+    }
+}
+
+#[test]
+fn leadership_moves_only_to_a_healthy_voter() {
+    let mut group = group();
+    stall(&mut group, B, Stall::Apply);
+    stall(&mut group, A, Stall::Apply);
+    group.advance(SECOND * 30);
+    assert!(group.follows(A, C));
+    assert_eq!(transfer_count(&group), 1);
+}
+
+#[test]
+fn cluster_keeps_serving_when_all_tables_are_slow() {
+    let mut group = group();
+    for id in [B, C, A] {
+        stall(&mut group, id, Stall::Table);
+        group.advance(SECOND);
+    }
+    group.advance(SECOND * 30);
+    assert_eq!(transfer_count(&group), 0);
+    for id in [A, B, C] {
+        assert_eq!(group.nodes[&id].stall(), Some(Stall::Table));
+        let ticket = group.put(id);
+        group.settle();
+        assert!(group.is_done(id, ticket));
+    }
+}
+
+#[test]
+fn large_entry_and_large_checkpoint_are_not_stalls() {
+    let mut group = group();
+    stall(&mut group, A, Stall::Apply);
+    start_checkpoint(&mut group, A, 100 << 20);
+    let index = group.nodes[&A].status().applied;
+    for _ in 0..20 {
+        group.advance(SECOND * 3);
+        assert_eq!(group.nodes[&A].stall(), None);
+        group.input(A, vec![NodeIn::Applied { index, answered: Vec::new() }]);
+    }
+}
+
+#[test]
+fn pause_of_the_process_is_not_a_stall() {
+    let mut group = group();
+    stall(&mut group, B, Stall::Checkpoint);
+    group.advance(SECOND);
+    group.now = group.now + SECOND * 60;
+    group.input(B, Vec::new());
+    assert_eq!(group.nodes[&B].stall(), None);
+}

@@ -1,0 +1,37 @@
+//! This server's own faults, as the core reports them, and the log lines about them.
+
+use kvraft_replica::Stall;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Condition {
+    pub(crate) stall: Option<Stall>,
+    /// Clients are sent to other servers. Implies a stall.
+    pub(crate) is_stepping_aside: bool,
+    pub(crate) is_disk_low: bool,
+}
+
+impl Condition {
+    pub(crate) fn log_change(self, before: Self) {
+        if self.is_disk_low && !before.is_disk_low {
+            tracing::warn!(
+                "free disk space is below limits.disk-reserve; unless the quorum needs this server, \
+                 it will stop replicating; free some space or enlarge the volume"
+            );
+        } else if before.is_disk_low && !self.is_disk_low {
+            tracing::info!("free disk space is sufficient again");
+        }
+        match self.stall {
+            _ if (self.stall, self.is_stepping_aside)
+                == (before.stall, before.is_stepping_aside) => {}
+            None => tracing::info!("server is no longer stalled"),
+            Some(cause) if self.is_stepping_aside => tracing::warn!(
+                %cause,
+                "server is stalled; closing streams and sending clients to other members"
+            ),
+            Some(cause) => tracing::warn!(
+                %cause,
+                "server is stalled; it keeps its clients until a healthy member takes over"
+            ),
+        }
+    }
+}
