@@ -1,7 +1,7 @@
-//! The deciding part.
+//! The coordinator's state machine.
 //!
-//! Why reports decide who leads, and not the coordinator: it only repeats what servers say, the
-//! highest term first.
+//! The coordinator never chooses the leader. It relays the servers' reports, preferring the highest
+//! term.
 
 mod health;
 
@@ -16,24 +16,24 @@ use crate::message::{
     Hello, LeaderInfo, MemberEntry, Membership, Report, ToClient, ToCoordinator, ToServer,
 };
 
-/// A connection, as whoever holds it numbers it; never used again.
+/// A connection id, assigned by the caller and never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LinkId(pub u64);
 
-/// What a coordinator is told once.
+/// The coordinator's settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Servers of the cluster: 1 to 7.
+    /// The number of servers in the cluster: 1 to 7.
     pub num_servers: usize,
-    /// Reports that may be missing in a row before a server is taken for dead.
+    /// Consecutive missed reports after which a server is considered dead.
     pub lost_msgs_thresh: u32,
     /// How often servers report.
     pub report_interval: Duration,
-    /// Drawn at random by whoever makes the coordinator.
+    /// A random cluster token, supplied by the caller.
     pub token: String,
 }
 
-/// One thing that happened.
+/// An input to the coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
     /// A message has come over a connection.
@@ -44,59 +44,59 @@ pub enum Input {
     Tick,
 }
 
-/// What follows from it.
+/// An output of the coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// To a server.
+    /// Sends a message to a server.
     Server(LinkId, ToServer),
-    /// To a client.
+    /// Sends a message to a client.
     Client(LinkId, ToClient),
-    /// Nothing more is said there.
+    /// Closes a connection.
     Close(LinkId),
-    /// For people and for traces.
+    /// An event for logs and traces.
     Event(Event),
 }
 
-/// What people are told.
+/// An event for logs and traces. Numbers are server ids.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A server without data has come and waits for the others; the id that it will have, unless
-    /// another one asks for that.
+    /// A server without data is waiting for the others. It gets this id unless another server
+    /// requests it.
     ServerWaiting(u64),
-    /// A server that has data has come.
+    /// A server with data has connected.
     ServerJoining(u64),
-    /// It has reported for the first time since.
+    /// A server has sent its first report since it connected.
     ServerJoined(u64),
-    /// As many have joined as were expected; told once.
+    /// The expected number of servers has joined. Emitted once.
     AllServersJoined,
-    /// A server is taken for dead.
+    /// A server is considered dead.
     ServerFailed(u64),
-    /// A server that was taken for dead is there again.
+    /// A server that was considered dead has returned.
     ServerRecovered(u64),
-    /// Who lives, in order of id.
+    /// The live servers, in order of id.
     ClusterView(Vec<u64>),
-    /// Another server leads.
+    /// The leader has changed.
     NewLeader(u64),
-    /// A server is asked how its log ends, since the leader is dead.
+    /// A server was asked for the end of its log, because the leader is dead.
     LogStateAsked(u64),
     /// The leader is dead; this server should campaign.
     Hinted {
-        /// Who should.
+        /// The suggested candidate.
         server: u64,
-        /// Who is dead.
+        /// The dead leader.
         failed: u64,
-        /// In which term the dead one led.
+        /// The dead leader's term.
         term: u64,
-        /// Who lives.
+        /// The live servers.
         peers: Vec<MemberEntry>,
     },
-    /// Too few live to elect anybody.
+    /// Too few servers are alive to elect a leader.
     QuorumUnavailable,
     /// A server or client was refused.
     Refused(String),
-    /// A client has asked who leads.
+    /// A client has asked for the leader.
     LeaderAsked(String),
-    /// A client was told who leads.
+    /// The leader was sent to a client.
     LeaderTold {
         /// The client.
         client: String,
@@ -105,46 +105,45 @@ pub enum Event {
     },
 }
 
-/// Clients that are told of changes, at most.
+/// The maximum number of clients that are notified of leader changes.
 const CLIENTS_MAX: usize = 4096;
 
 /// A coordinator.
 #[derive(Clone, Debug)]
 pub struct Coordinator {
     settings: Settings,
-    /// Without data, each under the id that it has asked for or the lowest free one, until enough have
-    /// come.
+    /// Servers without data that wait for the cluster to form, by requested or lowest free id.
     gathering: BTreeMap<u64, (LinkId, Hello)>,
-    /// Who belongs to the cluster, by id.
+    /// The cluster's servers, by id.
     servers: BTreeMap<u64, Server>,
-    /// The cluster, once a server with data has named it or this coordinator has gathered it.
+    /// The cluster, once a server with data has identified it or this coordinator has formed it.
     cluster: Option<Cluster>,
     clients: BTreeMap<LinkId, String>,
-    /// Who leads, and in which term, as the servers say.
+    /// The term and id of the reported leader.
     leader: Option<(u64, u64)>,
     is_view_stale: bool,
-    /// Whether [`Event::AllServersJoined`] has been told.
+    /// Whether [`Event::AllServersJoined`] has been emitted.
     have_all_joined: bool,
-    /// Since the leader's death.
+    /// The inquiry since the leader failed.
     inquiry: Option<Inquiry>,
     hinted_at: Option<Instant>,
 }
 
-/// How do the logs of the living end?
+/// A request to all live servers for the ends of their logs.
 #[derive(Clone, Debug)]
 struct Inquiry {
-    /// The term and the leader that it is about.
+    /// The term and id of the failed leader.
     about: (u64, u64),
     asked_at: Instant,
-    /// Who has not answered.
+    /// The servers that have not responded.
     awaited: BTreeSet<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cluster {
-    /// Gathered here; its id is its members' own matter.
+    /// Formed by this coordinator. The servers derive its id.
     Gathered,
-    /// Of this id, as its servers say.
+    /// Identified by its servers.
     Known(u64),
 }
 
@@ -156,16 +155,16 @@ struct Server {
     report: Report,
     heard: Instant,
     is_alive: bool,
-    /// Its first report since it came is still to come.
+    /// Whether it has not reported since it connected.
     is_new: bool,
-    /// It has reported at some time.
+    /// Whether it has ever reported.
     has_joined: bool,
-    /// It was taken for dead, and has not come back since.
+    /// Whether it is considered dead and has not returned.
     has_failed: bool,
 }
 
 impl Coordinator {
-    /// A coordinator that knows nobody yet.
+    /// Creates a coordinator without servers.
     #[must_use]
     pub fn new(settings: Settings) -> Self {
         Self {
@@ -182,7 +181,7 @@ impl Coordinator {
         }
     }
 
-    /// Takes in one thing that happened; what follows from it is added to `out`.
+    /// Handles one input, and appends its effects to `out`.
     pub fn step(&mut self, now: Instant, input: Input, out: &mut Vec<Output>) {
         match input {
             Input::Message(link, ToCoordinator::Join(hello)) => self.on_join(now, link, hello, out),
@@ -202,7 +201,7 @@ impl Coordinator {
         self.look_at_health(now, out);
     }
 
-    /// Who lives, in order of id.
+    /// The live servers, in order of id.
     fn view(&self) -> Vec<u64> {
         self.servers.iter().filter(|(_, server)| server.is_alive).map(|(id, _)| *id).collect()
     }
@@ -214,7 +213,7 @@ impl Coordinator {
         }
     }
 
-    /// A server with data comes: its data says who it is, and this coordinator believes it.
+    /// Handles the join of a server with data. Its stored identity is trusted.
     fn on_return(
         &mut self,
         now: Instant,
@@ -251,8 +250,8 @@ impl Coordinator {
         out.push(Output::Server(link, ToServer::Joined {}));
     }
 
-    /// A server without data comes. Whoever has lost its data must not come back as who it was: it
-    /// may have voted.
+    /// Handles the join of a server without data. Once the cluster exists, it is rejected: it may
+    /// have lost its data after voting.
     fn on_new(&mut self, now: Instant, link: LinkId, hello: Hello, out: &mut Vec<Output>) {
         if self.cluster.is_some() {
             let count = self.settings.num_servers;
@@ -263,11 +262,11 @@ impl Coordinator {
             );
             return refuse(link, &why, out);
         }
-        // Nobody has been told anything yet: a server that died meanwhile may come again.
+        // No ids have been announced yet, so a restarted server may replace its earlier entry.
         self.gathering.retain(|_, (_, known)| known.peer != hello.peer);
         let id = hello.member.filter(|id| self.may_have(*id)).unwrap_or_else(|| self.free_id());
         if let Some(other) = self.gathering.insert(id, (link, hello)) {
-            // Any id will do for that one.
+            // The displaced server did not request this id.
             self.gathering.insert(self.free_id(), other);
         }
         out.push(Output::Event(Event::ServerWaiting(id)));
@@ -276,7 +275,7 @@ impl Coordinator {
         }
     }
 
-    /// Whether a server can have the id that it asks for: another that has asked for it came first.
+    /// Whether a requested id is valid and no earlier server has requested it.
     fn may_have(&self, id: u64) -> bool {
         let holder = self.gathering.get(&id);
         (1..=ID_MAX).contains(&id) && holder.is_none_or(|(_, other)| other.member != Some(id))
@@ -286,7 +285,7 @@ impl Coordinator {
         (1..).find(|id| !self.gathering.contains_key(id)).expect("ids never run out")
     }
 
-    /// All have come.
+    /// Sends the membership to all waiting servers.
     fn form_cluster(&mut self, now: Instant, out: &mut Vec<Output>) {
         let gathered = std::mem::take(&mut self.gathering);
         self.cluster = Some(Cluster::Gathered);
@@ -296,7 +295,8 @@ impl Coordinator {
             let (token, members) = (self.settings.token.clone(), members.clone());
             let welcome = Membership { member: id, token, members };
             out.push(Output::Server(link, ToServer::Welcome(welcome)));
-            // It lives from its first report on: now it makes its data directory.
+            // The server first creates its data directory, and counts as alive from its first
+            // report.
             self.servers.insert(id, Server::new(link, hello, now));
         }
     }
@@ -337,7 +337,7 @@ impl Coordinator {
         }
     }
 
-    /// A server has answered.
+    /// Records a server's response to the inquiry.
     fn on_log_state(&mut self, link: LinkId) {
         let Some(inquiry) = &mut self.inquiry else { return };
         let from = self.servers.iter().find(|(_, server)| server.link == Some(link));
@@ -363,8 +363,8 @@ impl Coordinator {
         }
     }
 
-    /// A client asks who leads, and hears of it from now on: of every other leader, and when all
-    /// servers have joined. Until somebody leads it waits.
+    /// Subscribes a client to the leader. It is notified once a leader is known, at each leader
+    /// change, and when all servers have joined.
     fn on_client(&mut self, link: LinkId, client: String, out: &mut Vec<Output>) {
         if CLIENTS_MAX <= self.clients.len() && !self.clients.contains_key(&link) {
             let why = "too many clients have asked already";
@@ -390,21 +390,20 @@ impl Coordinator {
         Output::Client(link, ToClient::Leader(info))
     }
 
-    /// A closed connection says that a process has died, or that a network has; in both cases
-    /// nothing more will be heard over it.
+    /// Handles a closed connection, which indicates a process or network failure.
     fn on_closed(&mut self, now: Instant, link: LinkId) {
         self.clients.remove(&link);
         self.gathering.retain(|_, (gathering, _)| *gathering != link);
         for server in self.servers.values_mut().filter(|server| server.link == Some(link)) {
             server.link = None;
-            // It may come back at once, over another connection.
+            // The server may reconnect immediately.
             server.heard = server.heard.max(now);
         }
     }
 }
 
 impl Server {
-    /// One that has not reported yet.
+    /// Creates a server that has not reported yet.
     fn new(link: LinkId, hello: Hello, now: Instant) -> Self {
         let (link, report) = (Some(link), Report::default());
         let (is_alive, is_new, has_joined, has_failed) = (false, true, false, false);
@@ -417,10 +416,10 @@ fn entry(id: u64, hello: &Hello) -> MemberEntry {
     MemberEntry { id, name, peer, client }
 }
 
-/// Ids stand in files whose numbers are signed.
+/// Ids are stored in files with signed integers.
 const ID_MAX: u64 = u64::MAX >> 1;
 
-/// Servers that are known at once: a full cluster, and the learners of one.
+/// The maximum number of tracked servers, including learners.
 const SERVERS_KNOWN_MAX: usize = 64;
 
 fn refuse(link: LinkId, why: &str, out: &mut Vec<Output>) {

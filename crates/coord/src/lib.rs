@@ -1,19 +1,18 @@
-//! A coordinator: it gathers the first servers of a cluster, watches their health, and says who
-//! leads.
+//! The coordinator, which forms a cluster, monitors its servers, and directs clients to the leader.
 //!
-//! Why without input and output: what it decides is then the same in the simulator, under a clock
-//! that is an input, as in the process that people run.
+//! It does no IO and takes time as an input, so the simulator and the real process run the same
+//! decisions.
 //!
 //! Invariants:
-//! - it decides nothing that consensus rests on but one thing, once: the first members, which a
-//!   server without data takes as it would take them from its configuration. Whoever was told of
-//!   other members is in another cluster, since the cluster's id is made of them;
-//! - a hint that somebody should campaign is only a hint: a server that hears its leader ignores
-//!   it, and so does one whose peers do;
-//! - whatever servers and clients send, it neither panics nor grows beyond its bounds.
+//! - consensus depends on only one of its decisions: the initial members, which a new server uses
+//!   as if they were configured. The cluster id is derived from them, so a server with a different
+//!   list is in a different cluster;
+//! - an election hint is never binding: a server with a live leader ignores it, and voters with a
+//!   live leader reject the campaign;
+//! - no input from servers or clients causes a panic or unbounded growth.
 //!
-//! What it lacks: durable state. A coordinator that starts again learns from the servers, which
-//! come back by themselves; it never gathers a second cluster out of servers that have data.
+//! It has no durable state. After a restart it learns the cluster from the servers, which
+//! reconnect, and it never forms a second cluster from servers that have data.
 
 mod coordinator;
 mod message;

@@ -1,12 +1,12 @@
-//! What is said between the coordinator, servers and clients: JSON, one message a line.
+//! The messages between the coordinator, servers and clients: one JSON object per line.
 //!
-//! Why text: nothing here is often or large, and a person can speak it with `nc`.
+//! They are small and infrequent, so a text format that works with `nc` is enough.
 //!
-//! Invariant: a line has a bound, and whatever stands in it, decoding it is an error or a message.
+//! Invariant: lines are bounded in size, and decoding any line yields a message or an error.
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// Longest line, its end included, in bytes.
+/// The maximum size of a line, including its newline.
 pub const LINE_SIZE_BYTES_MAX: usize = 64 << 10;
 
 /// From a server or a client.
@@ -19,33 +19,33 @@ pub enum ToCoordinator {
     Report(Report),
     /// A server's answer to [`ToServer::GetLogState`].
     LogState(Report),
-    /// A client's only line: who leads, now and whenever that changes?
+    /// A client's only line. It subscribes to the current leader and all changes.
     GetLeader {
         /// The client's name.
         client: String,
     },
 }
 
-/// Who a server is.
+/// A server's identity.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct Hello {
-    /// Its name for people; may be empty.
+    /// Its display name; may be empty.
     pub name: String,
     /// `host:port` where its peers reach it.
     pub peer: String,
     /// `host:port` where clients reach it.
     pub client: String,
-    /// Its id, if it has data; without data, the id that it asks for.
+    /// Its id if it has data, or else the id that it requests.
     pub member: Option<u64>,
     /// Its cluster's id, if it has data.
     pub cluster: Option<u64>,
-    /// How often it reports, in milliseconds; 0 if it does not say so.
+    /// Its report interval in milliseconds; 0 if unspecified.
     #[serde(default)]
     pub report_interval_ms: u64,
 }
 
-/// How a server is.
+/// A server's status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct Report {
@@ -53,16 +53,16 @@ pub struct Report {
     pub term: u64,
     /// Whether it leads.
     pub leads: bool,
-    /// Whom it follows.
+    /// Its leader.
     pub leader: Option<u64>,
     /// End of its log.
     pub last: LogEnd,
-    /// Who votes, by its log; nobody if it does not say so.
+    /// The voters according to its log; empty if unspecified.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub voters: Vec<u64>,
 }
 
-/// How much of the log a server has; the greatest wins an election.
+/// The last position of a log. The greatest one wins an election.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct LogEnd {
@@ -76,34 +76,34 @@ pub struct LogEnd {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ToServer {
-    /// All have come: this is the cluster.
+    /// All servers have connected, and form this cluster.
     Welcome(Membership),
-    /// It belongs to the cluster, as its data says: its reports are awaited.
+    /// A server with data is accepted, and should start reporting.
     Joined {},
-    /// It is not taken.
+    /// The server is rejected, for this reason.
     Refused(String),
-    /// The leader is dead: how does your log end?
+    /// Requests the end of the server's log, because the leader is dead.
     GetLogState {},
-    /// The leader is dead, as far as the coordinator knows: campaign, if your own ears agree.
+    /// A hint that the leader is dead. The server campaigns only if it has missed heartbeats, too.
     LeaderLost {
-        /// Who was it.
+        /// The dead leader.
         leader: u64,
     },
 }
 
-/// The first members of a cluster, and who of them is spoken to.
+/// The initial members of a cluster, and the receiver's id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct Membership {
     /// The receiver's id.
     pub member: u64,
-    /// Drawn once for this cluster; its id is made of it and of the members.
+    /// The cluster's random token. Its id is derived from the token and the members.
     pub token: String,
-    /// All of them, by id.
+    /// All members, in order of id.
     pub members: Vec<MemberEntry>,
 }
 
-/// Where a server is.
+/// A member's id, name and addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct MemberEntry {
@@ -123,11 +123,11 @@ pub struct MemberEntry {
 pub enum ToClient {
     /// This server leads.
     Leader(LeaderInfo),
-    /// It is not served.
+    /// The client is rejected, for this reason.
     Refused(String),
 }
 
-/// Who leads.
+/// The current leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct LeaderInfo {
@@ -135,14 +135,14 @@ pub struct LeaderInfo {
     pub server: u64,
     /// `host:port` where it serves clients.
     pub client: String,
-    /// Where all servers do that have joined, the leader first.
+    /// The client addresses of all joined servers, the leader first.
     pub endpoints: Vec<String>,
-    /// Whether as many servers have joined as the coordinator was told to expect.
+    /// Whether the expected number of servers has joined.
     #[serde(default)]
     pub all_joined: bool,
 }
 
-/// A message as its line, with its end.
+/// Encodes a message as a line, including the newline.
 ///
 /// # Panics
 /// Never: messages are plain data.
@@ -151,10 +151,10 @@ pub fn encode(message: &impl Serialize) -> String {
     serde_json::to_string(message).expect("a message is plain data") + "\n"
 }
 
-/// The message of a line.
+/// Decodes a line.
 ///
 /// # Errors
-/// In words: what is wrong with it, and where.
+/// A description of the problem and its position.
 pub fn decode<T: DeserializeOwned>(line: &str) -> Result<T, String> {
     if LINE_SIZE_BYTES_MAX < line.len() {
         return Err(format!("a line has at most {LINE_SIZE_BYTES_MAX} bytes"));

@@ -1,11 +1,11 @@
-//! Elections: asking for votes, giving them, counting them.
+//! Elections: requesting, granting and counting votes.
 //!
-//! Why two rounds: a server that cannot win must not raise the term, or its return from a partition
-//! deposes a leader that works (PreVote; Ongaro 2014, §9.6).
+//! An election has two rounds, because a server that cannot win must not raise the term. Otherwise
+//! its return from a partition would depose a healthy leader (PreVote; Ongaro 2014, §9.6).
 //!
 //! Invariants:
-//! - at most one vote per term, durable before anyone hears of it, the candidate's own too;
-//! - a vote goes only to a log that is at least as up-to-date (Raft §5.4.1).
+//! - a server casts at most one vote per term, and persists it before it is sent or counted;
+//! - a vote is granted only to a log that is at least as up-to-date (Raft §5.4.1).
 
 use std::collections::BTreeMap;
 
@@ -18,12 +18,12 @@ use crate::{
     raft::{Raft, Role, TERM_MAX},
 };
 
-/// What only a (pre-)candidate knows.
+/// The state of a candidate or pre-candidate.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Campaign {
-    /// Answers so far, the own one included once it counts.
+    /// Votes received so far, including the own vote once it counts.
     pub(crate) answers: BTreeMap<MemberId, bool>,
-    /// When to start over.
+    /// The time at which the campaign restarts.
     pub(crate) deadline: Instant,
 }
 
@@ -37,8 +37,8 @@ impl Raft {
         self.count_vote(self.core.id(), true);
     }
 
-    /// Asks for votes once the own one is durable. `transfer`: the leader wants it, so that voters
-    /// answer although they hear from it.
+    /// Requests votes once the own vote is durable. `transfer` marks a leadership transfer, in
+    /// which voters respond although they have a live leader.
     pub(crate) fn ask_votes(&mut self, transfer: bool) {
         let last = self.core.log.last();
         for peer in self.core.other_voters() {
@@ -102,7 +102,7 @@ impl Raft {
         self.count_vote(from, granted);
     }
 
-    /// The disk has caught up; a candidate's own vote counts once it is there.
+    /// Counts the candidate's own vote if it is durable.
     pub(crate) fn count_own_vote(&mut self) {
         if self.core.disk_progress.hard_state_is_durable() {
             self.count_vote(self.core.id(), true);
@@ -114,7 +114,7 @@ impl Raft {
         let (Role::PreCandidate(campaign) | Role::Candidate(campaign)) = &mut self.role else {
             return;
         };
-        // A vote once given stands.
+        // A granted vote is never revoked.
         let answer = campaign.answers.entry(voter).or_insert(granted);
         *answer = *answer || granted;
         if matches!(self.role, Role::Candidate(_))
@@ -125,7 +125,7 @@ impl Raft {
         let (Role::PreCandidate(campaign) | Role::Candidate(campaign)) = &self.role else {
             return;
         };
-        // A voter that is known to be down will not answer; waiting for it would only cost time.
+        // A voter that is known to be down counts as a rejection, to avoid waiting for a timeout.
         let down = &self.core.down;
         let answers = &campaign.answers;
         let tally = quorum::tally(self.core.members(), |member| {

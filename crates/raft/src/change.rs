@@ -1,14 +1,14 @@
-//! From one configuration to the next, as pure functions.
+//! Configuration changes as pure functions.
 //!
-//! Why alone: which configuration may follow which decides safety (Raft §6), so it can be read and
-//! tested without the rest.
+//! Safety depends on which configuration may follow which (Raft §6), so these rules are kept apart,
+//! where they can be read and tested alone.
 //!
 //! Invariants:
-//! - a change of more than one voter goes through a joint configuration, in which both the old and
-//!   the new voters must agree;
-//! - a change of at most one voter does not: any majority before it and any majority after it have
-//!   a server in common (Ongaro 2014, §4.1), which is all that the joint step is for;
-//! - an id that was used once is never added again.
+//! - a change of more than one voter goes through a joint configuration, which needs a majority of
+//!   both the old and the new voters;
+//! - a change of at most one voter needs no joint step, because old and new majorities overlap
+//!   (Ongaro 2014, §4.1);
+//! - a member id is never reused.
 
 use bytes::Bytes;
 use kvraft_base::{
@@ -20,77 +20,77 @@ pub use update::InfoUpdate;
 
 mod update;
 
-/// A change of one member. Those of different members can be made together.
+/// A change to one member. Changes to different members can be combined.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Change {
-    /// A new member that votes at once. Until it has the log, it counts as a failed one.
+    /// Adds a voter. It counts as a failed member until it has caught up.
     AddVoter {
-        /// A new id.
+        /// An unused id.
         id: MemberId,
-        /// How it is called and reached.
+        /// The member's name and addresses.
         info: MemberInfo,
     },
-    /// A new member that receives the log and does not vote.
+    /// Adds a learner, which receives the log but does not vote.
     AddLearner {
-        /// A new id.
+        /// An unused id.
         id: MemberId,
-        /// How it is called and reached.
+        /// The member's name and addresses.
         info: MemberInfo,
-        /// Make it a voter as soon as it is in step.
+        /// Whether to promote the learner once it has caught up.
         promote: bool,
     },
-    /// A member leaves for ever.
+    /// Removes a member permanently.
     Remove {
-        /// Who.
+        /// The member to remove.
         id: MemberId,
     },
-    /// A learner that is in step becomes a voter.
+    /// Makes a learner that has caught up a voter.
     Promote {
-        /// Who.
+        /// The learner to promote.
         id: MemberId,
     },
     /// A voter becomes a learner.
     Demote {
-        /// Who.
+        /// The voter to demote.
         id: MemberId,
     },
-    /// A member is called or reached differently.
+    /// Updates a member's name or addresses.
     Update {
-        /// Who.
+        /// The member to update.
         id: MemberId,
-        /// What of how it is called and reached is different from now on.
+        /// The fields to set.
         info: InfoUpdate,
     },
 }
 
-/// Most wishes in one change: for every member that can be one to leave or become another, and as
-/// many to come. More are refused before anybody looks at them.
+/// The maximum number of changes in one request: enough to change or remove every member and add as
+/// many. Longer lists are rejected before validation.
 pub const CHANGES_MAX: usize = 2 * (limits::VOTERS_MAX + limits::LEARNERS_MAX);
 
-/// Why a change of the configuration cannot be.
+/// The reason why a configuration change is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum ChangeError {
-    /// Nothing is to be changed.
+    /// The list of changes is empty.
     #[error("nothing is to be changed")]
     Empty,
     /// More than [`CHANGES_MAX`].
     #[error("{0} changes at once are too many")]
     TooMany(usize),
-    /// Two wishes about one member.
+    /// Two changes name the same member.
     #[error("member {0:x} is named twice")]
     Repeated(MemberId),
-    /// It is a member already.
+    /// The member already exists.
     #[error("member {0:x} is a member already")]
     AlreadyMember(MemberId),
-    /// The id was used before, or may have been: new ids are above all earlier ones.
+    /// The id may have been used before. A new id must exceed all earlier ones.
     #[error("member id {id:x} was used before; the next is above {id_max:x}")]
     IdReused {
-        /// The wanted id.
+        /// The requested id.
         id: MemberId,
         /// The greatest id ever used.
         id_max: MemberId,
     },
-    /// It is no member.
+    /// The member does not exist.
     #[error("member {0:x} is unknown")]
     UnknownMember(MemberId),
     /// Only a learner can be promoted.
@@ -102,12 +102,12 @@ pub enum ChangeError {
     /// The learner is too far behind the leader to vote.
     #[error("learner {0:x} is not in step: it is behind the leader, or not connected")]
     NotInStep(MemberId),
-    /// What would result cannot be a configuration.
+    /// The resulting configuration is invalid.
     #[error(transparent)]
     Impossible(#[from] MembersError),
 }
 
-/// As its own encoding.
+/// Serializes the bytes of [`Change::encode`].
 impl Serialize for Change {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let mut writer = Writer::new();
@@ -126,7 +126,7 @@ impl<'de> Deserialize<'de> for Change {
 }
 
 impl Change {
-    /// Whom it is about.
+    /// The member that is changed.
     #[must_use]
     pub fn id(&self) -> MemberId {
         match self {
@@ -158,7 +158,7 @@ impl Change {
         }
     }
 
-    /// Reads an encoding back. Whether the change can be made is not looked at.
+    /// Decodes a change without validating it.
     ///
     /// # Errors
     /// Any [`DecodeError`].
@@ -181,7 +181,7 @@ impl Change {
         })
     }
 
-    /// Makes a draft what this wishes. `before` is the configuration that is changed.
+    /// Applies this change to `draft`. `before` is the current configuration.
     fn apply(
         &self,
         before: &Members,
@@ -238,8 +238,8 @@ impl Change {
     }
 }
 
-/// The configuration that follows `before` when all of `changes` are made: joint if more than one
-/// voter comes or goes. `in_step` tells who has nearly all of the log.
+/// Returns the configuration that results from `changes`. It is joint if more than one voter is
+/// added or removed. `in_step` returns whether a learner has caught up.
 pub(crate) fn change(
     before: &Members,
     changes: &[Change],
@@ -261,7 +261,7 @@ pub(crate) fn change(
         change.apply(before, &mut draft, &in_step)?;
     }
     let before = before.draft();
-    // Nobody would hear later why a learner is not promoted.
+    // Reject this now: a later automatic promotion would fail without a caller to report to.
     let to_vote = voters_to_come(&draft);
     if limits::VOTERS_MAX < to_vote && voters_to_come(&before) < to_vote {
         return Err(MembersError::TooManyVoters(to_vote).into());
@@ -272,7 +272,7 @@ pub(crate) fn change(
     Ok(forget_infos(draft).finish()?)
 }
 
-/// How many vote once all learners that are to be promoted are in step.
+/// The number of voters after all pending promotions.
 fn voters_to_come(draft: &MembersDraft) -> usize {
     draft.voters.len() + draft.learners.values().filter(|promote| **promote).count()
 }
@@ -286,7 +286,7 @@ pub(crate) fn leave(joint: &Members) -> Members {
     members.expect("the new half of a joint configuration can stand alone")
 }
 
-/// The name and addresses of a member go when it leaves.
+/// Drops the names and addresses of removed members.
 fn forget_infos(mut draft: MembersDraft) -> MembersDraft {
     let MembersDraft { voters, voters_outgoing, learners, .. } = &draft;
     let gone = |id: &MemberId| {

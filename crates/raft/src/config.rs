@@ -1,6 +1,6 @@
-//! What a server of the group is told about itself, and what it finds when it starts.
+//! A server's settings and its recovered start state.
 //!
-//! Why separate: both are checked once, before the protocol runs, so the protocol may rely on them.
+//! Both are validated once, before the protocol runs, so the protocol can rely on them.
 //!
 //! Invariant: a [`Raft`](crate::Raft) exists only for a valid configuration and a consistent start.
 
@@ -11,38 +11,37 @@ use serde::{Deserialize, Serialize};
 
 use crate::LeaseReads;
 
-/// Timings and bounds of one server.
+/// Timeouts and limits of one server.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Config {
     /// This server. Never 0, never reused.
     pub id: MemberId,
-    /// Least time without a leader before a campaign; each wait is drawn from one to two of these
-    /// (Raft §5.2). Also how long a leader lives without hearing from a majority.
+    /// The minimum time without a leader before a campaign. Each wait is drawn from one to two
+    /// times this value (Raft §5.2). A leader also steps down after this long without a quorum.
     pub election_timeout: Duration,
-    /// How often a leader is heard from. At most a third of `election_timeout`.
+    /// The interval between heartbeats. At most a third of `election_timeout`.
     pub heartbeat_interval: Duration,
     /// Longest wait before a campaign once the connection to the leader has closed.
     pub fail_over_jitter_max: Duration,
-    /// Entries in one Append, in encoded bytes; one entry always fits.
+    /// The maximum encoded size of the entries in one Append. One entry always fits.
     pub append_size_bytes_max: usize,
-    /// Unanswered Appends to one follower.
+    /// The maximum number of unacknowledged Appends per follower.
     pub inflight_count_max: usize,
-    /// Bytes of entries in unanswered Appends to one follower.
+    /// The maximum size of the entries in those Appends.
     pub inflight_bytes_max: usize,
-    /// A follower that lacks more than this, or what is no longer in memory, catches up beside the
-    /// fresh traffic, until one Append holds the rest.
+    /// A follower that lacks more than this, or entries that are no longer in memory, catches up on
+    /// the bulk connection until the rest fits into one Append.
     pub catch_up_bytes_min: usize,
-    /// Recent log kept in memory, of which a quarter may be applied already. What is not yet durable
-    /// and applied stays beyond it, up to twice this; then proposals are refused and Appends are
-    /// dropped.
+    /// The size of the log window in memory, of which a quarter may be applied entries. Entries
+    /// that are not yet durable and applied can grow it to twice this size; then proposals are
+    /// rejected and Appends are dropped.
     pub window_bytes_max: usize,
-    /// Entries handed to the state machine that it has not yet applied.
+    /// The maximum size of the entries delivered to the state machine but not yet applied.
     pub apply_bytes_max: usize,
-    /// Proposals that are not yet committed; further ones are refused as busy.
+    /// The maximum size of uncommitted proposals. Further ones are rejected as busy.
     pub uncommitted_bytes_max: usize,
-    /// Answer reads by lease where that is possible. The same on every server of the group, as the
-    /// election timeout is; no voter helps to elect another leader meanwhile, even if it sees the
-    /// connection to the leader close.
+    /// Enables lease reads. Like the election timeout, this must be equal on all servers. While a
+    /// lease may hold, no voter elects another leader, even if the leader's connection closes.
     pub lease: Option<LeaseReads>,
 }
 
@@ -66,13 +65,13 @@ impl Config {
         }
     }
 
-    /// How long a lease lasts; `None` when reads are not answered by lease.
+    /// The duration of a read lease, or `None` if lease reads are off.
     #[must_use]
     pub fn lease_length(&self) -> Option<Duration> {
         self.lease.and_then(|lease| lease.length(self.election_timeout))
     }
 
-    /// Checks what the protocol relies on.
+    /// Checks the settings that the protocol relies on.
     ///
     /// # Errors
     /// The first setting that is out of bounds.
@@ -125,7 +124,7 @@ pub enum ConfigError {
          at most a third of the second, and the second at most an hour"
     )]
     Timing(Duration, Duration),
-    /// The jitter is a short cut, so it must be short.
+    /// The jitter exists to speed up failover, so it must not exceed the election timeout.
     #[error("fail-over jitter {0:?} is longer than the election timeout {1:?}")]
     Jitter(Duration, Duration),
     /// An Append with one more entry must still fit into a frame.
@@ -134,25 +133,25 @@ pub enum ConfigError {
     /// A lease must last longer than it takes to renew it.
     #[error("of the election timeout {1:?} too little is left for a lease with {0:?}")]
     Lease(LeaseReads, Duration),
-    /// A bound of zero lets nothing through.
+    /// A limit of zero would block all progress.
     #[error("{0} must not be 0")]
     Zero(&'static str),
 }
 
-/// What recovery found on this server's disk.
+/// The state that recovery read from disk.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Start {
     /// Term, vote and commit as last written.
     pub hard_state: HardState,
-    /// The configuration in force at `applied`; of a server that lacks its state, at `released`, if
-    /// it is known.
+    /// The configuration at `applied`. If the applied state is missing, the configuration at
+    /// `released`, if that is known.
     pub members: Members,
-    /// A server that lacks its state knows nothing but a configuration that was in force some time.
-    /// It decides nothing by that one.
+    /// Whether `members` is only some earlier configuration, because the applied state is missing.
+    /// The server bases no decision on it.
     pub members_are_old: bool,
-    /// Last entry whose effects are in the table. Before `released` the entries in between are
-    /// gone, and this server lacks its state: it has a log, but waits for a snapshot to apply and
-    /// to serve, and campaigns only to hand its log on.
+    /// The last entry whose effects are in the table. If it is before `released`, the applied state
+    /// is missing: the server needs a snapshot before it can apply or serve, and campaigns only to
+    /// replicate its log.
     pub applied: Position,
     /// Just before the journal's first entry.
     pub released: Position,
@@ -161,8 +160,8 @@ pub struct Start {
     /// The end of the journal: contiguous, ends at `last`, begins at or before the entry after
     /// `applied`, or after `released` if that is later.
     pub tail: Vec<Entry>,
-    /// The journal attests that it once held everything up to here. If it no longer does, this
-    /// server neither votes nor campaigns until a leader has given it the log up to here again.
+    /// The index up to which the journal was once durable. If the log is now shorter, the server
+    /// neither votes nor campaigns until a leader has restored it.
     pub attested: Index,
 }
 
@@ -182,12 +181,12 @@ impl Start {
         }
     }
 
-    /// Where the log that is of use begins.
+    /// The position after which the usable log starts.
     pub(crate) fn base(&self) -> Position {
         if self.applied.index < self.released.index { self.released } else { self.applied }
     }
 
-    /// Checks that the parts agree with each other; `id` is who starts.
+    /// Checks that the fields are consistent. `id` is this server.
     pub(crate) fn validate(&self, id: MemberId) -> Result<(), StartError> {
         if self.last.index < self.applied.index {
             return Err(StartError::AppliedPastLog { applied: self.applied, last: self.last });
@@ -202,8 +201,8 @@ impl Start {
         self.validate_tail()
     }
 
-    /// Whether the newest configuration in the log is committed and has no other voter. What was in
-    /// force where the table ends says nothing when entries after it are gone.
+    /// Whether the newest configuration in the log is committed and has no other voter. The table's
+    /// configuration proves nothing, since later entries are lost.
     fn is_certainly_alone(&self, id: MemberId) -> bool {
         let newest = self.tail.iter().rfind(|entry| entry.kind == EntryKind::Config);
         let whole = self.attested <= self.last.index;
@@ -234,7 +233,7 @@ impl Start {
     }
 }
 
-/// Why a server cannot start from what is on its disk.
+/// The reason why a server cannot start from its disk.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StartError {
     /// The configuration is out of bounds.
@@ -248,7 +247,7 @@ pub enum StartError {
         /// End of the journal.
         last: Position,
     },
-    /// Entries between table and journal are gone, and there is nobody to send a snapshot.
+    /// Entries between the table and the journal are lost, and no peer can send a snapshot.
     #[error(
         "the journal starts after {released}, the table ends at {applied}, and no other member \
          has the state"
@@ -278,7 +277,7 @@ pub enum StartError {
     /// An entry of the tail is damaged or out of order.
     #[error("entry {at} is damaged or out of order")]
     BadEntry {
-        /// Which.
+        /// The entry's position.
         at: Position,
     },
 }

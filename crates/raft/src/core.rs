@@ -1,10 +1,10 @@
-//! What a server knows whatever its role: term, vote, log, disk, commit, configuration.
+//! The state that all roles share: term, vote, log, disk progress, commit index and configuration.
 //!
-//! Why apart from the roles: a role's fields cannot be read by another role, and what every role
-//! shares is changed only through the methods here, each of which holds its invariant.
+//! Each role keeps its own fields private. Shared state changes only through the methods here,
+//! which maintain the invariants.
 //!
-//! Invariants: `applied <= delivered <= commit <= last`, `durable <= last`, the term never goes
-//! back, one vote per term, what is committed is never truncated.
+//! Invariants: `applied <= delivered <= commit <= last` and `durable <= last`. The term never
+//! decreases, there is one vote per term, and committed entries are never truncated.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -20,12 +20,12 @@ use crate::{
     disk_progress::DiskProgress, log::Log, transfer::Transfer,
 };
 
-/// What a server knows whatever its role.
+/// The state that all roles share.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Core {
     pub(crate) config: Config,
     pub(crate) prng: Prng,
-    /// Time of the present call.
+    /// The time of the current call.
     pub(crate) now: Instant,
     pub(crate) term: Term,
     pub(crate) vote: Option<MemberId>,
@@ -34,33 +34,33 @@ pub(crate) struct Core {
     /// Since when the disk has finished none of its outstanding writes and fetches.
     disk_silent_since: Instant,
     pub(crate) commit: Index,
-    /// Last entry given to the machine.
+    /// The last entry delivered to the state machine.
     delivered: Index,
     pub(crate) applied: Index,
     /// Bytes of entries between `applied` and `delivered`.
     unapplied_size_bytes: usize,
-    /// The machine lacks what came before the log; `applied` and `delivered` stand at the log's
-    /// beginning until a snapshot is there, and nothing is delivered.
+    /// Whether the applied state before the log is missing. Until a snapshot arrives, `applied` and
+    /// `delivered` stay at the start of the log.
     state_missing: bool,
-    /// Configurations by the index of their entry; the last is in force from the moment it is
-    /// appended (Raft §6). Invariant: never empty, the first is at or before `applied`.
+    /// Configurations by entry index. The last one takes effect when it is appended (Raft §6).
+    /// Invariant: never empty, and the first is at or before `applied`.
     configurations: Vec<(Index, Arc<Members>)>,
-    /// The configuration in force, or whether it is committed, has changed since it was last told.
+    /// Whether the configuration, or its commit status, has changed since it was last reported.
     members_changed: bool,
-    /// Nobody has said yet that this server, which knows of no promise of its own, made none.
+    /// Whether this server has an empty disk, and its peers have not yet confirmed that it is new.
     pub(crate) awaits_admission: bool,
-    /// Up to here the log must be durable again before this server votes or campaigns.
+    /// The index up to which the log must be durable again before this server votes or campaigns.
     repair_until: Option<Index>,
-    /// A snapshot is being installed: the log must not move.
+    /// The snapshot being installed. The log must not change meanwhile.
     pub(crate) installing: Option<Position>,
-    /// Members, and the leader, whose connection has closed and who have not been heard since.
+    /// Peers whose connection has closed, and that have sent no message since.
     pub(crate) down: BTreeSet<MemberId>,
-    /// Until then failed elections are soon repeated: the last leader is probably gone.
+    /// Until this time the leader is presumed dead, so failed elections are retried quickly.
     pub(crate) fail_over_until: Instant,
-    /// Until then this server votes for nobody, itself neither, because a leader may answer reads by
-    /// lease. Outlives the role, and a restart.
+    /// Until this time the server casts no vote, even for itself, because a leader may hold a read
+    /// lease. It is kept across role changes and restarts.
     pub(crate) bound_by_lease_until: Instant,
-    /// Leadership that is being handed over. Outlives the role, until a leader is known again.
+    /// The pending leadership transfer. It is kept across role changes until a leader is known.
     pub(crate) transfer: Option<Transfer>,
     next_fetch: u64,
     /// The latest fetch that the journal has completed. Equals `next_fetch` if none is outstanding.
@@ -75,7 +75,7 @@ impl Core {
     pub(crate) fn new(config: Config, start: Start, seed: u64, now: Instant) -> Self {
         // Servers given the same or related seeds must not draw the same delays.
         let prng = Prng::new(seed).fork(&format!("member {}", config.id));
-        // Distinct for every life of a server, so that answers to an earlier one find no reader.
+        // Differs in each process run, so responses to an earlier run match no read.
         let next_context = (Prng::new(seed ^ now.0).fork("contexts").next_u64() >> 1) + 1;
         let repair = start.attested.max(start.hard_state.commit);
         let base = start.base();
@@ -122,7 +122,8 @@ impl Core {
         core
     }
 
-    /// See [`crate::Raft::replace_commands`]. Every field is named: a new one is thought of.
+    /// See [`crate::Raft::replace_commands`]. All fields are listed so that adding one forces a
+    /// review.
     pub(crate) fn replace_commands(&mut self, replace: &mut dyn FnMut(&Bytes) -> Bytes) {
         let Self {
             config: _,
@@ -160,12 +161,12 @@ impl Core {
         self.config.id
     }
 
-    /// The configuration in force.
+    /// The current configuration.
     pub(crate) fn members(&self) -> &Members {
         &self.last_configuration().1
     }
 
-    /// The index of its entry.
+    /// The entry index of the current configuration.
     pub(crate) fn members_index(&self) -> Index {
         self.last_configuration().0
     }
@@ -180,7 +181,7 @@ impl Core {
         self.configurations.last().expect("the first configuration is never removed")
     }
 
-    /// Whether this server is a quorum by itself.
+    /// Whether this server alone is a quorum.
     pub(crate) fn is_alone(&self) -> bool {
         self.members().is_quorum(|voter| voter == self.id())
     }
@@ -196,8 +197,8 @@ impl Core {
         self.repair_until.is_some()
     }
 
-    /// No vote for an election timeout: a leader was heard, or may have been just before this server
-    /// started.
+    /// Blocks voting for an election timeout, because a leader has just sent a message, or may have
+    /// done so just before this server started.
     pub(crate) fn bind_to_lease(&mut self) {
         if self.config.lease.is_some() {
             self.bound_by_lease_until = self.now + self.config.election_timeout;
@@ -209,21 +210,21 @@ impl Core {
         self.now < self.bound_by_lease_until
     }
 
-    /// The last committed configuration and those after it: which of them will stay is open.
+    /// The last committed configuration and all later ones, any of which may end up in effect.
     pub(crate) fn open_configurations(&self) -> impl Iterator<Item = &Members> {
         let committed = self.configurations.partition_point(|(at, _)| *at <= self.commit);
         let open = &self.configurations[committed.saturating_sub(1)..];
         open.iter().map(|(_, members)| &**members)
     }
 
-    /// Whether the machine waits for a snapshot. The log is whole, so votes and answers stand; but
-    /// such a server cannot serve what it leads.
+    /// Whether the state machine waits for a snapshot. The log is complete, so votes and
+    /// acknowledgements are valid, but the server cannot serve clients.
     pub(crate) fn is_state_missing(&self) -> bool {
         self.state_missing
     }
 
-    /// Whether a snapshot of `position` fills the machine of a server that lacks its state, and the
-    /// log, which goes on after it, stays.
+    /// Whether a snapshot at `position` only restores the missing applied state, so the log is
+    /// kept.
     pub(crate) fn keeps_log(&self, position: Position) -> bool {
         self.state_missing
             && position.index <= self.disk_progress.durable()
@@ -236,8 +237,7 @@ impl Core {
         self.prng.duration(timeout, timeout * 2)
     }
 
-    /// How long to wait after an election that nobody won: not long when the leader is known to be
-    /// gone.
+    /// Draws the wait after a failed election. It is short during a failover.
     pub(crate) fn draw_retry(&mut self) -> Duration {
         if !self.is_failing_over() {
             return self.draw_timeout();
@@ -246,7 +246,7 @@ impl Core {
         self.prng.duration(least, least * 4)
     }
 
-    /// How long to wait for the answers of an election.
+    /// Draws the time to wait for votes.
     pub(crate) fn draw_campaign(&mut self) -> Duration {
         if !self.is_failing_over() {
             return self.draw_timeout();
@@ -307,7 +307,7 @@ impl Core {
         self.event(Event::Ignored { from, message, reason });
     }
 
-    /// Enters a later term, without a vote; promises of the earlier one are void.
+    /// Enters a later term without a vote, and drops the pending promises of the earlier term.
     pub(crate) fn set_term(&mut self, term: Term) {
         assert!(self.term < term, "the term never goes back");
         self.term = term;
@@ -315,7 +315,7 @@ impl Core {
         self.disk_progress.hard_state_changed(true);
     }
 
-    /// Gives this term's vote.
+    /// Casts this term's vote.
     pub(crate) fn set_vote(&mut self, candidate: MemberId) {
         if self.vote == Some(candidate) {
             return;
@@ -344,13 +344,13 @@ impl Core {
         }
     }
 
-    /// Another configuration is in force.
+    /// Reports that the current configuration has changed.
     fn note_members(&mut self) {
         self.members_changed = true;
         self.event(Event::MembersChanged { index: self.members_index() });
     }
 
-    /// Forgets the log from `first` on; a leader's log says otherwise.
+    /// Removes the entries from `first` on, which conflict with the leader's log.
     pub(crate) fn truncate(&mut self, first: Index) {
         assert!(self.commit < first, "what is committed is never truncated");
         assert!(self.installing.is_none(), "the log does not move during an installation");
@@ -405,13 +405,13 @@ impl Core {
         self.check_repair();
     }
 
-    /// Whether the disk hangs. Nothing new is applied here then, and so nobody is answered.
+    /// Whether the disk has stalled. The server then applies nothing and cannot serve clients.
     pub(crate) fn disk_hangs(&self) -> bool {
         let patience = self.config.election_timeout * DISK_PATIENCE_ELECTION_TIMEOUTS;
         !self.is_disk_idle() && patience <= self.now.since(self.disk_silent_since)
     }
 
-    /// The disk has caught up: a repaired log is whole again.
+    /// Ends the log repair once the lost entries are durable again.
     pub(crate) fn check_repair(&mut self) {
         let durable = self.disk_progress.durable();
         if self.repair_until.is_some_and(|until| until <= durable) {
@@ -420,7 +420,7 @@ impl Core {
         }
     }
 
-    /// The table was replaced, the log stays: the machine goes on after `position`.
+    /// Completes an installation that replaced only the table. Applying resumes after `position`.
     pub(crate) fn install_keeping_log(&mut self, position: Position, members: Members) {
         assert!(self.keeps_log(position), "only an expected snapshot is installed");
         self.state_missing = false;
@@ -438,7 +438,7 @@ impl Core {
         }
     }
 
-    /// Table and journal were replaced; everything is as after a restart from there.
+    /// Completes an installation that replaced table and journal, as if restarting from `position`.
     pub(crate) fn install_replacing_log(&mut self, position: Position, members: Members) {
         assert!(self.commit < position.index, "a snapshot never takes back what is committed");
         self.log = Log::at(position);
@@ -459,9 +459,9 @@ impl Core {
         self.check_repair();
     }
 
-    /// Whether memory for the log is used up by what the own disk or machine has yet to deal with.
-    /// What only waits for a majority does not count: refusing more could be what keeps it waiting,
-    /// and leaders bound it.
+    /// Whether the log window is full of entries that wait for the local disk or state machine.
+    /// Entries that only wait for a quorum do not count: leaders limit them, and rejecting more
+    /// entries could keep them from being committed.
     pub(crate) fn window_is_full(&self) -> bool {
         let catching_up =
             self.applied < self.commit || self.disk_progress.durable() < self.log.last().index;
@@ -469,20 +469,20 @@ impl Core {
         catching_up && limit <= self.log.window_size_bytes()
     }
 
-    /// The one write of this turn.
+    /// Returns this turn's single write, if one is due.
     pub(crate) fn issue_write(&mut self) -> Option<Write> {
         if self.is_disk_idle() {
             self.disk_silent_since = self.now;
         }
-        // While the journal is being replaced, its entries are not added to.
+        // No entries are appended while the journal is being replaced.
         let (last, due) = if self.installing.is_some() {
             (self.disk_progress.written(), self.disk_progress.issue_hard_state()?)
         } else {
             let last = self.log.last().index;
             (last, self.disk_progress.issue(last)?)
         };
-        // What was cut from the log in memory may still be in the journal then, and must not count as
-        // committed after a crash.
+        // Entries truncated in memory may still be in the journal, and must not count as committed
+        // after a crash.
         let commit = self.commit.min(last);
         let hard_state = HardState { term: self.term, vote: self.vote, commit };
         let entries = if due.first <= last {
@@ -493,12 +493,12 @@ impl Core {
         Some(Write { id: due.id, hard_state, truncate_from: due.truncate_from, entries })
     }
 
-    /// The configuration in force, if it is not what was told last.
+    /// Returns the current configuration if it has changed since the last call.
     pub(crate) fn take_membership(&mut self) -> Option<Membership> {
         std::mem::take(&mut self.members_changed).then(|| self.membership())
     }
 
-    /// Gives the machine what is committed and durable here, as far as it keeps up.
+    /// Delivers committed, locally durable entries to the state machine, up to `apply_bytes_max`.
     pub(crate) fn deliver_committed(&mut self, committed: &mut Vec<Entry>) {
         if self.state_missing {
             return;
@@ -530,9 +530,8 @@ impl Core {
     }
 }
 
-/// Entries that are applied may fill one part in so many of the window: enough for followers that
-/// are slightly behind.
+/// Applied entries may fill `1 / APPLIED_PART` of the window, to serve slightly lagging followers.
 const APPLIED_PART: usize = 4;
 
-/// A disk that finishes nothing for so many election timeouts hangs; a slow one finishes something.
+/// A disk has stalled if it completes no write for this many election timeouts.
 const DISK_PATIENCE_ELECTION_TIMEOUTS: u32 = 2;

@@ -1,17 +1,17 @@
-//! What this server's disk holds, and what may not be said until it holds more.
+//! Tracks durable writes, and delays promises until their writes are durable.
 //!
-//! Why: a vote that is forgotten is given twice, and an entry that is acknowledged and forgotten
-//! breaks the majority that committed it (Raft §5, figure 2: "updated on stable storage before
-//! responding"). The disk answers like a peer, any time later; until then a promise waits here.
+//! A lost vote could be cast twice, and a lost acknowledged entry breaks the majority that
+//! committed it (Raft §5, figure 2: "updated on stable storage before responding"). Writes complete
+//! asynchronously, so such messages wait here.
 //!
 //! Invariants:
-//! - write ids only grow; a completion stands for all writes up to it;
-//! - truncation clamps what outstanding writes vouch for, so that a late completion never vouches
-//!   for a newer entry at the same index;
+//! - write ids only grow, and a completion covers all earlier writes;
+//! - truncation clamps the range of outstanding writes, so a late completion never confirms a newer
+//!   entry at the same index;
 //! - a promise keeps its term, and is dropped when the term changes or its range is truncated;
 //! - `durable < unwritten_from`.
 //!
-//! What it lacks: the log itself; its owner cuts the writes.
+//! The caller owns the log and builds the writes.
 
 use std::collections::VecDeque;
 
@@ -21,20 +21,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::message::Message;
 
-/// What was given to the disk, what is durable, and the messages that wait for that.
+/// Issued writes, the durable index, and the messages that wait for them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct DiskProgress {
     issued: WriteId,
     done: WriteId,
     outstanding: VecDeque<Outstanding>,
     durable: Index,
-    /// First index that no write has carried yet.
+    /// The first index that is in no write yet.
     unwritten_from: Index,
-    /// What the next write must cut first.
+    /// The truncation that the next write must perform first.
     truncate_from: Option<Index>,
     /// Term or vote have changed since the last write.
     hard_changed: bool,
-    /// The write that carries the present term and vote. At most `issued + 1`.
+    /// The write that contains the current term and vote. At most `issued + 1`.
     hard_write: WriteId,
     held: Vec<Promise>,
 }
@@ -42,19 +42,19 @@ pub(crate) struct DiskProgress {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 struct Outstanding {
     id: WriteId,
-    /// Last index that its completion vouches for.
+    /// The last index that its completion confirms.
     last: Index,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 struct Promise {
     needs: WriteId,
-    /// Last index that it vouches for; 0 for votes.
+    /// The last index that it acknowledges; 0 for votes.
     last: Index,
     message: Message,
 }
 
-/// What the next write must carry.
+/// The required content of the next write.
 pub(crate) struct Due {
     pub(crate) id: WriteId,
     pub(crate) truncate_from: Option<Index>,
@@ -77,14 +77,14 @@ impl DiskProgress {
         }
     }
 
-    /// Replaces the payloads of commands in what is held back.
+    /// Replaces the command payloads in delayed messages.
     pub(crate) fn replace_commands(&mut self, replace: &mut dyn FnMut(&Bytes) -> Bytes) {
         for promise in &mut self.held {
             promise.message.replace_commands(replace);
         }
     }
 
-    /// Whether the disk has finished every write that it was given.
+    /// Whether all issued writes have completed.
     pub(crate) fn is_idle(&self) -> bool {
         self.outstanding.is_empty()
     }
@@ -93,12 +93,12 @@ impl DiskProgress {
         self.durable
     }
 
-    /// Whether the present term and vote are on disk.
+    /// Whether the current term and vote are durable.
     pub(crate) fn hard_state_is_durable(&self) -> bool {
         self.hard_write <= self.done
     }
 
-    /// The term or the vote has changed. A new term voids what was promised in the old one.
+    /// Records a change of term or vote. A new term drops the promises of the old one.
     pub(crate) fn hard_state_changed(&mut self, term_changed: bool) {
         self.hard_changed = true;
         self.hard_write = self.issued.next();
@@ -107,10 +107,10 @@ impl DiskProgress {
         }
     }
 
-    /// Holds a message back until term, vote and everything up to `last` are durable.
+    /// Delays a message until term, vote and the log up to `last` are durable.
     pub(crate) fn hold_back(&mut self, message: Message, last: Index) {
         let needs = self.hard_write.max(self.write_covering(last));
-        // A later answer to the same follower speaks for an earlier one that still waits.
+        // A later acknowledgement to the same peer replaces an earlier one that is still waiting.
         if let Some(promise) = self.held.last_mut()
             && promise.needs == needs
             && promise.message.to == message.to
@@ -134,13 +134,13 @@ impl DiskProgress {
         covering.expect("what is written and not durable is in an outstanding write").id
     }
 
-    /// Promises that may leave now, in the order they were made.
+    /// Removes and returns the promises whose writes are durable, in order.
     pub(crate) fn take_due_promises(&mut self) -> Vec<Message> {
         let done = self.done;
         self.held.extract_if(.., |promise| promise.needs <= done).map(|p| p.message).collect()
     }
 
-    /// The log now ends before `first`. Returns how many promises that voids.
+    /// Truncates the log at `first`. Returns the number of dropped promises.
     pub(crate) fn truncate(&mut self, first: Index) -> usize {
         if first < self.unwritten_from {
             self.truncate_from = Some(self.truncate_from.map_or(first, |from| from.min(first)));
@@ -169,19 +169,19 @@ impl DiskProgress {
         self.hard_write = self.issued.next();
     }
 
-    /// The journal is about to be replaced: what no write has carried yet never will be, unless
-    /// that fails, and is promised to nobody.
+    /// Drops promises for unwritten entries, because the journal is about to be replaced and they
+    /// will be written only if that fails.
     pub(crate) fn stop_at_written(&mut self) {
         let first = self.unwritten_from;
         self.held.retain(|promise| promise.last < first);
     }
 
-    /// Last index that a write has carried.
+    /// The last index in any issued write.
     pub(crate) fn written(&self) -> Index {
         self.unwritten_from.prev()
     }
 
-    /// A write of nothing but the hard state, if that has changed.
+    /// Issues a write of only the hard state, if that has changed.
     pub(crate) fn issue_hard_state(&mut self) -> Option<Due> {
         let truncate_from = self.truncate_from.take();
         let due = if self.hard_changed { self.issue(self.written()) } else { None };
@@ -220,7 +220,7 @@ impl DiskProgress {
         }
     }
 
-    /// Asserts, at the end of a turn, what must hold when the log ends at `last`.
+    /// Asserts the invariants at the end of a turn. `last` is the end of the log.
     pub(crate) fn check(&self, last: Index) {
         assert!(self.durable <= last, "durable ran past the log");
         assert!(self.unwritten_from <= last.next(), "writes ran past the log");

@@ -1,21 +1,20 @@
-//! Who may campaign, and what a leader does that has its log but not its state: all that goes
-//! beyond published Raft.
+//! Rules beyond published Raft: which servers may campaign, and how a leader without applied state
+//! behaves.
 //!
-//! Why: a server that has lost a part of its data could break a promise, so it must not lead. But
-//! its log may be the only one that is long enough to win, and then nobody would ever lead again.
+//! A server that lost data could break a promise, so it should not lead. But its log may be the
+//! only one that can win an election, and the cluster would then stay leaderless:
 //!
-//! 1. Servers 1 and 2 are the cluster. Server 2 leads and appends an entry that 1 does not get.
-//!    Server 2 restarts and finds its table damaged: it has the log, and no state to serve. Server 1
-//!    cannot win, since its log is shorter. So 2 campaigns at times, commits the log that it has, and
-//!    hands over.
-//! 2. Servers 1, 2 and 3 vote, and 4 learns. Server 1 has appended the promotion of 4, which nobody
-//!    else has. Server 2 leads in a later term, appends an entry that only 4 gets, and is gone for
-//!    good. Server 1 counts four voters and needs 3 and 4, and the log of 4 is longer; server 3 counts
-//!    three and needs 1, whose log is longer than its own. Only 4 can win. So a learner campaigns if a
-//!    candidate with a shorter log asks for its vote.
+//! 1. The cluster has servers 1 and 2. Leader 2 appends an entry that 1 does not receive, restarts,
+//!    and finds its table corrupt. It has the log, but no state to serve. Server 1 cannot win with
+//!    its shorter log. So 2 campaigns occasionally, commits its log, and transfers leadership.
+//! 2. Servers 1, 2 and 3 are voters, and 4 is a learner. Only server 1 has appended the promotion
+//!    of 4. Server 2 leads in a later term, appends an entry that only 4 receives, and fails
+//!    permanently. Server 1 counts four voters and needs 3 and 4, but the log of 4 is longer.
+//!    Server 3 counts three voters and needs 1, whose log is longer. Only 4 can win. So a learner
+//!    campaigns if a candidate with a shorter log requests its vote.
 //!
-//! Invariant: a server that misses a part of its log, or that may have made promises which it does
-//! not know, never campaigns.
+//! Invariant: a server that lacks part of its log, or that may have forgotten promises, never
+//! campaigns.
 
 use std::time::Duration;
 
@@ -27,16 +26,16 @@ use crate::{
     raft::{Raft, Role},
 };
 
-/// Whether a server may campaign now that it hears no leader.
+/// The condition under which a server without a leader may campaign.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Eligibility {
-    /// As Raft has it.
+    /// Standard Raft.
     Always,
-    /// Its state is missing: only at times, to pass its log on.
+    /// The applied state is missing: occasionally, to replicate its log.
     AtTimes,
-    /// It is a learner: only when a candidate with a shorter log has asked for its vote.
+    /// A learner: only after a candidate with a shorter log has requested its vote.
     WhenAsked,
-    /// It has no vote, or may break a promise.
+    /// The server is not a voter, or could break a promise.
     Never,
 }
 
@@ -45,8 +44,8 @@ impl Core {
         if self.awaits_admission || self.is_log_incomplete() || self.installing.is_some() {
             return Eligibility::Never;
         }
-        // A configuration that the log does not name is what this server was started with: by that
-        // it is a learner whatever it is to become, and who took part may have changed since.
+        // A configuration without a log entry is the one that this server was started with. It
+        // lists a joining server as a learner regardless of its future role, and may be stale.
         let knows_members = Index::ZERO < self.members_index();
         let is_learner = self.members().role(self.id()) == Some(MemberRole::Learner);
         match (self.may_vote(), self.is_state_missing()) {
@@ -59,18 +58,17 @@ impl Core {
         }
     }
 
-    /// Whether this server votes in a configuration that may still decide: the last committed one
-    /// or a later one. Who is removed by an entry that is not yet committed may have the only log
-    /// that is long enough; it does not count itself, but it must lead until the removal is
-    /// committed (Ongaro 2014, §4.2.2).
+    /// Whether this server is a voter in the last committed configuration or a later one. A server
+    /// whose removal is uncommitted may have the only log that can win. It does not count itself,
+    /// but must lead until the removal is committed (Ongaro 2014, §4.2.2).
     fn may_vote(&self) -> bool {
         self.open_configurations().any(|members| members.is_voter(self.id()))
     }
 }
 
 impl Raft {
-    /// Whether this server campaigns now that its time has come. `is_asked`: a candidate with a
-    /// shorter log has asked for its vote.
+    /// Whether this server campaigns at its election timeout. `is_asked` means that a candidate
+    /// with a shorter log has requested its vote.
     pub(crate) fn decides_to_campaign(&mut self, is_leaderless: bool, is_asked: bool) -> bool {
         match self.core.eligibility() {
             Eligibility::Always => true,
@@ -80,8 +78,8 @@ impl Raft {
         }
     }
 
-    /// A leader without its state hands over to anybody as soon as its log is committed. It draws
-    /// to whom: who lacks the state, too, does not take over, and does not say so.
+    /// Transfers leadership as soon as a leader without applied state has committed its log. The
+    /// successor is random, because one that also lacks the state silently ignores the transfer.
     pub(crate) fn hand_over_if_state_missing(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         let due = self.core.is_state_missing() && leader.has_committed(&self.core);
@@ -95,8 +93,8 @@ impl Raft {
         }
     }
 
-    /// Whether a leader without its state steps down at this heartbeat: it has nobody to hand over
-    /// to, or commits nothing, and another might fare better.
+    /// Whether a leader without applied state steps down at this heartbeat. It has no successor or
+    /// cannot commit, and another server might succeed.
     pub(crate) fn decides_to_step_down(&mut self) -> bool {
         let Config { election_timeout, heartbeat_interval, .. } = self.core.config;
         let patience = election_timeout * STEP_DOWN_TIMEOUTS;
@@ -105,10 +103,10 @@ impl Raft {
     }
 }
 
-/// A server without its state campaigns once in so many of its election timeouts: after all others
-/// that can.
+/// A server without applied state campaigns once in this many election timeouts, so that healthy
+/// servers usually go first.
 const CAMPAIGN_ONE_IN: u64 = 8;
 
-/// A leader without its state that hands over to nobody leads for so many election timeouts on
-/// average: in that time a log that can be committed is, and a successor that comes back is found.
+/// The average number of election timeouts for which a leader without applied state leads if it
+/// cannot transfer. This leaves time to commit the log and for a successor to return.
 const STEP_DOWN_TIMEOUTS: u32 = 8;

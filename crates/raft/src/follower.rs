@@ -1,11 +1,11 @@
-//! Following a leader: appending what it sends, answering for it, forwarding reads to it.
+//! The follower role: appending and acknowledging entries, and forwarding reads.
 //!
-//! Why a follower trusts so little: everything here comes from a peer, so it is checked before it
-//! moves the log, and what contradicts a commitment is left alone.
+//! All input here comes from a peer, so it is validated before it changes the log. Messages that
+//! contradict a committed entry are ignored.
 //!
 //! Invariants:
-//! - an answer says "matched" only of what is durable here, or waits until it is;
-//! - what is committed here is neither truncated nor compared away by any message.
+//! - an entry is acknowledged only once it is durable here;
+//! - no message truncates or overrides a committed entry.
 
 use std::time::Duration;
 
@@ -19,20 +19,20 @@ use crate::{
     reads::ForwardedReads,
 };
 
-/// What only a follower knows.
+/// The state of a follower.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Follower {
     pub(crate) leader: Option<MemberId>,
-    /// When the leader was last heard.
+    /// The time of the leader's last message.
     heard: Instant,
-    /// This follower's wait for a leader, drawn when it began to follow.
+    /// The election timeout, drawn when this server became a follower.
     timeout: Duration,
-    /// When it campaigns.
+    /// The time at which this server campaigns.
     pub(crate) deadline: Instant,
-    /// It has put its campaign off for another's once since it last heard a leader.
+    /// Whether it has postponed its campaign for another candidate since the leader's last message.
     has_deferred: bool,
-    /// In this wait for a leader a server with a shorter log has asked for its vote. If this is a
-    /// learner, that server takes it for a voter, and may not be able to win without its log.
+    /// Whether a candidate with a shorter log has requested its vote while there is no leader. If
+    /// this is a learner, that candidate considers it a voter and may be unable to win.
     pub(crate) is_ahead: bool,
     /// Highest index seen to match this leader's log, durable or not.
     pub(crate) received: Index,
@@ -63,7 +63,7 @@ impl Follower {
         self.deadline.min(self.reads.resend_at(core.config.heartbeat_interval))
     }
 
-    /// Asks the leader about the reads of this turn, and again about those left without an answer.
+    /// Forwards this turn's reads to the leader, and resends those that have no response.
     pub(crate) fn forward_reads(&mut self, core: &mut Core) {
         let Some(leader) = self.leader else {
             assert!(self.reads.is_empty(), "without a leader no read waits");
@@ -78,15 +78,15 @@ impl Follower {
 }
 
 impl Raft {
-    /// A candidate's log is shorter than the log here. Where a leader is known, the candidate may
-    /// hear it too, and get its log.
+    /// Records that a candidate's log is shorter. This is ignored while a leader is known, since
+    /// the candidate may catch up from that leader.
     pub(crate) fn note_shorter_log(&mut self) {
         if let Role::Follower(follower) = &mut self.role {
             follower.is_ahead |= follower.leader.is_none();
         }
     }
 
-    /// Waits a full timeout again.
+    /// Restarts the election timeout.
     pub(crate) fn restart_timer(&mut self) {
         let timeout = self.core.draw_timeout();
         if let Role::Follower(follower) = &mut self.role {
@@ -95,8 +95,8 @@ impl Raft {
         }
     }
 
-    /// The connection to a peer has closed. If that peer leads, its death is likely; if it was to
-    /// lead next, it will not.
+    /// Handles a closed peer connection. If the peer is the leader, it has probably crashed. If it
+    /// is the target of a transfer, the transfer fails.
     pub(crate) fn on_disconnected(&mut self, peer: MemberId) {
         self.core.down.insert(peer);
         self.forget_strangers();
@@ -111,9 +111,9 @@ impl Raft {
         }
     }
 
-    /// Somebody outside says that the leader is dead. Worth nothing to a server that hears it; to
-    /// one that has missed its heartbeats it shortens the wait for the ordinary campaign, and no
-    /// voter is asked more than once in an election timeout because of hints alone.
+    /// Handles an external hint that the leader is dead. A server with a live leader ignores it.
+    /// One that has missed heartbeats campaigns early, but hints cause at most one vote request per
+    /// voter and election timeout.
     pub(crate) fn on_leader_suspected(&mut self) {
         if self.core.is_failing_over() || self.has_leader_other_than(self.core.id()) {
             return;
@@ -122,8 +122,8 @@ impl Raft {
         self.begin_fail_over(jitter, self.core.config.election_timeout);
     }
 
-    /// A follower waits no longer than `jitter`. A campaign that fails within `duration` is soon
-    /// repeated.
+    /// Makes a follower campaign within `jitter`. For `duration`, failed campaigns are retried
+    /// quickly.
     fn begin_fail_over(&mut self, jitter: Duration, duration: Duration) {
         if let Role::Follower(follower) = &mut self.role {
             self.core.fail_over_until = self.core.now + duration;
@@ -131,17 +131,17 @@ impl Raft {
         }
     }
 
-    /// Forgets of whom the connection is closed, except where that can matter.
+    /// Forgets closed connections to peers that are no longer relevant.
     pub(crate) fn forget_strangers(&mut self) {
         let mut down = std::mem::take(&mut self.core.down);
         down.retain(|peer| self.knows(*peer));
         self.core.down = down;
     }
 
-    /// Whether this server hears from a leader, or is it, and so helps `candidate` not to depose it
-    /// (Ongaro 2014, §6.2, §9.6). Only what this server itself has seen ends that: a closed
-    /// connection, missing heartbeats, or the leader asking for votes; and nothing does while that
-    /// leader may hold a lease.
+    /// Whether this server is the leader or has a live one, and therefore rejects `candidate`
+    /// (Ongaro 2014, §6.2, §9.6). Only a local observation ends this: a closed connection, missed
+    /// heartbeats, or a vote request from the leader. Nothing ends it while the leader may hold a
+    /// lease.
     pub(crate) fn has_leader_other_than(&self, candidate: MemberId) -> bool {
         match &self.role {
             _ if self.core.is_bound_by_lease() => true,
@@ -156,7 +156,7 @@ impl Raft {
         }
     }
 
-    /// Gives another's campaign time to succeed, once.
+    /// Postpones this server's campaign once, so that another candidate can finish.
     pub(crate) fn defer_to_candidate(&mut self) {
         let wait = self.core.config.heartbeat_interval + self.core.config.fail_over_jitter_max;
         if let Role::Follower(follower) = &mut self.role
@@ -186,7 +186,7 @@ impl Raft {
         self.answer_accepted(from, end, commit);
     }
 
-    /// Everything that no honest leader sends, or that cannot be taken in now.
+    /// Returns the reason to ignore an Append that is invalid or cannot be accepted now.
     fn refuse_append(&self, prev: Position, entries: &[Entry]) -> Option<IgnoreReason> {
         let core = &self.core;
         if core.installing.is_some() {
@@ -212,7 +212,7 @@ impl Raft {
         (grows && core.window_is_full()).then_some(IgnoreReason::WindowFull)
     }
 
-    /// Takes in what the log does not have yet; cuts it first where it differs.
+    /// Appends the missing entries, after truncating any conflicting ones.
     fn append_entries(&mut self, entries: Vec<Entry>) {
         let core = &mut self.core;
         for entry in entries {
@@ -232,7 +232,8 @@ impl Raft {
 
     fn answer_accepted(&mut self, from: MemberId, end: Position, commit: Index) {
         let core = &mut self.core;
-        // What is committed matches every leader's log, so a late Append is answered with more.
+        // Committed entries match every leader's log, so a stale Append is acknowledged up to the
+        // commit index.
         let matched = match core.log.term_at(core.commit) {
             Some(term) if end.index < core.commit => Position::new(term, core.commit),
             Some(_) | None => end,
@@ -259,7 +260,7 @@ impl Raft {
         core.promise(from, Body::AppendAnswer { outcome }, Index::ZERO);
     }
 
-    /// The leader has said what is committed; believed as far as the logs are seen to match.
+    /// Adopts the leader's commit index, as far as the logs are known to match.
     pub(crate) fn on_commit_told(&mut self, commit: Index) {
         let Role::Follower(follower) = &self.role else {
             unreachable!("a server that hears a leader follows it")
@@ -268,10 +269,10 @@ impl Raft {
         self.core.advance_commit(commit);
     }
 
-    /// Answers at once: what it says of the log is so already, on disk.
+    /// Responds immediately, since the response reports only what is already durable.
     ///
-    /// A server whose disk hangs does not answer: it cannot help to commit, and a leader that counted
-    /// on it would stay, though others could do better.
+    /// A server with a stalled disk does not respond. It cannot help to commit, and must not keep a
+    /// leader in office that depends on it.
     pub(crate) fn answer_heartbeat(&mut self, from: MemberId, round: u64) {
         let core = &mut self.core;
         if core.disk_hangs() {
@@ -292,14 +293,15 @@ impl Raft {
         core.send(from, Body::HeartbeatAnswer { round, received, last, matched });
     }
 
-    /// A server that lacks its state reminds its leader with every heartbeat.
+    /// Requests a snapshot at every heartbeat while the applied state is missing.
     pub(crate) fn want_snapshot(&mut self, from: MemberId) {
         if self.core.is_state_missing() && self.core.installing.is_none() {
             self.core.send(from, Body::SnapshotWanted);
         }
     }
 
-    /// A snapshot is being sent. If the log has what it contains, the leader is told so instead.
+    /// Handles the announcement of a snapshot. If the log already covers it, acknowledges that
+    /// instead.
     pub(crate) fn on_snapshot_notice(&mut self, from: MemberId, position: Position) {
         if self.core.installing.is_none() && self.core.log.contains(position) {
             self.answer_accepted(from, position, position.index);
@@ -339,7 +341,7 @@ impl Raft {
         if index.is_some_and(|index| INDEX_MAX < index) {
             return self.core.ignore(from, "ReadAnswer", IgnoreReason::Absurd);
         }
-        // A leader answers when it has committed all that was committed before its term.
+        // A leader responds only after committing everything that was committed before its term.
         let known = follower.reads.commit_when_asked(context);
         if index.is_some_and(|index| index < known) {
             return self.core.ignore(from, "ReadAnswer", IgnoreReason::ContradictsCommit);
@@ -351,8 +353,8 @@ impl Raft {
     }
 }
 
-/// Whether entries are whole, follow `prev` without a gap, and are of terms that can be: never
-/// decreasing, never above `term`.
+/// Whether the entries are intact and follow `prev` without a gap, with terms that never decrease
+/// or exceed `term`.
 pub(crate) fn entries_are_sound(prev: Position, entries: &[Entry], term: Term) -> bool {
     let mut before = prev;
     entries.iter().all(|entry| {
@@ -367,7 +369,7 @@ pub(crate) fn entries_are_sound(prev: Position, entries: &[Entry], term: Term) -
     }) && before.term <= term
 }
 
-/// Heartbeats that may be missing in a row before a voter doubts its leader.
+/// Consecutive missed heartbeats after which a voter no longer considers its leader live.
 const HEARTBEATS_MISSED_MAX: u32 = 3;
 
 #[cfg(test)]

@@ -1,10 +1,9 @@
-//! Everything that can happen to a server of the group.
+//! The inputs of a Raft server.
 //!
-//! Why one enum that encodes to bytes: a recorded list of inputs, with their times, replays a run
-//! exactly.
+//! They form one encodable enum, so that a recorded list of timed inputs replays a run exactly.
 //!
-//! Invariant: only [`Input::Receive`] comes from outside. The others are this server's own parts
-//! speaking, and their lies are bugs.
+//! Invariant: only [`Input::Receive`] is untrusted. All other inputs come from this server's own
+//! components, and an invalid one is a bug.
 
 use bytes::Bytes;
 use kvraft_base::{
@@ -17,23 +16,23 @@ use crate::{
     message::{Message, decode_entries, encode_entries},
 };
 
-/// One thing that happened.
+/// One input to [`Raft`](crate::Raft).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Input {
-    /// A peer's message arrived. Anything may be in it.
+    /// A message from a peer, with arbitrary content.
     Receive(Message),
-    /// A local request wants an entry in the log. Answered in the same turn.
+    /// A local proposal. Its result is returned in the same turn.
     Propose {
-        /// Names the request in the answer.
+        /// Identifies the request in the result.
         ticket: Ticket,
         /// Kind of the entry.
         kind: EntryKind,
         /// Payload of the entry.
         payload: Bytes,
     },
-    /// A local request wants to read what is linearizable from now on.
+    /// A local request for a linearizable read.
     Read {
-        /// Names the request in the answer.
+        /// Identifies the request in the result.
         ticket: Ticket,
     },
     /// This write, and all before it, are durable.
@@ -41,7 +40,7 @@ pub enum Input {
         /// The write.
         write: WriteId,
     },
-    /// The machine has applied everything handed to it up to here.
+    /// The state machine has applied all entries up to this index.
     Applied {
         /// The last applied entry.
         index: Index,
@@ -51,33 +50,33 @@ pub enum Input {
         /// The entry before the journal's first.
         position: Position,
     },
-    /// The answer to a fetch.
+    /// The result of a fetch.
     Fetched {
-        /// Names the fetch.
+        /// Identifies the fetch.
         id: u64,
-        /// What was read, at least one entry; `None` when it is gone or damaged.
+        /// At least one entry, or `None` if the entries are released or corrupt.
         entries: Option<Vec<Entry>>,
     },
-    /// The store starts to replace table and journal by a snapshot that [`Raft`](crate::Raft)
-    /// expected. From here on until the end is told, nothing is appended to the log.
+    /// The store starts to replace table and journal with a snapshot that [`Raft`](crate::Raft)
+    /// expects. Nothing is appended until the installation ends.
     SnapshotInstalling {
-        /// What the snapshot contains.
+        /// The last entry in the snapshot.
         position: Position,
     },
     /// The store has durably replaced table and journal; the log restarts there.
     SnapshotInstalled {
-        /// What the snapshot contains.
+        /// The last entry in the snapshot.
         position: Position,
-        /// The configuration in force there.
+        /// The configuration at that entry.
         members: Members,
     },
-    /// An installation that was begun has been given up; table and journal are as they were.
+    /// The installation was aborted. Table and journal are unchanged.
     SnapshotAbandoned,
-    /// How a snapshot that this server sent has ended.
+    /// The outcome of a snapshot that this server sent.
     SnapshotReport {
         /// The receiver.
         to: MemberId,
-        /// What the receiver installed; `None` when it failed or was aborted.
+        /// The installed position, or `None` if the transfer failed or was aborted.
         position: Option<Position>,
     },
     /// A connection to this peer is up.
@@ -90,24 +89,24 @@ pub enum Input {
         /// The peer.
         peer: MemberId,
     },
-    /// A local request wants other members. Answered in the same turn, among the proposals; the
-    /// change is over when a configuration at or after the answered position is committed and not
-    /// joint.
+    /// A local request to change the membership. Its result is returned in the same turn, with the
+    /// proposals. The change is complete when a non-joint configuration at or after the returned
+    /// position is committed.
     ChangeMembers {
-        /// Names the request in the answer.
+        /// Identifies the request in the result.
         ticket: Ticket,
-        /// All or none of them are made.
+        /// Applied atomically.
         changes: Vec<Change>,
     },
-    /// A local request wants another server to lead. Answered when that is so, or after at most an
+    /// A local request to transfer leadership. Its result is returned on completion, or after an
     /// election timeout.
     Transfer {
-        /// Names the request in the answer.
+        /// Identifies the request in the result.
         ticket: Ticket,
-        /// Who; the most up-to-date voter that is reachable if `None`.
+        /// The successor. `None` selects the most up-to-date reachable voter.
         to: Option<MemberId>,
     },
-    /// Somebody outside says that the leader is dead. Only a hint, and it may be a lie.
+    /// An external hint that the leader is dead. It may be wrong.
     LeaderSuspected,
 }
 

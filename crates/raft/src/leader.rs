@@ -1,16 +1,16 @@
-//! Leading a term: proposals, replication, commitment, heartbeats, reads.
+//! The leader role: proposals, replication, commitment, heartbeats and reads.
 //!
-//! Why all sending happens at the end of a turn: what a turn brings is sent in one Append per
-//! follower, however many proposals it was.
+//! Messages are sent at the end of a turn, so all of its proposals share one Append per follower.
 //!
 //! Invariants:
 //! - the leader's log only grows (Raft §5.3);
-//! - an entry is committed by counting only if it is of this leader's own term (§5.4.2), and this
-//!   leader counts itself only for what is durable here;
-//! - a follower is told of a commit index no higher than what is known to match;
-//! - a leader that lacks its state sends its log and no snapshot, and hands over or steps down.
+//! - only entries of the current term are committed by counting (§5.4.2), and the leader counts
+//!   itself only for entries that are durable here;
+//! - the commit index sent to a follower never exceeds its known match index;
+//! - a leader without applied state sends its log but no snapshot, and then transfers leadership or
+//!   steps down.
 //!
-//! What it lacks: who takes part; that is in `membership`.
+//! Membership changes are in `membership`.
 
 use std::collections::BTreeMap;
 
@@ -29,23 +29,24 @@ use crate::{
     replicate::{aim, on_conflict, request_snapshot, send_appends},
 };
 
-/// What only a leader knows.
+/// The state of a leader.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Leader {
-    /// The other members, and for a while those who have left.
+    /// The other members, including recently removed ones.
     pub(crate) progress: BTreeMap<MemberId, Progress>,
     heartbeat_at: Instant,
-    /// The last heartbeat broadcast; the next has the next number.
+    /// The number of the last heartbeat round.
     round: u64,
     pub(crate) reads: LeaderReads,
     pub(crate) lease: Lease,
     /// The first entry of this term.
     pub(crate) first_of_term: Index,
-    /// End of the log at the last regular heartbeat but one: who holds it is up to date.
+    /// The end of the log at the second-to-last regular heartbeat. A peer that has it is up to
+    /// date.
     pub(crate) up_to_date_from: Index,
     /// End of the log at the last regular heartbeat.
     up_to_date_from_next: Index,
-    /// It has been dismissed, and has begun to hand over once: it does not try again.
+    /// Whether this leader has lost its vote and already attempted its one leadership transfer.
     pub(crate) handover_tried: bool,
     /// Bytes of entries after the commit index.
     uncommitted_size_bytes: usize,
@@ -76,7 +77,8 @@ impl Leader {
         }
     }
 
-    /// A leader cannot commit what came before it until it commits something of its own (Raft §8).
+    /// Appends a no-op, since earlier entries commit only with an entry of the current term (Raft
+    /// §8).
     pub(crate) fn begin(&mut self, core: &mut Core) {
         self.append(core, EntryKind::Noop, Bytes::new());
     }
@@ -105,7 +107,7 @@ impl Leader {
         Ok(self.append(core, kind, payload))
     }
 
-    /// Why nothing can be added to the log at the moment.
+    /// Returns an error if no entry can be appended now.
     pub(crate) fn refuse_proposal(&self, core: &Core) -> Result<(), Refusal> {
         if let Some(transfer) = &core.transfer {
             return Err(Refusal::Transferring { to: transfer.to });
@@ -117,14 +119,14 @@ impl Leader {
         Ok(())
     }
 
-    /// When this leader gives up unless more followers answer (Ongaro 2014, §6.2).
+    /// The time at which this leader steps down unless more followers respond (Ongaro 2014, §6.2).
     pub(crate) fn quorum_deadline(&self, core: &Core) -> Instant {
         let own = Instant::NEVER;
         let heard = self.reached(core, own, |progress| progress.heard);
         heard + core.config.election_timeout
     }
 
-    /// Whether enough others answer to do without this server.
+    /// Whether the responsive followers form a quorum without this server.
     pub(crate) fn is_dispensable(&self, core: &Core) -> bool {
         let heard = self.reached(core, Instant::ZERO, |progress| progress.heard);
         core.now < heard + core.config.election_timeout
@@ -134,7 +136,7 @@ impl Leader {
         self.heartbeat_at.min(self.quorum_deadline(core))
     }
 
-    /// What a quorum has reached, this server itself `own`.
+    /// The highest value that a quorum has reached, with `own` as this server's value.
     fn reached<T: Copy + Default + Ord>(
         &self,
         core: &Core,
@@ -158,7 +160,7 @@ impl Leader {
         self.progress.iter().map(status).collect()
     }
 
-    /// Whether what this follower is sent is what it has missed, rather than what is new.
+    /// Whether this follower is being sent a backlog, rather than new entries.
     pub(crate) fn is_catching_up(&self, peer: MemberId) -> bool {
         let state = self.progress.get(&peer).map(|progress| &progress.state);
         matches!(state, Some(State::Replicate { inflight, .. }) if inflight.is_catching_up())
@@ -180,16 +182,17 @@ impl Leader {
         core.advance_commit(reached);
     }
 
-    /// Whether the next regular heartbeat is to leave.
+    /// Whether the next regular heartbeat is due.
     pub(crate) fn is_heartbeat_due(&self, core: &Core) -> bool {
         self.heartbeat_at <= core.now
     }
 
-    /// The end of a turn: everything that is due leaves.
+    /// Sends everything that is due at the end of a turn.
     pub(crate) fn finish(&mut self, core: &mut Core) {
         let heartbeat_due = self.is_heartbeat_due(core);
         if heartbeat_due {
-            // Not put off by what reads send: work hangs on it that no round of reads does.
+            // Rounds for reads do not postpone this timer, because it also drives the periodic work
+            // below.
             self.heartbeat_at = core.now + core.config.heartbeat_interval;
             self.retry_snapshots(core);
             self.up_to_date_from =
@@ -215,7 +218,7 @@ impl Leader {
         }
     }
 
-    /// Whether an entry of its own term is committed, and with it all that came before.
+    /// Whether an entry of the current term, and thus every earlier entry, is committed.
     pub(crate) fn has_committed(&self, core: &Core) -> bool {
         self.first_of_term <= core.commit
     }
@@ -242,7 +245,7 @@ impl Leader {
         self.confirm_reads(core);
     }
 
-    /// Followers that match should not wait for a heartbeat to learn what they may apply.
+    /// Sends the new commit index, so that followers can apply without waiting for a heartbeat.
     fn tell_commit(&mut self, core: &mut Core) {
         for (peer, progress) in &mut self.progress {
             let commit = core.commit.min(progress.matched.index);
@@ -271,7 +274,7 @@ impl Leader {
         }
     }
 
-    /// The journal has answered a fetch; sends what it read if that still follows what was sent.
+    /// Sends fetched entries, if they still follow the last entry sent to the follower.
     pub(crate) fn on_fetched(&mut self, core: &mut Core, id: u64, entries: Option<Vec<Entry>>) {
         let asked = |progress: &Progress| matches!(progress.state, State::Replicate { fetch: Some(fetch), .. } if fetch == id);
         let Some((peer, progress)) = self.progress.iter_mut().find(|(_, p)| asked(p)) else {
@@ -296,8 +299,8 @@ impl Leader {
         core.send(*peer, Body::Append { prev, commit: core.commit, entries });
     }
 
-    /// A follower has its log but not the state before it. What it is sent of the log goes on. A
-    /// leader that lacks the state itself has none to give.
+    /// Handles a follower that has its log but lacks the applied state. Replication to it
+    /// continues. A leader without applied state cannot send a snapshot.
     pub(crate) fn on_snapshot_wanted(&mut self, core: &mut Core, from: MemberId) {
         if self.progress.contains_key(&from) && !core.is_state_missing() {
             let request = SnapshotRequest { to: from, term: core.term, state_only: true };
@@ -305,8 +308,8 @@ impl Leader {
         }
     }
 
-    /// A snapshot failed a while ago. The follower may not have needed it: asks again for the one
-    /// place in the log where it could still join.
+    /// After a failed snapshot, probes the released position again, since the follower may not need
+    /// a snapshot after all.
     fn retry_snapshots(&mut self, core: &mut Core) {
         let released = core.log.released();
         for progress in self.progress.values_mut() {
@@ -338,8 +341,8 @@ impl Leader {
         }
     }
 
-    /// A connection is new, so what was on the way in the old one is not. A snapshot that could not
-    /// be sent may be asked for at once.
+    /// Handles a new connection: messages in flight on the old one are lost, and a failed snapshot
+    /// can be retried immediately.
     pub(crate) fn on_connected(&mut self, core: &Core, peer: MemberId) {
         let Some(progress) = self.progress.get_mut(&peer) else { return };
         match &mut progress.state {
@@ -350,7 +353,7 @@ impl Leader {
         }
     }
 
-    /// A follower has answered an Append or a heartbeat of this term.
+    /// Handles a follower's response to an Append or heartbeat of this term.
     pub(crate) fn on_answer(&mut self, core: &mut Core, from: MemberId, body: Body) {
         let name = body.name();
         let Some(progress) = self.progress.get_mut(&from) else {
@@ -393,7 +396,7 @@ impl Leader {
         progress.note_match(matched, round);
         match &mut progress.state {
             State::Probe(search) => {
-                // An answer to something older than the probe says nothing of the probe.
+                // A response to an earlier Append is not the result of the current probe.
                 if progress.sent.index <= matched.index {
                     match search.on_match(matched.index) {
                         Next::Found => progress.become_replicating(progress.matched),
@@ -416,7 +419,7 @@ impl Leader {
         self.advance_commit(core);
     }
 
-    /// Beside confirming leadership, shows what got lost on the way.
+    /// Records the confirmed round, and detects lost Appends.
     fn on_heartbeat_answer(
         &mut self,
         core: &mut Core,

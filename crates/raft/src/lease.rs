@@ -1,37 +1,38 @@
-//! Reads by lease: a leader that a majority has heard a moment ago need not ask it again (Ongaro
-//! 2014, §6.4.1).
+//! Lease reads: a leader that a majority confirmed recently serves reads without another round
+//! (Ongaro 2014, §6.4.1).
 //!
-//! Why it can be right: a voter that has heard a leader helps nobody else to lead for an election
-//! timeout. As long as that has not passed at a majority, no other leader can have committed
-//! anything. The leader counts from when it sent the heartbeat that the majority answered, which is
-//! before any of them heard it, and less than an election timeout by as much as clocks may differ.
+//! A voter that receives a leader's message elects no other leader for an election timeout. Until
+//! that time has passed at a majority, no other leader can commit anything. The leader counts from
+//! when it sent the acknowledged heartbeat, which is before any voter received it, and subtracts
+//! the maximum clock drift.
 //!
-//! What it rests on, beside the protocol:
-//! - no two clocks of the group differ in rate by more than the configured bound, and all servers
-//!   have the same election timeout and use leases, or none does;
-//! - a clock goes on while its process, or its machine, is suspended, or its jump is seen.
+//! Assumptions:
+//! - clock rates differ by at most the configured bound, and all servers have the same election
+//!   timeout and lease setting;
+//! - a clock keeps running while its process or machine is suspended, or its jump is detected.
 //!
 //! Invariants:
-//! - only a round that was sent after the last doubt extends the lease;
-//! - once a successor was told to campaign there is no lease for the rest of the term: that
-//!   message, or the vote requests that follow from it, may arrive at any later time.
+//! - only a round sent after the last invalidation extends the lease;
+//! - after a successor was asked to campaign, there is no lease for the rest of the term, because
+//!   that message or the resulting vote requests may arrive at any later time.
 
 use std::{collections::VecDeque, time::Duration};
 
 use kvraft_base::Instant;
 use serde::{Deserialize, Serialize};
 
-/// How a leader may answer reads without asking a majority.
+/// Settings for lease reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct LeaseReads {
     /// Greatest difference in rate between any two clocks of the group, in parts per million.
     pub drift_ppm_max: u32,
-    /// Taken off the lease beside the drift.
+    /// A safety margin that is subtracted from the lease in addition to the drift.
     pub margin: Duration,
 }
 
 impl LeaseReads {
-    /// How long a lease lasts from when its heartbeat was sent; `None` when nothing is left.
+    /// The lease duration, counted from sending the heartbeat, or `None` if drift and margin exceed
+    /// the election timeout.
     #[must_use]
     pub fn length(&self, election_timeout: Duration) -> Option<Duration> {
         let drift = election_timeout * self.drift_ppm_max / 1_000_000 + Duration::from_nanos(1);
@@ -39,18 +40,18 @@ impl LeaseReads {
     }
 }
 
-/// A leader's lease. Without [`LeaseReads`] no round is ever noted, and it never holds.
+/// A leader's read lease. Without [`LeaseReads`], no round is recorded and it never holds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Lease {
     /// Rounds that are not confirmed yet, by number, and when each was sent. Oldest first.
     sent: VecDeque<(u64, Instant)>,
     until: Instant,
-    /// Given up until the term ends.
+    /// Whether the lease is disabled for the rest of the term.
     over: bool,
 }
 
 impl Lease {
-    /// Heartbeat `round` leaves.
+    /// Records that heartbeat `round` is sent.
     pub(crate) fn start_round(&mut self, round: u64, now: Instant) {
         if self.over {
             return;
@@ -61,30 +62,30 @@ impl Lease {
         self.sent.push_back((round, now));
     }
 
-    /// A majority has answered rounds up to `round`.
+    /// Extends the lease after a majority has acknowledged rounds up to `round`.
     pub(crate) fn confirm(&mut self, round: u64, length: Duration) {
         while let Some((_, sent_at)) = self.sent.pop_front_if(|sent| sent.0 <= round) {
             self.until = self.until.max(sent_at + length);
         }
     }
 
-    /// Until when it holds.
+    /// The time at which the lease expires.
     pub(crate) fn until(&self) -> Instant {
         self.until
     }
 
-    /// What is known may not be so: only rounds sent from now on count.
+    /// Invalidates the lease. Only rounds sent from now on renew it.
     pub(crate) fn doubt(&mut self) {
         self.sent.clear();
         self.until = Instant::ZERO;
     }
 
-    /// Somebody may be elected at any time.
+    /// Disables the lease for this term, because another leader may be elected at any time.
     pub(crate) fn give_up(&mut self) {
         self.doubt();
         self.over = true;
     }
 }
 
-/// Rounds under way; an older one would extend the lease by little.
+/// The maximum number of tracked rounds. An older one would barely extend the lease.
 const ROUND_COUNT_MAX: usize = 64;

@@ -1,44 +1,42 @@
-//! Consensus without IO: elections, replication, reads, snapshot decisions.
+//! Consensus without IO: elections, replication, reads and snapshot decisions.
 //!
-//! A [`Raft`] is one server of a group as a value. It is told what happened ([`Input`], any number
-//! in a turn), and at the end of the turn ([`Raft::finish`]) it says what is to be done
-//! ([`Output`]). It has no clock, no thread, no file and no socket; the same inputs at the same
-//! times give the same outputs, so a run can be recorded, replayed and simulated.
+//! A [`Raft`] is one server. It takes any number of [`Input`]s in a turn, and [`Raft::finish`]
+//! returns the turn's [`Output`]. It has no clock, thread, file or socket. The same inputs at the
+//! same times give the same outputs, so a run can be recorded, replayed and simulated.
 //!
-//! # The protocol, in order of a server's life
+//! # Roles
 //!
-//! - **Follower.** Appends what the leader of its term sends, if its log contains the entry before
-//!   (Raft §5.3). It answers once that is durable. If it hears nothing for one to two election
-//!   timeouts, or for a few milliseconds after its connection to the leader has closed, it asks for
-//!   pre-votes.
-//! - **Pre-candidate.** Asks whether it would be voted for; nobody's term changes. A voter refuses
-//!   while it hears from a leader itself.
-//! - **Candidate.** Enters a new term, votes for itself, and asks for votes once that is durable.
-//! - **Leader.** Appends an empty entry, finds out where each follower's log parts from its own,
-//!   and sends what is missing ahead of the answers. What a majority holds durably is committed, if
-//!   it is of the leader's own term (§5.4.2). A leader that hears from no majority for an election
-//!   timeout stops.
+//! - **Follower.** Appends the leader's entries if its log contains the preceding entry (Raft
+//!   §5.3), and acknowledges them once they are durable. It requests pre-votes after one to two
+//!   election timeouts without a leader, or a few milliseconds after the leader's connection
+//!   closes.
+//! - **Pre-candidate.** Checks whether it could win, without changing any term. A voter with a live
+//!   leader rejects it.
+//! - **Candidate.** Enters a new term, votes for itself, and requests votes once that is durable.
+//! - **Leader.** Appends a no-op, finds where each follower's log diverges, and pipelines the
+//!   missing entries. An entry of its own term is committed once it is durable on a majority
+//!   (§5.4.2). It steps down after an election timeout without a quorum.
 //!
-//! # What may leave when
+//! # Promises
 //!
-//! Votes, vote requests, pre-vote answers and append answers are promises: they wait until the disk
-//! has what they say, keep the term they were made in, and are dropped when that term ends or the
-//! log they speak of is truncated. Everything else leaves at once: a leader sends entries beside
-//! its own write and counts itself when that is durable.
+//! Votes, vote requests, pre-vote responses and append responses are promises. They wait until
+//! their content is durable, keep their original term, and are dropped when that term ends or their
+//! entries are truncated. All other messages are sent immediately: a leader replicates entries in
+//! parallel with its own write, and counts itself once that is durable.
 //!
-//! # Far behind
+//! # Lagging followers
 //!
-//! Recent entries are in memory, older ones are read back from the journal ([`Fetch`]), and what
-//! the journal no longer has is replaced by a snapshot ([`SnapshotRequest`]). Heartbeats carry what
-//! a follower may commit, their answers what it holds, so whatever was lost on the way is noticed
-//! and sent again even when nothing new is written.
+//! Recent entries are in memory, older ones are read from the journal ([`Fetch`]), and released
+//! ones are replaced by a snapshot ([`SnapshotRequest`]). Heartbeats carry the commit index, and
+//! their responses the follower's log position, so lost messages are detected and resent even
+//! without new writes.
 //!
 //! # Caveats
 //!
-//! - After a restart, terms between the journal's start and the machine's applied position are not
-//!   known; a follower whose log parts there is sent entries from the journal's start again.
-//! - A peer that lies can win an election or stop the group; it cannot break this server's own
-//!   invariants. Crash faults only (Raft §2).
+//! - After a restart, terms between the journal's start and the applied position are unknown. A
+//!   follower whose log diverges there receives entries from the journal's start again.
+//! - A malicious peer can win an election or stop the cluster, but cannot break this server's own
+//!   invariants. Only crash faults are tolerated (Raft §2).
 
 mod raft;
 mod receive;

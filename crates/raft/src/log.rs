@@ -1,16 +1,15 @@
-//! The log as consensus sees it: recent entries in memory, terms for as much as is known, nothing
-//! of files.
+//! The in-memory view of the log: a window of recent entries, and the terms of older ones.
 //!
-//! Why a window: a follower that is a little behind is served from memory, one that is further
-//! behind from the journal, and memory stays bounded.
+//! The window bounds memory. A slightly lagging follower is served from it, and one that is further
+//! behind from the journal.
 //!
 //! Invariants:
 //! - the window is contiguous and ends at `last`;
 //! - terms never decrease along the log;
-//! - terms are known at `released` and from the first run up to `last`; between the two they may be
-//!   unknown after a restart, and everything there is applied.
+//! - terms are known at `released` and from the first run up to `last`. In between they may be
+//!   unknown after a restart, and all entries there are applied.
 //!
-//! What it lacks: any notion of commit or durability; its owner says what may be cut or evicted.
+//! The caller tracks commitment and durability, and decides what may be truncated or evicted.
 
 use std::collections::VecDeque;
 
@@ -31,8 +30,7 @@ pub(crate) struct Log {
 }
 
 impl Log {
-    /// The log that recovery found. `applied` is a position within it; `tail` ends it and has been
-    /// checked.
+    /// Builds the recovered log. `applied` lies within it, and `tail` is its validated end.
     pub(crate) fn new(released: Position, applied: Position, tail: Vec<Entry>) -> Self {
         let mut log = Self::at(applied);
         log.released = released;
@@ -64,8 +62,8 @@ impl Log {
         }
     }
 
-    /// The same log, with zeroes for the payloads of commands up to `upto`. Their checksums, from
-    /// which a short payload could be guessed, go too.
+    /// Copies the log with zeroed command payloads up to `upto`. Their checksums are zeroed too,
+    /// since they could reveal a short payload.
     pub(crate) fn with_blank_payloads(&self, upto: Index) -> Self {
         let without_payload = |entry: &Entry| {
             let is_kept = upto < entry.index || entry.kind != EntryKind::Command;
@@ -84,7 +82,7 @@ impl Log {
         }
     }
 
-    /// Gives the entries up to `upto`, whose payloads are blank, checksums of what is in them now.
+    /// Recomputes the checksums of the blanked entries up to `upto`.
     pub(crate) fn recompute_checksums(&mut self, upto: Index) {
         for entry in self.window.iter_mut().take_while(|entry| entry.index <= upto) {
             let Entry { term, index, kind, ref payload, checksum: _ } = *entry;
@@ -215,7 +213,7 @@ impl Log {
         self.window.push_back(entry);
     }
 
-    /// Forgets `first` and all after it.
+    /// Removes the entries from `first` on.
     pub(crate) fn truncate(&mut self, first: Index) {
         assert!(self.known_from() < first, "what is applied is never truncated");
         assert!(self.window_first() <= first, "what is not applied is in memory");
@@ -245,7 +243,8 @@ impl Log {
         self.join_runs();
     }
 
-    /// Terms never decrease, so equal terms at two places are equal between them.
+    /// Extends the first run back to `released` if their terms are equal, since terms never
+    /// decrease.
     fn join_runs(&mut self) {
         if self.released.term == self.runs[0].term {
             self.runs[0].index = self.released.index;

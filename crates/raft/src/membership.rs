@@ -1,24 +1,23 @@
-//! Changing who takes part (Raft §6), as seen by the leader and by whoever it removes.
+//! Membership changes (Raft §6), on the leader and on removed servers.
 //!
-//! Why a configuration takes effect when it is appended, not when it is committed: then every
-//! server decides by the last configuration in its own log, and two neighbouring ones always share
-//! a server in any pair of majorities.
+//! A configuration takes effect when it is appended, not when it is committed. Every server then
+//! uses the last configuration in its own log, and majorities of consecutive configurations always
+//! overlap.
 //!
 //! Invariants:
-//! - one change at a time: the next is appended only when the last is committed and not joint;
-//! - none is appended before an entry of the leader's own term is committed: else two leaders could
-//!   each build on a configuration that the other does not know (Ongaro 2015);
-//! - a joint configuration, once committed, is left without being asked, by whoever leads;
-//! - a leader that lacks its state changes nothing: of the configuration it may know only who takes
-//!   part;
-//! - a leader that removes itself does not count itself any more, commits its removal, hands over,
+//! - a change is appended only when the previous one is committed and not joint;
+//! - no change is appended before the leader has committed an entry of its own term, or two leaders
+//!   could build on configurations that the other does not know (Ongaro 2015);
+//! - any leader leaves a committed joint configuration automatically;
+//! - a leader without applied state changes nothing, because it may know only the member ids;
+//! - a leader that removes itself stops counting itself, commits its removal, transfers leadership
 //!   and stops;
-//! - who is removed may campaign until it knows that its removal is committed: until then its log
-//!   may be the only one that is long enough;
-//! - so may a learner that a candidate with a shorter log counts as a voter; it does not count
-//!   itself, and hands over once it has committed an entry of its term.
+//! - a removed server may campaign until it knows that its removal is committed, because its log
+//!   may be the only one that can win;
+//! - so may a learner that a candidate with a shorter log counts as a voter. It does not count
+//!   itself, and transfers leadership after committing an entry of its term.
 //!
-//! What it lacks: joint configurations that wait to be left by hand.
+//! Leaving a joint configuration manually is not supported.
 
 use std::sync::Arc;
 
@@ -33,19 +32,19 @@ use crate::{
     raft::{Raft, Role},
 };
 
-/// The configuration in force, as a server knows it.
+/// A server's current configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Membership {
-    /// Its entry. After a restart or a snapshot, the end of what the table held then.
+    /// The index of its entry. After a restart or snapshot, the applied index at that time.
     pub index: Index,
-    /// Who takes part. Shared, so that a look at the state copies no names.
+    /// The members. Shared, so that reading the status copies no names.
     pub members: Arc<Members>,
-    /// Whether that entry is known to be committed; one that is not may still be truncated.
+    /// Whether the entry is known to be committed. Otherwise it may still be truncated.
     pub committed: bool,
 }
 
 impl Membership {
-    /// Whether a change is under way: not yet committed, or joint.
+    /// Whether the configuration is uncommitted or joint.
     #[must_use]
     pub fn is_pending(&self) -> bool {
         !self.committed || self.members.is_joint()
@@ -61,7 +60,7 @@ impl Leader {
     ) -> Result<Position, Refusal> {
         self.refuse_proposal(core)?;
         if core.is_state_missing() {
-            // It may lack names and addresses, and must not take them from the others.
+            // This leader may lack names and addresses, and would erase them on the other servers.
             return Err(Refusal::Busy);
         }
         if !self.has_committed(core) {
@@ -78,13 +77,13 @@ impl Leader {
         let before = core.members().clone();
         let position = self.append(core, EntryKind::Config, members.encode());
         self.follow_members(core, &before);
-        // The lease was confirmed by a majority of others.
+        // The lease was confirmed by a majority of the old configuration.
         self.lease.doubt();
         position
     }
 
-    /// Sends to everyone whom the new configuration names; who has left is still sent to until it
-    /// has been told.
+    /// Tracks the progress of all members of the new configuration. Removed members keep receiving
+    /// entries until they have learned of their removal.
     fn follow_members(&mut self, core: &Core, before: &Members) {
         let last = core.log.last();
         let send_until = core.now + core.config.election_timeout * 2;
@@ -97,7 +96,7 @@ impl Leader {
             if id != core.id() {
                 let progress = self.progress.entry(id);
                 let progress = progress.or_insert_with(|| Progress::new(last, core.now));
-                // A new voter has not failed this leader yet.
+                // A new voter gets a full election timeout before it counts as unresponsive.
                 if !before.is_voter(id) {
                     progress.heard = core.now;
                 }
@@ -105,9 +104,8 @@ impl Leader {
         }
     }
 
-    /// Whether `id` is sent ahead to, is not known to be cut off, and holds durably all that this
-    /// leader's log held at its last regular heartbeat but one, and so can vote without slowing
-    /// anyone down.
+    /// Whether `id` can vote without slowing commits: it is connected, replicating, and has durably
+    /// stored the log as of the second-to-last regular heartbeat.
     pub(crate) fn is_up_to_date(&self, core: &Core, id: MemberId) -> bool {
         self.progress.get(&id).is_some_and(|progress| {
             matches!(progress.state, State::Replicate { .. })
@@ -117,8 +115,8 @@ impl Leader {
         })
     }
 
-    /// Somebody who is no member wants to campaign. If it once was one, it has missed its removal,
-    /// and is sent the log until it knows.
+    /// Handles a campaign by a non-member. A removed member has missed its removal, so it is sent
+    /// the log until it learns of it.
     pub(crate) fn tell_removed(&mut self, core: &Core, id: MemberId) {
         let removed = self.progress.values().filter(|progress| progress.send_until.is_some());
         if core.members().has_removed(id) && removed.count() < limits::VOTERS_MAX {
@@ -128,7 +126,7 @@ impl Leader {
         }
     }
 
-    /// What this leader changes without being asked.
+    /// Makes the automatic changes: leaving a joint configuration and promoting learners.
     pub(crate) fn tick_members(&mut self, core: &mut Core) {
         self.progress
             .retain(|_, progress| progress.send_until.is_none_or(|until| core.now < until));
@@ -141,14 +139,14 @@ impl Leader {
             self.append_members(core, &members);
             return;
         }
-        // Promotions are for whoever it hands over to.
+        // Leave promotions to the successor.
         if self.is_dismissed(core) {
             return;
         }
         let ready = |id: &MemberId| self.is_up_to_date(core, *id);
         let promoted = core.members().learners().iter().filter(|learner| learner.promote);
         let promoted: Vec<MemberId> = promoted.map(|learner| learner.id).filter(ready).collect();
-        // One at a time: each is a simple change, and nothing waits for it.
+        // One promotion at a time needs no joint configuration, and no client waits for it.
         if let Some(id) = promoted.first()
             && let Ok(members) = change(core.members(), &[Change::Promote { id: *id }], |_| true)
         {
@@ -157,16 +155,15 @@ impl Leader {
         }
     }
 
-    /// A member that has left, knows its last configuration, and has been told twice that it is
-    /// committed, need not be told more.
+    /// Stops tracking removed members that have the last configuration and its commit index.
     pub(crate) fn forget_told_members(&mut self, core: &Core) {
         let index = core.members_index();
         self.progress
             .retain(|_, progress| progress.send_until.is_none() || progress.told_commit < index);
     }
 
-    /// Whether this leader has committed a configuration in which it does not vote, and an entry of
-    /// its term: a learner's configuration mostly is committed before it leads.
+    /// Whether this leader has committed both a configuration in which it does not vote and an
+    /// entry of its term. A learner's configuration is usually committed before it leads.
     pub(crate) fn is_dismissed(&self, core: &Core) -> bool {
         let has_no_vote =
             !core.members().is_voter(core.id()) && core.members_index() <= core.commit;
@@ -184,9 +181,9 @@ impl Raft {
         }
     }
 
-    /// Whether a message from this sender is looked at. Leaders and candidates are heard whether
-    /// this server's configuration names them or not: it may be out of date (Raft §6). Whoever is
-    /// not a member cannot answer, and so cannot depose anyone with a later term.
+    /// Whether a message from this sender is processed. Leaders and candidates are accepted even if
+    /// they are not in the local configuration, which may be stale (Raft §6). Responses from
+    /// non-members are not, so they cannot depose a leader with a later term.
     pub(crate) fn listens_to(&self, from: MemberId, body: &Body, is_later: bool) -> bool {
         if from == self.core.id() || from == MemberId::ZERO {
             return false;

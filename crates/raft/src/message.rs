@@ -1,14 +1,14 @@
-//! What servers of a group say to each other.
+//! The messages between Raft servers.
 //!
-//! Why one struct with a body: every message is judged by sender and term before its contents are
-//! looked at (Raft §5.1).
+//! Every message has a common header, because sender and term are checked before the body (Raft
+//! §5.1).
 //!
 //! Invariants:
-//! - decoding never panics, and allocates no more than the input holds;
-//! - [`Message::term`] is the sender's own term, in every message.
+//! - decoding never panics, and allocates no more than the input's size;
+//! - [`Message::term`] is always the sender's own term.
 //!
 //! Layout: `u64` from, `u64` to, `u64` term, `u8` kind, then the body's fields in declared order,
-//! little-endian; positions are term then index; options are a byte 0 or 1 and the value.
+//! little-endian. A position is term then index, and an option is a byte 0 or 1 and the value.
 
 use bytes::Bytes;
 use kvraft_base::{DecodeError, Entry, Index, MemberId, Position, Reader, Term, Writer};
@@ -21,39 +21,39 @@ pub struct Message {
     pub from: MemberId,
     /// Receiver.
     pub to: MemberId,
-    /// The sender's term when it made the message.
+    /// The sender's term when it created the message.
     pub term: Term,
-    /// What it says.
+    /// The content.
     pub body: Body,
 }
 
-/// What a message says.
+/// The content of a message.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Body {
-    /// Would you vote for me? Changes nothing at the receiver (Ongaro 2014, §9.6).
+    /// Asks whether the receiver would grant its vote. Changes no state (Ongaro 2014, §9.6).
     PreVoteRequest {
-        /// The term the sender would campaign in: its own and one.
+        /// The term in which the sender would campaign: its own plus one.
         campaign: Term,
         /// End of the sender's log.
         last: Position,
     },
     /// Answer to a [`Body::PreVoteRequest`].
     PreVoteAnswer {
-        /// The asked campaign.
+        /// The campaign term of the request.
         campaign: Term,
         /// Whether the sender would vote.
         granted: bool,
     },
-    /// Vote for me in the message's term.
+    /// Requests a vote in the message's term.
     VoteRequest {
         /// End of the candidate's log.
         last: Position,
-        /// The leader has asked the sender to take over: who hears that leader votes all the same.
+        /// Whether this is a leadership transfer, in which a voter with a live leader still votes.
         transfer: bool,
     },
     /// Answer to a [`Body::VoteRequest`] in the message's term.
     VoteAnswer {
-        /// Whether the sender's one vote of this term is the receiver's.
+        /// Whether the sender voted for the receiver in this term.
         granted: bool,
     },
     /// Entries to append after `prev`; none when only the match is probed.
@@ -70,17 +70,16 @@ pub enum Body {
         /// Whether it matched.
         outcome: AppendOutcome,
     },
-    /// The leader lives. Carries the round that linearizable reads wait for.
+    /// Asserts leadership, and starts the round that linearizable reads wait for.
     Heartbeat {
-        /// Number of this broadcast, never used twice by one leader. With the message's term, which
-        /// has one leader, it is unique for ever.
+        /// The number of this broadcast. Together with the term, it is unique.
         round: u64,
-        /// The leader's commit index, no higher than what it knows the receiver to hold.
+        /// The leader's commit index, capped at the receiver's match index.
         commit: Index,
     },
-    /// Answer to a [`Body::Heartbeat`]. Not a promise: it says only what is so already.
+    /// Response to a [`Body::Heartbeat`]. It reports only current facts, so it is not a promise.
     HeartbeatAnswer {
-        /// The answered round.
+        /// The round of the heartbeat.
         round: u64,
         /// Highest index that the sender has seen to match this leader's log, durable or not.
         received: Index,
@@ -90,36 +89,36 @@ pub enum Body {
         /// is known.
         matched: Position,
     },
-    /// The commit index has moved and no Append was due. No answer.
+    /// Announces a new commit index when no Append is due. It has no response.
     CommitNotice {
         /// As in a heartbeat.
         commit: Index,
     },
-    /// The sender's table is gone and its log no longer reaches back to the beginning: it appends
-    /// and votes, but cannot apply before it has a snapshot. Said with every heartbeat's answer.
+    /// Requests a snapshot, because the sender lost its table and its log is incomplete at the
+    /// start. It still appends and votes. Sent with every heartbeat response.
     SnapshotWanted,
-    /// A follower asks up to which index its waiting reads must be applied.
+    /// A follower's request for a read index.
     ReadRequest {
         /// Never used twice by the sender.
         context: u64,
     },
     /// Answer to a [`Body::ReadRequest`].
     ReadAnswer {
-        /// The asked context.
+        /// The context of the request.
         context: u64,
         /// The read index; `None` when the sender does not lead.
         index: Option<Index>,
     },
-    /// The leader hands over: campaign at once. No answer.
+    /// Asks the receiver to campaign immediately, for a leadership transfer. It has no response.
     TimeoutNow,
-    /// A part of a snapshot is on its way beside this message: the leader lives.
+    /// Accompanies a snapshot chunk, and asserts leadership like a heartbeat.
     SnapshotNotice {
-        /// What the snapshot contains.
+        /// The last entry in the snapshot.
         position: Position,
     },
 }
 
-/// How an Append was received.
+/// The result of an Append.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum AppendOutcome {
     /// The log matches the leader's up to here and is durable.
@@ -170,8 +169,8 @@ impl Message {
 }
 
 impl Body {
-    /// The entries that it carries. A new message that has some needs its place in
-    /// [`Message::replace_commands`], too.
+    /// The entries in this message. A new kind with entries must also be handled in
+    /// [`Message::replace_commands`].
     #[must_use]
     pub fn entries(&self) -> &[Entry] {
         match self {

@@ -1,49 +1,48 @@
-//! Everything that a turn asks of the world around it.
+//! The outputs of a Raft turn.
 //!
-//! Why plain data: whoever drives the protocol, a server or a simulator, carries these out in its
-//! own way and reports back with inputs.
+//! They are plain data, so that a server or a simulator can execute them in its own way and report
+//! the results as inputs.
 //!
-//! Invariant: messages may leave before the write of the same turn is durable; those that may not
-//! are not here yet.
+//! Invariant: every message here may be sent before the same turn's write is durable. Promises
+//! appear only in a later turn.
 
 use kvraft_base::{Entry, Index, MemberId, Position, Term, Ticket, Write};
 
 use crate::{ChangeError, Membership, TransferError, message::Message};
 
-/// What a turn asks for. [`Raft::finish`](crate::Raft::finish) adds to the lists and sets the
+/// The effects of a turn. [`Raft::finish`](crate::Raft::finish) appends to the lists and sets the
 /// write.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Output {
-    /// To send at once, beside the write.
+    /// Messages to send immediately, in parallel with the write.
     pub messages: Vec<Message>,
-    /// To make durable, in order of ids; then `Durable` is told.
+    /// The write to persist, in order of ids. Report its completion with `Durable`.
     pub write: Option<Write>,
-    /// To apply: each entry once, contiguous, committed and durable here.
+    /// Entries to apply: each once, contiguous, committed and locally durable.
     pub committed: Vec<Entry>,
-    /// Where proposals and changes of members went in the log, or why not. A position is no promise
-    /// that it commits.
+    /// The log position of each proposal and membership change, or its rejection. An entry with a
+    /// position may still fail to commit.
     pub proposed: Vec<(Ticket, Result<Position, Refusal>)>,
-    /// Up to where the machine must have applied before each read is served.
+    /// The index that the state machine must have applied before each read is served.
     pub reads: Vec<(Ticket, Result<Index, Refusal>)>,
-    /// Who leads now, as was asked for, or why not.
+    /// The result of each leadership transfer.
     pub transfers: Vec<(Ticket, Result<MemberId, Refusal>)>,
     /// Entries to read back from the journal.
     pub fetches: Vec<Fetch>,
-    /// Followers who need a snapshot.
+    /// Followers that need a snapshot.
     pub snapshots: Vec<SnapshotRequest>,
-    /// The configuration in force, when it has changed, is known to be committed now, or has not
-    /// been told since the start.
+    /// The current configuration: in the first turn, and whenever it changes or is committed.
     pub members: Option<Membership>,
-    /// What happened, for logs and traces.
+    /// Events for logs and traces.
     pub events: Vec<Event>,
 }
 
 /// Entries that a follower lacks and that are no longer in memory.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Fetch {
-    /// Names the fetch in its answer.
+    /// Identifies the fetch in its result.
     pub id: u64,
-    /// Who the entries are for.
+    /// The follower that needs the entries.
     pub peer: MemberId,
     /// The entry before `first`, as this leader knows it.
     pub prev: Position,
@@ -58,40 +57,40 @@ pub struct Fetch {
 /// A follower that is behind the journal, or has lost its table.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct SnapshotRequest {
-    /// Who needs it.
+    /// The follower.
     pub to: MemberId,
-    /// The leader's term, for the notices beside the stream.
+    /// The leader's term, for the notices that accompany the chunks.
     pub term: Term,
-    /// It has the log and lacks only the state before it: what it matches says nothing of when it
-    /// has the snapshot. Asked for again and again until then.
+    /// Whether the follower lacks only the applied state. Its match index then does not show when
+    /// the snapshot has arrived, so it repeats the request until then.
     pub state_only: bool,
 }
 
-/// Why a proposal or a read was not taken up. Nothing was appended.
+/// The reason why a proposal or read was rejected. Nothing was appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum Refusal {
     /// This server does not lead.
     #[error("not the leader")]
     NotLeader {
-        /// Who does, as far as this server knows.
+        /// The leader, if known.
         leader: Option<MemberId>,
     },
-    /// Too much is waiting already.
+    /// The queue of proposals or reads is full.
     #[error("too much is waiting already")]
     Busy,
     /// The payload does not fit into an entry.
     #[error("the request is too large for an entry")]
     TooLarge,
-    /// This server has lost a part of its log, and knows no leader to ask.
+    /// This server has lost part of its log and knows no leader.
     #[error("this server is being repaired")]
     LogIncomplete,
-    /// The leader changed while the read was waiting; it may be asked again.
+    /// The leader changed while the read was waiting. It can be retried.
     #[error("the leader changed")]
     LeaderChanged,
     /// Only commands and no-ops are proposed; members are changed by their own input.
     #[error("a configuration is not proposed as a plain entry")]
     Unsupported,
-    /// Another change of members is under way: not yet committed, or joint.
+    /// Another membership change is uncommitted or joint.
     #[error("the change of members at {index} is not finished")]
     ChangePending {
         /// Its entry.
@@ -101,53 +100,53 @@ pub enum Refusal {
     /// configuration will stay.
     #[error("the leader has only just been elected")]
     TermNotCommitted,
-    /// The wanted configuration cannot be.
+    /// The requested configuration is invalid.
     #[error(transparent)]
     Change(ChangeError),
-    /// Leadership is being handed over; whoever leads in a moment can be asked.
+    /// A leadership transfer is in progress. Retry at the next leader.
     #[error("leadership is being handed over to member {to:x}")]
     Transferring {
-        /// To whom.
+        /// The successor.
         to: MemberId,
     },
-    /// Leadership is not handed over.
+    /// The leadership transfer was rejected or failed.
     #[error(transparent)]
     Transfer(TransferError),
 }
 
-/// Something worth telling.
+/// An event for logs and traces.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Event {
-    /// Follows, or waits for somebody to follow.
+    /// This server became a follower.
     BecameFollower {
         /// In this term.
         term: Term,
-        /// Whom, if known.
+        /// The leader, if known.
         leader: Option<MemberId>,
     },
-    /// Asks whether a campaign has a chance.
+    /// This server started a pre-vote.
     BecamePreCandidate {
-        /// The present term, which does not change.
+        /// The current term, which does not change.
         term: Term,
     },
-    /// Campaigns.
+    /// This server started an election.
     BecameCandidate {
         /// The new term.
         term: Term,
     },
-    /// Leads.
+    /// This server won an election.
     BecameLeader {
-        /// The term led.
+        /// The new leader's term.
         term: Term,
     },
-    /// A vote was given; it leaves when it is durable.
+    /// This server granted a vote, which is sent once it is durable.
     VoteGranted {
         /// In this term.
         term: Term,
         /// To this candidate.
         candidate: MemberId,
     },
-    /// A leader has not heard from a majority for an election timeout (Ongaro 2014, §6.2).
+    /// A leader stepped down after an election timeout without a quorum (Ongaro 2014, §6.2).
     QuorumLost {
         /// The term that it led.
         term: Term,
@@ -157,18 +156,18 @@ pub enum Event {
         /// The new commit index.
         commit: Index,
     },
-    /// The log does not contain what the leader's Append follows.
+    /// The log does not contain the entry that precedes the leader's Append.
     ConflictFound {
-        /// What the leader expected.
+        /// The position that the leader expected.
         rejected: Position,
-        /// What it was told in return.
+        /// The hint in the response.
         hint: Position,
     },
     /// The end of the log was overwritten by a leader.
     LogTruncated {
-        /// First index that is gone.
+        /// The first removed index.
         first: Index,
-        /// Held answers that vouched for it and were dropped.
+        /// The number of pending acknowledgements that were dropped.
         promises_dropped: usize,
     },
     /// A configuration took effect, or came back because a later one was truncated.
@@ -176,130 +175,129 @@ pub enum Event {
         /// Its entry.
         index: Index,
     },
-    /// The configuration in force is committed.
+    /// The current configuration is committed.
     MembersCommitted {
         /// Its entry.
         index: Index,
     },
-    /// A learner is in step and becomes a voter, as was asked for when it was added.
+    /// A learner has caught up and is promoted automatically.
     LearnerPromoted {
-        /// Who.
+        /// The learner.
         id: MemberId,
     },
-    /// A leader that has no vote, since it was removed or demoted or is a learner, stops.
+    /// A leader stepped down because it is not a voter.
     Dismissed {
         /// The term that it led.
         term: Term,
     },
-    /// A leader's disk finishes nothing, and the others can do without it: it gives leadership
-    /// away.
+    /// A leader's disk has stalled, and it gives up leadership because the others form a quorum.
     DiskHangs {
         /// The term that it leads.
         term: Term,
     },
-    /// A leader takes no more proposals and hands over.
+    /// A leader stopped accepting proposals and started a leadership transfer.
     TransferBegun {
-        /// To whom.
+        /// The successor.
         to: MemberId,
     },
-    /// The server that leadership was handed over to leads.
+    /// The successor of a transfer became leader.
     TransferDone {
-        /// Who.
+        /// The successor.
         to: MemberId,
     },
-    /// It does not, after an election timeout, or somebody else does.
+    /// The transfer timed out, or another server became leader.
     TransferFailed {
-        /// Who does not.
+        /// The intended successor.
         to: MemberId,
     },
     /// A follower needs a snapshot.
     SnapshotNeeded {
-        /// Who.
+        /// The follower.
         peer: MemberId,
-        /// Where its next entry would be.
+        /// The index of the next entry that it needs.
         next: Index,
     },
     /// The log restarted after an installed snapshot.
     SnapshotInstalled {
-        /// What the snapshot contains.
+        /// The last entry in the snapshot.
         position: Position,
     },
-    /// A follower has less than it once answered for: its disk was damaged.
+    /// A follower lost entries that it had acknowledged, so its disk was damaged.
     FollowerRegressed {
-        /// Who.
+        /// The follower.
         peer: MemberId,
-        /// What it had.
+        /// The last index that it acknowledged.
         matched: Index,
-        /// What it has.
+        /// Its current last index.
         last: Index,
     },
     /// Appends to a follower were lost; they are sent again.
     AppendLost {
-        /// To whom.
+        /// The follower.
         peer: MemberId,
-        /// What is known to have arrived.
+        /// Its match index.
         matched: Index,
     },
-    /// The lost part of the log is there again: votes and campaigns.
+    /// The lost part of the log is restored, so this server votes and campaigns again.
     LogRepaired {
-        /// What is durable.
+        /// The durable index.
         durable: Index,
     },
-    /// This server has made no promise before, and takes part from now on.
+    /// This server is confirmed to be new, and now participates.
     Admitted,
-    /// This server's disk is empty, and too few peers have said that they do not know it.
+    /// This server's disk is empty, and too few peers have confirmed that it is new.
     AdmissionAwaited {
-        /// Who has not answered.
+        /// The peers that have not responded.
         silent: Vec<MemberId>,
     },
-    /// A peer is not listened to: the state here began without it, or it has another disk than the
-    /// one that it is known by.
+    /// A peer is ignored because it belongs to another founding of the cluster, or has a different
+    /// data directory than before.
     StrangerMet {
-        /// Who.
+        /// The peer.
         peer: MemberId,
-        /// Its cluster began at another time, under the same ids.
+        /// Whether its cluster was founded separately under the same ids.
         is_other_state: bool,
     },
-    /// A message was not acted on.
+    /// A message was ignored.
     Ignored {
         /// Its sender.
         from: MemberId,
         /// Its name.
         message: &'static str,
-        /// Why.
+        /// The reason.
         reason: IgnoreReason,
     },
 }
 
-/// Why a message was not acted on.
+/// The reason why a message was ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum IgnoreReason {
     /// It is for another server.
     WrongReceiver,
-    /// This server does not know yet whether it may take part.
+    /// This server is still waiting for admission.
     NotAdmitted,
     /// The sender is not in the configuration.
     UnknownMember,
-    /// Its term or an index is beyond anything that can be.
+    /// Its term or an index is impossibly high.
     Absurd,
     /// It is of an earlier term.
     StaleTerm,
-    /// It answers something that is no longer asked.
+    /// It responds to a request that is no longer pending.
     StaleAnswer,
-    /// It is not for the present role.
+    /// It does not apply to the current role.
     WrongRole,
-    /// This server hears from another leader, or may have confirmed its lease.
+    /// This server has another live leader, or may have confirmed that leader's lease.
     HasLeader,
     /// This server has lost a part of its log and does not vote.
     LogIncomplete,
     /// Its entries are damaged, not contiguous, or of impossible terms.
     Malformed,
-    /// It contradicts what is committed here.
+    /// It contradicts a committed entry.
     ContradictsCommit,
     /// Another server leads in this term.
     SecondLeader,
     /// A snapshot is being installed.
     Installing,
-    /// Memory for the log is used up until the disk and the machine catch up.
+    /// The log window is full until the disk and the state machine catch up.
     WindowFull,
 }

@@ -1,17 +1,17 @@
-//! What a leader knows of one follower, and how it sends to it.
+//! A leader's replication state for one follower.
 //!
-//! Why three states: while the common prefix is unknown, one cheap Append at a time looks for it
-//! (probe); once it is known, entries are sent ahead of the answers (replicate); when what the
-//! follower needs is no longer in the journal, a snapshot is under way (snapshot).
+//! In the probe state, one small Append at a time searches for the common prefix. In the replicate
+//! state, entries are pipelined. In the snapshot state, the follower needs entries that the journal
+//! has released.
 //!
 //! Invariants:
 //! - `matched` is durable at the follower and never past the leader's log;
 //! - `matched <= sent` outside of a search;
-//! - what is in flight is bounded in count and in bytes;
-//! - what is in flight is either all fresh or all to catch up on: the two have connections of their
-//!   own, and are not to overtake each other.
+//! - Appends in flight are bounded in count and in bytes;
+//! - they are either all new entries or all backlog, because the two use different connections and
+//!   must not overtake each other.
 //!
-//! What it lacks: sending itself; that is the leader's.
+//! The leader does the sending.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -20,27 +20,28 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Config, PeerState};
 
-/// What a leader knows of one follower, and how it sends to it.
+/// A leader's replication state for one follower.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Progress {
     /// Greatest position known to match and to be durable at the follower.
     pub(crate) matched: Position,
-    /// What the next Append follows.
+    /// The `prev` position of the next Append.
     pub(crate) sent: Position,
-    /// Highest commit index that the follower was told.
+    /// The highest commit index sent to the follower.
     pub(crate) told_commit: Index,
-    /// When it last answered in this term.
+    /// The time of its last response in this term.
     pub(crate) heard: Instant,
     /// Highest heartbeat round that it answered.
     pub(crate) answered_round: u64,
-    /// The last heartbeat round when `matched` moved: answers to later ones cannot show less.
+    /// The heartbeat round in which `matched` last advanced. Responses to later rounds cannot
+    /// report less.
     pub(crate) matched_round: u64,
-    /// It has left, and is sent to until it knows, no longer than this.
+    /// For a removed member, the time until which the leader tries to notify it.
     pub(crate) send_until: Option<Instant>,
     pub(crate) state: State,
 }
 
-/// How a follower is sent to.
+/// The replication state of a follower.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) enum State {
     Probe(Search),
@@ -49,8 +50,7 @@ pub(crate) enum State {
 }
 
 impl Progress {
-    /// At the start of a term: the follower is assumed to have everything before the first entry of
-    /// the term, until it says otherwise.
+    /// Assumes that the follower has the log up to `last`, until it rejects an Append.
     pub(crate) fn new(last: Position, now: Instant) -> Self {
         Self {
             matched: Position::ZERO,
@@ -72,7 +72,7 @@ impl Progress {
         }
     }
 
-    /// The follower holds everything up to `matched`, known after heartbeat `round` had left.
+    /// Records that the follower has the log up to `matched`, as of heartbeat `round`.
     pub(crate) fn note_match(&mut self, matched: Position, round: u64) {
         if self.matched.index < matched.index {
             self.matched = matched;
@@ -80,27 +80,27 @@ impl Progress {
         }
     }
 
-    /// Sends ahead from `from`, which is known to match.
+    /// Starts pipelining after `from`, which is known to match.
     pub(crate) fn become_replicating(&mut self, from: Position) {
         self.sent = from;
         self.state = State::Replicate { inflight: Inflight::default(), fetch: None };
     }
 
-    /// Looks for the match again, starting where it is known to be.
+    /// Starts probing at the known match.
     pub(crate) fn become_probing(&mut self) {
         self.sent = self.matched;
         let low = self.matched.index;
         self.state = State::Probe(Search::new(low, low.next()));
     }
 
-    /// Asks whether the follower's log contains `position`, the first that can be sent from.
+    /// Starts probing at `position`, the oldest position from which entries can be sent.
     pub(crate) fn become_probing_at(&mut self, position: Position) {
         let low = self.matched.index.min(position.index);
         self.sent = position;
         self.state = State::Probe(Search::new(low, position.index.next()));
     }
 
-    /// The follower has lost what it had; nothing is known of it.
+    /// Resets the progress of a follower that has lost entries.
     pub(crate) fn forget(&mut self, last: Position) {
         *self = Self {
             heard: self.heard,
@@ -127,11 +127,11 @@ pub(crate) struct Search {
     bracketed: bool,
     /// The heartbeat round in which the probe under way was sent.
     waiting_since: Option<u64>,
-    /// A probe was lost: later ones carry no entries, to be cheap.
+    /// Whether a probe was lost. Later probes then carry no entries, to stay small.
     lossy: bool,
 }
 
-/// How a search goes on.
+/// The next step of a search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Next {
     /// Probe here.
@@ -155,7 +155,7 @@ impl Search {
         self.waiting_since.is_some()
     }
 
-    /// A probe leaves after heartbeat `round`.
+    /// Records that a probe was sent after heartbeat `round`.
     pub(crate) fn wait(&mut self, round: u64) {
         self.waiting_since = Some(round);
     }
@@ -167,7 +167,7 @@ impl Search {
         }
     }
 
-    /// The probe that was waited for, if any, is not answered any more: the next may leave.
+    /// Gives up on the pending probe, so that the next one can be sent.
     pub(crate) fn on_probe_lost(&mut self) {
         if self.waiting_since.take().is_some() {
             self.lossy = true;
@@ -178,8 +178,9 @@ impl Search {
         self.high
     }
 
-    /// Nothing matches at `rejected`, nor between `bound` and it; all up to `matched` does, and up
-    /// to the follower's `commit`, unless it crashes: that need not be durable there yet.
+    /// Handles a rejection and returns the next index to probe. Nothing matches from after `bound`
+    /// up to `rejected`. Everything matches up to `matched`, and up to the follower's `commit`
+    /// unless it crashes, since that may not be durable yet.
     pub(crate) fn on_conflict(
         &mut self,
         rejected: Index,
@@ -224,13 +225,13 @@ impl Search {
     }
 }
 
-/// Appends under way to one follower, oldest first.
+/// The Appends in flight to one follower, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Inflight {
     appends: VecDeque<SentAppend>,
     size_bytes: usize,
-    /// Set while the follower catches up on a connection of its own: how far it was last seen to
-    /// have received the log, and when that moved.
+    /// While the follower catches up on the bulk connection: the last index that it received, and
+    /// when that last advanced.
     catch_up: Option<(Index, Instant)>,
 }
 
@@ -257,8 +258,8 @@ impl Inflight {
         self.catch_up.is_some()
     }
 
-    /// Says how what comes next is sent. False: not yet, since Appends on two connections would
-    /// overtake each other, and a follower refuses what it cannot join.
+    /// Selects the connection for the next Append. Returns false while Appends are in flight on the
+    /// other one, since a follower rejects Appends that arrive out of order.
     pub(crate) fn turn_to(&mut self, catch_up: bool, now: Instant) -> bool {
         if self.catch_up.is_some() == catch_up {
             return true;
@@ -279,19 +280,19 @@ impl Inflight {
         self.appends.push_back(SentAppend { last, size_bytes, round });
     }
 
-    /// Everything up to `matched` has been answered.
+    /// Removes the Appends that are acknowledged by `matched`.
     pub(crate) fn free(&mut self, matched: Index) {
         while let Some(flight) = self.appends.pop_front_if(|flight| flight.last <= matched) {
             self.size_bytes -= flight.size_bytes;
         }
     }
 
-    /// Whether the oldest was sent before heartbeat `round`, yet the follower, when it answered
-    /// that round, had received the log only up to `received`. (A lost answer needs no such guess:
-    /// the heartbeat's answer carries what is durable.)
+    /// Whether the oldest Append is lost: it was sent before heartbeat `round`, but the response to
+    /// that round reports only `received`. A lost acknowledgement needs no detection, since
+    /// heartbeat responses also carry the durable index.
     ///
-    /// Heartbeats overtake what a follower catches up on, so that the order proves nothing then; it
-    /// is lost when nothing has arrived for `patience`.
+    /// Heartbeats overtake the bulk connection, so during catch-up an Append counts as lost only
+    /// after `patience` without progress.
     pub(crate) fn is_lost(
         &mut self,
         round: u64,
@@ -315,5 +316,5 @@ impl Inflight {
 /// An Append gets one more election timeout to arrive for each multiple of this size.
 const TRANSFER_BYTES_PER_PERIOD: usize = 4 << 20;
 
-/// Entries that are sent again rather than searched any further.
+/// A gap of at most this many entries is resent instead of searched further.
 const GAP_COUNT_MAX: u64 = 64;

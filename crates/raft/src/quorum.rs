@@ -1,16 +1,18 @@
-//! What a majority has agreed on, as pure functions.
+//! Quorum calculations as pure functions.
 //!
-//! Why alone: these few lines decide safety, so they can be read and tested without the rest.
+//! Safety depends on these few lines, so they are kept apart, where they can be read and tested
+//! alone.
 //!
 //! Invariants:
-//! - a quorum is a strict majority of the voters, while joint of each half (Raft §6);
-//! - each voter counts once in each half, and nobody else counts.
+//! - a quorum is a strict majority of the voters, and of each half in a joint configuration (Raft
+//!   §6);
+//! - each voter counts once per half, and non-voters never count.
 //!
-//! These run in every turn, so they allocate nothing.
+//! These functions run in every turn, so they do not allocate.
 
 use kvraft_base::{MemberId, Members, limits, majority};
 
-/// The greatest value that a quorum of `members` has reached, where `reached` tells each voter's.
+/// The highest value that a quorum of `members` has reached. `reached` returns each voter's value.
 pub(crate) fn reached<T: Copy + Default + Ord>(
     members: &Members,
     reached: impl Fn(MemberId) -> T,
@@ -35,7 +37,7 @@ fn reached_by_half<T: Copy + Default + Ord>(
     values[voters.len() - majority(voters.len())]
 }
 
-/// How an election stands.
+/// The state of an election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Tally {
     Won,

@@ -1,13 +1,12 @@
-//! One server of the group as a value: what it takes in, and what it gives out.
+//! The public interface of one Raft server.
 //!
 //! Invariants:
-//! - the state is a function of the configuration, the start, the seed and the inputs with their
-//!   times;
-//! - messages that have arrived are handled before deadlines that have passed;
-//! - nothing a peer sends makes an assertion fail.
+//! - the state is a function of the configuration, the start state, the seed and the timed inputs;
+//! - pending messages are handled before expired deadlines;
+//! - no message from a peer makes an assertion fail.
 //!
-//! What is not here: how messages are judged (`receive`), when the role changes (`roles`), and who
-//! takes part (`membership`).
+//! Message validation is in `receive`, role changes are in `roles`, and membership changes are in
+//! `membership`.
 
 use bytes::Bytes;
 use kvraft_base::{EntryKind, Index, Instant, MemberId, Members, Position, Term, Ticket};
@@ -25,7 +24,7 @@ pub struct Raft {
     pub(crate) role: Role,
 }
 
-/// What a server is at the moment, and what only that role knows.
+/// A server's current role, with that role's state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) enum Role {
     Follower(Follower),
@@ -35,12 +34,11 @@ pub(crate) enum Role {
 }
 
 impl Raft {
-    /// Starts from what recovery found, as a follower of nobody yet. `seed` determines every drawn
-    /// delay; give each life of a server its own.
+    /// Starts from the recovered state, as a follower without a leader. `seed` determines all
+    /// random delays, and must differ for each process run.
     ///
     /// # Errors
-    /// [`StartError`] when the configuration is out of bounds or the parts of the start contradict
-    /// each other.
+    /// [`StartError`] if the configuration is invalid or the start state is inconsistent.
     pub fn new(config: Config, start: Start, seed: u64, now: Instant) -> Result<Self, StartError> {
         config.validate()?;
         start.validate(config.id)?;
@@ -53,14 +51,14 @@ impl Raft {
         Ok(Self { core, role: Role::Follower(follower) })
     }
 
-    /// From now on this server neither votes nor answers its peers, until [`Raft::admit`]: its disk
-    /// is empty, and perhaps only because what it had promised was lost with another one.
+    /// Stops this server from voting and responding until [`Raft::admit`]. Its disk is empty, so it
+    /// may have lost earlier promises.
     pub fn await_admission(&mut self) {
         assert!(self.core.term == Term::ZERO, "who has seen a term remembers its promises");
         self.core.awaits_admission = true;
     }
 
-    /// This server has made no promise before, and takes part.
+    /// Lets this server participate, after its peers have confirmed that it is new.
     pub fn admit(&mut self) {
         self.core.awaits_admission = false;
         if let Role::Follower(follower) = &mut self.role
@@ -82,13 +80,13 @@ impl Raft {
         self.core.is_log_incomplete() || self.core.installing.is_some()
     }
 
-    /// Whether the disk has finished nothing for so long that this server is of no use meanwhile.
+    /// Whether the disk has stalled for so long that this server cannot serve clients.
     #[must_use]
     pub fn disk_hangs(&self) -> bool {
         self.core.disk_hangs()
     }
 
-    /// As configured.
+    /// The configured election timeout.
     #[must_use]
     pub fn election_timeout(&self) -> std::time::Duration {
         self.core.config.election_timeout
@@ -100,11 +98,11 @@ impl Raft {
         self.core.awaits_admission
     }
 
-    /// Takes in one thing that happened. What follows from it comes out at the end of the turn.
+    /// Handles one input. Its effects are returned at the end of the turn.
     ///
     /// # Panics
-    /// When an input other than a message contradicts what this server knows of itself: its own
-    /// parts do not lie.
+    /// If an input other than a peer's message contradicts this server's state. Local components
+    /// are trusted.
     pub fn step(&mut self, now: Instant, input: Input) {
         self.pass_time(now);
         match input {
@@ -157,11 +155,11 @@ impl Raft {
         }
     }
 
-    /// Ends the turn: fires deadlines that have passed, gathers Appends and the one write, and
-    /// moves everything that is asked for to `out`.
+    /// Ends the turn: fires expired deadlines, builds the Appends and the write, and moves all
+    /// effects to `out`.
     ///
     /// # Panics
-    /// When an invariant does not hold: a bug.
+    /// If an invariant is violated, which is a bug.
     pub fn finish(&mut self, now: Instant, out: &mut Output) {
         self.pass_time(now);
         self.fire_deadlines();
@@ -193,8 +191,9 @@ impl Raft {
         self.check();
     }
 
-    /// A leader is called at least at every heartbeat. If it was not, it stood still, and its clock
-    /// may have, too; a clock that goes back is no better.
+    /// Advances the time. A leader is called at least once per heartbeat; after a longer gap, its
+    /// clock may have been paused with it. Such a gap, or a clock that goes back, invalidates its
+    /// lease.
     fn pass_time(&mut self, now: Instant) {
         let pause = now.since(self.core.now);
         let jumps = now < self.core.now || self.core.config.heartbeat_interval * 2 < pause;
@@ -206,11 +205,11 @@ impl Raft {
         self.core.now = self.core.now.max(now);
     }
 
-    /// The same server for a recording: zeroes stand for the payloads of commands that the machine
-    /// has applied, which are as long, and which nothing here looks into.
+    /// Copies this server for a recording, with zeroes in place of the payloads of applied
+    /// commands. Consensus uses only their length.
     #[must_use]
     pub fn with_blank_payloads(&mut self) -> Self {
-        // Taken out meanwhile, so that payloads are not shared only to be dropped.
+        // The log is moved out so that the clone does not copy payloads that would be dropped.
         let log = std::mem::replace(&mut self.core.log, Log::at(Position::ZERO));
         let mut copy = self.clone();
         copy.core.log = log.with_blank_payloads(self.core.applied);
@@ -218,20 +217,20 @@ impl Raft {
         copy
     }
 
-    /// A copy with blank payloads is about to run: what it sends of its log gets checksums again.
+    /// Recomputes the checksums in a copy with blank payloads, so that it can send those entries.
     pub fn recompute_checksums(&mut self) {
         self.core.log.recompute_checksums(self.core.applied);
     }
 
-    /// Replaces the payloads of commands that are not applied yet by others of the same length.
-    /// Of a copy with blank payloads no other payload is left then.
+    /// Replaces the payloads of unapplied commands with others of the same length. A copy with
+    /// blank payloads then contains no original payload.
     pub fn replace_commands(&mut self, replace: &mut dyn FnMut(&Bytes) -> Bytes) {
         // No role keeps an entry.
         let Self { core, role: _ } = self;
         core.replace_commands(replace);
     }
 
-    /// What tells one state from another at the price of a few numbers: not all of it.
+    /// A cheap, partial fingerprint of the state.
     #[must_use]
     pub fn digest_parts(&self) -> [u64; 9] {
         let core = &self.core;
@@ -259,7 +258,7 @@ impl Raft {
         self.core.transfer.as_ref().map_or(role, |transfer| role.min(transfer.deadline))
     }
 
-    /// A look at the state.
+    /// The current status.
     #[must_use]
     pub fn status(&self) -> Status {
         let peers = match &self.role {
@@ -301,23 +300,23 @@ impl Raft {
         }
     }
 
-    /// The configuration in force: the last one in the log, committed or not.
+    /// The current configuration: the last one in the log, committed or not.
     #[must_use]
     pub fn members(&self) -> &Members {
         self.core.members()
     }
 
-    /// Whether a snapshot from this leader, of this term, is wanted: only what cannot be had from
-    /// the log, or what the machine of a server without its state lacks. Ask before every chunk
-    /// and, last, before [`Input::SnapshotInstalling`].
+    /// Whether a snapshot from this leader and term is needed, because it has entries or applied
+    /// state that this server lacks. Call this before every chunk, and before
+    /// [`Input::SnapshotInstalling`].
     #[must_use]
     pub fn expects_snapshot(&self, from: MemberId, term: Term, position: Position) -> bool {
         let Role::Follower(follower) = &self.role else { return false };
         follower.leader == Some(from) && self.wants_snapshot(term, position)
     }
 
-    /// Whether a snapshot that a leader of `term` has begun to send may still be expected: that
-    /// leader may be heard again, and what it sends is not here yet.
+    /// Whether a partly received snapshot from a leader of `term` is still useful, even if that
+    /// leader is not currently known.
     #[must_use]
     pub fn wants_snapshot(&self, term: Term, position: Position) -> bool {
         let core = &self.core;
@@ -332,14 +331,14 @@ impl Raft {
             && core.installing.is_none_or(|installing| installing == position)
     }
 
-    /// Whether the log stays when the expected snapshot of `position` is installed: the table alone
-    /// is replaced then. Else the journal is to begin anew.
+    /// Whether installing the expected snapshot at `position` replaces only the table. Otherwise
+    /// the journal must be reset, too.
     #[must_use]
     pub fn keeps_log(&self, position: Position) -> bool {
         self.core.keeps_log(position)
     }
 
-    /// Who leads, as far as this server knows; it may be this server.
+    /// The known leader, which may be this server.
     #[must_use]
     pub fn leader(&self) -> Option<MemberId> {
         match &self.role {
@@ -358,7 +357,7 @@ impl Raft {
         }
     }
 
-    /// What to say to who wants something that only a leader can do.
+    /// The rejection for a request that only a leader can serve.
     pub(crate) fn not_leader(&self) -> Refusal {
         match self.leader() {
             Some(leader) => Refusal::NotLeader { leader: Some(leader) },
@@ -417,9 +416,9 @@ impl Role {
     }
 }
 
-/// Terms beyond this are a peer's damage: at a million elections a second it takes 100,000 years.
-/// Keeps arithmetic on terms that peers sent far from overflow.
+/// A higher term from a peer is corrupt: reaching it takes 100,000 years at a million elections a
+/// second. The limit keeps arithmetic on received terms from overflowing.
 pub(crate) const TERM_MAX: Term = Term(1 << 62);
 
-/// Indexes beyond this are a peer's damage, as terms beyond [`TERM_MAX`] are.
+/// A higher index from a peer is corrupt; see [`TERM_MAX`].
 pub(crate) const INDEX_MAX: Index = Index(1 << 62);

@@ -1,25 +1,24 @@
 //! Linearizable reads without log entries (ReadIndex; Ongaro 2014, §6.4).
 //!
-//! Why rounds: a read may be served at the commit index of its arrival once a majority has said,
-//! after the arrival, that this leader still leads. All reads that wait when a heartbeat leaves
-//! share it.
+//! A read can be served at the commit index of its arrival once a majority has confirmed the leader
+//! after that arrival. All reads that are waiting when a heartbeat is sent share its round.
 //!
 //! Invariants:
-//! - a round's number is used once by a leader, and a term has one leader, so an answer confirms
-//!   exactly the rounds up to its own, and no later one, however often it is repeated or delayed;
-//! - a round starts only after an entry of the leader's own term is committed: before that its
-//!   commit index may be behind that of its predecessor (§6.4);
-//! - a follower's contexts only grow, and an answer serves only reads that had arrived before the
-//!   context was made.
+//! - a leader uses each round number once, and a term has one leader, so a response confirms
+//!   exactly the rounds up to its own, even if it is duplicated or delayed;
+//! - a round starts only after an entry of the leader's own term is committed, since its commit
+//!   index may lag behind its predecessor's until then (§6.4);
+//! - a follower's contexts only grow, and a response serves only reads that arrived before its
+//!   context was created.
 //!
-//! What it lacks: knowing whether a round is needed at all; see `lease`.
+//! `lease` decides whether a round is needed at all.
 
 use std::collections::VecDeque;
 
 use kvraft_base::{Index, Instant, MemberId, Ticket};
 use serde::{Deserialize, Serialize};
 
-/// Who waits for a read index at a leader.
+/// A local or forwarded read that waits for a read index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) enum Reader {
     Local(Ticket),
@@ -53,19 +52,19 @@ impl LeaderReads {
         self.waiting.push(reader);
     }
 
-    /// What waits is served without a round.
+    /// Removes the waiting reads, to serve them without a round.
     pub(crate) fn take_waiting(&mut self) -> Vec<Reader> {
         self.count -= self.waiting.len();
         std::mem::take(&mut self.waiting)
     }
 
-    /// Whether a heartbeat should leave now for the sake of reads. With many rounds under way,
-    /// they wait for the next regular one.
+    /// Whether to send an extra heartbeat for waiting reads. With too many rounds in flight, they
+    /// wait for the next regular one.
     pub(crate) fn wants_round(&self) -> bool {
         !self.waiting.is_empty() && self.rounds.len() < ROUND_COUNT_MAX
     }
 
-    /// The heartbeat `number` leaves: what waits joins it, at this commit index.
+    /// Assigns the waiting reads to heartbeat round `number`, at commit index `index`.
     pub(crate) fn start_round(&mut self, number: u64, index: Index) {
         if self.waiting.is_empty() {
             return;
@@ -78,7 +77,7 @@ impl LeaderReads {
         self.rounds.push_back(Round { number, index, readers });
     }
 
-    /// A majority has answered rounds up to `number`.
+    /// Returns the reads of all rounds up to `number`, which a majority has acknowledged.
     pub(crate) fn confirm(&mut self, number: u64) -> Vec<(Reader, Index)> {
         let mut served = Vec::new();
         while let Some(round) = self.rounds.pop_front_if(|round| round.number <= number) {
@@ -88,18 +87,18 @@ impl LeaderReads {
         served
     }
 
-    /// Everyone who still waits, in order of arrival.
+    /// All pending reads, in order of arrival.
     pub(crate) fn into_readers(self) -> impl Iterator<Item = Reader> {
         self.rounds.into_iter().flat_map(|round| round.readers).chain(self.waiting)
     }
 }
 
-/// Reads that a follower has asked its leader about.
+/// Reads that a follower forwards to its leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct ForwardedReads {
     waiting: Vec<Ticket>,
-    /// Oldest first: context, what was committed here then, and who waits. Contexts increase. A later
-    /// answer serves earlier ones too.
+    /// Pending requests, oldest first: the context, the local commit index at that time, and the
+    /// reads. Contexts increase, and a later response also serves earlier requests.
     asked: VecDeque<(u64, Index, Vec<Ticket>)>,
     asked_at: Instant,
     last_context: u64,
@@ -125,13 +124,13 @@ impl ForwardedReads {
         if self.asked.is_empty() { Instant::NEVER } else { self.asked_at + interval }
     }
 
-    /// Whether a request should leave now.
+    /// Whether a request is due.
     pub(crate) fn is_due(&self, now: Instant, interval: std::time::Duration) -> bool {
         let may_ask = !self.waiting.is_empty() && self.asked.len() < ROUND_COUNT_MAX;
         may_ask || self.resend_at(interval) <= now
     }
 
-    /// A request leaves under `context`, for all that wait. So much is committed here.
+    /// Assigns the waiting reads to a request with `context`. `commit` is the local commit index.
     pub(crate) fn ask(&mut self, now: Instant, context: u64, commit: Index) {
         assert!(self.last_context < context, "a context is never used twice");
         self.last_context = context;
@@ -141,17 +140,17 @@ impl ForwardedReads {
         }
     }
 
-    /// What was committed here when the newest was asked that an answer to `context` serves.
+    /// The local commit index at the newest request that a response to `context` serves.
     pub(crate) fn commit_when_asked(&self, context: u64) -> Index {
         if self.last_context < context {
-            // An earlier life of this server has asked.
+            // The request came from an earlier process run.
             return Index::ZERO;
         }
         let served = self.asked.iter().rev().find(|asked| asked.0 <= context);
         served.map_or(Index::ZERO, |asked| asked.1)
     }
 
-    /// The leader has answered `context`: serves what was asked up to then.
+    /// Removes and returns the reads of all requests up to `context`.
     pub(crate) fn answer(&mut self, context: u64) -> Vec<Ticket> {
         if self.last_context < context {
             return Vec::new();
@@ -164,7 +163,7 @@ impl ForwardedReads {
         served
     }
 
-    /// Everyone who still waits, in order of arrival.
+    /// Removes and returns all pending reads, in order of arrival.
     pub(crate) fn take_all(&mut self) -> Vec<Ticket> {
         self.count = 0;
         let asked = std::mem::take(&mut self.asked);
@@ -174,7 +173,7 @@ impl ForwardedReads {
     }
 }
 
-/// Rounds under way; later reads wait for the next regular heartbeat, or for an answer.
+/// The maximum number of rounds in flight. Later reads wait for a response or a regular heartbeat.
 const ROUND_COUNT_MAX: usize = 16;
 
 /// Reads that may wait at one server; further ones are refused as busy.

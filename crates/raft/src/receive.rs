@@ -1,4 +1,4 @@
-//! What a server does with a message: it judges sender and term, and gives the rest to its role.
+//! Checks the sender and term of a message, and dispatches it to the current role.
 
 use kvraft_base::{Index, Instant, MemberId, Term};
 
@@ -8,7 +8,7 @@ use crate::{
 };
 
 impl Raft {
-    /// Judges a message by sender and term, then gives it to the role (Raft §5.1).
+    /// Checks sender and term, then dispatches the message (Raft §5.1).
     pub(crate) fn on_message(&mut self, message: Message) {
         let Message { from, to, term, body } = message;
         if to != self.core.id() {
@@ -33,7 +33,7 @@ impl Raft {
         self.dispatch(from, body);
     }
 
-    /// A later term has begun. Returns whether the message is still to be handled.
+    /// Handles a message from a later term. Returns whether it must still be dispatched.
     fn follow_term(&mut self, from: MemberId, term: Term, body: &Body) -> bool {
         match body {
             // Changes nothing at the receiver, or a partitioned server would depose leaders.
@@ -59,13 +59,13 @@ impl Raft {
         true
     }
 
-    /// The sender is behind in terms. Returns whether the message is still to be handled.
+    /// Handles a message from an earlier term. Returns whether it must still be dispatched.
     fn answer_stale(&mut self, from: MemberId, body: &Body) -> bool {
         match body {
-            // Judged by the campaign's term, not the sender's: a voter that is behind in terms must
-            // be able to say yes, or a majority of such voters never has a leader again.
+            // Pre-votes use the campaign's term, not the sender's. A voter with an old term must be
+            // able to grant one, or a majority of such voters could never elect a leader.
             Body::PreVoteRequest { .. } | Body::PreVoteAnswer { .. } => return true,
-            // Any answer tells the sender of the later term, so that it can stop.
+            // Any response carries the later term, which makes the sender step down.
             Body::VoteRequest { .. } => {
                 self.core.promise(from, Body::VoteAnswer { granted: false }, Index::ZERO);
             }
@@ -145,7 +145,8 @@ impl Raft {
         }
     }
 
-    /// A leader's message of the present term has come: follows it. False if it cannot be one.
+    /// Follows the sender of a leader's message in the current term. Returns false if this term has
+    /// another leader.
     fn hear_leader(&mut self, from: MemberId, name: &'static str) -> bool {
         if self.leader().is_some_and(|leader| leader != from) {
             self.core.ignore(from, name, IgnoreReason::SecondLeader);

@@ -1,5 +1,5 @@
-//! How a leader sends its log to one follower: it looks for the place where the logs match, sends
-//! ahead from there, and asks for a snapshot where the journal no longer reaches.
+//! Replication to one follower: probing for the match, pipelining entries, and requesting a
+//! snapshot if the journal has released them.
 
 use kvraft_base::{Entry, Index, MemberId, Position, limits};
 
@@ -9,7 +9,7 @@ use crate::{
     progress::{Inflight, Progress, Search, State},
 };
 
-/// The follower's log does not contain `rejected`: looks further back.
+/// Probes further back, because the follower's log does not contain `rejected`.
 pub(crate) fn on_conflict(
     core: &mut Core,
     from: MemberId,
@@ -38,8 +38,8 @@ pub(crate) fn on_conflict(
     aim(core, from, progress, target);
 }
 
-/// Points a search at `target`, as near as terms are known; asks for a snapshot if the journal
-/// starts after every place where the logs can match.
+/// Moves the probe to `target`, or the nearest earlier index with a known term. Requests a snapshot
+/// if every possible match is before the journal's start.
 pub(crate) fn aim(core: &mut Core, peer: MemberId, progress: &mut Progress, target: Index) {
     let State::Probe(search) = &progress.state else { return };
     let released = core.log.released().index;
@@ -92,8 +92,8 @@ fn send_probe(core: &mut Core, peer: MemberId, progress: &mut Progress, round: u
     core.send(peer, Body::Append { prev, commit: core.commit, entries });
 }
 
-/// Sends what the follower lacks, until the window of what is in flight is full. What is no longer
-/// in memory is fetched first.
+/// Sends missing entries until the in-flight window is full. Entries that are no longer in memory
+/// are fetched first.
 fn send_ahead(core: &mut Core, peer: MemberId, progress: &mut Progress, round: u64) {
     let State::Replicate { inflight, fetch } = &mut progress.state else { return };
     let last = core.log.last().index;
@@ -121,8 +121,7 @@ fn send_ahead(core: &mut Core, peer: MemberId, progress: &mut Progress, round: u
     }
 }
 
-/// Whether what a follower lacks, from `first` on, is so much that it catches up beside the fresh
-/// traffic, or still does.
+/// Whether the entries from `first` on are a backlog that belongs on the bulk connection.
 fn is_far_behind(core: &Core, inflight: &Inflight, first: Index) -> bool {
     let config = &core.config;
     let bound = if inflight.is_catching_up() {
@@ -138,12 +137,12 @@ pub(crate) fn request_snapshot(core: &mut Core, peer: MemberId, progress: &mut P
     progress.state = State::Snapshot { retry_at: None };
     progress.sent = progress.matched;
     if progress.send_until.is_some() {
-        // Whoever has left and is that far behind is not worth a snapshot.
+        // A removed member is not worth a snapshot.
         progress.send_until = Some(core.now);
         return;
     }
     if core.is_state_missing() {
-        // Whoever leads next may have a snapshot; this leader has none.
+        // This leader has no snapshot, but its successor may.
         progress.state =
             State::Snapshot { retry_at: Some(core.now + core.config.election_timeout) };
         return;

@@ -1,7 +1,7 @@
-//! How a server changes its role.
+//! Role transitions.
 //!
-//! Why one place: everything that must happen when a role ends (readers are told, timers are drawn)
-//! happens once, here.
+//! They all pass through here, so that pending reads are rejected and timers are redrawn exactly
+//! once.
 
 use std::collections::BTreeMap;
 
@@ -58,7 +58,7 @@ impl Raft {
                 if self.core.eligibility() == Eligibility::Always {
                     return self.become_pre_candidate();
                 }
-                // The others draw before every campaign, or wait to be asked.
+                // Other servers decide again before each campaign, or wait for a vote request.
                 self.become_follower(self.core.term, None);
                 self.restart_timer();
             }
@@ -78,7 +78,7 @@ impl Raft {
         if leader.is_none()
             && let Some(deadline) = self.election_deadline()
         {
-            // A term that begins without a leader does not push the own campaign away.
+            // A new term without a leader does not postpone this server's own campaign.
             follower.deadline = follower.deadline.min(deadline.max(self.core.now));
         }
         self.transition(Role::Follower(follower));
@@ -96,7 +96,7 @@ impl Raft {
         }
     }
 
-    /// Asks whether a campaign has a chance. Changes neither term nor vote.
+    /// Starts a pre-vote. Changes neither term nor vote.
     pub(crate) fn become_pre_candidate(&mut self) {
         let eligibility = self.core.eligibility();
         assert!(
@@ -109,8 +109,8 @@ impl Raft {
         self.ask_pre_votes();
     }
 
-    /// Campaigns in the next term, because a majority would vote for it or because the leader hands
-    /// over.
+    /// Starts an election in the next term, after a successful pre-vote or for a leadership
+    /// transfer.
     pub(crate) fn become_candidate(&mut self, transfer: bool) {
         let eligibility = self.core.eligibility();
         assert!(
@@ -135,7 +135,7 @@ impl Raft {
         Campaign { answers: BTreeMap::new(), deadline: self.core.now + timeout }
     }
 
-    /// Leads the present term.
+    /// Becomes the leader of the current term.
     pub(crate) fn become_leader(&mut self) {
         assert!(matches!(self.role, Role::Candidate(_)), "only a candidate wins an election");
         assert!(self.core.vote == Some(self.core.id()), "a leader has voted for itself");
@@ -150,7 +150,7 @@ impl Raft {
         }
     }
 
-    /// The one place where the role changes. Whoever waits for the old role is told.
+    /// Replaces the role, and rejects the old role's pending reads.
     fn transition(&mut self, role: Role) {
         let tickets: Vec<Ticket> = match std::mem::replace(&mut self.role, role) {
             Role::Follower(mut follower) => follower.reads.take_all(),

@@ -1,6 +1,6 @@
-//! A look at a server from outside.
+//! Read-only views of a server's state.
 //!
-//! Why a copy: nothing outside may hold on to the protocol's state.
+//! They are copies, so that callers hold no reference to the protocol's state.
 
 use kvraft_base::{HardState, Index, Instant, MemberId, MemberRole, Position, Term};
 
@@ -8,7 +8,7 @@ use crate::Membership;
 
 use crate::raft::Role;
 
-/// What a server is and knows.
+/// A snapshot of a server's Raft state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Status {
     /// This server.
@@ -19,7 +19,7 @@ pub struct Status {
     pub vote: Option<MemberId>,
     /// Its role.
     pub role: RoleName,
-    /// Who leads, as far as it knows.
+    /// The leader, if known.
     pub leader: Option<MemberId>,
     /// End of its log.
     pub last: Position,
@@ -35,11 +35,11 @@ pub struct Status {
     pub state_missing: bool,
     /// Whether it has lost a part of its log and neither votes nor campaigns.
     pub log_incomplete: bool,
-    /// The configuration in force, committed or not.
+    /// The current configuration, committed or not.
     pub membership: Membership,
-    /// Whom it is handing leadership over to.
+    /// The target of a pending leadership transfer.
     pub transfer: Option<MemberId>,
-    /// Until when, on its own clock, it may answer reads by lease.
+    /// The expiry of its read lease, on its own clock.
     pub lease_until: Option<Instant>,
     /// Its followers, if it leads, in order of id.
     pub peers: Vec<PeerStatus>,
@@ -50,7 +50,7 @@ pub struct Status {
 pub enum RoleName {
     /// Follows a leader, or waits for one.
     Follower,
-    /// Asks whether a campaign has a chance.
+    /// Requests pre-votes.
     PreCandidate,
     /// Campaigns.
     Candidate,
@@ -58,27 +58,27 @@ pub enum RoleName {
     Leader,
 }
 
-/// What a leader knows of a follower.
+/// A leader's view of a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct PeerStatus {
     /// The follower.
     pub id: MemberId,
-    /// What it is in the configuration in force; `None` when it has left and is being told so.
+    /// Its role in the current configuration, or `None` if it was removed and is being notified.
     pub role: Option<MemberRole>,
     /// Highest index known to match and to be durable there.
     pub matched: Index,
     /// Next index to send.
     pub next: Index,
-    /// How it is being sent to.
+    /// Its replication state.
     pub state: PeerState,
 }
 
-/// How a follower is being sent to.
+/// The replication state of a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PeerState {
-    /// Looking for the place where the logs match, one Append at a time.
+    /// Searching for the match, one Append at a time.
     Probe,
-    /// Sending ahead of the answers.
+    /// Pipelining entries.
     Replicate,
     /// It needs, or is receiving, a snapshot.
     Snapshot,
@@ -91,8 +91,8 @@ impl crate::Raft {
         self.core.log.term_at(index)
     }
 
-    /// Whether Appends to this follower carry what it has missed rather than what is new: they may
-    /// take a connection of their own, since they are never under way together with fresh ones.
+    /// Whether Appends to this follower carry a backlog. They can use the bulk connection, since
+    /// they are never in flight together with new entries.
     #[must_use]
     pub fn is_catching_up(&self, peer: MemberId) -> bool {
         match &self.role {
@@ -101,8 +101,8 @@ impl crate::Raft {
         }
     }
 
-    /// Whether this server leads and this follower holds durably what the log held a moment ago: it
-    /// needs nothing older any more.
+    /// Whether this server leads and the follower has durably stored the log as of a recent
+    /// heartbeat, so it needs no older entries.
     #[must_use]
     pub fn is_up_to_date(&self, peer: MemberId) -> bool {
         match &self.role {
@@ -111,8 +111,8 @@ impl crate::Raft {
         }
     }
 
-    /// Whether this server has a log but not the state before it: until a snapshot has come,
-    /// nothing is applied, and nothing must be served.
+    /// Whether this server has a log but not the applied state before it. It must not serve clients
+    /// until a snapshot arrives.
     #[must_use]
     pub fn is_state_missing(&self) -> bool {
         self.core.is_state_missing()
@@ -124,13 +124,14 @@ impl crate::Raft {
         self.core.commit.0 - self.core.applied.0
     }
 
-    /// Whether this server leads the term in which the log began: nobody else has ever sent entries.
+    /// Whether this server's term contains the first log entry, so no other leader has ever sent
+    /// entries.
     #[must_use]
     pub fn leads_from_the_beginning(&self) -> bool {
         matches!(&self.role, Role::Leader(leader) if leader.first_of_term == Index::ZERO.next())
     }
 
-    /// Whether a peer is a member, by the configuration in force, or leads.
+    /// Whether a peer is the leader or a member of the current configuration.
     #[must_use]
     pub fn knows(&self, peer: MemberId) -> bool {
         self.core.members().contains(peer) || self.leader() == Some(peer)

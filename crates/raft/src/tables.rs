@@ -1,10 +1,10 @@
-//! Configurations as tables: `testdata/tables/*.txt`, rows and what they come to.
+//! Runs the golden tables of configuration changes in `testdata/tables/*.txt`.
 //!
-//! - `voters ID … [outgoing="ID …"] [learners="ID ID+ …"] [behind="ID …"]`: the configuration of
-//!   the rows after it; a plus is "to be promoted", and who is behind is not in step;
-//! - `change v4 l5 l6+ r3 p5 d2 u1`: add a voter, add learners, remove, promote, demote, update,
-//!   all at once; what comes of it holds for the rows after it, unless it is refused;
-//! - `leave`: the joint configuration is left.
+//! - `voters ID … [outgoing="ID …"] [learners="ID ID+ …"] [behind="ID …"]` sets the configuration.
+//!   A plus marks a pending promotion, and `behind` lists learners that have not caught up.
+//! - `change v4 l5 l6+ r3 p5 d2 u1` atomically adds a voter, adds learners, removes, promotes,
+//!   demotes and updates. Later rows use the result, unless it is rejected.
+//! - `leave` leaves the joint configuration.
 
 use std::{
     collections::BTreeSet,
@@ -18,7 +18,7 @@ use kvraft_base::{MemberId, Members, MembersDraft};
 
 use crate::change::{change, leave, tests::changes};
 
-/// Every row comes to what is recorded.
+/// Every row produces its recorded result.
 #[test]
 fn tables_say_what_is_recorded() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/tables");
@@ -41,7 +41,7 @@ fn tables_say_what_is_recorded() {
 
 struct Table {
     members: Members,
-    /// Learners that are not in step.
+    /// Learners that have not caught up.
     behind: BTreeSet<MemberId>,
 }
 

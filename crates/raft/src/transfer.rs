@@ -1,19 +1,17 @@
-//! Handing leadership over (Ongaro 2014, §3.10): before a planned stop, or because somebody asks.
+//! Leadership transfer (Ongaro 2014, §3.10), before a planned stop or on request.
 //!
-//! Why not simply stop: the others would wait for an election timeout. A leader that hands over
-//! takes no proposals for a moment, sends its successor what that lacks, and tells it to campaign
-//! at once.
+//! If the leader just stopped, the others would wait for an election timeout. Instead it pauses
+//! proposals, brings its successor up to date, and asks it to campaign immediately.
 //!
 //! Invariants:
-//! - while a transfer is under way the leader's log does not grow, so that the successor catches
-//!   up;
-//! - the successor's campaign is an ordinary one, but without a pre-vote, and who hears the present
-//!   leader votes all the same; safety does not depend on either;
-//! - a transfer ends by another leader, when the successor's connection closes, or after one
-//!   election timeout. Then the leader resumes; one that has no vote, lacks its state, or has a
-//!   disk that hangs stops leading.
+//! - the leader's log does not grow during a transfer, so the successor catches up;
+//! - the successor's election is a normal one, except that it has no pre-vote and voters with a
+//!   live leader still vote. Safety depends on neither;
+//! - a transfer ends when another server leads, when the successor's connection closes, or after
+//!   one election timeout. The leader then resumes, unless it is not a voter, lacks its applied
+//!   state, or has a stalled disk.
 //!
-//! What it lacks: cancelling by hand.
+//! A transfer cannot be cancelled.
 
 use kvraft_base::{Instant, MemberId, Ticket};
 use serde::{Deserialize, Serialize};
@@ -27,47 +25,46 @@ use crate::{
     raft::{Raft, Role},
 };
 
-/// A transfer that this server began as a leader, and whose end it does not know yet.
+/// A pending transfer that this server started as leader.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Transfer {
-    /// Who wants to know how it ends.
+    /// The request that waits for the result.
     ticket: Option<Ticket>,
     pub(crate) to: MemberId,
-    /// When it has failed at the latest.
+    /// The time at which the transfer fails.
     pub(crate) deadline: Instant,
-    /// The successor was told to campaign.
+    /// Whether the successor was asked to campaign.
     told: bool,
 }
 
-/// Why leadership is not handed over.
+/// The reason why a leadership transfer was rejected or failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum TransferError {
     /// The successor must be another server.
     #[error("member {0:x} leads already")]
     AlreadyLeads(MemberId),
-    /// Only a voter can lead, and one that stays.
+    /// The successor must be a voter of the new configuration.
     #[error("member {0:x} has no vote, or is about to lose it")]
     NotAVoter(MemberId),
-    /// Its connection is closed.
+    /// The successor's connection is closed.
     #[error("member {0:x} cannot be reached")]
     Unreachable(MemberId),
-    /// It has to find its place in the log, or needs a snapshot first.
+    /// The successor is being probed, or needs a snapshot.
     #[error("member {0:x} is too far behind")]
     Behind(MemberId),
     /// There is no other voter that could lead.
     #[error("nobody else can lead")]
     Nobody,
-    /// One at a time.
+    /// Another transfer is in progress.
     #[error("leadership is being handed over to member {0:x}")]
     Pending(MemberId),
-    /// The successor does not lead after an election timeout, or somebody else does.
+    /// The transfer timed out, or another server became leader.
     #[error("member {0:x} has not taken over")]
     Failed(MemberId),
 }
 
 impl Leader {
-    /// Who could take over at once, and how well: a voter that stays, is reached, and has most of
-    /// the log. The lower id wins a tie.
+    /// The eligible successor with the highest match index. The lower id wins a tie.
     fn best_successor(&self, core: &Core) -> Option<MemberId> {
         self.successors(core).max_by_key(|id| {
             let matched = self.progress.get(id).map(|progress| progress.matched.index);
@@ -75,7 +72,7 @@ impl Leader {
         })
     }
 
-    /// Who could take over at once.
+    /// The voters that could take over immediately.
     pub(crate) fn successors(&self, core: &Core) -> impl Iterator<Item = MemberId> {
         let others = core.members().voters().iter().copied().filter(|id| *id != core.id());
         others.filter(|id| self.refuse_successor(core, *id).is_none())
@@ -96,8 +93,8 @@ impl Leader {
         (!near).then_some(TransferError::Behind(to))
     }
 
-    /// Tells the successor to campaign, as soon as it has everything; again with every regular
-    /// heartbeat, in case that is lost.
+    /// Asks the successor to campaign once it has the whole log. `again` repeats the request, at
+    /// each regular heartbeat, in case it was lost.
     pub(crate) fn push_transfer(&mut self, core: &mut Core, again: bool) {
         let last = core.log.last();
         let Some(transfer) = &mut core.transfer else { return };
@@ -139,7 +136,8 @@ impl Raft {
         Ok(())
     }
 
-    /// `leader` leads now, or, if `None`, nobody in time: whoever waits for a transfer is told.
+    /// Ends the pending transfer and reports its result. `leader` is the new leader, or `None`
+    /// after a timeout.
     pub(crate) fn end_transfer(&mut self, leader: Option<MemberId>) {
         let Some(transfer) = self.core.transfer.take() else { return };
         let to = transfer.to;
@@ -152,8 +150,8 @@ impl Raft {
         }
     }
 
-    /// A leader without a vote hands over as soon as that is committed and told, and stops at once
-    /// if nobody can take over, or nobody has.
+    /// Makes a leader that is no longer a voter transfer leadership once that is committed. It
+    /// steps down if there is no successor or the transfer has failed.
     pub(crate) fn stop_if_dismissed(&mut self) {
         let Role::Leader(leader) = &mut self.role else { return };
         if !leader.is_dismissed(&self.core) || self.core.transfer.is_some() {
@@ -168,8 +166,8 @@ impl Raft {
         self.become_follower(self.core.term, None);
     }
 
-    /// A leader whose disk hangs still sends heartbeats, so nobody would replace it, and everybody
-    /// who relies on the leader would wait. It steps down if nobody can take over.
+    /// Transfers leadership if the disk has stalled, or steps down if there is no successor. Such a
+    /// leader still sends heartbeats, so it would otherwise never be replaced.
     pub(crate) fn hand_over_if_disk_hangs(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         let due = self.core.disk_hangs() && leader.is_dispensable(&self.core);
@@ -184,13 +182,13 @@ impl Raft {
         }
     }
 
-    /// The successor does not lead in time, or is gone.
+    /// Ends a transfer whose successor has timed out or disconnected.
     pub(crate) fn fail_transfer(&mut self) {
         self.end_transfer(None);
         let leads = matches!(self.role, Role::Leader(_));
         if leads && (self.core.is_state_missing() || self.core.disk_hangs()) {
-            // Mostly its log is on a majority by now, so that whoever is whole and has it can win
-            // alone; and where it is not, another's attempt may fare better.
+            // Its log is usually on a majority by now, so a healthy server can win. If not, another
+            // server's attempt may do better.
             self.become_follower(self.core.term, None);
         }
     }
@@ -201,8 +199,8 @@ impl Raft {
         }
     }
 
-    /// The leader wants this server to lead. No pre-vote: nobody would answer it while the leader
-    /// lives.
+    /// Campaigns at the leader's request. A pre-vote would fail, since the voters have a live
+    /// leader.
     pub(crate) fn on_timeout_now(&mut self) {
         if self.core.eligibility() == Eligibility::Always {
             self.become_candidate(true);

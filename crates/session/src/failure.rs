@@ -1,29 +1,29 @@
-//! What a failed attempt says about the operation.
+//! Classifies failed attempts.
 //!
-//! Invariant: "not done" is concluded only from what is known to be said before the log is
-//! touched; whatever is not recognised is [`Failure::Unknown`].
+//! Invariant: an attempt counts as not executed only after an error that is known to precede the
+//! log. Any unrecognised error is [`Failure::Unknown`].
 
-/// The fate of one attempt that brought no result.
+/// The outcome of a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Failure {
-    /// Certainly not done, and another attempt may succeed: the request never left (connection
-    /// refused), or the server turned it away before the log (no leader, too busy).
+    /// Not executed, and a retry may succeed: the request was never sent (connection refused), or
+    /// the server rejected it before the log (no leader, too busy).
     NotSent,
-    /// Nobody knows: the connection broke, the answer did not come, the leader changed midway.
+    /// The outcome is unknown: the connection broke, the request timed out, or the leader changed.
     Unknown,
-    /// The server considered this operation and refused it; asking again brings the same.
+    /// The server rejected this operation, and would reject a retry.
     Refused,
-    /// The client may not ask that, or has not said who it is. What has become of an earlier attempt
-    /// nobody has looked at.
+    /// The client is not authenticated or lacks the permission. This reveals nothing about earlier
+    /// attempts.
     Denied,
     /// The server does not know the session: expired, closed, or never opened.
     SessionLost,
-    /// The server knows the operation but has no result to give any more; asking again is useless.
+    /// The server has executed the operation, but no longer has its result. A retry is useless.
     ResultLost,
 }
 
-/// Refusals that precede the log and pass with time, with the gRPC code Unavailable,
-/// ResourceExhausted, FailedPrecondition or Unknown.
+/// Transient rejections that precede the log, with the gRPC code Unavailable, ResourceExhausted,
+/// FailedPrecondition or Unknown.
 const NOT_SENT: [&str; 6] = [
     "etcdserver: no leader",
     "etcdserver: not leader",
@@ -33,7 +33,7 @@ const NOT_SENT: [&str; 6] = [
     "raft proposal dropped",
 ];
 
-/// What a server says to a client that may not ask, whatever it asks.
+/// Authentication and permission errors.
 const DENIED: [&str; 5] = [
     "etcdserver: permission denied",
     "etcdserver: user name is empty",
@@ -43,10 +43,10 @@ const DENIED: [&str; 5] = [
 ];
 
 impl Failure {
-    /// Reads the answer of a server: its gRPC code as a number, and its text.
+    /// Classifies a server's error by its numeric gRPC code and its text.
     ///
-    /// Not for errors that the client's own transport made up; those are [`Failure::Unknown`]
-    /// unless the connection could not even be made.
+    /// Do not use this for errors from the client's own transport. Those are [`Failure::Unknown`],
+    /// unless no connection was made.
     #[must_use]
     pub fn of_answer(code: u32, message: &str) -> Self {
         if NOT_SENT.contains(&message) {
@@ -74,8 +74,8 @@ impl Failure {
             8 if message.starts_with("grpc: received message larger than max") => Self::Refused,
             // The CORRUPT alarm is raised.
             15 if message == "etcdserver: corrupt cluster" => Self::Refused,
-            // Among them "database space exceeded": etcd says so of a put that it has not made, and
-            // also of the one that it has made and that went beyond the quota.
+            // This includes "database space exceeded", which etcd returns both for a rejected put
+            // and for the executed put that exceeded the quota.
             _ => Self::Unknown,
         }
     }

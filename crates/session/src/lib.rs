@@ -1,23 +1,22 @@
-//! A client as a value: whom to ask, when to try again, and under which number.
+//! A client's routing, retry and numbering decisions.
 //!
-//! Why: as a value it can be tested without a network and driven by any world. Nothing here does IO
-//! or reads a clock.
+//! This crate does no IO and reads no clock, so the real client and simulated clients share it.
 //!
-//! How it is used, for each operation:
-//! 1. [`Session::begin`] makes an [`Operation`], numbered if it is a mutation and a session is
-//!    open;
-//! 2. [`Session::attempt`] says whom to ask, until when, and with which [`SessionOp`];
-//! 3. the embedding world asks and reports: [`Session::succeed`] ends it, [`Session::fail`] says
-//!    whether and when to try again, or how it ended.
+//! For each operation:
+//! 1. [`Session::begin`] creates an [`Operation`], which is numbered if it is a mutation and a
+//!    session is open.
+//! 2. [`Session::attempt`] returns the server, the deadline and the [`SessionOp`].
+//! 3. The caller sends the request and reports the outcome. [`Session::succeed`] ends the
+//!    operation, and [`Session::fail`] returns when to retry or how it ended.
 //!
 //! Invariants:
-//! - a mutation without a number is never sent again after an attempt whose fate is unknown;
-//! - an operation keeps its number through all its attempts, and no number is used twice;
-//! - an operation of which one attempt's fate is unknown never ends as "certainly not done";
+//! - an unnumbered mutation is never retried after an attempt with an unknown outcome;
+//! - an operation keeps its number in all attempts, and no number is used twice;
+//! - after an attempt with an unknown outcome, an operation never ends as not executed;
 //! - every number up to the `acked` of a [`SessionOp`] belongs to an operation that has ended.
 //!
-//! What it lacks: opening the session itself (the world asks the server and calls
-//! [`Session::attach`]); hedged requests; measuring which server is nearest.
+//! The caller opens the session and calls [`Session::attach`]. Hedged requests and latency-based
+//! routing are not supported.
 
 mod failure;
 mod numbering;

@@ -1,16 +1,16 @@
-//! The numbers of a session's mutations, by which a server recognises one that it has seen.
+//! Numbers a session's mutations, so that servers can detect duplicates.
 
 use std::collections::BTreeSet;
 
 use kvraft_base::{ClientId, OpId, SessionOp};
 
-/// One session's counter and what is still in flight.
+/// A session's counter and its pending numbers.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Numbering {
     pub(crate) client: ClientId,
-    /// Highest number given out; 0 before the first.
+    /// The highest issued number; 0 before the first.
     last: OpId,
-    /// Numbers given out whose operations have not ended. Invariant: each is in `1..=last`.
+    /// The numbers of pending operations. Invariant: each is in `1..=last`.
     pending: BTreeSet<OpId>,
 }
 
@@ -37,7 +37,7 @@ impl Numbering {
         SessionOp { client: self.client, op, acked }
     }
 
-    /// The highest number given out; 0 before the first.
+    /// The highest issued number; 0 before the first.
     pub(crate) fn last(&self) -> OpId {
         self.last
     }

@@ -1,24 +1,23 @@
-//! How long to wait before trying again.
+//! The delays between retries.
 
 use std::time::Duration;
 
 use kvraft_base::Prng;
 use thiserror::Error;
 
-/// Exponential back-off with jitter.
+/// Exponential backoff with jitter.
 ///
-/// The n-th pause is drawn uniformly from the upper half of `pause_min * 2^n`, at most `pause_max`:
-/// half of it is certain, so that a server in trouble gets rest, and half random, so that clients
-/// that failed together do not return together.
+/// The n-th pause is drawn uniformly from the upper half of `min(pause_min * 2^n, pause_max)`. The
+/// fixed half relieves an overloaded server, and the random half spreads out clients that failed
+/// together.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct RetryPolicy {
-    /// Greatest first pause. Greater than zero.
+    /// The upper bound of the first pause. Greater than zero.
     pub pause_min: Duration,
-    /// Greatest pause at all. At least `pause_min`.
+    /// The upper bound of any pause. At least `pause_min`.
     pub pause_max: Duration,
-    /// How long one attempt may take before another server is asked, where asking again is allowed.
-    /// After each server that does not answer in time, the next one has twice as long.
-    /// Greater than zero.
+    /// The timeout of one attempt of a retryable operation, after which another server is tried. It
+    /// doubles after each timeout. Greater than zero.
     pub attempt_timeout: Duration,
 }
 
@@ -32,7 +31,7 @@ impl Default for RetryPolicy {
     }
 }
 
-/// A policy that cannot work.
+/// An invalid retry policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum RetryPolicyError {
     /// A pause of zero would spin.
@@ -47,10 +46,10 @@ pub enum RetryPolicyError {
 }
 
 impl RetryPolicy {
-    /// Checks the bounds that the fields promise.
+    /// Checks the documented bounds of the fields.
     ///
     /// # Errors
-    /// The first bound that does not hold.
+    /// The first bound that is violated.
     pub fn validate(&self) -> Result<(), RetryPolicyError> {
         if self.pause_min.is_zero() {
             return Err(RetryPolicyError::PauseMinZero);

@@ -1,8 +1,8 @@
-//! Which server to ask.
+//! Server selection.
 
 use std::fmt;
 
-/// A place in the list of servers that the client was given.
+/// An index into the client's list of servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EndpointId(pub usize);
 
@@ -15,13 +15,13 @@ impl fmt::Display for EndpointId {
 /// How a client chooses its server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Mode {
-    /// Always this one; when it is away, wait for it.
+    /// Always use this server, and wait for it if it is down.
     Pinned(EndpointId),
-    /// The last good one, or the one hinted at; on failure the next in the list.
+    /// Use the last working or hinted server, and move to the next one on failure.
     Roaming,
 }
 
-/// The present choice.
+/// The currently selected server.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Route {
     mode: Mode,
@@ -52,14 +52,14 @@ impl Route {
         }
     }
 
-    /// Takes a hint; a pinned client and a foreign hint change nothing.
+    /// Selects a hinted server, unless the client is pinned or the hint is out of range.
     pub(crate) fn prefer(&mut self, endpoint: EndpointId) {
         if self.mode == Mode::Roaming && endpoint.0 < self.endpoint_count {
             self.current = endpoint;
         }
     }
 
-    /// Leaves `failed`, unless another operation has done so already.
+    /// Moves on from `failed`, unless another operation already has.
     pub(crate) fn leave(&mut self, failed: EndpointId) {
         if self.mode == Mode::Roaming && self.current == failed {
             self.current = EndpointId((failed.0 + 1) % self.endpoint_count);

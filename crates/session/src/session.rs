@@ -1,4 +1,4 @@
-//! The session itself: operations from their beginning to their end.
+//! Tracks operations from their first attempt to their outcome.
 
 use std::time::Duration;
 
@@ -12,37 +12,37 @@ use crate::{
     route::{EndpointId, Mode, Route},
 };
 
-/// What a client is told about itself.
+/// A client's settings.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Config {
     /// How many servers the client knows. At least one.
     pub endpoint_count: usize,
     /// How it chooses among them.
     pub mode: Mode,
-    /// How it tries again.
+    /// The retry policy.
     pub retry: RetryPolicy,
     /// How long an operation may take with all its attempts. Greater than zero.
     pub operation_timeout: Duration,
 }
 
-/// A configuration that cannot work.
+/// An invalid configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum ConfigError {
-    /// There is nobody to ask.
+    /// The list of servers is empty.
     #[error("no endpoint is given")]
     NoEndpoint,
     /// The pinned server is not in the list.
     #[error("pinned to endpoint {pinned}, but there are only {count}")]
     PinnedOutside {
-        /// The one asked for, from 0.
+        /// The pinned index, from 0.
         pinned: EndpointId,
-        /// How many there are.
+        /// The number of servers.
         count: usize,
     },
     /// No operation could ever succeed.
     #[error("the operation timeout must be greater than zero")]
     OperationTimeoutZero,
-    /// The times between attempts make no sense.
+    /// The retry policy is invalid.
     #[error(transparent)]
     Retry(#[from] RetryPolicyError),
 }
@@ -64,23 +64,23 @@ impl Config {
     }
 }
 
-/// How often the time of an attempt is doubled at most.
+/// The maximum number of times that the attempt timeout doubles.
 const DOUBLINGS_MAX: u32 = 10;
 
-/// What doing an operation twice would mean.
+/// Whether an operation is safe to execute twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Kind {
-    /// No harm: reads, and opening a session (one that nobody uses expires).
+    /// Idempotent: a read, or opening a session (an unused one expires).
     Repeatable,
     /// It changes the store.
     Mutation,
-    /// It changes something else, which sessions do not cover: it has no number, and is not sent
-    /// again when in doubt.
+    /// A change that sessions do not cover. It has no number, and is not retried after an unknown
+    /// outcome.
     Once,
 }
 
-/// One request on its way to an outcome. Held by whoever carries it out; must be ended with
-/// [`Session::succeed`], [`Session::fail`] answering [`Next::End`], or [`Session::abandon`].
+/// A pending request. The caller must end it with [`Session::succeed`], [`Session::abandon`], or a
+/// [`Session::fail`] that returns [`Next::End`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[must_use = "an operation that is not ended keeps its number in flight"]
 pub struct Operation {
@@ -88,11 +88,11 @@ pub struct Operation {
     number: Option<(ClientId, OpId)>,
     deadline: Instant,
     failure_count: u32,
-    /// When its present attempt began, or may begin.
+    /// The start time of the current or next attempt.
     attempt_at: Instant,
-    /// Attempts that got no answer in their time.
+    /// The number of attempts that timed out.
     silence_count: u32,
-    /// Set once an attempt may have taken effect without our knowing; never reset.
+    /// Set once an attempt may have taken effect; never reset.
     maybe_done: bool,
 }
 
@@ -103,56 +103,56 @@ impl Operation {
         self.number
     }
 
-    /// When it ends at the latest.
+    /// The deadline for all attempts.
     #[must_use]
     pub fn deadline(&self) -> Instant {
         self.deadline
     }
 
-    /// True if sending it again could do no harm.
+    /// Whether the operation is safe to retry.
     #[must_use]
     pub fn is_repeatable(&self) -> bool {
         self.kind == Kind::Repeatable || self.number.is_some()
     }
 }
 
-/// One try: whom to ask, until when, and what to send along.
+/// The parameters of one attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Attempt {
-    /// Whom.
+    /// The server to send it to.
     pub endpoint: EndpointId,
-    /// When to give this try up (as [`Failure::Unknown`], if it was sent).
+    /// The time at which the attempt fails, as [`Failure::Unknown`] if it was sent.
     pub deadline: Instant,
-    /// The number to send along, of a numbered operation.
+    /// The session metadata of a numbered operation.
     pub session_op: Option<SessionOp>,
 }
 
 /// How an operation without a result ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Ending {
-    /// Certainly not done: no attempt reached the log in time.
+    /// Not executed: no attempt reached the log in time.
     NotDone,
     /// Refused by the server: not done, and never will be.
     Refused,
-    /// It may have been done or not, or may yet be. For a read: no answer, which harms nobody.
+    /// The operation may have taken effect, or still may. For a read, there was no response.
     Unknown,
-    /// Certainly not done, because the session is gone; open another and begin anew.
+    /// Not executed, because the session has ended. Open a new session and retry.
     SessionLost,
 }
 
-/// What follows a failed attempt.
+/// The next step after a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Next {
     /// Make another attempt, not before this time.
     Retry {
-        /// When.
+        /// The earliest time for the retry.
         at: Instant,
     },
     /// The operation has ended.
     End(Ending),
 }
 
-/// A client's memory: the server it prefers and the numbers it has used.
+/// A client's state: its preferred server and its operation numbers.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Session {
     retry: RetryPolicy,
@@ -163,10 +163,10 @@ pub struct Session {
 }
 
 impl Session {
-    /// A client that has spoken to nobody yet; `seed` decides its jitter.
+    /// Creates a client without an open session. `seed` determines its jitter.
     ///
     /// # Errors
-    /// The first thing wrong with the configuration.
+    /// The first invalid setting.
     pub fn new(config: Config, seed: u64) -> Result<Self, ConfigError> {
         config.validate()?;
         Ok(Self {
@@ -194,7 +194,7 @@ impl Session {
         self.numbering.as_ref().map(|numbering| numbering.client)
     }
 
-    /// The last number given out in the open session; 0 before the first.
+    /// The last issued number in the open session; 0 before the first.
     #[must_use]
     pub fn last_op(&self) -> Option<OpId> {
         self.numbering.as_ref().map(Numbering::last)
@@ -212,7 +212,7 @@ impl Session {
         self.route.current()
     }
 
-    /// Takes a hint, for example that this server leads. A pinned client takes none.
+    /// Prefers a server, such as the leader. A pinned client ignores this.
     pub fn prefer(&mut self, endpoint: EndpointId) {
         self.route.prefer(endpoint);
     }
@@ -250,14 +250,14 @@ impl Session {
         }
     }
 
-    /// Gives an operation that had to wait before its first attempt its whole time from `now` on.
+    /// Restarts the timeout of an operation that was queued before its first attempt.
     pub fn restart(&self, now: Instant, operation: &mut Operation) {
         operation.deadline = now + self.operation_timeout;
         operation.attempt_at = now;
     }
 
-    /// Says how to make the next attempt; `None` if the session of a numbered operation was
-    /// replaced meanwhile: then report [`Failure::SessionLost`].
+    /// Returns the next attempt, or `None` if a numbered operation's session was replaced. The
+    /// caller then reports [`Failure::SessionLost`].
     #[must_use]
     pub fn attempt(&self, now: Instant, operation: &Operation) -> Option<Attempt> {
         assert!(
@@ -271,9 +271,9 @@ impl Session {
                 Some(numbering.session_op(op))
             }
         };
-        // One that must not be repeated gains nothing from giving up early.
+        // An operation that cannot be retried gains nothing from an early timeout.
         let deadline = if operation.is_repeatable() {
-            // When a server has not answered in time, the answer may be large, or the way long.
+            // A timeout may be due to a large response or a slow link, so allow more time.
             let doublings = operation.silence_count.min(DOUBLINGS_MAX);
             let time_max = self.retry.attempt_timeout.saturating_mul(1 << doublings);
             operation.deadline.min(now + time_max)
@@ -283,12 +283,12 @@ impl Session {
         Some(Attempt { endpoint: self.route.current(), deadline, session_op })
     }
 
-    /// The attempt brought a result: the operation has ended, and its server is good.
+    /// Ends an operation that has a result.
     pub fn succeed(&mut self, operation: Operation) {
         self.end(&operation);
     }
 
-    /// The attempt at `endpoint` brought no result. On [`Next::End`] the operation has ended.
+    /// Handles a failed attempt at `endpoint`. On [`Next::End`], the operation has ended.
     pub fn fail(
         &mut self,
         now: Instant,
@@ -309,7 +309,8 @@ impl Session {
                 self.route.leave(endpoint);
                 Next::End(Ending::Unknown)
             }
-            // With a number, a refusal is the outcome of this very operation, first try or not.
+            // For a numbered operation, a rejection is its final outcome, even after earlier
+            // attempts.
             Failure::Refused => Next::End(Ending::Refused),
             Failure::Denied if !operation.maybe_done => Next::End(Ending::Refused),
             Failure::Denied | Failure::ResultLost => Next::End(Ending::Unknown),
@@ -322,7 +323,7 @@ impl Session {
         next
     }
 
-    /// The caller has lost interest: nobody will ask for the result any more.
+    /// Ends an operation whose result the caller no longer needs.
     pub fn abandon(&mut self, operation: &Operation) {
         self.end(operation);
     }

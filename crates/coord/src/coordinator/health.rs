@@ -1,4 +1,4 @@
-//! Who lives, and what is done about a dead leader.
+//! Failure detection, and election hints after a leader fails.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -7,7 +7,7 @@ use kvraft_base::{Instant, majority};
 use super::{Coordinator, Event, Inquiry, LinkId, Output, Settings, entry};
 use crate::message::{Report, ToServer};
 
-/// How long a server without a connection may take to come back before it is taken for dead.
+/// The time for which a disconnected server may reconnect before it is considered dead.
 const CLOSED_PATIENCE: Duration = Duration::from_millis(20);
 
 impl Coordinator {
@@ -15,7 +15,8 @@ impl Coordinator {
         let Settings { report_interval, lost_msgs_thresh, .. } = self.settings;
         let mut has_one_failed = false;
         for (id, server) in &mut self.servers {
-            // Servers report with their heartbeats, which may be rarer than was expected here.
+            // Servers report at their heartbeat interval, which may be longer than the configured
+            // one.
             let said = Duration::from_millis(server.hello.report_interval_ms);
             let patience = report_interval.max(said).saturating_mul(lost_msgs_thresh);
             let wait = if server.link.is_some() { patience } else { CLOSED_PATIENCE.min(patience) };
@@ -35,8 +36,8 @@ impl Coordinator {
         self.hint(now, out);
     }
 
-    /// Who votes, as the longest log of the living says: some of those who are known here are learners,
-    /// or have been removed. Everybody, if no server says it.
+    /// The voters according to the live server with the longest log; other known servers are
+    /// learners or removed. Falls back to all servers if none reports its voters.
     fn voters(&self) -> Vec<u64> {
         let living = self.servers.values().filter(|server| server.is_alive);
         let newest = living.map(|server| &server.report).max_by_key(|report| report.last);
@@ -44,14 +45,14 @@ impl Coordinator {
         voters.unwrap_or_else(|| self.servers.keys().copied().collect())
     }
 
-    /// Whether enough live to elect a leader.
+    /// Whether enough voters are alive to elect a leader.
     fn has_quorum(&self) -> bool {
         let (voters, view) = (self.voters(), self.view());
         majority(voters.len()) <= voters.iter().filter(|id| view.contains(id)).count()
     }
 
-    /// Asks the living how their logs end, and tells the best of them that the leader is dead, over
-    /// and over until somebody leads.
+    /// After a leader failure, asks the live servers for their log ends, and sends hints to the
+    /// most up-to-date one until there is a new leader.
     fn hint(&mut self, now: Instant, out: &mut Vec<Output>) {
         let Some((term, failed)) = self.leader else { return };
         if self.servers.get(&failed).is_some_and(|server| server.is_alive) {
@@ -67,11 +68,11 @@ impl Coordinator {
         }
         let voters = self.voters();
         let candidates = self.within_reach().filter(|(id, ..)| voters.contains(id));
-        // The lowest id of equals.
+        // The lowest id wins a tie.
         let best = candidates.max_by_key(|(id, _, report)| (report.last, std::cmp::Reverse(*id)));
         let Some((server, link, report)) = best else { return };
         if term < report.term && report.leader.is_some_and(|leader| leader != failed) {
-            // It follows somebody else already, who has not reported yet.
+            // It already follows a new leader, which has not reported yet.
             return;
         }
         self.hinted_at = Some(now);
@@ -81,8 +82,8 @@ impl Coordinator {
         out.push(Output::Server(link, ToServer::LeaderLost { leader: failed }));
     }
 
-    /// Whether answers are waited for. Nobody is waited for who takes longer than a quarter of the
-    /// time between two reports: its last report has to do then.
+    /// Starts an inquiry if needed, and returns whether it is still pending. After a quarter of the
+    /// report interval, a server's last report is used instead of its response.
     fn is_inquiring(&mut self, now: Instant, about: (u64, u64), out: &mut Vec<Output>) -> bool {
         if self.inquiry.as_ref().is_none_or(|inquiry| inquiry.about != about) {
             let mut awaited = BTreeSet::new();
@@ -98,7 +99,7 @@ impl Coordinator {
         !inquiry.awaited.is_empty() && now.since(inquiry.asked_at) < patience
     }
 
-    /// The living to whom there is a connection, with what they have said last.
+    /// The live, connected servers with their last reports.
     fn within_reach(&self) -> impl Iterator<Item = (u64, LinkId, &Report)> {
         let living = self.servers.iter().filter(|(_, server)| server.is_alive);
         living.filter_map(|(id, server)| Some((*id, server.link?, &server.report)))

@@ -22,7 +22,7 @@ pub(crate) fn changes(text: &str) -> Vec<Change> {
     text.split_whitespace().map(change).collect()
 }
 
-/// Names stay with those who stay, and with those who still vote.
+/// A member's name is kept while it is a member or an outgoing voter.
 #[test]
 fn infos_follow_their_members() {
     let before = Members::new([1, 2, 3].map(MemberId)).unwrap();
@@ -35,7 +35,6 @@ fn infos_follow_their_members() {
     assert_eq!(name(&after, 4).as_deref(), Some("v4"));
 }
 
-/// Changes survive their encoding.
 #[test]
 fn changes_round_trip() {
     for change in changes("v4 l5 l6+ r3 p5 d2 u1") {

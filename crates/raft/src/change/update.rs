@@ -1,11 +1,11 @@
-//! What is to be known of a member from now on, field by field.
+//! Partial updates of a member's name and addresses.
 //!
-//! Why fields and not a whole [`MemberInfo`]: whoever wishes for one of them may know the others as
-//! they were long ago, and must not bring that back.
+//! An update sets single fields instead of a whole [`MemberInfo`], because the requester's copy of
+//! the other fields may be stale.
 
 use kvraft_base::{DecodeError, MemberInfo, Reader, Writer};
 
-/// What of a member's name and addresses is set. What is `None` stays as the leader knows it.
+/// The member fields to set. A field that is `None` keeps the leader's current value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct InfoUpdate {
     /// See [`MemberInfo::name`].
@@ -14,7 +14,7 @@ pub struct InfoUpdate {
     pub peer_addresses: Option<Vec<String>>,
     /// See [`MemberInfo::client_addresses`].
     pub client_addresses: Option<Vec<String>>,
-    /// The same as `peer_addresses`, but for a member of which none are known; else they stay.
+    /// Peer addresses that are set only if the member has none.
     pub peer_addresses_if_none: Option<Vec<String>>,
 }
 
@@ -31,7 +31,7 @@ impl From<MemberInfo> for InfoUpdate {
 }
 
 impl InfoUpdate {
-    /// Sets what is to be set.
+    /// Copies the fields that are set into `info`.
     pub fn apply(&self, info: &mut MemberInfo) {
         if let Some(name) = &self.name {
             info.name.clone_from(name);
@@ -49,7 +49,7 @@ impl InfoUpdate {
         }
     }
 
-    /// Appends the encoding: for each field whether it is set, and what to.
+    /// Appends a presence flag for each field, followed by its value.
     pub(super) fn encode(&self, writer: &mut Writer) {
         if let Some(name) = &self.name {
             writer.bool(true).bytes(name.as_bytes());
@@ -67,7 +67,7 @@ impl InfoUpdate {
         }
     }
 
-    /// Reads an encoding back. Bounds are checked with the configuration.
+    /// Decodes an update. Size limits are checked with the resulting configuration.
     pub(super) fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         Ok(Self {
             name: decode_field(reader, decode_text)?,
@@ -114,7 +114,7 @@ mod tests {
         change(members, &[Change::Update { id: ID, info: update }], |_| true).unwrap()
     }
 
-    /// Whoever sets one field does not bring back what it remembers of the others.
+    /// Setting one field does not restore stale values of the others.
     #[test]
     fn what_is_not_set_stays() {
         let info = MemberInfo {
@@ -142,7 +142,7 @@ mod tests {
         assert_eq!(first.info(ID).map(|info| &info.peer_addresses), Some(&list("own:1")));
     }
 
-    /// Every choice of fields survives its encoding.
+    /// Covers every combination of fields.
     #[test]
     fn updates_round_trip() {
         for set in 0..16_u8 {

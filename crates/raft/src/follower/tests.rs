@@ -11,7 +11,7 @@ fn members(ids: &[u64]) -> Members {
     MembersDraft { voters, id_max: MemberId(9), ..MembersDraft::default() }.finish().unwrap()
 }
 
-/// Of whoever comes and goes nothing is kept: ids are never used again, so that would only grow.
+/// Ids are never reused, so entries for former members would accumulate without bound.
 #[test]
 fn closed_connections_of_strangers_are_forgotten() {
     let now = Instant::ZERO + Duration::from_secs(1);
@@ -29,7 +29,7 @@ fn closed_connections_of_strangers_are_forgotten() {
     assert_eq!(raft.core.down, [MemberId(2)].into());
 }
 
-/// A leader that has committed less than this server when it was asked lacks what is committed here.
+/// A read index below the follower's commit index at the time of the request is invalid.
 #[test]
 fn a_read_is_not_served_before_what_was_committed_when_it_came() {
     let now = Instant::ZERO + Duration::from_secs(1);
@@ -54,7 +54,7 @@ fn a_read_is_not_served_before_what_was_committed_when_it_came() {
         _ => None,
     });
     let context = context.unwrap();
-    // An earlier life of this server had asked when less was committed.
+    // This responds to an earlier process run, when less was committed.
     let out = hear(&mut raft, Body::ReadAnswer { context: context + 1, index: Some(Index(4)) });
     assert!(out.reads.is_empty() && out.events.is_empty(), "{:?}", out.events);
     let out = hear(&mut raft, Body::ReadAnswer { context, index: Some(Index(4)) });

@@ -19,7 +19,7 @@ fn members(text: &str) -> Members {
     draft.finish().unwrap()
 }
 
-/// Commit indexes: what servers 1, 2, 3, … hold, and what is committed by that.
+/// Each row has a configuration, the match indexes of servers 1, 2, 3, …, and the commit index.
 #[test]
 fn commit_needs_a_majority_of_each_half() {
     let table: &[(&str, &[u64], u64)] = &[
@@ -32,7 +32,7 @@ fn commit_needs_a_majority_of_each_half() {
         ("1 2 3 4 5", &[9, 8, 3, 2, 1], 3),
         ("1 2 3 4 5 6", &[60, 50, 40, 30, 20, 10], 30),
         ("1 2 3 4 5 6 7", &[1, 2, 3, 4, 5, 6, 7], 4),
-        // Whoever does not vote does not count, whatever it holds.
+        // A non-voter does not count, whatever its match index.
         ("2 3 4", &[99, 1, 2, 3], 2),
         // Both halves: the lesser of the two.
         ("1 & 1", &[7], 7),
@@ -95,9 +95,8 @@ fn half(bits: u32) -> String {
     (0..5).filter(|at| bits >> at & 1 == 1).map(|at| format!("{} ", at + 1)).collect()
 }
 
-/// Every pair of halves of five servers, every set of holders: a value is reached exactly when the
-/// definition says so, an election is won by exactly the same sets, and is lost exactly when those
-/// who are left could not win it.
+/// Compares `reached` and `tally` with the definition of a quorum, for every pair of halves of five
+/// servers and every subset of them.
 #[test]
 fn every_small_configuration_keeps_to_the_definition() {
     for incoming in 1u32..32 {
