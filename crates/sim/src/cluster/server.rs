@@ -249,6 +249,9 @@ impl Server {
                 // A few responses, so that who is slow is left behind.
                 stream_size_bytes_max: 500,
                 streams_size_bytes_max: 1_000,
+                large_size_bytes: 100,
+                large_buffers_size_bytes_max: 200,
+                stall_timeout: Duration::from_millis(300),
                 // One response is enough for changes to gather.
                 gathering_time: Duration::from_millis(5),
                 ..WatchOptions::default()
