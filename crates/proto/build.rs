@@ -4,7 +4,7 @@ use std::{env, error::Error, fs, path::PathBuf};
 
 use protox::prost::Message as _;
 
-const FILES: [&str; 8] = [
+const FILES: [&str; 9] = [
     "etcd/kv.proto",
     "etcd/rpc.proto",
     "etcd/auth.proto",
@@ -12,6 +12,7 @@ const FILES: [&str; 8] = [
     "etcd/lock.proto",
     "etcd/election.proto",
     "kvraft/v1/activity.proto",
+    "kvraft/v1/backup.proto",
     "kvraft/v1/session.proto",
 ];
 

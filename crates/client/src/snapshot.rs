@@ -1,10 +1,11 @@
 //! A server's state as a file of etcd's backend, in parts.
 
-use kvraft_proto::etcdserverpb::{
-    SnapshotRequest, SnapshotResponse, maintenance_client::MaintenanceClient,
+use kvraft_proto::{
+    etcdserverpb::{SnapshotRequest, SnapshotResponse, maintenance_client::MaintenanceClient},
+    kvraft::v1::{MetadataRequest, MetadataResponse, backup_client::BackupClient},
 };
 use kvraft_session::Kind;
-use tonic::Streaming;
+use tonic::{Streaming, transport::Channel};
 
 use crate::{Client, EndpointId, Error, call::rpc, transport::describe};
 
@@ -25,6 +26,17 @@ impl Client {
         let rpc = rpc!(MaintenanceClient::new, snapshot);
         let parts = self.inner.ask(Kind::Repeatable, endpoint, SnapshotRequest {}, rpc).await?;
         Ok(Snapshot { parts, endpoint: self.inner.server(endpoint).name.clone() })
+    }
+
+    /// Reads the changes of users, roles and leases after a log index, for a continuous backup.
+    ///
+    /// # Errors
+    /// See [`Error`]. etcd refuses it as unimplemented.
+    #[doc(hidden)]
+    pub async fn backup_metadata(&self, after_index: u64) -> Result<MetadataResponse, Error> {
+        let client =
+            |channel: Channel| BackupClient::new(channel).max_decoding_message_size(usize::MAX);
+        self.call(Kind::Repeatable, MetadataRequest { after_index }, rpc!(client, metadata)).await
     }
 }
 

@@ -166,6 +166,7 @@ impl Kv {
         let before = self.summary.meta.revision;
         assert!(self.meta.revision - before <= 1, "an entry is at most one revision");
         self.meta.applied = entry.position();
+        self.metadata_log.record(entry.index, self.revision(), self.overlay.open_ops());
         self.overlay.seal(self.meta, members);
         self.summary = Summary::of(self.meta, &self.index, &self.sessions, &self.leases);
         Progress::Done(applied)

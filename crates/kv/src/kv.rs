@@ -12,6 +12,7 @@ use crate::{
     leases::{self, LeaseTime, Leases},
     limits::RequestLimits,
     meta::Meta,
+    metadata::MetadataLog,
     overlay::Overlay,
     pending_checkpoint::PendingCheckpoint,
     removed::{PinSource, Removed},
@@ -52,6 +53,8 @@ pub struct Kv {
     pub(crate) removed: Vec<Removed>,
     #[serde(skip)]
     pub(crate) pins: PinSource,
+    #[serde(skip)]
+    pub(crate) metadata_log: MetadataLog,
 }
 
 /// What the state says of itself. It is taken between two entries, so that half an entry never
@@ -142,6 +145,7 @@ impl Kv {
             loaded: Position::ZERO,
             removed: Vec::new(),
             pins: PinSource::default(),
+            metadata_log: MetadataLog::default(),
         }
     }
 

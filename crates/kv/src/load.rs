@@ -25,6 +25,7 @@ use crate::{
     leases::Leases,
     limits::RequestLimits,
     meta::Meta,
+    metadata::MetadataLog,
     overlay::Overlay,
     removed::{PinSource, Removed},
     rev_key::RevKey,
@@ -92,6 +93,7 @@ impl Kv {
             loaded,
             removed,
             pins: PinSource::default(),
+            metadata_log: MetadataLog::default(),
         })
     }
 }

@@ -98,6 +98,11 @@ impl Overlay {
         self.open.ops.push(TableOp::Delete { table, key });
     }
 
+    /// The changes of the entry that is being applied, except for its records.
+    pub(crate) fn open_ops(&self) -> &[TableOp] {
+        &self.open.ops
+    }
+
     /// Ends the entry that is being applied: `meta` is the state after it.
     pub(crate) fn seal(&mut self, meta: Meta, members: Option<Bytes>) {
         if let Some(last) = self.batches.back() {

@@ -98,7 +98,11 @@ impl Reading {
     pub fn is_small(&self) -> bool {
         match &*self.query {
             Query::Range(range) | Query::RangePage(range) => range.range_end.is_empty(),
-            Query::Lease { .. } | Query::Leases | Query::Auth(_) | Query::CheckAccess(_) => true,
+            Query::Lease { .. }
+            | Query::Leases
+            | Query::Metadata { .. }
+            | Query::Auth(_)
+            | Query::CheckAccess(_) => true,
             Query::Pairs(_) => false,
             Query::Txn(_) | Query::HashKv { .. } | Query::Hash | Query::OnBehalfOf { .. } => false,
         }
@@ -128,6 +132,7 @@ impl Reading {
                 | Query::Hash
                 | Query::Lease { .. }
                 | Query::Leases
+                | Query::Metadata { .. }
                 | Query::Auth(_)
                 | Query::CheckAccess(_)
                 | Query::OnBehalfOf { .. },
@@ -173,6 +178,7 @@ impl Query {
             | Self::Hash
             | Self::Lease { .. }
             | Self::Leases
+            | Self::Metadata { .. }
             | Self::Auth(_)
             | Self::CheckAccess(_) => 0,
         }
@@ -200,7 +206,9 @@ impl Kv {
     pub fn can_read(&self, reading: &Reading) -> bool {
         match *reading.query {
             // The entry may be about to end some leases.
-            Query::Lease { .. } | Query::Leases => return !self.is_applying(),
+            Query::Lease { .. } | Query::Leases | Query::Metadata { .. } => {
+                return !self.is_applying();
+            }
             // Users and roles change in one go, and keep-alives must not wait for long.
             Query::CheckAccess(_) => return true,
             // The records are pinned, and are not looked up in the index.
@@ -340,6 +348,7 @@ impl Kv {
                 ttl_s: self.leases.time(*lease).map(|time| time.ttl_s),
                 keys: self.leases.keys(*lease).cloned().collect(),
             })),
+            Query::Metadata { after } => Some(Answer::Metadata(self.metadata_update(*after))),
             Query::Leases => {
                 let leases = self.leases.all().map(|(lease, _)| lease).collect();
                 Some(Answer::Leases { revision, leases })
@@ -384,7 +393,11 @@ impl Kv {
             }
             Query::Pairs(batch) => (None, Current::Pairs(Vec::with_capacity(batch.pairs.len()))),
             Query::Hash => (None, Current::Hash(HashReading::of_everything())),
-            Query::Lease { .. } | Query::Leases | Query::Auth(_) | Query::CheckAccess(_) => {
+            Query::Lease { .. }
+            | Query::Leases
+            | Query::Metadata { .. }
+            | Query::Auth(_)
+            | Query::CheckAccess(_) => {
                 unreachable!("they are answered at once")
             }
             Query::OnBehalfOf { .. } => unreachable!("it was taken apart"),

@@ -85,6 +85,7 @@ impl Redaction {
             | Query::Hash
             | Query::Lease { .. }
             | Query::Leases
+            | Query::Metadata { .. }
             | Query::CheckAccess(Action::Any | Action::Admin | Action::KeepAlive { .. }) => {}
         }
     }

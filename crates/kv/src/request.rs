@@ -6,7 +6,7 @@
 //!   the exclusive end.
 
 use bytes::Bytes;
-use kvraft_base::{ClientId, Revision};
+use kvraft_base::{ClientId, Index, Revision};
 
 use crate::{
     alarms::Alarm,
@@ -362,6 +362,11 @@ pub enum Query {
     },
     /// Which leases there are.
     Leases,
+    /// Changes of users, roles and leases, for a continuous backup.
+    Metadata {
+        /// The index of the previous update; 0 requests the whole state.
+        after: Index,
+    },
     /// About users and roles.
     Auth(AuthQuery),
     /// May this be done? Changes nothing, and refuses what is not allowed.

@@ -4,7 +4,7 @@
 //! panics.
 
 use bytes::Bytes;
-use kvraft_base::{ClientId, DecodeError, Reader, Revision, Writer, limits};
+use kvraft_base::{ClientId, DecodeError, Index, Reader, Revision, Writer, limits};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
 use crate::{
@@ -124,6 +124,7 @@ impl Query {
             Self::Leases => {
                 writer.u8(6);
             }
+            Self::Metadata { after } => _ = writer.u8(21).u64(after.0),
             Self::RangePage(range) => range.encode(writer.u8(7)),
             // A replay reads nothing, so the batch is omitted.
             Self::Pairs(_) => {
@@ -160,6 +161,7 @@ impl Query {
             4 => Self::Hash,
             5 => Self::Lease { lease: reader.i64("lease")? },
             6 => Self::Leases,
+            21 => Self::Metadata { after: Index(reader.u64("metadata cursor")?) },
             7 => Self::RangePage(RangeRequest::decode(reader)?),
             QUERY_PAIRS => Self::Pairs(PairBatch::default()),
             8 => Self::Auth(AuthQuery::decode(reader)?),

@@ -274,6 +274,8 @@ pub enum Answer {
         /// Their ids, in order.
         leases: Vec<i64>,
     },
+    /// Changes of users, roles and leases.
+    Metadata(crate::MetadataUpdate),
     /// About users and roles.
     Auth {
         /// The store's revision.

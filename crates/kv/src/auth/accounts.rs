@@ -1,7 +1,9 @@
 //! All users and roles at once: as a backup takes them, and as a new state begins with them.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
-use kvraft_base::{Damage, Records, TableId, TableOp};
+use kvraft_base::{Damage, DecodeError, Records, TableId, TableOp};
 
 use super::{Auth, AuthStatus, Password, Permission, Role, User, rows};
 use crate::{load::scan, span::Span};
@@ -25,14 +27,41 @@ impl Accounts {
     pub fn read(records: &dyn Records) -> Result<Self, Damage> {
         let mut auth = Auth::default();
         scan(records, TableId::Auth, &mut |key, row| auth.load(key, row))?;
+        Ok(Self::of(auth))
+    }
+
+    /// Decodes rows of the auth table.
+    pub(crate) fn decode<'a>(
+        rows: impl IntoIterator<Item = (&'a Bytes, &'a Bytes)>,
+    ) -> Result<Self, DecodeError> {
+        let mut auth = Auth::default();
+        rows.into_iter().try_for_each(|(key, row)| auth.load(key, row))?;
+        Ok(Self::of(auth))
+    }
+
+    /// Decodes only the status from rows of the auth table.
+    pub(crate) fn decode_status(rows: &BTreeMap<Bytes, Bytes>) -> Result<AuthStatus, DecodeError> {
+        Ok(Self::decode(rows.get_key_value(&rows::state_key()))?.status)
+    }
+
+    /// Returns a row of the auth table without the secret that signs tokens.
+    pub(crate) fn without_token_key(key: &Bytes, row: &Bytes) -> Bytes {
+        if *key != rows::state_key() {
+            return row.clone();
+        }
+        let state = Self::decode([(key, row)]).expect("this build encoded the row");
+        rows::encode_state(state.status, &[])
+    }
+
+    pub(crate) fn of(auth: Auth) -> Self {
         let user =
             |(name, user): (Bytes, User)| (name, user.password, user.roles.into_iter().collect());
         let role = |(name, role): (Bytes, Role)| (name, role.permissions().collect());
-        Ok(Self {
+        Self {
             status: auth.status,
             users: auth.users.into_iter().map(user).collect(),
             roles: auth.roles.into_iter().map(role).collect(),
-        })
+        }
     }
 
     /// Their rows in a new state. It has no key for tokens: whoever has the same accounts could make

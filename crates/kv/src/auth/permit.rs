@@ -96,7 +96,7 @@ impl AccessCheck<'_> {
             Query::Txn(txn) => self.txn(txn),
             // Only the server sends this. The client's request was checked when it was executed.
             Query::Pairs(_) => self.admin(),
-            Query::HashKv { .. } | Query::Hash => self.admin(),
+            Query::HashKv { .. } | Query::Hash | Query::Metadata { .. } => self.admin(),
             Query::Lease { lease } => {
                 self.logged_in()?;
                 self.lease(Access::Read, *lease)

@@ -263,6 +263,7 @@ fn every_query_is_judged() {
         (Query::Lease { lease: 2 }, &allowed),
         (Query::Lease { lease: 3 }, &denied),
         (Query::Leases, &denied),
+        (Query::Metadata { after: kvraft_base::Index::ZERO }, &denied),
         (Query::CheckAccess(Action::Any), &allowed),
         (Query::CheckAccess(Action::Admin), &denied),
         (Query::CheckAccess(Action::KeepAlive { lease: 1 }), &allowed),

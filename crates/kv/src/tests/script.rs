@@ -88,7 +88,9 @@ fn query(machine: &Machine, query: &Query) -> String {
         Answer::Pairs(_) => unreachable!("no script has a large response"),
         Answer::Lease(LeaseAnswer { ttl_s, keys, .. }) => format!("ttl={ttl_s:?} keys={keys:?}"),
         Answer::Leases { leases, .. } => format!("{leases:?}"),
-        Answer::Auth { .. } | Answer::Allowed { .. } => unreachable!("no script asks for users"),
+        Answer::Auth { .. } | Answer::Metadata(_) | Answer::Allowed { .. } => {
+            unreachable!("no script asks for users")
+        }
     }))
 }
 

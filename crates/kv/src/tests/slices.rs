@@ -176,6 +176,7 @@ fn a_compaction_makes_a_query_begin_again() {
             | Query::Hash
             | Query::Lease { .. }
             | Query::Leases
+            | Query::Metadata { .. }
             | Query::Auth(_)
             | Query::CheckAccess(_)
             | Query::OnBehalfOf { .. } => true,

@@ -12,6 +12,7 @@
 mod activity;
 mod alarms;
 mod auth;
+mod backup;
 mod catching_up;
 mod cluster;
 mod convert;
@@ -52,7 +53,9 @@ use kvraft_proto::{
         self as pb, auth_server::AuthServer, cluster_server::ClusterServer, kv_server::KvServer,
         lease_server::LeaseServer, maintenance_server::MaintenanceServer,
     },
-    kvraft::v1::{activity_server::ActivityServer, session_server::SessionServer},
+    kvraft::v1::{
+        activity_server::ActivityServer, backup_server::BackupServer, session_server::SessionServer,
+    },
     v3electionpb::election_server::ElectionServer,
     v3lockpb::lock_server::LockServer,
 };
@@ -151,6 +154,7 @@ pub(crate) fn routes(service: &Service) -> Routes {
         .add_service(serve!(MaintenanceServer))
         .add_service(serve!(SessionServer))
         .add_service(serve!(ActivityServer))
+        .add_service(serve!(BackupServer))
         .add_service(WatchServer(Service::clone(&service)));
     unserved::refuse_by_name(routes)
 }
@@ -454,7 +458,11 @@ fn is_long(query: &Query) -> bool {
             )
         }
         Query::OnBehalfOf { query, .. } => is_long(query),
-        Query::Lease { .. } | Query::Leases | Query::Auth(_) | Query::CheckAccess(_) => false,
+        Query::Lease { .. }
+        | Query::Leases
+        | Query::Metadata { .. }
+        | Query::Auth(_)
+        | Query::CheckAccess(_) => false,
     }
 }
 

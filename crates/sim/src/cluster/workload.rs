@@ -312,6 +312,7 @@ pub(crate) fn seen_of_answer(answer: &KvAnswer) -> Option<Seen> {
         | KvAnswer::Hash { .. }
         | KvAnswer::Lease(_)
         | KvAnswer::Leases { .. }
+        | KvAnswer::Metadata(_)
         | KvAnswer::Auth { .. }
         | KvAnswer::Allowed { .. } => None,
     }
