@@ -40,6 +40,8 @@ pub struct Bolt<'f> {
     page_size: u64,
     /// The first page that is not in use.
     end: u64,
+    /// The id of the last committed transaction.
+    transaction: u64,
     buckets: BTreeMap<Vec<u8>, Bucket>,
 }
 
@@ -84,7 +86,8 @@ impl<'f> Bolt<'f> {
         if size < wanted {
             return Err(BoltError::Short { found: size, wanted });
         }
-        let mut bolt = Self { file, page_size, end: meta.end, buckets: BTreeMap::new() };
+        let Meta { end, transaction, .. } = meta;
+        let mut bolt = Self { file, page_size, end, transaction, buckets: BTreeMap::new() };
         let mut buckets = BTreeMap::new();
         bolt.walk(&Place::Root(meta.root), &mut |page, element| {
             if !element.is_bucket {
@@ -104,6 +107,19 @@ impl<'f> Bolt<'f> {
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
         self.end * self.page_size
+    }
+
+    /// The size of a page.
+    #[must_use]
+    pub fn page_size_bytes(&self) -> u64 {
+        self.page_size
+    }
+
+    /// Whether [`BoltWriter`](crate::BoltWriter) wrote the file and bbolt has not modified it.
+    /// bbolt uses the transaction ids 0 and 1 only for a file without buckets.
+    #[must_use]
+    pub fn is_from_writer(&self) -> bool {
+        self.transaction <= 1
     }
 
     /// The bucket of this name.

@@ -55,7 +55,10 @@ pub(crate) async fn run(args: BackupArgs) -> Result<()> {
     args.connection.user.login()?;
     let mut stop = Stop::listen().and_hangup();
     let file = Unfinished::create(&args.file, args.overwrite)?;
-    let save = async |client: &Client| save(client, &*file.file).await;
+    let save = async |client: &Client| {
+        let (endpoint, name) = choose(client).await?;
+        Ok((save_from(client, endpoint, &*file.file).await?, name))
+    };
     let (size, server) = tokio::select! {
         saved = args.connection.ask(save) => saved?,
         // The unfinished file is removed.
@@ -66,10 +69,8 @@ pub(crate) async fn run(args: BackupArgs) -> Result<()> {
     print(format!("{path}: {size}, saved from {server}\n").as_bytes())
 }
 
-/// Writes all that a server sends, and returns its size and who has sent it.
-async fn save(client: &Client, file: &dyn DiskFile) -> Result<(u64, String)> {
-    let endpoint = choose(client).await.context("asking for a backup")?;
-    let name = client.endpoints().find(|(id, _)| *id == endpoint).map(|(_, name)| name.to_owned());
+/// Downloads a server's snapshot, verifies its checksum, and returns its size.
+async fn save_from(client: &Client, endpoint: EndpointId, file: &dyn DiskFile) -> Result<u64> {
     let mut snapshot = client.snapshot(endpoint).await.context("asking for a backup")?;
     let (mut at, mut sum) = (0, Sha256::new());
     let mut bar = None;
@@ -85,11 +86,18 @@ async fn save(client: &Client, file: &dyn DiskFile) -> Result<(u64, String)> {
     }
     let is_whole = last.len() == SUM_SIZE_BYTES && sum.finalize()[..] == last[..];
     ensure!(is_whole, "what has arrived does not match its checksum: try again");
-    Ok((at, name.unwrap_or_default()))
+    Ok(at)
 }
 
-/// The leader, which has everything that was acknowledged; else whoever answers.
-async fn choose(client: &Client) -> Result<EndpointId> {
+/// Returns the server to save from, and its name.
+async fn choose(client: &Client) -> Result<(EndpointId, String)> {
+    let endpoint = find_server(client).await.context("asking for a backup")?;
+    let name = client.endpoints().find(|(id, _)| *id == endpoint).map(|(_, name)| name.to_owned());
+    Ok((endpoint, name.unwrap_or_default()))
+}
+
+/// Returns the leader, which has every acknowledged write, or else any server that responds.
+async fn find_server(client: &Client) -> Result<EndpointId> {
     if let Some(leader) = client.find_leader().await {
         return Ok(leader);
     }

@@ -12,10 +12,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use indicatif::{HumanBytes, ProgressBar};
 use kvraft_base::{Disk as _, DiskFile};
 use kvraft_server::RealDisk;
-use sha2::{Digest as _, Sha256};
 
-/// Read at once.
-const PART_SIZE_BYTES: u64 = 1 << 20;
 /// A SHA-256.
 pub(crate) const SUM_SIZE_BYTES: usize = 32;
 
@@ -66,7 +63,7 @@ fn refuse_existing(wanted: &Path, overwrites: bool) -> Result<()> {
     Ok(())
 }
 
-fn folder_of(path: &Path) -> &Path {
+pub(crate) fn folder_of(path: &Path) -> &Path {
     path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."))
 }
 
@@ -77,20 +74,12 @@ pub(crate) fn open(path: &Path) -> Result<Box<dyn DiskFile>> {
     Ok(RealDisk::inspect(folder_of(path))?.open(name)?)
 }
 
-/// SHA-256 of the first `size` bytes.
-pub(crate) fn sum(
-    file: &dyn DiskFile,
-    size: u64,
-    bar: &ProgressBar,
-) -> Result<[u8; SUM_SIZE_BYTES]> {
-    let (mut sum, mut at) = (Sha256::new(), 0);
-    while at < size {
-        let part = PART_SIZE_BYTES.min(size - at);
-        sum.update(file.read_vec(at, usize::try_from(part)?)?);
-        at += part;
-        bar.inc(part);
+/// Returns a progress callback that advances a bar.
+pub(crate) fn advance(bar: &ProgressBar) -> impl FnMut(u64) -> bool {
+    |bytes| {
+        bar.inc(bytes);
+        true
     }
-    Ok(sum.finalize().into())
 }
 
 /// Shows how far something has come, if somebody looks.

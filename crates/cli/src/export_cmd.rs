@@ -4,11 +4,11 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use kvraft_base::DiskErrorKind;
-use kvraft_replica::backup::export;
+use kvraft_replica::backup::{export, sha256};
 use kvraft_server::RealDisk;
 
 use crate::{
-    backup_file::{Unfinished, progress, size_text, sum},
+    backup_file::{Unfinished, advance, progress, size_text},
     data_dir::refuse_other_folder,
     output::print,
 };
@@ -54,13 +54,10 @@ pub(crate) fn run(args: &ExportArgs) -> Result<()> {
     let unfinished = Unfinished::create(&args.file, args.overwrite)?;
     let table_size = std::fs::metadata(directory.join("table")).map_or(0, |table| table.len());
     let bar = progress("writing", table_size);
-    let done = export(&disk, ("http", "http"), &*unfinished.file, &mut |bytes| {
-        bar.inc(bytes);
-        true
-    });
+    let done = export(&disk, ("http", "http"), &*unfinished.file, &mut advance(&bar));
     let done = done.with_context(|| format!("data directory {}", directory.display()))?;
     let bar = progress("checksum", done.size_bytes);
-    let sum = sum(&*unfinished.file, done.size_bytes, &bar)?;
+    let sum = sha256(&*unfinished.file, done.size_bytes, &mut advance(&bar))?;
     unfinished.file.write_at(done.size_bytes, &sum)?;
     unfinished.finish()?;
     let mut text = format!(

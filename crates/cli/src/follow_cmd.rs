@@ -20,9 +20,10 @@ mod source;
 
 use std::time::Duration;
 
-use anyhow::Result;
-use kvraft_client::{Client, ConnectError};
+use anyhow::{Result, bail};
+use kvraft_client::{Client, ConnectError, Error};
 use tokio::time::{sleep, timeout};
+use tonic::Code;
 
 use self::{etcd::Etcd, follower::Follower, lock::Lock, source::Source};
 use crate::{connection::Connection, diagnosis::explain, output::print, signals::Stop};
@@ -33,6 +34,8 @@ const REQUEST_TIME_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 const QUIET_TIME: Duration = Duration::from_secs(1);
 /// How long to tidy up at the end.
 const LEAVE_TIME_MAX: Duration = Duration::from_secs(3);
+const NAME_NEW_CLUSTER: &str = "--endpoints (or KVRAFT_ENDPOINTS, by default 127.0.0.1:2379) must \
+    name the new kvraft cluster, and --from the etcd that it was imported from";
 
 /// Copy the changes of a running etcd to a cluster that was imported from it
 ///
@@ -121,6 +124,9 @@ async fn connect(connection: &Connection) -> Result<Client> {
     };
     match connected {
         Ok(client) => Ok(client),
+        Err(ConnectError::Client(Error::Refused { code: Code::Unimplemented, .. })) => {
+            bail!("{} is not a kvraft server: {NAME_NEW_CLUSTER}", connection.endpoints().join(","))
+        }
         Err(ConnectError::Client(error)) => {
             Err(explain(error.into(), &connection.client()?, connection).await)
         }
@@ -147,4 +153,26 @@ async fn leave(new: &Client, lock: Lock) -> Option<Duration> {
         lock.release().await;
     }
     ttl
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::{
+        service::Routes,
+        transport::{Server, server::TcpIncoming},
+    };
+
+    use super::*;
+    use crate::user_args::ClientUser;
+
+    /// Like etcd, the server here has no session service.
+    #[tokio::test]
+    async fn etcd_as_the_destination_is_refused_with_the_flag_to_change() {
+        let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let address = incoming.local_addr().unwrap().to_string();
+        tokio::spawn(Server::builder().add_routes(Routes::default()).serve_with_incoming(incoming));
+        let connection = Connection::new(vec![address], None, None, None, ClientUser::default());
+        let error = connect(&connection).await.unwrap_err().to_string();
+        assert!(error.contains("is not a kvraft server: --endpoints"), "{error}");
+    }
 }

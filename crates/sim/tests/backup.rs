@@ -14,8 +14,8 @@ use kvraft_raft::RoleName;
 use kvraft_replica::{
     LaneOutput, MachineOptions, NodeOptions, Now, OpenOptions, Replica, SNAPSHOT_CHUNK_BYTES,
     backup::{
-        BackupError, EtcdFile, Missing, NewCluster, RestoreOptions, Restored, export,
-        missing_in_wal, restore, verify,
+        BackupError, Checksum, EtcdFile, Missing, NewCluster, RestoreOptions, Restored, export,
+        missing_in_wal, restore, sha256, verify, verify_checksum,
     },
 };
 use kvraft_sim::{CrashPolicy, DiskCosts, SimDisk};
@@ -390,5 +390,62 @@ fn damaged_logs_are_read_as_far_as_they_go() {
     for seed in 0..1000 {
         let damaged = file_of(&mutated(&log, &mut Prng::new(seed)));
         missing_in_wal(&[damaged], 0).expect("the disk works");
+    }
+}
+
+fn bytes_of(file: &dyn DiskFile) -> Vec<u8> {
+    let size = file.size().expect("the disk works");
+    file.read_vec(0, usize::try_from(size).expect("it is small")).expect("the disk works")
+}
+
+#[test]
+fn checksum_is_verified_wherever_the_file_ends() {
+    let own = write_buckets(&small_sample());
+    let size = own.size().expect("the disk works");
+    let sum = sha256(&*own, size, &mut |_| true).expect("the disk works");
+    own.write_at(size, &sum).expect("the disk works");
+    for (whole, is_etcds) in [(bytes_of(&*own), false), (bytes_of(&*sample()), true)] {
+        let check = |bytes: &[u8], size: usize| {
+            let mut bytes = bytes.to_vec();
+            bytes.resize(size, 0);
+            verify_checksum(&*file_of(&bytes), &mut |_| true)
+        };
+        let (size, pages) = (whole.len(), whole.len().next_multiple_of(4096));
+        let mut damaged = whole.clone();
+        // Unused space in a meta page, which only the checksum covers.
+        damaged[1000] ^= 1;
+        for padded in [size, size + 1, size.next_multiple_of(512), pages, pages + 8192] {
+            assert_eq!(check(&whole, padded).expect("it is intact"), Checksum::Verified);
+            assert!(matches!(check(&damaged, padded), Err(BackupError::WrongChecksum)), "{padded}");
+        }
+        for cut in [1, 31, 33] {
+            assert!(check(&whole, size - cut).is_err(), "{cut}");
+        }
+        for raw_size in [size - 32, pages] {
+            match check(&whole[..size - 32], raw_size) {
+                Ok(kind) => assert!(is_etcds && kind == Checksum::RawDatabase),
+                Err(error) => assert!(!is_etcds && matches!(error, BackupError::NoChecksum)),
+            }
+        }
+    }
+}
+
+/// etcd would apply its field `RemainingTTL` to every later keep-alive.
+#[test]
+fn remaining_lease_time_is_kept_but_hidden_from_etcd() {
+    let mut buckets = small_sample();
+    // Lease 99 has 5 of 60 seconds left.
+    let key = 99_i64.to_be_bytes();
+    buckets.insert("lease", [(key.to_vec(), vec![8, 99, 16, 60, 24, 5])].into());
+    buckets.insert("key", BTreeMap::new());
+    let mut file = write_buckets(&buckets);
+    for _ in 0..2 {
+        let disk = new_disk();
+        restore_to(&disk, &*file, RestoreOptions::default()).expect("restored");
+        file = new_disk().create("copy").expect("the disk works");
+        export(&disk, ("http", "http"), &*file, &mut |_| true).expect("it is written");
+        let bolt = Bolt::open(&*file).expect("it can be read");
+        let row = bolt.last(bolt.bucket("lease").expect("it is there")).expect("it can be read");
+        assert_eq!(row, Some((key.to_vec(), vec![8, 99, 16, 60, 0xc0, 0x3e, 5])));
     }
 }

@@ -22,13 +22,17 @@ pub struct Filling {
 }
 
 impl Filling {
-    /// Begins in a directory that holds no data.
+    /// Begins in a directory that holds no data. The caller may have created the mark already.
     ///
     /// # Errors
     /// As of [`crate::format`].
     pub fn begin(disk: &dyn Disk) -> Result<Self, OpenError> {
-        prepare(disk)?;
+        if disk.list("")?.iter().any(|name| name != FILLING_PATH) {
+            prepare(disk)?;
+        }
         disk.create(FILLING_PATH)?.sync()?;
+        disk.sync_dir("")?;
+        disk.create_dir(journal::DIR)?;
         disk.sync_dir("")?;
         Ok(Self { disk: disk.handle(), fill: Fill::begin(disk)? })
     }

@@ -1,16 +1,15 @@
 //! Which state of a folder of `kvraft backup --continuous` is restored.
 
-use std::{path::Path, time::Duration};
+use std::path::Path;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use kvraft_base::Revision;
-use kvraft_replica::backup::archive::{Archive, Chosen, Mark};
+use kvraft_replica::backup::{
+    BackupError,
+    archive::{Accuracy, Archive, ArchiveError, Chosen, ChosenAt, Mark, TimeError},
+};
 use kvraft_server::RealDisk;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
-
-/// The newest revision is noted every second. When it was not for so long, the backup did not run, or
-/// no server could answer.
-const GAP_MAX: Duration = Duration::from_secs(10);
 
 /// A revision, named in one way or the other.
 #[derive(clap::Args, Debug)]
@@ -21,6 +20,9 @@ pub(super) struct Moment {
     /// Of a continuous backup: this revision
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
     revision: Option<i64>,
+    /// Of a continuous backup: use the nearest known users and roles if the exact ones are unknown
+    #[arg(long)]
+    approximate_auth: bool,
 }
 
 /// What is restored, and what people should know of it.
@@ -35,7 +37,7 @@ pub(super) fn archive(source: &Path) -> Result<Option<Archive>> {
         return Ok(None);
     }
     let archive = Archive::open(&RealDisk::inspect(source)?)?;
-    Ok(Some(archive).filter(|archive| !archive.bases().is_empty()))
+    Ok(Some(archive).filter(|archive| !archive.is_empty()))
 }
 
 impl Moment {
@@ -54,60 +56,81 @@ impl Moment {
             );
             return Ok(None);
         };
-        let (revision, mut note) = match self.at {
-            Some(wall_ms) => find(archive, wall_ms).with_context(|| source.to_string())?,
-            None => (self.revision.map(Revision), String::new()),
+        let chosen = match self.at {
+            Some(wall_ms) => choose_at(archive, wall_ms),
+            None => {
+                let chosen = archive.choose(self.revision.map(Revision));
+                chosen.map(|chosen| (chosen, String::new())).map_err(Into::into)
+            }
         };
-        let changes = archive.choose(revision).with_context(|| source.to_string())?;
+        let (mut changes, mut note) = chosen.with_context(|| source.to_string())?;
+        if self.approximate_auth {
+            changes.accept_approximate_auth();
+        }
+        note.extend(accuracy_note(changes.accuracy()));
         if let Some(broken) = changes.broken() {
-            note.push_str(&format!("{broken}, as after a crash. Nothing else is missing.\n"));
+            note.push_str(&format!(
+                "Warning: {broken}, by a crash or an incomplete copy. Changes may be missing.\n"
+            ));
         }
         Ok(Some(Restorable { changes, note }))
     }
 }
 
-/// The last revision before a time; `None` is the newest.
-fn find(archive: &Archive, wall_ms: u64) -> Result<(Option<Revision>, String)> {
-    judge(archive.marks_around(wall_ms)?, wall_ms)
+fn choose_at(archive: &Archive, wall_ms: u64) -> Result<(Chosen<'_>, String)> {
+    let ChosenAt { chosen, mark, is_after_end } = match archive.choose_at(wall_ms) {
+        Err(BackupError::Archive(ArchiveError::Time(error))) => {
+            return Err(explain(error, wall_ms));
+        }
+        chosen => chosen?,
+    };
+    let note = match is_after_end {
+        true => format!(
+            "The backup ends at {}, before the requested time. Later changes are missing.\n",
+            text(mark.wall_ms)
+        ),
+        false => format!("This was {}.\n", describe(mark)),
+    };
+    Ok((chosen, note))
 }
 
-/// The last revision before a time, from the marks between which the clock has passed it.
-fn judge(mut passed: Vec<[Option<Mark>; 2]>, wall_ms: u64) -> Result<(Option<Revision>, String)> {
-    let known = |mark: Mark| format!("revision {} at {}", mark.revision, text(mark.wall_ms));
-    // A clock that is set jumps over times. Where it ran, the marks are close to each other.
-    let ran = |[before, after]: &[Option<Mark>; 2]| {
-        let gap = |before: &Mark| after.map_or(0, |after| after.wall_ms - before.wall_ms);
-        before.as_ref().is_some_and(|before| Duration::from_millis(gap(before)) <= GAP_MAX)
-    };
-    let has_run = passed.iter().any(ran);
-    if has_run {
-        passed.retain(ran);
+fn explain(error: TimeError, wall_ms: u64) -> anyhow::Error {
+    let wanted = text(wall_ms);
+    match error {
+        TimeError::NoMarks => anyhow!("{error}. Choose a state with --revision"),
+        TimeError::BeforeStart(first) => anyhow!("the backup begins with {}", describe(first)),
+        TimeError::Ambiguous(marks) => anyhow!(
+            "the clock was set back and passed {wanted} more than once: after {}. Choose one with \
+             --revision",
+            marks.into_iter().map(describe).collect::<Vec<_>>().join(", and after ")
+        ),
+        TimeError::NotRunning { before, after } => anyhow!(
+            "the state at {wanted} is unknown, because the backup was stopped or could reach no \
+             server. It observed {}{}. Choose a state with --revision",
+            describe(before),
+            after.map(|after| format!(", and next {}", describe(after))).unwrap_or_default()
+        ),
     }
-    let newest: Vec<Mark> = passed.iter().filter_map(|marks| marks[0]).collect();
-    ensure!(
-        newest.windows(2).all(|pair| pair[0].revision == pair[1].revision),
-        "the clock was set, so that it was {} more than once: after {}. Choose one with --revision",
-        text(wall_ms),
-        newest.into_iter().map(known).collect::<Vec<_>>().join(", and after ")
-    );
-    match passed.last().copied().unwrap_or_default() {
-        [None, Some(after)] => bail!("the backup begins with {}", known(after)),
-        [Some(before), Some(after)] => {
-            ensure!(
-                before.revision == after.revision || has_run,
-                "it is not known which revision was the last before {}: {} was, and then {}. Choose \
-                 one with --revision",
-                text(wall_ms),
-                known(before),
-                known(after)
-            );
-            Ok((Some(before.revision), format!("This was {}.\n", known(before))))
-        }
-        [Some(before), None] => {
-            Ok((None, format!("The backup ends at {}.\n", text(before.wall_ms))))
-        }
-        [None, None] => Ok((None, String::new())),
+}
+
+fn accuracy_note(accuracy: Accuracy) -> Option<String> {
+    match accuracy {
+        Accuracy::Exact => None,
+        Accuracy::Gap { from, until, has_auth_changed } => Some(format!(
+            "Warning: the backup did not observe users and leases between revisions {from} and \
+             {until}. Leases without keys may be missing{}.\n",
+            if has_auth_changed { ", and users and roles are approximate" } else { "" }
+        )),
+        Accuracy::Legacy => Some(
+            "Warning: an older release saved these changes. Users, roles, authentication and \
+             leases without keys are those of the last base.\n"
+                .to_owned(),
+        ),
     }
+}
+
+fn describe(mark: Mark) -> String {
+    format!("revision {} at {}", mark.revision, text(mark.wall_ms))
 }
 
 /// Reads a time as RFC 3339 has it, in milliseconds since 1970.
@@ -127,41 +150,7 @@ fn text(wall_ms: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use kvraft_base::Revision;
-
-    use super::{Mark, judge, parse_time, text};
-
-    /// Clocks are wrong for a moment, or for an hour.
-    #[test]
-    fn a_clock_that_was_set_is_understood() {
-        let pair = |marks: [(i64, u64); 2]| {
-            marks.map(|(revision, second)| {
-                let (revision, wall_ms) = (Revision(revision), 1000 * second);
-                (0 < revision.0).then_some(Mark { revision, wall_ms })
-            })
-        };
-        let chosen = |passed: &[[(i64, u64); 2]]| {
-            let (revision, _) = judge(passed.iter().copied().map(pair).collect(), 500_500)?;
-            anyhow::Ok(revision.map(|revision| revision.0))
-        };
-        // It was ahead when the backup began, was ahead or behind for a moment, or did not run.
-        assert_eq!(chosen(&[[(0, 0), (3, 900)], [(7, 500), (8, 501)]]).unwrap(), Some(7));
-        assert_eq!(chosen(&[[(5, 400), (5, 900)], [(7, 500), (8, 501)]]).unwrap(), Some(7));
-        assert_eq!(chosen(&[[(7, 500), (8, 501)], [(9, 1), (9, 900)]]).unwrap(), Some(7));
-        assert_eq!(chosen(&[[(7, 400), (7, 600)]]).unwrap(), Some(7));
-        assert_eq!(chosen(&[[(7, 500), (0, 0)]]).unwrap(), None);
-        for (passed, text) in [
-            (
-                &[[(7, 500), (8, 501)], [(20, 500), (21, 501)]][..],
-                "revision 7 at 1970-01-01T00:08:20Z, and after revision 20",
-            ),
-            (&[[(7, 400), (8, 600)]], "it is not known which revision"),
-            (&[[(0, 0), (8, 600)]], "begins with revision 8"),
-        ] {
-            let error = chosen(passed).unwrap_err().to_string();
-            assert!(error.contains(text), "{error}");
-        }
-    }
+    use super::{parse_time, text};
 
     #[test]
     fn times_are_read_and_written() {

@@ -8,7 +8,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use crate::nodes::{KVRAFT, Node, found, nodes, run, signal, text};
+use crate::nodes::{KVRAFT, Node, Running, found, nodes, run, signal, text};
 
 /// Runs the command; what it says, and whether it was done.
 fn ask(arguments: &[&str]) -> (bool, String) {
@@ -57,6 +57,14 @@ fn a_cluster_goes_on_from_its_backup() {
     let (done, said) = ask(&["restore", text(&damaged), "--data-dir", &new]);
     assert!(!done && said.contains("damaged"), "{said}");
     assert!(!nodes[3].data.exists());
+    let bytes = fs::read(&file).unwrap();
+    fs::write(&damaged, &bytes[..bytes.len() - 32]).unwrap();
+    let (done, said) = ask(&["restore", text(&damaged), "--data-dir", &new]);
+    assert!(!done && said.contains("checksum at its end is missing"), "{said}");
+    let forced = nodes[3].data.with_extension("forced");
+    let (done, said) =
+        ask(&["restore", text(&damaged), "--data-dir", text(&forced), "--skip-hash-check"]);
+    assert!(done && said.contains("not verified"), "{said}");
     let (done, said) = ask(&["restore", &data, "--data-dir", &new]);
     assert!(!done && said.contains("kvraft export"), "{said}");
 
@@ -64,6 +72,7 @@ fn a_cluster_goes_on_from_its_backup() {
     assert!(done, "{said}");
     nodes[3].start(&[]);
     nodes[3].wait(&["get", "color", "--user", "root:r"], |said| said == "color\nblue\n");
+    nodes[3].wait(&["member", "list", "--user", "root:r"], |list| list.contains(&nodes[3].peer));
     let said = nodes[3].ask(&["get", "color"]);
     assert!(!said.status.success(), "authentication is on, as it was");
 }
@@ -119,4 +128,45 @@ fn the_data_directory_of_an_etcd_is_taken_over() {
     let (done, said) = ask(&import);
     assert!(done && said.contains("revision 17") && said.contains("hash 3779582133"), "{said}");
     assert!(said.contains("Users: 2, roles: 1; authentication is off"), "{said}");
+}
+
+/// The sample is from etcd 3.4.23. Its snapshot file has five v2 keys; its log then deletes three
+/// and adds one.
+#[test]
+fn import_refuses_to_drop_v2_keys() {
+    let nodes = nodes("import-v2", 1);
+    let (etcd, data) = (nodes[0].data.with_extension("etcd"), text(&nodes[0].data));
+    let database = etcd.join("member/snap/db");
+    unpack(include_bytes!("../../../../testdata/etcd-3.4/db.gz"), &database);
+    let snap = include_bytes!("../../../../testdata/etcd-3.4/store.snap.gz");
+    unpack(snap, &etcd.join("member/snap/9.snap"));
+    let log = include_bytes!("../../../../testdata/etcd-3.4/log.wal.gz");
+    unpack(log, &etcd.join("member/wal/0.wal"));
+    let keys = r#"v2 API (3: "/gone", "/late", "/service/leader")"#;
+    let (done, said) = ask(&["import", text(&etcd), "--data-dir", data]);
+    assert!(!done && said.contains(keys) && said.contains("--skip-v2"), "{said}");
+    let (done, said) = ask(&["import", text(&etcd), "--data-dir", data, "--skip-v2"]);
+    assert!(done && said.contains(keys) && said.contains("revision 4"), "{said}");
+    let (copy, new) = (etcd.with_extension("db"), etcd.with_extension("new"));
+    fs::copy(database, &copy).unwrap();
+    let (done, said) = ask(&["import", text(&copy), "--data-dir", text(&new)]);
+    assert!(done && said.contains("cannot hold keys of the v2 API"), "{said}");
+}
+
+#[test]
+fn restore_killed_while_reading_its_source_leaves_no_usable_directory() {
+    let nodes = nodes("restore-killed", 1);
+    let (source, data) = (nodes[0].data.with_extension("backups"), &nodes[0].data);
+    fs::create_dir(&source).unwrap();
+    fs::write(source.join(format!("base-{:020}.db", 1)), "").unwrap();
+    // Opening a pipe blocks the restore.
+    let pipe = source.join(format!("changes-{:020}.log", 1));
+    assert!(Command::new("mkfifo").arg(pipe).status().unwrap().success());
+    let mut restore = Command::new(KVRAFT);
+    restore.args(["restore", text(&source), "--data-dir", text(data)]);
+    let restore = Running::start(&mut restore, &data.with_extension("log"));
+    nodes[0].wait_for(|| fs::metadata(data).map_err(|error| error.to_string()));
+    drop(restore);
+    let error = kvraft_server::read_identity(data).unwrap_err();
+    assert!(error.to_string().contains("restore"), "{error}");
 }

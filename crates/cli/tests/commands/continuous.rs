@@ -38,7 +38,8 @@ impl Backup {
         let mut command = Command::new(KVRAFT);
         command.args(["backup", "--continuous", text(folder), "--endpoints", &server.client]);
         command.args(more);
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log.unwrap());
+        let log = log.unwrap();
+        command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
         Self { folder: folder.to_path_buf(), running: Running(command.spawn().unwrap()) }
     }
 
@@ -205,4 +206,36 @@ async fn any_revision_of_a_server_is_restored() {
     drop(backup);
     let mut backup = Backup::start_with(&folder, server, &["--keep", "1ms"]);
     backup.wait(server, |archive| archive.bases().len() == 1);
+}
+
+/// None of these changes moves the revision.
+#[tokio::test(flavor = "multi_thread")]
+async fn authentication_and_leases_are_restored_without_key_changes() {
+    let mut nodes = nodes("continuous-metadata", 2);
+    found(&mut nodes[..1], &[]);
+    let server = &nodes[0];
+    server.wait(&["user", "add", "root:r"], |said| said.contains("created"));
+    let connect = |node: &Node| Client::builder().endpoints([&node.client]).user("root", "r");
+    let client = connect(server).build().unwrap();
+    client.auth().user_grant_role("root", "root").await.unwrap();
+    client.lease_grant_with(LeaseGrantRequest { id: 1, ttl: 5000 }).await.unwrap();
+    let folder = server.data.with_extension("backups");
+    let mut backup = Backup::start_with(&folder, server, &["--user", "root:r"]);
+    backup.wait_for_revision(server, 1);
+    client.lease_revoke(1).await.unwrap();
+    client.lease_grant_with(LeaseGrantRequest { id: 2, ttl: 5000 }).await.unwrap();
+    client.auth().enable().await.unwrap();
+    // A later revision shows that these changes are saved.
+    client.put("later", "1").await.unwrap();
+    backup.wait_for_revision(server, 2);
+    backup.wait_until_told(server, ", lag ");
+    drop(backup);
+
+    let restore = ["restore", text(&folder), "--revision", "1", "--data-dir", text(&nodes[1].data)];
+    assert!(run(&restore).status.success());
+    nodes[1].start(&[]);
+    nodes[1].wait(&["get", "x", "--user", "root:r"], |_| true);
+    assert!(!nodes[1].ask(&["get", "x"]).status.success(), "authentication is on");
+    let leases = connect(&nodes[1]).build().unwrap().lease_list().await.unwrap().leases;
+    assert_eq!(leases.iter().map(|lease| lease.id).collect::<Vec<_>>(), [2]);
 }

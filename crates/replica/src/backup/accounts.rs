@@ -2,6 +2,8 @@
 //!
 //! Passwords are hashed alike on both sides, so they stay valid.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use kvraft_base::{DecodeError, DiskError, Records};
 use kvraft_bolt::BoltWriter;
@@ -78,14 +80,19 @@ pub(super) fn read_accounts(file: &EtcdFile<'_>) -> Result<Accounts, BackupError
         roles.push(read_role(key, row).map_err(row_error(AUTH_ROLES, key))?);
         Ok(())
     })?;
+    let status = AuthStatus { enabled: file.has_auth, revision: file.auth_revision.max(1) };
+    Ok(Accounts { status, users, roles })
+}
+
+/// Rejects accounts with which no user could administer the cluster.
+pub(super) fn require_root(accounts: &Accounts) -> Result<(), BackupError> {
     let is_root = |(name, _, roles): &(Bytes, Password, Vec<Bytes>)| {
         name == ROOT && roles.iter().any(|role| role == ROOT)
     };
-    if file.has_auth && !users.iter().any(is_root) {
-        return Err(BackupError::NoRoot);
+    match accounts.status.enabled && !accounts.users.iter().any(is_root) {
+        true => Err(BackupError::NoRoot),
+        false => Ok(()),
     }
-    let status = AuthStatus { enabled: file.has_auth, revision: file.auth_revision.max(1) };
-    Ok(Accounts { status, users, roles })
 }
 
 fn read_user(name: &[u8], row: &[u8]) -> Result<(Bytes, Password, Vec<Bytes>), DecodeError> {
@@ -109,11 +116,21 @@ fn read_role(name: &[u8], row: &[u8]) -> Result<(Bytes, Vec<Permission>), Decode
             rows.push(permission);
         }
     })?;
-    let permissions: Result<_, _> = rows.into_iter().map(read_permission).collect();
-    Ok((Bytes::copy_from_slice(name), permissions?))
+    // etcd can hold several permissions for one range, and allows their union.
+    let mut kinds = BTreeMap::new();
+    for row in rows {
+        let Some(Permission { kind, key, range_end }) = read_permission(row)? else { continue };
+        let merged = kinds.entry((key, range_end)).or_insert(kind);
+        if *merged != kind {
+            *merged = PermissionKind::ReadWrite;
+        }
+    }
+    let permission = |((key, range_end), kind)| Permission { kind, key, range_end };
+    Ok((Bytes::copy_from_slice(name), kinds.into_iter().map(permission).collect()))
 }
 
-fn read_permission(row: &[u8]) -> Result<Permission, DecodeError> {
+/// Returns `None` for an unknown kind, which etcd stores and which allows nothing.
+fn read_permission(row: &[u8]) -> Result<Option<Permission>, DecodeError> {
     let (mut kind, mut key, mut range_end) = (0, Bytes::new(), Bytes::new());
     fields(row, |number, field| match (number, field) {
         (1, Field::Number(value)) => kind = value,
@@ -122,6 +139,37 @@ fn read_permission(row: &[u8]) -> Result<Permission, DecodeError> {
         _ => {}
     })?;
     let known = i32::try_from(kind).ok().and_then(PermissionKind::of_number);
-    let kind = known.ok_or(DecodeError::Unknown { what: "permission", value: kind })?;
-    Ok(Permission { kind, key, range_end })
+    Ok(known.map(|kind| Permission { kind, key, range_end }))
+}
+
+#[cfg(test)]
+mod tests {
+    use PermissionKind::{Read, ReadWrite, Write};
+
+    use super::*;
+
+    #[test]
+    fn permissions_for_one_range_are_merged() {
+        let permission = |kind, range_end: &'static str| Permission {
+            kind,
+            key: "app".into(),
+            range_end: range_end.into(),
+        };
+        for (kinds, merged) in [
+            ([Read, Write], ReadWrite),
+            ([Write, Read], ReadWrite),
+            ([ReadWrite, Read], ReadWrite),
+            ([Write, Write], Write),
+        ] {
+            let mut row = Vec::new();
+            put_bytes(&mut row, 2, &encode_permission(&permission(Read, "")));
+            for kind in kinds {
+                put_bytes(&mut row, 2, &encode_permission(&permission(kind, "apq")));
+            }
+            // Kind 7 for the key "x".
+            put_bytes(&mut row, 2, b"\x08\x07\x12\x01x");
+            let (_, read) = read_role(b"role", &row).unwrap();
+            assert_eq!(read, [permission(Read, ""), permission(merged, "apq")], "{kinds:?}");
+        }
+    }
 }

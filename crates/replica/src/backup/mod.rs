@@ -18,15 +18,19 @@
 
 mod accounts;
 pub mod archive;
+mod checksum;
 mod protobuf;
 mod restore;
 mod stopped;
+mod v2;
 mod verify;
 mod wal;
 mod write;
 
+pub use checksum::{Checksum, sha256, verify_checksum};
 pub use restore::{EtcdFile, NewCluster, RestoreOptions, Restored, restore};
 pub use stopped::{Exported, export};
+pub use v2::v2_keys;
 pub use verify::verify;
 pub use wal::{Missing, missing_in_wal};
 pub use write::{BackupMembers, member_url, write_backup};
@@ -69,6 +73,12 @@ pub enum BackupError {
         /// What is wrong.
         error: DecodeError,
     },
+    /// The file's content does not match its checksum.
+    #[error("the file is damaged: its checksum is wrong")]
+    WrongChecksum,
+    /// The file was written with a checksum, which is gone.
+    #[error("the file is truncated or damaged: the checksum at its end is missing")]
+    NoChecksum,
     /// The file is a database, but not etcd's.
     #[error("the file has no bucket {0}: it is no database of etcd 3")]
     NoBucket(&'static str),

@@ -17,16 +17,19 @@ use kvraft_base::{
     TableOp, Term, Writer, checksum, checksum_append, checksum_seeded, limits,
 };
 use kvraft_bolt::Bolt;
-use kvraft_kv::{Accounts, LEASE_TTL_S_MAX, LeaseTime, Record, Values, Versions, lease_row};
+use kvraft_kv::{
+    Accounts, LEASE_TTL_S_MAX, LeaseTime, Metadata, Record, Values, Versions, lease_row,
+};
 use kvraft_store::{Filling, Identity};
 
 use super::{
     AUTH, BackupError, CONSISTENT_INDEX, FINISHED_COMPACTION, KEY, LEASE, META, Progress,
     SCHEDULED_COMPACTION, Take,
-    accounts::{AUTH_ENABLED, AUTH_REVISION, read_accounts},
-    archive::Chosen,
+    accounts::{AUTH_ENABLED, AUTH_REVISION, read_accounts, require_root},
+    archive::{Accuracy, ArchiveError, Chosen},
     protobuf::{Field, fields},
     row_error,
+    write::LEASE_REMAINING_FIELD,
 };
 
 /// What the new table is of: as if one entry had brought everything.
@@ -74,10 +77,50 @@ impl<'f> EtcdFile<'f> {
         })
     }
 
-    /// Puts the changes after it over it, if it is the base of these.
+    /// Applies the changes of a continuous backup on top of this file, which is their base.
+    ///
+    /// # Errors
+    /// [`ArchiveError::WrongBase`] and [`ArchiveError::UnknownAuth`].
+    pub fn with_changes(self, changes: &'f Chosen<'f>) -> Result<Self, BackupError> {
+        let revision = self.revision()?;
+        if revision != changes.base {
+            return Err(ArchiveError::WrongBase(revision).into());
+        }
+        if let Accuracy::Gap { from, until, has_auth_changed: true } = changes.accuracy()
+            && !changes.accepts_approximate_auth
+        {
+            return Err(ArchiveError::UnknownAuth { from, until }.into());
+        }
+        Ok(Self { changes: Some(changes), ..self })
+    }
+
+    /// Reads the file's own users, roles and leases.
+    ///
+    /// # Errors
+    /// [`BackupError`] when it is damaged.
+    pub fn metadata(&self) -> Result<Metadata, BackupError> {
+        let mut leases = BTreeMap::new();
+        self.rows(LEASE, &mut |key, row| {
+            let (lease, time) = decode_lease(key, row)?;
+            leases.insert(lease, time.ttl_s);
+            Ok(())
+        })?;
+        Ok(Metadata::new(read_accounts(self)?, leases))
+    }
+
+    /// Whether kvraft wrote the file, which then had a checksum.
     #[must_use]
-    pub fn with_changes(self, changes: &'f Chosen<'f>) -> Self {
-        Self { changes: Some(changes), ..self }
+    pub fn is_kvraft_backup(&self) -> bool {
+        self.bolt.is_from_writer()
+    }
+
+    /// Whether the file is from an etcd that could also hold keys of the v2 API.
+    ///
+    /// # Errors
+    /// [`BackupError`] when it is damaged.
+    pub fn is_of_etcd_with_v2(&self) -> Result<bool, BackupError> {
+        let version = small(&self.bolt, "cluster")?.remove(&b"clusterVersion"[..]);
+        Ok(version.is_some_and(|it| matches!(it[..], [b'3', b'.', b'0'..=b'5', b'.', ..])))
     }
 
     /// Its revision.
@@ -108,8 +151,7 @@ impl<'f> EtcdFile<'f> {
                 if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             })?;
         }
-        outcome?;
-        self.changes.map_or(Ok(()), |changes| changes.rows(bucket, take))
+        outcome
     }
 }
 
@@ -173,6 +215,8 @@ pub struct Restored {
     pub user_count: usize,
     /// Roles.
     pub role_count: usize,
+    /// Whether authentication is on.
+    pub has_auth: bool,
     /// CRC-32C over all records, as etcd's `Hash` takes it.
     pub(super) sum: u32,
 }
@@ -197,12 +241,14 @@ pub fn restore(
         sum: checksum(KEY.as_bytes()),
         lease_sum: 0,
     };
-    file.rows(LEASE, &mut |key, row| copy.lease(key, row))?;
-    file.rows(KEY, &mut |key, row| match progress((key.len() + row.len()) as u64) {
+    let accounts = copy.metadata(file)?;
+    let mut take = |key: &[u8], row: &[u8]| match progress((key.len() + row.len()) as u64) {
         true => copy.record(key, row),
         false => Err(BackupError::GivenUp),
-    })?;
-    let lost = copy.restore_leases()?;
+    };
+    file.rows(KEY, &mut take)?;
+    file.changes.map_or(Ok(()), |changes| changes.records(&mut take))?;
+    let lost = copy.restore_leases(file.changes)?;
     let revision = copy.last.0.max(file.compacted.0).max(1);
     let by = options.bump_revision;
     let bumped = i64::try_from(by).ok().and_then(|by| revision.checked_add(by));
@@ -211,7 +257,6 @@ pub fn restore(
     let begins_anew = options.mark_compacted || 0 < by;
     let compacted = if begins_anew { revision } else { file.compacted };
     let values = Values { applied: POSITION, revision, compacted };
-    let accounts = read_accounts(file)?;
     let (user_count, role_count) = (accounts.users.len(), accounts.roles.len());
     let accounts_sum = copy.accounts(&accounts)?;
     let cluster = cluster_id(new, values, [copy.sum, accounts_sum, copy.lease_sum]);
@@ -230,6 +275,7 @@ pub fn restore(
         lost_lease_count: lost,
         user_count,
         role_count,
+        has_auth: accounts.status.enabled,
         sum: copy.sum,
     })
 }
@@ -263,23 +309,51 @@ struct Copying {
     lease_sum: u32,
 }
 
+/// Reads etcd's `leasepb.Lease`.
+fn decode_lease(key: &[u8], row: &[u8]) -> Result<(i64, LeaseTime), BackupError> {
+    let (mut lease, mut ttl_s, mut left_s) = (0, 0, 0);
+    let read = fields(row, |number, field| match (number, field) {
+        (1, Field::Number(value)) => lease = value.cast_signed(),
+        (2, Field::Number(value)) => ttl_s = value.cast_signed(),
+        (3 | LEASE_REMAINING_FIELD, Field::Number(value)) => left_s = value.cast_signed(),
+        _ => {}
+    });
+    read.map_err(row_error(LEASE, key))?;
+    if lease == 0 {
+        return Err(row_error(LEASE, key)(DecodeError::Unknown { what: "lease", value: 0 }));
+    }
+    let mut time = full_time(ttl_s);
+    if left_s > 0 {
+        time.left_ms = time.left_ms.min(left_s.unsigned_abs().saturating_mul(1000));
+    }
+    Ok((lease, time))
+}
+
+fn full_time(ttl_s: i64) -> LeaseTime {
+    LeaseTime::full(ttl_s.clamp(1, LEASE_TTL_S_MAX))
+}
+
 impl Copying {
-    fn lease(&mut self, key: &[u8], row: &[u8]) -> Result<(), BackupError> {
-        let (mut lease, mut ttl_s, mut left_s) = (0, 0, 0);
-        let read = fields(row, |number, field| match (number, field) {
-            (1, Field::Number(value)) => lease = value.cast_signed(),
-            (2, Field::Number(value)) => ttl_s = value.cast_signed(),
-            (3, Field::Number(value)) => left_s = value.cast_signed(),
-            _ => {}
-        });
-        read.map_err(row_error(LEASE, key))?;
-        if lease == 0 {
-            return Err(row_error(LEASE, key)(DecodeError::Unknown { what: "lease", value: 0 }));
-        }
-        let mut time = LeaseTime::full(ttl_s.clamp(1, LEASE_TTL_S_MAX));
-        if 0 < left_s {
-            time.left_ms = time.left_ms.min(left_s.unsigned_abs().saturating_mul(1000));
-        }
+    /// Adds the leases, and returns the accounts.
+    fn metadata(&mut self, file: &EtcdFile<'_>) -> Result<Accounts, BackupError> {
+        let accounts = match file.changes.and_then(|changes| changes.metadata.as_ref()) {
+            Some((accounts, leases)) => {
+                leases.iter().try_for_each(|(id, ttl_s)| self.lease(*id, full_time(*ttl_s)))?;
+                accounts.clone()
+            }
+            None => {
+                file.rows(LEASE, &mut |key, row| {
+                    let (lease, time) = decode_lease(key, row)?;
+                    self.lease(lease, time)
+                })?;
+                read_accounts(file)?
+            }
+        };
+        require_root(&accounts)?;
+        Ok(accounts)
+    }
+
+    fn lease(&mut self, lease: i64, time: LeaseTime) -> Result<(), BackupError> {
         self.leases.insert(lease);
         self.lease_sum = self.add(self.lease_sum, lease_row(lease, time))?;
         Ok(())
@@ -324,19 +398,21 @@ impl Copying {
 
     /// Adds users and roles, and returns a checksum over them.
     fn accounts(&mut self, accounts: &Accounts) -> Result<u32, BackupError> {
-        if accounts.users.is_empty() && accounts.roles.is_empty() && !accounts.status.enabled {
+        // A cluster that has never had an account has no rows.
+        if accounts.users.is_empty() && accounts.roles.is_empty() && accounts.status.revision <= 1 {
             return Ok(0);
         }
         accounts.clone().rows().into_iter().try_fold(0, |sum, row| self.add(sum, row))
     }
 
-    /// etcd keeps a key whose lease is gone. Here a lease must be there, so it gets one for ever.
-    fn restore_leases(&mut self) -> Result<usize, BackupError> {
+    /// Creates the leases that keys name and that are missing, and returns how many never expire.
+    /// etcd keeps a key whose lease is gone. A continuous backup may not have observed the lease.
+    fn restore_leases(&mut self, changes: Option<&Chosen<'_>>) -> Result<usize, BackupError> {
         let lost: BTreeSet<i64> = std::mem::take(&mut self.without_lease).into_values().collect();
         for lease in &lost {
-            self.filling.add(lease_row(*lease, LeaseTime::full(LEASE_TTL_S_MAX)))?;
-            self.leases.insert(*lease);
+            let ttl_s = changes.map_or(LEASE_TTL_S_MAX, |it| it.ttl_of_attached(*lease));
+            self.lease(*lease, full_time(ttl_s))?;
         }
-        Ok(lost.len())
+        Ok(if changes.is_some() { 0 } else { lost.len() })
     }
 }

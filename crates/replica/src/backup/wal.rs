@@ -35,22 +35,31 @@ pub fn missing_in_wal(
     segments: &[Box<dyn DiskFile>],
     consistent_index: u64,
 ) -> Result<Option<Missing>, BackupError> {
+    let requests = requests_after(segments, consistent_index, |_| Some(()))?;
+    let last = requests.last_key_value().map(|(index, ())| *index);
+    Ok(last.map(|last| Missing { count: requests.len(), last }))
+}
+
+/// Returns, by index, the requests after `after` that `decode` accepts.
+pub(super) fn requests_after<T>(
+    segments: &[Box<dyn DiskFile>],
+    after: u64,
+    decode: impl Fn(&[u8]) -> Option<T>,
+) -> Result<BTreeMap<u64, T>, BackupError> {
     let mut requests = BTreeMap::new();
     for segment in segments {
         let size = segment.size()?;
         let mut at = 0;
         while let Some((record, next)) = next_record(&**segment, at, size)? {
             at = next;
-            let Some((index, is_request)) = entry(&record) else { continue };
-            if consistent_index < index {
-                drop(requests.split_off(&index));
-                requests.insert(index, is_request);
+            let Some((index, request)) = entry(&record) else { continue };
+            drop(requests.split_off(&index));
+            if index > after {
+                requests.extend(request.and_then(&decode).map(|request| (index, request)));
             }
         }
     }
-    requests.retain(|_, is_request| *is_request);
-    let last = requests.last_key_value().map(|(index, _)| *index);
-    Ok(last.map(|last| Missing { count: requests.len(), last }))
+    Ok(requests)
 }
 
 /// The record at an offset, and where the next one begins.
@@ -76,9 +85,9 @@ fn next_record(
     Ok(Some((file.read_vec(at + 8, size)?, next)))
 }
 
-/// Index of the entry in a record, and whether it asks etcd for something. Elections and changes of
-/// members do not.
-fn entry(record: &[u8]) -> Option<(u64, bool)> {
+/// The index and the request of the entry in a record. Elections and changes of members have no
+/// request.
+fn entry(record: &[u8]) -> Option<(u64, Option<&[u8]>)> {
     let (mut kind, mut data) = (0, &[][..]);
     let read = fields(record, |number, field| match (number, field) {
         (1, Field::Number(value)) => kind = value,
@@ -94,5 +103,5 @@ fn entry(record: &[u8]) -> Option<(u64, bool)> {
         _ => {}
     });
     read.ok()?;
-    Some((index, kind == 0 && !request.is_empty()))
+    Some((index, (kind == 0 && !request.is_empty()).then_some(request)))
 }

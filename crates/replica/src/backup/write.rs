@@ -77,14 +77,18 @@ fn copy(
     outcome
 }
 
+/// The field of a lease with its remaining seconds. etcd ignores it. etcd's own `RemainingTTL` is
+/// unusable: by default etcd never clears it, and every keep-alive then grants only that remainder.
+pub(super) const LEASE_REMAINING_FIELD: u64 = 1000;
+
 /// etcd's `leasepb.Lease`.
-pub(super) fn encode_lease(lease: i64, time: LeaseTime) -> Vec<u8> {
+fn encode_lease(lease: i64, time: LeaseTime) -> Vec<u8> {
     let mut row = Vec::new();
     put_number(&mut row, 1, lease.cast_unsigned());
     put_number(&mut row, 2, time.ttl_s.cast_unsigned());
     // 0 means that all of it is left.
     let left_s = if time.is_full() { 0 } else { time.left_ms.div_ceil(1000).max(1) };
-    put_number(&mut row, 3, left_s);
+    put_number(&mut row, LEASE_REMAINING_FIELD, left_s);
     row
 }
 

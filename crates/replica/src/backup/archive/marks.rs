@@ -1,48 +1,105 @@
-//! Which revision was the newest at a given moment.
+//! Finds the state that was current at a given time.
 
-use kvraft_base::DiskError;
+use super::{Archive, ArchiveError, BrokenKind, Mark, frame::Frames, item::Item, log_name};
 
-use super::{
-    Archive, Mark,
-    frame::{Frames, Item},
-    log_name,
-};
+/// A running backup writes a mark at least every second. After a longer interval than this, it was
+/// stopped or could reach no server.
+pub(super) const MARK_INTERVAL_MS_MAX: u64 = 3000;
+
+/// Why a time identifies no state.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TimeError {
+    /// The folder has no readable changes file.
+    #[error("the backup records no times: its changes files are missing or damaged")]
+    NoMarks,
+    /// The time precedes this mark, which is the first.
+    #[error("the time is before the start of the backup")]
+    BeforeStart(Mark),
+    /// The clock was set back, and passed the time after each of these marks.
+    #[error("the clock passed the time more than once")]
+    Ambiguous(Vec<Mark>),
+    /// The state changed at an unknown time after `before`.
+    #[error("the backup was not running at that time")]
+    NotRunning {
+        /// The last mark before the time.
+        before: Mark,
+        /// The first mark after it, if there is one.
+        after: Option<Mark>,
+    },
+}
+
+/// The last mark up to a time, and the first one after it.
+type Around = [Option<Mark>; 2];
 
 impl Archive {
-    /// The last mark up to a moment, in milliseconds since 1970, and the next one, which is after it.
-    /// There are several such pairs if the clock was set back: then it has passed the moment again.
-    ///
-    /// # Errors
-    /// When the disk fails.
-    pub fn marks_around(&self, wall_ms: u64) -> Result<Vec<[Option<Mark>; 2]>, DiskError> {
-        let is_after = |mark: &Mark| wall_ms < mark.wall_ms;
+    /// Returns the last mark up to `wall_ms`, and whether it is the last mark of the backup.
+    pub(super) fn find_mark(&self, wall_ms: u64) -> Result<(Mark, bool), ArchiveError> {
+        Ok(select(self.marks_around(wall_ms)?)?)
+    }
+
+    /// Returns several pairs if the clock was set back and passed the time again.
+    fn marks_around(&self, wall_ms: u64) -> Result<Vec<Around>, ArchiveError> {
+        let is_after = |mark: &Mark| mark.wall_ms > wall_ms;
         let mut logs = Vec::new();
         for log in &self.logs {
             let items = Frames::first(&*self.disk, &log_name(*log))?.unwrap_or_default();
-            // Every file begins with the last mark of the one before it.
+            // Every file begins with the last mark of its predecessor.
             logs.extend(items.iter().find_map(mark_of).map(|first| (log, first)));
         }
         let mut found = Vec::new();
         for (place, (log, first)) in logs.iter().enumerate() {
             let next = logs.get(place + 1).map(|(_, first)| *first);
-            // Most files are not read: the clock has not passed the moment there.
+            // Skips files in which the clock did not pass the time.
             if let Some(next) = &next
                 && first.wall_ms <= next.wall_ms
-                && ((0 < place && is_after(first)) || !is_after(next))
+                && ((place > 0 && is_after(first)) || !is_after(next))
             {
                 continue;
             }
-            let mut before = Some(*first).filter(|_| 0 < place);
-            let items = Frames::open(&*self.disk, &log_name(**log))?.flatten();
-            for mark in items.filter_map(|item| mark_of(&item)).map(Some).chain([next]) {
-                let is_before = !before.as_ref().is_some_and(is_after);
-                if is_before && mark.as_ref().is_none_or(is_after) {
-                    found.push([before, mark]);
+            let passes = |[before, after]: &Around| {
+                !before.as_ref().is_some_and(is_after) && after.as_ref().is_none_or(is_after)
+            };
+            let mut before = Some(*first).filter(|_| place > 0);
+            let mut frames = Frames::open(&*self.disk, &log_name(**log))?;
+            for mark in frames.by_ref().flatten().filter_map(|item| mark_of(&item)) {
+                found.extend(Some([before, Some(mark)]).filter(passes));
+                before = Some(mark);
+            }
+            if passes(&[before, next]) {
+                if let Some(broken) =
+                    frames.broken().filter(|it| it.kind != BrokenKind::TornOrTruncated)
+                {
+                    let reached = before.unwrap_or(*first).revision;
+                    return Err(ArchiveError::Damaged { broken, reached });
                 }
-                before = mark;
+                found.push([before, next]);
             }
         }
         Ok(found)
+    }
+}
+
+fn select(mut candidates: Vec<Around>) -> Result<(Mark, bool), TimeError> {
+    // A clock that is set jumps over times. Where it ran normally, marks are close together.
+    let is_running = |[before, after]: &Around| {
+        let interval = |before: Mark| after.map_or(0, |after| after.wall_ms - before.wall_ms);
+        before.is_some_and(|before| interval(before) <= MARK_INTERVAL_MS_MAX)
+    };
+    let was_running = candidates.iter().any(is_running);
+    if was_running {
+        candidates.retain(is_running);
+    }
+    let marks: Vec<Mark> = candidates.iter().filter_map(|[before, _]| *before).collect();
+    if !marks.windows(2).all(|pair| pair[0].is_same_state(pair[1])) {
+        return Err(TimeError::Ambiguous(marks));
+    }
+    match candidates.last().copied().unwrap_or_default() {
+        [None, None] => Err(TimeError::NoMarks),
+        [None, Some(first)] => Err(TimeError::BeforeStart(first)),
+        [Some(before), Some(after)] if !was_running && !before.is_same_state(after) => {
+            Err(TimeError::NotRunning { before, after: Some(after) })
+        }
+        [Some(before), after] => Ok((before, after.is_none())),
     }
 }
 
@@ -50,5 +107,42 @@ fn mark_of(item: &Item) -> Option<Mark> {
     match item {
         Item::Mark(mark) => Some(*mark),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvraft_base::Revision;
+
+    use super::*;
+
+    fn mark((revision, second): (i64, u64)) -> Option<Mark> {
+        let (revision, wall_ms) = (Revision(revision), 1000 * second);
+        (revision.0 > 0).then_some(Mark { revision, wall_ms, metadata_version: Some(0) })
+    }
+
+    /// Each pair is a revision and a second; the wanted time is 500.5 s.
+    fn selected(pairs: &[[(i64, u64); 2]]) -> Result<i64, TimeError> {
+        select(pairs.iter().map(|pair| pair.map(mark)).collect()).map(|(mark, _)| mark.revision.0)
+    }
+
+    #[test]
+    fn clock_jumps_are_ignored_where_the_clock_also_ran_normally() {
+        assert_eq!(selected(&[[(0, 0), (3, 900)], [(7, 500), (8, 501)]]), Ok(7));
+        assert_eq!(selected(&[[(5, 400), (5, 900)], [(7, 500), (8, 501)]]), Ok(7));
+        assert_eq!(selected(&[[(7, 500), (8, 501)], [(9, 1), (9, 900)]]), Ok(7));
+        let twice = selected(&[[(7, 500), (8, 501)], [(20, 500), (21, 501)]]);
+        assert!(matches!(twice, Err(TimeError::Ambiguous(_))), "{twice:?}");
+    }
+
+    #[test]
+    fn time_without_marks_is_refused_unless_nothing_changed() {
+        assert_eq!(selected(&[[(7, 400), (7, 600)]]), Ok(7));
+        assert!(matches!(selected(&[[(7, 400), (8, 600)]]), Err(TimeError::NotRunning { .. })));
+        assert!(matches!(selected(&[[(0, 0), (8, 600)]]), Err(TimeError::BeforeStart(_))));
+        assert_eq!(selected(&[]), Err(TimeError::NoMarks));
+        let new_user = mark((7, 600)).map(|mark| Mark { metadata_version: Some(1), ..mark });
+        let selected = select(vec![[mark((7, 400)), new_user]]);
+        assert!(matches!(selected, Err(TimeError::NotRunning { .. })), "{selected:?}");
     }
 }

@@ -6,31 +6,47 @@
 //! | `base-REVISION.db` | everything at that revision, as [`write_backup`](super::write_backup) writes it |
 //! | `changes-REVISION.log` | the changes after that revision, up to where the next such file begins |
 //!
-//! Every revision changes something. So changes follow one another without a gap, and what is missing
-//! between two files shows, whatever has become of them.
+//! A changes file holds key changes, metadata changes (users, roles, the authentication switch and
+//! leases) and time marks, in the order of the cluster's log. Revisions are consecutive, so missing
+//! changes are always detected.
 //!
-//! What it lacks: changes of users and roles, which have no revision. A restored state has those of
-//! its base.
+//! Legacy files, written by earlier releases, have no header and no metadata.
 
 mod chosen;
 mod frame;
+mod item;
 mod marks;
+mod sequencer;
+mod timeline;
 mod writer;
 
-pub use chosen::Chosen;
-pub use frame::Row;
+use std::fmt;
+
+pub use chosen::{Accuracy, Chosen, ChosenAt};
+pub use item::Row;
+pub use marks::TimeError;
+pub use sequencer::{Batch, Sequencer};
 pub use writer::ArchiveWriter;
 
-use frame::{Frames, Item};
+use frame::Frames;
+use item::Item;
 use kvraft_base::{Disk, DiskError, Revision};
 
-/// What the newest revision was at a moment.
+/// The state that the backup observed at a point in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark {
-    /// All revisions after this one were made later.
+    /// The cluster's revision.
     pub revision: Revision,
-    /// The moment, by the clock of who has asked, in milliseconds since 1970.
+    /// The time by the backup's clock, in milliseconds since 1970.
     pub wall_ms: u64,
+    /// Distinguishes states with the same revision. `None` in legacy files.
+    pub metadata_version: Option<u64>,
+}
+
+impl Mark {
+    fn is_same_state(self, other: Self) -> bool {
+        (self.revision, self.metadata_version) == (other.revision, other.metadata_version)
+    }
 }
 
 /// How far the changes of a cluster go.
@@ -45,23 +61,47 @@ pub struct Place {
     pub newest: Option<Row>,
 }
 
-/// Where a file of changes cannot be read any further.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{file} is {} at byte {at}", if *is_torn { "cut off" } else { "damaged" })]
+/// The point at which a changes file becomes unreadable.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Broken {
-    /// Its name.
+    /// The file's name.
     pub file: String,
-    /// Where.
+    /// The end of its last valid frame.
     pub at: u64,
-    /// It looks as a crash leaves the last write.
-    pub is_torn: bool,
+    /// The cause.
+    pub kind: BrokenKind,
+}
+
+/// Why a changes file is unreadable from some point on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BrokenKind {
+    /// A checksum does not match.
+    Damaged,
+    /// The file is shorter than it once was.
+    Truncated,
+    /// A legacy file ends within a frame, which a crash can also cause.
+    TornOrTruncated,
+    /// The file is complete, but the file after it is gone.
+    SuccessorMissing,
+}
+
+impl fmt::Display for Broken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { file, at, kind } = self;
+        match kind {
+            BrokenKind::Damaged => write!(f, "{file} is damaged at byte {at}"),
+            BrokenKind::Truncated => write!(f, "{file} is truncated after byte {at}"),
+            BrokenKind::TornOrTruncated => write!(f, "{file} is cut off at byte {at}"),
+            BrokenKind::SuccessorMissing => write!(f, "the changes file after {file} is missing"),
+        }
+    }
 }
 
 /// Why a folder of backups is of no use, or of none for this revision.
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
     /// There is no base.
-    #[error("there is no backup in the folder")]
+    #[error("the folder has no base: the backup has not finished its first one, or it was deleted")]
     Empty,
     /// It was made before the first base.
     #[error("revision {wanted} is not in the backup, which begins with revision {first}")]
@@ -90,14 +130,50 @@ pub enum ArchiveError {
         /// The next base.
         next: Option<Revision>,
     },
-    /// What comes behind the damage is lost, and nobody has said that it may be.
-    #[error("{broken}. What can be restored: revisions up to {reached}, if that is asked for")]
+    /// The changes after the damage are lost, and the caller has not named an earlier revision.
+    #[error(
+        "{broken}, so later changes are lost. To restore the last readable state, use --revision \
+         {reached}"
+    )]
     Damaged {
         /// Where.
         broken: Broken,
         /// The last revision before that.
         reached: Revision,
     },
+    /// The folder has only bases, of which this is the newest.
+    #[error("the changes files are missing. To restore the newest base, use --revision {0}")]
+    NoChanges(Revision),
+    /// A mark refers to metadata in a file that is gone.
+    #[error("users and leases at that time are not in the backup. Use --revision {0} instead")]
+    NoMetadata(Revision),
+    /// The requested time identifies no state.
+    #[error(transparent)]
+    Time(#[from] TimeError),
+    /// The revision lies in a gap in which users or roles changed.
+    #[error(
+        "users, roles or authentication changed between revisions {from} and {until}, and the \
+         backup did not observe when. Restore one of these two with --revision, or add \
+         --approximate-auth"
+    )]
+    UnknownAuth {
+        /// The last exact revision before the gap.
+        from: Revision,
+        /// The first exact revision after it.
+        until: Revision,
+    },
+    /// A base does not hold the revision in its name.
+    #[error("the base holds revision {0}, which differs from its name: was it renamed?")]
+    WrongBase(Revision),
+    /// The cluster's history does not continue that of the folder.
+    #[error(
+        "the folder has the backup of another cluster, or of this one before it was restored: \
+         take another folder"
+    )]
+    OtherCluster,
+    /// A server violated the protocol.
+    #[error("the server sent metadata changes instead of the whole metadata")]
+    IncompleteMetadata,
     /// The file would replace another.
     #[error("{0} is there already")]
     Exists(String),
@@ -136,6 +212,12 @@ impl Archive {
     #[must_use]
     pub fn bases(&self) -> &[Revision] {
         &self.bases
+    }
+
+    /// Whether the folder has neither a base nor a changes file.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.bases.is_empty() && self.logs.is_empty()
     }
 
     /// What the changes after a revision take, or a little more.

@@ -1,0 +1,53 @@
+//! Reports the lag: the age of the newest state that is durable in the folder.
+
+use std::{
+    path::Path,
+    time::{Duration, Instant},
+};
+
+use kvraft_replica::backup::archive::{ArchiveWriter, Mark};
+
+use super::wall_ms;
+
+/// A greater lag is a warning.
+const LAG_MAX: Duration = Duration::from_secs(2);
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+const STATUS_INTERVAL: Duration = Duration::from_secs(60);
+
+pub(super) struct LagReport {
+    durable: Mark,
+    /// The time of the last line, and whether it was a warning.
+    last_line: Option<(Instant, bool)>,
+    /// The first tick comes before anything can have been written.
+    is_first_tick: bool,
+}
+
+impl LagReport {
+    pub(super) fn new(writer: &ArchiveWriter) -> Self {
+        Self { durable: writer.mark(), last_line: None, is_first_tick: true }
+    }
+
+    pub(super) fn on_written(&mut self, writer: &ArchiveWriter) {
+        self.durable = writer.mark();
+    }
+
+    /// Prints a line when the backup falls behind or catches up, and at intervals.
+    pub(super) fn report(&mut self, folder: &Path, lacks_base: bool) {
+        let lag = Duration::from_millis(wall_ms().saturating_sub(self.durable.wall_ms));
+        let is_behind = lag > LAG_MAX;
+        let interval = if is_behind { WARNING_INTERVAL } else { STATUS_INTERVAL };
+        let is_due =
+            |(at, was_behind): (Instant, bool)| was_behind != is_behind || at.elapsed() >= interval;
+        if std::mem::take(&mut self.is_first_tick) || !self.last_line.is_none_or(is_due) {
+            return;
+        }
+        self.last_line = Some((Instant::now(), is_behind));
+        let (folder, revision, lag) = (folder.display(), self.durable.revision, lag.as_secs_f32());
+        let base = if lacks_base { "; not restorable until the base is saved" } else { "" };
+        let status = format!("saved up to revision {revision}, lag {lag:.1} s{base}");
+        match is_behind {
+            true => eprintln!("{folder}: the backup is behind the cluster: {status}"),
+            false => println!("{folder}: {status}"),
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! Polls the cluster for its revision and for metadata changes.
+//!
+//! etcd and older kvraft servers lack `kvraft.v1.Backup`. For them, each poll assembles the whole
+//! metadata from etcd's API, and changes between two polls are not ordered against revisions.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use anyhow::{Context as _, Result};
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use kvraft_base::{Disk as _, Index, Revision};
+use kvraft_client::{Client, Error};
+use kvraft_kv::{Accounts, AuthStatus, Metadata, MetadataContent, MetadataUpdate};
+use kvraft_replica::backup::EtcdFile;
+use kvraft_server::RealDisk;
+use tokio::time::{Instant, sleep_until};
+use tonic::Code;
+
+use super::{TICK, bases::download, is_transient, read_header, wall_ms};
+
+/// Bounds the lag, and the precision of `restore --at`.
+const INTERVAL: Duration = Duration::from_millis(100);
+/// Longer, because each such poll lists all leases.
+const FALLBACK_INTERVAL: Duration = Duration::from_millis(500);
+const LEASE_LOOKUPS_IN_FLIGHT: usize = 128;
+/// A temporary snapshot: etcd's API has no other way to read password hashes.
+pub(super) const ACCOUNTS_FILE: &str = "accounts.part";
+
+/// The result of one poll.
+pub(super) struct Sample {
+    pub(super) cluster: u64,
+    pub(super) update: MetadataUpdate,
+    /// Taken after the response, so every change in the update precedes it.
+    pub(super) wall_ms: u64,
+}
+
+pub(super) struct Poller {
+    client: Client,
+    disk: RealDisk,
+    cursor: Index,
+    /// The metadata as of the previous poll.
+    known: Metadata,
+    due: Instant,
+}
+
+impl Poller {
+    pub(super) fn new(client: &Client, disk: &RealDisk, cursor: Index, known: Metadata) -> Self {
+        let (client, disk) = (client.clone(), disk.clone());
+        Self { client, disk, cursor, known, due: Instant::now() }
+    }
+
+    pub(super) fn into_stream(self) -> impl Stream<Item = Result<Sample>> {
+        stream::unfold(self, async |mut poller| Some((poller.next().await, poller)))
+    }
+
+    /// Waits for the next sample. Retries while no server responds, and reports the outage.
+    pub(super) async fn next(&mut self) -> Result<Sample> {
+        let mut is_unavailable = false;
+        loop {
+            sleep_until(self.due).await;
+            match self.poll().await {
+                Ok(None) => {}
+                Ok(Some(sample)) => {
+                    if is_unavailable {
+                        eprintln!("changes are saved again");
+                    }
+                    return Ok(sample);
+                }
+                Err(error) if is_transient(&error) => {
+                    if !std::mem::replace(&mut is_unavailable, true) {
+                        eprintln!("nothing is saved for now: {error:#}");
+                    }
+                    self.due = Instant::now() + TICK;
+                }
+                Err(error) => return Err(error.context("reading users, roles and leases")),
+            }
+        }
+    }
+
+    async fn poll(&mut self) -> Result<Option<Sample>> {
+        let start = Instant::now();
+        let (cluster, update) = match self.client.backup_metadata(self.cursor.0).await {
+            Ok(response) => {
+                self.due = start + INTERVAL;
+                let cluster = response.header.unwrap_or_default().cluster_id;
+                (cluster, MetadataUpdate::decode(response.update)?)
+            }
+            Err(Error::Refused { code: Code::Unimplemented, .. }) => {
+                self.due = start + FALLBACK_INTERVAL;
+                let Some(polled) = self.poll_etcd_api().await? else { return Ok(None) };
+                polled
+            }
+            Err(error) => return Err(error.into()),
+        };
+        self.cursor = update.index;
+        match &update.content {
+            MetadataContent::Full(metadata) => self.known = metadata.clone(),
+            MetadataContent::Changes(changes) => {
+                changes.iter().for_each(|change| self.known.apply(&change.edits));
+            }
+        }
+        Ok(Some(Sample { cluster, update, wall_ms: wall_ms() }))
+    }
+
+    /// Returns `None` if the poll must be repeated.
+    async fn poll_etcd_api(&mut self) -> Result<Option<(u64, MetadataUpdate)>> {
+        let header = read_header(&self.client).await?;
+        let listed = self.client.lease_list().await?;
+        // An auth status never recurs. If it still equals the known one, it held for the list too.
+        let status = self.client.auth().status().await?;
+        let status = AuthStatus { enabled: status.enabled, revision: status.auth_revision.max(1) };
+        let accounts = self.known.accounts()?;
+        if status != accounts.status {
+            let accounts = self.download_accounts().await;
+            drop(self.disk.remove(ACCOUNTS_FILE));
+            self.known = Metadata::new(accounts?, self.known.leases().clone());
+            return Ok(None);
+        }
+        let ttls = stream::iter(&listed.leases).map(|lease| self.lease_ttl(lease.id));
+        let ttls: Vec<_> = ttls.buffer_unordered(LEASE_LOOKUPS_IN_FLIGHT).try_collect().await?;
+        let leases: BTreeMap<i64, i64> = ttls.into_iter().flatten().collect();
+        let content = MetadataContent::Full(Metadata::new(accounts, leases));
+        let listed_at = listed.header.map_or(0, |header| header.revision);
+        let revision = Revision(header.revision.max(listed_at));
+        Ok(Some((header.cluster_id, MetadataUpdate { index: Index::ZERO, revision, content })))
+    }
+
+    async fn download_accounts(&self) -> Result<Accounts> {
+        let file = self.disk.create(ACCOUNTS_FILE)?;
+        download(&self.client, &*file).await?;
+        EtcdFile::open(&*file)?.metadata()?.accounts().context("the users in a snapshot")
+    }
+
+    /// Returns the id and the granted TTL, or `None` if the lease has ended.
+    async fn lease_ttl(&self, id: i64) -> Result<Option<(i64, i64)>, Error> {
+        if let Some(ttl_s) = self.known.leases().get(&id) {
+            return Ok(Some((id, *ttl_s)));
+        }
+        let response = self.client.lease_time_to_live(id, false).await?;
+        Ok((response.ttl >= 0).then_some((id, response.granted_ttl)))
+    }
+}

@@ -1,0 +1,74 @@
+//! Verifies the SHA-256 that follows the database in a snapshot.
+//!
+//! The database's own header gives its size, so the checksum is found even if the file was padded.
+
+use kvraft_base::DiskFile;
+use kvraft_bolt::Bolt;
+use sha2::{Digest as _, Sha256};
+
+use super::{BackupError, Progress};
+
+const SUM_SIZE_BYTES: usize = 32;
+const READ_SIZE_BYTES: u64 = 1 << 20;
+
+/// The kind of a file that [`verify_checksum`] accepts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Checksum {
+    /// A snapshot whose checksum matches.
+    Verified,
+    /// etcd's working database file, which never has a checksum.
+    RawDatabase,
+}
+
+/// Verifies a snapshot of kvraft or etcd, or recognises a raw etcd database.
+///
+/// # Errors
+/// [`BackupError::WrongChecksum`], [`BackupError::NoChecksum`], and errors of the file.
+pub fn verify_checksum(
+    file: &dyn DiskFile,
+    progress: &mut Progress<'_>,
+) -> Result<Checksum, BackupError> {
+    let bolt = Bolt::open(file)?;
+    let (size, page_size, file_size) = (bolt.size_bytes(), bolt.page_size_bytes(), file.size()?);
+    let tail = file.read_vec(size, to_usize(page_size.min(file_size - size)))?;
+    let (stored, padding) = tail.split_at(tail.len().min(SUM_SIZE_BYTES));
+    let is_zero = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
+    if !is_zero(stored) && sha256(file, size, progress)? == stored {
+        return Ok(Checksum::Verified);
+    }
+    // etcd preallocates whole pages, which hold zeroes or the pages of an unfinished transaction.
+    let is_page = stored.starts_with(&(size / page_size).to_le_bytes()) || !is_zero(padding);
+    let may_be_raw = file_size.is_multiple_of(page_size) && !bolt.is_from_writer();
+    if may_be_raw && (is_zero(stored) || is_page) {
+        return Ok(Checksum::RawDatabase);
+    }
+    match is_zero(stored) || stored.len() < SUM_SIZE_BYTES {
+        true => Err(BackupError::NoChecksum),
+        false => Err(BackupError::WrongChecksum),
+    }
+}
+
+/// Computes the SHA-256 of the first `size` bytes of a file.
+///
+/// # Errors
+/// [`BackupError::GivenUp`], and disk failures.
+pub fn sha256(
+    file: &dyn DiskFile,
+    size: u64,
+    progress: &mut Progress<'_>,
+) -> Result<[u8; SUM_SIZE_BYTES], BackupError> {
+    let (mut sum, mut at) = (Sha256::new(), 0);
+    while at < size {
+        let part = READ_SIZE_BYTES.min(size - at);
+        sum.update(file.read_vec(at, to_usize(part))?);
+        at += part;
+        if !progress(part) {
+            return Err(BackupError::GivenUp);
+        }
+    }
+    Ok(sum.finalize().into())
+}
+
+fn to_usize(size: u64) -> usize {
+    usize::try_from(size).expect("reads are at most 1 MiB")
+}
