@@ -29,7 +29,7 @@ const PIECE_SIZE_BYTES: usize = 128 << 10;
 const INLINE_SIZE_BYTES_MAX: usize = 8 << 10;
 
 /// Messages of a stream up to this size are sent as one chunk, because some clients parse each
-/// chunk by itself.
+/// chunk separately.
 const CHUNK_SIZE_BYTES_MAX: usize = 4 << 20;
 
 /// The messages of one call.
