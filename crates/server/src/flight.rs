@@ -59,6 +59,10 @@ const QUIET_TIME_MAX: Duration = Duration::from_secs(1);
 /// How long somebody who ends the process waits for what is in the buffer.
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(1);
 
+/// Pause after an image that did not fit, usually because of large requests in progress. It doubles
+/// while the next images do not fit either, since each costs a copy of the state.
+const IMAGE_RETRY_DELAY: Duration = Duration::from_millis(500);
+
 /// What a recorder is told of the server.
 pub(crate) struct FlightConfig {
     pub(crate) directory: PathBuf,
@@ -102,6 +106,8 @@ struct Sink {
     drained: Condvar,
     /// The present file is full.
     wants_image: AtomicBool,
+    /// The last image did not fit into the ring, so the turns after it are discarded.
+    has_skipped_image: AtomicBool,
     /// Nothing is recorded any more. Set while `state` is locked.
     has_failed: AtomicBool,
 }
@@ -125,6 +131,9 @@ pub(crate) struct Flight {
     turns: Option<TurnWriter>,
     /// What will lie between the last segment and the next.
     next: Follows,
+    /// No segment begins before this time.
+    retry_at: kvraft_base::Instant,
+    retry_delay: Duration,
     /// The disk is nearly full: nothing is recorded.
     is_starved: bool,
     /// The present turn did more than answer heartbeats.
@@ -150,6 +159,8 @@ impl Flight {
             machine_image_size_bytes_max,
             turns: None,
             next: Follows::Start,
+            retry_at: kvraft_base::Instant::ZERO,
+            retry_delay: Duration::ZERO,
             is_starved: false,
             is_urgent: false,
         })
@@ -168,6 +179,12 @@ impl Flight {
         if self.starve(node.is_disk_scarce(), machine) {
             return self.miss_turn();
         }
+        if self.sink.has_skipped_image.load(Ordering::Relaxed) {
+            self.back_off(now, machine);
+        }
+        if now.instant < self.retry_at {
+            return self.miss_turn();
+        }
         if self.turns.is_none() || self.sink.wants_image.load(Ordering::Relaxed) {
             self.begin_segment(node, machine);
         }
@@ -178,6 +195,18 @@ impl Flight {
             return self.pause(machine, Some(Cut::Installed));
         }
         self.flush_turns(machine);
+    }
+
+    fn back_off(&mut self, now: Now, machine: &mut MachineLane) {
+        self.sink.has_skipped_image.store(false, Ordering::Relaxed);
+        self.pause(machine, Some(Cut::Lost));
+        let is_repeated = now.instant < self.retry_at + self.retry_delay;
+        self.retry_delay = if is_repeated { self.retry_delay * 2 } else { IMAGE_RETRY_DELAY };
+        self.retry_at = now.instant + self.retry_delay;
+        tracing::info!(
+            retry_in = ?self.retry_delay,
+            "flight recorder: paused, because the state and pending requests do not fit in the ring"
+        );
     }
 
     /// While the disk is nearly full, a recording is not what its room is for.
@@ -409,7 +438,9 @@ impl Sink {
 fn write(sink: &Sink, mut ring: Ring) {
     while let Some(items) = sink.take() {
         let written = items.into_iter().try_for_each(|item| match item {
-            Item::Image(image, follows) => ring.begin(&image, follows),
+            Item::Image(image, follows) => ring.begin(&image, follows).map(|has_begun| {
+                sink.has_skipped_image.fetch_or(!has_begun, Ordering::Relaxed);
+            }),
             Item::Records(block) => {
                 let appended = ring.append(&block);
                 sink.give_back(block);

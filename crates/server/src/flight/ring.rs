@@ -63,10 +63,14 @@ impl Ring {
         self.file.is_some() && full <= self.size_bytes && full / 2 <= turns
     }
 
-    /// Begins the next file.
-    pub(super) fn begin(&mut self, image: &Image, follows: Follows) -> io::Result<()> {
+    /// Begins the next file. Returns false without a file if the image leaves no room for turns.
+    pub(super) fn begin(&mut self, image: &Image, follows: Follows) -> io::Result<bool> {
         if self.file.take().is_some() {
             self.kept.push_back((self.number, self.size_bytes));
+        }
+        let image = image_block(image);
+        if image.len() as u64 > self.config.size_bytes - self.segment_size_bytes() {
+            return Ok(false);
         }
         self.number += 1;
         self.size_bytes = 0;
@@ -86,9 +90,9 @@ impl Ring {
         file.write_all(&header)?;
         self.file = Some(file);
         self.size_bytes = header.len() as u64;
-        self.put(&image_block(image))?;
+        self.put(&image)?;
         self.head_bytes = self.size_bytes;
-        Ok(())
+        Ok(true)
     }
 
     /// Adds a block of turns.
@@ -99,8 +103,9 @@ impl Ring {
     /// Ends the present file.
     pub(super) fn end(&mut self, cut: Cut) -> io::Result<()> {
         self.put(&end_block(cut))?;
-        self.file = None;
-        self.kept.push_back((self.number, self.size_bytes));
+        if self.file.take().is_some() {
+            self.kept.push_back((self.number, self.size_bytes));
+        }
         Ok(())
     }
 

@@ -9,7 +9,7 @@ use kvraft_proto::etcdserverpb::{
     kv_client::KvClient, maintenance_client::MaintenanceClient, request_op::Request as Op,
     watch_client::WatchClient, watch_request::RequestUnion,
 };
-use kvraft_server::{Server, ServerConfig};
+use kvraft_server::{FLIGHT_DIRECTORY, Server, ServerConfig, flight_files};
 use tonic::{Code, transport::Channel};
 
 use crate::{channel, cluster_configs, leader_of, lone_config, run, soon};
@@ -87,6 +87,25 @@ async fn first_request_waits_for_the_configured_limits() {
     kv(&config).put(put("k", 3 << 20)).await.unwrap();
     let refused = kv(&config).put(put("k", 5 << 20)).await.unwrap_err();
     assert!(refused.message().contains("larger than max"), "{refused}");
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn flight_recorder_resumes_after_a_request_larger_than_its_ring() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut config = lone_config(directory.path());
+    config.limits.max_request_bytes = 10 << 20;
+    config.flight_recorder = 4 << 20;
+    let server = run(&config).await;
+    soon(async || kv(&config).put(put("k", 9 << 20)).await.ok()).await;
+    let marker = "written after the large request";
+    let is_recorded = soon(async || {
+        kv(&config).put(put(marker, 1)).await.ok()?;
+        let (_, newest) = flight_files(&config.data_dir.join(FLIGHT_DIRECTORY)).ok()?.pop()?;
+        let bytes = std::fs::read(newest).ok()?;
+        String::from_utf8_lossy(&bytes).contains(marker).then_some(())
+    });
+    tokio::time::timeout(crate::TEST_TIME_MAX, is_recorded).await.unwrap();
     server.stop().await;
 }
 
