@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kvraft_base::{
-    Damage, Disk, Entry, EntryKind, Index, MemberId, Members, Records, Revision, RowVisitor,
-    TableId, TableOp, Term,
+    Damage, Disk, Entry, EntryKind, Index, Instant, MemberId, Members, Records, Revision,
+    RowVisitor, TableId, TableOp, Term,
 };
 use kvraft_kv::{
     Answer, AuthAnswer, AuthQuery, ChangesWanted, Command, Cursor, Feed, KeyValue, Kv,
@@ -143,8 +143,11 @@ impl Cluster {
             };
         }
         self.kv.on_checkpointed(pending.applied());
-        self.kv.take_removed().into_iter().for_each(|removed| self.removing.add(removed));
-        while let Some(key) = self.removing.next_key(pending.applied().index) {
+        self.kv
+            .take_removed()
+            .into_iter()
+            .for_each(|removed| self.removing.add(Instant::ZERO, removed));
+        while let Some(key) = self.removing.next_key(Instant::ZERO, pending.applied().index) {
             self.table.0.remove(&(TableId::Records, key));
         }
     }
