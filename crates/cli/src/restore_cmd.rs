@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, ensure};
 use kvraft_base::{Members, id_text};
 use kvraft_replica::backup::{EtcdFile, NewCluster, RestoreOptions, Restored, restore, verify};
-use kvraft_server::{ConfigFile, MemberEntry, ServerConfig};
+use kvraft_server::{ConfigFile, IdSalt, MemberEntry, ServerConfig};
 
 use self::{moment::Moment, source::Source, target::Target};
 use crate::{
@@ -175,8 +175,13 @@ fn new_cluster(args: &RestoreArgs) -> Result<NewCluster> {
         let is_named = args.member.is_none();
         file.members = named(&args.initial_cluster, args.name.as_deref().filter(|_| is_named));
     }
+    file.cluster = None;
+    IdSalt::of_new_cluster(&file).apply(&mut file);
     let config = file.resolve()?;
     let members: Members = config.first_members()?;
-    let (token, member) = (args.initial_cluster_token.clone(), config.member);
-    Ok(NewCluster { token, member, members, directory: kvraft_server::random_u64() | 1 })
+    let directory = kvraft_server::random_u64() | 1;
+    // Two restores of one backup differ by their addresses, or at random if none are given.
+    let distinction = if args.initial_cluster.is_empty() { directory } else { config.cluster.0 };
+    let token = format!("{} {distinction}", args.initial_cluster_token);
+    Ok(NewCluster { token, member: config.member, members, directory })
 }

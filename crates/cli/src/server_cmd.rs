@@ -4,6 +4,7 @@
 //! there unless it is told, and what it is told must then be the same.
 
 mod advertise;
+mod founding;
 mod identity;
 mod join;
 
@@ -17,7 +18,7 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use kvraft_base::{MemberId, id_text};
 use kvraft_server::{
-    ConfigError, ConfigFile, LogFormat, MemberEntry, Server, ServerConfig, StartError, UnixUrl,
+    ConfigError, ConfigFile, Founder, LogFormat, MemberEntry, ServerConfig, StartError, UnixUrl,
     join_coordinator_over, parse_listen_address, parse_size_or_off, parse_time, stderr,
 };
 use sd_notify::NotifyState;
@@ -169,7 +170,10 @@ pub(crate) async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     let (print, checks_only) = (args.print_config, args.check_config);
     let is_asked_to_join = !args.join.is_empty();
     let login = join::Login::new(&args);
-    let (mut config, origin) = resolve(args)?;
+    let file = overlay(&args)?;
+    let founder = Founder::new(&file);
+    let (mut config, origin) = resolve_file(file, args)?;
+    let founder = founder.filter(|_| matches!(origin, Origin::Settings | Origin::Data));
     let is_new = origin != Origin::Data;
     if print {
         output::print(to_toml(&config, origin)?.as_bytes())?;
@@ -208,20 +212,8 @@ pub(crate) async fn run(mut args: ServerArgs) -> Result<ExitCode> {
         }
         Origin::Data | Origin::Settings => {}
     }
-    let data_dir = config.data_dir.clone();
     drop(place);
-    let server = tokio::select! {
-        started = Server::start(config) => started.map_err(|error| in_data_dir(error, &data_dir))?,
-        // Nothing was promised to anyone yet; what is on the disk is as after a crash.
-        _ = stop.asked() => bail!("stopped while starting"),
-    };
-    tell_systemd(NotifyState::Ready);
-    tokio::select! {
-        _ = stop.asked() => {}
-        () = stdin_closed(), if stdin_ends => {}
-    }
-    tell_systemd(NotifyState::Stopping);
-    server.stop().await;
+    founding::serve(config, founder, stop, stdin_ends).await?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -290,9 +282,12 @@ fn to_toml(config: &ServerConfig, origin: Origin) -> Result<String> {
     Ok(file.to_toml())
 }
 
-/// What this server is to be.
 fn resolve(args: ServerArgs) -> Result<(ServerConfig, Origin)> {
-    let mut file = overlay(&args)?;
+    resolve_file(overlay(&args)?, args)
+}
+
+/// Completes the settings from the data directory, and validates them.
+fn resolve_file(mut file: ConfigFile, args: ServerArgs) -> Result<(ServerConfig, Origin)> {
     let data_dir = file.data_dir.clone();
     // A directory that cannot be read is no new one; what is wrong with it, the start says.
     let identity = kvraft_server::read_identity(&data_dir);
@@ -310,7 +305,9 @@ fn resolve(args: ServerArgs) -> Result<(ServerConfig, Origin)> {
         Ok(None) => Origin::Settings,
         _ => Origin::Data,
     };
-    identity::complete(&mut file, &args, identity.as_ref().ok().and_then(Option::as_ref));
+    let stored = identity.as_ref().ok().and_then(Option::as_ref);
+    identity::complete(&mut file, &args, stored);
+    founding::salt(&file, &args, &origin, stored).apply(&mut file);
     let path = args.config.as_deref();
     let needs_members = origin == Origin::Settings && file.members.is_empty();
     let missing = needs_members.then(|| missing_members(&file, path));

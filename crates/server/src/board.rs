@@ -12,7 +12,7 @@ use kvraft_base::{Index, Position};
 use kvraft_kv::{AuthStatus, RequestLimits};
 use kvraft_raft::{Membership, RoleName};
 use kvraft_replica::Stall;
-use kvraft_store::Space;
+use kvraft_store::{Directories, Space};
 use tokio::{sync::watch, time::Instant};
 
 use crate::driver::{Condition, ServerStatus};
@@ -44,6 +44,8 @@ pub(crate) struct Board {
     removed: AtomicBool,
     /// What the table takes.
     space: Mutex<Space>,
+    /// The founding id and the directories of the peers that were met.
+    lineage: Mutex<(u64, Directories)>,
 }
 
 /// Who takes part, as far as this server knows.
@@ -98,6 +100,18 @@ impl Board {
     /// How much room the table takes.
     pub(crate) fn space(&self) -> Space {
         *self.space.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Stores the result of [`Node::lineage`](kvraft_replica::Node::lineage).
+    pub(crate) fn set_lineage(&self, (founding, directories): (u64, &Directories)) {
+        let mut known = self.lineage.lock().unwrap_or_else(PoisonError::into_inner);
+        if (known.0, &known.1) != (founding, directories) {
+            *known = (founding, directories.clone());
+        }
+    }
+
+    pub(crate) fn lineage(&self) -> (u64, Directories) {
+        self.lineage.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Replaces what was there.

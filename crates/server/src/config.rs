@@ -10,6 +10,7 @@ mod auth_token;
 mod bounds;
 mod composed;
 mod file;
+mod ids;
 mod join;
 mod listen;
 mod problems;
@@ -32,11 +33,13 @@ use kvraft_tls::TlsSettings;
 use kvraft_trace::clock::{IDENTITY_SIZE_BYTES_MAX, is_identity};
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::ids::{normalized_id, unsalted_cluster_id};
 pub use self::{
     address::{AddressError, parse_listen_address},
     auth_token::{AuthToken, AuthTokenError, JwtSettings},
     bounds::Limits,
     file::{ConfigFile, MemberEntry, derived_id},
+    ids::IdSalt,
     join::JoinInfo,
     listen::{LISTEN_OFF, describe_listen},
     retention::{Retention, RetentionError},
@@ -339,7 +342,12 @@ impl ServerConfig {
     /// # Errors
     /// [`ConfigError`], which names the file and the line.
     pub fn from_toml(path: &Path) -> Result<Self, ConfigError> {
-        ConfigFile::read(path)?.resolve()
+        let mut file = ConfigFile::read(path)?;
+        // The start reports a directory that cannot be read.
+        if let Ok(Some(identity)) = crate::read_identity(&file.data_dir) {
+            IdSalt::of_directory(&file, &identity).apply(&mut file);
+        }
+        file.resolve()
     }
 
     /// The file that says the same, every key and every id in it.

@@ -6,10 +6,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use kvraft_base::{ClusterId, Index, MemberId, MemberInfo, MemberRole};
+use kvraft_base::{ClusterId, Index, MemberId, MemberInfo, MemberRole, Position};
 use kvraft_proto::etcdserverpb as pb;
 use kvraft_raft::{Event, Membership};
-use kvraft_replica::{ConnectionKind, Fatal, NotSent};
+use kvraft_replica::{ConnectionKind, Fatal, NotSent, PeerIdentity};
+use kvraft_store::Identity;
 
 use crate::{
     board::{Board, KnownMembers},
@@ -105,6 +106,19 @@ impl ServerEdge {
             id_max: settled.map_or(MemberId::ZERO, |membership| membership.members.id_max()),
             introduction: self.introduction(known.committed()),
         }
+    }
+
+    /// This server's evidence of its cluster, for handshakes. `stored` is its directory's identity.
+    pub(crate) fn peer_identity(&self, stored: &Identity) -> PeerIdentity {
+        let known = self.board.members().borrow().clone();
+        let is_empty = self.board.snapshot().raft.last == Position::ZERO;
+        let (founding, directories) = self.board.lineage();
+        let members = &known.in_force().members;
+        let mut identity = PeerIdentity::new(stored, members, is_empty, (founding, &directories));
+        for (id, addresses) in self.peers_of(&known).addresses {
+            identity.add_addresses(id, addresses);
+        }
+        identity
     }
 
     /// What is said to a server that wants to join and knows peer addresses only.

@@ -26,6 +26,7 @@ mod driver;
 mod edge;
 mod expiry;
 mod flight;
+mod founder;
 #[cfg(fuzzing)]
 pub mod fuzzing;
 mod gateway;
@@ -51,9 +52,9 @@ mod watch;
 
 pub use collector::{Collector, CollectorConfig, CollectorError};
 pub use config::{
-    AddressError, AuthToken, AuthTokenError, ConfigError, ConfigFile, JoinInfo, JwtSettings,
-    LISTEN_OFF, Limits, LogFormat, MemberConfig, MemberEntry, MetricsDetail, Retention,
-    RetentionError, ServerConfig, UnitError, UnixUrl, derived_id, describe_listen,
+    AddressError, AuthToken, AuthTokenError, ConfigError, ConfigFile, IdSalt, JoinInfo,
+    JwtSettings, LISTEN_OFF, Limits, LogFormat, MemberConfig, MemberEntry, MetricsDetail,
+    Retention, RetentionError, ServerConfig, UnitError, UnixUrl, derived_id, describe_listen,
     parse_listen_address, parse_size, parse_size_or_off, parse_time, read_settings,
 };
 pub use connections::CLIENT_STREAMS_MAX;
@@ -63,6 +64,7 @@ pub use coord::{
 pub use disk::{LOCK_FILE, RealDisk, create_file};
 pub use edge::FatalHandler;
 pub use flight::{FLIGHT_DIRECTORY, flight_file_name, flight_files, flush_flight_recorders};
+pub use founder::Founder;
 /// Certificates and keys of a port.
 pub use kvraft_tls::{TlsError, TlsSettings};
 pub use listener::{check_ports, check_socket_paths};

@@ -4,7 +4,8 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use kvraft_base::MemberId;
-use kvraft_replica::{Fatal, Frame};
+use kvraft_replica::{Fatal, Frame, PeerIdentity};
+use kvraft_store::Identity;
 
 use crate::{
     auth::Tokens,
@@ -19,6 +20,7 @@ pub(crate) struct PeerEvents {
     pub(crate) driver: Arc<Driver>,
     pub(crate) tokens: Arc<Tokens>,
     pub(crate) edge: Weak<ServerEdge>,
+    pub(crate) identity: Identity,
 }
 
 impl PeerListener for PeerEvents {
@@ -51,12 +53,26 @@ impl PeerListener for PeerEvents {
         self.driver.on_delivered();
     }
 
+    fn identity(&self) -> Option<PeerIdentity> {
+        self.edge.upgrade().map(|edge| edge.peer_identity(&self.identity))
+    }
+
     fn is_new_founder(&self) -> bool {
         self.edge.upgrade().is_some_and(|edge| edge.board.is_new_founder())
     }
 }
 
 impl PeerEvents {
+    pub(crate) fn new(
+        driver: &Arc<Driver>,
+        tokens: Arc<Tokens>,
+        edge: &Arc<ServerEdge>,
+        identity: Identity,
+    ) -> Self {
+        // The edge owns the transport, which owns this.
+        Self { driver: Arc::clone(driver), tokens, edge: Arc::downgrade(edge), identity }
+    }
+
     fn take_frame(&self, peer: MemberId, kind: ConnectionKind, payload: Bytes) -> bool {
         let (token, payload) = recorder::unwrap(payload);
         if let Some(edge) = self.edge.upgrade()

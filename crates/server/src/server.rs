@@ -157,10 +157,10 @@ impl Server {
             Recorder::new(&config.tracing_identity(), config.cluster, config.member, trace_id)
         });
         let edge = Arc::new(ServerEdge::new(&config, recorder, on_fatal));
+        let identity = replica.identity.clone();
         let driver = start_driver(replica, &config, incarnation, &edge)?;
-        if let Err(error) =
-            start_peers(&config, incarnation, peers, tls.peers, ports.tokens(), &driver, &edge)
-        {
+        let events = PeerEvents::new(&driver, ports.tokens(), &edge, identity);
+        if let Err(error) = start_peers(&config, incarnation, peers, tls.peers, events, &edge) {
             driver.stop();
             return Err(error);
         }
@@ -214,6 +214,10 @@ impl Server {
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.edge.board.snapshot().raft.role == kvraft_raft::RoleName::Leader
+    }
+
+    pub(crate) fn edge(&self) -> &ServerEdge {
+        &self.edge
     }
 
     /// Stops: another leader if this one leads, no new requests, a moment for those under way, then
@@ -468,8 +472,7 @@ fn start_peers(
     incarnation: u64,
     ports: Vec<Port>,
     tls: Option<Arc<PeerTls>>,
-    tokens: Arc<Tokens>,
-    driver: &Arc<Driver>,
+    events: PeerEvents,
     edge: &Arc<ServerEdge>,
 ) -> Result<(), StartError> {
     let mut peers = PeerConfig::new(
@@ -487,12 +490,6 @@ fn start_peers(
         election_timeout: config.election_timeout,
         drift_ppm_max: config.clock_drift_max,
     });
-    let events = PeerEvents {
-        driver: Arc::clone(driver),
-        tokens,
-        // The edge owns the transport, which owns this.
-        edge: Arc::downgrade(edge),
-    };
     let net = PeerNet::start_with_ports(ports, peers, events)?;
     edge.peers.set(net).expect("the transport is started once");
     // What has come in between was told to nobody.

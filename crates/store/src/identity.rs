@@ -64,6 +64,21 @@ pub fn format(disk: &dyn Disk, identity: &Identity) -> Result<(), OpenError> {
     Ok(())
 }
 
+/// Gives another identity to a directory that has stored no vote, entry or state. After a crash the
+/// directory has the old identity, the new one, or none and can be formatted.
+///
+/// # Errors
+/// [`OpenError::InUse`] if the directory has been used, which leaves it unchanged; disk failures.
+pub fn reformat(disk: &dyn Disk, identity: &Identity) -> Result<(), OpenError> {
+    journal::refuse_used(disk)?;
+    if table::is_used(disk)? {
+        return Err(OpenError::InUse { path: table::TABLE_PATH.into() });
+    }
+    disk.remove(IDENTITY_PATH)?;
+    disk.sync_dir("")?;
+    format(disk, identity)
+}
+
 /// Refuses a directory with data, and removes what a format that was cut short has left.
 pub(crate) fn prepare(disk: &dyn Disk) -> Result<(), OpenError> {
     if is_formatted(disk)? {

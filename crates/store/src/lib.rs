@@ -43,7 +43,7 @@ mod table;
 pub use dump::{DumpItem, dump};
 pub use error::{ImportError, OpenError, TableError};
 pub use filling::{FILLING_PATH, Filling, refuse_unfinished};
-pub use identity::{FORMAT_VERSION, Identity, format, is_formatted, read_identity};
+pub use identity::{FORMAT_VERSION, Identity, format, is_formatted, read_identity, reformat};
 pub use journal::{Journal, Needs};
 pub use new_cluster::form_new_cluster;
 pub use open::{Note, Opened, Options, Recovered, open};

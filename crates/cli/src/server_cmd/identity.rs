@@ -4,7 +4,9 @@ use std::path::Path;
 
 use anyhow::{Error, Result, anyhow, bail};
 use kvraft_base::id_text;
-use kvraft_server::{ConfigError, ConfigFile, MemberEntry, ServerConfig, StartError, derived_id};
+use kvraft_server::{
+    ConfigError, ConfigFile, IdSalt, MemberEntry, ServerConfig, StartError, derived_id,
+};
 use kvraft_store::Identity;
 
 use super::{ServerArgs, in_data_dir};
@@ -100,11 +102,12 @@ fn is_listed(file: &ConfigFile) -> bool {
 /// Whether the list gives this id to another server: then this is the directory of that one.
 fn is_anothers(file: &ConfigFile, id: u64) -> bool {
     let token = file.cluster_token.as_deref();
-    let id_of = |other: &MemberEntry| {
-        other.id.or_else(|| token.map(|token| derived_id(token, &other.name)))
+    let has_id = |other: &MemberEntry| match other.id {
+        Some(stated) => stated == id,
+        None => token.is_some_and(|it| IdSalt::between(derived_id(it, &other.name), id).is_some()),
     };
     let mut others = file.members.iter().filter(|member| Some(&member.name) != file.name.as_ref());
-    others.any(|other| id_of(other) == Some(id))
+    others.any(has_id)
 }
 
 /// The list has the founders. Who has joined in the place of one, and has its name, has another id.

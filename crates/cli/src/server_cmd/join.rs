@@ -13,6 +13,7 @@
 //! - every attempt is bounded, and says what it waits for.
 
 mod cluster;
+mod selection;
 
 use std::time::{Duration, Instant};
 
@@ -91,6 +92,7 @@ pub(super) async fn join(
         user: login.user,
         peers,
         peer_tls: config.peer_tls.clone(),
+        own_peer: peer.clone(),
     };
     let kind = if as_learner { NewMember::Learner } else { NewMember::LearnerToPromote };
     let own = Own { name: info.name, peer, kind };

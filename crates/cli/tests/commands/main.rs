@@ -18,6 +18,7 @@ mod replay;
 mod scenarios;
 mod secure;
 mod sim;
+mod startup_log;
 mod surroundings;
 mod trace;
 mod users;

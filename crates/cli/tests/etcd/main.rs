@@ -5,6 +5,7 @@
 
 mod containers;
 mod file;
+mod identity;
 mod joining;
 mod launch;
 mod manifests;

@@ -159,6 +159,13 @@ impl Node {
         };
     }
 
+    /// The founding id of the state and the directories of the peers that were met, for
+    /// [`PeerIdentity::new`](crate::PeerIdentity::new).
+    #[must_use]
+    pub fn lineage(&self) -> (u64, &Directories) {
+        (self.greetings.founding, &self.greetings.noted)
+    }
+
     /// A peer is reached: greets it.
     pub(super) fn on_peer_reached(
         &mut self,

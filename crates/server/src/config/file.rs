@@ -4,6 +4,7 @@
 //! member's name alone (see [`derived_id`]), so that every server computes the same ids from the
 //! same list, nobody numbers servers by hand, and another cluster's token gives other ids. A
 //! member that lost its disk comes back under a new name, since an id is never given again.
+//! `kvraft server` also mixes in the peer addresses, see [`IdSalt`](super::IdSalt).
 
 use std::{
     net::SocketAddr,
@@ -536,7 +537,7 @@ fn id<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error
 }
 
 /// For those who need no second cluster.
-const DEFAULT_CLUSTER: u64 = 1;
+pub(super) const DEFAULT_CLUSTER: u64 = 1;
 
 fn default_gateway() -> bool {
     true

@@ -219,6 +219,7 @@ impl Core {
         let raft = self.node.status();
         let followers = (raft.leader == Some(raft.id)).then_some(raft.peers.len());
         self.turns.on_end(followers, self.machine.operation_counts().lease_revokes);
+        self.edge.board.set_lineage(self.node.lineage());
         self.edge.on_status(ServerStatus {
             raft,
             revision: kv.revision().0,

@@ -25,6 +25,7 @@ use super::{
         Answer, ConnectionKind, FEATURES, Hello, LeaseTerms, MESSAGE_SIZE_BYTES_MAX,
         PROTOCOL_LEASE, PROTOCOL_MAX, PROTOCOL_MEMBERS, seal, unseal,
     },
+    identity::{note_refused_caller, verify_caller},
     link::Peer,
     probe::ask_if_replaced,
     roster::GreetingAnswer,
@@ -155,13 +156,18 @@ async fn greet(net: &Arc<Net>, stream: listener::Socket) -> Result<Greeted, Acce
         Err(reason) => return refuse(socket, reason).await,
     };
     if let Err(reason) = check(net, &hello) {
+        note_refused_caller(net, &hello);
         let refused = refuse(socket, reason).await;
         ask_if_replaced(net, &hello).await;
         return refused;
     }
     if hello.to == MemberId::ZERO {
         let introduction = net.roster().introduction.clone();
-        return part(socket, &Answer::Members(introduction), AcceptError::Asked).await;
+        let answer = Answer::Members(introduction, net.events.identity().map(Box::new));
+        return part(socket, &answer, AcceptError::Asked).await;
+    }
+    if let Err(reason) = verify_caller(net, &hello).await {
+        return refuse(socket, reason).await;
     }
     if let Err(reason) = check_terms(net, &hello) {
         let answer = match hello.protocol_max {
@@ -227,7 +233,8 @@ fn check(net: &Net, hello: &Hello) -> Result<(), String> {
     }
     if hello.cluster != config.cluster {
         return Err(format!(
-            "member {:x} is of cluster {:x}, this is cluster {:x}",
+            "member {:x} is of cluster {:x}, this is cluster {:x}. The initial members of one \
+             cluster need the same token and the same list of members",
             hello.from, hello.cluster, config.cluster
         ));
     }

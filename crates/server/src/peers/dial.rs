@@ -5,7 +5,6 @@
 //! close.
 
 use std::{
-    collections::BTreeMap,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -15,7 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{FutureExt, SinkExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use kvraft_base::{DecodeError, Index, Prng, limits::MEMBER_ADDRESSES_MAX};
+use kvraft_base::{DecodeError, Index, Prng};
 use kvraft_tls::Stream;
 use tokio::time;
 use tokio_tungstenite::{
@@ -29,8 +28,10 @@ use super::{
         Answer, ConnectionKind, FEATURES, Hello, PROTOCOL_LEASE, PROTOCOL_MAX, PROTOCOL_MIN, seal,
         unseal,
     },
+    identity::check_callee,
     is_answer_of_tls,
     link::Peer,
+    problem_log::ProblemLog,
     web_socket_config, while_moving,
 };
 use crate::{listener::connect, logs::hex};
@@ -43,6 +44,9 @@ const BATCH_SIZE_BYTES_MAX: usize = 512 * 1024;
 
 /// Least time without progress that ends a write, however short the patience.
 const WRITE_MIN: Duration = Duration::from_secs(5);
+
+/// A new peer has this many times `silence_max` to start listening: 5 s by default.
+const START_GRACE_FACTOR: u32 = 5;
 
 /// Why an outgoing connection did not come about or has ended.
 #[derive(Debug, thiserror::Error)]
@@ -114,7 +118,7 @@ pub(super) async fn dial(net: Arc<Net>, peer: Arc<Peer>, kind: ConnectionKind) {
 /// Dials, writes until the connection ends, waits, and begins again.
 async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
     let mut backoff = Backoff::new(net, peer, kind);
-    let mut last_problems = BTreeMap::new();
+    let mut problems = ProblemLog::new(net.config.silence_max * START_GRACE_FACTOR);
     let mut claims = Claims::default();
     // Which of the addresses is tried.
     let mut turn = 0;
@@ -131,7 +135,7 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
                     "connected to peer"
                 );
                 backoff.reset();
-                last_problems.clear();
+                problems.on_connected();
                 claims = Claims::default();
                 peer.outgoing_up(kind);
                 let end = tokio::select! {
@@ -151,7 +155,7 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
                 problem
             }
         };
-        log_problem(peer, kind, address, &problem, &mut last_problems);
+        problems.log(peer.id, kind, address, &problem);
         claims.hear(net, peer, &problem);
         // The next address is tried at once, and all of them again after a while, or when there are
         // others. A connection that works stays meanwhile: the new addresses may be wrong.
@@ -195,27 +199,6 @@ impl Claims {
     }
 }
 
-/// Logs a problem with an address, loudly the first time only: a dead peer is dialled every second.
-fn log_problem(
-    peer: &Peer,
-    kind: ConnectionKind,
-    address: &str,
-    problem: &DialError,
-    last_problems: &mut BTreeMap<String, String>,
-) {
-    let text = problem.to_string();
-    let (peer, lane) = (hex(peer.id), kind.name());
-    if last_problems.get(address) == Some(&text) {
-        tracing::debug!(%peer, lane, %address, "peer connection: {text}");
-    } else {
-        tracing::warn!(%peer, lane, %address, "peer connection: {text}");
-        if MEMBER_ADDRESSES_MAX < last_problems.len() {
-            last_problems.clear();
-        }
-        last_problems.insert(address.to_owned(), text);
-    }
-}
-
 async fn greet_in_time(
     net: &Net,
     peer: &Peer,
@@ -225,6 +208,8 @@ async fn greet_in_time(
     if address.is_empty() {
         return Err(DialError::NoAddress);
     }
+    let checked = time::timeout(HANDSHAKE_MAX, check_callee(net, peer.id, address)).await;
+    checked.unwrap_or(Err(DialError::Slow(HANDSHAKE_MAX)))?;
     let greeted = time::timeout(HANDSHAKE_MAX, greet(net, peer, kind, address)).await;
     greeted.unwrap_or(Err(DialError::Slow(HANDSHAKE_MAX)))
 }
@@ -247,6 +232,7 @@ async fn greet(
         features: FEATURES,
         addresses: net.own_addresses(),
         lease: net.config.lease,
+        identity: net.events.identity().map(Box::new),
     };
     let (socket, answer) = exchange_hello(address, net.config.tls.as_deref(), &hello).await?;
     match answer {
@@ -261,7 +247,7 @@ async fn greet(
         }
         Answer::Superseded { incarnation } => Err(DialError::Superseded { incarnation }),
         Answer::Removed { index } => Err(DialError::Removed(index)),
-        Answer::Members(_) => Err(DecodeError::Unknown { what: "answer", value: 5 }.into()),
+        Answer::Members(..) => Err(DecodeError::Unknown { what: "answer", value: 5 }.into()),
     }
 }
 

@@ -12,6 +12,7 @@
 //!          | u32 count | count times: u32 length | host:port       from protocol 2 on
 //!          | u8 reads by lease: 0, or 1 and u64 election timeout in ns | u32 drift in ppm
 //!                                                                  from protocol 3 on
+//!          | u8 has identity | the server's `PeerIdentity`            from protocol 4 on
 //!                                                  (later versions append; ignored here)
 //! answer   u8 0 | u32 protocol | u64 incarnation | u64 features         welcome
 //!          u8 1 | u32 length | text                                     refused
@@ -19,6 +20,7 @@
 //!          u8 3 | u64 index      the dialer was removed; only to those who speak protocol 2
 //!          u8 4 | u32 length | text   other terms for reads by lease; only from protocol 3 on
 //!          u8 5 | u64 index | u32 length | MemberListResponse      only to greetings to member 0
+//!               | u8 has identity | `PeerIdentity`                  from protocol 4 on
 //! ```
 //! All numbers are little-endian. Who greets member 0 wants to join, and asks who belongs to the
 //! cluster; earlier builds refuse that.
@@ -32,6 +34,7 @@ use kvraft_base::{
 };
 use kvraft_proto::etcdserverpb::MemberListResponse;
 pub use kvraft_replica::ConnectionKind;
+use kvraft_replica::PeerIdentity;
 use prost::Message as _;
 
 use super::Introduction;
@@ -39,12 +42,14 @@ use super::Introduction;
 /// Oldest protocol that this build speaks.
 pub(super) const PROTOCOL_MIN: u32 = 1;
 /// Newest protocol that this build speaks.
-pub(super) const PROTOCOL_MAX: u32 = PROTOCOL_LEASE;
+pub(super) const PROTOCOL_MAX: u32 = PROTOCOL_IDENTITY;
 /// The protocol in which a dialer says where it can be reached, and understands that it was
 /// removed.
 pub(super) const PROTOCOL_MEMBERS: u32 = 2;
 /// The protocol in which a dialer says whether reads are answered by lease, and on what terms.
 pub(super) const PROTOCOL_LEASE: u32 = 3;
+/// The protocol in which servers exchange their [`PeerIdentity`].
+const PROTOCOL_IDENTITY: u32 = 4;
 /// Optional abilities; none yet.
 pub(super) const FEATURES: u64 = 0;
 
@@ -72,6 +77,8 @@ pub(super) struct Hello {
     pub(super) addresses: Vec<String>,
     /// On what terms reads are answered by lease, if they are. Nothing before [`PROTOCOL_LEASE`].
     pub(super) lease: Option<LeaseTerms>,
+    /// The dialer's evidence of its cluster. `None` before [`PROTOCOL_IDENTITY`].
+    pub(super) identity: Option<Box<PeerIdentity>>,
 }
 
 /// What all servers of a cluster must have in common when reads are answered by lease: how long
@@ -129,6 +136,9 @@ impl Hello {
         if PROTOCOL_LEASE <= self.protocol_max {
             encode_lease(&mut writer, self.lease);
         }
+        if self.protocol_max >= PROTOCOL_IDENTITY {
+            encode_identity(&mut writer, self.identity.as_deref());
+        }
         writer.finish()
     }
 
@@ -168,8 +178,23 @@ impl Hello {
                 PROTOCOL_LEASE.. => decode_lease(&mut reader)?,
                 _ => None,
             },
+            identity: match max {
+                PROTOCOL_IDENTITY.. => decode_identity(&mut reader)?,
+                _ => None,
+            },
         })
     }
+}
+
+fn encode_identity(writer: &mut Writer, identity: Option<&PeerIdentity>) {
+    writer.bool(identity.is_some());
+    if let Some(identity) = identity {
+        identity.encode(writer);
+    }
+}
+
+fn decode_identity(reader: &mut Reader) -> Result<Option<Box<PeerIdentity>>, DecodeError> {
+    reader.bool("has identity")?.then(|| PeerIdentity::decode(reader).map(Box::new)).transpose()
 }
 
 fn encode_lease(writer: &mut Writer, lease: Option<LeaseTerms>) {
@@ -222,7 +247,7 @@ pub(super) enum Answer {
     Superseded { incarnation: u64 },
     Removed { index: Index },
     OtherTerms { reason: String },
-    Members(Introduction),
+    Members(Introduction, Option<Box<PeerIdentity>>),
 }
 
 impl Answer {
@@ -251,10 +276,11 @@ impl Answer {
                 writer.u8(4);
                 writer.bytes(reason.as_bytes());
             }
-            Self::Members(Introduction { index, list }) => {
+            Self::Members(Introduction { index, list }, identity) => {
                 writer.u8(5);
                 writer.u64(index.0);
                 writer.bytes(&list.encode_to_vec());
+                encode_identity(&mut writer, identity.as_deref());
             }
         }
         writer.finish()
@@ -276,7 +302,11 @@ impl Answer {
                 let (index, list) = (Index(reader.u64("index")?), reader.bytes("members")?);
                 let malformed = |_| DecodeError::Unknown { what: "members", value: 5 };
                 let list = MemberListResponse::decode(list).map_err(malformed)?;
-                Ok(Self::Members(Introduction { index, list }))
+                let identity = match reader.remaining() {
+                    0 => None,
+                    _ => decode_identity(&mut reader)?,
+                };
+                Ok(Self::Members(Introduction { index, list }, identity))
             }
             other => Err(DecodeError::Unknown { what: "answer", value: u64::from(other) }),
         }

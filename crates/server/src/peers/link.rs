@@ -126,6 +126,11 @@ impl Peer {
         [known, further].concat()
     }
 
+    /// The addresses from the member list and the settings, without those that the peer names.
+    pub(super) fn known_addresses(&self) -> Vec<String> {
+        self.places.lock().unwrap_or_else(PoisonError::into_inner).known.clone()
+    }
+
     /// It is to be found there from now on, as the cluster or the configuration says.
     pub(super) fn move_to(&self, addresses: Vec<String>) {
         self.change_places(|places| places.known = addresses);

@@ -32,6 +32,7 @@ use kvraft_base::{
     ClusterId, Index, MemberId,
     limits::{FRAME_SIZE_BYTES_CEILING, FRAME_SIZE_BYTES_MAX},
 };
+use kvraft_replica::PeerIdentity;
 use kvraft_tls::{Acceptor, Connector, TlsError, TlsSettings};
 use tokio::{
     runtime::Handle,
@@ -44,12 +45,15 @@ use tokio_tungstenite::tungstenite::{self, protocol::WebSocketConfig};
 mod accept;
 mod dial;
 mod frame;
+mod identity;
 mod link;
 mod probe;
+mod problem_log;
 mod queue;
 mod roster;
 
 pub use frame::{ConnectionKind, LeaseTerms};
+pub(crate) use identity::try_describe;
 pub use probe::{ask_members, probe_peer};
 use roster::Roster;
 pub use roster::{Introduction, Peers};
@@ -277,6 +281,11 @@ pub(crate) trait PeerListener: Send + Sync + 'static {
     /// Follows frames. While they are handed over, locks of this module are held; now there are none.
     fn delivered(&self) {}
 
+    /// This server's evidence of its cluster. Without it, peers are judged by their ids alone.
+    fn identity(&self) -> Option<PeerIdentity> {
+        None
+    }
+
     /// Whether this server is about to begin the cluster, with an empty log. Then it believes at
     /// once that it was removed: it has nothing to lose, and could begin a second cluster with
     /// others.
@@ -301,6 +310,8 @@ struct Net {
     config: PeerConfig,
     events: Events,
     roster: RwLock<Roster>,
+    /// Id and addresses of the last caller that was refused because of its cluster id.
+    refused_caller: Mutex<Option<(MemberId, Vec<String>)>>,
     /// Turns true when the server stops.
     stop: watch::Sender<bool>,
     runtime: Handle,
@@ -414,6 +425,7 @@ impl PeerNet {
             config,
             events: Arc::new(events),
             roster: RwLock::default(),
+            refused_caller: Mutex::default(),
             stop: watch::Sender::new(false),
             runtime,
             tasks: Mutex::new(Some(JoinSet::new())),
@@ -476,6 +488,11 @@ impl PeerNet {
         // Not with the roster locked: who holds a peer's state may look at the roster.
         let peers = self.net.roster().peers.clone();
         peers.iter().map(|(id, peer)| (*id, peer.counts())).collect()
+    }
+
+    /// Id and addresses of the last caller that was refused because of its cluster id, once.
+    pub(crate) fn take_refused_caller(&self) -> Option<(MemberId, Vec<String>)> {
+        self.net.refused_caller.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
     /// How soon each peer answers.

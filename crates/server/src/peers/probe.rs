@@ -22,6 +22,7 @@ use super::{
     HANDSHAKE_MAX, Introduction, Net, PeerEvent, PeerTls,
     dial::{DialError, exchange_hello},
     frame::{Answer, ConnectionKind, FEATURES, Hello, PROTOCOL_MAX, PROTOCOL_MIN},
+    identity::is_of_other_cluster,
 };
 
 /// Whether the member `to` of `cluster` answers at `address` within `patience` when the member
@@ -45,7 +46,7 @@ pub async fn probe_peer(
         )) => true,
         // Better to take a stranger for a member than to give up a cluster that is alive.
         Ok(Err(DialError::NeedsTls)) => true,
-        Ok(Ok(Answer::Refused { .. } | Answer::Members(_)) | Err(_)) | Err(_) => false,
+        Ok(Ok(Answer::Refused { .. } | Answer::Members(..)) | Err(_)) | Err(_) => false,
     }
 }
 
@@ -57,9 +58,9 @@ pub async fn probe_peer(
 pub async fn ask_members(address: &str, tls: &TlsSettings) -> Result<Option<Introduction>, String> {
     let tls = tls.is_server_secure().then(|| PeerTls::new(tls)).transpose();
     let tls = tls.map_err(|error| error.to_string())?;
-    let hello = hello(ClusterId(0), MemberId::ZERO, MemberId::ZERO);
+    let hello = members_request();
     match time::timeout(HANDSHAKE_MAX, ask(address, tls.as_ref(), &hello)).await {
-        Ok(Ok(Answer::Members(introduction))) => Ok(Some(introduction)),
+        Ok(Ok(Answer::Members(introduction, _))) => Ok(Some(introduction)),
         Ok(Ok(_)) => Ok(None),
         Ok(Err(error)) => Err(error.to_string()),
         Err(_) => Err(format!("no answer within {HANDSHAKE_MAX:?}")),
@@ -73,17 +74,25 @@ pub(super) async fn ask_if_replaced(net: &Net, greeting: &Hello) {
     if greeting.cluster != config.cluster || !net.events.is_new_founder() {
         return;
     }
-    let question = hello(ClusterId(0), MemberId::ZERO, MemberId::ZERO);
+    let question = members_request();
     for address in &greeting.addresses {
         let answer = ask(address, config.tls.as_deref(), &question).await;
-        if let Ok(Answer::Members(Introduction { index, list })) = answer
+        if let Ok(Answer::Members(introduction, identity)) = answer
+            && let Introduction { index, list } = &introduction
+            && let index = *index
             && Index::ZERO < index
             && list.members.iter().all(|member| member.id != config.me.0)
+            && !is_of_other_cluster(net, greeting.from, &introduction, identity)
         {
             net.events.take(PeerEvent::Removed { peer: greeting.from, index });
             return;
         }
     }
+}
+
+/// The greeting that asks a server for its members and its identity.
+pub(super) fn members_request() -> Hello {
+    hello(ClusterId(0), MemberId::ZERO, MemberId::ZERO)
 }
 
 fn hello(cluster: ClusterId, from: MemberId, to: MemberId) -> Hello {
@@ -98,11 +107,16 @@ fn hello(cluster: ClusterId, from: MemberId, to: MemberId) -> Hello {
         features: FEATURES,
         addresses: Vec::new(),
         lease: None,
+        identity: None,
     }
 }
 
 /// The answer to a greeting.
-async fn ask(address: &str, tls: Option<&PeerTls>, hello: &Hello) -> Result<Answer, DialError> {
+pub(super) async fn ask(
+    address: &str,
+    tls: Option<&PeerTls>,
+    hello: &Hello,
+) -> Result<Answer, DialError> {
     let (mut socket, answer) = exchange_hello(address, tls, hello).await?;
     // What there was to know is known.
     drop(socket.close(None).await);

@@ -192,6 +192,12 @@ impl Net {
         GreetingAnswer::Welcome(self.begin(&mut roster, id, places, standing))
     }
 
+    /// Whether [`Self::admit`] answers this member with its removal.
+    pub(super) fn is_removed(&self, id: MemberId) -> bool {
+        let roster = self.roster();
+        !roster.peers.contains_key(&id) && roster.settled.is_some() && id <= roster.id_max
+    }
+
     /// Ends a peer whose time is over; whether it is.
     fn part_with(&self, peer: &Peer) -> bool {
         let now = Instant::now();

@@ -9,3 +9,4 @@ mod recordings;
 mod redacted;
 mod requests;
 mod snapshots;
+mod two_clusters;

@@ -49,7 +49,7 @@ pub(crate) use self::{
     new_cluster::{NewLog, check_log, name_new_cluster_segment},
     recover::{accept_loss, end_lost, list_segments, recover},
     scan::{Part, Scan, scan},
-    segment_files::{clear_unused, create_first},
+    segment_files::{clear_unused, create_first, refuse_used},
 };
 use crate::{
     install::clear_mark,

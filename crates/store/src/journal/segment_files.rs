@@ -37,15 +37,23 @@ pub(crate) fn create_first(
 /// since.
 pub(crate) fn clear_unused(disk: &dyn Disk) -> Result<(), OpenError> {
     clear_leftovers(disk)?;
+    refuse_used(disk)?;
+    for number in list_segments(disk)? {
+        disk.remove(&segment_path(number))?;
+    }
+    Ok(disk.sync_dir(DIR)?)
+}
+
+/// Fails with [`OpenError::InUse`] if anything was written since the journal was created.
+pub(crate) fn refuse_used(disk: &dyn Disk) -> Result<(), OpenError> {
     for number in list_segments(disk)? {
         let found = scan(disk, number)?;
         let untouched = number == 1 && found.header.is_ok() && found.parts.is_empty();
         if !untouched {
             return Err(OpenError::InUse { path: found.path });
         }
-        disk.remove(&found.path)?;
     }
-    Ok(disk.sync_dir(DIR)?)
+    Ok(())
 }
 
 /// Writes a segment beside, syncs it, and gives it its name.

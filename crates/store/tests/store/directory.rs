@@ -1,12 +1,13 @@
 //! Whose directory it is, and directories that cannot be.
 
 use kvraft_base::{ClusterId, Index, MemberId, Members, checksum, checksum_seeded};
-use kvraft_store::{Identity, Note, OpenError, format, is_formatted, open};
+use kvraft_store::{Identity, Note, OpenError, format, is_formatted, open, reformat};
 
 use crate::{
-    disk::TestDisk,
+    disk::{Loss, TestDisk},
     world::{
-        OPTIONS, checkpoint, configuration, entry, formatted, hard_state, identity, opened, write,
+        OPTIONS, append_all, checkpoint, configuration, cut_anywhere, entry, formatted, hard_state,
+        identity, opened, write,
     },
 };
 
@@ -159,4 +160,31 @@ fn leftovers_are_removed() {
     let paths = disk.paths();
     assert!(paths.contains(&"lock".into()) && paths.contains(&"journal/notes.txt".into()));
     assert!(!paths.iter().any(|path| path.ends_with(".new")));
+}
+
+#[test]
+fn reformat_survives_a_crash_at_any_point() {
+    let other = Identity { cluster: ClusterId(78), ..identity() };
+    let unused = formatted();
+    drop(opened(&unused));
+    for (at, disk, is_done) in cut_anywhere(&unused, |disk| reformat(disk, &other).is_ok()) {
+        for loss in [Loss::All, Loss::Nothing, Loss::Torn(at)] {
+            let disk = disk.crash(loss);
+            if !is_formatted(&disk).unwrap() {
+                assert!(!is_done, "operation {at}");
+                format(&disk, &other).unwrap();
+            }
+            let found = opened(&disk).identity;
+            assert!(found == other || (!is_done && found == identity()), "operation {at}");
+        }
+    }
+}
+
+#[test]
+fn reformat_refuses_a_directory_with_a_vote() {
+    let disk = formatted();
+    append_all(&mut opened(&disk), hard_state(1, 2, 0), [Vec::new()]);
+    let error = reformat(&disk, &Identity { cluster: ClusterId(78), ..identity() }).unwrap_err();
+    assert!(matches!(error, OpenError::InUse { .. }), "{error}");
+    assert_eq!(opened(&disk).identity, identity());
 }

@@ -10,7 +10,7 @@ use futures::future::join_all;
 use kvraft_client::{Client, TlsSettings, proto::etcdserverpb::MemberListResponse};
 use kvraft_server::ask_members;
 
-use super::{Setback, setback};
+use super::{Setback, selection::select, setback};
 use crate::{member_cmd::without_scheme, user_args::ClientUser};
 
 /// How long one request may take, with its own attempts at all endpoints.
@@ -24,6 +24,8 @@ pub(super) struct Cluster {
     /// Where servers listen for each other, if that is known.
     pub(super) peers: Vec<String>,
     pub(super) peer_tls: TlsSettings,
+    /// The joining server's peer addresses, separated by commas.
+    pub(super) own_peer: String,
 }
 
 impl Cluster {
@@ -68,7 +70,14 @@ impl Cluster {
         }
         match silent {
             Some(error) if told.is_empty() => Err(Setback::Passing(error)),
-            _ => Ok(told.into_iter().flatten().max_by_key(|it| it.index).map(|it| it.list)),
+            _ if told.iter().all(Option::is_none) => Ok(None),
+            _ => match select(told.into_iter().flatten().collect(), peers, &self.own_peer) {
+                Some(list) => Ok(Some(list)),
+                None => Err(Setback::Passing(anyhow!(
+                    "the peers that answer list neither this server nor most of the given peers, \
+                     so they may belong to another cluster: check the list of members"
+                ))),
+            },
         }
     }
 
@@ -141,6 +150,7 @@ mod tests {
             user: ClientUser::default(),
             peers,
             peer_tls: TlsSettings::default(),
+            own_peer: String::new(),
         };
         let (list, ()) = tokio::join!(cluster.list(), answer);
         let Err(Setback::Lasting(error)) = list else { panic!("it was taken for a kvraft") };

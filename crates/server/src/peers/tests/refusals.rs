@@ -7,6 +7,7 @@ use futures::{SinkExt, StreamExt};
 use kvraft_base::{ClusterId, Index, MemberId, limits::FRAME_SIZE_BYTES_CEILING};
 use kvraft_fuzzing::read_mutated;
 use kvraft_proto::etcdserverpb::{Member, MemberListResponse};
+use kvraft_replica::PeerIdentity;
 use kvraft_tls::TlsSettings;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -37,6 +38,7 @@ pub(super) fn hello() -> Hello {
         features: 0,
         addresses: Vec::new(),
         lease: None,
+        identity: None,
     }
 }
 
@@ -180,7 +182,13 @@ fn greeting_round_trips() {
 fn damaged_greetings_are_refused_or_read() {
     let terms = LeaseTerms { election_timeout: Duration::from_secs(1), drift_ppm_max: 500 };
     let addresses = vec!["127.0.0.1:2380".to_owned(), "[::1]:2380".to_owned()];
-    let greeting = Hello { protocol_max: 3, addresses, lease: Some(terms), ..hello() };
+    let identity = Some(Box::new(PeerIdentity {
+        members: [A, B].into(),
+        directories: [(B, 5)].into(),
+        addresses: [(B, addresses.iter().cloned().collect())].into(),
+        ..PeerIdentity::default()
+    }));
+    let greeting = Hello { protocol_max: 4, addresses, lease: Some(terms), identity, ..hello() };
     assert_eq!(Hello::decode(greeting.encode()), Ok(greeting.clone()));
     read_mutated(&[greeting.encode(), hello().encode()], 10_000, |bytes| {
         if let Ok(greeting) = Hello::decode(Bytes::copy_from_slice(bytes)) {
@@ -190,7 +198,7 @@ fn damaged_greetings_are_refused_or_read() {
     let member = Member { id: 7, name: "one".into(), ..Member::default() };
     let list = MemberListResponse { members: vec![member], ..MemberListResponse::default() };
     let answers = [
-        Answer::Members(Introduction { index: Index(3), list }),
+        Answer::Members(Introduction { index: Index(3), list }, greeting.identity),
         Answer::Welcome { protocol: 3, incarnation: 1, features: 0 },
         Answer::Refused { reason: "another cluster".into() },
         Answer::Removed { index: Index(9) },

@@ -1,0 +1,248 @@
+//! Decides whether a peer with this cluster's ids really belongs to this cluster.
+//!
+//! Ids come from settings, so two clusters can share them, and a reused address can connect the
+//! two. Servers therefore exchange a [`PeerIdentity`] in the handshake. [`PeerIdentity::check`]
+//! weighs the evidence in this order:
+//!
+//! 1. Different founding ids mean different clusters. Equal ones prove nothing, since two clusters
+//!    can be restored from one backup.
+//! 2. Servers that know some member by the same random directory number are in one cluster.
+//!    Otherwise, servers that both know the other's member by a different directory are not.
+//! 3. Member lists with conflicting addresses mean different clusters.
+//! 4. Any other member must be the server that answers at that member's address.
+//!
+//! Invariant: a connection affects nothing before its verdict is [`Verdict::Accept`]. It delivers
+//! no frame, replaces no connection and changes no address.
+//!
+//! Limits: two servers pass rule 4 if their dials are misrouted to each other in both directions
+//! and their lists agree on all other members. Copied data directories pass rule 2. For a build that
+//! sends no identity, only rule 3 applies.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kvraft_base::{MemberId, Members};
+use kvraft_store::{Directories, Identity};
+
+mod codec;
+#[cfg(test)]
+mod tests;
+
+/// Added members get consecutive ids, so they stay within this distance of the founders' ids.
+const ADDED_ID_COUNT_MAX: u64 = 1 << 20;
+
+/// A server's evidence of the cluster that it belongs to.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PeerIdentity {
+    /// The server's member id.
+    pub member: MemberId,
+    /// The founding id of its state, or 0 if it has none yet.
+    pub founding: u64,
+    /// Whether it was in the initial member list, which `addresses` then includes.
+    pub is_founder: bool,
+    /// Whether its log is empty.
+    pub is_empty: bool,
+    /// The current members.
+    pub members: BTreeSet<MemberId>,
+    /// Directory numbers of this server and of the peers that it has met. Empty for a build that
+    /// sends no identity.
+    pub directories: Directories,
+    /// Initial, current and configured peer addresses.
+    pub addresses: BTreeMap<MemberId, BTreeSet<String>>,
+}
+
+/// How this server came into contact with a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Contact {
+    /// The peer answered at an address that this server has for it.
+    Dialed,
+    /// The peer opened the connection.
+    Inbound,
+}
+
+/// The result of [`PeerIdentity::check`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// The peer belongs to this cluster.
+    Accept,
+    /// The evidence is insufficient. The caller dials the member's addresses and passes the answers
+    /// to [`PeerIdentity::confirm`]. A removed member may still be notified of its removal.
+    Unverified,
+    /// The peer belongs to another cluster.
+    Reject(Mismatch),
+}
+
+/// Evidence that two servers belong to different clusters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Mismatch {
+    /// The states were founded separately.
+    #[error(
+        "the founding ids differ. Either an address was reused, or a majority of the disks was \
+         lost and the cluster was founded again. In the second case, stop the servers whose data \
+         is not wanted and let them join with empty data directories"
+    )]
+    Founding,
+    /// Each server has already met the other's member, on a different directory.
+    #[error("each server knows the other's member id by a different data directory")]
+    Directories,
+    /// The two servers have no address in common for this member.
+    #[error(
+        "the peer addresses of member {0:x} differ. Either an address was reused, or the servers \
+         were started with different member lists"
+    )]
+    Address(MemberId),
+    /// The two clusters started with different members.
+    #[error("the initial member lists differ")]
+    Founders,
+}
+
+impl PeerIdentity {
+    /// The identity of a server with the `stored` identity file and the `current` members. The last
+    /// argument is the result of [`Node::lineage`](crate::Node::lineage).
+    #[must_use]
+    pub fn new(
+        stored: &Identity,
+        current: &Members,
+        is_empty: bool,
+        (founding, directories): (u64, &Directories),
+    ) -> Self {
+        let mut identity = Self {
+            member: stored.member,
+            founding,
+            is_founder: stored.founding_members().is_some(),
+            is_empty,
+            members: current.ids(),
+            directories: directories.clone(),
+            addresses: BTreeMap::new(),
+        };
+        identity.directories.insert(stored.member, stored.directory);
+        for members in [&stored.members, current] {
+            for id in members.ids() {
+                let info = members.info(id).into_iter();
+                identity.add_addresses(id, info.flat_map(|info| info.peer_addresses.clone()));
+            }
+        }
+        identity
+    }
+
+    /// Adds further addresses of a member.
+    pub fn add_addresses(&mut self, id: MemberId, addresses: impl IntoIterator<Item = String>) {
+        self.addresses.entry(id).or_default().extend(addresses);
+    }
+
+    /// Decides whether `peer` belongs to this server's cluster.
+    #[must_use]
+    pub fn check(&self, peer: &Self, contact: Contact) -> Verdict {
+        if self.has_other_founding(peer) {
+            return Verdict::Reject(Mismatch::Founding);
+        }
+        if self.directories.iter().any(|(id, known)| peer.directories.get(id) == Some(known)) {
+            return Verdict::Accept;
+        }
+        // If only one side disagrees, a disk was replaced, and the node must find that out.
+        if self.directories.contains_key(&peer.member)
+            && peer.directories.contains_key(&self.member)
+        {
+            return Verdict::Reject(Mismatch::Directories);
+        }
+        if let Some(mismatch) = self.compare_founders(peer) {
+            return Verdict::Reject(mismatch);
+        }
+        let has_address = self.addresses.get(&peer.member).is_some_and(|known| !known.is_empty());
+        let can_dial = self.members.contains(&peer.member) && has_address;
+        let needs_proof = contact == Contact::Inbound && !peer.is_list_only();
+        if needs_proof && can_dial {
+            return Verdict::Unverified;
+        }
+        if let Some(member) = self.find_majority_conflict(peer, contact) {
+            return Verdict::Reject(Mismatch::Address(member));
+        }
+        // An unknown caller matters only as a possible leader of a server that has fallen behind,
+        // or as the witness that a lone founder has lost its disk.
+        let is_needed = !peer.is_empty && (!self.is_empty || self.is_lone_founder());
+        if needs_proof && !is_needed && !self.members.contains(&peer.member) {
+            return Verdict::Unverified;
+        }
+        Verdict::Accept
+    }
+
+    /// Decides about an unverified `caller`, given a server that answered at its member's address.
+    #[must_use]
+    pub fn confirm(&self, caller: &Self, answer: &Self) -> Verdict {
+        let directory = |server: &Self| server.directories.get(&server.member).copied();
+        if (answer.member, directory(answer)) == (caller.member, directory(caller)) {
+            self.check(caller, Contact::Dialed)
+        } else {
+            Verdict::Unverified
+        }
+    }
+
+    /// Whether this server, which has no data yet, is listed in the cluster of `peer` and may take
+    /// that cluster's ids. Any conflicting address prevents it.
+    #[must_use]
+    pub fn is_listed_by(&self, peer: &Self, contact: Contact) -> bool {
+        let is_proven = |id| contact == Contact::Dialed && id == peer.member;
+        self.check(peer, contact) == Verdict::Accept
+            && (contact == Contact::Dialed || peer.members.contains(&self.member))
+            && self.compare_addresses(peer).all(|(id, agrees)| agrees || is_proven(id))
+    }
+
+    fn has_other_founding(&self, peer: &Self) -> bool {
+        self.founding != 0 && peer.founding != 0 && self.founding != peer.founding
+    }
+
+    /// Whether this is the only initial member, and knows of no other.
+    fn is_lone_founder(&self) -> bool {
+        self.is_founder && self.members.len() == 1
+    }
+
+    /// Whether this identity was made from the member list of a build that sends none.
+    #[must_use]
+    pub fn is_list_only(&self) -> bool {
+        self.directories.is_empty()
+    }
+
+    /// Founders of one cluster start with the same list, so one difference is decisive. The two
+    /// servers' own entries are exempt: a server may advertise another address than the listed one.
+    fn compare_founders(&self, peer: &Self) -> Option<Mismatch> {
+        if !self.is_founder {
+            return None;
+        }
+        let is_added = |id: &MemberId| {
+            id.0.checked_sub(self.member.0).is_some_and(|distance| distance <= ADDED_ID_COUNT_MAX)
+        };
+        if (peer.is_founder && !self.addresses.contains_key(&peer.member))
+            || (self.is_empty && self.is_lone_founder() && !peer.members.iter().all(is_added))
+        {
+            return Some(Mismatch::Founders);
+        }
+        let is_strict = peer.is_founder || (self.is_empty && peer.is_list_only());
+        let is_third = |id| id != self.member && id != peer.member;
+        let conflict = self.compare_addresses(peer).find(|(id, agrees)| !agrees && is_third(*id));
+        conflict.filter(|_| is_strict).map(|(id, _)| Mismatch::Address(id))
+    }
+
+    /// A conflicting member, if at least half of the common members conflict. Lists of different
+    /// ages may disagree about a member that has moved.
+    fn find_majority_conflict(&self, peer: &Self, contact: Contact) -> Option<MemberId> {
+        let is_dialed = contact == Contact::Dialed;
+        // The peer verifies this server's address in turn, and all other entries agree.
+        if is_dialed && self.is_founder && peer.is_founder && !peer.is_list_only() {
+            return None;
+        }
+        let (agreeing, conflicting): (Vec<_>, Vec<_>) = self
+            .compare_addresses(peer)
+            .partition(|(id, agrees)| *agrees || (is_dialed && *id == peer.member));
+        conflicting.first().filter(|_| conflicting.len() >= agreeing.len()).map(|(id, _)| *id)
+    }
+
+    /// For each member of which both servers know an address: whether they have one in common.
+    fn compare_addresses<'a>(
+        &'a self,
+        peer: &'a Self,
+    ) -> impl Iterator<Item = (MemberId, bool)> + 'a {
+        self.addresses.iter().filter(|(_, own)| !own.is_empty()).filter_map(|(id, own)| {
+            let theirs = peer.addresses.get(id).filter(|theirs| !theirs.is_empty())?;
+            Some((*id, !own.is_disjoint(theirs)))
+        })
+    }
+}

@@ -1,0 +1,141 @@
+use kvraft_base::{MemberId, Reader, Writer};
+
+use super::{Contact, Mismatch, PeerIdentity, Verdict};
+
+/// An empty founder. Member `n` has the address given by the `n`th letter of `list`.
+fn founder(member: u64, directory: u64, list: &str) -> PeerIdentity {
+    let member = MemberId(member);
+    let mut identity = PeerIdentity {
+        member,
+        is_founder: true,
+        is_empty: true,
+        directories: [(member, directory)].into(),
+        ..PeerIdentity::default()
+    };
+    for (id, address) in (1..).map(MemberId).zip(list.chars()) {
+        identity.members.insert(id);
+        identity.add_addresses(id, [address.to_string()]);
+    }
+    identity
+}
+
+fn with_state(identity: PeerIdentity, founding: u64) -> PeerIdentity {
+    PeerIdentity { founding, is_empty: false, ..identity }
+}
+
+fn joiner(member: u64, directory: u64, list: &str) -> PeerIdentity {
+    PeerIdentity { is_founder: false, ..with_state(founder(member, directory, list), 7) }
+}
+
+/// A member of a build that sends no identity.
+fn list_only(member: u64, list: &str) -> PeerIdentity {
+    PeerIdentity { founding: 0, directories: [].into(), ..joiner(member, 0, list) }
+}
+
+fn other_address(member: u64) -> Verdict {
+    Verdict::Reject(Mismatch::Address(MemberId(member)))
+}
+
+#[test]
+fn different_founding_ids_override_all_other_evidence() {
+    let (own, mut peer) = (with_state(founder(1, 10, "abc"), 7), founder(2, 20, "abc"));
+    peer.directories.insert(own.member, 10);
+    let verdict = own.check(&with_state(peer, 8), Contact::Dialed);
+    assert_eq!(verdict, Verdict::Reject(Mismatch::Founding));
+}
+
+#[test]
+fn a_common_directory_identifies_servers_that_have_moved() {
+    let (mut own, mut peer) = (founder(1, 10, "abc"), joiner(4, 40, "wxyz"));
+    assert_eq!(own.check(&peer, Contact::Inbound), other_address(1));
+    own.directories.insert(MemberId(2), 20);
+    peer.directories.insert(MemberId(2), 20);
+    assert_eq!(own.check(&peer, Contact::Inbound), Verdict::Accept);
+}
+
+#[test]
+fn clusters_restored_from_one_backup_differ_by_their_addresses() {
+    let own = with_state(founder(1, 10, "abc"), 7);
+    let peer = with_state(founder(3, 30, "axc"), 7);
+    assert_eq!(own.check(&peer, Contact::Dialed), other_address(2));
+}
+
+#[test]
+fn a_replaced_disk_is_accepted_unless_it_knows_another_peer() {
+    let (mut own, mut replaced) = (with_state(founder(1, 10, "abc"), 7), founder(2, 21, "abc"));
+    own.directories.insert(replaced.member, 20);
+    assert_eq!(own.confirm(&replaced, &replaced), Verdict::Accept);
+    replaced.directories.insert(own.member, 11);
+    assert_eq!(own.confirm(&replaced, &replaced), Verdict::Reject(Mismatch::Directories));
+}
+
+#[test]
+fn an_unknown_directory_must_answer_at_the_members_address() {
+    let (own, caller) = (founder(3, 30, "abc"), with_state(founder(1, 10, "abc"), 7));
+    assert_eq!(own.check(&caller, Contact::Inbound), Verdict::Unverified);
+    assert_eq!(own.confirm(&caller, &founder(1, 11, "abc")), Verdict::Unverified);
+    assert_eq!(own.confirm(&caller, &caller), Verdict::Accept);
+}
+
+#[test]
+fn founders_may_advertise_another_address_than_the_listed_one() {
+    let (own, peer) = (founder(1, 10, "Ab"), founder(2, 20, "aB"));
+    assert_eq!(own.confirm(&peer, &peer), Verdict::Accept);
+}
+
+#[test]
+fn lists_of_different_ages_may_disagree_about_a_minority() {
+    let own = founder(3, 30, "abc");
+    assert_eq!(own.check(&joiner(1, 10, "axc"), Contact::Dialed), Verdict::Accept);
+    assert_eq!(own.check(&joiner(1, 10, "axy"), Contact::Dialed), other_address(2));
+}
+
+#[test]
+fn unknown_callers_are_accepted_only_where_they_are_needed() {
+    let (empty, leader) = (founder(1, 10, "abc"), joiner(4, 40, "abcd"));
+    let behind = with_state(empty.clone(), 7);
+    assert_eq!(behind.check(&leader, Contact::Inbound), Verdict::Accept);
+    assert_eq!(empty.check(&leader, Contact::Inbound), Verdict::Unverified);
+    let new = PeerIdentity { founding: 0, is_empty: true, ..leader };
+    assert_eq!(behind.check(&new, Contact::Inbound), Verdict::Unverified);
+}
+
+#[test]
+fn a_lone_founder_accepts_only_members_that_were_added_to_its_cluster() {
+    let (own, added) = (founder(1, 10, "a"), joiner(2, 20, "ab"));
+    assert!(own.is_listed_by(&added, Contact::Inbound));
+    assert!(!own.is_listed_by(&joiner(2, 20, "xb"), Contact::Inbound));
+    let mut of_three_founders = added;
+    of_three_founders.members.insert(MemberId(1 << 40));
+    for caller in [founder(2, 20, "ab"), of_three_founders] {
+        assert_eq!(own.check(&caller, Contact::Inbound), Verdict::Reject(Mismatch::Founders));
+    }
+}
+
+#[test]
+fn older_builds_are_judged_by_their_member_list() {
+    let (empty, running) = (founder(3, 30, "abc"), with_state(founder(3, 30, "abc"), 7));
+    for contact in [Contact::Dialed, Contact::Inbound] {
+        assert_eq!(empty.check(&list_only(1, "abc"), contact), Verdict::Accept);
+        assert_eq!(empty.check(&list_only(1, "axc"), contact), other_address(2));
+        assert_eq!(running.check(&list_only(1, "axc"), contact), Verdict::Accept);
+    }
+    assert_eq!(running.check(&list_only(1, "xyc"), Contact::Inbound), other_address(1));
+}
+
+#[test]
+fn ids_are_taken_only_from_a_cluster_without_conflicting_addresses() {
+    let own = founder(3, 30, "abc");
+    for (list, is_listed) in [("abc", true), ("Abcd", true), ("axc", false), ("abx", false)] {
+        for peer in [list_only(1, list), with_state(founder(1, 10, list), 7)] {
+            assert_eq!(own.is_listed_by(&peer, Contact::Dialed), is_listed, "{peer:?}");
+        }
+    }
+}
+
+#[test]
+fn an_identity_survives_its_encoding() {
+    let (identity, mut writer) = (joiner(4, 40, "abcd"), Writer::new());
+    identity.encode(&mut writer);
+    assert_eq!(PeerIdentity::decode(&mut Reader::new(writer.finish())), Ok(identity));
+}

@@ -1,0 +1,182 @@
+//! Makes the ids of a new cluster depend on its peer addresses, as in etcd.
+//!
+//! Ids that the settings leave out are derived from the token and the member names. That alone gives
+//! equal ids to two clusters from one template, so the upper bits of each derived id are XORed with
+//! a salt: a hash of the initial members' addresses.
+//!
+//! Invariants:
+//! - ids that the settings state are never changed;
+//! - the lower bits do not depend on the salt. The salt can therefore be recovered from a data
+//!   directory after the addresses have changed, and a wrong token is still detected;
+//! - clusters that older builds have founded have the salt 0.
+
+use kvraft_base::mix;
+use kvraft_store::Identity;
+use unicode_normalization::UnicodeNormalization as _;
+
+use super::{ConfigFile, derived_id, file::DEFAULT_CLUSTER, is_of_this_machine};
+
+/// The bits of an id that a salt changes. The highest bit stays 0, since TOML's numbers are signed.
+const SALT_MASK: u64 = 0x7fff_ffff_8000_0000;
+
+/// The part of a cluster's derived ids that depends on its initial peer addresses.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct IdSalt(u64);
+
+impl IdSalt {
+    /// The salt that turns one id into the other, if there is one.
+    #[must_use]
+    pub fn between(one: u64, other: u64) -> Option<Self> {
+        ((one ^ other) & !SALT_MASK == 0).then_some(Self(one ^ other))
+    }
+
+    /// The salt of a new cluster with these settings. This is a format: founders must agree on it.
+    #[must_use]
+    pub fn of_new_cluster(file: &ConfigFile) -> Self {
+        if let Some(stated) = file.cluster {
+            return Self::between(stated, unsalted_cluster_id(file)).unwrap_or_default();
+        }
+        let mut entries = Vec::new();
+        let mut local_count = 0;
+        for member in &file.members {
+            let id = member.id.unwrap_or_else(|| unsalted_id(file, &member.name));
+            // Stating a derived id for this server selects the ids of older builds.
+            if member.id.is_none() && file.member == Some(id) {
+                return Self::default();
+            }
+            let addresses: Vec<_> = member.peer.split(',').map(canonical_address).collect();
+            local_count += usize::from(addresses.iter().all(|it| is_of_this_machine(it)));
+            entries.extend(addresses.iter().map(|address| format!("{id}={address}")));
+        }
+        // Each founder then lists itself under a local address, so the founders' lists differ.
+        if 0 < local_count && local_count < file.members.len() {
+            return Self::default();
+        }
+        entries.sort();
+        Self(mix(derived_id(&entries.join(","), "")) & SALT_MASK)
+    }
+
+    /// The salt with which these settings yield the ids of a data directory, or else 0.
+    #[must_use]
+    pub fn of_directory(file: &ConfigFile, identity: &Identity) -> Self {
+        // A restored or recovered cluster has an unrelated cluster id, and an added member has an
+        // unrelated member id.
+        let names = file.members.iter().map(|member| &member.name).chain(&file.name);
+        let mut by_member = names
+            .filter(|_| file.cluster_token.is_some())
+            .filter_map(|name| Self::between(unsalted_id(file, name), identity.member.0));
+        let by_cluster = Self::between(unsalted_cluster_id(file), identity.cluster.0);
+        by_member.next().or(by_cluster).unwrap_or_default()
+    }
+
+    /// Salts an id. Salting it again restores it.
+    #[must_use]
+    pub fn apply_to_id(self, id: u64) -> u64 {
+        id ^ self.0
+    }
+
+    /// Fills in the ids that `file` leaves out.
+    pub fn apply(self, file: &mut ConfigFile) {
+        if self == Self::default() {
+            return;
+        }
+        file.cluster = file.cluster.or_else(|| Some(self.apply_to_id(unsalted_cluster_id(file))));
+        let Some(token) = &file.cluster_token else { return };
+        for member in file.members.iter_mut().filter(|member| !member.name.is_empty()) {
+            member.id.get_or_insert_with(|| self.apply_to_id(normalized_id(token, &member.name)));
+        }
+    }
+}
+
+/// The id that `token` and `name` yield in Unicode's form NFC.
+pub(crate) fn normalized_id(token: &str, name: &str) -> u64 {
+    derived_id(&token.nfc().collect::<String>(), &name.nfc().collect::<String>())
+}
+
+/// The cluster id that follows from the token alone.
+pub(crate) fn unsalted_cluster_id(file: &ConfigFile) -> u64 {
+    file.cluster_token.as_ref().map_or(DEFAULT_CLUSTER, |token| normalized_id(token, ""))
+}
+
+fn unsalted_id(file: &ConfigFile, name: &str) -> u64 {
+    normalized_id(file.cluster_token.as_deref().unwrap_or_default(), name)
+}
+
+/// Gives the usual names of the local machine one spelling.
+fn canonical_address(address: &str) -> String {
+    match address.trim().rsplit_once(':') {
+        Some(("localhost" | "0.0.0.0" | "[::]", port)) => format!("127.0.0.1:{port}"),
+        _ => address.trim().to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvraft_base::MemberId;
+
+    use super::*;
+    use crate::ServerConfig;
+
+    fn file(settings: &str, members: &[(&str, &str)]) -> ConfigFile {
+        let entry = |(name, peer): &(&str, &str)| format!("{{ name = '{name}', peer = '{peer}' }}");
+        let members = members.iter().map(entry).collect::<Vec<_>>().join(", ");
+        let text = format!(
+            "data-dir = 'none'\nlisten-client = '127.0.0.1:1'\nlisten-peer = '127.0.0.1:2'\n\
+             {settings}\nmembers = [{members}]"
+        );
+        ConfigFile::parse(&text).unwrap()
+    }
+
+    fn resolve(mut file: ConfigFile, salt: IdSalt) -> ServerConfig {
+        salt.apply(&mut file);
+        file.resolve().unwrap()
+    }
+
+    fn found(name: &str, members: &[(&str, &str)]) -> ServerConfig {
+        let file = file(&format!("name = '{name}'\ncluster-token = 't'"), members);
+        let salt = IdSalt::of_new_cluster(&file);
+        resolve(file, salt)
+    }
+
+    #[test]
+    fn founders_agree_and_other_addresses_give_other_ids() {
+        let a = found("a", &[("a", "a:1"), ("b", "b:1,b:2")]);
+        let b = found("b", &[("b", "b:2,b:1"), ("a", "a:1")]);
+        assert_eq!((a.cluster, a.members[1].id), (b.cluster, b.member));
+        let other = found("a", &[("a", "a:1"), ("b", "c:1")]);
+        assert!(other.cluster != a.cluster && other.member != a.member);
+        // Founders of different builds must compute the same id.
+        assert_eq!(a.cluster.0, 3_334_962_554_855_914_233);
+    }
+
+    #[test]
+    fn lists_with_a_local_own_address_agree() {
+        for own in ["0.0.0.0:1", "127.0.0.1:1", "localhost:1"] {
+            let a = found("a", &[("a", own), ("b", "b:1")]);
+            assert_eq!(a.cluster, found("b", &[("a", "a:1"), ("b", own)]).cluster);
+        }
+    }
+
+    #[test]
+    fn a_directory_keeps_its_ids_when_addresses_change_but_not_under_another_token() {
+        let first = found("a", &[("a", "a:1"), ("b", "b:1")]);
+        let (cluster, member, members) = (first.cluster, first.member, first.first_members());
+        let salted = Identity { cluster, member, members: members.unwrap(), directory: 1 };
+        let (mut unsalted, mut recovered) = (salted.clone(), salted.clone());
+        (unsalted.cluster.0, unsalted.member) =
+            (derived_id("t", ""), MemberId(derived_id("t", "a")));
+        recovered.cluster.0 = 77;
+        for (identity, settings, is_accepted) in [
+            (&salted, "cluster-token = 't'", true),
+            (&unsalted, "cluster-token = 't'", true),
+            (&recovered, "cluster-token = 't'\ncluster = 77", true),
+            (&salted, "cluster-token = 'u'", false),
+        ] {
+            let file = file(&format!("name = 'a'\n{settings}"), &[("a", "x:1"), ("b", "y:1")]);
+            let salt = IdSalt::of_directory(&file, identity);
+            let config = resolve(file, salt);
+            let is_same = (config.cluster, config.member) == (identity.cluster, identity.member);
+            assert_eq!(is_same, is_accepted, "{settings}");
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! Gathers the evidence with which [`PeerIdentity`] judges a connection.
+//!
+//! Older builds send no identity. Their member list takes its place.
+
+use std::sync::PoisonError;
+
+use futures::{StreamExt, stream::FuturesUnordered};
+use kvraft_base::{ClusterId, Index, MemberId};
+use kvraft_replica::{Contact, Mismatch, PeerIdentity, Verdict};
+
+use super::{
+    Introduction, Net, PeerTls,
+    dial::DialError,
+    frame::{Answer, Hello},
+    probe::{ask, members_request},
+};
+
+/// The answer of a server that was asked for its members.
+pub(crate) struct Description {
+    pub(crate) cluster: ClusterId,
+    pub(crate) identity: PeerIdentity,
+}
+
+/// Asks the server at `address`, which is expected to be `member`, to describe itself. `None`: its
+/// build does not even list its members.
+async fn describe(
+    address: &str,
+    member: MemberId,
+    tls: Option<&PeerTls>,
+) -> Result<Option<Description>, DialError> {
+    let Answer::Members(introduction, identity) = ask(address, tls, &members_request()).await?
+    else {
+        return Ok(None);
+    };
+    let cluster = ClusterId(introduction.list.header.map_or(0, |header| header.cluster_id));
+    let identity = identity.map_or_else(|| identity_from_list(member, &introduction), |it| *it);
+    Ok(Some(Description { cluster, identity }))
+}
+
+/// As [`describe`], for callers that treat every failure as no answer.
+pub(crate) async fn try_describe(
+    address: &str,
+    member: MemberId,
+    tls: Option<&PeerTls>,
+) -> Option<Description> {
+    let described = tokio::time::timeout(super::HANDSHAKE_MAX, describe(address, member, tls));
+    described.await.ok()?.ok()?
+}
+
+fn identity_from_list(
+    member: MemberId,
+    Introduction { index, list }: &Introduction,
+) -> PeerIdentity {
+    // Before the first configuration entry, the list is the one that the server started with.
+    let is_founder = *index == Index::ZERO && list.members.iter().all(|it| !it.is_learner);
+    let mut identity = PeerIdentity { member, is_founder, ..PeerIdentity::default() };
+    for listed in &list.members {
+        identity.members.insert(MemberId(listed.id));
+        identity.add_addresses(MemberId(listed.id), listed.peer_ur_ls.clone());
+    }
+    identity
+}
+
+/// The text of a rejection, for the logs of both servers.
+fn rejection(mismatch: Mismatch) -> String {
+    format!("the peer belongs to another cluster with the same ids: {mismatch}")
+}
+
+/// Checks the server at `address` before this server introduces itself there. An older build of
+/// another cluster would take the introduction for that of its own member.
+pub(super) async fn check_callee(
+    net: &Net,
+    member: MemberId,
+    address: &str,
+) -> Result<(), DialError> {
+    let Some(own) = net.events.identity() else { return Ok(()) };
+    let described = describe(address, member, net.config.tls.as_deref()).await?;
+    // A server with other ids refuses the handshake, and logs the reason.
+    let has_same_ids =
+        |it: &Description| (it.cluster, it.identity.member) == (net.config.cluster, member);
+    match described.filter(has_same_ids).map(|it| own.check(&it.identity, Contact::Dialed)) {
+        Some(Verdict::Reject(mismatch)) => Err(DialError::Refused(rejection(mismatch))),
+        Some(Verdict::Accept | Verdict::Unverified) | None => Ok(()),
+    }
+}
+
+/// Whether a member list that omits this server comes from another cluster.
+pub(super) fn is_of_other_cluster(
+    net: &Net,
+    member: MemberId,
+    introduction: &Introduction,
+    identity: Option<Box<PeerIdentity>>,
+) -> bool {
+    let identity = identity.map_or_else(|| identity_from_list(member, introduction), |it| *it);
+    let verdict = net.events.identity().map(|own| own.check(&identity, Contact::Inbound));
+    matches!(verdict, Some(Verdict::Reject(_)))
+}
+
+/// Remembers a caller with another cluster id, which a lone founder may want to ask.
+pub(super) fn note_refused_caller(net: &Net, hello: &Hello) {
+    if hello.cluster != net.config.cluster {
+        let mut caller = net.refused_caller.lock().unwrap_or_else(PoisonError::into_inner);
+        *caller = Some((hello.from, hello.addresses.clone()));
+    }
+}
+
+/// Verifies that the sender of `hello` belongs to this cluster, or returns the reason for refusing.
+pub(super) async fn verify_caller(net: &Net, hello: &Hello) -> Result<(), String> {
+    match check_caller(net, hello).await {
+        Verdict::Accept => Ok(()),
+        Verdict::Unverified if net.is_removed(hello.from) => Ok(()),
+        Verdict::Unverified => Err(format!(
+            "cannot verify that member {:x} belongs to this cluster: member {:x} has not met its \
+             data directory, and does not reach it at a listed peer address",
+            hello.from, hello.to
+        )),
+        Verdict::Reject(mismatch) => Err(rejection(mismatch)),
+    }
+}
+
+/// Judges the sender of `hello`, and dials it back if that is necessary.
+async fn check_caller(net: &Net, hello: &Hello) -> Verdict {
+    let Some(own) = net.events.identity() else { return Verdict::Accept };
+    let known = net.peer(hello.from).map(|peer| peer.known_addresses()).unwrap_or_default();
+    let Some(caller) = &hello.identity else {
+        return check_older_caller(net, hello, &own, &known).await;
+    };
+    let verdict = own.check(caller, Contact::Inbound);
+    if verdict != Verdict::Unverified {
+        return verdict;
+    }
+    let tls = net.config.tls.as_deref();
+    let mut answers: FuturesUnordered<_> =
+        known.iter().map(|address| describe(address, hello.from, tls)).collect();
+    while let Some(answer) = answers.next().await {
+        let Ok(Some(answer)) = answer else { continue };
+        let verdict = own.confirm(caller, &answer.identity);
+        if verdict != Verdict::Unverified {
+            return verdict;
+        }
+    }
+    Verdict::Unverified
+}
+
+/// Fetches the caller's member list from the addresses that the caller names. Those that this
+/// server knows are the fallback, since they may lead to the real member instead.
+async fn check_older_caller(
+    net: &Net,
+    hello: &Hello,
+    own: &PeerIdentity,
+    known: &[String],
+) -> Verdict {
+    // `probe_peer` only tests whether this server is alive, and sends no frames.
+    if hello.incarnation == 0 {
+        return Verdict::Accept;
+    }
+    let tls = net.config.tls.as_deref();
+    for addresses in [&hello.addresses[..], known] {
+        let mut answers: FuturesUnordered<_> =
+            addresses.iter().map(|address| describe(address, hello.from, tls)).collect();
+        while let Some(answer) = answers.next().await {
+            match answer {
+                Ok(None) => return Verdict::Accept,
+                Ok(Some(Description { cluster, identity }))
+                    if (cluster, identity.member) == (hello.cluster, hello.from)
+                        && identity.is_list_only() =>
+                {
+                    return own.check(&identity, Contact::Inbound);
+                }
+                Ok(Some(_)) | Err(_) => {}
+            }
+        }
+    }
+    Verdict::Unverified
+}

@@ -1,0 +1,60 @@
+//! Logs why a peer cannot be reached, once for each address and reason.
+//!
+//! Servers of a cluster never start at the same instant, so a peer that is not listening yet causes
+//! no warning during a grace period. Refusals and lost connections always do.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use kvraft_base::{MemberId, limits::MEMBER_ADDRESSES_MAX};
+
+use super::{ConnectionKind, dial::DialError};
+use crate::logs::hex;
+
+/// The problems of one outgoing connection.
+pub(super) struct ProblemLog {
+    /// End of the grace period. `None` once the peer has been reached.
+    grace_until: Option<Instant>,
+    /// The last message for each address, and whether it was a warning.
+    last: BTreeMap<String, (String, bool)>,
+}
+
+impl ProblemLog {
+    pub(super) fn new(grace: Duration) -> Self {
+        Self { grace_until: Some(Instant::now() + grace), last: BTreeMap::new() }
+    }
+
+    pub(super) fn on_connected(&mut self) {
+        self.grace_until = None;
+        self.last.clear();
+    }
+
+    pub(super) fn log(
+        &mut self,
+        peer: MemberId,
+        kind: ConnectionKind,
+        address: &str,
+        problem: &DialError,
+    ) {
+        // A starting server binds its port before it has opened its data directory.
+        let may_be_starting = matches!(problem, DialError::Connect(_) | DialError::Slow(_))
+            && self.grace_until.is_some_and(|until| Instant::now() < until);
+        let entry = (problem.to_string(), !may_be_starting);
+        let (peer, lane) = (hex(peer), kind.name());
+        if self.last.get(address) == Some(&entry) {
+            tracing::debug!(%peer, lane, %address, "peer connection: {problem}");
+            return;
+        }
+        if !may_be_starting {
+            tracing::warn!(%peer, lane, %address, "peer connection: {problem}");
+        } else if kind == ConnectionKind::Control {
+            tracing::info!(%peer, %address, "waiting for peer to start: {problem}");
+        }
+        if self.last.len() > MEMBER_ADDRESSES_MAX {
+            self.last.clear();
+        }
+        self.last.insert(address.to_owned(), entry);
+    }
+}
