@@ -8,9 +8,9 @@ use kvraft_base::{
     RowVisitor, TableId, TableOp, Term,
 };
 use kvraft_kv::{
-    Answer, AuthAnswer, AuthQuery, ChangesWanted, Command, Cursor, Feed, KeyValue, Kv,
-    MetadataUpdate, Origin, PutRequest, Query, RangeRequest, Removing, Request, Requester,
-    Versions, WorkBudget,
+    Answer, AuthAnswer, AuthQuery, AuthRequest, ChangesWanted, Command, Cursor, Feed, KeyValue, Kv,
+    MetadataUpdate, Origin, Password, PutRequest, Query, RangeRequest, Removing, Request,
+    Requester, Versions, WorkBudget,
 };
 use kvraft_replica::backup::{
     BackupError, BackupMembers, EtcdFile, NewCluster, RestoreOptions,
@@ -169,6 +169,16 @@ impl Cluster {
             Answer::Metadata(update) => MetadataUpdate::decode(update.encode()).expect("valid"),
             other => unreachable!("{other:?}"),
         }
+    }
+}
+
+pub(crate) fn enable_auth(cluster: &mut Cluster) {
+    for request in [
+        AuthRequest::AddUser { name: "root".into(), password: Password::default() },
+        AuthRequest::GrantRole { user: "root".into(), role: "root".into() },
+        AuthRequest::Enable { token_key: "signing secret".into() },
+    ] {
+        cluster.apply(Request::Auth(request));
     }
 }
 

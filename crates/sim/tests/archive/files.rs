@@ -1,14 +1,14 @@
 //! Folders with damaged, truncated, missing, expired and legacy files.
 
 use kvraft_base::{Disk, Prng, Revision, Writer, checksum_seeded};
-use kvraft_kv::{AuthRequest, CompactRequest, Password, Request};
+use kvraft_kv::{CompactRequest, Request};
 use kvraft_replica::backup::{
     BackupError,
     archive::{Accuracy, Archive, ArchiveError, base_name},
 };
 use kvraft_sim::SimDisk;
 
-use crate::cluster::{Backup, Cluster, State, new_disk, put, restore_state};
+use crate::cluster::{Backup, Cluster, State, enable_auth, new_disk, put, restore_state};
 
 /// A backup with a base at revision 1, and changes up to revision 40 in several files.
 fn sample() -> (Cluster, SimDisk, Backup) {
@@ -32,16 +32,6 @@ fn restored(folder: &SimDisk, revision: Option<i64>) -> Result<State, BackupErro
 
 fn refusal(folder: &SimDisk, revision: Option<i64>) -> String {
     restored(folder, revision).unwrap_err().to_string()
-}
-
-fn enable_auth(cluster: &mut Cluster) {
-    for request in [
-        AuthRequest::AddUser { name: "root".into(), password: Password::default() },
-        AuthRequest::GrantRole { user: "root".into(), role: "root".into() },
-        AuthRequest::Enable { token_key: "signing secret".into() },
-    ] {
-        cluster.apply(Request::Auth(request));
-    }
 }
 
 #[test]

@@ -15,7 +15,7 @@ use kvraft_replica::backup::{
 };
 use kvraft_sim::{CrashPolicy, SimDisk};
 
-use crate::cluster::{Backup, Cluster, State, new_disk, restore_state};
+use crate::cluster::{Backup, Cluster, State, enable_auth, new_disk, restore_state};
 
 const SEED_COUNT: u64 = 24;
 const STEP_COUNT: u32 = 600;
@@ -40,12 +40,15 @@ fn restored_states_match_the_model() {
     let mut coverage = Coverage::new();
     for seed in 0..SEED_COUNT {
         println!("seed {seed}");
-        let (prng, cluster, folder) = (Prng::new(seed), Cluster::new(), new_disk());
+        let (prng, mut cluster, folder) = (Prng::new(seed), Cluster::new(), new_disk());
+        if seed.is_multiple_of(2) {
+            enable_auth(&mut cluster);
+        }
         let (durable, coverage) = (Revision(0), &mut coverage);
         let mut run = Run { prng, cluster, folder, backup: None, durable, coverage };
         (0..STEP_COUNT).for_each(|_| run.step());
         run.check_final_state();
-        for _ in 0..6 {
+        for _ in 0..15 {
             run.check_random_revision();
             run.check_random_time();
         }
@@ -53,7 +56,7 @@ fn restored_states_match_the_model() {
     println!("{coverage:?}");
     let situations = ["crash", "compacted", "exact", "gap", "auth gap", "auth on", "time"];
     for situation in situations {
-        assert!(coverage.get(situation).is_some_and(|count| *count >= 3), "{situation}");
+        assert!(coverage.get(situation).is_some_and(|count| *count >= 10), "{situation}");
     }
 }
 
@@ -186,7 +189,9 @@ impl Run<'_> {
 
     fn check_random_time(&mut self) {
         let archive = Archive::open(&self.folder).expect("the disk works");
-        let wall_ms = self.prng.between(10, self.cluster.now_ms);
+        // Near a request, because uniform times would mostly fall into the long pauses.
+        let (request_ms, _) = self.prng.pick(&self.cluster.history).expect("it is not empty");
+        let wall_ms = request_ms + self.prng.one_of(&[0, 5, 10, 30, 2500]);
         let ChosenAt { chosen, mark, is_after_end } = match archive.choose_at(wall_ms) {
             Ok(chosen) => chosen,
             Err(BackupError::Archive(
