@@ -1,4 +1,4 @@
-//! What the clients of a stalled server see.
+//! The streams, requests and probes of a stalled server.
 
 use std::{
     net::SocketAddr,
