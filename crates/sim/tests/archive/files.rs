@@ -52,6 +52,22 @@ fn key_is_not_saved_before_the_authentication_that_protects_it() {
 }
 
 #[test]
+fn time_within_a_short_stop_is_refused_if_the_state_changed() {
+    let (mut cluster, folder, _) = sample();
+    let stopped_ms = cluster.now_ms;
+    enable_auth(&mut cluster);
+    let enabled_ms = cluster.now_ms;
+    Backup::open(&mut cluster, &folder).unwrap().catch_up(&mut cluster);
+    let archive = Archive::open(&folder).unwrap();
+    let error = archive.choose_at(enabled_ms).unwrap_err().to_string();
+    assert!(error.contains("was not running"), "{error}");
+    for wall_ms in [stopped_ms, cluster.now_ms] {
+        let chosen = archive.choose_at(wall_ms).unwrap().chosen;
+        assert_eq!(&restore_state(&folder, &chosen).unwrap(), cluster.state_at(wall_ms));
+    }
+}
+
+#[test]
 fn everything_that_has_arrived_shares_one_batch() {
     let (mut cluster, _, mut backup) = sample();
     for lease in 1..=100 {

@@ -17,6 +17,7 @@ const MARK: u8 = 4;
 const SNAPSHOT: u8 = 5;
 const EDITS: u8 = 6;
 const GAP: u8 = 7;
+const RESUMED: u8 = 8;
 
 /// One event in the history of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,6 +25,8 @@ pub(super) enum Item {
     /// The first item of a file.
     Begin(Place),
     Mark(Mark),
+    /// The backup was stopped between the previous mark and the next one, whose states differ.
+    Resumed,
     /// The granted TTL of a lease, or 0 if unknown. Only legacy files have these.
     LegacyLease {
         id: i64,
@@ -92,6 +95,9 @@ impl Item {
             Self::Mark(Mark { revision, wall_ms, metadata_version: Some(version) }) => {
                 body.u8(MARK).i64(revision.0).u64(*wall_ms).u64(*version);
             }
+            Self::Resumed => {
+                body.u8(RESUMED);
+            }
             Self::LegacyLease { id, ttl_s } => {
                 body.u8(LEGACY_LEASE).i64(*id).i64(*ttl_s);
             }
@@ -139,6 +145,7 @@ impl Item {
                 wall_ms: reader.u64("time")?,
                 metadata_version: (kind == MARK).then(|| reader.u64("version")).transpose()?,
             }),
+            RESUMED => Self::Resumed,
             LEGACY_LEASE => {
                 Self::LegacyLease { id: reader.i64("lease")?, ttl_s: reader.i64("ttl")? }
             }
@@ -186,6 +193,7 @@ mod tests {
             Item::Begin(Place { cluster: 7, revision, newest: Some(row.clone()) }),
             Item::Mark(Mark { revision, wall_ms: 1, metadata_version: None }),
             Item::Mark(Mark { revision, wall_ms: 1, metadata_version: Some(3) }),
+            Item::Resumed,
             Item::LegacyLease { id: 5, ttl_s: 60 },
             Item::Change { revision, rows: vec![row.clone(), row] },
             Item::Snapshot { version: 3, cursor, metadata: Metadata::default() },

@@ -61,7 +61,20 @@ impl Archive {
             };
             let mut before = Some(*first).filter(|_| place > 0);
             let mut frames = Frames::open(&*self.disk, &log_name(**log))?;
-            for mark in frames.by_ref().flatten().filter_map(|item| mark_of(&item)) {
+            let mut is_resumed = false;
+            for item in frames.by_ref().flatten() {
+                is_resumed |= matches!(item, Item::Resumed);
+                let Some(mark) = mark_of(&item) else { continue };
+                // `select` recognises a stop only by its length.
+                if std::mem::take(&mut is_resumed)
+                    && let Some(before) = before
+                    && before.wall_ms < wall_ms
+                    && wall_ms < mark.wall_ms
+                    && mark.wall_ms - before.wall_ms <= MARK_INTERVAL_MS_MAX
+                {
+                    let error = TimeError::NotRunning { before, after: Some(mark) };
+                    return Err(ArchiveError::Time(error));
+                }
                 found.extend(Some([before, Some(mark)]).filter(passes));
                 before = Some(mark);
             }

@@ -31,6 +31,7 @@ pub struct Sequencer {
     /// The state at the newest poll.
     polled: Timeline,
     last_mark: Mark,
+    is_first_update: bool,
     /// The newest revision in a batch.
     released: Revision,
     /// The rows of the revisions after `released`.
@@ -46,6 +47,7 @@ impl Sequencer {
         Self {
             polled: written.after_gap(),
             last_mark,
+            is_first_update: true,
             released: written.revision,
             changes: VecDeque::new(),
             changes_size_bytes: 0,
@@ -150,6 +152,9 @@ impl Sequencer {
             self.push(revision, Item::Edits { cursor: index, edits: Vec::new() });
         }
         let mark = Mark { revision, wall_ms, metadata_version: Some(self.polled.version) };
+        if std::mem::take(&mut self.is_first_update) && !mark.is_same_state(self.last_mark) {
+            self.push(revision, Item::Resumed);
+        }
         let is_due = wall_ms.abs_diff(self.last_mark.wall_ms) >= IDLE_MARK_INTERVAL_MS;
         if is_due || !mark.is_same_state(self.last_mark) {
             self.last_mark = mark;

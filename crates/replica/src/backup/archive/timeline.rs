@@ -32,7 +32,7 @@ impl Timeline {
                 self.edit(edits);
             }
             Item::Gap { cursor, gap } => (self.cursor, self.gap) = (*cursor, Some(gap.clone())),
-            Item::Mark(_) | Item::LegacyLease { .. } => {}
+            Item::Mark(_) | Item::Resumed | Item::LegacyLease { .. } => {}
         }
         if let Some(gap) = self.gap.take_if(|gap| self.revision >= gap.until) {
             self.edit(&gap.edits);
