@@ -155,10 +155,15 @@ async fn check_older_caller(
         return Verdict::Accept;
     }
     let tls = net.config.tls.as_deref();
+    // An address that drops packets must leave time for the fallback within the handshake.
+    let timeout = super::HANDSHAKE_MAX / 2;
     for addresses in [&hello.addresses[..], known] {
-        let mut answers: FuturesUnordered<_> =
-            addresses.iter().map(|address| describe(address, hello.from, tls)).collect();
+        let mut answers: FuturesUnordered<_> = addresses
+            .iter()
+            .map(|address| tokio::time::timeout(timeout, describe(address, hello.from, tls)))
+            .collect();
         while let Some(answer) = answers.next().await {
+            let Ok(answer) = answer else { continue };
             match answer {
                 Ok(None) => return Verdict::Accept,
                 Ok(Some(Description { cluster, identity }))

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
 use kvraft_base::{ClusterId, Index, MemberId, limits::FRAME_SIZE_BYTES_CEILING};
 use kvraft_fuzzing::read_mutated;
-use kvraft_proto::etcdserverpb::{Member, MemberListResponse};
+use kvraft_proto::etcdserverpb::{Member, MemberListResponse, ResponseHeader};
 use kvraft_replica::PeerIdentity;
 use kvraft_tls::TlsSettings;
 use tokio::{
@@ -20,7 +20,7 @@ use super::{
     start,
 };
 use crate::peers::{
-    Introduction, ask_members,
+    Introduction, PeerListener, PeerNet, ask_members,
     frame::{Answer, Hello, HelloError, LeaseTerms, seal, unseal},
 };
 
@@ -99,6 +99,34 @@ async fn who_asks_for_the_members_is_told() {
     let _a = start(a, config);
     let told = ask_members(&at.to_string(), &TlsSettings::default()).await;
     assert_eq!(told, Ok(Some(introduction)));
+}
+
+/// The events of a server that checks the identity of its peers.
+struct IdentityChecker;
+
+impl PeerListener for IdentityChecker {
+    fn take(&self, _: PeerEvent) -> bool {
+        true
+    }
+
+    fn identity(&self) -> Option<PeerIdentity> {
+        Some(PeerIdentity { member: A, members: [A, B].into(), ..PeerIdentity::default() })
+    }
+}
+
+#[tokio::test]
+async fn older_build_is_accepted_if_its_own_address_is_silent() {
+    let ((a, at), (b, b_at), (_silent, silent_at)) = (listener(), listener(), listener());
+    let mut older = config(B, &[]);
+    let header = ResponseHeader { cluster_id: CLUSTER.0, ..ResponseHeader::default() };
+    older.peers.introduction.list.header = Some(header);
+    let _b = start(b, older);
+    let _a = PeerNet::start_with(a, config(A, &[(B, b_at)]), IdentityChecker).unwrap();
+    let hello = Hello { protocol_max: 3, addresses: vec![silent_at.to_string()], ..hello() };
+    // Retries as a peer does, since a handshake can time out on a busy machine.
+    let is_welcome = |answer: Option<Answer>| matches!(answer, Some(Answer::Welcome { .. }));
+    let accepted = async { while !is_welcome(greet(at, seal(0, &hello.encode())).await.1) {} };
+    tokio::time::timeout(TEST_TIME_MAX, accepted).await.expect("the listed address answers");
 }
 
 /// Bytes that are no WebSocket, or none at all, disturb nobody.
