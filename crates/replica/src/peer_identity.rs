@@ -9,7 +9,8 @@
 //! 2. Servers that know some member by the same random directory number are in one cluster.
 //!    Otherwise, servers that both know the other's member by a different directory are not.
 //! 3. Member lists with conflicting addresses mean different clusters.
-//! 4. Any other member must be the server that answers at that member's address.
+//! 4. Any other member must be the server that answers at that member's address, unless it has
+//!    moved and this server was added later.
 //!
 //! Invariant: a connection affects nothing before its verdict is [`Verdict::Accept`]. It delivers
 //! no frame, replaces no connection and changes no address.
@@ -150,7 +151,7 @@ impl PeerIdentity {
         let has_address = self.addresses.get(&peer.member).is_some_and(|known| !known.is_empty());
         let can_dial = self.members.contains(&peer.member) && has_address;
         let needs_proof = contact == Contact::Inbound && !peer.is_list_only();
-        if needs_proof && can_dial {
+        if needs_proof && can_dial && !self.is_moved_member(peer) {
             return Verdict::Unverified;
         }
         if let Some(member) = self.find_majority_conflict(peer, contact) {
@@ -188,6 +189,18 @@ impl PeerIdentity {
 
     fn has_other_founding(&self, peer: &Self) -> bool {
         self.founding != 0 && peer.founding != 0 && self.founding != peer.founding
+    }
+
+    /// Whether `peer` has a new address that the membership does not list yet. An added member knows
+    /// only the listed one, so it cannot dial back. Instead, `peer` must list this server and agree
+    /// on the addresses of all members.
+    fn is_moved_member(&self, peer: &Self) -> bool {
+        let addresses = self.addresses.get(&peer.member).zip(peer.addresses.get(&peer.member));
+        !self.is_founder
+            && !self.directories.contains_key(&peer.member)
+            && peer.members.contains(&self.member)
+            && addresses.is_some_and(|(listed, claimed)| !claimed.is_subset(listed))
+            && self.compare_addresses(peer).all(|(_, agrees)| agrees)
     }
 
     /// Whether this is the only initial member, and knows of no other.

@@ -165,6 +165,16 @@ fn a_member_of_an_old_cluster_that_has_lost_its_disk_still_exits() {
 }
 
 #[test]
+fn a_server_joins_a_member_whose_listed_address_is_outdated() {
+    let hosts = Hosts::new("identity-moved");
+    hosts.put(&hosts.start("moved", 0, &[0], ""), 0, "moved");
+    let moved = hosts.start("moved", 1, &[1], "");
+    assert_eq!(hosts.owner(&moved, 1), "moved");
+    let added = hosts.start("added", 2, &[1, 2], "--initial-cluster-state existing");
+    assert_eq!(hosts.owner(&added, 2), "moved");
+}
+
+#[test]
 fn every_kind_of_member_list_and_restore_yields_ids_that_depend_on_addresses() {
     let hosts = Hosts::new("identity-kinds");
     let path = |name: &str| hosts.folder.join(name).to_str().unwrap().to_owned();

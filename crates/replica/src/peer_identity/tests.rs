@@ -78,6 +78,21 @@ fn an_unknown_directory_must_answer_at_the_members_address() {
 }
 
 #[test]
+fn an_added_member_accepts_a_moved_member_whose_list_agrees() {
+    let own = PeerIdentity { founding: 0, is_empty: true, ..joiner(3, 30, "abc") };
+    let leader = |list: &str| with_state(founder(1, 10, list), 7);
+    let moved = |list: &str| {
+        let mut moved = leader(list);
+        moved.add_addresses(MemberId(1), ["new".to_owned()]);
+        moved
+    };
+    assert_eq!(own.check(&moved("abc"), Contact::Inbound), Verdict::Accept);
+    for caller in [leader("abc"), moved("xbc"), moved("axc"), moved("abx"), moved("ab")] {
+        assert_eq!(own.check(&caller, Contact::Inbound), Verdict::Unverified, "{caller:?}");
+    }
+}
+
+#[test]
 fn founders_may_advertise_another_address_than_the_listed_one() {
     let (own, peer) = (founder(1, 10, "Ab"), founder(2, 20, "aB"));
     assert_eq!(own.confirm(&peer, &peer), Verdict::Accept);
