@@ -83,7 +83,9 @@ fn ineffective_settings(config: &ServerConfig) -> Vec<String> {
     let (client, peer) = (&config.client_tls, &config.peer_tls);
     let mut warnings = Vec::new();
     if client.trusted_ca_file.is_some() {
-        warnings.extend(config.listen_client_plain.iter().map(|address| {
+        let tcp = config.listen_client_plain.iter().map(ToString::to_string);
+        let unix = config.listen_client_unix.iter().filter(|url| !url.has_tls());
+        warnings.extend(tcp.chain(unix.map(ToString::to_string)).map(|address| {
             format!(
                 "trusted-ca-file and client-cert-auth have no effect on plain-text connections to \
                  {address}: clients need no certificate there. Remove that address, or enable \
@@ -134,11 +136,13 @@ mod tests {
         let tls = "cert-file = 'c'\nkey-file = 'k'\n";
         let old_suite = "cipher-suites = ['TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256']\n";
         let plain = "listen-client-plain = ['127.0.0.1:1']\n";
+        let unix = "listen-client-unix = ['unix://plain.sock', 'unixs://tls.sock']\n";
         let jwt = "auth-token = 'jwt,sign-method=HS256,priv-key=k'\n";
         for (settings, expected) in [
             (String::new(), None),
             (format!("{tls}{old_suite}{plain}{jwt}"), None),
             (format!("{tls}{plain}trusted-ca-file = 'ca'"), Some("connections to 127.0.0.1:1")),
+            (format!("{tls}{unix}trusted-ca-file = 'ca'"), Some("plain.sock")),
             (old_suite.to_owned(), Some("all connections use plain text")),
             ("tls-min-version = 'TLS1.3'".to_owned(), Some("all connections use plain text")),
             (format!("{tls}{old_suite}tls-min-version = 'TLS1.3'"), Some("only TLS 1.2 suites")),
