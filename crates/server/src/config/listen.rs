@@ -29,6 +29,16 @@ impl ListenAddress {
             _ => false,
         }
     }
+
+    /// Whether this is a wildcard that cannot be bound beside `other`, because it includes it.
+    fn includes(&self, other: &Self) -> bool {
+        let (Self::Tcp(wildcard), Self::Tcp(other)) = (self, other) else { return false };
+        wildcard.ip().is_unspecified()
+            && !other.ip().is_unspecified()
+            && wildcard.port() != 0
+            && wildcard.port() == other.port()
+            && (wildcard.is_ipv6() || other.is_ipv4())
+    }
 }
 
 /// Whether a listener uses TLS, provided that the server has a certificate.
@@ -154,8 +164,8 @@ impl ServerConfig {
 const NEEDS_CERT: &str = "unixs:// needs cert-file or auto-tls";
 const NEEDS_PEER_CERT: &str = "unixs:// needs peer-cert-file or peer-auto-tls";
 
-/// Merges duplicates. Wildcards come last, because `0.0.0.0` would otherwise take the port of an
-/// IPv6 address that is listed beside it.
+/// Merges duplicates, and drops addresses that a wildcard with the same TLS mode includes. Wildcards
+/// come last, because `0.0.0.0` would otherwise take the port of an IPv6 address listed beside it.
 fn listeners(
     tcp: impl Iterator<Item = (SocketAddr, bool)>,
     unix: &[UnixUrl],
@@ -173,6 +183,10 @@ fn listeners(
             None => merged.push((address, mode)),
         }
     }
+    let all = merged.clone();
+    merged.retain(|(address, mode)| {
+        !all.iter().any(|(other, other_mode)| other_mode == mode && other.includes(address))
+    });
     merged
 }
 
@@ -231,6 +245,20 @@ mod tests {
         ];
         let expected = expected.map(|(at, mode)| (ListenAddress::Tcp(at.parse().unwrap()), mode));
         assert_eq!(config.unwrap().client_listeners(), expected);
+    }
+
+    #[test]
+    fn wildcard_replaces_the_addresses_that_it_includes() {
+        let config = config(&[
+            "listen-peer=10.0.0.1:2",
+            "listen-peer-also=['0.0.0.0:2', '[::1]:3', '[::]:3', '127.0.0.1:4']",
+            "listen-client-plain=['0.0.0.0:1']",
+        ])
+        .unwrap();
+        let expected = ["127.0.0.1:4", "0.0.0.0:2", "[::]:3"]
+            .map(|at| (ListenAddress::Tcp(at.parse().unwrap()), TlsMode::Required));
+        assert_eq!(config.peer_listeners(), expected);
+        assert_eq!(config.client_listeners().len(), 2, "a plain wildcard must not replace TLS");
     }
 
     #[test]
