@@ -175,7 +175,8 @@ fn foreign_and_newer_directories_are_named() {
     let data = used("bad-input-foreign");
     let name = data.to_str().unwrap();
     let other = command(&data).args(["--cluster-id", "7"]).output().unwrap();
-    refused(&other, &[name, "cluster 1", "cluster 7"]);
+    let stored = kvraft_server::read_identity(&data).unwrap().unwrap().cluster.0;
+    refused(&other, &[name, &format!("cluster {stored}"), "member 1 of cluster 7."]);
     let other = command(&data).args(["--member", "2"]).output().unwrap();
     refused(&other, &[name, "member 1", "member 2"]);
 
