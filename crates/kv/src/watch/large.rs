@@ -5,7 +5,9 @@
 //! is reached, further large responses wait, and streams that have stopped reading are evicted to
 //! make room for them.
 //!
-//! Invariant: `size_bytes < large_buffers_size_bytes_max + size of the newest buffer`.
+//! One buffer is charged at most half of the limit, so a single slow reader never blocks the others.
+//!
+//! Invariant: `size_bytes < large_buffers_size_bytes_max + charge of the newest buffer`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -64,6 +66,7 @@ impl LargeBuffers {
             self.blocked.insert(stream);
             return None;
         }
+        let size_bytes = size_bytes.min(options.large_buffers_size_bytes_max.div_ceil(2));
         self.id_next += 1;
         self.size_bytes += size_bytes;
         self.buffers.insert(BufferId(self.id_next), Buffer { size_bytes, response_count: 0 });

@@ -11,7 +11,7 @@ const VALUE_SIZE_BYTES: usize = 4 * WatchOptions::LARGE_SIZE_BYTES;
 /// Starts the task for a store with one large change at revision 2, and memory for one copy of it.
 fn start() -> Watchers {
     let options = WatchOptions {
-        large_buffers_size_bytes_max: VALUE_SIZE_BYTES,
+        large_buffers_size_bytes_max: 1,
         stall_timeout: Duration::from_millis(10),
         ..WatchOptions::default()
     };

@@ -133,6 +133,16 @@ fn live_watchers_share_one_large_buffer() {
 }
 
 #[test]
+fn one_response_above_the_limit_does_not_block_other_streams() {
+    let mut store = Store::new();
+    store.watch(0, "huge", 0);
+    store.watch(2, "large", 0);
+    store.put("huge", 5 * VALUE_SIZE_BYTES);
+    store.put("large", VALUE_SIZE_BYTES);
+    assert_eq!(store.streams_with_events(), [0, 2]);
+}
+
+#[test]
 fn small_events_do_not_wait_for_memory() {
     let mut store = store_at_limit();
     store.watch(9, "small", 0);
