@@ -338,7 +338,7 @@ impl Translation {
                 time => format!("{time}ms"),
             },
             "revision" if is_number => format!("{value} revisions"),
-            // etcd takes the time's nanoseconds as the number of revisions.
+            // Given a duration, etcd uses its nanoseconds as the number of revisions.
             "revision" => match u64::try_from(duration(&kept)?.as_nanos()).unwrap_or(u64::MAX) {
                 0 => return Ok(()),
                 count => {

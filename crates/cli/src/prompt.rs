@@ -114,7 +114,7 @@ enum Command {
     Exit,
 }
 
-/// The user pressed Ctrl-C during a command. Holds what became of the command.
+/// The user pressed Ctrl-C during a command. The text describes the command's outcome.
 #[derive(Debug)]
 struct Interrupted(&'static str);
 

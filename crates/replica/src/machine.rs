@@ -335,7 +335,7 @@ impl MachineLane {
         if !leases.is_empty() {
             out.push(LaneOutput::Node(NodeIn::Leases { all: false, leases }));
         }
-        // Before the index: a leader that has applied an entry must know the limits after it.
+        // Sent before the applied index, so that a leader never acts on outdated limits.
         if limits != self.kv.limits() {
             out.push(LaneOutput::Node(NodeIn::Limits(self.kv.limits())));
         }

@@ -343,7 +343,7 @@ impl ServerConfig {
     /// [`ConfigError`], which names the file and the line.
     pub fn from_toml(path: &Path) -> Result<Self, ConfigError> {
         let mut file = ConfigFile::read(path)?;
-        // The start reports a directory that cannot be read.
+        // An unreadable directory is reported later, when the server starts.
         if let Ok(Some(identity)) = crate::read_identity(&file.data_dir) {
             IdSalt::of_directory(&file, &identity).apply(&mut file);
         }

@@ -159,7 +159,7 @@ impl RequestMemory {
         if size_bytes <= SMALL_WRITE_SIZE_BYTES {
             return Ok(None);
         }
-        // A write above the whole budget goes alone.
+        // A write that exceeds the budget takes all of it, and so runs alone.
         let cost = cost(size_bytes.min(LARGE_WRITES_SIZE_BYTES_MAX - REQUEST_OVERHEAD_BYTES));
         let turn = timeout_at(until, self.large_writes.acquire_many(cost)).await?;
         Ok(turn.ok())

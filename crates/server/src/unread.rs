@@ -1,7 +1,6 @@
 //! The memory budget for responses, from before they are encoded until the client has read them.
 //!
-//! Why: the HTTP libraries accept a response of any size, and keep it for as long as its client
-//! likes.
+//! It is needed because the HTTP libraries buffer a response of any size until its client reads it.
 //!
 //! Invariant: streamed responses use at most three quarters of the budget and queue for it, so they
 //! cannot crowd out smaller responses, which never wait.

@@ -31,7 +31,7 @@ pub enum Purpose {
     Client,
 }
 
-/// A problem, and a predicate that describes it.
+/// A problem, and text that continues a sentence about the certificate, as in "expired on".
 type Violation = (Reason, String);
 
 /// Checks a certificate without its issuers. A trusted one needs no acceptable signature.

@@ -32,7 +32,7 @@ pub(crate) enum KeyType {
 }
 
 impl KeyType {
-    /// The error is a predicate about the certificate.
+    /// The error text continues a sentence whose subject is the certificate.
     pub(crate) fn of_certificate(certificate: &Certificate) -> Result<Self, String> {
         let key = certificate.x509.public_key().map_err(|_| unsupported_key())?;
         Self::of(&key)

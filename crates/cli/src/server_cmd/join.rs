@@ -82,7 +82,7 @@ pub(super) async fn join(
             config.listen_peer
         );
     }
-    // What cannot be started must not be added.
+    // Check the ports first, so that a server that cannot start is not added as a member.
     kvraft_server::check_ports(config)?;
     let own_tls = Some(&config.client_tls).filter(|tls| tls.is_server_secure());
     let own_tls = own_tls.map(|tls| as_client(tls, &config.peer_tls));

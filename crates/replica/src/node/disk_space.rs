@@ -197,7 +197,7 @@ impl Node {
     }
 
     pub(super) fn on_peer_room(&mut self, now: Instant, from: MemberId, refuses_growth: bool) {
-        // A learner that runs an older build asks too.
+        // Learners are ignored; one that runs an older build still sends this request.
         if refuses_growth && self.raft.members().is_voter(from) {
             self.disk_space.peers.insert(from, now + PEER_PATIENCE);
         } else {

@@ -162,7 +162,7 @@ impl Node {
             return;
         }
         let candidates = self.healthy_voters().filter(|voter| self.raft.is_up_to_date(*voter));
-        // The last target comes last, since that transfer may have failed.
+        // Prefers another voter to the previous target, since that transfer may have failed.
         let was_tried = |voter: &MemberId| last.is_some_and(|(target, _)| target == *voter);
         let Some(target) = candidates.min_by_key(was_tried) else { return };
         let retry_at = now + self.raft.election_timeout() * TRANSFER_RETRY_ELECTION_TIMEOUTS;

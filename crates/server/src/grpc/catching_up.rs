@@ -88,8 +88,8 @@ impl Service {
         !is_leaders && !OF_SERVERS.iter().any(|service| path.starts_with(service))
     }
 
-    /// Has a request of about this size wait for this server to catch up, if another one leads.
-    /// Refuses when that takes long, or when the core is blocked and cannot reject it itself.
+    /// Delays a request of about this size until this server has caught up with the leader.
+    /// Rejects it if that takes too long, or if the core is blocked and so cannot reject it.
     pub(super) async fn ready(&self, size_bytes: usize) -> Result<(), Status> {
         if self.board().stall() == Some(Stall::Core) {
             return Err(errors::elsewhere());

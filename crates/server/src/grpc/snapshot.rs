@@ -3,8 +3,8 @@
 //! The state is written to a file without a name in the data directory first. So a slow client keeps
 //! no old pages of the table, and the size is known before the first byte leaves.
 //!
-//! One such file is written at a time. So what is free on the disk is measured when all files before it
-//! are whole, and two cannot count on the same room. `snapshot_files` limits their number.
+//! One such file is written at a time, so each check of free disk space includes all earlier files.
+//! `snapshot_files` limits their number.
 //!
 //! As in etcd, parts have 32 KiB, the SHA-256 of the file follows in a part of its own, and it is
 //! the state of the server that is asked: a backup needs no quorum.

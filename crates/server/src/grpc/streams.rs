@@ -92,7 +92,7 @@ impl Ending {
     pub(super) async fn reached(&mut self) -> Status {
         let Self { service, stopping, led, leaderless_time_max, lost_at, deadline } = self;
         tokio::select! {
-            // A stall comes before "no leader", after which etcd's clients give up.
+            // A stall takes priority, because etcd's clients do not retry after "no leader".
             biased;
             _ = stopping.wait_for(|stop| *stop) => errors::stopped(Certainty::Unknown),
             status = service.stalled() => status,

@@ -37,7 +37,7 @@ enum Fate {
     Slow,
     /// Its disk hangs.
     Hung,
-    /// As the first phase left it, but for links. Its table or its machine may also hang.
+    /// Keeps its faults from the first phase, except on links. Its table or machine lane may hang.
     Left,
 }
 

@@ -81,7 +81,7 @@ pub(crate) struct Group {
     wire: Vec<(MemberId, MemberId, Bytes)>,
     /// The options of processes that start from now on.
     pub(crate) node_options: NodeOptions,
-    /// The cluster versions that processes support that start from now on.
+    /// The supported cluster versions of processes that start from now on.
     pub(crate) versions: Versions,
     ticket: u64,
 }

@@ -53,7 +53,7 @@ impl Base {
     async fn save(client: Client, disk: RealDisk) -> Result<Self> {
         let saved = Self::try_save(&client, &disk).await;
         if saved.is_err() {
-            // The changes need the space.
+            // Frees the disk space for the changes files.
             drop(disk.remove(UNFINISHED));
         }
         saved
