@@ -1,8 +1,7 @@
-//! Blanked bytes, which were left out of a recording: as many zeroes, of which only the count is
-//! kept.
+//! Blanked payloads: bytes that a recording replaces with zeroes and stores as a length.
 //!
-//! Why: what a lane does may depend on how long a payload is and never on what is in it. A
-//! recording of the lane then keeps its length alone.
+//! A lane's behaviour may depend on a payload's length but never on its contents, so a recording of
+//! the lane needs only the length.
 
 use std::sync::LazyLock;
 
@@ -16,10 +15,10 @@ static ZEROES: [u8; 64 * 1024] = [0; 64 * 1024];
 /// The longest that is believed, in bytes: longer than any entry or part of a snapshot.
 const SIZE_BYTES_MAX: usize = crate::limits::FRAME_SIZE_BYTES_CEILING;
 
-/// A constant, and too long to be part of the program.
+/// Allocated lazily, because it is too large to embed in the binary.
 static LONG: LazyLock<Bytes> = LazyLock::new(|| vec![0; SIZE_BYTES_MAX].into());
 
-/// So many zeroes. They share their memory, so that a count of them takes none.
+/// Returns `size_bytes` zeroes. They share one buffer, so decoding a length allocates nothing.
 #[must_use]
 pub fn zeroes(size_bytes: usize) -> Bytes {
     if size_bytes <= ZEROES.len() {
@@ -31,14 +30,14 @@ pub fn zeroes(size_bytes: usize) -> Bytes {
     }
 }
 
-/// Whether nothing but zeroes is in it. Looks at the first bytes only, as a rule.
+/// Whether `bytes` is all zeroes. Usually inspects only the first few bytes.
 #[must_use]
 pub fn is_zeroes(bytes: &[u8]) -> bool {
-    // Compared in long pieces, which is several times as fast as byte by byte.
+    // Comparing large chunks is several times faster than comparing single bytes.
     bytes.chunks(ZEROES.len()).all(|part| *part == ZEROES[..part.len()])
 }
 
-/// Appends bytes, or of zeroes their count.
+/// Appends `bytes`, or only their length if they are all zeroes.
 pub fn encode(bytes: &[u8], writer: &mut Writer) {
     let zeroes = is_zeroes(bytes);
     writer.bool(zeroes);
@@ -49,7 +48,7 @@ pub fn encode(bytes: &[u8], writer: &mut Writer) {
     }
 }
 
-/// Reads what [`encode`] has written.
+/// Decodes the output of [`encode`].
 ///
 /// # Errors
 /// Any [`DecodeError`].
@@ -67,14 +66,14 @@ pub fn decode(what: &'static str, reader: &mut Reader) -> Result<Bytes, DecodeEr
     }
 }
 
-/// For `#[serde(with)]`: a count of zeroes, and the bytes if they are not that.
+/// A `#[serde(with)]` adapter that stores all-zero bytes as a length, and other bytes in full.
 pub mod field {
     use super::{Bytes, Deserialize, Deserializer, SIZE_BYTES_MAX, Serialize, Serializer};
 
-    /// Writes it.
+    /// Serializes possibly blanked bytes.
     ///
     /// # Errors
-    /// The serializer's own.
+    /// The serializer's errors.
     pub fn serialize<S: Serializer>(bytes: &Bytes, to: S) -> Result<S::Ok, S::Error> {
         let size = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
         if super::is_zeroes(bytes) {
@@ -84,10 +83,10 @@ pub mod field {
         }
     }
 
-    /// Reads it.
+    /// Deserializes possibly blanked bytes.
     ///
     /// # Errors
-    /// The deserializer's own, and a count that nothing has.
+    /// The deserializer's errors, and a length above the limit.
     pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
         let (size, bytes) = <(u32, Bytes)>::deserialize(from)?;
         match usize::try_from(size) {

@@ -4,7 +4,7 @@
 
 use bytes::{Buf, Bytes};
 
-/// Why bytes could not be decoded.
+/// An error from decoding bytes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The input ended early.
@@ -12,7 +12,7 @@ pub enum DecodeError {
     Short {
         /// The field that was being read.
         what: &'static str,
-        /// How many bytes were missing.
+        /// The number of missing bytes.
         missing: usize,
     },
     /// A field has a value that the format does not define.
@@ -23,7 +23,7 @@ pub enum DecodeError {
         /// Its value.
         value: u64,
     },
-    /// A length or count is over its bound.
+    /// A length or count exceeds its limit.
     #[error("{what}: {value} is over the limit of {limit}")]
     TooLarge {
         /// The field that was being read.
@@ -33,7 +33,7 @@ pub enum DecodeError {
         /// The greatest allowed value.
         limit: u64,
     },
-    /// A row does not come after the one before it.
+    /// A row does not sort after the previous one.
     #[error("{what}: {value} is out of order")]
     OutOfOrder {
         /// The field that orders the rows.
@@ -44,13 +44,13 @@ pub enum DecodeError {
     /// Bytes were left over after the last field.
     #[error("{count} bytes after the end")]
     Trailing {
-        /// How many.
+        /// The number of trailing bytes.
         count: usize,
     },
     /// A checksum did not match.
     #[error("{what}: checksum mismatch")]
     Checksum {
-        /// What the checksum covers.
+        /// The data that the checksum covers.
         what: &'static str,
     },
 }
@@ -68,7 +68,7 @@ impl Reader {
         Self { bytes }
     }
 
-    /// How many bytes are left.
+    /// The number of unread bytes.
     #[must_use]
     pub fn remaining(&self) -> usize {
         self.bytes.len()
@@ -81,19 +81,19 @@ impl Reader {
         Ok(())
     }
 
-    /// One byte.
+    /// Reads one byte.
     ///
     /// # Errors
-    /// [`DecodeError::Short`] at the end of input; so for all methods below.
+    /// [`DecodeError::Short`] at the end of the input, as for all methods below.
     pub fn u8(&mut self, what: &'static str) -> Result<u8, DecodeError> {
         self.need(what, 1)?;
         Ok(self.bytes.get_u8())
     }
 
-    /// A byte that is 0 or 1.
+    /// Reads a byte that must be 0 or 1.
     ///
     /// # Errors
-    /// [`DecodeError::Unknown`] of any other byte.
+    /// [`DecodeError::Unknown`] for any other byte.
     pub fn bool(&mut self, what: &'static str) -> Result<bool, DecodeError> {
         match self.u8(what)? {
             0 => Ok(false),
@@ -102,7 +102,7 @@ impl Reader {
         }
     }
 
-    /// Four bytes.
+    /// Reads a little-endian `u32`.
     ///
     /// # Errors
     /// [`DecodeError::Short`].
@@ -111,7 +111,7 @@ impl Reader {
         Ok(self.bytes.get_u32_le())
     }
 
-    /// Eight bytes.
+    /// Reads a little-endian `u64`.
     ///
     /// # Errors
     /// [`DecodeError::Short`].
@@ -120,7 +120,7 @@ impl Reader {
         Ok(self.bytes.get_u64_le())
     }
 
-    /// Eight bytes, signed.
+    /// Reads a little-endian `i64`.
     ///
     /// # Errors
     /// [`DecodeError::Short`].
@@ -129,11 +129,11 @@ impl Reader {
         Ok(self.bytes.get_i64_le())
     }
 
-    /// A count of things that each take at least `size_min` bytes, so that a lying count is refused
-    /// before anything is allocated for it.
+    /// Reads a count of items that each take at least `size_min` bytes. An impossible count is
+    /// rejected before anything is allocated for it.
     ///
     /// # Errors
-    /// [`DecodeError::TooLarge`] when the rest of the input cannot hold that many.
+    /// [`DecodeError::TooLarge`] when the remaining input cannot hold that many items.
     pub fn count(&mut self, what: &'static str, size_min: usize) -> Result<usize, DecodeError> {
         let count = self.u32(what)?;
         let limit = self.bytes.len() / size_min.max(1);
@@ -161,7 +161,7 @@ impl Reader {
         Ok(self.bytes.split_to(size))
     }
 
-    /// All that is left.
+    /// Returns the unread bytes.
     #[must_use]
     pub fn rest(self) -> Bytes {
         self.bytes
@@ -198,7 +198,7 @@ impl Writer {
         Self { bytes: Vec::with_capacity(size) }
     }
 
-    /// How many bytes have been written.
+    /// The number of bytes written.
     #[must_use]
     pub fn len(&self) -> usize {
         self.bytes.len()
@@ -210,79 +210,79 @@ impl Writer {
         self.bytes.is_empty()
     }
 
-    /// One byte.
+    /// Writes one byte.
     pub fn u8(&mut self, value: u8) -> &mut Self {
         self.bytes.push(value);
         self
     }
 
-    /// One byte, 0 or 1.
+    /// Writes one byte, 0 or 1.
     pub fn bool(&mut self, value: bool) -> &mut Self {
         self.u8(u8::from(value))
     }
 
-    /// Four bytes.
+    /// Writes a little-endian `u32`.
     pub fn u32(&mut self, value: u32) -> &mut Self {
         self.raw(&value.to_le_bytes())
     }
 
-    /// Eight bytes.
+    /// Writes a little-endian `u64`.
     pub fn u64(&mut self, value: u64) -> &mut Self {
         self.raw(&value.to_le_bytes())
     }
 
-    /// Eight bytes, signed.
+    /// Writes a little-endian `i64`.
     pub fn i64(&mut self, value: i64) -> &mut Self {
         self.raw(&value.to_le_bytes())
     }
 
-    /// A count, as four bytes.
+    /// Writes a count as a `u32`.
     ///
     /// # Panics
-    /// When it is over `u32::MAX`: counts are bounded long before.
+    /// When it exceeds `u32::MAX`. All counts have much lower limits.
     pub fn count(&mut self, value: usize) -> &mut Self {
         self.u32(u32::try_from(value).expect("counts and lengths are bounded below 4 GiB"))
     }
 
-    /// A length-prefixed byte string.
+    /// Writes a length-prefixed byte string.
     pub fn bytes(&mut self, value: &[u8]) -> &mut Self {
         self.count(value.len());
         self.raw(value)
     }
 
-    /// Bytes without a length prefix.
+    /// Writes bytes without a length prefix.
     pub fn raw(&mut self, value: &[u8]) -> &mut Self {
         self.bytes.extend_from_slice(value);
         self
     }
 
-    /// Zeroes up to this length.
+    /// Pads the buffer with zeroes up to `size` bytes.
     pub fn pad_to(&mut self, size: usize) -> &mut Self {
         self.bytes.resize(size.max(self.bytes.len()), 0);
         self
     }
 
-    /// Replaces as many bytes from `at` on, which have been written before.
+    /// Overwrites previously written bytes with `value`, starting at `at`.
     ///
     /// # Panics
-    /// When they have not.
+    /// When the range extends beyond the written bytes.
     pub fn replace(&mut self, at: usize, value: &[u8]) -> &mut Self {
         self.bytes[at..at + value.len()].copy_from_slice(value);
         self
     }
 
-    /// Begins anew, in the same memory.
+    /// Empties the buffer and keeps its allocation.
     pub fn clear(&mut self) {
         self.bytes.clear();
     }
 
-    /// What has been written so far.
+    /// The bytes written so far.
     #[must_use]
     pub fn as_slice(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// Gives up the buffer.
+    /// Consumes the writer and returns its bytes.
     #[must_use]
     pub fn finish(self) -> Bytes {
         self.bytes.into()

@@ -1,57 +1,57 @@
-//! What a disk is to the store: one directory of files, with the promises of POSIX and no more.
+//! The store's disk abstraction: one directory of files, with only POSIX guarantees.
 //!
-//! Two implementations: the real file system (in `server`) and the simulated one (in `sim`).
-//! Invariants that callers may rely on, and no others:
-//! - bytes written are durable only after [`DiskFile::sync`] of that file has returned `Ok`;
-//! - a created, renamed or removed name is durable only after [`Disk::sync_dir`] has returned `Ok`;
-//! - a rename replaces atomically;
-//! - after a failed `sync` nothing is known about that file: the process must end, never retry
+//! There are two implementations: the real file system in `server` and the simulated one in `sim`.
+//! Callers may rely only on these invariants:
+//! - written bytes are durable only after [`DiskFile::sync`] on that file has returned `Ok`;
+//! - a creation, rename or removal is durable only after [`Disk::sync_dir`] has returned `Ok`;
+//! - a rename replaces its target atomically;
+//! - after a failed `sync`, the file's state is unknown: the process must exit and never retry
 //!   (Rebello et al., "Can Applications Recover from fsync Failures?", ATC 2020).
 
 use std::fmt;
 
-/// What kind of failure a disk reported.
+/// The kind of a disk failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskErrorKind {
     /// No such file.
     NotFound,
     /// No space left.
     Full,
-    /// Not allowed: permissions, or a read-only file system.
+    /// Permission denied, or the file system is read-only.
     Denied,
-    /// Another process holds it.
+    /// Another process holds the lock.
     Locked,
-    /// The (simulated) machine has lost power; nothing works any more.
+    /// The simulated machine has lost power, and all operations fail.
     Severed,
     /// Anything else.
     Failed,
 }
 
-/// A failed disk operation: what was done, to which file, and how it failed.
+/// A failed disk operation, with its file and cause.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{operation} {path}: {detail}")]
 pub struct DiskError {
-    /// What kind of failure.
+    /// The kind of failure.
     pub kind: DiskErrorKind,
     /// The operation: "write", "sync", …
     pub operation: &'static str,
-    /// Path as a person would find it.
+    /// The path as shown to the user.
     pub path: String,
-    /// The system's own words.
+    /// The operating system's error message.
     pub detail: String,
 }
 
 impl DiskError {
-    /// There was no room for it, and nothing else is wrong: unlike after a failed sync, what was
-    /// written before is as it was.
+    /// Whether the operation only ran out of space. Unlike after a failed sync, previously written
+    /// data is intact.
     #[must_use]
     pub fn is_want_of_room(&self) -> bool {
         self.kind == DiskErrorKind::Full && !self.operation.starts_with("sync")
     }
 }
 
-/// A directory of files. Paths are relative, with `/` between names, at most two deep. Handles are
-/// cheap to copy ([`Disk::handle`]) and may be used from different lanes.
+/// A directory of files. Paths are relative, `/`-separated, and at most two levels deep. Handles
+/// are cheap to clone ([`Disk::handle`]) and may be used from different lanes.
 pub trait Disk: fmt::Debug + Send + Sync {
     /// Another handle on the same directory.
     fn handle(&self) -> Box<dyn Disk>;
@@ -59,50 +59,50 @@ pub trait Disk: fmt::Debug + Send + Sync {
     /// Opens an existing file for reading and writing.
     ///
     /// # Errors
-    /// [`DiskErrorKind::NotFound`] and whatever the system reports.
+    /// [`DiskErrorKind::NotFound`] and other IO errors.
     fn open(&self, path: &str) -> Result<Box<dyn DiskFile>, DiskError>;
 
-    /// Creates a file, or empties an existing one, and opens it.
+    /// Creates a file, or truncates an existing one, and opens it.
     ///
     /// # Errors
-    /// Whatever the system reports.
+    /// Any IO error.
     fn create(&self, path: &str) -> Result<Box<dyn DiskFile>, DiskError>;
 
-    /// Creates a directory if it is not there.
+    /// Creates a directory if it does not exist.
     ///
     /// # Errors
-    /// Whatever the system reports.
+    /// Any IO error.
     fn create_dir(&self, path: &str) -> Result<(), DiskError>;
 
     /// Renames a file, replacing the target atomically.
     ///
     /// # Errors
-    /// Whatever the system reports.
+    /// Any IO error.
     fn rename(&self, source: &str, target: &str) -> Result<(), DiskError>;
 
     /// Removes a file.
     ///
     /// # Errors
-    /// Whatever the system reports.
+    /// Any IO error.
     fn remove(&self, path: &str) -> Result<(), DiskError>;
 
-    /// Names in a directory ("" is the root), sorted.
+    /// Lists the names in a directory ("" is the root), sorted.
     ///
     /// # Errors
-    /// Whatever the system reports.
+    /// Any IO error.
     fn list(&self, dir: &str) -> Result<Vec<String>, DiskError>;
 
     /// Makes the names in a directory ("" is the root) durable.
     ///
     /// # Errors
-    /// Whatever the system reports; then the process must end.
+    /// Any IO error, after which the process must exit.
     fn sync_dir(&self, dir: &str) -> Result<(), DiskError>;
 
-    /// How many bytes can still be written here, as far as the system knows; `u64::MAX` where
-    /// nothing bounds them. Others may use the same disk: it is true for a moment.
+    /// The free space in bytes as reported by the system, or `u64::MAX` if it is unlimited. Other
+    /// processes may share the disk, so the value can change at any time.
     ///
     /// # Errors
-    /// Whatever the system reports.
+    /// Any IO error.
     fn free_bytes(&self) -> Result<u64, DiskError>;
 }
 
@@ -111,13 +111,13 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
     /// Fills `buffer` from `offset`.
     ///
     /// # Errors
-    /// An error when fewer bytes are there, and whatever the system reports.
+    /// A short read, or any IO error.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), DiskError>;
 
-    /// Reads `size` bytes from `offset`: one read, as [`DiskFile::read_at`] is.
+    /// Reads `size` bytes from `offset` in a single read, like [`DiskFile::read_at`].
     ///
     /// # Errors
-    /// As [`DiskFile::read_at`].
+    /// The same as [`DiskFile::read_at`].
     fn read_vec(&self, offset: u64, size: usize) -> Result<Vec<u8>, DiskError> {
         let mut buffer = vec![0; size];
         self.read_at(offset, &mut buffer)?;
@@ -127,32 +127,32 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
     /// Writes all of `bytes` at `offset`, growing the file if needed. Not durable until `sync`.
     ///
     /// # Errors
-    /// [`DiskErrorKind::Full`] and whatever the system reports.
+    /// [`DiskErrorKind::Full`] and other IO errors.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<(), DiskError>;
 
     /// Size in bytes.
     ///
     /// # Errors
-    /// Whatever the system reports.
+    /// Any IO error.
     fn size(&self) -> Result<u64, DiskError>;
 
-    /// Cuts or grows (with zeroes) to `size` bytes.
+    /// Truncates the file, or extends it with zeroes, to `size` bytes.
     ///
     /// # Errors
-    /// Whatever the system reports.
+    /// Any IO error.
     fn set_len(&self, size: u64) -> Result<(), DiskError>;
 
-    /// Takes room for the first `size` bytes, which nobody else can use from then on. What is in
-    /// them is lost, unless the system can do better.
+    /// Preallocates disk space for the first `size` bytes. Their contents are lost, unless the
+    /// system can allocate without writing.
     ///
     /// # Errors
-    /// [`DiskErrorKind::Full`] and whatever the system reports.
+    /// [`DiskErrorKind::Full`] and other IO errors.
     fn allocate(&self, size: u64) -> Result<(), DiskError> {
         write_zeroes(self, size)
     }
 
-    /// Whether the disk is gone for good, so that everything answers [`DiskErrorKind::Severed`].
-    /// Only simulated disks know that beforehand.
+    /// Whether the disk is permanently gone, so that every operation returns
+    /// [`DiskErrorKind::Severed`]. Only simulated disks know this in advance.
     fn is_severed(&self) -> bool {
         false
     }
@@ -160,14 +160,14 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
     /// Makes everything written to this file, and its size, durable.
     ///
     /// # Errors
-    /// Whatever the system reports; then the process must end.
+    /// Any IO error, after which the process must exit.
     fn sync(&self) -> Result<(), DiskError>;
 }
 
-/// Takes room on a disk that has no other way: see [`DiskFile::allocate`].
+/// Allocates space by writing zeroes. This is the fallback for [`DiskFile::allocate`].
 ///
 /// # Errors
-/// As of [`DiskFile::write_at`].
+/// The same as [`DiskFile::write_at`].
 pub fn write_zeroes(file: &(impl DiskFile + ?Sized), size: u64) -> Result<(), DiskError> {
     let zeroes = vec![0; ZEROES_SIZE_BYTES];
     let mut at = 0;
@@ -179,5 +179,5 @@ pub fn write_zeroes(file: &(impl DiskFile + ?Sized), size: u64) -> Result<(), Di
     Ok(())
 }
 
-/// Written at once.
+/// Size of each write in `write_zeroes`.
 const ZEROES_SIZE_BYTES: usize = 64 * 1024;

@@ -9,8 +9,7 @@ use crate::{
     codec::{DecodeError, Reader, Writer},
 };
 
-/// An index together with the term of the entry there: names a whole log prefix (log matching,
-/// Raft §5.3).
+/// The index and term of an entry, which identify a whole log prefix (log matching, Raft §5.3).
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -25,7 +24,7 @@ impl Position {
     /// Before the first entry.
     pub const ZERO: Self = Self { term: Term::ZERO, index: Index::ZERO };
 
-    /// Makes a position.
+    /// Creates a position.
     #[must_use]
     pub fn new(term: Term, index: Index) -> Self {
         Self { term, index }
@@ -53,10 +52,10 @@ impl std::fmt::Display for Position {
     }
 }
 
-/// What an entry's payload is.
+/// The type of an entry's payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum EntryKind {
-    /// Nothing: a new leader's first entry of its term (Raft §8).
+    /// A new leader's empty first entry in its term (Raft §8).
     Noop,
     /// A command of the state machine.
     Command,
@@ -65,7 +64,7 @@ pub enum EntryKind {
 }
 
 impl EntryKind {
-    /// Its number in every format.
+    /// The number that encodes this kind in all formats.
     #[must_use]
     pub fn to_u8(self) -> u8 {
         match self {
@@ -75,10 +74,10 @@ impl EntryKind {
         }
     }
 
-    /// The kind with this number.
+    /// Decodes a kind from its number.
     ///
     /// # Errors
-    /// [`DecodeError::Unknown`] of any other number.
+    /// [`DecodeError::Unknown`] for an undefined number.
     pub fn from_u8(byte: u8) -> Result<Self, DecodeError> {
         match byte {
             0 => Ok(Self::Noop),
@@ -91,15 +90,15 @@ impl EntryKind {
 
 /// One entry of the replicated log.
 ///
-/// Its checksum is made where it enters the log and carried through journal, wire and read-back, so
-/// that damage anywhere on the way is seen.
+/// Its checksum is computed when it enters the log, and is carried through the journal, the network
+/// and later reads, so corruption is detected end to end.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Entry {
     /// Term of the leader that appended it.
     pub term: Term,
-    /// Where it is in the log.
+    /// Index in the log.
     pub index: Index,
-    /// What the payload is.
+    /// The type of the payload.
     pub kind: EntryKind,
     /// Opaque to consensus.
     #[serde(with = "crate::blank::field")]
@@ -109,10 +108,10 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Encoded bytes of an entry beside its payload.
+    /// Encoded size of an entry without its payload.
     pub const OVERHEAD_BYTES: usize = 8 + 8 + 1 + 4 + 4;
 
-    /// Makes an entry and its checksum.
+    /// Creates an entry and computes its checksum.
     #[must_use]
     pub fn new(term: Term, index: Index, kind: EntryKind, payload: Bytes) -> Self {
         let checksum = Self::checksum_of(term, index, kind, &payload);
@@ -142,7 +141,8 @@ impl Entry {
         self.checksum == Self::checksum_of(self.term, self.index, self.kind, &self.payload)
     }
 
-    /// Of a command: another payload of the same length, with its checksum.
+    /// Replaces a command's payload with one of the same length, and updates the checksum. Other
+    /// kinds of entry are unchanged.
     pub fn replace_command(&mut self, replace: &mut dyn FnMut(&Bytes) -> Bytes) {
         if self.kind == EntryKind::Command {
             let payload = replace(&self.payload);
@@ -179,32 +179,33 @@ impl Entry {
     }
 }
 
-/// What a server must not forget (Raft figure 2, "persistent state"), beside the log.
+/// The persistent state of a server, apart from the log (Raft figure 2).
 ///
-/// `commit` is a hint that speeds recovery up and lets it refuse to cut what was committed; it may
-/// lag behind the truth.
+/// `commit` is a hint that speeds up recovery and stops it from truncating committed entries. It
+/// may lag behind the actual commit index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct HardState {
-    /// Latest term seen. Never goes back.
+    /// The latest term seen. Never decreases.
     pub term: Term,
-    /// Who got this server's vote in `term`. Never changes within a term once set.
+    /// The candidate that this server voted for in `term`. Once set, it never changes within the
+    /// term.
     pub vote: Option<MemberId>,
     /// Highest index known committed when this was written.
     pub commit: Index,
 }
 
-/// One turn's worth of things to remember: consensus asks, the journal makes it durable, and
-/// answers with the id. Handled strictly in order of `id`.
+/// The state that consensus persists in one turn. The journal makes it durable and responds with
+/// its id. Writes are processed strictly in order of `id`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Write {
-    /// Names this write in its completion. Strictly grows.
+    /// Identifies this write in its completion. Strictly increasing.
     pub id: WriteId,
     /// The hard state as of this write; replaces the previous one.
     pub hard_state: HardState,
-    /// First index to forget before the entries are appended, if the log conflicts with the
+    /// The first index to remove before appending the entries, if the log conflicts with the
     /// leader's.
     pub truncate_from: Option<Index>,
-    /// Contiguous; the first follows what is left of the log.
+    /// Contiguous entries, which directly follow the log after any truncation.
     pub entries: Vec<Entry>,
 }
 
@@ -212,7 +213,7 @@ pub struct Write {
 mod tests {
     use super::*;
 
-    /// A flipped bit anywhere in an encoded entry is seen.
+    /// A flipped bit anywhere in an encoded entry is detected.
     #[test]
     fn damaged_entry_is_refused() {
         let entry = Entry::new(Term(3), Index(7), EntryKind::Command, Bytes::from_static(b"put"));

@@ -27,10 +27,10 @@ macro_rules! id {
             /// The smallest value; for counters, "before the first".
             pub const ZERO: Self = Self(0);
 
-            /// The following value.
+            /// The next value.
             ///
             /// # Panics
-            /// When the 64-bit space is used up, which takes centuries at a million steps a second.
+            /// On overflow, which takes centuries at a million steps a second.
             #[must_use]
             pub fn next(self) -> Self {
                 Self(self.0.checked_add(1).expect("64-bit counters do not run out"))
@@ -49,7 +49,7 @@ macro_rules! id {
             }
         }
 
-        /// As commands show ids of members and clusters, like etcd's.
+        /// The format in which commands print member and cluster ids, as in etcd.
         impl fmt::LowerHex for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 self.0.fmt(f)
@@ -67,20 +67,20 @@ id!(
     Index
 );
 id!(
-    /// Names one server for ever; never reused, so a replaced server is another member. 0 is
-    /// nobody.
+    /// Permanently identifies a server. Ids are never reused, so a replaced server is a new member.
+    /// 0 means "no member".
     MemberId
 );
 id!(
-    /// Names one cluster; peers and data directories of another one are refused.
+    /// Identifies a cluster. Peers and data directories of other clusters are rejected.
     ClusterId
 );
 id!(
-    /// Names one write to the journal; strictly grows over the life of a process.
+    /// Identifies a journal write. Strictly increasing within a process.
     WriteId
 );
 id!(
-    /// Names a client's session in the replicated state.
+    /// Identifies a client's session in the replicated state.
     ClientId
 );
 id!(
@@ -88,23 +88,23 @@ id!(
     OpId
 );
 id!(
-    /// Names one waiting request inside one server process; never written to the log alone.
+    /// Identifies a pending request within one server process. Never written to the log on its own.
     Ticket
 );
 
-/// Which operation of which session a request is.
+/// Identifies a request by its session and operation number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct SessionOp {
     /// The session.
     pub client: ClientId,
     /// The operation, from 1 upwards; the same on every attempt.
     pub op: OpId,
-    /// Every operation up to this one has ended: the server may forget its result.
+    /// All operations up to this one have completed, so the server may discard their results.
     pub acked: OpId,
 }
 
-/// An id of a member or a cluster where people compare it with settings, which mostly have it in
-/// decimal, and with what commands show, which is hexadecimal: `31 (0x1f)`. Below 10 it is one text.
+/// Formats a member or cluster id as `31 (0x1f)`, because settings mostly use decimal and commands
+/// print hexadecimal. Ids below 10 are printed only once.
 #[must_use]
 pub fn id_text(id: u64) -> String {
     if id < 10 { id.to_string() } else { format!("{id} ({id:#x})") }

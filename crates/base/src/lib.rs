@@ -1,13 +1,13 @@
-//! The nouns and tools that every kvraft crate shares.
+//! Types and utilities shared by all kvraft crates.
 //!
-//! Why: the three cores, `raft`, `store` and `kv`, never meet; what they must agree on (an entry, a
-//! position in the log, the bytes of a record, what a disk is) is defined here once.
+//! The core crates `raft`, `store` and `kv` do not depend on each other. This crate defines what
+//! they have in common, such as entries, log positions, record encoding and the disk trait.
 //!
 //! Invariants:
-//! - nothing here reads a clock, draws ambient randomness, starts a thread or touches a file;
-//! - every encoding is fixed-width little-endian, bounded, and decoding never panics.
+//! - nothing here reads a clock, uses unseeded randomness, starts a thread or touches a file;
+//! - every encoding is fixed-width, little-endian and bounded, and decoding never panics.
 //!
-//! What it deliberately lacks: anything that knows a protocol or a file format.
+//! The crate deliberately contains no protocol and no file format.
 
 pub mod blank;
 mod checksum;

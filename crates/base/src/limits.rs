@@ -1,4 +1,4 @@
-//! Bounds that more than one crate must agree on, with their reasons. "Bounded" means numbers.
+//! Limits shared by several crates, with their rationale.
 
 /// Default limit of a client request, as etcd's `--max-request-bytes`. Fixed before cluster
 /// version 7.
@@ -32,37 +32,37 @@ pub const ENTRY_SIZE_BYTES_CEILING: usize =
 /// Greatest frame under any limits: the greatest entry or row on top of an ordinary frame.
 pub const FRAME_SIZE_BYTES_CEILING: usize = ENTRY_SIZE_BYTES_CEILING + FRAME_SIZE_BYTES_MAX;
 
-/// Most voters, in each half of a joint configuration. Seven survive three failures; more only make
-/// every commit slower.
+/// Maximum number of voters in each half of a joint configuration. Seven tolerate three failures,
+/// and more only slow down every commit.
 pub const VOTERS_MAX: usize = 7;
 
-/// Most learners. Each costs the leader as much sending as a voter.
+/// Maximum number of learners. Each costs the leader as much replication traffic as a voter.
 pub const LEARNERS_MAX: usize = 8;
 
-/// Longest name or address of a member, as long as a DNS name may be, and a port.
+/// Maximum length of a member's name or address: the longest DNS name plus a port.
 pub const MEMBER_TEXT_SIZE_BYTES_MAX: usize = 261;
 
-/// Most addresses of a member for one purpose.
+/// Maximum number of peer addresses, and of client addresses, per member.
 pub const MEMBER_ADDRESSES_MAX: usize = 8;
 
 const _: () = assert!(ENTRY_SIZE_BYTES_MAX < FRAME_SIZE_BYTES_MAX, "one entry must fit in a frame");
 
-/// Most bytes that wait for one connection to a peer: a tenth of a second at 1 Gb/s, and twice what
-/// consensus lets be in flight to one follower.
+/// Maximum bytes queued for one peer connection. This is a tenth of a second at 1 Gb/s, and twice
+/// the amount that consensus allows in flight to one follower.
 pub const PEER_QUEUE_SIZE_BYTES_MAX: usize = 16 << 20;
 
-/// Most bytes of frames from all peers that wait for the core of a server: a few windows of
-/// Appends.
+/// Maximum bytes of frames from all peers that are queued for a server's core: a few Append
+/// windows.
 pub const PEER_INBOX_SIZE_BYTES_MAX: usize = 64 << 20;
 
-/// What a waiting frame takes beside its bytes.
+/// Memory overhead of a queued frame.
 pub const PEER_FRAME_OVERHEAD_BYTES: usize = 128;
 
-/// Frames up to this size find room where greater ones are dropped: heartbeats, votes and answers
-/// are what a busy connection must not lose.
+/// Frames up to this size are still queued when larger ones are dropped, because a busy connection
+/// must not lose heartbeats, votes and responses.
 pub const PEER_SMALL_FRAME_SIZE_BYTES_MAX: usize = 4096;
 
-/// Room that is kept for small frames at the end of every queue of peers' frames.
+/// Extra capacity in every peer frame queue that is reserved for small frames.
 pub const PEER_RESERVE_SIZE_BYTES: usize = 1 << 20;
 
 const _: () = assert!(
@@ -75,14 +75,14 @@ const _: () = assert!(
     "the greatest frame must leave room for ordinary traffic"
 );
 
-/// What a frame of this size counts while it waits.
+/// The bytes that a frame of this size counts against a queue's limit.
 #[must_use]
 pub const fn peer_frame_cost(size_bytes: usize) -> usize {
     PEER_FRAME_OVERHEAD_BYTES + size_bytes
 }
 
-/// Whether a frame of this size finds room behind what waits, in a queue of at most `most` bytes
-/// beside the reserve. `waiting` is the sum of the [`peer_frame_cost`] of what waits.
+/// Whether a frame of this size fits in a queue with a limit of `most` bytes, excluding the
+/// reserve. `waiting` is the total [`peer_frame_cost`] of the queued frames.
 #[must_use]
 pub const fn peer_frame_finds_room(size_bytes: usize, waiting: usize, most: usize) -> bool {
     let small = size_bytes <= PEER_SMALL_FRAME_SIZE_BYTES_MAX;

@@ -1,21 +1,23 @@
-//! The servers that make up a cluster, as a configuration entry carries them.
+//! Cluster membership, as stored in a configuration entry.
 //!
-//! Why here: consensus decides by them, the store keeps them, and the edge dials them.
+//! It is defined here because consensus computes quorums from it, the store persists it, and the
+//! edge connects to its addresses.
 //!
-//! Invariants, held by [`MembersDraft::finish`] alone:
-//! - there is a voter; nobody has id 0; no list holds an id twice; every list is bounded;
-//! - no voter is a learner, except one that a joint configuration is about to demote: it stands
-//!   among the outgoing voters and among the learners;
-//! - `id_max` is at least every id, and never goes back from one configuration to the next, so that
-//!   an id that a committed configuration has named is never given again;
+//! Invariants, enforced only by [`MembersDraft::finish`]:
+//! - there is at least one voter, no member has id 0, no list has duplicates, and every list is
+//!   bounded;
+//! - no voter is also a learner, except one that a joint configuration is demoting, which is both
+//!   an outgoing voter and a learner;
+//! - `id_max` is at least every id and never decreases between configurations, so an id from a
+//!   committed configuration is never reused;
 //! - only members have an info.
 //!
-//! What it lacks: any rule about which configuration may follow which; that is consensus.
+//! The rules for which configuration may follow which belong to consensus.
 //!
 //! Layout of version 2, little-endian: `u8` 2; voters, then outgoing voters, each a `u32` count and
-//! `u64` ids; learners, a count and for each `u64` id and `u8` promote; `u64` id_max; infos, a
-//! count and for each `u64` id, name, peer addresses, client addresses (lists are a count, then
-//! strings with a `u32` length). Version 1 had three lists of ids, of which the last two were
+//! `u64` ids; learners, a count and for each a `u64` id and `u8` promote; `u64` `id_max`; infos, a
+//! count and for each a `u64` id, name, peer addresses and client addresses (lists are a count,
+//! then strings with a `u32` length). Version 1 had three lists of ids, of which the last two were
 //! empty.
 
 use std::{
@@ -35,9 +37,9 @@ use crate::{
 /// The servers that make up a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Members {
-    /// Voters; while joint, those of the new half, who vote already. Sorted.
+    /// The sorted voters. In a joint configuration, the incoming half, which already votes.
     voters: Vec<MemberId>,
-    /// While joint, those of the old half; else empty. Sorted.
+    /// The sorted outgoing half of a joint configuration. Otherwise empty.
     voters_outgoing: Vec<MemberId>,
     /// Sorted by id.
     learners: Vec<Learner>,
@@ -48,24 +50,25 @@ pub struct Members {
 /// A member without a vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Learner {
-    /// Who.
+    /// The learner's id.
     pub id: MemberId,
-    /// It is to become a voter as soon as it is in step.
+    /// Whether to promote it to voter as soon as it has caught up.
     pub promote: bool,
 }
 
-/// How a member is called and reached. Consensus carries it and never looks inside.
+/// A member's name and addresses. Opaque to consensus.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct MemberInfo {
-    /// For people; at most [`limits::MEMBER_TEXT_SIZE_BYTES_MAX`] bytes, as each address.
+    /// A human-readable name. At most [`limits::MEMBER_TEXT_SIZE_BYTES_MAX`] bytes, like each
+    /// address.
     pub name: String,
-    /// Where other servers reach it; at most [`limits::MEMBER_ADDRESSES_MAX`], as client addresses.
+    /// Addresses for peers. At most [`limits::MEMBER_ADDRESSES_MAX`], like the client addresses.
     pub peer_addresses: Vec<String>,
-    /// Where clients reach it.
+    /// Addresses for clients.
     pub client_addresses: Vec<String>,
 }
 
-/// What a member is in one configuration.
+/// A member's role in a configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum MemberRole {
     /// Votes.
@@ -78,10 +81,10 @@ pub enum MemberRole {
     Learner,
 }
 
-/// Why a configuration cannot be.
+/// The reason why a configuration is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum MembersError {
-    /// Nobody could ever decide anything.
+    /// The configuration has no voter.
     #[error("no voter is left")]
     NoVoters,
     /// More than [`limits::VOTERS_MAX`].
@@ -90,19 +93,19 @@ pub enum MembersError {
     /// More than [`limits::LEARNERS_MAX`].
     #[error("{0} learners are too many")]
     TooManyLearners(usize),
-    /// Id 0 names nobody.
+    /// A member has the reserved id 0.
     #[error("member id 0 names nobody")]
     NoId,
-    /// Nobody both votes and learns.
+    /// A member is both a voter and a learner.
     #[error("member {0:x} is voter and learner")]
     VoterAndLearner(MemberId),
-    /// There is no id for another member.
+    /// The member ids are exhausted.
     #[error("no member id is left")]
     NoIdLeft,
-    /// An id is above the greatest that is said to be used.
+    /// An id exceeds `id_max`.
     #[error("member {0:x} is above the greatest id in use")]
     IdAboveMax(MemberId),
-    /// Only members have an info.
+    /// An info belongs to a non-member.
     #[error("member {0:x} has an info and is no member")]
     InfoOfNobody(MemberId),
     /// A name or an address is too long, or there are too many addresses.
@@ -110,14 +113,14 @@ pub enum MembersError {
     InfoTooLarge(MemberId),
 }
 
-/// A configuration in the making.
+/// A mutable configuration that has not been validated.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MembersDraft {
-    /// Voters; while joint, those to come.
+    /// The voters. In a joint configuration, the incoming half.
     pub voters: BTreeSet<MemberId>,
-    /// While joint, the voters so far.
+    /// The outgoing half of a joint configuration.
     pub voters_outgoing: BTreeSet<MemberId>,
-    /// Learners, and whether each is to be promoted when in step.
+    /// The learners, and whether to promote each once it has caught up.
     pub learners: BTreeMap<MemberId, bool>,
     /// The greatest id ever used.
     pub id_max: MemberId,
@@ -126,10 +129,10 @@ pub struct MembersDraft {
 }
 
 impl MembersDraft {
-    /// The configuration, if it can be one.
+    /// Validates the draft and returns the configuration.
     ///
     /// # Errors
-    /// The first invariant of [`Members`] that does not hold.
+    /// The first violated invariant of [`Members`].
     pub fn finish(self) -> Result<Members, MembersError> {
         self.check()?;
         let learner = |(id, promote)| Learner { id, promote };
@@ -179,7 +182,7 @@ impl MembersDraft {
 }
 
 impl MemberInfo {
-    /// Whether it is within the bounds.
+    /// Whether the name and addresses are within their limits.
     #[must_use]
     pub fn fits(&self) -> bool {
         let addresses = || self.peer_addresses.iter().chain(&self.client_addresses);
@@ -199,7 +202,7 @@ impl MemberInfo {
         }
     }
 
-    /// Reads an encoding back. Its bounds are checked with the configuration.
+    /// Decodes an info. Its limits are checked later, with the configuration.
     ///
     /// # Errors
     /// Any [`DecodeError`].
@@ -226,7 +229,7 @@ impl Members {
         MembersDraft { voters, id_max, ..MembersDraft::default() }.finish().ok()
     }
 
-    /// A copy to make another configuration of.
+    /// Returns a mutable copy from which to build another configuration.
     #[must_use]
     pub fn draft(&self) -> MembersDraft {
         MembersDraft {
@@ -238,20 +241,20 @@ impl Members {
         }
     }
 
-    /// Who votes, in order of id; while joint, who will.
+    /// The voters, sorted by id. In a joint configuration, the incoming half.
     #[must_use]
     pub fn voters(&self) -> &[MemberId] {
         &self.voters
     }
 
-    /// While joint, who has voted so far and still does, in order of id; else nobody.
+    /// The outgoing half of a joint configuration, sorted by id, which still votes. Otherwise
+    /// empty.
     #[must_use]
     pub fn voters_outgoing(&self) -> &[MemberId] {
         &self.voters_outgoing
     }
 
-    /// Who receives the log without a vote, in order of id. While joint, also voters that are about
-    /// to be demoted.
+    /// The learners, sorted by id. In a joint configuration, this includes voters being demoted.
     #[must_use]
     pub fn learners(&self) -> &[Learner] {
         &self.learners
@@ -275,21 +278,21 @@ impl Members {
         self.is_voter(id) || self.learner(id).is_some()
     }
 
-    /// Whether `id` was given to a member and nobody has it now. If this configuration is
-    /// committed, that member was removed for good.
+    /// Whether `id` was once assigned but is no longer a member. If this configuration is
+    /// committed, the removal is permanent.
     #[must_use]
     pub fn has_removed(&self, id: MemberId) -> bool {
         !self.contains(id) && id <= self.id_max
     }
 
-    /// Everyone, in order of id.
+    /// The ids of all members, sorted.
     #[must_use]
     pub fn ids(&self) -> BTreeSet<MemberId> {
         let learners = self.learners.iter().map(|learner| learner.id);
         self.voters.iter().chain(&self.voters_outgoing).copied().chain(learners).collect()
     }
 
-    /// What `id` is; `None` when it is no member.
+    /// The role of `id`, or `None` if it is not a member.
     #[must_use]
     pub fn role(&self, id: MemberId) -> Option<MemberRole> {
         let incoming = self.voters.binary_search(&id).is_ok();
@@ -310,7 +313,7 @@ impl Members {
         Some(self.learners[at])
     }
 
-    /// Name and addresses of `id`, where they were given.
+    /// The name and addresses of `id`, if set.
     #[must_use]
     pub fn info(&self, id: MemberId) -> Option<&MemberInfo> {
         self.infos.get(&id)
@@ -328,8 +331,8 @@ impl Members {
         self.id_max.next()
     }
 
-    /// Whether those for whom `holds` is true are a quorum: a strict majority of the voters, while
-    /// joint of both halves.
+    /// Whether the members for which `holds` is true form a quorum: a strict majority of the
+    /// voters, or of both halves of a joint configuration.
     #[must_use]
     pub fn is_quorum(&self, holds: impl Fn(MemberId) -> bool) -> bool {
         let has_majority = |half: &[MemberId]| {
@@ -361,10 +364,10 @@ impl Members {
         writer.finish()
     }
 
-    /// Reads an encoding back, of this version or the one before.
+    /// Decodes a configuration in the current or the previous format version.
     ///
     /// # Errors
-    /// Any [`DecodeError`]; "unknown" of a configuration that cannot be.
+    /// Any [`DecodeError`]. An invalid configuration is reported as `Unknown`.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes);
         let draft = match reader.u8("configuration version")? {
@@ -408,13 +411,14 @@ impl Members {
 }
 
 impl fmt::Display for Members {
-    /// `(1 2 4)&(1 2 3) learners (5 6+)`: the halves, and learners, a plus for "to be promoted".
+    /// Formats as `(1 2 4)&(1 2 3) learners (5 6+)`: both halves, then the learners. A plus marks a
+    /// pending promotion.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.write(f, |id| id.to_string())
     }
 }
 
-/// With ids in hexadecimal, as commands show them.
+/// Formats with hexadecimal ids, as commands print them.
 impl fmt::LowerHex for Members {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.write(f, |id| format!("{id:x}"))
@@ -437,7 +441,7 @@ impl Members {
     }
 }
 
-/// As its own encoding, which no list that breaks an invariant gets through.
+/// Uses the binary encoding, whose decoder enforces the invariants.
 impl Serialize for Members {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         self.encode().serialize(to)
@@ -450,7 +454,7 @@ impl<'de> Deserialize<'de> for Members {
     }
 }
 
-/// How many of `count` make a strict majority: 2 of 3, 3 of 4, 3 of 5.
+/// The size of a strict majority of `count`: 2 of 3, 3 of 4, 3 of 5.
 #[must_use]
 pub fn majority(count: usize) -> usize {
     count / 2 + 1
@@ -470,7 +474,7 @@ fn decode_list<T>(
     (0..count).map(|_| decode(reader)).collect()
 }
 
-/// Lists are written in order of id, each id once; what is not was not written by us.
+/// Checks that the ids are strictly ascending, as the encoder always writes them.
 fn distinct<T>(list: Vec<T>, id: impl Fn(&T) -> MemberId) -> Result<Vec<T>, DecodeError> {
     match list.windows(2).find(|pair| id(&pair[1]) <= id(&pair[0])) {
         Some(pair) => Err(unknown("order of members", id(&pair[1]).0)),

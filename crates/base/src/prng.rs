@@ -1,4 +1,4 @@
-//! The project's only source of randomness below the edges: seeded, small, the same everywhere.
+//! A small, seeded, portable generator: the only source of randomness in the deterministic crates.
 
 use std::time::Duration;
 
@@ -13,11 +13,11 @@ pub struct Prng {
     state: [u64; 4],
 }
 
-/// What SplitMix64 adds for each number.
+/// The SplitMix64 state increment.
 const INCREMENT: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// Spreads a number over 64 bits, as SplitMix64 does. Digests of the state are made with it: it
-/// must never change.
+/// Mixes the bits of `value`, as SplitMix64 does. State digests depend on it, so it must never
+/// change.
 #[must_use]
 pub fn mix(value: u64) -> u64 {
     let value = value.wrapping_add(INCREMENT);
@@ -40,7 +40,7 @@ impl Prng {
         Self { state: std::array::from_fn(|_| split_mix(&mut mixer)) }
     }
 
-    /// An independent stream for the concern called `label`; draws nothing from this one.
+    /// Derives an independent stream for `label`, without advancing this one.
     #[must_use]
     pub fn fork(&self, label: &str) -> Self {
         let mut mixer = self.state[0] ^ self.state[2].rotate_left(17);
@@ -66,7 +66,7 @@ impl Prng {
     /// A uniform number in `0..bound`.
     ///
     /// # Panics
-    /// When `bound` is 0: there is no such number.
+    /// When `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         assert!(0 < bound, "cannot draw below zero");
         // Lemire's multiply-shift; its bias is under 2^-32 for every bound used here.
@@ -83,7 +83,7 @@ impl Prng {
         low + self.below(high - low + 1)
     }
 
-    /// True `num` times in `den`, on average: `chance(1, 10)` is 10 %.
+    /// Returns `true` with probability `num / den`: `chance(1, 10)` is 10 %.
     ///
     /// # Panics
     /// When `den` is 0.
@@ -100,7 +100,7 @@ impl Prng {
         Duration::from_nanos(self.between(nanos(low), nanos(high)))
     }
 
-    /// One of the items, uniformly; `None` of an empty slice.
+    /// Picks an item uniformly, or returns `None` if the slice is empty.
     pub fn pick<'a, T>(&mut self, items: &'a [T]) -> Option<&'a T> {
         if items.is_empty() {
             return None;
@@ -109,13 +109,13 @@ impl Prng {
         items.get(at)
     }
 
-    /// One of these, uniformly.
+    /// Picks an item uniformly from a non-empty array.
     pub fn one_of<T: Copy, const N: usize>(&mut self, items: &[T; N]) -> T {
         const { assert!(0 < N, "there is something to choose from") };
         *self.pick(items).expect("there is something to choose from")
     }
 
-    /// Fills `bytes` with random ones.
+    /// Fills `bytes` with random data.
     pub fn fill(&mut self, bytes: &mut [u8]) {
         for chunk in bytes.chunks_mut(8) {
             let random = self.next_u64().to_le_bytes();
@@ -128,7 +128,7 @@ impl Prng {
 mod tests {
     use super::Prng;
 
-    /// The stream is a promise: recorded seeds must keep their meaning.
+    /// Recorded seeds must keep producing the same stream.
     #[test]
     fn stream_of_a_seed_never_changes() {
         let mut prng = Prng::new(42);
@@ -139,7 +139,7 @@ mod tests {
         );
     }
 
-    /// Forking draws nothing from the parent, and labels give different streams.
+    /// Forking does not advance the parent, and different labels give different streams.
     #[test]
     fn forks_are_independent() {
         let mut parent = Prng::new(7);

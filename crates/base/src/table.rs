@@ -1,4 +1,4 @@
-//! The vocabulary between the deciding state machine and the table that keeps its state.
+//! Types shared by the state machine and the table that stores its state.
 
 use std::ops::ControlFlow;
 
@@ -10,13 +10,13 @@ use crate::{Position, disk::DiskError};
 /// The tables of a store. Numbers are part of the file format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum TableId {
-    /// 17-byte revision key → protobuf `KeyValue`, as etcd's backend has it.
+    /// 17-byte revision key → protobuf `KeyValue`, as in etcd's backend.
     Records,
     /// Client id → session with its window of results.
     Sessions,
     /// Single values: applied position, configuration, compaction, cluster version.
     Meta,
-    /// Lease id → how long it lives.
+    /// Lease id → its TTL.
     Leases,
     /// Users, roles, and whether authentication is on.
     Auth,
@@ -24,12 +24,12 @@ pub enum TableId {
 
 /// Key in [`TableId::Meta`] of the applied position: term then index, `u64` little-endian each.
 pub const META_APPLIED: &[u8] = b"applied";
-/// Key in [`TableId::Meta`] of the configuration in force at the applied position, encoded by
-/// [`crate::Members::encode`]; absent as long as the bootstrap configuration is.
+/// Key in [`TableId::Meta`] of the configuration at the applied position, encoded by
+/// [`crate::Members::encode`]. Absent while the bootstrap configuration is in effect.
 pub const META_MEMBERS: &[u8] = b"members";
 
 impl TableId {
-    /// All of them, in order.
+    /// All tables, in order.
     pub const ALL: [Self; 5] =
         [Self::Records, Self::Sessions, Self::Meta, Self::Leases, Self::Auth];
 }
@@ -39,7 +39,7 @@ impl TableId {
 pub enum TableOp {
     /// Set `key` to `value`.
     Put {
-        /// Where.
+        /// The table to write to.
         table: TableId,
         /// Key within the table.
         key: Bytes,
@@ -48,7 +48,7 @@ pub enum TableOp {
     },
     /// Remove `key`; nothing happens if it is not there.
     Delete {
-        /// Where.
+        /// The table to delete from.
         table: TableId,
         /// Key within the table.
         key: Bytes,
@@ -73,20 +73,20 @@ impl TableOp {
 pub struct Checkpoint {
     /// The last entry whose effects are in the table once this is durable.
     pub applied: Position,
-    /// What to change, in order.
+    /// The changes, in order.
     pub ops: Vec<TableOp>,
 }
 
-/// Something that was once durable is missing or unreadable. Never "not found": the server must be
-/// rebuilt from a peer.
+/// Data that was once durable is missing or unreadable. This is never treated as "not found": the
+/// server must be rebuilt from a peer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Damage {
-    /// The index names a record that the table does not have, or bytes failed their checksum.
+    /// The index references a record that the table lacks, or data failed its checksum.
     #[error("{what}: {detail}")]
     Lost {
-        /// Which file, table or record.
+        /// The affected file, table or record.
         what: String,
-        /// What was found instead.
+        /// Description of the damage.
         detail: String,
     },
     /// The disk failed.
@@ -99,16 +99,16 @@ pub type RowVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
 /// Read access to what has been checkpointed in the tables.
 pub trait Records {
-    /// The value of `key`, if it is there.
+    /// Reads the value of `key`, if it exists.
     ///
     /// # Errors
-    /// [`Damage`] when the bytes cannot be believed or read.
+    /// [`Damage`] when the data is corrupt or unreadable.
     fn read(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, Damage>;
 
     /// Visits the rows with `first <= key`, and `key < end` if there is an end, in key order.
     ///
     /// # Errors
-    /// [`Damage`] when the bytes cannot be believed or read.
+    /// [`Damage`] when the data is corrupt or unreadable.
     fn scan(
         &self,
         table: TableId,

@@ -1,4 +1,4 @@
-//! Monotonic time as a plain number: an argument, never a call.
+//! Monotonic time as a plain number, which is always passed in and never read from a clock.
 
 use std::{
     fmt,
@@ -8,8 +8,8 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-/// Nanoseconds since an origin that the embedding world chooses (process start, or the start of a
-/// simulated run). Only differences mean anything; it never goes back.
+/// Monotonic nanoseconds since an origin that the environment chooses, such as the start of the
+/// process or of a simulated run. Only differences are meaningful.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]

@@ -1,32 +1,32 @@
-//! What can be wrong with a file.
+//! Errors from reading a bbolt file.
 
 use kvraft_base::DiskError;
 
-/// Why a file cannot be read.
+/// The reason why a file cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BoltError {
-    /// No meta page can be believed.
+    /// Neither meta page is valid.
     #[error("not a database of etcd, or its beginning is damaged: {detail}")]
     Foreign {
-        /// What was found instead.
+        /// Description of the problem.
         detail: String,
     },
-    /// The file is shorter than it says.
+    /// The file is shorter than its meta page states.
     #[error("the file has {found} bytes, and should have {wanted}: a part of it is missing")]
     Short {
-        /// Its size.
+        /// The actual size in bytes.
         found: u64,
-        /// What its meta page says.
+        /// The size according to the meta page.
         wanted: u64,
     },
-    /// A page contradicts itself or others.
+    /// A page is inconsistent with itself or with other pages.
     #[error("damaged at page {page}, offset {offset}: {detail}")]
     Damaged {
-        /// Its number.
+        /// The page number.
         page: u64,
-        /// Where in the file it begins.
+        /// The page's offset in the file.
         offset: u64,
-        /// What is wrong with it.
+        /// Description of the problem.
         detail: String,
     },
     /// The disk failed.

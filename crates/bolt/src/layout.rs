@@ -19,13 +19,13 @@ pub(crate) const FLAG_BRANCH: u16 = 1;
 pub(crate) const FLAG_LEAF: u16 = 2;
 pub(crate) const FLAG_META: u16 = 4;
 pub(crate) const FLAG_FREE_LIST: u16 = 16;
-/// Of a leaf element whose value is a bucket.
+/// Flag of a leaf element whose value is a bucket.
 pub(crate) const ELEMENT_IS_BUCKET: u32 = 1;
 
 const MAGIC: u32 = 0xed0c_daed;
 const VERSION: u32 = 2;
 
-/// What a page's elements may take. Only a value can be that large.
+/// Maximum size of a page's elements. Only a value can be this large.
 pub const VALUE_SIZE_BYTES_MAX: usize = 64 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub(crate) struct Header {
     pub(crate) id: u64,
     pub(crate) flags: u16,
     pub(crate) count: u16,
-    /// How many pages after the first one belong to it.
+    /// Number of overflow pages after the first page.
     pub(crate) overflow: u32,
 }
 
@@ -66,7 +66,7 @@ pub(crate) struct Meta {
 }
 
 impl Meta {
-    /// Reads what follows a page header; an error says what is wrong.
+    /// Decodes the meta data that follows a page header.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
         let meta = bytes.get(..META_SIZE).ok_or("it is too short")?;
         let (body, sum) = meta.split_at(META_SIZE - 8);

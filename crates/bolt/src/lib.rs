@@ -1,18 +1,18 @@
-//! Files of bbolt, the database in which etcd keeps its data: read, and written anew.
+//! Reads and writes files of bbolt, etcd's storage engine.
 //!
-//! Why: etcd's snapshots are such files. The format is small, and the crates that know it map the
-//! file into memory or need unsafe code.
+//! etcd's snapshots are bbolt files. The format is simple, and the existing crates for it use
+//! memory mapping or unsafe code.
 //!
-//! A file consists of pages. The first two are meta pages, of which the newer valid one counts. It
-//! names the root page of a tree, whose leaves hold the buckets. Each bucket is a tree of its own,
-//! or a single small page within the leaf.
+//! A file consists of pages. The first two are meta pages, and the newer valid one applies. It
+//! points to the root page of a tree whose leaves hold the buckets. Each bucket is either its own
+//! tree or a single small page stored inline in the leaf.
 //!
 //! Invariants:
-//! - whatever the bytes are, reading ends, takes bounded memory, and names the damaged page;
-//! - writing takes memory for a few pages, whatever the size of the file.
+//! - for any input, reading terminates, uses bounded memory, and reports the damaged page;
+//! - writing needs memory for only a few pages, regardless of the file size.
 //!
-//! What it lacks: changes to a file that is there, buckets within buckets, and checksums over data,
-//! which the format does not have.
+//! The crate cannot modify an existing file and does not support nested buckets. Data has no
+//! checksums, because the format has none.
 
 #![warn(missing_docs)]
 

@@ -1,7 +1,7 @@
-//! Reading: from a file's meta page down its trees.
+//! Reads a file by descending its trees from the meta page.
 //!
-//! Every number in a page may be wrong, so each is checked before it is used. What ends a walk for
-//! certain is that it may not visit more pages than the file has.
+//! Any number in a page may be corrupt, so each is validated before use. A traversal always
+//! terminates, because it may not visit more pages than the file has.
 
 use std::{collections::BTreeMap, ops::ControlFlow};
 
@@ -17,11 +17,11 @@ use crate::{
 
 /// A tree of this depth would not fit on any disk.
 const DEPTH_MAX: usize = 32;
-/// Elements of a branch are keys, which the format bounds to 32 KiB.
+/// Maximum size of a branch page. Its elements are keys, which the format limits to 32 KiB.
 const BRANCH_SIZE_BYTES_MAX: u64 = 4 << 20;
-/// More buckets are refused. An etcd has eleven.
+/// Maximum number of buckets. etcd has eleven.
 const BUCKET_COUNT_MAX: usize = 1024;
-/// A page has 1 KiB at least, and 64 KiB on the machines with the largest.
+/// Valid page sizes: at least 1 KiB, and at most 64 KiB, the largest that machines use.
 const PAGE_SIZES: std::ops::RangeInclusive<u32> = 1024..=1 << 16;
 
 /// A key and its value.
@@ -45,24 +45,24 @@ pub struct Bolt<'f> {
     buckets: BTreeMap<Vec<u8>, Bucket>,
 }
 
-/// Where a bucket's keys are.
+/// The location of a bucket's keys.
 #[derive(Clone, Debug)]
 pub struct Bucket(Place);
 
 #[derive(Clone, Debug)]
 enum Place {
-    /// At this page.
+    /// The root page of the bucket's tree.
     Root(u64),
-    /// In this page, which has no place of its own.
+    /// A page stored inline in its parent leaf.
     Inline(Page),
 }
 
 #[derive(Clone, Debug)]
 struct Page {
     header: Header,
-    /// With the header.
+    /// The page's bytes, including the header.
     bytes: Vec<u8>,
-    /// The page in which it is.
+    /// The page number. For an inline page, that of the containing page.
     id: u64,
     offset: u64,
 }
@@ -74,7 +74,7 @@ struct Element<'a> {
 }
 
 impl<'f> Bolt<'f> {
-    /// Reads which buckets there are.
+    /// Opens a file and reads its list of buckets.
     ///
     /// # Errors
     /// [`BoltError`].
@@ -103,7 +103,7 @@ impl<'f> Bolt<'f> {
         Ok(bolt)
     }
 
-    /// What the database takes. A snapshot has the SHA-256 of so many bytes after them.
+    /// Size of the database in bytes. A snapshot appends the SHA-256 of these bytes.
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
         self.end * self.page_size
@@ -122,7 +122,7 @@ impl<'f> Bolt<'f> {
         self.transaction <= 1
     }
 
-    /// The bucket of this name.
+    /// Looks up a bucket by name.
     #[must_use]
     pub fn bucket(&self, name: &str) -> Option<&Bucket> {
         self.buckets.get(name.as_bytes())
@@ -151,7 +151,7 @@ impl<'f> Bolt<'f> {
             Place::Root(id) => self.page(*id, &mut pages_left)?,
             Place::Inline(page) => page.clone(),
         };
-        // It ends: no more pages are read than there are.
+        // The loop terminates because `pages_left` limits the number of reads.
         while let Some(last) = page.header.count.checked_sub(1) {
             if page.header.flags == FLAG_LEAF {
                 let element = page.element(last)?;
@@ -163,7 +163,7 @@ impl<'f> Bolt<'f> {
         Ok(None)
     }
 
-    /// Visits all elements of the leaves below a place, in order.
+    /// Visits all leaf elements below `place`, in order.
     fn walk(&self, place: &Place, visit: &mut ElementVisitor<'_>) -> Result<(), BoltError> {
         let mut pages_left = self.end;
         let first = match place {
@@ -171,7 +171,7 @@ impl<'f> Bolt<'f> {
             Place::Inline(page) => page.clone(),
         };
         let mut last_key: Option<Vec<u8>> = None;
-        // Each with the number of its next element.
+        // The pages on the current path, each with the index of its next element.
         let mut path = vec![(first, 0)];
         while let Some((page, next)) = path.last_mut() {
             if page.header.flags == FLAG_LEAF {
@@ -206,7 +206,7 @@ impl<'f> Bolt<'f> {
         Ok(())
     }
 
-    /// Reads a page of a tree, with those that belong to it.
+    /// Reads a tree page and its overflow pages.
     fn page(&self, id: u64, pages_left: &mut u64) -> Result<Page, BoltError> {
         let offset = id.saturating_mul(self.page_size);
         let wrong = |detail: &str| BoltError::Damaged { page: id, offset, detail: detail.into() };
@@ -237,7 +237,7 @@ impl<'f> Bolt<'f> {
 }
 
 impl Bucket {
-    /// Reads the value of the element that is a bucket.
+    /// Decodes a bucket from an element's value.
     fn decode(page: &Page, value: &[u8]) -> Result<Self, BoltError> {
         let cut = || page.damaged("a bucket is cut off");
         let root = u64_at(value, 0).ok_or_else(cut)?;
@@ -279,7 +279,7 @@ impl Page {
         parts().ok_or_else(|| self.damaged(&format!("its element {number} lies outside of it")))
     }
 
-    /// An element of a branch: the least key below a page, and the page.
+    /// An element of a branch: the child's smallest key and its page number.
     fn child(&self, number: u16) -> Result<(&[u8], u64), BoltError> {
         let at = HEADER_SIZE + ELEMENT_SIZE * usize::from(number);
         let parts = || {
@@ -289,7 +289,7 @@ impl Page {
         parts().ok_or_else(|| self.damaged(&format!("its element {number} lies outside of it")))
     }
 
-    /// So many bytes at a position counted from `at`, and all that follow.
+    /// Returns the `size` bytes at `at + position`, and the bytes after them.
     fn part(&self, at: usize, position: u32, size: u32) -> Option<(&[u8], &[u8])> {
         let begin = at.checked_add(usize::try_from(position).ok()?)?;
         self.bytes.get(begin..)?.split_at_checked(usize::try_from(size).ok()?)
@@ -299,7 +299,7 @@ impl Page {
 /// The newer of the valid meta pages.
 fn find_meta(file: &dyn DiskFile, size: u64) -> Result<Meta, BoltError> {
     let first = read_meta(file, size, 0);
-    // Without the first one nothing says where the second is.
+    // Without a valid first meta page, the page size is unknown, so try each size.
     let sizes = match &first {
         Ok(meta) => meta.page_size..=meta.page_size,
         Err(_) => PAGE_SIZES,
@@ -334,7 +334,7 @@ fn read_meta(file: &dyn DiskFile, size: u64, offset: u64) -> Result<Meta, BoltEr
     if is_size { Ok(meta) } else { Err(foreign("its pages have an impossible size")) }
 }
 
-/// Bounded before it is asked for.
+/// Converts a size that the caller has already bounded.
 fn to_size(size: u64) -> usize {
     usize::try_from(size).expect("pages are much smaller than memory")
 }

@@ -1,4 +1,4 @@
-//! Files of our own and of etcd, whole and damaged.
+//! Tests with intact and damaged files, written by this crate and by etcd.
 
 use std::{
     collections::BTreeMap,
@@ -94,8 +94,8 @@ fn sample() -> Memory {
 }
 
 proptest! {
-    /// Buckets come back as they were written: empty, inline, of one page, of many, and with values
-    /// larger than a page.
+    /// Buckets round-trip: empty, inline, single-page, multi-page, and with values larger than a
+    /// page.
     #[test]
     fn what_is_written_is_read(
         sizes in prop::collection::vec((0_usize..600, 0_usize..120, 0_usize..9000), 0..5),
@@ -123,7 +123,7 @@ proptest! {
     }
 }
 
-/// Long keys leave room for few children in a page; none may have a single one.
+/// With long keys, few children fit in a branch page, but no branch may have just one.
 #[test]
 fn long_keys_make_a_deep_tree() {
     let key = |number: u32| [vec![b'k'; 1500], number.to_be_bytes().to_vec()].concat();
@@ -132,7 +132,7 @@ fn long_keys_make_a_deep_tree() {
     assert_eq!(rows(&Bolt::open(&file).unwrap(), "deep").unwrap(), all);
 }
 
-/// etcd's own file has all of its buckets, and the SHA-256 follows what the file says it has.
+/// All buckets of a real etcd snapshot are readable, and the SHA-256 follows the database.
 #[test]
 fn a_file_of_etcd_is_read() {
     let file = sample();
@@ -145,7 +145,7 @@ fn a_file_of_etcd_is_read() {
     assert_eq!(meta[&b"storageVersion"[..]], b"3.7.0");
 }
 
-/// Reads everything that can be read; what is damaged gives an error.
+/// Reads the main buckets and counts their rows. Damage results in an error.
 fn read_all(file: &Memory) -> Result<usize, BoltError> {
     let bolt = Bolt::open(file)?;
     let mut count = 0;
@@ -160,7 +160,7 @@ fn read_all(file: &Memory) -> Result<usize, BoltError> {
     Ok(count)
 }
 
-/// Whatever bytes are wrong, reading ends: with an error, or with no more than the file can hold.
+/// With any corruption, reading terminates with an error or a bounded number of rows.
 #[test]
 fn damage_ends_in_an_error() {
     let whole = sample().bytes().clone();
@@ -170,7 +170,7 @@ fn damage_ends_in_an_error() {
     let (mut refused, mut read) = (0, 0);
     for _ in 0..3000 {
         let mut bytes = whole.clone();
-        // Headers and elements stand at the beginning of a page.
+        // Corrupt the start of a page, where the header and the elements are.
         for _ in 0..=below(3) {
             let page = below(bytes.len() / 4096);
             bytes[4096 * page + below(256)] = u8::try_from(below(256)).unwrap();
@@ -189,7 +189,7 @@ fn damage_ends_in_an_error() {
     assert!(1000 < refused && 0 < read, "{refused} were refused and {read} were read");
 }
 
-/// A file that was cut short says so, and one that is none as well.
+/// Truncated files and files of another format are reported as such.
 #[test]
 fn incomplete_and_foreign_files_are_refused() {
     let whole = sample().bytes().clone();
@@ -202,7 +202,7 @@ fn incomplete_and_foreign_files_are_refused() {
     assert!(matches!(read_all(&text), Err(BoltError::Foreign { .. })));
 }
 
-/// One damaged meta page is what the other is for.
+/// If one meta page is damaged, the other is used.
 #[test]
 fn either_meta_page_is_enough() {
     let all: Rows = [(b"key".to_vec(), b"value".to_vec())].into();
@@ -213,7 +213,7 @@ fn either_meta_page_is_enough() {
     }
 }
 
-/// A branch that names a page above it does not keep the reader for ever.
+/// A cycle in the tree does not hang the reader.
 #[test]
 fn a_loop_ends() {
     let all: Rows = (0..2000_u32).map(|key| (key.to_be_bytes().to_vec(), vec![0; 50])).collect();

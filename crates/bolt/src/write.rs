@@ -1,8 +1,8 @@
-//! Writing: a whole file from sorted keys, in one pass.
+//! Writes a whole file from sorted keys in one pass.
 //!
-//! Pages are filled from left to right. A full one gets its place in the file, and its first key goes
-//! into the page above it, so that only one page of each level is in memory. The meta pages come
-//! last: a file that was cut short is none.
+//! Pages are filled from left to right. A full page is written out and its first key is added to
+//! its parent, so only one page per level is in memory. The meta pages are written last, so an
+//! incomplete file is invalid.
 
 use kvraft_base::{DiskError, DiskFile};
 
@@ -11,52 +11,52 @@ use crate::layout::{
     FLAG_META, HEADER_SIZE, Header, Meta,
 };
 
-/// As on most machines; others read it, too.
+/// The page size of most machines. Other machines can read it too.
 const PAGE_SIZE: usize = 4096;
-/// Written at once.
+/// Amount of data to buffer before each write.
 const BUFFER_SIZE_BYTES: usize = 1 << 20;
-/// Up to this size, a bucket is kept within the leaf that names it.
+/// A bucket up to this size is stored inline in its parent leaf.
 const INLINE_SIZE_BYTES_MAX: usize = PAGE_SIZE / 4;
-/// bbolt panics when it deletes from a page that is the only one below another.
+/// bbolt panics when it deletes from a page that is its parent's only child.
 const CHILDREN_MIN: usize = 2;
 
-/// A file in the making.
+/// Writes a new bbolt file.
 #[derive(Debug)]
 pub struct BoltWriter<'f> {
     pages: Pages<'f>,
     root: Tree,
-    /// The bucket that keys go to.
+    /// The current bucket, to which keys are added.
     open: Option<(Vec<u8>, Tree)>,
 }
 
 impl<'f> BoltWriter<'f> {
-    /// Begins a file; `file` must be empty.
+    /// Starts writing to `file`, which must be empty.
     #[must_use]
     pub fn new(file: &'f dyn DiskFile) -> Self {
         let pages = Pages { file, buffer: Vec::new(), written: 2, next: 2 };
         Self { pages, root: Tree::default(), open: None }
     }
 
-    /// Ends the bucket before it, and begins another.
+    /// Finishes the current bucket and starts a new one.
     ///
     /// # Errors
     /// When the disk fails.
     ///
     /// # Panics
-    /// When the name does not follow that of the bucket before it.
+    /// When the name does not sort after the previous bucket's.
     pub fn bucket(&mut self, name: &str) -> Result<(), DiskError> {
         self.close()?;
         self.open = Some((name.as_bytes().to_vec(), Tree::default()));
         Ok(())
     }
 
-    /// Adds a key to the bucket.
+    /// Adds a key to the current bucket.
     ///
     /// # Errors
     /// When the disk fails.
     ///
     /// # Panics
-    /// Without a bucket, and when the key is empty or does not follow the one before it.
+    /// When there is no bucket, or the key is empty or does not sort after the previous one.
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), DiskError> {
         let (_, tree) = self.open.as_mut().expect("a key belongs to a bucket");
         tree.put(&mut self.pages, key, value, 0)
@@ -105,18 +105,18 @@ fn offset(page: u64) -> u64 {
     page * PAGE_SIZE as u64
 }
 
-/// The pages of the file, one after the other.
+/// Writes the file's pages sequentially.
 #[derive(Debug)]
 struct Pages<'f> {
     file: &'f dyn DiskFile,
     buffer: Vec<u8>,
-    /// The page with which the buffer begins.
+    /// Number of the first page in the buffer.
     written: u64,
     next: u64,
 }
 
 impl Pages<'_> {
-    /// Gives a page its place, and returns that.
+    /// Appends a page and returns its number.
     fn add(&mut self, flags: u16, count: usize, body: &[u8]) -> Result<u64, DiskError> {
         let id = self.next;
         let used = (HEADER_SIZE + body.len()).div_ceil(PAGE_SIZE);
@@ -176,7 +176,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Adds a page to the branch above it.
+    /// Adds a child page to the branch at `level`.
     fn add_child(
         &mut self,
         pages: &mut Pages<'_>,
@@ -189,7 +189,7 @@ impl Tree {
         }
         let node = &mut self.branches[level];
         if CHILDREN_MIN < node.elements.len() && !node.has_room(key.len()) {
-            // The last child begins the next page, so that it is not alone there.
+            // Move the last child to the next page, so that the new child is not alone there.
             let (last_key, last) = node.pop_child();
             let full = std::mem::take(node);
             node.push(&last_key, &[], Kind::Branch { child: last });
@@ -201,7 +201,7 @@ impl Tree {
         Ok(())
     }
 
-    /// The only page, if it is small enough to stand within another.
+    /// Encodes the tree as an inline page, if it is a single small leaf.
     fn inline(&self) -> Option<Vec<u8>> {
         let size = HEADER_SIZE + self.leaf.size();
         if !self.branches.is_empty() || INLINE_SIZE_BYTES_MAX < size {
@@ -213,7 +213,7 @@ impl Tree {
         Some(page)
     }
 
-    /// Writes what is left, and returns the root.
+    /// Writes the remaining pages and returns the root's page number.
     fn finish(mut self, pages: &mut Pages<'_>) -> Result<u64, DiskError> {
         let leaf = std::mem::take(&mut self.leaf);
         let mut id = pages.add(FLAG_LEAF, leaf.elements.len(), &leaf.body())?;
@@ -230,7 +230,7 @@ impl Tree {
     }
 }
 
-/// A page in the making.
+/// A page under construction.
 #[derive(Debug, Default)]
 struct Node {
     elements: Vec<Element>,
@@ -241,7 +241,7 @@ struct Node {
 
 #[derive(Clone, Copy, Debug)]
 struct Element {
-    /// Where its key begins in the data.
+    /// Offset of the key in the node's `data`.
     begin: usize,
     key_size: u32,
     kind: Kind,
@@ -276,14 +276,14 @@ impl Node {
         self.data.extend(value);
     }
 
-    /// Takes the last child of a branch out of it.
+    /// Removes and returns the last child of a branch.
     fn pop_child(&mut self) -> (Vec<u8>, u64) {
         let last = self.elements.pop().expect("a full branch has children");
         let Kind::Branch { child } = last.kind else { unreachable!("leaves have no children") };
         (self.data.split_off(last.begin), child)
     }
 
-    /// All that follows the header.
+    /// Encodes the page without its header.
     fn body(&self) -> Vec<u8> {
         let mut body = Vec::with_capacity(self.size());
         for (number, element) in self.elements.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! One question to one very server.
+//! Single requests to a specific server, without failover.
 
 use std::{error::Error as _, sync::Arc};
 
@@ -14,8 +14,8 @@ use crate::{
 };
 
 impl Inner {
-    /// Asks this very server, once; again only if it wants a new token. Only what is of
-    /// [`Kind::Once`] can end in doubt.
+    /// Sends a request to `endpoint`, and retries only if the server requires a new token. Only
+    /// [`Kind::Once`] requests can have an unknown outcome.
     pub(crate) async fn ask<Q, R, F, Fut>(
         self: &Arc<Self>,
         kind: Kind,

@@ -1,7 +1,7 @@
-//! Users, roles and permissions, as etcd has them.
+//! Users, roles and permissions, as in etcd.
 //!
-//! Invariant: a change is sent once. When its fate is unknown, [`Error::Unknown`] says so, and asking
-//! for the user or role shows what became of it.
+//! Invariant: a change is sent at most once. If its outcome is unknown, the call returns
+//! [`Error::Unknown`]; read the user or role to find out whether it was applied.
 
 use bytes::Bytes;
 use kvraft_proto::{
@@ -29,7 +29,7 @@ use crate::{call::rpc, client::Client, error::Error};
 pub struct Auth(Client);
 
 impl Client {
-    /// Who may do what in this cluster: looking and changing.
+    /// Returns a handle for reading and changing users, roles and permissions.
     ///
     /// ```no_run
     /// # async fn run(client: kvraft_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -66,7 +66,8 @@ impl Client {
 }
 
 impl Auth {
-    /// Turns authentication on. There must be a user `root` with the role `root`, who may do everything.
+    /// Enables authentication. Requires a user `root` with the role `root`, which has all
+    /// permissions.
     ///
     /// # Errors
     /// See [`Error`].
@@ -75,7 +76,7 @@ impl Auth {
         self.0.call(Kind::Once, request, rpc!(AuthClient::new, auth_enable)).await
     }
 
-    /// Turns authentication off: everybody may do everything again.
+    /// Disables authentication, so that all clients have full access.
     ///
     /// # Errors
     /// See [`Error`].
@@ -93,8 +94,8 @@ impl Auth {
         self.0.call(Kind::Repeatable, request, rpc!(AuthClient::new, auth_status)).await
     }
 
-    /// Logs in, for a token that can be used elsewhere. [`Builder::user`](crate::Builder::user) does
-    /// so by itself.
+    /// Logs in and returns a token for use elsewhere. A client with
+    /// [`Builder::user`](crate::Builder::user) logs in automatically.
     ///
     /// # Errors
     /// See [`Error`].
@@ -123,7 +124,7 @@ impl Auth {
         self.0.call(Kind::Once, request, rpc!(AuthClient::new, user_add)).await
     }
 
-    /// Adds a user who logs in by a certificate only.
+    /// Adds a user who can authenticate only with a certificate.
     ///
     /// # Errors
     /// See [`Error`].
@@ -169,7 +170,7 @@ impl Auth {
         self.0.call(Kind::Once, request, rpc!(AuthClient::new, user_delete)).await
     }
 
-    /// Gives a user another password.
+    /// Changes a user's password.
     ///
     /// # Errors
     /// See [`Error`].
@@ -186,7 +187,7 @@ impl Auth {
         self.0.call(Kind::Once, request, rpc!(AuthClient::new, user_change_password)).await
     }
 
-    /// Gives a role to a user.
+    /// Grants a role to a user.
     ///
     /// # Errors
     /// See [`Error`].
@@ -199,7 +200,7 @@ impl Auth {
         self.0.call(Kind::Once, request, rpc!(AuthClient::new, user_grant_role)).await
     }
 
-    /// Takes a role from a user.
+    /// Revokes a role from a user.
     ///
     /// # Errors
     /// See [`Error`].
@@ -239,7 +240,7 @@ impl Auth {
         self.0.call(Kind::Repeatable, request, rpc!(AuthClient::new, role_list)).await
     }
 
-    /// Removes a role, also from its users.
+    /// Deletes a role and revokes it from all users.
     ///
     /// # Errors
     /// See [`Error`].
@@ -251,7 +252,8 @@ impl Auth {
         self.0.call(Kind::Once, request, rpc!(AuthClient::new, role_delete)).await
     }
 
-    /// Lets a role read or write a key or a range, in place of what it could do there before.
+    /// Grants a role read or write access to a key or range, replacing its previous permission for
+    /// that key or range.
     ///
     /// # Errors
     /// See [`Error`].
@@ -264,8 +266,8 @@ impl Auth {
         self.0.call(Kind::Once, request, rpc!(AuthClient::new, role_grant_permission)).await
     }
 
-    /// Takes a permission from a role: that of exactly this key and `range_end`, which is empty for a
-    /// single key.
+    /// Revokes a role's permission for exactly this `key` and `range_end`. For a single key,
+    /// `range_end` is empty.
     ///
     /// # Errors
     /// See [`Error`].

@@ -1,4 +1,4 @@
-//! How a client is set up.
+//! Client configuration.
 
 use std::{
     collections::hash_map::RandomState,
@@ -22,11 +22,11 @@ use crate::{
     transport::{Server, needs_tls},
 };
 
-/// How long a session lives unused, unless the builder is told.
+/// The default idle lifetime of a session.
 const SESSION_TTL: Duration = Duration::from_secs(600);
 
-/// How long making a connection may take, unless the builder is told. The least is enough for TLS with a
-/// server that is not far away.
+/// Bounds of the default connect timeout. The minimum suffices for a TLS handshake with a nearby
+/// server.
 const CONNECT_TIME_MIN: Duration = Duration::from_millis(250);
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(1);
 
@@ -35,11 +35,11 @@ const CONNECT_TIME_MAX: Duration = Duration::from_secs(1);
 #[must_use = "nothing happens before `build`"]
 pub struct Builder {
     endpoints: Vec<String>,
-    /// Who says where the endpoints are.
+    /// The address of the coordinator that provides the endpoints.
     coordinator: Option<String>,
     tls: Option<TlsSettings>,
     user: Option<User>,
-    /// As it was asked for.
+    /// `None` selects the default.
     connect_timeout: Option<Duration>,
     request_timeout: Duration,
     retry: RetryPolicy,
@@ -50,51 +50,51 @@ pub struct Builder {
     tracing: Option<(String, String)>,
 }
 
-/// Why a client cannot be connected.
+/// The reason why [`Builder::connect`] failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectError {
-    /// Its settings cannot work.
+    /// The configuration is invalid.
     #[error(transparent)]
     Build(#[from] BuildError),
-    /// The servers do not want it, or cannot serve it in time.
+    /// The servers rejected the client, or did not respond in time.
     #[error(transparent)]
     Client(#[from] Error),
-    /// The coordinator cannot be asked, or knows of no leader in time.
+    /// The coordinator is unavailable, or did not report a leader in time.
     #[error("coordinator {address}: {cause}")]
     Coordinator {
-        /// As given.
+        /// The configured address.
         address: String,
-        /// What is wrong.
+        /// The underlying error.
         cause: io::Error,
     },
 }
 
-/// Settings that cannot work.
+/// An invalid client configuration.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BuildError {
-    /// Not an address.
+    /// An endpoint is not a valid address.
     #[error("endpoint {endpoint:?}: {reason}")]
     Endpoint {
-        /// As given.
+        /// The configured endpoint.
         endpoint: String,
-        /// What is wrong with it.
+        /// The reason why it is invalid.
         reason: String,
     },
-    /// Certificates or keys that cannot be used.
+    /// A certificate or key is unusable.
     #[error("TLS: {0}")]
     Tls(TlsError),
-    /// Not a name for traces.
+    /// The trace identity is invalid.
     #[error("{0:?} is no name for traces: one word of at most 128 bytes")]
     Identity(String),
-    /// A client that traces was made outside of tokio.
+    /// Tracing is enabled, but the client was built outside a tokio runtime.
     #[error("a client that traces is made within a tokio runtime")]
     NoRuntime,
-    /// No connection could ever be made.
+    /// The connect timeout is zero, so no connection could succeed.
     #[error("the connect timeout must be greater than zero")]
     ConnectTimeoutZero,
-    /// Wrong in another way.
+    /// Another setting is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
 }
@@ -118,11 +118,12 @@ impl Default for Builder {
 }
 
 impl Builder {
-    /// The servers to ask, the first one first: `https://host:port` over TLS, `http://host:port` in
-    /// plain text, and `host:port` over TLS if there is [`Builder::tls`].
+    /// Sets the servers, which the client tries starting with the first. `https://host:port` uses
+    /// TLS, `http://host:port` uses plain text, and `host:port` uses TLS if [`Builder::tls`] is
+    /// set.
     ///
-    /// Name each server: the client does not learn of new members. All clients with the same list begin
-    /// with the same server, so shuffle it where many processes share a cluster.
+    /// List every server: the client does not discover new members. Clients with the same list all
+    /// start with the same server, so shuffle it if many processes share a cluster.
     pub fn endpoints<I, S>(mut self, endpoints: I) -> Self
     where
         I: IntoIterator<Item = S>,
@@ -132,32 +133,34 @@ impl Builder {
         self
     }
 
-    /// Ask the coordinator at `address`, a `host:port` or `https://host:port`, where the servers are
-    /// and who leads, in place of [`Builder::endpoints`]. [`Builder::connect`] does so, and waits for a
-    /// leader within the request timeout; then the client hears of new leaders, and asks each of them
-    /// first that was among the servers of that answer.
+    /// Gets the endpoints and the leader from the coordinator at `address` (`host:port` or
+    /// `https://host:port`) instead of [`Builder::endpoints`].
+    ///
+    /// [`Builder::connect`] queries the coordinator and waits up to the request timeout for a
+    /// leader. The client then follows leader changes, and prefers each new leader that was among
+    /// the endpoints of that first response.
     pub fn coordinator(mut self, address: impl Into<String>) -> Self {
         self.coordinator = Some(address.into());
         self
     }
 
-    /// The CA to trust, and the client's own certificate and key. The files are read again when they
-    /// change. Without this, `https` trusts the CAs of the system.
+    /// Sets the trusted CA and the client's certificate and key. The files are reloaded when they
+    /// change. By default, `https` trusts the system's CAs.
     pub fn tls(mut self, tls: TlsSettings) -> Self {
         self.tls = Some(tls);
         self
     }
 
-    /// Logs in with this name and password when a call first needs it, and again when the token has
-    /// become invalid. While [authentication](crate::Auth) is off, nobody looks at them. One attempt to
-    /// log in may take [`RetryPolicy::attempt_timeout`].
+    /// Sets the credentials. The client logs in when a call first needs a token, and again when the
+    /// token becomes invalid. The credentials are not checked while [authentication](crate::Auth)
+    /// is disabled. Each login attempt is limited by [`RetryPolicy::attempt_timeout`].
     pub fn user(mut self, name: impl Into<String>, password: impl Into<String>) -> Self {
         self.user = Some(User { name: name.into(), password: password.into() });
         self
     }
 
-    /// How long making a connection may take. By default 1 s, or half the request timeout if that is
-    /// less, so that there is time to ask another server; but no less than 250 ms.
+    /// Sets the connect timeout. The default is half the request timeout, which leaves time to try
+    /// another server, clamped to between 250 ms and 1 s.
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.connect_timeout = Some(timeout);
         self
@@ -168,71 +171,73 @@ impl Builder {
         self.connect_timeout.unwrap_or_else(default)
     }
 
-    /// How long an operation may take with all its attempts; 5 s by default. An attempt that has
-    /// begun may end up to 50 ms later.
+    /// Sets the timeout of an operation, including all retries; 5 s by default. An attempt in
+    /// progress may exceed it by up to 50 ms.
     pub fn request_timeout(mut self, timeout: Duration) -> Self {
         self.request_timeout = timeout;
         self
     }
 
-    /// How to try again.
+    /// Sets the retry policy.
     pub fn retry(mut self, retry: RetryPolicy) -> Self {
         self.retry = retry;
         self
     }
 
-    /// Opens a session with the first change, so that a change of unknown fate can be sent again
-    /// and is still done once. The servers must be kvraft's. It lives ten minutes unused, or as long as
-    /// [`Builder::session_ttl`] says.
+    /// Opens a session on the first write, so that a write with an unknown outcome can be retried
+    /// and is still applied only once. Requires kvraft servers. An idle session expires after ten
+    /// minutes, or after [`Builder::session_ttl`].
     ///
-    /// This covers puts, deletions, transactions and compactions. Changes of members, users and roles are
-    /// still sent once, and may end as [`Error::Unknown`].
+    /// This covers puts, deletes, transactions and compactions. Changes to members, users and roles
+    /// are still sent at most once, and may fail with [`Error::Unknown`].
     pub fn exactly_once(mut self) -> Self {
         self.session_ttl.get_or_insert(SESSION_TTL);
         self
     }
 
-    /// As [`Builder::exactly_once`], with another time to live.
+    /// Like [`Builder::exactly_once`], with a custom session TTL.
     pub fn session_ttl(mut self, ttl: Duration) -> Self {
         self.session_ttl = Some(ttl);
         self
     }
 
-    /// As [`Builder::exactly_once`], but no other session follows the first: when that is lost, all
-    /// that it covers is refused. So another client can stop this one with
-    /// [`Client::close_session`]. A client that changes nothing for the session's time to live has
-    /// lost it, too, and has to be built anew.
+    /// Like [`Builder::exactly_once`], but never opens a second session. Once the session is lost,
+    /// all operations that it covers are rejected, so another client can fence this one with
+    /// [`Client::close_session`]. A client that does not write for the session TTL also loses its
+    /// session, and must be rebuilt.
     ///
-    /// Leases, locks and elections do not belong to the session: a client that was stopped still
-    /// gets and keeps them.
+    /// Leases, locks and elections are not part of the session: a fenced client can still acquire
+    /// and keep them.
     pub fn only_session(mut self) -> Self {
         self.has_only_session = true;
         self.exactly_once()
     }
 
-    /// [`Builder::connect`] waits until all configured servers have joined, and not only until a
-    /// majority can serve; for as long as that takes. With a wrong address or CA that is for ever: set a
-    /// limit with `tokio::time::timeout`, and ask [`Client::status`] of each endpoint for the cause.
+    /// Makes [`Builder::connect`] wait, without a timeout, until all configured servers have
+    /// joined, not just a majority. With a wrong address or CA it waits forever: limit it with
+    /// `tokio::time::timeout`, and call [`Client::status`] on each endpoint to find the cause.
     pub fn wait_for_all(mut self) -> Self {
         self.waits_for_all = true;
         self
     }
 
-    /// Records what the client does, under the name `identity`, and sends it to the tracing server
-    /// at `address`, a `host:port` or `https://host:port`; nothing waits for that. Also turns on
-    /// [`Builder::exactly_once`], since operations are called by their numbers, reads as well.
+    /// Records the client's actions under the name `identity`, and sends them in the background to
+    /// the tracing server at `address` (`host:port` or `https://host:port`). Also enables
+    /// [`Builder::exactly_once`], because traces identify all operations, including reads, by their
+    /// sequence numbers.
     pub fn trace_to(mut self, address: impl Into<String>, identity: impl Into<String>) -> Self {
         self.tracing = Some((address.into(), identity.into()));
         self.exactly_once()
     }
 
-    /// Makes the client, and does what was asked for beside that: asks the coordinator, waits for all
-    /// servers, opens the session. With none of these it connects to nobody, as [`Builder::build`]. To
-    /// check addresses and password, read something: `client.get("any key").await?`.
+    /// Builds the client and, if configured, queries the coordinator, waits for all servers and
+    /// opens the session. With none of these options it opens no connection, like
+    /// [`Builder::build`]. To check the addresses and password, read a key: `client.get("any
+    /// key").await?`.
     ///
     /// # Errors
-    /// As [`Builder::build`] and [`Client::wait_for_all`]; or no session was opened within the
-    /// request timeout.
+    /// The errors of [`Builder::build`] and [`Client::wait_for_all`]. Also fails if no session is
+    /// opened within the request timeout.
     pub async fn connect(mut self) -> Result<Client, ConnectError> {
         let waits_for_all = self.waits_for_all;
         let client = match self.coordinator.take() {
@@ -246,7 +251,8 @@ impl Builder {
         Ok(client)
     }
 
-    /// Asks the coordinator, makes the client of what it says, and lets it hear more.
+    /// Builds the client from the coordinator's response, and spawns a task that follows leader
+    /// changes.
     async fn connect_by(mut self, address: String) -> Result<Client, ConnectError> {
         let traced = self.start_traced()?;
         let name = match &self.tracing {
@@ -258,7 +264,7 @@ impl Builder {
             tls: self.tls.clone().unwrap_or_default(),
         };
         let asked = coordinator::ask(&coordinator, &name, traced.as_ref(), self.waits_for_all);
-        // Waiting for all takes as long as it takes.
+        // Waiting for all servers has no timeout.
         let time_max = if self.waits_for_all { Duration::MAX } else { self.request_timeout };
         let answer = tokio::time::timeout(time_max, asked).await;
         let late = || io::Error::new(io::ErrorKind::TimedOut, format!("no leader in {time_max:?}"));
@@ -272,11 +278,12 @@ impl Builder {
         Ok(client)
     }
 
-    /// Makes the client. It connects when it is first used.
+    /// Builds the client, which connects on first use.
     ///
     /// # Errors
-    /// When an endpoint is not an address, there is none, a duration is zero, a certificate cannot be
-    /// used, or a client that traces cannot do so. With a coordinator there is none: see [`Builder::connect`].
+    /// Fails if an endpoint is invalid, there are no endpoints, a duration is zero, a certificate
+    /// is unusable, or tracing cannot start. With a coordinator there are no endpoints yet: use
+    /// [`Builder::connect`].
     pub fn build(self) -> Result<Client, BuildError> {
         let traced = self.start_traced()?;
         self.build_with(traced)
@@ -293,7 +300,8 @@ impl Builder {
             retry: self.retry,
             operation_timeout: self.request_timeout,
         };
-        // Jitter is the one thing random here; the standard library's hasher is seeded enough.
+        // Only the jitter is random, and the standard library's hasher is a good enough seed for
+        // it.
         let session = Session::new(config, RandomState::new().build_hasher().finish())?;
         let is_secure = |endpoint: &String| needs_tls(endpoint, self.tls.is_some());
         let tls = match self.endpoints.iter().any(is_secure) {
@@ -314,7 +322,7 @@ impl Builder {
         Ok(Client::new(servers, session, sessions, self.request_timeout, traced, self.user))
     }
 
-    /// From here on what the client does is recorded, if that was asked for.
+    /// Starts recording the client's actions, if tracing is configured.
     fn start_traced(&self) -> Result<Option<Traced>, BuildError> {
         let Some((address, identity)) = &self.tracing else { return Ok(None) };
         if !is_identity(identity) {

@@ -1,4 +1,4 @@
-//! One operation carried out: attempts, pauses and fail-over as the session decides.
+//! Executes one operation, with the retries, backoff and failover that the session chooses.
 
 use std::{
     future::Future,
@@ -26,15 +26,15 @@ use crate::{
     transport::classify,
 };
 
-/// A session that is lost more often than this for one change is not worth another try.
+/// The number of lost sessions after which a write fails.
 const SESSION_LOST_COUNT_MAX: u32 = 3;
 
-/// An attempt has at least this long, even if the operation's time is over by then or the retry
-/// policy gives it less: that nobody listens is heard sooner, and one that is cut off before that
-/// leaves doubt where there is none.
+/// The minimum timeout of an attempt, even if the operation's deadline or the retry policy allows
+/// less. A refused connection is reported within this time. Cancelling the attempt earlier would
+/// turn that definite failure into an unknown outcome.
 const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(50);
 
-/// How to call a method of a service: `rpc!(AuthClient::new, user_add)`.
+/// Builds a closure that calls a service method: `rpc!(AuthClient::new, user_add)`.
 macro_rules! rpc {
     ($client:expr, $method:ident) => {
         |channel, request| async move { $client(channel).$method(request).await }
@@ -42,7 +42,7 @@ macro_rules! rpc {
 }
 pub(crate) use rpc;
 
-/// What a failed attempt was told.
+/// The error of a failed attempt.
 pub(crate) struct Failed {
     pub(crate) failure: Failure,
     pub(crate) endpoint: EndpointId,
@@ -50,8 +50,8 @@ pub(crate) struct Failed {
     pub(crate) cause: String,
 }
 
-/// An operation that is numbered, if it is to be, and not carried out yet. It is ended in the
-/// session even if it is dropped midway.
+/// An unfinished operation, with its sequence number if it needs one. Dropping it ends the
+/// operation in the session, even midway.
 pub(crate) struct PendingOperation {
     inner: Arc<Inner>,
     kind: Kind,
@@ -59,11 +59,11 @@ pub(crate) struct PendingOperation {
     is_numbered: bool,
     /// Whether it is sent without a token.
     is_anonymous: bool,
-    /// Whether it changes something, though it may be repeated.
+    /// Whether it modifies state, even if it is idempotent.
     is_change: bool,
-    /// Whether an attempt may have been done of which nobody knows.
+    /// Whether an earlier attempt has an unknown outcome.
     is_in_doubt: bool,
-    /// What is recorded of it, if anything is.
+    /// The trace context, if the operation is traced.
     told: Option<Told>,
     /// `None` until it has a session, if it needs one.
     operation: Option<Operation>,
@@ -78,13 +78,14 @@ impl Drop for PendingOperation {
 }
 
 impl Client {
-    /// Begins an operation. It is numbered if it is a mutation or `numbered`, and the client wants
-    /// exactly-once: now if a session is open, and otherwise when it is carried out.
+    /// Begins an operation. With exactly-once enabled, it gets a sequence number if it is a
+    /// mutation or `numbered` is set: immediately if a session is open, otherwise when it runs.
     pub(crate) fn begin(&self, kind: Kind, numbered: bool) -> PendingOperation {
         self.begin_traced(kind, numbered, None)
     }
 
-    /// Begins an operation that is recorded if the client traces; then it is numbered.
+    /// Begins an operation that is recorded if tracing is enabled. Recorded operations are
+    /// numbered.
     pub(crate) fn begin_traced(
         &self,
         kind: Kind,
@@ -114,7 +115,7 @@ impl Client {
         pending
     }
 
-    /// Carries out `request`, numbered if it is a mutation and the client wants exactly-once.
+    /// Executes `request`. With exactly-once enabled, a mutation gets a sequence number.
     pub(crate) async fn call<Q, R, F, Fut>(
         &self,
         kind: Kind,
@@ -129,8 +130,8 @@ impl Client {
         self.begin(kind, false).run(request, rpc).await
     }
 
-    /// Opens a session, if the client wants exactly-once and none is open. That may take as long as an
-    /// operation that began at `began`, waiting for others who open one included.
+    /// Opens a session if exactly-once is enabled and none is open. The deadline is that of an
+    /// operation started at `began`, and includes waiting for other tasks that are opening one.
     pub(crate) async fn open_session(&self, began: kvraft_base::Instant) -> Result<(), Error> {
         let Some(ttl) = self.inner.session_ttl else { return Ok(()) };
         let deadline = self.inner.real(began + self.inner.request_timeout);
@@ -169,7 +170,7 @@ impl Client {
 }
 
 impl PendingOperation {
-    /// Numbers it, if it can be now.
+    /// Registers the operation with the session, unless it needs a number and no session is open.
     fn begin(&mut self) {
         let now = self.inner.now();
         let mut session = self.inner.session();
@@ -186,27 +187,27 @@ impl PendingOperation {
         }
     }
 
-    /// Its time runs from `began` on.
+    /// Restarts the operation's timeout from `began`.
     fn restart(&mut self, began: kvraft_base::Instant) {
         if let Some(operation) = &mut self.operation {
             self.inner.session().restart(began, operation);
         }
     }
 
-    /// It is sent without a token.
+    /// Sends the operation without an auth token.
     pub(crate) fn without_token(mut self) -> Self {
         self.is_anonymous = true;
         self
     }
 
-    /// It changes something, though it may be repeated: a refusal after doubt says nothing of the first
-    /// attempt.
+    /// Marks an idempotent operation as a write. A rejection after an attempt with an unknown
+    /// outcome then does not prove that this attempt failed.
     pub(crate) fn of_change(mut self) -> Self {
         self.is_change = true;
         self
     }
 
-    /// Carries it out.
+    /// Executes the operation.
     pub(crate) async fn run<Q, R, F, Fut>(self, request: Q, rpc: F) -> Result<R, Error>
     where
         Q: Clone,
@@ -216,7 +217,7 @@ impl PendingOperation {
         self.run_reading(request, rpc, |_| None).await
     }
 
-    /// Carries it out. `read` finds what was read in the answer, for the trace.
+    /// Executes the operation. `read` extracts the value from the response, for the trace.
     pub(crate) async fn run_reading<Q, R, F, Fut>(
         mut self,
         request: Q,
@@ -228,7 +229,8 @@ impl PendingOperation {
         F: Fn(Channel, Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        // Not when it was numbered: in a pipeline it may have waited for its turn.
+        // The timeout starts now, not at numbering: the operation may have been queued in a
+        // pipeline.
         let began = self.inner.now();
         for _ in 0..SESSION_LOST_COUNT_MAX {
             if self.operation.is_none() {
@@ -236,21 +238,21 @@ impl PendingOperation {
                 self.begin();
             }
             self.restart(began);
-            // A session that is closed again already counts as lost.
+            // A session that has already been closed again counts as lost.
             if self.operation.is_some()
                 && let Some(outcome) = self.carry_out(&request, &rpc, read).await
             {
                 return outcome;
             }
             if !self.is_numbered {
-                // It was about a session, not in one.
+                // The request referred to a session, but did not run in one.
                 return Err(Error::SessionLost { count: 1 });
             }
         }
         Err(Error::SessionLost { count: SESSION_LOST_COUNT_MAX })
     }
 
-    /// The session keeps no account of changes that may be repeated.
+    /// Corrects the outcome of idempotent writes, which the session does not track.
     fn judge(&self, ending: Ending) -> Ending {
         if self.kind != Kind::Repeatable || !self.is_change {
             return ending;
@@ -262,7 +264,7 @@ impl PendingOperation {
         }
     }
 
-    /// `None`: the session was lost and the operation certainly not done.
+    /// Returns `None` if the session was lost and the operation was definitely not applied.
     async fn carry_out<Q, R, F, Fut>(
         &mut self,
         request: &Q,
@@ -292,7 +294,7 @@ impl PendingOperation {
                     inner.session().succeed(operation);
                     return Some(Ok(response));
                 }
-                // The token was judged before the request.
+                // The server checks the token before it executes the request, so a retry is safe.
                 Err(failed) if pass.renews(&failed.cause) => continue,
                 Err(failed) => failed,
             };
@@ -311,7 +313,7 @@ impl PendingOperation {
 }
 
 impl Inner {
-    /// One try at one server.
+    /// Makes one attempt on one server.
     async fn attempt<Q, R, F, Fut>(
         &self,
         operation: &Operation,
@@ -331,10 +333,11 @@ impl Inner {
         if let Some(token) = token {
             token.write(&mut request);
         }
-        // For a stream, which can break later.
+        // A stream needs its endpoint, because it can fail later.
         request.extensions_mut().insert(attempt.endpoint);
         if !operation.is_repeatable() {
-            // A server without a leader would keep it until nobody else can be asked any more.
+            // Otherwise a server without a leader would hold the request until it is too late to
+            // fail over.
             request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
         }
         if let Some(session_op) = attempt.session_op {
@@ -385,17 +388,17 @@ impl Inner {
             Ending::SessionLost => return None,
             Ending::Refused => Error::Refused { code: failed.code, message: cause },
             Ending::Unknown if is_change => Error::Unknown { endpoint, cause },
-            // A read of which nothing is known has changed nothing.
+            // A read with an unknown outcome has no side effects.
             Ending::NotDone | Ending::Unknown => Error::Unavailable { endpoint, cause },
         }))
     }
 
-    /// Time on the session's clock.
+    /// The current time on the session's clock.
     pub(crate) fn now(&self) -> kvraft_base::Instant {
         kvraft_base::Instant::ZERO + self.origin.elapsed()
     }
 
-    /// A time of the session's clock on the real one.
+    /// Converts a time on the session's clock to real time.
     pub(crate) fn real(&self, at: kvraft_base::Instant) -> Instant {
         self.origin + at.since(kvraft_base::Instant::ZERO)
     }

@@ -1,12 +1,13 @@
-//! Keys that claim a name: of all keys under `NAME/`, the one created first has it.
+//! Claims on a name: of all keys under `NAME/`, the oldest one holds the name.
 //!
-//! Why: locks and elections are the same but for what the key's value means. Key names and the rule
-//! are those of etcd's `concurrency` package, so that its clients and ours respect each other.
+//! Locks and elections share this code, because they differ only in the meaning of the key's value.
+//! The key names and the rule match etcd's `concurrency` package, so its clients interoperate with
+//! ours.
 //!
 //! Invariants:
-//! - a claim lives no longer than its lease, and so not much longer than its holder;
-//! - of those that claim one name with one lease, too, one has it at a time;
-//! - it is never reported as won after its lease was lost or its key was removed.
+//! - a claim does not outlive its lease, and so outlives its holder only briefly;
+//! - claims on one name are mutually exclusive, even if they share a lease;
+//! - a claim is never reported as won after its lease was lost or its key was deleted.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -29,14 +30,14 @@ use crate::{
     lease::Lease,
 };
 
-/// Rest between two questions that nobody could answer.
+/// The delay before retrying when no server is available.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The keys that exist, or may exist, with one lease.
+/// The claim keys that exist, or may exist, for one lease.
 pub(crate) type Keys = Arc<watch::Sender<BTreeSet<Bytes>>>;
 
-/// A key that one claim has for itself. Why: all claims of a name with one lease have the same key,
-/// so that the end of one would be the end of the others.
+/// An exclusive reservation of a key for one claim. All claims with the same name and lease use the
+/// same key, so without this, releasing one would release the others.
 #[derive(Debug)]
 struct Reserved {
     keys: Keys,
@@ -44,7 +45,7 @@ struct Reserved {
 }
 
 impl Reserved {
-    /// Waits until the claim that has the key is over.
+    /// Waits until no other claim has reserved the key.
     async fn new(keys: Keys, key: Bytes) -> Self {
         let mut changes = keys.subscribe();
         while !keys.send_if_modified(|keys| keys.insert(key.clone())) {
@@ -60,16 +61,16 @@ impl Drop for Reserved {
     }
 }
 
-/// A name that was won, or is waited for. Dropped, its key is soon deleted.
+/// A won or pending claim on a name. Dropping it deletes its key in the background.
 #[derive(Debug)]
 pub(crate) struct Claim {
     pub(crate) lease: Lease,
     pub(crate) key: Bytes,
-    /// When the key was created.
+    /// The key's create revision.
     created: i64,
-    /// When it was found to be the first.
+    /// The revision at which the claim was found to be the oldest.
     pub(crate) revision: i64,
-    /// `None` when the key is deleted.
+    /// `None` once the key is deleted.
     reserved: Option<Reserved>,
 }
 
@@ -87,10 +88,10 @@ impl Claim {
         let folder = folder(name);
         let key = Bytes::from([&folder, format!("{:x}", lease.id()).as_bytes()].concat());
         let reserved = Reserved::new(Arc::clone(lease.keys()), key).await;
-        // In a task of its own: if the caller gives up meanwhile, what comes of it is dropped.
+        // Use a separate task, so that the claim is still dropped if the caller cancels meanwhile.
         let entering = tokio::spawn(Self::enter(lease.clone(), reserved, value));
         let Ok(entered) = entering.await else {
-            // Its runtime has ended, and with that the lease.
+            // The task's runtime has shut down, which also ends the lease.
             return Err(Error::LeaseLost { id: lease.id() });
         };
         let mut claim = entered?;
@@ -105,7 +106,7 @@ impl Claim {
         Ok(claim)
     }
 
-    /// Creates the key, unless it is there.
+    /// Creates the key if it does not exist.
     async fn enter(lease: Lease, reserved: Reserved, value: Bytes) -> Result<Self, Error> {
         let key = reserved.key.clone();
         let put =
@@ -116,8 +117,8 @@ impl Claim {
             success: vec![RequestOp { request: Some(Op::RequestPut(put)) }],
             failure: vec![RequestOp { request: Some(Op::RequestRange(get)) }],
         };
-        // Done twice it changes nothing: the second time the key is there.
-        // Until the outcome is known it is asked again: a key that is left behind holds the name.
+        // The transaction is idempotent, because the key exists on the second attempt. Retry until
+        // the outcome is known, because an orphaned key would hold the name.
         let answer = loop {
             match lease.client().txn_of(Kind::Repeatable, request.clone()).await {
                 Err(Error::Unavailable { .. }) if !lease.is_lost() => {
@@ -137,7 +138,7 @@ impl Claim {
     /// Waits until no older key is left.
     async fn wait_for_older(&self, folder: &Bytes) -> Result<(), Error> {
         let client = self.lease.client();
-        // The youngest of them, so that each deletion wakes one client only.
+        // Watch the newest of the older keys, so that each deletion wakes only one client.
         let older = RangeRequest {
             max_create_revision: self.created - 1,
             sort_order: SortOrder::Descend.into(),
@@ -152,12 +153,12 @@ impl Claim {
         }
     }
 
-    /// True in a transaction as long as the key is there.
+    /// A comparison that succeeds as long as the key exists.
     pub(crate) fn holds(&self) -> Compare {
         created_at(self.key.clone(), self.created)
     }
 
-    /// What to say when it is held no more.
+    /// The error for a claim that is no longer held.
     pub(crate) fn lost(&self) -> Error {
         Error::LeaseLost { id: self.lease.id() }
     }
@@ -174,12 +175,13 @@ impl Drop for Claim {
     fn drop(&mut self) {
         let Some(reserved) = self.reserved.take() else { return };
         let (lease, holds) = (self.lease.clone(), self.holds());
-        // Where the lease is renewed: once that runtime has ended, the lease expires, and the key with it.
+        // Use the runtime that renews the lease. If it has shut down, the key expires with the
+        // lease.
         let runtime = lease.runtime().clone();
         drop(runtime.spawn(async move {
             while !lease.is_lost() {
                 match delete(&lease, holds.clone()).await {
-                    // After a refusal, the key goes when the lease ends.
+                    // If the delete is rejected, the key is removed when the lease ends.
                     Ok(()) | Err(Error::Refused { .. }) => break,
                     Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
                 }
@@ -189,7 +191,7 @@ impl Drop for Claim {
     }
 }
 
-/// Deletes the key of a comparison if that is true.
+/// Deletes the key of `holds` if the comparison succeeds.
 async fn delete(lease: &Lease, holds: Compare) -> Result<(), Error> {
     let delete = DeleteRangeRequest { key: holds.key.clone(), ..DeleteRangeRequest::default() };
     let request = TxnRequest {
@@ -200,12 +202,12 @@ async fn delete(lease: &Lease, holds: Compare) -> Result<(), Error> {
     lease.client().txn_of(Kind::Repeatable, request).await.map(drop)
 }
 
-/// What the keys that claim `name` begin with.
+/// The key prefix of all claims on `name`.
 pub(crate) fn folder(name: &[u8]) -> Bytes {
     [name, b"/"].concat().into()
 }
 
-/// Who has a name: the first key of its folder.
+/// A request for the holder of a name: the oldest key with the prefix `folder`.
 pub(crate) fn first_of(folder: &Bytes) -> RangeRequest {
     RangeRequest {
         key: folder.clone(),
@@ -217,7 +219,7 @@ pub(crate) fn first_of(folder: &Bytes) -> RangeRequest {
     }
 }
 
-/// Reads, however long it takes until somebody answers.
+/// Reads a range, retrying indefinitely while no server is available.
 pub(crate) async fn read(client: &Client, request: RangeRequest) -> Result<RangeResponse, Error> {
     loop {
         match client.range(request.clone()).await {
@@ -231,7 +233,7 @@ pub(crate) fn revision(answer: &RangeResponse) -> i64 {
     answer.header.as_ref().map_or(0, |header| header.revision)
 }
 
-/// When the key was created, if it was there already.
+/// The key's create revision, if it already existed.
 fn created_before(answer: &TxnResponse) -> Option<i64> {
     match answer.responses.first()?.response.as_ref()? {
         Done::ResponseRange(found) => Some(found.kvs.first()?.create_revision),

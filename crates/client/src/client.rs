@@ -34,7 +34,7 @@ use crate::{
     transport::Server,
 };
 
-/// How long one of several servers has to say how it is doing.
+/// The timeout of each status request when querying several servers.
 const STATUS_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// A client of one cluster. Clones share connections and session.
@@ -46,25 +46,26 @@ pub struct Client {
 #[derive(Debug)]
 pub(crate) struct Inner {
     servers: Vec<Server>,
-    /// Held for the length of a decision, never across an await.
+    /// Locked briefly, never across an await.
     session: Mutex<Session>,
     pub(crate) session_ttl: Option<Duration>,
-    /// Whether the session that is lost may be followed by another one.
+    /// Whether a new session may be opened after one is lost.
     pub(crate) reopens_session: bool,
-    /// Whether a session was opened. Held while one is being opened, so that one is enough.
+    /// Whether a session was ever opened. Locked while opening, so that concurrent callers open
+    /// only one.
     pub(crate) opening: tokio::sync::Mutex<bool>,
-    /// The zero of the session's clock.
+    /// The epoch of the session's clock.
     pub(crate) origin: Instant,
     pub(crate) request_timeout: Duration,
-    /// Of a client that traces.
+    /// Set if tracing is enabled.
     pub(crate) traced: Option<Traced>,
-    /// Of a client that has a user.
+    /// Set if the client has credentials.
     pub(crate) login: Option<Login>,
 }
 
 impl Inner {
     pub(crate) fn session(&self) -> MutexGuard<'_, Session> {
-        // A panic elsewhere leaves the session whole: every method finishes what it changes.
+        // Poisoning is harmless: every method of the session leaves it consistent.
         self.session.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -74,7 +75,7 @@ impl Inner {
 }
 
 impl Client {
-    /// Settings for a new client.
+    /// Returns a builder for a new client.
     pub fn builder() -> Builder {
         Builder::default()
     }
@@ -105,7 +106,7 @@ impl Client {
     /// Writes one key.
     ///
     /// # Errors
-    /// See [`Error`]; so for every operation.
+    /// See [`Error`], which applies to all operations.
     pub async fn put(
         &self,
         key: impl Into<Bytes>,
@@ -146,9 +147,10 @@ impl Client {
         Ok(self.range(request).await?.kvs.pop())
     }
 
-    /// Reads a range of keys, with all options. If an answer takes longer than
-    /// [`RetryPolicy::attempt_timeout`](crate::RetryPolicy::attempt_timeout), another server is asked:
-    /// for large ranges use [`Client::scan`], or raise that time and [`Builder::request_timeout`].
+    /// Reads a range of keys, with all options. If the response takes longer than
+    /// [`RetryPolicy::attempt_timeout`](crate::RetryPolicy::attempt_timeout), the client tries
+    /// another server. For large ranges, use [`Client::scan`], or raise that timeout and
+    /// [`Builder::request_timeout`].
     ///
     /// # Errors
     /// See [`Error`].
@@ -190,7 +192,7 @@ impl Client {
         self.call(Kind::Mutation, request, rpc!(kv, delete_range)).await
     }
 
-    /// Compares, then does one of two lists of operations, as one.
+    /// Atomically evaluates the comparisons and executes one of two lists of operations.
     ///
     /// ```no_run
     /// # async fn run(client: kvraft_client::Client) -> Result<(), kvraft_client::Error> {
@@ -200,7 +202,7 @@ impl Client {
     ///     request_op::Request,
     /// };
     ///
-    /// // Replaces a value, unless somebody has changed it since it was read.
+    /// // Replace the value only if it has not changed since the read.
     /// let Some(found) = client.get("color").await? else { return Ok(()) };
     /// let is_unchanged = Compare {
     ///     key: found.key.clone(),
@@ -235,7 +237,7 @@ impl Client {
         self.call(kind, request, rpc!(kv, txn)).await
     }
 
-    /// Forgets what the store was before `revision`; `physical` waits until the space is free.
+    /// Discards the history before `revision`. With `physical`, waits until the space is freed.
     ///
     /// # Errors
     /// See [`Error`].
@@ -248,7 +250,7 @@ impl Client {
         self.call(Kind::Mutation, request, rpc!(kv, compact)).await
     }
 
-    /// How this very server is.
+    /// Returns the status of the given server.
     ///
     /// # Errors
     /// See [`Error`].
@@ -257,7 +259,7 @@ impl Client {
         self.inner.ask(Kind::Repeatable, endpoint, StatusRequest {}, rpc).await
     }
 
-    /// Which keys and which clients keep this very server busy; at most `limit` of each.
+    /// Returns the busiest keys and clients of the given server, at most `limit` of each.
     ///
     /// # Errors
     /// See [`Error`].
@@ -266,7 +268,7 @@ impl Client {
         self.inner.ask(Kind::Repeatable, endpoint, TopRequest { limit }, rpc).await
     }
 
-    /// Who has last changed keys through this very server.
+    /// Returns the most recent writers of keys through the given server.
     ///
     /// # Errors
     /// See [`Error`].
@@ -278,7 +280,8 @@ impl Client {
         self.inner.ask(Kind::Repeatable, endpoint, wanted, rpc!(ActivityClient::new, changes)).await
     }
 
-    /// The hash of this very server's store up to `revision`; 0 is the newest.
+    /// Returns the hash of the given server's store up to `revision`, or up to the latest revision
+    /// if it is 0.
     ///
     /// # Errors
     /// See [`Error`].
@@ -291,10 +294,10 @@ impl Client {
         self.inner.ask(Kind::Repeatable, endpoint, HashKvRequest { revision }, rpc).await
     }
 
-    /// Lists alarms, raises one or ends it. While there is one of the type `Nospace`, etcd refuses puts.
+    /// Lists, activates or deactivates alarms. etcd rejects puts while a `Nospace` alarm is active.
     ///
     /// # Errors
-    /// See [`Error`]. A kvraft server refuses to raise one.
+    /// See [`Error`]. kvraft servers reject requests to activate an alarm.
     pub async fn alarm(&self, request: AlarmRequest) -> Result<AlarmResponse, Error> {
         let mut pending = self.begin(Kind::Repeatable, false);
         if request.action() != AlarmAction::Get {
@@ -303,8 +306,8 @@ impl Client {
         pending.run(request, rpc!(MaintenanceClient::new, alarm)).await
     }
 
-    /// Asks all servers who leads, and asks that one first from now on. `None` if nobody leads or
-    /// the leader is not among the endpoints.
+    /// Queries all servers for the leader, and makes it the preferred endpoint. Returns `None` if
+    /// there is no leader, or if it is not among the endpoints.
     pub async fn find_leader(&self) -> Option<EndpointId> {
         if let Some(traced) = &self.inner.traced {
             traced.on_leader_asked();
@@ -316,8 +319,8 @@ impl Client {
         Some(leader)
     }
 
-    /// Looks who leads every `interval`, asks that one first from then on, and gives it whenever it
-    /// is another than before: before is `known`.
+    /// Polls for the leader every `interval`, makes it the preferred endpoint, and yields each
+    /// change. `known` is the initial leader to compare against.
     pub fn leader_changes(
         &self,
         known: Option<EndpointId>,
@@ -339,12 +342,12 @@ impl Client {
         })
     }
 
-    /// The leader and its id as a member.
+    /// Returns the leader's endpoint and member id.
     async fn look_for_leader(&self) -> Option<(EndpointId, u64)> {
         let mut asked = tokio::task::JoinSet::new();
         for (endpoint, _) in self.endpoints() {
             let client = self.clone();
-            // One that stands still does not keep the others' answers back.
+            // A stalled server must not hold up the responses of the others.
             let status =
                 tokio::time::timeout(STATUS_TIME_MAX, async move { client.status(endpoint).await });
             asked.spawn(async move { (endpoint, status.await) });
@@ -353,7 +356,7 @@ impl Client {
         while let Some(answer) = asked.join_next().await {
             let Ok((endpoint, Ok(Ok(status)))) = answer else { continue };
             let member = status.header.map_or(0, |header| header.member_id);
-            // A deposed leader may still believe in itself, in a lower term.
+            // A deposed leader may still report itself as leader, in a lower term.
             let leads = status.leader != 0 && status.leader == member;
             if leads && newest.is_none_or(|(term, ..)| term < status.raft_term) {
                 newest = Some((status.raft_term, endpoint, member));
@@ -364,11 +367,11 @@ impl Client {
         Some((leader, member))
     }
 
-    /// Gives the session back, so that the servers need not keep it until it expires. A client that
-    /// traces has stopped then; what it recorded is sent, for a second at most.
+    /// Closes the session, so that the servers can release it before it expires. Also stops
+    /// tracing, and flushes pending records for at most one second.
     ///
     /// # Errors
-    /// See [`Error`]. The session is not used again in any case.
+    /// See [`Error`]. Even after an error, the session is not reused.
     pub async fn close(&self) -> Result<(), Error> {
         let client = {
             let mut session = self.inner.session();
@@ -378,7 +381,7 @@ impl Client {
         };
         let closed = match client {
             Some(client) => match self.close_session(client).await {
-                // It has expired, or the answer to the first attempt was lost.
+                // The session has expired, or the response to the first attempt was lost.
                 Err(Error::SessionLost { .. }) => Ok(()),
                 closed => closed,
             },
@@ -390,41 +393,42 @@ impl Client {
         closed
     }
 
-    /// Closes the session of another client. What that one still has on its way is refused from then
-    /// on, and if it has [`Builder::only_session`], so is all that it wants to change later.
+    /// Closes another client's session. That client's in-flight requests are rejected from then on.
+    /// If it uses [`Builder::only_session`], so are all its later writes.
     ///
     /// # Errors
-    /// See [`Error`]. [`Error::SessionLost`]: there is no such session, or it is another user's.
+    /// See [`Error`]. Returns [`Error::SessionLost`] if the session does not exist or belongs to
+    /// another user.
     pub async fn close_session(&self, ClientId(client_id): ClientId) -> Result<(), Error> {
         let rpc = rpc!(SessionClient::new, close);
         self.call(Kind::Repeatable, CloseRequest { client_id }, rpc).await.map(drop)
     }
 
-    /// The servers, as they were given.
+    /// The configured endpoints.
     pub fn endpoints(&self) -> impl Iterator<Item = (EndpointId, &str)> {
         let numbered = self.inner.servers.iter().enumerate();
         numbered.map(|(at, server)| (EndpointId(at), server.name.as_str()))
     }
 
-    /// The connection to this server as it is, for calls that need neither a login nor another attempt.
-    /// It is made when it is first used.
+    /// The raw channel to a server, for calls that need neither authentication nor retries. It
+    /// connects on first use.
     ///
     /// # Panics
-    /// Outside of a tokio runtime, if this server was never asked before.
+    /// If called outside a tokio runtime before the first request to this server.
     #[must_use]
     pub fn channel(&self, endpoint: EndpointId) -> Channel {
         self.inner.server(endpoint).channel()
     }
 
-    /// The server that is asked next, as it was given.
+    /// The configured address of the server that gets the next request.
     #[must_use]
     pub fn preferred(&self) -> &str {
         let endpoint = self.inner.session().preferred();
         &self.inner.server(endpoint).name
     }
 
-    /// The open session and the last number used in it, if exactly-once is on and a change was
-    /// made.
+    /// The open session and its last sequence number, if exactly-once is enabled and the client has
+    /// written.
     #[must_use]
     pub fn session(&self) -> Option<(ClientId, OpId)> {
         let session = self.inner.session();
@@ -436,20 +440,20 @@ fn first_value(answer: &RangeResponse) -> Option<&[u8]> {
     Some(answer.kvs.first()?.value.as_ref())
 }
 
-/// Whether a transaction changes nothing, whatever its comparisons bring.
+/// Whether both branches of a transaction are read-only.
 pub(crate) fn is_read_only(request: &TxnRequest) -> bool {
     let mut ops = request.success.iter().chain(&request.failure);
     ops.all(|op| matches!(op.request, None | Some(Op::RequestRange(_))))
 }
 
-/// A client of the KV service without tonic's limit of 4 MiB on answers; etcd's has none either.
+/// A KV client without tonic's 4 MiB limit on responses. etcd's client has no limit either.
 pub(crate) fn kv(channel: Channel) -> KvClient<Channel> {
     KvClient::new(channel).max_decoding_message_size(usize::MAX)
 }
 
-/// The end of the range of all keys that begin with `prefix`; `\0`, "everything from there on", if
-/// there is no greater key of that length. Servers refuse an empty key: a [`Client::range`] of all keys
-/// begins at `\0`.
+/// Returns the range end for all keys that start with `prefix`. If there is no greater key of that
+/// length, returns `\0`, which means "no upper bound". Servers reject an empty key, so a
+/// [`Client::range`] over all keys starts at `\0`.
 #[must_use]
 pub fn prefix_end(prefix: &[u8]) -> Bytes {
     match prefix.iter().rposition(|byte| *byte < u8::MAX) {
@@ -462,7 +466,7 @@ pub fn prefix_end(prefix: &[u8]) -> Bytes {
     }
 }
 
-/// Keeps the signature of a call honest: it must be possible to carry it to another thread.
+/// Checks at compile time that a call's future is `Send`.
 const _: fn() = || {
     fn is_send<T: Send>(_: T) {}
     let _check = |client: Client| is_send(async move { client.put("k", "v").await });

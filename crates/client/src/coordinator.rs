@@ -1,6 +1,7 @@
-//! What a client asks of a coordinator, and hears from it: who leads, and where the servers are.
+//! Discovers the leader and the endpoints through a coordinator.
 //!
-//! Invariant: the coordinator is believed in nothing but where to ask first. Servers say who leads.
+//! Invariant: the coordinator's response is only a hint for which server to try first. The servers
+//! are the authority on leadership.
 
 use std::{io, sync::Weak, time::Duration};
 
@@ -14,40 +15,40 @@ use crate::{
     traced::Traced,
 };
 
-/// Before a coordinator that has gone is asked again.
+/// The delay before reconnecting to the coordinator.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A coordinator that has just started knows few of the servers: those that run report to it within
-/// this time. Later ones are not among the endpoints.
+/// How long to wait for running servers to register with a coordinator that has just started.
+/// Servers that register later are not among the endpoints.
 const GATHER_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// How long a client that traces waits for its first token before it asks: see
+/// How long a tracing client waits for its first token before it queries the coordinator; see
 /// [`Traced::gives_tokens`].
 const TOKEN_WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// A conversation with a coordinator about who leads.
+/// A subscription to a coordinator's leader updates.
 #[derive(Debug)]
 pub struct LeaderWatch {
     reader: LineReader,
-    /// Open as long as news are wanted.
+    /// Kept open for as long as updates are wanted.
     _writer: WriteHalf<Stream>,
     token: Option<String>,
 }
 
 impl LeaderWatch {
-    /// Asks the coordinator at `address`, a `host:port`, as `client`. A client that traces gives a
-    /// token, in base64, and gets one with each answer.
+    /// Subscribes to the coordinator at `address` (`host:port`) under the name `client`. A tracing
+    /// client passes a base64 token, and receives one with each response.
     ///
     /// # Errors
-    /// It cannot be reached.
+    /// Fails if the coordinator is unreachable.
     pub async fn open(address: &str, client: &str, token: Option<String>) -> io::Result<Self> {
         Self::open_over(&TlsSettings::default(), address, client, token).await
     }
 
-    /// Opens a watch, with these certificates for an `address` that begins with `https://`.
+    /// Opens a watch, using `tls` if `address` starts with `https://`.
     ///
     /// # Errors
-    /// As [`LeaderWatch::open`].
+    /// See [`LeaderWatch::open`].
     pub async fn open_over(
         tls: &TlsSettings,
         address: &str,
@@ -61,11 +62,11 @@ impl LeaderWatch {
         Ok(Self { reader, _writer: writer, token: None })
     }
 
-    /// The leader: the first time as soon as there is one, then whenever it is another, and when
-    /// all servers have joined.
+    /// Waits for the next update. The coordinator sends one as soon as there is a leader, on each
+    /// leader change, and when all servers have joined.
     ///
     /// # Errors
-    /// The coordinator has gone, or does not want to.
+    /// Fails if the coordinator disconnects or rejects the request.
     pub async fn news(&mut self) -> io::Result<LeaderInfo> {
         match self.reader.read(decode::<ToClient>).await? {
             Some(line) => {
@@ -79,25 +80,25 @@ impl LeaderWatch {
         }
     }
 
-    /// The token that the newest answer has brought, in base64; none if the coordinator does not
-    /// trace, or was asked without one.
+    /// Takes the base64 token of the latest response. Returns `None` if the coordinator does not
+    /// trace, or if the request had no token.
     pub fn take_token(&mut self) -> Option<String> {
         self.token.take()
     }
 }
 
-/// Who leads, as the coordinator at `address` says; waits until somebody does.
+/// Queries the coordinator at `address` for the leader, and waits until there is one.
 ///
 /// # Errors
-/// As [`LeaderWatch`].
+/// See [`LeaderWatch`].
 pub async fn ask_leader(address: &str, client: &str) -> io::Result<LeaderInfo> {
     LeaderWatch::open(address, client, None).await?.news().await
 }
 
-/// Asks who leads, with these certificates for an `address` that begins with `https://`.
+/// Queries the coordinator for the leader, using `tls` if `address` starts with `https://`.
 ///
 /// # Errors
-/// As [`LeaderWatch`].
+/// See [`LeaderWatch`].
 pub async fn ask_leader_over(
     tls: &TlsSettings,
     address: &str,
@@ -106,7 +107,7 @@ pub async fn ask_leader_over(
     LeaderWatch::open_over(tls, address, client, None).await?.news().await
 }
 
-/// Where a coordinator is, and how to speak with it.
+/// A coordinator's address and TLS settings.
 #[derive(Debug)]
 pub(crate) struct CoordinatorAddress {
     pub(crate) address: String,
@@ -119,8 +120,8 @@ impl CoordinatorAddress {
     }
 }
 
-/// Asks there until somebody leads and, for one that `waits_for_all`, all servers have
-/// joined. The conversation goes on.
+/// Waits until the coordinator reports a leader and, with `waits_for_all`, until all servers have
+/// joined. The returned watch stays open.
 pub(crate) async fn ask(
     coordinator: &CoordinatorAddress,
     name: &str,
@@ -128,7 +129,7 @@ pub(crate) async fn ask(
     waits_for_all: bool,
 ) -> io::Result<(LeaderInfo, LeaderWatch)> {
     if let Some(traced) = traced {
-        // Without a token the question is as good.
+        // The request also works without a token.
         let _in_time = tokio::time::timeout(TOKEN_WAIT_MAX, traced.gives_tokens()).await;
         traced.on_leader_asked();
     }
@@ -157,9 +158,9 @@ async fn told_news(watch: &mut LeaderWatch, traced: Option<&Traced>) -> io::Resu
     Ok(info)
 }
 
-/// Hears of new leaders for as long as the client lives, and asks each of them first from then on.
-/// A coordinator that has gone is asked again now and then; nothing else waits for it. `leader` is the
-/// one that it has named last.
+/// Makes each new leader the preferred endpoint, until the client is dropped. Reconnects
+/// periodically if the coordinator disconnects, without blocking any request. `leader` is the last
+/// leader that the coordinator reported.
 pub(crate) async fn follow(
     client: Weak<Inner>,
     coordinator: CoordinatorAddress,
@@ -179,7 +180,7 @@ pub(crate) async fn follow(
     }
 }
 
-/// Waits no longer than the client lives, give or take a moment.
+/// Awaits `what`, but returns `None` shortly after the client is dropped.
 async fn while_alive<T>(client: &Weak<Inner>, what: impl Future<Output = T>) -> Option<T> {
     let mut what = std::pin::pin!(what);
     while 0 < client.strong_count() {
@@ -195,7 +196,7 @@ impl Client {
         let is_another = std::mem::replace(leader, info.server) != info.server;
         if let Some(traced) = &self.inner.traced {
             traced.take_token(token);
-            // Also if the client has found that one by itself.
+            // Record the change even if the client has already found the new leader itself.
             if is_another {
                 traced.on_leader_changed(info.server);
             }
@@ -211,10 +212,10 @@ impl Client {
 mod tests {
     use super::*;
 
-    /// A client that has turned to the new leader by itself records what it hears of it all the same.
+    /// A leader update is recorded even if the client has already switched to that leader.
     #[tokio::test]
     async fn each_new_leader_is_recorded_once() {
-        // It answers nobody, so that all records wait.
+        // The tracing server never responds, so all records stay queued.
         let tracing_server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = tracing_server.local_addr().unwrap().to_string();
         let client = Client::builder().endpoints(["a:1", "b:1"]).trace_to(address, "c").build();

@@ -1,4 +1,4 @@
-//! Makes the connections to one server, each within a given time.
+//! Opens connections to one server, with a connect timeout.
 
 use std::{
     error::Error,
@@ -20,22 +20,22 @@ use tonic::codegen::{Service, http::Uri};
 
 use crate::greeting::Greeted;
 
-/// How long a failure is remembered at most.
+/// The maximum time for which a connection failure is cached.
 const MEMORY_TIME_MAX: Duration = Duration::from_millis(100);
 
-/// How long a connection may be silent before the kernel asks whether the server is still there. After
-/// so many questions without an answer it ends, so within a minute.
+/// The idle time before the kernel sends TCP keep-alive probes. After `KEEP_ALIVE_RETRIES`
+/// unanswered probes it closes the connection, which takes a minute in total.
 const KEEP_ALIVE_TIME: Duration = Duration::from_secs(30);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEP_ALIVE_RETRIES: u32 = 3;
 
-/// Until when a failure counts, and its cause.
+/// The expiry time and the cause of the cached failure.
 pub(crate) type LastFailure = Mutex<Option<(Instant, String)>>;
 
 /// Connects over TLS or in plain text.
 ///
-/// Why it remembers a failure: tonic reports it to one of the requests that wait, and connects again
-/// for the next one. If each attempt took the whole time, most requests would wait in vain.
+/// Failures are cached because tonic reports each one to a single queued request, and reconnects
+/// for the next. If every attempt took the full timeout, most requests would wait in vain.
 #[derive(Clone, Debug)]
 pub(crate) struct Dialer {
     tcp: HttpConnector,
@@ -52,10 +52,10 @@ impl Dialer {
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
-        // The addresses of one name share it.
+        // The timeout is divided among all addresses of a host name.
         tcp.set_connect_timeout(Some(time_max));
-        // HTTP/2 pings only while requests are under way: a server that vanishes between them would be
-        // noticed by the next one, which would end in doubt.
+        // HTTP/2 pings are sent only while requests are in flight. Without TCP keep-alive, only the
+        // next request would detect a dead server, and its outcome would be unknown.
         tcp.set_keepalive(Some(KEEP_ALIVE_TIME));
         tcp.set_keepalive_interval(Some(KEEP_ALIVE_INTERVAL));
         tcp.set_keepalive_retries(Some(KEEP_ALIVE_RETRIES));
@@ -66,7 +66,7 @@ impl Dialer {
         Self { socket, ..self }
     }
 
-    /// Something that lives as long as this and its clones.
+    /// A weak reference that is alive as long as this dialer or one of its clones.
     pub(crate) fn life(&self) -> Weak<LastFailure> {
         Arc::downgrade(&self.last_failure)
     }
@@ -108,7 +108,8 @@ impl Dialer {
         (now < *until).then(|| io::Error::other(cause.clone()))
     }
 
-    /// For as long again as it took: another attempt after a quick refusal costs nothing.
+    /// Caches the failure for as long as the attempt took, because retrying a quick refusal is
+    /// cheap.
     fn remember(&self, began: Instant, error: &io::Error) {
         let until = Instant::now() + began.elapsed().min(MEMORY_TIME_MAX);
         let failure = Some((until, root_cause(error).to_string()));
@@ -146,7 +147,7 @@ mod tests {
 
     use super::*;
 
-    /// Or else a server that vanishes is noticed by nobody until the next request.
+    /// Without TCP keep-alive, a dead server is not detected until the next request.
     #[tokio::test]
     async fn the_kernel_looks_after_idle_connections() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();

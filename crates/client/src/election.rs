@@ -1,6 +1,6 @@
-//! Elections: one client leads, and all can see who.
+//! Leader election among clients, which any client can observe.
 //!
-//! Invariants: those of `claim.rs`.
+//! Invariants: see `claim.rs`.
 
 use bytes::Bytes;
 use futures::{Stream, stream};
@@ -23,7 +23,8 @@ pub struct Election {
     name: Bytes,
 }
 
-/// What an elected client has, until it resigns or its lease is lost. Dropped, it resigns soon.
+/// The leadership of an elected client, held until it resigns or loses its lease. Dropping it
+/// resigns in the background.
 #[derive(Debug)]
 #[must_use = "a leader that is dropped resigns"]
 pub struct Leadership {
@@ -31,11 +32,11 @@ pub struct Leadership {
 }
 
 impl Client {
-    /// The election `name`: the same as that of `concurrency.Election` in Go and of
+    /// Returns the election `name`, which is compatible with Go's `concurrency.Election` and with
     /// `etcdctl elect`.
     ///
-    /// Keep the name apart from your data and from other names, for example under `elections/`: the
-    /// oldest key that begins with `NAME/` counts as the leader's.
+    /// Keep the name separate from your data and from other names, for example under `elections/`:
+    /// the oldest key that starts with `NAME/` counts as the leader's key.
     ///
     /// ```no_run
     /// # async fn run(client: kvraft_client::Client) -> Result<(), kvraft_client::Error> {
@@ -55,11 +56,12 @@ impl Client {
 }
 
 impl Election {
-    /// Waits until this client is elected. `value` is what the others see, for example where it is
-    /// reached. Another is elected when the lease ends.
+    /// Waits until this client is elected. `value` is visible to observers, and can hold the
+    /// client's address, for example. When the lease ends, another candidate is elected.
     ///
     /// # Errors
-    /// See [`Error`]. While it waits, it ends only with its lease: [`Error::LeaseLost`].
+    /// See [`Error`]. The wait has no timeout, but fails with [`Error::LeaseLost`] if the lease is
+    /// lost.
     pub async fn campaign(
         &self,
         lease: &Lease,
@@ -68,7 +70,7 @@ impl Election {
         Ok(Leadership { claim: Claim::win(lease, &self.name, value.into()).await? })
     }
 
-    /// Who leads: its key and its value.
+    /// Returns the current leader's key and value.
     ///
     /// # Errors
     /// See [`Error`].
@@ -76,8 +78,8 @@ impl Election {
         Ok(self.client.range(first_of(&folder(&self.name))).await?.kvs.pop())
     }
 
-    /// Who leads now, then whoever leads or proclaims something new. What was replaced before it
-    /// could be read is left out. It goes on whatever happens to servers.
+    /// Yields the current leader, then each new leader or proclaimed value. Values that are
+    /// replaced before they can be read are skipped. The stream survives server failures.
     ///
     /// ```no_run
     /// # async fn run(client: kvraft_client::Client) -> Result<(), kvraft_client::Error> {
@@ -92,7 +94,7 @@ impl Election {
     /// ```
     ///
     /// # Errors
-    /// The stream ends if a server refuses it.
+    /// The stream ends if a server rejects the request.
     pub fn observe(&self) -> impl Stream<Item = Result<KeyValue, Error>> + Send + 'static {
         stream::try_unfold((self.clone(), 0), |(election, known)| async move {
             let leader = election.other_than(known).await?;
@@ -123,16 +125,17 @@ impl Leadership {
         &self.claim.key
     }
 
-    /// The store's revision when it was elected. Who is elected later has a greater one.
+    /// The store's revision at the time of the election. Later leaders have greater revisions, so
+    /// it can serve as a fencing token.
     #[must_use]
     pub fn revision(&self) -> i64 {
         self.claim.revision
     }
 
-    /// Replaces the value that the others see.
+    /// Replaces the leader's value.
     ///
     /// # Errors
-    /// [`Error::LeaseLost`] if it leads no more; else see [`Error`].
+    /// [`Error::LeaseLost`] if this client is no longer the leader; otherwise see [`Error`].
     pub async fn proclaim(&self, value: impl Into<Bytes>) -> Result<(), Error> {
         let (key, lease) = (self.claim.key.clone(), self.claim.lease.id());
         let put = PutRequest { key, value: value.into(), lease, ..PutRequest::default() };
@@ -145,10 +148,10 @@ impl Leadership {
         if answer.succeeded { Ok(()) } else { Err(self.claim.lost()) }
     }
 
-    /// Lets another lead. The lease lives on.
+    /// Gives up the leadership. The lease stays alive.
     ///
     /// # Errors
-    /// See [`Error`]. Then another leads when the lease ends.
+    /// See [`Error`]. After an error, another candidate is elected when the lease ends.
     pub async fn resign(self) -> Result<(), Error> {
         self.claim.release().await
     }

@@ -1,71 +1,72 @@
-//! How an operation can end without a result.
+//! Errors of client operations.
 
 use thiserror::Error;
 use tonic::Code;
 
-/// Why an operation brought no result.
+/// The reason why an operation failed.
 #[derive(Clone, Debug, Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The server refused it. It was not done and will not be.
+    /// The server rejected the request. It was not applied and never will be.
     #[error("{message}")]
     Refused {
-        /// gRPC's class of the refusal.
+        /// The gRPC status code.
         code: Code,
-        /// The server's words, for example `etcdserver: key is not provided`.
+        /// The server's error message, for example `etcdserver: key is not provided`.
         message: String,
     },
-    /// Nobody could be asked in time, or nobody could answer. A change was certainly not done.
+    /// No server was reachable or able to serve the request in time. A write was definitely not
+    /// applied.
     #[error("no server could serve the request: {endpoint}: {cause}")]
     Unavailable {
-        /// The server asked last.
+        /// The last server tried.
         endpoint: String,
-        /// What went wrong there.
+        /// The error from that server.
         cause: String,
     },
-    /// The change may have been done, or not, or may yet be. Read the key to see what became of it, and
-    /// repeat only a change that may happen twice.
-    /// [`Builder::exactly_once`](crate::Builder::exactly_once) makes this rare.
+    /// The write may or may not have been applied, and may still be applied later. Read the key to
+    /// find out, and retry only idempotent writes.
+    /// [`Builder::exactly_once`](crate::Builder::exactly_once) makes this error rare.
     #[error("outcome unknown, the change may have been made: {endpoint}: {cause}")]
     Unknown {
-        /// The server asked last.
+        /// The last server tried.
         endpoint: String,
-        /// What went wrong there.
+        /// The error from that server.
         cause: String,
     },
-    /// There is no such session any more, or sessions are lost as fast as they are opened. The change
-    /// was certainly not done.
+    /// The session no longer exists, or sessions are lost as soon as they are opened. The write was
+    /// definitely not applied.
     #[error("the session was lost{}", in_a_row(*count))]
     SessionLost {
-        /// How often.
+        /// The number of consecutive lost sessions.
         count: u32,
     },
-    /// A watch would have to go on where the history has been compacted. Read the keys again, and
-    /// watch from the revision after that.
+    /// The watch's next revision has been compacted. Read the keys again, and watch from the
+    /// revision after that read.
     #[error("the history before revision {revision} was compacted")]
     Compacted {
         /// The first revision that can still be watched.
         revision: i64,
     },
-    /// A lease has ended before its holder has ended it: not renewed in time, revoked by somebody
-    /// else, or its key was deleted.
+    /// A lease was lost before its holder closed it: it expired, another client revoked it, or its
+    /// key was deleted.
     #[error("lease {id:016x} was lost: it expired, was revoked, or its key was deleted")]
     LeaseLost {
-        /// Which one.
+        /// The lease id.
         id: i64,
     },
-    /// The configured servers are not of one cluster. Nothing was done.
+    /// The configured servers belong to different clusters. Nothing was applied.
     #[error("{one} and {other} belong to different clusters")]
     Mixed {
-        /// A server.
+        /// One of the servers.
         one: String,
-        /// One of another cluster.
+        /// A server of a different cluster.
         other: String,
     },
 }
 
 impl Error {
-    /// True unless the change may have been made.
+    /// Whether the write was definitely not applied.
     #[must_use]
     pub fn is_certain(&self) -> bool {
         !matches!(self, Self::Unknown { .. })

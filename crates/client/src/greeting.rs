@@ -1,11 +1,11 @@
-//! Hears a server over TLS before any request is sent to it.
+//! Waits for the server's first bytes on a TLS connection before sending any request.
 //!
-//! Why: in TLS 1.3 a client is done with the handshake before the server has looked at its
-//! certificate. The refusal would come as the end of a connection with requests under way, and
-//! nobody would know what has become of them.
+//! In TLS 1.3, the client finishes the handshake before the server has verified the client's
+//! certificate. A rejection would otherwise close a connection with requests in flight, and leave
+//! their outcome unknown.
 //!
-//! What a client of HTTP/2 says first goes out alone, and the server answers with its settings (RFC
-//! 9113 §3.4). One that waits for more is not waited for.
+//! The client sends the HTTP/2 preface alone, and the server responds with its settings (RFC 9113
+//! §3.4). If the server waits for more data instead, the client proceeds without a response.
 
 use std::{
     io::{self, ErrorKind, IoSlice},
@@ -19,19 +19,19 @@ use tokio::{
     time::timeout,
 };
 
-/// What a client says first.
+/// The HTTP/2 client connection preface.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// How long the server's answer is waited for.
+/// How long to wait for the server's response to the preface.
 const ANSWER_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// A connection whose preface has been sent; the HTTP library sends it once more, to nobody.
+/// A connection whose preface has been sent. The HTTP library's own preface is discarded.
 #[derive(Debug)]
 pub(crate) struct Greeted<S> {
     stream: S,
-    /// The first byte of the answer.
+    /// The first byte of the server's response.
     heard: Option<u8>,
-    /// How much of the preface the library still has to say.
+    /// The number of preface bytes from the library that remain to be discarded.
     unsaid: usize,
 }
 

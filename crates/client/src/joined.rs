@@ -1,4 +1,4 @@
-//! Waiting until all servers are there.
+//! Waits until all servers have joined.
 
 use std::time::Duration;
 
@@ -8,16 +8,16 @@ use tonic::Code;
 
 use crate::{client::Client, error::Error};
 
-/// Between two looks at the servers.
+/// The interval between status polls.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Client {
-    /// Waits until all configured servers have joined: each answers, votes, and knows of a leader.
-    /// It waits as long as that takes; to serve clients, a majority of the servers is enough.
+    /// Waits, without a timeout, until all configured servers have joined: each one responds, is a
+    /// voter, and knows a leader. The cluster itself needs only a majority to serve clients.
     ///
     /// # Errors
-    /// [`Error::Mixed`] if they belong to different clusters, and [`Error::Refused`] if one does not
-    /// accept the user or the password: waiting is of no use then.
+    /// [`Error::Mixed`] if the servers belong to different clusters, and [`Error::Refused`] if one
+    /// rejects the user or password. Waiting would not fix either.
     pub async fn wait_for_all(&self) -> Result<(), Error> {
         while !self.have_all_joined().await? {
             tokio::time::sleep(LOOK_INTERVAL).await;
@@ -34,7 +34,7 @@ impl Client {
         for ((_, name), status) in endpoints.iter().zip(join_all(asked).await) {
             let status = match status {
                 Ok(status) => status,
-                // No user, or a wrong password.
+                // The user is missing, or the password is wrong.
                 Err(error @ Error::Refused { code: Code::InvalidArgument, .. }) => {
                     return Err(error);
                 }

@@ -1,12 +1,12 @@
-//! Leases: keys that vanish when nobody keeps them alive.
+//! Leases, whose keys are deleted unless a client keeps them alive.
 //!
 //! Invariants:
-//! - a [`Lease`] counts as lost no later than the servers may end it: its time runs from when the
-//!   last renewal was sent, not from when it was answered;
-//! - nothing renews a lease that nobody holds.
+//! - a [`Lease`] counts as lost no later than the servers may expire it: its TTL starts when the
+//!   last renewal was sent, not when the response arrived;
+//! - a lease without a holder is not renewed.
 //!
-//! What it lacks: margins for clocks that run at different speeds, or stand still while the machine
-//! sleeps; many leases renewed by one stream.
+//! Limitations: there is no margin for clock drift or for clocks that stop during system suspend,
+//! and leases do not share a keep-alive stream.
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,18 +27,18 @@ use tonic::{Code, Request, Response, Status, transport::Channel};
 
 use crate::{call::rpc, claim::Keys, client::Client, error::Error};
 
-/// How long to rest after a renewal that failed at once.
+/// The delay after a renewal that failed immediately.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What servers say of a lease that has ended.
+/// The server's error message for an expired or revoked lease.
 const NO_LEASE: &str = "etcdserver: requested lease not found";
 
 impl Client {
-    /// Grants a lease of so many seconds, begun ones included; the servers may give it more. Keys
-    /// are attached to it by [`Client::put_with`], and vanish with it.
+    /// Grants a lease. `ttl` is rounded up to whole seconds, and the servers may raise it. Attach
+    /// keys with [`Client::put_with`]; they are deleted when the lease ends.
     ///
     /// # Errors
-    /// See [`Error`]. After an error there may be a lease of which nobody knows; it expires.
+    /// See [`Error`]. An error may leave an orphaned lease, which expires.
     pub async fn lease_grant(&self, ttl: Duration) -> Result<LeaseGrantResponse, Error> {
         self.lease_grant_with(LeaseGrantRequest { ttl: seconds_of(ttl), id: 0 }).await
     }
@@ -51,16 +51,17 @@ impl Client {
         &self,
         request: LeaseGrantRequest,
     ) -> Result<LeaseGrantResponse, Error> {
-        // Granted twice, one is left over and expires. A chosen id would be found taken instead.
+        // A retry at worst leaves an extra lease, which expires. With an explicit id, it would fail
+        // because the id is taken.
         let kind = if request.id == 0 { Kind::Repeatable } else { Kind::Once };
         self.call(kind, request, rpc!(LeaseClient::new, lease_grant)).await
     }
 
-    /// Ends a lease and deletes its keys.
+    /// Revokes a lease and deletes its keys.
     ///
     /// # Errors
-    /// See [`Error`]. A lease that does not exist is refused with [`Code::NotFound`], but not if an
-    /// attempt of this very call may have ended it.
+    /// See [`Error`]. Fails with [`Code::NotFound`] if the lease does not exist, unless an earlier
+    /// attempt of this call may have revoked it.
     pub async fn lease_revoke(&self, id: i64) -> Result<LeaseRevokeResponse, Error> {
         let pending = self.begin(Kind::Repeatable, false).of_change();
         match pending.run(LeaseRevokeRequest { id }, rpc!(LeaseClient::new, lease_revoke)).await {
@@ -71,8 +72,8 @@ impl Client {
         }
     }
 
-    /// How long a lease has left, and with `keys` what is attached to it. The time is -1 if there is
-    /// no such lease.
+    /// Returns the remaining TTL of a lease and, with `keys`, its attached keys. The TTL is -1 if
+    /// the lease does not exist.
     ///
     /// # Errors
     /// See [`Error`].
@@ -100,10 +101,10 @@ impl Client {
         self.call(Kind::Repeatable, LeaseLeasesRequest {}, rpc).await
     }
 
-    /// Gives a lease its full time again, once. [`Client::lease`] does so by itself.
+    /// Renews a lease once. [`Client::lease`] renews automatically.
     ///
     /// # Errors
-    /// See [`Error`]. A lease that does not exist is refused with [`Code::NotFound`].
+    /// See [`Error`]. Fails with [`Code::NotFound`] if the lease does not exist.
     pub async fn lease_keep_alive(&self, id: i64) -> Result<LeaseKeepAliveResponse, Error> {
         let answer = self.call(Kind::Repeatable, LeaseKeepAliveRequest { id }, keep_alive).await?;
         if answer.ttl <= 0 {
@@ -113,8 +114,8 @@ impl Client {
         Ok(answer)
     }
 
-    /// Grants a lease that keeps itself alive: a task renews it in the runtime in which this is called.
-    /// A runtime of the current thread does so only while it is inside `block_on`.
+    /// Grants a lease and renews it in a background task on the caller's runtime. A current-thread
+    /// runtime runs that task only inside `block_on`.
     ///
     /// ```no_run
     /// # async fn run(client: kvraft_client::Client) -> Result<(), kvraft_client::Error> {
@@ -146,7 +147,7 @@ impl Client {
         let granted = self.lease_grant(ttl).await?;
         let (id, ttl) = (granted.id, duration_of(granted.ttl));
         if ttl / 3 < sent_at.elapsed() {
-            // When in that time it was granted, and so how much is left of it, nobody knows.
+            // The grant was slow, so the remaining TTL is uncertain.
             sent_at = Instant::now();
             self.lease_keep_alive(id).await?;
         }
@@ -167,13 +168,15 @@ impl Client {
     }
 }
 
-/// A lease that is renewed in the background, every third of its time, until it is closed or all
-/// its clones are dropped, those in locks and the like included. Then it ends, and its keys with it:
-/// at once when it is closed; soon when it is dropped, if its runtime goes on; else when its time is
-/// over. So [`close`](Lease::close) what is left at the end of `main`, and wait for that.
+/// A lease that is renewed in the background every third of its TTL, until it is closed or all
+/// clones are dropped, including those in locks and elections.
 ///
-/// On Linux its clock stands still while the machine sleeps. After that, a lease that has ended
-/// counts as alive until the servers say so. Changes that need it compare
+/// Closing it revokes it and deletes its keys immediately. Dropping it does so in the background if
+/// its runtime is still running; otherwise the lease expires. So await [`close`](Lease::close) on
+/// any remaining lease at the end of `main`.
+///
+/// On Linux, the lease's clock stops during system suspend. After a resume, an expired lease counts
+/// as alive until the servers report otherwise. Guard writes that depend on it with
 /// [`Lock::held`](crate::Lock::held).
 #[derive(Clone, Debug)]
 #[must_use = "a lease that is dropped is revoked"]
@@ -181,25 +184,25 @@ pub struct Lease {
     client: Client,
     id: i64,
     ttl: Duration,
-    /// Until when no server ends it. In the past once it is lost.
+    /// The earliest time at which a server may expire the lease. In the past once it is lost.
     until: Arc<watch::Sender<Instant>>,
-    /// Receives `until`. That one of these is left says that somebody holds the lease.
+    /// Receives `until`. The lease has a holder as long as a receiver exists.
     lives_until: watch::Receiver<Instant>,
-    /// Of the keeper.
+    /// The runtime of the renewal task.
     runtime: Handle,
     keeper: AbortHandle,
-    /// Of its locks and the like.
+    /// The keys of its locks and elections.
     keys: Keys,
 }
 
 impl Lease {
-    /// Its id, for [`PutRequest::lease`](kvraft_proto::etcdserverpb::PutRequest::lease).
+    /// The lease id, for [`PutRequest::lease`](kvraft_proto::etcdserverpb::PutRequest::lease).
     #[must_use]
     pub fn id(&self) -> i64 {
         self.id
     }
 
-    /// How long it lives without being renewed.
+    /// The lease's lifetime without renewal.
     #[must_use]
     pub fn ttl(&self) -> Duration {
         self.ttl
@@ -211,7 +214,7 @@ impl Lease {
         *self.lives_until.borrow() <= Instant::now()
     }
 
-    /// Waits until it is lost.
+    /// Waits until the lease is lost.
     pub async fn lost(&self) {
         let mut lives_until = self.lives_until.clone();
         while !self.is_lost() {
@@ -220,10 +223,10 @@ impl Lease {
         }
     }
 
-    /// Ends it and deletes its keys.
+    /// Revokes the lease and deletes its keys.
     ///
     /// # Errors
-    /// See [`Error`]. It is not renewed any more in any case.
+    /// See [`Error`]. Renewal stops even after an error.
     pub async fn close(self) -> Result<(), Error> {
         self.keeper.abort();
         self.until.send_replace(Instant::now());
@@ -246,7 +249,7 @@ impl Lease {
     }
 }
 
-/// Renews a lease until it is lost, or revokes it when nobody holds it any more.
+/// Renews a lease until it is lost, or revokes it when its last holder is dropped.
 async fn keep(client: Client, id: i64, ttl: Duration, until: Arc<watch::Sender<Instant>>) {
     let renewing = async {
         loop {
@@ -256,7 +259,7 @@ async fn keep(client: Client, id: i64, ttl: Duration, until: Arc<watch::Sender<I
             let renewed = renew(&client, id, ttl, deadline).await;
             if !go_on(&until, renewed) {
                 if renewed.is_some() {
-                    // If that fails it expires.
+                    // If the revoke fails, the lease expires.
                     drop(client.lease_revoke(id).await);
                 }
                 return;
@@ -265,12 +268,13 @@ async fn keep(client: Client, id: i64, ttl: Duration, until: Arc<watch::Sender<I
     };
     tokio::select! {
         () = renewing => {}
-        // If that fails it expires.
+        // If the revoke fails, the lease expires.
         () = until.closed() => drop(client.lease_revoke(id).await),
     }
 }
 
-/// Notes until when a lease lives. Once it counts as lost it stays so: somebody may have been told.
+/// Updates the lease's deadline, and returns whether it is still alive. A lost lease stays lost,
+/// because a holder may already have observed the loss.
 fn go_on(until: &watch::Sender<Instant>, renewed: Option<Instant>) -> bool {
     let mut lives_on = false;
     until.send_modify(|until| {
@@ -281,16 +285,17 @@ fn go_on(until: &watch::Sender<Instant>, renewed: Option<Instant>) -> bool {
     lives_on
 }
 
-/// Renews a lease that lives until `deadline`; until when it lives then, or `None` if it is lost.
+/// Renews a lease that expires at `deadline`. Returns the new deadline, or `None` if it is lost.
 async fn renew(client: &Client, id: i64, ttl: Duration, deadline: Instant) -> Option<Instant> {
     while Instant::now() < deadline {
         let asked = client.inner.session().preferred();
         let sent_at = Instant::now();
-        // Several servers can be asked in the time that is left.
+        // The short timeout leaves time to try several servers.
         match timeout(ttl / 6, client.lease_keep_alive(id)).await {
             Ok(Ok(answer)) => return Some(sent_at + duration_of(answer.ttl)),
             Ok(Err(Error::Refused { code: Code::NotFound, .. })) => return None,
-            // That does not pass soon, and each new login costs a server much.
+            // Back off: a rejection is likely to persist, and each login is expensive for the
+            // server.
             Ok(Err(Error::Refused { .. })) => sleep(ttl / 6).await,
             Ok(Err(_)) => sleep(RETRY_INTERVAL).await,
             Err(_elapsed) => client.inner.session().avoid(asked),
@@ -299,7 +304,7 @@ async fn renew(client: &Client, id: i64, ttl: Duration, deadline: Instant) -> Op
     None
 }
 
-/// Renews once, by a stream that ends with the answer.
+/// Renews once, over a stream that ends after the response.
 async fn keep_alive(
     channel: Channel,
     request: Request<LeaseKeepAliveRequest>,
@@ -310,13 +315,13 @@ async fn keep_alive(
     answer.map(Response::new).ok_or_else(|| Status::unavailable("the stream ended at once"))
 }
 
-/// In whole seconds, no fewer than asked for.
+/// Rounds up to whole seconds.
 fn seconds_of(ttl: Duration) -> i64 {
     let seconds = ttl.as_secs() + u64::from(0 < ttl.subsec_nanos());
     i64::try_from(seconds).unwrap_or(i64::MAX)
 }
 
-/// Bounded, so that it can be added to any present time.
+/// Clamps the duration, so that adding it to the current time cannot overflow.
 fn duration_of(seconds: i64) -> Duration {
     const SECONDS_MAX: u64 = 10_000_000_000;
     Duration::from_secs(u64::try_from(seconds).unwrap_or(0).min(SECONDS_MAX))

@@ -1,7 +1,7 @@
 //! Async client library for kvraft and any etcd v3 endpoint.
 //!
-//! Why: programs, the `kvraft` command and its prompt need one honest client: it moves on to
-//! another server when one fails, and it never sends a change twice unless the server can tell.
+//! Applications, the `kvraft` command and its prompt share this client. It fails over to another
+//! server when one fails, and never sends a write twice unless the server can deduplicate it.
 //!
 //! ```no_run
 //! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
@@ -17,31 +17,32 @@
 //! # }
 //! ```
 //!
-//! It is not on crates.io. In your `Cargo.toml`, name the Git repository that you have it from:
+//! The crate is not on crates.io. Add its Git repository to your `Cargo.toml`:
 //!
 //! ```toml
 //! kvraft-client = { git = "REPOSITORY" }
 //! ```
 //!
-//! Ways to ask:
-//! - a method for each operation, which returns its result: [`Client::put`] and its like;
-//! - [`Client::pipeline`], for many operations at a time: they are numbered, bounded in number, and
-//!   their results come over a channel;
-//! - [`Client::scan`], a stream of a range of any size;
-//! - [`Client::watch`], a stream of changes that goes on at another server when one is lost;
-//! - [`Client::lease`], a lease that keeps itself alive, with [`Lease::lock`] and
-//!   [`Client::election`] on top;
-//! - [`Client::auth`], for users, roles and permissions; [`Builder::user`] says who asks.
+//! The API consists of:
+//! - one method per operation, such as [`Client::put`];
+//! - [`Client::pipeline`], for a bounded number of concurrent, numbered operations whose results
+//!   arrive on a channel;
+//! - [`Client::scan`], which streams a range of any size;
+//! - [`Client::watch`], a stream of changes that resumes on another server after a failure;
+//! - [`Client::lease`], an automatically renewed lease, on which [`Lease::lock`] and
+//!   [`Client::election`] build;
+//! - [`Client::auth`], for users, roles and permissions. [`Builder::user`] sets the credentials.
 //!
-//! A change is sent again after a failure only if it cannot be done twice by that: with
-//! [`Builder::exactly_once`] it keeps its number through deaths of leaders, and the servers do it
-//! once. Without, [`Error::Unknown`] says that nobody knows.
+//! A failed write is retried only if the retry cannot apply it twice. With
+//! [`Builder::exactly_once`], a write keeps its sequence number across leader failures, and the
+//! servers deduplicate it. Otherwise, [`Error::Unknown`] reports that its outcome is unknown.
 //!
 //! Invariants:
-//! - what to do after a failure is decided by `kvraft-session` alone, the code that simulated
-//!   clients run, too;
-//! - [`Error::Unknown`] is returned whenever a change may have been done without our knowing;
-//! - without [`Builder::exactly_once`] nothing is sent that a plain etcd server does not know.
+//! - `kvraft-session` alone decides how to handle a failure, and simulated clients run the same
+//!   code;
+//! - [`Error::Unknown`] is returned whenever a write may have been applied without an
+//!   acknowledgement;
+//! - without [`Builder::exactly_once`], the client sends only requests that plain etcd supports.
 
 #![warn(missing_docs)]
 
@@ -74,11 +75,11 @@ pub use client::{Client, prefix_end};
 pub use coordinator::{LeaderWatch, ask_leader, ask_leader_over};
 pub use election::{Election, Leadership};
 pub use error::Error;
-/// The number of an operation, and who it belongs to.
+/// The ids of a client session and of an operation in it.
 pub use kvraft_base::{ClientId, OpId};
-/// What a coordinator says of the leader.
+/// A coordinator's information about the leader.
 pub use kvraft_coord::LeaderInfo;
-/// The generated messages, as requests and responses are made of them.
+/// The generated protobuf types for requests and responses.
 pub use kvraft_proto as proto;
 pub use kvraft_session::{EndpointId, RetryPolicy};
 /// Certificates and keys, for [`Builder::tls`].
@@ -88,7 +89,7 @@ pub use lock::Lock;
 pub use members::NewMember;
 pub use pipeline::{Closed, Completed, Outcome, Pipeline, Results};
 pub use snapshot::Snapshot;
-/// gRPC's class of a refusal, in [`Error::Refused`].
+/// The gRPC status code in [`Error::Refused`].
 pub use tonic::Code;
 pub use watch::{Watch, WatchBuilder};
 

@@ -1,18 +1,19 @@
-//! Locks: a name that one client has at a time.
+//! Distributed locks.
 //!
-//! Invariants: those of `claim.rs`.
+//! Invariants: see `claim.rs`.
 //!
-//! What it lacks: nobody can stop a holder that does not notice that it has lost its lock. What must
-//! not be touched by two is changed in transactions that compare [`Lock::held`], or is given
-//! [`Lock::revision`] and refuses lower ones.
+//! Limitation: a holder may keep running without noticing that it has lost its lock. Modify
+//! protected keys in transactions that compare [`Lock::held`], or pass [`Lock::revision`] as a
+//! fencing token to a resource that rejects lower ones.
 
 use bytes::Bytes;
 use kvraft_proto::etcdserverpb::Compare;
 
 use crate::{claim::Claim, error::Error, lease::Lease};
 
-/// A lock that is held, until it is unlocked or its lease is lost. Dropped, it is released soon; but at
-/// the end of `main`, [`unlock`](Lock::unlock) it and wait for that, or it stays until the lease expires.
+/// A lock, held until it is unlocked or its lease is lost. Dropping it releases it in the
+/// background. At the end of `main`, await [`unlock`](Lock::unlock), or the lock stays held until
+/// the lease expires.
 #[derive(Debug)]
 #[must_use = "a lock that is dropped is released"]
 pub struct Lock {
@@ -20,12 +21,12 @@ pub struct Lock {
 }
 
 impl Lease {
-    /// Waits until the lock `name` is free and takes it. Others get it when the lease ends. It is
-    /// the same lock as that of `concurrency.Mutex` in Go and of `etcdctl lock`, but for one thing: a
-    /// task that takes it a second time with the same lease waits for itself.
+    /// Waits until the lock `name` is free and acquires it. It is released when the lease ends. The
+    /// lock is compatible with Go's `concurrency.Mutex` and with `etcdctl lock`, except that it is
+    /// not reentrant: a task that acquires it twice with the same lease deadlocks.
     ///
-    /// Keep the name apart from your data and from other names, for example under `locks/`: every
-    /// older key that begins with `NAME/` counts as a holder, and is waited for.
+    /// Keep the name separate from your data and from other names, for example under `locks/`:
+    /// every older key that starts with `NAME/` counts as a holder, and blocks this call.
     ///
     /// ```no_run
     /// # async fn run(client: kvraft_client::Client) -> Result<(), kvraft_client::Error> {
@@ -43,20 +44,21 @@ impl Lease {
     /// ```
     ///
     /// # Errors
-    /// See [`Error`]. While it waits, it ends only with its lease: [`Error::LeaseLost`].
+    /// See [`Error`]. The wait has no timeout, but fails with [`Error::LeaseLost`] if the lease is
+    /// lost.
     pub async fn lock(&self, name: impl AsRef<[u8]>) -> Result<Lock, Error> {
         Ok(Lock { claim: Claim::win(self, name.as_ref(), Bytes::new()).await? })
     }
 }
 
 impl Lock {
-    /// The key that stands for the holder: `NAME/` and the lease's id in hexadecimal.
+    /// The holder's key: `NAME/` and the lease's id in hexadecimal.
     #[must_use]
     pub fn key(&self) -> &Bytes {
         &self.claim.key
     }
 
-    /// The store's revision when the lock was taken. Who takes it later has a greater one.
+    /// The store's revision when the lock was acquired. Later holders have greater revisions.
     #[must_use]
     pub fn revision(&self) -> i64 {
         self.claim.revision
@@ -68,10 +70,10 @@ impl Lock {
         self.claim.holds()
     }
 
-    /// Releases it. The lease lives on.
+    /// Releases the lock. The lease stays alive.
     ///
     /// # Errors
-    /// See [`Error`]. Then it is released when the lease ends.
+    /// See [`Error`]. After an error, the lock is released when the lease ends.
     pub async fn unlock(self) -> Result<(), Error> {
         self.claim.release().await
     }

@@ -1,9 +1,9 @@
-//! Who the client is: it logs in when it first needs to, and shows its token with every call.
+//! Client authentication: logs in on first use, and sends the token with every call.
 //!
 //! Invariants:
-//! - however many calls need a token, the servers are asked for one at a time;
-//! - a call gets at most one new token: if that is refused, too, the call is;
-//! - no output has a password or a token in it.
+//! - at most one login is in flight, however many calls need a token;
+//! - a call refreshes its token at most once, and fails if the new token is rejected too;
+//! - no output contains a password or a token.
 
 use std::{
     fmt,
@@ -30,11 +30,11 @@ use crate::{
     error::Error,
 };
 
-/// The metadata key of tokens, as etcd has it.
+/// etcd's metadata key for tokens.
 const METADATA_TOKEN: &str = "token";
 
-/// What servers say of a token that is too old, or missing. For the second, etcd counts its changes
-/// of users and roles, and some tokens hold that number.
+/// Server error messages for an outdated or missing token. The second occurs because etcd counts
+/// changes to users and roles, and some tokens contain that revision.
 const WANTS_TOKEN: [&str; 3] = [
     "etcdserver: invalid auth token",
     "etcdserver: revision of auth store is old",
@@ -54,17 +54,17 @@ impl fmt::Debug for User {
     }
 }
 
-/// What a login has brought.
+/// The result of a login.
 #[derive(Clone)]
 pub(crate) struct Token {
-    /// Later ones have greater numbers, from 1.
+    /// The login's sequence number, starting at 1.
     number: u64,
     /// `None` while authentication is off.
     value: Option<MetadataValue<Ascii>>,
 }
 
 impl Token {
-    /// Puts it where servers look for it.
+    /// Adds the token to the request's metadata.
     pub(crate) fn write<T>(&self, request: &mut Request<T>) {
         if let Some(value) = &self.value {
             request.metadata_mut().insert(METADATA_TOKEN, value.clone());
@@ -77,7 +77,7 @@ type Asked = Shared<BoxFuture<'static, Result<Token, Error>>>;
 /// A user, and the newest token.
 pub(crate) struct Login {
     user: User,
-    /// The number of the newest login, and the login. Held for the length of a decision.
+    /// The latest login and its number. Locked only briefly.
     newest: Mutex<(u64, Option<Asked>)>,
 }
 
@@ -98,8 +98,8 @@ impl Login {
         newest.1.as_ref()?.peek()?.clone().ok()
     }
 
-    /// The newest login, or a new one if that has failed or has brought a token that was refused:
-    /// `refused` is its number, or 0.
+    /// Returns the latest login, or starts a new one if that login failed or its token was
+    /// rejected. `refused` is the number of the rejected token, or 0.
     fn ask(&self, client: &Client, refused: u64) -> Asked {
         let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
         if let (number, Some(asked)) = &*newest
@@ -109,7 +109,7 @@ impl Login {
             return asked.clone();
         }
         let number = newest.0 + 1;
-        // In a task of its own: whoever waits may give up, and others wait for the same.
+        // Use a separate task, because one caller may cancel while others wait for the same login.
         let login = tokio::spawn(log_in(client.clone(), self.user.clone(), number));
         let asked = async move {
             let stopped = |_| Error::Unavailable {
@@ -145,19 +145,19 @@ async fn log_in(client: Client, user: User, number: u64) -> Result<Token, Error>
 }
 
 impl Client {
-    /// Whether the next call after this refusal has a new token.
+    /// Whether this error message makes the next call log in again.
     pub(crate) fn logs_in_after(&self, message: &str) -> bool {
         self.inner.login.is_some() && WANTS_TOKEN.contains(&message)
     }
 
-    /// Logs in anew, whatever the newest token is worth. False: nobody needs one.
+    /// Logs in again, even if the latest token is valid. Returns `false` if no token is needed.
     pub(crate) async fn log_in_again(&self) -> Result<bool, Error> {
         let Some(login) = &self.inner.login else { return Ok(false) };
         let newest = login.newest.lock().unwrap_or_else(PoisonError::into_inner).0;
         Ok(login.ask(self, newest).await?.value.is_some())
     }
 
-    /// Logs in, without a token.
+    /// Sends an authenticate request, which itself carries no token.
     pub(crate) async fn authenticate(
         &self,
         name: String,
@@ -169,15 +169,15 @@ impl Client {
     }
 }
 
-/// The token of one call, with all its attempts.
+/// The token state of one call, across all its attempts.
 pub(crate) struct Pass<'a> {
     inner: &'a Arc<Inner>,
     /// `None` for a client without a user, and for a login itself.
     login: Option<&'a Login>,
     token: Option<Token>,
-    /// The number of the token that was refused; 0 if there was none.
+    /// The number of the rejected token, or 0.
     refused: u64,
-    /// Whether it has had its new one.
+    /// Whether the call has already refreshed its token.
     is_renewed: bool,
 }
 
@@ -187,7 +187,8 @@ impl<'a> Pass<'a> {
         Self { inner, login, token: None, refused: 0, is_renewed: false }
     }
 
-    /// What there is without asking: for questions to one server, which must not wait for others.
+    /// Returns the cached token without logging in. A request to a specific server must not wait
+    /// for other servers.
     pub(crate) fn at_hand(&mut self) -> Option<&Token> {
         self.token = self.login.and_then(Login::at_hand);
         self.token.as_ref()
@@ -211,10 +212,11 @@ impl<'a> Pass<'a> {
         Ok(self.token.as_ref())
     }
 
-    /// Whether the call was refused for its token, and is to be sent again with a new one.
+    /// Returns whether the call was rejected because of its token and should be retried with a new
+    /// one. If so, discards the token.
     pub(crate) fn renews(&mut self, message: &str) -> bool {
         let sent = self.token.as_ref().map_or(0, |token| token.number);
-        // Without a token, whoever has a certificate is somebody else.
+        // Without a token, the server authenticates the client as the user in its certificate.
         let has_token = self.token.as_ref().is_some_and(|token| token.value.is_some());
         let is_unknown = !has_token && message == "etcdserver: permission denied";
         let wants_token = WANTS_TOKEN.contains(&message) || is_unknown;
@@ -227,7 +229,7 @@ impl<'a> Pass<'a> {
         true
     }
 
-    /// The call was not sent, for want of a token.
+    /// Converts a login error into the failure of a call that was never sent.
     fn failed(&self, error: Error) -> Failed {
         let (failure, code, cause) = match error {
             Error::Refused { code, message } => (Failure::Denied, code, message),

@@ -1,9 +1,9 @@
-//! Who belongs to the cluster, and who leads it: looking and changing.
+//! Reading and changing cluster membership and leadership.
 //!
 //! Invariants:
-//! - a change of members is sent once: when its fate is unknown, [`Error::Unknown`] says so, and
-//!   [`Client::member_list`] shows what became of it;
-//! - sessions do not cover these changes, and their numbers are not sent along.
+//! - a membership change is sent at most once. If its outcome is unknown, the call returns
+//!   [`Error::Unknown`], and [`Client::member_list`] shows whether it was applied;
+//! - sessions do not cover these changes, so they carry no sequence numbers.
 
 use kvraft_proto::{
     METADATA_PROMOTE,
@@ -19,22 +19,22 @@ use tonic::{Request, metadata::MetadataValue};
 
 use crate::{call::rpc, client::Client, error::Error};
 
-/// What a new member is at first.
+/// The initial role of a new member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum NewMember {
-    /// It votes at once, and counts as one that has failed until it has caught up. Beside a single
-    /// voter, which could do nothing without it, a kvraft server lets it wait: then it is as
+    /// Votes immediately, and counts as a failed member until it has caught up. A single existing
+    /// voter would lose its quorum, so in that case kvraft servers treat this as
     /// [`NewMember::LearnerToPromote`].
     Voter,
-    /// It receives everything and does not vote.
+    /// Replicates the log, but does not vote.
     Learner,
-    /// It becomes a voter by itself as soon as it is in step. Only kvraft servers know this; for an
-    /// etcd it stays a learner.
+    /// A learner that is promoted automatically once it has caught up. Only kvraft servers support
+    /// this; in etcd it stays a learner.
     LearnerToPromote,
 }
 
 impl Client {
-    /// Who belongs to the cluster, as a majority knows it.
+    /// Lists the members, with a linearizable read.
     ///
     /// # Errors
     /// See [`Error`].
@@ -43,7 +43,7 @@ impl Client {
         self.call(Kind::Repeatable, request, rpc!(ClusterClient::new, member_list)).await
     }
 
-    /// Who belongs to the cluster, as this very server knows it; it answers without a leader, too.
+    /// Lists the members from the given server's local state. Works without a leader.
     ///
     /// # Errors
     /// See [`Error`].
@@ -88,7 +88,7 @@ impl Client {
         self.call(Kind::Once, request, rpc!(ClusterClient::new, member_promote)).await
     }
 
-    /// Removes a member for ever.
+    /// Removes a member permanently.
     ///
     /// # Errors
     /// See [`Error`].
@@ -97,7 +97,7 @@ impl Client {
         self.call(Kind::Once, request, rpc!(ClusterClient::new, member_remove)).await
     }
 
-    /// Tells the others where a member is reached from now on: as [`Client::member_add`].
+    /// Updates a member's peer addresses, in the format of [`Client::member_add`].
     ///
     /// # Errors
     /// See [`Error`].
@@ -114,8 +114,8 @@ impl Client {
         self.call(Kind::Once, request, rpc!(ClusterClient::new, member_update)).await
     }
 
-    /// Asks this very server, which must lead, to hand leadership to the member `target`; with 0 it
-    /// chooses one itself, if it is a kvraft server.
+    /// Asks the given server, which must be the leader, to transfer leadership to the member
+    /// `target`. If `target` is 0, a kvraft server chooses the successor.
     ///
     /// # Errors
     /// See [`Error`].
@@ -130,7 +130,7 @@ impl Client {
     }
 }
 
-/// As etcd wants addresses of peers: with a scheme.
+/// Adds a scheme to peer addresses that lack one, as etcd requires.
 fn urls<I, S>(addresses: I) -> Vec<String>
 where
     I: IntoIterator<Item = S>,

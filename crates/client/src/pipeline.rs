@@ -1,19 +1,17 @@
-//! Operations that are started and not waited for: their results come over a channel.
+//! Pipelined operations, whose results arrive on a channel.
 //!
-//! Why: a program that asks much wants to go on asking while answers are under way, and wants a
-//! bound on that.
+//! A pipeline lets a busy program send more requests while earlier ones are in flight, with
+//! backpressure.
 //!
 //! Invariants:
-//! - operations are numbered from 1, one more for each call; an operation keeps its number through
-//!   all its attempts;
-//! - operations that are under way and results that nobody has taken are together at most the
-//!   pipeline's capacity; starting one more waits;
-//! - every operation that was started gives exactly one result, unless the pipeline is dropped;
+//! - operations are numbered consecutively from 1, and keep their number across retries;
+//! - `in-flight operations + unread results <= capacity`; starting another operation waits;
+//! - every started operation yields exactly one result, unless the pipeline is dropped;
 //! - operations on the same key take effect in the order in which they were started. A range counts
 //!   as all keys.
 //!
-//! What it lacks: an order of operations on different keys. Whoever needs one waits for the first
-//! one's result.
+//! Limitation: operations on different keys are unordered. To order them, wait for the first
+//! result.
 
 mod turns;
 
@@ -44,8 +42,8 @@ use crate::{
     error::Error,
 };
 
-/// Starts operations of one client; see [`Client::pipeline`]. When it is dropped, what is under way
-/// is given up; [`Pipeline::stop`] waits instead.
+/// Starts operations of one client; see [`Client::pipeline`]. Dropping it cancels in-flight
+/// operations, whereas [`Pipeline::stop`] waits for them.
 #[derive(Debug)]
 pub struct Pipeline {
     client: Client,
@@ -60,44 +58,44 @@ struct Running {
     tasks: JoinSet<()>,
 }
 
-/// Where the results of a [`Pipeline`] come out, in the order in which operations end. It ends when
-/// the pipeline has stopped. A [`Stream`], too.
+/// The results of a [`Pipeline`], in completion order. Implements [`Stream`], and ends when the
+/// pipeline has stopped.
 #[derive(Debug)]
 pub struct Results(mpsc::Receiver<Completed>);
 
-/// An operation that has ended.
+/// A completed operation.
 #[derive(Clone, Debug)]
 pub struct Completed {
-    /// Its number, as starting it has returned it.
+    /// The number that was returned when the operation started.
     pub op: OpId,
-    /// How it ended.
+    /// The operation's result.
     pub result: Result<Outcome, Error>,
 }
 
-/// What an operation brought.
+/// The result of a successful operation.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum Outcome {
-    /// The key is written.
+    /// The response to a put.
     Put(PutResponse),
     /// The record of the key; `None` if there is no such key.
     Get(Option<KeyValue>),
-    /// The keys are deleted.
+    /// The response to a delete.
     Delete(DeleteRangeResponse),
-    /// The transaction is done.
+    /// The response to a transaction.
     Txn(TxnResponse),
 }
 
-/// Nobody takes results any more, so that nothing more is started.
+/// The result receiver was dropped, so no more operations can start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("nobody takes the results of this pipeline any more")]
 pub struct Closed;
 
 impl Client {
-    /// A way to start operations without waiting for their results, at most `capacity` of them at a
-    /// time. Those on the same key are carried out one after the other, in the order in which they
-    /// were started, and those on a range of keys wait for all before them. With exactly-once it opens
-    /// the session now.
+    /// Creates a pipeline, which starts up to `capacity` operations without waiting for their
+    /// results. Operations on the same key run sequentially, in the order in which they were
+    /// started. An operation on a range waits for all earlier ones. With exactly-once enabled, this
+    /// call opens the session.
     ///
     /// ```no_run
     /// # async fn run(client: kvraft_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -123,7 +121,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// The session cannot be opened; see [`Error`].
+    /// Fails if the session cannot be opened; see [`Error`].
     pub async fn pipeline(&self, capacity: NonZeroUsize) -> Result<(Pipeline, Results), Error> {
         self.open_session(self.inner.now()).await?;
         let capacity = capacity.get().min(tokio::sync::Semaphore::MAX_PERMITS);
@@ -135,10 +133,10 @@ impl Client {
 }
 
 impl Pipeline {
-    /// Starts to write a key. Waits for room.
+    /// Waits for capacity, then starts a put.
     ///
     /// # Errors
-    /// Nobody takes results any more; so for every operation.
+    /// Like all pipeline operations, fails if the result receiver was dropped.
     pub async fn put(
         &self,
         key: impl Into<Bytes>,
@@ -148,7 +146,7 @@ impl Pipeline {
         self.put_with(PutRequest { key, value, ..PutRequest::default() }).await
     }
 
-    /// Starts to write a key, with all options. Waits for room.
+    /// Waits for capacity, then starts a put with all options.
     ///
     /// # Errors
     /// [`Closed`].
@@ -161,7 +159,7 @@ impl Pipeline {
         .await
     }
 
-    /// Starts to read a key, linearizably. Waits for room.
+    /// Waits for capacity, then starts a linearizable read of one key.
     ///
     /// # Errors
     /// [`Closed`].
@@ -178,7 +176,7 @@ impl Pipeline {
         .await
     }
 
-    /// Starts to delete a range of keys. Waits for room.
+    /// Waits for capacity, then starts to delete a range of keys.
     ///
     /// # Errors
     /// [`Closed`].
@@ -191,7 +189,7 @@ impl Pipeline {
         .await
     }
 
-    /// Starts a transaction. Waits for room.
+    /// Waits for capacity, then starts a transaction.
     ///
     /// # Errors
     /// [`Closed`].
@@ -204,16 +202,15 @@ impl Pipeline {
         .await
     }
 
-    /// Waits until everything that is under way has ended. Results that nobody has taken can still
-    /// be taken afterwards.
+    /// Waits for all in-flight operations. Unread results remain available afterwards.
     pub async fn stop(self) {
         let running = self.running.into_inner().unwrap_or_else(PoisonError::into_inner);
         drop(self.results);
         running.tasks.join_all().await;
     }
 
-    /// `begin` numbers the operation, now; what it returns carries it out when its turn comes.
-    /// Without `keys` it is one on a range.
+    /// Starts an operation. `begin` numbers it immediately, and returns a future that runs after
+    /// all earlier conflicting operations. `keys` is `None` for a range.
     async fn start<F>(
         &self,
         keys: Option<Vec<Bytes>>,
@@ -227,14 +224,14 @@ impl Pipeline {
         while running.tasks.try_join_next().is_some() {}
         running.last = running.last.next();
         let op = running.last;
-        // In the order of the calls, so that sessions number alike.
+        // Begin in call order, so that the session's numbers match the pipeline's.
         let carried_out = begin(self.client.clone());
         let mut turn = running.turns.take(keys.as_deref());
         running.tasks.spawn(async move {
             turn.comes().await;
             let result = carried_out.await;
             room.send(Completed { op, result });
-            // The next one's turn comes after this result.
+            // Unblock the next operation only after sending this result.
             drop(turn);
         });
         Ok(op)
@@ -242,7 +239,7 @@ impl Pipeline {
 }
 
 impl Results {
-    /// The next result; `None` when the pipeline has stopped and all were taken.
+    /// Returns the next result, or `None` once the pipeline has stopped and all results were read.
     pub async fn recv(&mut self) -> Option<Completed> {
         self.0.recv().await
     }

@@ -14,27 +14,28 @@ use crate::{
     error::Error,
 };
 
-/// Records of the first page, and of one after a failure: few enough that a page of the largest values
-/// is no burden.
+/// The record limit of the first page, and of the page after a failure. Small enough even for
+/// values of the maximum size.
 const RECORD_COUNT_MIN: i64 = 64;
 
-/// Records of a page that comes in parts. For each page, the servers count all that is left.
+/// The record limit of a streamed page. For each page, the server counts all remaining keys.
 const PARTS_RECORD_COUNT_MAX: i64 = 10_000;
 
-/// Records of a page that comes as one answer, which no server ends early if they are large.
+/// The record limit of a page in a single response. Servers do not truncate it if the records are
+/// large.
 const WHOLE_RECORD_COUNT_MAX: i64 = 1_000;
 
-/// A larger answer is not read; fewer records are asked for instead.
+/// The size limit of a single response. If it is exceeded, the scan requests fewer records.
 const WHOLE_SIZE_BYTES_MAX: usize = 64 << 20;
 
-/// About how large a page should be at first.
+/// The initial target size of a page.
 const PAGE_SIZE_BYTES: usize = 4 << 20;
 
 impl Client {
-    /// Reads the keys from `key` up to but not including `range_end`, in order, all of them as they
-    /// were at the moment of the first page. A page is read when it is wanted, so that a range may
-    /// be larger than memory. `range_end` as in etcd: see [`prefix_end`](crate::prefix_end). With an
-    /// empty `key` it begins with the first one.
+    /// Streams the keys from `key` up to but excluding `range_end`, in order, all at the revision
+    /// of the first page. Pages are fetched on demand, so the range may be larger than memory.
+    /// `range_end` works as in etcd; see [`prefix_end`](crate::prefix_end). An empty `key` starts
+    /// at the first key.
     ///
     /// ```no_run
     /// # async fn run(client: kvraft_client::Client) -> Result<(), kvraft_client::Error> {
@@ -49,7 +50,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// The stream ends with the first [`Error`]; one is that the history was compacted meanwhile.
+    /// The stream ends at the first [`Error`], for example if its revision is compacted during the
+    /// scan.
     pub fn scan(
         &self,
         key: impl Into<Bytes>,
@@ -57,7 +59,7 @@ impl Client {
     ) -> impl Stream<Item = Result<KeyValue, Error>> + Send + 'static {
         let (mut key, range_end) = (key.into(), range_end.into());
         if key.is_empty() && !range_end.is_empty() {
-            // Servers refuse an empty key. This is the least.
+            // Servers reject an empty key, so use the smallest valid one.
             key = Bytes::from_static(b"\0");
         }
         let request =
@@ -73,26 +75,26 @@ impl Client {
     }
 }
 
-/// What is left of a range.
+/// The unread remainder of a range.
 struct Rest {
     client: Client,
-    /// The next page.
+    /// The request for the next page.
     request: RangeRequest,
-    /// About how large a page should be.
+    /// The target size of a page.
     page_size_bytes: usize,
-    /// Whether the servers can send a page in parts, as far as is known.
+    /// Whether the servers are assumed to support streamed ranges.
     has_parts: bool,
 }
 
 impl Rest {
-    /// The next page, and what is left after it.
+    /// Returns the next page and the remainder after it.
     async fn read(mut self) -> Result<(Vec<KeyValue>, Option<Self>), Error> {
         let page = self.read_page().await?;
         let Some(last) = page.kvs.last().filter(|_| page.more) else { return Ok((page.kvs, None)) };
-        // The least key that is greater.
+        // The smallest key after the last one.
         self.request.key = [last.key.as_ref(), b"\0"].concat().into();
         if self.request.revision == 0 {
-            // Later answers name a newer one, whatever was asked for.
+            // Later headers report a newer revision, regardless of the requested one.
             self.request.revision = page.header.map_or(0, |header| header.revision);
         }
         let fitting = page.kvs.len() * self.page_size_bytes / size_of(&page.kvs);
@@ -108,12 +110,13 @@ impl Rest {
     async fn read_page(&mut self) -> Result<RangeResponse, Error> {
         while RECORD_COUNT_MIN < self.request.limit {
             match self.read_large_page().await {
-                // An etcd before 3.7.
+                // etcd before 3.7 has no streamed ranges.
                 Err(Error::Refused { code: Code::Unimplemented, .. }) if self.has_parts => {
                     self.has_parts = false;
                     self.request.limit = self.request.limit.min(self.record_count_max());
                 }
-                // The connection may be too slow for so much, or the records larger than those before.
+                // The connection may be too slow for this page size, or the records may have become
+                // larger.
                 Err(_) => {
                     self.page_size_bytes /= 4;
                     self.request.limit = RECORD_COUNT_MIN;
@@ -143,8 +146,8 @@ async fn read_whole(
     client.range(request).await
 }
 
-/// A page that comes in parts. It ends early when its records are larger than those before: so it is
-/// never much larger than it should be.
+/// Reads a streamed page. Stops early if the records are larger than expected, so that the page
+/// stays near its target size.
 async fn read_parts(
     channel: Channel,
     request: Request<RangeRequest>,
@@ -158,7 +161,7 @@ async fn read_parts(
         let part = part.ok_or_else(|| Status::unavailable("the stream ended early"))?;
         size += size_of(&part.kvs);
         page.kvs.extend(part.kvs);
-        // Only the last part has one.
+        // Only the last part has a header.
         if part.header.is_some() {
             page.more = part.more;
             break;
@@ -170,7 +173,7 @@ async fn read_parts(
     Ok(Response::new(page))
 }
 
-/// With an allowance for what holds them.
+/// The size of the records, including an estimated overhead for each.
 fn size_of(records: &[KeyValue]) -> usize {
     records.iter().map(|record| record.key.len() + record.value.len() + 32).sum()
 }

@@ -1,4 +1,4 @@
-//! A server's state as a file of etcd's backend, in parts.
+//! Streams a server's state as an etcd backend file.
 
 use kvraft_proto::{
     etcdserverpb::{SnapshotRequest, SnapshotResponse, maintenance_client::MaintenanceClient},
@@ -9,7 +9,7 @@ use tonic::{Streaming, transport::Channel};
 
 use crate::{Client, EndpointId, Error, call::rpc, transport::describe};
 
-/// The parts of a backup, as [`Client::snapshot`] gets them.
+/// A stream of backup chunks; see [`Client::snapshot`].
 #[derive(Debug)]
 pub struct Snapshot {
     parts: Streaming<SnapshotResponse>,
@@ -17,8 +17,9 @@ pub struct Snapshot {
 }
 
 impl Client {
-    /// Asks this very server for a backup of its state, which needs no quorum. The bytes of all parts
-    /// make a file that `etcdutl` can restore. The last part is the SHA-256 of those before it.
+    /// Requests a backup of the given server's state, which needs no quorum. The concatenated
+    /// chunks form a file that `etcdutl` can restore. The last chunk is the SHA-256 of all earlier
+    /// ones.
     ///
     /// # Errors
     /// See [`Error`].
@@ -41,11 +42,11 @@ impl Client {
 }
 
 impl Snapshot {
-    /// The next part; `None` after the last. The first one comes when the server has written the
-    /// whole backup down.
+    /// Returns the next chunk, or `None` after the last. The first chunk arrives once the server
+    /// has written the whole backup.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] when the server has given up.
+    /// [`Error::Unavailable`] if the server aborts the stream.
     pub async fn next(&mut self) -> Result<Option<SnapshotResponse>, Error> {
         let next = self.parts.message().await;
         next.map_err(|status| Error::Unavailable {

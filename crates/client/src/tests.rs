@@ -1,4 +1,4 @@
-//! The client against a scripted server on a loopback port.
+//! Client tests against a mock server on a loopback port.
 
 use std::{
     collections::VecDeque,
@@ -25,30 +25,30 @@ use tonic::{
 
 use crate::{Builder, Client, Error, RetryPolicy, TlsSettings, prefix_end};
 
-/// A free port of this machine, and its address.
+/// Binds a free loopback port, and returns the listener and its address.
 fn listen() -> (TcpIncoming, String) {
     let incoming = TcpIncoming::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).unwrap();
     let address = incoming.local_addr().unwrap().to_string();
     (incoming, address)
 }
 
-/// Serves on a free port of this machine, and gives the address.
+/// Serves on a free loopback port, and returns the address.
 pub(crate) fn serve(router: Router) -> String {
     let (incoming, address) = listen();
     tokio::spawn(router.serve_with_incoming(incoming));
     address
 }
 
-/// What the server does with one request.
+/// The server's scripted response to one request.
 #[derive(Clone, Debug)]
 enum Act {
-    /// Answers.
+    /// Succeeds.
     Answer,
-    /// Answers with this error.
+    /// Returns this error.
     Say(Code, &'static str),
-    /// Answers with this error, saying whether the put had an effect.
+    /// Returns this error, with metadata that states whether the put was applied.
     SayOutcome(Code, &'static str, &'static str),
-    /// Never answers.
+    /// Never responds.
     Hang,
 }
 
@@ -63,16 +63,16 @@ impl Act {
     }
 }
 
-/// What the server saw and will do; shared by all servers of a test.
+/// The received requests and the remaining responses, shared by all servers of a test.
 #[derive(Debug, Default)]
 struct Script {
     acts: VecDeque<Act>,
-    /// (client, op, acked) of each put, as they came.
+    /// The `(client, op, acked)` metadata of each put, in arrival order.
     puts: Vec<[Option<String>; 3]>,
     session_count: u64,
 }
 
-/// A server that follows its script, and answers when that is used up.
+/// A server that follows its script, and then responds with success.
 #[derive(Clone, Debug, Default)]
 struct Fake(Arc<Mutex<Script>>);
 
@@ -82,12 +82,12 @@ impl Fake {
         Self(Arc::new(Mutex::new(script)))
     }
 
-    /// Starts listening; the address, and the task to abort for a death.
+    /// Starts the server. Returns its address and its task, which a test can abort to kill it.
     fn start(&self) -> (String, JoinHandle<()>) {
         self.start_until(std::future::pending())
     }
 
-    /// The same, for a server that ends in good order.
+    /// Like `start`, with a graceful shutdown when `stopped` completes.
     fn start_until(
         &self,
         stopped: impl Future<Output = ()> + Send + 'static,
@@ -106,7 +106,7 @@ impl Fake {
         self.0.lock().unwrap().puts.clone()
     }
 
-    /// Waits until the first request is there.
+    /// Waits for the first request.
     async fn asked(&self) {
         while self.puts().is_empty() {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -166,7 +166,7 @@ fn stamp(client: u64, op: u64, acked: u64) -> [Option<String>; 3] {
 
 const NO_STAMP: [Option<String>; 3] = [None, None, None];
 
-/// Ends a test that hangs, not one that is slow.
+/// Long enough to fail only tests that hang, not slow ones.
 const TEST_TIME_MAX: Duration = Duration::from_secs(120);
 
 fn retry() -> RetryPolicy {
@@ -177,7 +177,7 @@ fn retry() -> RetryPolicy {
     }
 }
 
-/// For servers that fall silent.
+/// A short attempt timeout, for unresponsive servers.
 fn impatient() -> RetryPolicy {
     RetryPolicy { attempt_timeout: Duration::from_secs(2), ..retry() }
 }
@@ -195,12 +195,12 @@ fn exactly_once(endpoints: &[&str]) -> Client {
     builder(endpoints).exactly_once().build().unwrap()
 }
 
-/// An address at which nobody listens, and never will: the system gives this port to nobody.
+/// An address that always refuses connections, because the OS never assigns this port.
 fn nobody() -> String {
     "127.0.0.1:1".to_owned()
 }
 
-/// An answer that leaves doubt is asked again under the same number, and later numbers confirm it.
+/// A put with an unknown outcome is retried with the same number, and later puts acknowledge it.
 #[tokio::test]
 async fn put_of_unknown_fate_is_resent_under_its_number() {
     let fake = Fake::with([Act::Say(Code::Unavailable, "etcdserver: leader changed")]);
@@ -214,7 +214,7 @@ async fn put_of_unknown_fate_is_resent_under_its_number() {
     assert_eq!(client.session(), None);
 }
 
-/// A server that falls silent is left after the attempt's timeout, with the same number.
+/// The client fails over after the attempt timeout, and keeps the operation's number.
 #[tokio::test]
 async fn silent_server_is_left() {
     let (silent, good) = (Fake::with([Act::Hang]), Fake::default());
@@ -227,7 +227,7 @@ async fn silent_server_is_left() {
     assert_eq!(client.preferred(), second);
 }
 
-/// Without a session doubt is passed on, and nothing foreign to etcd is sent.
+/// Without a session, an unknown outcome is returned, and no kvraft metadata is sent.
 #[tokio::test]
 async fn plain_put_of_unknown_fate_is_not_resent() {
     let fake = Fake::with([Act::Say(Code::Unavailable, "etcdserver: request timed out")]);
@@ -238,7 +238,7 @@ async fn plain_put_of_unknown_fate_is_not_resent() {
     assert_eq!(fake.puts(), [NO_STAMP]);
 }
 
-/// A refused connection is no doubt: even a plain put moves on to the next server.
+/// A refused connection is a definite failure, so even a put without a session fails over.
 #[tokio::test]
 async fn dead_server_is_passed_over() {
     let fake = Fake::default();
@@ -249,7 +249,8 @@ async fn dead_server_is_passed_over() {
     assert_eq!(client.preferred(), address);
 }
 
-/// A server that stops still has connections on which it takes nothing more: no plain put is in doubt.
+/// A stopping server accepts no new requests on its open connections, so no put has an unknown
+/// outcome.
 #[tokio::test]
 async fn stopping_server_is_passed_over() {
     // The first request keeps the connection open.
@@ -267,11 +268,11 @@ async fn stopping_server_is_passed_over() {
     }
 }
 
-/// A machine that does not answer costs all who wait for it one attempt to connect, and leaves no
-/// doubt.
+/// An unresponsive host costs all queued requests one shared connection attempt, and causes no
+/// unknown outcome.
 #[tokio::test]
 async fn silent_machine_is_passed_over() {
-    // The system accepts connections, and then nobody says a word.
+    // The kernel accepts connections, but the server never responds.
     let silent = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let silent = format!("https://{}", silent.local_addr().unwrap());
     let (good, _task) = Fake::default().start();
@@ -300,7 +301,7 @@ fn client_outlives_its_runtime() {
     }
 }
 
-/// A server that vouches for "no effect" dispels the doubt that its words leave; and the reverse.
+/// The outcome metadata overrides the error message, in both directions.
 #[tokio::test]
 async fn outcome_metadata_is_believed() {
     let fake =
@@ -315,8 +316,8 @@ async fn outcome_metadata_is_believed() {
     assert!(matches!(error, Error::Unknown { .. }), "{error}");
 }
 
-/// An etcd at its quota says the same of a put that it refuses and of the last one that it makes: only
-/// a server that vouches for "no effect" is believed.
+/// etcd returns the same error for a put that it rejects at the quota and for the last one that it
+/// applies. The failure is definite only if the outcome metadata confirms it.
 #[tokio::test]
 async fn a_put_beyond_the_quota_may_be_made() {
     const FULL: &str = "etcdserver: mvcc: database space exceeded";
@@ -333,8 +334,8 @@ async fn a_put_beyond_the_quota_may_be_made() {
     assert_eq!(fake.puts().len(), 1);
 }
 
-/// The outcome of a change that was certainly not made. If the whole machine stalls for all of an
-/// attempt's time, that one ends in doubt: then it is asked again.
+/// Returns the error of a write that definitely failed. Retries on an unknown outcome, which occurs
+/// if the machine stalls for a whole attempt.
 async fn certainly_not_done(mut ask: impl AsyncFnMut() -> Result<PutResponse, Error>) -> Error {
     for _ in 0..20 {
         let error = ask().await.unwrap_err();
@@ -345,7 +346,7 @@ async fn certainly_not_done(mut ask: impl AsyncFnMut() -> Result<PutResponse, Er
     panic!("it is always in doubt");
 }
 
-/// With nobody to ask, a change ends as certainly not done, naming server and cause.
+/// With no reachable server, a write fails definitely, and the error names the server and cause.
 #[tokio::test]
 async fn nobody_to_ask_is_certain() {
     let address = nobody();
@@ -357,8 +358,8 @@ async fn nobody_to_ask_is_certain() {
     assert!(error.to_string().contains("refused"), "{error}");
 }
 
-/// An attempt that begins when the time is nearly over still hears that nobody listens, here on a
-/// thread that is busy until the time is over.
+/// An attempt that starts just before the deadline still sees the refused connection, even if its
+/// thread is blocked until after the deadline.
 #[tokio::test]
 async fn the_last_attempt_has_time_to_be_refused() {
     let builder = Client::builder().endpoints([nobody()]).retry(retry());
@@ -371,7 +372,7 @@ async fn the_last_attempt_has_time_to_be_refused() {
     assert!(matches!(error, Error::Unavailable { .. }), "{error}");
 }
 
-/// A refusal keeps the server's code and words, and is not asked again.
+/// A rejection keeps the server's code and message, and is not retried.
 #[tokio::test]
 async fn refusal_is_passed_on() {
     let fake = Fake::with([Act::Say(Code::InvalidArgument, "etcdserver: key is not provided")]);
@@ -382,7 +383,7 @@ async fn refusal_is_passed_on() {
     assert_eq!(fake.puts().len(), 1);
 }
 
-/// Reads are repeated whatever went wrong, session or not.
+/// Reads are retried after any failure, with or without a session.
 #[tokio::test]
 async fn read_is_repeated() {
     let fake = Fake::with([Act::Say(Code::Unavailable, "huh"), Act::Hang]);
@@ -392,7 +393,7 @@ async fn read_is_repeated() {
     assert_eq!((answer.count, fake.puts().len()), (5, 3));
 }
 
-/// A session that expired before anything was done is replaced without anyone noticing.
+/// A session that expired before the write was applied is replaced transparently.
 #[tokio::test]
 async fn expired_session_is_replaced() {
     let fake = Fake::with([
@@ -406,7 +407,7 @@ async fn expired_session_is_replaced() {
     assert_eq!(fake.puts(), [stamp(7, 1, 0), stamp(7, 2, 1), stamp(8, 1, 0)]);
 }
 
-/// One that has expired is closed: no other is opened for that.
+/// Closing an expired session succeeds without opening a new one.
 #[tokio::test]
 async fn expired_session_is_closed() {
     let fake = Fake::with([
@@ -420,19 +421,19 @@ async fn expired_session_is_closed() {
     assert_eq!((client.session(), fake.0.lock().unwrap().session_count), (None, 1));
 }
 
-/// Who waits for others that try to open a session waits no longer than for anything else.
+/// The request timeout includes waiting for other tasks that are opening a session.
 #[tokio::test]
 async fn nobody_waits_long_for_a_session() {
     let builder = Client::builder().endpoints([nobody()]).retry(retry()).exactly_once();
     let client = builder.request_timeout(Duration::from_millis(500)).build().unwrap();
-    // One after the other they would need twice that time.
+    // Sequential timeouts would take twice the limit below.
     let puts = join_all((0..240).map(|_| client.put("k", "v")));
     for put in tokio::time::timeout(Duration::from_secs(60), puts).await.unwrap() {
         assert!(matches!(put, Err(Error::Unavailable { .. })), "{put:?}");
     }
 }
 
-/// If it expired after doubt, the doubt remains.
+/// If the session expires after an attempt with an unknown outcome, the outcome stays unknown.
 #[tokio::test]
 async fn expired_session_after_doubt_is_unknown() {
     let fake = Fake::with([
@@ -444,7 +445,7 @@ async fn expired_session_after_doubt_is_unknown() {
     assert!(matches!(error, Error::Unknown { .. }), "{error}");
 }
 
-/// A put whose caller went away does not hold up the floor for ever.
+/// A cancelled put does not block the acknowledged sequence number forever.
 #[tokio::test]
 async fn dropped_put_gives_its_number_back() {
     let fake = Fake::with([Act::Hang]);
@@ -458,7 +459,7 @@ async fn dropped_put_gives_its_number_back() {
     assert_eq!(fake.puts().last(), Some(&stamp(7, 2, 1)));
 }
 
-/// A port that speaks HTTP/1, like that of etcd's peers, is not mistaken for one that wants TLS.
+/// An HTTP/1 port, such as etcd's peer port, is not mistaken for one that requires TLS.
 #[tokio::test]
 async fn a_port_without_grpc_is_named() {
     let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
@@ -466,21 +467,21 @@ async fn a_port_without_grpc_is_named() {
     std::thread::spawn(move || {
         for stream in listener.incoming() {
             let mut stream = stream.unwrap();
-            // It reads first: a connection that ends with unread bytes loses the answer.
+            // Read first, because closing a connection with unread bytes discards the response.
             let read = stream.read(&mut [0; 1024]).unwrap();
             assert_ne!(read, 0);
             stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").unwrap();
-            // Until the client has gone.
+            // Wait until the client disconnects.
             drop(std::io::copy(&mut stream, &mut std::io::sink()));
         }
     });
-    // It may be asked again until the time is up.
+    // The client may retry until the timeout.
     let client = builder(&[&address]).request_timeout(Duration::from_secs(5)).build().unwrap();
     let error = client.put("k", "v").await.unwrap_err().to_string();
     assert!(error.contains("does not speak gRPC in plain text. Check the port"), "{error}");
 }
 
-/// Times that were asked for stay, in whatever order, and the others fit to them.
+/// Explicit durations are kept in any call order, and the defaults adapt to them.
 #[test]
 fn times_fit_together() {
     let [short, second, hour] = [100, 1_000, 3_600_000].map(Duration::from_millis);
@@ -496,7 +497,7 @@ fn times_fit_together() {
     assert_eq!(refused, "the connect timeout must be greater than zero");
 }
 
-/// What is not an address is refused before anything is sent.
+/// An invalid endpoint is rejected before anything is sent.
 #[tokio::test]
 async fn bad_endpoints_are_named() {
     let refused =
@@ -508,7 +509,7 @@ async fn bad_endpoints_are_named() {
     assert_eq!(none, "no endpoint is given");
 }
 
-/// The end of a prefix is the next prefix; all-ones have none.
+/// The range end is the next prefix. A prefix of only `0xff` bytes has no upper bound.
 #[test]
 fn prefix_ends() {
     assert_eq!(&prefix_end(b"ab")[..], b"ac");

@@ -1,12 +1,12 @@
-//! What a client records of itself, if a tracing server is configured.
+//! Client-side tracing, enabled if a tracing server is configured.
 //!
 //! Invariants:
-//! - nothing waits for the tracing server, except [`Client::close`], for a moment;
-//! - each operation is a trace of its own, in which its servers go on;
-//! - what is asked is recorded once, however often it is tried; each try has a token of its own;
-//! - a client that does not trace sends no tokens and records nothing.
+//! - only [`Client::close`] waits for the tracing server, and only briefly;
+//! - each operation starts its own trace, which the servers continue;
+//! - a request is recorded once, regardless of retries, but each attempt has its own token;
+//! - a client without tracing sends no tokens and records nothing.
 //!
-//! What it lacks: operations other than puts and gets of one key.
+//! Limitation: only puts and single-key gets are traced.
 
 use std::{
     collections::hash_map::RandomState,
@@ -22,29 +22,29 @@ use kvraft_trace::{action::Action, token::Token};
 use tokio::{runtime::Handle, sync::watch, task::JoinHandle};
 use tonic::metadata::MetadataMap;
 
-/// The recording side of a client.
+/// A client's tracer.
 #[derive(Debug)]
 pub(crate) struct Traced {
-    /// Its name in traces.
+    /// The client's name in traces.
     identity: String,
     outbox: Arc<Outbox>,
-    /// What belongs to no operation belongs to this trace.
+    /// The trace for actions that are not part of an operation.
     trace: u64,
     stopping: watch::Sender<bool>,
     sending: Mutex<Option<JoinHandle<()>>>,
 }
 
-/// What a trace says of an operation.
+/// The trace context of an operation.
 #[derive(Clone, Debug)]
 pub(crate) struct Told {
     key: String,
-    /// Of a put.
+    /// The value of a put; `None` for a get.
     value: Option<String>,
-    /// The trace that it belongs to; 0 until it is recorded.
+    /// The trace id, or 0 until the operation is recorded.
     trace: u64,
 }
 
-/// A trace's number is below 2^63, as there.
+/// Returns a random trace id below 2^63.
 fn draw_trace() -> u64 {
     RandomState::new().build_hasher().finish() >> 1
 }
@@ -60,7 +60,7 @@ impl Told {
 }
 
 impl Traced {
-    /// Begins, as `identity`, and sends to `address` from now on.
+    /// Starts tracing as `identity`, and sends the records to `address`.
     pub(crate) fn start(
         identity: &str,
         address: String,
@@ -79,12 +79,12 @@ impl Traced {
         traced
     }
 
-    /// Records what belongs to no operation.
+    /// Records an action that is not part of an operation.
     fn record(&self, action: &Action) {
         self.outbox.with(|buffer| buffer.record(self.trace, action));
     }
 
-    /// An operation is asked for, for the first time.
+    /// Records the start of an operation, before its first attempt.
     pub(crate) fn on_asked(&self, told: &mut Told, number: (ClientId, OpId)) {
         let (client_id, op_id) = (number.0.0.to_string(), number.1.0);
         let key = told.key.clone();
@@ -99,24 +99,24 @@ impl Traced {
         });
     }
 
-    /// A request leaves, with a token if the clock is known.
+    /// Adds a token to an outgoing request, if the clock is known.
     pub(crate) fn on_sent(&self, told: &Told, metadata: &mut MetadataMap) {
         if let Some(token) = self.token_of(told.trace).and_then(|token| token.parse().ok()) {
             metadata.insert(METADATA_TRACE, token);
         }
     }
 
-    /// An answer has come, with a token if its server traces.
+    /// Receives a response's token, which is present if the server traces.
     pub(crate) fn on_answer(&self, metadata: &MetadataMap) {
         self.take_token(metadata.get(METADATA_TRACE).and_then(|value| value.to_str().ok()));
     }
 
-    /// Waits until tokens are given, which needs the tracing server.
+    /// Waits until tokens can be generated, which requires the tracing server.
     pub(crate) async fn gives_tokens(&self) {
         self.outbox.gives_tokens().await;
     }
 
-    /// A token for a message that leaves, in base64, if the clock is known.
+    /// Generates a base64 token for an outgoing message, if the clock is known.
     pub(crate) fn token(&self) -> Option<String> {
         self.token_of(self.trace)
     }
@@ -125,14 +125,14 @@ impl Traced {
         self.outbox.with(|buffer| buffer.token(trace)).map(|token| token.to_base64())
     }
 
-    /// What a message has brought, in base64. A bad token is as good as none.
+    /// Receives a message's base64 token. An invalid token is ignored.
     pub(crate) fn take_token(&self, token: Option<&str>) {
         if let Some(token) = token.and_then(|token| Token::from_base64(token).ok()) {
             self.outbox.with(|buffer| buffer.receive(&token));
         }
     }
 
-    /// An operation has its result; `value` is what was read, if there was anything.
+    /// Records an operation's result. `value` is the value that was read, if any.
     pub(crate) fn on_result(&self, told: &Told, number: (ClientId, OpId), value: Option<&[u8]>) {
         let (client_id, op_id) = (Some(number.0.0.to_string()), number.1.0);
         let key = told.key.clone();
@@ -144,37 +144,37 @@ impl Traced {
         self.outbox.with(|buffer| buffer.record(told.trace, &action));
     }
 
-    /// Somebody asks who leads.
+    /// Records a leader query.
     pub(crate) fn on_leader_asked(&self) {
         self.record(&Action::LeaderReq { client_id: self.identity.clone() });
     }
 
-    /// The answer.
+    /// Records the response to a leader query.
     pub(crate) fn on_leader_told(&self, server_id: u64) {
         let client_id = self.identity.clone();
         self.record(&Action::LeaderResRecvd { client_id, server_id });
     }
 
-    /// Another server leads now.
+    /// Records a leader change.
     pub(crate) fn on_leader_changed(&self, server_id: u64) {
         let client_id = self.identity.clone();
         self.record(&Action::LeaderNodeUpdateRecvd { client_id, server_id });
     }
 
-    /// How many records of this kind have not been taken yet.
+    /// The number of queued records with this tag.
     #[cfg(test)]
     pub(crate) fn count(&self, tag: &str) -> usize {
         self.outbox.buffer().waiting().filter(|record| *record.tag == *tag).count()
     }
 
-    /// The client stops. Waits until everything is sent, for a second at most.
+    /// Stops tracing, and flushes the records for at most one second.
     pub(crate) async fn stop(&self) {
         let sending = self.sending.lock().unwrap_or_else(PoisonError::into_inner).take();
-        // Closed before.
+        // The client is already closed.
         let Some(sending) = sending else { return };
         self.record(&Action::KvslibStop { client_id: self.identity.clone() });
         self.stopping.send_replace(true);
-        // It gives up by itself.
+        // The task has its own timeout.
         drop(sending.await);
     }
 }

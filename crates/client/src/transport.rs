@@ -1,4 +1,4 @@
-//! Connections, made when first needed, and what their errors mean.
+//! Lazy connections, and the classification of their errors.
 
 use std::{
     error::Error as _,
@@ -19,31 +19,31 @@ use tonic::{
 
 use crate::dialer::{Dialer, LastFailure, root_cause};
 
-/// One server of the list and its connection.
+/// A configured server and its connections.
 #[derive(Debug)]
 pub(crate) struct Server {
-    /// As the user wrote it.
+    /// The address as configured.
     pub(crate) name: String,
     endpoint: Endpoint,
     /// The path of a `unix://` or `unixs://` endpoint.
     socket: Option<Arc<Path>>,
     connect_timeout: Duration,
     tls: Option<Arc<Connector>>,
-    /// One for each runtime that uses it.
+    /// One channel per runtime.
     channels: Mutex<Vec<RuntimeChannel>>,
 }
 
-/// A connection, which ends with the runtime in which it was made.
+/// A connection, which ends with the runtime that created it.
 #[derive(Debug)]
 struct RuntimeChannel {
     runtime: runtime::Id,
     channel: Channel,
-    /// Gone when the runtime has ended. Another one may have its id then.
+    /// Dead once the runtime has shut down, after which its id may be reused.
     life: Weak<LastFailure>,
 }
 
 impl Server {
-    /// With `tls`, the connection is made over it.
+    /// Creates a server entry, which connects over TLS if `tls` is set.
     pub(crate) fn new(
         name: &str,
         connect_timeout: Duration,
@@ -67,17 +67,17 @@ impl Server {
             return Err("a port from 1 to 65535 is missing, as in 127.0.0.1:2379".to_owned());
         }
         let endpoint = endpoint
-            // The greatest there is: watches that nobody reads must not hold up the rest of the
-            // connection. Each stream has a window of its own.
+            // Use the maximum, so that unread watches do not block the rest of the connection. Each
+            // stream has its own window.
             .initial_connection_window_size(Some((1 << 31) - 1))
-            // etcd cuts off clients that ping more often than every five seconds.
+            // etcd disconnects clients that ping more often than every five seconds.
             .http2_keep_alive_interval(Duration::from_secs(10))
             .keep_alive_timeout(Duration::from_secs(5));
         let channels = Mutex::default();
         Ok(Self { name: name.to_owned(), endpoint, socket, connect_timeout, tls, channels })
     }
 
-    /// Its connection, which reconnects by itself. The first one needs a running tokio.
+    /// Returns the channel, which reconnects automatically. The first call needs a tokio runtime.
     pub(crate) fn channel(&self) -> Channel {
         let runtime = Handle::try_current().ok().map(|runtime| runtime.id());
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
@@ -95,10 +95,10 @@ impl Server {
         channel
     }
 
-    /// What went wrong in a call to this server, with advice if its port speaks something else.
+    /// Describes a failed call, with a hint if the port uses another protocol.
     pub(crate) fn describe(&self, status: &Status) -> String {
         let text = describe(status);
-        // What HTTP/1 or TLS says, read as HTTP/2.
+        // This error results from parsing an HTTP/1 or TLS response as HTTP/2.
         if status.source().is_none() || !text.contains("frame with invalid size") {
             return text;
         }
@@ -113,28 +113,27 @@ impl Server {
     }
 }
 
-/// Whether an endpoint is spoken to over TLS: as its scheme says, or else if there are settings for
-/// that.
+/// Whether an endpoint uses TLS. The scheme decides; without one, TLS is used if it is configured.
 pub(crate) fn needs_tls(endpoint: &str, has_settings: bool) -> bool {
     endpoint
         .split_once("://")
         .map_or(has_settings, |(scheme, _)| matches!(scheme, "https" | "unixs"))
 }
 
-/// gRPC's ResourceExhausted as a number.
+/// The numeric value of gRPC's `ResourceExhausted`.
 const NO_ROOM: u32 = Code::ResourceExhausted as u32;
 
-/// What a failed call says about the request.
+/// Classifies a failed call by whether the request may have been applied.
 pub(crate) fn classify(status: &Status) -> Failure {
     let mut source = status.source();
     if source.is_none() {
-        // Only an answer of the server comes without a cause on our side.
+        // Only a response from the server has no local error source.
         let code = u32::try_from(i32::from(status.code())).expect("gRPC codes are not negative");
         let failure = Failure::of_answer(code, status.message());
-        // A kvraft server says more than the code and the words do.
+        // A kvraft server's outcome metadata is more precise than the code and message.
         return match status.metadata().get(METADATA_OUTCOME).map(MetadataValue::as_bytes) {
-            // No room: asking again at once brings the same. It is said before anybody looks whether an
-            // earlier attempt was done.
+            // The server is out of space, so an immediate retry would fail too. It returns this
+            // error before checking whether an earlier attempt was applied.
             Some(b"failed") if failure == Failure::Unknown && code == NO_ROOM => Failure::Denied,
             Some(b"failed") if failure == Failure::Unknown => Failure::NotSent,
             Some(b"unknown") => Failure::Unknown,
@@ -142,8 +141,8 @@ pub(crate) fn classify(status: &Status) -> Failure {
         };
     }
     while let Some(cause) = source {
-        // Over HTTP/2, hyper cancels only what it has not sent, for example when the server has announced
-        // that it stops.
+        // Over HTTP/2, hyper cancels only unsent requests, for example after the server has
+        // announced its shutdown.
         let is_canceled = cause.downcast_ref().is_some_and(hyper::Error::is_canceled);
         if is_canceled || cause.is::<ConnectError>() {
             return Failure::NotSent;
@@ -153,7 +152,7 @@ pub(crate) fn classify(status: &Status) -> Failure {
     Failure::Unknown
 }
 
-/// The text of a failed call: the server's own words, or the innermost cause on our side.
+/// The message of a failed call: the server's message, or the local root cause.
 pub(crate) fn describe(status: &Status) -> String {
     let Some(cause) = status.source() else {
         return if status.message().is_empty() {

@@ -1,16 +1,16 @@
-//! Watches: changes of keys as they happen.
+//! Watches, which stream key changes.
 //!
-//! Why not etcd's stream as it is: it ends with its server, and then it is up to the caller to go
-//! on at another one from the right revision.
+//! etcd's raw stream ends when its server fails, and the caller must resume on another server at
+//! the right revision. This module does that automatically.
 //!
 //! Invariants:
-//! - events come in the order of their revisions, each once, none is left out, and those of one
-//!   revision come together, whatever happens to servers and connections meanwhile;
-//! - once open, a watch ends only if its history was compacted or a server refuses it;
-//! - nothing is kept here but the message that was read last: what a slow reader has not taken
-//!   waits at the server, but for a window of the connection.
+//! - events arrive in revision order, exactly once and without gaps, and the events of one revision
+//!   arrive together, regardless of server and connection failures;
+//! - an open watch ends only if its history was compacted or a server rejects it;
+//! - only the last message read is buffered here. A slow reader's backlog stays on the server,
+//!   apart from the flow-control window.
 //!
-//! What it lacks: many watches on one stream of gRPC; asking for progress at a given moment.
+//! Limitations: watches do not share a gRPC stream, and callers cannot request progress on demand.
 
 use std::{
     fmt,
@@ -43,14 +43,14 @@ use crate::{
     transport::{classify, describe},
 };
 
-/// Stands for all watches of a stream in what a server answers when it is asked how far it is.
+/// The watch id in a response to a progress request, which applies to all watches of the stream.
 const WATCH_ID_OF_ALL: i64 = -1;
 
-/// Streams are opened at most this often, so that a server that ends them at once is not hammered.
+/// The minimum interval between opening streams, to protect a server that closes them immediately.
 const OPEN_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// How often a server is asked how far a watch is. What it answers moves the place from which a quiet
-/// watch would have to go on, so that this one is not compacted.
+/// The interval between progress requests. The responses advance an idle watch's resume revision,
+/// so that compaction does not overtake it.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Settings of a watch; see [`Client::watch`].
@@ -63,9 +63,9 @@ pub struct WatchBuilder {
     pub(crate) progress_interval: Duration,
 }
 
-/// An open watch: a stream of the servers' responses. Each has the events of one or more whole
-/// revisions; one without events, which only [`WatchBuilder::progress`] brings, says that
-/// everything up to the revision in its header has been seen.
+/// An open watch: a stream of server responses, each with the events of one or more complete
+/// revisions. With [`WatchBuilder::progress`], a response without events means that all events up
+/// to its header's revision have been delivered.
 pub struct Watch {
     responses: BoxStream<'static, Result<WatchResponse, Error>>,
 }
@@ -85,21 +85,21 @@ impl Stream for Watch {
 }
 
 impl Client {
-    /// Watches `key`, or a range that begins there.
+    /// Watches `key`, or a range that starts there.
     ///
-    /// The watch goes on at another server when its own is lost. It ends with an error only if the
-    /// next revision was compacted meanwhile ([`Error::Compacted`]: read the keys again and watch
-    /// from there), or if a server refuses it.
+    /// If its server fails, the watch resumes on another one. It ends with an error only if a
+    /// server rejects it, or if the next revision has been compacted. After [`Error::Compacted`],
+    /// read the keys again and watch from there.
     ///
-    /// To read keys and hear of every later change, read them with [`Client::range`], and begin with
-    /// [`WatchBuilder::start_revision`] at the revision in the answer's header plus one.
+    /// To read keys and receive every later change, read them with [`Client::range`], and set
+    /// [`WatchBuilder::start_revision`] to the revision in the response header plus one.
     ///
     /// ```no_run
     /// # async fn run(client: kvraft_client::Client) -> Result<(), kvraft_client::Error> {
     /// use futures::TryStreamExt as _;
     ///
     /// let mut watch = client.watch("config/").prefix().prev_kv().open().await?;
-    /// // Whatever is written from here on is seen.
+    /// // The watch sees every write from here on.
     /// while let Some(response) = watch.try_next().await? {
     ///     for event in response.events {
     ///         println!("{:?}: {:?}, before: {:?}", event.r#type(), event.kv, event.prev_kv);
@@ -120,52 +120,53 @@ impl Client {
 }
 
 impl WatchBuilder {
-    /// All keys that begin with the key.
+    /// Watches all keys that have the key as a prefix.
     pub fn prefix(self) -> Self {
         let end = prefix_end(&self.request.key);
         self.range_end(end)
     }
 
-    /// All keys from the key up to but not including `range_end`; `\0` is all from the key on.
+    /// Watches all keys from the key up to but excluding `range_end`. `\0` means no upper bound.
     pub fn range_end(mut self, range_end: impl Into<Bytes>) -> Self {
         self.request.range_end = range_end.into();
         self
     }
 
-    /// The first revision whose changes are of interest; 0, as by default, begins with the next.
+    /// Sets the first revision to watch. The default, 0, starts at the next revision.
     pub fn start_revision(mut self, revision: i64) -> Self {
         self.request.start_revision = revision;
         self
     }
 
-    /// Each event also has what the key was before, if that is not compacted.
+    /// Includes the key's previous value in each event, unless it has been compacted.
     pub fn prev_kv(mut self) -> Self {
         self.request.prev_kv = true;
         self
     }
 
-    /// Also brings responses without events now and then, while nothing happens.
+    /// Enables periodic progress notifications, which have no events, while the watch is idle.
     pub fn progress(mut self) -> Self {
         self.wants_progress = true;
         self
     }
 
-    /// Leaves out writes.
+    /// Filters out put events.
     pub fn without_puts(mut self) -> Self {
         self.request.filters.push(FilterType::Noput.into());
         self
     }
 
-    /// Leaves out deletions.
+    /// Filters out delete events.
     pub fn without_deletes(mut self) -> Self {
         self.request.filters.push(FilterType::Nodelete.into());
         self
     }
 
-    /// Begins to watch. Every change that is asked for after this has returned is seen.
+    /// Opens the watch. It sees every write that is issued after this call returns.
     ///
     /// # Errors
-    /// See [`Error`]. That the first revision is compacted is the first that the watch says.
+    /// See [`Error`]. If the start revision is compacted, that error is the first item of the
+    /// stream.
     pub async fn open(self) -> Result<Watch, Error> {
         let mut follower = Follower {
             client: self.client,
@@ -185,7 +186,8 @@ impl WatchBuilder {
         Ok(Watch { responses: responses.boxed() })
     }
 
-    /// Waits until something happens. It also returns when that cannot be known: look again.
+    /// Waits for a change. Also returns if a change may have been missed, so the caller must read
+    /// again.
     pub(crate) async fn changed(self) -> Result<(), Error> {
         let changed = async { self.open().await?.try_next().await };
         match changed.await {
@@ -195,43 +197,43 @@ impl WatchBuilder {
     }
 }
 
-/// A stream of one server.
+/// A stream to one server.
 struct Live {
     endpoint: EndpointId,
     responses: Streaming<WatchResponse>,
-    /// Each asks how far the server is. Dropped, it ends the requests and so the watch; dropping the
-    /// responses alone does not.
+    /// Each message triggers a progress request. Dropping this ends the request stream and thus the
+    /// watch; dropping only `responses` does not.
     questions: mpsc::Sender<()>,
 }
 
-/// A watch's place in history, and the stream that it reads at present.
+/// A watch's position in the history, and its current stream.
 struct Follower {
     client: Client,
-    /// As it will be sent next: it begins with the first revision that was not seen.
+    /// The request for the next stream, which starts at the first unseen revision.
     request: WatchCreateRequest,
     wants_progress: bool,
     progress_interval: Duration,
-    /// The last revision of which the caller knows; 0 before the first.
+    /// The last revision that the caller has seen, or 0.
     seen: i64,
-    /// What this stream's server has last said when it was asked how far it is; 0 before that.
+    /// The revision in this stream's last progress response, or 0.
     answered: i64,
     opened_at: Instant,
     live: Option<Live>,
 }
 
 impl Follower {
-    /// The next response that says something new.
+    /// Returns the next response that is new to the caller.
     async fn next(&mut self) -> Result<WatchResponse, Error> {
         loop {
             let Some(live) = &mut self.live else {
                 self.resume().await?;
                 continue;
             };
-            // Asked only when nothing has come for so long: some etcds would answer ahead of events that a
-            // slow caller has yet to read.
+            // Request progress only when idle, because some etcd versions respond ahead of events
+            // that a slow caller has not read yet.
             let response = tokio::time::timeout(self.progress_interval, live.responses.message());
             let Ok(response) = response.await else {
-                // If it does not fit, one is on its way.
+                // If the channel is full, a request is already pending.
                 let _ = live.questions.try_send(());
                 continue;
             };
@@ -249,13 +251,13 @@ impl Follower {
         }
     }
 
-    /// Whether another stream would end in the same way. One with a new token would not.
+    /// Whether a new stream would fail in the same way. A token error does not count.
     fn is_refused(&self, status: &Status) -> bool {
         let is_refused = matches!(classify(status), Failure::Refused | Failure::Denied);
         is_refused && !self.client.logs_in_after(status.message())
     }
 
-    /// Goes on at some server, however long it takes until there is one.
+    /// Resumes on any server, retrying until one is available.
     async fn resume(&mut self) -> Result<(), Error> {
         loop {
             tokio::time::sleep_until(self.opened_at + OPEN_INTERVAL_MIN).await;
@@ -270,7 +272,7 @@ impl Follower {
         self.opened_at = Instant::now();
         let call = || self.client.call(Kind::Repeatable, self.request.clone(), create);
         let (live, created) = match call().await {
-            // Some etcds say the same of a token that they have forgotten.
+            // Some etcd versions also return this error for a token that they no longer know.
             Err(Error::Refused { code: Code::PermissionDenied, .. })
                 if self.client.log_in_again().await? =>
             {
@@ -285,43 +287,44 @@ impl Follower {
         if self.request.start_revision == 0 {
             self.request.start_revision = revision(&created) + 1;
         }
-        // Progress before the first revision that is wanted says nothing of this watch.
+        // Progress before the start revision is irrelevant to this watch.
         self.seen = self.seen.max(self.request.start_revision.saturating_sub(1));
         self.live = Some(live);
         Ok(())
     }
 
-    /// The stream has ended: the next one is another server's.
+    /// Drops the ended stream, so that the next one uses another server.
     fn leave(&mut self) {
         if let Some(live) = self.live.take() {
             self.client.inner.session().avoid(live.endpoint);
         }
     }
 
-    /// What of a response the caller does not know yet.
+    /// Returns the part of a response that the caller has not seen yet.
     fn take(&mut self, mut response: WatchResponse) -> Result<Option<WatchResponse>, Error> {
         if let Some(refusal) = refusal(&response) {
             return Err(refusal);
         }
         if response.canceled {
-            // For no reason of ours.
+            // The client did not cause this cancellation.
             self.leave();
             return Ok(None);
         }
         let is_progress = response.events.is_empty();
         if is_progress && response.watch_id == WATCH_ID_OF_ALL {
-            // An etcd before 3.4.25 and 3.5.8 says this ahead of events that are on their way. They
-            // have come when it says the next.
+            // etcd before 3.4.25 and 3.5.8 sends this response ahead of pending events. Those
+            // events have arrived by the next progress response.
             let answered = std::mem::replace(&mut self.answered, revision(&response));
             self.see(answered);
             return Ok(None);
         }
-        // A server that is behind the one before may have older things to say.
+        // A server that lags behind the previous one may send older events.
         let seen = self.seen;
         response.events.retain(|event| seen < changed_at(event));
         let newest = match response.events.last() {
             Some(event) => changed_at(event),
-            // Not that of a response with events: more may follow up to there.
+            // Use the header's revision only without events. Otherwise, more events may follow up
+            // to it.
             None if is_progress => revision(&response),
             None => return Ok(None),
         };
@@ -329,7 +332,8 @@ impl Follower {
         Ok(Some(response).filter(|_| is_news))
     }
 
-    /// The caller knows of everything up to here. False if it knew of more.
+    /// Marks all revisions up to `revision` as seen. Returns `false` if the watch is already past
+    /// it.
     fn see(&mut self, revision: i64) -> bool {
         if revision < self.seen {
             return false;
@@ -346,7 +350,7 @@ async fn create(
     request: Request<WatchCreateRequest>,
 ) -> Result<Response<(Live, WatchResponse)>, Status> {
     let (mut metadata, extensions, create) = request.into_parts();
-    // A server without a leader ends the stream, instead of keeping silent.
+    // Makes a server without a leader end the stream instead of stalling it.
     metadata.insert("hasleader", MetadataValue::from_static("true"));
     let endpoint = extensions.get().copied().expect("every attempt says whom it asks");
     let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
@@ -367,7 +371,7 @@ async fn create(
     Ok(Response::new((Live { endpoint, responses, questions }, created)))
 }
 
-/// Why the server will not go on with this watch, if it says so.
+/// The error with which the server cancelled the watch, if any.
 fn refusal(response: &WatchResponse) -> Option<Error> {
     match (response.compact_revision, response.cancel_reason.as_str()) {
         (0, "") => None,
@@ -379,7 +383,7 @@ fn refusal(response: &WatchResponse) -> Option<Error> {
     }
 }
 
-/// The error within the reason for the end of a watch that the client may not have.
+/// Parses the gRPC error in the cancel reason of an unauthorized watch.
 fn denial(reason: &str) -> Option<(Code, &str)> {
     let (code, message) = reason.strip_prefix("rpc error: code = ")?.split_once(" desc = ")?;
     let code = match code {

@@ -1,13 +1,13 @@
-//! Applying one entry after the other, each in as many slices as it takes.
+//! Applies log entries in order, each in as many slices as it needs.
 //!
-//! Why slices: whoever applies has heartbeats to send, too, and one entry may delete or remove
-//! millions of records.
+//! Slicing is necessary because the applying thread also sends heartbeats, and one entry may delete
+//! or compact millions of records.
 //!
 //! Invariants:
-//! - what an entry does to the state, and what is answered, does not depend on how it was sliced;
-//! - an entry shows when it is done: between its slices the applied position, the revision, the
-//!   totals and what is queued for the table are those before it;
-//! - a crash in between leaves nothing of it: the whole entry is applied to the last checkpoint.
+//! - an entry's effects and response do not depend on how it was sliced;
+//! - an entry becomes visible only when it is complete. Between slices, the applied position,
+//!   revision, totals and changes queued for the table are those from before the entry;
+//! - a crash between slices leaves no trace: the whole entry is reapplied to the last checkpoint.
 
 use bytes::Bytes;
 use kvraft_base::{Damage, Entry, EntryKind, Index, Members, Position, Reader, Records};
@@ -32,27 +32,28 @@ use crate::{
 
 type Outcome = Result<Response, RequestError>;
 
-/// How far an entry has been applied.
+/// The progress of applying an entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// The budget is spent: the same entry has to be given again.
+    /// The budget is exhausted. The caller must pass the same entry again.
     Unfinished,
-    /// All of it is done. `None` when nobody waits for an outcome: no-ops and configurations.
+    /// The entry is fully applied. `None` for no-ops and configurations, which have no waiting
+    /// client.
     Done(Option<Applied>),
 }
 
-/// A command on its way.
+/// A partially applied command.
 #[derive(Clone, Debug)]
 pub(crate) struct EntryInProgress {
     position: Position,
     origin: Origin,
-    /// Where to keep the result.
+    /// The session operation under which the result is stored.
     session: Option<SessionOp>,
     duplicate: bool,
     work: Work,
 }
 
-/// What is left to do of it.
+/// The remaining work of a command.
 #[derive(Clone, Debug)]
 enum Work {
     Txn(TxnExecution),
@@ -62,7 +63,7 @@ enum Work {
 }
 
 impl Kv {
-    /// Applies the next entry as a whole; see [`Kv::apply_within`].
+    /// Applies the next entry in full. See [`Kv::apply_within`].
     ///
     /// # Errors
     /// As [`Kv::apply_within`].
@@ -80,16 +81,18 @@ impl Kv {
         }
     }
 
-    /// Applies the next entry, or goes on with it, until it is done or the budget is spent; at least
-    /// a step.
+    /// Starts or continues applying the next entry, until it is done or the budget is exhausted.
+    /// Always makes at least one step.
     ///
     /// # Errors
-    /// [`StateError::Damage`] when a record that is needed is missing or wrong in the table. The
-    /// value is then half changed and must be dropped. [`StateError::Unsupported`] when the entry
-    /// raises the cluster version to one that is not known here; nothing is changed then.
+    /// [`StateError::Damage`] if a required record is missing or corrupt in the table. `self` is
+    /// then partially modified and must be dropped. [`StateError::Unsupported`] if the entry raises
+    /// the cluster version to one that this build does not support. Nothing is changed in that
+    /// case.
     ///
     /// # Panics
-    /// When entries are not contiguous, or another one is given before one is done.
+    /// If entries are not contiguous, or a different entry is passed before the current one is
+    /// done.
     pub fn apply_within(
         &mut self,
         records: &dyn Records,
@@ -135,13 +138,13 @@ impl Kv {
         Ok(self.finish(entry, None, Some(Applied { origin, position, result, duplicate })))
     }
 
-    /// Whether an entry is half applied.
+    /// Whether an entry is partially applied.
     #[must_use]
     pub fn is_applying(&self) -> bool {
         self.applying.is_some()
     }
 
-    /// The revision of the compaction that is half applied.
+    /// The revision of the compaction in progress, if any.
     pub(crate) fn compacting(&self) -> Option<i64> {
         match &self.applying.as_ref()?.work {
             Work::Compact(compacting) => Some(compacting.revision),
@@ -156,7 +159,7 @@ impl Kv {
         Ok(self.finish(entry, Some(entry.payload.clone()), None))
     }
 
-    /// The entry is done: from now on it shows.
+    /// Completes the entry and makes its effects visible.
     fn finish(
         &mut self,
         entry: &Entry,
@@ -179,7 +182,8 @@ impl Kv {
         budget: &mut WorkBudget,
     ) -> Result<EntryInProgress, StateError> {
         let position = entry.position();
-        // What a later version brings is as unknown to all as it is to older builds.
+        // Treat commands of a later cluster version as undecodable on all servers, as older builds
+        // do.
         let command = Command::decode(entry.payload.clone()).ok();
         let version = self.meta.cluster_version;
         let command = command.filter(|command| command.request.version_min() <= version);
@@ -216,7 +220,8 @@ impl Kv {
         if let Err(refused) =
             self.auth.permit(&self.leases, &by, Operation::Request(&command.request))
         {
-            // Nothing is kept of it: the client may ask for the same once it is somebody again.
+            // Do not store the result, so that the client can retry the operation after
+            // authenticating again.
             return known(Err(refused), false);
         }
         let session = command.session;
@@ -224,7 +229,7 @@ impl Kv {
         Ok(EntryInProgress { position, origin, session, duplicate: false, work })
     }
 
-    /// Does what is small at once.
+    /// Executes a small command immediately, or returns the sliced work of a large one.
     fn execute(
         &mut self,
         records: &dyn Records,
@@ -322,11 +327,11 @@ fn answer(result: Result<ResponseOp, RequestError>) -> Outcome {
     })
 }
 
-/// A compaction on its way. It walks every key, and notes each record that it drops.
+/// A compaction in progress. It visits every key and collects the records that it drops.
 #[derive(Clone, Debug)]
 struct Compacting {
     revision: i64,
-    /// The last key that was walked.
+    /// The last key visited.
     after: Option<Box<[u8]>>,
     removed: Vec<Vec<RevKey>>,
 }

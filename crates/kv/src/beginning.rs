@@ -1,7 +1,7 @@
-//! The rows of a state that did not come from this log: of a backup, or of another etcd.
+//! Row encoding for state that does not come from this log, such as a backup or an etcd database.
 //!
-//! Why here: who fills a table must write rows as [`crate::Kv::load`] reads them, and who writes a
-//! backup must read them as they are.
+//! It lives in this crate because a restore must write rows as [`crate::Kv::load`] reads them, and
+//! a backup must read them as they are stored.
 
 use bytes::Bytes;
 use kvraft_base::{DecodeError, Position, Records, Revision, TableId, TableOp, mix};
@@ -14,19 +14,19 @@ use crate::{
     version::{StateError, Versions},
 };
 
-/// The single values of a state that matter elsewhere.
+/// The state's scalar values that backup and restore need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Values {
     /// The last entry applied.
     pub applied: Position,
     /// The store's revision.
     pub revision: Revision,
-    /// The last compaction; -1 if there was none, as etcd has it.
+    /// The revision of the last compaction, or -1 if there was none, as in etcd.
     pub compacted: Revision,
 }
 
 impl Values {
-    /// Those of the state in a table; of an empty one, those of an empty store.
+    /// Reads the values from a table. An empty table yields those of an empty store.
     ///
     /// # Errors
     /// [`StateError`].
@@ -36,8 +36,8 @@ impl Values {
         Ok(Self { applied: meta.applied, revision, compacted })
     }
 
-    /// Their rows in a new state of the newest cluster version, which `seed` tells from others. All
-    /// of its servers must be given the same.
+    /// The rows for a new state at the newest cluster version. `seed` determines the founding id
+    /// and must be the same on all servers of the cluster.
     #[must_use]
     pub fn rows(self, seed: u64) -> [TableOp; 2] {
         let meta = Meta {
@@ -52,26 +52,26 @@ impl Values {
     }
 }
 
-/// What the row of a record says.
+/// A decoded record row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record<'a> {
     /// Revision of its transaction.
     pub revision: Revision,
-    /// Place within the transaction.
+    /// The sub-revision within the transaction.
     pub sub: u32,
     /// Whether it deleted the key.
     pub is_tombstone: bool,
     /// The key.
     pub key: &'a [u8],
-    /// The lease it is attached to; 0 is none.
+    /// The attached lease, or 0 for none.
     pub lease: i64,
 }
 
 impl<'a> Record<'a> {
-    /// Reads a row of [`TableId::Records`], or of etcd's bucket `key`.
+    /// Decodes a row of [`TableId::Records`] or of etcd's `key` bucket.
     ///
     /// # Errors
-    /// [`DecodeError`] when it could not be loaded.
+    /// [`DecodeError`] if the row is invalid.
     pub fn decode(row_key: &[u8], row: &'a [u8]) -> Result<Self, DecodeError> {
         let rev = RevKey::decode(row_key)?;
         let fields = Fields::of_record(rev, row)?;
@@ -81,7 +81,7 @@ impl<'a> Record<'a> {
     }
 }
 
-/// The key of a record's row: that of a change at a place within its revision.
+/// The row key of the change at `revision` and sub-revision `sub`.
 #[must_use]
 pub fn record_key(revision: Revision, sub: u32, is_tombstone: bool) -> Bytes {
     RevKey { main: revision.0, sub, tombstone: is_tombstone }.encode()

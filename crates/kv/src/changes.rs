@@ -1,8 +1,8 @@
-//! What has changed, in the order of revisions: for those who watch.
+//! Reads changes in revision order for watchers.
 //!
 //! Invariants:
-//! - changes come in order and without a gap; what an entry has half applied is not among them;
-//! - one call does a bounded piece of work, and may end within a revision.
+//! - changes are returned in order and without gaps, excluding those of a partially applied entry;
+//! - one call does a bounded amount of work, and may stop within a revision.
 
 use std::{ops::ControlFlow, sync::Arc};
 
@@ -18,46 +18,46 @@ use crate::{
     work_budget::WorkBudget,
 };
 
-/// A place in the order of changes.
+/// A position in the sequence of changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Cursor {
-    /// Of the next change.
+    /// The revision of the next change.
     pub revision: i64,
-    /// How many changes of that revision lie before it.
+    /// The number of earlier changes in that revision.
     pub sub: u32,
 }
 
 impl Cursor {
-    /// Before the first change of a revision.
+    /// The position before the first change of `revision`.
     #[must_use]
     pub fn at(revision: i64) -> Self {
         Self { revision, sub: 0 }
     }
 }
 
-/// For whom changes are read.
+/// The consumer of a stream of changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Feed {
-    /// For watchers that have everything up to now. They also get what a compaction has removed in
-    /// the meantime, as long as it can be found.
+    /// Watchers that are up to date. They also receive changes that were compacted in the meantime,
+    /// as long as those are still available.
     Live,
-    /// For a watcher that is behind. What was compacted is refused.
+    /// A watcher that is catching up. Compacted revisions are rejected.
     CatchUp,
 }
 
-/// Asks for the changes from a place on.
+/// A request for the changes starting at a position.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangesWanted {
-    /// For whom.
+    /// The requesting feed.
     pub feed: Feed,
-    /// The first that is wanted.
+    /// The position of the first change.
     pub from: Cursor,
-    /// The keys of which somebody wants to know what they were before. Of others it is not read:
-    /// a deletion of many could take any amount of memory.
+    /// The keys whose previous value a watcher needs. It is not read for other keys, because a
+    /// large deletion could otherwise use unbounded memory.
     pub with_prev: Arc<SpanSet<Bytes>>,
 }
 
-/// One change of one key, as watchers are told.
+/// One change to one key, as sent to watchers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyChange {
     /// Its revision.
@@ -66,35 +66,35 @@ pub struct KeyChange {
     pub key: Bytes,
     /// Whether the key was deleted.
     pub is_delete: bool,
-    /// The encoded pair as watchers get it.
+    /// The encoded key-value pair, as sent to watchers.
     pub kv: Bytes,
-    /// The encoded pair as it was before, if that was asked for and can be found.
+    /// The encoded previous pair, if it was requested and is available.
     pub prev_kv: Option<Bytes>,
 }
 
-/// What there is from a place on.
+/// The response to a [`ChangesWanted`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangesFound {
-    /// The question.
+    /// The request.
     pub wanted: ChangesWanted,
-    /// Refused when that place lies before this compaction.
+    /// The changes, or the compaction revision if the requested position is before it.
     pub found: Result<ChangePage, Revision>,
 }
 
-/// Changes that follow one another.
+/// A page of consecutive changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangePage {
-    /// In order.
+    /// The changes, in order.
     pub changes: Vec<KeyChange>,
-    /// Where to go on. All changes before that revision have been read.
+    /// The position to continue from. All changes before its revision have been read.
     pub next: Cursor,
 }
 
 impl Kv {
-    /// The changes from a place on, as far as the budget goes; `None` as long as there is none.
+    /// Reads the requested changes within the budget. Returns `None` if there are none yet.
     ///
     /// # Errors
-    /// [`Damage`] when a record that is needed is missing or wrong in the table.
+    /// [`Damage`] if a required record is missing or corrupt in the table.
     pub fn changes(
         &self,
         records: &dyn Records,
@@ -169,7 +169,7 @@ impl Kv {
     ) -> Result<KeyChange, Damage> {
         let fields = Fields::decode(&row).map_err(|error| undecodable("record", &error))?;
         let key = row.slice_ref(fields.key);
-        // Finding a key costs more than all else here, and few want to know what was before.
+        // The index lookup dominates the cost here, and few watchers request the previous value.
         let history = with_prev.contains(&key).then(|| self.index.history(&key)).flatten();
         let before = history.and_then(|history| history.at(rev.main - 1));
         let prev_kv = match before {

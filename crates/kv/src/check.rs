@@ -1,10 +1,10 @@
-//! The checks of a request that need no state: done before it is proposed, and again when applied,
-//! so that nothing malformed in the log can hurt.
+//! Stateless request validation. It runs before a request is proposed and again when it is applied,
+//! so that a malformed entry in the log is harmless.
 //!
-//! Deviation from etcd, on purpose: a delete "from this key on" (`range_end` of `"\0"`) counts as
-//! the interval it is when puts are checked against deletes; etcd takes it as an empty interval
-//! and lets the transaction through. If the key was there before, and etcd 3.7.4 compacts at the
-//! transaction's revision, it loses the record of the put, and ends when the key is read next.
+//! One deliberate deviation from etcd: when puts are checked against deletes, an open-ended delete
+//! (`range_end` of `"\0"`) counts as its full interval. etcd treats it as empty and accepts the
+//! transaction. If the key already existed and etcd 3.7.4 compacts at the transaction's revision,
+//! it loses the put's record and crashes when the key is next read.
 
 use std::collections::BTreeSet;
 
@@ -43,7 +43,7 @@ impl Request {
 }
 
 impl RangeRequest {
-    /// Checks what can be checked without the state.
+    /// Runs the checks that need no state.
     ///
     /// # Errors
     /// [`RequestError::EmptyKey`].
@@ -94,7 +94,8 @@ impl TxnRequest {
         Ok(())
     }
 
-    /// Recursive; each level has at least one operation less to give, so the depth is bounded.
+    /// Checks the operations recursively. Each level lowers `ops_max` by at least one, which bounds
+    /// the depth.
     fn check_ops(&self, ops_max: usize) -> Result<(), RequestError> {
         let count = self.compare.len().max(self.success.len()).max(self.failure.len());
         if ops_max < count {
@@ -115,15 +116,15 @@ impl TxnRequest {
     }
 }
 
-/// The keys that a branch may write: used to refuse one that is written twice in one revision.
+/// The keys that a branch may write, used to reject two writes to a key in one revision.
 struct WrittenKeys<'a> {
     puts: BTreeSet<&'a Bytes>,
     deletes: SpanSet<&'a [u8]>,
 }
 
 impl<'a> WrittenKeys<'a> {
-    /// Collects them, innermost first. A put of an inner transaction is checked against the deletes
-    /// of this level and of the inner transactions before it, as etcd does.
+    /// Collects the keys, innermost transactions first. As in etcd, a nested put is checked against
+    /// the deletes of this level and of the preceding nested transactions.
     fn of(ops: &'a [RequestOp]) -> Result<Self, RequestError> {
         let mut written = Self { puts: BTreeSet::new(), deletes: SpanSet::default() };
         for op in ops {
@@ -144,7 +145,7 @@ impl<'a> WrittenKeys<'a> {
         Ok(written)
     }
 
-    /// Only one of the two branches is taken, so they may write the same keys.
+    /// Adds a nested transaction. Only one of its branches runs, so both may write the same keys.
     fn add_inner(&mut self, success: Self, failure: Self) -> Result<(), RequestError> {
         for key in &success.puts {
             self.add_put(key)?;

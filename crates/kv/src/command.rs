@@ -26,35 +26,35 @@ use crate::{
     request_codec::{KIND_RAISE_VERSION, KIND_SET_LIMITS, KIND_TEND_LEASES},
 };
 
-/// What a put takes in the log beside its key and its value: this much is allocated at once.
+/// The size of an encoded put beyond its key and value, used to preallocate the buffer.
 const USUAL_OVERHEAD_BYTES: usize = 96;
 
-/// Who waits for the outcome of a command.
+/// The pending request that waits for a command's outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Origin {
-    /// The server that proposed it; 0 is nobody.
+    /// The server that proposed the command, or 0 for none.
     pub member: MemberId,
-    /// Which life of that server: a ticket means nothing after a restart.
+    /// That server's incarnation. A ticket is meaningless after a restart.
     pub incarnation: u64,
-    /// Which of its waiting requests.
+    /// The request's ticket on that server.
     pub ticket: Ticket,
 }
 
-/// A request on its way through the log.
+/// A request with its envelope, as stored in the log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Command {
-    /// Who waits for the outcome.
+    /// The request that waits for the outcome.
     pub origin: Origin,
     /// Wall clock of the leader that appended it, in milliseconds since 1970. Moves the replicated
     /// clock forward, never back.
     pub time_ms: u64,
-    /// Set when the client wants it done exactly once.
+    /// Set if the client requires exactly-once execution.
     pub session: Option<SessionOp>,
-    /// Who asks, as the server found out that proposed it; empty is nobody.
+    /// The user as authenticated by the proposing server, or empty if anonymous.
     pub user: Bytes,
-    /// The revision of users and roles at which that was so.
+    /// The auth revision at which the user was authenticated.
     pub auth_revision: u64,
-    /// What to do.
+    /// The request to execute.
     pub request: Request,
 }
 
@@ -93,14 +93,14 @@ impl Command {
         Self { origin, time_ms, session: None, user: Bytes::new(), auth_revision: 0, request }
     }
 
-    /// This command, as asked for by somebody.
+    /// Sets the identity that the command runs as.
     #[must_use]
     pub fn by(self, identity: Requester) -> Self {
         let Requester { user, auth_revision } = identity;
         Self { user, auth_revision, ..self }
     }
 
-    /// The payload of a log entry.
+    /// Encodes the command as the payload of a log entry.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let content = match &self.request {
@@ -124,7 +124,7 @@ impl Command {
         writer.finish()
     }
 
-    /// Reads a payload back; byte strings are shared with it.
+    /// Decodes a payload. Byte strings share the payload's buffer.
     ///
     /// # Errors
     /// Any [`DecodeError`].
@@ -149,12 +149,12 @@ impl Command {
     }
 }
 
-/// Replaces the time of an encoded command: a leader gives those that followers forward the time
-/// of its own clock.
+/// Replaces the time of an encoded command. The leader uses this to stamp forwarded commands with
+/// its own clock.
 ///
 /// # Errors
-/// [`DecodeError`] when the payload is not a command of this version, or none that a client may
-/// give; only the fixed part is read.
+/// [`DecodeError`] if the payload is not a command of this version, or is of a kind that clients
+/// may not send. Only the fixed part is read.
 pub fn set_time(payload: &Bytes, time_ms: u64) -> Result<Bytes, DecodeError> {
     let header = Header::decode(&mut Reader::new(payload.clone()))?;
     if matches!(header.kind, KIND_RAISE_VERSION | KIND_SET_LIMITS | KIND_TEND_LEASES) {
@@ -168,5 +168,5 @@ pub fn set_time(payload: &Bytes, time_ms: u64) -> Result<Bytes, DecodeError> {
 
 const VERSION: u8 = 1;
 const TIME_OFFSET: usize = 2;
-/// What [`Header`] reads: everything before the session.
+/// The size of [`Header`]: everything before the session.
 pub(crate) const ENVELOPE_SIZE_BYTES: usize = 34;

@@ -1,4 +1,4 @@
-//! Making [`Damage`]: which row, and what was found instead.
+//! Constructors for [`Damage`] that name the row and the problem found.
 
 use kvraft_base::{Damage, DecodeError};
 

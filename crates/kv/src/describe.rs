@@ -1,4 +1,4 @@
-//! Commands in a line of text, for people who read a log.
+//! One-line descriptions of commands, for inspecting a log.
 
 use std::fmt::Write as _;
 

@@ -1,5 +1,5 @@
-//! What a command does to the room that the state takes: for who must refuse what grows it while a
-//! disk is nearly full, and let pass what makes room.
+//! Classifies commands by their effect on the state's size. While a disk is nearly full, the node
+//! rejects commands that grow the state and admits those that free space.
 
 use bytes::Bytes;
 
@@ -8,19 +8,19 @@ use crate::{
     request::{Request, RequestOp, TxnRequest},
 };
 
-/// What a command does to the room that the state takes.
+/// A command's effect on the size of the state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Footprint {
-    /// It may write a value, or make a lease.
+    /// The command may write a value or grant a lease.
     Grows,
-    /// It deletes or compacts, and writes no value.
+    /// The command deletes or compacts, and writes no value.
     Shrinks,
-    /// It does neither, and takes next to nothing.
+    /// The command does neither, and takes negligible space.
     Stays,
 }
 
 impl Footprint {
-    /// Of the payload of a log entry. What is no command changes nothing.
+    /// Classifies the payload of a log entry. An undecodable payload has no effect.
     #[must_use]
     pub fn of(payload: &Bytes) -> Self {
         let command = Command::decode(payload.clone());
@@ -46,7 +46,8 @@ impl Footprint {
         }
     }
 
-    /// Of both branches: which one is taken shows only when it is applied.
+    /// Considers both branches, because the branch taken is known only when the transaction is
+    /// applied.
     fn of_txn(txn: &TxnRequest) -> Self {
         let ops = txn.success.iter().chain(&txn.failure).map(|op| match op {
             RequestOp::Put(_) => Self::Grows,
@@ -75,7 +76,7 @@ mod tests {
         TxnRequest { compare: Vec::new(), success, failure }
     }
 
-    /// A transaction is judged by the worst that either branch may do, however deep.
+    /// A transaction is classified by the worst case of either branch, at any depth.
     #[test]
     fn what_may_write_a_value_grows() {
         let put = || RequestOp::Put(PutRequest::default());

@@ -1,12 +1,14 @@
-//! etcd's `HashKV`: CRC-32C over `"key"` and then the records in order of revision, row key and
-//! value.
+//! etcd's `HashKV`: CRC-32C over `"key"`, followed by each record's row key and value in revision
+//! order.
 //!
-//! The rows are etcd's, so the number can be compared with that of a real etcd that was given the
-//! same requests. Follows etcd 3.5.16, 3.4.34 and later:
-//! - records after the asked revision are left out;
-//! - of those up to the compaction, only what a compaction at the asked revision would keep counts
-//!   (everything, if that would keep nothing), so a pending physical compaction does not show;
-//! - a tombstone exactly at the compaction is left out: older versions drop it from the disk.
+//! The rows match etcd's, so the hash is comparable with that of a real etcd that received the same
+//! requests. The rules follow etcd 3.5.16, 3.4.34 and later:
+//! - records after the requested revision are excluded;
+//! - records up to the compaction count only if a compaction at the requested revision would keep
+//!   them (or if it would keep nothing at all), so a pending physical compaction does not affect
+//!   the hash;
+//! - a tombstone exactly at the compaction revision is excluded, because older versions remove it
+//!   from the disk.
 
 use std::ops::ControlFlow;
 
@@ -17,18 +19,18 @@ use crate::{
     rev_key::RevKey, view::View, work_budget::WorkBudget,
 };
 
-/// A hash of which some records have been read.
+/// A hash computation in progress.
 #[derive(Clone, Debug)]
 pub(crate) struct HashReading {
-    /// The last key that was looked at, before any record is.
+    /// The last key visited by the index scan that precedes reading the records.
     after_key: Option<Box<[u8]>>,
-    /// The last record that was looked at.
+    /// The last record visited.
     after: Option<RevKey>,
     sum: Sum,
     rule: Rule,
 }
 
-/// Which records count.
+/// Selects the records that a hash includes.
 #[derive(Clone, Copy, Debug)]
 enum Rule {
     /// etcd's `HashKV` up to this revision.
@@ -37,12 +39,12 @@ enum Rule {
         /// Whether a compaction at that revision would keep anything, once that is known.
         keeps_any: Option<bool>,
     },
-    /// All that were there when the reading began.
+    /// All records that existed when the computation started.
     Everything,
 }
 
 impl HashReading {
-    /// The hash up to `revision`; 0 is the newest. Reads every record.
+    /// Starts the hash up to `revision`, where 0 means the newest. It reads every record.
     pub(crate) fn of_revision(view: &View<'_>, revision: Revision) -> Result<Self, RequestError> {
         let asked = match revision.0 {
             0 => view.revision,
@@ -53,7 +55,7 @@ impl HashReading {
         Ok(Self::new(Rule::Revision { asked, keeps_any: None }))
     }
 
-    /// A hash over every record. Reads them all.
+    /// Starts a hash over all records. It reads every record.
     pub(crate) fn of_everything() -> Self {
         Self::new(Rule::Everything)
     }
@@ -66,7 +68,7 @@ impl HashReading {
         self.sum.0
     }
 
-    /// Reads on; true when the last record was read.
+    /// Continues hashing. Returns true after the last record.
     pub(crate) fn advance(
         &mut self,
         view: &View<'_>,
@@ -85,7 +87,8 @@ impl HashReading {
         view.overlay.scan_records(view.records, first, &mut |row_key, row| {
             budget.spend_record(row.len());
             match RevKey::decode(row_key).and_then(|rev| Ok((rev, Fields::decode(row)?))) {
-                // Rows ascend by revision: the rest is newer, and may grow while this is read.
+                // Rows ascend by revision, so the rest are newer and may keep growing during the
+                // scan.
                 Ok((rev, _)) if rule.last(view) < rev.main => return ControlFlow::Break(()),
                 Ok((rev, fields)) => {
                     if rule.counts(view, rev, fields.key) && is_there(view, rev, fields.key) {
@@ -106,13 +109,13 @@ impl HashReading {
     }
 }
 
-/// Whether no compaction has removed the record: the table may still have it.
+/// Whether the record has survived compaction. A compacted record may still be in the table.
 fn is_there(view: &View<'_>, rev: RevKey, key: &[u8]) -> bool {
     view.compacted < rev.main || view.index.history(key).is_some_and(|history| history.has(rev))
 }
 
 impl Rule {
-    /// The last revision that may count.
+    /// The last revision that may be included.
     fn last(self, view: &View<'_>) -> i64 {
         match self {
             Self::Everything => view.revision,
@@ -137,7 +140,7 @@ impl Rule {
     }
 }
 
-/// What a finished reading says.
+/// Builds the response from a finished hash.
 pub(crate) fn hash_kv_response(view: &View<'_>, reading: &HashReading) -> HashKvResponse {
     HashKvResponse {
         revision: Revision(view.revision),
@@ -147,7 +150,7 @@ pub(crate) fn hash_kv_response(view: &View<'_>, reading: &HashReading) -> HashKv
     }
 }
 
-/// CRC-32C in the making.
+/// A running CRC-32C.
 #[derive(Clone, Debug)]
 struct Sum(u32);
 
@@ -163,5 +166,5 @@ impl Sum {
     }
 }
 
-/// The name of etcd's bucket of records, which its hash begins with.
+/// The name of etcd's bucket of records, which is the first input to its hash.
 const BUCKET: &[u8] = b"key";

@@ -14,19 +14,19 @@ use crate::{
 /// All changes of one key that have not been compacted away.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct History {
-    /// The newest one. The older ones lie elsewhere in memory: a put or a read of what is there now
-    /// need not wait for them.
+    /// The newest change. It is stored inline so that puts and current reads need not load the
+    /// older changes from elsewhere in memory.
     last: IndexedChange,
-    /// Of the last change that was not a tombstone.
+    /// The generation of the last change that was not a tombstone.
     newest: Generation,
-    /// Oldest first. Most keys have none, which takes no memory of its own then.
+    /// The older changes, oldest first. Most keys have none and need no allocation.
     #[expect(clippy::box_collection, reason = "a vector would make each history larger")]
     older: Option<Box<Vec<IndexedChange>>>,
 }
 
 impl History {
-    /// A key's first change, as far as is known. `generation` is `None` for a tombstone, which is
-    /// alone when a compaction hit its revision.
+    /// Creates a history from a key's first known change. `generation` is `None` for a tombstone,
+    /// which can be the only change after a compaction at its revision.
     pub(crate) fn new(change: IndexedChange, generation: Option<Generation>) -> Self {
         let newest = generation.unwrap_or(Generation { create_revision: 0, version: 0 });
         Self { last: change, newest, older: None }
@@ -51,7 +51,7 @@ impl History {
         }
     }
 
-    /// How many changes there are.
+    /// The number of changes.
     pub(crate) fn count(&self) -> usize {
         self.older().len() + 1
     }
@@ -60,12 +60,12 @@ impl History {
         &self.last
     }
 
-    /// The generation of the key, if it is there now.
+    /// The key's generation, if the key currently exists.
     pub(crate) fn generation(&self) -> Option<Generation> {
         self.is_live().then_some(self.newest)
     }
 
-    /// The change that made the key what it is at `revision`; `None` if it is not there then.
+    /// The change that is visible at `revision`, or `None` if the key does not exist then.
     pub(crate) fn at(&self, revision: i64) -> Option<&IndexedChange> {
         let change = if self.last.rev.main <= revision {
             &self.last
@@ -77,13 +77,13 @@ impl History {
         (!change.rev.tombstone).then_some(change)
     }
 
-    /// Whether this change is one of them.
+    /// Whether the history contains this change.
     pub(crate) fn has(&self, rev: RevKey) -> bool {
         let is_older = || self.older().binary_search_by_key(&rev, |change| change.rev).is_ok();
         self.last.rev == rev || is_older()
     }
 
-    /// The generation that a change belongs to, if it is the newest change; it is not known of others.
+    /// The generation of `change` if it is the newest change. It is unknown for older ones.
     pub(crate) fn generation_of(&self, change: &IndexedChange) -> Option<Generation> {
         (self.last.rev == change.rev).then_some(self.newest)
     }
@@ -92,9 +92,10 @@ impl History {
         !self.last.rev.tombstone
     }
 
-    /// Forgets what no read at `revision` or later can see, and adds it to `removed`; says whether
-    /// anything is left. The newest change up to `revision` stays, unless it is a tombstone from
-    /// before `revision` (etcd 3.5.16 and 3.4.34: a tombstone exactly there stays, for watchers).
+    /// Drops the changes that no read at `revision` or later can see, and adds them to `removed`.
+    /// Returns whether any change remains. The newest change up to `revision` is kept unless it is
+    /// a tombstone before `revision`. As in etcd 3.5.16 and 3.4.34, a tombstone exactly at
+    /// `revision` is kept for watchers.
     pub(crate) fn compact(
         &mut self,
         revision: i64,
@@ -117,7 +118,8 @@ impl History {
             return false;
         }
         if !gone.is_empty() {
-            // A vector keeps its room, and memory may be why somebody compacts.
+            // Reallocate, because a vector keeps its capacity and the compaction may be meant to
+            // free memory.
             self.older = (!left.is_empty()).then(|| Box::new(left.to_vec()));
         }
         true
@@ -132,7 +134,7 @@ mod tests {
         IndexedChange { rev: RevKey { main, sub: 0, tombstone }, size_bytes: 1, checksum: 0 }
     }
 
-    /// A history of these changes, and what they come to.
+    /// Builds a history and its totals from these changes.
     fn history_of(changes: impl IntoIterator<Item = IndexedChange>) -> (History, Totals) {
         let (mut history, mut totals) = (None::<History>, Totals::default());
         for change in changes {
@@ -147,7 +149,7 @@ mod tests {
         (history.expect("there is a change"), totals)
     }
 
-    /// Memory may be why somebody compacts.
+    /// A compaction may be meant to free memory.
     #[test]
     fn a_compacted_history_gives_its_memory_back() {
         let (mut history, mut totals) = history_of((1..=1000).map(|main| change(main, false)));
@@ -158,7 +160,7 @@ mod tests {
         assert_eq!(history.older, None);
     }
 
-    /// Whenever the key was deleted.
+    /// Covers every pattern of deletions.
     #[test]
     fn a_compaction_changes_no_read_from_its_revision_on() {
         for deleted in 0..64_u32 {

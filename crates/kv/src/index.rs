@@ -1,11 +1,11 @@
-//! Which changes each key has had: the part of the state that answers "which record holds `key` at
-//! revision `r`" without reading the table.
+//! The in-memory index of each key's changes. It finds the record that holds `key` at revision `r`
+//! without reading the table.
 //!
-//! Invariant: every change here has its record in overlay or table, with the size and checksum noted
-//! here.
+//! Invariant: every indexed change has a record in the overlay or table with the indexed size and
+//! checksum.
 //!
-//! Cost: about 85 bytes a key beside the key itself, 65 for its second change, and 25 to 50 for
-//! each further one. [`Index::delete`] and [`Index::compact`] walk their keys in slices.
+//! Memory use is about 85 bytes per key plus the key itself, 65 for its second change, and 25 to 50
+//! for each further one. [`Index::delete`] and [`Index::compact`] process their keys in slices.
 
 use std::ops::Bound;
 
@@ -20,10 +20,10 @@ use crate::{
     work_budget::WorkBudget,
 };
 
-/// One change to one key, and what its record in the table must be like.
+/// One change to one key, with the expected size and checksum of its record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct IndexedChange {
-    /// Which.
+    /// The change's revision and sub-revision.
     pub(crate) rev: RevKey,
     /// Size of the record's value in the table.
     pub(crate) size_bytes: u32,
@@ -32,7 +32,7 @@ pub(crate) struct IndexedChange {
 }
 
 impl IndexedChange {
-    /// Sums of these tell states apart whatever the order in which they came about.
+    /// A per-change digest. These are summed, so the total does not depend on the order of changes.
     fn digest(&self) -> u64 {
         let place = u64::from(self.rev.sub) << 1 | u64::from(self.rev.tombstone);
         let row = u64::from(self.size_bytes) << 32 | u64::from(self.checksum);
@@ -40,25 +40,25 @@ impl IndexedChange {
     }
 }
 
-/// Where the newest generation of a key stands.
+/// The creation revision and version of a key's newest generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Generation {
-    /// Main revision at which it was created.
+    /// The main revision at which the key was created.
     pub(crate) create_revision: i64,
-    /// How often it was written since, 1 or more.
+    /// The number of writes since creation. At least 1.
     pub(crate) version: i64,
 }
 
-/// What all histories together come to.
+/// Aggregate counters over all key histories.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Totals {
-    /// Keys that are there now.
+    /// The number of live keys.
     pub(crate) live_count: u64,
-    /// Changes that are kept, tombstones included.
+    /// The number of retained changes, including tombstones.
     pub(crate) change_count: u64,
     /// Bytes of all records.
     pub(crate) size_bytes: u64,
-    /// Equal for equal records.
+    /// A digest of all records.
     pub(crate) digest: u64,
 }
 
@@ -84,8 +84,8 @@ pub(crate) struct Index {
 }
 
 impl Index {
-    /// Adds the newest change of a key, and returns how many it has now. `make` gets the generation
-    /// of the key, if it is there, and returns the change and the generation after it, which is
+    /// Appends a change to a key's history and returns the history's length. `make` receives the
+    /// key's generation if the key exists, and returns the change and the new generation, which is
     /// `None` for a tombstone.
     pub(crate) fn record(
         &mut self,
@@ -109,7 +109,7 @@ impl Index {
         count
     }
 
-    /// The newest change of a key that is there now.
+    /// The newest change of a live key.
     pub(crate) fn newest(&self, key: &[u8]) -> Option<&IndexedChange> {
         self.keys.get(key).filter(|history| history.is_live()).map(History::last)
     }
@@ -119,21 +119,21 @@ impl Index {
         self.keys.get(key)
     }
 
-    /// The keys of a span and their histories, in order; only those after `after`, if it is given.
+    /// Iterates in order over a span's keys and histories, starting after `after` if it is given.
     pub(crate) fn walk<'a>(
         &'a self,
         span: Span<'_>,
         after: Option<&[u8]>,
     ) -> impl Iterator<Item = (&'a [u8], &'a History)> + use<'a> {
-        // Most reads are of one key, which is found without looking for the ends of a range.
+        // Most reads are for a single key, which needs no search for the range's ends.
         let single = span.single().filter(|_| after.is_none());
         let range = if single.is_some() { None } else { bounds(span, after) };
         let range = range.map(|bounds| self.keys.range(bounds)).into_iter().flatten();
         single.and_then(|key| self.keys.get_entry(key)).into_iter().chain(range)
     }
 
-    /// Whether any key after `after` is there at `revision`; `None` when the budget is spent before
-    /// that is known, and `after` says how far it came.
+    /// Whether any key after `after` exists at `revision`. If the budget runs out first, returns
+    /// `None` and stores the last key visited in `after`.
     pub(crate) fn any_at(
         &self,
         revision: i64,
@@ -155,9 +155,9 @@ impl Index {
         Some(false)
     }
 
-    /// Deletes the keys of a span that are there, in order and after `after` if it is given, until
-    /// the budget is spent; then it returns the last key that it has looked at. `tombstone` makes the
-    /// change that ends a key, from the key and the change that it ends.
+    /// Deletes a span's live keys in order, starting after `after` if it is given. If the budget
+    /// runs out, returns the last key visited. `tombstone` builds a key's tombstone from the key
+    /// and its newest change.
     pub(crate) fn delete<E>(
         &mut self,
         span: Span<'_>,
@@ -183,10 +183,10 @@ impl Index {
         Ok(None)
     }
 
-    /// Forgets what no read at `revision` or later can see, and adds it to `removed`; of each key
-    /// the oldest first.
+    /// Drops the changes that no read at `revision` or later can see, and adds them to `removed`,
+    /// oldest first for each key.
     ///
-    /// Walks the keys after `after`, or all, until the budget is spent; then it returns the last one.
+    /// Starts after `after` if it is given. If the budget runs out, returns the last key visited.
     pub(crate) fn compact(
         &mut self,
         revision: i64,
@@ -209,13 +209,13 @@ impl Index {
         keys.retain(bounds, |history| history.compact(revision, totals, removed));
     }
 
-    /// What all keys together come to.
+    /// The aggregate counters over all keys.
     pub(crate) fn totals(&self) -> Totals {
         self.totals
     }
 }
 
-/// The key with which the budget is spent; none if it reaches the end.
+/// The key at which the budget runs out, or `None` if it lasts to the end.
 fn last_within_budget<'a>(
     histories: impl Iterator<Item = (&'a [u8], &'a History)>,
     budget: &mut WorkBudget,
@@ -232,7 +232,7 @@ fn last_within_budget<'a>(
     None
 }
 
-/// Where the keys of a span lie that come after `after`; `None` if none can.
+/// The bounds of a span's keys after `after`, or `None` if that range is empty.
 fn bounds<'a>(span: Span<'a>, after: Option<&'a [u8]>) -> Option<Bounds<'a>> {
     let (first, end) = span.bounds()?;
     match after {
@@ -241,7 +241,7 @@ fn bounds<'a>(span: Span<'a>, after: Option<&'a [u8]>) -> Option<Bounds<'a>> {
     }
 }
 
-/// Whether anything can lie between `after` and `end`; a sorted map refuses bounds that cross.
+/// Whether any key can lie between `after` and `end`. A sorted map rejects inverted bounds.
 fn follows(after: &[u8], end: Bound<&[u8]>) -> bool {
     match end {
         Bound::Included(end) | Bound::Excluded(end) => after < end,

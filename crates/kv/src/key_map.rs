@@ -1,11 +1,11 @@
 //! A sorted map from keys to values, for millions of keys.
 //!
-//! It does what a `BTreeMap<Box<[u8]>, V>` does, with less memory for each entry: entries stand in
-//! blocks that are full when keys come in order, and nearly so when they come in none.
+//! It behaves like a `BTreeMap<Box<[u8]>, V>` but uses less memory per entry. Entries are stored in
+//! blocks, which are full after sequential inserts and nearly full after random ones.
 //!
 //! Invariants:
-//! - the entries of a block ascend, and are at or after its bound and before the next one's;
-//! - the block with the empty bound is always there, and no other block is empty.
+//! - a block's entries ascend, and `bound <= key < next block's bound` holds for each;
+//! - the block with the empty bound always exists, and no other block is empty.
 
 use std::{
     collections::BTreeMap,
@@ -17,21 +17,21 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, ser::SerializeMap 
 
 use crate::span::Bounds;
 
-/// Entries in one block, at most. More would make inserting slower.
+/// The maximum number of entries per block. Larger blocks would slow down inserts.
 const BLOCK_COUNT_MAX: usize = 64;
 
 #[derive(Clone, Debug)]
 pub(crate) struct KeyMap<V> {
-    /// By their bounds.
+    /// The blocks, by lower bound.
     blocks: BTreeMap<Box<[u8]>, Block<V>>,
 }
 
-/// Entries that follow one another.
+/// A run of consecutive entries.
 #[derive(Clone, Debug)]
 struct Block<V> {
     entries: Vec<Entry<V>>,
-    /// A byte of the hash of each key, in the same order. Keys lie anywhere in memory, and to wait
-    /// for them is most of a look-up: so it looks at those that have the right byte, mostly one.
+    /// One hash byte per key, in entry order. Cache misses on the separately allocated keys
+    /// dominate a lookup, so it compares only the keys whose byte matches, usually one.
     marks: [u8; BLOCK_COUNT_MAX],
 }
 
@@ -54,15 +54,15 @@ impl<V> KeyMap<V> {
         self.get_entry(key).map(|(_, value)| value)
     }
 
-    /// The key as it is kept here, and its value.
+    /// The stored key and its value.
     pub(crate) fn get_entry(&self, key: &[u8]) -> Option<(&[u8], &V)> {
         let (_, block) = self.blocks.range::<[u8], _>(upto(key)).next_back()?;
         let (key, value) = &block.entries[block.find(key)?];
         Some((key, value))
     }
 
-    /// Gives `change` the value of a key, if there is one. What it returns becomes the value; with
-    /// `None`, what is there stays.
+    /// Calls `change` with the key's value, if any. A returned value is stored, and `None` leaves
+    /// the entry in place.
     pub(crate) fn update(&mut self, key: &[u8], change: impl FnOnce(Option<&mut V>) -> Option<V>) {
         // Keys often arrive in ascending order, especially while a table loads. A key that is
         // greater than all others can be appended without a search.
@@ -102,8 +102,8 @@ impl<V> KeyMap<V> {
         self.blocks.insert(upper.entries[0].0.clone(), upper);
     }
 
-    /// Keys that ascend leave full blocks behind. Those that descend fill the next block from its
-    /// front.
+    /// Inserts a key that sorts after a full block. Ascending keys leave full blocks behind, and
+    /// descending keys fill the next block from its front.
     fn add_behind_full_block(&mut self, key: &[u8], value: V) {
         let next = self.blocks.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded)).next();
         let next = next.filter(|(_, block)| block.entries.len() < BLOCK_COUNT_MAX);
@@ -121,7 +121,7 @@ impl<V> KeyMap<V> {
         let first = Bound::Included(self.block_of(bounds.0));
         let blocks = self.blocks.range::<[u8], _>((first, bounds.1));
         let mut blocks = blocks.map(|(_, block)| &block.entries);
-        // Only at the ends there can be entries outside.
+        // Only the first and last blocks can hold entries outside the bounds.
         let clipped = |block: &'a Vec<Entry<V>>| &block[within(block, bounds)];
         let head = blocks.next().map(clipped).unwrap_or_default();
         let tail = blocks.next_back().map(clipped).unwrap_or_default();
@@ -129,7 +129,7 @@ impl<V> KeyMap<V> {
         entries.map(|(key, value)| (key.as_ref(), value))
     }
 
-    /// The entries within bounds, with values that can be changed.
+    /// The entries within bounds, with mutable values.
     pub(crate) fn range_mut<'a>(
         &'a mut self,
         bounds: Bounds<'_>,
@@ -148,7 +148,7 @@ impl<V> KeyMap<V> {
         entries.map(|(key, value)| (&**key, value))
     }
 
-    /// Removes the entries within bounds that `keep` refuses.
+    /// Removes the entries within bounds for which `keep` returns false.
     pub(crate) fn retain(&mut self, bounds: Bounds<'_>, mut keep: impl FnMut(&mut V) -> bool) {
         let first = self.block_of(bounds.0).into();
         let range = (Bound::Included(first), bounds.1.map(Box::from));
@@ -172,14 +172,14 @@ impl<V> KeyMap<V> {
 }
 
 impl<V> Block<V> {
-    /// Where a key is.
+    /// The index of a key in this block.
     fn find(&self, key: &[u8]) -> Option<usize> {
         let wanted = mark(key);
         let mut entries = self.entries.iter().zip(&self.marks);
         entries.position(|((entry, _), mark)| *mark == wanted && **entry == *key)
     }
 
-    /// Puts an entry where it belongs, in a block that has room.
+    /// Inserts an entry at index `at` of a block that is not full.
     fn insert(&mut self, at: usize, key: &[u8], value: V) {
         let len = self.entries.len();
         if len == self.entries.capacity() {
@@ -191,7 +191,7 @@ impl<V> Block<V> {
         self.marks[at] = mark(key);
     }
 
-    /// Takes the upper half out of a full block.
+    /// Splits off the upper half of a full block.
     fn split(&mut self) -> Self {
         let middle = BLOCK_COUNT_MAX / 2;
         let mut upper = Self { entries: self.entries.split_off(middle), marks: self.marks };
@@ -200,7 +200,7 @@ impl<V> Block<V> {
         upper
     }
 
-    /// Removes the entries within bounds that `keep` refuses.
+    /// Removes the entries within bounds for which `keep` returns false.
     fn retain(&mut self, bounds: Bounds<'_>, keep: &mut impl FnMut(&mut V) -> bool) {
         let Self { entries, marks } = self;
         let within = within(entries, bounds);
@@ -230,7 +230,7 @@ fn upto(key: &[u8]) -> Bounds<'_> {
     (Bound::Unbounded, Bound::Included(key))
 }
 
-/// Where the entries of a block lie that are within bounds.
+/// The index range of a block's entries that are within bounds.
 fn within<V>(block: &[Entry<V>], (first, end): Bounds<'_>) -> Range<usize> {
     let before = |key: &[u8]| block.partition_point(|(entry, _)| entry.as_ref() < key);
     let upto = |key: &[u8]| block.partition_point(|(entry, _)| entry.as_ref() <= key);
@@ -247,7 +247,7 @@ fn within<V>(block: &[Entry<V>], (first, end): Bounds<'_>) -> Range<usize> {
     first..end.max(first)
 }
 
-/// Equal for equal entries, in whatever blocks they stand.
+/// Compares entries, regardless of their division into blocks.
 impl<V: PartialEq> PartialEq for KeyMap<V> {
     fn eq(&self, other: &Self) -> bool {
         self.entries().eq(other.entries())
@@ -284,7 +284,7 @@ mod tests {
 
     use super::*;
 
-    /// One step: what to do, at which key, and up to which other one.
+    /// One step: the operation, the start key and the end key.
     type Step = (u8, u16, u16);
 
     fn bound(kind: u8, key: &[u8]) -> Bound<&[u8]> {
@@ -295,13 +295,13 @@ mod tests {
         }
     }
 
-    /// Does the same to a sorted map of the standard library, and compares.
+    /// Applies the steps to both a `KeyMap` and a `BTreeMap`, and compares them.
     fn agrees(steps: &[Step]) {
         let (mut ours, mut theirs) = (KeyMap::default(), BTreeMap::<Box<[u8]>, u32>::new());
         for (&(kind, one, other), number) in steps.iter().zip(0..) {
             let (key, end) = (one.min(other).to_be_bytes(), one.max(other).to_be_bytes());
             let bounds = (bound(kind, &key), bound(kind / 3, &end));
-            // A sorted map refuses bounds that exclude everything between them.
+            // A sorted map rejects bounds that exclude everything between them.
             let is_range = key < end;
             match kind {
                 0..200 => {
@@ -344,7 +344,7 @@ mod tests {
         }
     }
 
-    /// Keys that come in order fill their blocks.
+    /// Sequential inserts fill their blocks.
     #[test]
     fn blocks_of_keys_in_order_are_full() {
         let mut map = KeyMap::default();
@@ -354,7 +354,7 @@ mod tests {
         assert_eq!(map.blocks.len(), 10_000_usize.div_ceil(BLOCK_COUNT_MAX));
     }
 
-    /// Also where a block before them is full already.
+    /// This holds even if the preceding block is already full.
     #[test]
     fn blocks_of_descending_keys_are_half_full() {
         let mut map = KeyMap::default();

@@ -1,10 +1,10 @@
-//! The record of one change to one key: etcd's `mvccpb.KeyValue`, and its protobuf bytes.
+//! The record of one change to one key: etcd's `mvccpb.KeyValue` and its protobuf encoding.
 //!
-//! Why by hand: the record is what the table stores and what `HashKV` is computed over, so its
-//! bytes must be exactly etcd's: fields in order of number, zero and empty fields left out.
+//! The codec is written by hand because the table stores these bytes and `HashKV` hashes them. They
+//! must match etcd's exactly: fields in numeric order, with zero and empty fields omitted.
 //!
-//! Invariants: decoding is bounded by the input and never panics; fields with unknown numbers are
-//! skipped, as protobuf asks.
+//! Invariants: decoding is bounded by the input and never panics; unknown fields are skipped, as
+//! protobuf requires.
 
 use bytes::Bytes;
 use kvraft_base::{DecodeError, Revision, Writer};
@@ -16,15 +16,15 @@ use crate::rev_key::RevKey;
 pub struct KeyValue {
     /// The key.
     pub key: Bytes,
-    /// Revision at which it was created, since it was last deleted.
+    /// The revision at which the key was last created.
     pub create_revision: Revision,
-    /// Revision at which it was last written.
+    /// The revision at which the key was last written.
     pub mod_revision: Revision,
-    /// How often it was written since it was created.
+    /// The number of writes since the key was created.
     pub version: i64,
     /// The value.
     pub value: Bytes,
-    /// The lease it is attached to; 0 is none.
+    /// The attached lease, or 0 for none.
     pub lease: i64,
 }
 
@@ -58,10 +58,10 @@ impl KeyValue {
         Self { key: Bytes::copy_from_slice(&self.key), value: Bytes::new(), ..self }
     }
 
-    /// Reads the encoding back; byte strings are shared with it.
+    /// Decodes a record. Byte strings share the input's buffer.
     ///
     /// # Errors
-    /// [`DecodeError`] when the bytes are not a protobuf message of this shape.
+    /// [`DecodeError`] if the bytes are not a protobuf message of this shape.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let fields = Fields::decode(&bytes)?;
         Ok(Self {
@@ -75,23 +75,23 @@ impl KeyValue {
     }
 }
 
-/// Appends the record of a deletion, which has only the key, as etcd's.
+/// Appends a tombstone record. As in etcd, it contains only the key.
 pub(crate) fn encode_tombstone(key: &[u8], writer: &mut Writer) {
     put_bytes(writer, FIELD_KEY, key);
 }
 
-/// Appends the pair of a deletion as watchers get it.
+/// Appends the key-value pair of a delete event, as sent to watchers.
 pub(crate) fn encode_deleted(key: &[u8], revision: i64, writer: &mut Writer) {
     put_bytes(writer, FIELD_KEY, key);
     put_number(writer, FIELD_MOD_REVISION, revision);
 }
 
 impl<'a> Fields<'a> {
-    /// Reads the row of a record, and refuses what no request can have written.
+    /// Decodes a record's row, and rejects contents that no request could have written.
     pub(crate) fn of_record(rev: RevKey, row: &'a [u8]) -> Result<Self, DecodeError> {
         let fields = Self::decode(row)?;
-        // `etcdutl snapshot restore --bump-revision` raises the revision with an empty row. etcd takes
-        // it for a change of the empty key, which no request can name.
+        // `etcdutl snapshot restore --bump-revision` raises the revision with an empty row. etcd
+        // treats it as a change to the empty key, which no request can address.
         if row.is_empty() && !rev.tombstone {
             return Ok(fields);
         }
@@ -196,7 +196,7 @@ pub(crate) fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Result<&'a [u8], DecodeErr
     }
 }
 
-/// Passes over a field that this version does not know.
+/// Skips an unknown field.
 fn skip(bytes: &mut &[u8], number: u64, wire: u64) -> Result<(), DecodeError> {
     if number <= FIELD_LEASE {
         return Err(DecodeError::Unknown { what: "record field", value: number << 3 | wire });
@@ -224,5 +224,5 @@ const FIELD_LEASE: u64 = 6;
 const WIRE_VARINT: u64 = 0;
 const WIRE_BYTES: u64 = 2;
 const VARINT_BYTES_MAX: u32 = 10;
-/// Tags, lengths and numbers beside key and value.
+/// The allowance for tags, lengths and numbers beyond the key and value.
 const OVERHEAD_BYTES: usize = 64;

@@ -1,4 +1,4 @@
-//! The state machine: its state, and what it offers.
+//! The state machine's state and accessors.
 
 use kvraft_base::{Members, Position, Records, Revision, checksum, mix};
 use serde::{Deserialize, Serialize};
@@ -25,8 +25,8 @@ use crate::{
 
 /// The key-value state after some entry.
 ///
-/// Invariant: two values that applied the same entries are equal, also if one of them was
-/// checkpointed to a table and loaded from there; [`Kv::state_hash`] tells.
+/// Invariant: two instances that applied the same entries are equal, even if one was checkpointed
+/// and reloaded from a table. [`Kv::state_hash`] checks this.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Kv {
     pub(crate) meta: Meta,
@@ -38,17 +38,17 @@ pub struct Kv {
     pub(crate) limits: RequestLimits,
     pub(crate) alarms: Alarms,
     pub(crate) overlay: Overlay,
-    /// What the build knows, which is no part of the state.
+    /// The cluster versions that this build supports. Not part of the replicated state.
     pub(crate) versions: Versions,
-    /// What the last whole entry has left.
+    /// The summary after the last fully applied entry.
     pub(crate) summary: Summary,
-    /// The command that is half applied.
+    /// The partially applied command.
     #[serde(skip)]
     pub(crate) applying: Option<EntryInProgress>,
-    /// The last entry in the table that this was loaded from.
+    /// The applied position of the table that this state was loaded from.
     #[serde(skip)]
     pub(crate) loaded: Position,
-    /// What compactions have removed, until the table is told.
+    /// Compacted records that have not been passed to the table lane yet.
     #[serde(skip)]
     pub(crate) removed: Vec<Removed>,
     #[serde(skip)]
@@ -57,8 +57,8 @@ pub struct Kv {
     pub(crate) metadata_log: MetadataLog,
 }
 
-/// What the state says of itself. It is taken between two entries, so that half an entry never
-/// shows.
+/// A summary of the state. It is taken between entries, so a partially applied entry is never
+/// visible.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Summary {
     pub(crate) meta: Meta,
@@ -74,41 +74,42 @@ impl Summary {
     }
 }
 
-/// What came of one command.
+/// The result of applying one command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
-    /// Who waits for it; of a command that cannot be decoded, as far as that is known.
+    /// The request that waits for the result. Best effort if the command is undecodable.
     pub origin: Origin,
-    /// Where the command is in the log.
+    /// The command's position in the log.
     pub position: Position,
-    /// What to answer.
+    /// The response to the client.
     pub result: Result<Response, RequestError>,
-    /// Whether nothing was done because it had been done before, and this is the first result.
+    /// Whether the command was a duplicate. It was then not executed, and `result` is the original
+    /// result.
     pub duplicate: bool,
 }
 
 /// Sizes of the state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Keys that are there now.
+    /// The number of live keys.
     pub key_count: u64,
-    /// Changes that are kept, tombstones included.
+    /// The number of retained changes, including tombstones.
     pub change_count: u64,
-    /// Bytes of all records that are kept.
+    /// The total size of all retained records.
     pub records_size_bytes: u64,
-    /// Sessions, with those whose time is up but which have not been removed.
+    /// The number of sessions, including expired ones that have not been removed.
     pub session_count: usize,
-    /// Results that sessions keep.
+    /// The number of results that sessions retain.
     pub result_count: usize,
-    /// Bytes of these results, in overlay and table.
+    /// The total size of these results, in overlay and table.
     pub results_size_bytes: u64,
-    /// Leases.
+    /// The number of leases.
     pub lease_count: usize,
-    /// Bytes that wait for a checkpoint; see [`Kv::overlay_size_bytes`].
+    /// Bytes not yet checkpointed. See [`Kv::overlay_size_bytes`].
     pub overlay_size_bytes: usize,
     /// The replicated clock, in milliseconds.
     pub clock_ms: u64,
-    /// Which rules apply follows.
+    /// The cluster version, which determines how entries are applied.
     pub cluster_version: u32,
 }
 
@@ -161,26 +162,26 @@ impl Kv {
         Revision(self.meta.revision)
     }
 
-    /// The last compaction; -1 if there was none, as etcd has it.
+    /// The revision of the last compaction, or -1 if there was none, as in etcd.
     #[must_use]
     pub fn compacted(&self) -> Revision {
         Revision(self.meta.compacted)
     }
 
-    /// Which rules apply follows.
+    /// The cluster version, which determines how entries are applied.
     #[must_use]
     pub fn cluster_version(&self) -> u32 {
         self.meta.cluster_version
     }
 
-    /// Tells this state from every other one that ever began; 0 as long as the cluster version is
-    /// too low to have one.
+    /// The founding id, which distinguishes this state from that of any other cluster. 0 while the
+    /// cluster version is too low to have one.
     #[must_use]
     pub fn founding(&self) -> u64 {
         self.meta.founding
     }
 
-    /// The configuration in force; `None` as long as the bootstrap configuration is.
+    /// The applied configuration, or `None` while the bootstrap configuration is in effect.
     #[must_use]
     pub fn members(&self) -> Option<&Members> {
         self.members.as_ref()
@@ -192,7 +193,7 @@ impl Kv {
         View { index, overlay, leases, records, pins, revision, compacted, cluster_version }
     }
 
-    /// Whether clients have to say who they are, and at which revision users and roles are.
+    /// Whether authentication is enabled, and the auth revision.
     #[must_use]
     pub fn auth_status(&self) -> AuthStatus {
         self.auth.status()
@@ -209,45 +210,47 @@ impl Kv {
         self.alarms.iter()
     }
 
-    /// How long a lease lives; `None` if it does not exist. Only between two entries.
+    /// A lease's TTL and remaining time, or `None` if it does not exist. Call only between entries.
     #[must_use]
     pub fn lease(&self, lease: i64) -> Option<LeaseTime> {
         self.leases.time(lease)
     }
 
-    /// All leases, in order of their ids. Only between two entries.
+    /// All leases, ordered by id. Call only between entries.
     pub fn leases(&self) -> impl Iterator<Item = (i64, LeaseTime)> {
         self.leases.all()
     }
 
-    /// The next changes for the table: those of the oldest entries that are not checkpointed, whole
-    /// entries, at least one, and not more than `size_bytes_max` if there is a choice. The same
-    /// again until [`Kv::on_checkpointed`] is called. `None` when everything is checkpointed.
+    /// The next changes to write to the table: those of the oldest entries that are not
+    /// checkpointed. Includes only whole entries, at least one, and otherwise stays within
+    /// `size_bytes_max`. Returns the same changes until [`Kv::on_checkpointed`] is called, and
+    /// `None` if everything is checkpointed.
     #[must_use]
     pub fn pending_checkpoint(&self, size_bytes_max: usize) -> Option<PendingCheckpoint> {
         PendingCheckpoint::new(self.overlay.prefix(size_bytes_max).cloned().collect())
     }
 
-    /// The checkpoint at `applied` is durable: what it carried is read from the table from now on.
+    /// Records that the checkpoint at `applied` is durable. Its changes are read from the table
+    /// from now on.
     pub fn on_checkpointed(&mut self, applied: Position) {
         assert!(applied.index <= self.meta.applied.index, "a checkpoint holds what was applied");
         self.overlay.drop_upto(applied);
     }
 
-    /// Whether there is something for [`Kv::take_removed`].
+    /// Whether [`Kv::take_removed`] has anything to return.
     #[must_use]
     pub fn has_removed(&self) -> bool {
         !self.removed.is_empty()
     }
 
-    /// The records that the table has to remove, once it has the entries that ask for that.
+    /// Takes the compacted records. The table must remove them once it contains their compactions.
     #[must_use]
     pub fn take_removed(&mut self) -> Vec<Removed> {
         std::mem::take(&mut self.removed)
     }
 
-    /// Bytes that wait for a checkpoint, with an allowance for what holds them. The caller stops
-    /// applying while this is over its budget.
+    /// Bytes not yet checkpointed, including bookkeeping overhead. The caller stops applying while
+    /// this exceeds its budget.
     #[must_use]
     pub fn overlay_size_bytes(&self) -> usize {
         self.overlay.size_bytes()
@@ -271,8 +274,8 @@ impl Kv {
         }
     }
 
-    /// A digest of all replicated state, records included: equal on members that applied the same
-    /// entries, whatever they have checkpointed. Costs the same whatever there is.
+    /// A digest of all replicated state, including records. It is equal on members that applied the
+    /// same entries, regardless of their checkpoints. Its cost is independent of the state's size.
     #[must_use]
     pub fn state_hash(&self) -> u64 {
         let members = self.members.as_ref().map_or(0, |members| checksum(&members.encode()));

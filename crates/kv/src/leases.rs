@@ -1,14 +1,14 @@
-//! Leases: keys that are deleted together once nobody keeps their lease alive.
+//! Leases: sets of keys that are deleted together when keep-alives stop.
 //!
-//! The state knows which leases there are and which keys are attached to them. It has no clock: the
-//! leader measures their time, and ends them through the log ([`crate::Request::TendLeases`]).
+//! The state tracks the leases and their attached keys, but has no clock. The leader runs the
+//! timers and expires leases through the log ([`crate::Request::TendLeases`]).
 //!
 //! Invariants:
-//! - a key is attached to the lease that its newest record names, and to no other;
-//! - a lease ends together with all its keys, in one entry and at one revision.
+//! - a key is attached only to the lease that its newest record references;
+//! - a lease and all its keys are deleted in one entry, at one revision.
 //!
-//! Rows in [`TableId::Leases`]: the id as it is in `i64`, big-endian → version of the row, time to
-//! live in seconds, what is left of it in milliseconds.
+//! Rows in [`TableId::Leases`]: the id as a big-endian `i64` → row version, TTL in seconds,
+//! remaining time in milliseconds.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,29 +21,29 @@ use serde::{Deserialize, Serialize};
 
 use crate::{damage::lost, overlay::Overlay, request_error::RequestError};
 
-/// Longest time to live of a lease, in seconds. It is etcd's.
+/// The maximum TTL of a lease, in seconds. Matches etcd's.
 pub const LEASE_TTL_S_MAX: i64 = 9_000_000_000;
-/// Most leases at once; one more is refused.
+/// The maximum number of leases. Further grants are rejected.
 pub const LEASE_COUNT_MAX: usize = 1 << 20;
 
-/// How long a lease lives.
+/// A lease's TTL and remaining time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct LeaseTime {
-    /// What it was granted for, in seconds; each keep-alive gives it so much again.
+    /// The granted TTL, in seconds. Each keep-alive restores it.
     pub ttl_s: i64,
-    /// What was left of it when the leader last wrote that down, in milliseconds. Nobody has kept it
-    /// alive since.
+    /// The remaining time that the leader last logged, in milliseconds. There has been no
+    /// keep-alive since.
     pub left_ms: u64,
 }
 
 impl LeaseTime {
-    /// Of a lease that has just been granted or kept alive.
+    /// The time of a lease that was just granted or kept alive.
     #[must_use]
     pub fn full(ttl_s: i64) -> Self {
         Self { ttl_s, left_ms: ttl_s.unsigned_abs().saturating_mul(1000) }
     }
 
-    /// Whether nothing has been written down since it was last kept alive.
+    /// Whether no remaining time has been logged since the last keep-alive.
     #[must_use]
     pub fn is_full(self) -> bool {
         self == Self::full(self.ttl_s)
@@ -56,11 +56,11 @@ struct Lease {
     keys: BTreeSet<Bytes>,
 }
 
-/// What all leases together come to.
+/// Aggregate counters over all leases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Totals {
     pub(crate) count: usize,
-    /// Equal for equal leases. Their keys are known by the records.
+    /// A digest of all leases. Their attached keys are covered by the records' digest.
     pub(crate) digest: u64,
 }
 
@@ -104,7 +104,7 @@ impl Leases {
         self.leases.insert(lease, Lease { time, keys: BTreeSet::new() });
     }
 
-    /// Notes what is left of a lease, if it is there.
+    /// Sets a lease's remaining time, if the lease exists.
     pub(crate) fn set_left(
         &mut self,
         index: Index,
@@ -120,7 +120,7 @@ impl Leases {
         self.write(index, lease, overlay);
     }
 
-    /// Removes a lease that has no keys any more.
+    /// Removes a lease that has no keys left.
     pub(crate) fn remove(&mut self, index: Index, lease: i64, overlay: &mut Overlay) {
         let Some(removed) = self.leases.remove(&lease) else { return };
         assert!(removed.keys.is_empty(), "the keys of a lease are deleted first");
@@ -141,7 +141,7 @@ impl Leases {
         self.leases.get(&lease).map(|found| found.time)
     }
 
-    /// All of them, in order of their ids.
+    /// All leases, ordered by id.
     pub(crate) fn all(&self) -> impl Iterator<Item = (i64, LeaseTime)> {
         self.leases.iter().map(|(id, lease)| (*id, lease.time))
     }
@@ -151,37 +151,37 @@ impl Leases {
         self.leases.get(&lease).into_iter().flat_map(|found| &found.keys)
     }
 
-    /// The lease that a key is attached to; 0 is none.
+    /// The lease that a key is attached to, or 0 for none.
     pub(crate) fn of_key(&self, key: &[u8]) -> i64 {
         self.attached.get(key).copied().unwrap_or(0)
     }
 
-    /// The first key that is attached to a lease, from this one on.
+    /// The first key at or after `from` that is attached to `lease`.
     pub(crate) fn key_from(&self, lease: i64, from: &[u8]) -> Option<&Bytes> {
         let from = (Bound::Included(from), Bound::Unbounded);
         self.leases.get(&lease)?.keys.range::<[u8], _>(from).next()
     }
 
-    /// The first key that is attached to any lease, from this one on.
+    /// The first key at or after `from` that is attached to any lease.
     pub(crate) fn attached_from(&self, from: &[u8]) -> Option<&Bytes> {
         let from = (Bound::Included(from), Bound::Unbounded);
         self.attached.range::<[u8], _>(from).next().map(|(key, _)| key)
     }
 
-    /// The newest record of a key names this lease; 0 is none.
+    /// Attaches a key to the lease that its newest record references. Lease 0 only detaches it.
     pub(crate) fn attach(&mut self, key: &[u8], lease: i64) {
         self.detach(key);
         if lease == 0 {
             return;
         }
-        // A copy: the key is a part of its request, which must not stay for it.
+        // Copy the key, so that it does not keep its request's buffer alive.
         let key = Bytes::copy_from_slice(key);
         let found = self.leases.get_mut(&lease).expect("a put names a lease that is there");
         found.keys.insert(key.clone());
         self.attached.insert(key, lease);
     }
 
-    /// A key is deleted, or written anew.
+    /// Detaches a key that is deleted or overwritten.
     pub(crate) fn detach(&mut self, key: &[u8]) {
         if self.attached.is_empty() {
             return;
@@ -192,14 +192,15 @@ impl Leases {
         }
     }
 
-    /// Takes in one row of the table.
+    /// Loads one row from the table.
     pub(crate) fn load(&mut self, key: &[u8], value: &[u8]) -> Result<(), DecodeError> {
         let (lease, time) = decode(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))?;
         self.insert(lease, time);
         Ok(())
     }
 
-    /// Attaches what the newest records name, after all leases were loaded.
+    /// Attaches keys to the leases that their newest records reference. Call after loading all
+    /// leases.
     pub(crate) fn load_attached(&mut self, attached: BTreeMap<Bytes, i64>) -> Result<(), Damage> {
         for (key, lease) in attached {
             if !self.contains(lease) {

@@ -1,8 +1,7 @@
-//! Rebuilding the state from the table, after a restart or a snapshot.
+//! Rebuilds the state from the table after a restart or a snapshot.
 //!
-//! Reads every record once. What does not fit together is damage: a table is written only by
-//! checkpoints, which are atomic. Only what compactions have removed may still be there, as long as
-//! the table was not done with it.
+//! Loading reads every record once. Any inconsistency is damage, because only atomic checkpoints
+//! write to the table. The one exception is compacted records that the table had not removed yet.
 
 use std::{
     collections::BTreeMap,
@@ -34,12 +33,11 @@ use crate::{
 };
 
 impl Kv {
-    /// The state as of the last checkpoint; of an empty table, an empty store.
+    /// Loads the state of the last checkpoint. An empty table yields an empty store.
     ///
     /// # Errors
-    /// [`StateError::Damage`] when rows are missing, unreadable or contradict each other;
-    /// [`StateError::Unsupported`] when the state is of a cluster version that is not in
-    /// `versions`.
+    /// [`StateError::Damage`] if rows are missing, unreadable or inconsistent.
+    /// [`StateError::Unsupported`] if the state's cluster version is not in `versions`.
     pub fn load(records: &dyn Records, versions: Versions) -> Result<Self, StateError> {
         let Some(meta) = Meta::load(records, versions)? else {
             check_empty(records)?;
@@ -98,7 +96,7 @@ impl Kv {
     }
 }
 
-/// A table without a state has no rows at all.
+/// Checks that a table without state rows has no other rows either.
 fn check_empty(records: &dyn Records) -> Result<(), Damage> {
     for table in TableId::ALL {
         let what = format!("table {table:?}");
@@ -108,15 +106,14 @@ fn check_empty(records: &dyn Records) -> Result<(), Damage> {
     Ok(())
 }
 
-/// Changes on their way into the index. They come in the order of revisions, and go there in the
-/// order of keys: so each finds its place beside the last one, and not anywhere in memory, which
-/// takes most of the time with a million keys.
+/// A buffer of changes for the index. They arrive in revision order and are inserted in key order
+/// for locality, because cache misses dominate the load time with a million keys.
 struct Pile {
-    /// The keys, one after the other.
+    /// The keys, concatenated.
     keys: Vec<u8>,
     changes: Vec<(Range<usize>, IndexedChange, Option<Generation>)>,
     compacted: i64,
-    /// What the compaction has removed.
+    /// The records that the compaction dropped.
     removed: Vec<RevKey>,
 }
 
@@ -153,12 +150,12 @@ impl Pile {
 
     fn flush(&mut self, index: &mut Index) {
         let Self { keys, changes, compacted, removed } = self;
-        // A stable sort: the changes of a key stay in their order.
+        // The sort is stable, so each key's changes stay in order.
         changes.sort_by(|(one, ..), (other, ..)| keys[one.clone()].cmp(&keys[other.clone()]));
         for (key, change, generation) in changes.drain(..) {
             let key = &keys[key];
             let count = index.record(key, |_| (change, generation));
-            // At once, so that a long history never is in memory.
+            // Compact immediately, so that a long history is never held in memory.
             if change.rev.main <= *compacted && (1 < count || change.rev.tombstone) {
                 index.compact_key(key, *compacted, removed);
             }
@@ -167,11 +164,12 @@ impl Pile {
     }
 }
 
-/// At most 20 MiB of changes, and of keys a little more than their bound.
+/// Limits the buffer to 20 MiB of changes. Its keys may slightly exceed their own limit.
 const PILE_COUNT_MAX: usize = 1 << 18;
 const PILE_SIZE_BYTES_MAX: usize = 16 << 20;
 
-/// `attached` is the lease that the newest record of each key names, of those read so far.
+/// Decodes a record and updates `attached`, which maps each key to the lease of its newest record
+/// so far.
 fn read_record<'a>(
     attached: &mut BTreeMap<Bytes, i64>,
     revision: i64,
@@ -204,7 +202,7 @@ fn wrong(what: &'static str, value: i64) -> DecodeError {
 
 pub(crate) type Take<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), DecodeError> + 'a;
 
-/// Visits all rows of a table until one is wrong.
+/// Visits each row of a table, and stops at the first error.
 pub(crate) fn scan(
     records: &dyn Records,
     table: TableId,

@@ -1,11 +1,13 @@
-//! The single values of the state, and their rows in [`TableId::Meta`].
+//! The state's scalar values and their rows in [`TableId::Meta`].
 //!
-//! The row `state`: version of the row, revision, compacted, clock_ms, cluster version; fixed-width
-//! little-endian. The first 29 bytes are the same in every row there will ever be, so that a build
-//! which does not know the row can name the cluster version. The row of version 2, written from
-//! cluster version 2 on, goes on with the leader's clock: term, time_ms. That of version 3, from
-//! cluster version 3 on, goes on with the founding id.
-//! Applied position and configuration have rows of their own, named by `base`.
+//! The `state` row holds the row version, `revision`, `compacted`, `clock_ms` and the cluster
+//! version, as fixed-width little-endian fields. These first 29 bytes are the same in all row
+//! versions, so a build that cannot decode the row can still report its cluster version. Row
+//! version 2, written from cluster version 2, appends the leader's clock (`term`, `time_ms`). Row
+//! version 3, written from cluster version 3, appends the founding id.
+//!
+//! The applied position and the configuration have their own rows, whose keys are defined in
+//! `base`.
 
 use bytes::Bytes;
 use kvraft_base::{
@@ -18,38 +20,40 @@ use crate::{
     version::{StateError, VERSION_FIRST, VERSION_FOUNDING, VERSION_TERM_CLOCK, Versions},
 };
 
-/// The single values.
+/// The state's scalar values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Meta {
     /// The last entry applied.
     pub(crate) applied: Position,
     /// The store's revision.
     pub(crate) revision: i64,
-    /// The last compaction; -1 if there was none, as etcd has it.
+    /// The revision of the last compaction, or -1 if there was none, as in etcd.
     pub(crate) compacted: i64,
-    /// The replicated clock, in milliseconds. Never goes back. It began as milliseconds since 1970,
-    /// and nothing rests on that: sessions only look at differences.
+    /// The replicated clock, in milliseconds. It is monotonic. It started as milliseconds since
+    /// 1970, but nothing relies on that: sessions use only differences.
     pub(crate) clock_ms: u64,
-    /// Which rules apply follows. Raised only once every member knows the next one.
+    /// The cluster version, which determines how entries are applied. Raised only once every member
+    /// supports the next one.
     pub(crate) cluster_version: u32,
-    /// Whose time has moved the clock last; of nobody before [`VERSION_TERM_CLOCK`].
+    /// The leader clock that last advanced `clock_ms`. Unset before [`VERSION_TERM_CLOCK`].
     pub(crate) leader_clock: LeaderClock,
-    /// Made of the entry that raised the cluster to [`VERSION_FOUNDING`], and of its time; 0 before.
-    /// Where all disks of a cluster were lost and it began anew under the same ids, this differs.
+    /// Derived from the term and time of the entry that raised the cluster to [`VERSION_FOUNDING`],
+    /// and 0 before that. It differs if a cluster lost all disks and was founded again with the
+    /// same ids.
     pub(crate) founding: u64,
 }
 
-/// The wall clock of one leader, as its commands have carried it.
+/// One leader's wall clock, as carried by its commands.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LeaderClock {
     /// The leader's term.
     pub(crate) term: Term,
-    /// The greatest time that a command of this term has carried, in milliseconds since 1970.
+    /// The latest time in any command of this term, in milliseconds since 1970.
     pub(crate) time_ms: u64,
 }
 
 impl Meta {
-    /// Before the first entry.
+    /// The values before the first entry.
     pub(crate) const FRESH: Self = Self {
         applied: Position::ZERO,
         revision: 1,
@@ -60,14 +64,14 @@ impl Meta {
         founding: 0,
     };
 
-    /// A command of this term carries this time.
+    /// Advances the replicated clock for a command with this term and time.
     pub(crate) fn advance_clock(&mut self, term: Term, time_ms: u64) {
         if self.cluster_version < VERSION_TERM_CLOCK {
             self.clock_ms = self.clock_ms.max(time_ms);
             return;
         }
         let before = self.leader_clock;
-        // The wall clocks of two leaders have nothing to do with each other.
+        // The wall clocks of different leaders are unrelated.
         let time_ms = if before.term == term { before.time_ms.max(time_ms) } else { time_ms };
         if before.term == term {
             self.clock_ms = self.clock_ms.saturating_add(time_ms - before.time_ms);
@@ -75,7 +79,7 @@ impl Meta {
         self.leader_clock = LeaderClock { term, time_ms };
     }
 
-    /// From the next entry on the rules of this version hold, unless those of a newer one do.
+    /// Raises the cluster version, effective from the next entry. Never lowers it.
     pub(crate) fn raise(&mut self, version: u32, term: Term, time_ms: u64) {
         if self.cluster_version < VERSION_TERM_CLOCK && VERSION_TERM_CLOCK <= version {
             self.leader_clock = LeaderClock { term, time_ms };
@@ -86,7 +90,7 @@ impl Meta {
         self.cluster_version = self.cluster_version.max(version);
     }
 
-    /// The rows.
+    /// Encodes the values as table rows.
     pub(crate) fn ops(&self) -> [TableOp; 2] {
         let mut applied = Writer::new();
         self.applied.encode(&mut applied);
@@ -111,10 +115,10 @@ impl Meta {
         })
     }
 
-    /// Reads the rows back. `None`: there are none, and the table is a new one.
+    /// Loads the values. Returns `None` for a new table without these rows.
     ///
     /// # Errors
-    /// [`StateError::Unsupported`] when the state is of a version that is not in `versions`.
+    /// [`StateError::Unsupported`] if the state's version is not in `versions`.
     pub(crate) fn load(
         records: &dyn Records,
         versions: Versions,
@@ -173,7 +177,7 @@ impl Meta {
     }
 }
 
-/// Which fields a row of the state has, by the cluster version.
+/// The version of the `state` row for a cluster version.
 fn row_version(cluster_version: u32) -> u8 {
     match cluster_version {
         ..VERSION_TERM_CLOCK => 1,
@@ -182,16 +186,16 @@ fn row_version(cluster_version: u32) -> u8 {
     }
 }
 
-/// The cluster version in a row of the state, of whatever version the row is.
+/// Reads the cluster version from a `state` row of any row version.
 fn cluster_version(state: &Bytes) -> Result<u32, DecodeError> {
     let mut reader = Reader::new(state.clone());
     reader.take("state", VERSION_OFFSET)?;
     reader.u32("cluster version")
 }
 
-/// Key of the row in [`TableId::Meta`] with the single values of the state.
+/// The key of the row in [`TableId::Meta`] that holds the state's scalar values.
 pub const META_STATE: &[u8] = b"state";
 const VERSION_OFFSET: usize = 1 + 8 + 8 + 8;
-/// A greater revision is damage: a restore begins below half of the range, and no store counts
-/// through another quarter. Keeps the next revisions far from overflow.
+/// A higher revision indicates damage: a restore starts below half of the range, and no store
+/// counts through another quarter. The limit keeps later revisions far from overflow.
 const REVISION_MAX: i64 = i64::MAX / 4 * 3;

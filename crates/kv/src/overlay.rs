@@ -1,14 +1,15 @@
-//! Changes to the table that are not in it yet: queued per entry, and readable by key.
+//! Changes that are not in the table yet, queued per entry and readable by key.
 //!
 //! Invariants:
-//! - batches ascend by position, one per applied entry, so that a checkpoint is a whole prefix;
-//! - a reader looks here first and then into the table: for a record in the batch of its revision,
-//!   since records never change, and for a session's row in the view, which holds the newest value
-//!   of every key that a queued batch touches (or that it was deleted);
-//! - a record that a compaction removed may still be found here and in the table: who reads goes by
-//!   the index, which no longer names it.
+//! - there is one batch per applied entry, in ascending order, so a checkpoint is a prefix of the
+//!   queue;
+//! - reads check the overlay before the table. A record is found in the batch of its revision,
+//!   because records never change. A session's row is found in the view, which holds the newest
+//!   value or deletion of every key that a queued batch touches;
+//! - a compacted record may still be here or in the table, but readers go through the index, which
+//!   no longer references it.
 //!
-//! Bounded by the caller: it stops handing entries over while [`Overlay::size_bytes`] is too high.
+//! The caller bounds the overlay by pausing entries while [`Overlay::size_bytes`] is too high.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -22,22 +23,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::{index::IndexedChange, meta::Meta, rev_key::RevKey, rows::Rows};
 
-/// What one entry changed.
+/// The changes of one entry.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Batch {
     pub(crate) meta: Meta,
-    /// Set when the entry was a configuration: its encoding.
+    /// The encoded configuration, if the entry was a configuration.
     pub(crate) members: Option<Bytes>,
     pub(crate) changes: TableChanges,
     pub(crate) size_bytes: usize,
 }
 
-/// What an entry changes in the tables.
+/// An entry's changes to the tables.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct TableChanges {
-    /// Records that it writes.
+    /// The records written.
     pub(crate) records: Rows,
-    /// What it does to other tables.
+    /// The operations on other tables.
     pub(crate) ops: Vec<TableOp>,
 }
 
@@ -52,12 +53,12 @@ impl TableChanges {
     }
 }
 
-/// A row as the newest batch that touches it leaves it.
+/// A row's value after the newest batch that touches it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Slot {
-    /// The entry that touched it last.
+    /// The entry that last touched the row.
     index: Index,
-    /// `None`: deleted.
+    /// `None` marks a deleted row.
     value: Option<Bytes>,
 }
 
@@ -69,7 +70,7 @@ type VisitRecord<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 pub(crate) struct Overlay {
     batches: VecDeque<Arc<Batch>>,
     view: BTreeMap<TableId, BTreeMap<Bytes, Slot>>,
-    /// What the entry that is being applied has changed so far.
+    /// The changes so far of the entry being applied.
     open: TableChanges,
     size_bytes: usize,
 }
@@ -103,7 +104,7 @@ impl Overlay {
         &self.open.ops
     }
 
-    /// Ends the entry that is being applied: `meta` is the state after it.
+    /// Completes the batch of the entry being applied. `meta` is the state after it.
     pub(crate) fn seal(&mut self, meta: Meta, members: Option<Bytes>) {
         if let Some(last) = self.batches.back() {
             assert!(last.meta.applied.index < meta.applied.index, "batches ascend");
@@ -116,8 +117,7 @@ impl Overlay {
         self.batches.push_back(Arc::new(Batch { meta, members, changes, size_bytes }));
     }
 
-    /// The oldest batches that together are not over `size_bytes_max`, at least one if there is
-    /// one.
+    /// The oldest batches that fit in `size_bytes_max`, but at least one if any exist.
     pub(crate) fn prefix(&self, size_bytes_max: usize) -> impl Iterator<Item = &Arc<Batch>> {
         let mut size_bytes = 0_usize;
         self.batches.iter().enumerate().map_while(move |(place, batch)| {
@@ -126,7 +126,7 @@ impl Overlay {
         })
     }
 
-    /// Drops the batches up to and with `applied`, which are in the table now.
+    /// Drops the batches up to and including `applied`, which are now in the table.
     pub(crate) fn drop_upto(&mut self, applied: Position) {
         while let Some(batch) = self.batches.pop_front_if(|b| b.meta.applied.index <= applied.index)
         {
@@ -141,7 +141,7 @@ impl Overlay {
         }
     }
 
-    /// A row as of now: from here, else from the table.
+    /// Reads a row's current value from the overlay, or else from the table.
     pub(crate) fn read(
         &self,
         records: &dyn Records,
@@ -154,7 +154,7 @@ impl Overlay {
         }
     }
 
-    /// The record of a change that was a put.
+    /// Reads the record of a put.
     pub(crate) fn read_record(
         &self,
         records: &dyn Records,
@@ -168,8 +168,8 @@ impl Overlay {
         }
     }
 
-    /// Visits the records from this revision and sub-revision on in order, table and queue merged,
-    /// but for those of the entry that is being applied. The visitor breaks to stop.
+    /// Visits the records from this revision and sub-revision on, in order, merging table and
+    /// queue. Excludes those of the entry being applied. The visitor breaks to stop.
     pub(crate) fn scan_records(
         &self,
         records: &dyn Records,
@@ -185,7 +185,7 @@ impl Overlay {
                 flow = visit(&key, &row);
                 flow?;
             }
-            // One that is checkpointed by now may be in both.
+            // A record that was just checkpointed may be in both.
             drop(queued.next_if(|(queued, _)| queued.as_ref() == key));
             flow = visit(key, value);
             flow
@@ -199,7 +199,8 @@ impl Overlay {
         Ok(())
     }
 
-    /// The records from this revision and sub-revision on; `None` if some may be in the table only.
+    /// The queued records from this revision and sub-revision on, or `None` if some may be only in
+    /// the table.
     pub(crate) fn queued_from(
         &self,
         main: i64,
@@ -217,10 +218,10 @@ impl Overlay {
         })
     }
 
-    /// The place of the first batch of this revision, which wrote its records, or of a later one.
+    /// The index of the first batch at revision `main`, which wrote its records, or else of the
+    /// next later batch.
     fn place_of(&self, main: i64) -> usize {
-        // An entry makes one revision at most, so the batch is not before this place, and mostly
-        // there.
+        // An entry creates at most one revision, so this is a lower bound and usually exact.
         let first = self.batches.front().map_or(main, |batch| batch.meta.revision);
         let least = usize::try_from(main.saturating_sub(first)).unwrap_or(0);
         match self.batches.get(least) {
@@ -229,13 +230,13 @@ impl Overlay {
         }
     }
 
-    /// Bytes queued, with an allowance for what holds them.
+    /// The bytes queued, including bookkeeping overhead.
     pub(crate) fn size_bytes(&self) -> usize {
         self.size_bytes
     }
 }
 
-/// What a batch takes beside what it holds.
+/// The memory overhead of a batch.
 const BATCH_OVERHEAD_BYTES: usize = 256;
-/// What an op takes beside its bytes: itself and its place in the view.
+/// The memory overhead of an op, including its slot in the view.
 const OP_OVERHEAD_BYTES: usize = 160;

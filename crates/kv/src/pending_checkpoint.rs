@@ -1,7 +1,7 @@
-//! What a checkpoint will hold.
+//! The contents of a future checkpoint.
 //!
-//! Why not the checkpoint itself: one entry may delete millions of keys. Whoever applies hands
-//! over what it has queued as it is, and whoever writes the table makes rows of it.
+//! One entry may delete millions of keys, so the applying lane passes its queued batches on
+//! unchanged, and the table lane converts them to rows.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -10,7 +10,7 @@ use kvraft_base::{Checkpoint, META_MEMBERS, Position, TableId, TableOp};
 
 use crate::overlay::{Batch, TableChanges};
 
-/// Changes of whole entries that are to be checkpointed together; cheap to clone.
+/// The changes of whole entries that will be checkpointed together. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct PendingCheckpoint {
     /// Invariant: at least one.
@@ -18,30 +18,30 @@ pub struct PendingCheckpoint {
 }
 
 impl PendingCheckpoint {
-    /// `None` of no batches.
+    /// Returns `None` if `batches` is empty.
     pub(crate) fn new(batches: Vec<Arc<Batch>>) -> Option<Self> {
         (!batches.is_empty()).then_some(Self { batches })
     }
 
-    /// The last entry whose effects are in it.
+    /// The last entry included.
     #[must_use]
     pub fn applied(&self) -> Position {
         self.last().meta.applied
     }
 
-    /// How many changes it holds.
+    /// The number of changes.
     #[must_use]
     pub fn change_count(&self) -> usize {
         self.changes().map(TableChanges::count).sum()
     }
 
-    /// Bytes that it takes while it is not checkpointed.
+    /// The bytes that these changes occupy in the overlay.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
         self.batches.iter().map(|batch| batch.size_bytes).sum()
     }
 
-    /// The rows. Those that change more than once appear once.
+    /// Builds the checkpoint's rows. A row that changed several times appears once.
     #[must_use]
     pub fn checkpoint(&self) -> Checkpoint {
         let mut ops = Vec::with_capacity(self.change_count() + META_OPS_MAX);
@@ -66,9 +66,9 @@ impl PendingCheckpoint {
         Checkpoint { applied: meta.applied, ops }
     }
 
-    /// Written records, in the order of their keys.
+    /// Adds the written records in row key order.
     fn add_records(&self, ops: &mut Vec<TableOp>) {
-        // One piece of memory for many keys.
+        // Share one allocation among many keys.
         let mut keys = BytesMut::with_capacity(KEYS_SIZE_BYTES);
         for (rev, value) in self.changes().flat_map(|changed| changed.records.iter_from(0)) {
             rev.encode_to(&mut keys);
@@ -86,6 +86,6 @@ impl PendingCheckpoint {
     }
 }
 
-/// Rows of single values, and the configuration.
+/// The number of rows for the scalar values and the configuration.
 const META_OPS_MAX: usize = 3;
 const KEYS_SIZE_BYTES: usize = 16 << 10;

@@ -1,4 +1,4 @@
-//! The comparisons of a transaction and the pairs of a range, read within budgets.
+//! Budgeted evaluation of a transaction's comparisons and of range reads.
 
 use bytes::Bytes;
 use kvraft_base::{Damage, Revision};
@@ -17,18 +17,18 @@ use crate::{
     work_budget::WorkBudget,
 };
 
-/// The comparisons of a transaction, of which some have been done.
+/// The progress of evaluating a transaction's comparisons.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CompareReading {
-    /// How many hold.
+    /// The number of comparisons known to hold.
     done: usize,
-    /// The last key that the next one has held for, and whether there was any.
+    /// The last key checked for the current comparison, and whether any key existed.
     after: Option<Box<[u8]>>,
     found: bool,
 }
 
 impl CompareReading {
-    /// Compares on; whether all hold, once that is known.
+    /// Continues the evaluation. Returns whether all comparisons hold, once that is known.
     pub(crate) fn advance(
         &mut self,
         view: &View<'_>,
@@ -70,12 +70,13 @@ impl CompareReading {
 /// filtered. Else everything is read, and of a limited range only the best pairs so far are kept.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RangeReading {
-    /// The revision it reads at.
+    /// The revision being read.
     pub(crate) at: i64,
-    /// The last key that was walked.
+    /// The last key visited.
     after: Option<Box<[u8]>>,
     read_max: usize,
-    /// It ends when that is read, or as much as one answer of a stream should have.
+    /// Whether this is one response of a stream. It then ends at `read_max` or at the size limit of
+    /// a response.
     is_part: bool,
     /// Whether pairs were left out.
     more: bool,
@@ -86,7 +87,7 @@ pub(crate) struct RangeReading {
 }
 
 impl RangeReading {
-    /// A range at this revision, of which nothing has been read.
+    /// An unstarted read at `revision`.
     pub(crate) fn at(revision: i64) -> Self {
         Self { at: revision, ..Self::default() }
     }
@@ -95,7 +96,7 @@ impl RangeReading {
         Ok(Self { read_max: request.read_max(), ..Self::at(view.resolve(request.revision)?) })
     }
 
-    /// Begins one answer of a stream, which may end before the range does.
+    /// Starts one response of a stream, which may end before the range does.
     pub(crate) fn begin_part(
         view: &View<'_>,
         request: &RangeRequest,
@@ -246,7 +247,7 @@ impl RangeReading {
 }
 
 impl RangeRequest {
-    /// How many pairs are read for it at most.
+    /// The maximum number of pairs to read.
     pub(crate) fn read_max(&self) -> usize {
         match limit_of(self) {
             _ if self.count_only => 0,
@@ -255,7 +256,8 @@ impl RangeRequest {
         }
     }
 
-    /// How many pairs are kept while it is read: one more than the limit says that there are more.
+    /// The number of pairs to keep while reading. One pair beyond the limit shows that there are
+    /// more.
     pub(crate) fn kept_max(&self) -> usize {
         limit_of(self).map_or(usize::MAX, |limit| limit.saturating_add(1))
     }
@@ -282,10 +284,10 @@ pub const PART_SIZE_BYTES: usize = 1536 << 10;
 /// records while the response is sent, which is slower.
 const HEADS_SIZE_BYTES_MAX: usize = 64 << 20;
 
-/// What a pair takes beside its bytes.
+/// The memory overhead of a pair.
 pub(crate) const PAIR_OVERHEAD_BYTES: usize = 128;
 
-/// Bytes that a pair takes, with an allowance for what holds them.
+/// A pair's size in memory, including overhead.
 pub(crate) fn pair_size(kv: &KeyValue) -> usize {
     PAIR_OVERHEAD_BYTES + kv.key.len() + kv.value.len()
 }

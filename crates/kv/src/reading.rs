@@ -1,16 +1,16 @@
-//! A query on its way: read in bounded slices, so that a huge one stalls nobody else.
+//! Query execution in bounded slices, so that a huge query does not stall other work.
 //!
-//! A slice ends when its [`WorkBudget`] is spent; between slices the state may move on.
+//! A slice ends when its [`WorkBudget`] is spent. The state may change between slices.
 //!
 //! Invariants:
-//! - a query sees one revision, the store's when its first slice began. Records never change, and
-//!   what is newer than that revision is left out, so later slices see the same state;
-//! - only a compaction beyond that revision can take away what is still to be read. Then the query
-//!   begins again, with the revision of that moment, or is refused as it would be had it come then;
-//!   a hash, whose rule depends on the compaction, begins again after any;
-//! - what one query gathers is bounded: [`ANSWER_SIZE_BYTES_MAX`];
-//! - nothing shows of an entry that is half applied: its changes are at a newer revision, and what a
-//!   compaction is about to remove is not read.
+//! - a query sees one revision: the store's revision at its first slice. Records are immutable and
+//!   newer ones are skipped, so later slices see the same state;
+//! - only a compaction beyond that revision can remove unread data. The query then restarts at the
+//!   current revision, or is rejected as if it had just arrived. A hash restarts after any
+//!   compaction, because its rule depends on the compaction revision;
+//! - a query buffers at most [`ANSWER_SIZE_BYTES_MAX`];
+//! - a partially applied entry is invisible: its changes have a newer revision, and records that a
+//!   compaction is about to remove are not read.
 
 use bytes::Bytes;
 use kvraft_base::{Damage, Index, Records, Revision};
@@ -32,26 +32,26 @@ use crate::{
 /// request sorts by them.
 pub const ANSWER_SIZE_BYTES_MAX: usize = 256 << 20;
 
-/// A query and how far it has been read.
+/// A query and its progress.
 #[derive(Clone, Debug)]
 pub struct Reading {
-    /// Who asks.
+    /// The requester.
     by: Requester,
     query: Box<Query>,
-    /// The last entry applied when it began.
+    /// The applied index when the query started.
     index: Index,
     progress: Option<Progress>,
 }
 
-/// What a query has found so far.
+/// A query's partial results.
 #[derive(Clone, Debug)]
 struct Progress {
-    /// The store's revision and compaction when it began.
+    /// The store's revision and compaction revision when the query started.
     revision: i64,
     compacted: i64,
-    /// Which branch a transaction took; a plain range has none.
+    /// The branch that a transaction took. `None` for a plain range.
     succeeded: Option<bool>,
-    /// Answers to the ranges of a transaction that are done, and their bytes.
+    /// The responses to a transaction's completed ranges, and their total size.
     done: Vec<RangeResponse>,
     done_size_bytes: usize,
     allowance: InlineAllowance,
@@ -71,7 +71,7 @@ enum Current {
 }
 
 impl Reading {
-    /// A query of which nothing has been read.
+    /// Creates an unstarted query.
     #[must_use]
     pub fn new(query: impl Into<Box<Query>>) -> Self {
         let mut by = Requester::default();
@@ -82,18 +82,19 @@ impl Reading {
         Self { by, query, index: Index::ZERO, progress: None }
     }
 
-    /// The last entry applied when it began: the state that its answer is of.
+    /// The applied index when the query started, which identifies the state that its response
+    /// reflects.
     #[must_use]
     pub fn index(&self) -> Index {
         self.index
     }
 
-    /// Forgets what was read: the state has been replaced.
+    /// Discards partial results after the state was replaced.
     pub fn begin_again(&mut self) {
         self.progress = None;
     }
 
-    /// Whether it is answered quickly and gathers next to nothing.
+    /// Whether the query completes quickly and buffers almost nothing.
     #[must_use]
     pub fn is_small(&self) -> bool {
         match &*self.query {
@@ -108,7 +109,7 @@ impl Reading {
         }
     }
 
-    /// Bytes that are gathered, about.
+    /// The approximate number of bytes buffered.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
         let Some(progress) = &self.progress else { return 0 };
@@ -147,7 +148,7 @@ impl Reading {
 }
 
 impl Query {
-    /// Bytes that it takes while it waits, about.
+    /// The approximate memory size of the query while it is pending.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
         let range_size = |range: &RangeRequest| range.key.len() + range.range_end.len();
@@ -186,10 +187,10 @@ impl Query {
 }
 
 impl Kv {
-    /// Answers from the state as it is, in one go.
+    /// Executes a query against the current state, without slicing.
     ///
     /// # Errors
-    /// [`Damage`] when a record that is needed is missing or wrong in the table.
+    /// [`Damage`] if a required record is missing or corrupt in the table.
     pub fn query(
         &self,
         records: &dyn Records,
@@ -200,8 +201,8 @@ impl Kv {
         Ok(answer.expect("an unlimited budget is enough for every query"))
     }
 
-    /// Whether a query can be read now. While a compaction is being applied, only a range that it
-    /// leaves alone can; the others wait until it is done.
+    /// Whether a query can proceed now. While a compaction is being applied, only ranges that it
+    /// does not affect can proceed. Other queries wait for it to finish.
     #[must_use]
     pub fn can_read(&self, reading: &Reading) -> bool {
         match *reading.query {
@@ -209,7 +210,7 @@ impl Kv {
             Query::Lease { .. } | Query::Leases | Query::Metadata { .. } => {
                 return !self.is_applying();
             }
-            // Users and roles change in one go, and keep-alives must not wait for long.
+            // Auth changes are applied in one step, and keep-alives must not wait long.
             Query::CheckAccess(_) => return true,
             // The records are pinned, and are not looked up in the index.
             Query::Pairs(_) => return true,
@@ -221,11 +222,11 @@ impl Kv {
         progress.map_or(range.revision.0 <= 0, |progress| progress.outlives(revision))
     }
 
-    /// Reads on until the query is answered or the budget is spent (`None`); at least a step. Only
-    /// for a query that [`Kv::can_read`].
+    /// Continues a query until it completes, or returns `None` when the budget is spent. Always
+    /// makes at least one step. Call only if [`Kv::can_read`] is true.
     ///
     /// # Errors
-    /// [`Damage`] when a record that is needed is missing or wrong in the table.
+    /// [`Damage`] if a required record is missing or corrupt in the table.
     pub fn read_within(
         &self,
         records: &dyn Records,
@@ -273,7 +274,7 @@ impl Kv {
         let progress = reading.progress.take();
         let mut progress = match progress.filter(|it| it.outlives(self.meta.compacted)) {
             Some(progress) => progress,
-            // What a compaction has overtaken begins anew, and is asked anew whether it may.
+            // A query that a compaction has overtaken restarts and is authorized again.
             None => {
                 reading.index = self.meta.applied.index;
                 self.auth.permit(&self.leases, &reading.by, Operation::Query(&reading.query))?;
@@ -335,7 +336,7 @@ impl Kv {
         }
     }
 
-    /// Answers a question about leases, users or roles: they are in memory.
+    /// Answers a query about leases, users or roles, which are all in memory.
     fn answer_at_once(
         &self,
         by: &Requester,
@@ -369,7 +370,7 @@ impl Kv {
         })
     }
 
-    /// Checks a query against the state as it is and finds its first range.
+    /// Validates a query against the current state and sets up its first range.
     fn begin(&self, records: &dyn Records, query: &Query) -> Result<Progress, Stop> {
         let view = self.view_at(records, self.meta.revision);
         let (succeeded, current) = match query {
@@ -423,7 +424,7 @@ fn current(view: &View<'_>, request: Option<&RangeRequest>) -> Result<Current, R
 }
 
 impl Progress {
-    /// Whether what is still to be read has survived a compaction there.
+    /// Whether the unread data survives a compaction at `compacted`.
     fn outlives(&self, compacted: i64) -> bool {
         match &self.current {
             Current::Range(range) => compacted <= range.at,
@@ -433,7 +434,7 @@ impl Progress {
         }
     }
 
-    /// The answer to a transaction.
+    /// Builds a transaction's response.
     fn finish(self) -> Answer {
         Answer::Txn(TxnResponse {
             revision: Revision(self.revision),

@@ -1,16 +1,16 @@
-//! Requests without what clients have written, for recordings that are given away.
+//! Removes client data from requests, so that recordings can be shared.
 //!
-//! Every byte of a value becomes an `x`; every byte of a key, too, where that is wanted. What kind
-//! of request it is, its numbers and all lengths stay.
+//! Every byte of a value is replaced with `x`, and optionally every byte of a key. The request's
+//! kind, numeric fields and all lengths are preserved.
 //!
 //! Invariants:
-//! - nothing becomes longer or shorter;
-//! - the fixed part of a command's envelope stays, and what is no command stays none: whoever
-//!   looks at the envelope alone does the same with it;
-//! - equal bytes become equal bytes, wherever they stand.
+//! - no length changes;
+//! - the fixed part of a command's envelope is preserved, and an undecodable payload stays
+//!   undecodable, so code that reads only the envelope behaves the same;
+//! - equal bytes are redacted to equal bytes, wherever they occur.
 //!
-//! What it lacks: anything that would let the state machine do the same as before. A comparison of
-//! values comes out otherwise.
+//! The state machine's behaviour is not preserved, because value comparisons give different
+//! results.
 
 use bytes::{Bytes, BytesMut};
 use kvraft_base::Reader;
@@ -21,23 +21,23 @@ use crate::{
     request::{Compare, CompareTarget, Query, RangeRequest, Request, RequestOp, TxnRequest},
 };
 
-/// What stands in for every byte that was replaced.
+/// The replacement for each redacted byte.
 const BLANK: u8 = b'x';
 
-/// What stands in for every byte of what is no command: it is none then either.
+/// The replacement for each byte of an undecodable payload, which keeps it undecodable.
 const GARBAGE: u8 = 0xff;
 
-/// What is replaced.
+/// The scope of a redaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Redaction {
-    /// Values, also those that are compared with; users, roles and what is said of them.
+    /// Values, including those in comparisons, and all user and role data.
     Values,
-    /// And keys.
+    /// Everything in `Values`, and keys.
     KeysAndValues,
 }
 
 impl Redaction {
-    /// The command in an entry's payload, without what is to be replaced.
+    /// Redacts the command in an entry's payload.
     #[must_use]
     pub fn command(self, payload: &Bytes) -> Bytes {
         let Ok(mut command) = Command::decode(payload.clone()) else {
@@ -63,11 +63,11 @@ impl Redaction {
             | Request::RaiseVersion { .. } => {}
         }
         let redacted = command.encode();
-        // What somebody has encoded otherwise than this build would has no body either.
+        // If the original encoding differs from this build's, erase the whole body.
         if redacted.len() == payload.len() { redacted } else { without_body(payload) }
     }
 
-    /// Replaces what is secret in a query.
+    /// Redacts a query in place.
     pub fn query(self, query: &mut Query) {
         match query {
             Query::Range(range) | Query::RangePage(range) => self.range(range),
@@ -90,7 +90,7 @@ impl Redaction {
         }
     }
 
-    /// Recursive, as deep as the decoder allows.
+    /// Redacts a transaction recursively. The decoder limits the depth.
     fn txn(self, txn: &mut TxnRequest) {
         let TxnRequest { compare, success, failure } = txn;
         compare.iter_mut().for_each(|compare| self.compare(compare));
@@ -122,7 +122,7 @@ impl Redaction {
         self.span(&mut range.key, &mut range.range_end);
     }
 
-    /// An end that means "everything from the key on" is nobody's key, and stays.
+    /// Redacts a range. The open-ended marker `"\0"` is not a client's key and is preserved.
     fn span(self, key: &mut Bytes, range_end: &mut Bytes) {
         self.key(key);
         if range_end.as_ref() != [0] {
@@ -142,7 +142,7 @@ fn blank(bytes: &mut Bytes) {
     *bytes = vec![BLANK; bytes.len()].into();
 }
 
-/// What cannot be decoded may hold anything.
+/// Overwrites everything after a valid envelope, because undecodable bytes could contain anything.
 fn without_body(payload: &Bytes) -> Bytes {
     let has_envelope = Header::decode(&mut Reader::new(payload.clone())).is_ok();
     let kept = if has_envelope { ENVELOPE_SIZE_BYTES } else { 0 };

@@ -55,14 +55,14 @@ impl Clone for PinSource {
     }
 }
 
-/// What one compaction has removed, in no order.
+/// The records that one compaction dropped, unordered.
 #[derive(Clone, Debug)]
 pub struct Removed {
-    /// The state began as that of a table with everything up to here.
+    /// The applied position of the table that the state was loaded from.
     pub(crate) loaded: Position,
-    /// When the table has this entry, it has the compaction.
+    /// The index of the entry that the table must contain to include the compaction.
     pub(crate) at: Index,
-    /// In parts, since a list that grows is copied.
+    /// Stored in chunks, because growing a single list would copy it.
     pub(crate) records: Vec<Vec<RevKey>>,
     /// Counts the responses that may still read these records.
     pub(crate) pins: Weak<()>,
@@ -78,7 +78,7 @@ struct Compaction {
     pins_expire: Instant,
 }
 
-/// What a table still has to remove.
+/// The queue of records that a table still has to remove.
 #[derive(Clone, Debug, Default)]
 pub struct Removing {
     loaded: Position,
@@ -103,7 +103,7 @@ impl Removed {
 }
 
 impl Removing {
-    /// Nothing yet, for a table that was opened with everything up to `applied`.
+    /// Creates an empty queue for a table that was opened at `applied`.
     #[must_use]
     pub fn from_table(applied: Position) -> Self {
         Self { loaded: applied, ..Self::default() }
@@ -123,7 +123,7 @@ impl Removing {
         self.compactions.push_back(Compaction { at, records, pins, pins_expire });
     }
 
-    /// Whether nothing is to be removed, now or later.
+    /// Whether the queue is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.compactions.is_empty()
@@ -135,7 +135,7 @@ impl Removing {
         self.is_behind && !self.is_empty()
     }
 
-    /// Whether the table still has something that entries up to here have removed.
+    /// Whether the table still has records that were compacted by entries up to `upto`.
     #[must_use]
     pub fn has_any(&self, upto: Index) -> bool {
         self.compactions.front().is_some_and(|first| first.at <= upto)

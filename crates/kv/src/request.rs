@@ -1,9 +1,9 @@
-//! What clients ask: etcd's request messages, field by field, as plain structs.
+//! Client requests: etcd's request messages as plain structs, field by field.
 //!
 //! Invariants:
-//! - a byte string that is empty means "absent", as in proto3;
-//! - `range_end` empty is the single key, `"\0"` is "everything from `key` on", anything else is
-//!   the exclusive end.
+//! - an empty byte string means "absent", as in proto3;
+//! - an empty `range_end` selects the single key, `"\0"` selects all keys from `key` on, and any
+//!   other value is the exclusive end.
 
 use bytes::Bytes;
 use kvraft_base::{ClientId, Index, Revision};
@@ -17,7 +17,7 @@ use crate::{
     version::{VERSION_AUTH, VERSION_FIRST, VERSION_LEASES, VERSION_LIMITS},
 };
 
-/// In which order a range is returned. Numbers are etcd's.
+/// The sort order of a range. The numbers match etcd's.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum SortOrder {
     /// Natural order for keys, ascending for any other target.
@@ -30,26 +30,26 @@ pub enum SortOrder {
 }
 
 impl SortOrder {
-    /// All, each at the place of its number.
+    /// All variants, indexed by etcd's number.
     pub(crate) const ALL: [Self; 3] = [Self::None, Self::Ascend, Self::Descend];
 }
 
 impl TryFrom<i32> for SortOrder {
     type Error = RequestError;
 
-    /// Reads etcd's number.
+    /// Converts from etcd's number.
     fn try_from(number: i32) -> Result<Self, RequestError> {
         pick(&Self::ALL, number).ok_or(RequestError::InvalidSortOption)
     }
 }
 
-/// By which field a range is sorted. Numbers are etcd's.
+/// The field that a range is sorted by. The numbers match etcd's.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum SortTarget {
     /// The key.
     #[default]
     Key,
-    /// How often the key was written since it was created.
+    /// The number of writes since the key was created.
     Version,
     /// Revision of creation.
     Create,
@@ -60,7 +60,7 @@ pub enum SortTarget {
 }
 
 impl SortTarget {
-    /// All, each at the place of its number.
+    /// All variants, indexed by etcd's number.
     pub(crate) const ALL: [Self; 5] =
         [Self::Key, Self::Version, Self::Create, Self::Mod, Self::Value];
 }
@@ -68,7 +68,7 @@ impl SortTarget {
 impl TryFrom<i32> for SortTarget {
     type Error = RequestError;
 
-    /// Reads etcd's number.
+    /// Converts from etcd's number.
     fn try_from(number: i32) -> Result<Self, RequestError> {
         pick(&Self::ALL, number).ok_or(RequestError::InvalidSortOption)
     }
@@ -85,41 +85,41 @@ pub struct RangeRequest {
     pub key: Bytes,
     /// Exclusive end; see the module.
     pub range_end: Bytes,
-    /// Most pairs to return; 0 or less is no limit.
+    /// The maximum number of pairs to return. 0 or less means no limit.
     pub limit: i64,
-    /// At which revision; 0 or less is the newest (but see [`RequestOp`] within a transaction).
+    /// The revision to read. 0 or less means the newest (but see [`RequestOp`] for transactions).
     pub revision: Revision,
     /// Order of the pairs.
     pub sort_order: SortOrder,
-    /// What the order is of.
+    /// The field to sort by.
     pub sort_target: SortTarget,
-    /// Whether a member may answer from its own state without asking the leader. Carried for the
-    /// caller; the state machine itself does not look at it.
+    /// Whether a member may respond from its local state without contacting the leader. Only the
+    /// caller uses this. The state machine ignores it.
     pub serializable: bool,
-    /// Leave the values out.
+    /// Omit the values.
     pub keys_only: bool,
     /// Return only the count.
     pub count_only: bool,
-    /// Leave out pairs last changed before; 0 is no filter.
+    /// Omit pairs last modified before this revision. 0 disables the filter.
     pub min_mod_revision: Revision,
-    /// Leave out pairs last changed after; 0 is no filter.
+    /// Omit pairs last modified after this revision. 0 disables the filter.
     pub max_mod_revision: Revision,
-    /// Leave out pairs created before; 0 is no filter.
+    /// Omit pairs created before this revision. 0 disables the filter.
     pub min_create_revision: Revision,
-    /// Leave out pairs created after; 0 is no filter.
+    /// Omit pairs created after this revision. 0 disables the filter.
     pub max_create_revision: Revision,
 }
 
 /// Writes one key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct PutRequest {
-    /// Which key.
+    /// The key to write.
     pub key: Bytes,
     /// Its new value.
     pub value: Bytes,
     /// The lease to attach; 0 is none.
     pub lease: i64,
-    /// Return the pair as it was before.
+    /// Return the previous pair.
     pub prev_kv: bool,
     /// Keep the value, change only the lease; the key must exist.
     pub ignore_value: bool,
@@ -134,11 +134,11 @@ pub struct DeleteRangeRequest {
     pub key: Bytes,
     /// Exclusive end; see the module.
     pub range_end: Bytes,
-    /// Return the pairs as they were before.
+    /// Return the deleted pairs.
     pub prev_kv: bool,
 }
 
-/// How a comparison must come out. Numbers are etcd's.
+/// The operator of a comparison. The numbers match etcd's.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum CompareResult {
     /// The stored field equals the given one.
@@ -153,20 +153,20 @@ pub enum CompareResult {
 }
 
 impl CompareResult {
-    /// All, each at the place of its number.
+    /// All variants, indexed by etcd's number.
     pub(crate) const ALL: [Self; 4] = [Self::Equal, Self::Greater, Self::Less, Self::NotEqual];
 }
 
 impl TryFrom<i32> for CompareResult {
     type Error = RequestError;
 
-    /// Reads etcd's number.
+    /// Converts from etcd's number.
     fn try_from(number: i32) -> Result<Self, RequestError> {
         pick(&Self::ALL, number).ok_or(RequestError::InvalidCompare)
     }
 }
 
-/// What is compared, and with what. etcd numbers the fields in this order from 0.
+/// The field to compare and its operand. etcd numbers the fields in this order from 0.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum CompareTarget {
     /// The version.
@@ -190,9 +190,9 @@ impl Default for CompareTarget {
 /// One condition of a transaction; with a `range_end`, it must hold for every key in the range.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Compare {
-    /// How the comparison must come out.
+    /// The comparison operator.
     pub result: CompareResult,
-    /// What is compared with what.
+    /// The field and operand.
     pub target: CompareTarget,
     /// First key.
     pub key: Bytes,
@@ -202,9 +202,9 @@ pub struct Compare {
 
 /// One operation of a transaction.
 ///
-/// Unlike in a plain range, a negative revision of a range in here is checked, and may be refused
-/// as compacted. An operation that a client left empty has no place here; etcd refuses it with
-/// [`RequestError::KeyNotFound`], and so should who parses the request.
+/// Unlike in a plain range, a negative revision in a range is checked here and may be rejected as
+/// compacted. An empty operation cannot be represented. etcd rejects it with
+/// [`RequestError::KeyNotFound`], and the code that parses the request should do the same.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum RequestOp {
     /// Read.
@@ -213,18 +213,18 @@ pub enum RequestOp {
     Put(PutRequest),
     /// Delete.
     DeleteRange(DeleteRangeRequest),
-    /// A transaction within; its comparisons see the state before the outermost one.
+    /// A nested transaction. Its comparisons see the state before the outermost transaction.
     Txn(TxnRequest),
 }
 
-/// Comparisons, and what to do if all hold or not.
+/// Comparisons, and the operations to run if they succeed or fail.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct TxnRequest {
     /// All must hold for `success`.
     pub compare: Vec<Compare>,
-    /// Done in order if all comparisons hold.
+    /// Executed in order if all comparisons hold.
     pub success: Vec<RequestOp>,
-    /// Done in order otherwise.
+    /// Executed in order otherwise.
     pub failure: Vec<RequestOp>,
 }
 
@@ -247,16 +247,17 @@ impl TxnRequest {
     }
 }
 
-/// Forgets history up to a revision.
+/// Discards history up to a revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct CompactRequest {
     /// Everything older than this becomes unreadable.
     pub revision: Revision,
-    /// Whether the client waits until the records are gone from the disk. Carried for the caller.
+    /// Whether the client waits until the records are removed from the disk. Only the caller uses
+    /// this.
     pub physical: bool,
 }
 
-/// What a log entry asks the state machine to do.
+/// The request in a log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Request {
     /// Write one key.
@@ -265,45 +266,46 @@ pub enum Request {
     DeleteRange(DeleteRangeRequest),
     /// A transaction.
     Txn(TxnRequest),
-    /// Forget history.
+    /// Compact the history.
     Compact(CompactRequest),
     /// Open a session: the client's id is the index of this entry.
     OpenSession {
-        /// The session expires when the replicated clock has moved by this much without a command
-        /// of it, in milliseconds. 0 takes the default; see [`crate::SESSION_TTL_MS_MAX`].
+        /// The session's idle timeout on the replicated clock, in milliseconds. 0 selects the
+        /// default. See [`crate::SESSION_TTL_MS_MAX`].
         ttl_ms: u64,
     },
-    /// End a session and forget its results.
+    /// Close a session and discard its results.
     CloseSession {
-        /// Whose.
+        /// The session's client id.
         client: ClientId,
     },
-    /// Make a lease.
+    /// Grant a lease.
     GrantLease {
-        /// Its id, which must be new.
+        /// The lease id, which must be unused.
         lease: i64,
-        /// How long it lives after it was granted or kept alive, in seconds.
+        /// The TTL after a grant or keep-alive, in seconds.
         ttl_s: i64,
     },
-    /// End a lease and delete its keys.
+    /// Revoke a lease and delete its keys.
     RevokeLease {
-        /// Which.
+        /// The lease id.
         lease: i64,
     },
-    /// What the time does to leases, as the leader's clock has it. Only a leader asks for that.
+    /// Record remaining times and expire leases, according to the leader's clock. Only a leader
+    /// proposes this.
     TendLeases {
-        /// What is left of leases, in milliseconds, for the leader after this one.
+        /// The remaining time of leases, in milliseconds, for the next leader.
         left: Vec<(i64, u64)>,
-        /// Leases whose time is up.
+        /// The expired leases.
         ended: Vec<i64>,
     },
-    /// Change users, roles, or whether they count.
+    /// Change users, roles or the authentication status.
     Auth(AuthRequest),
-    /// Have apply follow the rules of a newer cluster version from the next entry on. Only a leader
-    /// asks for that, and only when all members know the version. Nothing happens if the cluster
-    /// has it already.
+    /// Raise the cluster version, effective from the next entry. Only a leader proposes this, and
+    /// only when all members support the version. It has no effect if the cluster already has that
+    /// version.
     RaiseVersion {
-        /// Which.
+        /// The new cluster version.
         version: u32,
     },
     /// Change the request limits from the next entry on. Only a leader proposes it.
@@ -318,7 +320,7 @@ pub enum Request {
 }
 
 impl Request {
-    /// The first cluster version that knows it.
+    /// The first cluster version that supports this request.
     pub(crate) fn version_min(&self) -> u32 {
         match self {
             Self::GrantLease { .. } | Self::RevokeLease { .. } | Self::TendLeases { .. } => {
@@ -337,12 +339,12 @@ impl Request {
     }
 }
 
-/// What is asked of the state without a log entry.
+/// A read that needs no log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Query {
     /// Read keys.
     Range(RangeRequest),
-    /// Read keys up to the limit and look no further: the count is that of the keys looked at.
+    /// Read keys and stop at the limit. The count covers only the keys visited.
     RangePage(RangeRequest),
     /// A transaction that only reads: see [`TxnRequest::is_readonly`].
     Txn(TxnRequest),
@@ -350,32 +352,32 @@ pub enum Query {
     Pairs(PairBatch),
     /// etcd's hash over the records up to a revision; 0 is the newest.
     HashKv {
-        /// Up to and with.
+        /// The last revision included.
         revision: Revision,
     },
     /// A hash over every record in the table.
     Hash,
-    /// How long a lease lives, and its keys.
+    /// A lease's TTL and keys.
     Lease {
-        /// Which.
+        /// The lease id.
         lease: i64,
     },
-    /// Which leases there are.
+    /// List all leases.
     Leases,
     /// Changes of users, roles and leases, for a continuous backup.
     Metadata {
         /// The index of the previous update; 0 requests the whole state.
         after: Index,
     },
-    /// About users and roles.
+    /// A query about users and roles.
     Auth(AuthQuery),
-    /// May this be done? Changes nothing, and refuses what is not allowed.
+    /// A permission check. It changes nothing, and fails if the action is not permitted.
     CheckAccess(Action),
-    /// What somebody asks. A question that is not in one of these is nobody's.
+    /// A query with a requester. A query without this wrapper is anonymous.
     OnBehalfOf {
-        /// Who.
+        /// The requester.
         by: Requester,
-        /// What.
+        /// The wrapped query.
         query: Box<Self>,
     },
 }

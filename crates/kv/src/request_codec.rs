@@ -1,4 +1,4 @@
-//! The bytes of requests in the log: fixed-width little-endian, in the order of the fields.
+//! The encoding of requests in the log: fixed-width little-endian, in field order.
 //!
 //! Invariants: decoding is bounded in memory by the input and in depth by [`DEPTH_MAX`]; it never
 //! panics.
@@ -19,7 +19,7 @@ use crate::{
 };
 
 impl Request {
-    /// The number of the variant in the envelope.
+    /// The variant's tag in the envelope.
     pub(crate) fn kind(&self) -> u8 {
         match self {
             Self::Put(_) => KIND_PUT,
@@ -107,7 +107,7 @@ impl Request {
 }
 
 impl Query {
-    /// Appends the encoding: for what is recorded, never for the log.
+    /// Appends the encoding. It is used for recordings, never for the log.
     pub fn encode(&self, writer: &mut Writer) {
         match self {
             Self::Range(range) => range.encode(writer.u8(1)),
@@ -138,7 +138,7 @@ impl Query {
         }
     }
 
-    /// Reads a query back.
+    /// Decodes a query.
     ///
     /// # Errors
     /// Any [`DecodeError`].
@@ -152,7 +152,7 @@ impl Query {
         Self::decode_as(kind, reader)
     }
 
-    /// What is asked, without who asks.
+    /// Decodes a query without its requester.
     fn decode_as(kind: u8, reader: &mut Reader) -> Result<Self, DecodeError> {
         Ok(match kind {
             1 => Self::Range(RangeRequest::decode(reader)?),
@@ -171,7 +171,7 @@ impl Query {
     }
 }
 
-/// As its own encoding, which is bounded in depth.
+/// Serializes with the query's own encoding, which limits the depth.
 impl Serialize for Query {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let mut writer = Writer::new();
@@ -293,7 +293,8 @@ impl Compare {
 }
 
 impl TxnRequest {
-    /// Recursive, and bounded as the decoder is: what is encoded has passed the check of sizes.
+    /// Encodes recursively. The depth is bounded as in the decoder, because the request has passed
+    /// the size checks.
     fn encode(&self, writer: &mut Writer) {
         writer.count(self.compare.len());
         for compare in &self.compare {

@@ -1,7 +1,7 @@
-//! Why a request was not done, with etcd's codes and texts where etcd has the case.
+//! Request errors, with etcd's codes and messages where etcd has an equivalent.
 //!
-//! A refusal is a value of the state machine: the same on every member, and kept in a session's
-//! window like any other result.
+//! A rejection is a result of the state machine. It is the same on every member, and a session
+//! stores it like any other result.
 
 use kvraft_base::{ClientId, DecodeError, OpId, Reader, Writer};
 
@@ -9,39 +9,39 @@ use kvraft_base::{ClientId, DecodeError, OpId, Reader, Writer};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Code {
-    /// The request is wrong whatever the state.
+    /// The request is invalid regardless of the state.
     InvalidArgument = 3,
     /// Something that the request names does not exist.
     NotFound = 5,
-    /// The client may not do that.
+    /// The client lacks permission.
     PermissionDenied = 7,
-    /// A bound was reached.
+    /// A limit was reached.
     ResourceExhausted = 8,
-    /// The state does not allow it.
+    /// The current state does not allow the request.
     FailedPrecondition = 9,
-    /// A revision outside of the history that is kept.
+    /// The revision is outside the retained history.
     OutOfRange = 11,
     /// The request is known but not served here.
     Unimplemented = 12,
-    /// What arrived cannot be understood.
+    /// The request cannot be decoded.
     Internal = 13,
     /// The data is marked as corrupt.
     DataLoss = 15,
 }
 
-/// Why a request was not done. `Display` is the exact text that clients see.
+/// The reason why a request was rejected. `Display` gives the exact message that clients see.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum RequestError {
     /// A key is empty.
     #[error("etcdserver: key is not provided")]
     EmptyKey,
-    /// A put that keeps value or lease names a key that is not there; or an empty operation.
+    /// A put with `ignore_value` or `ignore_lease` targets a missing key, or an operation is empty.
     #[error("etcdserver: key not found")]
     KeyNotFound,
-    /// A put both keeps the value and gives one.
+    /// A put sets both `ignore_value` and a value.
     #[error("etcdserver: value is provided")]
     ValueProvided,
-    /// A put both keeps the lease and gives one.
+    /// A put sets both `ignore_lease` and a lease.
     #[error("etcdserver: lease is provided")]
     LeaseProvided,
     /// More than [`crate::RequestLimits::txn_ops_max`] comparisons or operations.
@@ -56,13 +56,14 @@ pub enum RequestError {
     /// The request is over [`crate::RequestLimits::size_bytes_max`].
     #[error("etcdserver: request is too large")]
     TooLarge,
-    /// Comparison result or target is not a known number. etcd lets such a comparison hold.
+    /// The comparison's result or target is not a known number. etcd treats such a comparison as
+    /// true.
     #[error("kvraft: invalid compare option")]
     InvalidCompare,
     /// The revision was compacted away.
     #[error("etcdserver: mvcc: required revision has been compacted")]
     Compacted,
-    /// The revision has not happened yet.
+    /// The revision is in the future.
     #[error("etcdserver: mvcc: required revision is a future revision")]
     FutureRevision,
     /// The lease does not exist.
@@ -71,94 +72,95 @@ pub enum RequestError {
     /// A lease of that id exists already.
     #[error("etcdserver: lease already exists")]
     LeaseExists,
-    /// A lease would live longer than [`crate::LEASE_TTL_S_MAX`].
+    /// The TTL exceeds [`crate::LEASE_TTL_S_MAX`].
     #[error("etcdserver: too large lease TTL")]
     LeaseTooLong,
-    /// There are as many leases as there may be.
+    /// The limit on leases was reached.
     #[error("kvraft: too many leases")]
     TooManyLeases,
-    /// A command names a session that does not exist (any more).
+    /// The command's session does not exist or has expired.
     #[error("kvraft: session unknown or expired")]
     SessionUnknown,
     /// A command repeats an operation whose result the client had already acknowledged.
     #[error("kvraft: operation {op} of session {client} was already acknowledged")]
     OpAcknowledged {
-        /// Whose.
+        /// The session's client id.
         client: ClientId,
-        /// Which.
+        /// The operation's id.
         op: OpId,
     },
-    /// The session holds as many unacknowledged results as it may; the operation was not done.
+    /// The session's limit on unacknowledged results was reached. The operation was not executed.
     #[error("kvraft: session {client} has too many unacknowledged results")]
     WindowFull {
-        /// Whose.
+        /// The session's client id.
         client: ClientId,
     },
-    /// All sessions together hold as many results as they may; the operation was not done.
+    /// The limit on results across all sessions was reached. The operation was not executed.
     #[error("kvraft: too many unacknowledged results in all sessions")]
     ResultsFull,
-    /// There are as many sessions as there may be.
+    /// The limit on sessions was reached.
     #[error("kvraft: too many sessions")]
     TooManySessions,
-    /// The operation was done before, but its result was too large to keep.
+    /// The operation was already executed, but its result was too large to store.
     #[error(
         "kvraft: operation {op} of session {client} was done, its result was too large to keep"
     )]
     ResultDropped {
-        /// Whose.
+        /// The session's client id.
         client: ClientId,
-        /// Which.
+        /// The operation's id.
         op: OpId,
     },
-    /// A transaction that writes was asked as a query.
+    /// A transaction that writes was submitted as a query.
     #[error("kvraft: transaction writes and needs a log entry")]
     NotReadonly,
-    /// What an answer gathers is over [`crate::ANSWER_SIZE_BYTES_MAX`].
+    /// The response would exceed [`crate::ANSWER_SIZE_BYTES_MAX`].
     #[error("kvraft: the answer is too large; read it in parts, with a limit")]
     AnswerTooLarge,
-    /// Nobody has said who it is, or a new user has no name.
+    /// The client is not authenticated, or a new user has no name.
     #[error("etcdserver: user name is empty")]
     UserEmpty,
     /// A new role has no name.
     #[error("etcdserver: role name is empty")]
     RoleEmpty,
-    /// A permission is to be granted, and not said which.
+    /// A grant request contains no permission.
     #[error("etcdserver: permission not given")]
     PermissionNotGiven,
-    /// `root` would lose its power, or a permission is for a range that holds nothing.
+    /// `root` would lose its privileges, or a permission has an empty range.
     #[error("etcdserver: invalid auth management")]
     InvalidAuthChange,
-    /// Users or roles have changed since it was found out who asks.
+    /// Users or roles have changed since the requester was authenticated.
     #[error("etcdserver: revision of auth store is old")]
     AuthRevisionOld,
-    /// Nobody could turn authentication off again.
+    /// Authentication cannot be enabled without a `root` user, who is needed to disable it again.
     #[error("etcdserver: root user does not exist")]
     RootUserMissing,
-    /// Nor could `root`.
+    /// Authentication cannot be enabled while the `root` user lacks the `root` role.
     #[error("etcdserver: root user does not have root role")]
     RootRoleMissing,
-    /// There is a user of that name.
+    /// A user with that name already exists.
     #[error("etcdserver: user name already exists")]
     UserExists,
-    /// There is none.
+    /// The user does not exist.
     #[error("etcdserver: user name not found")]
     UserNotFound,
-    /// There is a role of that name.
+    /// A role with that name already exists.
     #[error("etcdserver: role name already exists")]
     RoleExists,
-    /// There is none.
+    /// The role does not exist.
     #[error("etcdserver: role name not found")]
     RoleNotFound,
-    /// The user does not have the role that is to be taken away.
+    /// The user does not have the role to revoke.
     #[error("etcdserver: role is not granted to the user")]
     RoleNotGranted,
-    /// The role does not allow anything for exactly that range.
+    /// The role has no permission for exactly that range.
     #[error("etcdserver: permission is not granted to the role")]
     PermissionNotGranted,
-    /// The user may not do that.
+    /// The user lacks permission.
     #[error("etcdserver: permission denied")]
     PermissionDenied,
-    /// Users and roles would take more than [`crate::AUTH_SIZE_BYTES_MAX`], or one of them too much.
+    /// Users and roles would exceed [`crate::AUTH_SIZE_BYTES_MAX`], or one of them would exceed its
+    /// row limit.
     #[error("kvraft: users and roles take too much; delete some, or grant ranges instead of keys")]
     AuthFull,
     /// A `NOSPACE` alarm is raised.
@@ -176,7 +178,7 @@ pub enum RequestError {
 }
 
 impl RequestError {
-    /// The gRPC code that goes with it.
+    /// The error's gRPC status code.
     #[must_use]
     pub fn code(&self) -> Code {
         match self {
@@ -266,7 +268,7 @@ impl RequestError {
         Self::TooManyAlarms,
     ];
 
-    /// Appends the encoding: a number, then the fields if there are any.
+    /// Appends the encoding: a tag, followed by any fields.
     pub fn encode(&self, writer: &mut Writer) {
         match self {
             Self::OpAcknowledged { client, op } => {
@@ -286,7 +288,7 @@ impl RequestError {
         }
     }
 
-    /// Reads an encoding back.
+    /// Decodes an error.
     ///
     /// # Errors
     /// Any [`DecodeError`].

@@ -1,6 +1,6 @@
-//! What the state machine answers: etcd's response messages, field by field.
+//! The state machine's responses: etcd's response messages, field by field.
 //!
-//! `revision` is what goes into the response's header.
+//! Each `revision` field goes into the response header.
 
 use bytes::Bytes;
 use kvraft_base::{ClientId, Revision};
@@ -11,59 +11,60 @@ use crate::{
     key_value::KeyValue,
 };
 
-/// Pairs of a range.
+/// The response to a range request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct RangeResponse {
-    /// The store's revision when this was read, not the one asked for.
+    /// The store's revision at the time of the read, not the requested revision.
     pub revision: Revision,
-    /// The pairs, in the order asked for.
+    /// The pairs, in the requested order.
     pub kvs: Vec<KeyValue>,
     /// Replaces `kvs` if the pairs are too large to be held inline.
     pub deferred: Option<Box<DeferredPairs>>,
-    /// Whether the limit cut the pairs.
+    /// Whether the limit truncated the pairs.
     pub more: bool,
-    /// How many keys the range holds at that revision, whatever the limit and the filters.
+    /// The number of keys in the range at that revision, ignoring the limit and filters.
     pub count: i64,
 }
 
-/// One key was written.
+/// The response to a put.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct PutResponse {
     /// The revision of the write.
     pub revision: Revision,
-    /// The pair as it was before, if asked for and there.
+    /// The previous pair, if it was requested and existed.
     pub prev_kv: Option<KeyValue>,
     /// Replaces `prev_kv` if the pair is too large to be held inline.
     pub deferred: Option<Box<DeferredPairs>>,
 }
 
-/// Keys were deleted.
+/// The response to a delete.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct DeleteRangeResponse {
-    /// The revision of the deletion; the current one if nothing was there.
+    /// The revision of the deletion, or the current revision if nothing was deleted.
     pub revision: Revision,
-    /// How many keys.
+    /// The number of keys deleted.
     pub deleted: i64,
-    /// The pairs as they were before, if asked for.
+    /// The deleted pairs, if requested.
     pub prev_kvs: Vec<KeyValue>,
     /// Replaces `prev_kvs` if the pairs are too large to be held inline.
     pub deferred: Option<Box<DeferredPairs>>,
 }
 
-/// The answer to one operation of a transaction.
+/// The response to one operation of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum ResponseOp {
-    /// Read.
+    /// The response to a range.
     Range(RangeResponse),
-    /// Written.
+    /// The response to a put.
     Put(PutResponse),
-    /// Deleted.
+    /// The response to a delete.
     DeleteRange(DeleteRangeResponse),
-    /// A transaction within. Its revision is 0, as in etcd: only the outermost has a header.
+    /// The response to a nested transaction. As in etcd, its revision is 0, because only the
+    /// outermost has a header.
     Txn(TxnResponse),
 }
 
-/// A transaction was done.
+/// The response to a transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct TxnResponse {
     /// The store's revision afterwards.
@@ -74,7 +75,7 @@ pub struct TxnResponse {
     pub responses: Vec<ResponseOp>,
 }
 
-/// History was forgotten.
+/// The response to a compaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct CompactResponse {
     /// The store's revision.
@@ -90,62 +91,62 @@ pub struct HashKvResponse {
     pub hash: u32,
     /// The compaction that the hash assumes; -1 if there was none.
     pub compact_revision: Revision,
-    /// Up to and with which revision it covers.
+    /// The last revision included in the hash.
     pub hash_revision: Revision,
 }
 
-/// What came of a [`crate::Request`].
+/// The response to a [`crate::Request`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Response {
-    /// Written.
+    /// The key was written.
     Put(PutResponse),
-    /// Deleted.
+    /// The keys were deleted.
     DeleteRange(DeleteRangeResponse),
-    /// Done.
+    /// The transaction was executed.
     Txn(TxnResponse),
-    /// Forgotten.
+    /// The history was compacted.
     Compact(CompactResponse),
-    /// The session exists from now on.
+    /// The session was opened.
     SessionOpened {
         /// The store's revision.
         revision: Revision,
-        /// Its id.
+        /// The session's client id.
         client: ClientId,
     },
-    /// The session exists no more.
+    /// The session was closed.
     SessionClosed {
         /// The store's revision.
         revision: Revision,
     },
-    /// The lease exists from now on.
+    /// The lease was granted.
     LeaseGranted {
         /// The store's revision.
         revision: Revision,
-        /// Its id.
+        /// The lease id.
         lease: i64,
-        /// How long it lives, in seconds.
+        /// The granted TTL, in seconds.
         ttl_s: i64,
     },
-    /// The lease and its keys exist no more.
+    /// The lease and its keys were deleted.
     LeaseRevoked {
-        /// The revision of the deletion; the current one if it had no keys.
+        /// The revision of the deletion, or the current revision if the lease had no keys.
         revision: Revision,
-        /// Its id.
+        /// The lease id.
         lease: i64,
     },
-    /// What the leader has said of leases holds.
+    /// The leader's lease updates and expiries were applied.
     LeasesTended {
         /// The store's revision.
         revision: Revision,
-        /// Whatever lease was named.
+        /// All leases that the request named.
         leases: Vec<i64>,
     },
-    /// Users and roles are as they were wanted.
+    /// The auth change was applied.
     Auth {
         /// The store's revision.
         revision: Revision,
     },
-    /// The cluster has a version that is as new as the wanted one.
+    /// The cluster version is at least the requested one.
     VersionRaised {
         /// The store's revision.
         revision: Revision,
@@ -181,7 +182,7 @@ impl Response {
         }
     }
 
-    /// This response with the revision at which leases have ended, once that is known.
+    /// Returns a copy of a lease response with the revision at which the leases were deleted.
     pub(crate) fn at(&self, revision: Revision) -> Self {
         match self {
             Self::LeaseRevoked { lease, .. } => Self::LeaseRevoked { revision, lease: *lease },
@@ -192,7 +193,7 @@ impl Response {
         }
     }
 
-    /// The leases that it has changed, or may have.
+    /// The leases that the request may have changed.
     #[must_use]
     pub fn leases(&self) -> &[i64] {
         match self {
@@ -247,10 +248,10 @@ impl TxnResponse {
     }
 }
 
-/// What came of a [`crate::Query`].
+/// The response to a [`crate::Query`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Answer {
-    /// Pairs.
+    /// The pairs of a range.
     Range(RangeResponse),
     /// A read-only transaction.
     Txn(TxnResponse),
@@ -271,34 +272,34 @@ pub enum Answer {
     Leases {
         /// The store's revision.
         revision: Revision,
-        /// Their ids, in order.
+        /// The lease ids, sorted.
         leases: Vec<i64>,
     },
     /// Changes of users, roles and leases.
     Metadata(crate::MetadataUpdate),
-    /// About users and roles.
+    /// The response to a query about users and roles.
     Auth {
         /// The store's revision.
         revision: Revision,
-        /// What was asked.
+        /// The requested data.
         answer: AuthAnswer,
     },
-    /// It may be done.
+    /// The action is permitted.
     Allowed {
-        /// The state of authentication by which that was decided.
+        /// The authentication status on which the decision was based.
         status: AuthStatus,
-        /// For each range that is to be watched, whether it may.
+        /// For each range to watch, whether it is permitted.
         watchable: Vec<bool>,
     },
 }
 
-/// A lease as the state knows it.
+/// A lease in the replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct LeaseAnswer {
     /// The store's revision.
     pub revision: Revision,
-    /// How long it lives, in seconds; `None` if it does not exist.
+    /// The TTL in seconds, or `None` if the lease does not exist.
     pub ttl_s: Option<i64>,
-    /// Its keys, in order.
+    /// The attached keys, sorted.
     pub keys: Vec<Bytes>,
 }

@@ -1,5 +1,4 @@
-//! The bytes of results as sessions keep them: fixed-width little-endian, in the order of the
-//! fields.
+//! The encoding of results stored in sessions: fixed-width little-endian, in field order.
 //!
 //! Invariants: as in `request_codec`.
 
@@ -27,7 +26,7 @@ pub(crate) fn encode_result(result: &Result<Response, RequestError>) -> Bytes {
     writer.finish()
 }
 
-/// Reads a result back.
+/// Decodes a result.
 pub(crate) fn decode_result(bytes: Bytes) -> Result<Result<Response, RequestError>, DecodeError> {
     let mut reader = Reader::new(bytes);
     let version = reader.u8("result version")?;
@@ -80,7 +79,7 @@ impl Response {
         }
     }
 
-    /// Reads an encoding back; byte strings are shared with it.
+    /// Decodes a response. Byte strings share the input's buffer.
     ///
     /// # Errors
     /// Any [`DecodeError`].

@@ -13,12 +13,12 @@ use bytes::{BufMut, Bytes, BytesMut};
 use kvraft_base::DecodeError;
 use serde::{Deserialize, Serialize};
 
-/// Names one change: main revision of the transaction and place within it.
+/// Identifies one change by its transaction's main revision and its sub-revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct RevKey {
     /// Revision of the transaction. At least 2.
     pub(crate) main: i64,
-    /// Place within the transaction, from 0.
+    /// The change's index within the transaction, from 0.
     pub(crate) sub: u32,
     /// Whether the change deleted the key.
     pub(crate) tombstone: bool,

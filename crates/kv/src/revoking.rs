@@ -1,14 +1,14 @@
-//! Ending leases: their keys are deleted, at one revision, in as many slices as it takes.
+//! Lease revocation: deletes the leases' keys at one revision, in as many slices as needed.
 
 use kvraft_base::{Index, Revision};
 
 use crate::{kv::Kv, work_budget::WorkBudget};
 
-/// Leases that end, and how far that is.
+/// A revocation in progress.
 #[derive(Clone, Debug)]
 pub(crate) struct Revoking {
     leases: Vec<i64>,
-    /// The lease at hand.
+    /// The index of the current lease.
     place: usize,
     /// Whether a key was deleted.
     has_changed: bool,
@@ -19,7 +19,7 @@ impl Revoking {
         Self { leases, place: 0, has_changed: false }
     }
 
-    /// Goes on until all are gone or the budget is spent (`None`).
+    /// Continues until all leases are deleted. Returns `None` if the budget runs out first.
     pub(crate) fn advance(
         &mut self,
         kv: &mut Kv,
@@ -41,7 +41,7 @@ impl Revoking {
         Some(kv.revision())
     }
 
-    /// Deletes the keys of a lease, in order; true when none is left.
+    /// Deletes a lease's keys in order. Returns true when none is left.
     fn delete_keys(&mut self, kv: &mut Kv, lease: i64, budget: &mut WorkBudget) -> bool {
         loop {
             let Some(key) = kv.leases.keys(lease).next().cloned() else { return true };

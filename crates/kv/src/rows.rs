@@ -1,9 +1,9 @@
-//! The records that one entry writes, side by side.
+//! Compact storage for the records that one entry writes.
 //!
-//! Why not one allocation for each: an entry may delete a million keys, and their tombstones are
-//! made, kept, checkpointed and dropped in a few pieces of memory.
+//! An entry may delete a million keys. Their tombstones share a few allocations, so that they are
+//! cheap to create, store, checkpoint and drop.
 //!
-//! Invariant: records are added in order of their sub-revision, from 0 and without a gap.
+//! Invariant: records are added in sub-revision order, from 0 and without gaps.
 
 use bytes::Bytes;
 use kvraft_base::{Writer, checksum};
@@ -23,13 +23,13 @@ pub(crate) struct Rows {
     tail: Tail,
 }
 
-/// A put, or tombstones that follow one another.
+/// A put, or a run of consecutive tombstones.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Piece {
     /// Sub-revision of its first record.
     first: u32,
     bytes: Bytes,
-    /// Where each tombstone ends; nothing for a put.
+    /// The end offset of each tombstone. Empty for a put.
     ends: Vec<u32>,
 }
 
@@ -41,7 +41,7 @@ struct Tail {
 
 /// A piece of tombstones is closed when it has this size, in bytes.
 const PIECE_SIZE_BYTES: usize = 32 << 10;
-/// What a piece takes beside its records.
+/// The memory overhead of a piece.
 const PIECE_OVERHEAD_BYTES: usize = 64;
 
 impl Rows {
@@ -51,7 +51,7 @@ impl Rows {
         let change = self.change(main, false, &row);
         self.size_bytes += row.len() + PIECE_OVERHEAD_BYTES;
         if self.pieces.is_empty() {
-            // Most entries write one record, and a vector begins with room for four.
+            // Most entries write one record, but a vector's first allocation holds four.
             self.pieces.reserve_exact(1);
         }
         self.pieces.push(Piece { first: change.rev.sub, bytes: row, ends: Vec::new() });
@@ -81,7 +81,7 @@ impl Rows {
         IndexedChange { rev, size_bytes, checksum: checksum(row) }
     }
 
-    /// Puts the last tombstones into a piece.
+    /// Moves the pending tombstones into a piece.
     pub(crate) fn close(&mut self) {
         if self.tail.ends.is_empty() {
             return;
@@ -110,12 +110,12 @@ impl Rows {
         revs.skip_while(move |(rev, _)| rev.sub < first)
     }
 
-    /// How many there are.
+    /// The number of records.
     pub(crate) fn count(&self) -> usize {
         usize::try_from(self.count).expect("a count of 32 bits")
     }
 
-    /// Bytes that they take.
+    /// The records' size in memory.
     pub(crate) fn size_bytes(&self) -> usize {
         self.size_bytes
     }

@@ -1,24 +1,25 @@
-//! Sessions: what makes a retried operation happen exactly once.
+//! Client sessions, which give retried operations exactly-once semantics.
 //!
-//! A client opens a session through the log and numbers its operations. The result of each is kept
-//! until the client says it has received it, so a retry that was already done gets the first result
+//! A client opens a session through the log and numbers its operations. Each result is stored until
+//! the client acknowledges it, so a retry of an executed operation returns the original result
 //! (Raft §8; the dissertation's §6.3).
 //!
 //! Invariants:
-//! - a session that is unknown or expired is refused and never comes back: its id is the index of
-//!   the entry that opened it, and indexes do not return;
-//! - a result is forgotten only when acknowledged or with its session; when the window is full, new
-//!   operations are refused, and not done;
-//! - while authentication is on, only the user who has opened a session can use it: its results hold
-//!   what that user may read;
-//! - sessions expire by the replicated clock, which moves only with commands, so every member
-//!   expires them at the same entry.
+//! - an unknown or expired session is rejected and never revived: its id is the index of the entry
+//!   that opened it, and indexes are never reused;
+//! - a result is dropped only when it is acknowledged or its session ends. When the window is full,
+//!   new operations are rejected without being executed;
+//! - while authentication is enabled, only the user who opened a session can use it, because its
+//!   results contain data that this user may read;
+//! - sessions expire by the replicated clock, which only commands advance, so every member expires
+//!   them at the same entry.
 //!
-//! What it lacks: protection from a leader whose wall clock jumps ahead while it leads, and before
-//! cluster version 2 from one whose clock is ahead: it expires sessions early. They are then
-//! refused, never done twice.
+//! Sessions expire early if a leader's wall clock jumps ahead during its term or, before cluster
+//! version 2, if its clock is ahead at all. Their operations are then rejected, never executed
+//! twice.
 //!
-//! Rows in [`TableId::Sessions`], keys big-endian: `client` → the session, `client op` → a result.
+//! Rows in [`TableId::Sessions`], with big-endian keys: `client` → the session, `client op` → a
+//! result.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,23 +39,24 @@ use crate::{
     rev_key::big_endian,
 };
 
-/// Shortest time to live of a session, in milliseconds; shorter ones are lengthened to it.
+/// The minimum session TTL, in milliseconds. Shorter TTLs are raised to it.
 pub const SESSION_TTL_MS_MIN: u64 = 1_000;
-/// Longest time to live of a session, in milliseconds: a day. Longer ones are shortened to it.
+/// The maximum session TTL, in milliseconds: one day. Longer TTLs are lowered to it.
 pub const SESSION_TTL_MS_MAX: u64 = 24 * 60 * 60 * 1_000;
-/// Time to live of a session that asks for none, in milliseconds.
+/// The default session TTL, in milliseconds.
 pub const SESSION_TTL_MS_DEFAULT: u64 = 5 * 60 * 1_000;
-/// Most sessions at once; one more is refused rather than another one forgotten.
+/// The maximum number of sessions. A new session is rejected instead of evicting another.
 pub const SESSION_COUNT_MAX: usize = 10_000;
-/// Greatest window of unacknowledged results of one session, before the last one was added.
+/// The limit on one session's unacknowledged results, in bytes. It is checked before a result is
+/// added.
 pub const SESSION_RESULTS_SIZE_BYTES_MAX: u64 = 1024 * 1024;
-/// Greatest sum of the windows of all sessions: they are in every snapshot.
+/// The limit on the results of all sessions, in bytes. Every snapshot includes them.
 pub const RESULTS_SIZE_BYTES_MAX: u64 = 128 * 1024 * 1024;
-/// Greatest result that is kept; of a greater one only that it was done.
+/// The maximum size of a stored result. For a larger one, only the fact of its execution is stored.
 pub const RESULT_SIZE_BYTES_MAX: usize = 1024 * 1024;
-/// What a result counts for beside its bytes: its key, and its place here and in the table.
+/// The overhead charged per result: its key, and its bookkeeping in memory and in the table.
 const RESULT_OVERHEAD_BYTES: u64 = 64;
-/// Most expired sessions removed at one entry, so that no entry becomes slow.
+/// The maximum number of expired sessions removed per entry, which bounds an entry's latency.
 const EXPIRE_COUNT_MAX: usize = 16;
 
 /// A result in the window. The bytes are in overlay or table.
@@ -80,16 +82,16 @@ impl Kept {
     }
 }
 
-/// What all sessions together come to.
+/// Aggregate counters over all sessions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Totals {
-    /// Sessions, with those whose time is up but which have not been removed.
+    /// The number of sessions, including expired ones that have not been removed.
     pub(crate) session_count: usize,
-    /// Results that all windows together hold.
+    /// The number of results in all windows.
     pub(crate) result_count: usize,
-    /// What they hold, in bytes.
+    /// The total size of those results, in bytes.
     pub(crate) results_size_bytes: u64,
-    /// Equal for equal sessions and results, in whatever order they came about.
+    /// An order-independent digest of all sessions and results.
     pub(crate) digest: u64,
 }
 
@@ -119,12 +121,12 @@ impl Totals {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Session {
-    /// Who has opened it; empty while authentication was off.
+    /// The user who opened the session. Empty if authentication was disabled then.
     owner: Bytes,
     ttl_ms: u64,
-    /// The replicated clock at which it ends. Invariant: the same as in `Sessions::expiries`.
+    /// The expiry time on the replicated clock. Invariant: the same as in `Sessions::expiries`.
     expires_ms: u64,
-    /// All operations up to and with this one were acknowledged. Never goes back.
+    /// All operations up to and including this one are acknowledged. Never decreases.
     acked: OpId,
     /// Unacknowledged results. Invariant: all above `acked`.
     results: BTreeMap<OpId, Kept>,
@@ -132,12 +134,12 @@ struct Session {
     results_size_bytes: u64,
 }
 
-/// Whether an operation was done already.
+/// Whether an operation was already executed.
 #[derive(Debug)]
 pub(crate) enum OpState {
-    /// It has not been done yet.
+    /// The operation has not been executed.
     New,
-    /// It was done; its result is kept.
+    /// The operation was executed, and its result is stored.
     Done(Kept),
 }
 
@@ -200,8 +202,8 @@ impl Sessions {
         Ok(())
     }
 
-    /// Removes sessions whose time is up, oldest first, a bounded number at a time. Those that
-    /// have to wait are refused all the same.
+    /// Removes a bounded number of expired sessions, oldest first. Expired sessions that remain are
+    /// still rejected.
     pub(crate) fn expire(&mut self, index: Index, clock_ms: u64, overlay: &mut Overlay) {
         for _ in 0..EXPIRE_COUNT_MAX {
             match self.expiries.first() {
@@ -225,8 +227,8 @@ impl Sessions {
         overlay.delete(index, TableId::Sessions, session_key(client));
     }
 
-    /// Says whether an operation is to be done, extends its session and forgets what the client has
-    /// acknowledged. `user` is who asks, if that matters.
+    /// Decides whether an operation must be executed, extends its session, and drops acknowledged
+    /// results. `user` is the requester if authentication is enabled.
     pub(crate) fn admit(
         &mut self,
         index: Index,
@@ -261,8 +263,8 @@ impl Sessions {
         Ok(OpState::New)
     }
 
-    /// Keeps the result of an operation that was admitted as new. If the operation closed its own
-    /// session, there is nothing to keep it in.
+    /// Stores the result of an operation that was admitted as new. Does nothing if the operation
+    /// closed its own session.
     pub(crate) fn keep(
         &mut self,
         index: Index,
@@ -287,7 +289,7 @@ impl Sessions {
         overlay.put(index, TableId::Sessions, result_key(client, op), row);
     }
 
-    /// Reads a kept result back.
+    /// Reads a stored result.
     pub(crate) fn result(
         &self,
         overlay: &Overlay,
@@ -305,7 +307,7 @@ impl Sessions {
         decode_result(row).map_err(|error| undecodable(what(), &error))
     }
 
-    /// Takes in one row of the table. Rows come in key order, so a session precedes its results.
+    /// Loads one row from the table. Rows come in key order, so a session precedes its results.
     pub(crate) fn load(&mut self, key: &[u8], value: &[u8]) -> Result<(), DecodeError> {
         let mut reader = Reader::new(Bytes::copy_from_slice(key));
         let client = ClientId(big_endian(&reader.take("session client", 8)?));
@@ -330,29 +332,29 @@ impl Sessions {
         Ok(())
     }
 
-    /// What all sessions together come to.
+    /// The aggregate counters over all sessions.
     pub(crate) fn totals(&self) -> Totals {
         self.totals
     }
 }
 
 impl Session {
-    /// Whether there is time left, and it is this user's. `None`: authentication is off. One that is
-    /// older than authentication is nobody's.
+    /// Whether the session is unexpired and belongs to `user`, which is `None` while authentication
+    /// is disabled. A session opened before authentication was enabled belongs to no user.
     fn is_open(&self, user: Option<&Bytes>, clock_ms: u64) -> bool {
         let is_owner = |user: &Bytes| !user.is_empty() && *user == self.owner;
         clock_ms < self.expires_ms && user.is_none_or(is_owner)
     }
 
-    /// Of the session without its results.
+    /// The digest of the session, excluding its results.
     fn digest(&self, client: ClientId) -> u64 {
         let parts = [client.0, self.ttl_ms, self.expires_ms, self.acked.0];
         let digest = parts.into_iter().fold(0, |digest, part| mix(digest ^ part));
-        // The same as ever of a session that is nobody's.
+        // A session without an owner keeps the digest that it had before owners existed.
         if self.owner.is_empty() { digest } else { mix(digest ^ u64::from(checksum(&self.owner))) }
     }
 
-    /// Forgets the results that the client has received.
+    /// Drops the results that the client has acknowledged.
     fn release(
         &mut self,
         index: Index,
@@ -418,5 +420,5 @@ fn result_key(client: ClientId, op: OpId) -> Bytes {
 }
 
 const VERSION: u8 = 1;
-/// A session that belongs to a user has one more field.
+/// The row version of a session with an owner, which adds one field.
 const VERSION_OWNED: u8 = 2;

@@ -1,5 +1,5 @@
-//! The pairs of a range, in the order of its answer from the beginning: to sort millions of them at
-//! the end would hold up everything else.
+//! The pairs of a range, kept in response order as they are added. Sorting millions of pairs at the
+//! end would stall all other work.
 
 use std::{
     cmp::Reverse,
@@ -14,7 +14,7 @@ use crate::{
     request::{RangeRequest, SortOrder, SortTarget},
 };
 
-/// What a pair is sorted by.
+/// A pair's sort key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Rank {
     Number(i64),
@@ -52,7 +52,7 @@ impl Rank {
     }
 }
 
-/// Pairs in the order that a range asks for.
+/// Pairs in the order that a range request specifies.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SortedPairs {
     by_key: VecDeque<PairRef>,

@@ -1,4 +1,4 @@
-//! What a pair of `key` and `range_end` covers.
+//! The keys that a `key` and `range_end` cover.
 
 use std::ops::Bound;
 
@@ -16,14 +16,15 @@ pub(crate) type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 enum End<'a> {
     /// Only the first key.
     Single,
-    /// Up to and without this key.
+    /// Up to but excluding this key.
     Before(&'a [u8]),
     /// Everything from the first key on.
     Open,
 }
 
 impl<'a> Span<'a> {
-    /// Reads the pair as etcd does: an empty end is the single key, `"\0"` is no end.
+    /// Interprets the pair as etcd does: an empty end selects the single key, and `"\0"` is
+    /// unbounded.
     pub(crate) fn new(key: &'a [u8], range_end: &'a [u8]) -> Self {
         let end = match range_end {
             [] => End::Single,
@@ -38,7 +39,7 @@ impl<'a> Span<'a> {
         self.first
     }
 
-    /// The only key, if it covers no other.
+    /// The key, if the span is a single key.
     pub(crate) fn single(&self) -> Option<&'a [u8]> {
         matches!(self.end, End::Single).then_some(self.first)
     }

@@ -1,4 +1,4 @@
-//! A set of keys given as spans, merged where they meet, so that asking costs a logarithm.
+//! A set of keys stored as merged spans, so that a lookup takes logarithmic time.
 
 use std::{
     borrow::Borrow,
@@ -6,10 +6,11 @@ use std::{
     ops::Bound,
 };
 
-/// A union of spans, whose keys are borrowed or kept.
+/// A union of spans with borrowed or owned keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SpanSet<K> {
-    /// First key → exclusive end (`None`: no end). Invariant: disjoint, not even touching.
+    /// Maps each first key to its exclusive end, or `None` if unbounded. Invariant: the intervals
+    /// are disjoint and not adjacent.
     intervals: BTreeMap<K, Option<K>>,
     /// Single keys, which have no exclusive end that could be borrowed.
     keys: BTreeSet<K>,
@@ -39,7 +40,7 @@ impl<K: Borrow<[u8]> + Ord + Clone> SpanSet<K> {
         }
     }
 
-    /// Adds all of another set.
+    /// Adds all spans of another set.
     pub(crate) fn extend(&mut self, other: Self) {
         self.keys.extend(other.keys);
         for (first, end) in other.intervals {
@@ -57,8 +58,9 @@ impl<K: Borrow<[u8]> + Ord + Clone> SpanSet<K> {
     }
 }
 
-/// Adds a range to disjoint ones, by first key and exclusive end (`None`: no end), and merges those
-/// that meet. Each is removed once, so the cost over all calls is linear.
+/// Inserts a range into a map of disjoint ranges, and merges those that overlap or touch. `end` is
+/// exclusive, or `None` if unbounded. Each range is removed at most once, so the total cost over
+/// all calls is linear.
 pub(crate) fn merge_range<K: Borrow<[u8]> + Ord + Clone>(
     ranges: &mut BTreeMap<K, Option<K>>,
     mut first: K,

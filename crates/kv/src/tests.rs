@@ -1,4 +1,4 @@
-//! What the state machine is held to: scenarios in text, a naive model, and damaged input.
+//! Tests of the state machine: scripted scenarios, a reference model, and corrupt input.
 
 mod alarms;
 mod applying;

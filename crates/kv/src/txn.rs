@@ -1,14 +1,14 @@
-//! Changing the state: puts, deletes and transactions of one entry, all at one main revision.
+//! Execution of an entry's puts, deletes and transactions, all at one main revision.
 //!
-//! Deletes and transactions are done in slices, in three stages: which branches are taken, whether
-//! everything on them can be done, and then one operation after the other.
+//! Deletes and transactions run in slices, in three stages: choose the branches, validate their
+//! operations, and execute the operations in order.
 //!
 //! Invariants:
-//! - all comparisons, of nested transactions too, are evaluated before anything changes;
-//! - everything that can be refused is refused before anything changes;
-//! - the main revision moves once if anything changed, else not at all; each change takes the next
-//!   sub-revision;
-//! - the revision moves with the last slice, so that no reader sees what the others have changed.
+//! - all comparisons, including those of nested transactions, are evaluated before any change;
+//! - every rejection happens before any change;
+//! - the main revision increases by one if anything changed, and is otherwise unchanged. Each
+//!   change takes the next sub-revision;
+//! - the revision increases in the last slice, so readers never see the changes of earlier slices.
 
 use std::collections::VecDeque;
 
@@ -40,24 +40,24 @@ impl TxnRequest {
     }
 }
 
-/// A transaction on its way, or a delete, which is done like a transaction of one operation.
+/// A transaction in progress. A delete runs as a transaction with one operation.
 #[derive(Clone, Debug)]
 pub(crate) struct TxnExecution {
     stage: Stage,
-    /// What is to be done, in order: the operations of the branches that are taken, those of a
-    /// nested transaction in its place.
+    /// The operations of the chosen branches in execution order, with nested transactions
+    /// flattened.
     steps: Vec<Step>,
-    /// The step at hand.
+    /// The index of the current step.
     place: usize,
-    /// Changes so far.
+    /// The number of changes so far.
     count: u32,
 }
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// No transaction.
+    /// An operation other than a transaction.
     Do(RequestOp),
-    /// The end of a transaction: its answer takes up those to its last `count` operations.
+    /// The end of a transaction. Its response wraps the last `count` responses.
     End { succeeded: bool, count: usize },
 }
 
@@ -68,17 +68,16 @@ enum Stage {
     Execute(Box<StepProgress>),
 }
 
-/// Which branches are taken: of the outermost transaction first, then of the nested ones of its
-/// branch, in order, each followed by its own.
+/// Chooses the branches of a transaction and its nested transactions, in depth-first order.
 #[derive(Clone, Debug)]
 struct BranchPicker {
-    /// What has not been looked at yet, the next one last.
+    /// A stack of the steps not yet visited.
     todo: Vec<Step>,
     comparing: Option<(TxnRequest, CompareReading)>,
 }
 
 impl BranchPicker {
-    /// True when all that is to be done is in `steps`.
+    /// Continues choosing branches. Returns true when `steps` is complete.
     fn advance(
         &mut self,
         view: &View<'_>,
@@ -107,19 +106,19 @@ impl BranchPicker {
     }
 }
 
-/// Finds out whether each step can be done, and whether the answer stays small enough. Every member
-/// gathers it, so that without a bound one request could end them all for want of memory.
+/// Validates each step and checks the size of the response. Every member builds the response, so
+/// without a limit one request could make them all run out of memory.
 #[derive(Clone, Debug)]
 struct StepChecker {
-    /// Bytes of pairs that the answer may still gather.
+    /// The remaining allowance for the response's pairs, in bytes.
     left: usize,
-    /// The last key that was walked for the step at hand, and what was found up to there.
+    /// The last key visited for the current step, and the pairs found so far.
     after: Option<Box<[u8]>>,
     read: PairsRead,
 }
 
 impl StepChecker {
-    /// Refuses a step that could not be done; true when that is known.
+    /// Validates a step. Returns true when the check is complete.
     fn check(
         &mut self,
         view: &View<'_>,
@@ -149,15 +148,15 @@ impl StepChecker {
         }
     }
 
-    /// Takes off `left` what the answer gathers of a range. False: the budget is spent, and the
-    /// rest of the range is still to be looked at.
+    /// Subtracts the response size of a range from `left`. Returns false if the budget runs out
+    /// before the end of the range.
     fn reserve_answer(
         &mut self,
         view: &View<'_>,
         range: &RangeRequest,
         budget: &mut WorkBudget,
     ) -> Result<bool, RequestError> {
-        // Earlier versions count all pairs that are looked at, with their values.
+        // Earlier versions count all visited pairs, with their values.
         let (kept_max, has_values) = match view.cluster_version {
             ..VERSION_TXN_REFUSALS => (usize::MAX, true),
             VERSION_TXN_REFUSALS.. => (range.kept_max(), range.needs_values()),
@@ -207,13 +206,13 @@ impl PairsRead {
         self.largest_size_bytes = self.largest_size_bytes.max(size_bytes);
     }
 
-    /// The most that `kept_max` of them can take.
+    /// An upper bound on the size of any `kept_max` of these pairs.
     fn size_bytes_max(self, kept_max: usize) -> usize {
         self.size_bytes.min(self.largest_size_bytes.saturating_mul(kept_max))
     }
 }
 
-/// The answers so far, and how far the step at hand is.
+/// The responses so far, and the progress of the current step.
 #[derive(Clone, Debug, Default)]
 struct StepProgress {
     answers: Vec<ResponseOp>,
@@ -224,7 +223,7 @@ struct StepProgress {
 
 #[derive(Clone, Debug, Default)]
 struct DeleteProgress {
-    /// The last key that was walked.
+    /// The last key visited.
     after: Option<Box<[u8]>>,
     response: DeleteRangeResponse,
     /// The deleted pairs, if the request asks for them.
@@ -234,14 +233,14 @@ struct DeleteProgress {
 }
 
 impl TxnExecution {
-    /// A delete or a transaction of which nothing has been done.
+    /// Creates an unstarted delete or transaction.
     pub(crate) fn new(op: RequestOp) -> Self {
         let stage = Stage::PickBranches(BranchPicker { todo: vec![Step::Do(op)], comparing: None });
         Self { stage, steps: Vec::new(), place: 0, count: 0 }
     }
 
-    /// Goes on until all is done or the budget is spent (`None`). Nothing has changed when it is
-    /// refused.
+    /// Continues until done, or returns `None` when the budget is spent. A rejected request changes
+    /// nothing.
     pub(crate) fn advance(
         &mut self,
         kv: &mut Kv,
@@ -288,7 +287,7 @@ impl TxnExecution {
 }
 
 impl PutRequest {
-    /// Refuses what the state does not allow: as in etcd, for the lease first.
+    /// Validates the put against the state. As in etcd, the lease is checked first.
     fn check_state(&self, view: &View<'_>) -> Result<(), RequestError> {
         self.check_lease(view)?;
         self.check_exists(view)
@@ -309,7 +308,8 @@ impl PutRequest {
 }
 
 impl View<'_> {
-    /// Refuses the ranges of a transaction that only reads, if one of its branch cannot be read.
+    /// Checks that every range in the chosen branch of a read-only transaction has a readable
+    /// revision.
     pub(crate) fn check_ranges(
         &self,
         txn: &TxnRequest,
@@ -326,9 +326,9 @@ impl View<'_> {
 pub(crate) struct RevisionWriter<'a> {
     kv: &'a mut Kv,
     records: &'a dyn Records,
-    /// The revision before.
+    /// The store's revision before the entry.
     begin: i64,
-    /// How many changes so far: the next sub-revision.
+    /// The number of changes so far, which is the next sub-revision.
     count: u32,
 }
 
@@ -347,14 +347,14 @@ impl<'a> RevisionWriter<'a> {
         self.kv.view_at(self.records, self.revision())
     }
 
-    /// Moves the store's revision if anything changed.
+    /// Advances the store's revision if anything changed.
     fn commit(self) -> Revision {
         let revision = self.revision();
         self.kv.meta.revision = revision;
         Revision(revision)
     }
 
-    /// A put by itself.
+    /// Executes a put outside a transaction.
     pub(crate) fn put_alone(
         mut self,
         put: &PutRequest,
@@ -366,7 +366,7 @@ impl<'a> RevisionWriter<'a> {
         Ok(response)
     }
 
-    /// Goes on with a step; true when it is done.
+    /// Continues a step. Returns true when it is done.
     fn step(
         &mut self,
         step: &Step,
@@ -438,7 +438,7 @@ impl<'a> RevisionWriter<'a> {
         let Kv { index, overlay, leases, .. } = &mut *self.kv;
         index.record(&put.key, |newest| {
             let generation = match newest {
-                // What came from a backup may have been written as often as can be said.
+                // A key restored from a backup may already have the maximum version.
                 Some(newest) => Generation { version: newest.version.saturating_add(1), ..newest },
                 None => Generation { create_revision: main, version: 1 },
             };
@@ -458,7 +458,7 @@ impl<'a> RevisionWriter<'a> {
         Ok(PutResponse { revision: Revision(main), prev_kv, deferred })
     }
 
-    /// Deletes on; true when the last key is deleted.
+    /// Continues a delete. Returns true after the last key.
     fn delete(
         &mut self,
         delete: &DeleteRangeRequest,

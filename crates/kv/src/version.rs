@@ -26,12 +26,12 @@
 use kvraft_base::Damage;
 use serde::{Deserialize, Serialize};
 
-/// Which cluster versions a build knows.
+/// The range of cluster versions that a build supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Versions {
-    /// The oldest whose state and entries it can still read.
+    /// The oldest version whose state and entries the build can read.
     pub oldest: u32,
-    /// The newest whose rules it knows.
+    /// The newest version that the build implements.
     pub newest: u32,
 }
 
@@ -39,14 +39,16 @@ impl Versions {
     /// The versions that this build supports.
     pub const OF_BUILD: Self = Self { oldest: 1, newest: VERSION_LIMITS };
 
-    /// The version is one of them.
+    /// Whether `version` is in the range.
     #[must_use]
     pub fn supports(self, version: u32) -> bool {
         (self.oldest..=self.newest).contains(&version)
     }
 
+    /// Checks that `version` is supported.
+    ///
     /// # Errors
-    /// [`Unsupported`] when it is not.
+    /// [`Unsupported`] if it is not.
     pub fn check(self, version: u32) -> Result<(), Unsupported> {
         if self.supports(version) { Ok(()) } else { Err(Unsupported { version, known: self }) }
     }
@@ -58,7 +60,7 @@ impl Default for Versions {
     }
 }
 
-/// The cluster is of a version that this build does not know.
+/// The cluster has a version that this build does not support.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the cluster has version {version}, and this build knows versions {} to {}: install a build \
@@ -67,39 +69,39 @@ impl Default for Versions {
     known.newest
 )]
 pub struct Unsupported {
-    /// The cluster's.
+    /// The cluster's version.
     pub version: u32,
-    /// The build's.
+    /// The versions that this build supports.
     pub known: Versions,
 }
 
-/// Why a state cannot be loaded or taken further.
+/// The reason why a state cannot be loaded or advanced.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
-    /// The table cannot be believed.
+    /// The table is damaged.
     #[error(transparent)]
     Damage(#[from] Damage),
-    /// It is sound, and for newer builds, or for older ones.
+    /// The state is intact, but needs a newer or older build.
     #[error(transparent)]
     Unsupported(#[from] Unsupported),
 }
 
-/// Every cluster begins here, whatever its servers know.
+/// The initial version of every cluster, regardless of what its servers support.
 pub(crate) const VERSION_FIRST: u32 = 1;
 
-/// From here on the replicated clock goes on from where the last leader left it.
+/// The first version in which the replicated clock continues from the previous leader's value.
 pub(crate) const VERSION_TERM_CLOCK: u32 = 2;
 
-/// From here on the state has a founding id.
+/// The first version with a founding id.
 pub(crate) const VERSION_FOUNDING: u32 = 3;
 
-/// From here on there are leases.
+/// The first version with leases.
 pub const VERSION_LEASES: u32 = 4;
 
-/// From here on there are users and roles.
+/// The first version with users and roles.
 pub const VERSION_AUTH: u32 = 5;
 
-/// From here on transactions are refused as in etcd.
+/// The first version that rejects transactions as etcd does.
 pub(crate) const VERSION_TXN_REFUSALS: u32 = 6;
 
 /// First version in which request limits can be changed and alarms can be raised.

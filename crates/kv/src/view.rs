@@ -17,7 +17,7 @@ use crate::{
     request_error::RequestError,
 };
 
-/// Why reading stopped.
+/// The reason why a read stopped.
 #[derive(Debug)]
 pub(crate) enum Stop {
     Refused(RequestError),
@@ -37,7 +37,7 @@ impl From<Damage> for Stop {
 }
 
 impl Stop {
-    /// Takes the two kinds apart: a refusal is a result, damage is an error.
+    /// Separates the two kinds: a rejection becomes a result, and damage an error.
     pub(crate) fn split<T>(result: Result<T, Self>) -> Result<Result<T, RequestError>, Damage> {
         match result {
             Ok(value) => Ok(Ok(value)),
@@ -55,8 +55,8 @@ pub(crate) struct View<'a> {
     pub(crate) leases: &'a Leases,
     pub(crate) records: &'a dyn Records,
     pub(crate) pins: &'a PinSource,
-    /// The store's revision for this reader; within a transaction that has changed something, the
-    /// one that it is about to make.
+    /// The store's revision for this reader. Inside a transaction that has made changes, it is the
+    /// revision being created.
     pub(crate) revision: i64,
     pub(crate) compacted: i64,
     /// The version whose rules apply.
@@ -98,7 +98,7 @@ impl View<'_> {
         })
     }
 
-    /// Which revision a request means.
+    /// Resolves a requested revision to the one to read.
     pub(crate) fn resolve(&self, wanted: Revision) -> Result<i64, RequestError> {
         match wanted.0 {
             revision if self.revision < revision => Err(RequestError::FutureRevision),
@@ -108,8 +108,8 @@ impl View<'_> {
         }
     }
 
-    /// Whether a range within a transaction may be read: unlike in a plain range, a negative
-    /// revision is looked at too.
+    /// Checks the revision of a range inside a transaction. Unlike in a plain range, a negative
+    /// revision is checked too.
     pub(crate) fn check_revision(&self, wanted: Revision) -> Result<(), RequestError> {
         match wanted.0 {
             0 => Ok(()),
@@ -125,14 +125,15 @@ fn record_name(change: &IndexedChange) -> String {
 }
 
 impl RangeRequest {
-    /// Whether the pairs come as they are stored, so that a limit can be applied while reading.
+    /// Whether the pairs are returned in stored order, so that a limit can be applied while
+    /// reading.
     pub(crate) fn is_natural(&self) -> bool {
         let ascends_by_key =
             self.sort_target == SortTarget::Key && self.sort_order == SortOrder::Ascend;
         (ascends_by_key || self.sort_order == SortOrder::None) && !self.is_filtered()
     }
 
-    /// Whether it wants only some revisions.
+    /// Whether the request has revision filters.
     pub(crate) fn is_filtered(&self) -> bool {
         let filters = [
             self.min_mod_revision,
@@ -143,7 +144,7 @@ impl RangeRequest {
         filters.iter().any(|filter| filter.0 != 0)
     }
 
-    /// Whether the answer depends on values.
+    /// Whether the response depends on values.
     pub(crate) fn needs_values(&self) -> bool {
         !self.keys_only || self.sort_target == SortTarget::Value
     }
@@ -160,8 +161,8 @@ impl RangeRequest {
 }
 
 impl Compare {
-    /// Whether it holds where no key is: a missing value is not an empty value, and nothing can be
-    /// said of it; all else counts as zero.
+    /// Whether the comparison holds for a missing key. A value comparison never holds, because a
+    /// missing value is not an empty value. All other fields count as zero.
     pub(crate) fn holds_for_nothing(&self) -> bool {
         !self.is_of_value() && self.holds(&KeyValue::default())
     }

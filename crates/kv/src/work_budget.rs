@@ -1,32 +1,32 @@
-//! How much may be read or applied at a time.
+//! Limits on the work that is read or applied in one turn.
 //!
-//! Why: the thread that applies entries and reads for clients sends heartbeats, too. So each large
-//! piece of work gets a budget, stops when that is spent, and goes on in a later turn.
+//! The thread that applies entries and serves reads also sends heartbeats. Each large task
+//! therefore gets a budget, stops when it is spent, and continues in a later turn.
 
-/// What is left of it, in bytes; walking a key, reading a record and making a change cost a flat
-/// rate.
+/// The remaining work allowance, in bytes. Visiting a key, reading a record and making a change
+/// each have a fixed cost.
 #[derive(Clone, Copy, Debug)]
 pub struct WorkBudget {
     left: usize,
 }
 
 impl WorkBudget {
-    /// Work that is worth as much as reading so many bytes.
+    /// A budget equivalent to reading `size_bytes`.
     #[must_use]
     pub fn of_bytes(size_bytes: usize) -> Self {
         Self { left: size_bytes }
     }
 
-    /// No bound.
+    /// A budget without a limit.
     pub(crate) const UNLIMITED: Self = Self { left: usize::MAX };
 
-    /// Whether nothing is left.
+    /// Whether the budget is exhausted.
     #[must_use]
     pub fn is_spent(&self) -> bool {
         self.left == 0
     }
 
-    /// A quarter of what is left, so that one reader leaves something to the next.
+    /// Takes a quarter of the remaining budget, so that one reader leaves some for the next.
     #[must_use]
     pub fn take_part(&mut self) -> Self {
         self.take_share(SHARE_COUNT_MAX)
@@ -40,7 +40,7 @@ impl WorkBudget {
         Self { left: part }
     }
 
-    /// What is left of a part goes back.
+    /// Returns the unused rest of a share to this budget.
     pub fn give_back(&mut self, part: Self) {
         self.left += part.left;
     }
@@ -49,7 +49,7 @@ impl WorkBudget {
         self.left = self.left.saturating_sub(KEY_WORK_BYTES);
     }
 
-    /// A key that a compaction leaves as it is.
+    /// Charges for a key that a compaction leaves unchanged.
     pub(crate) fn spend_glance(&mut self) {
         self.left = self.left.saturating_sub(GLANCE_WORK_BYTES);
     }
@@ -62,21 +62,21 @@ impl WorkBudget {
         self.left = self.left.saturating_sub(count.saturating_mul(CHANGE_WORK_BYTES));
     }
 
-    /// Writing a record costs as much as a change, and its bytes.
+    /// Charges for writing a record: the cost of a change plus its bytes.
     pub(crate) fn spend_put(&mut self, size_bytes: usize) {
         self.left = self.left.saturating_sub(CHANGE_WORK_BYTES + size_bytes);
     }
 }
 
-/// More readers than this do not make a share smaller: each must be large enough to be useful.
+/// More readers than this do not shrink a share further, so that each share stays useful.
 const SHARE_COUNT_MAX: usize = 4;
 
-/// What seeing that a key has one change costs, as bytes.
+/// The cost, in bytes, of checking that a key has only one change.
 const GLANCE_WORK_BYTES: usize = 8;
-/// What walking one key of the index costs, as bytes.
+/// The cost, in bytes, of visiting one key in the index.
 const KEY_WORK_BYTES: usize = 64;
-/// What one change of the index and its place in the overlay cost, as bytes.
+/// The cost, in bytes, of one change to the index and the overlay.
 const CHANGE_WORK_BYTES: usize = 192;
-/// What finding one record costs beside its bytes: a descent in overlay and table, which may have
-/// to read a page from the disk.
+/// The fixed cost of finding one record: a lookup in the overlay and the table, which may read a
+/// page from the disk.
 const RECORD_WORK_BYTES: usize = 4096;

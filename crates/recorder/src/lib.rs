@@ -1,19 +1,20 @@
-//! Carries what a node records to the tracing server, and tokens beside what it says to a
-//! coordinator.
+//! Sends a node's trace records to the tracing server, and attaches trace tokens to coordinator
+//! messages.
 //!
-//! Why apart: servers, coordinators and clients all record, and clients know no server's code.
-//! What is recorded is for them to say; here are the clock, the buffer and the connection.
+//! This is a separate crate because servers, coordinators and clients all record traces, and
+//! clients do not depend on server code. They decide what to record. This crate provides the vector
+//! clock, the buffer and the connection.
 //!
 //! Invariants:
-//! - nobody ever waits for the tracing server: what is recorded goes into a bounded buffer, and
-//!   what finds no room there is counted and not recorded. It takes no tick of the clock either, so
-//!   that a full buffer leaves no hole in the trace;
-//! - what is in the buffer stays there until the tracing server says that it has it, and is sent
-//!   again over a new connection: a node that lives on loses nothing but what found no room;
-//! - before the tracing server has said where this node's clock stands no token goes out, so that
-//!   nobody can know of a record under a number that changes.
+//! - recording never waits for the tracing server. Records go into a bounded buffer, and any that
+//!   do not fit are dropped and counted. A dropped record does not advance the clock, so a full
+//!   buffer leaves no gap in the trace;
+//! - a record stays buffered until the tracing server acknowledges it, and is resent after a
+//!   reconnect, so a running node loses only the records that did not fit;
+//! - no token is issued until the tracing server has reported this node's clock, so no other node
+//!   can learn a record number that later changes.
 //!
-//! What it lacks: what is still in the buffer when the process is killed is lost.
+//! Records that are still buffered when the process is killed are lost.
 
 pub mod lines;
 mod outbox;
@@ -23,7 +24,7 @@ pub mod wire;
 pub use outbox::{BUFFER_SIZE_BYTES_MAX, Buffer, Outbox};
 pub use sender::send_records;
 
-/// Keys and values as people read them; long ones are cut, which is said.
+/// Formats a key or value for display. Long ones are truncated and marked as such.
 #[must_use]
 pub fn text(bytes: &[u8]) -> String {
     let cut = bytes.get(..TEXT_SIZE_BYTES_MAX);
@@ -34,5 +35,5 @@ pub fn text(bytes: &[u8]) -> String {
     text
 }
 
-/// Bytes of a key or a value that a record holds: a trace is for people.
+/// Maximum bytes of a key or value in a record, since traces are meant for humans.
 const TEXT_SIZE_BYTES_MAX: usize = 256;

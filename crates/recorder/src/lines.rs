@@ -1,7 +1,7 @@
-//! Lines between a coordinator and those who talk to it: a message each, after a token if its
-//! sender traces.
+//! The line protocol between a coordinator and its clients. Each line holds one message, prefixed
+//! with a token if the sender has tracing enabled.
 //!
-//! Invariant: a line that does not end within its bound ends the connection.
+//! Invariant: a line that exceeds the size limit closes the connection.
 
 use std::{io, time::Duration};
 
@@ -14,18 +14,17 @@ use tokio::{
     net::TcpStream,
 };
 
-/// How long making a connection may take.
+/// Timeout for establishing a connection.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Between questions of the kernel whether a silent other side is still there. Linux gives it up
-/// after nine without an answer.
+/// Interval between TCP keepalive probes. Linux drops the connection after nine unanswered probes.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Connects to `address`, a `host:port`, over TLS if it begins with `https://`. Another side that
-/// vanishes without a word ends the connection within a minute.
+/// Connects to `address`, a `host:port`, over TLS if it begins with `https://`. If the remote end
+/// disappears silently, the connection closes within a minute.
 ///
 /// # Errors
-/// It cannot be reached, or not in 5 s; or what is wrong with its certificate, or with ours.
+/// When the address is unreachable, connecting takes over 5 s, or either certificate is invalid.
 pub async fn connect(address: &str, tls: &TlsSettings) -> io::Result<Stream> {
     let secure = address.strip_prefix("https://");
     let address = secure.unwrap_or(address);
@@ -36,17 +35,17 @@ pub async fn connect(address: &str, tls: &TlsSettings) -> io::Result<Stream> {
     if secure.is_none() {
         return Ok(Stream::open(stream));
     }
-    // Made anew each time, so that renewed certificates count.
+    // Create a connector for each connection, so that renewed certificates take effect.
     let connector = Connector::new(tls, &[]).map_err(io::Error::other)?;
     connector.connect(address, stream).await
 }
 
-/// A message, and the token that it has brought, in base64.
+/// A message and its optional trace token.
 #[derive(Debug)]
 pub struct Line<T> {
-    /// What is said.
+    /// The message.
     pub content: T,
-    /// In base64; not looked at here.
+    /// The base64-encoded token, which is opaque here.
     pub token: Option<String>,
 }
 
@@ -55,22 +54,22 @@ pub struct Line<T> {
 pub struct LineReader {
     from: BufReader<ReadHalf<Stream>>,
     size_bytes_max: usize,
-    /// What has come of a line whose reader did not wait for its end.
+    /// A partial line left by a cancelled read.
     begun: Vec<u8>,
 }
 
 impl LineReader {
-    /// Reads lines of at most so many bytes.
+    /// Creates a reader for lines of at most `size_bytes_max` bytes.
     #[must_use]
     pub fn new(from: ReadHalf<Stream>, size_bytes_max: usize) -> Self {
         Self { from: BufReader::new(from), size_bytes_max, begun: Vec::new() }
     }
 
-    /// The next message, which `decode` makes of its text; `None` when the other side has ended.
-    /// Whoever stops waiting loses nothing: the next call goes on where this one was.
+    /// Reads the next message and parses it with `decode`. Returns `None` once the remote end has
+    /// closed the connection. This method is cancel safe: the next call resumes a partial line.
     ///
     /// # Errors
-    /// The connection is broken, or what came is no such line.
+    /// When the connection fails or the line is malformed.
     pub async fn read<T>(
         &mut self,
         decode: impl Fn(&str) -> Result<T, String>,
@@ -95,7 +94,7 @@ impl LineReader {
     }
 }
 
-/// A line that brings a token.
+/// Prefixes `line` with the token, if there is one.
 #[must_use]
 pub fn with_token(token: Option<String>, line: &str) -> String {
     match token {
@@ -104,10 +103,10 @@ pub fn with_token(token: Option<String>, line: &str) -> String {
     }
 }
 
-/// Sends a line, which has its end.
+/// Sends a line, which must include its newline.
 ///
 /// # Errors
-/// The connection is broken.
+/// When the connection fails.
 pub async fn write_line(writer: &mut WriteHalf<Stream>, line: &str) -> io::Result<()> {
     writer.write_all(line.as_bytes()).await?;
     writer.flush().await

@@ -1,4 +1,4 @@
-//! The clock of a node, and its records on their way to the tracing server.
+//! A node's vector clock, and the buffer of records for the tracing server.
 
 use std::{
     collections::VecDeque,
@@ -10,38 +10,39 @@ use kvraft_trace::{
 };
 use tokio::sync::{Notify, watch};
 
-/// What a node that traces holds; cheap to share.
+/// The tracing state of a node. Cheap to share.
 #[derive(Debug)]
 pub struct Outbox {
     buffer: Mutex<Buffer>,
-    /// Something is there to be sent.
+    /// Signals that there are records to send.
     pub(crate) filled: Notify,
-    /// Whether tokens are given.
+    /// Whether tokens are being issued.
     started: watch::Sender<bool>,
 }
 
-/// Records that wait, and the clock under which they are made.
+/// The pending records, and the vector clock that stamps them.
 #[derive(Debug)]
 pub struct Buffer {
     pub(crate) tracer: Tracer,
-    /// Whether the tracing server has said where the clock stands.
+    /// Whether the tracing server has reported this node's clock.
     is_started: bool,
-    /// Highest number under which somebody knows of a record of an earlier life.
+    /// The highest record number from a previous incarnation that another node is known to have
+    /// seen.
     known_by_others: u64,
     pub(crate) waiting: VecDeque<Record>,
     waiting_size_bytes: usize,
     lost_count: u64,
 }
 
-/// Bytes of records that wait for the tracing server, at most: some seconds of a busy server.
+/// Maximum size of the pending records in bytes: a few seconds' worth on a busy server.
 pub const BUFFER_SIZE_BYTES_MAX: usize = 16 << 20;
 
-/// What a record takes beside its text.
+/// Memory overhead of a record, in addition to its text.
 const RECORD_OVERHEAD_BYTES: usize = 256;
 
 impl Outbox {
-    /// That of a node of this name, which must be one that
-    /// [`is_identity`](kvraft_trace::clock::is_identity) accepts.
+    /// Creates the outbox for the node `identity`, which must satisfy
+    /// [`is_identity`](kvraft_trace::clock::is_identity).
     #[must_use]
     pub fn new(identity: &str) -> Self {
         let buffer = Buffer {
@@ -56,43 +57,44 @@ impl Outbox {
         Self { buffer: Mutex::new(buffer), filled: Notify::new(), started }
     }
 
-    /// The tracing server has said where the clock stands: see [`Buffer::start`].
+    /// Adopts the clock that the tracing server reported. See [`Buffer::start`].
     pub(crate) fn start(&self, clock: &VectorClock) {
         self.buffer().start(clock);
         self.started.send_replace(true);
     }
 
-    /// Waits until tokens are given, which needs the tracing server.
+    /// Waits until tokens are issued, which requires a connection to the tracing server.
     pub async fn gives_tokens(&self) {
-        // It ends only when the outbox does.
+        // The wait can fail only if the outbox is dropped.
         drop(self.started.subscribe().wait_for(|is_started| *is_started).await);
     }
 
-    /// Records something, in one piece.
+    /// Runs `what` on the buffer under one lock, then wakes the sender.
     pub fn with<T>(&self, what: impl FnOnce(&mut Buffer) -> T) -> T {
         let done = what(&mut self.buffer());
         self.filled.notify_one();
         done
     }
 
-    /// The records that wait.
+    /// Locks the buffer of pending records.
     pub fn buffer(&self) -> MutexGuard<'_, Buffer> {
         self.buffer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Buffer {
-    /// Begins a trace; ids are drawn by the caller, at random.
+    /// Starts a trace. The caller generates its id at random.
     pub fn create_trace(&mut self, trace: u64) {
         self.put(|tracer| tracer.create_trace(trace));
     }
 
-    /// Records an action, if there is room for it.
+    /// Records an action, unless the buffer is full.
     pub fn record(&mut self, trace: u64, action: &Action) {
         self.put(|tracer| tracer.record(trace, action));
     }
 
-    /// Makes a token for a message; `None` while the clock is not known, or there is no room.
+    /// Creates a token for a message. Returns `None` while the clock is unknown or the buffer is
+    /// full.
     pub fn token(&mut self, trace: u64) -> Option<Token> {
         if !self.is_started {
             return None;
@@ -106,38 +108,38 @@ impl Buffer {
         made
     }
 
-    /// A message has brought a token.
+    /// Records the receipt of a token with a message.
     pub fn receive(&mut self, token: &Token) {
         let own = token.clock.get(self.tracer.identity());
         if !self.is_started {
             self.known_by_others = self.known_by_others.max(own);
         }
         if BUFFER_SIZE_BYTES_MAX <= self.waiting_size_bytes {
-            // What is known goes on even where its record is lost.
+            // Merge the clock even though the record is dropped, to preserve causality.
             self.tracer.merge(&token.clock);
         }
         self.put(|tracer| tracer.receive_token(token));
     }
 
-    /// The records that the tracing server does not have yet, in order.
+    /// The records that the tracing server has not acknowledged, in order.
     pub fn waiting(&self) -> impl DoubleEndedIterator<Item = &Record> {
         self.waiting.iter()
     }
 
-    /// What they take, in bytes.
+    /// Size of the pending records in bytes.
     #[must_use]
     pub fn waiting_size_bytes(&self) -> usize {
         self.waiting_size_bytes
     }
 
-    /// How many things were not recorded for want of room.
+    /// Number of records dropped because the buffer was full.
     #[must_use]
     pub fn lost_count(&self) -> u64 {
         self.lost_count
     }
 
-    /// The tracing server has this node's records up to `clock`. Records of this life that were
-    /// made before anybody knew where the clock stands are counted on from there.
+    /// Adopts `clock`, up to which the tracing server has this node's records. Records that this
+    /// incarnation created before the clock was known are renumbered to follow it.
     pub fn start(&mut self, clock: &VectorClock) {
         if self.is_started {
             return;
@@ -153,12 +155,12 @@ impl Buffer {
             record.clock.merge(clock);
             record.clock.set(&identity, own);
         }
-        // Their clocks have grown.
+        // The merged clocks have more entries, so recompute the size.
         self.waiting_size_bytes = self.waiting.iter().map(size_bytes).sum();
         self.tracer = Tracer::resume(identity, last);
     }
 
-    /// The tracing server has all records up to this number.
+    /// Drops the records up to number `own`, which the tracing server has acknowledged.
     pub fn taken(&mut self, own: u64) {
         while self.waiting.front().is_some_and(|record| record.own() <= own) {
             let record = self.waiting.pop_front().expect("there is a first one");
@@ -166,7 +168,7 @@ impl Buffer {
         }
     }
 
-    /// Makes a record, if there is room for it.
+    /// Creates and buffers a record, unless the buffer is full.
     fn put(&mut self, make: impl FnOnce(&mut Tracer) -> Record) {
         if BUFFER_SIZE_BYTES_MAX <= self.waiting_size_bytes {
             self.lost_count += 1;

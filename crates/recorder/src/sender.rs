@@ -1,6 +1,6 @@
-//! Carries records to the tracing server, for as long as this node runs.
+//! The background task that sends records to the tracing server while the node runs.
 //!
-//! Invariant: a failure here is a line in the log and another try; nothing waits for it.
+//! Invariant: a failure is logged and retried, and never blocks the node.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -17,27 +17,27 @@ use crate::{
     wire::{Frame, PAYLOAD_SIZE_BYTES_MAX, REPLACED, Reader, Writer},
 };
 
-/// Wait before another try.
+/// Delay before reconnecting.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Longest wait for a connection and its greeting.
+/// Timeout for connecting and completing the handshake.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(2);
 
-/// How long the tracing server may take over a batch. After that the connection is a dead one.
+/// Timeout for the acknowledgement of a batch, after which the connection is considered dead.
 const TAKEN_MAX: Duration = Duration::from_secs(10);
 
-/// How long a stopping node tries to get rid of its last records.
+/// Time limit for flushing the remaining records at shutdown.
 const FAREWELL_MAX: Duration = Duration::from_secs(1);
 
-/// How often losses are told at most.
+/// Minimum interval between warnings about dropped records.
 const LOSS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Bytes of lines in a batch, about. A line can be larger than that by itself.
+/// Approximate size of a batch in bytes. A single line can exceed it.
 const BATCH_SIZE_BYTES: usize = 256 << 10;
 
-/// Sends to the tracing server at `address`, a `host:port`, over TLS if it begins with `https://`.
-/// Runs until told to stop, and then until everything is sent or a second has passed. Ends early when
-/// another process has taken this node's name.
+/// Sends records to the tracing server at `address`, a `host:port`, over TLS if it begins with
+/// `https://`. Runs until `stopping` is set, then flushes for up to a second. Returns early if
+/// another process takes over this node's name.
 pub async fn send_records(
     outbox: Arc<Outbox>,
     address: String,
@@ -59,7 +59,8 @@ pub async fn send_records(
         };
         let Err(error) = ended;
         if error.to_string() == REPLACED {
-            // Two that take turns would each lose what the other has numbered.
+            // If two processes alternated under one name, their record numbers would collide and
+            // both would lose records.
             tracing::warn!(%address, "{error}: nothing more is traced here");
             return;
         }
@@ -81,7 +82,7 @@ pub async fn send_records(
     losses.tell(&outbox);
 }
 
-/// A connection that has been greeted.
+/// A connection that has completed the handshake.
 struct Link {
     reader: Reader<ReadHalf<Stream>>,
     writer: Writer<WriteHalf<Stream>>,
@@ -108,7 +109,7 @@ async fn connect(outbox: &Outbox, address: &str, tls: &TlsSettings) -> io::Resul
     timeout(HANDSHAKE_MAX, greeted).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
-/// Sends what there is, batch by batch, until the connection fails.
+/// Sends records in batches until the connection fails.
 async fn carry(outbox: &Outbox, mut link: Link, losses: &mut Losses) -> io::Result<Never> {
     loop {
         send_all(outbox, &mut link).await?;
@@ -117,7 +118,7 @@ async fn carry(outbox: &Outbox, mut link: Link, losses: &mut Losses) -> io::Resu
     }
 }
 
-/// Sends until nothing waits.
+/// Sends batches until the buffer is empty.
 async fn send_all(outbox: &Outbox, link: &mut Link) -> io::Result<()> {
     loop {
         let (lines, own) = batch(&outbox.buffer());
@@ -134,7 +135,7 @@ async fn send_all(outbox: &Outbox, link: &mut Link) -> io::Result<()> {
     }
 }
 
-/// The first records that wait, and the number of the last of them.
+/// Encodes the oldest pending records, and returns them with the number of the last one.
 fn batch(buffer: &Buffer) -> (String, u64) {
     let (mut lines, mut own) = (String::new(), 0);
     for record in &buffer.waiting {
@@ -156,7 +157,7 @@ async fn say_farewell(outbox: &Outbox, address: &str, tls: &TlsSettings) -> io::
     link.writer.write(&Frame::Bye).await
 }
 
-/// Losses are told when there are new ones, and not too often.
+/// Rate-limits the warnings about newly dropped records.
 struct Losses {
     told: u64,
     next: Instant,

@@ -1,10 +1,10 @@
-//! How records travel to the tracing server: frames over TCP.
+//! The tracing server's wire protocol: frames over TCP.
 //!
-//! A frame is `u32` size of the payload, `u32` checksum of the payload seeded with the frame's
-//! number in its direction (from 0), and the payload, little-endian. A payload is a byte that says
-//! what it is, and text.
+//! A frame consists of a `u32` payload size, a `u32` payload checksum, and the payload.
+//! Integers are little-endian. The checksum is seeded with the frame's number in its
+//! direction, counted from 0. A payload is a type byte followed by text.
 //!
-//! Input from the other side is bounded and never believed before its checksum is.
+//! Received data is bounded in size, and is used only after its checksum is verified.
 
 use std::io;
 
@@ -12,26 +12,26 @@ use kvraft_base::checksum_seeded;
 use kvraft_trace::clock::VectorClock;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-/// Bytes of a payload at most.
+/// Maximum payload size in bytes.
 pub const PAYLOAD_SIZE_BYTES_MAX: usize = 4 << 20;
 
-/// Why a node is refused whose name a later one has taken.
+/// The rejection reason for a node whose name a newer process has taken over.
 pub const REPLACED: &str = "another process has come under this name";
 
-/// What is said.
+/// A message of the tracing protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Frame {
-    /// A node names itself.
+    /// A node's handshake, with its name.
     Hello(String),
     /// Lines as in `trace_output.log`.
     Records(String),
-    /// The node stops, and has sent everything.
+    /// The node is stopping and has sent all its records.
     Bye,
-    /// What the tracing server has of the node.
+    /// The handshake response: the clock up to which the tracing server has the node's records.
     Welcome(VectorClock),
-    /// It has all records up to this number now.
+    /// The tracing server acknowledges all records up to this number.
     Taken(u64),
-    /// It does not want this node, and why.
+    /// The tracing server rejects the node, for the given reason.
     Refused(String),
 }
 
@@ -76,15 +76,15 @@ pub struct Writer<W> {
 }
 
 impl<W: AsyncWrite + Unpin> Writer<W> {
-    /// Over a connection on which nothing was said yet.
+    /// Creates a writer for a new connection.
     pub fn new(to: W) -> Self {
         Self { to, count: 0 }
     }
 
-    /// Writes one, which must fit into a payload.
+    /// Writes a frame, which must fit within the payload limit.
     ///
     /// # Errors
-    /// Those of the connection.
+    /// IO errors of the connection.
     pub async fn write(&mut self, frame: &Frame) -> io::Result<()> {
         let (kind, text) = frame.parts();
         let mut payload = Vec::with_capacity(1 + text.len());
@@ -101,7 +101,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
     }
 }
 
-/// Reads frames. Not to be dropped in the middle of a frame and used again.
+/// Reads frames. Not cancel safe: a reader that was interrupted mid-frame must not be reused.
 #[derive(Debug)]
 pub struct Reader<R> {
     from: R,
@@ -109,15 +109,15 @@ pub struct Reader<R> {
 }
 
 impl<R: AsyncRead + Unpin> Reader<R> {
-    /// Over a connection on which nothing was heard yet.
+    /// Creates a reader for a new connection.
     pub fn new(from: R) -> Self {
         Self { from, count: 0 }
     }
 
-    /// The next frame; `None` at a clean end.
+    /// Reads the next frame, or returns `None` at a clean end of stream.
     ///
     /// # Errors
-    /// Those of the connection, and `InvalidData` for what is no frame.
+    /// IO errors of the connection, and `InvalidData` for a malformed frame.
     pub async fn read(&mut self) -> io::Result<Option<Frame>> {
         let mut head = [0; 8];
         if let Err(error) = self.from.read_exact(&mut head).await {
@@ -133,7 +133,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         if size == 0 || PAYLOAD_SIZE_BYTES_MAX < size {
             return Err(bad("a frame of an impossible size"));
         }
-        // Grows as bytes come: who claims much and sends little costs little.
+        // Grow the buffer as data arrives, so that a false size cannot force a large allocation.
         let mut payload = Vec::new();
         let limit = u64::try_from(size).unwrap_or(u64::MAX);
         (&mut self.from).take(limit).read_to_end(&mut payload).await?;
@@ -154,7 +154,7 @@ mod tests {
 
     use super::*;
 
-    /// What has a right checksum may still be nonsense.
+    /// A payload with a valid checksum may still be malformed.
     #[test]
     fn damaged_frames_are_refused_or_read() {
         let clock = VectorClock::from_iter([("server1".into(), 17), ("client1".into(), 3)]);

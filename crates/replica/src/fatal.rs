@@ -1,10 +1,11 @@
-//! Why a server cannot go on, and what its operator can do.
+//! Fatal errors, with remedies for the operator.
 
 use kvraft_base::{Damage, DiskError, Index, MemberId, Position};
 use kvraft_kv::{StateError, Unsupported};
 use kvraft_store::{ImportError, TableError};
 
-/// Why this server must stop. Never retried: what a disk says after an error cannot be believed.
+/// The reason why this server must stop. It is never retried, because a disk cannot be trusted
+/// after an error.
 #[derive(Debug, thiserror::Error)]
 pub enum Fatal {
     /// Reading or writing the journal failed.
@@ -16,23 +17,23 @@ pub enum Fatal {
     /// Writing the table failed.
     #[error("table: {0}")]
     Table(#[from] TableError),
-    /// Another process runs as this member, has started later, and is connected to this peer.
+    /// A peer is connected to a newer process with this server's member id.
     #[error(
         "member {peer:x} is connected to a later process with this server's id: only one may run"
     )]
     Superseded {
-        /// Who said so.
+        /// The peer that reported it.
         peer: MemberId,
     },
-    /// This server is no member any more, by a committed configuration, and never will be again:
-    /// ids are not reused.
+    /// A committed configuration removed this server. Removal is permanent, because ids are not
+    /// reused.
     #[error("this server was removed from the cluster by the change at {index}")]
     Removed {
-        /// The configuration's entry, or what held it when this server started.
+        /// The index of the configuration entry, or of the state that contained it at startup.
         index: Index,
     },
-    /// This server's data directory is new, and its settings name it among the first members of a
-    /// cluster that has removed it since.
+    /// This server has a new data directory and is configured as an initial member, but the cluster
+    /// has since removed it.
     #[error(
         "the data directory is new, and member {peer:x} says that the cluster has removed this \
          server, member {member:x}, by the change at {index}. If the old directory still exists (a \
@@ -43,15 +44,15 @@ pub enum Fatal {
          flags: --initial-cluster-token)"
     )]
     FounderRemoved {
-        /// This server, as its settings have it.
+        /// This server's configured member id.
         member: MemberId,
-        /// Who said so.
+        /// The peer that reported it.
         peer: MemberId,
-        /// The configuration without it.
+        /// The index of the configuration that excludes this server.
         index: Index,
     },
-    /// This server's data directory is new, and a peer has met the same member with another one: its
-    /// votes and what it had acknowledged are forgotten.
+    /// This server has a new data directory, but a peer knows the member with a different one. The
+    /// member's votes and acknowledged entries are lost.
     #[error(
         "member {peer:x} knows this member, {member:x}, by another data directory: this one is \
          new, and what the member had promised is lost. If the old directory still exists \
@@ -62,11 +63,11 @@ pub enum Fatal {
     DiskReplaced {
         /// This server.
         member: MemberId,
-        /// Who said so.
+        /// The peer that reported it.
         peer: MemberId,
     },
-    /// This server's disk has less than it once told a peer: somebody has put an older copy in its
-    /// place.
+    /// This server's log ends before a position that it once acknowledged to a peer: the data
+    /// directory was replaced with an older copy.
     #[error(
         "this member, {member:x}, once told member {peer:x} that it had the log up to {confirmed}, \
          and its data directory ends at {last}: it is an older copy, in which votes and \
@@ -77,15 +78,15 @@ pub enum Fatal {
     DiskOlder {
         /// This server.
         member: MemberId,
-        /// Who said so.
+        /// The peer that reported it.
         peer: MemberId,
-        /// What it had told that peer.
+        /// The position that this server acknowledged to that peer.
         confirmed: Position,
-        /// Where its log ends.
+        /// The last position in this server's log.
         last: Position,
     },
-    /// The leader's log lacks what is committed here, and so did the logs of a majority that elected
-    /// it.
+    /// The leader's log lacks entries that are committed on this server, as did the logs of the
+    /// majority that elected it.
     #[error(
         "member {leader:x} leads, and its log lacks entries that were committed here, up to index \
          {commit}: another server was started on an older copy of its data, or its disk has lost \
@@ -96,13 +97,13 @@ pub enum Fatal {
     OthersOlder {
         /// This server.
         member: MemberId,
-        /// Who leads.
+        /// The leader.
         leader: MemberId,
-        /// Up to where this server's log is committed.
+        /// This server's commit index.
         commit: Index,
     },
-    /// The cluster, as the log, or the snapshot that replaces this server's state, has it, is of a
-    /// version that this build does not know. Nothing was changed.
+    /// The log or a received snapshot has a cluster version that this build does not support.
+    /// Nothing was changed.
     #[error(transparent)]
     Unsupported(#[from] Unsupported),
     /// Installing a received snapshot failed half-way.

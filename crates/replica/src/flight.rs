@@ -1,24 +1,25 @@
-//! The flight recorder's contents: what the deciding lanes were given, and what shows that a
-//! replay does the same with it.
+//! The flight recorder's data: the inputs of `Node` and `MachineLane`, and digests to verify a
+//! replay.
 //!
-//! Why here: a lane's inputs decide everything that it does, so whoever keeps them can run the same
-//! code to the same states later. What the inputs are is known here; files are the owner's.
+//! A lane's inputs fully determine its behaviour, so replaying them reproduces its states. This
+//! module defines the encoding. The owner of the lanes handles the files.
 //!
-//! - [`TurnWriter`] is held by whoever owns the lanes: it turns each turn's inputs into bytes before
-//!   the turn, and a digest of what came of them into bytes after it.
-//! - [`Image`] is the state that a recording begins with.
-//! - [`Segment`] is one file of a recording: an image, and the turns that followed.
-//! - [`Replay`] runs the turns of a segment through the lanes again, and compares digests.
-//! - [`redacted`] makes a segment that can be given away.
+//! - [`TurnWriter`] is held by the owner of the lanes. It encodes the inputs before each turn and a
+//!   digest of the results after it.
+//! - [`Image`] is the initial state of a recording.
+//! - [`Segment`] is one file of a recording: an image and the turns that followed.
+//! - [`Replay`] runs a segment's turns through the lanes and compares digests.
+//! - [`redacted`] produces a segment that is safe to share.
 //!
 //! Invariants:
-//! - recording changes nothing: a lane does the same with a recorder as without one;
-//! - what is not in the recording is not needed: payloads that nothing looks into are zeroes of the
-//!   same length ([`kvraft_base::blank`]), rows that applying has read are kept as inputs;
-//! - garbage is an error with an offset. States that only a forged file can hold may break an
-//!   assertion of a lane, as they would have in the server: whoever replays catches that.
+//! - recording does not change a lane's behaviour;
+//! - a replay needs only the recording: opaque payloads are replaced with zeroes of the same length
+//!   ([`kvraft_base::blank`]), and rows read while applying are recorded as inputs;
+//! - malformed data yields an error with an offset. A state that only a forged file can contain may
+//!   fail a lane's assertion, as it would in the server. The caller of the replay catches that
+//!   panic.
 //!
-//! What it lacks: the disk lanes. Their answers are inputs of the others, and are not made again.
+//! The disk lanes are not replayed. Their responses are recorded as inputs of the other lanes.
 
 mod digest;
 mod inputs;

@@ -1,18 +1,19 @@
-//! One surviving server goes on alone: its data directory becomes that of a new cluster.
+//! Disaster recovery: turns a surviving server's data directory into a new single-member cluster.
 //!
-//! Why: where a majority is lost for good, nobody can elect, and no rule of consensus leads on. A
-//! person who accepts the loss cuts the knot, offline, in one directory.
+//! After permanent loss of quorum no leader can be elected, and Raft cannot make progress. An
+//! operator who accepts the data loss converts one directory offline.
 //!
-//! What the directory holds, its keys, revisions and sessions, stays. Its log gets one more entry,
-//! a configuration of this server alone, in a term above all that it has seen; a server that starts
-//! from it commits everything before. The cluster's id changes, so that servers of the old cluster
-//! are refused by the greeting and cannot take part.
+//! Keys, revisions and sessions are preserved. One entry is appended to the log: a configuration
+//! with only this server, in a term above all that it has seen. When the server starts, it commits
+//! all earlier entries. The cluster id changes, so the handshake rejects servers of the old
+//! cluster.
 //!
 //! Invariants:
-//! - the directory is the old one or the new one, at every moment; doing it again ends it;
-//! - the greatest member id ever used stays known, so that none is used again.
+//! - at every moment the directory is either the old or the new one, and a retry completes an
+//!   interrupted conversion;
+//! - the highest member id ever used is retained, so ids are never reused.
 //!
-//! What it lacks: any look at the other servers. Whoever calls makes sure that they are gone.
+//! The other servers are not checked. The caller must ensure that they are gone.
 
 use kvraft_base::{
     ClusterId, DecodeError, Disk, Entry, EntryKind, HardState, Index, MemberId, MemberInfo,
@@ -20,51 +21,53 @@ use kvraft_base::{
 };
 use kvraft_store::{Identity, Note, OpenError, Opened, Options};
 
-/// What a data directory holds, as far as it matters for going on alone.
+/// The facts about a data directory that matter for forcing a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Survey {
-    /// The cluster it is of.
+    /// The directory's cluster.
     pub cluster: ClusterId,
-    /// Whose it is.
+    /// The member that owns the directory.
     pub member: MemberId,
-    /// The configuration in force: the last in the log, committed or not.
+    /// The effective configuration: the last one in the log, committed or not.
     pub members: Members,
-    /// Newest term it has seen.
+    /// The highest term seen.
     pub term: Term,
-    /// Up to where it knows the log to be committed.
+    /// The known commit index.
     pub commit: Index,
-    /// Its last entry.
+    /// The last entry in the log.
     pub last: Position,
-    /// Up to where it once held the log; over `last` when a part is damaged, and so lost.
+    /// The index up to which the log was once durable. It exceeds `last` if entries were lost to
+    /// damage.
     pub attested: Index,
-    /// The end of its journal is gone, and with it perhaps a vote and acknowledged entries.
+    /// Whether the end of the journal is lost, possibly including a vote and acknowledged entries.
     pub has_lost_end: bool,
-    /// What recovery found.
+    /// Findings from recovery.
     pub notes: Vec<Note>,
 }
 
 impl Survey {
-    /// Whether it is a cluster of this server alone already.
+    /// Whether this server is already the cluster's only member.
     #[must_use]
     pub fn is_alone(&self) -> bool {
         let alone = self.members.ids().iter().eq([&self.member]);
         alone && self.members.is_voter(self.member)
     }
 
-    /// Whether this server could take part in an election as it is: what it attested is there.
+    /// Whether the log still has everything that was attested, so that this server could take part
+    /// in an election.
     #[must_use]
     pub fn is_whole(&self) -> bool {
         !self.has_lost_end && self.attested <= self.last.index
     }
 }
 
-/// Why a directory cannot go on alone. It is as it was.
+/// The reason why a directory cannot form a new cluster. The directory is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
     /// The directory cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The state before the log is not here.
+    /// The state that precedes the log is missing.
     #[error(
         "the table ends at {applied}, but the journal begins after {released}: what is between is \
          not in this directory; take another server's. If none is left, and there is a file \
@@ -72,7 +75,7 @@ pub enum RecoverError {
          'kvraft export' there"
     )]
     StateMissing {
-        /// Where the table ends.
+        /// The table's applied position.
         applied: Position,
         /// Just before the journal's first entry.
         released: Position,
@@ -80,20 +83,20 @@ pub enum RecoverError {
     /// A configuration in the log cannot be read.
     #[error("the configuration at {at} cannot be read: {error}")]
     Configuration {
-        /// Its entry.
+        /// The position of the configuration entry.
         at: Position,
-        /// What is wrong with it.
+        /// The decoding error.
         error: DecodeError,
     },
-    /// There is no configuration of this server alone.
+    /// A configuration with only this server is invalid.
     #[error("a configuration of member {member:x} alone: {error}")]
     Members {
         /// This server.
         member: MemberId,
-        /// What is wrong with it.
+        /// The validation error.
         error: MembersError,
     },
-    /// Terms or indices are absurdly great: more than any cluster ever uses.
+    /// The term or index is far higher than any real cluster reaches.
     #[error("the log ends at {last} in term {term}: nothing can follow")]
     NoRoom {
         /// Newest term.
@@ -103,8 +106,8 @@ pub enum RecoverError {
     },
 }
 
-/// Looks at a data directory. Recovers it as a start of the server would, and changes nothing else;
-/// one that has lost the end of its journal is still refused by the next start.
+/// Inspects a data directory. Runs the same recovery as a server start and changes nothing else. A
+/// directory that lost the end of its journal is still rejected at the next start.
 ///
 /// # Errors
 /// [`RecoverError`].
@@ -112,7 +115,8 @@ pub fn survey(disk: &dyn Disk, options: &Options) -> Result<Survey, RecoverError
     survey_opened(&open(disk, options)?)
 }
 
-/// Makes the directory that of a new cluster, `cluster`, of its own server alone.
+/// Converts the directory into a new cluster with id `cluster` and its own server as the only
+/// member.
 ///
 /// # Errors
 /// [`RecoverError`].
@@ -133,7 +137,7 @@ pub fn force_new_cluster(
     Ok(Survey { cluster, members, term, last, attested, has_lost_end, ..found })
 }
 
-/// Opens a directory that is not to take part in its cluster, if its state is there.
+/// Opens a directory for use outside its cluster. Fails if its state is missing.
 pub(crate) fn open(disk: &dyn Disk, options: &Options) -> Result<Opened, RecoverError> {
     let options = Options { accepts_lost_end: true, ..options.clone() };
     let opened = kvraft_store::open(disk, &options, None)?;
@@ -164,7 +168,7 @@ pub(crate) fn survey_opened(opened: &Opened) -> Result<Survey, RecoverError> {
     })
 }
 
-/// The hard state and the log after the table, with the configuration at its end.
+/// Returns the new hard state and the log after the table, with the new configuration appended.
 fn alone_from(opened: &Opened, found: &Survey) -> Result<(HardState, Vec<Entry>), RecoverError> {
     let last = found.last;
     if NUMBER_MAX <= found.term.0 || NUMBER_MAX <= last.index.0 {
@@ -174,7 +178,7 @@ fn alone_from(opened: &Opened, found: &Survey) -> Result<(HardState, Vec<Entry>)
     let payload = members_alone(found)?.encode();
     let mut entries = opened.recovered.tail.clone();
     entries.push(Entry::new(term, last.index.next(), EntryKind::Config, payload));
-    // What was known to be committed and is gone cannot be demanded from anybody any more.
+    // Lost committed entries can no longer be fetched from any peer.
     let commit = found.commit.min(last.index);
     Ok((HardState { term, vote: Some(found.member), commit }, entries))
 }
@@ -191,5 +195,5 @@ fn members_alone(found: &Survey) -> Result<Members, RecoverError> {
     draft.finish().map_err(|error| RecoverError::Members { member: found.member, error })
 }
 
-/// Consensus hears of no greater term or index.
+/// The limit on terms and indexes that Raft accepts.
 const NUMBER_MAX: u64 = 1 << 62;

@@ -1,12 +1,12 @@
-//! The leader's side of what peers pass on: who is to be told when a command or a change of
-//! members is not appended, when this server stops to lead before it is committed, or when a change
-//! is over.
+//! The leader's tracking of forwarded requests. It records which peer to notify when a command or
+//! membership change is rejected, when leadership is lost before the commit, or when a change
+//! completes.
 //!
-//! Why the asking server is not simply left to its time limit: it cannot see that a leader to which
-//! it is still connected has stepped down, and its client would wait for nothing.
+//! A timeout alone is not enough: the forwarding server cannot see that a leader that is still
+//! connected has stepped down, so its client would wait needlessly.
 //!
-//! Invariant: an attempt gets at most one answer from here, and "refused" is said only of what was
-//! never appended.
+//! Invariant: an attempt gets at most one response from this module, and is reported as refused
+//! only if it was never appended.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,33 +16,33 @@ use serde::{Deserialize, Serialize};
 
 use crate::frame::{Attempt, Frame};
 
-/// Tickets from here on name what a peer passed on; the edge's own count from 1.
+/// The first ticket for forwarded requests. The edge's own tickets count from 1.
 pub(crate) const REMOTE_TICKET_FIRST: u64 = 1 << 63;
 
-/// Where a request came from.
+/// The origin of a forwarded request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Remote {
     pub(crate) from: MemberId,
     pub(crate) attempt: Attempt,
 }
 
-/// What is wanted.
+/// The kind of a forwarded request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Kind {
     Command,
     Change,
 }
 
-/// What peers' clients want.
+/// Pending requests that peers forwarded for their clients.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Forwards {
-    /// In raft, not yet accepted or refused.
+    /// Proposed to Raft, and not yet accepted or rejected.
     proposed: BTreeMap<Ticket, (Kind, Remote)>,
     ticket_next: Ticket,
-    /// Commands in this leader's log, not yet committed; in order. Bounded by what raft lets in
-    /// uncommitted.
+    /// Uncommitted commands in this leader's log, in order. Bounded by Raft's limit on uncommitted
+    /// entries.
     appended: VecDeque<(Position, Remote)>,
-    /// Changes in this leader's log that are not over. Raft lets in one at a time.
+    /// Unfinished membership changes in this leader's log. Raft admits one at a time.
     changing: Vec<(Position, Remote)>,
 }
 
@@ -56,7 +56,7 @@ impl Forwards {
         }
     }
 
-    /// Something is about to be proposed, under the ticket returned.
+    /// Registers a request that is about to be proposed, and returns its ticket.
     pub(crate) fn on_propose(&mut self, kind: Kind, remote: Remote) -> Ticket {
         let ticket = self.ticket_next;
         self.ticket_next = ticket.next();
@@ -64,7 +64,8 @@ impl Forwards {
         ticket
     }
 
-    /// Raft has appended it. False if the ticket is not one of these.
+    /// Records that Raft appended the request. Returns false if the ticket is not a forwarded
+    /// request.
     pub(crate) fn on_appended(&mut self, ticket: Ticket, position: Position) -> bool {
         match self.proposed.remove(&ticket) {
             Some((Kind::Command, remote)) => self.appended.push_back((position, remote)),
@@ -74,18 +75,20 @@ impl Forwards {
         true
     }
 
-    /// Raft has not appended it.
+    /// Removes a request that Raft rejected, and returns its origin.
     pub(crate) fn take_refused(&mut self, ticket: Ticket) -> Option<Remote> {
         self.proposed.remove(&ticket).map(|(_, remote)| remote)
     }
 
-    /// Everything up to here is committed: the asking servers see it when they apply it.
+    /// Drops the commands up to `index`. The forwarding servers learn the results when they apply
+    /// them.
     pub(crate) fn on_committed(&mut self, index: Index) {
         while self.appended.pop_front_if(|(position, _)| position.index <= index).is_some() {}
     }
 
-    /// This configuration is committed and not joint, and `is_kept` says what is still in the log:
-    /// who asked for the changes that lie behind it.
+    /// Removes the changes that `membership` completes and returns the responses to send.
+    /// `membership` must be committed and not joint. `is_kept` reports whether a position is still
+    /// in the log.
     pub(crate) fn take_finished(
         &mut self,
         membership: &Membership,
@@ -103,8 +106,8 @@ impl Forwards {
         over.map(|(_, remote)| (remote.from, frame(remote))).collect()
     }
 
-    /// This server leads in `term`, or does not lead. What it appended as leader of an earlier term
-    /// may be overwritten, or not: the servers that asked are to be told.
+    /// Removes the requests appended in earlier terms and returns their notifications, because
+    /// those entries may be overwritten. `term` is the term in which this server leads, if it does.
     pub(crate) fn take_lost(&mut self, term: Option<Term>) -> Vec<(MemberId, Frame)> {
         let lost = self.appended.iter().take_while(|(position, _)| Some(position.term) != term);
         let count = lost.count();

@@ -1,7 +1,7 @@
-//! What travels between two servers' nodes, inside the transport's own framing.
+//! Messages between the nodes of two servers, carried inside the transport's own framing.
 //!
-//! Little-endian, versioned by the transport's handshake, bounded; garbage is an error, not a
-//! panic.
+//! Frames are little-endian, bounded in size, and versioned by the transport's handshake. Malformed
+//! input yields an error, never a panic.
 
 use bytes::Bytes;
 use kvraft_base::{Index, MemberId, Members, Position, Term, Ticket};
@@ -18,76 +18,76 @@ pub(crate) use codec::{
     CHUNK_HEAD_BYTES, changes_size_bytes, decode_changes, encode_changes, message_size_bytes_max,
 };
 
-/// One frame.
+/// A message between two nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Frame {
     /// Consensus messages of one turn, in order.
     Raft(Vec<Message>),
-    /// A client's command, passed on to the leader. Each attempt leaves once.
+    /// A client's command, forwarded to the leader. Each attempt is sent once.
     Forward {
-        /// Names the attempt in the answer.
+        /// Identifies the attempt in the response.
         attempt: Attempt,
         /// An encoded command.
         command: Bytes,
     },
-    /// A client's request for other members, passed on to the leader. Each attempt leaves once.
+    /// A client's membership change, forwarded to the leader. Each attempt is sent once.
     ForwardChange {
-        /// Names the attempt in the answer.
+        /// Identifies the attempt in the response.
         attempt: Attempt,
-        /// All or none of them are to be made.
+        /// The changes, applied atomically.
         changes: Vec<Change>,
     },
-    /// A client's question about a lease, passed on to the leader. Each attempt leaves once.
+    /// A client's lease request, forwarded to the leader. Each attempt is sent once.
     ForwardLease {
-        /// Names the attempt in the answer.
+        /// Identifies the attempt in the response.
         attempt: Attempt,
-        /// What is asked.
+        /// The lease request.
         ask: LeaseAsk,
     },
-    /// The leader's answer; `None` if the lease does not exist, or has ended.
+    /// The leader's response to a lease request.
     LeaseTold {
         /// The attempt.
         attempt: Attempt,
-        /// How much time it has.
+        /// The lease's TTL and remaining time, or `None` if it does not exist or has expired.
         told: Option<LeaseTime>,
     },
-    /// The change that was passed on is over: committed, and not joint any more.
+    /// The forwarded membership change is complete: committed and no longer joint.
     ChangeDone {
         /// The attempt.
         attempt: Attempt,
-        /// The entry of `members`: that of the change, or a later one.
+        /// The index of the entry with `members`: that of the change, or a later one.
         index: Index,
-        /// The configuration in force.
+        /// The effective configuration.
         members: Members,
     },
-    /// What was passed on was not appended and never will be by this attempt.
+    /// The forwarded request was not appended, and this attempt never will be.
     ForwardRefused {
         /// The attempt.
         attempt: Attempt,
-        /// Why.
+        /// The reason for the rejection.
         reason: ForwardRefusal,
     },
-    /// What was passed on was appended, and its sender leads no more: nobody knows what becomes of
-    /// it.
+    /// The forwarded request was appended, but the sender has since lost leadership. The outcome is
+    /// unknown.
     ForwardLost {
         /// The attempt.
         attempt: Attempt,
     },
-    /// A leader asks which cluster versions the receiver knows.
+    /// A leader's query for the cluster versions that the receiver supports.
     VersionsWanted {
-        /// Named in the answer.
+        /// Echoed in the response.
         round: Round,
     },
-    /// The answer.
+    /// The response to `VersionsWanted`.
     Versions {
-        /// The leader's.
+        /// The round of the leader's query.
         round: Round,
-        /// What the sender knows.
+        /// The versions that the sender supports.
         versions: Versions,
     },
-    /// Who the sender is, and what it knows of the receiver. Earlier builds drop it.
+    /// The sender's identity and its record of the receiver. Earlier builds drop this frame.
     Greeting(Greeting),
-    /// Whether the sender has room. Said again as long as it has none.
+    /// The sender's disk space status. Repeated while the sender is short of space.
     Room {
         /// The sender is a voter over its quota, or the quorum needs its nearly full disk. No
         /// command that writes a value should enter the log.
@@ -97,106 +97,108 @@ pub enum Frame {
     Health(Health),
     /// The request limits that the sender is configured with, for the leader.
     Limits(RequestLimits),
-    /// Part of a snapshot.
+    /// A chunk of a snapshot.
     SnapshotChunk(SnapshotChunk),
-    /// A part has arrived, and all before it: the acknowledgement.
+    /// Acknowledges a snapshot chunk and all chunks before it.
     SnapshotTaken {
         /// The snapshot.
         position: Position,
-        /// Chunk number; the greatest there is once nothing is missing any more.
+        /// The chunk number, or `u64::MAX` once the snapshot is complete.
         seq: u64,
     },
-    /// A part has arrived of a snapshot whose beginning is not there: the receiver has restarted,
-    /// or has thrown away what it had.
+    /// The receiver got a chunk of a snapshot whose start it lacks, because it restarted or
+    /// discarded the earlier chunks.
     SnapshotUnknown {
         /// The snapshot.
         position: Position,
     },
 }
 
-/// Names one passing on of one command or change.
+/// Identifies one attempt to forward a command or membership change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Attempt {
-    /// The life of the server that asks: an answer to an earlier one is for nobody.
+    /// The incarnation of the forwarding server. Responses to earlier incarnations are ignored.
     pub incarnation: u64,
     /// That server's ticket.
     pub ticket: Ticket,
-    /// Never used twice in a life. What was refused may be passed on again, and a late
-    /// answer to the first attempt says nothing of the second.
+    /// Unique within an incarnation. A rejected request may be forwarded again, and a late response
+    /// to the first attempt does not apply to the second.
     pub number: u64,
 }
 
-/// Asks how much time a lease has.
+/// A request for a lease's remaining time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct LeaseAsk {
-    /// Which.
+    /// The lease id.
     pub lease: i64,
-    /// Keep it alive: it has all of its time again.
+    /// Whether this is a keep-alive, which restores the full TTL.
     pub renew: bool,
 }
 
-/// What servers tell each other when they meet: by it they notice disks that were replaced.
+/// The identity that servers exchange when they connect, used to detect replaced disks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Greeting {
-    /// The sender's data directory.
+    /// The id of the sender's data directory.
     pub directory: u64,
-    /// Tells the sender's state from every other one that ever began; 0 as long as it has none.
+    /// The founding id, which distinguishes the sender's state from that of any other cluster. 0
+    /// until it has one.
     pub founding: u64,
     /// The sender has neither voted nor logged anything.
     pub is_new: bool,
-    /// The receiver's data directory, as the sender has durably noted it; 0: it has not.
+    /// The id of the receiver's data directory as persisted by the sender, or 0 if there is none.
     pub knows: u64,
-    /// The last entry that the receiver has said to have on its disk.
+    /// The last entry that the receiver has acknowledged as durable.
     pub confirmed: Position,
-    /// The sender waits for a greeting in return.
+    /// Whether the sender expects a greeting in return.
     pub wants_answer: bool,
 }
 
-/// Names one round of a leader's questions: an answer to an earlier one says nothing.
+/// Identifies one round of a leader's version queries. Responses to earlier rounds are ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Round {
-    /// The life of the server that asks.
+    /// The leader's incarnation.
     pub incarnation: u64,
-    /// Never used twice in a life.
+    /// Unique within an incarnation.
     pub number: u64,
 }
 
-/// Why what was passed on was not appended.
+/// The reason why a forwarded request was not appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ForwardRefusal {
-    /// Too much is waiting there already.
+    /// The receiver has too many pending requests.
     Busy,
-    /// The asked server does not lead.
+    /// The receiver is not the leader.
     NotLeader {
-        /// Who does, as far as it knows.
+        /// The leader known to the receiver, if any.
         leader: Option<MemberId>,
     },
-    /// It is over the size limit.
+    /// The request exceeds the size limit.
     TooLarge,
-    /// The asked server is missing a part of its log and knows no leader.
+    /// The receiver is missing part of its log and knows no leader.
     LogIncomplete,
-    /// What arrived is no command.
+    /// The payload is not a valid command.
     Malformed,
-    /// Another change of members is under way.
+    /// Another membership change is in progress.
     ChangePending {
-        /// Its entry.
+        /// The index of the pending change.
         index: Index,
     },
-    /// The leader has only just been elected, and changes no members yet.
+    /// The leader was just elected and cannot change the membership yet.
     TermNotCommitted,
-    /// The wanted configuration cannot be.
+    /// The requested configuration is invalid.
     Change(ChangeError),
 }
 
-/// In [`Frame::SnapshotTaken`]: the receiver's state is durable and holds the snapshot, or more.
+/// The `seq` in [`Frame::SnapshotTaken`] which means that the receiver's durable state includes the
+/// snapshot.
 pub(crate) const SEQ_INSTALLED: u64 = u64::MAX;
 
-/// Part of a snapshot, as the store exported it.
+/// A chunk of a snapshot, as exported by the store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotChunk {
     /// Term of the sending leader.
     pub term: Term,
-    /// What the whole snapshot contains.
+    /// The last entry that the snapshot includes.
     pub position: Position,
     /// Number of this chunk, from 0.
     pub seq: u64,

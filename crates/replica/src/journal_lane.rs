@@ -1,4 +1,4 @@
-//! The journal's lane: one fsync per turn, then "durable up to here".
+//! The journal lane: performs one fsync per turn, then reports the last durable write.
 
 use kvraft_base::{Entry, Index, WriteId};
 use kvraft_store::{Journal, Room};
@@ -8,34 +8,35 @@ use crate::{
     lane_output::{JournalIn, LaneOutput, NodeIn, Now},
 };
 
-/// Keeps the log on disk. The disk answers like a peer: `Write` in, `Durable` out, in order.
+/// Persists the log. Like a peer, it responds asynchronously and in order: `Write` in, `Durable`
+/// out.
 ///
 /// Invariant: `Durable(id)` is sent only after an fsync that covers every write up to `id`.
 #[derive(Debug)]
 pub struct JournalLane {
     journal: Journal,
     room: Room,
-    /// The room is looked at again when so much was written.
+    /// Free space is sampled again after this many bytes are written.
     look_size_bytes: u64,
-    /// Written since it was looked at last.
+    /// Bytes written since the last sample.
     unseen_size_bytes: u64,
-    /// The newest checkpoint holds everything up to here.
+    /// The last index in the newest checkpoint.
     checkpointed: Index,
-    /// Set at the first failure; from then on nothing is touched any more.
+    /// Set at the first failure. The lane does no IO afterwards.
     failed: bool,
 }
 
 impl JournalLane {
-    /// A lane on an opened journal, on a disk that is nearly full with less than `reserve` bytes
-    /// left. What is up to `checkpointed` is in the table.
+    /// Creates a lane for an open journal. The disk counts as nearly full with less than `reserve`
+    /// bytes free. The table contains all entries up to `checkpointed`.
     #[must_use]
     pub fn new(journal: Journal, room: Room, reserve: u64, checkpointed: Index) -> Self {
         let look_size_bytes = reserve / LOOK_PART;
         Self { journal, room, look_size_bytes, unseen_size_bytes: 0, checkpointed, failed: false }
     }
 
-    /// Bytes that are left for what is not in the log yet. What is there and not in the table will
-    /// be written to that, too, with pages around it.
+    /// The bytes available for new entries. Excludes the space, with page overhead, that logged
+    /// entries will need when they are checkpointed.
     pub(crate) fn room(&self) -> Option<u64> {
         let pending_size_bytes = self.journal.size_after(self.checkpointed);
         Some(self.room.measure()?.saturating_sub(pending_size_bytes.saturating_mul(2)))
@@ -46,7 +47,7 @@ impl JournalLane {
         out.extend(self.room().map(|left| LaneOutput::Node(NodeIn::Room(left))));
     }
 
-    /// One turn over everything that has arrived. Consecutive writes share one fsync.
+    /// Processes all pending inputs in one turn. Consecutive writes share one fsync.
     pub fn step(&mut self, _now: Now, inbox: &mut Vec<JournalIn>, out: &mut Vec<LaneOutput>) {
         let mut unsynced: Option<WriteId> = None;
         for input in inbox.drain(..) {
@@ -105,7 +106,7 @@ impl JournalLane {
             JournalIn::Fetch(fetch) => {
                 let read =
                     self.journal.read(fetch.prev, fetch.first, fetch.last, fetch.size_bytes_max);
-                // A range that cannot be believed is as good as gone: the follower gets a snapshot.
+                // Treat a damaged range as released, so that the follower gets a snapshot.
                 let entries = read.unwrap_or_default();
                 out.push(LaneOutput::Node(NodeIn::Fetched { id: fetch.id, entries }));
             }
@@ -130,5 +131,5 @@ impl JournalLane {
     }
 }
 
-/// The room is looked at whenever this part of the reserve was written.
+/// Free space is sampled after every `reserve / LOOK_PART` bytes written.
 const LOOK_PART: u64 = 16;

@@ -1,4 +1,4 @@
-//! The closed vocabulary between the lanes, and between the lanes and the world.
+//! All messages that the lanes exchange with each other and with the edge.
 
 use bytes::Bytes;
 use kvraft_base::{
@@ -21,22 +21,23 @@ use crate::{
 pub struct Now {
     /// Monotonic: drives every timer.
     pub instant: Instant,
-    /// Wall clock, in milliseconds since 1970: only stamped into commands, never compared with
-    /// another server's.
+    /// Wall clock, in milliseconds since 1970. It is only stamped into commands, and never compared
+    /// with another server's clock.
     pub wall_ms: u64,
 }
 
-/// Which of the two connections to a peer a frame takes, so that bulk never delays heartbeats.
+/// One of the two connections to a peer. They are separate so that bulk data never delays
+/// heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ConnectionKind {
     /// Votes, heartbeats, fresh appends, forwarded requests.
     Control,
-    /// Snapshot chunks, and what a follower has missed.
+    /// Snapshot chunks and catch-up entries.
     Bulk,
 }
 
 impl ConnectionKind {
-    /// Both.
+    /// All connection kinds.
     pub const ALL: [Self; 2] = [Self::Control, Self::Bulk];
 
     /// Number on the wire, and index in arrays by kind.
@@ -58,10 +59,10 @@ impl ConnectionKind {
     }
 }
 
-/// A message on its way out of a lane.
+/// A message that a lane emits.
 #[derive(Debug)]
 pub enum LaneOutput {
-    /// To the deciding lane.
+    /// To the node.
     Node(NodeIn),
     /// To the log on disk.
     Journal(JournalIn),
@@ -69,24 +70,24 @@ pub enum LaneOutput {
     Machine(MachineIn),
     /// To the table on disk.
     Table(TableIn),
-    /// Out to a peer. May be lost.
+    /// To a peer. May be lost.
     Peer {
         /// Receiver.
         to: MemberId,
-        /// Which connection.
+        /// The connection to use.
         kind: ConnectionKind,
         /// An encoded [`crate::Frame`].
         frame: Bytes,
     },
-    /// Out to a waiting client.
+    /// To a waiting client.
     Reply(Reply),
-    /// To those who watch.
+    /// To the watch lane.
     Watch(ChangesFound),
-    /// Something happened that logs and traces want to know.
+    /// An event for logs and traces.
     Event(kvraft_raft::Event),
-    /// The configuration in force has changed, or is known to be committed now. First said in the
-    /// first turn. Those from before this server was a member are not said; until it is, the one
-    /// that its disk was formatted with is.
+    /// The effective configuration changed or is now known to be committed. First emitted in the
+    /// first turn. Configurations from before this server joined are skipped. Until it is a member,
+    /// the configuration that its disk was formatted with is reported.
     Members(Membership),
     /// This server must stop.
     Fatal(Fatal),
@@ -97,76 +98,76 @@ pub enum LaneOutput {
 pub enum ClientRequest {
     /// An encoded [`kvraft_kv::Command`] whose origin is this server and the ticket.
     Propose(Bytes),
-    /// A question about the state.
+    /// A read of the state.
     Query {
-        /// What is asked. Boxed, since it goes through many hands.
+        /// The query. Boxed because it is moved often.
         query: Box<Query>,
-        /// Whether the answer must reflect everything acknowledged before the question.
+        /// Whether the result must reflect every write acknowledged before the query.
         linearizable: bool,
     },
-    /// Other members; answered when the change is committed and no longer joint.
+    /// A membership change. The reply is sent when the change is committed and no longer joint.
     ChangeMembers(Vec<Change>),
-    /// How much time a lease has. Only the leader knows: it is asked.
+    /// A request for a lease's remaining time, which only the leader can answer.
     Lease(LeaseAsk),
-    /// Another leader; only this server's own leadership is handed over.
+    /// A leadership transfer. Only this server's own leadership can be transferred.
     Transfer {
-        /// Who; the most up-to-date voter that is reachable if `None`.
+        /// The successor, or `None` for the most up-to-date reachable voter.
         to: Option<MemberId>,
     },
 }
 
-/// Into the deciding lane.
+/// An input to the node.
 #[derive(Debug)]
 pub enum NodeIn {
     /// From a client of this server.
     Client {
-        /// Names the request in its [`Reply`]. Never reused within a process.
+        /// Identifies the request in its [`Reply`]. Never reused within a process.
         ticket: Ticket,
-        /// What is wanted.
+        /// The request.
         request: ClientRequest,
     },
-    /// The client has stopped waiting; the outcome no longer matters to anyone.
+    /// The client stopped waiting, so the outcome is no longer needed.
     Cancel(Ticket),
     /// From a peer's connection.
     Frame {
-        /// The peer, as its connection was admitted.
+        /// The peer's id, as established when its connection was accepted.
         from: MemberId,
         /// An encoded [`crate::Frame`].
         frame: Bytes,
     },
-    /// A frame that passes a client's command on did not leave this server, and will not: it must
-    /// be told, since nothing repeats it. Other frames may get lost without a word.
+    /// A frame that forwards a client's command was not sent and never will be. This must be
+    /// reported, because such frames are not retransmitted. Other frames may be dropped silently.
     Undelivered {
         /// The peer.
         to: MemberId,
         /// The encoded [`crate::Frame`].
         frame: Bytes,
-        /// Why.
+        /// The reason why the frame was not sent.
         reason: NotSent,
     },
     /// A peer's connection came up.
     Connected(MemberId),
     /// A peer's connection closed.
     Disconnected(MemberId),
-    /// Somebody outside says that the leader is dead; it may be a lie.
+    /// An external report that the leader has failed. It may be wrong.
     LeaderSuspected,
     /// Every write up to this one is durable.
     Durable(WriteId),
-    /// The journal's answer to a fetch.
+    /// The journal's response to a fetch.
     Fetched {
-        /// Names the fetch.
+        /// The id of the fetch.
         id: u64,
         /// `None` when the range is gone or damaged.
         entries: Option<Vec<Entry>>,
     },
-    /// The journal has let go of everything up to this position.
+    /// The journal has released all entries up to this position.
     Released(Position),
-    /// So many bytes are left on the disk for what is not in the log yet.
+    /// The bytes of disk space available for new entries.
     Room(u64),
-    /// Whether the table's rows take more than they may; told when that changes.
+    /// Whether the table's rows exceed the quota. Sent on change.
     OverQuota(bool),
-    /// Whether the table's file has room for as much as the disk's reserve without growing; told when
-    /// that changes.
+    /// Whether the table's file can absorb the size of the disk reserve without growing. Sent on
+    /// change.
     TableRoom(bool),
     /// The journal is empty and starts after this position.
     ResetDone(Position),
@@ -174,22 +175,22 @@ pub enum NodeIn {
     Applied {
         /// Last applied index.
         index: Index,
-        /// Tickets of this server that were answered.
+        /// This server's tickets that received a reply.
         answered: Vec<Ticket>,
     },
-    /// The machine runs on an installed snapshot.
+    /// The machine has loaded an installed snapshot.
     Reloaded {
-        /// What the snapshot contains.
+        /// The snapshot's position.
         position: Position,
         /// The configuration in it, if it is not the bootstrap one.
         members: Option<Members>,
     },
-    /// The machine has applied what changes these leases: how they are now. `None` of one that has
+    /// The current state of leases that applied entries have changed. `None` marks a lease that has
     /// ended.
     Leases {
-        /// There are no others: the state has been replaced.
+        /// Whether this is the complete set of leases, because the state was replaced.
         all: bool,
-        /// By id.
+        /// The leases, by id.
         leases: Vec<(i64, Option<LeaseTime>)>,
     },
     /// The machine's state has this cluster version from now on.
@@ -201,7 +202,7 @@ pub enum NodeIn {
     },
     /// The request limits in the applied state have changed.
     Limits(RequestLimits),
-    /// The journal's lane has written down whom this server has met.
+    /// The journal lane has persisted the ids of the peers' data directories.
     Remembered(Directories),
     /// The machine has sent a checkpoint to the table.
     CheckpointStarted {
@@ -216,17 +217,17 @@ pub enum NodeIn {
     SnapshotChunk {
         /// The follower.
         to: MemberId,
-        /// What to send.
+        /// The chunk.
         chunk: SnapshotChunk,
     },
-    /// An outgoing snapshot is open at this position; the journal after it stays.
+    /// An outgoing snapshot was opened at this position. The journal retains the entries after it.
     ExportOpened {
         /// The follower.
         to: MemberId,
-        /// What the snapshot contains.
+        /// The snapshot's position.
         position: Position,
     },
-    /// The table has taken the chunk with this number.
+    /// The table lane has accepted a chunk.
     ImportTaken {
         /// The sender.
         from: MemberId,
@@ -235,7 +236,7 @@ pub enum NodeIn {
         /// Chunk number, from 0.
         seq: u64,
     },
-    /// A later chunk has come of a snapshot that the table is not receiving.
+    /// A chunk other than the first arrived for a snapshot that the table lane is not receiving.
     ImportUnknown {
         /// The sender.
         from: MemberId,
@@ -251,8 +252,8 @@ pub enum NodeIn {
         /// The snapshot.
         position: Position,
     },
-    /// What was to be installed has been superseded by a newer snapshot, or was found to be wrong;
-    /// nothing has changed.
+    /// The snapshot to install was superseded by a newer one or found to be invalid. Nothing has
+    /// changed.
     InstallRefused(Position),
     /// The received table has durably replaced the old one.
     Installed {
@@ -260,85 +261,85 @@ pub enum NodeIn {
         position: Position,
         /// Read access to the new table.
         reader: TableReader,
-        /// The state that it holds.
+        /// The state loaded from the new table.
         kv: Box<Kv>,
     },
 }
 
-/// Why a frame did not leave this server.
+/// The reason why a frame was not sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotSent {
     /// There is no connection.
     Closed,
-    /// Too much is waiting for the connection already.
+    /// The connection's send queue is full.
     Full,
 }
 
-/// Into the log on disk.
+/// An input to the journal lane.
 #[derive(Debug)]
 pub enum JournalIn {
-    /// Make durable and say so.
+    /// Persists a write and acknowledges it.
     Write(Write),
-    /// Let go of what is not needed, and say how much room is left.
+    /// Releases entries that are no longer needed, and reports the free space.
     Release {
-        /// What must stay, and what may.
+        /// The entries that must or may be retained.
         needs: Needs,
-        /// The newest checkpoint holds everything up to here.
+        /// The last index in the newest checkpoint.
         checkpointed: Index,
     },
-    /// Start over after an installed snapshot.
+    /// Resets the journal after a snapshot was installed.
     Reset {
-        /// What it contains.
+        /// The snapshot's position.
         position: Position,
-        /// In force there, if that is certain.
+        /// The configuration at that position, if it is known for certain.
         members: Option<Members>,
     },
-    /// Read entries back for a follower.
+    /// Reads entries for a follower.
     Fetch(Fetch),
-    /// Write down whom this server has met, and say so.
+    /// Persists the ids of the peers' data directories and acknowledges the write.
     Remember(Directories),
 }
 
-/// Into the state machine.
+/// An input to the state machine lane.
 #[derive(Debug)]
 pub enum MachineIn {
     /// Committed entries, contiguous.
     Committed(Vec<Entry>),
-    /// Answer when everything up to `at` is applied.
+    /// A query to answer once everything up to `at` is applied.
     Query {
-        /// Names the request.
+        /// Identifies the request.
         ticket: Ticket,
-        /// The read index; 0 for "as it is".
+        /// The read index, or 0 to read the current state.
         at: Index,
-        /// What is asked.
+        /// The query.
         query: Box<Query>,
     },
     /// The client has stopped waiting for a query.
     Cancel(Ticket),
-    /// Tell who watches of changes, as soon as there are any. Replaces the last question for the same
-    /// feed.
+    /// Requests changes for watchers, to be sent as soon as there are any. Replaces the previous
+    /// request for the same feed.
     Changes(ChangesWanted),
-    /// A checkpoint is durable; said again when the table has removed records since.
+    /// A checkpoint is durable. Sent again if the table has removed records since.
     Checkpointed(Position),
-    /// Somebody waits for the next checkpoint: it begins as soon as it can.
+    /// Starts the next checkpoint as soon as possible, because a caller is waiting for it.
     Checkpoint,
-    /// The table has been written anew: what is checkpointed from now on is there only.
+    /// The table was rewritten. Future checkpoints go only to the new table.
     Moved(TableReader),
-    /// Start over on an installed snapshot.
+    /// Loads an installed snapshot.
     Reload {
         /// Read access to the new table.
         reader: TableReader,
-        /// The state that it holds.
+        /// The state loaded from the new table.
         kv: Box<Kv>,
     },
 }
 
-/// Into the table on disk.
+/// An input to the table lane.
 #[derive(Debug)]
 pub enum TableIn {
-    /// Make a checkpoint of it, make that durable and say so.
+    /// Writes a checkpoint durably and acknowledges it.
     Commit(PendingCheckpoint),
-    /// Remove these records, once the compaction that asks for it is in the table.
+    /// Removes these records once the compaction that dropped them is in the table.
     Remove(Removed),
     /// Open a view and stream it to a follower.
     Export {
@@ -347,7 +348,7 @@ pub enum TableIn {
         /// Term of the sending leader.
         term: Term,
     },
-    /// The follower has taken chunks up to this number.
+    /// The follower has acknowledged the chunks up to this number.
     ExportTaken {
         /// The follower.
         to: MemberId,
@@ -356,12 +357,12 @@ pub enum TableIn {
         /// Chunk number.
         seq: u64,
     },
-    /// Send what was not taken once more, or the end if everything was.
+    /// Retransmits the unacknowledged chunks, or the end if all were acknowledged.
     ExportResend {
         /// The follower.
         to: MemberId,
     },
-    /// The follower has gone or needs it no more.
+    /// The follower is gone or no longer needs the snapshot.
     ExportClose {
         /// The follower.
         to: MemberId,
@@ -373,75 +374,76 @@ pub enum TableIn {
         /// The chunk.
         chunk: SnapshotChunk,
     },
-    /// Replace the table by what was received.
+    /// Replaces the table with the received snapshot.
     Install {
-        /// What the snapshot contains.
+        /// The snapshot's position.
         position: Position,
-        /// The journal holds that, and goes on after it; else it is reset next.
+        /// Whether the journal contains that position and continues after it. Otherwise it is reset
+        /// next.
         keeps_log: bool,
     },
-    /// Throw away what was received: none of it will be installed.
+    /// Discards the received chunks, which will not be installed.
     ImportDrop,
-    /// Write the table anew, so that its file has the size that its rows need.
+    /// Rewrites the table to shrink its file to the size that its rows need.
     Defragment,
-    /// Go on with that, or with removing records: the lane says so to itself, so that others have
-    /// their turn in between.
+    /// Continues defragmenting or removing records. The lane sends this to itself, so that other
+    /// inputs are handled in between.
     GoOn,
-    /// The machine reads this table no more. It is closed here, where nobody waits for it.
+    /// Closes a table that the machine no longer reads. Closing it in this lane delays no request.
     Close(TableReader),
 }
 
-/// What became of a client's request.
+/// The reply to a client's request.
 #[derive(Clone, Debug)]
 pub struct Reply {
     /// The request.
     pub ticket: Ticket,
-    /// What became of it.
+    /// The request's outcome.
     pub outcome: Outcome,
-    /// Where it is in the log, or the index it was read at: the witness that checkers replay.
+    /// The request's log index, or the index at which it was read. Checkers use it as a witness.
     pub index: Index,
 }
 
-/// Honest outcomes: "failed" is said only of what has had no effect and never will.
+/// The outcome of a request. `Failed` guarantees that the request has had no effect and never will.
 #[derive(Clone, Debug)]
 pub enum Outcome {
-    /// Applied; this is the state machine's answer.
+    /// The command was applied, with this result.
     Done(Result<Response, RequestError>),
-    /// Read; this is the state machine's answer.
+    /// The query was executed, with this result.
     Answered(Result<Answer, RequestError>),
-    /// It was never appended, or was overwritten by a committed entry of another term.
+    /// The request was never appended, or was overwritten by a committed entry of another term.
     Failed(Failure),
-    /// It may or may not take effect.
+    /// The request may or may not take effect.
     Unknown(Failure),
-    /// The change of members is over, and this is what it, or a later one, has led to; or it was
-    /// refused by the leader's rules, without any effect.
+    /// The configuration after the completed membership change or a later one, or the leader's
+    /// rejection. A rejected change has no effect.
     Changed(Result<Membership, Refusal>),
-    /// How much time a lease has; `None` if it does not exist, or has ended.
+    /// The lease's TTL and remaining time, or `None` if it does not exist or has expired.
     Lease(Option<LeaseTime>),
-    /// Who leads now, or why leadership stays.
+    /// The new leader, or the reason why leadership was not transferred.
     Transferred(Result<MemberId, Refusal>),
 }
 
-/// Why a request was not answered by the state machine.
+/// The reason why a request got no response from the state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
     /// No leader is known here.
     #[error("no leader is known")]
     NoLeader,
-    /// Leadership moved while the request was on its way.
+    /// Leadership changed while the request was in flight.
     #[error("the leader changed")]
     LeaderChanged,
-    /// Too much is waiting already.
+    /// Too many requests are pending.
     #[error("too many requests are waiting")]
     Busy,
     /// The command is over the size limit.
     #[error("the request is too large")]
     TooLarge,
-    /// It may write a value, and this server or another member has no room for it.
+    /// The command may write a value, and this server or another member is short of space.
     #[error("a member has no room for more")]
     NoRoom,
-    /// This server lacks the state before its log, and serves nothing of its own until a peer has
-    /// sent that.
+    /// This server lacks the state that precedes its log, and serves nothing locally until a peer
+    /// sends a snapshot.
     #[error("this server waits for a peer to send it the state that it has lost")]
     StateMissing,
     /// This server is [stalled](crate::Stall), and another server leads.

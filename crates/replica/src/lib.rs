@@ -1,9 +1,9 @@
-//! One server as a value: its lanes and the messages between them.
+//! The deterministic core of one server: its lanes and the messages between them.
 //!
-//! Why: the server that ships and the server that is simulated are this same code. A lane is a
-//! plain value with one way in (`step` over an inbox) and one way out (a list of [`LaneOutput`]s). Whoever
-//! owns the lanes carries outputs from one to the next: the real edge with threads and channels, the
-//! simulator with an event heap in which each output takes virtual time.
+//! Production and the simulator run this same code. A lane is a plain value with one entry point
+//! (`step` over an inbox) and one output (a list of [`LaneOutput`]s). The owner of the lanes routes
+//! outputs between them. The real edge uses threads and channels. The simulator uses an event heap
+//! in which each output takes virtual time.
 //!
 //! ```text
 //!  clients ─► Node (raft + tickets) ─► peers
@@ -16,20 +16,20 @@
 //!                └ Checkpointed ─ Table (redb)
 //! ```
 //!
-//! A fifth lane, [`Watching`](kvraft_kv::Watching), stands beside them: it asks the machine for
-//! changes, and tells clients who watch. Nothing here waits for it.
+//! A fifth lane, [`Watching`](kvraft_kv::Watching), requests changes from the machine and sends
+//! them to watchers. No other lane waits for it.
 //!
 //! Invariants:
 //! - a lane never blocks another and has no clock, socket or thread: time is the [`Now`] argument;
-//! - a promise to a peer leaves only when what it promises is durable (held inside `raft`);
-//! - the machine receives only what is committed and durable here, in order;
-//! - the journal is released only behind the checkpoint before the newest;
-//! - everything that waits is bounded, and what cannot wait is refused with a reason;
-//! - a failed disk or damaged state is a [`LaneOutput::Fatal`]: the owner ends the process, nobody
-//!   retries.
+//! - a vote or acknowledgement is sent only once it is durable (enforced in `raft`);
+//! - the machine receives only entries that are committed and locally durable, in order;
+//! - the journal is released only up to the second-newest checkpoint;
+//! - every queue is bounded, and requests that do not fit are rejected with a reason;
+//! - a disk failure or damaged state yields [`LaneOutput::Fatal`]: the owner exits the process
+//!   without retrying.
 //!
-//! What it lacks: repair while it runs. A server that finds its table damaged ends, and rebuilds
-//! the table at its next start.
+//! There is no online repair. A server that finds its table damaged exits, and rebuilds the table
+//! at its next start.
 
 pub mod backup;
 mod fatal;

@@ -1,11 +1,12 @@
-//! Commands that were passed on to a leader that has fallen or cannot be reached any more.
+//! Commands that were forwarded to a leader that has since been deposed or become unreachable.
 //!
-//! Why: the next leader may have them in its log. Then they are committed, and their clients get
-//! their answers as always. etcd's clients do not repeat writes, so "unknown" is an error to them.
+//! The next leader may have these commands in its log. They are then committed, and their clients
+//! get normal responses. Waiting is worthwhile because etcd's clients do not retry writes and treat
+//! an unknown outcome as an error.
 //!
-//! Invariant: nobody waits longer than for the first entry of a later term, or for `patience`.
-//! What was appended in an earlier term and is not before that entry will never be committed. It
-//! may still be on its way to a server that leads again, so that its fate stays unknown.
+//! Invariant: a command waits only until the first entry of a later term, or for `patience`. An
+//! entry of an earlier term that does not precede that entry will never be committed. The command
+//! may still be in flight to a server that leads again, so its outcome remains unknown.
 
 use std::collections::VecDeque;
 
@@ -14,10 +15,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::pending::ForwardedTo;
 
-/// Forwarded commands whose fate only the log can tell.
+/// Forwarded commands whose outcome can only be learned from the log.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct LostForwards {
-    /// In order of time.
+    /// In chronological order.
     open: VecDeque<LostForward>,
     /// The term of the newest committed entry, and the first entry of that term.
     term: Term,
@@ -52,7 +53,7 @@ impl LostForwards {
         self.open.front().map_or(Instant::NEVER, |lost| lost.until)
     }
 
-    /// The next one that nobody needs to wait for any more.
+    /// Removes the next command that is no longer worth waiting for.
     pub(crate) fn take_finished(&mut self, now: Instant) -> Option<(Ticket, ForwardedTo)> {
         let is_over = |lost: &mut LostForward| {
             let is_overtaken = lost.to.term < self.term && self.began <= self.applied;

@@ -1,4 +1,4 @@
-//! The state machine's lane: applies what is committed, answers clients, fills checkpoints.
+//! The state machine lane: applies committed entries, replies to clients and prepares checkpoints.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -25,22 +25,22 @@ mod read_ahead;
 pub(crate) use image::MachineImage;
 pub use read_ahead::ReadAhead;
 
-/// Sizes and paces of the machine.
+/// Size limits and intervals of the state machine lane.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct MachineOptions {
-    /// A checkpoint is taken when this much has gathered; also its greatest size, in bytes. Small,
-    /// since a large commit stalls the journal's fsync on the same disk.
+    /// The overlay size that triggers a checkpoint, and the maximum checkpoint size, in bytes. It
+    /// is small because a large commit stalls the journal's fsync on the same disk.
     pub checkpoint_size_bytes: usize,
-    /// A smaller one is taken after this long.
+    /// The time after which a smaller checkpoint is taken.
     pub checkpoint_interval: Duration,
-    /// With more than this not checkpointed yet, in bytes, the machine stops applying until the
-    /// table catches up. What one entry takes beyond a checkpoint's size does not count while it is
-    /// checkpointed.
+    /// The overlay size, in bytes, above which the machine stops applying until the table catches
+    /// up. While an oversized entry is being checkpointed, its excess over the checkpoint size does
+    /// not count.
     pub overlay_size_bytes_max: usize,
-    /// What queries may read in one turn, in bytes, and what applying may be worth beside that: a
+    /// The per-turn work budget, in bytes, for queries and separately for applying. It amounts to a
     /// few milliseconds, so that neither a huge range nor a huge deletion delays a heartbeat.
     pub slice_size_bytes: usize,
-    /// Entries applied in one turn at most, for the same reason.
+    /// The maximum number of entries applied per turn, for the same reason.
     pub apply_count_max: usize,
 }
 
@@ -56,21 +56,23 @@ impl Default for MachineOptions {
     }
 }
 
-/// A turn that reads for clients should take no longer: heartbeats wait for it.
+/// The target maximum duration of a turn that serves reads, because heartbeats wait for it.
 const READING_TIME_MAX: Duration = Duration::from_millis(50);
 
 /// Once all queries together use more memory than this, large ones are read one at a time.
 const GATHERED_SIZE_BYTES_MAX: usize = 32 << 20;
 
-/// One part in so many of a slice is read in any case: other work can make turns long, too.
+/// A turn may always read `1 / SLICE_PARTS` of a slice, because other work can also make turns
+/// long.
 const SLICE_PARTS: usize = 8;
 
 /// Applies committed entries in order to the key-value state.
 ///
-/// Invariants: `kv.applied()` only grows except when a snapshot is installed; at most one
-/// checkpoint is under way; a query is answered only when everything up to its read index is
-/// applied; one turn does a bounded piece of work, be it in the middle of an entry or a query, and
-/// the rest of it in the next.
+/// Invariants:
+/// - `kv.applied()` only grows, except when a snapshot is installed;
+/// - at most one checkpoint is in progress;
+/// - a query is answered only when everything up to its read index is applied;
+/// - a turn does a bounded amount of work, and may leave the rest of an entry or query to the next.
 #[derive(Debug)]
 pub struct MachineLane {
     me: MemberId,
@@ -79,39 +81,39 @@ pub struct MachineLane {
     kv: Kv,
     table: TableReads,
     read_ahead: Option<Box<dyn ReadAhead>>,
-    /// Committed, not applied yet: the overlay is full, or the turn was. The first one may be half
-    /// applied.
+    /// Committed entries not yet applied, because the overlay is full or the turn's budget ran out.
+    /// The first may be partially applied.
     backlog: VecDeque<Entry>,
-    /// Waiting for their read index.
+    /// Queries waiting for their read index.
     queries: BTreeMap<(Index, Ticket), Box<Query>>,
-    /// Being read, a slice each in turn.
+    /// Queries in progress, served round-robin one slice at a time.
     readings: VecDeque<(Ticket, Reading)>,
-    /// How much is read for clients in a turn, in bytes: less while the disk makes turns long, since
+    /// The per-turn read budget, in bytes. It shrinks while a slow disk makes turns long, because
     /// heartbeats wait for them.
     reading_size_bytes: usize,
-    /// When the last turn began, if it has left something to read.
+    /// The start of the last turn, if it left reads unfinished.
     reading_since: Option<Instant>,
-    /// What those who watch wait for; one question for each feed.
+    /// Pending requests for changes, one per watch feed.
     wanted: Vec<ChangesWanted>,
     /// The checkpoint that the table is writing.
     checkpoint_under_way: Option<Position>,
-    /// Bytes by which it is larger than a checkpoint should be, since one entry changes that much.
+    /// The bytes by which that checkpoint exceeds the size limit because of a single large entry.
     checkpoint_excess_bytes: usize,
-    /// Everything up to here is in the table.
+    /// The last position that is in the table.
     checkpointed_upto: Position,
-    /// When the pace asks for the next checkpoint; set while something is not checkpointed yet.
+    /// When the next periodic checkpoint is due. Set while the overlay has changes to checkpoint.
     checkpoint_due: Option<Instant>,
     failed: bool,
-    /// What applying reads from the table is kept for a recording.
+    /// Whether rows read from the table while applying are retained for a recording.
     is_recorded: bool,
     operation_counts: OperationCounts,
 }
 
 impl MachineLane {
-    /// A machine on the state that the table holds, for a build that knows `versions`.
+    /// Loads the state from the table, for a build that supports `versions`.
     ///
     /// # Errors
-    /// [`StateError`] when the table cannot be believed, or is of a version that is not known.
+    /// [`StateError`] if the table is damaged or has an unsupported version.
     pub fn new(
         me: MemberId,
         incarnation: u64,
@@ -150,7 +152,7 @@ impl MachineLane {
         &self.kv
     }
 
-    /// What it has done since it began.
+    /// The counts of operations since the lane started.
     #[must_use]
     pub fn operation_counts(&self) -> OperationCounts {
         self.operation_counts
@@ -165,7 +167,8 @@ impl MachineLane {
         self.table.reader().expect("only a replay is without a table")
     }
 
-    /// When to step again without input: at once, while work of the last turn is left over.
+    /// The time of the next step without input. It is immediate while work remains from the last
+    /// turn.
     #[must_use]
     pub fn deadline(&self) -> Instant {
         if self.failed {
@@ -183,7 +186,7 @@ impl MachineLane {
         }
     }
 
-    /// One turn over everything that has arrived.
+    /// Processes all pending inputs in one turn.
     pub fn step(&mut self, now: Now, inbox: &mut Vec<MachineIn>, out: &mut Vec<LaneOutput>) {
         if self.failed {
             inbox.clear();
@@ -204,7 +207,7 @@ impl MachineLane {
         inbox: &mut Vec<MachineIn>,
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), StateError> {
-        // Those of one turn together: many clients that give up at once cost one look at the rest.
+        // Batch the turn's cancellations, so that any number of them costs one scan of the queues.
         let mut cancelled = BTreeSet::new();
         for input in inbox.drain(..) {
             self.handle(input, &mut cancelled, out);
@@ -214,7 +217,7 @@ impl MachineLane {
             self.readings.retain(|(reading, _)| !cancelled.contains(reading));
         }
         self.apply_backlog(out)?;
-        // Before the checkpoint that has their compaction.
+        // Removals must precede the checkpoint that contains their compaction.
         let removed = self.kv.take_removed().into_iter();
         out.extend(removed.map(|removed| LaneOutput::Table(TableIn::Remove(removed))));
         self.begin_readings();
@@ -253,7 +256,7 @@ impl MachineLane {
     }
 
     fn on_checkpointed(&mut self, position: Position) {
-        // The room of what the table has removed is free once nobody reads it.
+        // The space of removed rows is freed only when no view references them.
         self.table.refresh();
         if self.checkpoint_under_way != Some(position) {
             return; // Of a table that an installed snapshot has replaced.
@@ -283,7 +286,8 @@ impl MachineLane {
         self.checkpointed_upto = position;
         self.checkpoint_due = None;
         self.backlog.clear();
-        // What the queries under way had found is of the old state: their next slice begins anew.
+        // Partial query results are from the old state, so the queries restart with their next
+        // slice.
         for (_, reading) in &mut self.readings {
             reading.begin_again();
         }
@@ -295,7 +299,7 @@ impl MachineLane {
     }
 
     fn can_apply(&self) -> bool {
-        // A huge entry that is being checkpointed must not keep the next ones waiting for that.
+        // Checkpointing one huge entry must not block the following entries.
         let size_bytes = self.kv.overlay_size_bytes().saturating_sub(self.checkpoint_excess_bytes);
         let has_room = size_bytes < self.options.overlay_size_bytes_max;
         !self.backlog.is_empty() && (has_room || self.kv.is_applying())
@@ -314,7 +318,7 @@ impl MachineLane {
             let Some(entry) = self.backlog.front() else {
                 break;
             };
-            // Else it is contained in an installed snapshot.
+            // Skip entries that an installed snapshot already contains.
             if self.kv.applied().index < entry.index {
                 match self.kv.apply_within(&self.table, entry, &mut budget)? {
                     Progress::Unfinished => break,
@@ -367,7 +371,7 @@ impl MachineLane {
         }));
     }
 
-    /// Takes up the queries whose read index is applied.
+    /// Starts the queries whose read index has been applied.
     fn begin_readings(&mut self) {
         let applied = self.kv.applied().index;
         while let Some(first) = self.queries.first_entry() {
@@ -390,8 +394,8 @@ impl MachineLane {
             size_bytes.clamp(size_bytes_max.div_ceil(SLICE_PARTS), size_bytes_max);
     }
 
-    /// Reads a turn's worth, each query a part of it. When what they hold together is over the
-    /// bound, the first large one goes on until it is answered, and small ones beside it.
+    /// Spends the turn's read budget, giving each query a share. When their buffered results exceed
+    /// the limit, only the first large query and the small ones proceed until it completes.
     fn read_on(&mut self, out: &mut Vec<LaneOutput>) -> Result<(), Damage> {
         let mut budget = WorkBudget::of_bytes(self.reading_size_bytes);
         let is_full = self.gathered_size_bytes() > GATHERED_SIZE_BYTES_MAX;
@@ -419,7 +423,7 @@ impl MachineLane {
         Ok(())
     }
 
-    /// Answers who watches, if there is anything new.
+    /// Sends new changes, if any, to the watch feeds.
     fn tell_changes(&mut self, out: &mut Vec<LaneOutput>) -> Result<(), Damage> {
         let mut budget = WorkBudget::of_bytes(self.reading_size_bytes);
         for wanted in std::mem::take(&mut self.wanted) {
@@ -432,11 +436,11 @@ impl MachineLane {
         Ok(())
     }
 
-    /// The first query that can be read now: some have to wait for a compaction.
+    /// Removes the first query that can proceed. Others may be waiting for a compaction.
     fn next_reading(&mut self, is_turn_of_small: bool) -> Option<(Ticket, Reading)> {
         let mut ready =
             self.readings.iter().enumerate().filter(|(_, (_, reading))| self.kv.can_read(reading));
-        // Looked for only then: there may be thousands that are not.
+        // Search only when necessary, because there may be thousands of large queries.
         let small = if is_turn_of_small {
             ready.clone().find(|(_, (_, reading))| reading.is_small())
         } else {
@@ -446,7 +450,7 @@ impl MachineLane {
         self.readings.remove(place)
     }
 
-    /// Bytes that the queries under way hold.
+    /// The bytes buffered by queries in progress.
     fn gathered_size_bytes(&self) -> usize {
         self.readings.iter().map(|(_, reading)| reading.size_bytes()).sum()
     }

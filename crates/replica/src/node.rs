@@ -1,7 +1,7 @@
-//! The deciding lane: consensus, clients' tickets, peers, and what the journal may let go of.
+//! The node lane: consensus, pending client requests, peers, and journal retention.
 //!
-//! One call of [`Node::step`] is one turn over everything that has arrived, so batching and group
-//! commit are the default. It cannot fail and never blocks.
+//! One call of [`Node::step`] processes all pending inputs, so batching and group commit are the
+//! default. It cannot fail and never blocks.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -43,32 +43,34 @@ mod snapshots;
 mod stall;
 mod version;
 
-/// Bounds of the node.
+/// Limits and intervals of the node.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct NodeOptions {
-    /// Requests of this server's clients that may wait at once. More are refused as "busy".
+    /// The maximum number of pending requests from this server's clients. More are rejected as
+    /// busy.
     pub waiting_count_max: usize,
-    /// Entries that may be committed and not applied. Beyond, new commands are refused as "busy".
+    /// The maximum number of committed but unapplied entries. Above it, new commands are rejected
+    /// as busy.
     pub unapplied_count_max: u64,
-    /// Entries kept in the journal behind the checkpoint, so that a follower that is a little
-    /// behind needs no snapshot.
+    /// The number of entries retained before the checkpoint, so that a slightly lagging follower
+    /// needs no snapshot.
     pub retain_count: u64,
-    /// With less than this left, in bytes, the disk is nearly full: what may write a value is
-    /// refused. 0 is never.
+    /// The free space, in bytes, below which the disk is nearly full and commands that may write a
+    /// value are rejected. 0 disables the check.
     pub reserve_size_bytes: u64,
-    /// A request that waits for a leader longer than this, since its client brought it, is refused:
-    /// it had no effect, which is known here only. Less than the client's own patience.
+    /// The maximum time from a request's arrival that it may wait for a leader before it is
+    /// rejected. This is shorter than the client's timeout, because only this server knows that the
+    /// request had no effect.
     pub parked_time_max: Duration,
-    /// Bytes of snapshots that leave this server in a second, for all followers together; at least
-    /// 1.
+    /// The snapshot send rate for all followers combined, in bytes per second. At least 1.
     pub snapshot_rate: u64,
-    /// By how much clocks may run apart, in parts per million: leases live longer by twice that.
+    /// The maximum clock drift, in parts per million. Leases are extended by twice this amount.
     pub clock_drift_ppm_max: u32,
-    /// A leader that knows a newer cluster version than the cluster has asks the members this often
-    /// what they know.
+    /// The interval at which a leader that supports a newer cluster version queries the members'
+    /// supported versions.
     pub version_interval: Duration,
-    /// Who founds a cluster alone also waits for others that may know it by another disk, and have
-    /// joined it then. In vain where nobody can reach it.
+    /// Whether a sole founder also waits for peers that may have joined it earlier and know it with
+    /// another disk. This is pointless if no peer can reach it.
     pub lone_founder_waits: bool,
     /// The configured request limits. The cluster uses the highest of all members.
     pub request_limits: RequestLimits,
@@ -91,16 +93,17 @@ impl Default for NodeOptions {
     }
 }
 
-/// Agrees with the peers.
+/// Runs consensus with the peers.
 ///
-/// Invariants: a frame to a peer leaves only through raft's own rules for promises; raft is told
-/// before a snapshot begins to replace this server's state, and its log does not move until the
-/// snapshot is in table, journal and machine.
+/// Invariants:
+/// - frames to peers obey Raft's own durability rules for votes and acknowledgements;
+/// - Raft is notified before a snapshot starts to replace this server's state, and its log does not
+///   change until the table, journal and machine all reflect the snapshot.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Node {
     options: NodeOptions,
     me: MemberId,
-    /// This life of the server.
+    /// Identifies this run of the server.
     incarnation: u64,
     raft: Raft,
     bootstrap: Members,
@@ -108,14 +111,14 @@ pub struct Node {
     #[serde(skip)]
     output: Output,
     pending: PendingRequests,
-    /// What peers have passed on to this server.
+    /// Requests that peers forwarded to this server.
     forwards: Forwards,
-    /// Wishes passed on by this server, ever.
+    /// The total number of forwarding attempts by this server.
     attempt_count: u64,
-    /// Who led, and in which term, at the end of the last turn.
+    /// The leader and term at the end of the last turn.
     led_by: (Option<MemberId>, Term),
-    /// Members, and the leader, whose connection has closed and is not back. Nothing is forwarded
-    /// to them: it would be lost, and its client would wait in vain.
+    /// Members, and the leader, whose connection is closed. No request is forwarded to them,
+    /// because it would be lost and its client would wait needlessly.
     unreachable: BTreeSet<MemberId>,
     parked_retry_at: Instant,
     membership_state: MembershipState,
@@ -125,27 +128,27 @@ pub struct Node {
     greetings: Greetings,
     outgoing_snapshots: OutgoingSnapshots,
     pace: Pace,
-    /// The snapshot that the table may be receiving: its sender's term, and what it contains.
+    /// The sender's term and the position of the snapshot that the table lane may be receiving.
     importing: Option<(Term, Position)>,
     /// The snapshot that is replacing this server's state right now.
     installing: Option<Position>,
     /// The new table, between its install and the machine's reload.
     #[serde(skip)]
     installed: Option<(TableReader, Box<Kv>)>,
-    /// What the newest checkpoint contains, and the one before it.
+    /// The positions of the newest checkpoint and the one before it.
     checkpoint: Position,
     checkpoint_previous: Position,
     disk_space: DiskSpace,
     stalls: StallDetector,
     health: ClusterHealth,
-    /// Frames that could not be decoded, per server life. Shown in metrics.
+    /// The number of undecodable frames since the server started. Exposed in metrics.
     frames_refused: u64,
 }
 
 impl Node {
-    /// A node around an opened raft. `bootstrap` is the configuration of a log that has none;
-    /// `checkpoint` what the newest checkpoint contains; `incarnation` tells this life of the
-    /// server from others; `version` is the cluster version as of that checkpoint.
+    /// Creates a node around an opened Raft instance. `bootstrap` is the configuration to use if
+    /// the log has none, `checkpoint` is the position of the newest checkpoint, `incarnation`
+    /// identifies this run of the server, and `version` is the cluster version at that checkpoint.
     #[must_use]
     pub fn new(
         options: NodeOptions,
@@ -199,7 +202,7 @@ impl Node {
         &self.raft
     }
 
-    /// Members whose connection is closed, as the transport has said; for checkers.
+    /// Members whose connection the transport has reported as closed. For checkers.
     #[must_use]
     pub fn unreachable(&self) -> &BTreeSet<MemberId> {
         &self.unreachable
@@ -217,7 +220,7 @@ impl Node {
         self.frames_refused
     }
 
-    /// When to step again without input.
+    /// The time of the next step without input.
     #[must_use]
     pub fn deadline(&self) -> Instant {
         let parked = if self.pending.has_parked() { self.parked_retry_at } else { Instant::NEVER };
@@ -230,7 +233,7 @@ impl Node {
         self.raft.deadline().min(parked).min(snapshots).min(removed).min(others).min(greetings)
     }
 
-    /// One turn over everything that has arrived; queued messages go before deadlines.
+    /// Processes all pending inputs in one turn. Messages are handled before timers.
     pub fn step(&mut self, now: Now, inbox: &mut Vec<NodeIn>, out: &mut Vec<LaneOutput>) {
         for input in inbox.drain(..) {
             self.stalls.observe(&input);
@@ -327,8 +330,8 @@ impl Node {
         }
     }
 
-    /// The table is the received one: where the log goes on, the machine follows at once, and else
-    /// the journal begins anew first.
+    /// Handles the replacement of the table by a snapshot. If the log is kept, the machine reloads
+    /// immediately. Otherwise the journal is reset first.
     fn on_table_installed(
         &mut self,
         position: Position,
@@ -403,7 +406,7 @@ impl Node {
                 out.push(LaneOutput::Table(TableIn::ExportTaken { to: from, position, seq }));
             }
             Frame::SnapshotUnknown { position } => {
-                // Who does not lead any more would send it in the next leader's term.
+                // A deposed leader would send the snapshot in the next leader's term.
                 if self.is_leading() && self.outgoing_snapshots.restart(from, position, now.instant)
                 {
                     let term = self.raft.hard_state().term;
@@ -415,10 +418,10 @@ impl Node {
         }
     }
 
-    // What raft wants done.
+    // Raft's output.
 
     fn emit(&mut self, now: Now, output: &mut Output, out: &mut Vec<LaneOutput>) {
-        // The write goes first: nothing that waits for it can overtake it.
+        // Emit the write first, so that nothing that depends on it can overtake it.
         if let Some(write) = output.write.take() {
             let size_bytes = write.entries.iter().map(Entry::size_bytes).sum::<usize>();
             self.outgoing_snapshots.on_written(size_bytes as u64);
@@ -492,7 +495,7 @@ impl Node {
             };
             match result {
                 Ok(at) => out.push(LaneOutput::Machine(MachineIn::Query { ticket, at, query })),
-                // Reads have no effect: asking again is always safe.
+                // Reads have no side effects, so retrying is always safe.
                 Err(_) => self.pending.park(ticket, arrived, ParkedRequest::Query(query)),
             }
         }
@@ -522,14 +525,14 @@ impl Node {
         }
     }
 
-    /// Lets the journal go behind the checkpoint before the newest, as far as nobody needs it.
+    /// Releases journal entries up to the second-newest checkpoint, unless they are still needed.
     fn release(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
         if self.installing.is_some() {
             return self.tick_disk_space(now, None, out);
         }
         self.tick_tails(now);
         let is_scarce = self.is_disk_scarce();
-        // Where there is no room, the receiver of a snapshot does without the journal after it.
+        // When disk space is low, do not retain the entries after an outgoing snapshot.
         let pin = self.outgoing_snapshots.pin().filter(|_| !is_scarce);
         let after = pin
             .map_or(self.checkpoint_previous.index, |pin| pin.min(self.checkpoint_previous.index));

@@ -1,4 +1,4 @@
-//! Opening a server's lanes from its disk: the same recovery for the real and the simulated world.
+//! Opens a server's lanes from its disk. Production and the simulator share this recovery code.
 
 use kvraft_base::{ClusterId, Damage, Disk, DiskError, DiskErrorKind, HardState, Position};
 use kvraft_kv::{StateError, Unsupported, Versions};
@@ -13,48 +13,47 @@ use crate::{
     table_lane::TableLane,
 };
 
-/// Everything that is configuration below the edge.
+/// The configuration of everything below the edge.
 #[derive(Clone, Debug)]
 pub struct OpenOptions {
-    /// Timings and windows of consensus; also names this server.
+    /// Consensus timeouts and windows, and this server's id.
     pub raft: Config,
     /// Segment and cache sizes.
     pub store: Options,
-    /// Bounds of the node.
+    /// Limits of the node.
     pub node: NodeOptions,
-    /// Sizes and paces of the machine.
+    /// Size limits and intervals of the machine.
     pub machine: MachineOptions,
-    /// Bytes of rows in one snapshot chunk; a row at least is in each.
+    /// Bytes of rows per snapshot chunk. A chunk holds at least one row.
     pub snapshot_chunk_bytes: usize,
-    /// Which cluster versions this server takes part in. A simulation gives it those of other
-    /// builds.
+    /// The cluster versions that this server supports. The simulator sets those of other builds.
     pub versions: Versions,
-    /// The cluster that the data directory must be of.
+    /// The cluster that the data directory must belong to.
     pub cluster: ClusterId,
-    /// Tells this life of the server from earlier ones.
+    /// Distinguishes this run of the server from earlier ones.
     pub incarnation: u64,
-    /// For randomised timeouts.
+    /// The seed for randomised timeouts.
     pub seed: u64,
 }
 
-/// Why a server's state could not be opened. Nothing was changed that was believed before.
+/// The reason why a server's state could not be opened. No previously trusted data was modified.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicaError {
     /// The data directory is damaged, foreign, newer, or not readable.
     #[error(transparent)]
     Store(#[from] OpenError),
-    /// The table's contents contradict themselves.
+    /// The table's contents are inconsistent.
     #[error("table: {0}")]
     Damage(#[from] Damage),
-    /// A file cannot be read. The disk may do it the next time, so nothing is given up for that.
+    /// A file cannot be read. The error may be transient, so no data is discarded.
     #[error("{error}. If the disk cannot read this file any more, {advice}")]
     Unreadable {
-        /// What failed.
+        /// The failed read.
         error: DiskError,
-        /// What a person can do then.
+        /// Advice for the operator if the error persists.
         advice: &'static str,
     },
-    /// The state is of a cluster version that this build does not know.
+    /// The state has a cluster version that this build does not support.
     #[error(transparent)]
     Unsupported(#[from] Unsupported),
     /// Journal and table contradict each other, or the configuration is not valid.
@@ -74,7 +73,7 @@ impl ReplicaError {
         }
     }
 
-    /// This error, with what to do about a file that cannot be read.
+    /// Adds advice for the operator if this error is a failed read of the table or journal.
     fn advised(self) -> Self {
         let (Self::Store(
             OpenError::Disk(error) | OpenError::Table(TableError::Damage(Damage::Disk(error))),
@@ -104,28 +103,28 @@ impl From<StateError> for ReplicaError {
     }
 }
 
-/// One server: its lanes, but for [`Watching`](kvraft_kv::Watching), which the owner makes.
+/// The lanes of one server, except [`Watching`](kvraft_kv::Watching), which the owner creates.
 #[derive(Debug)]
 pub struct Replica {
-    /// Runs consensus and knows which clients wait.
+    /// Runs consensus and tracks pending client requests.
     pub node: Node,
     /// Writes the log and syncs it.
     pub journal: JournalLane,
-    /// Applies committed entries in memory, and answers.
+    /// Applies committed entries in memory and replies to clients.
     pub machine: MachineLane,
     /// Writes checkpoints to the table.
     pub table: TableLane,
-    /// Who this is, as the data directory says.
+    /// The identity stored in the data directory.
     pub identity: Identity,
-    /// What recovery had to do.
+    /// The actions that recovery took.
     pub notes: Vec<Note>,
 }
 
-/// Recovers a server from a formatted disk. A damaged table is set aside, and filled again from the
+/// Recovers a server from a formatted disk. A damaged table is set aside and rebuilt from the
 /// journal or a peer.
 ///
 /// # Errors
-/// [`ReplicaError`]; the server must not run.
+/// [`ReplicaError`]. The server must not run.
 pub fn open(disk: &dyn Disk, options: OpenOptions, now: Now) -> Result<Replica, ReplicaError> {
     let (opened, machine, mut notes) =
         open_rebuilt(&ReservedDisk::new(disk), &options).map_err(ReplicaError::advised)?;
@@ -176,7 +175,7 @@ pub fn open(disk: &dyn Disk, options: OpenOptions, now: Now) -> Result<Replica, 
     Ok(Replica { node, journal, machine, table, identity: opened.identity, notes })
 }
 
-/// Opens store and machine; where the table turns out to be damaged, gives it up and tries again.
+/// Opens the store and the machine. If the table is damaged, discards it and retries.
 fn open_rebuilt(
     disk: &dyn Disk,
     options: &OpenOptions,
@@ -213,5 +212,6 @@ fn open_state(
 const TABLE_ADVICE: &str = "and there are other voters, move it away: they fill a new one";
 const JOURNAL_ADVICE: &str = "bring this server back as a new member: 'kvraft member remove', then \
                               'kvraft server --join' with an empty data directory";
-/// A rebuild that was cut short takes two: one that ends it, one for what is found then.
+/// An interrupted rebuild needs two attempts: one to finish it, and one for damage found
+/// afterwards.
 const REBUILD_COUNT_MAX: usize = 2;

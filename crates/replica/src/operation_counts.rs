@@ -1,9 +1,9 @@
-//! How much a server has done.
+//! Counters of the operations that a server has executed.
 
 use kvraft_kv::{Answer, Response, ResponseOp, TxnResponse};
 
-/// Operations since the server began, those within transactions included. They are no part of the
-/// state.
+/// Operation counts since the server started, including operations inside transactions. They are
+/// not part of the replicated state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OperationCounts {
     /// Ranges that were read.
@@ -12,7 +12,7 @@ pub struct OperationCounts {
     pub puts: u64,
     /// Ranges that were deleted.
     pub deletes: u64,
-    /// Transactions, without those within others.
+    /// Transactions, excluding nested ones.
     pub txns: u64,
     /// Leases granted.
     pub lease_grants: u64,
@@ -21,7 +21,7 @@ pub struct OperationCounts {
 }
 
 impl OperationCounts {
-    /// A command was applied.
+    /// Counts an applied command.
     pub(crate) fn add_response(&mut self, response: &Response) {
         match response {
             Response::Put(_) => self.puts += 1,
@@ -33,7 +33,7 @@ impl OperationCounts {
         }
     }
 
-    /// A query was answered.
+    /// Counts an answered query.
     pub(crate) fn add_answer(&mut self, answer: &Answer) {
         match answer {
             Answer::Range(_) => self.ranges += 1,

@@ -1,4 +1,4 @@
-//! What leaves for peers: messages gathered into frames.
+//! Batches outgoing Raft messages into frames.
 
 use kvraft_base::{MemberId, limits};
 use kvraft_raft::{Body, Message, Raft};
@@ -12,17 +12,17 @@ pub(crate) fn send(to: MemberId, kind: ConnectionKind, frame: &Frame, out: &mut 
     out.push(LaneOutput::Peer { to, kind, frame: frame.encode() });
 }
 
-/// What takes the same way in a turn.
+/// The messages of one turn for one connection.
 struct Batch {
     way: (MemberId, ConnectionKind),
     size_bytes: usize,
     messages: Vec<Message>,
 }
 
-/// One frame per connection and turn, unless it would be too large. What a follower catches up on
-/// takes the bulk connection, so that neither heartbeats nor fresh entries wait behind it.
+/// Sends one frame per connection and turn, unless it would be too large. Catch-up entries use the
+/// bulk connection, so that they delay neither heartbeats nor new entries.
 pub(crate) fn send_messages(messages: Vec<Message>, raft: &Raft, out: &mut Vec<LaneOutput>) {
-    // A handful of peers: to look through them costs less than a map.
+    // With so few peers, a linear search is cheaper than a map.
     let mut batches: Vec<Batch> = Vec::new();
     for message in messages {
         let way = (message.to, kind_of(&message, raft));

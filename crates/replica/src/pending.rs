@@ -1,9 +1,12 @@
-//! Which clients wait for what: parked requests, forwarded ones, and entries in the log.
+//! Pending client requests: parked, forwarded, or appended to the log.
 //!
-//! Invariants: every ticket that is known here gets exactly one reply from here or from the
-//! machine; a forwarded command is given up only when the log has told its fate, or for too long has
-//! not; "failed" is said only of what was never appended or was overwritten by a committed
-//! entry of another term; all collections are bounded by what the edge lets in.
+//! Invariants:
+//! - every tracked ticket gets exactly one reply, from this module or from the machine;
+//! - a forwarded command is abandoned only when the log has determined its outcome or a timeout
+//!   expires;
+//! - a request is reported as failed only if it was never appended, or was overwritten by a
+//!   committed entry of another term;
+//! - all collections are bounded by the edge's admission limits.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -19,17 +22,17 @@ use crate::{
     lost_forwards::LostForwards,
 };
 
-/// Requests that are tried again in one turn.
+/// The maximum number of parked requests retried per turn.
 const RETRY_COUNT_MAX: usize = 1000;
 
-/// What only a leader can do.
+/// A request that only the leader can handle.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LeaderRequest {
     /// An encoded command.
     Command(Bytes),
-    /// Other members.
+    /// A membership change.
     Members(Vec<Change>),
-    /// Say how much time a lease has, or give it all of its time again.
+    /// A query for a lease's remaining time, or a keep-alive.
     Lease(LeaseAsk),
 }
 
@@ -54,21 +57,21 @@ impl LeaderRequest {
     }
 }
 
-/// A request that waits for a leader. It is in no log, and nothing of it is on its way to one.
+/// A request that waits for a leader. It is in no log and is not in flight to one.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum ParkedRequest {
     LeaderRequest(LeaderRequest),
     Query(Box<Query>),
 }
 
-/// A request as its client brought it, and when: it may have to be parked again.
+/// A request and its arrival time, retained in case it must be parked again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OriginalRequest {
     pub(crate) request: LeaderRequest,
     pub(crate) arrived: Instant,
 }
 
-/// To whom a request was passed on, and in which term that server was thought to lead.
+/// The server that a request was forwarded to, and the term in which it was presumed to lead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ForwardedTo {
     pub(crate) leader: MemberId,
@@ -77,31 +80,33 @@ pub(crate) struct ForwardedTo {
     pub(crate) number: u64,
 }
 
-/// How far a request that is not parked has come.
+/// The progress of a request that is not parked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Stage {
-    /// In this server's raft, not yet accepted or refused.
+    /// Proposed to the local Raft instance, and not yet accepted or rejected.
     Proposed(OriginalRequest),
-    /// A command in this server's log as leader.
+    /// A command that this server appended as leader.
     Appended(Position),
-    /// A change of members in this server's log as leader.
+    /// A membership change that this server appended as leader.
     ChangeAppended(Position),
-    /// To the leader, which answers only if it refuses or loses it, or when a change is over.
+    /// Forwarded to the leader, which responds only if it rejects or loses the request, or when a
+    /// membership change completes.
     Forwarded(ForwardedTo, OriginalRequest),
 }
 
-/// The waiting clients of one server.
+/// The pending client requests of one server.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct PendingRequests {
-    /// With their arrival. Tickets grow, so this is about the order of arrival.
+    /// Parked requests with their arrival times. Tickets increase, so the order is roughly that of
+    /// arrival.
     parked: BTreeMap<Ticket, (Instant, ParkedRequest)>,
     sent: BTreeMap<Ticket, Stage>,
-    /// The same as the `Appended` ones in `sent`, by position: an index may be appended to again in
-    /// a later term while the fate of the first is still open.
+    /// The `Appended` requests of `sent`, by position. The key includes the term because an index
+    /// can be reused in a later term while the first entry's outcome is still unknown.
     appended: BTreeMap<(Index, Term), Ticket>,
-    /// Linearizable reads whose read index raft is finding out.
+    /// Linearizable reads that are waiting for a read index.
     reads: BTreeMap<Ticket, (Instant, Box<Query>)>,
-    /// Forwarded commands whose leader has fallen.
+    /// Forwarded commands whose leader was lost.
     lost_forwards: LostForwards,
 }
 
@@ -110,12 +115,12 @@ pub(crate) fn reply(ticket: Ticket, outcome: Outcome, out: &mut Vec<LaneOutput>)
 }
 
 impl PendingRequests {
-    /// How many requests wait for something.
+    /// The number of pending requests.
     pub(crate) fn count(&self) -> usize {
         self.parked.len() + self.sent.len() + self.reads.len()
     }
 
-    /// Takes what clients have written out of everything that waits.
+    /// Removes client data from all pending requests.
     pub(crate) fn redact(&mut self, redaction: Redaction) {
         let Self { parked, sent, appended: _, reads, lost_forwards: _ } = self;
         for (_, request) in parked.values_mut() {
@@ -139,24 +144,25 @@ impl PendingRequests {
         !self.parked.is_empty()
     }
 
-    /// Keeps a request until a leader is known.
+    /// Parks a request until a leader is known.
     pub(crate) fn park(&mut self, ticket: Ticket, arrived: Instant, request: ParkedRequest) {
         self.parked.insert(ticket, (arrived, request));
     }
 
-    /// Keeps a request for the leader until one is known.
+    /// Parks a leader-only request until a leader is known.
     pub(crate) fn park_for_leader(&mut self, ticket: Ticket, original: OriginalRequest) {
         self.park(ticket, original.arrived, ParkedRequest::LeaderRequest(original.request));
     }
 
-    /// Those that have waited longest. All at once would be more than a leader takes, and refused.
+    /// Takes a batch of the oldest parked requests. Retrying all at once would overload the leader,
+    /// which would reject them.
     pub(crate) fn take_parked(&mut self) -> BTreeMap<Ticket, (Instant, ParkedRequest)> {
         let rest = self.parked.keys().nth(RETRY_COUNT_MAX).copied();
         let rest = rest.map(|first| self.parked.split_off(&first)).unwrap_or_default();
         std::mem::replace(&mut self.parked, rest)
     }
 
-    /// Refuses what has waited for too long since its client brought it: it had no effect.
+    /// Fails the parked requests that arrived at least `time_max` ago. They had no effect.
     pub(crate) fn expire_parked(
         &mut self,
         now: Instant,
@@ -182,9 +188,9 @@ impl PendingRequests {
         self.sent.insert(ticket, Stage::Forwarded(to, original));
     }
 
-    /// Raft has appended it here.
+    /// Records that the local Raft instance appended the request.
     pub(crate) fn on_appended(&mut self, ticket: Ticket, position: Position) {
-        // A cancelled one is not tracked: nobody waits for its outcome.
+        // A cancelled request is no longer tracked.
         let Some(stage) = self.sent.get_mut(&ticket) else { return };
         if matches!(
             stage,
@@ -197,8 +203,8 @@ impl PendingRequests {
         }
     }
 
-    /// This configuration is committed and not joint, and `is_kept` says what is still in the log:
-    /// changes that lie behind it are over.
+    /// Replies to the changes that `membership` completes. `membership` must be committed and not
+    /// joint. `is_kept` reports whether a position is still in the log.
     pub(crate) fn on_members(
         &mut self,
         membership: &Membership,
@@ -216,8 +222,8 @@ impl PendingRequests {
         }
     }
 
-    /// Takes back what was given to Raft or to the leases and is not in the log, if its client still
-    /// waits.
+    /// Removes a request that was passed to Raft or the lease timers and is not in the log. Returns
+    /// `None` if it was cancelled.
     pub(crate) fn take_proposed(&mut self, ticket: Ticket) -> Option<OriginalRequest> {
         match self.sent.remove(&ticket)? {
             Stage::Proposed(original) => Some(original),
@@ -227,8 +233,8 @@ impl PendingRequests {
         }
     }
 
-    /// This attempt at this leader has not led to anything and will not: gives the command back.
-    /// `None` if it is not the present one, or its client has gone.
+    /// Removes a forwarded request whose attempt had no effect and never will. Returns `None` if
+    /// the attempt is not the current one or the request was cancelled.
     pub(crate) fn take_forwarded(
         &mut self,
         ticket: Ticket,
@@ -253,7 +259,7 @@ impl PendingRequests {
         self.reads.remove(&ticket)
     }
 
-    /// The machine has applied all entries up to here, and answered these.
+    /// Records that the machine has applied up to `index` and replied to `tickets`.
     pub(crate) fn on_applied(&mut self, index: Index, tickets: &[Ticket]) {
         self.lost_forwards.on_applied(index);
         for ticket in tickets {
@@ -263,8 +269,8 @@ impl PendingRequests {
         }
     }
 
-    /// These entries are committed: what was appended here at the same index in another term has
-    /// been overwritten for ever.
+    /// Handles committed entries. A request that was appended at the same index in another term is
+    /// permanently overwritten, and fails.
     pub(crate) fn on_committed(&mut self, entries: &[Entry], out: &mut Vec<LaneOutput>) {
         self.lost_forwards.on_committed(entries);
         if self.appended.is_empty() {
@@ -280,8 +286,8 @@ impl PendingRequests {
         }
     }
 
-    /// The log up to here was replaced by a snapshot: what became of entries in it is not known,
-    /// and a forwarded command may be one of them.
+    /// Handles a snapshot that replaced the log up to `index`. The outcomes of those entries are
+    /// unknown, and any forwarded command may be among them.
     pub(crate) fn on_snapshot(&mut self, index: Index, out: &mut Vec<LaneOutput>) {
         self.give_up(out, |stage| match stage {
             Stage::Appended(position) | Stage::ChangeAppended(position) => position.index <= index,
@@ -290,7 +296,7 @@ impl PendingRequests {
         });
     }
 
-    /// The connection to a peer closed: what was forwarded to it may or may not have arrived.
+    /// Handles a closed connection. Requests forwarded to that peer may or may not have arrived.
     pub(crate) fn on_disconnected(
         &mut self,
         peer: MemberId,
@@ -304,10 +310,10 @@ impl PendingRequests {
         });
     }
 
-    /// Somebody else leads, or nobody, or in another term: what was forwarded before may be in a
-    /// log that is about to be overwritten. Of a command, the log will tell. Nobody is left who
-    /// would tell of anything else, nor of a change of members that this server has appended and not
-    /// seen the end of.
+    /// Handles a change of leader or term. Earlier forwarded requests may be in a log that is about
+    /// to be overwritten. The log will reveal a command's outcome. No server will report the
+    /// outcome of any other request, or of an unfinished membership change that this server
+    /// appended.
     pub(crate) fn on_leader_changed(
         &mut self,
         leader: Option<MemberId>,
@@ -319,13 +325,13 @@ impl PendingRequests {
         self.note_lost(until, is_past);
         self.give_up(out, |stage| match stage {
             Stage::Forwarded(to, original) => is_past(to) && !original.request.is_command(),
-            // Its own leadership of that term is over, or nothing has changed.
+            // Either this server's leadership of that term has ended, or nothing has changed.
             Stage::ChangeAppended(position) => position.term != term || leader.is_none(),
             Stage::Proposed(_) | Stage::Appended(_) => false,
         });
     }
 
-    /// The log may tell what becomes of forwarded commands, until then.
+    /// Waits until `until` for the log to reveal the outcome of the lost forwarded commands.
     fn note_lost(&mut self, until: Instant, is_lost: impl Fn(&ForwardedTo) -> bool) {
         for (ticket, stage) in &self.sent {
             if let Stage::Forwarded(to, original) = stage
@@ -341,7 +347,7 @@ impl PendingRequests {
         self.lost_forwards.deadline()
     }
 
-    /// Answers "unknown" to those whose fate the log has not told.
+    /// Replies "unknown" to the lost commands whose outcome the log did not reveal.
     pub(crate) fn end_lost_forwards(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
         while let Some((ticket, to)) = self.lost_forwards.take_finished(now) {
             let is_same = |stage: &Stage| matches!(stage, Stage::Forwarded(now, _) if *now == to);
@@ -352,7 +358,7 @@ impl PendingRequests {
         }
     }
 
-    /// Answers "unknown" to all that are `lost`.
+    /// Replies "unknown" to all requests that match `lost`.
     fn give_up(&mut self, out: &mut Vec<LaneOutput>, lost: impl Fn(&Stage) -> bool) {
         for (ticket, stage) in self.sent.extract_if(.., |_, stage| lost(stage)) {
             if let Stage::Appended(position) = stage {
@@ -362,8 +368,8 @@ impl PendingRequests {
         }
     }
 
-    /// A leader that had appended it leads no more: of a command, the log will tell what becomes of
-    /// it, and nobody of anything else.
+    /// Handles a report that the leader which appended a request was deposed. The log will reveal a
+    /// command's outcome. The outcome of any other request is unknown.
     pub(crate) fn on_forward_lost(
         &mut self,
         ticket: Ticket,
@@ -384,7 +390,7 @@ impl PendingRequests {
         }
     }
 
-    /// The client has stopped waiting; whether it waited here.
+    /// Cancels a request. Returns whether it was pending here.
     pub(crate) fn cancel(&mut self, ticket: Ticket) -> bool {
         let stage = self.sent.remove(&ticket);
         if let Some(Stage::Appended(position)) = &stage {

@@ -1,46 +1,47 @@
-//! When the table is written anew, and how far that has come.
+//! Scheduling and progress of table rewrites (defragmentation).
 //!
-//! It happens by itself when enough of the file, and more than half of it, holds no rows: so what
-//! is written for it is less than what comes back. It happens at once when somebody asks.
+//! A rewrite starts automatically when the file's free space exceeds both a threshold and half of
+//! the file, so it writes less than it reclaims. It starts immediately on request.
 //!
 //! Invariants:
-//! - a slice at a time, and whatever else waits for the lane has its turn in between;
-//! - never while a snapshot arrives: both would have the same temporary name;
-//! - never before the machine reads the table that the last snapshot has brought: it would be told
-//!   of the newer table first, and of the older one last;
-//! - a disk without room for a second table leaves the first as it is, and nothing else fails.
+//! - it proceeds one slice at a time, and the lane handles other inputs in between;
+//! - it never runs while a snapshot is being received, because both use the same temporary file
+//!   name;
+//! - it never runs before the machine has loaded the last snapshot's table, because the machine
+//!   would receive the newer table first and the older one last;
+//! - if the disk has no space for a second table, the first stays unchanged and nothing else fails.
 
 use std::time::Duration;
 
 use kvraft_base::{Damage, Disk, DiskError, DiskErrorKind, Instant, TableOp};
 use kvraft_store::{Options, Rewrite, Space, Table, TableError};
 
-/// After a want of room none begins by itself for so long.
+/// The delay before the next automatic rewrite after one failed for lack of space.
 const RETRY_INTERVAL: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Default)]
 pub(crate) struct Rewriting {
     under_way: Option<Rewrite>,
-    /// Somebody waits for it.
+    /// Whether a caller is waiting for a rewrite.
     is_asked: bool,
-    /// The table has just been written, here or by a snapshot, and nothing was checkpointed in it
-    /// since.
+    /// Whether the table was just written, by a rewrite or a snapshot, with no checkpoint since.
     is_fresh: bool,
-    /// What was free right after the last one, in bytes: no other would give it back either.
+    /// The free bytes in the file right after the last rewrite. Another rewrite would not reclaim
+    /// them either.
     residue_bytes: u64,
-    /// Why the last one was given up.
+    /// The reason why the last rewrite was abandoned.
     refusal: Option<DiskError>,
     not_before: Instant,
 }
 
 impl Rewriting {
-    /// Somebody wants it. A table that has just been written needs it no more.
+    /// Requests a rewrite, unless the table has just been written.
     pub(crate) fn ask(&mut self) {
         self.refusal = None;
         self.is_asked = !self.is_fresh;
     }
 
-    /// What became of it, once it is over.
+    /// The result of the requested rewrite, once it has finished.
     pub(crate) fn outcome(&self) -> Option<Result<(), &DiskError>> {
         (!self.is_asked).then(|| self.refusal.as_ref().map_or(Ok(()), Err))
     }
@@ -49,7 +50,7 @@ impl Rewriting {
         self.under_way.is_some()
     }
 
-    /// Whether there is something to do.
+    /// Whether a rewrite is in progress, requested or due.
     pub(crate) fn is_wanted(&self, now: Instant, space: Space, options: &Options) -> bool {
         let free = space.free_bytes().saturating_sub(self.residue_bytes);
         let is_due = options.rewrite_from_bytes <= free
@@ -59,7 +60,8 @@ impl Rewriting {
         self.under_way.is_some() || self.is_asked || is_due
     }
 
-    /// Copies a slice of about this size. True: the copy is whole, and [`Rewriting::install`] follows.
+    /// Copies about `size_bytes`. Returns true when the copy is complete and ready for
+    /// [`Rewriting::install`].
     pub(crate) fn go_on(
         &mut self,
         now: Instant,
@@ -89,14 +91,14 @@ impl Rewriting {
         rewrite.copy_slice(table, size_bytes)
     }
 
-    /// This was done in the table.
+    /// Mirrors operations on the table into the copy.
     pub(crate) fn follow(&mut self, now: Instant, ops: &[TableOp]) -> Result<(), TableError> {
         self.is_fresh = false;
         let followed = self.under_way.as_mut().map_or(Ok(()), |rewrite| rewrite.follow(ops));
         self.unless_full(now, followed)
     }
 
-    /// Gives the copy up if there was no room for it.
+    /// Abandons the copy if `result` is a disk-full error.
     fn unless_full<T: Default>(
         &mut self,
         now: Instant,
@@ -114,7 +116,7 @@ impl Rewriting {
         }
     }
 
-    /// Makes the whole copy the table.
+    /// Replaces the table with the completed copy.
     pub(crate) fn install(
         &mut self,
         disk: &dyn Disk,
@@ -127,19 +129,21 @@ impl Rewriting {
         Ok(table)
     }
 
-    /// A snapshot begins to arrive. Who has asked is served afterwards.
+    /// Abandons the copy, as when a snapshot starts to arrive. A pending request is served
+    /// afterwards.
     pub(crate) fn give_up(&mut self) -> Result<(), TableError> {
         self.under_way.take().map_or(Ok(()), Rewrite::abandon)
     }
 
-    /// The table was replaced by one that has just been written.
+    /// Records that the table was replaced with a freshly written one.
     pub(crate) fn on_installed(&mut self) {
         (self.is_asked, self.is_fresh, self.refusal) = (false, true, None);
         self.residue_bytes = 0;
     }
 }
 
-/// A copy must leave the disk's reserve alone: it would make the server refuse puts.
+/// Checks that a copy of the table fits without using the disk reserve, which would make the server
+/// reject puts.
 pub(crate) fn check_room(
     disk: &dyn Disk,
     options: &Options,

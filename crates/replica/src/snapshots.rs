@@ -1,20 +1,21 @@
-//! The node's side of outgoing snapshots: retries, pacing, and the journal that stays for those who
-//! receive them.
+//! The node's side of outgoing snapshots: retries, pacing, and journal retention for their
+//! recipients.
 //!
-//! Why the journal stays longer than a transfer lasts: while a snapshot travels the log goes on,
-//! and a follower that has installed it reads the rest from the journal. If that were released the
-//! moment the snapshot is there, then under steady load the follower would be behind the journal
-//! again before it had read on, and would get one snapshot after the other.
+//! The journal stays pinned after a transfer ends. The log grows during the transfer, and the
+//! follower reads those entries from the journal after the install. If the pin were released
+//! immediately, a follower under steady load would fall behind the journal again and receive one
+//! snapshot after another.
 //!
 //! Invariants:
-//! - the journal after a snapshot, or after what its receiver has matched since, stays until the
-//!   receiver is in step and sent what is in memory: what is only on the way to it may get lost;
-//! - a transfer of which all was taken lasts as long as its receiver says that it installs: given
-//!   up then, the journal after it would go, and the next snapshot would end like it;
-//! - the journal does not stay for one that makes no progress ([`TAIL_PATIENCE`], and the bound on
-//!   repeats during the transfer), nor when it has grown by more than [`HELD_GROWTH_BYTES_BASE`]
-//!   and twice the snapshot since that was begun: then another snapshot costs less than to read
-//!   all that.
+//! - the journal after a snapshot, or after its recipient's later match index, is retained until
+//!   the recipient is up to date and replicating from memory, because entries in flight may be
+//!   lost;
+//! - a fully acknowledged transfer lasts as long as its recipient reports that it is installing.
+//!   Abandoning it would release the journal, and the next snapshot would end the same way;
+//! - the journal is not retained for a follower that makes no progress ([`TAIL_PATIENCE`], and the
+//!   retry limit during the transfer), nor once it has grown by more than
+//!   [`HELD_GROWTH_BYTES_BASE`] plus twice the snapshot's size since the transfer began. Another
+//!   snapshot is then cheaper than reading those entries.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -27,48 +28,50 @@ pub(crate) use pace::Pace;
 
 mod pace;
 
-/// Without a sign of the follower for this long, what was sent is sent once more.
+/// The time without an acknowledgement after which chunks are retransmitted.
 const RESEND_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A chunk with one large row gets another [`RESEND_INTERVAL`] for each multiple of this size.
 const TRANSFER_BYTES_PER_INTERVAL: usize = 2 << 20;
 
-/// After so many repeats without a sign the transfer is given up, and raft asks again later: half a
-/// minute, so that a connection that comes back within that goes on where it was.
+/// The number of unacknowledged retransmissions after which a transfer is abandoned. Raft requests
+/// it again later. This amounts to half a minute, so a transfer resumes after a shorter
+/// disconnection.
 const RESEND_COUNT_MAX: u32 = 60;
 
-/// As [`RESEND_COUNT_MAX`], for a follower that has the log: it takes only as much of what comes
-/// after as it can keep in memory until it has its state.
+/// Like [`RESEND_COUNT_MAX`], for a follower that has the log but lacks the state. Until it has the
+/// state, it accepts only as many further entries as fit in memory.
 const RESEND_COUNT_MAX_STATE_ONLY: u32 = 10;
 
-/// A follower that has its snapshot and has not moved for so long gets no more consideration than
-/// others: it may be gone for good.
+/// The time without progress after which a follower that has installed its snapshot loses its
+/// journal pin. It may have failed permanently.
 const TAIL_PATIENCE: Duration = Duration::from_secs(30);
 
-/// The journal may grow by this much, and twice the snapshot, for one follower: a second or two of
-/// all that a disk can write, so that small snapshots get through any load.
+/// The journal may grow by this much, plus twice the snapshot's size, for one follower. It is one
+/// or two seconds of full disk throughput, so small snapshots succeed under any load.
 const HELD_GROWTH_BYTES_BASE: u64 = 256 << 20;
 
 /// One outgoing transfer.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct OutgoingSnapshot {
-    /// The follower has the log, so what it matches does not say that it has the snapshot.
+    /// Whether the follower already has the log, so that its match index does not prove that it has
+    /// the snapshot.
     state_only: bool,
-    /// The follower has said that its state is durable there.
+    /// Whether the follower has reported that the snapshot's state is durable.
     is_installed: bool,
-    /// What the snapshot contains, once its view is open. The journal after it stays.
+    /// The snapshot's position, once its view is open. The journal after it is retained.
     position: Option<Position>,
     begun_at: Instant,
-    /// Number of the last chunk that the follower has taken.
+    /// The number of the last acknowledged chunk.
     taken: Option<u64>,
     resend_at: Instant,
     resend_count: u32,
-    /// Number of the last chunk that has left.
+    /// The number of the last chunk sent.
     sent: Option<u64>,
     growth: Growth,
 }
 
-/// What has been written to the journal since a snapshot was begun, and what that is measured by.
+/// The journal's growth since a transfer began, and the snapshot size that it is compared with.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 struct Growth {
     journal_bytes: u64,
@@ -84,9 +87,9 @@ impl Growth {
 /// A follower that has its snapshot and still needs the journal.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Tail {
-    /// It has everything up to here.
+    /// The follower's match index.
     matched: Index,
-    /// When that has moved last.
+    /// When `matched` last advanced.
     moved_at: Instant,
     growth: Growth,
 }
@@ -112,27 +115,26 @@ impl OutgoingSnapshot {
         count_max < self.resend_count
     }
 
-    /// Whether a follower that has taken the chunk with this number, once more, has taken all that
-    /// was sent.
+    /// Whether `seq` is a repeated acknowledgement of the last chunk sent.
     fn has_all(&self, seq: u64) -> bool {
         self.taken == Some(seq) && self.sent == Some(seq)
     }
 
-    /// The journal after this index stays for the receiver.
+    /// The index after which the journal is retained for the recipient.
     fn pin(&self) -> Option<Index> {
         let held = !self.growth.is_excessive();
         self.position.filter(|_| held).map(|position| position.index)
     }
 }
 
-/// What to do about a transfer whose time has come.
+/// The action for a transfer whose timer has expired.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Due {
     Resend(MemberId),
     GiveUp(MemberId),
 }
 
-/// All outgoing transfers, and those who have just received one.
+/// All outgoing transfers, and the followers that have just completed one.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct OutgoingSnapshots {
     by_peer: BTreeMap<MemberId, OutgoingSnapshot>,
@@ -140,23 +142,22 @@ pub(crate) struct OutgoingSnapshots {
 }
 
 impl OutgoingSnapshots {
-    /// A transfer begins; false when one to this follower is already under way.
+    /// Starts a transfer. Returns false if one to this follower is already in progress.
     pub(crate) fn begin(&mut self, to: MemberId, state_only: bool, now: Instant) -> bool {
         if self.by_peer.contains_key(&to) {
             return false;
         }
-        // The journal after an earlier snapshot stays meanwhile: what is asked for may be late and
-        // that snapshot enough, and this one holds nothing before it is open.
+        // Keep the pin of any earlier snapshot: this request may be stale and that snapshot
+        // sufficient, and the new transfer pins nothing until its view is open.
         self.by_peer.insert(to, OutgoingSnapshot::new(state_only, now));
         true
     }
 
-    /// A transfer to a follower that cannot be reached is given up before it begins: what its view
-    /// shows would be old when the follower is back, and the view and the journal after it would be
-    /// held until then.
+    /// Rejects a transfer to an unreachable follower. Its view would be stale by the time the
+    /// follower returns, and would pin the table and the journal until then.
     pub(crate) fn refuse(&mut self, to: MemberId, now: Instant) {
-        // As one whose last repeat is overdue: it ends like any that makes no progress, and raft
-        // hears of that in one way only.
+        // Model it as a transfer whose last retry is overdue, so that all failures reach Raft
+        // through one path.
         let refused = || OutgoingSnapshot {
             resend_at: now,
             resend_count: RESEND_COUNT_MAX,
@@ -165,8 +166,8 @@ impl OutgoingSnapshots {
         self.by_peer.entry(to).or_insert_with(refused);
     }
 
-    /// The follower does not know the beginning of this snapshot: true if it is to begin again. A
-    /// word on what was sent before the last beginning says nothing.
+    /// Handles a follower's report that it lacks the start of this snapshot. Returns true if the
+    /// transfer must restart. Reports about chunks sent before the last restart are ignored.
     pub(crate) fn restart(&mut self, to: MemberId, position: Position, now: Instant) -> bool {
         let Some(transfer) = self.by_peer.get_mut(&to) else { return false };
         let fits = transfer.position == Some(position);
@@ -183,8 +184,8 @@ impl OutgoingSnapshots {
         }
     }
 
-    /// The follower took something. What it says twice is no sign of progress, unless it has taken
-    /// all: then it installs that.
+    /// Handles an acknowledgement. A duplicate does not count as progress unless it covers all
+    /// chunks, in which case the follower is installing.
     pub(crate) fn on_taken(&mut self, to: MemberId, position: Position, seq: u64, now: Instant) {
         if let Some(transfer) = self.by_peer.get_mut(&to)
             && transfer.position == Some(position)
@@ -196,7 +197,7 @@ impl OutgoingSnapshots {
         }
     }
 
-    /// The follower's state holds this snapshot, or more.
+    /// Records that the follower's state includes this snapshot.
     pub(crate) fn on_installed(&mut self, to: MemberId, position: Position) {
         if let Some(transfer) = self.by_peer.get_mut(&to)
             && transfer.position == Some(position)
@@ -205,7 +206,7 @@ impl OutgoingSnapshots {
         }
     }
 
-    /// A chunk has left. Its answer is waited for from now on.
+    /// Records a sent chunk and restarts the retransmission timer.
     pub(crate) fn on_sent(&mut self, to: MemberId, chunk: &SnapshotChunk, now: Instant) {
         if let Some(transfer) = self.by_peer.get_mut(&to)
             && transfer.position == Some(chunk.position)
@@ -220,14 +221,14 @@ impl OutgoingSnapshots {
         }
     }
 
-    /// A connection is back: what was not taken is sent at once.
+    /// Schedules an immediate retransmission of unacknowledged chunks after a reconnect.
     pub(crate) fn on_connected(&mut self, to: MemberId, now: Instant) {
         if let Some(transfer) = self.by_peer.get_mut(&to) {
             transfer.resend_at = transfer.resend_at.min(now);
         }
     }
 
-    /// Ends a transfer. The journal stays for a follower that has the snapshot.
+    /// Ends a transfer. The journal stays pinned for a follower that received the snapshot.
     pub(crate) fn end(&mut self, to: MemberId, received: Option<Position>, now: Instant) {
         let Some(transfer) = self.by_peer.remove(&to) else { return };
         if let Some(position) = received {
@@ -236,7 +237,7 @@ impl OutgoingSnapshots {
         }
     }
 
-    /// So many bytes have been written to the journal.
+    /// Accounts for bytes written to the journal.
     pub(crate) fn on_written(&mut self, size_bytes: u64) {
         let transfers = self.by_peer.values_mut().map(|transfer| &mut transfer.growth);
         for growth in transfers.chain(self.tails.values_mut().map(|tail| &mut tail.growth)) {
@@ -244,13 +245,13 @@ impl OutgoingSnapshots {
         }
     }
 
-    /// Whether any have received a snapshot and may still need the journal.
+    /// Whether any follower that received a snapshot may still need the journal.
     pub(crate) fn has_tails(&self) -> bool {
         !self.tails.is_empty()
     }
 
-    /// Looks at those who have received a snapshot: `needs_from` says up to where a follower has
-    /// the log if it still needs what the journal has after that.
+    /// Advances or releases the pins of followers that received a snapshot. `needs_from` returns a
+    /// follower's match index if it still needs the journal after that index.
     pub(crate) fn tick_tails(
         &mut self,
         now: Instant,
@@ -266,15 +267,16 @@ impl OutgoingSnapshots {
         });
     }
 
-    /// Followers, each with the position at which its log shows that it has the snapshot; of one
-    /// that has the log anyway only when it has said that it has the state, too.
+    /// The recipients, each with the position that it must match to prove that it has the snapshot.
+    /// For a follower that already has the log, the position is returned only after it reports the
+    /// install.
     pub(crate) fn peers(&self) -> Vec<(MemberId, Option<Position>)> {
         let position =
             |it: &OutgoingSnapshot| it.position.filter(|_| !it.state_only || it.is_installed);
         self.by_peer.iter().map(|(peer, transfer)| (*peer, position(transfer))).collect()
     }
 
-    /// The journal after this index must stay: a follower will need it next.
+    /// The index after which the journal must be retained for a follower.
     pub(crate) fn pin(&self) -> Option<Index> {
         let transfers = self.by_peer.values().filter_map(OutgoingSnapshot::pin);
         transfers.chain(self.tails.values().map(|tail| tail.matched)).min()
@@ -284,8 +286,8 @@ impl OutgoingSnapshots {
         self.by_peer.values().map(|t| t.resend_at).min().unwrap_or(Instant::NEVER)
     }
 
-    /// Transfers whose time has come. Those given up are forgotten. `is_waiting` says of whom there
-    /// are chunks that have not left yet: nothing of theirs is overdue.
+    /// Returns the transfers whose timer has expired, and removes the abandoned ones. `is_waiting`
+    /// reports followers with chunks still queued locally, whose transfers are not overdue.
     pub(crate) fn due(&mut self, now: Instant, is_waiting: impl Fn(MemberId) -> bool) -> Vec<Due> {
         let mut due = Vec::new();
         for (peer, transfer) in &mut self.by_peer {

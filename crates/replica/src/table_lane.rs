@@ -21,9 +21,9 @@ use crate::{
     rewriting::{Rewriting, check_room},
 };
 
-/// Bytes of rows in one snapshot chunk, unless somebody wants it otherwise: large enough for few
-/// round trips, small enough that a heartbeat behind one on the same wire waits for about a
-/// millisecond at 1 Gb/s.
+/// The default number of bytes of rows per snapshot chunk. It is large enough to need few round
+/// trips, and small enough to delay a heartbeat on the same link by only about a millisecond at 1
+/// Gb/s.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 128 * 1024;
 
 /// Settles the machine's state in the table, removes what was compacted, moves whole tables between
@@ -39,7 +39,7 @@ pub const SNAPSHOT_CHUNK_BYTES: usize = 128 * 1024;
 ///   its content is a valid state.
 #[derive(Debug)]
 pub struct TableLane {
-    /// Without its reserve, which snapshots must not use up.
+    /// The disk without access to its reserve, which snapshots must not consume.
     disk: Box<dyn Disk>,
     options: Options,
     chunk_size_bytes: usize,
@@ -47,32 +47,32 @@ pub struct TableLane {
     table: Table,
     outgoing: BTreeMap<MemberId, Outgoing>,
     incoming: Option<Incoming>,
-    /// There was no room for the last snapshot that arrived.
+    /// Set if the last incoming snapshot did not fit on the disk.
     lacks_room: Option<Lack>,
     /// The defect of the last rejected snapshot, until the owner takes it for the log.
     rejection: Option<Damage>,
     removing: Removing,
     rewriting: Rewriting,
-    /// The lane has told itself to go on, and will hear of it in a later turn.
+    /// Whether the lane has sent itself a `GoOn` that it has not yet received.
     will_go_on: bool,
-    /// Upkeep is done in small slices.
+    /// Whether upkeep uses small slices.
     is_gentle: bool,
     failed: bool,
-    /// What the node was told last of the table's size.
+    /// The quota status last reported to the node.
     told_over_quota: bool,
     told_room: bool,
 }
 
-/// Name of the file that a backup is written to. It has one for a moment only; what a crash leaves
-/// is empty.
+/// The name of the temporary backup file. The file is unlinked immediately, so a crash can leave
+/// only an empty one.
 pub const BACKUP_PATH: &str = "backup.new";
 
-/// What a backup is made of.
+/// The source and destination of a backup.
 #[derive(Debug)]
 pub struct BackupSource {
-    /// One state of the table; nothing that is committed later shows in it.
+    /// A consistent view of the table, unaffected by later commits.
     pub view: TableView,
-    /// An empty file without a name.
+    /// An empty, unlinked file.
     pub file: Box<dyn DiskFile>,
 }
 
@@ -80,14 +80,14 @@ fn is_over_quota(options: &Options, table: &Table) -> bool {
     0 < options.quota_size_bytes && options.quota_size_bytes < table.space().in_use_bytes
 }
 
-/// Whether the file can take as much as the reserve without growing.
+/// Whether the file can absorb the size of the reserve without growing.
 fn has_room(options: &Options, table: &Table) -> bool {
     0 < options.reserve_size_bytes && options.reserve_size_bytes <= table.space().free_bytes()
 }
 
 impl TableLane {
-    /// A lane on an opened table in `disk`. A snapshot's chunks have about `chunk_size_bytes`, and
-    /// a row at least; what comes must be of one of `versions`.
+    /// Creates a lane for an open table on `disk`. Snapshot chunks hold about `chunk_size_bytes`
+    /// and at least one row. An incoming snapshot must have one of `versions`.
     #[must_use]
     pub fn new(
         disk: Box<dyn Disk>,
@@ -122,14 +122,14 @@ impl TableLane {
         self.table.applied().index
     }
 
-    /// Whether the table has everything up to here, and nothing that a compaction up to here has
-    /// removed.
+    /// Whether the table includes all entries up to `upto`, and none of the records that their
+    /// compactions dropped.
     #[must_use]
     pub fn is_compacted(&self, upto: Index) -> bool {
         upto <= self.checkpointed() && !self.removing.has_any(upto)
     }
 
-    /// How much room the table takes.
+    /// The table's disk usage.
     #[must_use]
     pub fn space(&self) -> Space {
         self.table.space()
@@ -143,7 +143,7 @@ impl TableLane {
         self.told_room
     }
 
-    /// What became of [`TableIn::Defragment`]; `None` while it is under way.
+    /// The result of [`TableIn::Defragment`], or `None` while it is in progress.
     #[must_use]
     pub fn defragmented(&self) -> Option<Result<(), &DiskError>> {
         self.rewriting.outcome()
@@ -154,19 +154,19 @@ impl TableLane {
         self.rejection.take()
     }
 
-    /// Begins a backup of the table as it is.
+    /// Starts a backup of the table's current state.
     ///
     /// # Errors
-    /// [`Damage::Disk`] when there is no room for one beside the reserve, and damage.
+    /// [`Damage::Disk`] if a backup does not fit without using the reserve, or other damage.
     pub fn begin_backup(&self) -> Result<BackupSource, Damage> {
         check_room(&*self.disk, &self.options, self.table.space())?;
         let file = self.disk.create(BACKUP_PATH)?;
-        // Its room comes back however the server ends.
+        // Unlink the file, so that its space is reclaimed however the server exits.
         self.disk.remove(BACKUP_PATH)?;
         Ok(BackupSource { view: self.table.reader().view()?, file })
     }
 
-    /// One turn over everything that has arrived.
+    /// Processes all pending inputs in one turn.
     pub fn step(&mut self, now: Now, inbox: &mut Vec<TableIn>, out: &mut Vec<LaneOutput>) {
         for input in inbox.drain(..) {
             if self.failed {
@@ -214,8 +214,8 @@ impl TableLane {
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
         let applied = pending.applied();
-        // An older one is of the table that an install has replaced: nothing is said of it, and the
-        // reload clears it at the machine.
+        // An older checkpoint belongs to a table that an install has replaced. It is not
+        // acknowledged, and the machine drops it when it reloads.
         if self.table.applied().index < applied.index {
             let checkpoint = pending.checkpoint();
             self.table.commit(&checkpoint)?;
@@ -227,7 +227,7 @@ impl TableLane {
         Ok(())
     }
 
-    /// Tells the node when the table has come to be over its quota or to have room, or is so no more.
+    /// Notifies the node when the table's quota or free space status changes.
     fn tell_space(&mut self, out: &mut Vec<LaneOutput>) {
         let is_over = is_over_quota(&self.options, &self.table);
         if self.told_over_quota != is_over {
@@ -249,7 +249,7 @@ impl TableLane {
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
         let position = chunk.position;
-        // Without an answer the sender gives up, and tries again later.
+        // Send no response. The sender times out and retries later.
         if !self.has_room_for_import() {
             return self.refuse_incoming(now);
         }
@@ -281,7 +281,7 @@ impl TableLane {
             }
             Err(ImportError::Table(_)) => return self.refuse_incoming(now),
             Err(_) => {
-                // The sender's, or damaged on the way: it starts over.
+                // The chunk is invalid or was corrupted in transit. The sender starts over.
                 return self.abandon_incoming();
             }
         };
@@ -295,7 +295,7 @@ impl TableLane {
         Ok(())
     }
 
-    /// False: there is no room.
+    /// Starts an import. Returns false if the disk is full.
     fn begin_incoming(
         &mut self,
         now: Instant,
@@ -326,14 +326,15 @@ impl TableLane {
         Ok(true)
     }
 
-    /// A snapshot takes as much as the table that it will replace, and the reserve is not for that:
-    /// this server must be able to write its log.
+    /// Whether an import may continue. A snapshot is as large as the table that it replaces, and
+    /// must not consume the reserve that this server needs for its log.
     fn has_room_for_import(&self) -> bool {
         let least = self.options.reserve_size_bytes / 2;
         least == 0 || self.disk.free_bytes().is_ok_and(|free| least <= free)
     }
 
-    /// There is no room for what arrives. Its sender would begin anew at once if it heard of that.
+    /// Abandons the import for lack of space. The sender is not notified, because it would restart
+    /// immediately.
     fn refuse_incoming(&mut self, now: Instant) -> Result<(), Fatal> {
         if let Some(incoming) = &self.incoming {
             self.lacks_room = Some(Lack::new(now, incoming.free_bytes));
@@ -361,7 +362,7 @@ impl TableLane {
     ) -> Result<(), Fatal> {
         let complete = |incoming: &Incoming| incoming.position == position && incoming.complete;
         if !self.incoming.as_ref().is_some_and(complete) {
-            // A newer snapshot has begun to arrive between the question and the answer.
+            // A newer snapshot started to arrive between `ImportReady` and `Install`.
             out.push(LaneOutput::Node(NodeIn::InstallRefused(position)));
             return Ok(());
         }
@@ -398,7 +399,7 @@ impl TableLane {
                 return Err(error.into());
             }
             Err(error) => {
-                // The sender's fault, or want of room, found before anything was replaced.
+                // The snapshot is invalid or the disk is full. Nothing has been replaced yet.
                 self.lacks_room = error.is_want_of_room().then_some(lack);
                 out.push(LaneOutput::Node(NodeIn::InstallRefused(position)));
                 return Ok(());

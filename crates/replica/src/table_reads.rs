@@ -1,4 +1,4 @@
-//! What the machine reads from the table: kept for a recording, or played back from one.
+//! The machine's table reads, which can be recorded and replayed.
 
 use std::{
     cell::{Cell, OnceCell, RefCell},
@@ -9,10 +9,10 @@ use bytes::Bytes;
 use kvraft_base::{Damage, Records, RowVisitor, TableId};
 use kvraft_store::{TableReader, TableView};
 
-/// What one read of the table has found.
+/// The result of one table read.
 pub(crate) type Row = Option<Bytes>;
 
-/// Reads the table, and keeps what it has read while it is recording.
+/// Reads the table, and retains the results while recording.
 #[derive(Debug)]
 pub(crate) struct TableReads {
     source: Source,
@@ -22,10 +22,10 @@ pub(crate) struct TableReads {
 
 #[derive(Debug)]
 enum Source {
-    /// One view of the table, opened when it is first read after a checkpoint. What is newer than
-    /// the view is in the overlay.
+    /// A view of the table, opened on the first read after a checkpoint. Newer changes are in the
+    /// overlay.
     Table(TableReader, OnceCell<Box<TableView>>),
-    /// What was read, in order.
+    /// The recorded rows, in order.
     Replay(RefCell<VecDeque<Row>>),
 }
 
@@ -34,7 +34,7 @@ impl TableReads {
         Self::of(Source::Table(reader, OnceCell::new()))
     }
 
-    /// Without a table: what reads are to find is told by [`TableReads::replay`].
+    /// Creates a reader without a table. [`TableReads::replay`] supplies the results of its reads.
     pub(crate) fn for_replay() -> Self {
         Self::of(Source::Replay(RefCell::default()))
     }
@@ -43,7 +43,7 @@ impl TableReads {
         Self { source, is_recording: Cell::new(false), recorded: RefCell::default() }
     }
 
-    /// Another table has taken the place of the old one, which is returned.
+    /// Switches to another table and returns the old one.
     pub(crate) fn replace(&mut self, reader: TableReader) -> Option<TableReader> {
         let new = Source::Table(reader, OnceCell::new());
         match std::mem::replace(&mut self.source, new) {
@@ -52,7 +52,7 @@ impl TableReads {
         }
     }
 
-    /// The table; none in a replay.
+    /// The table, or `None` in a replay.
     pub(crate) fn reader(&self) -> Option<&TableReader> {
         match &self.source {
             Source::Table(reader, _) => Some(reader),
@@ -60,7 +60,7 @@ impl TableReads {
         }
     }
 
-    /// The view that reads go through; none in a replay.
+    /// The view used for reads, or `None` in a replay.
     pub(crate) fn view(&self) -> Result<Option<&TableView>, Damage> {
         match &self.source {
             Source::Table(reader, view) => view_of(reader, view).map(Some),
@@ -68,31 +68,32 @@ impl TableReads {
         }
     }
 
-    /// A checkpoint has left the overlay: the next read needs a newer view.
+    /// Drops the view after a checkpoint has left the overlay, so that the next read opens a newer
+    /// one.
     pub(crate) fn refresh(&mut self) {
         if let Source::Table(_, view) = &mut self.source {
             *view = OnceCell::new();
         }
     }
 
-    /// Whether what is read from now on is kept.
+    /// Enables or disables recording.
     pub(crate) fn set_recording(&self, on: bool) {
         self.is_recording.set(on);
     }
 
-    /// What was read while it was recording.
+    /// Takes the recorded rows.
     pub(crate) fn take_recorded(&mut self) -> Vec<Row> {
         std::mem::take(self.recorded.get_mut())
     }
 
-    /// In a replay: what the next reads find.
+    /// Supplies the results of the next reads in a replay.
     pub(crate) fn replay(&mut self, rows: Vec<Row>) {
         if let Source::Replay(expected) = &mut self.source {
             *expected.get_mut() = rows.into();
         }
     }
 
-    /// In a replay: how many rows were expected to be read and were not.
+    /// The number of supplied rows that a replay has not read.
     pub(crate) fn unread_count(&self) -> usize {
         match &self.source {
             Source::Table(..) => 0,

@@ -1,13 +1,14 @@
-//! Which keys and which clients keep this server busy, and who has changed a key last.
+//! Tracks the busiest keys and clients of this server, and the last client to change each key.
 //!
 //! Invariants:
-//! - it is bounded: [`NAME_COUNT_MAX`] folders and clients, and [`CHANGES_SIZE_BYTES_MAX`] of
+//! - memory is bounded: [`NAME_COUNT_MAX`] folders and clients, and [`CHANGES_SIZE_BYTES_MAX`] of
 //!   changes;
-//! - only one in [`SAMPLE`] requests is counted, and counts for as many, so that it costs little.
-//!   Which ones looks random: each sixteenth would be the same client's, if clients take turns.
+//! - to keep the cost low, one in [`SAMPLE`] requests is counted, with that weight. Sampling is
+//!   pseudo-random, because every sixteenth request would come from the same client if clients
+//!   alternate.
 //!
-//! What it lacks: requests through the JSON gateway, compressed ones, `RangeStream`, and those
-//! before the server was started.
+//! Not covered: requests through the JSON gateway, compressed requests, `RangeStream`, and requests
+//! from before the server started.
 
 mod changes;
 mod ranking;
@@ -25,17 +26,17 @@ use kvraft_proto::kvraft::v1::{Change, ChangesRequest, TopResponse};
 pub(crate) use self::changes::Changed;
 use self::{changes::Changes, ranking::Ranking};
 
-/// Folders, and clients, that are counted at the same time.
+/// Maximum number of folders, and of clients, tracked at a time.
 const NAME_COUNT_MAX: usize = 256;
-/// The longest name that is kept, in bytes: a key can be as large as a request.
+/// Maximum length of a stored name. A key can be as large as a request.
 const NAME_SIZE_BYTES_MAX: usize = 256;
-/// One request of so many is counted.
+/// The sampling rate: one in this many requests is counted.
 const SAMPLE: u64 = 16;
-/// What changes may take in memory.
+/// Memory limit for recorded changes.
 const CHANGES_SIZE_BYTES_MAX: usize = 4 << 20;
-/// Counting begins anew after this time.
+/// Length of a counting period.
 const PERIOD: Duration = Duration::from_secs(10);
-/// What was counted for less time says little.
+/// A shorter period has too few samples to report.
 const PERIOD_MIN: Duration = Duration::from_secs(1);
 
 /// Whether a request reads or writes.
@@ -45,7 +46,7 @@ pub(crate) enum Access {
     Write,
 }
 
-/// What one server knows of its own clients.
+/// Activity statistics for this server's own clients.
 pub(crate) struct Activity {
     request_count: AtomicU64,
     counted: Mutex<Counted>,
@@ -55,7 +56,7 @@ pub(crate) struct Activity {
 struct Counted {
     began: Instant,
     now: Load,
-    /// The period before.
+    /// The length and load of the previous period.
     last: (Duration, Load),
 }
 
@@ -76,7 +77,7 @@ impl Activity {
         }
     }
 
-    /// Counts a request if it is one of the sample. `describe` gives what it does, a key and its size.
+    /// Counts a request if it is sampled. `describe` returns its access type, key and size.
     pub(crate) fn count<'a>(
         &self,
         client: &str,
@@ -93,13 +94,13 @@ impl Activity {
         counted.now.clients.add(client.as_bytes(), access, size_bytes, SAMPLE);
     }
 
-    /// Remembers changes in the place of the oldest ones.
+    /// Records changes, evicting the oldest.
     pub(crate) fn changed(&self, changes: impl IntoIterator<Item = Changed>) {
         let mut known = lock(&self.changes);
         changes.into_iter().for_each(|change| known.add(change));
     }
 
-    /// The busiest of each kind.
+    /// Returns the busiest folders and clients.
     pub(crate) fn top(&self, limit: usize) -> TopResponse {
         let mut counted = lock(&self.counted);
         counted.renew();
@@ -115,7 +116,7 @@ impl Activity {
         }
     }
 
-    /// Changes of these keys, the newest first.
+    /// Returns the changes to the requested keys, newest first.
     pub(crate) fn changes(&self, wanted: &ChangesRequest, limit: usize) -> Vec<Change> {
         lock(&self.changes).find(wanted, limit)
     }
@@ -135,8 +136,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A key up to its last slash; without one, up to its first digit, since numbers tell keys of a
-/// kind apart.
+/// Returns the key up to its last slash. Without a slash, returns it up to its first digit, because
+/// related keys usually differ by a number.
 fn folder(key: &[u8]) -> &[u8] {
     let key = &key[..key.len().min(NAME_SIZE_BYTES_MAX)];
     match key.iter().rposition(|&letter| letter == b'/') {
@@ -165,7 +166,7 @@ mod tests {
     fn whoever_asks_most_comes_first() {
         let activity = Activity::new();
         for number in 0..SAMPLE * 300 {
-            // A few requests of many clients, beside many of one.
+            // Many clients with few requests, and one client with many.
             let other = format!("10.0.0.{number}:1");
             let client = if number.is_multiple_of(3) { &other } else { "10.0.0.9:2379" };
             activity.count(client, || (Access::Write, b"/a/b", 10));

@@ -29,7 +29,7 @@ use crate::{
     driver::Driver,
 };
 
-/// After a refusal: another change is under way, or somebody has just become leader.
+/// Delay after a rejection, which occurs during another change or just after an election.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Runs until the server stops. `bound` is the main client address with its actual port.
@@ -112,8 +112,8 @@ fn with_client_address(
     own
 }
 
-/// What the cluster should know of this server, when it knows something else, or may do so and
-/// `has_told` is false.
+/// Returns the update to publish if the cluster's record of this server differs, or if it may
+/// differ on other servers and `has_told` is false.
 fn update_to_announce(
     membership: &Membership,
     me: MemberId,
@@ -179,7 +179,7 @@ mod tests {
         }
     }
 
-    /// A configuration in which this server is known like that.
+    /// A membership that has `info` for this server.
     fn known(info: MemberInfo) -> Membership {
         let draft = MembersDraft {
             voters: [MemberId(1), ME].into(),
@@ -191,7 +191,7 @@ mod tests {
         Membership { index: Index(5), members, committed: true }
     }
 
-    /// Name and client addresses are this server's to say, its peer address only if nobody has.
+    /// The server sets its name and client addresses, but its peer address only if none is set.
     #[test]
     fn only_what_differs_is_announced() {
         let own = info("b", "b:2380", "b:2379");
@@ -261,7 +261,7 @@ mod tests {
         }
     }
 
-    /// Where somebody's client address is missing, the others may lack this server's as well.
+    /// If any member's client address is missing, the other servers may lack this server's too.
     #[test]
     fn what_others_may_lack_is_told_once() {
         let own = info("b", "b:2380", "b:2379");

@@ -1,13 +1,13 @@
-//! Receives requests that take more than one part, within the memory that there is for them.
+//! Receives requests that span several frames, within the request memory limit.
 //!
-//! Why: the gRPC library gathers what comes for as long as a client likes, and decodes it while the
-//! client may still hold back the end.
+//! The gRPC library would buffer data for as long as the client sends it, and decodes a message
+//! while the client may still withhold the end of the request.
 //!
 //! Invariants:
-//! - a single message is decoded when all of its request has come, and counts until the answer has
-//!   ended;
-//! - of a stream of messages, the largest that has come in parts counts, since the library's buffer
-//!   stays as large.
+//! - a single message is decoded only when the whole request has arrived, and is charged until the
+//!   response ends;
+//! - a stream is charged for its largest fragmented message, because the library's buffer does not
+//!   shrink.
 
 use std::io::Read as _;
 
@@ -27,25 +27,25 @@ use crate::{
     request_memory::{Arrived, RequestMemory},
 };
 
-/// What stands before a message: whether it is compressed, and its size.
+/// Size of the gRPC message prefix: the compression flag and the length.
 pub(crate) const PREFIX_SIZE: usize = 5;
 
-/// What each header takes beside its text.
+/// Memory overhead of each header, in addition to its text.
 const HEADER_OVERHEAD_BYTES: usize = 100;
 
-/// The size that the prefix of a message says.
+/// Returns the message size declared in `prefix`.
 pub(crate) fn declared_size(prefix: &[u8; PREFIX_SIZE]) -> usize {
     let [_, size @ ..] = *prefix;
     u32::from_be_bytes(size) as usize
 }
 
-/// What the headers of a request take.
+/// Estimates the memory used by a request's headers.
 pub(crate) fn headers_size(headers: &HeaderMap) -> usize {
     let sizes = headers.iter().map(|(name, value)| name.as_str().len() + value.len());
     sizes.sum::<usize>() + headers.len() * HEADER_OVERHEAD_BYTES
 }
 
-/// Takes memory for more of a request, or refuses it.
+/// Reserves memory for more of a request, or rejects the request.
 pub(crate) fn take_memory(
     memory: &RequestMemory,
     size_bytes: usize,
@@ -74,7 +74,8 @@ pub(crate) async fn receive(
     Ok(whole.freeze())
 }
 
-/// Unpacks a message, so that its true size counts. What is wrong with it, the gRPC library says.
+/// Decompresses a message so that its real size is charged. Malformed messages are left for the
+/// gRPC library to report.
 pub(crate) fn unpack(
     memory: &RequestMemory,
     message: Bytes,
@@ -98,7 +99,8 @@ pub(crate) fn unpack(
     Ok(plain.into())
 }
 
-/// Has a request count until its answer has ended: a stream may still need it.
+/// Keeps the request's memory reserved until the response ends, because a stream may still use the
+/// request.
 pub(crate) fn keep(arrived: Arrived, response: Response<Body>) -> Response<Body> {
     if !arrived.is_large() {
         return response;
@@ -111,7 +113,7 @@ pub(crate) fn keep(arrived: Arrived, response: Response<Body>) -> Response<Body>
     })
 }
 
-/// Counts the messages of a request with any number of them.
+/// Charges the messages of a streaming request to `memory`.
 pub(crate) fn count_messages(body: Body, memory: RequestMemory) -> Body {
     let (arrived, prefix) = (Arrived::default(), [0; PREFIX_SIZE]);
     let mut messages = Messages { memory, arrived, size: 0, prefix, counted_size: 0 };
@@ -123,19 +125,19 @@ pub(crate) fn count_messages(body: Body, memory: RequestMemory) -> Body {
     Body::new(StreamBody::new(frames))
 }
 
-/// What has come of a request with any number of messages.
+/// The receive state of a streaming request.
 struct Messages {
     memory: RequestMemory,
     arrived: Arrived,
-    /// What has come of the present message, with its prefix.
+    /// Bytes received of the current message, including its prefix.
     size: usize,
     prefix: [u8; PREFIX_SIZE],
-    /// The greatest size that was counted.
+    /// The largest size charged so far.
     counted_size: usize,
 }
 
 impl Messages {
-    /// Finds out where messages end, and counts what has come of the last.
+    /// Finds the message boundaries in `part`, and charges for the incomplete last message.
     fn count(&mut self, mut part: &[u8]) -> Result<(), Status> {
         while !part.is_empty() {
             let in_prefix = self.size < PREFIX_SIZE;
@@ -182,7 +184,7 @@ mod tests {
         [&[0], &size.to_be_bytes()[..], &content].concat()
     }
 
-    /// What has come counts until it is dropped; small requests are served all the same.
+    /// Received data is charged until it is dropped. Small requests are still served.
     #[tokio::test]
     async fn requests_count_while_they_arrive() {
         let memory = RequestMemory::new(10_000);
@@ -199,7 +201,7 @@ mod tests {
         assert_eq!(receive(&[&[1; 5000]]).await.unwrap().0, 5000);
     }
 
-    /// However messages are cut up, only what is not whole counts.
+    /// Only an incomplete message is charged, however the stream is fragmented.
     #[tokio::test]
     async fn of_a_stream_the_message_on_its_way_counts() {
         let small = message(100).repeat(1000);

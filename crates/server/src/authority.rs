@@ -1,23 +1,25 @@
-//! Lets clients connect whose `:authority` is malformed.
+//! Rewrites malformed `:authority` headers so that such clients can connect.
 //!
-//! Why: etcd's clients put into HTTP/2's `:authority` what they dialled: `etcdctl` 3.4 a URL
-//! (`http://a:2379`), etcd's client 3.5.0 a list (`#initially=[a:2379]`), gRPC's C library, which
-//! Python and C++ use, another list (`a:2379,b:2379`), others nothing. These are not valid
-//! (RFC 9113 §8.3.1), and the HTTP/2 library resets such a stream and has no setting for it. etcd's
-//! server ignores the authority, and so does this one. So a malformed one is changed before the
-//! library sees it. Plain text is overwritten. What is empty, or in Huffman's code, is renamed to
-//! an ordinary header, since a request may also omit its authority.
+//! etcd's clients put their dial target into HTTP/2's `:authority`. `etcdctl` 3.4 sends a URL
+//! (`http://a:2379`), and etcd's client 3.5.0 a list (`#initially=[a:2379]`). gRPC's C library,
+//! used by Python and C++, sends another kind of list (`a:2379,b:2379`), and others send an empty
+//! value. These are invalid (RFC 9113 §8.3.1), so the HTTP/2 library resets the stream, and has no
+//! setting to allow them.
+//!
+//! Like etcd, this server ignores the authority, so it changes a malformed one before the library
+//! sees it. A plain-text value is overwritten. An empty or Huffman-coded one is renamed to a
+//! regular header, since a request may omit its authority.
 //!
 //! Invariants:
-//! - names and values keep their lengths, encoded and decoded: frames keep their sizes, and the
-//!   header tables of both ends (RFC 7541 §4.1) forget the same entries;
-//! - only the first header block of a connection is checked, unless it had to be changed;
-//! - anything else passes unchanged, for the library to judge;
-//! - a connection that stays silent is closed after a while.
+//! - names and values keep their encoded and decoded lengths, so frames keep their sizes, and the
+//!   header tables of both ends (RFC 7541 §4.1) evict the same entries;
+//! - only the first header block of a connection is checked, unless it had to be rewritten;
+//! - everything else passes unchanged, for the library to validate;
+//! - a connection that sends nothing times out.
 //!
-//! What it lacks: a malformed authority that would be renamed, but is not added to the header
-//! table, or is followed by other pseudo headers, which may not stand behind an ordinary one. No
-//! client of etcd sends either.
+//! Not handled: a malformed authority that needs renaming, but is not added to the header table, or
+//! is followed by other pseudo-headers, which must not follow a regular header. No etcd client
+//! sends either.
 
 use std::{
     future::poll_fn,
@@ -37,26 +39,26 @@ use tonic::{codegen::http::uri::Authority, transport::server::Connected};
 
 use crate::auth::ClientName;
 
-/// A connection whose client may have sent something else for an authority.
+/// A connection wrapper that rewrites a malformed `:authority`.
 #[derive(Debug)]
 pub(crate) struct Lenient<S> {
     stream: S,
-    /// `None` once nothing is looked at any more.
+    /// `None` once scanning has finished.
     scan: Option<Scan>,
-    /// What was looked at and not yet read; from `given` on.
+    /// Buffered input. The bytes from `given` on are unread.
     held: Vec<u8>,
     given: usize,
-    /// Whether it is HTTP/2 that the client speaks, once it has said so.
+    /// Whether the client uses HTTP/2, once that is known.
     is_http2: Option<bool>,
-    /// There until the client has begun to speak HTTP.
+    /// The timeout for the client to start sending HTTP. `None` once it has.
     patience: Option<Pin<Box<Sleep>>>,
-    /// Held for as long as the connection lasts.
+    /// The connection limit permit, held for the connection's lifetime.
     _place: Option<OwnedSemaphorePermit>,
     name: ClientName,
 }
 
 impl<S> Lenient<S> {
-    /// `patience` is how long a client may take to say what it speaks.
+    /// `patience` is the timeout for detecting the client's protocol.
     pub(crate) fn new(
         stream: S,
         patience: Duration,
@@ -74,17 +76,17 @@ impl<S> Lenient<S> {
         }
     }
 
-    /// The handshake will say who the client is.
+    /// Sets the client identity, which the handshake completes.
     pub(crate) fn named(self, name: ClientName) -> Self {
         Self { name, ..self }
     }
 
-    /// Whom the client's certificate names.
+    /// The client identity, including its certificate's name.
     pub(crate) fn client_name(&self) -> ClientName {
         self.name.clone()
     }
 
-    /// Hands out what was looked at.
+    /// Copies scanned bytes to `to`.
     fn give(&mut self, to: &mut ReadBuf<'_>) {
         let ready = self.scan.as_ref().map_or(self.held.len(), |scan| scan.passed);
         let size = (ready - self.given).min(to.remaining());
@@ -105,7 +107,8 @@ impl<S> Lenient<S> {
 }
 
 impl<S: AsyncRead + Unpin> Lenient<S> {
-    /// Waits until the client has begun; whether it speaks HTTP/2. What it said can still be read.
+    /// Waits for the client's first bytes, and returns whether it uses HTTP/2. The bytes are not
+    /// consumed.
     pub(crate) async fn speaks_http2(&mut self) -> io::Result<bool> {
         poll_fn(|context| {
             loop {
@@ -118,7 +121,7 @@ impl<S: AsyncRead + Unpin> Lenient<S> {
         .await
     }
 
-    /// Reads what has come, and looks at it.
+    /// Reads and scans the available input.
     fn poll_look(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let Some(scan) = &mut self.scan else { return Poll::Ready(Ok(())) };
         let mut space = [0; READ_SIZE_BYTES];
@@ -194,33 +197,33 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Lenient<S> {
     }
 }
 
-/// No service asks who is at the other end.
+/// No service uses the connection info.
 impl<S> Connected for Lenient<S> {
     type ConnectInfo = ();
 
     fn connect_info(&self) {}
 }
 
-/// Whether there is more to look at.
+/// Whether scanning continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Next {
     More,
     Done,
 }
 
-/// Where in the client's bytes we are.
+/// The scanner's position in the client's input.
 #[derive(Debug, Default)]
 struct Scan {
-    /// Up to here, in the held bytes, nothing will be changed any more.
+    /// The buffered bytes before this offset are final.
     passed: usize,
-    /// How much of the frame under way is still to come and is not looked at.
+    /// Remaining bytes of the current frame, which are skipped.
     skip: usize,
     preface_seen: bool,
     mended: bool,
 }
 
 impl Scan {
-    /// Looks at what has come.
+    /// Scans the buffered input.
     fn advance(&mut self, held: &mut [u8]) -> Next {
         if !self.preface_seen {
             let size = held.len().min(PREFACE.len());
@@ -263,7 +266,7 @@ impl Scan {
     }
 }
 
-/// Changes the authority of a header block if it is an odd one; whether it did.
+/// Rewrites a malformed authority in a header block. Returns whether it did.
 fn mend(payload: &mut [u8], flags: u8) -> bool {
     let padding = usize::from(flags & PADDED != 0);
     let priority = if flags & PRIORITY == 0 { 0 } else { 5 };
@@ -276,15 +279,15 @@ fn mend(payload: &mut [u8], flags: u8) -> bool {
     true
 }
 
-/// What is to be changed of an `:authority` that the library would refuse.
+/// The part to rewrite in an `:authority` that the library would reject.
 enum Odd {
-    /// The value: it is plain text.
+    /// The range of the plain-text value.
     Value(Range<usize>),
-    /// The name, at the beginning of the field.
+    /// The offset of the name, at the start of the field.
     Name(usize),
 }
 
-/// Looks for an odd `:authority` in a header block (RFC 7541 §6).
+/// Finds a malformed `:authority` in a header block (RFC 7541 §6).
 fn odd_authority(block: &[u8]) -> Option<Odd> {
     let mut next = 0;
     while let Some(&first) = block.get(next) {
@@ -300,7 +303,7 @@ fn odd_authority(block: &[u8]) -> Option<Odd> {
             continue;
         }
         let is_authority = match name {
-            // gRPC's C library spells out what is in the table.
+            // gRPC's C library sends literal names even if they are in the table.
             0 => text(block, &mut next)? == (b":authority".as_slice(), false),
             name => name == 1,
         };
@@ -319,19 +322,19 @@ fn odd_authority(block: &[u8]) -> Option<Odd> {
     None
 }
 
-/// Whether a field that begins like this has one of the pseudo headers for its name: 1 to 7 of the
-/// table in appendix A.
+/// Whether a field with this first byte is a pseudo-header: entries 1 to 7 of the static table in
+/// appendix A.
 fn is_pseudo(first: u8) -> bool {
     matches!(first, 0x81..=0x87 | 0x41..=0x47 | 0x11..=0x17 | 0x01..=0x07)
 }
 
-/// Whether this is a name or an address, perhaps with a port, in Huffman's code (RFC 7541, appendix
-/// B). The codes of a length follow one another, and all usual letters have 5 to 8 bits.
+/// Whether `value` is a Huffman-coded host name or address with an optional port (RFC 7541,
+/// appendix B). Codes of equal length are consecutive, and all common characters have 5 to 8 bits.
 fn is_plain_huffman(value: &[u8]) -> bool {
     let bit_count = 8 * value.len();
     let bits = |at: usize, count: usize| {
         (at..at + count).fold(0_u8, |bits, at| {
-            // Behind the end there are ones, as in the padding.
+            // Bits past the end read as ones, like the padding.
             let byte = value.get(at / 8).copied().unwrap_or(0xff);
             bits << 1 | byte >> (7 - at % 8) & 1
         })
@@ -349,7 +352,7 @@ fn is_plain_huffman(value: &[u8]) -> bool {
             }
             // X and Z.
             (.., 0xfc | 0xfd) => 8,
-            // Nothing but padding is left.
+            // Only padding remains.
             (.., 0xff) if bit_count - at < 8 => break,
             _ => return false,
         };
@@ -357,7 +360,7 @@ fn is_plain_huffman(value: &[u8]) -> bool {
     0 < at && colon_count <= 1
 }
 
-/// A text, and whether it is in Huffman's code (RFC 7541 §5.2); `at` moves behind it.
+/// Reads a string and its Huffman flag (RFC 7541 §5.2), and advances `at`.
 fn text<'a>(block: &'a [u8], at: &mut usize) -> Option<(&'a [u8], bool)> {
     let is_huffman = block.get(*at)? & 0x80 != 0;
     let size = number(block, at, 7)?;
@@ -366,7 +369,7 @@ fn text<'a>(block: &'a [u8], at: &mut usize) -> Option<(&'a [u8], bool)> {
     Some((text, is_huffman))
 }
 
-/// A number whose first byte holds `bits` of it (RFC 7541 §5.1); `at` moves behind it.
+/// Reads an integer with a prefix of `bits` bits (RFC 7541 §5.1), and advances `at`.
 fn number(block: &[u8], at: &mut usize, bits: u32) -> Option<usize> {
     let full = (1_usize << bits) - 1;
     let mut number = usize::from(*block.get(*at)?) & full;
@@ -385,25 +388,25 @@ fn number(block: &[u8], at: &mut usize, bits: u32) -> Option<usize> {
     None
 }
 
-/// As much as a client sends with its first request.
+/// Enough for a client's first request.
 const READ_SIZE_BYTES: usize = 4 * 1024;
 
-/// What a client of HTTP/2 says first (RFC 9113 §3.4).
+/// The HTTP/2 client connection preface (RFC 9113 §3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Of frames (RFC 9113 §4.1, §6.2).
+/// HTTP/2 frame constants (RFC 9113 §4.1, §6.2).
 const FRAME_HEAD_SIZE: usize = 9;
 const FRAME_SIZE_MAX: usize = 16 * 1024;
 const HEADERS: u8 = 1;
 const PADDED: u8 = 0x08;
 const PRIORITY: u8 = 0x20;
 
-/// How a field begins that is to be kept in the header table, with `:authority` and `set-cookie`
-/// for its name (RFC 7541 §6.2.1, and 1 and 55 of appendix A). Both names have 10 letters.
+/// The first byte of a field with incremental indexing, for the names `:authority` and `set-cookie`
+/// (RFC 7541 §6.2.1; entries 1 and 55 of appendix A). Both names have 10 characters.
 const AUTHORITY: u8 = 0x40 | 1;
 const SET_COOKIE: u8 = 0x40 | 55;
 
-/// What odd values are overwritten with: it is valid, and no host has such a name.
+/// The filler for malformed values. The result is valid, but is not a real host name.
 const NO_HOST: u8 = b'-';
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Work that takes long on a thread of the runtime. Meanwhile, another one reads the sockets and
-//! watches the timers: heartbeats leave by the same threads.
+//! Runs blocking work on a runtime thread, while another thread takes over sockets and timers.
+//! Heartbeats are sent by the same threads and must not be delayed.
 
 use std::{num::NonZero, panic::resume_unwind, sync::LazyLock, thread::available_parallelism};
 
@@ -15,7 +15,7 @@ const LARGE_SIZE_BYTES: usize = 512 << 10;
 static CONVERTERS: LazyLock<Semaphore> =
     LazyLock::new(|| Semaphore::new(available_parallelism().map_or(1, NonZero::get).div_ceil(2)));
 
-/// Does work that may wait for a disk.
+/// Runs work that may block on disk IO.
 pub(crate) fn off_the_runtime<R>(work: impl FnOnce() -> R) -> R {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
@@ -23,7 +23,7 @@ pub(crate) fn off_the_runtime<R>(work: impl FnOnce() -> R) -> R {
     }
 }
 
-/// Encodes or converts an answer of this size.
+/// Encodes or converts a response, off the runtime if it is large.
 pub(crate) fn convert<R>(size_bytes: usize, work: impl FnOnce() -> R) -> R {
     if size_bytes < LARGE_SIZE_BYTES { work() } else { off_the_runtime(work) }
 }
@@ -57,13 +57,13 @@ pub(crate) mod tests {
 
     use kvraft_proto::{etcdserverpb::RangeResponse, mvccpb::KeyValue};
 
-    /// An answer that takes long to convert.
+    /// A response that is slow to convert.
     pub(crate) fn large_answer() -> RangeResponse {
         let pair = KeyValue { key: vec![7; 100].into(), ..KeyValue::default() };
         RangeResponse { kvs: vec![pair; 20_000], ..RangeResponse::default() }
     }
 
-    /// Repeats some work until another task of the same thread has gone on meanwhile.
+    /// Repeats `work` until another task on the same worker thread has run.
     pub(crate) fn others_go_on_during(work: impl Fn() + Send + 'static) {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build();
         let working = async move {

@@ -1,7 +1,7 @@
-//! What the core thread says about itself, for everyone at the edge to read.
+//! The status that the core thread publishes for the edge.
 //!
-//! Invariant: what is read here may be old by the time it is looked at. Whoever decides by it must be
-//! right with an old value, too.
+//! Invariant: any value read here may be stale. Decisions based on it must also be correct for a
+//! stale value.
 
 use std::sync::{
     Condvar, Mutex, PoisonError,
@@ -26,36 +26,37 @@ pub(crate) struct Board {
     publish_count: AtomicU64,
     /// A copy of the snapshot's condition, for tasks that wait for a change.
     condition: watch::Sender<Condition>,
-    /// Apart from the rest, since every response's header carries it.
+    /// Stored separately, because every response header needs it.
     term: AtomicU64,
-    /// Whether authentication is on (the lowest bit), and the revision of users and roles.
+    /// Whether authentication is enabled (the lowest bit), and the auth revision.
     auth: AtomicU64,
     /// Copies of the request limits, which every write reads.
     request_size_bytes_max: AtomicUsize,
     txn_ops_max: AtomicUsize,
-    /// Whether a leader is known: what health is about.
+    /// Whether a leader is known. Health checks depend on this.
     led: watch::Sender<bool>,
-    /// When the last leader was lost, or the start; `None` while one is known.
+    /// The time at which the leader was lost, or the start time. `None` while a leader is known.
     leaderless_since: Mutex<Option<Instant>>,
-    /// One was known at some time since the start.
+    /// Whether a leader has been known since the server started.
     has_been_led: AtomicBool,
     members: watch::Sender<KnownMembers>,
-    /// This server is no member any more, and so cannot do anything for anybody.
+    /// Whether this server was removed from the cluster, and so cannot serve requests.
     removed: AtomicBool,
-    /// What the table takes.
+    /// The table's space usage.
     space: Mutex<Space>,
     /// The founding id and the directories of the peers that were met.
     lineage: Mutex<(u64, Directories)>,
 }
 
-/// Who takes part, as far as this server knows.
+/// This server's view of the cluster membership.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct KnownMembers {
-    /// In force, and perhaps not for long.
+    /// The configuration in force, which may still be undone.
     in_force: Option<Membership>,
-    /// The newest that is known to be committed: this one stays.
+    /// The latest configuration known to be committed.
     committed: Option<Membership>,
-    /// The newest that was committed and not joint: whoever is not in it and was once is gone.
+    /// The latest committed, non-joint configuration. Former members that are not in it are
+    /// permanently removed.
     settled: Option<Membership>,
 }
 
@@ -65,14 +66,13 @@ impl KnownMembers {
         self.in_force.as_ref().expect(MEMBERS_ARE_KNOWN)
     }
 
-    /// The newest that will not be undone. Until one is known, the one that this server has begun
-    /// with.
+    /// The latest committed configuration, or the initial one until a committed one is known.
     pub(crate) fn committed(&self) -> &Membership {
         self.committed.as_ref().expect(MEMBERS_ARE_KNOWN)
     }
 
-    /// The newest by which somebody may be parted with: agreed on, and no change under way. `None`
-    /// until one is known.
+    /// The latest committed configuration with no change in progress. Members missing from it can
+    /// be treated as removed. `None` until one is known.
     pub(crate) fn settled(&self) -> Option<&Membership> {
         self.settled.as_ref()
     }
@@ -81,7 +81,7 @@ impl KnownMembers {
         if membership.committed || self.committed.is_none() {
             self.committed = Some(membership.clone());
         }
-        // The configuration that a server begins with was not agreed on by anybody.
+        // The initial configuration has not gone through consensus.
         if !membership.is_pending() && Index::ZERO < membership.index {
             self.settled = Some(membership.clone());
         }
@@ -92,12 +92,12 @@ impl KnownMembers {
 const MEMBERS_ARE_KNOWN: &str = "members are told before anything is served";
 
 impl Board {
-    /// Keeps how much room the table takes.
+    /// Stores the table's space usage.
     pub(crate) fn set_space(&self, space: Space) {
         *self.space.lock().unwrap_or_else(PoisonError::into_inner) = space;
     }
 
-    /// How much room the table takes.
+    /// The table's space usage.
     pub(crate) fn space(&self) -> Space {
         *self.space.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -114,7 +114,7 @@ impl Board {
         self.lineage.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Replaces what was there.
+    /// Replaces the published status.
     pub(crate) fn publish(&self, snapshot: ServerStatus) {
         self.term.store(snapshot.raft.term.0, Ordering::Relaxed);
         self.request_size_bytes_max.store(snapshot.limits.size_bytes_max, Ordering::Release);
@@ -132,7 +132,7 @@ impl Board {
         }
         let before = published.replace(snapshot);
         drop(published);
-        // Each call takes a system call, and there are many turns.
+        // Notify only once, because it costs a system call and turns are frequent.
         if before.is_none() {
             self.first.notify_all();
         }
@@ -183,20 +183,20 @@ impl Board {
         snapshot.clone().expect("the core publishes before anything is served")
     }
 
-    /// Returns when the core has published for the first time, which is the first thing it does.
+    /// Blocks until the first status is published, which is the core's first action.
     pub(crate) fn wait_for_first(&self) {
         let guard = self.snapshot.lock().unwrap_or_else(PoisonError::into_inner);
         let published = self.first.wait_while(guard, |snapshot| snapshot.is_none());
         drop(published.unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// Users or roles have changed. Called before anything that came after is answered or told.
+    /// Stores a change to users or roles. Called before any later response or event is sent.
     pub(crate) fn set_auth_status(&self, status: AuthStatus) {
         self.auth.store(status.revision << 1 | u64::from(status.enabled), Ordering::Release);
     }
 
-    /// Whether authentication is on, and at which revision users and roles are. What this server
-    /// answers or tells is never newer than that.
+    /// Whether authentication is enabled, and the auth revision. This server's responses and events
+    /// are never newer than this status.
     pub(crate) fn auth_status(&self) -> AuthStatus {
         let auth = self.auth.load(Ordering::Acquire);
         AuthStatus { enabled: auth & 1 == 1, revision: auth >> 1 }
@@ -214,24 +214,24 @@ impl Board {
         self.term.load(Ordering::Relaxed)
     }
 
-    /// Keeps the newest configuration; `removed` says that this server is not in it for good.
+    /// Stores the latest configuration. `removed` means that this server is permanently removed.
     pub(crate) fn set_members(&self, membership: &Membership, removed: bool) {
         self.removed.fetch_or(removed, Ordering::Relaxed);
         self.members.send_modify(|known| known.enter(membership));
     }
 
-    /// Whether this server is no member any more.
+    /// Whether this server was removed from the cluster.
     pub(crate) fn is_removed(&self) -> bool {
         self.removed.load(Ordering::Relaxed)
     }
 
-    /// Returns when this server is no member any more.
+    /// Waits until this server is removed from the cluster.
     pub(crate) async fn removed(&self) {
-        // An error means that the board is gone, and nobody waits then.
+        // An error means that the board was dropped, in which case there are no waiters.
         drop(self.members().wait_for(|_| self.is_removed()).await);
     }
 
-    /// Keeps the configuration that a server begins with, unless a newer one has come already.
+    /// Stores the initial configuration, unless a newer one is already set.
     pub(crate) fn set_first_members(&self, membership: &Membership) {
         self.members.send_if_modified(|known| {
             let first = known.in_force.is_none();
@@ -242,7 +242,7 @@ impl Board {
         });
     }
 
-    /// The configuration in force and the newest committed one, now and whenever they change.
+    /// Subscribes to the configuration in force and the latest committed one.
     pub(crate) fn members(&self) -> watch::Receiver<KnownMembers> {
         self.members.subscribe()
     }
@@ -252,30 +252,30 @@ impl Board {
         *self.led.borrow()
     }
 
-    /// Since when no leader is known; `None` while one is.
+    /// The time since which no leader has been known. `None` while one is known.
     pub(crate) fn leaderless_since(&self) -> Option<Instant> {
         *self.leaderless_since.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether a leader was known at some time since the start.
+    /// Whether a leader has been known since the server started.
     pub(crate) fn has_been_led(&self) -> bool {
         self.has_been_led.load(Ordering::Relaxed)
     }
 
-    /// Whether this server has joined a cluster and knows nothing of its state yet: whoever joins
-    /// begins as a learner, and the first servers of a cluster as voters.
+    /// Whether this server joined a cluster and has not received its state yet. Joining servers
+    /// start as learners, and founding members as voters.
     pub(crate) fn awaits_first_state(&self) -> bool {
         let raft = self.snapshot().raft;
         raft.applied == Index::ZERO && raft.membership.members.learner(raft.id).is_some()
     }
 
-    /// Whether this server is among the first of a cluster, and has nothing in its log yet.
+    /// Whether this server is a founding member with an empty log.
     pub(crate) fn is_new_founder(&self) -> bool {
         let raft = self.snapshot().raft;
         raft.last == Position::ZERO && raft.membership.members.is_voter(raft.id)
     }
 
-    /// Tells when a leader becomes known or unknown.
+    /// Subscribes to whether a leader is known.
     pub(crate) fn led(&self) -> watch::Receiver<bool> {
         self.led.subscribe()
     }

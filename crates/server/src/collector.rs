@@ -1,16 +1,15 @@
-//! The tracing server: gathers what nodes record, and writes it to two files.
+//! The tracing server, which collects records from nodes and writes them to two files.
 //!
 //! Invariants:
-//! - a node's records stand in both files in the order of its own count, each once; a record that
-//!   comes again is dropped. Records of a killed node that others know of and that will never come
-//!   are stood in for by `RecordsLost`, so that a trace has no holes;
-//! - a node that starts again goes on where its clock stood;
-//! - what has been taken is in the files within a second, and at once when the server stops;
-//! - a node that sends rubbish loses its connection, and nobody else notices.
+//! - both files contain each of a node's records once, in the order of its own counter. Duplicates
+//!   are dropped. If other nodes reference lost records of a killed node, `RecordsLost`
+//!   placeholders fill the gap;
+//! - a restarted node resumes from its previous clock;
+//! - accepted records reach the files within a second, or immediately when the server stops;
+//! - a node that sends invalid data is disconnected, without affecting the others.
 //!
-//! What it lacks: any check of who a node is, unless nodes must show certificates; it listens on
-//! loopback unless told otherwise.
-//! Its files are begun anew when it starts, and so are the clocks that it knows.
+//! Limitations: nodes are not authenticated unless client certificates are required, so the server
+//! listens on loopback by default. A restart truncates the files and resets the known clocks.
 
 mod files;
 mod nodes;
@@ -44,11 +43,11 @@ use crate::{
     recorder::wire::{Frame, Reader, Writer},
 };
 
-/// What a tracing server is told.
+/// The configuration of a tracing server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct CollectorConfig {
-    /// Where nodes are listened for.
+    /// The listen address for nodes.
     #[serde(deserialize_with = "listen_address")]
     pub listen: SocketAddr,
     /// The trace, as JSON lines.
@@ -67,15 +66,15 @@ impl Default for CollectorConfig {
     }
 }
 
-/// Why a tracing server could not start, or could not go on.
+/// The reason why a tracing server failed to start or to continue.
 #[derive(Debug, thiserror::Error)]
 pub enum CollectorError {
-    /// The address is in use, or not of this machine.
+    /// The address is in use or is not local.
     #[error("cannot listen for nodes on {address}: {error}")]
     Listen {
         /// The configured address.
         address: SocketAddr,
-        /// The system's own words.
+        /// The OS error.
         error: io::Error,
     },
     /// A file cannot be written.
@@ -83,7 +82,7 @@ pub enum CollectorError {
     File {
         /// The file.
         path: PathBuf,
-        /// The system's own words.
+        /// The OS error.
         error: io::Error,
     },
 }
@@ -97,19 +96,19 @@ pub struct Collector {
     writing: JoinHandle<Result<u64, CollectorError>>,
 }
 
-/// Nodes that may be connected at once.
+/// Maximum number of connected nodes.
 const CONNECTIONS_MAX: usize = 1024;
 
-/// Batches that may wait for the files; nodes that send more wait.
+/// Maximum number of batches queued for writing. Beyond this, senders wait.
 const BATCHES_MAX: usize = 64;
 
-/// How long a stranger may take to name itself.
+/// Timeout for a new connection to identify itself.
 const HELLO_MAX: Duration = Duration::from_secs(5);
 
-/// How long connections may take to end.
+/// Timeout for connections to close at shutdown.
 const END_MAX: Duration = Duration::from_secs(1);
 
-/// What all connections share.
+/// State shared by all connections.
 struct Shared {
     gate: Gate,
     nodes: Mutex<Nodes>,
@@ -117,7 +116,7 @@ struct Shared {
 }
 
 impl Collector {
-    /// Starts on the runtime that it is called in. Files that are there are written anew.
+    /// Starts the server on the current runtime. Existing files are overwritten.
     ///
     /// # Errors
     /// [`CollectorError`].
@@ -125,7 +124,7 @@ impl Collector {
         Self::start_over(&TlsSettings::default(), config).await
     }
 
-    /// Starts it over TLS if there is a certificate to show.
+    /// Starts the server, with TLS if `tls` has a certificate.
     ///
     /// # Errors
     /// As [`Collector::start`].
@@ -146,13 +145,13 @@ impl Collector {
         Ok(Self { local_address, stopping, accepting, writing })
     }
 
-    /// Where nodes are listened for.
+    /// The bound listen address.
     #[must_use]
     pub fn local_address(&self) -> SocketAddr {
         self.local_address
     }
 
-    /// Returns when the files cannot be written any more, and why.
+    /// Waits until writing the files fails, and returns the error.
     ///
     /// # Errors
     /// [`CollectorError::File`].
@@ -160,7 +159,7 @@ impl Collector {
         (&mut self.writing).await.expect("writing does not panic").map(drop)
     }
 
-    /// Ends every connection, writes out what has come, and says how many records there were.
+    /// Closes all connections, flushes the files, and returns the number of records.
     ///
     /// # Errors
     /// [`CollectorError::File`].
@@ -171,7 +170,7 @@ impl Collector {
     }
 }
 
-/// Serves nodes until told to stop.
+/// Accepts and serves nodes until the server stops.
 async fn accept(listener: TcpListener, shared: Arc<Shared>, files: mpsc::Sender<Batch>) {
     let mut listener = Listener::new(vec![Port::Tcp(listener)], "nodes");
     let mut nodes = JoinSet::new();
@@ -193,7 +192,7 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>, files: mpsc::Sender<
         tracing::warn!("connections of nodes did not end in time and were cut");
     }
     let lost = shared.nodes().last_lost();
-    // Files that cannot be written any more have said so.
+    // If the writer has failed, it has already reported the error.
     drop(files.send(lost).await);
 }
 
@@ -240,7 +239,7 @@ async fn converse(
             _ => return Err(rubbish("a frame that nodes do not send")),
         };
         let taken = records_in(&lines);
-        // Room first: what is taken is then certain to get to the files, in order.
+        // Reserve queue space first, so that accepted records always reach the writer, in order.
         let room = files.reserve().await.map_err(|_| io::Error::other("the files are closed"))?;
         let taken = taken.and_then(|records| {
             let mut nodes = shared.nodes();
@@ -259,13 +258,13 @@ async fn converse(
     Ok(())
 }
 
-/// A record a line, and nothing else.
+/// Parses exactly one record per line.
 fn records_in(lines: &str) -> io::Result<Vec<Record>> {
     let records = (1..).zip(lines.lines()).map(|(number, line)| Record::from_json(line, number));
     records.collect::<Result<_, _>>().map_err(|error| rubbish(&error.to_string()))
 }
 
-/// The name of whoever has come.
+/// Reads the node's identity from its `Hello` frame.
 async fn greeting(reader: &mut Reader<ReadHalf<Stream>>) -> io::Result<Option<String>> {
     match timeout(HELLO_MAX, reader.read()).await {
         Err(_) => Err(io::ErrorKind::TimedOut.into()),

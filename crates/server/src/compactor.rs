@@ -1,9 +1,9 @@
-//! Old revisions are removed by themselves, as etcd does it with `--auto-compaction-retention`.
+//! Automatic compaction, like etcd's `--auto-compaction-retention`.
 //!
-//! The leader removes what is older than a time, or more than so many revisions ago. Every server
-//! remembers which revision was reached when, so that a new leader goes on at once.
+//! The leader compacts revisions that exceed an age or a count. Every server samples the revision
+//! over time, so that a new leader can continue immediately.
 //!
-//! What it lacks: a memory that outlives the process. After a start, a time begins anew.
+//! Limitation: the samples are not persisted, so the retention period restarts with the process.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -22,10 +22,10 @@ use crate::{
     driver::Driver,
 };
 
-/// Longest time from one compaction to the next, when revisions are kept for a time.
+/// Maximum compaction interval for time-based retention.
 const INTERVAL_MAX: Duration = Duration::from_secs(60 * 60);
 
-/// Time between compactions, when a number of revisions is kept.
+/// Compaction interval for revision-based retention.
 const COUNT_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
 pub(crate) struct Compactor {
@@ -36,7 +36,7 @@ pub(crate) struct Compactor {
 }
 
 impl Compactor {
-    /// `None` if everything is kept.
+    /// Returns `None` if auto-compaction is disabled.
     pub(crate) fn new(
         config: &ServerConfig,
         incarnation: u64,
@@ -84,7 +84,7 @@ impl Compactor {
         });
         match outcome.await {
             Some(Outcome::Done(Ok(_))) => tracing::info!(revision, "compacted"),
-            // Another leader, or somebody else who compacts, has done more.
+            // Another leader or a client has already compacted further.
             outcome => tracing::info!(revision, "did not compact: {outcome:?}"),
         }
     }
@@ -97,8 +97,8 @@ fn interval(retention: Retention) -> Duration {
     }
 }
 
-/// The revision up to which nobody needs the past any more. `reached` has what there was at each of
-/// the last intervals, the oldest first.
+/// Returns the revision to compact to. `reached` holds the revision at each recent interval, oldest
+/// first.
 fn target(retention: Retention, reached: &mut VecDeque<i64>, current: i64) -> Option<i64> {
     match retention {
         Retention::Revisions(count) => {

@@ -1,9 +1,9 @@
-//! What a server is told: by a TOML file, by flags, or by the program that embeds it.
+//! Server configuration, from a TOML file, flags, or an embedding program.
 //!
-//! Invariant: in a [`ServerConfig`] that came from [`ConfigFile::resolve`] or was checked by
-//! [`ServerConfig::validate`] the members have different ids and addresses to dial, and the timings
-//! fit together. Whether the members make a cluster, this server among them, matters to a new data
-//! directory only, see [`ServerConfig::first_members`].
+//! Invariant: in a [`ServerConfig`] returned by [`ConfigFile::resolve`] or checked by
+//! [`ServerConfig::validate`], the members have distinct ids and have peer addresses, and the
+//! timings are consistent. Only a new data directory requires the members to form a cluster that
+//! includes this server; see [`ServerConfig::first_members`].
 
 mod address;
 mod auth_token;
@@ -53,40 +53,41 @@ pub(crate) use self::{
 };
 use crate::logs::{LogError, parse_filter};
 
-/// Everything that a server can be told, nothing left out.
+/// The complete, resolved configuration of a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerConfig {
     /// This server's id among the members.
     pub member: MemberId,
-    /// This server's name, where it does not stand in the list of members.
+    /// This server's name, if the member list does not give one.
     pub name: String,
-    /// The same for every server of a cluster, and different from every other cluster's.
+    /// The cluster id, shared by all members and unique to the cluster.
     pub cluster: ClusterId,
-    /// Where everything is kept.
+    /// The data directory.
     pub data_dir: PathBuf,
     /// Where clients are served. Port 0 lets the system choose. May be [`LISTEN_OFF`].
     pub listen_client: SocketAddr,
-    /// Further addresses where clients are served just the same.
+    /// Additional listen addresses for clients, with the same settings.
     pub listen_client_also: Vec<SocketAddr>,
-    /// Further addresses where clients are served without TLS, whatever the others have.
+    /// Additional listen addresses for clients that never use TLS.
     pub listen_client_plain: Vec<SocketAddr>,
     /// Unix sockets for clients.
     pub listen_client_unix: Vec<UnixUrl>,
-    /// Where metrics and health checks are served besides the clients' addresses.
+    /// A listen address for metrics and health checks, in addition to the client addresses.
     pub listen_metrics: Option<SocketAddr>,
-    /// Whether that is over TLS, as for clients.
+    /// Whether `listen_metrics` uses TLS, with the client TLS settings.
     pub listen_metrics_tls: bool,
-    /// Further addresses where they are served just the same.
+    /// Additional listen addresses for metrics, with the same settings.
     pub listen_metrics_also: Vec<SocketAddr>,
-    /// Further addresses where they are served without TLS.
+    /// Additional listen addresses for metrics that never use TLS.
     pub listen_metrics_plain: Vec<SocketAddr>,
     /// Unix sockets for metrics and health checks.
     pub listen_metrics_unix: Vec<UnixUrl>,
-    /// How much is measured for whoever reads the metrics.
+    /// The level of detail of metrics.
     pub metrics: MetricsDetail,
     /// Whether clients may send JSON over HTTP.
     pub enable_grpc_gateway: bool,
-    /// The names under which HTTP in plain text is answered, and not gRPC; any if there are none.
+    /// The host names accepted in plaintext HTTP requests, other than gRPC. If empty, all are
+    /// accepted.
     pub host_whitelist: Vec<String>,
     /// The main address for peers. May be [`LISTEN_OFF`].
     pub listen_peer: SocketAddr,
@@ -94,64 +95,66 @@ pub struct ServerConfig {
     pub listen_peer_also: Vec<SocketAddr>,
     /// Unix sockets for peers.
     pub listen_peer_unix: Vec<UnixUrl>,
-    /// How often a leader is heard from.
+    /// The interval between a leader's heartbeats.
     pub heartbeat_interval: Duration,
-    /// How long a silent leader is waited for before a campaign.
+    /// The time without contact from the leader before a campaign starts.
     pub election_timeout: Duration,
     /// Longest wait before a campaign once the connection to the leader has closed.
     pub fail_over_jitter: Duration,
-    /// How long a request may wait; by default 5 s and two election timeouts, as in etcd.
+    /// The request timeout. Defaults to 5 s plus two election timeouts, as in etcd.
     pub request_timeout: Option<Duration>,
-    /// Which old revisions are kept; all of them if `None`.
+    /// The retention for auto-compaction. `None` keeps all revisions.
     pub auto_compaction: Option<Retention>,
-    /// Answer linearizable reads without asking a majority, by the clock. The same on every server.
+    /// Serves linearizable reads from a clock-based lease, without a quorum round. Must be the same
+    /// on every server.
     pub lease_reads: bool,
     /// Greatest difference in rate between any two clocks of the cluster, in parts per million.
     pub clock_drift_max: u32,
-    /// For tests: what is not synced is lost when the process is killed.
+    /// For tests: unsynced writes are lost when the process is killed.
     pub volatile_disk: bool,
-    /// Certificates for the port of clients; without one, it speaks plain text.
+    /// TLS settings for the client port. Without a certificate, it uses plaintext.
     pub client_tls: TlsSettings,
-    /// Whether the common name of a client's certificate is its user, where it shows no token.
+    /// Whether a client without a token is authenticated by its certificate's common name.
     pub client_cert_auth: bool,
-    /// Certificates for connections between servers; without one, they speak plain text.
+    /// TLS settings for peer connections. Without a certificate, they use plaintext.
     pub peer_tls: TlsSettings,
-    /// What a client shows after it has logged in.
+    /// The type of token that clients receive at login.
     pub auth_token: AuthToken,
-    /// How long a simple token lives that nobody uses.
+    /// The idle time after which a simple token expires.
     pub auth_token_ttl: Duration,
-    /// How much work the hash of a password is: one more is twice as much.
+    /// The bcrypt cost of password hashes. Each increment doubles the work.
     pub bcrypt_cost: u32,
-    /// How logs look.
+    /// The log output format.
     pub log_format: LogFormat,
-    /// Which events are logged: a level, or a filter as `tracing` has them.
+    /// A log level, or a `tracing` filter.
     pub log_level: String,
-    /// `host:port` or `https://host:port` where a coordinator listens for servers; none: this server
-    /// works without.
+    /// The coordinator's address for servers, as `host:port` or `https://host:port`. With `None`,
+    /// the server runs without a coordinator.
     pub coord: Option<String>,
-    /// `host:port` or `https://host:port` of the tracing server; none: nothing is recorded.
+    /// The tracing server's address, as `host:port` or `https://host:port`. `None` disables
+    /// tracing.
     pub tracing_server: Option<String>,
     /// This server's name in traces; see [`ServerConfig::tracing_identity`].
     pub tracing_identity: Option<String>,
-    /// What the ring of the flight recorder may take, in bytes; 0: nothing is recorded.
+    /// The size of the flight recorder's ring, in bytes. 0 disables it.
     pub flight_recorder: u64,
-    /// Bounds.
+    /// Resource limits.
     pub limits: Limits,
-    /// The servers of the cluster. Only a new data directory takes them as the membership, and then
-    /// this server must be one of them; later they say where those are whose addresses the cluster
-    /// does not know or that have moved.
+    /// The cluster's servers. A new data directory takes them as its membership, which must include
+    /// this server. Afterwards they only supply addresses that the cluster lacks or that have
+    /// changed.
     pub members: Vec<MemberConfig>,
-    /// For a server that is added to a running cluster: what a new data directory takes as the
-    /// membership instead. Without meaning when there is a data directory.
+    /// For a server that joins a running cluster: the initial membership, which replaces `members`.
+    /// Ignored if the data directory exists.
     pub join: Option<JoinInfo>,
 }
 
-/// Where one member is.
+/// The id, name and addresses of a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberConfig {
     /// Its id, from 1; never reused for another server.
     pub id: MemberId,
-    /// Its name for people; `server-ID` if empty.
+    /// Its human-readable name. Defaults to `server-ID` if empty.
     pub name: String,
     /// Its peer addresses, separated by commas: `host:port` or `unix://PATH`.
     pub peer: String,
@@ -160,29 +163,29 @@ pub struct MemberConfig {
     pub client: String,
 }
 
-/// How much is measured for whoever reads the metrics.
+/// The level of detail of metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MetricsDetail {
-    /// All but the next.
+    /// All metrics except per-method latencies.
     #[default]
     Basic,
-    /// Also how long the calls of each method take.
+    /// Adds the latency of each gRPC method.
     Extensive,
 }
 
-/// How logs look.
+/// The log output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LogFormat {
-    /// Lines for people.
+    /// Human-readable lines.
     #[default]
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// Why a configuration cannot be used. Each names the key, and the value where there is one.
+/// An invalid configuration. Each error names the key, and the value if there is one.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
@@ -190,30 +193,30 @@ pub enum ConfigError {
     Read {
         /// The file.
         path: PathBuf,
-        /// The system's own words.
+        /// The OS error.
         error: std::io::Error,
     },
-    /// The file is not TOML of this shape.
+    /// The file is not valid TOML, or does not match the schema.
     #[error("{path}: {error}{hint}")]
     Parse {
         /// The file.
         path: PathBuf,
-        /// Where and what.
+        /// The error and its location.
         error: Box<toml::de::Error>,
-        /// A key that may have been meant.
+        /// A suggestion for a misspelled key.
         hint: String,
     },
-    /// A key cannot be set to this.
+    /// A `KEY=VALUE` override is invalid.
     #[error("{given}: {why}{hint}")]
     Set {
         /// `KEY=VALUE` as given.
         given: String,
-        /// What is wrong with it.
+        /// The reason.
         why: String,
-        /// A key that may have been meant.
+        /// A suggestion for a misspelled key.
         hint: String,
     },
-    /// The members do not make a cluster.
+    /// The members do not form a valid cluster.
     #[error("members: {0}")]
     Members(&'static str),
     /// A member has neither id nor name.
@@ -222,41 +225,41 @@ pub enum ConfigError {
         /// Its peer address.
         peer: String,
     },
-    /// A member has a name, but nothing that an id could be made of.
+    /// A member has only a name, and there is no cluster token to derive its id from.
     #[error("members: {name} has no id, and there is no cluster-token to make one from")]
     NoToken {
         /// Its name.
         name: String,
     },
-    /// Neither `member` nor `name` is there.
+    /// Neither `member` nor `name` is set.
     #[error("member: neither this server's id (member) nor its name (name) is given")]
     WhoAmI,
-    /// This server's name is not among the members'.
+    /// No member has this server's name.
     #[error("name: {name:?} is none of the members' names")]
     NoSuchName {
         /// The name.
         name: String,
     },
-    /// Name and id are not the same member's.
+    /// The name and the id belong to different members.
     #[error("member: {name} has the id {}, not {}", id_text(.found.0), id_text(*.id))]
     OtherId {
         /// The name.
         name: String,
-        /// The id that was given beside it.
+        /// The configured id.
         id: u64,
         /// The id in the list of members.
         found: MemberId,
     },
-    /// This server is not among them, and its data directory is new.
+    /// This server is not in the member list, and its data directory is new.
     #[error(
         "members: this server's id, {}, is not among them, and its data directory is new",
         id_text(.0 .0)
     )]
     NotMember(MemberId),
-    /// What the cluster to be joined has listed is no configuration.
+    /// The member list of the cluster to join is invalid.
     #[error("the cluster to be joined: {0}")]
     Join(MembersError),
-    /// Timings do not fit together.
+    /// The heartbeat interval and election timeout are inconsistent.
     #[error(
         "heartbeat-interval = {heartbeat:?} and election-timeout = {election:?}: the first must \
          not be zero, at most a third of the second, and the second at most an hour"
@@ -267,7 +270,7 @@ pub enum ConfigError {
         /// The timeout.
         election: Duration,
     },
-    /// The short cut would be longer than what it shortens.
+    /// The failover jitter exceeds the election timeout, which it is meant to shorten.
     #[error(
         "fail-over-jitter = {jitter:?} is longer than election-timeout = {election:?}: it shortens \
          the wait for a campaign, and must not be longer than that"
@@ -278,17 +281,17 @@ pub enum ConfigError {
         /// The timeout.
         election: Duration,
     },
-    /// A bound is out of bounds.
+    /// A limit is out of range.
     #[error("limits.{key} = {number} {why}")]
     Limit {
         /// Its key.
         key: &'static str,
         /// Its value.
         number: u64,
-        /// Why not.
+        /// The reason.
         why: &'static str,
     },
-    /// Nothing is left of a lease.
+    /// The allowed clock drift makes the read lease too short.
     #[error(
         "clock-drift-max = {drift_ppm_max}: with it a lease of an election-timeout = {election:?} \
          does not last for two heartbeats; set it lower, or lease-reads = false"
@@ -299,39 +302,39 @@ pub enum ConfigError {
         /// The timeout.
         election: Duration,
     },
-    /// A request could not wait at all.
+    /// The request timeout is zero.
     #[error("request-timeout = 0ms leaves no time for any request")]
     NoRequestTime,
-    /// The coordinator cannot be found.
+    /// The coordinator address has no port.
     #[error("coord: write it as host:port")]
     Coord,
-    /// The tracing server cannot be found.
+    /// The tracing server address has no port.
     #[error("tracing-server: write it as host:port")]
     TracingServer,
-    /// The ring holds nothing of use.
+    /// The flight recorder's ring is too small.
     #[error("flight-recorder: write off, or a size of at least {}MiB", FLIGHT_RECORDER_MIN >> 20)]
     FlightRecorder,
-    /// A key for TLS needs another.
+    /// A TLS setting requires another one.
     #[error("{key} {why}")]
     Tls {
         /// The key.
         key: &'static str,
-        /// What it needs, and why.
+        /// The requirement and its reason.
         why: String,
     },
-    /// This server cannot be called that in traces.
+    /// The tracing identity is invalid.
     #[error("tracing-identity: it is one word of at most {IDENTITY_SIZE_BYTES_MAX} bytes")]
     TracingIdentity,
     /// The log level is neither a level nor a filter.
     #[error(transparent)]
     LogLevel(#[from] LogError),
-    /// bcrypt knows no such work.
+    /// The bcrypt cost is out of range.
     #[error("bcrypt-cost = {0}: it is a number from 4 to 31")]
     BcryptCost(u32),
-    /// Nobody could use a token.
+    /// The token TTL is zero.
     #[error("auth-token-ttl = 0s leaves no time to use a token")]
     NoTokenTime,
-    /// Consensus refuses it.
+    /// The Raft configuration is invalid.
     #[error(transparent)]
     Raft(kvraft_raft::ConfigError),
 }
@@ -350,16 +353,16 @@ impl ServerConfig {
         file.resolve()
     }
 
-    /// The file that says the same, every key and every id in it.
+    /// Returns the equivalent TOML file, with every key and id explicit.
     #[must_use]
     pub fn to_toml(&self) -> String {
         ConfigFile::from(self).to_toml()
     }
 
-    /// One server alone, with the defaults of a configuration file.
+    /// Returns a single-member configuration with the file defaults.
     ///
     /// # Panics
-    /// Never: it reads a file that has all that is needed.
+    /// Never: the generated file has all required keys.
     #[must_use]
     pub fn alone(data_dir: PathBuf, listen_client: SocketAddr, listen_peer: SocketAddr) -> Self {
         let text = format!(
@@ -373,7 +376,7 @@ impl ServerConfig {
         Self { data_dir, ..file.resolve().expect("the defaults fit together") }
     }
 
-    /// Checks what belongs together.
+    /// Checks that the settings are valid and consistent.
     ///
     /// # Errors
     /// [`ConfigError`].
@@ -426,11 +429,11 @@ impl ServerConfig {
         })
     }
 
-    /// The membership of a new data directory: that of the cluster to be joined, or the configured
-    /// one, in which every member stands with its name and addresses.
+    /// Returns the membership for a new data directory: that of the cluster to join, or else the
+    /// configured members with their names and addresses.
     ///
     /// # Errors
-    /// [`ConfigError`] when there is nobody to be a cluster with, or this server is not among them.
+    /// [`ConfigError`] if the members do not form a cluster, or do not include this server.
     pub fn first_members(&self) -> Result<Members, ConfigError> {
         if let Some(join) = &self.join {
             return join.first_members(self.member);
@@ -466,7 +469,7 @@ impl ServerConfig {
         self.members.iter().find(|member| member.id == self.member)
     }
 
-    /// What consensus is told.
+    /// Returns the Raft configuration.
     #[must_use]
     pub fn raft(&self) -> kvraft_raft::Config {
         let mut raft = kvraft_raft::Config::new(self.member);
@@ -487,24 +490,24 @@ impl ServerConfig {
         self.members.iter().filter_map(|member| Some((member.id, first(member)?))).collect()
     }
 
-    /// What it shows to a coordinator and a tracing server, and whom it believes there: as among peers,
-    /// or else as its clients see it.
+    /// TLS settings for connections to a coordinator or tracing server: the peer settings if they
+    /// enable TLS, otherwise the client settings.
     #[must_use]
     pub fn outward_tls(&self) -> TlsSettings {
         let [peer, client] = [&self.peer_tls, &self.client_tls];
         let tls = if peer.is_server_secure() { peer } else { client };
-        // Names of peers are meant, and a certificate that somebody made alone cannot be checked.
+        // `allowed_cn` applies only to peers, and a self-signed certificate cannot be verified.
         let skip_verify = tls.skip_verify || tls.self_signed;
         TlsSettings { allowed_cn: Vec::new(), skip_verify, ..tls.clone() }
     }
 
-    /// This server's name in traces: `server` and its id, if nothing else is configured.
+    /// This server's name in traces. Defaults to `server` followed by its id.
     #[must_use]
     pub fn tracing_identity(&self) -> String {
         self.tracing_identity.clone().unwrap_or_else(|| format!("server{}", self.member))
     }
 
-    /// How long a request may wait.
+    /// The effective request timeout.
     #[must_use]
     pub fn request_time_max(&self) -> Duration {
         self.request_timeout.unwrap_or(Duration::from_secs(5) + 2 * self.election_timeout)
@@ -512,13 +515,13 @@ impl ServerConfig {
 }
 
 impl MemberConfig {
-    /// Its name for people.
+    /// The member's human-readable name.
     #[must_use]
     pub fn display_name(&self) -> String {
         if self.name.is_empty() { format!("server-{}", self.id) } else { self.name.clone() }
     }
 
-    /// As the cluster's configuration carries it.
+    /// Converts to the form stored in the cluster membership.
     #[must_use]
     pub fn info(&self) -> MemberInfo {
         let list = |text: &str| {
@@ -532,13 +535,13 @@ impl MemberConfig {
     }
 }
 
-/// A ring of less has no room for the state that a segment begins with, in bytes.
+/// Minimum ring size in bytes. A smaller ring cannot hold the state at the start of a segment.
 const FLIGHT_RECORDER_MIN: u64 = 1 << 20;
 
-/// For what a system's clock is read as late or early, whatever its rate.
+/// Allowance for clock reading errors that are independent of drift.
 const LEASE_MARGIN: Duration = Duration::from_millis(1);
 
-/// Of a `host:port`, with or without `https://`.
+/// Whether the port is missing from `address`, which may start with `https://`.
 fn lacks_port(address: &str) -> bool {
     !address.strip_prefix("https://").unwrap_or(address).contains(':')
 }

@@ -1,8 +1,8 @@
-//! The connections of clients: which protocol each speaks, and who serves it.
+//! Detects the protocol of each client connection and serves it.
 //!
 //! Invariants:
-//! - a connection delays no other one;
-//! - when the server stops, no new ones are accepted, and requests under way are finished first.
+//! - one connection never delays another;
+//! - at shutdown, no new connections are accepted, and in-flight requests are completed.
 
 mod gathered;
 mod half_close;
@@ -34,8 +34,7 @@ use crate::{authority::Lenient, gateway, grpc::Front};
 
 type Connection = Lenient<kvraft_tls::Stream>;
 
-/// Serves until told to stop, and then until all requests are answered. Whoever drops this cuts
-/// them off.
+/// Serves until shutdown, then waits for in-flight requests. Dropping the future aborts them.
 pub(crate) async fn serve(
     connections: impl Stream<Item = Connection>,
     front: Front,
@@ -68,7 +67,7 @@ async fn accept<F: Future<Output = ()> + Send + 'static>(
                 Some(connection) = connections.next() => {
                     served.spawn(serve(connection));
                 }
-                // One that panicked has ended the process.
+                // A panic in the task would have ended the process.
                 Some(_) = served.join_next() => {}
                 _ = stopped.wait_for(|stop| *stop) => break,
             }
@@ -154,7 +153,7 @@ async fn serve_http1<F: Future<Output = Result<Response<Body>, Infallible>>>(
     serving.await
 }
 
-/// As in etcd. A connection that is idle waits for headers, too.
+/// As in etcd. It also applies to an idle connection, which is waiting for headers.
 const HEADER_TIME_MAX: Duration = Duration::from_secs(5 * 60);
 
 fn http1_settings(timer: impl Timer + Send + Sync + 'static) -> http1::Builder {

@@ -1,14 +1,13 @@
-//! The coordinator's edge: listeners, connections and a clock around [`kvraft_coord::Coordinator`],
-//! and the two who speak with it.
+//! The IO layer of [`kvraft_coord::Coordinator`]: listeners for servers and clients, connections,
+//! and a clock.
 //!
 //! Invariants:
-//! - one task decides; connections only carry lines to it and from it;
-//! - whoever sends rubbish, or does not read what it is sent, loses its connection, and nobody else
-//!   notices.
+//! - one task runs the coordinator, and connections only relay lines;
+//! - a connection that sends invalid data or does not read is closed, without affecting the others.
 //!
-//! What it lacks: any check of who somebody is, unless its clients and servers must show certificates;
-//! it listens on loopback unless told otherwise. A first server believes it about the first members as
-//! it would believe its own configuration.
+//! Limitations: clients and servers are not authenticated unless certificates are required, so the
+//! coordinator listens on loopback by default. A founding server trusts its initial member list as
+//! it would its own configuration.
 
 mod member;
 mod said;
@@ -45,28 +44,29 @@ use crate::{
     recorder::{Recorder, Recording},
 };
 
-/// What a coordinator is told.
+/// The configuration of a coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct CoordConfig {
-    /// Servers that make the cluster: 1 to 7.
+    /// The number of servers in the cluster, from 1 to 7.
     pub num_servers: usize,
-    /// Reports of a server that may be missing in a row before it is taken for dead; at least 1.
+    /// The number of consecutive missed reports after which a server is considered dead. At least
+    /// 1.
     pub lost_msgs_thresh: u32,
     /// How often a report is expected, in milliseconds: the servers' `heartbeat-interval`.
     pub report_interval_ms: u64,
-    /// Where servers are listened for.
+    /// The listen address for servers.
     #[serde(deserialize_with = "listen_address")]
     pub listen_servers: SocketAddr,
-    /// Where clients are listened for.
+    /// The listen address for clients.
     #[serde(deserialize_with = "listen_address")]
     pub listen_clients: SocketAddr,
-    /// `host:port` of the tracing server; left out, nothing is recorded.
+    /// The tracing server's address, as `host:port`. Without it, tracing is disabled.
     pub tracing_server: Option<String>,
     /// Its name in traces.
     pub tracing_identity: String,
-    /// For tests: every so many milliseconds each server is told that its leader is dead, whether
-    /// that is so or not.
+    /// For tests: the interval in milliseconds at which every server receives a leader failure
+    /// hint, whether or not it is true.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lie_interval_ms: Option<u64>,
 }
@@ -87,10 +87,10 @@ impl Default for CoordConfig {
 }
 
 impl CoordConfig {
-    /// Looks for what cannot be.
+    /// Validates the settings.
     ///
     /// # Errors
-    /// In words, with the key.
+    /// A message that names the key.
     pub fn validate(&self) -> Result<(), String> {
         let most = kvraft_base::limits::VOTERS_MAX;
         if self.num_servers == 0 || most < self.num_servers {
@@ -120,25 +120,25 @@ pub struct CoordServer {
     recording: Option<Recording>,
 }
 
-/// Connections at once, of servers and clients each.
+/// Maximum number of connections, for servers and for clients each.
 const CONNECTIONS_MAX: usize = 4096;
 
-/// Lines that may wait for a connection; who reads slower than that loses it.
+/// Maximum number of lines queued for a connection. A slower reader is disconnected.
 const LINES_MAX: usize = 64;
 
-/// Inputs that may wait; connections wait then.
+/// Maximum number of queued inputs. Beyond this, connections wait.
 const INPUTS_MAX: usize = 1024;
 
-/// Something for the task that decides.
+/// An input to the coordinator task.
 enum In {
     Opened(LinkId, mpsc::Sender<String>),
-    /// A message, and the token that it has brought.
+    /// A message and its tracing token.
     Message(LinkId, ToCoordinator, Option<String>),
     Closed(LinkId),
     Tick,
 }
 
-/// Which half of the protocol a listener speaks.
+/// The side of the protocol that a listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Role {
     Servers,
@@ -146,16 +146,16 @@ enum Role {
 }
 
 impl CoordServer {
-    /// Starts on the runtime that it is called in. `tell` prints what people want to see.
+    /// Starts the coordinator on the current runtime. `tell` prints human-readable progress.
     ///
     /// # Errors
-    /// An address is in use, or not of this machine: which one, and the system's own words.
+    /// The address and the OS error, if an address is in use or is not local.
     pub async fn start(config: CoordConfig, token: String, tell: fn(&str)) -> io::Result<Self> {
         Self::start_over(TlsSettings::default(), config, token, tell).await
     }
 
-    /// Starts it over TLS if there is a certificate to show. It shows that to the tracing server,
-    /// too.
+    /// Starts the coordinator, with TLS if `tls` has a certificate. The same certificate is
+    /// presented to the tracing server.
     ///
     /// # Errors
     /// As [`CoordServer::start`], and [`TlsError`](kvraft_tls::TlsError).
@@ -199,19 +199,19 @@ impl CoordServer {
         Ok(Self { servers, clients, stopping, tasks, recording })
     }
 
-    /// Where servers are listened for.
+    /// The bound listen address for servers.
     #[must_use]
     pub fn servers_address(&self) -> SocketAddr {
         self.servers
     }
 
-    /// Where clients are listened for.
+    /// The bound listen address for clients.
     #[must_use]
     pub fn clients_address(&self) -> SocketAddr {
         self.clients
     }
 
-    /// Ends every connection; what was recorded goes to the tracing server if that is there.
+    /// Closes all connections, and flushes records to the tracing server if it is reachable.
     pub async fn stop(mut self) {
         self.stopping.send_replace(true);
         while self.tasks.join_next().await.is_some() {}
@@ -232,7 +232,7 @@ fn listen(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
 struct CoordTask {
     coordinator: Coordinator,
     links: BTreeMap<LinkId, mpsc::Sender<String>>,
-    /// Who has sent a token: others do not want one.
+    /// Clients that have sent a tracing token. Only they receive one.
     tracing_clients: BTreeSet<LinkId>,
     teller: Teller,
     lie_interval: Option<Duration>,
@@ -315,7 +315,7 @@ impl CoordTask {
         }
     }
 
-    /// Says to every server that server 1 is dead, and that it leads.
+    /// Sends every server a hint that the leader, server 1, is dead.
     fn lie(&mut self) {
         let hint = encode(&kvraft_coord::ToServer::LeaderLost { leader: 1 });
         let links: Vec<LinkId> =
@@ -344,7 +344,7 @@ async fn accept(
         },
     );
     let mut connections = JoinSet::new();
-    // As `is_server` reads it.
+    // The parity must match `is_server`.
     let mut number = u64::from(role == Role::Clients);
     loop {
         let (stream, from) = tokio::select! {
@@ -362,13 +362,13 @@ async fn accept(
             if let Err(error) = converse(stream, &gate, role, link, &inputs).await {
                 tracing::info!(%from, "a connection ended: {error}");
             }
-            // The task that decides goes last, unless the coordinator stops.
+            // The coordinator task outlives connections, except at shutdown.
             drop(inputs.send(In::Closed(link)).await);
         });
     }
 }
 
-/// Carries lines of one connection, both ways, until either side has enough.
+/// Relays the lines of one connection in both directions, until either side closes it.
 async fn converse(
     stream: Socket,
     gate: &Gate,

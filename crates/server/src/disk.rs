@@ -1,16 +1,15 @@
-//! The real disk: [`base::Disk`](kvraft_base::Disk) over one directory of the file system.
+//! The production [`base::Disk`](kvraft_base::Disk), backed by one directory of the file system.
 //!
-//! Why: the store speaks to a trait, so that the same recovery runs here and in the simulator; this
-//! is the implementation that a server ships with.
+//! The store uses the trait so that the same recovery code runs here and in the simulator.
 //!
 //! Invariants:
-//! - at most one process has a data directory open for writing: an exclusive lock on the file
-//!   `LOCK` is held as long as any handle lives, and the system releases it when the process dies;
-//! - every error carries the full path, so that a person can go and look;
-//! - names that belong to the edge itself (`LOCK`, the guard, the recordings, the hiding place of the
-//!   volatile disk) are never listed, so the store sees its own files only.
+//! - at most one process has a data directory open for writing. An exclusive lock on the file
+//!   `LOCK` is held while any handle exists, and the OS releases it when the process dies;
+//! - every error includes the full path;
+//! - the edge's own files (`LOCK`, the guard, flight recordings, and the volatile disk's hidden
+//!   directory) are never listed, so the store sees only its own.
 //!
-//! What it lacks: caching, direct IO, and anything asynchronous.
+//! There is no caching, direct IO or asynchronous IO.
 
 pub(crate) mod page_cache;
 
@@ -26,14 +25,13 @@ use kvraft_base::{Disk, DiskError, DiskErrorKind, DiskFile, write_zeroes};
 
 use crate::{blocking::off_the_runtime, flight::FLIGHT_DIRECTORY, guard::GUARD_FILE};
 
-/// Name of the file whose lock means "this directory is in use". It contains the holder's process
-/// id.
+/// The name of the data directory's lock file. It contains the holder's process id.
 pub const LOCK_FILE: &str = "LOCK";
 
 /// Name of the directory in which the volatile disk hides files whose names are not durable yet.
 pub(crate) const HIDING_PLACE: &str = ".volatile";
 
-/// What in a data directory is none of the store's.
+/// The entries of a data directory that do not belong to the store.
 const EDGE_NAMES: [&str; 4] = [LOCK_FILE, GUARD_FILE, HIDING_PLACE, FLIGHT_DIRECTORY];
 
 /// The largest write in one system call. Linux sizes its page cache folios by the write that
@@ -50,16 +48,16 @@ pub struct RealDisk {
 #[derive(Debug)]
 struct Root {
     path: PathBuf,
-    /// Held, never read: closing the file releases the lock. `None` when only looking.
+    /// Closing this file releases the lock. `None` in read-only mode.
     lock: Option<File>,
 }
 
 impl RealDisk {
-    /// Opens a data directory for this process alone, creating it (mode 0700) if it is missing.
+    /// Opens a data directory exclusively, and creates it (mode 0700) if it is missing.
     ///
     /// # Errors
-    /// [`DiskErrorKind::Locked`] when another process holds it, [`DiskErrorKind::Denied`] when it
-    /// cannot be written, and whatever else the system reports.
+    /// [`DiskErrorKind::Locked`] if another process holds it, [`DiskErrorKind::Denied`] if it is
+    /// not writable, or any other OS error.
     pub fn open(directory: &Path) -> Result<Self, DiskError> {
         make_directory(directory)?;
         let lock = take_lock(directory)?;
@@ -67,11 +65,11 @@ impl RealDisk {
         Ok(Self { root: Arc::new(Root { path: directory.to_path_buf(), lock: Some(lock) }) })
     }
 
-    /// Opens an existing data directory to look at it, without the lock; every change is refused.
-    /// What is seen may change meanwhile if a server is running there.
+    /// Opens an existing data directory read-only, without the lock. A running server may change
+    /// its contents concurrently.
     ///
     /// # Errors
-    /// [`DiskErrorKind::NotFound`] and whatever else the system reports.
+    /// [`DiskErrorKind::NotFound`], or any other OS error.
     pub fn inspect(directory: &Path) -> Result<Self, DiskError> {
         fs::read_dir(directory).map_err(|error| failure("open", directory, &error))?;
         Ok(Self { root: Arc::new(Root { path: directory.to_path_buf(), lock: None }) })
@@ -94,7 +92,7 @@ impl RealDisk {
         self.root.path.join(relative)
     }
 
-    /// Refuses changes to a directory that was opened to be looked at.
+    /// Fails if the directory was opened read-only.
     fn writable(&self, operation: &'static str, path: &Path) -> Result<(), DiskError> {
         if self.root.lock.is_some() {
             return Ok(());
@@ -163,7 +161,7 @@ impl Disk for RealDisk {
         let mut names = Vec::new();
         for entry in entries {
             let name = entry.map_err(|error| failure("list", &full, &error))?.file_name();
-            // Names that are not UTF-8 are not ours: the store only ever asks for names it made.
+            // Skip non-UTF-8 names: the store never creates them.
             if let Ok(name) = name.into_string()
                 && !(dir.is_empty() && EDGE_NAMES.contains(&name.as_str()))
             {
@@ -197,12 +195,12 @@ pub(crate) fn free_bytes(directory: &Path) -> Result<u64, DiskError> {
 /// Creates an empty file outside of a data directory, readable by its owner only.
 ///
 /// # Errors
-/// Whatever the system reports.
+/// Any OS error.
 pub fn create_file(path: &Path) -> Result<Box<dyn DiskFile>, DiskError> {
     Ok(Box::new(RealFile::create(path.to_path_buf())?))
 }
 
-/// An open file and where it is.
+/// An open file and its path.
 #[derive(Debug)]
 pub(crate) struct RealFile {
     file: File,
@@ -225,7 +223,7 @@ impl RealFile {
         Ok(Self { file, path })
     }
 
-    /// Where it was when it was opened.
+    /// The path at the time the file was opened.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
@@ -275,16 +273,16 @@ impl DiskFile for RealFile {
     }
 
     fn sync(&self) -> Result<(), DiskError> {
-        // fdatasync suffices. POSIX asks of it "synchronized I/O data integrity completion": the
-        // data, and all of the metadata that is needed to read them back, which the size and the
-        // block allocation are; ext4, XFS and btrfs journal a changed size on fdatasync. What it
-        // leaves out, the times of access and change, is never read here, and leaving it out
-        // saves a journal commit of the file system when a preallocated file is overwritten.
+        // fdatasync suffices. POSIX requires "synchronized I/O data integrity completion": the
+        // data, and all metadata needed to read it back, including size and block allocation. ext4,
+        // XFS and btrfs journal a size change on fdatasync. It skips only timestamps, which are
+        // never read here, and so saves a file system journal commit when a preallocated file is
+        // overwritten.
         self.file.sync_data().map_err(|error| failure("sync", &self.path, &error))
     }
 }
 
-/// Describes a failure of the system to people and to the store.
+/// Converts an OS error to a `DiskError`.
 pub(crate) fn failure(operation: &'static str, path: &Path, error: &io::Error) -> DiskError {
     let kind = match error.kind() {
         io::ErrorKind::NotFound => DiskErrorKind::NotFound,
@@ -334,22 +332,22 @@ fn parent_of(path: &Path) -> &Path {
     }
 }
 
-/// What root makes in somebody's folder shall be that somebody's. A service runs as a user of its
-/// own, and must still be able to open its data after `sudo kvraft recover`.
+/// When running as root, gives `path` to the owner of its parent directory. A service that runs as
+/// its own user must still be able to open its data after `sudo kvraft recover`.
 pub(crate) fn give_to_owner(path: &Path) {
     if !rustix::process::geteuid().is_root() {
         return;
     }
     let owner = fs::metadata(parent_of(path));
-    // Where root may not do that either, files stay as they are.
+    // If even root cannot change the owner, leave it.
     drop(owner.and_then(|owner| lchown(path, Some(owner.uid()), Some(owner.gid()))));
 }
 
-/// Takes the lock of a data directory, or says who holds it.
+/// Locks a data directory. The error names the current holder.
 fn take_lock(directory: &Path) -> Result<File, DiskError> {
     let path = directory.join(LOCK_FILE);
     let mut options = OpenOptions::new();
-    // Not truncated on opening: the file names its holder until the lock is ours.
+    // Do not truncate: the file must name the current holder until the lock is acquired.
     options.read(true).write(true).create(true).truncate(false).mode(0o600);
     let mut lock = options.open(&path).map_err(|error| failure("lock", &path, &error))?;
     give_to_owner(&path);
@@ -358,8 +356,8 @@ fn take_lock(directory: &Path) -> Result<File, DiskError> {
         Err(TryLockError::WouldBlock) => return Err(held_by_another(directory, &mut lock)),
         Err(TryLockError::Error(error)) => return Err(failure("lock", &path, &error)),
     }
-    // Over what is there, and cut afterwards: that needs no room. Without any, a new file names
-    // nobody, and the lock holds all the same.
+    // Overwrite first and truncate afterwards, which needs no free space. On a full disk, a new
+    // file stays empty, but the lock still works.
     let holder = format!("{}\n", std::process::id());
     let named = lock.write_all(holder.as_bytes()).and_then(|()| lock.set_len(holder.len() as u64));
     match named.map_err(|error| failure("lock", &path, &error)) {
@@ -368,7 +366,7 @@ fn take_lock(directory: &Path) -> Result<File, DiskError> {
     }
 }
 
-/// The error for a directory that is in use, with the process that uses it if that is known.
+/// Builds the error for a locked directory, with the holder's process id if known.
 fn held_by_another(directory: &Path, lock: &mut File) -> DiskError {
     let mut holder = String::new();
     let known = lock.take(32).read_to_string(&mut holder).is_ok();
@@ -384,7 +382,8 @@ fn held_by_another(directory: &Path, lock: &mut File) -> DiskError {
     }
 }
 
-/// Removes what a killed process with a volatile disk had hidden: its names were never durable.
+/// Removes the files hidden by the volatile disk of a killed process. Their names were never
+/// durable.
 fn forget_hidden(directory: &Path) -> Result<(), DiskError> {
     let hidden = directory.join(HIDING_PLACE);
     match fs::remove_dir_all(&hidden) {

@@ -1,15 +1,14 @@
-//! Gives a replica's lanes threads, channels and the real clock.
+//! Runs a replica's lanes with threads, channels and the real clock.
 //!
-//! Node and Machine are stepped together (an output between threads costs more than either does for a
-//! put), by a thread of their own or by whoever brings an input; see [`inbox`]. The journal's fsync
-//! and the table's writing have a thread each.
-//! Short-lived threads prefetch records from the disk; see [`read_ahead`].
-//! Replies cross to the async edge once per batch.
+//! Node and Machine are stepped together, because a handoff between threads costs more than either
+//! spends on a put. They run on their own thread, or on the thread that delivers an input; see
+//! [`inbox`]. The journal and the table each have a thread. Short-lived threads prefetch records
+//! from disk; see [`read_ahead`]. Replies cross to the async edge once per batch.
 //!
 //! Invariants:
 //! - one thread at a time steps a lane;
-//! - completions from journal and table always find room; client requests are admitted up to a
-//!   bound and refused beyond; frames from peers beyond a bound are dropped, which raft tolerates;
+//! - completions from the journal and table are never dropped. Client requests beyond a limit are
+//!   rejected. Peer frames beyond a limit are dropped, which Raft tolerates;
 //! - the first [`LaneOutput::Fatal`] ends the process through `on_fatal`; nothing is retried.
 
 mod condition;
@@ -62,18 +61,19 @@ use crate::{
     watch::{WatchStream, Watchers, watchers},
 };
 
-/// What the core publishes about itself after its turns.
+/// The status that the core publishes after each turn.
 #[derive(Clone, Debug)]
 pub(crate) struct ServerStatus {
     pub(crate) raft: Status,
     pub(crate) revision: i64,
-    /// The last compaction.
+    /// The revision of the last compaction.
     pub(crate) compacted: i64,
     pub(crate) key_count: u64,
     pub(crate) operation_counts: OperationCounts,
-    /// Of the state.
+    /// The cluster version in the applied state.
     pub(crate) cluster_version: u32,
-    /// Members without room: while there are any, nothing that writes a value is accepted.
+    /// Members that are out of space. While there are any, requests that write a value are
+    /// rejected.
     pub(crate) refusing_growth: Vec<MemberId>,
     pub(crate) condition: Condition,
     /// Alarms raised through the API.
@@ -96,7 +96,7 @@ impl ServerStatus {
     }
 }
 
-/// Reads both clocks.
+/// The monotonic clock and the wall clock.
 #[derive(Clone, Copy, Debug)]
 struct Clock {
     origin: StdInstant,
@@ -117,19 +117,19 @@ impl Clock {
     }
 }
 
-/// Into the core.
+/// An input to the core.
 enum CoreIn {
-    /// A client's request, and who waits for the outcome.
+    /// A client request and the waiter for its outcome.
     Request(Ticket, ClientRequest, Waiter),
-    /// Nobody waits for it any more.
+    /// The client has stopped waiting.
     Cancel(Ticket),
     Node(NodeIn),
     Machine(MachineIn),
-    /// Nobody who waits will be answered.
+    /// Drops all waiters without a reply.
     Abandon,
 }
 
-/// Who waits for a reply, and the memory that the request takes until then.
+/// The reply channel of a request, and its memory reservation.
 struct Waiter {
     reply: oneshot::Sender<Reply>,
     _admission: Admitted,
@@ -137,21 +137,21 @@ struct Waiter {
 
 impl Waiter {
     fn answer((waiter, reply): (Self, Reply)) {
-        // A receiver that has gone away cancels its ticket by itself.
+        // A dropped receiver cancels its own ticket.
         drop(waiter.reply.send(reply));
     }
 }
 
-/// Replies of one turn on their way to those who wait for them.
+/// The replies of one turn, with their waiters.
 type Answers = Vec<(Waiter, Reply)>;
 
-/// The handle that the edge holds: cheap to share, never blocks.
+/// The edge's handle to the lanes. It is cheap to share and never blocks.
 pub(crate) struct Driver {
     core: Arc<CoreInbox>,
     table: Sender<TableMsg>,
     ticket_next: AtomicU64,
     request_memory: RequestMemory,
-    /// Bytes of frames that wait for the core.
+    /// Total size in bytes of the peer frames queued for the core.
     peer_frames_size: Arc<AtomicUsize>,
     threads: Mutex<Vec<JoinHandle<()>>>,
     clock: Clock,
@@ -159,11 +159,11 @@ pub(crate) struct Driver {
     metrics: Arc<Metrics>,
 }
 
-/// A request was not admitted: too many are waiting.
+/// A request was rejected because too many are pending.
 #[derive(Debug)]
 pub(crate) struct Overloaded;
 
-/// Tells the core when the waiter goes away, so that nothing leaks when clients give up.
+/// A pending request. Dropping it cancels the request, so clients that give up leak nothing.
 pub(crate) struct Pending<'a> {
     driver: &'a Driver,
     ticket: Ticket,
@@ -173,7 +173,7 @@ pub(crate) struct Pending<'a> {
 }
 
 impl Pending<'_> {
-    /// `None`: the server is stopping.
+    /// Waits for the reply. Returns `None` if the server is stopping.
     pub(crate) async fn reply(mut self) -> Option<Reply> {
         let receiver = self.receiver.take()?;
         let reply = receiver.await.ok();
@@ -190,15 +190,16 @@ impl Drop for Pending<'_> {
         if self.ticket == Ticket::ZERO {
             return;
         }
-        // The core gives the memory back when it has seen this: until then the request takes it.
+        // The memory stays reserved until the core processes the cancellation.
         self.driver.core.send(CoreIn::Cancel(self.ticket));
     }
 }
 
 impl Driver {
-    /// Starts the threads of a replica, and a task of the runtime it is called in. `first_ticket`
-    /// differs from life to life, so that a late answer to an earlier life finds nobody.
-    /// `waiting_size_max` bounds the memory of waiting requests, in bytes.
+    /// Starts the replica's threads, and a task on the current runtime.
+    ///
+    /// `first_ticket` must differ between incarnations, so that a late reply to an earlier one
+    /// matches no request. `waiting_size_max` limits the memory of pending requests, in bytes.
     pub(crate) fn start(
         replica: Replica,
         origin: StdInstant,
@@ -278,12 +279,13 @@ impl Driver {
         self.clock.wall_ms()
     }
 
-    /// What requests may take.
+    /// The memory budget for requests.
     pub(crate) fn request_memory(&self) -> &RequestMemory {
         &self.request_memory
     }
 
-    /// Admits a request of about this size. `make` gets the ticket, since commands carry it.
+    /// Admits a request of approximately `size_bytes`. `make` receives the ticket, because commands
+    /// contain it.
     pub(crate) fn request(
         &self,
         size_bytes: usize,
@@ -292,7 +294,7 @@ impl Driver {
         self.request_of(Urgency::Ordinary, size_bytes, make)
     }
 
-    /// Admits a request that may be urgent.
+    /// Admits a request with the given urgency.
     pub(crate) fn request_of(
         &self,
         urgency: Urgency,
@@ -302,7 +304,7 @@ impl Driver {
         let admission = self.request_memory.admit(size_bytes, urgency).ok_or(Overloaded)?;
         let ticket = Ticket(self.ticket_next.fetch_add(1, Ordering::Relaxed));
         let (reply, receiver) = oneshot::channel();
-        // When the core has stopped, the waiter is dropped here, which tells the receiver.
+        // If the core has stopped, the waiter is dropped here, which notifies the receiver.
         let waiter = Waiter { reply, _admission: admission };
         let request = make(ticket);
         let is_timed = matches!(request, ClientRequest::Query { linearizable: true, .. });
@@ -317,36 +319,36 @@ impl Driver {
         Ok(Pending { driver: self, ticket, receiver: Some(receiver), read_timer })
     }
 
-    /// Has the core do something small for this server itself, and waits for what becomes of it.
-    /// `None`: there was no room for it, or the server is stopping.
+    /// Submits a small internal request and waits for its outcome. Returns `None` if it was not
+    /// admitted, or if the server is stopping.
     pub(crate) async fn ask(&self, make: impl FnOnce(Ticket) -> ClientRequest) -> Option<Outcome> {
         let pending = self.request_of(Urgency::Urgent, 0, make).ok()?;
         Some(pending.reply().await?.outcome)
     }
 
-    /// A stream of watchers.
+    /// Opens a watch stream.
     pub(crate) fn watch(&self) -> WatchStream {
         self.watchers.open()
     }
 
-    /// Waits until the table has done something. `None`: the server is stopping.
+    /// Waits until the table has completed `request`. Returns `None` if the server is stopping.
     pub(crate) async fn ask_table(&self, request: TableRequest) -> Option<Result<(), DiskError>> {
-        // Waited for and not refused: what led to the request may have had its effect already.
+        // Wait instead of rejecting, because the originating request may already have taken effect.
         let _admission = self.request_memory.wait().await?;
         let (waiter, outcome) = oneshot::channel();
         drop(self.table.send(TableMsg::Request(request, waiter)));
         outcome.await.ok()
     }
 
-    /// Begins a backup of the table as it is. `None`: the server is stopping.
+    /// Starts a backup of the current table. Returns `None` if the server is stopping.
     pub(crate) async fn begin_backup(&self) -> Option<Result<BackupSource, Damage>> {
         let (waiter, begun) = oneshot::channel();
         drop(self.table.send(TableMsg::Backup(waiter)));
         begun.await.ok()
     }
 
-    /// A frame from a peer, which the next [`Driver::on_delivered`] has taken up; false when there is
-    /// no room for it.
+    /// Queues a peer frame for the next [`Driver::on_delivered`]. Returns false if the inbox is
+    /// full.
     pub(crate) fn on_frame(&self, from: MemberId, frame: Bytes) -> bool {
         let size = limits::peer_frame_cost(frame.len());
         let before = self.peer_frames_size.fetch_add(size, Ordering::Relaxed);
@@ -360,7 +362,7 @@ impl Driver {
         room
     }
 
-    /// Follows frames, when the caller holds no lock any more.
+    /// Processes the queued frames. The caller must not hold any lock.
     pub(crate) fn on_delivered(&self) {
         self.core.step();
     }
@@ -371,18 +373,17 @@ impl Driver {
         self.core.send(CoreIn::Node(input));
     }
 
-    /// Somebody outside says that the leader is dead.
+    /// Handles an external hint that the leader is dead.
     pub(crate) fn on_leader_suspected(&self) {
         self.core.send(CoreIn::Node(NodeIn::LeaderSuspected));
     }
 
-    /// Tells whoever waits that the server has stopped for them: their outcomes will not be known
-    /// here.
+    /// Fails all pending requests because the server is stopping. Their outcomes are unknown.
     pub(crate) fn abandon(&self) {
         self.core.send(CoreIn::Abandon);
     }
 
-    /// Stops the threads after what has been accepted is written, and waits for them.
+    /// Stops the threads once accepted writes are complete, and joins them.
     pub(crate) fn stop(&self) {
         self.core.stop();
         let mut threads = self.threads.lock().unwrap_or_else(PoisonError::into_inner);
@@ -393,7 +394,7 @@ impl Driver {
     }
 }
 
-/// Resolves what waits for the replies, on a thread of the runtime: waking a task is cheap there.
+/// Delivers replies on a runtime thread, where waking a task is cheap.
 async fn hand_out(mut answers: UnboundedReceiver<Answers>) {
     while let Some(batch) = answers.recv().await {
         batch.into_iter().for_each(Waiter::answer);

@@ -1,4 +1,4 @@
-//! Where the lanes' outputs go in the real world: the transport, the logs, the board, the metrics.
+//! Routes the lanes' outputs to the transport, logs, board and metrics.
 
 use std::{
     collections::BTreeMap,
@@ -23,17 +23,17 @@ use crate::{
     recorder::Recorder,
 };
 
-/// Called once with what has made it impossible to go on; ends the process, or tells a test.
+/// Called once on a fatal error. Ends the process, or notifies a test.
 pub type FatalHandler = Arc<dyn Fn(&Fatal) + Send + Sync>;
 
 /// The edge of one server.
 pub(crate) struct ServerEdge {
     pub(crate) board: Arc<Board>,
-    /// Set once the transport runs. The transport needs the driver, which needs this: frames of the
-    /// moments between are lost, like any other frame may be.
+    /// Set once the transport is running. The transport needs the driver, which needs the edge.
+    /// Frames sent in between are dropped, as any frame may be.
     pub(crate) peers: OnceLock<PeerNet>,
     pub(crate) on_fatal: FatalHandler,
-    /// There when this server traces.
+    /// The trace recorder, if tracing is enabled.
     pub(crate) recorder: Option<Arc<Recorder>>,
     pub(crate) metrics: Arc<Metrics>,
     me: MemberId,
@@ -43,9 +43,9 @@ pub(crate) struct ServerEdge {
     /// Where members listen for peers, by name: who has joined has another id than the one that
     /// follows from its name.
     configured_names: BTreeMap<String, Vec<String>>,
-    /// Members without room, as was logged last.
+    /// The members last logged as out of space.
     refusing_growth: Mutex<Vec<MemberId>>,
-    /// Held while the peers are told of a configuration, so that the newest is told last.
+    /// Serializes updates to the transport, so that the latest configuration is applied last.
     telling: Mutex<()>,
 }
 
@@ -78,9 +78,11 @@ impl ServerEdge {
         }
     }
 
-    /// Whom to dial, and where: as the cluster says, then as the configuration does. While a change
-    /// is not settled, that is everyone in it and everyone before it: which of them go on without
-    /// the others is not known, and whoever leads the cluster then must find this server.
+    /// Returns the peers to dial and their addresses: first those from the membership, then the
+    /// configured ones.
+    ///
+    /// During a change, both old and new members are included. It is not yet known which will
+    /// remain, and the eventual leader must be able to reach this server.
     pub(crate) fn peers_of(&self, known: &KnownMembers) -> Peers {
         let settled = known.settled();
         let memberships = [Some(known.in_force()), settled];
@@ -121,7 +123,7 @@ impl ServerEdge {
         identity
     }
 
-    /// What is said to a server that wants to join and knows peer addresses only.
+    /// Builds the member list for a joining server that knows only peer addresses.
     fn introduction(&self, membership: &Membership) -> Introduction {
         let members = &membership.members;
         let member = |id| {
@@ -142,7 +144,7 @@ impl ServerEdge {
         }
     }
 
-    /// Tells the transport of the newest configuration.
+    /// Passes the latest configuration to the transport.
     pub(crate) fn tell_peers(&self) {
         let telling = self.telling.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(peers) = self.peers.get() {
@@ -152,8 +154,9 @@ impl ServerEdge {
         drop(telling);
     }
 
-    /// A peer says that the configuration at `index` is without this server. It may be of another
-    /// cluster that has the same name and was given one of our addresses.
+    /// Handles a peer's claim that the configuration at `index` excludes this server. The peer may
+    /// belong to another cluster that has the same name and was given one of this cluster's
+    /// addresses.
     pub(crate) fn on_told_removed(&self, peer: MemberId, index: Index) {
         let led = self.board.snapshot().raft.leader.is_some();
         if led || is_member(self.board.members().borrow().settled(), self.me, index) {
@@ -171,7 +174,7 @@ impl ServerEdge {
         }
     }
 
-    /// Says when a disk becomes nearly full, and when it is no more.
+    /// Logs when a member runs out of space, and when it recovers.
     fn log_room(&self, refusing_growth: &[MemberId]) {
         let mut logged = self.refusing_growth.lock().unwrap_or_else(PoisonError::into_inner);
         if *logged == refusing_growth {
@@ -190,13 +193,14 @@ impl ServerEdge {
         *logged = refusing_growth.to_vec();
     }
 
-    /// Whether this server has a connection to a member, or is it.
+    /// Whether `id` is this server or a connected peer.
     pub(crate) fn reaches(&self, id: MemberId) -> bool {
         let connected = |peers: &PeerNet| peers.counts().get(&id).is_some_and(|it| it.connected);
         id == self.me || self.peers.get().is_some_and(connected)
     }
 
-    /// Hands a frame to the transport. Never blocks; may drop, and says so if it does at once.
+    /// Passes a frame to the transport without blocking. The frame may be dropped; only an
+    /// immediate drop returns an error.
     pub(crate) fn send_to_peer(
         &self,
         to: MemberId,
@@ -207,7 +211,7 @@ impl ServerEdge {
             Some(recorder) => recorder.on_frame_sent(to, frame),
             None => frame,
         };
-        // Dropped and counted there if there is no way; the lanes expect losses.
+        // The transport drops and counts frames that it cannot send. The lanes tolerate losses.
         let peers = self.peers.get().ok_or(NotSent::Closed)?;
         peers.send(to, kind, frame).map_err(|error| match error {
             SendError::Closed | SendError::Stranger => NotSent::Closed,
@@ -215,7 +219,7 @@ impl ServerEdge {
         })
     }
 
-    /// Logs and records.
+    /// Logs and traces an event.
     pub(crate) fn on_event(&self, event: &Event) {
         log_event(event);
         if let Some(recorder) = &self.recorder {
@@ -223,8 +227,8 @@ impl ServerEdge {
         }
     }
 
-    /// The configuration in force has changed, or is known to be committed now. First called in the
-    /// first turn.
+    /// Handles a configuration that came into force or was committed. First called in the first
+    /// turn.
     pub(crate) fn on_members(&self, membership: &Membership) {
         let Membership { index, members, committed } = membership;
         tracing::info!(%index, committed, "members are {:x}", members.as_ref());
@@ -250,7 +254,7 @@ impl ServerEdge {
         (self.on_fatal)(&fatal);
     }
 
-    /// After each turn of the core.
+    /// Called after each turn of the core.
     pub(crate) fn on_status(&self, status: ServerStatus) {
         self.log_room(&status.refusing_growth);
         self.metrics.on_leader(status.raft.leader);
@@ -258,7 +262,7 @@ impl ServerEdge {
     }
 }
 
-/// Adds addresses that are not there yet.
+/// Appends the addresses that are not in `known` yet.
 fn add_new<'a>(known: &mut Vec<String>, more: impl IntoIterator<Item = &'a String>) {
     for address in more {
         if !known.contains(address) {
@@ -267,13 +271,13 @@ fn add_new<'a>(known: &mut Vec<String>, more: impl IntoIterator<Item = &'a Strin
     }
 }
 
-/// Whether `me` is known to be a member at `index`, or at a later index: an id is never given
-/// again, so that it was not removed before.
+/// Whether `me` is known to be a member at `index` or later. Ids are never reused, so it cannot
+/// have been removed earlier.
 fn is_member(settled: Option<&Membership>, me: MemberId, index: Index) -> bool {
     settled.is_some_and(|known| index <= known.index && known.members.contains(me))
 }
 
-/// Who leads is for everyone, what hints at damage a warning, the rest for those who look closely.
+/// Logs leadership changes at info level, signs of damage as warnings, and details at debug level.
 fn log_event(event: &Event) {
     match event {
         Event::BecameLeader { term } => tracing::info!(%term, "became leader"),
@@ -329,7 +333,7 @@ fn log_event(event: &Event) {
             silent.iter().map(hex).collect::<Vec<_>>().join(", ")
         ),
         Event::StrangerMet { peer, is_other_state } => log_stranger(*peer, *is_other_state),
-        // The configuration is told by itself.
+        // `on_members` logs configuration changes.
         Event::ConflictFound { .. }
         | Event::MembersChanged { .. }
         | Event::MembersCommitted { .. }

@@ -1,21 +1,19 @@
-//! The flight recorder: keeps the inputs of the deciding lanes in a ring of files, so that what a
-//! server did can be run again and looked at.
+//! The flight recorder, which stores the core lanes' inputs in a ring of files for replay and
+//! inspection.
 //!
-//! The core's thread turns each turn into bytes ([`kvraft_replica::flight::TurnWriter`]) and puts
-//! them into a bounded buffer; a thread of its own writes them down every few milliseconds, or
-//! every second while there are only heartbeats. Files are never synced: they outlive the process,
-//! and most of them a loss of power.
+//! The core thread encodes each turn ([`kvraft_replica::flight::TurnWriter`]) into a bounded
+//! buffer. A writer thread drains it every few milliseconds, or every second while there are only
+//! heartbeats. Files are never synced: they survive a process crash, and most survive a power loss.
 //!
 //! Invariants:
-//! - the lanes never wait for it: what finds no room in the buffer is left out, which ends the
-//!   segment, and the next one begins with the state as it is then;
-//! - the ring takes no more room than it is given: the oldest segment goes first;
-//! - while the disk is nearly full nothing is recorded, and a quarter of the ring stays;
-//! - a failure to write ends the recording, and nothing else. Then, too, a quarter of the ring stays,
-//!   since the disk is probably full.
+//! - the lanes never wait for the recorder. If the buffer is full, turns are dropped and the
+//!   segment ends. The next segment starts with the state at that time;
+//! - the ring never exceeds its size limit, and the oldest segment is evicted first;
+//! - while the disk is nearly full, recording pauses and the ring shrinks to a quarter;
+//! - a write error stops only the recording. The ring then also shrinks to a quarter, since the
+//!   disk is probably full.
 //!
-//! What it lacks: the state of the machine where it is larger than a sixteenth of the ring. Only
-//! consensus is recorded then.
+//! Limitation: if the machine's state exceeds a sixteenth of the ring, only consensus is recorded.
 
 mod ring;
 
@@ -43,30 +41,30 @@ pub use ring::{flight_file_name, flight_files};
 /// Name of the folder in the data directory.
 pub const FLIGHT_DIRECTORY: &str = "flight";
 
-/// Bytes that wait to be written, at most.
+/// Maximum size of the write buffer.
 const BUFFER_SIZE_BYTES_MAX: usize = 8 << 20;
 
-/// A buffer that is used again keeps so many bytes, at most.
+/// Maximum capacity that a reused buffer retains.
 const SPARE_SIZE_BYTES_MAX: usize = 1 << 20;
 
-/// How long the writer lets bytes gather: what a killed process loses. A quarter of it would cost
-/// twice as much.
+/// The writer's batching delay, which is also the amount that a killed process loses. A quarter of
+/// this delay would double the cost.
 const GATHER_TIME: Duration = Duration::from_millis(40);
 
-/// How long heartbeats wait to be written together with something else.
+/// Maximum write delay while there are only heartbeats.
 const QUIET_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// How long somebody who ends the process waits for what is in the buffer.
+/// Timeout for flushing the buffer before the process exits.
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Pause after an image that did not fit, usually because of large requests in progress. It doubles
 /// while the next images do not fit either, since each costs a copy of the state.
 const IMAGE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// What a recorder is told of the server.
+/// The flight recorder's settings.
 pub(crate) struct FlightConfig {
     pub(crate) directory: PathBuf,
-    /// What the ring may take, in bytes.
+    /// The ring's size limit, in bytes.
     pub(crate) size_bytes: u64,
     pub(crate) cluster: ClusterId,
     pub(crate) member: MemberId,
@@ -78,7 +76,7 @@ enum Item {
     /// A block of turns.
     Records(Vec<u8>),
     Cut(Cut),
-    /// The disk is nearly full: most of what was recorded goes.
+    /// Deletes most of the recording because the disk is nearly full.
     Shrink,
 }
 
@@ -86,37 +84,37 @@ enum Item {
 struct State {
     items: VecDeque<Item>,
     size_bytes: usize,
-    /// Of a block that was written: memory that is there already.
+    /// The allocation of an already written block, for reuse.
     spare: Vec<u8>,
-    /// The writer sleeps until something urgent is pushed. Otherwise it looks soon by itself.
+    /// The writer sleeps until an urgent item is pushed. When not idle, it polls soon on its own.
     is_idle: bool,
-    /// More than heartbeats has come.
+    /// The buffer holds more than heartbeats.
     is_urgent: bool,
-    /// Somebody waits for the buffer to be empty.
+    /// A flush is waiting for the buffer to drain.
     hurries: bool,
     stops: bool,
     is_writing: bool,
 }
 
-/// What the core and the writer share.
+/// State shared by the core and the writer.
 #[derive(Default)]
 struct Sink {
     state: Mutex<State>,
     filled: Condvar,
     drained: Condvar,
-    /// The present file is full.
+    /// The current file is full.
     wants_image: AtomicBool,
     /// The last image did not fit into the ring, so the turns after it are discarded.
     has_skipped_image: AtomicBool,
-    /// Nothing is recorded any more. Set while `state` is locked.
+    /// Recording has stopped after an error. Set while `state` is locked.
     has_failed: AtomicBool,
 }
 
-/// All recorders of the process, for whoever is about to end it.
+/// All recorders in the process, for flushing before exit.
 static SINKS: Mutex<Vec<Weak<Sink>>> = Mutex::new(Vec::new());
 
-/// Has all that was recorded written down, or gives up after a second: for whoever is about to end
-/// the process.
+/// Writes out all buffered recordings, with a timeout of one second. Call this before ending the
+/// process.
 pub fn flush_flight_recorders() {
     let sinks = SINKS.lock().unwrap_or_else(PoisonError::into_inner).clone();
     sinks.iter().filter_map(Weak::upgrade).for_each(|sink| sink.flush());
@@ -127,16 +125,16 @@ pub(crate) struct Flight {
     sink: Arc<Sink>,
     writer: Option<JoinHandle<()>>,
     machine_image_size_bytes_max: u64,
-    /// There while turns are recorded.
+    /// Set while turns are being recorded.
     turns: Option<TurnWriter>,
-    /// What will lie between the last segment and the next.
+    /// The relation of the next segment to the previous one.
     next: Follows,
     /// No segment begins before this time.
     retry_at: kvraft_base::Instant,
     retry_delay: Duration,
-    /// The disk is nearly full: nothing is recorded.
+    /// Recording is paused because the disk is nearly full.
     is_starved: bool,
-    /// The present turn did more than answer heartbeats.
+    /// The current turn did more than answer heartbeats.
     is_urgent: bool,
 }
 
@@ -166,7 +164,7 @@ impl Flight {
         })
     }
 
-    /// A turn begins: keeps what is taken into it, before it can go wrong.
+    /// Records a turn's inputs before the turn runs, in case it fails.
     pub(crate) fn begin(
         &mut self,
         now: Now,
@@ -209,7 +207,7 @@ impl Flight {
         );
     }
 
-    /// While the disk is nearly full, a recording is not what its room is for.
+    /// Pauses recording and frees space while the disk is nearly full. Returns `is_scarce`.
     fn starve(&mut self, is_scarce: bool, machine: &mut MachineLane) -> bool {
         if is_scarce && !self.is_starved {
             self.pause(machine, Some(Cut::Lost));
@@ -235,7 +233,7 @@ impl Flight {
         self.sink.push(Item::Image(Box::new(image), follows));
     }
 
-    /// The node has made its step.
+    /// Records the result of the node's step.
     pub(crate) fn node_done(&mut self, node: &Node, outputs: &[LaneOutput]) {
         if let Some(turns) = &mut self.turns {
             turns.node_done(node, outputs);
@@ -243,7 +241,7 @@ impl Flight {
         }
     }
 
-    /// The turn is over.
+    /// Records the end of the turn.
     pub(crate) fn end(&mut self, machine: &mut MachineLane, outputs: &[LaneOutput]) {
         if let Some(turns) = &mut self.turns {
             turns.end(machine, outputs);
@@ -268,7 +266,7 @@ impl Flight {
         }
     }
 
-    /// Ends the segment; the next turns are not recorded, until a new one begins.
+    /// Ends the segment. Turns are not recorded until a new segment starts.
     fn pause(&mut self, machine: &mut MachineLane, cut: Option<Cut>) {
         if let Some(turns) = self.turns.take() {
             turns.stop(machine);
@@ -285,7 +283,7 @@ impl Flight {
         }
     }
 
-    /// The lanes have stopped: says so in the recording, and waits until it is written.
+    /// Records that the lanes have stopped, and waits until that is written.
     pub(crate) fn finish(mut self) {
         if self.turns.take().is_some() {
             self.sink.push(Item::Cut(Cut::Stopped));
@@ -297,14 +295,14 @@ impl Flight {
         self.sink.state().stops = true;
         self.sink.filled.notify_one();
         if let Some(writer) = self.writer.take() {
-            // One that has panicked has ended the process.
+            // A panic in the writer would have ended the process.
             drop(writer.join());
         }
     }
 }
 
-/// Whether somebody may want to read soon what led to this. Most turns of an idle server only send
-/// or answer heartbeats.
+/// Whether the turn that produced `output` should be written promptly. Most turns of an idle server
+/// only send or answer heartbeats.
 fn is_urgent(output: &LaneOutput) -> bool {
     !matches!(output, LaneOutput::Peer { .. })
 }
@@ -324,7 +322,7 @@ impl Sink {
         self.state().size_bytes < BUFFER_SIZE_BYTES_MAX / 2
     }
 
-    /// What is small, or rare.
+    /// Queues a small or rare item, without a size check.
     fn push(&self, item: Item) {
         let mut state = self.state();
         state.items.push_back(item);
@@ -338,14 +336,14 @@ impl Sink {
         }
     }
 
-    /// False: there was no room.
+    /// Returns false if the buffer is full.
     fn push_records(&self, bytes: &[u8], is_urgent: bool) -> bool {
         let mut state = self.state();
         if BUFFER_SIZE_BYTES_MAX < state.size_bytes + bytes.len() {
             return false;
         }
         state.size_bytes += bytes.len();
-        // Much at once is more than heartbeats, and would soon find no room.
+        // This much data is more than heartbeats, and would soon fill the buffer.
         if is_urgent || BUFFER_SIZE_BYTES_MAX / 8 <= state.size_bytes {
             self.wake(&mut state);
         }
@@ -377,8 +375,8 @@ impl Sink {
         }
     }
 
-    /// What is to be written; `None` when nothing will come any more. Under load the writer looks
-    /// every few milliseconds, and nobody has to wake it.
+    /// Returns the next items to write, or `None` after a stop. Under load, the writer polls every
+    /// few milliseconds and needs no wake-up.
     fn take(&self) -> Option<VecDeque<Item>> {
         let mut state = self.gather(self.state());
         let until = Instant::now() + QUIET_TIME_MAX;
@@ -402,7 +400,7 @@ impl Sink {
         Some(std::mem::take(&mut state.items))
     }
 
-    /// Lets bytes gather for a moment, unless somebody waits for them.
+    /// Waits briefly for more data, unless a flush or a stop is pending.
     fn gather<'a>(&self, mut state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
         let until = Instant::now() + GATHER_TIME;
         while !state.hurries && !state.stops {
@@ -416,7 +414,7 @@ impl Sink {
         state
     }
 
-    /// A block was written: its memory is used again.
+    /// Keeps a written block's allocation for reuse.
     fn give_back(&self, mut block: Vec<u8>) {
         block.clear();
         block.shrink_to(SPARE_SIZE_BYTES_MAX);
@@ -434,7 +432,7 @@ impl Sink {
     }
 }
 
-/// The writer's thread.
+/// The main loop of the writer thread.
 fn write(sink: &Sink, mut ring: Ring) {
     while let Some(items) = sink.take() {
         let written = items.into_iter().try_for_each(|item| match item {
@@ -469,7 +467,7 @@ fn write(sink: &Sink, mut ring: Ring) {
 mod tests {
     use super::*;
 
-    /// A follower only sends on what clients write, and that is much when its leader hangs.
+    /// A follower only forwards client writes, and these pile up when its leader hangs.
     #[test]
     fn only_a_little_waits_to_be_written() {
         let sink = Sink::default();

@@ -1,11 +1,12 @@
-//! What the targets in `fuzz/` call. Only their builds have it, since the readers are private.
+//! Entry points for the targets in `fuzz/`. They exist only in fuzzing builds, since the parsers
+//! are private.
 
-/// Reads a token, or what another server says of its tokens: the first byte says which.
+/// Parses a token or a peer's token usage frame, as selected by the first byte.
 pub fn read_token(input: &[u8]) {
     crate::auth::fuzzing::read(input);
 }
 
-/// Reads the body of a call through the gateway: the first byte says of which.
+/// Parses a gateway request body. The first byte selects the method.
 pub fn read_call(input: &[u8]) {
     crate::gateway::fuzzing::read(input);
 }

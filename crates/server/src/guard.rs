@@ -1,7 +1,7 @@
-//! Keeps an etcd from starting on a data directory of kvraft.
+//! Prevents etcd from starting on a kvraft data directory.
 //!
-//! Why: where kvraft runs under the name `etcd`, an upgrade of etcd's package may put the old program
-//! back. It would find none of its data, and serve an empty store.
+//! If kvraft is installed under the name `etcd`, a package upgrade may restore the real etcd. It
+//! would find none of its data and serve an empty store.
 
 use std::{
     fs::OpenOptions,
@@ -10,14 +10,14 @@ use std::{
     path::Path,
 };
 
-/// etcd has its data in a directory of this name, and ends if a file is there.
+/// etcd stores its data in a directory of this name, and exits if it is a file.
 pub(crate) const GUARD_FILE: &str = "member";
 
 const TEXT: &[u8] =
     b"This is a data directory of kvraft. This file keeps an etcd from starting here,\n\
 which would begin with an empty store.\n";
 
-/// Makes the file unless it is there. Everything else works without it.
+/// Creates the guard file if it is missing. A failure is only logged.
 pub(crate) fn keep_etcd_out(directory: &Path) {
     let path = directory.join(GUARD_FILE);
     let made = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
     use crate::RealDisk;
 
-    /// The store sees nothing of it, and what etcd has left there stays.
+    /// The store does not see the file, and an existing etcd directory is preserved.
     #[test]
     fn a_file_is_where_etcd_wants_a_directory() {
         let folder = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! After a power cut, servers are often up before their network. One that gave up at once would be
-//! started again and again, until systemd leaves it alone.
+//! Waits for listen addresses to appear. After a power cut, servers often start before their
+//! network. One that failed immediately would restart until it hit systemd's start limit.
 
 use std::{
     io::ErrorKind,
@@ -9,12 +9,12 @@ use std::{
 
 use tokio::time::{Instant, sleep};
 
-/// A server that is started again after this long does not reach the limit of `kvraft.service`.
+/// Restarts at this interval stay below the start limit of `kvraft.service`.
 const ADDRESS_WAIT_MAX: Duration = Duration::from_secs(60);
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Waits until this machine has all of these addresses, or for long enough.
+/// Waits until this machine has all of these addresses, or until the timeout.
 pub(crate) async fn wait_for(addresses: impl IntoIterator<Item = IpAddr>) {
     let end = Instant::now() + ADDRESS_WAIT_MAX;
     // A wildcard needs no address, and falls back to IPv4 on a host without IPv6.
@@ -37,7 +37,7 @@ fn is_missing(address: IpAddr) -> bool {
 mod tests {
     use super::*;
 
-    /// The first is for examples in documents only (RFC 5737), so no machine has it.
+    /// The first address is reserved for documentation (RFC 5737), so no machine has it.
     #[test]
     fn only_what_may_come_is_waited_for() {
         assert!(is_missing([192, 0, 2, 1].into()));

@@ -1,11 +1,11 @@
 //! The tokio edge: gRPC, peers, threads, disks, configuration, logs.
 //!
-//! Why: below this crate there is no clock, no socket, no thread and no file; here the lanes of a
-//! server get all of them. A server is started by a library call, [`Server::start`].
+//! The crates below this one use no clocks, sockets, threads or files. This crate supplies them to
+//! a server's lanes. [`Server::start`] starts a server.
 //!
 //! Invariants:
-//! - what a lane decides does not depend on anything here but its inputs;
-//! - a server that cannot believe its disk or its state any more ends its process.
+//! - a lane's decisions depend only on its inputs;
+//! - a server that can no longer trust its disk or its state ends its process.
 
 #![warn(missing_docs)]
 

@@ -1,9 +1,10 @@
-//! Accepts connections, and copes with too many.
+//! Accepts connections and enforces connection limits.
 //!
 //! Invariants:
 //! - a failed accept is logged, and retried after a delay;
 //! - clients never use up the descriptors that the server needs for its own files;
-//! - a handshake delays nobody else, and whoever fails in it is named at a bounded rate.
+//! - a handshake never delays other connections, and failed handshakes are logged at a bounded
+//!   rate.
 
 mod port;
 pub(crate) mod tcp;
@@ -49,8 +50,8 @@ const REFUSAL_REASONS_MAX: usize = 16;
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEP_ALIVE_RETRIES: u32 = 3;
 
-/// How long a client may take nothing of what it is sent. The system of one that is stopped answers
-/// TCP's probes, while its answers take memory that all clients share.
+/// The TCP user timeout. A suspended client's kernel still answers keepalive probes, while its
+/// responses occupy memory that all clients share.
 const UNDELIVERED_TIME_MAX: Duration = Duration::from_secs(120);
 
 /// How long a new connection may stay silent, as in gRPC for Go.
@@ -62,7 +63,7 @@ const TLS_HANDSHAKE: u8 = 22;
 /// Accepts connections and survives errors.
 pub(crate) struct Listener {
     ports: Vec<Port>,
-    /// Who connects here, for the log.
+    /// The kind of peer that connects here, for the log.
     role: &'static str,
     complaints: Complaints,
 }
@@ -102,11 +103,11 @@ impl Listener {
     }
 }
 
-/// How many connections there may be, on all ports together that share this.
+/// A connection limit, shared by all ports that hold a clone.
 #[derive(Clone)]
 pub(crate) struct ConnectionPermits {
     free: Arc<Semaphore>,
-    /// Why there are no more, for the log.
+    /// The log message for when the limit is reached.
     limit: Arc<str>,
 }
 
@@ -122,7 +123,7 @@ impl ConnectionPermits {
         Self::of(count_max, limit)
     }
 
-    /// For whoever looks after this server, however many clients there are.
+    /// A separate limit for monitoring connections, so that clients cannot exhaust it.
     pub(crate) fn of_probes() -> Self {
         let limit = format!(
             "too many connections to the addresses for metrics, closed new ones: {PROBES_MAX} are \
@@ -171,7 +172,7 @@ pub(crate) fn clients(
     })
 }
 
-/// What others than clients of the store have to go through: TLS, if there is a certificate to show.
+/// Accepts connections other than store clients, with TLS if a certificate is configured.
 #[derive(Clone, Debug)]
 pub(crate) struct Gate(Option<Arc<Acceptor>>);
 
@@ -191,7 +192,7 @@ impl Gate {
     }
 }
 
-/// What clients have to go through.
+/// Accepts client connections with TLS.
 pub(crate) struct ClientGate {
     tls: Acceptor,
     /// Whether a certificate's common name is the user.
@@ -205,7 +206,7 @@ impl ClientGate {
     }
 }
 
-/// The handshake takes place when the connection is first read, and that is in a task of its own.
+/// The handshake runs on the connection's first read, which happens in the connection's own task.
 fn let_in(
     gate: Option<Arc<ClientGate>>,
     mode: TlsMode,
@@ -228,10 +229,10 @@ fn let_in(
     })
 }
 
-/// Names those whose handshakes have failed.
+/// Logs failed handshakes.
 #[derive(Debug)]
 pub(crate) struct Refusals {
-    /// Who they want to be, for the log.
+    /// The kind of peer, for the log.
     role: &'static str,
     /// By reason, so that a misconfigured probe cannot hide a rejected certificate.
     complaints: Mutex<BTreeMap<String, Complaints>>,
@@ -244,7 +245,7 @@ impl Refusals {
 
     pub(crate) fn tell(&self, address: Remote, error: &io::Error) {
         let role = self.role;
-        // A probe of the port connects and leaves.
+        // A port probe connects and then disconnects.
         if error.kind() == ErrorKind::UnexpectedEof {
             tracing::debug!(%address, "a {role} has left before TLS began");
             return;

@@ -1,4 +1,4 @@
-//! Logs: structured events on standard error, for people or as JSON, one line each.
+//! Structured logs on standard error, as text or JSON, one line per event.
 //!
 //! Logging never blocks: see [`crate::output`].
 
@@ -19,10 +19,11 @@ use crate::{
     output::{Dropped, stderr},
 };
 
-/// Set to `always` to have colours although standard error is no terminal: for whoever relays it.
+/// Set to `always` to use colours even if standard error is not a terminal, as when a parent
+/// process relays it.
 pub const LOG_COLOUR_VARIABLE: &str = "KVRAFT_LOG_COLOUR";
 
-/// A filter of log events that is none.
+/// An invalid log filter.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "log level {filter:?}: {detail}; write error, warn, info, debug, trace or off, or a filter \
@@ -33,11 +34,10 @@ pub struct LogError {
     detail: String,
 }
 
-/// Sends the events of this process to standard error from now on. Once per process; later calls
-/// change nothing.
+/// Starts logging this process's events to standard error. Only the first call has an effect.
 ///
 /// # Errors
-/// [`LogError`] when the filter cannot be read.
+/// [`LogError`] if the filter is invalid.
 pub fn start_logs(format: LogFormat, filter: &str) -> Result<(), LogError> {
     let builder = tracing_subscriber::fmt()
         .with_env_filter(parse_filter(filter)?)
@@ -48,7 +48,7 @@ pub fn start_logs(format: LogFormat, filter: &str) -> Result<(), LogError> {
         LogFormat::Json => builder.json().flatten_event(true).finish().try_init(),
         LogFormat::Text => builder.with_target(false).with_ansi(is_coloured()).finish().try_init(),
     };
-    // An error means that someone has set a subscriber already, which then gets the events.
+    // An error means that another subscriber is already set, and receives the events.
     if started.is_ok() {
         stderr().describe_losses(match format {
             LogFormat::Json => describe_loss_in_json,
@@ -58,7 +58,7 @@ pub fn start_logs(format: LogFormat, filter: &str) -> Result<(), LogError> {
     Ok(())
 }
 
-/// An id of a member, as commands show it.
+/// Formats a member id as the CLI does.
 pub(crate) fn hex(id: impl LowerHex) -> String {
     format!("{id:x}")
 }
@@ -108,7 +108,7 @@ fn describe_loss_in_json(dropped: Dropped) -> String {
     format!("{line}\n")
 }
 
-/// The time as events show it.
+/// The current time in the log's format.
 fn now() -> String {
     let mut text = String::new();
     // Writing to a string does not fail.

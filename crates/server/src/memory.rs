@@ -1,7 +1,7 @@
-//! How the process gets memory from the system.
+//! Process-wide memory settings.
 
-/// Takes memory in small pages only. Buffers of a few hundred kilobytes come and go with each turn,
-/// and the system would clear 2 MiB for each: a sixth of the CPU time of a put.
+/// Disables transparent huge pages. Each turn allocates and frees buffers of a few hundred
+/// kilobytes, and the kernel would zero 2 MiB for each: a sixth of a put's CPU time.
 pub fn use_small_pages() {
     #[cfg(target_os = "linux")]
     if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {

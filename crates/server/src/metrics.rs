@@ -1,11 +1,11 @@
-//! What a server counts, under etcd's names, so that etcd's dashboards and alerts work with it.
+//! Server metrics, with etcd's names so that etcd's dashboards and alerts work.
 //!
 //! Invariants:
-//! - every name, and every value of its labels, is there from the start: an alert on something that
-//!   was never seen would be silent;
-//! - counting is an atomic addition, and nothing waits for whoever reads.
+//! - every metric and label value exists from the start, because an alert on a missing series never
+//!   fires;
+//! - recording is an atomic addition, and never waits for a scrape.
 //!
-//! What it lacks: numbers that are about etcd's insides.
+//! Metrics about etcd's internals are not provided.
 
 mod calls;
 mod client_versions;
@@ -48,7 +48,7 @@ use crate::{
     config::{MetricsDetail, ServerConfig},
 };
 
-/// What one server has counted since it began.
+/// The metrics of one server since it started.
 pub(crate) struct Metrics {
     pub(crate) calls: Calls,
     pub(crate) activity: Activity,
@@ -58,18 +58,18 @@ pub(crate) struct Metrics {
     peers: PeerMetrics,
     heartbeat_interval: Duration,
     began: SystemTime,
-    /// Whose file system says how large the table can become.
+    /// Its file system's free space limits the table's size.
     data_dir: PathBuf,
-    /// What the table may take; 0: as much as there is.
+    /// The table's quota. 0 means unlimited.
     pub(crate) quota: u64,
-    /// Who leads; 0: nobody.
+    /// The leader's id, or 0.
     leader: AtomicU64,
     leader_changes: AtomicU64,
     proposals_pending: AtomicI64,
     proposals_failed: AtomicU64,
     journal_syncs: Histogram,
     checkpoints: Histogram,
-    /// Those that failed, then the others.
+    /// Latencies of failed ranges, then of successful ones.
     ranges: [Histogram; 2],
     watch_streams: AtomicI64,
     watchers: AtomicI64,
@@ -109,13 +109,13 @@ impl Metrics {
         }
     }
 
-    /// What the disk of the data directory has left.
+    /// The free space on the data directory's disk.
     fn free_size_bytes(&self) -> u64 {
         crate::disk::free_bytes(&self.data_dir).unwrap_or(0)
     }
 
-    /// How large the table's file can become: etcd's alerts compare this with its size. The quota is
-    /// for what is in use, and free pages of the file are used before it grows.
+    /// The maximum size of the table's file, which etcd's alerts compare with its current size. The
+    /// quota covers only bytes in use, and free pages are reused before the file grows.
     fn size_bytes_max(&self, space: Space) -> u64 {
         match self.quota {
             0 => space.size_bytes.saturating_add(self.free_size_bytes()),
@@ -123,8 +123,8 @@ impl Metrics {
         }
     }
 
-    /// Said after every turn of the core, which alone does so. As in etcd, a leader that was lost and
-    /// is elected again counts, too.
+    /// Called only by the core, after every turn. As in etcd, the re-election of a lost leader
+    /// counts as a change.
     pub(crate) fn on_leader(&self, leader: Option<MemberId>) {
         let leader = leader.map_or(0, |leader| leader.0);
         if self.leader.load(Ordering::Relaxed) != leader {
@@ -133,17 +133,17 @@ impl Metrics {
         }
     }
 
-    /// The journal has written, and synced that.
+    /// Records the latency of a journal write and sync.
     pub(crate) fn on_journal_synced(&self, took: Duration) {
         self.journal_syncs.count(took);
     }
 
-    /// The table holds another checkpoint.
+    /// Records the latency of a checkpoint.
     pub(crate) fn on_checkpoint(&self, took: Duration) {
         self.checkpoints.count(took);
     }
 
-    /// A client's range was answered, or refused.
+    /// Records the latency of a successful or failed range request.
     pub(crate) fn on_range(&self, took: Duration, is_done: bool) {
         self.ranges[usize::from(is_done)].count(took);
     }
@@ -152,13 +152,13 @@ impl Metrics {
         self.health[usize::from(is_healthy)].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// A command is on its way, until this is dropped.
+    /// Counts a proposal as pending until the guard is dropped.
     pub(crate) fn proposal(&self) -> Proposal<'_> {
         self.proposals_pending.fetch_add(1, Ordering::Relaxed);
         Proposal { metrics: self, is_done: false }
     }
 
-    /// A client watches, until this is dropped.
+    /// Counts a watch stream until the guard is dropped.
     pub(crate) fn watch_stream(self: &Arc<Self>) -> WatchStreamCount {
         self.watch_streams.fetch_add(1, Ordering::Relaxed);
         WatchStreamCount { metrics: Arc::clone(self), watchers: 0 }
@@ -179,14 +179,14 @@ impl Metrics {
     }
 }
 
-/// A command on its way.
+/// The guard of a pending proposal.
 pub(crate) struct Proposal<'a> {
     metrics: &'a Metrics,
     is_done: bool,
 }
 
 impl Proposal<'_> {
-    /// It was applied, whatever came of it.
+    /// Marks the proposal as applied, whatever its result.
     pub(crate) fn done(mut self) {
         self.is_done = true;
     }
@@ -208,7 +208,8 @@ pub(crate) struct WatchStreamCount {
 }
 
 impl WatchStreamCount {
-    /// Hears what the client is told. A watcher that is refused is created and cancelled at once.
+    /// Updates the count from a response. A rejected watcher's response is both created and
+    /// cancelled.
     pub(crate) fn on_response(&mut self, created: bool, canceled: bool) {
         let change = i64::from(created) - i64::from(canceled);
         if change != 0 {
@@ -234,7 +235,7 @@ mod tests {
         Arc::new(Metrics::new(&ServerConfig::alone(PathBuf::new(), address, address)))
     }
 
-    /// etcd's alerts fire when a cluster is unstable, and when puts are about to be refused.
+    /// etcd's alerts fire when a cluster is unstable, and when puts are about to be rejected.
     #[test]
     fn alerts_fire_when_they_should() {
         let address = ([127, 0, 0, 1], 0).into();

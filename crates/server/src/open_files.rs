@@ -1,7 +1,7 @@
 //! The limit of open files, and how it is shared.
 //!
-//! Why: a server that cannot open the next journal file has to exit. So some descriptors are
-//! reserved for it, and clients get the rest.
+//! A server that cannot open the next journal file must exit, so some descriptors are reserved for
+//! it. Clients get the rest.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -25,24 +25,24 @@ pub(crate) fn open_files_max() -> usize {
     limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX)
 }
 
-/// How many client connections leave enough descriptors for the server.
+/// Maximum number of client connections that leaves enough descriptors for the server.
 pub(crate) fn clients_max(open_files_max: usize) -> usize {
     open_files_max - OWN_FILES_MAX.min(open_files_max / 2)
 }
 
-/// How many connections to the peer port may be without a greeting.
+/// Maximum number of peer connections that have not sent a greeting.
 pub(crate) fn strangers_max(open_files_max: usize) -> usize {
     STRANGERS_MAX.min(open_files_max / 8)
 }
 
-/// What a server needs at most: some 30 files, 4 connections for each of 14 other members,
-/// [`STRANGERS_MAX`] and [`PROBES_MAX`].
+/// The descriptors reserved for the server: about 30 files, 4 connections for each of 14 other
+/// members, [`STRANGERS_MAX`] and [`PROBES_MAX`].
 const OWN_FILES_MAX: usize = 166;
 
-/// Connections at the address for metrics.
+/// Maximum number of connections to the metrics addresses.
 pub(crate) const PROBES_MAX: usize = 16;
 
-/// Members need two each. The bound keeps strangers from using up memory.
+/// Each member needs two. The limit keeps unidentified connections from exhausting memory.
 const STRANGERS_MAX: usize = 64;
 
 #[cfg(test)]

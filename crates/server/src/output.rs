@@ -35,7 +35,7 @@ pub struct Output {
     shared: Arc<Shared>,
 }
 
-/// What did not fit into the buffer.
+/// Counts of the output that did not fit into the buffer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Dropped {
     pub(crate) line_count: u64,
@@ -54,7 +54,7 @@ struct Shared {
 #[derive(Debug)]
 struct Queue {
     waiting: Vec<u8>,
-    /// What the thread has taken from `waiting` and not written yet.
+    /// Bytes that the thread has taken from `waiting` but not yet written.
     writing_size_bytes: usize,
     dropped: Dropped,
     /// The last attempt to write has failed.
@@ -209,7 +209,7 @@ impl Queue {
 }
 
 impl Dropped {
-    /// For people.
+    /// Formats a human-readable message.
     pub(crate) fn describe(self) -> String {
         let Self { line_count, size_bytes } = self;
         format!("dropped {line_count} lines ({size_bytes} bytes): could not write them in time")
@@ -226,7 +226,7 @@ mod tests {
 
     use super::*;
 
-    /// Each write does as it is told: takes so many bytes, or fails.
+    /// A mock whose writes each accept a scripted number of bytes, or fail.
     struct Reader {
         allowed: Receiver<io::Result<usize>>,
         taken: Sender<Vec<u8>>,
@@ -249,7 +249,7 @@ mod tests {
         (Output::start("test", Reader { allowed, taken }), allow, read)
     }
 
-    /// Reads until `end` has come.
+    /// Reads until the text ends with `end`.
     fn read_until(read: &Receiver<Vec<u8>>, end: &str) -> String {
         let mut text = String::new();
         while !text.ends_with(end) {

@@ -1,4 +1,4 @@
-//! What happens to all that comes from other servers.
+//! Dispatches events and frames from other servers.
 
 use std::sync::{Arc, Weak};
 
@@ -15,7 +15,7 @@ use crate::{
     recorder,
 };
 
-/// Who is told of them.
+/// The recipients of peer events.
 pub(crate) struct PeerEvents {
     pub(crate) driver: Arc<Driver>,
     pub(crate) tokens: Arc<Tokens>,
@@ -80,7 +80,7 @@ impl PeerEvents {
         {
             recorder.on_frame_received(peer, token, &payload);
         }
-        // A bulk frame without room is offered again: it is not refused yet.
+        // A bulk frame that does not fit is offered again, so it is not rejected yet.
         let refusable = kind == ConnectionKind::Control && Frame::is_forward(&payload);
         let forward = refusable.then(|| payload.clone());
         let taken = self.driver.on_frame(peer, payload);
@@ -88,7 +88,7 @@ impl PeerEvents {
             && let Some(answer) = forward.and_then(|it| Frame::answer_to_dropped(&it))
             && let Some(edge) = self.edge.upgrade()
         {
-            // Without room for this either, the peer waits for its time limit.
+            // If this frame is dropped too, the peer waits for its timeout.
             let _ = edge.send_to_peer(peer, ConnectionKind::Control, answer);
         }
         taken

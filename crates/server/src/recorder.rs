@@ -1,12 +1,12 @@
-//! Records what this server does for the tracing server, when tracing is on.
+//! Records this server's actions for the tracing server, if tracing is enabled.
 //!
-//! Why here: the lanes know nothing of tracing. What they say anyway, frames to peers and typed
-//! events, is turned into actions at the edge, and frames get a token on their way out.
+//! The lanes are unaware of tracing. The edge converts their normal outputs, peer frames and typed
+//! events, to actions, and attaches a token to outgoing frames.
 //!
-//! Invariant: a trace that waits for nobody and has no hole, as `kvraft-recorder` promises.
+//! Invariant: recording never blocks and leaves no gaps, as `kvraft-recorder` guarantees.
 //!
-//! What it lacks: heartbeats and what keeps reads right are not recorded, since they would be most
-//! of a trace.
+//! Heartbeats and the messages that confirm reads are not recorded, since they would dominate the
+//! trace.
 
 mod describe;
 
@@ -27,33 +27,34 @@ use tokio::{sync::watch, task::JoinHandle};
 pub(crate) use describe::{GetSeen, PutSeen};
 pub(crate) use kvraft_recorder::wire;
 
-/// What a server that traces holds; cheap to share.
+/// The trace recorder of a server. Cheap to share.
 pub(crate) struct Recorder {
     me: MemberId,
-    /// What belongs to no client's trace belongs to this one.
+    /// The trace for actions that belong to no client's trace.
     own_trace: u64,
     outbox: Arc<Outbox>,
     state: Mutex<State>,
 }
 
-/// What was said before, by which it is known what is new.
+/// State for detecting what is new since the last record.
 #[derive(Default)]
 struct State {
-    /// The token that came last from each peer: a frame without room is offered again.
+    /// The last token from each peer, for deduplication: a frame that does not fit is offered
+    /// again.
     last_tokens: BTreeMap<MemberId, Bytes>,
-    /// Who was there when this server started.
+    /// The last recorded members, initially those at startup.
     first_members: Option<Vec<u64>>,
-    /// What this server has said to each peer of its own log, by the trace.
+    /// The match position that this server has reported to each peer, according to the trace.
     told: describe::Matched,
-    /// What each peer has said of its log, by the trace.
+    /// The match position that each peer has reported, according to the trace.
     heard: describe::Matched,
 }
 
-/// A frame with a token begins like this; no other frame does.
+/// The first byte of a frame with a token. No other frame starts with it.
 const KIND_TRACED: u8 = 0xf5;
 
 impl Recorder {
-    /// `own_trace` names this life of the server.
+    /// `own_trace` identifies this run of the server.
     pub(crate) fn new(
         identity: &str,
         cluster: ClusterId,
@@ -64,7 +65,7 @@ impl Recorder {
         Self::begin(identity, me, own_trace, &start)
     }
 
-    /// That of a coordinator.
+    /// Creates the recorder of a coordinator.
     pub(crate) fn of_coordinator(identity: &str, own_trace: u64) -> Arc<Self> {
         Self::begin(identity, MemberId::ZERO, own_trace, &Action::CoordStart {})
     }
@@ -83,34 +84,34 @@ impl Recorder {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records something, in one piece.
+    /// Records atomically.
     fn with<T>(&self, what: impl FnOnce(&mut Buffer) -> T) -> T {
         self.outbox.with(what)
     }
 
-    /// Waits until tokens are given, which needs the tracing server.
+    /// Waits until tokens are available, which requires the tracing server.
     pub(crate) async fn gives_tokens(&self) {
         self.outbox.gives_tokens().await;
     }
 
-    /// Something that belongs to no message.
+    /// Records an action that belongs to no message.
     pub(crate) fn on_action(&self, action: &Action) {
         self.with(|state| state.record(self.own_trace, action));
     }
 
-    /// A token in base64, for a message that is no frame.
+    /// Returns a base64 token for a message other than a peer frame.
     pub(crate) fn give_token(&self) -> Option<String> {
         Some(self.with(|state| state.token(self.own_trace))?.to_base64())
     }
 
-    /// A message that is no frame has brought this. A bad token is as good as none.
+    /// Records a token from a message other than a peer frame. An invalid token is ignored.
     pub(crate) fn take_token(&self, token: &str) {
         if let Ok(token) = Token::from_base64(token) {
             self.with(|state| state.receive(&token));
         }
     }
 
-    /// What goes to a peer instead of this frame.
+    /// Records an outgoing frame, and returns the frame to send, with a token if it was recorded.
     pub(crate) fn on_frame_sent(&self, to: MemberId, frame: Bytes) -> Bytes {
         let actions = describe::sent(self.me, to, &frame, &mut self.state().told);
         if actions.is_empty() {
@@ -129,10 +130,10 @@ impl Recorder {
         }
     }
 
-    /// A frame has come, with its token if it had one.
+    /// Records an incoming frame, if it has a token.
     pub(crate) fn on_frame_received(&self, from: MemberId, token: Option<Bytes>, frame: &Bytes) {
         let Some(token) = token else { return };
-        // Peers are believed no more than anybody else: a bad token is as good as none.
+        // Peer input is untrusted too, so an invalid token is ignored.
         let Ok(read) = Token::decode(&token) else { return };
         let mut state = self.state();
         if state.last_tokens.insert(from, token.clone()) == Some(token) {
@@ -146,7 +147,7 @@ impl Recorder {
         });
     }
 
-    /// Something happened to this server's consensus.
+    /// Records a Raft event.
     pub(crate) fn on_event(&self, event: &Event) {
         let actions = describe::event(self.me, event);
         if !actions.is_empty() {
@@ -156,7 +157,7 @@ impl Recorder {
         }
     }
 
-    /// Other members are in force, or the first ones.
+    /// Records a membership change. The first call only sets the baseline.
     pub(crate) fn on_members(&self, membership: &Membership) {
         let members: Vec<u64> = membership.members.ids().into_iter().map(|id| id.0).collect();
         let (server_id, index) = (self.me.0, membership.index.0);
@@ -169,8 +170,8 @@ impl Recorder {
         }
     }
 
-    /// A client's request has come, with a token in base64 if its client traces. Returns the trace
-    /// that it belongs to.
+    /// Records a client request, with its base64 token if the client traces. Returns the trace that
+    /// it belongs to.
     pub(crate) fn on_request(&self, token: Option<&str>, action: &Action) -> u64 {
         let token = token.and_then(|token| Token::from_base64(token).ok());
         self.with(|buffer| {
@@ -183,18 +184,18 @@ impl Recorder {
         })
     }
 
-    /// A request is answered; what goes with the answer, in base64.
+    /// Records a response, and returns the base64 token to attach to it.
     pub(crate) fn on_answer(&self, trace: u64, action: &Action) -> Option<String> {
         self.with(|buffer| {
             buffer.record(trace, action);
-            // Only who traces wants to hear of it.
+            // Only a tracing client gets a token.
             let token = (trace != self.own_trace).then(|| buffer.token(trace))??;
             Some(token.to_base64())
         })
     }
 }
 
-/// The task that carries records to the tracing server.
+/// The task that sends records to the tracing server.
 #[derive(Debug)]
 pub(crate) struct Recording {
     stopping: watch::Sender<bool>,
@@ -209,15 +210,15 @@ impl Recording {
         Self { stopping, task }
     }
 
-    /// Sends what is left. Called when all else has stopped.
+    /// Sends the remaining records. Called after everything else has stopped.
     pub(crate) async fn stop(self) {
         self.stopping.send_replace(true);
-        // It gives up by itself; one that panicked has ended the process.
+        // The task times out by itself. A panic in it would have ended the process.
         drop(self.task.await);
     }
 }
 
-/// A frame with a token before it; without, if it would become too large.
+/// Prepends a token to a frame, unless the result would be too large.
 fn wrap(token: &[u8], frame: Bytes) -> Bytes {
     let size = 3 + token.len() + frame.len();
     let Some(token_size) =
@@ -233,7 +234,8 @@ fn wrap(token: &[u8], frame: Bytes) -> Bytes {
     wrapped.into()
 }
 
-/// Takes the token off a frame that has one. Also where tracing is off: who sends may trace.
+/// Splits the token from a frame, if it has one. Needed even with tracing disabled, because the
+/// sender may trace.
 pub(crate) fn unwrap(frame: Bytes) -> (Option<Bytes>, Bytes) {
     if frame.first() != Some(&KIND_TRACED) {
         return (None, frame);
@@ -243,13 +245,13 @@ pub(crate) fn unwrap(frame: Bytes) -> (Option<Bytes>, Bytes) {
         None => return (None, Bytes::new()),
     };
     if frame.len() < size {
-        // What is empty is refused by whoever decodes it.
+        // The decoder rejects an empty frame.
         return (None, Bytes::new());
     }
     (Some(frame.slice(3..size)), frame.slice(size..))
 }
 
-/// What a frame of consensus is, where it matters here.
+/// Decodes a replica frame, ignoring errors.
 fn decode(frame: &Bytes) -> Option<Frame> {
     Frame::decode(frame.clone()).ok()
 }

@@ -1,8 +1,8 @@
-//! The memory that clients' requests take while they arrive, and while they wait. More are refused,
-//! not queued.
+//! The memory budget for client requests that are being received or are pending. Requests over the
+//! budget are rejected, not queued.
 //!
-//! Large writes also take turns. Otherwise a busy leader would refuse many of them, which would
-//! then be sent to it again and again, and later ones could find room first.
+//! Large writes are also admitted in FIFO order. Otherwise a busy leader would reject many of them,
+//! they would be resent repeatedly, and later ones could overtake them.
 
 use std::sync::{
     Arc,
@@ -16,21 +16,21 @@ use tokio::{
     time::{Instant, error::Elapsed, timeout_at},
 };
 
-/// What a waiting request takes beside its bytes: its task, its stream, its place in the maps.
+/// The overhead of a pending request: its task, stream and map entries.
 const REQUEST_OVERHEAD_BYTES: usize = 2048;
 
-/// For urgent requests alone.
+/// The reserve for urgent requests.
 const URGENT_SIZE_BYTES_MAX: usize = 4 << 20;
 
-/// What an open call takes anyway. Less than that does not count while it arrives.
+/// The baseline memory of an open call. Smaller requests are not charged while they are received.
 const SMALL_SIZE_BYTES: usize = 4 << 10;
 
-/// Larger writes take turns. They do not fit into a frame of HTTP/2, so while they wait, they count
-/// as arriving.
+/// Larger writes are admitted in FIFO order. They do not fit into one HTTP/2 frame, so they are
+/// charged as arriving while they wait.
 const SMALL_WRITE_SIZE_BYTES: usize = 16 << 10;
 
-/// What the large writes may take whose turn it is. By default, a leader has room for those of
-/// three servers, and a connection to it for twice as much.
+/// The budget for admitted large writes. By default, a leader has room for this amount from three
+/// servers, and a connection to it for twice this amount.
 const LARGE_WRITES_SIZE_BYTES_MAX: usize = 8 << 20;
 
 /// A message is decoded up to this much above the request limit, so that a request that is slightly
@@ -48,38 +48,38 @@ const ARRIVING_GROWTH_FACTOR: usize = 8;
 /// Memory of a comparison and two operations while the gateway parses them.
 const TXN_OP_SIZE_BYTES: usize = 16 << 10;
 
-/// The memory that clients' requests may take. Cheap to copy.
+/// The memory budget for client requests. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct RequestMemory {
-    /// What is left, in bytes.
+    /// The remaining budget, in bytes.
     all: Arc<Semaphore>,
-    /// What is left for urgent requests alone, in bytes.
+    /// The remaining reserve for urgent requests, in bytes.
     urgent: Arc<Semaphore>,
-    /// What is left for large requests that are still arriving, in bytes. Apart, so that clients
-    /// that stop in the middle keep nobody else from being served.
+    /// The remaining budget for large requests that are still arriving, in bytes. It is separate,
+    /// so that clients that stall mid-request do not block others.
     arriving: Arc<Semaphore>,
-    /// What is left for large writes, in bytes.
+    /// The remaining budget for large writes, in bytes.
     large_writes: Arc<Semaphore>,
     /// Greatest message that is decoded.
     message_size_bytes_max: Arc<AtomicUsize>,
 }
 
-/// Whether a request may be refused like any other.
+/// Whether a request may use the urgent reserve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Urgency {
     Ordinary,
-    /// It is small and seldom, and if it is refused, a client loses its lease or its watch, or this
-    /// server does not do what it should by itself.
+    /// A small, infrequent request whose rejection would cost a client its lease or watch, or would
+    /// make this server skip an internal task.
     Urgent,
 }
 
-/// The memory of one request.
+/// The memory reservation of one request.
 pub(crate) type Admitted = OwnedSemaphorePermit;
 
-/// What has come of one request, and its memory for as long as this lives.
+/// The memory reservation for the received part of a request, released on drop.
 #[derive(Debug, Default)]
 pub(crate) struct Arrived {
-    /// What is too little to be counted by itself.
+    /// Received bytes that are still below the charging threshold.
     uncounted_size: usize,
     memory: Option<OwnedSemaphorePermit>,
 }
@@ -117,7 +117,7 @@ impl RequestMemory {
         self.arriving.add_permits(size_bytes * ARRIVING_GROWTH_FACTOR + ops * TXN_OP_SIZE_BYTES);
     }
 
-    /// Takes the memory of a request of about this size, if there is as much.
+    /// Reserves memory for a request of approximately `size_bytes`, if available.
     pub(crate) fn admit(&self, size_bytes: usize, urgency: Urgency) -> Option<Admitted> {
         let take = |from| Semaphore::try_acquire_many_owned(from, cost(size_bytes)).ok();
         take(Arc::clone(&self.all)).or_else(|| match urgency {
@@ -126,7 +126,7 @@ impl RequestMemory {
         })
     }
 
-    /// Takes the memory of another part of a request, if there is as much.
+    /// Reserves memory for another part of a request. Returns false if none is available.
     pub(crate) fn arrive(&self, size_bytes: usize, arrived: &mut Arrived) -> bool {
         let size = arrived.uncounted_size.saturating_add(size_bytes);
         if arrived.memory.is_none() && size <= SMALL_SIZE_BYTES {
@@ -145,12 +145,12 @@ impl RequestMemory {
         true
     }
 
-    /// Takes the memory of a request that has come and is not admitted yet, if there is as much.
+    /// Reserves memory for a request that is received but not yet admitted, if available.
     pub(crate) fn hold(&self, size_bytes: usize) -> Option<SemaphorePermit<'_>> {
         self.arriving.try_acquire_many(cost(size_bytes)).ok()
     }
 
-    /// Waits for the turn of a write, if it is a large one: they go in the order of their arrival.
+    /// Waits until a large write may proceed, in FIFO order. Small writes do not wait.
     pub(crate) async fn turn(
         &self,
         size_bytes: usize,
@@ -165,20 +165,20 @@ impl RequestMemory {
         Ok(turn.ok())
     }
 
-    /// Waits for the memory of a small one.
+    /// Waits for the memory of a small request.
     pub(crate) async fn wait(&self) -> Option<SemaphorePermit<'_>> {
         self.all.acquire_many(cost(0)).await.ok()
     }
 }
 
 impl Arrived {
-    /// Whether it takes memory that counts.
+    /// Whether the request is charged to the budget.
     pub(crate) fn is_large(&self) -> bool {
         self.memory.is_some()
     }
 }
 
-/// So many requests are admitted at most, where all may take `size_bytes_max`.
+/// Maximum number of admitted requests for a budget of `size_bytes_max`.
 pub(crate) fn request_count_max(size_bytes_max: usize) -> usize {
     size_bytes_max.saturating_add(URGENT_SIZE_BYTES_MAX) / REQUEST_OVERHEAD_BYTES
 }

@@ -1,11 +1,10 @@
-//! A running server: disk, lanes, peers and gRPC, started and stopped as one.
+//! A running server: disk, lanes, peers and gRPC, started and stopped together.
 //!
 //! Invariants:
-//! - when [`Server::start`] returns an error, nothing of the server is left: no lock, no port, no
-//!   thread;
-//! - when [`Server::stop`] returns, everything accepted is on the disk and the lock is free.
+//! - if [`Server::start`] fails, it leaves no lock, port or thread behind;
+//! - when [`Server::stop`] returns, all accepted writes are on disk and the lock is released.
 //!
-//! What it lacks: settings that change while it runs.
+//! Settings cannot be changed at runtime.
 
 use std::{
     io,
@@ -50,55 +49,55 @@ use crate::{
     volatile::VolatileDisk,
 };
 
-/// How long a stopping server waits for the requests that are under way.
+/// Timeout for draining in-flight requests at shutdown.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// How long a stopping leader waits for another one. That takes milliseconds, as a rule.
+/// Timeout for the leadership transfer at shutdown, which usually takes milliseconds.
 const HAND_OVER_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// How long a removed server's clients wait for answers that are on their way.
+/// How long a removed server still waits for the results of pending requests.
 const REMOVED_GRACE: Duration = Duration::from_millis(100);
 
-/// Why a server could not be started.
+/// The reason why a server could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The address is in use, or not of this machine.
+    /// The address is in use or is not local.
     #[error("cannot listen for {role} on {address}: {error}")]
     Listen {
         /// Clients or peers.
         role: &'static str,
         /// The configured address.
         address: SocketAddr,
-        /// The system's own words.
+        /// The OS error.
         error: io::Error,
     },
-    /// The configuration contradicts itself.
+    /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// The data directory cannot be used.
     #[error(transparent)]
     Disk(#[from] DiskError),
-    /// The data directory cannot be made into one.
+    /// The data directory cannot be initialized.
     #[error(transparent)]
     Format(#[from] OpenError),
-    /// What is in the data directory cannot be believed, or is not for this server.
+    /// The data directory is corrupt, or belongs to another server.
     #[error(transparent)]
     Replica(#[from] ReplicaError),
-    /// The keys of tokens cannot be used.
+    /// The token keys cannot be used.
     #[error("auth-token: {0}")]
     Tokens(String),
     /// A certificate, a key or a revocation list cannot be used.
     #[error("TLS for {role}: {error}")]
     Tls {
-        /// Clients or peers.
+        /// Clients, peers or metrics.
         role: &'static str,
-        /// Which file, and what is wrong with it.
+        /// The file and the problem.
         error: TlsError,
     },
-    /// The connections to peers cannot be made.
+    /// The peer transport cannot start.
     #[error(transparent)]
     Peers(#[from] PeerError),
-    /// The system refused a thread.
+    /// The OS could not create a thread.
     #[error("cannot start a thread: {0}")]
     Thread(io::Error),
 }
@@ -108,18 +107,17 @@ pub struct Server {
     client_address: SocketAddr,
     driver: Arc<Driver>,
     edge: Arc<ServerEdge>,
-    /// One election timeout, since without a successor nobody would lead any sooner; but no more
-    /// than whoever stops this server waits.
+    /// The timeout for the leadership transfer: one election timeout, since a new election would
+    /// not be faster, capped so that it does not delay shutdown for long.
     hand_over_time_max: Duration,
     stopping: watch::Sender<bool>,
     serving: JoinHandle<()>,
-    /// There when this server traces.
+    /// The task that sends trace records, if tracing is enabled.
     recording: Option<Recording>,
 }
 
 impl Server {
-    /// Starts a server that ends the process when its disk or its state cannot be believed any
-    /// more.
+    /// Starts a server that ends the process if its disk or state can no longer be trusted.
     ///
     /// # Errors
     /// [`StartError`].
@@ -131,8 +129,8 @@ impl Server {
         Self::start_with(config, Arc::new(end)).await
     }
 
-    /// Starts a server with another way to go when it cannot go on: for tests. The handler is
-    /// called from a lane's thread.
+    /// Starts a server with a custom fatal error handler, for tests. The handler is called from a
+    /// lane's thread.
     ///
     /// # Errors
     /// [`StartError`].
@@ -210,7 +208,7 @@ impl Server {
         self.client_address
     }
 
-    /// Whether this server leads, as it knows itself.
+    /// Whether this server considers itself the leader.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.edge.board.snapshot().raft.role == kvraft_raft::RoleName::Leader
@@ -220,8 +218,8 @@ impl Server {
         &self.edge
     }
 
-    /// Stops: another leader if this one leads, no new requests, a moment for those under way, then
-    /// the peers, then the lanes.
+    /// Stops the server. Transfers leadership, stops accepting requests, briefly drains those in
+    /// flight, then stops the peer transport and the lanes.
     pub async fn stop(self) {
         tracing::info!("stopping");
         self.hand_over().await;
@@ -244,7 +242,7 @@ impl Server {
     }
 }
 
-/// What this server is to its coordinator.
+/// Builds the state for this server's link to its coordinator.
 fn following(
     config: &ServerConfig,
     address: &str,
@@ -271,8 +269,8 @@ fn following(
     }
 }
 
-/// A removed server receives no log any more: what its clients wait for happens elsewhere, or not
-/// at all. They are told soon, so that they can ask somebody else.
+/// Fails pending requests soon after this server is removed, so that clients can try another. A
+/// removed server receives no more entries, so it would never learn their outcomes.
 async fn abandon_when_removed(
     driver: Arc<Driver>,
     board: Arc<Board>,
@@ -282,13 +280,13 @@ async fn abandon_when_removed(
         _ = stopping.wait_for(|stop| *stop) => return,
         () = board.removed() => {}
     }
-    // What came before the removal is still applied.
+    // Entries before the removal are still applied.
     tokio::time::sleep(REMOVED_GRACE).await;
     driver.abandon();
 }
 
-/// How the process ends. Who was removed has done what was asked, and whoever starts it again when
-/// it fails is to leave it alone: that is 0, as with etcd.
+/// The process's exit code. As in etcd, a removed server exits with 0, so that a supervisor that
+/// restarts on failure leaves it stopped.
 fn exit_code(fatal: &Fatal) -> i32 {
     match fatal {
         Fatal::Removed { .. } => 0,
@@ -297,7 +295,8 @@ fn exit_code(fatal: &Fatal) -> i32 {
 }
 
 impl Server {
-    /// Has another server lead, so that nobody waits for an election timeout. Best effort.
+    /// Transfers leadership, so that the cluster does not wait for an election timeout. Best
+    /// effort.
     async fn hand_over(&self) {
         if !self.is_leader() {
             return;
@@ -315,11 +314,12 @@ impl Server {
     }
 }
 
-/// Whose data a directory holds; `None` when it is none yet. Looks without taking the lock.
+/// Reads the identity in a data directory without locking it. Returns `None` if the directory is
+/// not initialized.
 ///
 /// # Errors
-/// [`StartError::Disk`] and [`StartError::Format`]: it cannot be read, is damaged, of a later
-/// version, or a restore into it has not finished.
+/// [`StartError::Disk`] or [`StartError::Format`] if the directory is unreadable, corrupt or from a
+/// later version, or if a restore into it is unfinished.
 pub fn read_identity(data_dir: &Path) -> Result<Option<Identity>, StartError> {
     let disk = match RealDisk::inspect(data_dir) {
         Err(error) if error.kind == DiskErrorKind::NotFound => return Ok(None),
@@ -334,7 +334,7 @@ pub fn read_identity(data_dir: &Path) -> Result<Option<Identity>, StartError> {
     }
 }
 
-/// Opens the disk, makes it a data directory if it is none yet, and recovers what is there.
+/// Opens the data directory, initializes it if necessary, and runs recovery.
 fn open(config: &ServerConfig, incarnation: u64) -> Result<Replica, StartError> {
     let disk: Box<dyn Disk> = if config.volatile_disk {
         tracing::warn!("VOLATILE DISK: what is not synced is lost when this process is killed");
@@ -361,8 +361,8 @@ fn open(config: &ServerConfig, incarnation: u64) -> Result<Replica, StartError> 
         raft: config.raft(),
         store: config.limits.store(),
         node: NodeOptions {
-            // While it is parked a request has had no effect. The answer that says so must come
-            // before the client's time is up, since that one could only say that nobody knows.
+            // A parked request has had no effect. It must fail before the request timeout, which
+            // could only report an unknown outcome.
             parked_time_max: config.request_time_max() * 7 / 8,
             clock_drift_ppm_max: config.clock_drift_max,
             lone_founder_waits: config.accepts_remote_peers(),
@@ -381,7 +381,7 @@ fn open(config: &ServerConfig, incarnation: u64) -> Result<Replica, StartError> 
     Ok(kvraft_replica::open(disk.as_ref(), options, Now { instant: Instant::ZERO, wall_ms })?)
 }
 
-/// Runs the lanes; returns when they have said something about themselves.
+/// Starts the lanes, and returns once they have published their status.
 fn start_driver(
     replica: Replica,
     config: &ServerConfig,
@@ -401,16 +401,16 @@ fn start_driver(
         Driver::start(replica, StdInstant::now(), waiting, watch, first_ticket, flight, edge)
             .map_err(StartError::Thread)?;
     board.wait_for_first();
-    // Told anew in the first turn, which may be a while off.
+    // The first turn reports the membership again, but may not run for a while.
     let first = board.snapshot().raft.membership;
     board.set_first_members(&first);
     Ok(Arc::new(driver))
 }
 
-/// A server that cannot record runs all the same.
+/// Starts the flight recorder. The server also runs if this fails.
 fn start_flight(config: &ServerConfig, incarnation: u64) -> Option<Flight> {
     let directory = config.data_dir.join(FLIGHT_DIRECTORY);
-    // Also when nothing is recorded any more: what was recorded stays.
+    // Do this even if recording is disabled, because old recordings remain.
     if let Err(error) = flight::make_private(&directory) {
         let directory = directory.display();
         tracing::warn!(
@@ -433,7 +433,7 @@ fn start_flight(config: &ServerConfig, incarnation: u64) -> Option<Flight> {
     }
 }
 
-/// What secures the two ports; nothing where there is no certificate.
+/// The TLS configuration of the two ports. `None` for a port without a certificate.
 struct Tls {
     clients: Option<Acceptor>,
     peers: Option<Arc<PeerTls>>,
@@ -449,7 +449,7 @@ pub fn check_tls(config: &ServerConfig) -> Result<(), StartError> {
     crate::security_check::check(config)
 }
 
-/// Reads the keys that tokens are signed with, as a start does.
+/// Loads the token signing keys as at startup.
 ///
 /// # Errors
 /// [`StartError::Tokens`], which names the file.
@@ -484,7 +484,7 @@ fn start_peers(
         config.heartbeat_interval,
     );
     peers.tls = tls;
-    // As long as consensus tells who has left of its removal, and some more.
+    // Somewhat longer than Raft keeps notifying a removed member.
     peers.linger = peers.linger.max(config.election_timeout * 3);
     peers.lease = config.lease_reads.then_some(LeaseTerms {
         election_timeout: config.election_timeout,
@@ -492,13 +492,13 @@ fn start_peers(
     });
     let net = PeerNet::start_with_ports(ports, peers, events)?;
     edge.peers.set(net).expect("the transport is started once");
-    // What has come in between was told to nobody.
+    // Apply any configuration that arrived before the transport was set.
     edge.tell_peers();
     Ok(())
 }
 
-/// Numbers this run of a server: later than all before it, as far as the clock is right, and not
-/// the same as any other, whatever the clock says.
+/// Generates this run's incarnation. It exceeds all earlier ones if the clock is correct, and its
+/// random bits make it unique even if not.
 fn draw_incarnation() -> u64 {
     const DRAWN_BITS: u64 = (1 << 10) - 1;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

@@ -1,7 +1,6 @@
-//! The ports on which clients, probes and Prometheus are served.
+//! The ports for clients, probes and Prometheus.
 //!
-//! Invariant: what only probes need is all that the port for metrics serves, since it may have no
-//! TLS.
+//! Invariant: the metrics port serves only the monitoring endpoints, since it may not use TLS.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -24,7 +23,7 @@ use crate::{
     unread::Unread,
 };
 
-/// The ports, and the keys of tokens, taken before anything else is started.
+/// The bound ports and the token keys, acquired before anything else starts.
 pub(crate) struct Ports {
     client_address: SocketAddr,
     clients: Vec<(Port, TlsMode)>,
@@ -50,17 +49,17 @@ impl Ports {
         Ok(Self { client_address, clients, metrics, tokens })
     }
 
-    /// For what other servers say of them.
+    /// The token provider, which also handles peers' token usage frames.
     pub(crate) fn tokens(&self) -> Arc<Tokens> {
         Arc::clone(&self.tokens)
     }
 
-    /// The first address of clients, with the port that the system has chosen.
+    /// The first client address, with the port that the OS has assigned.
     pub(crate) fn client_address(&self) -> SocketAddr {
         self.client_address
     }
 
-    /// Serves until told to stop.
+    /// Serves until the server stops.
     pub(crate) fn serve(
         self,
         config: &ServerConfig,
@@ -118,9 +117,9 @@ impl Ports {
     }
 }
 
-/// The server as a whole is healthy while it runs, since a restart would not bring a leader back.
-/// The service `etcdserverpb.KV` is healthy while a leader is known, once this server has caught
-/// up: that is readiness.
+/// Maintains the gRPC health status. The server as a whole is healthy while it runs, since a
+/// restart would not restore a leader. The service `etcdserverpb.KV` reports readiness: a leader is
+/// known, and this server has caught up.
 async fn report_health(
     mut reporter: HealthReporter,
     mut led: watch::Receiver<bool>,
@@ -134,7 +133,7 @@ async fn report_health(
         let has_caught_up = *catching_up.borrow_and_update() == CatchingUp::Done;
         let ready = *led.borrow_and_update() && has_caught_up;
         if ready && !was_ready {
-            // Launchers of etcd wait for these words.
+            // Programs that launch etcd wait for this exact message.
             tracing::info!("ready to serve client requests");
             was_ready = true;
         }
@@ -148,7 +147,7 @@ async fn report_health(
     }
     for service in ["", "etcdserverpb.KV"] {
         reporter.set_service_status(service, ServingStatus::NotServing).await;
-        // Ends the streams of those who watch it. The server would wait for them.
+        // End the health watch streams, or shutdown would wait for them.
         reporter.clear_service_status(service).await;
     }
 }

@@ -1,24 +1,23 @@
-//! A disk for tests that forgets: what was not synced lives in this process only, so that killing
-//! the real binary is a power loss.
+//! A test disk that keeps unsynced data only in memory, so that killing the real binary simulates a
+//! power loss.
 //!
-//! Why: the kernel keeps unsynced writes of a killed process, so SIGKILL alone never shows a
-//! missing fsync. Behind `--volatile-disk` it does.
+//! The kernel keeps a killed process's unsynced writes, so SIGKILL alone never reveals a missing
+//! fsync. With `--volatile-disk`, it does.
 //!
 //! Invariants:
 //! - written bytes and sizes reach the real file only in [`DiskFile::sync`] of that file;
-//! - created, renamed and removed names reach the real directory only in [`Disk::sync_dir`] of that
-//!   directory, in the order in which they were made, and a rename atomically;
-//! - the two are independent. A file that was synced but whose name was not is really there, under
-//!   a name in a hiding place that the next opening removes; a name that was synced before its
-//!   content is an empty file. A directory itself is a name of its parent: what was synced in it is
-//!   lost as long as the parent was not;
+//! - creations, renames and removals reach the real directory only in [`Disk::sync_dir`] of that
+//!   directory, in their original order, and each rename is atomic;
+//! - the two are independent. A synced file with an unsynced name lives in a hidden directory,
+//!   which the next open removes. A synced name with unsynced content is an empty file. A directory
+//!   is itself an entry of its parent, so its synced contents are lost unless the parent is synced;
 //! - reads see everything, synced or not.
 //!
-//! A rename between directories belongs to the target's `sync_dir`, which then carries out the
-//! pending changes of the source directory first, as a journaling file system would. A process that
-//! is killed in the middle of a sync leaves a part of it behind: that is a torn write.
+//! A rename between directories becomes durable with the target's `sync_dir`, which first applies
+//! the source directory's pending changes, as a journaling file system would. A process killed
+//! during a sync leaves a torn write.
 //!
-//! What it lacks: a bound. All that is not yet synced is held in memory; it is for tests.
+//! Memory use is unbounded, because all unsynced data is held in memory. Use it only for tests.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -35,7 +34,7 @@ mod content;
 
 use content::Content;
 
-/// A directory that survives the end of the process only as far as it was synced. Clones share it.
+/// A directory in which only synced data survives the process. Clones share it.
 #[derive(Clone, Debug)]
 pub struct VolatileDisk {
     shared: Arc<Shared>,
@@ -164,7 +163,7 @@ impl Disk for VolatileDisk {
     }
 }
 
-/// A file: its content, and where the synced part of it really is. It outlives its names.
+/// A file's content, and the real path of its synced part. It outlives its names.
 #[derive(Debug)]
 struct Node {
     content: Mutex<Content>,
@@ -189,7 +188,7 @@ impl Drop for Node {
     fn drop(&mut self) {
         let place = self.place();
         if place.iter().any(|part| part == HIDING_PLACE) {
-            // Nobody can name it any more. If this fails, the next opening removes it.
+            // The file has no name any more. If removal fails, the next open removes it.
             fs::remove_file(&place).ok();
         }
     }
@@ -222,7 +221,7 @@ impl DiskFile for VolatileFile {
     }
 }
 
-/// A change of names that a directory has not been synced since.
+/// A directory change that is not synced yet.
 #[derive(Debug)]
 enum Change {
     Link { path: String, node: Arc<Node> },
@@ -243,13 +242,13 @@ impl Change {
     }
 }
 
-/// The names as the process sees them, as they really are, and the changes in between.
+/// The visible names, the durable names, and the pending changes between them.
 #[derive(Debug)]
 struct Names {
     visible: BTreeMap<String, Arc<Node>>,
-    /// What would be there after a power loss, given that the directory is.
+    /// The files that would survive a power loss, provided that their directory does.
     durable: BTreeMap<String, Arc<Node>>,
-    /// Every visible directory, "" included, and where it really is.
+    /// The real path of every visible directory, including "".
     places: BTreeMap<String, PathBuf>,
     pending: Vec<Change>,
     hiding_place: PathBuf,
@@ -257,7 +256,7 @@ struct Names {
 }
 
 impl Names {
-    /// What an earlier process left durable.
+    /// Loads the durable names that an earlier process left.
     fn read(real: &RealDisk, hiding_place: PathBuf) -> Result<Self, DiskError> {
         let root = real.path().to_path_buf();
         let mut names = Self {
@@ -289,7 +288,7 @@ impl Names {
         self.durable.insert(path, node);
     }
 
-    /// A fresh place that the next opening forgets.
+    /// Returns a new hidden path, which the next open removes.
     fn hide(&mut self) -> PathBuf {
         self.hidden_count += 1;
         self.hiding_place.join(self.hidden_count.to_string())
@@ -300,7 +299,7 @@ impl Names {
         place.expect("names are made in visible directories only").join(last_name(path))
     }
 
-    /// Carries out the pending changes of a directory, in order, and makes them durable.
+    /// Applies a directory's pending changes in order, and makes them durable.
     fn publish(&mut self, dir: &str) -> Result<(), DiskError> {
         let dirs = self.published_together(dir);
         let mut changes = VecDeque::from(std::mem::take(&mut self.pending));
@@ -320,7 +319,7 @@ impl Names {
     /// The directory and those from which files were renamed into it.
     fn published_together(&self, dir: &str) -> BTreeSet<String> {
         let mut dirs = BTreeSet::from([dir.to_owned()]);
-        // Backwards, so that chains of renames are followed; one pass, so that it ends.
+        // Iterate backwards to follow chains of renames, and only once so that it terminates.
         for change in self.pending.iter().rev() {
             if let Change::Rename { source, target, .. } = change
                 && dirs.contains(parent(target))
@@ -376,8 +375,8 @@ impl Names {
         Ok(())
     }
 
-    /// Before a durable name is replaced or removed: if someone still uses the file, its bytes are
-    /// kept in the hiding place.
+    /// Preserves a file in the hidden directory if it is still in use. Called before its durable
+    /// name is replaced or removed.
     fn keep_aside(&mut self, path: &str) -> Result<(), DiskError> {
         let hidden = self.hide();
         if let Some(node) = self.durable.get(path)

@@ -28,24 +28,24 @@ use crate::{
     metrics::{PendingEvents, WatchCounts},
 };
 
-/// Inputs taken in one turn at most.
+/// Maximum inputs per turn.
 const TURN_INPUT_COUNT_MAX: usize = 4096;
-/// What was taken is said when it is this much, in bytes: a part of what may wait.
+/// Consumed bytes are reported once they reach this amount, a fraction of the queue limit.
 const TAKEN_SIZE_BYTES: usize = 64 << 10;
-/// Watchers of the same events are told in parts of this size, in bytes, so that requests of their
-/// client are heard in between.
+/// A response for many watchers is sent in parts of this size, so that the client's requests are
+/// handled in between.
 const PART_SIZE_BYTES: usize = 32 << 10;
 
 type Queued = (WatchResponse, PendingEvents);
 
-/// Into the task.
+/// An input to the task.
 pub(crate) enum Message {
     /// A stream begins.
     Open(u64, UnboundedSender<Queued>, SharedQueue),
     In(WatchIn),
 }
 
-/// The handle that the edge holds.
+/// The edge's handle to the task.
 pub(crate) struct Watchers {
     inbox: UnboundedSender<Message>,
     stream_next: AtomicU64,
@@ -58,7 +58,7 @@ pub(crate) struct WatchTask {
     streams: HashMap<u64, (UnboundedSender<Queued>, SharedQueue)>,
 }
 
-/// Makes both ends.
+/// Creates the handles and the task.
 pub(crate) fn watchers(options: WatchOptions) -> (Watchers, UnboundedSender<Message>, WatchTask) {
     let (sender, inbox) = unbounded_channel();
     let watchers = Watchers { inbox: sender.clone(), stream_next: AtomicU64::new(0) };
@@ -67,7 +67,7 @@ pub(crate) fn watchers(options: WatchOptions) -> (Watchers, UnboundedSender<Mess
 }
 
 impl WatchTask {
-    /// Runs until the server stops. `ask` reaches the core.
+    /// Runs until the server stops. `ask` requests changes from the core.
     pub(crate) async fn run(
         mut self,
         counts: Arc<WatchCounts>,
@@ -102,7 +102,7 @@ impl WatchTask {
             for output in outputs.drain(..) {
                 match output {
                     WatchOut::Ask(wanted) => ask(wanted),
-                    // One that is not here has ended, and so will its watchers.
+                    // A missing stream has closed, and its watchers are about to be removed.
                     WatchOut::Tell { stream, response } => {
                         let pending = counts.enqueue(&response);
                         drop(self.streams.get(&stream).map(|it| it.0.send((response, pending))));
@@ -144,7 +144,7 @@ fn changes_size_bytes(input: &WatchIn) -> usize {
 }
 
 impl Watchers {
-    /// A new stream, of which nobody has asked for anything yet.
+    /// Opens a stream with no watchers.
     pub(crate) fn open(&self) -> WatchStream {
         let id = self.stream_next.fetch_add(1, Ordering::Relaxed);
         let (sender, responses) = unbounded_channel();
@@ -252,7 +252,7 @@ impl WatchStream {
         LargeEvents { stream: self.id, inbox: self.inbox.clone(), queue: self.queue.clone() }
     }
 
-    /// How many responses the client has not taken.
+    /// The number of responses that the client has not consumed.
     pub(crate) fn waiting_count(&self) -> usize {
         self.queue.lock().as_ref().map_or(0, |queue| queue.responses.len())
     }

@@ -1,20 +1,21 @@
-//! Whether nobody else could send the state that this server has lost.
+//! Detects whether this server is the sole voter, so that no peer can restore its lost state.
 //!
-//! Why not by the identity: it says who the members were when the directory was made. Since then
-//! they may have come and gone, and the log may have released the entries that say so.
+//! The identity file cannot answer this: it lists the members at the time the directory was
+//! created. The membership may have changed since, and the log may have released those entries.
 //!
-//! Invariant: it is alone only if that is certain. Else the server opens without its state and
-//! waits: if there is a peer, it is filled again, and if not, nothing is lost by that.
+//! Invariant: the server counts as the sole voter only if that is certain. Otherwise it opens
+//! without its state and waits. If a peer exists, it restores the state; if not, waiting loses
+//! nothing.
 
 use kvraft_base::{Damage, Entry, EntryKind, Members};
 
 use crate::{Identity, Journal, Table};
 
-/// As much of the journal is looked at at a time.
+/// Maximum number of journal bytes to read at a time.
 const READ_SIZE_BYTES: usize = 1024 * 1024;
 
-/// Whether the directory's member is certainly the only voter. `table`, if it can be opened, helps
-/// where the journal names no configuration.
+/// Whether the directory's member is certainly the only voter. If the journal contains no
+/// configuration, the one in `table` is used, provided that the table could be opened.
 pub(crate) fn is_alone(identity: &Identity, journal: &Journal, table: Option<&Table>) -> bool {
     if journal.last().index < journal.attested() {
         return false; // What is missing may be a configuration.
@@ -22,7 +23,7 @@ pub(crate) fn is_alone(identity: &Identity, journal: &Journal, table: Option<&Ta
     let members = match last_config(journal) {
         Ok(Some(entry)) if journal.hard_state().commit < entry.index => return false,
         Ok(Some(entry)) => Members::decode(entry.payload).ok(),
-        // No later one than the table's can have been released.
+        // Use the table's configuration only if no later one can have been released.
         Ok(None) => table
             .filter(|table| journal.released().index <= table.applied().index)
             .and_then(|table| table.members().ok())

@@ -1,4 +1,4 @@
-//! Everything in a journal, for people: read-only, damaged parts named.
+//! Read-only dump of a journal for operators, including its damaged regions.
 
 use kvraft_base::{Disk, DiskErrorKind, Entry, HardState, Index, Position};
 
@@ -10,75 +10,76 @@ use crate::{
     },
 };
 
-/// One thing found in a journal, in the order of the files, or no longer there.
+/// An item found in a journal, or a segment that has disappeared. Items are in file order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DumpItem {
-    /// A segment begins.
+    /// The start of a segment.
     Segment {
         /// Path of its file.
         path: String,
         /// Size of its file in bytes.
         size_bytes: u64,
-        /// The log's position before it.
+        /// The log position before the segment.
         prev: Position,
-        /// Whether the log begins anew here.
+        /// Whether the segment resets the log.
         reset: bool,
         /// Hard state as of its creation.
         hard_state: HardState,
-        /// Up to where the log was durable then.
+        /// The index up to which the log was durable at its creation.
         attested: Index,
     },
-    /// A batch begins; its entries follow.
+    /// The start of a batch. Its entries follow.
     Batch {
         /// Path of its segment.
         path: String,
-        /// Where in it.
+        /// Offset in the segment.
         offset: u64,
-        /// Number of the batch.
+        /// Sequence number of the batch.
         sequence: u64,
         /// Hard state as of this batch.
         hard_state: HardState,
-        /// What was cut off the log before the entries.
+        /// The index from which the log was truncated before the entries were appended.
         truncate_from: Option<Index>,
-        /// What the entries follow.
+        /// The position that precedes the entries.
         prev: Position,
-        /// Up to where the log was durable before this batch.
+        /// The index up to which the log was durable before this batch.
         attested: Index,
-        /// How many entries follow.
+        /// Number of entries that follow.
         entry_count: u32,
     },
     /// An entry.
     Entry {
         /// Path of its segment.
         path: String,
-        /// Where its batch begins.
+        /// Offset of its batch in the segment.
         offset: u64,
         /// The entry itself.
         entry: Entry,
     },
-    /// Bytes that are not believed: torn, damaged, or left from the file's earlier life.
+    /// Invalid bytes: torn, corrupt, or stale data in a recycled file.
     Unreadable {
         /// Path of the segment.
         path: String,
-        /// Where in it.
+        /// Offset in the segment.
         offset: u64,
-        /// How many bytes, at least.
+        /// Minimum size of the region in bytes.
         size_bytes: u64,
-        /// What is wrong.
+        /// Description of the problem.
         detail: String,
     },
-    /// A segment that the server has released since its name was read: it runs, and needs this part
-    /// of the log no more, nor any before it.
+    /// A segment that was released after the directory was listed. The server is running, and no
+    /// longer needs this segment or any earlier one.
     Released {
         /// Path of its file.
         path: String,
     },
 }
 
-/// Shows everything in the journal of a data directory; changes nothing.
+/// Visits every item in the journal of a data directory, without modifying anything.
 ///
 /// # Errors
-/// [`OpenError`] when the directory is not ours or the disk fails. Damage is not an error here.
+/// [`OpenError`] if this is not a kvraft data directory or the disk fails. Journal damage is not an
+/// error here.
 pub fn dump(disk: &dyn Disk, visit: &mut dyn FnMut(DumpItem)) -> Result<(), OpenError> {
     identity::read_identity(disk)?;
     let segments = journal::list_segments(disk)?;

@@ -1,10 +1,10 @@
-//! Errors, one enum per operation; each names the culprit.
+//! Error types, one enum per operation. Each error identifies its cause.
 
 use kvraft_base::{
     ClusterId, Damage, DecodeError, DiskError, DiskErrorKind, MemberId, Position, id_text,
 };
 
-/// What was done with a file; `None` if there is no such file.
+/// Maps a "file not found" error to `None`.
 pub(crate) fn found<T>(done: Result<T, DiskError>) -> Result<Option<T>, DiskError> {
     match done {
         Err(error) if error.kind == DiskErrorKind::NotFound => Ok(None),
@@ -12,13 +12,13 @@ pub(crate) fn found<T>(done: Result<T, DiskError>) -> Result<Option<T>, DiskErro
     }
 }
 
-/// Why a data directory could not be made or opened.
+/// An error from creating or opening a data directory.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
     /// The disk failed.
     #[error(transparent)]
     Disk(#[from] DiskError),
-    /// There is no identity file: never formatted, or not ours.
+    /// The identity file is missing: the directory was never formatted, or is not kvraft's.
     #[error("{path}: no such file, so this is not a kvraft data directory")]
     NotFormatted {
         /// The identity file.
@@ -27,10 +27,10 @@ pub enum OpenError {
     /// The directory already belongs to a member.
     #[error("{path}: the data directory is already in use")]
     InUse {
-        /// The file that shows it.
+        /// The file that shows that the directory is in use.
         path: String,
     },
-    /// A member's data is there, but its identity file is missing or damaged.
+    /// The directory holds a member's data, but its identity file is missing or damaged.
     #[error(
         "{path}: {detail}. Put this file back from a copy of the data directory; or bring this \
          server back as a new member: 'kvraft member remove', then 'kvraft server --join' with an \
@@ -40,16 +40,16 @@ pub enum OpenError {
     IdentityLost {
         /// The identity file.
         path: String,
-        /// What is wrong with it.
+        /// Description of the problem.
         detail: String,
     },
-    /// A new data directory was being filled with rows, and that was cut short.
+    /// A restore into this data directory was interrupted.
     #[error("{path}: a restore into this data directory has not finished: run it again")]
     Unfinished {
-        /// The file that shows it.
+        /// The restore marker file.
         path: String,
     },
-    /// The directory belongs to another cluster or member than was expected.
+    /// The directory belongs to an unexpected cluster or member.
     #[error(
         "{path}: belongs to member {} of cluster {}, not to member {} of cluster {}",
         id_text(.member.0),
@@ -58,36 +58,36 @@ pub enum OpenError {
         id_text(.expected_cluster.0)
     )]
     Foreign {
-        /// The file that says so.
+        /// The file that records the owner.
         path: String,
-        /// Cluster it belongs to.
+        /// The actual cluster.
         cluster: ClusterId,
-        /// Member it belongs to.
+        /// The actual member.
         member: MemberId,
-        /// Cluster that was expected.
+        /// The expected cluster.
         expected_cluster: ClusterId,
-        /// Member that was expected.
+        /// The expected member.
         expected_member: MemberId,
     },
-    /// Written by a newer version that says this one cannot read it.
+    /// A file was written by a newer version and requires a newer reader.
     #[error("{path}: needs a reader of format {needed} or newer; this one reads up to {supported}")]
     Newer {
-        /// The file that says so.
+        /// The file.
         path: String,
-        /// Least format version a reader must know.
+        /// The minimum format version that a reader must support.
         needed: u32,
-        /// Newest format version known here.
+        /// The newest format version that this build supports.
         supported: u32,
     },
-    /// A file outside the log cannot be believed.
+    /// A file outside the log is corrupt.
     #[error("{path}: {detail}")]
     Damaged {
         /// The file.
         path: String,
-        /// What is wrong with it.
+        /// Description of the problem.
         detail: String,
     },
-    /// Term and vote cannot be believed, so this member might vote twice in a term.
+    /// Term and vote are lost or unreliable, so this member might vote twice in one term.
     #[error(
         "{path}: {detail}: term and vote are lost, and perhaps acknowledged entries; bring this \
          server back as a new member: 'kvraft member remove', then 'kvraft server --join' with an \
@@ -97,18 +97,18 @@ pub enum OpenError {
     HardStateLost {
         /// The file.
         path: String,
-        /// What is wrong with it.
+        /// Description of the problem.
         detail: String,
     },
-    /// The table ends before the journal begins, and no other voter has what is between.
+    /// The table ends before the journal begins, and no other voter can supply the gap.
     #[error(
         "the table ends at {applied} but the journal begins after {released}, and this is the only \
          voter: restore the data directory from a backup"
     )]
     Gap {
-        /// Where the table ends.
+        /// The table's applied position.
         applied: Position,
-        /// Just before the journal's first entry.
+        /// The position just before the journal's first entry.
         released: Position,
     },
     /// The table could not be opened. If it is damaged, [`crate::rebuild`] may help.
@@ -124,15 +124,15 @@ pub enum OpenError {
     TableLost {
         /// The table's file.
         path: String,
-        /// What is wrong with it.
+        /// Description of the problem.
         detail: String,
-        /// Just before the journal's first entry.
+        /// The position just before the journal's first entry.
         released: Position,
     },
 }
 
 impl OpenError {
-    /// What is wrong with the table, if that is damaged and nothing else stands in the way.
+    /// Returns the table's damage, if that is the only obstacle to opening the directory.
     #[must_use]
     pub fn table_damage(&self) -> Option<&Damage> {
         match self {
@@ -141,7 +141,7 @@ impl OpenError {
         }
     }
 
-    /// The journal cannot be read where it could a moment ago.
+    /// Converts a failure to read a part of the journal that was just readable.
     pub(crate) fn of_journal(damage: Damage) -> Self {
         match damage {
             Damage::Disk(error) => error.into(),
@@ -150,13 +150,14 @@ impl OpenError {
     }
 }
 
-/// Why the table could not be opened, read or written. After it the table is of no further use.
+/// An error from opening, reading or writing the table. The table is unusable afterwards.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TableError {
-    /// The disk failed, or bytes cannot be believed.
+    /// The disk failed, or data is corrupt.
     #[error(transparent)]
     Damage(#[from] Damage),
-    /// Another build has written it. Nothing is wrong with it, so nothing is done to it.
+    /// Another build wrote the table in a different format. The table is intact and is left
+    /// unchanged.
     #[error(
         "{path}: has format {format}, and this build reads {supported}; go back to the build that \
          wrote it, or move the file away on one server at a time and let the others fill it again"
@@ -164,9 +165,9 @@ pub enum TableError {
     Format {
         /// The table's file.
         path: String,
-        /// What it has.
+        /// The table's format version.
         format: u32,
-        /// What is known here.
+        /// The format version that this build supports.
         supported: u32,
     },
     /// An earlier operation failed.
@@ -174,7 +175,7 @@ pub enum TableError {
     Poisoned {
         /// The table's file.
         path: String,
-        /// What failed earlier.
+        /// The earlier failure.
         detail: String,
     },
 }
@@ -185,10 +186,10 @@ impl From<DiskError> for TableError {
     }
 }
 
-/// Why a snapshot could not be received.
+/// An error from receiving a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ImportError {
-    /// The table being written failed.
+    /// Writing the new table failed.
     #[error(transparent)]
     Table(#[from] TableError),
     /// A chunk cannot be decoded.
@@ -196,27 +197,27 @@ pub enum ImportError {
     Chunk {
         /// Number of the chunk that was expected.
         number: u32,
-        /// What is wrong with it.
+        /// The decoding error.
         error: DecodeError,
     },
-    /// A chunk is not the one that must follow.
+    /// A chunk arrived out of order.
     #[error("snapshot chunk {number}: {detail}")]
     Order {
         /// Number of the chunk that was expected.
         number: u32,
-        /// What came instead.
+        /// Description of the chunk that arrived instead.
         detail: String,
     },
-    /// The snapshot is not whole, or not of the expected position.
+    /// The snapshot is incomplete, or is not at the expected position.
     #[error("snapshot: {detail}")]
     Incomplete {
-        /// What is missing.
+        /// Description of the missing part.
         detail: String,
     },
 }
 
 impl ImportError {
-    /// The disk has no room for the snapshot, and what was there before is as it was.
+    /// Whether the disk lacks space for the snapshot. The existing data is unchanged.
     #[must_use]
     pub fn is_want_of_room(&self) -> bool {
         match self {

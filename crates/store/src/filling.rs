@@ -1,8 +1,9 @@
-//! A new data directory that does not begin empty: its table is filled with rows first.
+//! Creates a data directory whose table is pre-populated with rows, for a restore.
 //!
-//! Invariant: it is a data directory only once its identity is there, which comes last. What a crash
-//! leaves before that is refused by [`crate::format`] and [`crate::open`]: a mark, an empty file,
-//! says so from before the first row to after the identity.
+//! Invariant: the directory is valid only once its identity file exists, which is written last.
+//! [`crate::format`] and [`crate::open`] reject what a crash leaves before that. They detect it by
+//! an empty marker file, which exists from before the first row until after the identity is
+//! written.
 
 use kvraft_base::{Disk, HardState, Position, TableOp};
 
@@ -11,10 +12,10 @@ use crate::{
     journal, table::Fill,
 };
 
-/// Name of the mark.
+/// Name of the restore marker file.
 pub const FILLING_PATH: &str = "restore";
 
-/// A data directory in the making.
+/// A data directory that is being restored.
 #[derive(Debug)]
 pub struct Filling {
     disk: Box<dyn Disk>,
@@ -37,7 +38,7 @@ impl Filling {
         Ok(Self { disk: disk.handle(), fill: Fill::begin(disk)? })
     }
 
-    /// Adds a row. They need no order, but are quickest in that of their keys.
+    /// Adds a row. Any order works, but key order is fastest.
     ///
     /// # Errors
     /// [`TableError::Damage`] when the disk fails.
@@ -45,8 +46,8 @@ impl Filling {
         self.fill.add(row)
     }
 
-    /// Makes it the data directory of `identity`, whose log begins after `position`. The rows must
-    /// say that they are of that position.
+    /// Completes the data directory for `identity`, with a log that begins after `position`. The
+    /// rows must record that same position.
     ///
     /// # Errors
     /// Disk failures.
@@ -62,7 +63,7 @@ impl Filling {
     }
 }
 
-/// Refuses a directory that was not filled to its end.
+/// Rejects a directory whose restore did not finish.
 ///
 /// # Errors
 /// [`OpenError::Unfinished`], and disk failures.

@@ -1,8 +1,9 @@
-//! The identity file: which member of which cluster a data directory belongs to.
+//! The identity file, which records the member and cluster that own a data directory.
 //!
-//! It is written last when a directory is formatted, so it also says that the rest is complete.
+//! Formatting writes it last, so its presence also shows that the directory is complete.
+//!
 //! Layout: magic, format version, minimum reader version, group, cluster, member, bootstrap members
-//! (length-prefixed), directory, CRC-32C of all that.
+//! (length-prefixed), directory, CRC-32C of all preceding bytes.
 
 use bytes::Bytes;
 use kvraft_base::{
@@ -16,17 +17,17 @@ use crate::{
 
 /// Version of the on-disk formats that this build writes, and the newest it reads.
 pub const FORMAT_VERSION: u32 = 1;
-/// Least format version a reader must know to read what this build writes.
+/// The minimum format version that a reader must support to read this build's files.
 pub(crate) const READER_VERSION_MIN: u32 = 1;
 /// Name of the identity file.
 pub(crate) const IDENTITY_PATH: &str = "identity";
-/// Its name while it is being written.
+/// Temporary name of the identity file while it is being written.
 pub(crate) const IDENTITY_TEMP_PATH: &str = "identity.new";
 /// Reserved for several Raft groups in one directory.
 pub(crate) const GROUP: u64 = 0;
 const IDENTITY_MAGIC: u64 = u64::from_le_bytes(*b"kvraftID");
 
-/// Which member of which cluster a data directory belongs to.
+/// The member and cluster that own a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster.
@@ -35,27 +36,27 @@ pub struct Identity {
     pub member: MemberId,
     /// The configuration the cluster was started with.
     pub members: Members,
-    /// Drawn when the directory is made, so that no other one has it: by this number peers know the
-    /// disk on which a member keeps its promises. Never 0.
+    /// A unique random id, generated when the directory is created. Peers use it to recognize the
+    /// disk that holds this member's votes and acknowledged entries. Never 0.
     pub directory: u64,
 }
 
 impl Identity {
-    /// The configuration that the log begins with, if it is certain: a founder knows it, and has a
-    /// vote in it. Who joins later is a learner in what it was told.
+    /// The initial configuration of the log, if it is certain. A founding member knows it and is a
+    /// voter in it. A member that joins later is a learner in the configuration that it received.
     #[must_use]
     pub fn founding_members(&self) -> Option<&Members> {
         Some(&self.members).filter(|members| members.is_voter(self.member))
     }
 }
 
-/// Makes a new data directory: an empty journal, an empty table, and last the identity.
+/// Creates a data directory: an empty journal, an empty table, and finally the identity file.
 ///
 /// # Errors
 /// [`OpenError::InUse`] when the directory already holds a member's data,
 /// [`OpenError::IdentityLost`] when it holds such data without an identity,
-/// [`OpenError::Unfinished`] when it was being filled, and disk failures. A format that was cut
-/// short is done again from the start.
+/// [`OpenError::Unfinished`] when a restore was interrupted, and disk failures. An interrupted
+/// format is restarted from the beginning.
 pub fn format(disk: &dyn Disk, identity: &Identity) -> Result<(), OpenError> {
     prepare(disk)?;
     journal::create_first(disk, identity, Position::ZERO, HardState::default())?;
@@ -79,7 +80,7 @@ pub fn reformat(disk: &dyn Disk, identity: &Identity) -> Result<(), OpenError> {
     format(disk, identity)
 }
 
-/// Refuses a directory with data, and removes what a format that was cut short has left.
+/// Rejects a directory that holds data, and removes the leftovers of an interrupted format.
 pub(crate) fn prepare(disk: &dyn Disk) -> Result<(), OpenError> {
     if is_formatted(disk)? {
         return Err(OpenError::InUse { path: IDENTITY_PATH.into() });
@@ -114,7 +115,7 @@ pub(crate) fn write_identity(disk: &dyn Disk, identity: &Identity) -> Result<(),
     small_file::replace(disk, IDENTITY_PATH, IDENTITY_TEMP_PATH, &encode(identity))
 }
 
-/// The bytes of the identity file.
+/// Encodes the identity file.
 pub(crate) fn encode(identity: &Identity) -> Bytes {
     let mut writer = Writer::new();
     writer.u64(IDENTITY_MAGIC).u32(FORMAT_VERSION).u32(READER_VERSION_MIN);
@@ -127,11 +128,11 @@ pub(crate) fn encode(identity: &Identity) -> Bytes {
     small_file::finish_checked(writer)
 }
 
-/// Whose the directory is. One that was being given to another cluster when that was cut short is
-/// the other cluster's already, since [`crate::open`] would end it.
+/// Reads the directory's identity. After an interrupted conversion to a new cluster, this returns
+/// the new identity, because [`crate::open`] would complete the conversion.
 ///
 /// # Errors
-/// [`OpenError`]: not formatted, damaged, of a later version, or not readable.
+/// [`OpenError`] if the directory is unformatted, damaged, of a newer version, or unreadable.
 pub fn read_identity(disk: &dyn Disk) -> Result<Identity, OpenError> {
     if let Some((_, identity)) = new_cluster::read_mark(disk)? {
         return Ok(identity);
@@ -153,7 +154,7 @@ pub fn read_identity(disk: &dyn Disk) -> Result<Identity, OpenError> {
     parse(&buffer, IDENTITY_PATH)
 }
 
-/// Checks the bytes of an identity file; errors name `path`.
+/// Validates and decodes an identity file. Errors refer to `path`.
 pub(crate) fn parse(bytes: &[u8], path: &str) -> Result<Identity, OpenError> {
     let damaged = |detail: String| OpenError::IdentityLost { path: path.into(), detail };
     let Some((body, sum)) = bytes.split_last_chunk::<4>() else {
@@ -186,8 +187,8 @@ fn decode(reader: &mut Reader) -> Result<(u32, Option<Identity>), DecodeError> {
     let cluster = ClusterId(reader.u64("identity cluster")?);
     let member = MemberId(reader.u64("identity member")?);
     let members = Members::decode(reader.bytes("identity members")?)?;
-    // Releases before 0.2 did not draw one. What else is here tells such a directory well enough
-    // from one that is made now.
+    // Releases before 0.2 did not generate a directory id. An id derived from the other fields is
+    // enough to distinguish such a directory from a newly created one.
     let directory = reader.u64("identity directory").unwrap_or_else(|_| {
         let parts = checksum_seeded(cluster.0, &members.encode());
         member.0.rotate_left(32) ^ u64::from(parts) | 1
@@ -195,5 +196,5 @@ fn decode(reader: &mut Reader) -> Result<(u32, Option<Identity>), DecodeError> {
     Ok((needed, Some(Identity { cluster, member, members, directory })))
 }
 
-/// Far above what seven members need; bounds what is read of a foreign file.
+/// Limits how much of a foreign file is read. Far above the size needed for seven members.
 pub(crate) const IDENTITY_SIZE_BYTES_MAX: usize = 64 * 1024;

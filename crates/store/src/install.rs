@@ -1,38 +1,39 @@
-//! The mark of a snapshot install under way: a small file that names the snapshot's position.
+//! The install marker: a small file that records the position of a snapshot being installed.
 //!
-//! Why: between the moment when a received table gets its name and the moment when the journal
-//! begins anew behind it, the table is ahead of the journal. So it is, too, when the journal has
-//! lost its end. The first must be completed, the second must not, and only this mark tells them
-//! apart.
+//! The table is ahead of the journal between the rename of a received table and the journal reset.
+//! It is also ahead when the journal has lost its tail. Recovery must roll forward in the first
+//! case but not in the second, and only this marker distinguishes them.
 //!
-//! Layout: magic, term, index, CRC-32C of all that.
+//! Layout: magic, term, index, CRC-32C of all preceding bytes.
 //!
-//! Invariants: the mark is durable before the received table has its name, and goes only when the
-//! journal has begun anew; a mark of a position that the table is not at says nothing.
+//! Invariants:
+//! - the marker is durable before the received table is renamed, and is removed only after the
+//!   journal is reset;
+//! - a marker whose position differs from the table's is ignored.
 
 use kvraft_base::{Disk, DiskError, Position, Reader, Writer};
 
 use crate::{OpenError, error::found, small_file};
 
-/// Name of the mark.
+/// Name of the marker file.
 pub(crate) const MARK_PATH: &str = "install";
-/// Its name while it is being written.
+/// Temporary name of the marker while it is being written.
 pub(crate) const MARK_TEMP_PATH: &str = "install.new";
 const MARK_MAGIC: u64 = u64::from_le_bytes(*b"kvraftIN");
 const MARK_BYTES: usize = 8 + 8 + 8 + 4;
 
-/// What a data directory says about an install.
+/// The state of a data directory's install marker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mark {
-    /// None was under way.
+    /// No install was in progress.
     Absent,
-    /// One of this position was.
+    /// An install of a snapshot at this position was in progress.
     At(Position),
-    /// One was; of what cannot be believed.
+    /// An install was in progress, but the marker is corrupt.
     Damaged,
 }
 
-/// Says durably that a table of `position` is about to replace the table.
+/// Durably records that a table at `position` is about to replace the current table.
 pub(crate) fn write_mark(disk: &dyn Disk, position: Position) -> Result<(), DiskError> {
     let mut writer = Writer::with_capacity(MARK_BYTES);
     position.encode(writer.u64(MARK_MAGIC));
@@ -40,7 +41,6 @@ pub(crate) fn write_mark(disk: &dyn Disk, position: Position) -> Result<(), Disk
     small_file::replace(disk, MARK_PATH, MARK_TEMP_PATH, &bytes)
 }
 
-/// Reads the mark.
 pub(crate) fn read_mark(disk: &dyn Disk) -> Result<Mark, OpenError> {
     let Some(file) = found(disk.open(MARK_PATH))? else { return Ok(Mark::Absent) };
     if file.size()? != MARK_BYTES as u64 {
@@ -60,7 +60,7 @@ fn decode(bytes: &[u8]) -> Option<Position> {
     Position::decode(&mut reader).ok()
 }
 
-/// Removes the mark, if there is one, durably.
+/// Durably removes the marker, if it exists.
 pub(crate) fn clear_mark(disk: &dyn Disk) -> Result<(), DiskError> {
     if found(disk.remove(MARK_PATH))?.is_some() {
         disk.sync_dir("")?;

@@ -1,29 +1,31 @@
-//! Durable bytes over a disk: what a server must still know after its power was cut.
+//! Durable storage for the state that must survive a power loss.
 //!
-//! Why: consensus promises things ("I voted for 3", "I have entry 17") that must survive a crash,
-//! and a disk loses, tears and damages bytes. Everything here runs over [`kvraft_base::Disk`], so
-//! the server and the simulator execute the same code, [`open`] (recovery) included.
+//! Consensus makes promises ("I voted for 3", "I have entry 17") that must survive a crash, but a
+//! disk can lose, tear and corrupt writes. All IO goes through [`kvraft_base::Disk`], so the server
+//! and the simulator run the same code, including recovery in [`open`].
 //!
-//! A data directory holds
-//! - `identity`: which member of which cluster this is, and the format version;
+//! A data directory contains:
+//! - `identity`: the member, the cluster and the format version;
 //! - `journal/`: the log and the hard state, in checksummed segments ([`Journal`]);
 //! - `table`: the state as of the last checkpoint, a redb database behind per-block checksums
 //!   ([`Table`]);
-//! - `peers`: the data directories of the peers that were met;
-//! - `install`, while a received snapshot replaces table and journal: of which position;
-//! - `restore`, while a new directory is filled with rows ([`Filling`]);
-//! - `refound`, while the directory becomes that of another cluster: of which
+//! - `peers`: the data directory ids of known peers;
+//! - `install`: the position of a received snapshot, while it replaces the table and the journal;
+//! - `restore`: a marker, while a new directory is populated with rows ([`Filling`]);
+//! - `refound`: the new identity, while the directory is converted to a new cluster
 //!   ([`form_new_cluster`]);
-//! - `table.rebuild`, once damage was met in the table, and `table.damaged`, a table given up.
+//! - `table.rebuild`: a marker, once damage was detected in the table;
+//! - `table.damaged`: a discarded table.
 //!
 //! Invariants:
-//! - every byte that is believed has a checksum seeded with its place;
-//! - a torn tail may be cut, a damaged acknowledged entry may not: the recovered log then ends
-//!   before the damage and [`Recovered::attested`] says up to where it once reached;
-//! - a new file is written beside, synced, renamed, and its directory synced;
-//! - after a failed write or sync a value refuses all further use, and the process must end.
+//! - every byte that is used is covered by a checksum seeded with its location;
+//! - a torn tail may be truncated, but a damaged acknowledged entry may not: the recovered log then
+//!   ends before the damage, and [`Recovered::attested`] reports how far it once reached;
+//! - a new file is written under a temporary name, synced and renamed, and then its directory is
+//!   synced;
+//! - after a failed write or sync, the object rejects all further use and the process must exit.
 //!
-//! What it deliberately lacks: threads, a clock, and any idea of what entries and rows mean.
+//! The crate deliberately has no threads and no clock, and treats entries and rows as opaque.
 
 mod alone;
 mod dump;

@@ -1,18 +1,23 @@
-//! Giving a data directory to another cluster: another cluster id, and a log with another end.
+//! Converts a data directory to a new cluster, with a new cluster id and a new log tail.
 //!
-//! Why: when a majority is lost for good, one surviving server goes on as a cluster of its own. Its
-//! journal and its identity both name the cluster, and must change as one.
+//! After a permanent loss of quorum, one surviving server continues as its own cluster. Its journal
+//! and its identity file both contain the cluster id, and must change atomically.
 //!
-//! In this order: a segment with the whole new log is written aside; the mark, which holds the new
-//! identity, gets its name: from here on the directory is the new one; the segment gets its name;
-//! the identity is replaced; the mark goes. [`crate::open`] ends what was cut short.
+//! The steps are:
+//! 1. Write a staged segment with the whole new log.
+//! 2. Rename the marker, which holds the new identity, into place. This is the commit point.
+//! 3. Rename the segment into place.
+//! 4. Replace the identity file.
+//! 5. Remove the marker.
 //!
-//! Layout of the mark: magic, number of the segment, the new identity file (length-prefixed),
-//! CRC-32C of all that.
+//! [`crate::open`] completes an interrupted conversion.
+//!
+//! Marker layout: magic, segment number, the new identity file (length-prefixed), CRC-32C of all
+//! preceding bytes.
 //!
 //! Invariants:
-//! - before the mark has its name nothing that is believed has changed;
-//! - the mark has its name only when the segment is durable, and goes only when the identity is.
+//! - nothing that recovery uses changes before the marker is renamed;
+//! - the marker is renamed only once the segment is durable, and removed only once the identity is.
 
 use bytes::Bytes;
 use kvraft_base::{Disk, DiskError, Entry, HardState, Reader, Writer};
@@ -25,16 +30,16 @@ use crate::{
     small_file,
 };
 
-/// Name of the mark.
+/// Name of the marker file.
 pub(crate) const NEW_CLUSTER_PATH: &str = "refound";
-/// Its name while it is being written.
+/// Temporary name of the marker while it is being written.
 pub(crate) const NEW_CLUSTER_TEMP_PATH: &str = "refound.new";
 const NEW_CLUSTER_MAGIC: u64 = u64::from_le_bytes(*b"kvraftRF");
-/// Magic, segment, length and checksum.
+/// Combined size of the magic, segment number, length and checksum.
 const FIXED_BYTES: usize = 8 + 8 + 4 + 4;
 
-/// Makes an open directory that of `identity`, with a log that begins where the table ends and
-/// holds `entries`. A crash leaves the old directory or the new one.
+/// Converts an open directory to `identity`, with a log that holds `entries` and begins at the
+/// table's position. A crash leaves either the old directory or the new one.
 ///
 /// # Errors
 /// [`OpenError::Gap`] when the table ends before the journal begins, and disk failures.
@@ -61,10 +66,10 @@ pub fn form_new_cluster(
     finish(disk).map(drop)
 }
 
-/// Ends what was cut short after its mark had its name; returns whether there was such a mark.
+/// Completes a conversion whose marker is in place. Returns whether there was a marker.
 pub(crate) fn finish(disk: &dyn Disk) -> Result<bool, OpenError> {
     let Some((segment, identity)) = read_mark(disk)? else { return Ok(false) };
-    // A killed process may have renamed a mark that is not yet durable under its name.
+    // A killed process may have renamed the marker without making the rename durable.
     disk.sync_dir("")?;
     name_new_cluster_segment(disk, segment)?;
     write_identity(disk, &identity)?;
@@ -80,7 +85,7 @@ fn write_mark(disk: &dyn Disk, segment: u64, identity: &Identity) -> Result<(), 
     small_file::replace(disk, NEW_CLUSTER_PATH, NEW_CLUSTER_TEMP_PATH, &bytes)
 }
 
-/// The segment and the identity that the mark names, if there is one.
+/// Reads the segment number and the identity from the marker, if it exists.
 pub(crate) fn read_mark(disk: &dyn Disk) -> Result<Option<(u64, Identity)>, OpenError> {
     let Some(file) = found(disk.open(NEW_CLUSTER_PATH))? else { return Ok(None) };
     let damaged = |detail: &str| OpenError::Damaged {

@@ -1,13 +1,14 @@
-//! Recovery: from a data directory to a server's memory, the same for every world.
+//! Recovery: loads a data directory into memory, identically in production and in the simulator.
 //!
-//! In this order: what made the directory another cluster's is ended; whose it is; leftovers of
-//! interrupted steps are removed; the table is opened; the journal is replayed; the two are brought
-//! together.
+//! In order, recovery completes any pending conversion to a new cluster, checks the identity,
+//! removes leftovers of interrupted operations, opens the table, replays the journal, and
+//! reconciles table and journal.
 //!
 //! Invariants:
-//! - what is returned is durable, even if a killed process had not synced it;
-//! - the table ends within the journal, or before its beginning: then a snapshot must come first;
-//! - recovery may itself be cut short anywhere and done again.
+//! - the returned state is durable, even if a killed process had not synced it;
+//! - the table ends within the journal or before its start. In the latter case, a snapshot is
+//!   required first;
+//! - recovery can be interrupted at any point and repeated.
 
 use kvraft_base::{
     ClusterId, Damage, Disk, DiskErrorKind, Entry, HardState, Index, MemberId, Members, Position,
@@ -27,31 +28,32 @@ use crate::{
     table::{TABLE_PATH, TABLE_TEMP_PATH},
 };
 
-/// How a data directory is used.
+/// Options for a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// A segment of the journal is closed before it grows over this. At least 4 KiB.
+    /// Size limit at which a journal segment is rotated. At least 4 KiB.
     pub segment_size_bytes: u64,
-    /// What the journal keeps only for followers that are a little behind may take so much.
+    /// Maximum size of the journal entries retained only for slightly lagging followers.
     pub retained_size_bytes: u64,
-    /// With less than this left, the disk is nearly full: then a part of it, which was kept in a
-    /// file, is there for what makes room. 0 keeps nothing.
+    /// The disk is nearly full when less than this is free. A part of this amount is reserved in a
+    /// file, and is then released for operations that reclaim space. 0 disables the reserve.
     pub reserve_size_bytes: u64,
-    /// The table's rows may take about so much; 0 is without a bound. Values are refused beyond it.
+    /// Approximate size limit for the table's rows, beyond which values are rejected. 0 is
+    /// unlimited.
     pub quota_size_bytes: u64,
-    /// Memory for the table's pages, in bytes.
+    /// Size of the table's page cache in bytes.
     pub cache_size_bytes: usize,
-    /// From this size of the table on, in bytes, every checkpoint records which of its pages are
-    /// free, so that a start after a crash need not walk the table to find out.
+    /// Table size in bytes from which every checkpoint records the free pages, so that a restart
+    /// after a crash need not scan the table for them.
     pub quick_repair_from_bytes: u64,
-    /// Open a journal whose end is known to be lost. Only to read it, or for a directory that is to
-    /// go on without the others: a member of a cluster might vote twice.
+    /// Whether to open a journal that has lost its tail. Use only for reading, or for a directory
+    /// that will continue without its peers: as a cluster member it might vote twice.
     pub accepts_lost_end: bool,
-    /// Open a table in which damage was found while it was in use. Only to save what can be read: a
-    /// row that is missing is not noticed.
+    /// Whether to open a table in which damage was detected at runtime. Use only to salvage
+    /// readable data: missing rows go undetected.
     pub accepts_damaged_table: bool,
-    /// The table is written anew when so many bytes of its file, and more than half of it, hold no
-    /// rows.
+    /// The table is rewritten when this many bytes of its file, and more than half of it, are
+    /// unused.
     pub rewrite_from_bytes: u64,
 }
 
@@ -74,79 +76,79 @@ impl Default for Options {
 /// An open data directory.
 #[derive(Debug)]
 pub struct Opened {
-    /// Whose it is.
+    /// The directory's owner.
     pub identity: Identity,
     /// The log and the hard state.
     pub journal: Journal,
     /// The state as of the last checkpoint.
     pub table: Table,
-    /// What consensus starts from.
+    /// The initial state for consensus.
     pub recovered: Recovered,
 }
 
-/// What consensus starts from.
+/// The recovered state from which consensus starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovered {
-    /// Term, vote and commit as of the last batch that is believed.
+    /// Term, vote and commit index as of the last valid batch.
     pub hard_state: HardState,
-    /// Just before the journal's first entry.
+    /// The position just before the journal's first entry.
     pub released: Position,
     /// The last entry.
     pub last: Position,
     /// The entries after `applied`, or after `released` if that is later, up to `last`.
     pub tail: Vec<Entry>,
-    /// The log was durable here up to this index once. `last.index < attested` means that some of
-    /// it is damaged: no vote and no candidacy until peers have repaired it up to there.
+    /// The index up to which the local log was once durable. If `last.index < attested`, part of it
+    /// is damaged, and the server must not vote or campaign until peers have repaired it that far.
     pub attested: Index,
-    /// Where the table is. If before `released`, entries are missing in between, which a snapshot
-    /// from a peer must bring.
+    /// The table's position. If it is before `released`, a snapshot from a peer must fill the gap.
     pub applied: Position,
-    /// The configuration in force at `applied`.
+    /// The configuration in effect at `applied`.
     pub members: Members,
-    /// The configuration in force at `released`, if the journal knows it.
+    /// The configuration in effect at `released`, if the journal has it.
     pub members_at_base: Option<Members>,
-    /// The data directories of the peers that were met.
+    /// The data directory ids of known peers.
     pub peers: Directories,
-    /// What a person should know.
+    /// Findings to report to the operator.
     pub notes: Vec<Note>,
 }
 
-/// Something that recovery found or did.
+/// A finding or an action of recovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Note {
-    /// The last batch was not written completely and nothing attests it: it does not count.
+    /// The last batch was incomplete and unattested, so it was discarded.
     TornTail {
         /// The segment.
         path: String,
-        /// Where in it.
+        /// Offset in the segment.
         offset: u64,
-        /// What was found there.
+        /// Description of the data at that offset.
         detail: String,
     },
-    /// The end of the journal is gone, and with it an unknown number of entries.
+    /// The journal has lost its tail, including an unknown number of entries.
     EndLost {
-        /// The file that is missing or was cut.
+        /// The missing or truncated file.
         path: String,
-        /// What shows it.
+        /// The evidence of the loss.
         detail: String,
     },
-    /// Something that had been durable cannot be believed any more.
+    /// Data that was once durable is corrupt.
     Damaged {
         /// The file.
         path: String,
-        /// Where in it.
+        /// Offset in the file.
         offset: u64,
-        /// What was found there.
+        /// Description of the damage.
         detail: String,
     },
-    /// The log ends before what was durable once: this server waits for repair from its peers.
+    /// The log ends before its attested index. This server waits for repair from its peers.
     LogIncomplete {
-        /// Where the log ends.
+        /// The log's last position.
         last: Position,
-        /// Up to where it was durable.
+        /// The index up to which the log was once durable.
         attested: Index,
     },
-    /// A snapshot was in the table and the journal did not know: the journal was reset to it.
+    /// The table held a snapshot that the journal did not yet reflect, so the journal was reset to
+    /// it.
     InstallRolledForward {
         /// The snapshot's position.
         position: Position,
@@ -154,32 +156,33 @@ pub enum Note {
     /// The table ends before the journal begins: this server has a log but not the state before it,
     /// and waits for a snapshot.
     StateMissing {
-        /// Where the table ends.
+        /// The table's applied position.
         applied: Position,
-        /// Just before the journal's first entry.
+        /// The position just before the journal's first entry.
         released: Position,
     },
-    /// The table was damaged; an empty one has taken its place.
+    /// The table was damaged and has been replaced by an empty one.
     TableSetAside {
-        /// Where the damaged file is now.
+        /// The new path of the damaged file.
         path: String,
-        /// What was wrong with it.
+        /// Description of the damage.
         detail: String,
-        /// Just before the journal's first entry: 0 when the journal alone can fill the table.
+        /// The position just before the journal's first entry. If it is 0, the journal alone can
+        /// rebuild the table.
         released: Position,
     },
-    /// The journal is damaged before the end of the table, or in all that it had after that: it
-    /// begins anew after the table, and owes what came later.
+    /// The journal is damaged before the table's position, or in everything after it. It restarts
+    /// after the table, and the later entries must be recovered from peers.
     JournalCut {
-        /// Where the table ends.
+        /// The table's applied position.
         applied: Position,
     },
-    /// The directory had become that of another cluster, and the last steps of that were done now.
+    /// An interrupted conversion to a new cluster was completed.
     NewCluster {
-        /// The cluster.
+        /// The new cluster.
         cluster: ClusterId,
     },
-    /// A file that an interrupted step had left was removed.
+    /// A file left by an interrupted operation was removed.
     LeftoverRemoved {
         /// The file.
         path: String,
@@ -232,21 +235,21 @@ impl std::fmt::Display for Note {
     }
 }
 
-/// Opens a data directory after whatever has happened to it. `expected` is whose it must be.
+/// Opens and recovers a data directory. `expected` is its required owner.
 ///
 /// # Errors
-/// [`OpenError`]; each names the file and what to do. After one with [`OpenError::table_damage`],
-/// [`crate::rebuild`] makes it possible to open the directory again.
+/// [`OpenError`], which names the file and the remedy. If [`OpenError::table_damage`] reports
+/// damage, the directory can be opened again after [`crate::rebuild`].
 ///
 /// # Panics
-/// When the options are out of their bounds.
+/// When the options are out of bounds.
 pub fn open(
     disk: &dyn Disk,
     options: &Options,
     expected: Option<(ClusterId, MemberId)>,
 ) -> Result<Opened, OpenError> {
     assert!(4096 <= options.segment_size_bytes, "a segment has at least 4 KiB");
-    // Before anything else is read: what the directory is may not all be in its place yet.
+    // This must come before any other read, because a conversion may be only partly applied.
     let is_new_cluster = new_cluster::finish(disk)?;
     let identity = read_identity(disk)?;
     check_expected(&identity, expected)?;
@@ -271,8 +274,8 @@ pub fn open(
     ] {
         remove_leftover(disk, path, &mut notes)?;
     }
-    // A killed process may have renamed a table that is not yet durable under its name; the journal
-    // must not follow it before it is.
+    // A killed process may have renamed a table without making the rename durable. The journal must
+    // not be reset to that table until it is.
     disk.sync_dir("")?;
     disk.open(TABLE_PATH).map_err(|error| table_missing(error.kind, error))?.sync()?;
     let table = Table::open(disk, options)?;
@@ -285,7 +288,7 @@ pub fn open(
     }
 }
 
-/// The journal, and what it and the table make together.
+/// Recovers the journal and reconciles it with the table.
 fn recover(
     disk: &dyn Disk,
     options: &Options,
@@ -316,8 +319,8 @@ fn recover(
     Ok((journal, recovered))
 }
 
-/// What the journal knows of its base. Names and addresses that had no room there are taken from
-/// the identity, which may have older ones.
+/// The journal's base configuration. Names and addresses that did not fit in the segment header are
+/// taken from the identity file, and may be outdated.
 fn members_at_base(journal: &Journal, identity: &Identity) -> Option<Members> {
     let known = journal.base_members()?;
     let mut draft = known.draft();
@@ -364,9 +367,10 @@ fn table_missing(kind: DiskErrorKind, error: kvraft_base::DiskError) -> OpenErro
     error.into()
 }
 
-/// Brings journal and table together. What the table holds was durable in the journal before; if it
-/// is not there, an install is completed, or a damaged journal begins anew, or else the journal has
-/// lost its end and with it perhaps a vote: then only who accepts that goes on, with the table.
+/// Reconciles the journal with the table. Everything in the table was previously durable in the
+/// journal. If the journal lacks it, this completes an interrupted install or restarts a damaged
+/// journal. Otherwise the journal has lost its tail and possibly a vote, and recovery continues
+/// from the table only if the caller accepts that.
 fn reconcile(
     disk: &dyn Disk,
     journal: &mut Journal,
@@ -383,7 +387,7 @@ fn reconcile(
             notes.push(Note::StateMissing { applied, released });
             return Ok(clear_mark(disk)?);
         }
-        // To begin after `released` would be to say that all before it is committed.
+        // Beginning after `released` would claim that everything before it is committed.
         reset_to_table(journal, table, identity)?;
         notes.push(Note::JournalCut { applied });
         return Ok(());
@@ -421,19 +425,19 @@ fn reset_to_table(
     let hard_state = hard_state_after(journal.hard_state(), applied);
     let members = certain_members(table, identity)?;
     if journal.has_lost_end() {
-        // Durably, a new log only begins with the new cluster.
+        // On disk, the new log is created only with the new cluster.
         journal.forget_log(applied, applied.index, hard_state, members);
         return Ok(());
     }
     Ok(journal.reset(applied, hard_state, members)?)
 }
 
-/// In force where the table ends, if that is certain.
+/// The configuration at the table's position, if it is certain.
 fn certain_members(table: &Table, identity: &Identity) -> Result<Option<Members>, TableError> {
     Ok(table.members()?.or_else(|| identity.founding_members().cloned()))
 }
 
-/// The hard state is kept; but what is in the table is committed, and its term has been seen.
+/// Adjusts the hard state to the table, whose position is committed and whose term has been seen.
 fn hard_state_after(kept: HardState, applied: Position) -> HardState {
     let commit = kept.commit.max(applied.index);
     if kept.term < applied.term {

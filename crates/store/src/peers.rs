@@ -1,12 +1,12 @@
-//! The data directories of the peers, by member: who was met, and on which disk.
+//! Persists the data directory id of each known peer.
 //!
-//! Why: a server whose disk was replaced has forgotten its votes and what it acknowledged. It cannot
-//! know that, but its peers can: they have met the same member with another directory.
+//! A server whose disk was replaced has lost its votes and acknowledged entries. It cannot detect
+//! that itself, but its peers can, because they know the same member with a different directory id.
 //!
-//! Layout: magic, format version, cluster, count, then member and directory of each; CRC-32C of all
-//! that. It is written beside, synced and renamed.
+//! Layout: magic, format version, cluster, count, then member and directory for each peer; CRC-32C
+//! of all preceding bytes. The file is written under a temporary name, synced and renamed.
 //!
-//! Invariant: what is here of a peer was durable before the peer was told that it is known.
+//! Invariant: a peer's record is durable before this server confirms to the peer that it is known.
 
 use std::collections::BTreeMap;
 
@@ -17,12 +17,12 @@ use crate::{error::found, small_file};
 
 /// Name of the file.
 const PEERS_PATH: &str = "peers";
-/// Its name while it is being written.
+/// Temporary name of the file while it is being written.
 pub(crate) const PEERS_TEMP_PATH: &str = "peers.new";
 const PEERS_MAGIC: u64 = u64::from_le_bytes(*b"kvraftPE");
 const PEERS_VERSION: u32 = 1;
 
-/// Data directories by member.
+/// Data directory ids by member.
 pub type Directories = BTreeMap<MemberId, u64>;
 
 /// Replaces the file, durably.
@@ -40,8 +40,7 @@ pub(crate) fn write_peers(
     small_file::replace(disk, PEERS_PATH, PEERS_TEMP_PATH, &bytes)
 }
 
-/// Reads the file. One that is not there, cannot be believed, or is of another cluster says nothing:
-/// every peer is met anew.
+/// Reads the file. If it is missing, corrupt or from another cluster, all peers are treated as new.
 pub(crate) fn read_peers(disk: &dyn Disk, cluster: ClusterId) -> Result<Directories, DiskError> {
     let Some(file) = found(disk.open(PEERS_PATH))? else { return Ok(Directories::new()) };
     let size = usize::try_from(file.size()?).unwrap_or(usize::MAX).min(PEERS_SIZE_BYTES_MAX);
@@ -65,5 +64,5 @@ fn decode(bytes: &[u8], cluster: ClusterId) -> Option<Directories> {
     (0..count).map(|_| peer(&mut reader)).collect()
 }
 
-/// Far above what all members need; bounds what is read of a foreign file.
+/// Limits how much of a foreign file is read. Far above the size needed for all members.
 const PEERS_SIZE_BYTES_MAX: usize = 64 * 1024;

@@ -1,13 +1,12 @@
-//! Giving a damaged table up: it is set aside, and an empty one takes its place, to be filled again
-//! from the journal or from a peer.
+//! Replaces a damaged table with an empty one, to be refilled from the journal or from a peer.
 //!
-//! Why a mark: damage that is met while serving may not be met again when the table is opened (a
-//! row that is gone is not missed by who no longer knows of it), so it is written down at once.
+//! Damage found while serving is immediately recorded in a marker file, because opening the table
+//! may not detect it again. For example, a lost row goes unnoticed once nothing refers to it.
 //!
 //! Invariants:
-//! - journal and hard state are not touched: votes given and entries acknowledged stand;
-//! - the old file is renamed, never removed; one is kept;
-//! - it may be cut short anywhere and is done again.
+//! - the journal and the hard state are not modified, so votes and acknowledgements remain valid;
+//! - the old file is renamed, never removed, and one such file is kept;
+//! - a rebuild can be interrupted at any point and repeated.
 
 use kvraft_base::{Damage, Disk, DiskError, DiskErrorKind, Index};
 
@@ -20,14 +19,14 @@ use crate::{
     table::{TABLE_PATH, create, create_over},
 };
 
-/// Name of the mark; the file holds what was found.
+/// Name of the marker file, which contains a description of the damage.
 pub(crate) const REBUILD_PATH: &str = "table.rebuild";
-/// Where the damaged file is kept.
+/// Path at which the damaged table is kept.
 pub(crate) const ASIDE_PATH: &str = "table.damaged";
-/// Bounds what is read of a mark that is damaged itself.
+/// Limits how much of a marker is read, in case it is itself damaged.
 const TEXT_BYTES_MAX: u64 = 1024;
 
-/// What the mark says, if there is one.
+/// Returns the damage recorded in the marker, if there is one.
 pub(crate) fn marked_damage(disk: &dyn Disk) -> Result<Option<Damage>, DiskError> {
     let Some(file) = found(disk.open(REBUILD_PATH))? else { return Ok(None) };
     let size = usize::try_from(file.size()?.min(TEXT_BYTES_MAX)).expect("a small number");
@@ -38,7 +37,7 @@ pub(crate) fn marked_damage(disk: &dyn Disk) -> Result<Option<Damage>, DiskError
     Ok(Some(Damage::Lost { what: TABLE_PATH.into(), detail }))
 }
 
-/// Writes the mark.
+/// Writes the marker, unless one exists.
 pub(crate) fn mark_damaged(disk: &dyn Disk, damage: &Damage) -> Result<(), DiskError> {
     if found(disk.open(REBUILD_PATH))?.is_some() {
         return Ok(()); // The first finding is the one to know.
@@ -54,14 +53,15 @@ fn forget(disk: &dyn Disk) -> Result<(), DiskError> {
     disk.sync_dir("")
 }
 
-/// Sets the table aside and begins an empty one; then the directory can be opened again. The table,
-/// its readers and the journal must have been dropped.
+/// Moves the table aside and creates an empty one, so that the directory can be opened again. The
+/// table, its readers and the journal must have been dropped.
 ///
-/// If the journal holds the log from its first entry, replaying that fills the table again; else a
+/// If the journal holds the log from its first entry, replaying it refills the table. Otherwise a
 /// peer must send a snapshot.
 ///
 /// # Errors
-/// [`OpenError::TableLost`] when neither is possible, and everything is as it was; disk failures.
+/// [`OpenError::TableLost`] when neither is possible, in which case nothing is changed. Also disk
+/// failures.
 pub fn rebuild(
     disk: &dyn Disk,
     options: &Options,
@@ -69,7 +69,8 @@ pub fn rebuild(
 ) -> Result<Vec<Note>, OpenError> {
     let identity = read_identity(disk)?;
     let mut notes = Vec::new();
-    // A table that is damaged elsewhere may still tell the members, and what the journal may lack.
+    // A partly damaged table may still provide the members, and the index that the journal may lack
+    // entries up to.
     let (released, is_lost) = look(disk, options, |table| {
         let covered = table.map_or(Index::ZERO, |table| table.applied().index);
         let journal = journal::recover(disk, &identity, options, covered, &mut notes)?;
@@ -83,8 +84,8 @@ pub fn rebuild(
     }
     let begun = marked_damage(disk)?.is_some();
     if begun && is_empty(disk, options)? {
-        // An earlier attempt has come so far, or the damage is in this very table. Nobody knows, so
-        // it is made anew; what is kept stays.
+        // Either an earlier attempt got this far, or this empty table is itself damaged. The cases
+        // are indistinguishable, so recreate it and keep the table that was moved aside.
         create(disk)?;
         forget(disk)?;
         return Ok(notes);
@@ -97,15 +98,15 @@ pub fn rebuild(
     Ok(notes)
 }
 
-/// Whether an earlier attempt has come as far as the empty table.
+/// Whether an earlier attempt already created the empty table.
 fn is_empty(disk: &dyn Disk, options: &Options) -> Result<bool, OpenError> {
     let is_empty =
         |table: Option<&Table>| table.is_some_and(|it| it.applied().index == Index::ZERO);
     Ok(look(disk, options, is_empty)? && disk.open(ASIDE_PATH).is_ok())
 }
 
-/// Looks at the table, if it can be believed. When the disk fails all ends: a process whose sync
-/// has failed must not try another.
+/// Calls `look` with the table, or with `None` if it is missing or corrupt. A disk failure is
+/// fatal, because a process must not sync again after a failed sync.
 fn look<T>(
     disk: &dyn Disk,
     options: &Options,

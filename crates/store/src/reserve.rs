@@ -1,13 +1,13 @@
-//! Room on the disk that is kept for the day on which there is none.
+//! Reserves disk space for use when the disk is full.
 //!
-//! Why a file and not only a threshold: others may write to the same disk, and they stop nowhere. A
-//! server that finds no room at all could neither delete anything nor start.
+//! The reserve is a file, not just a threshold, because other programs may fill the same disk
+//! completely. A server without any free space could neither delete data nor start.
 //!
 //! Invariants:
-//! - the file holds nothing, and may be removed at any moment, by hand too;
-//! - an operation that finds no room is tried once more after the file is gone. A write writes the
-//!   same bytes to the same place then, so that it does not matter how far it had come. A sync is
-//!   never tried again.
+//! - the file holds no data and may be removed at any time, including manually;
+//! - an operation that runs out of space is retried once after the file is removed. A retried write
+//!   puts the same bytes at the same offset, so a partial first attempt is harmless. A sync is
+//!   never retried.
 
 use kvraft_base::{Disk, DiskError, DiskFile};
 
@@ -16,10 +16,10 @@ use crate::{error::found, rebuild::ASIDE_PATH};
 /// Name of the file.
 pub(crate) const RESERVE_PATH: &str = "reserve";
 
-/// Of the room below which a disk is nearly full, one part in so many is in the file.
+/// The file's size is the nearly-full threshold divided by this number.
 const FILE_PART: u64 = 4;
 
-/// The room that is left on the disk of one server.
+/// Measures a server's free disk space and maintains its reserve file.
 #[derive(Debug)]
 pub struct Room {
     disk: Box<dyn Disk>,
@@ -28,15 +28,18 @@ pub struct Room {
 }
 
 impl Room {
-    /// A disk with less than `reserve` bytes left is nearly full; 0 keeps no reserve.
+    /// Creates a monitor for a disk that is nearly full below `reserve` free bytes. 0 disables the
+    /// reserve.
     #[must_use]
     pub fn new(disk: &dyn Disk, reserve: u64) -> Self {
         Self { disk: disk.handle(), file_size: reserve / FILE_PART }
     }
 
-    /// Bytes that this server can still write, the reserve included. `None` when the system does
-    /// not say, or nothing is kept. Makes the reserve anew when it was used and there is room for
-    /// it again; without it the server works all the same, and the next look tries again.
+    /// Returns the number of bytes that this server can still write, including the reserve. Returns
+    /// `None` if the system does not report it or the reserve is disabled.
+    ///
+    /// Also recreates a consumed reserve once there is enough space. If that fails, the server
+    /// still works, and the next call retries.
     #[must_use]
     pub fn measure(&self) -> Option<u64> {
         if self.file_size == 0 {
@@ -50,9 +53,10 @@ impl Room {
         Some(left)
     }
 
-    /// The disk is nearly full: removes what is only kept for people to look at.
+    /// Removes the damaged table that is kept only for inspection, to free space on a nearly full
+    /// disk.
     pub fn remove_damaged_table(&self) {
-        // Mostly it is not there; and what cannot be removed stays.
+        // Ignore errors: the file usually does not exist, and otherwise it simply stays.
         drop(self.disk.remove(ASIDE_PATH));
     }
 
@@ -65,14 +69,14 @@ impl Room {
     }
 }
 
-/// A disk that gives its reserve away before it says that it is full.
+/// A disk that releases its reserve before reporting that it is full.
 #[derive(Debug)]
 pub struct ReservedDisk {
     disk: Box<dyn Disk>,
 }
 
 impl ReservedDisk {
-    /// Keeps a reserve in the directory of this disk.
+    /// Wraps a disk whose directory holds the reserve file.
     #[must_use]
     pub fn new(disk: &dyn Disk) -> Self {
         Self { disk: disk.handle() }
@@ -83,7 +87,7 @@ impl ReservedDisk {
     }
 }
 
-/// Does something, and once more without the reserve if there was no room for it.
+/// Runs `act`. If the disk is full, removes the reserve and retries once.
 fn with_room<T>(disk: &dyn Disk, act: impl Fn() -> Result<T, DiskError>) -> Result<T, DiskError> {
     match act() {
         Err(error) if error.is_want_of_room() => {}
@@ -91,7 +95,7 @@ fn with_room<T>(disk: &dyn Disk, act: impl Fn() -> Result<T, DiskError>) -> Resu
     }
     // Another lane may have removed it a moment ago.
     if found(disk.remove(RESERVE_PATH))?.is_some() {
-        // Some file systems give the room back only after this.
+        // Some file systems free the space only after this sync.
         disk.sync_dir("")?;
     }
     act()

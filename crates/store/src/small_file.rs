@@ -1,24 +1,24 @@
-//! Small files that end with a checksum, and are replaced as a whole.
+//! Small files with a trailing checksum, which are replaced atomically.
 //!
-//! Invariant: whatever a crash cuts short, under its name a file is the old one or the new one.
+//! Invariant: after a crash, the path holds either the old file or the new one.
 
 use bytes::Bytes;
 use kvraft_base::{Disk, DiskError, Writer, checksum};
 
-/// The bytes of a file: what was written, and its CRC-32C.
+/// Returns the written bytes followed by their CRC-32C.
 pub(crate) fn finish_checked(mut writer: Writer) -> Bytes {
     let sum = checksum(writer.as_slice());
     writer.u32(sum);
     writer.finish()
 }
 
-/// What stands before the checksum; `None` if that is wrong.
+/// Returns the bytes before the checksum, or `None` on a mismatch.
 pub(crate) fn checked_body(bytes: &[u8]) -> Option<&[u8]> {
     let (body, sum) = bytes.split_last_chunk::<4>()?;
     (checksum(body).to_le_bytes() == *sum).then_some(body)
 }
 
-/// Replaces the file at `path` of the data directory, durably; `temp_path` is its name until then.
+/// Durably replaces the file at `path` in the data directory, by writing and renaming `temp_path`.
 pub(crate) fn replace(
     disk: &dyn Disk,
     path: &str,

@@ -1,51 +1,51 @@
-//! What nodes record: the actions of KVRaft (Go) under their names there, and those of our own.
+//! Recorded actions: those of KVRaft (Go), under their original names, and our own.
 //!
-//! An action's name is its variant's, and its body is the variant's fields as a JSON object, in
-//! declared order: readers of the older traces find what they know. Fields that are new stand at
-//! the end of a body and only where they are known, so that the older shapes are read as well.
+//! An action's name is its variant name, and its body is a JSON object of the variant's fields in
+//! declaration order, which keeps it compatible with readers of older traces. New fields come last
+//! and are omitted if unknown, so older bodies still parse.
 //!
-//! Quirks that are kept: `Token` is `""` in a request that is sent (it is recorded before its token
-//! exists), `null` in a response that is sent, and base64 elsewhere; a cluster's view is base64 of
-//! one byte a server.
+//! Preserved quirks: `Token` is `""` in a sent request (which is recorded before its token exists),
+//! `null` in a sent response, and base64 elsewhere. A cluster view is base64, with one byte per
+//! server.
 
 use serde::{Deserialize, Serialize};
 
-/// Something that a node did. Fields are named as in the JSON of their bodies.
+/// An action of a node. Field names match the JSON body.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all_fields = "PascalCase")]
 #[expect(missing_docs, reason = "the fields are those of a format, described in its page")]
 pub enum Action {
-    // The tracing library's own.
+    // Actions of the tracing library.
     /// A trace begins.
     CreateTrace {},
-    /// A token was made, to go out with a message.
+    /// A token was generated for an outgoing message.
     GenerateTokenTrace { token: String },
-    /// A message's token has come in.
+    /// A token was received with a message.
     ReceiveTokenTrace { token: String },
 
-    // The client library's.
+    // Actions of the client library.
     /// A client starts.
     KvslibStart { client_id: String },
     /// A client stops.
     KvslibStop { client_id: String },
-    /// A client asks who leads.
+    /// A client requests the current leader.
     LeaderReq { client_id: String },
-    /// A client has been told who leads, as it had asked.
+    /// A client received the response to its leader request.
     LeaderResRecvd { client_id: String, server_id: u64 },
-    /// A client has been told of another leader.
+    /// A client was notified of a new leader.
     LeaderNodeUpdateRecvd { client_id: String, server_id: u64 },
-    /// A client asks for a put; not recorded again when it is retried.
+    /// A client starts a put. Retries are not recorded.
     Put { client_id: String, op_id: u64, key: String, value: String },
-    /// A put's result has come.
+    /// A client received the result of a put.
     PutResultRecvd {
         op_id: u64,
         key: String,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         client_id: Option<String>,
     },
-    /// A client asks for a get.
+    /// A client starts a get.
     Get { client_id: String, op_id: u64, key: String },
-    /// A get's result has come.
+    /// A client received the result of a get.
     GetResultRecvd {
         op_id: u64,
         key: String,
@@ -54,26 +54,26 @@ pub enum Action {
         client_id: Option<String>,
     },
 
-    // The coordinator's.
+    // Actions of the coordinator.
     /// The coordinator starts.
     CoordStart {},
     /// A server asks to join.
     ServerJoiningRecvd { server_id: u64 },
     /// A server has joined.
     ServerJoinedRecvd { server_id: u64 },
-    /// All have joined.
+    /// All servers have joined.
     AllServersJoined {},
-    /// A client asks who leads.
+    /// The coordinator received a leader request.
     LeaderReqRecvd { client_id: String },
-    /// The answer.
+    /// The coordinator responds to a leader request.
     LeaderRes { client_id: String, server_id: u64 },
     /// A server has failed.
     ServerFail { server_id: u64 },
-    /// Who is alive: base64 of a byte a server.
+    /// The live servers, as base64 with one byte per server.
     NewClusterView { view: String },
-    /// A server is asked for the end of its log.
+    /// The coordinator requests the last position of a server's log.
     ServerLogStateRequest { server_id: u64, token: Option<String> },
-    /// A server is told to lead; `Peers` as in its log.
+    /// The coordinator appoints a new leader. `Peers` is kept as it appears in the log.
     LeaderFailOver {
         server_id: u64,
         failed_leader_id: u64,
@@ -81,29 +81,29 @@ pub enum Action {
         term: u64,
         token: Option<String>,
     },
-    /// The new leader leads.
+    /// The new leader has taken over.
     LeaderReconfigDone { server_id: u64 },
-    /// Nobody can lead.
+    /// No server can become leader.
     LeaderSelectionFailed { msg: String },
 
-    // A server's.
+    // Actions of a server.
     /// A server starts.
     ServerStart {
         server_id: u64,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         cluster_id: Option<u64>,
     },
-    /// It asks to join.
+    /// A server asks to join.
     ServerJoining { server_id: u64 },
-    /// It has joined.
+    /// A server has joined.
     ServerJoined { server_id: u64 },
-    /// It leads.
+    /// A server became leader.
     BecameLeader {
         server_id: u64,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         term: Option<u64>,
     },
-    /// It follows.
+    /// A server became a follower.
     BecameFollower {
         server_id: u64,
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -111,15 +111,15 @@ pub enum Action {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         leader_id: Option<u64>,
     },
-    /// It has been told that a leader failed.
+    /// A server was notified of a leader's failure.
     ServerFailRecvd { failed_server_id: u64 },
-    /// It has dealt with that.
+    /// A server has handled that failure.
     ServerFailHandled { failed_server_id: u64 },
     /// A new leader's first entry.
     NoOpRequest {},
-    /// A client's put has come.
+    /// A server received a client's put.
     PutRecvd { client_id: String, op_id: u64, key: String, value: String },
-    /// It is committed and applied.
+    /// A put was committed and applied.
     PutCommitted {
         client_id: String,
         op_id: u64,
@@ -128,59 +128,59 @@ pub enum Action {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         revision: Option<i64>,
     },
-    /// A client's get has come.
+    /// A server received a client's get.
     GetRecvd { client_id: String, op_id: u64, key: String },
-    /// It is answered.
+    /// A get was served.
     GetCommitted { client_id: String, op_id: u64, key: String, value: String },
-    /// A leader sends entries, or none.
+    /// A leader sent an `AppendEntries` request, possibly without entries.
     AppendEntriesRequestSent(AppendRequest),
-    /// A follower has them.
+    /// A follower received an `AppendEntries` request.
     AppendEntriesRequestRecvd(AppendRequest),
-    /// A follower's answer.
+    /// A follower sent an `AppendEntries` response.
     AppendEntriesResponseSent(AppendResponse),
-    /// The leader has it.
+    /// A leader received an `AppendEntries` response.
     AppendEntriesResponseRecvd(AppendResponse),
-    /// A leader brings a follower's log in line.
+    /// A leader repairs a follower's log.
     ForceFollowerLog { server_index: u64, next_index: u64, match_index: u64 },
     /// The end of a server's log.
     ServerLogState { server_id: u64, term: u64, log_idx: u64, token: Option<String> },
 
     // Ours.
-    /// A server asks whether it would be elected.
+    /// A server starts a pre-vote.
     BecamePreCandidate { server_id: u64, term: u64 },
     /// A server campaigns.
     BecameCandidate { server_id: u64, term: u64 },
-    /// A leader has not heard from a majority.
+    /// A leader lost contact with a majority.
     QuorumLost { server_id: u64, term: u64 },
-    /// A vote, or a pre-vote, is asked for.
+    /// A candidate sent a vote or pre-vote request.
     VoteRequestSent(VoteRequest),
-    /// The one who is asked has heard.
+    /// A voter received a vote request.
     VoteRequestRecvd(VoteRequest),
-    /// The answer.
+    /// A voter sent a vote response.
     VoteResponseSent(VoteResponse),
-    /// The candidate has it.
+    /// A candidate received a vote response.
     VoteResponseRecvd(VoteResponse),
-    /// A leader hands over.
+    /// A leader starts to transfer leadership.
     TimeoutNowSent { server_id: u64, to: u64, term: u64 },
-    /// Somebody is to take over.
+    /// A successor was asked to take over leadership.
     TimeoutNowRecvd { server_id: u64, from: u64, term: u64 },
-    /// A client's request is passed on to the leader.
+    /// A server forwarded a client's request to the leader.
     ForwardSent { server_id: u64, to: u64 },
-    /// A request has been passed on to this server.
+    /// A server received a forwarded request.
     ForwardRecvd { server_id: u64, from: u64 },
-    /// A server knows more to be committed.
+    /// A server's commit index advanced.
     CommitAdvanced { server_id: u64, index: u64 },
     /// The end of a server's log was overwritten.
     LogTruncated { server_id: u64, first_index: u64 },
-    /// Other members are in force.
+    /// A new membership configuration took effect.
     MembersChanged { server_id: u64, index: u64, members: Vec<u64> },
     /// A snapshot has replaced a server's state.
     SnapshotInstalled { server_id: u64, index: u64, term: u64 },
-    /// So many things were not recorded here, since the tracing server did not take them in time.
+    /// `count` records were dropped here, because the tracing server did not accept them in time.
     RecordsLost { count: u64 },
 }
 
-/// `AppendEntries` as a leader sends it.
+/// An `AppendEntries` request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct AppendRequest {
@@ -188,19 +188,19 @@ pub struct AppendRequest {
     pub term: u64,
     /// The leader.
     pub leader_id: u64,
-    /// What the entries follow.
+    /// The index that precedes the entries.
     pub prev_log_index: u64,
-    /// Its term.
+    /// The term at `prev_log_index`.
     pub prev_log_term: u64,
     /// The entries. Go writes an empty list as `null`.
     #[serde(default, deserialize_with = "null_is_empty")]
     pub entries: Vec<Entry>,
-    /// Up to where the leader has committed.
+    /// The leader's commit index.
     pub leader_commit: u64,
-    /// See the module.
+    /// The trace token; see the module documentation.
     #[serde(default)]
     pub token: Option<String>,
-    /// Whom it goes to.
+    /// The receiver.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<u64>,
 }
@@ -209,15 +209,15 @@ pub struct AppendRequest {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Entry {
-    /// Of which term.
+    /// The entry's term.
     pub term: u64,
-    /// What it does.
+    /// The entry's command.
     pub command: Command,
-    /// Where it is.
+    /// The entry's index.
     pub index: u64,
 }
 
-/// What an entry does.
+/// The command in a log entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Command {
@@ -227,21 +227,21 @@ pub struct Command {
     pub key: String,
     /// The value.
     pub val: String,
-    /// Who asked for it.
+    /// The client operation that issued the command.
     pub client_info: ClientInfo,
 }
 
-/// Who asked.
+/// Identifies a client operation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ClientInfo {
-    /// The client; empty for nobody.
+    /// The client id; empty if there is no client.
     pub client_id: String,
-    /// Its operation.
+    /// The operation's number.
     pub op_id: u64,
 }
 
-/// A follower's answer to `AppendEntries`.
+/// An `AppendEntries` response.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct AppendResponse {
@@ -249,10 +249,10 @@ pub struct AppendResponse {
     pub term: u64,
     /// Whether its log matches.
     pub success: bool,
-    /// See the module.
+    /// The trace token; see the module documentation.
     #[serde(default)]
     pub token: Option<String>,
-    /// Up to where it matches and is durable, if that is said.
+    /// The highest index that matches and is durable, if reported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub match_index: Option<u64>,
     /// The follower.
@@ -260,40 +260,40 @@ pub struct AppendResponse {
     pub follower_id: Option<u64>,
 }
 
-/// A question for a vote.
+/// A vote request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct VoteRequest {
     /// The term of the campaign.
     pub term: u64,
-    /// Who wants to lead.
+    /// The candidate.
     pub candidate_id: u64,
-    /// The end of its log.
+    /// The candidate's last log index.
     pub last_log_index: u64,
-    /// The term there.
+    /// The term at `last_log_index`.
     pub last_log_term: u64,
-    /// Whether it only asks whether it had a chance.
+    /// Whether this is a pre-vote.
     pub pre_vote: bool,
-    /// Whom it asks.
+    /// The receiver.
     pub to: u64,
 }
 
-/// A vote, or none.
+/// A vote response.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct VoteResponse {
     /// The term of the campaign.
     pub term: u64,
-    /// Who votes.
+    /// The voter.
     pub voter_id: u64,
-    /// Whether it is given.
+    /// Whether the vote is granted.
     pub granted: bool,
-    /// Whether it was only asked whether it would be.
+    /// Whether this is a pre-vote.
     pub pre_vote: bool,
 }
 
 impl Action {
-    /// Name and body, as they stand in a log.
+    /// Returns the name and body in log format.
     #[must_use]
     pub fn to_parts(&self) -> (String, String) {
         // A variant is written as {"Name":body}.
@@ -302,7 +302,8 @@ impl Action {
         (tag.to_owned(), body.to_owned())
     }
 
-    /// Reads what stands in a log; `None` if nothing here is called that, or has such a body.
+    /// Parses a name and body from a log. Returns `None` if the name is unknown or the body does
+    /// not match it.
     #[must_use]
     pub fn from_parts(tag: &str, body: &str) -> Option<Self> {
         if tag.is_empty() || !tag.bytes().all(|byte| byte.is_ascii_alphanumeric()) {

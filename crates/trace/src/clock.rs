@@ -1,7 +1,8 @@
-//! Vector clocks: what a node knows of everybody's past.
+//! Vector clocks (Mattern 1989).
 //!
-//! Every node counts its own records from 1; what it has heard of others stands beside that
-//! (Mattern 1989). An event happened before another exactly if the other's clock has reached it.
+//! Each node numbers its own records from 1, and also tracks the highest count that it has seen
+//! from every other node. An event happened before another if and only if the other's clock has
+//! reached it.
 //!
 //! Invariant: components are sorted by name, names are unique, and no component is 0.
 
@@ -9,7 +10,7 @@ use std::{fmt, sync::Arc};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser::SerializeMap as _};
 
-/// A name of a node, shared by all clocks that have it.
+/// A node's name, shared by all clocks that contain it.
 pub type Identity = Arc<str>;
 
 /// How many records of each node are known.
@@ -17,7 +18,7 @@ pub type Identity = Arc<str>;
 pub struct VectorClock(Vec<(Identity, u64)>);
 
 impl VectorClock {
-    /// A clock that knows of nobody.
+    /// Creates an empty clock.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -29,24 +30,24 @@ impl VectorClock {
         self.place(identity).map_or(0, |place| self.0[place].1)
     }
 
-    /// All that are known, by name.
+    /// Iterates over the components, ordered by name.
     pub fn iter(&self) -> impl Iterator<Item = (&Identity, u64)> {
         self.0.iter().map(|(identity, count)| (identity, *count))
     }
 
-    /// How many nodes are known.
+    /// The number of components.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether nobody is known.
+    /// Whether the clock has no components.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Sets one component; 0 takes it away.
+    /// Sets one component. A count of 0 removes it.
     pub fn set(&mut self, identity: &Identity, count: u64) {
         match (self.place(identity), count) {
             (Ok(place), 0) => drop(self.0.remove(place)),
@@ -56,12 +57,12 @@ impl VectorClock {
         }
     }
 
-    /// One more record of this node. Counts no further than a `u64` can.
+    /// Increments a node's component, saturating at `u64::MAX`.
     pub fn tick(&mut self, identity: &Identity) {
         self.set(identity, self.get(identity).saturating_add(1));
     }
 
-    /// Knows from now on what the other knows as well.
+    /// Takes the component-wise maximum with `other`.
     pub fn merge(&mut self, other: &Self) {
         for (identity, count) in &other.0 {
             if self.get(identity) < *count {
@@ -76,7 +77,7 @@ impl VectorClock {
         other.iter().all(|(identity, count)| count <= self.get(identity))
     }
 
-    /// Lets names be exchanged for equal ones.
+    /// Visits each name, so that it can be replaced with an equal, interned one.
     pub(crate) fn each_name(&mut self, mut exchange: impl FnMut(&mut Identity)) {
         self.0.iter_mut().for_each(|(identity, _)| exchange(identity));
     }
@@ -150,7 +151,7 @@ impl<'de> de::Visitor<'de> for ClockVisitor {
     }
 }
 
-/// Sorts what was read; the name of one that stands there twice is an error.
+/// Sorts parsed components into a clock. Returns a duplicate name as the error.
 pub(crate) fn from_components(
     mut components: Vec<(Identity, u64)>,
 ) -> Result<VectorClock, Identity> {
@@ -162,13 +163,14 @@ pub(crate) fn from_components(
     Ok(VectorClock(components))
 }
 
-/// Nodes that a clock names at most: nobody could look at more, and a hostile one costs no more.
+/// The maximum number of nodes in a clock. More could not be viewed, and the limit bounds the cost
+/// of hostile input.
 pub const CLOCK_NODES_MAX: usize = 1024;
 
-/// Bytes of a node's name at most.
+/// The maximum size of a node's name.
 pub const IDENTITY_SIZE_BYTES_MAX: usize = 128;
 
-/// Whether a node may be called that: one word, since ShiViz tells names by the space after them.
+/// Whether `name` is a valid node name. It must be one word, because ShiViz ends names at a space.
 #[must_use]
 pub fn is_identity(name: &str) -> bool {
     let plain = |letter: char| !letter.is_whitespace() && !letter.is_control();

@@ -1,9 +1,9 @@
-//! Between traces and recorded runs.
+//! Conversion between traces and recorded runs.
 //!
-//! A trace knows clocks and actions; a run knows causes, states and operations. From a trace,
-//! causes follow from tokens, or from the growth of clocks where there are none, and states from
-//! what the actions say: for other programs, what is shown is what they have written down. From a
-//! run, clocks follow from causes.
+//! A trace has clocks and actions; a run has causes, states and operations. When converting a
+//! trace, causes are derived from tokens, or from clock growth if there are no tokens. States are
+//! derived from the actions, so for other programs a run shows only what they recorded. When
+//! converting a run, clocks are derived from causes.
 
 mod from_log;
 mod named;

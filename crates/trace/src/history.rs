@@ -1,8 +1,8 @@
-//! A trace as a set of events and what happened before what.
+//! The happens-before relation over the records of a trace.
 //!
-//! Clocks are looked at through ranks: a component `c` of a host stands for as many of the host's
-//! records as have an own count of at most `c`. So a log with holes, or one that begins in the
-//! middle, has an order all the same; whether its clocks are right is the verifier's question.
+//! Clock components are converted to ranks: a host's component `c` becomes the number of that
+//! host's records whose own count is at most `c`. So a log that has gaps or starts in the middle
+//! can still be ordered. The verifier checks whether the clocks are correct.
 
 use std::collections::{BTreeMap, BinaryHeap};
 
@@ -21,13 +21,13 @@ pub struct History<'a> {
     hosts: Vec<&'a str>,
     /// The number of each of them.
     numbers: BTreeMap<&'a str, Host>,
-    /// Host and rank of each record; ranks count from 1.
+    /// The host and rank of each record. Ranks start at 1.
     places: Vec<(Host, u64)>,
     /// Numbers of each host's records, in the log's order.
     by_host: Vec<Vec<u32>>,
-    /// Own counts of each host's records that stand in for lost ones, in the log's order.
+    /// The own counts of each host's placeholders for lost records, in log order.
     lost: Vec<Vec<u64>>,
-    /// What each record knows: ranks by host, without zeros.
+    /// Each record's clock as ranks by host, without zeros.
     known: Vec<Vec<(Host, u64)>>,
     out_of_order: Option<u32>,
 }
@@ -35,15 +35,15 @@ pub struct History<'a> {
 /// Records that happened before themselves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cycle {
-    /// One of them: its number in the log.
+    /// The log position of one record in the cycle.
     pub place: u32,
 }
 
 impl<'a> History<'a> {
-    /// Looks at a log.
+    /// Indexes a log.
     ///
     /// # Panics
-    /// With more than 65,536 hosts, which [`Log::read`] refuses, or 2^32 records.
+    /// If the log has more than 65,536 hosts, which [`Log::read`] rejects, or 2^32 records.
     #[must_use]
     pub fn new(log: &'a Log) -> Self {
         let mut numbers = BTreeMap::<&str, Host>::new();
@@ -109,28 +109,27 @@ impl<'a> History<'a> {
         &self.by_host[usize::from(host)]
     }
 
-    /// How many records of `host` this record knows.
+    /// The number of records of `host` in this record's causal past.
     #[must_use]
     pub fn known(&self, record: u32, host: Host) -> u64 {
         let known = &self.known[record as usize];
         known.iter().find(|(it, _)| *it == host).map_or(0, |(_, rank)| *rank)
     }
 
-    /// Everything that this record knows, as ranks by host.
+    /// The record's clock, as ranks by host.
     #[must_use]
     pub fn all_known(&self, record: u32) -> &[(Host, u64)] {
         &self.known[record as usize]
     }
 
-    /// The number of a host; none if it has no record.
+    /// The number of a host, or `None` if it has no records.
     #[must_use]
     pub fn host(&self, identity: &str) -> Option<Host> {
         self.numbers.get(identity).copied()
     }
 
-    /// How many of a node's records the log lacks of those with an own count above `after` and up
-    /// to `until`. What only stands in for a lost one is lacking, too. Of a log that is
-    /// [`History::out_of_order`] the number means nothing.
+    /// Counts a node's missing records with `after < own count <= until`. Placeholders for lost
+    /// records count as missing. The result is meaningless if the log is [`History::out_of_order`].
     #[must_use]
     pub fn missing_count(&self, identity: &str, after: u64, until: u64) -> u64 {
         let there = self.host(identity).map_or(0, |host| {
@@ -155,17 +154,16 @@ impl<'a> History<'a> {
         one != other && rank <= self.known(other, host)
     }
 
-    /// The first record whose own count is not above that of the record before it at its host.
+    /// The first record whose own count is not greater than that of its host's previous record.
     #[must_use]
     pub fn out_of_order(&self) -> Option<u32> {
         self.out_of_order
     }
 
-    /// The records in an order in which each comes after what happened before it, and otherwise as
-    /// in the log.
+    /// Sorts the records topologically by happens-before, breaking ties by log order.
     ///
     /// # Errors
-    /// [`Cycle`] if there is none.
+    /// [`Cycle`] if no such order exists.
     pub fn causal_order(&self) -> Result<Vec<u32>, Cycle> {
         let mut order = Order {
             history: self,
@@ -188,13 +186,13 @@ impl<'a> History<'a> {
     }
 }
 
-/// A topological sort: each host's next record waits for one thing that it knows and that has not
-/// been taken.
+/// A topological sort. Each host's next record waits for one predecessor that has not been output
+/// yet.
 struct Order<'h, 'a> {
     history: &'h History<'a>,
-    /// How many records of each host have been taken.
+    /// The number of records output so far, by host.
     taken: Vec<u64>,
-    /// By host: who waits until so many of its records have been taken.
+    /// The blocked records, by the host and rank that they wait for.
     waiting: Vec<BTreeMap<u64, Vec<u32>>>,
     ready: BinaryHeap<std::cmp::Reverse<u32>>,
 }
@@ -226,7 +224,7 @@ impl Order<'_, '_> {
         }
     }
 
-    /// One that was never taken.
+    /// Returns a record that is still blocked.
     fn stuck(&self) -> u32 {
         let waiting = self.waiting.iter().flat_map(BTreeMap::values).flatten();
         waiting.copied().min().expect("what is not taken waits")

@@ -1,14 +1,14 @@
-//! What happened in a run, and the forms in which people look at it.
+//! Recorded runs and traces, and the formats for viewing them.
 //!
-//! Two forms of the same thing:
-//! - `run` is a recorded run as a value: who took part, what happened where and when, how each
-//!   server's state changed, what went wrong and which rule was broken. The simulator fills it,
-//!   logs of other programs are converted to it, and the viewer shows it;
-//! - `record` is a trace: actions of nodes, each under the node's vector clock, as the tracing
-//!   server collects them and as KVRaft (Go) and ShiViz write them. `tracer` makes them, `verify`
-//!   looks at the clocks, `rules` at what Raft promises.
+//! An execution has two representations:
+//! - `run` is a recorded run as a value: its nodes, events, server state changes, faults and rule
+//!   violations. The simulator produces it, logs of other programs are converted to it, and the
+//!   viewer displays it;
+//! - `record` is a trace: node actions with vector clocks, as collected by the tracing server and
+//!   written by KVRaft (Go) and ShiViz. `tracer` creates records, `verify` checks their clocks, and
+//!   `rules` checks Raft's guarantees.
 //!
-//! Invariant: nothing here has a clock that tells time, a socket or a thread; a run is data.
+//! Invariant: this crate uses no real clock, socket or thread. A run is plain data.
 
 pub mod action;
 pub mod clock;

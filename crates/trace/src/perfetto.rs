@@ -1,16 +1,16 @@
-//! A run as the Perfetto viewer (ui.perfetto.dev) and Chrome's `about:tracing` read it.
+//! Exports a run for the Perfetto viewer (ui.perfetto.dev) and Chrome's `about:tracing`.
 //!
-//! Lanes are threads of one process. Events are slices of a microsecond, since arrows need slices
-//! at both ends; leaders are slices between their elections; operations are asynchronous slices,
-//! which may overlap; bands too.
+//! Nodes are shown as threads of one process. Events are slices of one microsecond, because arrows
+//! need a slice at both ends. Leadership periods are slices between elections. Operations and bands
+//! are asynchronous slices, which may overlap.
 //!
-//! Times are microseconds. A run without times gets ten of them for each step.
+//! Times are in microseconds. A run with logical time gets ten microseconds per step.
 
 use serde_json::{Map, Value as Json, json};
 
 use crate::run::{Change, Clock, Event, EventId, NodeId, Role, Run, Value};
 
-/// The whole file.
+/// Renders a run as a complete JSON file.
 #[must_use]
 pub fn write(run: &Run) -> String {
     let mut writer = Writer { run, text: String::from("{\"traceEvents\":[\n"), count: 0 };
@@ -102,7 +102,7 @@ impl Writer<'_> {
         }
     }
 
-    /// From becoming a leader to becoming anything else.
+    /// Writes a slice for each period of leadership.
     fn leaders(&mut self) {
         let mut since = std::collections::BTreeMap::<NodeId, (u64, u64)>::new();
         let mut terms = std::collections::BTreeMap::<NodeId, u64>::new();
@@ -159,7 +159,7 @@ impl Writer<'_> {
         }
     }
 
-    /// An asynchronous slice, of its own id.
+    /// Writes an asynchronous slice with a unique id.
     fn span(&mut self, node: NodeId, category: &str, (from, to): (u64, u64), name: &str) {
         let id = self.count;
         for (ph, at) in [("b", from), ("e", to)] {

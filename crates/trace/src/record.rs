@@ -1,4 +1,4 @@
-//! One line of a trace, and a whole trace as it was read.
+//! Trace records and trace logs.
 
 use std::{fmt, sync::Arc};
 
@@ -10,41 +10,41 @@ use crate::{
     clock::{Identity, VectorClock},
 };
 
-/// What a node has recorded.
+/// One recorded action of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// Who.
+    /// The node's name.
     pub identity: Identity,
-    /// As a part of which trace. Uses all 64 bits: beyond what numbers of JavaScript can hold.
+    /// The trace id. It uses all 64 bits, which JavaScript numbers cannot represent.
     pub trace_id: u64,
     /// The action's name.
     pub tag: Arc<str>,
     /// The action's fields: one JSON value, as it was written.
     pub body: Box<str>,
-    /// What was known right after it.
+    /// The node's clock immediately after the action.
     pub clock: VectorClock,
 }
 
-/// Records in the order in which they were collected, which need not be that in which they
-/// happened.
+/// Records in collection order, which may differ from the order in which they happened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Log {
     /// The records.
     pub records: Vec<Record>,
-    /// In which line of its file each begins, from 1.
+    /// The 1-based line on which each record starts.
     pub lines: Vec<u64>,
-    /// The last line ends in the middle: whoever wrote it was stopped. It is left out.
+    /// Whether the last line was incomplete, because the writer was interrupted. That line is
+    /// omitted.
     pub cut_short: bool,
 }
 
-/// Why a file is no trace, and where.
+/// A parse error in a trace file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogError {
-    /// From 1.
+    /// The 1-based line.
     pub line: u64,
-    /// From 1, in bytes.
+    /// The 1-based column, in bytes.
     pub column: u64,
-    /// What is wrong.
+    /// The error message.
     pub what: String,
 }
 
@@ -56,7 +56,7 @@ impl fmt::Display for LogError {
 
 impl std::error::Error for LogError {}
 
-/// As in `trace_output.log`. The order of the fields is that of KVRaft (Go).
+/// A line of `trace_output.log`, with the field order of KVRaft (Go).
 #[derive(Serialize, Deserialize)]
 struct JsonRecord<'a> {
     #[serde(rename = "TracerIdentity", borrow)]
@@ -72,19 +72,19 @@ struct JsonRecord<'a> {
 }
 
 impl Record {
-    /// How far its node's own count has come with it.
+    /// The node's own component of the record's clock.
     #[must_use]
     pub fn own(&self) -> u64 {
         self.clock.get(&self.identity)
     }
 
-    /// What it says, if that is an action known here.
+    /// Parses the action, or returns `None` if it is unknown.
     #[must_use]
     pub fn action(&self) -> Option<Action> {
         Action::from_parts(&self.tag, &self.body)
     }
 
-    /// As a line of `trace_output.log`, without its end.
+    /// Formats the record as a line of `trace_output.log`, without the newline.
     ///
     /// # Panics
     /// If the body is not a JSON value, which [`Record`] forbids.
@@ -118,10 +118,10 @@ impl Record {
     }
 }
 
-/// As many as [`crate::history::Host`] can tell apart.
+/// The number of distinct [`crate::history::Host`] values.
 const HOST_COUNT_MAX: usize = 1 << 16;
 
-/// Whoever pretty-prints JSON may have put line ends into a body; within texts there are none.
+/// Replaces the line breaks of pretty-printed JSON with spaces. JSON strings cannot contain any.
 pub(crate) fn one_line(body: &str) -> Box<str> {
     match body.contains(['\n', '\r']) {
         true => body.replace(['\n', '\r'], " ").into(),
@@ -130,7 +130,7 @@ pub(crate) fn one_line(body: &str) -> Box<str> {
 }
 
 impl Log {
-    /// Reads a trace: `trace_output.log` or `shiviz_output.log`, whichever it is.
+    /// Parses a trace, detecting the format: `trace_output.log` or `shiviz_output.log`.
     ///
     /// # Errors
     /// [`LogError`], with line and column.
@@ -182,14 +182,14 @@ impl Log {
         self.lines.push(line);
     }
 
-    /// A trace that was never in a file: records are numbered instead of lines.
+    /// Creates an in-memory trace, with record numbers in place of line numbers.
     #[must_use]
     pub fn from_records(records: Vec<Record>) -> Self {
         let lines = (1..=records.len() as u64).collect();
         Self { records, lines, cut_short: false }
     }
 
-    /// As `trace_output.log`.
+    /// Formats the log as `trace_output.log`.
     #[must_use]
     pub fn to_json_lines(&self) -> String {
         let mut text = String::new();
@@ -200,7 +200,7 @@ impl Log {
         text
     }
 
-    /// A million clocks hold each name a million times, unless they share it.
+    /// Interns names, so that each clock does not hold its own copies.
     fn share_names(&mut self) {
         let mut names = std::collections::BTreeSet::<Arc<str>>::new();
         let mut share = |name: &mut Arc<str>| match names.get(name) {

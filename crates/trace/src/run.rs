@@ -1,16 +1,15 @@
 //! A recorded run: everything that the viewer shows, as plain data.
 //!
-//! Why a model of its own: the simulator, the flight recorder and logs of other programs know
-//! different things, and whoever looks at a run should not have to care where it comes from.
+//! The simulator, the flight recorder and logs of other programs provide different information.
+//! This common model makes consumers independent of the source.
 //!
-//! Invariants, held by [`Run::check`]:
-//! - events stand in the order in which they happened: an event's cause comes before it, and times
-//!   never go back;
-//! - what one node did stands in the order in which it did it, so that happened-before follows from
-//!   that order and from [`Event::cause`] alone. Vector clocks are derived, never stored;
-//! - every node and event that is referred to exists.
+//! Invariants, verified by [`Run::check`]:
+//! - events are in chronological order: a cause precedes its event, and times never decrease;
+//! - each node's events are in execution order, so happens-before follows from that order and
+//!   [`Event::cause`] alone. Vector clocks are derived, never stored;
+//! - every referenced node and event exists.
 //!
-//! What it lacks: values of a key in bytes. All content is text, cut where it was made.
+//! Limitation: there are no binary values. All content is text, truncated by its producer.
 
 mod check;
 mod columns;
@@ -29,51 +28,51 @@ pub use check::RunError;
 pub use decode::RunDecodeError;
 pub use page::{live_page, page, runs_of};
 
-/// A name out of a small set, such as a kind of event: borrowed by whoever knows it in advance.
+/// A name from a small set, such as an event kind. Borrowed if it is known at compile time.
 pub type Name = Cow<'static, str>;
 
-/// Number of a node: its place in [`Run::nodes`].
+/// An index into [`Run::nodes`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub u16);
 
-/// Number of an event: its place in [`Run::events`].
+/// An index into [`Run::events`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct EventId(pub u32);
 
 /// A recorded run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Run {
-    /// What it is, in a few words.
+    /// A short description.
     pub title: String,
-    /// The command that makes it again; empty if there is none.
+    /// The command that reproduces the run; empty if there is none.
     pub command: String,
-    /// Which version of which program made it.
+    /// The program and version that produced the run.
     pub version: String,
-    /// The seed, of a simulated run.
+    /// The seed of a simulated run.
     pub seed: Option<u64>,
-    /// What [`Event::at`] counts.
+    /// The time base of [`Event::at`].
     pub clock: Clock,
-    /// When time 0 was, in milliseconds since 1970, if the run has real times.
+    /// Time 0 in milliseconds since the Unix epoch, if the run uses real time.
     pub origin_ms: Option<u64>,
-    /// Who took part, in the order in which they are shown.
+    /// The participants, in display order.
     pub nodes: Vec<Node>,
-    /// What happened, in order.
+    /// The events, in chronological order.
     pub events: Vec<Event>,
-    /// What was wrong with whom, for how long.
+    /// The fault intervals.
     pub bands: Vec<Band>,
-    /// What clients asked for.
+    /// The client operations.
     pub operations: Vec<Operation>,
     /// Rules that were broken.
     pub violations: Vec<Violation>,
-    /// Said to whoever looks at it when something was left out: what, and why.
+    /// A notice for the viewer that describes what was omitted and why.
     pub truncated: Option<String>,
 }
 
-/// What a time of a run counts.
+/// The time base of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Clock {
-    /// Nanoseconds of the simulated world since its beginning.
+    /// Nanoseconds of simulated time since the start.
     Virtual,
     /// Nanoseconds of real time since the beginning of the recording.
     Wall,
@@ -81,249 +80,249 @@ pub enum Clock {
     Logical,
 }
 
-/// Who took part.
+/// A participant in a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// As people call it: `server1`, `client2`, `coord`.
+    /// The display name: `server1`, `client2`, `coord`.
     pub name: String,
-    /// What it is.
+    /// The kind of node.
     pub kind: NodeKind,
 }
 
-/// What a node is.
+/// The kind of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeKind {
-    /// Has a log.
+    /// A server, which has a log.
     Server,
-    /// Asks for operations.
+    /// A client, which issues operations.
     Client,
-    /// Gathers servers.
+    /// The coordinator, with which servers register.
     Coordinator,
-    /// Everything else: who injects faults and judges.
+    /// The environment, which injects faults and checks rules.
     World,
 }
 
-/// Something that happened at a node.
+/// An event at a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// When; see [`Clock`].
+    /// The time; see [`Clock`].
     pub at: u64,
-    /// Where.
+    /// The node at which it happened.
     pub node: NodeId,
-    /// What kind of thing: the name of a message, of an event of consensus, of a fault.
+    /// The name of a message, consensus event or fault.
     pub kind: Name,
-    /// What else is known, in the order in which it is shown. Fields that have a meaning to the
-    /// viewer: `to` and `from` (node names), `term`, `key`.
+    /// Details, in display order. The viewer interprets `to` and `from` (node names), `term` and
+    /// `key`.
     pub fields: Vec<Field>,
-    /// What made it happen: for a receive, its send.
+    /// The event that caused this one, such as the send for a receive.
     pub cause: Option<EventId>,
-    /// What became of it, if it is a send.
+    /// The delivery status, if this is a send.
     pub fate: Option<Fate>,
-    /// How the node's shown state is different after it.
+    /// The resulting changes to the node's displayed state.
     pub changes: Vec<Change>,
 }
 
-/// One thing known of an event.
+/// A named detail of an event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Field {
-    /// Its name.
+    /// The field's name.
     pub name: Name,
-    /// Its value.
+    /// The field's value.
     pub value: Value,
 }
 
 /// A value of a field.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
-    /// A number: takes less room and can be compared.
+    /// A number, which is more compact than text and can be compared.
     Number(u64),
     /// Anything else.
     Text(Arc<str>),
 }
 
-/// What became of a message.
+/// The delivery status of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// It was received at least once.
+    /// Received at least once.
     Delivered,
-    /// It never will be.
+    /// Dropped, and never received.
     Lost,
-    /// The run ended before that was clear.
+    /// Still undecided when the run ended.
     Pending,
 }
 
-/// How the shown state of a node is different after an event. A server starts up, as a follower of
-/// term 0 with an empty log whose first index is 1.
+/// A change to a node's displayed state. Initially, a server is a running follower in term 0, with
+/// an empty log whose first index is 1.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Its role in its term.
+    /// The node's role in its term.
     Role(Role),
-    /// Its term.
+    /// The node's term.
     Term(u64),
-    /// Whom it voted for in its term.
+    /// The node's vote in its term.
     Vote(Option<NodeId>),
-    /// Whom it believes to lead.
+    /// The leader known to the node.
     Leader(Option<NodeId>),
-    /// Highest index that it knows to be committed.
+    /// The commit index.
     Commit(u64),
-    /// Highest index that its machine has applied.
+    /// The applied index.
     Applied(u64),
-    /// Highest index that is durable on its disk.
+    /// The highest durable index.
     Durable(u64),
-    /// First index that is still in its log: what is below is in a snapshot or checkpoint only.
+    /// The first index still in the log. Earlier entries exist only in a snapshot or checkpoint.
     LogFirst(u64),
-    /// Entries from this index on are gone.
+    /// The log was truncated.
     LogCut {
-        /// The first that is gone.
+        /// The first removed index.
         from: u64,
     },
-    /// One more entry at the end of its log.
+    /// An entry was appended to the log.
     LogAppend(LogEntry),
-    /// What it knows, as a leader, of a follower.
+    /// A leader's replication progress for a follower.
     Progress {
         /// The follower.
         peer: NodeId,
-        /// Highest index known to be durable there.
+        /// The highest index known to be durable on the follower.
         matched: u64,
         /// Next index to send.
         next: u64,
     },
-    /// It leads no more: what it knew of followers is nothing.
+    /// The node is no longer leader, so its replication progress is cleared.
     ProgressEnd,
-    /// Whether it runs.
+    /// The state of the node's process.
     Power(Power),
 }
 
-/// An entry of a log, as far as people see it.
+/// A log entry as displayed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
-    /// Where.
+    /// The entry's index.
     pub index: u64,
-    /// Of which term.
+    /// The entry's term.
     pub term: u64,
-    /// What it says, in a line.
+    /// A one-line summary.
     pub text: Arc<str>,
-    /// The key that it is about; empty if none or several.
+    /// The affected key; empty if there are none or several.
     pub key: Arc<str>,
 }
 
-/// A role, as in Raft. Recorded runs store a variant's position, so the order stays.
+/// A Raft role. Recorded runs store the variant's position, so do not reorder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
     /// Follows a leader, or waits for one.
     Follower,
-    /// Asks whether a campaign has a chance.
+    /// Runs a pre-vote.
     PreCandidate,
-    /// Campaigns.
+    /// Runs an election.
     Candidate,
-    /// Leads.
+    /// Leads the cluster.
     Leader,
 }
 
-/// Whether a node runs. Recorded runs store a variant's position, so the order stays.
+/// The state of a node's process. Recorded runs store the variant's position, so do not reorder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Power {
-    /// It runs.
+    /// The process is running.
     Up,
-    /// Its process has ended.
+    /// The process has exited.
     Down,
-    /// Its process stands still.
+    /// The process is paused.
     Paused,
 }
 
-/// Something was wrong with somebody for a while.
+/// A time interval during which a fault affected some nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Band {
-    /// With whom; the whole world if empty.
+    /// The affected nodes; empty means all.
     pub nodes: Vec<NodeId>,
-    /// What kind of thing.
+    /// The kind of fault.
     pub kind: BandKind,
-    /// Since when.
+    /// The start time.
     pub from: u64,
-    /// Until when; the end of the run at most.
+    /// The end time, at most the end of the run.
     pub to: u64,
-    /// In words.
+    /// A description of the fault.
     pub text: Arc<str>,
 }
 
-/// What can be wrong for a while. Recorded runs store a variant's position, so the order stays.
+/// The kind of a fault. Recorded runs store the variant's position, so do not reorder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum BandKind {
-    /// Its process does not run.
+    /// The process is down.
     Crash,
-    /// Its process stands still.
+    /// The process is paused.
     Pause,
-    /// It is cut off from some of its peers.
+    /// The node is partitioned from some of its peers.
     Partition,
-    /// A link is blocked or holds everything back.
+    /// A link is blocked or delays all messages.
     Link,
-    /// Its disk is slow, full or failing.
+    /// The disk is slow, full or failing.
     Disk,
-    /// Its clock runs at another rate, or stands still.
+    /// The clock drifts or has stopped.
     Clock,
 }
 
-/// What a client asked for, from its question to its answer.
+/// A client operation, from request to response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// Who asked.
+    /// The client that issued it.
     pub client: NodeId,
-    /// The client's number of it, from 1.
+    /// The client's sequence number, starting at 1.
     pub number: u64,
-    /// What was asked for, in a line.
+    /// A one-line summary of the request.
     pub text: Arc<str>,
-    /// The keys that it is about.
+    /// The affected keys.
     pub keys: Vec<Arc<str>>,
-    /// When it was asked.
+    /// The start time.
     pub from: u64,
-    /// When the client was told, or gave up; `None` when the run ended before.
+    /// The time at which the client got a response or gave up; `None` if the run ended first.
     pub to: Option<u64>,
-    /// What the client was told.
+    /// The outcome reported to the client.
     pub outcome: Outcome,
-    /// The answer, in a line; empty if there was none.
+    /// A one-line summary of the response; empty if there was none.
     pub answer: Arc<str>,
-    /// When it took effect, if that is known.
+    /// The point at which it took effect, if known.
     pub point: Option<Point>,
 }
 
-/// What a client was told. Recorded runs store a variant's position, so the order stays.
+/// The outcome reported to a client. Recorded runs store the variant's position, so do not reorder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Outcome {
-    /// It took effect.
+    /// The operation took effect.
     Ok,
-    /// It did not and never will.
+    /// The operation did not take effect and never will.
     Failed,
-    /// Nobody knows.
+    /// The operation may or may not have taken effect.
     Unknown,
 }
 
 /// Where an operation took effect, in time and in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Point {
-    /// When.
+    /// The time.
     pub at: u64,
-    /// At this index of the log: executed there, or seeing what that entry left.
+    /// The log index at which it was executed, or whose resulting state it read.
     pub index: u64,
 }
 
 /// A broken rule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Violation {
-    /// When it was noticed.
+    /// The time of detection.
     pub at: u64,
-    /// The event that showed it; `None` if the verdict came at the end.
+    /// The event that revealed it; `None` if it was detected at the end of the run.
     pub event: Option<EventId>,
-    /// Who is concerned; the whole world if empty.
+    /// The affected nodes; empty means all.
     pub nodes: Vec<NodeId>,
     /// The rule's name.
     pub check: Arc<str>,
-    /// Who did what.
+    /// A description of the violation.
     pub text: Arc<str>,
 }
 
 impl Run {
-    /// A run in which nothing has happened yet.
+    /// Creates an empty run.
     #[must_use]
     pub fn new(title: impl Into<String>, clock: Clock) -> Self {
         Self {
@@ -342,18 +341,18 @@ impl Run {
         }
     }
 
-    /// Adds a node, which is shown below those that are there already.
+    /// Adds a node, which is displayed below the existing ones.
     ///
     /// # Panics
-    /// With more than 65,536 nodes: nobody could look at them.
+    /// If there are more than 65,536 nodes, which is far too many to view.
     pub fn add_node(&mut self, name: impl Into<String>, kind: NodeKind) -> NodeId {
         let id = u16::try_from(self.nodes.len()).expect("a run has at most 65,536 nodes");
         self.nodes.push(Node { name: name.into(), kind });
         NodeId(id)
     }
 
-    /// Gives every node another number, as when they are put into another order; `nodes` itself is
-    /// left as it is.
+    /// Remaps all node references, for example after reordering the nodes. Does not change `nodes`
+    /// itself.
     pub fn renumber_nodes(&mut self, number: impl Fn(NodeId) -> NodeId) {
         for event in &mut self.events {
             event.node = number(event.node);
@@ -374,10 +373,10 @@ impl Run {
         }
     }
 
-    /// Adds an event after all others.
+    /// Appends an event.
     ///
     /// # Panics
-    /// With more than 2^32 events: whoever records stops long before.
+    /// If there are more than 2^32 events. Recorders stop long before that.
     pub fn add_event(&mut self, event: Event) -> EventId {
         let id = u32::try_from(self.events.len()).expect("a run has fewer than 2^32 events");
         self.events.push(event);
@@ -386,14 +385,14 @@ impl Run {
 }
 
 impl Event {
-    /// An event of which nothing else is known yet.
+    /// Creates an event without fields, cause or changes.
     #[must_use]
     pub fn new(at: u64, node: NodeId, kind: impl Into<Name>) -> Self {
         let (fields, changes) = (Vec::new(), Vec::new());
         Self { at, node, kind: kind.into(), fields, cause: None, fate: None, changes }
     }
 
-    /// This event with one more field.
+    /// Adds a field.
     #[must_use]
     pub fn with(mut self, name: impl Into<Name>, value: impl Into<Value>) -> Self {
         self.fields.push(Field { name: name.into(), value: value.into() });

@@ -1,9 +1,9 @@
-//! ShiViz's own format: a regular expression, an empty line, then two lines a record.
+//! The ShiViz log format: a regular expression, an empty line, then two lines per record.
 //!
-//! ShiViz is strict and slow: it wants clocks that begin at 1 and have no holes, names nobody who
-//! has no event, takes LF only, and parses in the square of the number of events. So what it is
-//! given are windows: consecutive stretches of a causal order of the events, of at most
-//! [`WINDOW_EVENTS_MAX`], each with its clocks counted anew.
+//! ShiViz is strict and slow. Clocks must start at 1, have no gaps, and name only hosts that have
+//! events. It accepts only LF, and its parsing time is quadratic in the number of events. So the
+//! export consists of windows: consecutive slices of a causal order, each with at most
+//! [`WINDOW_EVENTS_MAX`] events and renumbered clocks.
 
 use std::{collections::BTreeMap, fmt::Write as _, sync::Arc};
 
@@ -13,17 +13,17 @@ use crate::{
     record::{Log, LogError, Record, one_line},
 };
 
-/// The first line of a log whose records name the host first: KVRaft's (Go), and ours.
+/// The first line of a log whose records start with the host, as in KVRaft (Go) and here.
 pub const HEADER: &str = r"(?<host>\S*) (?<clock>{.*})\n(?<event>.*)";
 
 /// ShiViz's own default: the event first.
 const HEADER_EVENT_FIRST: &str = r"(?<event>.*)\n(?<host>\S*) (?<clock>{.*})";
 
-/// Events of a window at most: ShiViz needs half a second for so many, and minutes for ten times
-/// more.
+/// The maximum number of events per window. ShiViz needs half a second for this many, and minutes
+/// for ten times as many.
 pub const WINDOW_EVENTS_MAX: usize = 5_000;
 
-/// One record as ShiViz reads it, with both line ends.
+/// Writes one record in ShiViz format, including both newlines.
 pub fn write_record(text: &mut String, host: &str, clock: &VectorClock, record: &Record) {
     let Record { trace_id, tag, body, .. } = record;
     // Writing to a string cannot fail.
@@ -33,7 +33,7 @@ pub fn write_record(text: &mut String, host: &str, clock: &VectorClock, record: 
     };
 }
 
-/// The whole log, with the clocks as they are: what `shiviz_output.log` is.
+/// Formats the whole log with unchanged clocks, as in `shiviz_output.log`.
 #[must_use]
 pub fn write_log(log: &Log) -> String {
     let mut text = format!("{HEADER}\n\n");
@@ -43,10 +43,10 @@ pub fn write_log(log: &Log) -> String {
     text
 }
 
-/// The log in windows that ShiViz takes.
+/// Splits the log into windows that ShiViz accepts.
 ///
 /// # Errors
-/// [`WindowError`] when its clocks say that something happened before itself, or have no order.
+/// [`WindowError`] if the clocks contain a cycle or cannot be ordered.
 pub fn windows(log: &Log, events_max: usize) -> Result<Vec<String>, WindowError> {
     assert!(0 < events_max, "a window has room for an event");
     let history = History::new(log);
@@ -75,7 +75,7 @@ pub enum WindowError {
         /// The record's line.
         line: u64,
     },
-    /// ShiViz ends names at a space.
+    /// Two names collide after replacing spaces, at which ShiViz would end a name.
     #[error("two nodes are called {0:?} once spaces are taken out of their names")]
     Names(String),
 }
@@ -94,9 +94,9 @@ fn host_names(history: &History<'_>) -> Result<Vec<Identity>, WindowError> {
     Ok(names)
 }
 
-/// Counts the clocks of these events from 1, by their rank among the events of their hosts.
+/// Writes one window, renumbering each host's clock from 1 by rank.
 fn write_window(history: &History<'_>, hosts: &[Identity], window: &[u32]) -> String {
-    // The rank of the first event of each host that is here.
+    // The rank of each host's first event in this window.
     let mut first = BTreeMap::new();
     for place in window {
         let (host, rank) = history.place(*place);
@@ -171,7 +171,7 @@ fn read_record(host: Line<'_>, event: Line<'_>) -> Result<Record, LogError> {
     Ok(Record { identity: identity.into(), trace_id, tag, body, clock })
 }
 
-/// `id Tag {…}` as KVRaft writes events; any other text is kept as it is.
+/// Parses KVRaft's event format, `id Tag {…}`. Any other text is kept unchanged.
 fn read_event(text: &str) -> (u64, Arc<str>, Box<str>) {
     let mut parts = text.splitn(3, ' ');
     let parts = (parts.next(), parts.next(), parts.next());
@@ -185,7 +185,7 @@ fn read_event(text: &str) -> (u64, Arc<str>, Box<str>) {
     (0, FOREIGN.into(), body.into())
 }
 
-/// The action of an event whose text is not ours: its body holds the text.
+/// The tag of an event in a foreign format. Its body holds the original text.
 const FOREIGN: &str = "Event";
 
 fn foreign_text(body: &str) -> String {

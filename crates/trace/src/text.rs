@@ -1,10 +1,10 @@
-//! A run as text: a line for each event, a column for its node, so that an eye can follow one.
+//! Renders a run as text, with one line per event and one column per node.
 
 use std::fmt::Write as _;
 
 use crate::run::{Clock, Event, Fate, Outcome, Run};
 
-/// The whole text, violations first.
+/// Renders the run, starting with its violations.
 #[must_use]
 pub fn write(run: &Run) -> String {
     let mut text = format!("{}\n", run.title);
@@ -53,7 +53,7 @@ pub fn write(run: &Run) -> String {
 
 fn line(run: &Run, number: usize, event: &Event, width: usize, text: &mut String) {
     let name = &run.nodes[usize::from(event.node.0)].name;
-    // Each node has its own depth, so that its events stand under each other.
+    // Each node has its own indentation, so that its events line up.
     let depth = usize::from(event.node.0) * 2;
     let at = time(run, event.at);
     put(text, format_args!("{number:>7} {at:>12} {:depth$}{name:<width$} {}", "", event.kind));

@@ -1,10 +1,11 @@
-//! What a message carries so that its receiver's clock can go on from its sender's.
+//! Trace tokens, which carry the sender's vector clock to the receiver of a message.
 //!
-//! The bytes are those of GoVector: three values of MessagePack one after the other, the sender's
-//! name, the id of the trace, and the clock as a map. Go writes maps in any order, so that two
-//! encodings of one token can differ: only what they decode to is compared.
+//! The encoding is GoVector's: three consecutive MessagePack values, which are the sender's name,
+//! the trace id, and the clock as a map. Go writes maps in arbitrary order, so two encodings of one
+//! token can differ. Only decoded tokens are compared.
 //!
-//! Decoding takes hostile bytes: it never panics, and allocates no more than they hold.
+//! Decoding accepts untrusted input: it never panics, and allocations are bounded by the input
+//! size.
 
 use std::sync::Arc;
 
@@ -14,41 +15,41 @@ use crate::clock::{
     CLOCK_NODES_MAX, IDENTITY_SIZE_BYTES_MAX, Identity, VectorClock, from_components,
 };
 
-/// A trace that goes on elsewhere.
+/// The context for continuing a trace on another node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Token {
-    /// Who sends it.
+    /// The sender's name.
     pub sender: Identity,
-    /// Which trace it belongs to.
+    /// The trace id.
     pub trace_id: u64,
-    /// What the sender knows.
+    /// The sender's clock.
     pub clock: VectorClock,
 }
 
-/// Why bytes are no token.
+/// The reason why a token cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// They end early.
+    /// The input is truncated.
     #[error("the token ends within {0}")]
     Short(&'static str),
-    /// Another type of MessagePack stands where this one must.
+    /// A value has an unexpected MessagePack type.
     #[error("{what}: the byte {byte:#04x} does not begin one")]
     Type {
-        /// What was expected.
+        /// The expected value.
         what: &'static str,
-        /// What stands there.
+        /// The type byte found.
         byte: u8,
     },
     /// A name is not UTF-8, empty or too long.
     #[error("a name of a node is not text of 1 to {IDENTITY_SIZE_BYTES_MAX} bytes")]
     Name,
-    /// A node stands twice in the clock.
+    /// A node appears twice in the clock.
     #[error("{0:?} stands twice in the clock")]
     Twice(Identity),
     /// The clock names too many nodes.
     #[error("the clock names {0} nodes; {CLOCK_NODES_MAX} are allowed")]
     Nodes(usize),
-    /// Something comes after the end.
+    /// The input has trailing bytes.
     #[error("{0} bytes after the end")]
     Trailing(usize),
     /// The text is not base64.
@@ -57,10 +58,10 @@ pub enum TokenError {
 }
 
 impl Token {
-    /// As it travels.
+    /// Encodes the token in its wire format.
     ///
     /// # Panics
-    /// If a name is longer than a node's name can be.
+    /// If a name is too long for a node name.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(32 + 24 * self.clock.len());
@@ -75,7 +76,7 @@ impl Token {
         bytes
     }
 
-    /// As it stands in logs.
+    /// Encodes the token as base64, the form used in logs.
     #[must_use]
     pub fn to_base64(&self) -> String {
         STANDARD.encode(self.encode())
@@ -104,7 +105,7 @@ impl Token {
         Ok(Self { sender, trace_id, clock })
     }
 
-    /// Reads a token as it stands in logs.
+    /// Decodes a token from base64, the form used in logs.
     ///
     /// # Errors
     /// [`TokenError`].
@@ -113,7 +114,7 @@ impl Token {
     }
 }
 
-/// The bytes of a base64 text, such as a cluster's view in KVRaft's logs; `None` if it is none.
+/// Decodes base64 text, such as a cluster view in KVRaft's logs. Returns `None` if it is invalid.
 #[must_use]
 pub fn bytes_of_base64(text: &str) -> Option<Vec<u8>> {
     STANDARD.decode(text).ok()
@@ -138,7 +139,7 @@ fn put_map_header(bytes: &mut Vec<u8>, count: usize) {
     }
 }
 
-/// In as few bytes as can be, as GoVector does.
+/// Writes a number in its shortest encoding, as GoVector does.
 fn put_number(bytes: &mut Vec<u8>, number: u64) {
     let [_, _, _, _, a, b, c, d] = number.to_be_bytes();
     match number {
@@ -166,7 +167,7 @@ impl<'a> Input<'a> {
         Ok(self.take(1, what)?[0])
     }
 
-    /// A big-endian number of so many bytes.
+    /// Reads a big-endian number of `size` bytes.
     fn big_endian(&mut self, size: usize, what: &'static str) -> Result<u64, TokenError> {
         Ok(self.take(size, what)?.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)))
     }

@@ -1,9 +1,9 @@
-//! One node's recorder: its name, its clock, and what it makes of both.
+//! A node's tracer, which creates records and tokens from its name and clock.
 //!
 //! Invariants:
-//! - every record is one tick of the node's own component, so that its records are numbered 1, 2,
-//!   3 … without a hole, whatever traces they belong to;
-//! - a token's clock is that of the record that tells of it.
+//! - every record increments the node's own component, so its records are numbered 1, 2, 3 …
+//!   without gaps, across all traces;
+//! - a token's clock equals that of the record of its generation.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::{
     token::Token,
 };
 
-/// A node that records.
+/// The tracer of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tracer {
     identity: Identity,
@@ -22,42 +22,42 @@ pub struct Tracer {
 }
 
 impl Tracer {
-    /// A node that has recorded nothing yet.
+    /// Creates a tracer with an empty clock.
     #[must_use]
     pub fn new(identity: impl Into<Identity>) -> Self {
         Self { identity: identity.into(), clock: VectorClock::new() }
     }
 
-    /// A node that has recorded before, up to this clock.
+    /// Creates a tracer that continues from `clock`.
     #[must_use]
     pub fn resume(identity: impl Into<Identity>, clock: VectorClock) -> Self {
         Self { identity: identity.into(), clock }
     }
 
-    /// Its name.
+    /// The node's name.
     #[must_use]
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// What it knows.
+    /// The node's current clock.
     #[must_use]
     pub fn clock(&self) -> &VectorClock {
         &self.clock
     }
 
-    /// Records that something happened, as a part of a trace.
+    /// Records an action in the given trace.
     pub fn record(&mut self, trace_id: u64, action: &Action) -> Record {
         self.clock.tick(&self.identity);
         self.stamp(trace_id, action)
     }
 
-    /// Begins a trace; ids are drawn by the caller, at random.
+    /// Starts a trace. The caller chooses a random id.
     pub fn create_trace(&mut self, trace_id: u64) -> Record {
         self.record(trace_id, &Action::CreateTrace {})
     }
 
-    /// Makes what a message carries to whoever goes on with the trace.
+    /// Generates a token, with which the receiver of a message continues the trace.
     pub fn generate_token(&mut self, trace_id: u64) -> (Token, Record) {
         self.clock.tick(&self.identity);
         let sender = Arc::clone(&self.identity);
@@ -66,7 +66,7 @@ impl Tracer {
         (token, record)
     }
 
-    /// Goes on with a trace that a message has brought.
+    /// Continues the trace of a received token.
     pub fn receive_token(&mut self, token: &Token) -> Record {
         self.clock.tick(&self.identity);
         self.merge(&token.clock);
@@ -74,15 +74,15 @@ impl Tracer {
         self.stamp(token.trace_id, &action)
     }
 
-    /// Knows from now on what the other knows, without a record. Of itself nobody knows better than
-    /// this node: what others say of it is of an earlier life, or wrong.
+    /// Merges `clock` without creating a record. The node's own component is kept, because another
+    /// node's value for it is from an earlier incarnation, or wrong.
     pub fn merge(&mut self, clock: &VectorClock) {
         let own = self.clock.get(&self.identity);
         self.clock.merge(clock);
         self.clock.set(&self.identity, own);
     }
 
-    /// One more record, which the caller makes by itself; its clock.
+    /// Advances and returns the clock, for a record that the caller builds.
     pub(crate) fn tick(&mut self) -> VectorClock {
         self.clock.tick(&self.identity);
         self.clock.clone()

@@ -1,7 +1,7 @@
-//! Whether the clocks of a trace can be believed.
+//! Verifies the vector clocks of a trace.
 //!
-//! ShiViz accepts clocks in which components go back, or in which two events happened before each
-//! other; what is drawn then is wrong without a word. Here each such thing is named, by its line.
+//! ShiViz accepts clocks with decreasing components or causal cycles, and silently draws a wrong
+//! diagram. This module reports each such problem with its line.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -11,34 +11,34 @@ use crate::{
     record::{Log, Record},
 };
 
-/// Something wrong with the clock of a record.
+/// A problem with a record's clock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// Where the record begins.
+    /// The line on which the record starts.
     pub line: u64,
-    /// What is wrong.
+    /// The kind of problem.
     pub what: Fault,
 }
 
-/// What can be wrong with a clock.
+/// The kind of a clock problem.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the text of each is its Display")]
 pub enum Fault {
-    /// The node does not stand in its own clock.
+    /// The node is missing from its own clock.
     NotInOwn { host: String },
     /// Records of a node are missing.
     Hole { host: String, expected: u64, found: u64 },
     /// A node's own count does not grow.
     StepBack { host: String, before: u64, found: u64 },
-    /// A node has forgotten what it knew of another.
+    /// A node's component for another node decreased.
     Forgotten { host: String, of: String, before: u64, found: u64 },
-    /// The clock names somebody without records.
+    /// The clock names a node that has no records.
     UnknownHost { host: String, of: String },
     /// The clock names a record that does not exist.
     AheadOfEvents { host: String, of: String, found: u64, last: u64 },
-    /// The clock knows a record, but not what that record knew.
+    /// The clock includes a record, but not that record's causal past.
     NotTransitive { host: String, of: String, count: u64, lacks: String },
-    /// It happened before itself.
+    /// The record happened before itself.
     Cycle { host: String },
 }
 
@@ -84,7 +84,7 @@ fn records(count: u64) -> String {
     if count == 1 { "1 record is".to_owned() } else { format!("{count} records are") }
 }
 
-/// Everything that is wrong with the clocks of a log, by line.
+/// Returns all clock problems of a log, sorted by line.
 #[must_use]
 pub fn verify(log: &Log) -> Vec<Problem> {
     let mut problems = Vec::new();
@@ -108,7 +108,7 @@ pub fn verify(log: &Log) -> Vec<Problem> {
     problems
 }
 
-/// Looks at a record and the one before it at its host.
+/// Checks a record against its host's previous record.
 fn check_own(record: &Record, before: Option<&VectorClock>, report: &mut impl FnMut(Fault)) {
     let host = || record.identity.to_string();
     let found = record.own();
@@ -143,7 +143,7 @@ fn check_others(record: &Record, lasts: &BTreeMap<&str, u64>, report: &mut impl 
     }
 }
 
-/// What needs the clocks of several nodes: cycles, and knowledge that did not travel along.
+/// Checks the properties that span several nodes: acyclicity and transitivity.
 fn check_together(history: &History<'_>, problems: &mut Vec<Problem>) {
     let log = history.log();
     let mut report = |place: u32, what| {
@@ -157,7 +157,7 @@ fn check_together(history: &History<'_>, problems: &mut Vec<Problem>) {
         let (own, rank) = history.place(place);
         for (host, known) in history.all_known(place).iter().filter(|(host, _)| *host != own) {
             let at = |rank: u64| usize::try_from(rank - 1).expect("ranks are places in a list");
-            // Looked at when it was first known.
+            // Check each dependency only where it first appears.
             let earlier = rank.checked_sub(1).filter(|rank| *rank != 0);
             let earlier = earlier.map(|rank| history.of_host(own)[at(rank)]);
             if earlier.is_some_and(|earlier| *known <= history.known(earlier, *host)) {

@@ -27,7 +27,7 @@ fn majority_is_strict() {
     assert_eq!([1, 2, 3, 4, 5, 6, 7].map(majority), [1, 2, 2, 3, 3, 4, 4]);
 }
 
-/// Configurations survive their own encoding, simple or joint; any cut is refused.
+/// Simple and joint configurations round-trip, and any truncated encoding is rejected.
 #[test]
 fn members_round_trip() {
     let simple = Members::new([MemberId(3), MemberId(1)]).unwrap();
@@ -41,7 +41,7 @@ fn members_round_trip() {
     }
 }
 
-/// What version 1 wrote is still read.
+/// The version 1 format is still readable.
 #[test]
 fn version_1_is_read() {
     let mut writer = Writer::new();
@@ -54,7 +54,7 @@ fn version_1_is_read() {
     assert!(Members::decode(writer.finish()).is_err());
 }
 
-/// No flipped byte makes decoding panic, and what it gives can be.
+/// Decoding never panics on a flipped byte, and only returns valid configurations.
 #[test]
 fn damaged_configurations_do_not_panic() {
     let bytes = joint().encode();
@@ -69,7 +69,7 @@ fn damaged_configurations_do_not_panic() {
     }
 }
 
-/// A configuration that cannot be is never made.
+/// An invalid configuration cannot be constructed.
 #[test]
 fn impossible_configurations_are_refused() {
     assert_eq!(Members::new([]), None);
@@ -95,7 +95,7 @@ fn impossible_configurations_are_refused() {
     assert_eq!(error, MembersError::InfoTooLarge(MemberId(1)));
 }
 
-/// What each member of a joint configuration is.
+/// Checks each member's role in a joint configuration.
 #[test]
 fn roles_are_told_apart() {
     let members = joint();

@@ -1,4 +1,4 @@
-//! Leases against a scripted server: when they count as lost, and when they are given back.
+//! Tests of lease loss and revocation against a mock server.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,31 +12,31 @@ use tonic::{Request, Response, Status, Streaming, codegen::BoxStream, transport:
 
 use crate::{Client, Error, tests::serve};
 
-/// What the server answers to renewals. The lease has a second, unless something else is said.
+/// The server's response to renewals. The TTL is one second unless stated otherwise.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Renewals {
-    /// They are answered. The lease has a minute, so that a late one does no harm.
+    /// Renewals succeed. The TTL is one minute, so that a late renewal is harmless.
     #[default]
     Answered,
-    /// They are answered, and without them the lease would end during the test.
+    /// Renewals succeed, and without them the lease would expire during the test.
     Needed,
     /// The lease is gone.
     Refused,
-    /// The client may not ask.
+    /// Renewals fail with "permission denied".
     Denied,
-    /// No answer comes.
+    /// The server does not respond.
     Ignored,
-    /// They are answered, but the lease is granted after more than its time.
+    /// Renewals succeed, but the grant takes longer than the TTL.
     AnsweredLate,
 }
 
-/// A server with one lease, whose number is 7.
+/// A server with one lease, whose id is 7.
 #[derive(Clone, Debug)]
 struct Fake {
     renewals: Renewals,
     renewed_count: Arc<watch::Sender<u32>>,
     revoked: Arc<watch::Sender<bool>>,
-    /// Whether a lock was given back.
+    /// Whether a lock was released.
     unlocked: Arc<watch::Sender<bool>>,
 }
 
@@ -110,10 +110,10 @@ impl Lease for Fake {
     }
 }
 
-/// When the key of a lock was created.
+/// The create revision of a lock's key.
 const CREATED: i64 = 5;
 
-/// Nobody else wants a lock.
+/// Serves an uncontended lock.
 #[tonic::async_trait]
 impl Kv for Fake {
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
@@ -139,17 +139,17 @@ impl Kv for Fake {
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// It outlives its time, and is revoked when it is closed; then its clones know that it is lost.
+/// The lease outlives its TTL. Closing it revokes it, and its clones report the loss.
 #[tokio::test]
 async fn a_lease_keeps_itself_alive_until_it_is_closed() {
     let (fake, client) = Fake::client(Renewals::Needed);
     let mut renewed = fake.renewed_count.subscribe();
-    // On a busy machine a renewal may come too late. Then the next lease is tried.
+    // On a busy machine a renewal may be too late. In that case, retry with a new lease.
     let lease = loop {
         let lease = client.lease(SECOND).await.unwrap();
         let before = *renewed.borrow();
         tokio::select! {
-            // These are renewals of more than its time.
+            // Four renewals span more than the TTL.
             _ = renewed.wait_for(|count| before + 4 <= *count) => break lease,
             () = lease.lost() => {}
         }
@@ -161,7 +161,7 @@ async fn a_lease_keeps_itself_alive_until_it_is_closed() {
     clone.lost().await;
 }
 
-/// A server that took long to grant it has not used up its time.
+/// A slow grant does not use up the TTL.
 #[tokio::test]
 async fn a_lease_that_was_granted_slowly_is_alive() {
     let (_fake, client) = Fake::client(Renewals::AnsweredLate);
@@ -169,7 +169,7 @@ async fn a_lease_that_was_granted_slowly_is_alive() {
     assert!(!lease.is_lost());
 }
 
-/// When its last clone is dropped it is revoked, too.
+/// Dropping the last clone revokes the lease.
 #[tokio::test]
 async fn a_lease_that_is_dropped_is_revoked() {
     let (fake, client) = Fake::client(Renewals::Answered);
@@ -178,7 +178,7 @@ async fn a_lease_that_is_dropped_is_revoked() {
     fake.revoked.subscribe().wait_for(|revoked| *revoked).await.unwrap();
 }
 
-/// The first attempt has ended it, but was not answered: the second does not find it.
+/// The first attempt revokes the lease but times out, so the retry does not find it.
 #[tokio::test]
 async fn a_revoke_that_was_not_answered_is_done() {
     let (_fake, client) = Fake::client(Renewals::Ignored);
@@ -187,8 +187,8 @@ async fn a_revoke_that_was_not_answered_is_done() {
     assert!(matches!(error, Error::Refused { code: tonic::Code::NotFound, .. }), "{error}");
 }
 
-/// A lease that the servers do not know any more is lost at once; one that nobody renews, when its
-/// time is over. Who is refused asks a few times only.
+/// A lease that the servers no longer know is lost immediately, and one that cannot be renewed is
+/// lost after its TTL. A rejected client retries only a few times.
 #[tokio::test]
 async fn a_lease_says_when_it_is_lost() {
     for renewals in [Renewals::Refused, Renewals::Ignored, Renewals::Denied] {
@@ -202,7 +202,7 @@ async fn a_lease_says_when_it_is_lost() {
     }
 }
 
-/// A single renewal of a lease that is gone is refused, though the servers answer it.
+/// Renewing a missing lease returns an error, although the server sends a normal response.
 #[tokio::test]
 async fn a_missing_lease_cannot_be_renewed() {
     let (_fake, client) = Fake::client(Renewals::Refused);
@@ -210,7 +210,7 @@ async fn a_missing_lease_cannot_be_renewed() {
     assert!(matches!(error, Error::Refused { code: tonic::Code::NotFound, .. }), "{error}");
 }
 
-/// Even where no runtime is: its lease lives on, so the lock would never be free.
+/// This must work outside a runtime too: the lease stays alive, so the lock would never be freed.
 #[test]
 fn a_lock_that_is_dropped_is_released() {
     let runtime = Runtime::new().unwrap();
@@ -226,7 +226,7 @@ fn a_lock_that_is_dropped_is_released() {
     drop(lease);
 }
 
-/// Whoever hears so knows that a new lease helps.
+/// The error lets the caller know that it needs a new lease.
 #[tokio::test]
 async fn a_lock_with_a_revoked_lease_says_so() {
     let (fake, client) = Fake::client(Renewals::Answered);

@@ -1,4 +1,4 @@
-//! Logging in, at a scripted server on a loopback port.
+//! Login tests against a mock server on a loopback port.
 
 use std::{
     sync::{Arc, Mutex},
@@ -11,16 +11,16 @@ use tonic::{Code, Request, Response, Status, Streaming, codegen::BoxStream, tran
 
 use crate::{Client, Error, tests::serve};
 
-/// A server that takes its newest token only.
+/// A server that accepts only its newest token.
 #[derive(Clone, Debug, Default)]
 struct Door(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
     login_count: u64,
-    /// Tokens are refused with these words; nothing is refused without them.
+    /// The error message for rejected tokens. Without one, no token is rejected.
     refusal: &'static str,
-    /// The first token that counts.
+    /// The first valid token.
     first: u64,
 }
 
@@ -41,7 +41,7 @@ impl Auth for Door {
             let text = "etcdserver: authentication failed, invalid user ID or password";
             return Err(Status::invalid_argument(text));
         }
-        // Whoever else needs one comes meanwhile.
+        // Give concurrent calls time to request a token too.
         tokio::time::sleep(Duration::from_millis(100)).await;
         Ok(Response::new(AuthenticateResponse { token: number.to_string(), header: None }))
     }
@@ -101,7 +101,7 @@ impl Door {
     }
 }
 
-/// Many calls at once need one login, the first time and whenever the token has become invalid.
+/// Concurrent calls share one login, both initially and whenever the token becomes invalid.
 #[tokio::test]
 async fn many_calls_log_in_once() {
     let door = Door::default();
@@ -122,7 +122,7 @@ async fn many_calls_log_in_once() {
     assert!(!format!("{client:?}").contains("secret"));
 }
 
-/// A call asks for one new token and no more.
+/// A call refreshes its token only once.
 #[tokio::test]
 async fn a_call_gives_up_after_one_new_token() {
     let door = Door::default();
@@ -133,7 +133,7 @@ async fn a_call_gives_up_after_one_new_token() {
     assert_eq!(door.login_count(), 2);
 }
 
-/// Old etcds say "permission denied" of a watch whose token they have forgotten.
+/// Old etcd versions reject a watch with "permission denied" if they no longer know its token.
 #[tokio::test]
 async fn a_watch_that_is_denied_logs_in_once_more() {
     let door = Door::default();
@@ -148,7 +148,7 @@ async fn a_watch_that_is_denied_logs_in_once_more() {
     assert_eq!(door.login_count(), 3);
 }
 
-/// With a wrong password nothing is sent, and the server's words say why.
+/// With a wrong password, the request is not sent, and the error contains the server's message.
 #[tokio::test]
 async fn a_wrong_password_is_refused() {
     let door = Door::default();

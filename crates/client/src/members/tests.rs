@@ -1,4 +1,4 @@
-//! Changes of members against a scripted server on a loopback port.
+//! Tests of membership changes against a mock server on a loopback port.
 
 use std::{
     collections::VecDeque,
@@ -12,7 +12,7 @@ use crate::{Client, Error, NewMember, tests::serve};
 
 type Answer<R> = Result<Response<R>, Status>;
 
-/// What the server saw, and what it refuses first.
+/// The received requests, and the errors to return for the next ones.
 #[derive(Clone, Debug, Default)]
 struct Fake(Arc<Mutex<(Vec<String>, VecDeque<Status>)>>);
 
@@ -21,7 +21,7 @@ impl Fake {
         Self(Arc::new(Mutex::new((Vec::new(), statuses.into_iter().collect()))))
     }
 
-    /// Starts listening, and gives a client of it.
+    /// Starts the server and returns a client for it.
     fn client(&self) -> Client {
         let address = serve(
             Server::builder()
@@ -104,7 +104,7 @@ impl Maintenance for Fake {
     }
 }
 
-/// Addresses become URLs, a learner that is to be promoted says so, ids are passed as they are.
+/// Addresses become URLs, automatic promotion is sent as metadata, and ids are unchanged.
 #[tokio::test]
 async fn changes_arrive_as_they_are_meant() {
     let fake = Fake::default();
@@ -135,8 +135,8 @@ async fn changes_arrive_as_they_are_meant() {
     assert_eq!(client.session(), None, "no session is opened for them");
 }
 
-/// What the cluster refuses is passed on in its words; what it has not taken is sent again; doubt
-/// is passed on and nothing is sent twice.
+/// A rejection keeps the server's message, and a request that was not accepted is retried. An
+/// unknown outcome is returned without a retry.
 #[tokio::test]
 async fn refusals_and_doubt_are_told_apart() {
     let refusals = [
@@ -162,7 +162,7 @@ async fn refusals_and_doubt_are_told_apart() {
     assert!(matches!(error, Error::Unknown { .. }), "{error:?}");
 }
 
-/// An alarm may have been raised or ended by an attempt that was not answered; looking changes nothing.
+/// An attempt that timed out may have activated or deactivated an alarm. Listing has no effect.
 #[tokio::test]
 async fn a_refused_alarm_can_be_in_doubt() {
     for (action, is_certain) in
@@ -179,7 +179,7 @@ async fn a_refused_alarm_can_be_in_doubt() {
     }
 }
 
-/// Whoever waits for all servers waits through their failures, but not for a user that they accept.
+/// `wait_for_all` retries after server failures, but not after an authentication error.
 #[tokio::test]
 async fn waiting_for_all_ends_with_a_refusal() {
     let refusals = [

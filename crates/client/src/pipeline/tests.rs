@@ -1,4 +1,4 @@
-//! Pipelines, scans and waiting for all, against a scripted server on a loopback port.
+//! Tests of pipelines, scans and `wait_for_all` against a mock server on a loopback port.
 
 use std::{
     num::NonZeroUsize,
@@ -20,27 +20,27 @@ use crate::{Client, Closed, Completed, Error, Outcome, tests::serve};
 
 type Answer<R> = Result<Response<R>, Status>;
 
-/// A store in which every key from `key000` on is there, and which answers puts when it may.
+/// A mock store with consecutive keys from `key000`. Puts block until the test adds permits.
 #[derive(Clone)]
 struct Fake {
-    /// A put takes one of these.
+    /// Each put consumes one permit.
     permits: Arc<Semaphore>,
-    /// Numbers of operations, as they came.
+    /// The operation numbers, in arrival order.
     ops: Arc<Mutex<Vec<u64>>>,
-    /// What the servers say of themselves.
+    /// The response to status requests.
     status: StatusResponse,
     parts: Parts,
-    /// How it was asked for ranges. The store changes after each.
+    /// The kind of each range request. The revision advances after each.
     ranges: Arc<Mutex<Vec<&'static str>>>,
 }
 
-/// Whether a server sends ranges in parts.
+/// The server's support for streamed ranges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Parts {
     Sent,
-    /// It knows no such requests.
+    /// The method is unimplemented.
     Unknown,
-    /// Not the first time.
+    /// The first streamed request fails.
     SentLater,
 }
 
@@ -154,7 +154,7 @@ fn two() -> NonZeroUsize {
 
 const BRIEF: Duration = Duration::from_millis(50);
 
-/// Every operation has its number, and its result comes under it; a missing key is absent.
+/// Each result carries its operation's number. A missing key yields `None`.
 #[tokio::test]
 async fn results_come_over_the_channel() {
     let client = Fake::new(9).client();
@@ -178,7 +178,7 @@ async fn results_come_over_the_channel() {
     assert!(matches!(&txn.1, Outcome::Txn(answer) if answer.succeeded));
 }
 
-/// No more operations are under way than there is room for, and room comes when a result is taken.
+/// In-flight operations are limited to the capacity, and reading a result frees a slot.
 #[tokio::test]
 async fn what_is_under_way_is_bounded() {
     let fake = Fake::new(0);
@@ -186,7 +186,7 @@ async fn what_is_under_way_is_bounded() {
     let (pipeline, mut results) = client.pipeline(two()).await.unwrap();
     pipeline.put("a", "1").await.unwrap();
     pipeline.get("b").await.unwrap();
-    // The get has ended, but nobody has taken its result.
+    // The get has completed, but its result is unread.
     let third = tokio::time::timeout(BRIEF, pipeline.put("c", "3")).await;
     assert!(third.is_err());
     assert_eq!(results.recv().await.unwrap().op, OpId(2));
@@ -194,7 +194,7 @@ async fn what_is_under_way_is_bounded() {
     fake.permits.add_permits(2);
     let rest: Vec<_> = (&mut results).take(2).map(|completed| completed.op.0).collect().await;
     assert_eq!(rest.iter().sum::<u64>(), 1 + 3);
-    // Sessions number like pipelines do, reads as well.
+    // The session's numbers match the pipeline's, and also count reads.
     let mut ops = fake.ops.lock().unwrap().clone();
     ops.sort_unstable();
     assert_eq!(ops, [1, 3]);
@@ -215,7 +215,7 @@ async fn operations_on_one_key_keep_their_order() {
     assert_eq!(rest, [1, 2]);
 }
 
-/// When nobody takes results any more, nothing more is started.
+/// No operation starts after the result receiver is dropped.
 #[tokio::test]
 async fn nobody_listens() {
     let client = Fake::new(9).client();
@@ -225,8 +225,8 @@ async fn nobody_listens() {
     pipeline.stop().await;
 }
 
-/// A range of several pages is one stream of one revision, and needs few requests, whether or not the
-/// servers send it in parts. After a failure a page is small, and the next one large again.
+/// A multi-page scan reads one revision in few requests, with or without streamed ranges. After a
+/// failure, one page is small and the next is large again.
 #[tokio::test]
 async fn scans_go_over_pages() {
     for (parts, ranges) in [
@@ -246,7 +246,7 @@ async fn scans_go_over_pages() {
     }
 }
 
-/// Servers refuse an empty key, but "all keys with this prefix" may well mean all.
+/// Servers reject an empty key, but an empty prefix is a valid way to scan all keys.
 #[tokio::test]
 async fn a_scan_can_begin_at_the_first_key() {
     let client = Fake::new(0).client();
@@ -254,7 +254,7 @@ async fn a_scan_can_begin_at_the_first_key() {
     assert_eq!(all.len(), KEY_COUNT);
 }
 
-/// All servers must be there, and of one cluster.
+/// All servers must have joined, and belong to the same cluster.
 #[tokio::test]
 async fn waits_until_all_have_joined() {
     let fake = Fake::new(0);

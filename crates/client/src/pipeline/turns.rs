@@ -9,22 +9,22 @@ use bytes::Bytes;
 use kvraft_proto::etcdserverpb::{TxnRequest, request_op::Request as Op};
 use tokio::sync::watch;
 
-/// Closed when an operation has ended.
+/// A channel that closes when an operation ends.
 type Ended = watch::Receiver<()>;
 
-/// Who is to be waited for.
+/// Tracks the operations that later ones must wait for.
 #[derive(Debug, Default)]
 pub(super) struct Turns {
     /// The last operation on each key, by the key's hash. Keys with the same hash wait for each
     /// other, which does no harm.
     keys: HashMap<u64, Ended>,
-    /// The last operation on a range.
+    /// The last range operation.
     range: Option<Ended>,
-    /// At this length, `keys` is cleared of operations that have ended.
+    /// The length above which completed operations are evicted from `keys`.
     keys_max: usize,
 }
 
-/// An operation's place in the order. It has ended when this is dropped.
+/// An operation's position in the order. Dropping it marks the operation as completed.
 #[derive(Debug)]
 pub(super) struct Turn {
     earlier: Vec<Ended>,
@@ -32,7 +32,7 @@ pub(super) struct Turn {
 }
 
 impl Turns {
-    /// The place of the next operation, on these keys; `None` stands for a range.
+    /// Enqueues an operation on `keys`, or on a range if `keys` is `None`.
     pub(super) fn take(&mut self, keys: Option<&[Bytes]>) -> Turn {
         let (ends, ended) = watch::channel(());
         let mut earlier = Vec::new();
@@ -54,7 +54,7 @@ impl Turns {
 }
 
 impl Turn {
-    /// Waits until all earlier operations have ended for which this one must wait.
+    /// Waits until all earlier conflicting operations have completed.
     pub(super) async fn comes(&mut self) {
         while let Some(ended) = self.earlier.last_mut() {
             // Nothing is ever sent there, so this returns when the other turn is dropped.
@@ -72,7 +72,7 @@ pub(super) fn keys_of(request: &TxnRequest) -> Option<Vec<Bytes>> {
         Op::RequestRange(range) => Some((&range.key, &range.range_end[..])),
         Op::RequestPut(put) => Some((&put.key, &[][..])),
         Op::RequestDeleteRange(delete) => Some((&delete.key, &delete.range_end[..])),
-        // It could name anything, and is rare.
+        // A nested transaction can access any key, and is rare.
         Op::RequestTxn(_) => None,
     });
     let is_one = |named: Option<(&Bytes, &[u8])>| {
@@ -88,7 +88,7 @@ mod tests {
 
     use super::*;
 
-    /// The same key waits, another one does not, and a range waits for all and all wait for it.
+    /// Operations conflict only on the same key, except that a range conflicts with all.
     #[test]
     fn turns_come_in_order() {
         let mut turns = Turns::default();
@@ -110,7 +110,7 @@ mod tests {
         assert!(has_come(&mut last));
     }
 
-    /// However many keys there were, little is remembered of operations that have ended.
+    /// Completed operations are evicted, however many keys were used.
     #[test]
     fn what_has_ended_is_forgotten() {
         let mut turns = Turns::default();
@@ -120,7 +120,7 @@ mod tests {
         assert!(turns.keys.len() < 10);
     }
 
-    /// A transaction on single keys holds up no others.
+    /// A transaction on single keys does not block operations on other keys.
     #[test]
     fn a_transaction_names_its_keys() {
         let op = |request| RequestOp { request: Some(request) };

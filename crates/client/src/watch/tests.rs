@@ -1,4 +1,4 @@
-//! Watches against scripted servers: what they ask for after a loss, and what callers see of it.
+//! Tests of how watches resume after a lost stream, against mock servers.
 
 use std::{
     collections::VecDeque,
@@ -16,21 +16,21 @@ use tonic::{Code, Request, Response, Status, Streaming, codegen::BoxStream, tran
 
 use crate::{Client, Error, Watch, tests::serve};
 
-/// What a server sends on one stream, after which the stream ends; unless it is to stay open.
+/// The responses on one stream, which then ends unless `stays_open` is set.
 #[derive(Debug, Default)]
 struct Script {
     responses: Vec<Result<WatchResponse, Status>>,
-    /// What it answers when it is asked how far it is.
+    /// The revisions to return for progress requests.
     answers: Vec<i64>,
     stays_open: bool,
 }
 
-/// Servers with one script for each stream that is opened, and the requests that came.
+/// Mock servers with one script per stream. Records the received requests.
 #[derive(Clone, Debug, Default)]
 struct Fake {
     scripts: Arc<Mutex<VecDeque<Script>>>,
     asked: Arc<Mutex<Vec<WatchCreateRequest>>>,
-    /// Told when a stream has ended, whatever ended it.
+    /// Notified when a stream ends, for any reason.
     ended: Arc<Notify>,
 }
 
@@ -63,7 +63,7 @@ impl Fake {
         serve(Server::builder().add_service(WatchServer::new(self.clone())))
     }
 
-    /// The start revisions that were asked for.
+    /// The requested start revisions.
     fn starts(&self) -> Vec<i64> {
         self.asked.lock().unwrap().iter().map(|request| request.start_revision).collect()
     }
@@ -116,7 +116,7 @@ fn progress(revision: i64) -> WatchResponse {
     WatchResponse { header, ..WatchResponse::default() }
 }
 
-/// A response with a put of each revision. Its header is further on, as that of a busy etcd.
+/// A response with one put per revision. Its header has a later revision, as on a busy etcd.
 fn events(revisions: &[i64]) -> Result<WatchResponse, Status> {
     let event = |revision: &i64| {
         let kv = KeyValue { mod_revision: *revision, ..KeyValue::default() };
@@ -131,7 +131,7 @@ async fn next(watch: &mut Watch) -> Vec<i64> {
     response.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision).collect()
 }
 
-/// A lost stream is continued after the last event, also if the next server repeats some.
+/// A lost stream resumes after the last event, even if the next server repeats some events.
 #[tokio::test]
 async fn a_lost_watch_goes_on_after_the_last_event() {
     let (fake, client) = Fake::client([
@@ -146,7 +146,7 @@ async fn a_lost_watch_goes_on_after_the_last_event() {
     assert_eq!(fake.starts(), [0, 12, 13]);
 }
 
-/// The server hears of a watch that is dropped: otherwise it would go on for nobody.
+/// Dropping a watch cancels it on the server, which would otherwise leak it.
 #[tokio::test]
 async fn a_dropped_watch_ends_at_the_server() {
     let (fake, client) = Fake::client([vec![created(9)]]);
@@ -163,8 +163,8 @@ async fn a_watch_from_now_keeps_its_beginning() {
     assert_eq!(fake.starts(), [0, 10]);
 }
 
-/// Progress moves the place at which a watch goes on, never backwards; who has not asked for it does
-/// not see it.
+/// Progress advances the resume revision, and never moves it back. Callers see progress only if
+/// they enabled it.
 #[tokio::test]
 async fn progress_moves_the_beginning_of_the_next_stream() {
     let script = || {
@@ -185,8 +185,8 @@ async fn progress_moves_the_beginning_of_the_next_stream() {
     assert_eq!(next(&mut watch).await, [60]);
 }
 
-/// A quiet watch asks how far it is, and goes on from there. The last answer does not count yet: an old
-/// etcd says it ahead of events that are on their way.
+/// An idle watch requests progress and resumes from there. The latest response does not count yet,
+/// because old etcd versions send it ahead of pending events.
 #[tokio::test]
 async fn a_quiet_watch_asks_how_far_it_is() {
     let (fake, client) = Fake::client([vec![created(9)], vec![created(90), events(&[61])]]);
@@ -198,7 +198,7 @@ async fn a_quiet_watch_asks_how_far_it_is() {
     assert_eq!(fake.starts(), [0, 61]);
 }
 
-/// Compaction ends a watch and says from where on one is possible.
+/// Compaction ends a watch, and the error reports the first available revision.
 #[tokio::test]
 async fn compaction_ends_a_watch() {
     let compacted = WatchResponse { canceled: true, compact_revision: 30, ..progress(0) };
@@ -209,7 +209,7 @@ async fn compaction_ends_a_watch() {
     assert!(watch.try_next().await.unwrap().is_none());
 }
 
-/// So does a refusal, at once or later, in a response or as the end of the stream.
+/// A rejection ends a watch, whether immediate or later, in a response or as the stream's status.
 #[tokio::test]
 async fn a_refusal_ends_a_watch() {
     let reason = "mvcc: watcher range is empty";

@@ -1,4 +1,4 @@
-//! All users and roles at once: as a backup takes them, and as a new state begins with them.
+//! Bulk export and import of users and roles, for backup and restore.
 
 use std::collections::BTreeMap;
 
@@ -8,10 +8,10 @@ use kvraft_base::{Damage, DecodeError, Records, TableId, TableOp};
 use super::{Auth, AuthStatus, Password, Permission, Role, User, rows};
 use crate::{load::scan, span::Span};
 
-/// Users, roles, and whether they count.
+/// All users and roles, and the authentication status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Accounts {
-    /// Whether they count, and how often they have changed.
+    /// Whether authentication is enabled, and the auth revision.
     pub status: AuthStatus,
     /// Name, password and roles of each user.
     pub users: Vec<(Bytes, Password, Vec<Bytes>)>,
@@ -20,7 +20,7 @@ pub struct Accounts {
 }
 
 impl Accounts {
-    /// Those of the state in a table.
+    /// Reads the accounts from a table.
     ///
     /// # Errors
     /// [`Damage`].
@@ -64,8 +64,9 @@ impl Accounts {
         }
     }
 
-    /// Their rows in a new state. It has no key for tokens: whoever has the same accounts could make
-    /// one that is made of them. The first who logs in has one drawn.
+    /// The accounts' rows for a new state. The state has no token key, because anyone with the same
+    /// accounts could compute a key derived from them. A random key is generated at the first
+    /// login.
     #[must_use]
     pub fn rows(self) -> Vec<TableOp> {
         let status = self.status;
@@ -76,8 +77,8 @@ impl Accounts {
         });
         let roles = self.roles.into_iter().map(|(name, permissions)| {
             let mut role = Role::default();
-            // Older versions of etcd granted ranges that hold no key. Merged with others, such a
-            // range would hide what those allow.
+            // Older versions of etcd granted empty ranges. Merging such a range would hide the
+            // permissions of others.
             let holds_keys = |it: &Permission| Span::new(&it.key, &it.range_end).bounds().is_some();
             permissions.into_iter().filter(holds_keys).for_each(|it| role.grant(it));
             (rows::role_key(&name), role.encode())

@@ -1,4 +1,4 @@
-//! Changes of users, roles and permissions, with etcd's rules, in etcd's order.
+//! Changes to users, roles and permissions, with the same checks as etcd in the same order.
 
 use bytes::Bytes;
 use kvraft_base::Index;
@@ -10,21 +10,21 @@ use super::{
 };
 use crate::{overlay::Overlay, request_error::RequestError};
 
-/// What all users, roles and permissions may take together, in bytes; more is refused. All of it
-/// stays in memory, and a role that is deleted is taken away from all its users in one entry.
+/// The maximum total size of all users, roles and permissions, in bytes. They all stay in memory,
+/// and deleting a role revokes it from all its users in one entry.
 pub const AUTH_SIZE_BYTES_MAX: usize = 16 << 20;
 
-/// Greatest row of a user or a role, in bytes: it is written anew with each change.
+/// The maximum size of a user's or role's row, in bytes. Every change rewrites the whole row.
 const ROW_SIZE_BYTES_MAX: usize = 1 << 20;
 
-/// The entry that changes something, and where it puts its rows.
+/// The index of the entry being applied, and the overlay that receives its rows.
 struct To<'a> {
     index: Index,
     overlay: &'a mut Overlay,
 }
 
 impl Auth {
-    /// Makes a change; nothing has changed when it is refused.
+    /// Applies a change. A rejected change has no effect.
     pub(crate) fn apply(
         &mut self,
         index: Index,
@@ -59,7 +59,7 @@ impl Auth {
         Ok(())
     }
 
-    /// As in etcd, the revision stays.
+    /// Enables authentication. As in etcd, the auth revision does not change.
     fn enable(&mut self, token_key: &[u8]) -> Result<bool, RequestError> {
         if !self.status.enabled {
             let root = self.users.get(ROOT).ok_or(RequestError::RootUserMissing)?;
@@ -69,7 +69,7 @@ impl Auth {
             self.status.enabled = true;
             self.token_key = Bytes::copy_from_slice(token_key);
         } else if self.token_key.is_empty() {
-            // What is restored from a backup has none yet.
+            // A state restored from a backup has no token key yet.
             self.token_key = Bytes::copy_from_slice(token_key);
         }
         Ok(false)
@@ -181,7 +181,7 @@ impl Auth {
         self.users.get(name).cloned().ok_or(RequestError::UserNotFound)
     }
 
-    /// While authentication is on, there is somebody who may turn it off.
+    /// Protects root while authentication is enabled, so that it can always be disabled again.
     fn check_root(&self, is_root: bool) -> Result<(), RequestError> {
         if self.status.enabled && is_root { Err(RequestError::InvalidAuthChange) } else { Ok(()) }
     }
@@ -213,7 +213,7 @@ impl Auth {
         let before = before.map_or(0, |before| key.len() + before.len());
         let size_bytes = key.len() + row.len();
         let all = self.size_bytes - before + size_bytes;
-        // What becomes smaller is never refused.
+        // A change that shrinks a row is never rejected.
         let is_more = before < size_bytes;
         match is_more && (ROW_SIZE_BYTES_MAX < size_bytes || AUTH_SIZE_BYTES_MAX < all) {
             true => Err(RequestError::AuthFull),
@@ -222,7 +222,7 @@ impl Auth {
     }
 }
 
-/// Whether the revision moves.
+/// Whether a change increments the auth revision.
 type RevisionMoves = Result<bool, RequestError>;
 
 impl Role {
@@ -234,7 +234,7 @@ impl Role {
         })
     }
 
-    /// Allows something, instead of what was allowed for the same range.
+    /// Grants a permission, replacing any existing permission for the same range.
     pub(super) fn grant(&mut self, permission: Permission) {
         let Permission { kind, key, range_end } = permission;
         match self.permissions.insert((key.clone(), range_end.clone()), kind) {

@@ -1,4 +1,4 @@
-//! What is asked of users and roles, and what is answered: plain values, and their bytes.
+//! Auth requests and responses, and their encoding.
 
 use bytes::Bytes;
 use kvraft_base::{DecodeError, Reader, Writer};
@@ -6,38 +6,38 @@ use serde::{Deserialize, Serialize};
 
 use super::{AuthStatus, ROOT};
 
-/// Who asks for something, as the server has found out that the client is connected to.
+/// The identity behind a request, as authenticated by the server that the client is connected to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Requester {
-    /// The user's name; empty is nobody.
+    /// The user name, or empty for an anonymous client.
     pub user: Bytes,
-    /// The revision of users and roles at which that was found out; 0 is never.
+    /// The auth revision at which the user was authenticated, or 0 if it never was.
     pub auth_revision: u64,
 }
 
 impl Requester {
-    /// The server itself, which may do everything.
+    /// The server's own identity, which has all permissions.
     #[must_use]
     pub fn server() -> Self {
         Self { user: Bytes::from_static(ROOT), auth_revision: u64::MAX }
     }
 }
 
-/// What a permission allows. Numbers are etcd's.
+/// The access that a permission grants. The numbers match etcd's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum PermissionKind {
-    /// To read.
+    /// Read access.
     Read,
-    /// To write and delete.
+    /// Write and delete access.
     Write,
-    /// Both.
+    /// Read and write access.
     ReadWrite,
 }
 
 impl PermissionKind {
     const ALL: [Self; 3] = [Self::Read, Self::Write, Self::ReadWrite];
 
-    /// Reads etcd's number.
+    /// Converts from etcd's number.
     #[must_use]
     pub fn of_number(number: i32) -> Option<Self> {
         usize::try_from(number).ok().and_then(|number| Self::ALL.get(number)).copied()
@@ -54,10 +54,10 @@ impl PermissionKind {
     }
 }
 
-/// Allows something for a key, or for a range.
+/// A permission for a key or a range.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Permission {
-    /// What.
+    /// The access granted.
     pub kind: PermissionKind,
     /// First key.
     pub key: Bytes,
@@ -66,13 +66,14 @@ pub struct Permission {
 }
 
 impl Permission {
-    /// That of the role `root`, as etcd tells it.
+    /// The permission of the `root` role, as etcd reports it.
     pub(super) fn all() -> Self {
         let range_end = Bytes::from_static(b"\0");
         Self { kind: PermissionKind::ReadWrite, key: Bytes::new(), range_end }
     }
 
-    /// Whether it is for anything: a range from a key on, or up to a later one.
+    /// Whether the permission covers any key: a single key, an open range, or a range that ends
+    /// after its start.
     pub(super) fn is_valid(&self) -> bool {
         let is_range = matches!(self.range_end.as_ref(), [] | [0]) || self.key < self.range_end;
         !self.key.is_empty() && is_range
@@ -92,12 +93,12 @@ impl Permission {
     }
 }
 
-/// How a user can log in.
+/// A user's login credentials.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Password {
-    /// The hash of the password, as the edge has made it. Nothing has an empty one.
+    /// The password hash, computed by the edge. An empty hash matches no password.
     pub hash: Bytes,
-    /// The user logs in by a certificate only.
+    /// Whether the user can log in only with a certificate.
     pub none: bool,
 }
 
@@ -111,69 +112,69 @@ impl Password {
     }
 }
 
-/// A change of users and roles. Only `root` may ask for one while authentication is on.
+/// A change to users and roles. Only `root` may request one while authentication is enabled.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum AuthRequest {
-    /// From the next entry on, everybody has to say who it is.
+    /// Enables authentication, starting with the next entry.
     Enable {
-        /// Random bytes, which tokens will be signed with.
+        /// The random key that signs tokens.
         token_key: Bytes,
     },
-    /// Everybody may do everything again.
+    /// Disables authentication.
     Disable,
-    /// A new user.
+    /// Adds a user.
     AddUser {
-        /// Its name.
+        /// The user name.
         name: Bytes,
-        /// How it logs in.
+        /// The user's credentials.
         password: Password,
     },
-    /// Remove a user.
+    /// Deletes a user.
     DeleteUser {
-        /// Whom.
+        /// The user name.
         name: Bytes,
     },
-    /// Another password; all tokens of the user end.
+    /// Changes a user's password and invalidates all of the user's tokens.
     ChangePassword {
-        /// Whose.
+        /// The user name.
         name: Bytes,
-        /// The hash of the new one.
+        /// The hash of the new password.
         hash: Bytes,
     },
-    /// Give a user a role.
+    /// Grants a role to a user.
     GrantRole {
-        /// Whom.
+        /// The user name.
         user: Bytes,
-        /// Which.
+        /// The role name.
         role: Bytes,
     },
-    /// Take a role away from a user.
+    /// Revokes a role from a user.
     RevokeRole {
-        /// From whom.
+        /// The user name.
         user: Bytes,
-        /// Which.
+        /// The role name.
         role: Bytes,
     },
-    /// A new role, which allows nothing yet.
+    /// Adds a role without permissions.
     AddRole {
-        /// Its name.
+        /// The role name.
         name: Bytes,
     },
-    /// Remove a role, and take it away from all users.
+    /// Deletes a role and revokes it from all users.
     DeleteRole {
-        /// Which.
+        /// The role name.
         name: Bytes,
     },
-    /// Have a role allow something.
+    /// Grants a permission to a role.
     GrantPermission {
-        /// Which role.
+        /// The role name.
         role: Bytes,
-        /// What; a client may have forgotten to say.
+        /// The permission, or `None` if the client omitted it.
         permission: Option<Permission>,
     },
-    /// Have a role no longer allow what was granted for exactly this range.
+    /// Revokes a role's permission for exactly this range.
     RevokePermission {
-        /// Which role.
+        /// The role name.
         role: Bytes,
         /// First key.
         key: Bytes,
@@ -183,7 +184,7 @@ pub enum AuthRequest {
 }
 
 impl AuthRequest {
-    /// What a person calls it.
+    /// The request's display name.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -201,7 +202,7 @@ impl AuthRequest {
         }
     }
 
-    /// All that a client has written in it.
+    /// All client-supplied byte strings in the request.
     pub(crate) fn texts_mut(&mut self) -> Vec<&mut Bytes> {
         match self {
             Self::Disable => Vec::new(),
@@ -271,28 +272,28 @@ impl AuthRequest {
     }
 }
 
-/// A question about users and roles.
+/// A query about users and roles.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum AuthQuery {
-    /// Is authentication on? Everybody may ask.
+    /// Returns whether authentication is enabled. Requires no permission.
     Status,
-    /// Who is there?
+    /// Lists all users.
     Users,
-    /// Which roles has a user?
+    /// Lists a user's roles.
     User {
-        /// Whose.
+        /// The user name.
         name: Bytes,
     },
-    /// Which roles are there?
+    /// Lists all roles.
     Roles,
-    /// What does a role allow?
+    /// Lists a role's permissions.
     Role {
-        /// Which.
+        /// The role name.
         name: Bytes,
     },
-    /// What does it take to be this user? Only the server itself may ask.
+    /// Returns the data needed to authenticate a user. Only the server itself may query it.
     Login {
-        /// Who wants to log in.
+        /// The user name.
         name: Bytes,
     },
 }
@@ -329,45 +330,46 @@ impl AuthQuery {
     }
 }
 
-/// The answer to an [`AuthQuery`].
+/// The response to an [`AuthQuery`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum AuthAnswer {
-    /// Whether it is on.
+    /// The authentication status.
     Status(AuthStatus),
-    /// Users, or roles, in order.
+    /// User or role names, sorted.
     Names(Vec<Bytes>),
-    /// Of a role, in order of their keys.
+    /// A role's permissions, sorted by key.
     Permissions(Vec<Permission>),
-    /// For the server itself.
+    /// Login data, for the server itself.
     Login(Login),
 }
 
-/// What a server needs to let somebody in.
+/// The data that a server needs to authenticate a user.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Login {
-    /// Whether authentication is on, and at which revision all this is so.
+    /// Whether authentication is enabled, and the auth revision of this data.
     pub status: AuthStatus,
-    /// What tokens are signed with.
+    /// The key that signs tokens.
     pub token_key: Bytes,
-    /// How the user logs in, and since which revision; `None`: there is no such user.
+    /// The user's credentials and the revision at which they were set, or `None` if the user does
+    /// not exist.
     pub user: Option<(Password, u64)>,
 }
 
 /// Ranges: first key and exclusive end of each.
 pub(crate) type Spans = Vec<(Bytes, Bytes)>;
 
-/// What needs a permission, but no entry and no other answer of the state.
+/// An action that needs only a permission check, with no log entry or other query.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Action {
-    /// What everybody may do who has a name, be it that of a user or not.
+    /// An action open to any client with a name, even one that is not a user's.
     Any,
-    /// What only `root` may do.
+    /// An action restricted to `root`.
     Admin,
-    /// To watch ranges. The answer says for each whether it is allowed.
+    /// Watching ranges. The response reports for each range whether it is permitted.
     Watch(Spans),
-    /// To keep a lease alive, and so all of its keys.
+    /// Keeping a lease alive, and with it all of its keys.
     KeepAlive {
-        /// Which.
+        /// The lease id.
         lease: i64,
     },
 }

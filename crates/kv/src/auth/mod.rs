@@ -1,16 +1,16 @@
-//! Users, their roles, and what they may do.
+//! Users, roles and permissions.
 //!
-//! All of it is replicated state: whether somebody may do something is decided by the state at the
-//! entry that asks for it, in [`permit`](Auth::permit), and so alike on every member.
+//! All of this is replicated state. [`permit`](Auth::permit) authorizes each entry against the
+//! state at that entry, so every member reaches the same decision.
 //!
 //! Invariants:
-//! - nothing is refused while authentication is off;
-//! - the revision moves with every change, as in etcd, so that a server knows when what it has found
-//!   out about a client may be outdated;
-//! - passwords come as hashes, and are compared at the edge;
-//! - what all users and roles take is bounded.
+//! - nothing is denied while authentication is disabled;
+//! - as in etcd, every change increments the auth revision, so a server can detect that a client's
+//!   authentication may be stale;
+//! - passwords arrive as hashes and are verified at the edge;
+//! - the total size of users and roles is bounded.
 //!
-//! Rows in [`TableId::Auth`]: see `rows`.
+//! See `rows` for the layout of [`TableId::Auth`].
 
 mod accounts;
 mod change;
@@ -37,36 +37,37 @@ pub use self::{
 };
 use crate::{overlay::Overlay, request_error::RequestError};
 
-/// Who may do everything as long as authentication is on, and the role that allows it.
+/// The name of the superuser and of the role that grants all permissions.
 pub(crate) const ROOT: &[u8] = b"root";
 
-/// Whether authentication is on, and how often what it rests on has changed.
+/// The authentication status and auth revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct AuthStatus {
-    /// Whether clients have to say who they are.
+    /// Whether clients must authenticate.
     pub enabled: bool,
-    /// Moves with every change of users, roles and permissions. Begins at 1, as in etcd.
+    /// Incremented by every change to users, roles and permissions. Starts at 1, as in etcd.
     pub revision: u64,
 }
 
-/// Users, roles, and whether they count.
+/// The users, roles and authentication status.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Auth {
     status: AuthStatus,
-    /// Signs tokens. Drawn anew whenever authentication is turned on, which ends all older ones.
+    /// Signs tokens. It is regenerated whenever authentication is enabled, which invalidates all
+    /// older tokens.
     token_key: Bytes,
     users: BTreeMap<Bytes, User>,
     roles: BTreeMap<Bytes, Role>,
-    /// What all rows take, in bytes.
+    /// The total size of all rows, in bytes.
     size_bytes: usize,
-    /// Equal for equal rows; 0 as long as there are none.
+    /// A digest of all rows, or 0 if there are none.
     digest: u64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct User {
     password: Password,
-    /// The revision at which the user was added, or got this password. Older tokens are void.
+    /// The revision at which the user was added or last changed password. Older tokens are invalid.
     since: u64,
     roles: BTreeSet<Bytes>,
 }
@@ -75,7 +76,7 @@ struct User {
 struct Role {
     /// By key and end of the range.
     permissions: BTreeMap<(Bytes, Bytes), PermissionKind>,
-    /// What `permissions` allow, merged.
+    /// The merged ranges of `permissions`.
     readable: Ranges,
     writable: Ranges,
 }
@@ -104,7 +105,7 @@ impl Auth {
         self.status
     }
 
-    /// Equal for equal state; 0 as long as nobody has used it.
+    /// A digest of the auth state, or 0 if auth has never been used.
     pub(crate) fn digest(&self) -> u64 {
         self.digest
     }
@@ -134,7 +135,7 @@ impl Auth {
         })
     }
 
-    /// Writes a row, as a part of the entry at `index`, and keeps account of it.
+    /// Writes a row as part of the entry at `index`, and updates the size and digest.
     fn put(
         &mut self,
         index: Index,
@@ -165,7 +166,7 @@ impl Auth {
         }
     }
 
-    /// Takes in one row of the table.
+    /// Loads one row from the table.
     pub(crate) fn load(&mut self, key: &[u8], row: &[u8]) -> Result<(), DecodeError> {
         match rows::decode(key, row)? {
             rows::Row::State { status, token_key } => {

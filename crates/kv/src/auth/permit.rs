@@ -1,7 +1,7 @@
-//! Whether somebody may do something: the one place where that is decided.
+//! Authorization. All permission checks are in this module.
 //!
-//! Every entry, every query and every watcher comes here, and a new kind of request cannot be added
-//! without a rule: there is no "everything else".
+//! Every entry, query and watcher is checked here. The matches are exhaustive, so a new kind of
+//! request cannot be added without a rule.
 
 use bytes::Bytes;
 
@@ -16,14 +16,14 @@ use crate::{
     span::Span,
 };
 
-/// What somebody wants.
+/// The operation to authorize.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Operation<'a> {
     Request(&'a Request),
     Query(&'a Query),
 }
 
-/// What is to be done with keys.
+/// The kind of access to keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Access {
     Read,
@@ -31,7 +31,7 @@ enum Access {
 }
 
 impl Auth {
-    /// Refuses what the state does not allow.
+    /// Checks that `by` is permitted to perform `operation`.
     pub(crate) fn permit(
         &self,
         leases: &Leases,
@@ -48,7 +48,7 @@ impl Auth {
         }
     }
 
-    /// Which of these ranges somebody may watch.
+    /// Returns, for each range, whether `by` may watch it.
     pub(crate) fn watchable(
         &self,
         leases: &Leases,
@@ -106,13 +106,14 @@ impl AccessCheck<'_> {
                 self.keys(Access::Read, |from| self.leases.attached_from(from))
             }
             Query::Auth(query) => self.auth_query(query),
-            // As in etcd, whoever has a certificate may look how the servers are, user or not.
+            // As in etcd, any client with a certificate may read server status, even if it is not a
+            // user.
             Query::CheckAccess(Action::Any) if self.by.user.is_empty() => {
                 Err(RequestError::UserEmpty)
             }
             Query::CheckAccess(Action::Any) => Ok(()),
             Query::CheckAccess(Action::Admin) => self.admin(),
-            // The answer says for each range whether it is allowed.
+            // The response reports for each range whether it is permitted.
             Query::CheckAccess(Action::Watch(_)) => self.up_to_date_user().map(drop),
             Query::CheckAccess(Action::KeepAlive { lease }) => {
                 self.logged_in()?;
@@ -143,7 +144,7 @@ impl AccessCheck<'_> {
 
     fn put(&self, put: &PutRequest) -> Result<(), RequestError> {
         self.span(Access::Write, &put.key, &[])?;
-        // Whoever attaches a key could otherwise keep the other keys of the lease alive.
+        // Otherwise a user who attaches a key could keep the lease's other keys alive.
         self.lease(Access::Write, put.lease)?;
         if put.prev_kv { self.span(Access::Read, &put.key, &[]) } else { Ok(()) }
     }
@@ -154,8 +155,8 @@ impl AccessCheck<'_> {
         if *prev_kv { self.span(Access::Read, key, range_end) } else { Ok(()) }
     }
 
-    /// Both branches, however deep: which ones are taken says something about the keys. Recursive,
-    /// as deep as the decoder allows.
+    /// Checks both branches at every depth, because the branch taken reveals information about the
+    /// keys. The decoder limits the recursion depth.
     fn txn(&self, txn: &TxnRequest) -> Result<(), RequestError> {
         for compare in &txn.compare {
             self.span(Access::Read, &compare.key, &compare.range_end)?;
@@ -168,7 +169,7 @@ impl AccessCheck<'_> {
         })
     }
 
-    /// Every user may do it, and nobody else.
+    /// Requires an existing user.
     fn logged_in(&self) -> Result<(), RequestError> {
         match self.by.user.as_ref() {
             [] => Err(RequestError::UserEmpty),
@@ -177,7 +178,8 @@ impl AccessCheck<'_> {
         }
     }
 
-    /// As in etcd, an old revision does no harm here: what counts is what the user may do now.
+    /// Requires the root role. As in etcd, an old auth revision is accepted here, because only the
+    /// user's current roles matter.
     fn admin(&self) -> Result<(), RequestError> {
         match self.by.user.as_ref() {
             [] => Err(RequestError::UserEmpty),
@@ -189,7 +191,7 @@ impl AccessCheck<'_> {
         }
     }
 
-    /// Who asks, if that was found out from the users as they are.
+    /// The requesting user, if it was authenticated at the current auth revision.
     fn up_to_date_user(&self) -> Result<&User, RequestError> {
         let Requester { user, auth_revision } = self.by;
         if user.is_empty() {
@@ -210,13 +212,13 @@ impl AccessCheck<'_> {
         }
     }
 
-    /// All keys that are attached to a lease; 0, and one that does not exist, has none.
+    /// Checks all keys attached to a lease. Lease 0 and unknown leases have no keys.
     fn lease(&self, access: Access, lease: i64) -> Result<(), RequestError> {
         self.keys(access, |from| self.leases.key_from(lease, from))
     }
 
-    /// All keys that `next` finds from a key on. Costs as much as there are ranges in the user's
-    /// roles, and not as there are keys.
+    /// Checks all keys that `next` yields, given a start key. The cost is proportional to the
+    /// number of ranges in the user's roles, not to the number of keys.
     fn keys<'k>(
         &self,
         access: Access,
@@ -237,7 +239,7 @@ impl AccessCheck<'_> {
         Ok(())
     }
 
-    /// How far a user may go on from a key, with the role that goes furthest.
+    /// The furthest end of a permitted range that contains `key`, over all of the user's roles.
     fn reach<'u>(&'u self, user: &'u User, access: Access, key: &[u8]) -> Option<End<'u>> {
         let roles = user.roles.iter().filter_map(|name| self.auth.roles.get(name));
         let ranges = roles.map(|role| match access {

@@ -1,5 +1,4 @@
-//! The keys that a role allows something for: ranges that are merged where they meet, so that a
-//! question costs a logarithm.
+//! A role's permitted keys, stored as merged ranges so that a lookup takes logarithmic time.
 
 use std::{collections::BTreeMap, ops::Bound};
 
@@ -8,24 +7,25 @@ use serde::{Deserialize, Serialize};
 
 use crate::{span::Span, span_set::merge_range};
 
-/// Where a range ends. Later ends are greater.
+/// The end of a range. Later ends compare as greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum End<'a> {
     /// Before this key.
     Before(&'a [u8]),
-    /// With the last key there can be.
+    /// Unbounded.
     Open,
 }
 
 /// A union of ranges.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Ranges {
-    /// First key → exclusive end; `None`: no end. Invariant: disjoint, not even touching.
+    /// Maps each first key to its exclusive end, or `None` if unbounded. Invariant: the ranges are
+    /// disjoint and not adjacent.
     merged: BTreeMap<Bytes, Option<Bytes>>,
 }
 
 impl Ranges {
-    /// Adds a range, which holds at least one key.
+    /// Adds a non-empty range.
     pub(super) fn insert(&mut self, key: &Bytes, range_end: &Bytes) {
         let end = match range_end.as_ref() {
             [] => Some(Bytes::from([key.as_ref(), b"\0"].concat())),
@@ -35,7 +35,7 @@ impl Ranges {
         merge_range(&mut self.merged, key.clone(), end);
     }
 
-    /// How far the range goes that a key is in.
+    /// The end of the range that contains `key`.
     pub(super) fn end_of(&self, key: &[u8]) -> Option<End<'_>> {
         let upto = (Bound::Unbounded, Bound::Included(key));
         let (_, end) = self.merged.range::<[u8], _>(upto).next_back()?;
@@ -46,8 +46,8 @@ impl Ranges {
     }
 }
 
-/// Whether several unions together have all keys of a range. One that holds no key counts as its
-/// first key, as in etcd.
+/// Whether several unions together cover all keys of `span`. An empty span counts as its first key,
+/// as in etcd.
 pub(super) fn cover<'a>(reach: impl Fn(&[u8]) -> Option<End<'a>>, span: &Span<'_>) -> bool {
     let first = span.first();
     let wanted = match span.bounds() {

@@ -1,9 +1,9 @@
-//! The bytes of users and roles in the table.
+//! The encoding of users and roles in the table.
 //!
 //! | key | row |
 //! |---|---|
-//! | `s` | on or off, revision, key of the tokens |
-//! | `u` and a name | a user: password hash, whether it has none, since when, roles |
+//! | `s` | enabled flag, auth revision, token key |
+//! | `u` and a name | a user: password hash, no-password flag, revision of the password, roles |
 //! | `r` and a name | a role: its permissions |
 //!
 //! Each row begins with its version.

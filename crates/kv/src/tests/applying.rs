@@ -1,5 +1,5 @@
-//! Entries that are too much for one slice. That slices change nothing is checked of every entry
-//! that any test here applies: see `harness`.
+//! Entries that are too large for one slice. `harness` checks for every entry in every test that
+//! slicing does not affect the result.
 
 use bytes::Bytes;
 use kvraft_base::{Entry, EntryKind, Index, Revision, Term};
@@ -27,7 +27,7 @@ fn range_all() -> RangeRequest {
     RangeRequest { key, range_end, ..RangeRequest::default() }
 }
 
-/// Half of the keys are checkpointed.
+/// A machine with `KEY_COUNT` keys, half of them checkpointed.
 fn filled() -> Machine {
     let mut machine = Machine::default();
     for n in 0..KEY_COUNT {
@@ -40,7 +40,7 @@ fn filled() -> Machine {
     machine
 }
 
-/// The next entry, which has not been applied.
+/// Builds the next entry without applying it.
 fn next(machine: &Machine, request: Request) -> Entry {
     let command = Command::new(Origin::default(), 0, request);
     let index = machine.kv.applied().index.next();
@@ -54,8 +54,8 @@ fn deleted(applied: Option<Applied>) -> (i64, usize) {
     }
 }
 
-/// A deletion takes as many slices as its keys need, and readers see all keys until the last.
-/// Leases are kept alive meanwhile.
+/// A large deletion takes several slices, and readers see all keys until the last one. Keep-alives
+/// proceed in the meantime.
 #[test]
 fn a_large_deletion_is_done_in_slices() {
     let mut machine = filled();
@@ -75,7 +75,7 @@ fn a_large_deletion_is_done_in_slices() {
     assert_eq!(range.count, 0);
 }
 
-/// Reading what is deleted is work, too.
+/// Reading the deleted pairs counts against the budget.
 #[test]
 fn reading_what_is_deleted_takes_more_slices() {
     let mut machine = filled();
@@ -85,8 +85,8 @@ fn reading_what_is_deleted_takes_more_slices() {
     assert!(KEY_COUNT / 5 < count, "{count} slices");
 }
 
-/// What a transaction counts, compares and deletes is sliced as well; many operations that find
-/// nothing are not done in one slice either.
+/// A transaction's counts, comparisons and deletes are sliced too, as are many operations that
+/// match nothing.
 #[test]
 fn a_transaction_of_many_ranges_is_done_in_slices() {
     let mut machine = filled();
@@ -107,8 +107,8 @@ fn a_transaction_of_many_ranges_is_done_in_slices() {
     assert!(KEY_COUNT * 128 / 256 < count, "{count} slices");
 }
 
-/// While a compaction is under way the newest revision is read as ever; what the compaction may
-/// take away waits for its end.
+/// During a compaction, reads of the newest revision proceed, and reads of data that it may remove
+/// wait until it ends.
 #[test]
 fn only_old_revisions_wait_for_a_compaction() {
     let mut machine = filled();
@@ -135,7 +135,7 @@ fn only_old_revisions_wait_for_a_compaction() {
     assert_eq!(machine.query(&old), Err(crate::RequestError::Compacted));
 }
 
-/// Of an entry that was cut short nothing is left: it is applied anew to what was checkpointed.
+/// An interrupted entry leaves no trace and is reapplied to the checkpointed state.
 #[test]
 fn a_crash_in_an_entry_begins_it_anew() {
     let mut machine = filled();

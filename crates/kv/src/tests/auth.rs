@@ -1,4 +1,4 @@
-//! Users and roles: etcd's rules, one a line, and a naive model of what ranges allow.
+//! Users and roles: etcd's rules, one per line, and a reference model of range permissions.
 
 use bytes::Bytes;
 use kvraft_base::{Checkpoint, OpId, Reader, Revision, Writer};
@@ -60,7 +60,8 @@ fn new_machine() -> Machine {
     machine
 }
 
-/// `root`, and `u` with a role that reads and writes from a up to b, reads c, and writes d.
+/// A machine with `root` and a user `u`, whose role may read and write `a..b`, read `c` and write
+/// `d`.
 fn machine_with_users() -> Machine {
     let machine = &mut new_machine();
     for (user, role) in [("root", "root"), ("u", "r"), ("nobody", "")] {
@@ -86,7 +87,7 @@ fn identity(machine: &Machine, user: &str) -> Requester {
     Requester { user: text(user), auth_revision: machine.kv.auth_status().revision }
 }
 
-/// Before its cluster version, a change of users is a command that nobody knows.
+/// Before `VERSION_AUTH`, an auth change is an undecodable command.
 #[test]
 fn older_clusters_have_no_users() {
     let mut machine = Machine::default();
@@ -94,7 +95,7 @@ fn older_clusters_have_no_users() {
     assert_eq!(machine.kv.auth_status(), AuthStatus { enabled: false, revision: 1 });
 }
 
-/// Each refusal is etcd's, and so is the order in which things are looked at.
+/// The errors and the order of the checks match etcd's.
 #[test]
 fn changes_follow_etcds_rules() {
     let machine = &mut new_machine();
@@ -146,7 +147,8 @@ fn changes_follow_etcds_rules() {
     machine.crash();
 }
 
-/// A role that is deleted is nobody's any more, and what was granted for a range replaces what was.
+/// A deleted role is revoked from all users, and a grant replaces the existing permission for the
+/// same range.
 #[test]
 fn roles_change_for_everybody() {
     let machine = &mut machine_with_users();
@@ -171,7 +173,7 @@ fn roles_change_for_everybody() {
     machine.crash();
 }
 
-/// What `u` may do, and what those may do who are nobody, or have no role.
+/// Checks each kind of request as `u`, as an anonymous client and as the server.
 #[test]
 fn every_entry_is_judged() {
     let range = |key: &str, end: &str| RangeRequest {
@@ -236,7 +238,7 @@ fn every_entry_is_judged() {
     }
 }
 
-/// Reads and watchers are judged by the same rules.
+/// Reads and watchers are authorized by the same rules.
 #[test]
 fn every_query_is_judged() {
     let machine = &machine_with_users();
@@ -293,8 +295,8 @@ fn every_query_is_judged() {
     assert_eq!(answer, Ok(Answer::Allowed { status: machine.kv.auth_status(), watchable }));
 }
 
-/// Whoever was judged by older roles is told so, and nothing is kept of it: the same operation may
-/// be asked for again.
+/// A request with an old auth revision is rejected. The session does not store the rejection, so
+/// the operation can be retried.
 #[test]
 fn old_revisions_are_refused_and_not_kept() {
     let machine = &mut machine_with_users();
@@ -310,7 +312,7 @@ fn old_revisions_are_refused_and_not_kept() {
     let done = machine.request_by(now.clone(), session, put.clone());
     assert!(done.result.is_ok() && !done.duplicate);
     assert!(machine.request_by(now, session, put.clone()).duplicate);
-    // What it has read is nobody else's business.
+    // No other user may access the session's results.
     for by in [identity(machine, "nobody"), Requester::server(), Requester::default()] {
         let refused = machine.request_by(by, session, put.clone()).result;
         assert_eq!(refused, Err(RequestError::SessionUnknown));
@@ -319,7 +321,8 @@ fn old_revisions_are_refused_and_not_kept() {
     machine.crash();
 }
 
-/// What somebody has read before authentication was on is kept for nobody, with or without a name.
+/// A session opened before authentication was enabled is unusable afterwards, even by an anonymous
+/// client.
 #[test]
 fn older_sessions_end_with_authentication() {
     let machine = &mut new_machine();
@@ -338,7 +341,7 @@ fn older_sessions_end_with_authentication() {
     }
 }
 
-/// What is asked survives its encoding, and no name or hash is left in what is given away.
+/// Auth requests round-trip through their encoding, and redaction leaves no name or hash.
 #[test]
 fn everything_about_users_round_trips() {
     let name = || text("secret");
@@ -388,7 +391,7 @@ fn everything_about_users_round_trips() {
     }
 }
 
-/// How much users and roles take is bounded, and what makes room is never refused.
+/// The size of users and roles is bounded, and a change that frees space is never rejected.
 #[test]
 fn a_role_cannot_grow_without_end() {
     let machine = &mut new_machine();
@@ -403,13 +406,13 @@ fn a_role_cannot_grow_without_end() {
     machine.crash();
 }
 
-/// Keys of one or two letters, and the ends that requests have.
+/// Ranges over keys of one or two letters, with every kind of `range_end`.
 fn span() -> impl Strategy<Value = (String, String)> {
     let end = prop_oneof![Just(String::new()), Just("\0".to_owned()), "[abc]{1,2}"];
     ("[abc]{1,2}", end)
 }
 
-/// A read that a compaction has overtaken begins anew, and not without the right to it.
+/// A read that restarts after a compaction is authorized again.
 #[test]
 fn a_read_that_begins_anew_needs_its_right_again() {
     let machine = &mut machine_with_users();
@@ -432,7 +435,7 @@ fn a_read_that_begins_anew_needs_its_right_again() {
     assert_eq!(read(machine, &mut reading), Some(Err(RequestError::AuthRevisionOld)));
 }
 
-/// Backups of older versions of etcd hold permissions for ranges without a key.
+/// Backups from older versions of etcd can contain permissions for empty ranges.
 #[test]
 fn a_restored_permission_for_no_key_hides_no_other() {
     let machine = &mut machine_with_users();
@@ -451,7 +454,7 @@ fn a_restored_permission_for_no_key_hides_no_other() {
     }
 }
 
-/// Every key there is, in a world where keys have at most three letters.
+/// All keys of at most three letters.
 fn all_keys() -> Vec<String> {
     let letters = ["", "a", "b", "c"];
     let mut keys = Vec::new();
@@ -477,7 +480,7 @@ fn holds((key, end): &(String, String), one: &str) -> bool {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
-    /// A range may be read if each of its keys is in some permission of some role.
+    /// A range is readable if each of its keys is covered by a permission of some role.
     #[test]
     fn ranges_are_allowed_as_a_naive_model_says(
         permissions in proptest::collection::vec((span(), 0..2_usize, 0..3_i32), 0..6),
@@ -507,7 +510,7 @@ proptest! {
         for span in asked {
             let is_open = span.1 == "\0";
             let mut within = keys.iter().filter(|key| holds(&span, key)).peekable();
-            // There are keys beyond those of three letters, and between them.
+            // Other keys exist beyond and between the three-letter keys.
             let has_end = !is_open || readable.iter().any(|((_, end), _)| end == "\0");
             let is_known = |key: &String| {
                 let beyond = [key.clone(), format!("{key}\0"), format!("{key}~")];

@@ -1,4 +1,4 @@
-//! Bytes: round trips, damage, and text.
+//! Encoding round trips, corrupt input, and textual descriptions.
 
 use bytes::Bytes;
 use expect_test::expect;
@@ -29,7 +29,7 @@ fn put(key: &'static [u8], value: &'static [u8]) -> PutRequest {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
-    /// Commands survive their encoding, and no prefix of one is another.
+    /// Commands round-trip through their encoding, and no proper prefix decodes.
     #[test]
     fn commands_round_trip(request in random::request()) {
         let command = command(request);
@@ -46,7 +46,7 @@ proptest! {
         }
     }
 
-    /// Bytes of any kind are refused or decoded, never a panic.
+    /// Decoding arbitrary bytes never panics.
     #[test]
     fn any_bytes_decode_or_fail(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         let bytes = Bytes::from(bytes);
@@ -57,7 +57,7 @@ proptest! {
         }
     }
 
-    /// A damaged command or question is refused, or is another one with an encoding of its own.
+    /// A corrupted command or query is either rejected or decodes to a value that round-trips.
     #[test]
     fn damaged_requests_are_refused_or_read(request in random::request()) {
         let mut question = Writer::new();
@@ -78,8 +78,7 @@ proptest! {
         });
     }
 
-    /// Whatever is in an entry keeps its length when it is redacted, is a command afterwards if it
-    /// was one, and is stamped the same before and after.
+    /// Redaction preserves a payload's length and whether it decodes, and commutes with `set_time`.
     #[test]
     fn redaction_keeps_what_consensus_sees(
         request in random::request(), bytes in proptest::collection::vec(any::<u8>(), 0..200),
@@ -96,7 +95,7 @@ proptest! {
         }
     }
 
-    /// A damaged command in the log is answered with a refusal, by every member alike.
+    /// Every member handles a corrupted command in the log identically.
     #[test]
     fn damaged_commands_are_refused(
         request in random::request(), at in any::<u16>(), bit in 0..8_u8,
@@ -104,7 +103,7 @@ proptest! {
         let mut payload = command(request).encode().to_vec();
         let at = usize::from(at) % payload.len();
         payload[at] ^= 1_u8 << bit;
-        // A version that nobody knows ends a server: `versions` has that.
+        // An unsupported version stops the server, which the `versions` tests cover.
         let is_raise = Command::decode(payload.clone().into())
             .is_ok_and(|command| matches!(command.request, Request::RaiseVersion { .. }));
         prop_assume!(!is_raise);
@@ -115,7 +114,7 @@ proptest! {
     }
 }
 
-/// Results that sessions keep, and events, are refused or read when they are damaged.
+/// Corrupted session results and events are either rejected or decoded.
 #[test]
 fn damaged_answers_are_refused_or_read() {
     let pair = KeyValue { key: "k".into(), value: "v".into(), version: 3, ..KeyValue::default() };
@@ -135,7 +134,7 @@ fn damaged_answers_are_refused_or_read() {
     let result = Ok(Response::Txn(txn));
     let encoded = encode_result(&result);
     assert_eq!(decode_result(encoded.clone()), Ok(result));
-    // A deletion, and the pair before it.
+    // A delete event with its previous pair.
     let event = [&[0x08, 1, 0x12, 3][..], b"\n\x01k", &[0x1a, 3], b"\n\x01k"].concat();
     let events = [&[0x5a, u8::try_from(event.len()).unwrap()][..], &event].concat().repeat(3);
     assert_eq!(decode_events(&events.clone().into()).map(|events| events.len()), Ok(3));
@@ -174,7 +173,7 @@ fn record_has_etcds_bytes() {
     assert_eq!(RevKey::decode(&rev.encode()).unwrap(), rev);
 }
 
-/// Fields of a later version are passed over; known fields of another type are not.
+/// Unknown fields are skipped, but known fields with the wrong wire type are rejected.
 #[test]
 fn unknown_fields_are_skipped() {
     let later = Bytes::from_static(b"\n\x01k\x38\x05\x42\x02xy\x4d1234\x51123456788");
@@ -184,7 +183,7 @@ fn unknown_fields_are_skipped() {
     assert!(KeyValue::decode(Bytes::from_static(b"\x08\x01")).is_err());
 }
 
-/// Every refusal survives its encoding, and says what etcd says.
+/// Every error round-trips through its encoding and has etcd's message.
 #[test]
 fn refusals_round_trip() {
     let (client, op) = (ClientId(1), OpId(2));
@@ -263,7 +262,7 @@ fn deep_transactions_are_refused() {
     assert!(Command::decode(command(Request::Txn(txn)).encode()).is_err());
 }
 
-/// A level of nesting has what its parent leaves of the 128 operations.
+/// A nested transaction gets the share of the 128 operations that its parent leaves.
 #[test]
 fn nested_transactions_share_the_limit() {
     let puts = |count| TxnRequest {
@@ -282,7 +281,7 @@ fn nested_transactions_share_the_limit() {
     assert_eq!(nest(puts(128)).check(), Err(RequestError::TooManyOps));
 }
 
-/// What cannot be decoded is refused, and who waits is told if that much can be read.
+/// An undecodable command is rejected, and its origin gets the response if the header is readable.
 #[test]
 fn undecodable_command_is_answered() {
     let mut machine = Machine::default();
@@ -295,7 +294,7 @@ fn undecodable_command_is_answered() {
     assert_eq!(applied.origin, Origin::default());
 }
 
-/// Configurations are remembered, also across a restart; no-ops only move the position.
+/// Configurations survive a restart. No-ops only advance the applied position.
 #[test]
 fn members_are_remembered() {
     let mut machine = Machine::default();
@@ -309,7 +308,7 @@ fn members_are_remembered() {
     assert_eq!(machine.kv.members(), Some(&members));
 }
 
-/// Lines for people.
+/// Human-readable descriptions of commands.
 #[test]
 fn descriptions() {
     let long: &'static [u8] = &[b'x'; 100];
@@ -377,7 +376,7 @@ fn descriptions_contain_every_key_in_full() {
     }
 }
 
-/// Values go wherever they stand, keys where that is wanted, and all else stays.
+/// Redaction removes all values and, optionally, all keys, and preserves everything else.
 #[test]
 fn redacted_commands_say_what_was_done() {
     let compare = Compare {

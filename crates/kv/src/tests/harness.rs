@@ -100,7 +100,8 @@ impl Machine {
         sliced
     }
 
-    /// Applies an entry in slices of a size, and counts them. Nothing shows before the last one.
+    /// Applies an entry in slices of the given size and counts them. Asserts that nothing is
+    /// visible before the last slice.
     pub(super) fn apply_in_slices(
         &mut self,
         entry: &Entry,
@@ -130,8 +131,8 @@ impl Machine {
         self.kv.pending_checkpoint(size_bytes_max).map(|pending| pending.checkpoint())
     }
 
-    /// Settles one checkpoint, and removes a record that was compacted; false if there is nothing
-    /// to do.
+    /// Writes one checkpoint and removes one compacted record. Returns false if there is nothing to
+    /// do.
     pub(super) fn write_checkpoint(&mut self, size_bytes_max: usize) -> bool {
         for removed in self.kv.take_removed() {
             self.removing.add(Instant::ZERO, removed);
@@ -151,8 +152,8 @@ impl Machine {
         has_written || removed.is_some()
     }
 
-    /// Forgets what is not checkpointed, loads the table and applies the rest of the log again. The
-    /// state must be what it was.
+    /// Simulates a crash: drops all state that is not checkpointed, loads the table and reapplies
+    /// the rest of the log. Asserts that the state is unchanged.
     pub(super) fn crash(&mut self) {
         let before = (self.kv.state_hash(), self.kv.members().cloned());
         let stats = self.kv.stats();

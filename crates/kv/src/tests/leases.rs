@@ -1,10 +1,11 @@
-//! Leases, one rule a test.
+//! Leases, with one rule per test.
 
 use expect_test::expect;
 
 use super::script::check;
 
-/// A lease takes its keys with it, at one revision; a key that was written without it stays.
+/// Revoking a lease deletes its keys at one revision. A key that was overwritten without the lease
+/// remains.
 #[test]
 fn keys_go_with_their_lease() {
     check(expect![[r#"
@@ -33,7 +34,7 @@ fn keys_go_with_their_lease() {
     "#]]);
 }
 
-/// What the leader says of leases that are gone means nothing; one without keys changes no revision.
+/// Expiring an unknown lease has no effect, and expiring one without keys creates no revision.
 #[test]
 fn time_is_up() {
     check(expect![[r#"
@@ -58,7 +59,7 @@ fn time_is_up() {
     "#]]);
 }
 
-/// Restarts forget neither leases nor what is attached to them.
+/// Leases and their attached keys survive restarts.
 #[test]
 fn leases_survive_restarts() {
     check(expect![[r#"
@@ -89,7 +90,7 @@ fn leases_survive_restarts() {
     "#]]);
 }
 
-/// Before the cluster has version 4, a request for a lease is what older builds take it for.
+/// Before cluster version 4, a lease request is undecodable, as it is for older builds.
 #[test]
 fn older_clusters_have_no_leases() {
     check(expect![[r#"

@@ -1,6 +1,7 @@
-//! The same rules once more, as naive as can be: a copy of the whole store for every revision.
+//! A naive reference model that keeps a copy of the whole store for every revision.
 //!
-//! Random commands go to both; every answer must agree, with checkpoints and crashes in between.
+//! Random commands go to both the model and the state machine, with checkpoints and crashes in
+//! between. All responses must agree.
 
 use std::collections::BTreeMap;
 
@@ -39,15 +40,15 @@ struct Model {
     compacted: i64,
     clock_ms: u64,
     version: u32,
-    /// Of the command that is being done.
+    /// The time of the command being executed.
     time_ms: u64,
-    /// From version 2 on: the greatest time of the one leader that there is here.
+    /// From version 2 on, the latest time stamped by the model's only leader.
     leader_ms: Option<u64>,
     sessions: BTreeMap<ClientId, Session>,
     leases: BTreeMap<i64, LeaseTime>,
 }
 
-/// A transaction at work: the store as it is within, and the rows it wrote.
+/// A transaction in progress: its view of the store, and the rows that it wrote.
 struct Work {
     main: i64,
     pairs: Pairs,
@@ -275,7 +276,8 @@ impl Model {
         result
     }
 
-    /// The rows that a compaction leaves, or with `tombstones` off, what a hash assumes it leaves.
+    /// The rows that survive a compaction or, if `tombstones` is false, the rows that a hash
+    /// assumes to survive.
     fn rows_after(&self, revision: i64, tombstones: bool) -> Vec<Row> {
         let is_last = |row: &Row| {
             let later = |other: &&Row| other.3 == row.3 && (row.0, row.1) < (other.0, other.1);
@@ -453,8 +455,8 @@ fn range_of(pairs: &Pairs, range: &RangeRequest, revision: i64) -> RangeResponse
     });
     let limit = usize::try_from(range.limit).ok().filter(|limit| 0 < *limit).unwrap_or(usize::MAX);
     let more = limit < kvs.len();
-    // What is not asked to be sorted is limited in key order, and one pair more than asked for is
-    // there when it is sorted after all.
+    // Without a sort order, the limit is applied in key order, and one extra pair takes part in any
+    // later sort.
     let filters = [
         range.min_mod_revision,
         range.max_mod_revision,
@@ -564,7 +566,7 @@ fn is_of_leases(request: &Request) -> bool {
     )
 }
 
-/// A lease has the keys whose pairs name it.
+/// Asserts that a lease's keys are exactly those whose pairs reference it.
 fn check_keys(machine: &Machine, model: &Model, lease: i64) {
     let Ok(Answer::Lease(answer)) = machine.query(&Query::Lease { lease }) else {
         panic!("a question about a lease is always answered");
@@ -573,8 +575,8 @@ fn check_keys(machine: &Machine, model: &Model, lease: i64) {
     assert!(answer.keys.iter().eq(named), "keys of lease {lease}");
 }
 
-/// With everything checkpointed, the table holds exactly the model's rows, and loads to the same
-/// state.
+/// Asserts that after a full checkpoint the table holds exactly the model's rows and loads to the
+/// same state.
 fn checkpoint_all(mut machine: Machine, model: &Model) {
     while machine.write_checkpoint(500) {}
     assert_eq!(machine.kv.overlay_size_bytes(), 0);
@@ -592,7 +594,7 @@ fn checkpoint_all(mut machine: Machine, model: &Model) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(600))]
 
-    /// State machine and model agree on everything, whatever is checkpointed or lost in between.
+    /// The state machine agrees with the model under any sequence of checkpoints and crashes.
     #[test]
     fn agrees_with_the_model(steps in prop::collection::vec(step(), 1..60)) {
         run(steps);

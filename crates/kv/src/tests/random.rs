@@ -1,4 +1,4 @@
-//! Random requests over few keys, so that they meet.
+//! Random requests over a small key space, so that they collide.
 
 use bytes::Bytes;
 use kvraft_base::{ClientId, Revision};

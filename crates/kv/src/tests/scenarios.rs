@@ -1,4 +1,4 @@
-//! etcd's semantics, one trap a test.
+//! etcd's semantics, with one edge case per test.
 
 use expect_test::expect;
 
@@ -17,7 +17,7 @@ fn fresh_store_is_at_revision_one() {
     "#]]);
 }
 
-/// A transaction is one main revision whatever it does; ranges within see what came before them.
+/// A transaction creates one main revision, and its ranges see its earlier writes.
 #[test]
 fn transaction_is_one_revision() {
     check(expect![[r#"
@@ -32,8 +32,8 @@ fn transaction_is_one_revision() {
     "#]]);
 }
 
-/// A transaction that changes nothing does not move the revision; a delete of nothing reports the
-/// revision as it is.
+/// A transaction that changes nothing keeps the revision, and a delete that matches nothing reports
+/// the current revision.
 #[test]
 fn nothing_changed_keeps_revision() {
     check(expect![[r#"
@@ -61,7 +61,7 @@ fn same_value_is_a_write() {
     "#]]);
 }
 
-/// A version counts within a generation.
+/// A key's version restarts with each generation.
 #[test]
 fn delete_ends_a_generation() {
     check(expect![[r#"
@@ -82,7 +82,7 @@ fn delete_ends_a_generation() {
     "#]]);
 }
 
-/// The header's revision is the store's, not the one asked for.
+/// The header has the store's revision, not the requested one.
 #[test]
 fn historical_range_has_current_header() {
     check(expect![[r#"
@@ -97,7 +97,7 @@ fn historical_range_has_current_header() {
     "#]]);
 }
 
-/// A put looks for the lease before the key; within a transaction, it does since version 6.
+/// A put checks the lease before the key. Inside a transaction, it does so from version 6 on.
 #[test]
 fn put_with_lease_is_refused() {
     check(expect![[r#"
@@ -118,7 +118,8 @@ fn put_with_lease_is_refused() {
     "#]]);
 }
 
-/// An empty end is one key, "\0" everything from the key on, and an end before the key is nothing.
+/// An empty end selects one key, "\0" selects all keys from the start on, and an end before the
+/// start selects none.
 #[test]
 fn range_ends() {
     check(expect![[r#"
@@ -151,7 +152,7 @@ fn range_ends() {
     "#]]);
 }
 
-/// The count ignores limit and filters; `more` is said after filter and sort.
+/// The count ignores the limit and filters. `more` is computed after filtering and sorting.
 #[test]
 fn count_ignores_limit_and_filters() {
     check(expect![[r#"
@@ -184,8 +185,8 @@ fn count_ignores_limit_and_filters() {
     "#]]);
 }
 
-/// A target other than the key sorts ascending even if no order is asked for; but then the limit
-/// has already been applied to the natural order.
+/// A target other than the key sorts ascending even without a sort order, but the limit is then
+/// applied in key order first.
 #[test]
 fn sort_orders() {
     check(expect![[r#"
@@ -218,8 +219,8 @@ fn sort_orders() {
     "#]]);
 }
 
-/// The compacted revision itself is readable, older and future ones are not; 0 and less is the
-/// newest.
+/// The compaction revision itself is readable, but older and future revisions are not. 0 or less
+/// means the newest.
 #[test]
 fn compaction_bounds_history() {
     check(expect![[r#"
@@ -275,8 +276,8 @@ fn negative_revision_in_transaction() {
     "#]]);
 }
 
-/// Puts of one key twice, or of a key that is deleted too, are refused; either branch may have its
-/// own.
+/// Putting a key twice, or both putting and deleting it, is rejected. The two branches may write
+/// the same key.
 #[test]
 fn duplicate_keys() {
     check(expect![[r#"
@@ -303,7 +304,7 @@ fn duplicate_keys() {
     "#]]);
 }
 
-/// A transaction within may delete what one before it wrote: both in one main revision.
+/// A nested transaction may delete a key that an earlier sibling wrote, at the same main revision.
 #[test]
 fn sibling_deletes_what_sibling_wrote() {
     check(expect![[r#"
@@ -337,8 +338,8 @@ fn nested_comparisons_see_the_state_before() {
     "#]]);
 }
 
-/// A missing key counts as zeros, but no comparison with its value holds; a range must hold for
-/// all.
+/// A missing key's fields count as zero, but no value comparison holds for it. A range comparison
+/// must hold for every key.
 #[test]
 fn comparisons() {
     check(expect![[r#"
@@ -371,7 +372,7 @@ fn comparisons() {
     "#]]);
 }
 
-/// A put that keeps value or lease needs the key to have been there before the transaction.
+/// A put with `ignore_value` or `ignore_lease` requires the key to exist before the transaction.
 #[test]
 fn ignore_value_needs_the_key() {
     check(expect![[r#"
@@ -458,7 +459,8 @@ fn revision_survives_without_records() {
     "#]]);
 }
 
-/// A store that was never compacted says -1, as etcd does; a hash of the past is that of then.
+/// A store that was never compacted reports -1, as etcd does. The hash at a past revision equals
+/// the hash computed at that time.
 #[test]
 fn hash_of_the_past_is_that_of_then() {
     check(expect![[r#"

@@ -27,8 +27,8 @@ use crate::{
     TxnRequest, TxnResponse,
 };
 
-/// Runs a script on a fresh store. Under each command, further in, is what it must answer, which
-/// `UPDATE_EXPECT=1` writes.
+/// Runs a script on a fresh store. Each command is followed by its expected response, indented.
+/// `UPDATE_EXPECT=1` rewrites the responses.
 pub(super) fn check(script: Expect) {
     let indent = |line: &str| line.len() - line.trim_start().len();
     let lines = || script.data().lines().filter(|line| !line.trim().is_empty());

@@ -1,4 +1,4 @@
-//! Exactly once: the window of results, its bounds, and time.
+//! Exactly-once execution: the result window, its limits, and expiry.
 
 use bytes::Bytes;
 use expect_test::expect;
@@ -10,7 +10,7 @@ use crate::{
     SessionOp,
 };
 
-/// A retried operation gets the first result; an acknowledged one is refused, not done again.
+/// A retry returns the original result. An acknowledged operation is rejected, not executed again.
 #[test]
 fn retry_gets_the_first_result() {
     check(expect![[r#"
@@ -41,7 +41,8 @@ fn retry_gets_the_first_result() {
     "#]]);
 }
 
-/// A refusal is a result too: the retry gets it even if the operation would succeed by now.
+/// A rejection is stored like any result: a retry returns it even if the operation would now
+/// succeed.
 #[test]
 fn refusals_are_kept() {
     check(expect![[r#"
@@ -60,7 +61,7 @@ fn refusals_are_kept() {
     "#]]);
 }
 
-/// A session that is unknown, closed or expired is refused and does not come back.
+/// An unknown, closed or expired session is rejected and never revived.
 #[test]
 fn sessions_do_not_come_back() {
     check(expect![[r#"
@@ -105,8 +106,8 @@ fn sessions_do_not_come_back() {
     "#]]);
 }
 
-/// When many sessions expire at once they are removed over several entries, but all refused at
-/// once.
+/// Sessions that expire together are removed over several entries, but all are rejected
+/// immediately.
 #[test]
 fn many_sessions_expire_at_once() {
     let mut machine = Machine::default();
@@ -130,8 +131,8 @@ fn put(key: &str, prev_kv: bool) -> Request {
     Request::Put(PutRequest { key, value, prev_kv, ..PutRequest::default() })
 }
 
-/// A full window refuses new operations without doing them, answers old ones, and empties when
-/// they are acknowledged.
+/// A full window rejects new operations without executing them, still answers retries, and drains
+/// on acknowledgement.
 #[test]
 fn full_window_refuses() {
     let mut machine = Machine::default();
@@ -159,7 +160,8 @@ fn full_window_refuses() {
     assert_eq!(left.count(), 0);
 }
 
-/// A result that is too large to keep is not done again, and its retry says so.
+/// An operation whose result was too large to store is not executed again, and its retry reports
+/// that.
 #[test]
 fn large_result_is_not_kept() {
     let mut machine = Machine::default();

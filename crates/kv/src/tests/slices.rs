@@ -1,4 +1,4 @@
-//! Queries read in slices: the same answers as in one go, whatever happens between the slices.
+//! Sliced queries return the same responses as unsliced ones, whatever happens between slices.
 
 use std::cell::RefCell;
 
@@ -15,7 +15,7 @@ use crate::{
     TxnRequest, WorkBudget,
 };
 
-/// The least budget: one step.
+/// The smallest budget, which allows one step.
 fn step() -> WorkBudget {
     WorkBudget::of_bytes(1)
 }
@@ -104,7 +104,7 @@ fn queries() -> Vec<Query> {
     queries
 }
 
-/// Reads to the end in least slices; between them `meanwhile` changes the state.
+/// Runs a query in minimal slices, and calls `meanwhile` between them to change the state.
 fn read(
     machine: &mut Machine,
     query: &Query,
@@ -135,7 +135,7 @@ fn a_sliced_query_answers_as_a_whole_one() {
     }
 }
 
-/// What is written and checkpointed while a query is being read does not show in it.
+/// Writes and checkpoints during a query do not affect its response.
 #[test]
 fn a_sliced_query_sees_one_revision() {
     for (seed, query) in queries().into_iter().enumerate() {
@@ -154,7 +154,7 @@ fn a_sliced_query_sees_one_revision() {
     }
 }
 
-/// A compaction on the way makes a query begin again: it then answers with what is there now.
+/// A compaction during a query restarts it, so the response reflects the current state.
 #[test]
 fn a_compaction_makes_a_query_begin_again() {
     for query in queries() {
@@ -168,7 +168,7 @@ fn a_compaction_makes_a_query_begin_again() {
             }
         });
         let after = machine.query(&query);
-        // What reads at the newest revision of then, and was not done by then, begins again.
+        // An unfinished query that was reading at the newest revision restarts.
         let began_again = match &query {
             Query::Range(range) => range.revision == Revision(0),
             Query::Txn(txn) => txn.success.len() < 5,
@@ -223,7 +223,8 @@ fn a_huge_response_is_deferred_unless_it_is_sorted_by_value() {
     let (answer, _) = read(&mut machine, &Query::Range(part), |_, _| ());
     assert!(answer.is_ok());
 
-    // Of what a transaction looks at, only what it answers counts, once all members agree on that.
+    // Once all members support version 6, only the pairs that a transaction returns count toward
+    // the limit, not all that it visits.
     let keys = RangeRequest { keys_only: true, ..all() };
     let (sort_target, sort_order) = (SortTarget::Mod, SortOrder::Descend);
     let newest = RangeRequest { sort_target, sort_order, limit: 1, ..all() };
@@ -240,7 +241,8 @@ fn a_huge_response_is_deferred_unless_it_is_sorted_by_value() {
     assert!(machine.request(Request::DeleteRange(delete)).result.unwrap().has_deferred());
 }
 
-/// However small the first keys of a stream were, a part of it stays one that clients take.
+/// A page of a stream stays within the size that clients accept, however small the stream's first
+/// keys were.
 #[test]
 fn a_part_is_bounded_in_bytes() {
     let mut machine = Machine::default();
@@ -258,7 +260,7 @@ fn a_part_is_bounded_in_bytes() {
     assert_eq!((part(0), part(2), part(4)), ((2, true), (2, true), (0, false)));
 }
 
-/// A table that notes which rows are read.
+/// A table that records which rows are read.
 struct Noting<'a>(&'a Memory, RefCell<Vec<Bytes>>);
 
 impl Records for Noting<'_> {

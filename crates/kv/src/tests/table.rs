@@ -1,4 +1,4 @@
-//! The border with the table: checkpoints, and what happens when it lies.
+//! The interface to the table: checkpoints and corrupt rows.
 
 use bytes::Bytes;
 use kvraft_base::{
@@ -31,8 +31,8 @@ fn all() -> Query {
     Query::Range(RangeRequest { key: zero.clone(), range_end: zero, ..RangeRequest::default() })
 }
 
-/// A checkpoint is whole entries, at least one, says where it ends, and is the same until
-/// checkpointed.
+/// A checkpoint holds at least one entry and only whole ones, records its applied position, and is
+/// stable until it is written.
 #[test]
 fn checkpoints_are_whole_entries() {
     let mut machine = filled();
@@ -53,7 +53,7 @@ fn checkpoints_are_whole_entries() {
     assert_eq!(machine.checkpoint(usize::MAX), None);
 }
 
-/// A record that is written and compacted away before it was checkpointed is gone in the end.
+/// A record that is compacted before it is checkpointed is eventually removed from the table.
 #[test]
 fn compacted_records_are_masked() {
     let mut machine = filled();
@@ -79,8 +79,7 @@ fn settling_a_write_does_not_undo_a_later_delete() {
     }
 }
 
-/// A record that the index expects and the table lacks, or has wrong, is damage and never "not
-/// found".
+/// An indexed record that is missing or corrupt in the table is damage, never "not found".
 #[test]
 fn missing_and_wrong_records_are_damage() {
     let mut machine = filled();
@@ -96,7 +95,7 @@ fn missing_and_wrong_records_are_damage() {
     assert!(matches!(query(&memory), Err(Damage::Lost { .. })));
 }
 
-/// A result that a session expects and the table lacks is damage too.
+/// A session result that is missing from the table is damage too.
 #[test]
 fn missing_result_is_damage() {
     let mut machine = Machine::default();
@@ -121,7 +120,7 @@ fn missing_result_is_damage() {
     assert!(matches!(applied, Err(StateError::Damage(Damage::Lost { .. }))));
 }
 
-/// A table whose rows contradict each other is not loaded, and no row makes loading panic.
+/// A table with inconsistent rows fails to load, and no row makes loading panic.
 #[test]
 fn contradicting_tables_are_damage() {
     let mut machine = filled();
@@ -161,8 +160,8 @@ fn empty_table_is_fresh() {
     assert_eq!(kv.revision(), Revision(1));
 }
 
-/// A state that came from elsewhere is refused, or answers and goes on: who restores a backup has
-/// rows with valid checksums that nobody here has written.
+/// A foreign state is either rejected or usable. A restored backup can contain rows with valid
+/// checksums that kvraft never wrote.
 #[test]
 fn damaged_states_are_refused_or_served() {
     let mut machine = Machine::default();
@@ -176,7 +175,7 @@ fn damaged_states_are_refused_or_served() {
     let request = AuthRequest::AddUser { name, password: Password::default() };
     machine.request_by(Requester::server(), None, Request::Auth(request));
     while machine.write_checkpoint(usize::MAX) {}
-    // The position is the store's: it compares it with the log.
+    // Skip the applied position, which the store validates against the log.
     let is_state = |place: &&(TableId, Bytes)| place.1 != META_APPLIED;
     let places: Vec<_> = machine.memory.0.keys().filter(is_state).cloned().collect();
     let mut served_count = 0;

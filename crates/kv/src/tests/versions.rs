@@ -1,4 +1,4 @@
-//! What a cluster version changes, and what a build does with one that it does not know.
+//! The effects of each cluster version, and the handling of unsupported versions.
 
 use bytes::Bytes;
 use expect_test::expect;
@@ -9,8 +9,8 @@ use crate::{Command, Kv, META_STATE, Origin, Request, StateError, Versions};
 
 const OLD: Versions = Versions { oldest: 1, newest: 1 };
 
-/// Before version 2 the clock is the greatest wall clock of all leaders: one that is ahead expires
-/// sessions, and stops time for the one that follows it.
+/// Before version 2, the clock is the maximum of all leaders' wall clocks. A leader that is ahead
+/// expires sessions and freezes the clock for its successor.
 #[test]
 fn leader_that_is_ahead_expires_sessions_in_version_one() {
     check(expect![[r#"
@@ -41,8 +41,8 @@ fn leader_that_is_ahead_expires_sessions_in_version_one() {
     "#]]);
 }
 
-/// From version 2 on only the time that passes within one leader's term counts, whatever its wall
-/// clock shows; within a term a clock that goes back waits.
+/// From version 2 on, only the time elapsed within a term counts, regardless of the leader's
+/// absolute time. If its clock goes back, the replicated clock pauses.
 #[test]
 fn only_time_within_a_term_counts_in_version_two() {
     check(expect![[r#"
@@ -101,7 +101,7 @@ fn only_time_within_a_term_counts_in_version_two() {
     "#]]);
 }
 
-/// The version never goes down, and is the same for whoever comes late.
+/// The version never decreases, and survives a restart.
 #[test]
 fn version_never_goes_down() {
     check(expect![[r#"
@@ -125,7 +125,8 @@ fn raise(index: u64, version: u32) -> Entry {
     Entry::new(Term(1), Index(index), EntryKind::Command, command.encode())
 }
 
-/// An entry that raises the version beyond what the build knows changes nothing, and says both.
+/// An entry that raises the version beyond what the build supports changes nothing, and the error
+/// names both versions.
 #[test]
 fn raise_to_an_unknown_version_is_not_applied() {
     let mut machine = Machine { kv: Kv::of_versions(OLD), ..Machine::default() };
@@ -139,8 +140,8 @@ fn raise_to_an_unknown_version_is_not_applied() {
     assert!(machine.kv.apply(&machine.memory, &raise(1, 1)).is_ok());
 }
 
-/// A table of a version that the build does not know is not damage: it is refused by name, whatever
-/// its row looks like beyond what all rows have in common.
+/// A table with an unsupported version is rejected with that version instead of as damage, whatever
+/// follows the row's common prefix.
 #[test]
 fn table_of_an_unknown_version_is_refused() {
     let mut machine = Machine::default();

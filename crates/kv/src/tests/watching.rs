@@ -1,5 +1,5 @@
-//! Watchers get what has happened: every change that they want, once and in order, however slowly
-//! they read and whatever is checkpointed or compacted in the meantime.
+//! Watchers receive every matching change once and in order, however slowly they read and whatever
+//! is checkpointed or compacted in the meantime.
 
 mod large;
 
@@ -16,7 +16,7 @@ use crate::{
     decode_events, rev_key::RevKey,
 };
 
-/// All events of a store that nobody has compacted, from the rows in its table.
+/// All events of an uncompacted store, derived from the rows in its table.
 fn events_of(full: &mut Machine) -> Vec<Event> {
     while full.write_checkpoint(1 << 20) {}
     let rows = full.memory.0.iter().filter(|((table, _), _)| *table == TableId::Records);
@@ -39,14 +39,14 @@ fn events_of(full: &mut Machine) -> Vec<Event> {
     rows.map(|((_, key), row)| event((key, row))).collect()
 }
 
-/// What one client has asked for, and heard.
+/// One client's request and the events that it received.
 #[derive(Debug)]
 struct Client {
     request: WatchRequest,
-    /// From which revision on it wants everything.
+    /// The first revision that the client expects.
     from: i64,
     heard: Vec<Event>,
-    /// It has heard of everything up to here.
+    /// The revision up to which the client has received all events.
     upto: i64,
     untaken: usize,
     compacted: Option<i64>,
@@ -65,7 +65,7 @@ struct Run {
     now: Instant,
 }
 
-/// Longer than changes ever gather.
+/// Longer than the maximum batching delay.
 const TURN_TIME: Duration = Duration::from_millis(20);
 
 impl Run {
@@ -167,7 +167,7 @@ impl Run {
             }
             for (heard, expected) in heard.into_iter().zip(expected) {
                 assert_eq!((heard.is_delete, &heard.kv), (expected.is_delete, &expected.kv));
-                // What was compacted before the event was told is not known any more.
+                // The previous value is unavailable if it was compacted before the event was sent.
                 let is_known = heard.prev_kv.is_some();
                 assert!(request.prev_kv || !is_known);
                 assert!(!is_known || heard.prev_kv == expected.prev_kv);
@@ -215,7 +215,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 fn run(steps: Vec<Step>, slice_size_bytes: usize) {
-    // A response or two, so that who is slow is left behind.
+    // Allow only one or two queued responses, so that slow clients fall behind.
     let options = WatchOptions {
         stream_size_bytes_max: 300,
         large_size_bytes: 40,
@@ -236,7 +236,7 @@ fn run(steps: Vec<Step>, slice_size_bytes: usize) {
     for step in steps {
         match step {
             Step::Request(request) => {
-                // A transaction may be refused because of what was compacted.
+                // A transaction may be rejected because of a compaction.
                 let is_done = run.machine.request(request.clone()).result.is_ok();
                 if is_done && !matches!(request, Request::Compact(_)) {
                     run.full.request(request);
@@ -269,7 +269,7 @@ proptest! {
     }
 }
 
-/// Watchers of one stream that want the same get it in one response, and each is told once.
+/// Watchers on one stream with the same interest share one response, and each is notified once.
 #[test]
 fn watchers_of_a_stream_share_their_events() {
     let mut machine = Machine::default();
@@ -307,7 +307,7 @@ fn watchers_of_a_stream_share_their_events() {
     assert_eq!(told, BTreeMap::from([(0, 2), (1, 2), (2, 2), (3, 1)]));
 }
 
-/// However large its parts are, a response reaches each watcher once.
+/// A split response reaches each watcher once, for any part size.
 #[test]
 fn a_response_is_told_in_parts() {
     for size_bytes in [0, 300, 1000, 1 << 20] {
@@ -323,7 +323,7 @@ fn a_response_is_told_in_parts() {
     }
 }
 
-/// Long keys count, until nobody watches them any more.
+/// Watched keys count toward the size limit until their watchers are closed.
 #[test]
 fn watched_keys_are_bounded_in_bytes() {
     let mut watching = Watching::new(WatchOptions::default());
@@ -343,8 +343,8 @@ fn watched_keys_are_bounded_in_bytes() {
     assert!(create(257, vec![WatchIn::Close(0)]));
 }
 
-/// A client that asks again and again how far it is, while the server is behind, is told every time
-/// that it has what it asked for.
+/// A client that repeats progress requests while the server is behind gets a notification whenever
+/// a requested revision is reached.
 #[test]
 fn repeated_progress_requests_are_answered() {
     let mut machine = Machine::default();
@@ -381,7 +381,7 @@ fn repeated_progress_requests_are_answered() {
 /// About 15 changes.
 const PART_SIZE_BYTES: usize = 3000;
 
-/// A store with some history, and what is read of it for those who are behind.
+/// A store with some history, and a record of the catch-up reads.
 struct History {
     machine: Machine,
     watching: Watching,
@@ -390,7 +390,8 @@ struct History {
 }
 
 impl History {
-    /// Revisions up to and with `last`. A client has to take one response before it gets another.
+    /// Creates revisions up to and including `last`. A client must consume each response before it
+    /// gets the next.
     fn new(last: i64) -> Self {
         let mut machine = Machine::default();
         for _ in 2..=last {
@@ -401,7 +402,7 @@ impl History {
         Self { machine, watching: Watching::new(options), asked: None, read_count: 0 }
     }
 
-    /// Gives who is told, of how much, and up to where.
+    /// Steps the lane and returns each response's stream, size and revision.
     fn step(&mut self, input: WatchIn) -> Vec<(u64, usize, i64)> {
         let mut out = Vec::new();
         self.watching.step(Instant::ZERO, &mut vec![input], &mut out);
@@ -428,7 +429,7 @@ impl History {
         }
     }
 
-    /// Reads what was asked for; `None` if nothing was.
+    /// Serves the pending catch-up request, or returns `None` if there is none.
     fn read(&mut self) -> Option<Vec<(u64, usize, i64)>> {
         let (wanted, mut budget) = (self.asked.take()?, WorkBudget::of_bytes(PART_SIZE_BYTES));
         let changes = self.machine.kv.changes(&self.machine.memory, &wanted, &mut budget);
@@ -438,7 +439,7 @@ impl History {
     }
 }
 
-/// A client that reads slowly has history read once, not anew for each part that it takes.
+/// History is read once for a slow client, not again for each page that it consumes.
 #[test]
 fn history_is_read_only_for_who_takes_it() {
     let mut history = History::new(300);
@@ -464,7 +465,8 @@ fn history_is_read_only_for_who_takes_it() {
     assert!(history.read().is_none(), "nobody is behind any more");
 }
 
-/// Kubernetes lists, and watches from there: it does not wait for who wants all of history.
+/// Kubernetes lists and then watches from that revision. Such a watcher does not wait for one that
+/// needs the whole history.
 #[test]
 fn who_is_slightly_behind_does_not_wait_for_others() {
     let mut history = History::new(300);
@@ -483,12 +485,12 @@ fn who_is_slightly_behind_does_not_wait_for_others() {
     assert!(told.iter().any(|(stream, _)| *stream == 7), "{told:?}");
 }
 
-/// Clients that have lost their server go on elsewhere, each from the last event that it has seen.
+/// Clients that lost their server resume on another, each from the last event that it saw.
 #[test]
 fn history_is_read_once_for_many() {
     let mut history = History::new(300);
     for stream in 0..40 {
-        // Those who lack most are not the first to come.
+        // The watchers that are furthest behind do not arrive first.
         history.watch(stream, i64::try_from(stream * 97 % 280 + 2).unwrap());
     }
     while let Some(told) = history.read() {
@@ -499,7 +501,7 @@ fn history_is_read_once_for_many() {
     assert!(history.read_count < 3 * 300, "{} changes were read", history.read_count);
 }
 
-/// Changes that are on their way are told, though somebody else has begun to watch meanwhile.
+/// Changes in flight are delivered even if another watcher was created in the meantime.
 #[test]
 fn who_comes_does_not_hold_others_up() {
     let mut machine = Machine::default();
@@ -513,7 +515,7 @@ fn who_comes_does_not_hold_others_up() {
     for key in ["one", "one", "two", "one"] {
         machine.request(Request::Put(PutRequest { key: key.into(), ..PutRequest::default() }));
     }
-    // Of the second key it was not asked what it was before.
+    // The first request did not ask for the second key's previous value.
     let mut told = Vec::new();
     for next in [Some(create(2, "two")), None] {
         let Some(WatchOut::Ask(wanted)) = out.pop() else { panic!("it asks for changes") };
@@ -532,7 +534,8 @@ fn who_comes_does_not_hold_others_up() {
     assert_eq!(told, [(1, 2), (1, 3), (1, 5), (2, 4)]);
 }
 
-/// Who comes while a large revision is half read hears of all of it, as everybody does.
+/// A watcher created while a large revision is partially read receives the whole revision, like the
+/// others.
 #[test]
 fn a_large_revision_is_told_as_a_whole() {
     const KEY_COUNT: usize = 40;
@@ -580,7 +583,7 @@ fn a_large_revision_is_told_as_a_whole() {
     assert_eq!(told, BTreeMap::from([(0, KEY_COUNT), (1, KEY_COUNT), (2, KEY_COUNT)]));
 }
 
-/// Changes gather for the sake of many watchers, but not while more of them are there already.
+/// With many watchers changes are batched, but not while more changes are already available.
 #[test]
 fn what_is_there_does_not_gather() {
     let mut machine = Machine::default();
@@ -612,7 +615,7 @@ fn what_is_there_does_not_gather() {
     assert!(Instant::ZERO < watching.deadline(), "what comes next gathers");
 }
 
-/// A deletion of many large values is no burden for who watches something else.
+/// Deleting many large values costs nothing for watchers of other keys.
 #[test]
 fn what_keys_were_is_read_for_who_watches_them() {
     let mut machine = Machine::default();

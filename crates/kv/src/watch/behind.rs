@@ -1,20 +1,20 @@
-//! Who is behind, and what of history is read for them next.
+//! Scheduling of history reads for lagging watchers.
 //!
-//! The reading begins with whoever lacks most and takes along whom it passes, since each on its own
-//! would read all of it again. Every other part is for whoever lacks least, who would otherwise wait
-//! until the reading has come that far.
+//! A shared scan starts at the watcher that is furthest behind and picks up those it passes, which
+//! avoids rereading the history for each. Every other page serves the watcher that is least behind,
+//! which would otherwise wait for the scan to reach it.
 
 use super::WatcherId;
 
-/// Watchers that catch up from history, and who is next.
+/// The watchers that are catching up from history, and the scheduling state.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Behind {
     watchers: Vec<WatcherId>,
-    /// How far the reading is that takes others along.
+    /// The next revision of the shared scan.
     history_next: i64,
-    /// The next part is for whoever lacks least.
+    /// Whether the next page is for the watcher that is least behind.
     is_turn_of_nearest: bool,
-    /// The last part was not even one whole revision.
+    /// Whether the last page ended without completing a revision.
     is_amid_revision: bool,
 }
 
@@ -35,7 +35,7 @@ impl Behind {
         self.watchers.is_empty()
     }
 
-    /// Revisions from the first up to and without the last have been read.
+    /// Records that the revisions in `begin..end` were read.
     pub(super) fn on_read(&mut self, begin: i64, end: i64) {
         self.is_amid_revision = begin == end;
         if self.history_next == begin {
@@ -43,15 +43,16 @@ impl Behind {
         }
     }
 
-    /// The revision with which the next part begins, where the last one ended at `read_upto`.
-    /// `needed` says what a watcher needs next, or `None` if it has no room for that.
+    /// The first revision of the next page, given that the last page ended at `read_upto`. `needed`
+    /// returns the revision that a watcher needs next, or `None` if its stream is full.
     pub(super) fn next(
         &mut self,
         read_upto: i64,
         needed: impl Fn(&WatcherId) -> Option<i64>,
     ) -> Option<i64> {
         let is_needed = |revision| self.watchers.iter().any(|it| needed(it) == Some(revision));
-        // With other parts in between, a revision that takes several would never be read.
+        // A revision that spans several pages would never complete if other pages were read in
+        // between.
         if self.is_amid_revision && is_needed(read_upto) {
             return Some(read_upto);
         }

@@ -1,4 +1,4 @@
-//! The protobuf bytes of events, made once for all who get the same.
+//! Protobuf encoding of events, done once for all watchers that receive the same events.
 
 use bytes::Bytes;
 use kvraft_base::{DecodeError, Writer};
@@ -18,12 +18,12 @@ const FIELD_PREV_KV: u64 = 3;
 const TYPE_DELETE: u64 = 1;
 const WIRE_BYTES: u64 = 2;
 
-/// Changes on their way to watchers.
+/// The changes to send to a group of watchers.
 pub(super) struct Events<'a> {
     /// In order; at least one.
     changes: Vec<&'a KeyChange>,
     with_prev: bool,
-    /// All of them, encoded when first asked for.
+    /// The encoding of all changes, computed on first use.
     whole: Option<Bytes>,
     /// The encoded size of all changes.
     pub(super) size_bytes: usize,
@@ -37,12 +37,12 @@ impl<'a> Events<'a> {
         Self { changes, with_prev, whole: None, size_bytes, buffer: None }
     }
 
-    /// The revision of the first one from `revision` on.
+    /// The revision of the first change at or after `revision`.
     pub(super) fn first_from(&self, revision: i64) -> Option<i64> {
         self.from(revision).first().map(|change| change.revision)
     }
 
-    /// Whether who wants them from a revision on wants all of them.
+    /// Whether all changes are at or after `revision`.
     pub(super) fn is_whole_from(&self, revision: i64) -> bool {
         self.changes.first().is_some_and(|change| revision <= change.revision)
     }
@@ -132,7 +132,7 @@ fn event_size(change: &KeyChange, with_prev: bool) -> usize {
     type_size + field_size(change.kv.len()) + prev_kv.map_or(0, |kv| field_size(kv.len()))
 }
 
-/// What a field takes whose content has this size: tag, size and content.
+/// The encoded size of a field with this content size: tag, length and content.
 fn field_size(content_size: usize) -> usize {
     let bits = usize::BITS - (content_size | 1).leading_zeros();
     1 + usize::try_from(bits.div_ceil(7)).expect("a few bytes") + content_size
@@ -143,16 +143,16 @@ fn field_size(content_size: usize) -> usize {
 pub struct Event {
     /// Whether the key was deleted.
     pub is_delete: bool,
-    /// The pair; of a deletion only key and revision.
+    /// The key-value pair. For a deletion it has only the key and revision.
     pub kv: KeyValue,
-    /// The pair as it was before.
+    /// The previous pair.
     pub prev_kv: Option<KeyValue>,
 }
 
-/// Reads encoded events back.
+/// Decodes events.
 ///
 /// # Errors
-/// [`DecodeError`] when the bytes are not events of this shape.
+/// [`DecodeError`] if the bytes are not events of this shape.
 pub fn decode_events(events: &Bytes) -> Result<Vec<Event>, DecodeError> {
     let mut rest = events.as_ref();
     let mut decoded = Vec::new();

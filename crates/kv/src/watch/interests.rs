@@ -1,4 +1,5 @@
-//! Who wants to know of which keys. Watchers that want the same share the search and the bytes.
+//! The index of watched keys. Watchers with identical filters share the lookup and the encoded
+//! events.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,11 +12,11 @@ use bytes::Bytes;
 use super::{WatcherId, encode::Events, ranges::Ranges};
 use crate::{changes::KeyChange, span::Span, span_set::SpanSet};
 
-/// What a watcher wants to know.
+/// A watcher's key range and filters.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Interest {
     pub(super) key: Bytes,
-    /// As in a range: empty is the single key, `"\0"` is no end.
+    /// As in a range request: empty selects the single key, and `"\0"` is unbounded.
     pub(super) range_end: Bytes,
     pub(super) with_prev: bool,
     pub(super) no_put: bool,
@@ -38,31 +39,32 @@ struct Group {
     members: BTreeSet<WatcherId>,
 }
 
-/// What all watchers want to know.
+/// The interests of all watchers, grouped by equality.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Interests {
     ids: BTreeMap<Interest, usize>,
     groups: BTreeMap<usize, Group>,
     id_next: usize,
-    /// Those of a single key.
+    /// The groups that watch a single key.
     of_key: BTreeMap<Bytes, Vec<usize>>,
     ranges: Ranges,
-    /// The keys of which somebody wanted to know what they were before, when this was made.
+    /// A cached set of the keys whose previous value some watcher needs.
     with_prev: Arc<SpanSet<Bytes>>,
-    /// Groups that want to know that now.
+    /// The number of groups that currently need previous values.
     with_prev_count: usize,
-    /// How many of those have come or gone since `with_prev` was made.
+    /// The number of such groups added or removed since `with_prev` was built.
     with_prev_change_count: usize,
 }
 
-/// What one group is to be told.
+/// The members of one group and the events to send to them.
 pub(super) struct Matched<'a> {
     pub(super) members: &'a BTreeSet<WatcherId>,
     pub(super) events: Events<'a>,
 }
 
 impl Interests {
-    /// Gives the interest as all share it: the watcher's own would keep its whole request in memory.
+    /// Adds a watcher and returns the group's shared copy of its interest. The watcher's own copy
+    /// would keep its whole request in memory.
     pub(super) fn add(&mut self, interest: &Interest, watcher: WatcherId) -> Interest {
         let id = match self.ids.get(interest) {
             Some(id) => *id,
@@ -117,8 +119,8 @@ impl Interests {
         }
     }
 
-    /// The keys of which somebody wants to know what they were before, about: it is made anew only
-    /// when many have come or gone, since that costs as much as there are.
+    /// The approximate set of keys whose previous value is needed. It is rebuilt only after many
+    /// changes, because a rebuild takes linear time.
     pub(super) fn with_prev(&mut self) -> Arc<SpanSet<Bytes>> {
         if self.with_prev_count < 2 * self.with_prev_change_count {
             self.renew_with_prev();
@@ -138,8 +140,8 @@ impl Interests {
         self.with_prev_change_count = 0;
     }
 
-    /// The revision of the first change of which somebody wants to know what the key was before,
-    /// though that was read only of the keys in `read`.
+    /// The revision of the first change whose previous value is needed but was not read, because
+    /// its key is not in `read`.
     pub(super) fn first_without_prev(
         &self,
         changes: &[KeyChange],
@@ -158,14 +160,14 @@ impl Interests {
         changes.iter().find(is_without).map(|change| change.revision)
     }
 
-    /// Whether anybody wants to know of a change.
+    /// Whether any watcher matches a change.
     pub(super) fn is_wanted(&self, change: &KeyChange) -> bool {
         let mut is_wanted = false;
         self.visit(change, &mut |_, _| is_wanted = true);
         is_wanted
     }
 
-    /// Visits the groups that want to know of a change.
+    /// Visits the groups that match a change.
     fn visit(&self, change: &KeyChange, visit: &mut dyn FnMut(usize, &Interest)) {
         let mut visit = |id| {
             let interest = &self.groups[&id].interest;
@@ -177,7 +179,7 @@ impl Interests {
         self.ranges.of_key(&change.key, &mut visit);
     }
 
-    /// Which groups are to be told of which changes.
+    /// The matching changes for each group.
     pub(super) fn matched<'a>(&'a self, changes: &'a [KeyChange]) -> Vec<Matched<'a>> {
         let mut found: BTreeMap<usize, Vec<&KeyChange>> = BTreeMap::new();
         for change in changes {

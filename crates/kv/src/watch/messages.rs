@@ -1,4 +1,4 @@
-//! What goes into [`Watching`](super::Watching) and comes out of it, and its sizes and paces.
+//! The inputs, outputs and options of [`Watching`](super::Watching).
 
 use std::time::Duration;
 
@@ -7,57 +7,57 @@ use kvraft_base::Revision;
 
 use crate::changes::{ChangesFound, ChangesWanted};
 
-/// What a response takes beside its events.
+/// The memory overhead of a response.
 const RESPONSE_OVERHEAD_BYTES: usize = 128;
 pub(super) const WATCH_ID_SIZE_BYTES: usize = size_of::<i64>();
 
-/// Asks for a watcher, as etcd's message does.
+/// A request to create a watcher, like etcd's message.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WatchRequest {
-    /// First key; empty is the smallest there is.
+    /// The first key. Empty means the smallest possible key.
     pub key: Bytes,
     /// Exclusive end, as in a range.
     pub range_end: Bytes,
-    /// The first revision that is wanted; 0 is the next one.
+    /// The first revision to report. 0 means the next one.
     pub start_revision: i64,
-    /// The number that the client wants for it; 0 leaves that to the server.
+    /// The watch id chosen by the client. 0 lets the server assign one.
     pub watch_id: i64,
-    /// With what each key was before.
+    /// Include each key's previous pair.
     pub prev_kv: bool,
-    /// Say from time to time that there was nothing.
+    /// Send periodic progress notifications while there are no events.
     pub progress_notify: bool,
-    /// Split what would be a large response.
+    /// Split large responses into fragments.
     pub fragment: bool,
-    /// Without puts.
+    /// Omit put events.
     pub no_put: bool,
-    /// Without deletions.
+    /// Omit delete events.
     pub no_delete: bool,
 }
 
-/// Into [`Watching`](super::Watching).
+/// An input to [`Watching`](super::Watching).
 #[derive(Clone, Debug)]
 pub enum WatchIn {
-    /// A client wants to watch.
+    /// A client creates a watcher.
     Create {
         /// The stream.
         stream: u64,
-        /// What it wants.
+        /// The watcher's parameters.
         request: WatchRequest,
-        /// The server's, when the message came.
+        /// The server's revision when the request arrived.
         revision: Revision,
     },
-    /// A client has seen enough.
+    /// A client cancels a watcher.
     Cancel {
         /// The stream.
         stream: u64,
         /// The watcher.
         watch_id: i64,
     },
-    /// A client asks how far it has been told.
+    /// A client requests a progress notification.
     Progress {
         /// The stream.
         stream: u64,
-        /// The server's, when the message came.
+        /// The server's revision when the request arrived.
         revision: Revision,
     },
     /// Responses of this total [`WatchResponse::size_bytes`] have left the stream's queue. A size
@@ -65,64 +65,64 @@ pub enum WatchIn {
     Taken {
         /// The stream.
         stream: u64,
-        /// How much.
+        /// The bytes consumed, as counted by [`WatchResponse::size_bytes`].
         size_bytes: usize,
     },
     /// A stream has ended.
     Close(u64),
-    /// From the state machine.
+    /// Changes from the state machine.
     Changes(ChangesFound),
 }
 
-/// Out of [`Watching`](super::Watching).
+/// An output of [`Watching`](super::Watching).
 #[derive(Clone, Debug)]
 pub enum WatchOut {
-    /// To a client.
+    /// A response to a client.
     Tell {
         /// The stream.
         stream: u64,
-        /// What.
+        /// The response.
         response: WatchResponse,
     },
-    /// To the state machine. Replaces an earlier question for the same feed.
+    /// A request to the state machine. It replaces any earlier request for the same feed.
     Ask(ChangesWanted),
     /// Ends a stalled stream and drops its queued responses, because other streams need the memory.
     /// Its inputs are ignored until [`WatchIn::Close`].
     Evict(u64),
 }
 
-/// What a client is told, as in etcd's message.
+/// A response on a watch stream, like etcd's message.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WatchResponse {
-    /// The watcher; -1 is all of the stream, or none.
+    /// The watch id. -1 refers to the whole stream, or to no watcher.
     pub watch_id: i64,
-    /// For the header: the watcher has been told of everything up to here.
+    /// The header revision. The watcher has been sent all events up to it.
     pub revision: i64,
-    /// The watcher exists from now on.
+    /// Whether the watcher was created.
     pub created: bool,
-    /// It exists no more.
+    /// Whether the watcher was cancelled.
     pub canceled: bool,
-    /// Why: the history that it needs ends here.
+    /// The compaction revision, if the watcher was cancelled because it needs compacted history.
     pub compact_revision: i64,
-    /// Why else.
+    /// Any other reason for the cancellation.
     pub cancel_reason: &'static str,
-    /// More of the same revision follows.
+    /// Whether more fragments of the same revision follow.
     pub fragment: bool,
-    /// Encoded, with their field number: see [`decode_events`](crate::decode_events).
+    /// The encoded events, including their field tags. See [`decode_events`](crate::decode_events).
     pub events: Bytes,
-    /// Other watchers of the stream that are told of the same events.
+    /// Other watchers on the stream that receive the same events.
     pub also: Vec<i64>,
 }
 
 impl WatchResponse {
-    /// What it takes while it waits.
+    /// The response's size in memory while it is queued.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
         RESPONSE_OVERHEAD_BYTES + self.events.len() + self.also.len() * WATCH_ID_SIZE_BYTES
     }
 
-    /// Splits off what some of the other watchers are told: about so many bytes for all of them,
-    /// and at least one. `None`: the whole response is no more than that.
+    /// Splits off a response for at least one of the watchers in `also`, totalling about
+    /// `size_bytes` across them. Returns `None` if the whole response fits in that size.
     pub fn split_off(&mut self, size_bytes: usize) -> Option<Self> {
         let count = size_bytes / (RESPONSE_OVERHEAD_BYTES + self.events.len());
         let left_count = self.also.len().checked_sub(count.max(1))?;
@@ -133,16 +133,17 @@ impl WatchResponse {
     }
 }
 
-/// Sizes and paces.
+/// Size limits and intervals for watchers.
 #[derive(Clone, Copy, Debug)]
 pub struct WatchOptions {
-    /// How often an idle watcher is told so, if it wants that.
+    /// The interval between progress notifications for idle watchers that request them.
     pub progress_interval: Duration,
-    /// Events of a watcher that takes fragments are split beyond this size, in bytes.
+    /// The size, in bytes, above which events are split for a watcher that accepts fragments.
     pub fragment_size_bytes: usize,
-    /// With so much waiting for a stream, in bytes, its watchers are left behind.
+    /// The queued bytes on one stream at which its watchers fall behind.
     pub stream_size_bytes_max: usize,
-    /// With so much waiting for all streams together, whoever has not read is left behind.
+    /// The queued bytes on all streams at which watchers on streams with unread responses fall
+    /// behind.
     pub streams_size_bytes_max: usize,
     /// Encoded events of at least this size need a large buffer.
     pub large_size_bytes: usize,
@@ -150,16 +151,16 @@ pub struct WatchOptions {
     pub large_buffers_size_bytes_max: usize,
     /// Time without progress after which a stream with a large buffer can be evicted.
     pub stall_timeout: Duration,
-    /// Changes gather for so long for each response to the last ones. Telling many streams costs about
-    /// as much for one change as for ten, and whoever writes would wait for that.
+    /// The batching delay per response sent for the previous batch. Notifying many streams costs
+    /// about the same for one change as for ten, and that work would delay writers.
     pub gathering_time: Duration,
 }
 
-/// Telling that takes less is nothing to save.
+/// Shorter batching delays save too little and are skipped.
 const GATHERING_TIME_MIN: Duration = Duration::from_millis(3);
 const GATHERING_TIME_MAX: Duration = Duration::from_millis(10);
-/// Most time that changes gather after responses with many: who writes so much waits for the
-/// processor already.
+/// The maximum batching delay after responses with many changes. Under such load, writers are
+/// already waiting for the CPU.
 const GATHERING_TIME_MAX_BUSY: Duration = Duration::from_millis(30);
 const BUSY_CHANGE_COUNT: usize = 50;
 
@@ -167,7 +168,7 @@ impl WatchOptions {
     /// The default of [`Self::large_size_bytes`].
     pub const LARGE_SIZE_BYTES: usize = 64 << 10;
 
-    /// How long changes gather after so many responses, each with so many changes.
+    /// The batching delay after `response_count` responses with `change_count` changes each.
     pub(super) fn gathering_time(&self, response_count: usize, change_count: usize) -> Duration {
         let count = u32::try_from(response_count).unwrap_or(u32::MAX);
         let time = self.gathering_time.saturating_mul(count);

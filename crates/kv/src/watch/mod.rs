@@ -41,32 +41,32 @@ pub use self::{
 };
 use crate::changes::{ChangesFound, ChangesWanted, Cursor, Feed};
 
-/// Watchers of one server at most.
+/// The maximum number of watchers per server.
 pub const WATCHER_COUNT_MAX: usize = 1 << 20;
 
-/// What the keys of all watchers may take.
+/// The maximum total size of all watchers' keys.
 const KEYS_SIZE_BYTES_MAX: usize = 256 << 20;
 
-/// Names a watcher: its stream, and its number there.
+/// Identifies a watcher by its stream and watch id.
 pub(crate) type WatcherId = (u64, i64);
 
-/// Who wants to know of changes, and how far each of them has been told.
+/// All watchers of one server, and how far each has been notified.
 #[derive(Clone, Debug, Default)]
 pub struct Watching {
     options: WatchOptions,
     streams: BTreeMap<u64, Stream>,
     interests: Interests,
     watcher_count: usize,
-    /// Of the keys that they watch.
+    /// The total size of the watched keys.
     keys_size_bytes: usize,
     live: Source,
-    /// When to ask for what is new: until then it gathers.
+    /// When to request the next live changes. They accumulate until then.
     live_due: Instant,
     catch_up: Source,
     behind: Behind,
-    /// Streams that wait for progress.
+    /// Streams with a pending progress request.
     asking: BTreeSet<u64>,
-    /// When idle watchers of a stream are told so.
+    /// When each stream's idle watchers get their next progress notification.
     progress_due: BTreeSet<(Instant, u64)>,
     waiting_size_bytes: usize,
     large: LargeBuffers,
@@ -75,13 +75,13 @@ pub struct Watching {
 }
 
 impl Watching {
-    /// Nobody watches.
+    /// Creates a lane without watchers.
     #[must_use]
     pub fn new(options: WatchOptions) -> Self {
         Self { options, ..Self::default() }
     }
 
-    /// Watchers there are.
+    /// The number of watchers.
     #[must_use]
     pub fn watcher_count(&self) -> usize {
         self.watcher_count
@@ -93,7 +93,7 @@ impl Watching {
         self.behind.len()
     }
 
-    /// What waits for streams, in bytes.
+    /// The bytes queued for all streams.
     #[must_use]
     pub fn waiting_size_bytes(&self) -> usize {
         self.waiting_size_bytes
@@ -111,7 +111,7 @@ impl Watching {
         self.live.next.sub > 0 || self.catch_up.next.sub > 0
     }
 
-    /// When to step again without input.
+    /// The time of the next step without input.
     #[must_use]
     pub fn deadline(&self) -> Instant {
         let is_gathering = self.live.asked.is_none() && 0 < self.watcher_count;
@@ -120,7 +120,7 @@ impl Watching {
         live_due.min(progress_due).min(self.large.deadline())
     }
 
-    /// Takes what has arrived.
+    /// Processes all pending inputs.
     pub fn step(&mut self, now: Instant, inbox: &mut Vec<WatchIn>, out: &mut Vec<WatchOut>) {
         for input in inbox.drain(..) {
             match input {
@@ -167,10 +167,10 @@ impl Watching {
     ) {
         self.open_stream(now, stream);
         if self.watcher_count == 0 {
-            // Nobody was told of anything in the meantime.
+            // Without watchers, the live feed did not advance.
             self.live = Source::at(revision + 1);
         }
-        // What was told already may be newer than what the edge has seen.
+        // The live feed may be ahead of the revision that the edge saw.
         let revision = revision.max(self.live.untouched() - 1);
         if request.key.is_empty() {
             request.key = Bytes::from_static(b"\0");
@@ -220,7 +220,7 @@ impl Watching {
     /// The first request of a stream opens it.
     fn open_stream(&mut self, now: Instant, stream: u64) {
         if !self.streams.contains_key(&stream) {
-            // Streams that begin together are not told together.
+            // Stagger the notifications of streams that open at the same time.
             let stagger = self.options.progress_interval / 100 * stream_share(stream);
             let due = now + self.options.progress_interval + stagger;
             self.progress_due.insert((due, stream));
@@ -228,7 +228,7 @@ impl Watching {
         }
     }
 
-    /// Why such a watcher is refused, in etcd's words where etcd refuses it, too.
+    /// The reason to reject a watcher, if any. Uses etcd's message where etcd rejects it too.
     fn refusal(&self, stream: u64, request: &WatchRequest) -> Option<&'static str> {
         let WatchRequest { key, range_end, watch_id, .. } = request;
         let is_empty = !matches!(range_end.as_ref(), [] | [0]) && range_end <= key;
@@ -259,7 +259,7 @@ impl Watching {
         }
     }
 
-    /// Takes a watcher off everywhere but in the queue of those who are behind.
+    /// Removes a watcher from everything except the `behind` queue.
     fn remove(&mut self, watcher: WatcherId) -> Option<Watcher> {
         let removed = self.streams.get_mut(&watcher.0)?.watchers.remove(&watcher.1)?;
         self.interests.remove(&removed.interest, watcher);
@@ -285,7 +285,7 @@ impl Watching {
         }
     }
 
-    /// Everybody who is in step has been told of everything up to here.
+    /// The revision up to which all live watchers have been notified.
     fn told_upto(&self) -> i64 {
         self.live.next.revision - 1
     }
@@ -311,11 +311,12 @@ impl Watching {
             Ok(found) => found,
             Err(compacted) => return self.on_compacted(&wanted, compacted.0, out),
         };
-        // An answer that is full ends within a revision.
+        // A full page ends within a revision.
         let mut has_more = 0 < page.next.sub;
         if let Some(revision) = self.interests.first_without_prev(&page.changes, &wanted.with_prev)
         {
-            // Somebody has come since it was asked for: from there on it is read again.
+            // A watcher that needs previous values was added after the request. Reread from this
+            // revision.
             self.interests.renew_with_prev();
             page.changes.retain(|change| change.revision < revision);
             page.next = wanted.from.max(Cursor::at(revision));
@@ -343,7 +344,7 @@ impl Watching {
         }
     }
 
-    /// What a feed needs is gone, and with it what its watchers have missed.
+    /// Cancels the watchers of a feed whose next revision has been compacted.
     fn on_compacted(&mut self, wanted: &ChangesWanted, compacted: i64, out: &mut Vec<WatchOut>) {
         let from = wanted.from.revision;
         let mut lost = BTreeSet::new();
@@ -373,7 +374,7 @@ impl Watching {
         }
     }
 
-    /// A watcher that was behind has everything up to `end` now, unless its stream had no room.
+    /// Advances lagging watchers to `end`, except those whose stream was full.
     fn go_on_behind(&mut self, begin: i64, end: i64) {
         let (live, streams) = (self.live.untouched(), &mut self.streams);
         self.behind.retain(|(stream, watch_id)| {
@@ -394,14 +395,14 @@ impl Watching {
         });
     }
 
-    /// Asks for what is wanted next.
+    /// Requests the next changes for both feeds.
     fn ask(&mut self, now: Instant, out: &mut Vec<WatchOut>) {
         if self.watcher_count == 0 {
             return;
         }
         let with_prev = self.interests.with_prev();
         let wanted = |feed, from| ChangesWanted { feed, from, with_prev: Arc::clone(&with_prev) };
-        // Who asks how far it is waits for what is new.
+        // A pending progress request needs the newest changes, so skip the batching delay.
         let is_due = self.live_due <= now || !self.asking.is_empty();
         if is_due && self.live.asked != Some(self.live.next) {
             self.live.asked = Some(self.live.next);
@@ -484,7 +485,7 @@ impl Watching {
     }
 }
 
-/// From 0 to 9: spreads streams over a tenth of an interval.
+/// A value from 0 to 9 that spreads streams over a tenth of an interval.
 fn stream_share(stream: u64) -> u32 {
     u32::try_from(stream % 10).expect("a digit")
 }

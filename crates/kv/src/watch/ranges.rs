@@ -1,17 +1,17 @@
-//! Which of many ranges hold a key, without looking at all of them.
+//! An interval index that finds the ranges containing a key without scanning all of them.
 //!
-//! A sorted list that is searched like a tree: each place knows the last end of its part. New ranges
-//! gather in a short list beside it until that is worth sorting them in.
+//! A sorted list serves as an implicit interval tree: each node stores the maximum end in its
+//! subtree. New ranges collect in a short unsorted list until merging them is worthwhile.
 
 use bytes::Bytes;
 
-/// A range that somebody watches.
+/// A watched range.
 #[derive(Clone, Debug)]
 struct Range {
     first: Bytes,
-    /// Exclusive; `None` is no end.
+    /// The exclusive end, or `None` if unbounded.
     end: Option<Bytes>,
-    /// `None` of one that was removed.
+    /// `None` if the range was removed.
     id: Option<usize>,
 }
 
@@ -25,18 +25,18 @@ fn is_before(key: &[u8], end: Option<&Bytes>) -> bool {
     end.is_none_or(|end| key < end.as_ref())
 }
 
-/// Ranges that are searched for those that hold a key.
+/// A set of ranges that can be searched by contained key.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ranges {
-    /// In order of their first keys.
+    /// Sorted by first key.
     sorted: Vec<Range>,
-    /// For the middle of each part of `sorted`: the last end in that part.
+    /// The maximum end in each subtree of `sorted`, stored at the subtree's middle.
     last_ends: Vec<Option<Bytes>>,
     recent: Vec<Range>,
     removed_count: usize,
 }
 
-/// So many ranges are looked at one by one without a second thought.
+/// The number of unsorted ranges that is always acceptable to scan linearly.
 const RECENT_COUNT_MIN: usize = 256;
 
 impl Ranges {
@@ -72,7 +72,7 @@ impl Ranges {
         note_ends(&self.sorted, &mut self.last_ends);
     }
 
-    /// Visits the ranges that hold a key.
+    /// Visits the ranges that contain a key.
     pub(super) fn of_key(&self, key: &[u8], visit: &mut dyn FnMut(usize)) {
         let recent = self.recent.iter().filter(|range| range.contains(key));
         recent.filter_map(|range| range.id).for_each(&mut *visit);
@@ -80,7 +80,8 @@ impl Ranges {
     }
 }
 
-/// The last end of a part, after noting those of all smaller parts. As deep as the logarithm.
+/// Fills in the maximum ends of a subtree and returns that of its root. The recursion depth is
+/// logarithmic.
 fn note_ends(part: &[Range], ends: &mut [Option<Bytes>]) -> Option<Option<Bytes>> {
     let middle = part.len() / 2;
     let range = part.get(middle)?;
@@ -117,7 +118,7 @@ mod tests {
 
     use super::*;
 
-    /// The same as looking at every range, whatever was added and removed before.
+    /// The result matches a linear scan after any sequence of inserts and removals.
     #[test]
     fn finds_what_a_loop_finds() {
         let mut prng = Prng::new(7);

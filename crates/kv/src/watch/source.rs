@@ -1,19 +1,19 @@
-//! One of the two sources of changes, read a page at a time and told in whole revisions.
+//! One of the two change feeds, which is read in pages and delivered in whole revisions.
 //!
-//! Invariant: of a revision that is half read only what somebody wanted then is kept. Whoever comes
-//! later must not be told of it from here.
+//! Invariant: of a partially read revision, only the changes that matched a watcher at the time are
+//! buffered. A watcher added later must not receive that revision from this buffer.
 
 use super::interests::Interests;
 use crate::changes::{ChangePage, Cursor, KeyChange};
 
-/// One of the two sources of changes.
+/// The read state of one change feed.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Source {
-    /// What comes next. Everything before that revision has been told.
+    /// The next position to read. All earlier revisions have been delivered.
     pub(super) next: Cursor,
-    /// The beginning of that revision.
+    /// The buffered start of that revision.
     part: Vec<KeyChange>,
-    /// The place that was asked for.
+    /// The position of the outstanding request.
     pub(super) asked: Option<Cursor>,
 }
 
@@ -27,12 +27,12 @@ impl Source {
         self.next.revision + i64::from(0 < self.next.sub)
     }
 
-    /// Whether a part of this revision has been read, and not all.
+    /// Whether this revision is partially read.
     pub(super) fn is_amid(&self, revision: i64) -> bool {
         0 < self.next.sub && self.next.revision == revision
     }
 
-    /// Takes what comes next. Returns the revisions that are whole now.
+    /// Consumes the next page and returns the changes of the revisions that are now complete.
     pub(super) fn take(&mut self, page: ChangePage, interests: &Interests) -> Vec<KeyChange> {
         let ChangePage { mut changes, next } = page;
         let count = changes.partition_point(|change| change.revision < next.revision);

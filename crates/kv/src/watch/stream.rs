@@ -11,14 +11,13 @@ use crate::changes::Feed;
 #[derive(Clone, Debug)]
 pub(super) struct Stream {
     pub(super) watchers: BTreeMap<i64, Watcher>,
-    /// The next number that the server gives.
+    /// The next watch id that the server assigns.
     id_next: i64,
-    /// What the client has not taken yet, in bytes.
+    /// The queued bytes that the client has not consumed.
     pub(super) waiting_size_bytes: usize,
-    /// The client waits to hear that it has everything up to here: the oldest and the newest
-    /// revision that it has asked about.
+    /// The oldest and newest revision of the client's pending progress requests.
     pub(super) progress_wanted: Option<(i64, i64)>,
-    /// When its idle watchers are told so.
+    /// When the stream's idle watchers get their next progress notification.
     pub(super) progress_due: Instant,
 }
 
@@ -33,7 +32,7 @@ impl Stream {
         }
     }
 
-    /// The number of a new watcher: the wanted one, or for 0 the next one that is free.
+    /// The id for a new watcher: `wanted`, or the next free id if that is 0.
     pub(super) fn id_for(&mut self, wanted: i64) -> i64 {
         if wanted != 0 {
             return wanted;
@@ -45,40 +44,40 @@ impl Stream {
         self.id_next - 1
     }
 
-    /// Whether more may wait for it; `all_size_bytes` waits for all streams together.
+    /// Whether more responses may be queued. `all_size_bytes` is the total queued for all streams.
     pub(super) fn has_room(&self, all_size_bytes: usize, options: &WatchOptions) -> bool {
         let is_small = self.waiting_size_bytes < options.stream_size_bytes_max;
         let are_small = all_size_bytes < options.streams_size_bytes_max;
         self.waiting_size_bytes == 0 || (is_small && are_small)
     }
 
-    /// Something is on its way to the client; returns its size.
+    /// Accounts for a queued response and returns its size.
     pub(super) fn add(&mut self, response: &WatchResponse) -> usize {
         self.waiting_size_bytes += response.size_bytes();
         response.size_bytes()
     }
 }
 
-/// How far a watcher has been told.
+/// A watcher's delivery progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
-    /// Everything; it wants nothing from before `from`.
+    /// Up to date. The watcher needs nothing before `from`.
     Live { from: i64 },
-    /// Everything that it wants from before `next`.
+    /// Catching up. The watcher has received all its events before `next`.
     Behind { next: i64 },
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Watcher {
     pub(super) interest: Interest,
-    /// As the client has said it; 0 if it did not.
+    /// The start revision that the client requested, or 0 for none.
     pub(super) start_revision: i64,
     pub(super) state: State,
-    /// It is not told of the part of history that is read now: its stream had no room, or it came
-    /// when a revision that it needs was half read.
+    /// Whether the watcher skips the current page of history, because its stream was full or it
+    /// arrived while a revision that it needs was partially read.
     pub(super) is_passed_over: bool,
     pub(super) progress_notify: bool,
-    /// It was told of nothing since the last look.
+    /// Whether the watcher has received no events since the last progress check.
     pub(super) is_idle: bool,
     pub(super) fragment: bool,
 }
@@ -88,7 +87,7 @@ impl Watcher {
         matches!(self.state, State::Behind { .. })
     }
 
-    /// What it needs next, if it is behind.
+    /// The next revision that the watcher needs, if it is behind.
     pub(super) fn next_behind(&self) -> Option<i64> {
         match self.state {
             State::Behind { next } => Some(next),
@@ -96,8 +95,8 @@ impl Watcher {
         }
     }
 
-    /// From which revision on it wants what a feed brings, which begins at `begin`; `None` if that
-    /// is not for it.
+    /// The first revision that the watcher needs from a feed's page that starts at `begin`, or
+    /// `None` if the page is not for this watcher.
     pub(super) fn wants_from(&self, feed: Feed, begin: i64) -> Option<i64> {
         match (feed, self.state) {
             (Feed::Live, State::Live { from }) => Some(from),
@@ -108,9 +107,10 @@ impl Watcher {
         }
     }
 
-    /// Whether it has everything up to a revision, and wants to know of that.
+    /// Whether the watcher has received everything up to `revision` and may be sent a progress
+    /// notification for it.
     pub(super) fn is_in_step(&self, revision: i64) -> bool {
-        // A watcher that has caught up may have been told more than the others.
+        // A watcher that has just caught up may be ahead of the live feed.
         let has_no_more = matches!(self.state, State::Live { from } if from <= revision + 1);
         has_no_more && self.start_revision <= revision
     }

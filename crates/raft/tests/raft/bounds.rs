@@ -1,11 +1,11 @@
-//! What waits is bounded: what comes beyond that is refused, and nothing that waited is lost.
+//! Queues are bounded: excess requests are rejected, and queued ones are not lost.
 
 use kvraft_base::{Instant, MemberId, Ticket};
 use kvraft_raft::{Input, Output, Refusal, RoleName};
 
 use crate::world::World;
 
-/// Reads that may wait at a server for a confirmation.
+/// Maximum number of reads that may await confirmation at a server.
 const READS_MAX: u64 = 65_536;
 
 #[test]

@@ -1,6 +1,6 @@
-//! A coordinator beside a group in rough weather: its reports get lost or late, it is cut off, it
-//! starts again and knows nobody, and now and then it lies. Raft's rules are checked at every step
-//! all the same, and a group that heals makes progress.
+//! Runs a coordinator alongside a group under random faults. Its reports are lost or delayed, it is
+//! partitioned, it restarts without state, and it sometimes sends false hints. Raft's invariants
+//! are checked at every step, and a healed group must make progress.
 
 use kvraft_base::{MemberId, Prng};
 use kvraft_coord::{
@@ -16,20 +16,20 @@ use crate::{
     world::World,
 };
 
-/// How the coordinator is.
+/// The coordinator's behaviour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Manner {
-    /// Does what it can with what it hears.
+    /// Sends only the hints that follow from the reports it receives.
     Honest,
-    /// Tells anybody anything, too.
+    /// Also sends false hints to random servers.
     Lying,
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
-    /// Loss, delay, partition, forgetting and lies of the coordinator break no rule of Raft, with
-    /// leases and without.
+    /// Loss, delay, partitions, restarts and false hints of the coordinator never violate Raft's
+    /// invariants, with or without leases.
     #[test]
     fn no_coordinator_breaks_raft(
         servers in 1u64..=5,
@@ -55,9 +55,9 @@ struct Harness {
     servers: u64,
     prng: Prng,
     is_cut_off: bool,
-    /// Hints under way to servers.
+    /// Hints in flight to servers.
     hints: Vec<MemberId>,
-    /// Reports under way to it.
+    /// Reports in flight to the coordinator.
     reports: Vec<(LinkId, Report)>,
 }
 
@@ -113,7 +113,7 @@ impl Harness {
         self.hear(world, News::Closed(LinkId(id.0)));
     }
 
-    /// What a server says of itself is on its way, unless it is down or nothing gets through.
+    /// Queues a server's status report, unless it is down or the coordinator is partitioned.
     fn report(&mut self, world: &mut World, id: MemberId) {
         let Some(status) = world.node(id).status().filter(|_| !self.is_cut_off) else { return };
         let link = LinkId(id.0);

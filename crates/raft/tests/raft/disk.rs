@@ -1,8 +1,8 @@
-//! A disk, as far as consensus can tell: what is on it survives a crash.
+//! A model of the disk as consensus sees it. Its contents survive a crash.
 
 use kvraft_base::{Entry, HardState, Index, Position, Write};
 
-/// What survives a crash.
+/// A server's durable state.
 #[derive(Clone, Debug)]
 pub(crate) struct Disk {
     pub(crate) hard_state: HardState,
@@ -11,7 +11,7 @@ pub(crate) struct Disk {
     pub(crate) attested: Index,
     /// Applied position of the table.
     pub(crate) table: Position,
-    /// The journal says which configuration was in force at `released`.
+    /// Whether the journal records the configuration in effect at `released`.
     pub(crate) names_members: bool,
 }
 

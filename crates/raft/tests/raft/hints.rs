@@ -1,5 +1,5 @@
-//! Somebody outside says that the leader is dead: lies move nobody who hears it, and the truth
-//! makes the next election come sooner.
+//! External hints that the leader has failed. False hints do not affect servers that still receive
+//! its heartbeats, and true hints speed up the next election.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::world::World;
 
 const LEADER: MemberId = MemberId(1);
 
-/// Three servers, of whom the first leads.
+/// Starts three servers, with the first as leader.
 fn led(seed: u64, lease: bool) -> World {
     let mut world = World::new(3, seed, |config| {
         let leases = LeaseReads { drift_ppm_max: 10_000, margin: Duration::ZERO };
@@ -31,7 +31,7 @@ fn term(world: &mut World) -> u64 {
     world.node(LEADER).status().unwrap().term.0
 }
 
-/// Lies in every millisecond, to everybody: the leader stays, and nobody even asks.
+/// With false hints to every server each millisecond, the leader stays and no pre-vote starts.
 #[test]
 fn lies_move_nobody_who_hears_the_leader() {
     for (seed, lease) in [(1, false), (2, true), (3, false), (4, true)] {
@@ -51,8 +51,8 @@ fn lies_move_nobody_who_hears_the_leader() {
     }
 }
 
-/// How long nobody else leads once the leader hears and says nothing any more. Whoever is told so is
-/// told every 50 ms.
+/// Partitions the leader and returns the time until another server leads. The server `told`, if
+/// any, receives a hint every 50 ms.
 fn silent_for(seed: u64, told: Option<MemberId>) -> Duration {
     let mut world = led(seed, false);
     let others: Vec<MemberId> = world.ids().into_iter().filter(|id| *id != LEADER).collect();
@@ -73,8 +73,8 @@ fn silent_for(seed: u64, told: Option<MemberId>) -> Duration {
     world.now.since(began)
 }
 
-/// A server that is told of a silent leader leads within half an election timeout, where it takes
-/// more than a whole one otherwise.
+/// With hints about a silent leader, a server takes over within half an election timeout. Without
+/// them, it takes more than a full one.
 #[test]
 fn the_truth_makes_an_election_sooner() {
     for seed in 1..=20 {

@@ -1,5 +1,5 @@
-//! Peers that say anything: damaged, forged, absurd. Nothing they say makes an assertion fail, and
-//! no bytes make decoding panic.
+//! Corrupt, forged and nonsensical peer messages. No message trips an assertion, and no input makes
+//! decoding panic.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ proptest! {
         prop_assert!(decoded.is_ok() || decoded.is_err());
     }
 
-    /// A damaged message is refused, or is another one with an encoding of its own.
+    /// A corrupt message is either rejected or decodes to another message that round-trips.
     #[test]
     fn damaged_messages_are_refused_or_read(seed in any::<u64>()) {
         let mut writer = Writer::new();
@@ -37,7 +37,7 @@ proptest! {
         });
     }
 
-    /// A server among liars keeps every invariant of its own.
+    /// A server that receives forged messages keeps all its local invariants.
     #[test]
     fn lies_break_no_invariant(seed in any::<u64>()) {
         let mut prng = Prng::new(seed);
@@ -45,7 +45,7 @@ proptest! {
         for _ in 0..300 {
             let status = server.raft.status();
             let message = forge(&mut prng, status.term, status.last.index);
-            // Lies make a leader rarely; help it on.
+            // Forged messages rarely elect a leader, so force an election occasionally.
             if prng.chance(1, 50) {
                 server.elect(&mut prng);
             }
@@ -77,7 +77,7 @@ impl Server {
         Self { raft, now: Instant::ZERO }
     }
 
-    /// Disk, machine and journal answer at once.
+    /// Runs a turn in which the disk, state machine and journal respond immediately.
     fn turn(&mut self, input: Input) {
         let mut inputs = vec![input];
         while !inputs.is_empty() {
@@ -94,7 +94,7 @@ impl Server {
         }
     }
 
-    /// Its deadline passes, and server 2 votes for it.
+    /// Fires the election timeout and grants server 2's vote.
     fn elect(&mut self, prng: &mut Prng) {
         self.now = self.now.max(self.raft.deadline());
         self.turn(Input::Connected { peer: MemberId(2) });
@@ -117,7 +117,7 @@ impl Server {
     }
 }
 
-/// A message that nearly makes sense.
+/// Generates a nearly plausible message.
 fn forge(prng: &mut Prng, term: Term, last: Index) -> Message {
     let near = |prng: &mut Prng, value: u64| match prng.below(60) {
         0 => u64::MAX - prng.below(3),

@@ -1,13 +1,13 @@
-//! Forged messages: what a peer could say, written into a scenario by hand.
+//! Parses forged peer messages in scenario scripts.
 //!
 //! `inject FROM TO term=T` and one of
 //! - `append prev="TERM INDEX" [commit=I] [log="TERM …"]`, `accepted matched="TERM INDEX"`,
 //!   `conflict rejected="TERM INDEX" hint="TERM INDEX" [commit=I] [last=I]`;
-//! - `heartbeat [round=N] [commit=I]`, `commit commit=I`, `notice at="TERM INDEX"`,
-//!   `alive round=N [received=I] [last=I] [matched="TERM INDEX"]`: a heartbeat's answer;
-//! - `reading [index=I]`: the answer to a follower's question for a read;
-//! - `prevote campaign=T last="TERM INDEX"`, `vote last="TERM INDEX"`,
-//!   `prevoted campaign=T granted=BOOL`, `voted granted=BOOL`.
+//! - `heartbeat [round=N] [commit=I]`, `commit commit=I`, `notice at="TERM INDEX"`;
+//! - `alive round=N [received=I] [last=I] [matched="TERM INDEX"]`: a heartbeat response;
+//! - `reading [index=I]`: the response to a follower's read index request;
+//! - `prevote campaign=T last="TERM INDEX"`, `vote last="TERM INDEX"`, `prevoted campaign=T
+//!   granted=BOOL`, `voted granted=BOOL`.
 
 use kvraft_base::{Index, Position, Term};
 use kvraft_raft::{AppendOutcome, Body, Message};
@@ -69,7 +69,7 @@ fn body(kind: &str, args: &Args<'_>) -> Result<Body> {
     })
 }
 
-/// `TERM INDEX`; nothing is the position before every log.
+/// Parses `TERM INDEX`. A missing or empty argument means `Position::ZERO`.
 fn position(args: &Args<'_>, name: &str) -> Result<Position> {
     match args.terms(name)?[..] {
         [] => Ok(Position::ZERO),

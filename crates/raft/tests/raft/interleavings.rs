@@ -1,9 +1,9 @@
-//! Interleavings as data: a list of steps, drawn by proptest and shrunk by it to the few that
-//! matter. The rules of Raft and a reference model of the log are checked after every step, and at
-//! the end the group heals and must make progress.
+//! Property tests over explicit lists of steps, which proptest generates and shrinks. Raft's
+//! invariants and a reference model of the log are checked after every step. Finally the group
+//! heals and must make progress.
 //!
-//! Why beside `random.rs`: runs there are long and rough, and reproduced by a seed; these are
-//! short, and one that fails is read as a script.
+//! Runs in `random.rs` are long, fault-heavy, and reproduced from a seed. These runs are short, so
+//! a failing one can be read as a script.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -16,16 +16,16 @@ use proptest::{
 
 use crate::{random::heal, reference::Reference, world::World};
 
-/// One thing that happens. Numbers are taken modulo what there is.
+/// One step of a run. Server and message numbers wrap around to the available range.
 #[derive(Clone, Debug)]
 enum Step {
     /// Time moves to this server's deadline, which fires.
     Timeout(u8),
-    /// Time passes; who is asked for something next sees it.
+    /// Time advances. Each server notices at its next turn.
     Pause(u16),
     /// The next messages arrive, in order.
     Deliver(u8),
-    /// The message at this place overtakes those before it.
+    /// The message at this queue position is delivered ahead of earlier ones.
     Overtake(u8),
     Drop(u8),
     Repeat(u8),
@@ -33,7 +33,7 @@ enum Step {
     Read(u8),
     Sync(u8, u8),
     Apply(u8, u8),
-    /// The table is written; the journal keeps that many entries of what is applied.
+    /// The server checkpoints its table, and keeps this many applied entries in its journal.
     Settle(u8, u8),
     Crash(u8),
     Start(u8, u8),
@@ -41,11 +41,12 @@ enum Step {
     Heal(u8),
     Close(u8, u8),
     Open(u8, u8),
-    /// A server is asked for other members: whom it is about, and what is wished.
+    /// A membership change request: the receiving server, the target member, and the kind of
+    /// change.
     Change(u8, u8, u8),
-    /// A server is asked to hand over to another; to whoever is nearest if that is itself.
+    /// A leadership transfer request. If both servers are the same, the best successor is chosen.
     Transfer(u8, u8),
-    /// A waiting snapshot arrives and begins to be installed, or gets lost.
+    /// A pending snapshot either arrives and starts installing, or is lost.
     Ship(bool),
     Installed(u8),
 }
@@ -77,17 +78,17 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What a run starts from.
+/// The initial setup of a run.
 #[derive(Clone, Debug)]
 struct Shape {
     servers: u64,
     /// Servers that may become members.
     spares: u64,
-    /// Reads by lease.
+    /// Whether lease reads are enabled.
     lease: bool,
-    /// Disks and machines wait for their steps; else they answer at once.
+    /// Whether disks and state machines wait for explicit steps instead of responding immediately.
     slow: bool,
-    /// Memory for a few entries only.
+    /// Whether the memory limits allow only a few entries.
     small: bool,
 }
 
@@ -103,7 +104,8 @@ fn shape() -> impl Strategy<Value = Shape> {
     (1u64..=5, spares, any::<bool>(), any::<bool>(), any::<bool>()).prop_map(shape)
 }
 
-/// No interleaving breaks a rule, all heal, and together they reach what there is to be reached.
+/// No interleaving violates an invariant, every group heals, and the runs together cover all
+/// expected events.
 #[test]
 fn no_interleaving_breaks_a_rule() {
     let config = ProptestConfig {
@@ -147,7 +149,7 @@ fn no_interleaving_breaks_a_rule() {
     assert!(missed.is_empty(), "no interleaving has come to: {}", missed.join(", "));
 }
 
-/// Carries out the steps; returns the names of what happened.
+/// Executes the steps and returns the names of the events that occurred.
 fn run(shape: &Shape, steps: &[Step]) -> BTreeSet<String> {
     let Shape { small, lease, .. } = *shape;
     let configure = move |config: &mut Config| {
@@ -252,7 +254,7 @@ fn move_message(world: &mut World, at: u8, arrives: bool, stays: bool) {
     }
 }
 
-/// One or two wishes at once, sensible or not.
+/// Requests one or two membership changes at once, which may be invalid.
 fn change(world: &mut World, leader: MemberId, id: MemberId, wish: u8) {
     let info = || MemberInfo { name: format!("server {id}"), ..MemberInfo::default() };
     let next = MemberId(id.0 % world.ids().len() as u64 + 1);

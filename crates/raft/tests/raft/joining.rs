@@ -1,4 +1,4 @@
-//! A server that joins: what it was started with is no configuration of the log.
+//! The configuration that a joining server is started with is not a configuration from the log.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use kvraft_raft::{Body, Config, Input, Message, Output, Raft, RoleName, Start};
 
 const ME: MemberId = MemberId(1);
 
-/// Longer than any wait for a leader.
+/// Longer than any election timeout.
 const LONG: Duration = Duration::from_secs(10);
 
 fn members() -> Members {
@@ -20,8 +20,8 @@ fn members() -> Members {
     draft.finish().unwrap()
 }
 
-/// The role of a server whose log is one entry, long after a voter without a log asked for its
-/// vote.
+/// The role of a server with a one-entry log, long after a voter with an empty log requested its
+/// pre-vote.
 fn role_when_needed(kind: EntryKind, payload: Bytes) -> RoleName {
     let mut start = Start::fresh(members());
     start.hard_state.term = Term(1);
@@ -37,8 +37,8 @@ fn role_when_needed(kind: EntryKind, payload: Bytes) -> RoleName {
     raft.status().role
 }
 
-/// It names the server as a learner, whatever it is to become: by that alone it does not campaign,
-/// whoever asks. By the same configuration in its log it does.
+/// The startup configuration lists the server as a learner, whatever its future role, and never
+/// makes it campaign. The same configuration in its log does.
 #[test]
 fn learner_helps_by_a_configuration_of_its_log_alone() {
     let in_log = role_when_needed(EntryKind::Config, members().encode());

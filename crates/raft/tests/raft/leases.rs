@@ -1,5 +1,5 @@
-//! Leases at their border: the leader's clock is slow, the voters' are fast, and the answers that
-//! renew the lease are late.
+//! Worst-case read leases: the leader's clock is slow, the voters' clocks are fast, and the
+//! responses that renew the lease are late.
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use crate::world::World;
 const LEADER: MemberId = MemberId(1);
 const VOTERS: [MemberId; 2] = [MemberId(2), MemberId(3)];
 
-/// However late its last confirmation comes, a leader that nobody hears any more answers no read by
-/// lease once another has committed something.
+/// However late its last confirmation arrives, a partitioned leader serves no lease read once
+/// another leader has committed an entry.
 #[test]
 fn lease_ends_before_another_leader_commits() {
     let mut read_by_lease = 0;
@@ -28,7 +28,8 @@ fn lease_ends_before_another_leader_commits() {
     assert_eq!(succeeded, 20, "the others go on without the leader");
 }
 
-/// Returns how many reads the cut off leader answered, and whether another has committed.
+/// Returns the number of reads that the partitioned leader served, and whether another leader has
+/// committed.
 fn run(seed: u64, delay_ms: u64) -> (usize, bool) {
     let mut world = World::new(3, seed, |config| {
         config.lease = Some(LeaseReads { drift_ppm_max: 100_000, margin: Duration::ZERO });
@@ -43,7 +44,7 @@ fn run(seed: u64, delay_ms: u64) -> (usize, bool) {
     world.settle_network();
     world.run(world.now + Duration::from_millis(500));
     assert_eq!(world.leader(), Some(LEADER));
-    // One more heartbeat is heard; its answers are on their way, and nothing else gets through.
+    // Deliver one more heartbeat, hold back its responses, and then partition the leader.
     world.now = world.due(LEADER).unwrap();
     world.turn(LEADER, Vec::new());
     for heartbeat in std::mem::take(&mut world.network) {
@@ -71,7 +72,7 @@ fn run(seed: u64, delay_ms: u64) -> (usize, bool) {
     (answered, commit < world.commit_max())
 }
 
-/// Everyone who is due acts, whoever leads writes, and the old leader is asked.
+/// Advances time by 1 ms, proposes at any new leader, and sends a read to the old leader.
 fn pass_a_millisecond(world: &mut World) {
     let next: Instant = world.now + Duration::from_millis(1);
     world.run(next);

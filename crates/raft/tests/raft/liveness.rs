@@ -1,4 +1,5 @@
-//! Faults that stay for ever: a majority that can talk goes on, whatever the others hear and say.
+//! Liveness under permanent faults: a connected majority makes progress, regardless of what the
+//! other servers send or receive.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -8,18 +9,18 @@ use proptest::prelude::*;
 
 use crate::{random::Climate, world::World};
 
-/// What is wrong with one server that is not of the majority.
+/// A permanent fault of a server outside the majority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
-    /// Hears nothing, and is heard.
+    /// Can send but not receive.
     Deaf,
-    /// Hears everything, and is not heard.
+    /// Can receive but not send.
     Mute,
     /// Some links work in one direction, some in both, some in none.
     OneWay,
-    /// Comes and goes, links and connections, for ever.
+    /// Its links and connections keep going up and down.
     Flapping,
-    /// Its disk finishes nothing.
+    /// Its disk never completes a write.
     Hung,
 }
 
@@ -36,8 +37,8 @@ fn fault() -> impl Strategy<Value = Fault> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(150))]
 
-    /// Whatever happened before, and whatever is wrong with a minority for ever: within ten seconds
-    /// there is a leader that commits, and as long as nobody flaps it stays.
+    /// After any history, and with any permanent faults in a minority, a leader commits within ten
+    /// seconds. It remains leader unless a server is flapping.
     #[test]
     fn majority_that_can_talk_goes_on(
         servers in 3u64..=5,
@@ -96,7 +97,7 @@ fn break_links(world: &mut World, id: MemberId, fault: Fault, prng: &mut Prng) {
     }
 }
 
-/// Lets time pass in tenths of a second, in which whoever leads writes.
+/// Advances time in `count` steps of 100 ms, proposing at every leader in each step.
 fn live(world: &mut World, broken: &[(MemberId, Fault)], count: u64, prng: &mut Prng) {
     for _ in 0..count {
         for (id, fault) in broken {
@@ -117,7 +118,7 @@ fn live(world: &mut World, broken: &[(MemberId, Fault)], count: u64, prng: &mut 
     }
 }
 
-/// Each link of the server may break or come back, and both ends may notice.
+/// Randomly breaks or restores each of the server's links, and notifies both ends.
 fn flap(world: &mut World, id: MemberId, prng: &mut Prng) {
     for peer in world.ids().into_iter().filter(|peer| *peer != id) {
         if !prng.chance(1, 4) {

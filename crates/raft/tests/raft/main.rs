@@ -1,5 +1,5 @@
-//! Consensus seen from outside: scenarios as text, random runs with every rule checked, and peers
-//! that lie.
+//! Black-box tests of consensus: text scenarios, random runs with all invariants checked, and
+//! forged peer messages.
 
 #[cfg(test)]
 mod bounds;

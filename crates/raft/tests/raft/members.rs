@@ -1,4 +1,4 @@
-//! Who takes part in a world: changes that are asked for, and what must be so of configurations.
+//! Membership in the test world: change requests and configuration invariants.
 
 use kvraft_base::{Entry, EntryKind, Index, MemberId, Members, Ticket};
 use kvraft_raft::{Change, Input, Membership};
@@ -6,20 +6,20 @@ use kvraft_raft::{Change, Input, Membership};
 use crate::world::World;
 
 impl World {
-    /// Asks for another leader.
+    /// Requests a leadership transfer.
     pub(crate) fn transfer(&mut self, id: MemberId, to: Option<MemberId>) {
         let ticket = Ticket(self.ticket());
         self.turn(id, vec![Input::Transfer { ticket, to }]);
     }
 
-    /// Asks for other members.
+    /// Requests a membership change and returns its ticket.
     pub(crate) fn change(&mut self, id: MemberId, changes: Vec<Change>) -> u64 {
         let ticket = self.ticket();
         self.turn(id, vec![Input::ChangeMembers { ticket: Ticket(ticket), changes }]);
         ticket
     }
 
-    /// What a machine that has applied everything up to `index` knows.
+    /// The configuration of a state machine that has applied everything up to `index`.
     pub(crate) fn members_at(&self, index: Index) -> Members {
         let mut entries = self.rules.committed.range(..=index).rev().map(|(_, entry)| entry);
         let last = entries.find(|entry| entry.kind == EntryKind::Config);
@@ -37,7 +37,8 @@ impl World {
         }
     }
 
-    /// The last configuration in the log is in force, committed or not (Raft §6).
+    /// Checks that the last configuration in the log is in effect, whether committed or not (Raft
+    /// §6).
     pub(crate) fn check_members(&mut self, id: MemberId, members: &Members) {
         let node = self.node(id);
         let journal = node.journal();

@@ -1,5 +1,5 @@
-//! Random interleavings: everything that can be lost, repeated, delayed or crashed is, and the rules
-//! of Raft are checked at every step; then the world heals and must make progress.
+//! Random runs with loss, duplication, delays and crashes. Raft's invariants are checked at every
+//! step. Finally the group heals and must make progress.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -9,7 +9,7 @@ use proptest::prelude::*;
 
 use crate::world::World;
 
-/// How rough a run is, in percent of its steps.
+/// The parameters of a run. Fault rates are percentages of its steps.
 #[derive(Clone, Debug)]
 pub(crate) struct Climate {
     servers: u64,
@@ -21,7 +21,7 @@ pub(crate) struct Climate {
     duplication: u64,
     crashes: u64,
     small_window: bool,
-    /// Reads by lease, and clocks that differ by nearly as much as is allowed.
+    /// Whether to use lease reads, with clock drift near the allowed maximum.
     lease: bool,
     /// Longest time between two steps.
     pace_ms: u64,
@@ -50,8 +50,9 @@ fn climate() -> impl Strategy<Value = Climate> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
-    /// Election safety, log matching, leader completeness, state machine safety, durability of what
-    /// is committed and linearizable read indexes hold whatever happens, and a healed group works.
+    /// Election safety, log matching, leader completeness, state machine safety, durability of
+    /// committed entries and linearizable read indexes hold under all faults, and a healed group
+    /// makes progress.
     #[test]
     fn rules_hold_in_any_weather(climate in climate()) {
         run(&climate);
@@ -61,13 +62,13 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(120))]
 
-    /// The same while servers come, go, are promoted and demoted, any number at once.
+    /// The invariants hold while any number of servers are added, removed, promoted and demoted.
     #[test]
     fn rules_hold_while_members_change(climate in climate(), spares in 1u64..=4) {
         run(&Climate { spares, ..climate });
     }
 
-    /// Reads by lease miss nothing, whatever the clocks do within their bound.
+    /// Lease reads are never stale while clock drift stays within its bound.
     #[test]
     fn rules_hold_with_leases(climate in climate(), spares in 0u64..=2) {
         run(&Climate { spares, lease: true, ..climate });
@@ -75,7 +76,7 @@ proptest! {
 }
 
 impl Climate {
-    /// Short and rough.
+    /// A short run with high fault rates.
     pub(crate) fn rough(servers: u64, seed: u64, steps: u64, lease: bool) -> Self {
         Self {
             servers,
@@ -91,12 +92,12 @@ impl Climate {
         }
     }
 
-    /// A world that has been through it.
+    /// Executes the run and returns the resulting world.
     pub(crate) fn play(&self) -> World {
         self.play_with(|world, prng| step(world, self, prng))
     }
 
-    /// A world that has been through it, with more happening in each step.
+    /// Executes the run with a custom `step` function, and returns the resulting world.
     pub(crate) fn play_with(&self, mut step: impl FnMut(&mut World, &mut Prng)) -> World {
         let (small, lease) = (self.small_window, self.lease);
         let configure = move |config: &mut Config| {
@@ -163,7 +164,7 @@ pub(crate) fn step(world: &mut World, climate: &Climate, prng: &mut Prng) {
         }
         64..70 => crash_or_start(world, climate, id, prng),
         70..71 => {
-            // The process stands still for a while, and so does its view of time.
+            // Simulate a process pause, during which the server does not observe time passing.
             world.now = world.now + prng.duration(Duration::ZERO, Duration::from_millis(1500));
         }
         71..76 if 0 < climate.spares => change_members(world, leader, prng),
@@ -171,13 +172,13 @@ pub(crate) fn step(world: &mut World, climate: &Climate, prng: &mut Prng) {
             let to = prng.pick(&ids).copied().filter(|_| prng.chance(3, 4));
             world.transfer(leader, to);
         }
-        // Whoever watches from outside errs, or lies.
+        // An external observer sends a false hint.
         79..84 => world.turn(id, vec![Input::LeaderSuspected]),
         _ => {}
     }
 }
 
-/// Wishes for one to four servers whatever comes to mind.
+/// Requests random membership changes for one to four servers.
 fn change_members(world: &mut World, leader: MemberId, prng: &mut Prng) {
     let all = world.ids();
     let count = prng.between(1, 4);
@@ -223,7 +224,7 @@ fn deliver_any(world: &mut World, climate: &Climate, prng: &mut Prng) {
     if world.network.is_empty() {
         return;
     }
-    // Mostly in order, sometimes any.
+    // Deliver mostly in order, and occasionally out of order.
     let count = world.network.len() as u64;
     let at = if prng.chance(9, 10) { 0 } else { prng.below(count.min(50)) };
     let at = usize::try_from(at).unwrap();
@@ -246,7 +247,8 @@ fn settle_any(world: &mut World, id: MemberId, prng: &mut Prng) {
     }
 }
 
-/// Begins an installation, or ends one that was begun. Whatever happens, the sender hears of it.
+/// Starts a snapshot install, or finishes one in progress. The sender is always notified of the
+/// result.
 fn ship_any(world: &mut World, prng: &mut Prng) {
     let installing = world.ids().into_iter().find(|id| world.nodes[id].installing.is_some());
     if let Some(id) = installing {
@@ -268,7 +270,7 @@ fn crash_or_start(world: &mut World, climate: &Climate, id: MemberId, prng: &mut
     }
 }
 
-/// Every server runs, with a disk and a machine that work; links are as they were.
+/// Brings every server up with a working disk and state machine. Blocked links stay blocked.
 pub(crate) fn mend_servers(world: &mut World) {
     for id in world.ids() {
         world.node(id).manual_disk = false;
@@ -292,7 +294,7 @@ pub(crate) fn mend_servers(world: &mut World) {
     }
 }
 
-/// Everything works again, so within a few seconds everyone has everything.
+/// Repairs all servers, and checks that every member catches up within a few seconds.
 pub(crate) fn heal(world: &mut World) {
     mend_servers(world);
     for _ in 0..40 {

@@ -1,8 +1,10 @@
-//! A reference model of the replicated log, simple enough to be believed: a position holds one
-//! entry, everywhere and for ever; what is committed is one growing list; of the configurations in
-//! it each follows from the one before; who holds a lease knows of all that is committed.
+//! A simple reference model of the replicated log. It checks that:
+//! - a position holds the same entry on every server, at all times;
+//! - the committed entries form a single append-only list;
+//! - each committed configuration is a valid successor of the previous one;
+//! - a lease holder knows all committed entries.
 //!
-//! Why: the servers' own assertions speak of one server at a time, this speaks of all of them.
+//! The servers' own assertions cover one server at a time, while this model covers the whole group.
 
 use std::collections::BTreeMap;
 
@@ -11,21 +13,21 @@ use kvraft_raft::{RoleName, Status};
 
 use crate::{disk::Disk, members::decode_members, world::World};
 
-/// What the whole group has agreed on so far.
+/// The group's agreed state so far.
 #[derive(Default)]
 pub(crate) struct Reference {
-    /// What has ever been seen at a position in any journal.
+    /// Every entry ever seen in any journal, by position.
     entries: BTreeMap<Position, Entry>,
-    /// What is committed, from index 1 on.
+    /// The committed entries, starting at index 1.
     committed: Vec<Entry>,
-    /// The last look at each life of each server.
+    /// The last observed status and log of each incarnation of each server.
     before: BTreeMap<(MemberId, u64), (Status, Vec<Entry>)>,
-    /// Highest term, and its vote, that each server has had, over all its lives.
+    /// Each server's highest term and its vote in that term, across all incarnations.
     votes: BTreeMap<MemberId, (Term, Option<MemberId>)>,
 }
 
 impl Reference {
-    /// Holds every server against the model.
+    /// Checks every server against the model.
     pub(crate) fn check(&mut self, world: &World) {
         for (id, node) in &world.nodes {
             let journal = node.journal();
@@ -42,7 +44,8 @@ impl Reference {
         self.check_leases(world);
     }
 
-    /// Committed configurations follow each other by one voter, or through a joint one (Raft §6).
+    /// Consecutive committed configurations differ by at most one voter, or go through a joint
+    /// configuration (Raft §6).
     fn check_members(&self, world: &World) {
         let mut before = world.members.clone();
         for entry in self.committed.iter().filter(|entry| entry.kind == EntryKind::Config) {
@@ -62,7 +65,7 @@ impl Reference {
         }
     }
 
-    /// As long as a server may read by lease, no later leader has committed anything.
+    /// While a server holds a read lease, no later leader has committed anything.
     fn check_leases(&self, world: &World) {
         let last = self.committed.last().map_or(Term::ZERO, |entry| entry.term);
         for (id, node) in &world.nodes {
@@ -72,7 +75,7 @@ impl Reference {
         }
     }
 
-    /// Log matching, and that nothing is in a log but what a leader put there.
+    /// Checks log matching, and that logs contain only entries that a leader appended.
     fn check_journal(&mut self, world: &World, journal: &Disk) {
         for entry in &journal.entries {
             let known = self.entries.entry(entry.position()).or_insert_with(|| entry.clone());
@@ -83,7 +86,7 @@ impl Reference {
         }
     }
 
-    /// What one server knows as committed is what everyone has.
+    /// Checks that a server's committed entries match the group's.
     fn check_commit(&mut self, journal: &Disk, status: &Status) {
         for entry in journal.entries.iter().filter(|entry| entry.index <= status.commit) {
             let at = usize::try_from(entry.index.0 - 1).unwrap();
@@ -97,7 +100,7 @@ impl Reference {
         }
     }
 
-    /// The invariants of one server, by what it says of itself now and what it said before.
+    /// Checks one server's invariants against its current and previous status.
     fn check_own(&mut self, id: MemberId, life: u64, journal: &Disk, status: Status) {
         assert!(status.applied <= status.commit, "only what is committed is applied");
         assert!(status.applied <= status.durable, "only what is durable is applied");
@@ -129,8 +132,9 @@ impl Reference {
         self.before.insert((id, life), (status, journal.entries.clone()));
     }
 
-    /// What is committed is durable on a quorum, whoever is down: of the last committed
-    /// configuration, or of a later one, which is in force from where it is appended.
+    /// Checks that committed entries are durable on a quorum, including servers that are down. The
+    /// quorum may be of the last committed configuration or of a later one, which takes effect when
+    /// it is appended.
     fn check_durability(&self, world: &World) {
         let is_config = |entry: &&Entry| entry.kind == EntryKind::Config;
         let last = self.committed.iter().rfind(is_config);

@@ -1,44 +1,49 @@
-//! Scenarios as text: `testdata/*.txt`, commands and what they print. `UPDATE_GOLDENFILES=1` writes
-//! what is printed; the difference is reviewed like code. A command in parentheses prints nothing.
+//! Golden-file scenarios in `testdata/*.txt`, which hold commands and their expected output.
+//! `UPDATE_GOLDENFILES=1` rewrites the output; review the diff like code. A command in parentheses
+//! prints nothing.
 //!
-//! Ids and numbers are plain, lists are quoted.
+//! Ids and numbers are unquoted, and lists are quoted.
 //!
 //! Servers and disks:
-//! - `cluster N [SETTING=NUMBER …]`: servers 1 to N, not yet started; see [`Script::cluster`];
+//! - `cluster N [SETTING=NUMBER …]`: creates servers 1 to N without starting them; see
+//!   [`Script::cluster`];
 //! - `disk ID log="TERM TERMxCOUNT …" [term=T] [commit=I] [applied=I] [released=I] [attested=I]
-//!   [config=I] [members=1]`: what the server finds at its start. The entry at `config` is the
-//!   cluster's configuration; with `members`, the journal names the one in force where it begins;
+//!   [config=I] [members=1]`: sets the server's disk contents at startup. The entry at `config` is
+//!   the cluster's configuration. With `members`, the journal records its base configuration;
 //! - `start [ID …]`, `crash ID`;
-//! - `damage ID keep=I`: loses what was durable after that entry;
-//! - `hold ID`: writes wait, until `sync ID [COUNT]` syncs them;
-//! - `stall ID`: the machine waits, until `apply ID [COUNT]` lets it apply;
-//! - `free ID`: disk and machine keep up again;
-//! - `settle ID [release=I]`: the table gets what is applied, and the journal lets go of entries.
+//! - `damage ID keep=I`: drops the durable entries after that index;
+//! - `hold ID`: holds writes until `sync ID [COUNT]` syncs them;
+//! - `stall ID`: stalls the state machine until `apply ID [COUNT]` lets it apply entries;
+//! - `free ID`: lets the disk and state machine run freely again;
+//! - `settle ID [release=I]`: checkpoints the applied state, and releases journal entries.
 //!
 //! Network and time:
-//! - `block FROM TO`, `unblock FROM TO`: one direction of a link;
-//! - `cut ID`, `heal ID`: all links of a server;
-//! - `close ID PEER`, `open ID PEER`: the server hears that of the connection;
-//! - `deliver [type=BODY] [from=ID] [to=ID] [skip=N] [count=N]`: what is on its way now;
-//! - `drop …`: loses it, `repeat …`: delivers and keeps it;
-//! - `together …`: delivers what is for one server in one turn;
-//! - `stabilize`: delivers everything, without time;
-//! - `inject FROM TO term=T BODY …`: a forged message, see `inject.rs`;
-//! - `ship`: sends waiting snapshots; `ship start` and `ship end` do so in two steps;
-//! - `ship repeat`: they may come again, `ship unreported`: the sender does not hear of it;
-//! - `timeout ID`: time moves to this server's deadline, which fires;
-//! - `run MS`: everything happens, `pause MS`: time passes, and nobody is there to see it.
+//! - `block FROM TO`, `unblock FROM TO`: blocks or unblocks one direction of a link;
+//! - `cut ID`, `heal ID`: cuts or restores all links of a server;
+//! - `close ID PEER`, `open ID PEER`: notifies the server that the connection closed or opened;
+//! - `deliver [type=BODY] [from=ID] [to=ID] [skip=N] [count=N]`: delivers matching messages that
+//!   are currently in flight;
+//! - `drop …` discards them, and `repeat …` delivers them and keeps them in flight;
+//! - `together …`: delivers each server's messages in a single turn;
+//! - `stabilize`: delivers all messages without advancing time;
+//! - `inject FROM TO term=T BODY …`: delivers a forged message; see `inject.rs`;
+//! - `ship`: sends pending snapshots; `ship start` and `ship end` do so in two steps;
+//! - `ship repeat` keeps them pending for redelivery, and `ship unreported` does not notify the
+//!   sender;
+//! - `timeout ID`: advances time to this server's deadline and fires it;
+//! - `run MS` runs all servers for that long, and `pause MS` advances time without running them.
 //!
-//! Requests, and what is printed:
-//! - `elect ID`: starts who is not up, lets this server campaign and everyone answer;
-//! - `suspect ID`: somebody outside says to it that its leader is dead;
-//! - `propose ID [VALUE …]`, `batch ID [VALUE …]`: in one turn, `read ID`;
-//! - `change ID [voter|learner|auto|remove|promote|demote|update=ID …]`: all in one. `auto` is a
-//!   learner to be promoted when in step; spares come with `cluster N spare=M`;
-//! - `transfer ID [SUCCESSOR]`: leadership is handed over;
+//! Requests and output:
+//! - `elect ID`: starts any stopped servers, lets this server campaign, and delivers all responses;
+//! - `suspect ID`: gives the server an external hint that its leader has failed;
+//! - `propose ID [VALUE …]`, `batch ID [VALUE …]` (in a single turn), `read ID`;
+//! - `change ID [voter|learner|auto|remove|promote|demote|update=ID …]`: requests all changes at
+//!   once. `auto` adds a learner that is promoted once it has caught up. Spare servers are created
+//!   with `cluster N spare=M`;
+//! - `transfer ID [SUCCESSOR]`: transfers leadership;
 //! - `status [ID …]`, `log [ID …]`, `members [ID …]`;
-//! - `pending`: the messages on their way, `due ID`: how far a server's deadline is;
-//! - `verbose`: also prints messages as they leave.
+//! - `pending` prints the messages in flight, and `due ID` the time until a server's deadline;
+//! - `verbose`: also prints messages as they are sent.
 
 use std::{
     error::Error,
@@ -55,7 +60,7 @@ use kvraft_raft::{Change, Config, Input, LeaseReads, Membership, Message, RoleNa
 
 use crate::{inject, text::describe, world::World};
 
-/// Every file is a scenario, and says first which rule it shows.
+/// Runs every scenario file. Each must begin with a comment that states the rule it demonstrates.
 #[test]
 fn scenarios_print_what_is_recorded() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata");
@@ -72,7 +77,7 @@ fn scenarios_print_what_is_recorded() {
             let mut script = Script { world: World::new(1, 1, |_| {}) };
             goldenscript::run(&mut script, &path).unwrap();
         };
-        // All of them run, so that one look shows everything that a change has moved.
+        // Continue after a failure, so that one run shows every scenario that a change affects.
         if catch_unwind(AssertUnwindSafe(run)).is_err() {
             failed.push(name);
         }
@@ -86,7 +91,7 @@ struct Script {
 
 pub(crate) type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-/// Arguments of a command: plain ones in order, named ones by name.
+/// A command's positional and named arguments.
 pub(crate) struct Args<'a>(&'a [Argument]);
 
 impl<'a> Args<'a> {
@@ -101,7 +106,8 @@ impl<'a> Args<'a> {
         Ok(self.named(name).map(str::parse).transpose()?)
     }
 
-    /// `4` is one of term 4, `4x20` are twenty, `4..8` are 4, 6 and 8.
+    /// Parses a list of terms: `4` is one entry of term 4, `4x20` is twenty, and `4..8` is 4, 6 and
+    /// 8.
     pub(crate) fn terms(&self, name: &str) -> Result<Vec<u64>> {
         let mut terms = Vec::new();
         for run in self.named(name).unwrap_or_default().split_whitespace() {
@@ -239,7 +245,7 @@ impl Script {
         }
     }
 
-    /// Commands by which a server's disk and machine get on with their work.
+    /// Commands that advance a server's disk and state machine.
     fn progress(&mut self, name: &str, args: &Args<'_>) -> Result<()> {
         let id = args.id(0)?;
         if name == "settle" {
@@ -452,7 +458,7 @@ impl Script {
         Ok(text)
     }
 
-    /// What is in force at each server.
+    /// Prints the configuration in effect at each server.
     fn members(&self, args: &Args<'_>) -> Result<String> {
         let mut text = String::new();
         for id in self.ids(args)? {
@@ -476,7 +482,7 @@ impl Script {
     }
 }
 
-/// Entries of one term, as `disk` takes them.
+/// Formats a run of entries with the same term, in the syntax of `disk`.
 fn run(entries: &[Entry]) -> String {
     let term = entries[0].term;
     match entries.len() {
@@ -485,7 +491,7 @@ fn run(entries: &[Entry]) -> String {
     }
 }
 
-/// Entries of these terms, after `index`. Equal places have equal contents.
+/// Creates entries with these terms after `index`. Equal positions get equal payloads.
 pub(crate) fn make_entries(index: u64, terms: &[u64]) -> Vec<Entry> {
     let make = |(term, index)| {
         let payload = Bytes::from(format!("{term}.{index}"));

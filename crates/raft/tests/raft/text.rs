@@ -1,4 +1,4 @@
-//! Events and messages as lines of a scenario.
+//! Formats events and messages as lines of scenario output.
 
 use kvraft_raft::{AppendOutcome, Body, Event, Message};
 

@@ -1,8 +1,7 @@
-//! A small world for servers of one group: a network that is a list, disks that forget what was not
-//! made durable, and the rules of Raft checked at every step.
+//! A minimal simulator for one Raft group. The network is a list of messages, disks lose unsynced
+//! writes on a crash, and Raft's invariants are checked at every step.
 //!
-//! Every input is encoded and decoded before it is given to a server, so that the encoding is tested
-//! with everything else.
+//! Every input is encoded and decoded before a server receives it, which also tests the encoding.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -21,7 +20,7 @@ use crate::{
     text::{compact, describe},
 };
 
-/// One server and what belongs to it.
+/// One server, with its disk and state machine.
 pub(crate) struct Node {
     pub(crate) config: Config,
     pub(crate) raft: Option<Raft>,
@@ -29,16 +28,16 @@ pub(crate) struct Node {
     /// Written, not yet durable.
     pub(crate) writes: VecDeque<Write>,
     pub(crate) manual_disk: bool,
-    /// Handed over, not yet applied.
+    /// Committed entries that were passed to the state machine but are not yet applied.
     machine: VecDeque<Entry>,
     pub(crate) manual_machine: bool,
     pub(crate) applied: Position,
     pub(crate) installing: Option<Shipment>,
     pub(crate) cut: bool,
     pub(crate) lives: u64,
-    /// How much faster its clock goes than the world's, in parts per million.
+    /// The clock's drift relative to the world's clock, in parts per million. Positive is faster.
     pub(crate) drift_ppm: i64,
-    /// Its configuration when its last turn ended, and what was last traced of it.
+    /// The configuration at the end of the last turn. `members_told` is the last one traced.
     pub(crate) members: Members,
     pub(crate) members_told: String,
 }
@@ -58,7 +57,7 @@ impl Node {
     }
 }
 
-/// A snapshot that a leader wants to be sent.
+/// A snapshot that a leader has requested to be sent.
 #[derive(Clone, Debug)]
 pub(crate) struct Shipment {
     pub(crate) from: MemberId,
@@ -67,21 +66,21 @@ pub(crate) struct Shipment {
     pub(crate) position: Position,
 }
 
-/// Everything.
+/// The servers, the network and the clock.
 pub(crate) struct World {
     pub(crate) nodes: BTreeMap<MemberId, Node>,
     pub(crate) members: Members,
     pub(crate) network: Vec<Message>,
-    /// Links on which nothing arrives, from whom to whom.
+    /// Directed links that drop all messages, as (sender, receiver).
     pub(crate) blocked: BTreeSet<(MemberId, MemberId)>,
     pub(crate) shipments: Vec<Shipment>,
     pub(crate) now: Instant,
-    /// What happened since it was last taken, as text.
+    /// Lines that describe the events since the trace was last drained.
     pub(crate) trace: Vec<String>,
-    /// Also trace messages as they leave.
+    /// Whether to also trace messages as they are sent.
     pub(crate) verbose: bool,
     pub(crate) proposed: BTreeMap<u64, Result<Position, Refusal>>,
-    /// What clients were told: which payload is at a position, if it commits.
+    /// The payloads of accepted proposals, by the position reported to the client.
     pub(crate) accepted: BTreeMap<Position, Bytes>,
     payloads: BTreeMap<u64, Bytes>,
     pub(crate) reads: BTreeMap<u64, Result<Index, Refusal>>,
@@ -90,16 +89,17 @@ pub(crate) struct World {
     pub(crate) rules: Rules,
 }
 
-/// What has been seen, to be held against what comes (Raft figure 3).
+/// The history against which Raft's safety properties are checked (Raft figure 3).
 #[derive(Default)]
 pub(crate) struct Rules {
     leaders: BTreeMap<Term, MemberId>,
     votes: BTreeMap<(MemberId, Term), MemberId>,
     pub(crate) committed: BTreeMap<Index, Entry>,
-    /// The term that whoever applied an entry first was in: it was committed in none later.
+    /// The term of the server that first applied each entry: an upper bound on the term in which it
+    /// was committed.
     committed_by: BTreeMap<Index, Term>,
     commit_max: Index,
-    /// Commit index of the world when the read was asked.
+    /// The group's commit index when each read was issued.
     reads: BTreeMap<u64, Index>,
 }
 
@@ -108,7 +108,8 @@ impl World {
         Self::with_spares(count, 0, seed, configure)
     }
 
-    /// Servers after the first `count` are not members yet; what they know are those who are.
+    /// Creates `count` members and `spare_count` servers that are not members yet. The spares start
+    /// with the members' configuration.
     pub(crate) fn with_spares(
         count: u64,
         spare_count: u64,
@@ -168,14 +169,14 @@ impl World {
         self.nodes.get_mut(&id).expect("the script names an existing server")
     }
 
-    /// What a server's clock shows.
+    /// The time on a server's local clock.
     pub(crate) fn clock(&self, id: MemberId) -> Instant {
         let ppm = i128::from(self.nodes[&id].drift_ppm);
         let now = i128::from(self.now.0);
         Instant(u64::try_from(now + now * ppm / 1_000_000).unwrap())
     }
 
-    /// When, in the world's time, a server's deadline passes.
+    /// A server's deadline, converted to world time.
     pub(crate) fn due(&self, id: MemberId) -> Option<Instant> {
         let node = &self.nodes[&id];
         let deadline = node.raft.as_ref()?.deadline();
@@ -211,7 +212,8 @@ impl World {
             attested: disk.attested,
         };
         node.applied = disk.table;
-        // What a script puts on a disk before the first start counts as agreed.
+        // Entries that a script marks as committed or applied before the first start count as
+        // committed.
         let given = disk.hard_state.commit.min(disk.last().index).max(disk.table.index);
         let seed = seed.wrapping_mul(1000) + node.lives;
         node.raft = Some(Raft::new(node.config.clone(), start, seed, now)?);
@@ -220,7 +222,7 @@ impl World {
         Ok(())
     }
 
-    /// Power fails: what is not durable is gone.
+    /// Simulates a power loss, which discards everything that is not durable.
     pub(crate) fn crash(&mut self, id: MemberId) {
         let node = self.node(id);
         node.raft = None;
@@ -231,8 +233,8 @@ impl World {
         }
     }
 
-    /// Gives inputs to a server, ends the turn, and carries out what it asks for; again as long as
-    /// its own disk and machine answer.
+    /// Feeds inputs to a server, finishes the turn, and executes its outputs. Repeats as long as
+    /// its own disk and state machine produce new inputs.
     pub(crate) fn turn(&mut self, id: MemberId, inputs: Vec<Input>) {
         let mut inputs = inputs;
         for _ in 0..TURNS_MAX {
@@ -314,7 +316,8 @@ impl World {
         for request in out.snapshots {
             let position = self.nodes[&id].disk.table;
             let (from, to, term) = (id, request.to, request.term);
-            // Asked for with every heartbeat until it is there.
+            // A state-only snapshot is requested with every heartbeat until it arrives, so skip
+            // duplicates.
             let waits = |other: &Shipment| (other.from, other.to, other.term) == (from, to, term);
             if !request.state_only || !self.shipments.iter().any(waits) {
                 self.shipments.push(Shipment { from, to, term, position });
@@ -329,7 +332,8 @@ impl World {
             let leader = *self.rules.leaders.entry(*term).or_insert(id);
             assert_eq!(leader, id, "election safety: one leader per term");
             let journal = self.nodes[&id].journal();
-            // A candidate whose votes were late may lead when a later term has committed already.
+            // A candidate with delayed votes may become leader after a later term has already
+            // committed.
             let is_earlier = |(index, _): &(&Index, &Entry)| self.rules.committed_by[index] < *term;
             for (index, entry) in self.rules.committed.iter().filter(is_earlier) {
                 let has = *index <= journal.released.index || journal.entries.contains(entry);
@@ -350,7 +354,7 @@ impl World {
         self.reads.insert(ticket.0, result);
     }
 
-    /// The machine takes in the oldest entries that it was handed.
+    /// Applies up to `count` of the oldest entries queued for the state machine.
     pub(crate) fn apply(&mut self, id: MemberId, count: usize) -> Option<Input> {
         let node = self.node(id);
         let count = count.min(node.machine.len());
@@ -406,7 +410,7 @@ impl World {
         last.map(|write| Input::Durable { write })
     }
 
-    /// The table now holds what the machine has applied; the journal before it may be released.
+    /// Checkpoints the applied state, and optionally releases the journal up to `release`.
     pub(crate) fn settle(&mut self, id: MemberId, release: Option<Index>) {
         let node = self.node(id);
         let Some(durable) = node.status().map(|status| status.durable) else { return };
@@ -420,7 +424,7 @@ impl World {
         self.turn(id, vec![Input::Released { position }]);
     }
 
-    /// A snapshot arrives whole. Returns whether its installation has begun.
+    /// Delivers a complete snapshot. Returns whether its install has started.
     pub(crate) fn begin_install(&mut self, shipment: &Shipment) -> bool {
         let Shipment { from, to, term, position } = *shipment;
         let node = self.node(to);
@@ -433,7 +437,7 @@ impl World {
         true
     }
 
-    /// The same, in one turn with a message that came just before.
+    /// Like `begin_install`, but first delivers a pending message in the same turn.
     pub(crate) fn begin_install_after(&mut self, shipment: &Shipment) -> bool {
         let found = self.network.iter().position(|message| message.to == shipment.to);
         let now = self.clock(shipment.to);
@@ -445,14 +449,14 @@ impl World {
         self.begin_install(shipment)
     }
 
-    /// The store has replaced table and journal; the sender hears of it.
+    /// Completes a snapshot install and notifies the sender.
     pub(crate) fn finish_shipment(&mut self, id: MemberId) {
         if let Some(shipment) = self.install(id) {
             self.report(&shipment, Some(shipment.position));
         }
     }
 
-    /// The store has replaced table and journal.
+    /// Completes a snapshot install by replacing the table and the journal.
     pub(crate) fn install(&mut self, id: MemberId) -> Option<Shipment> {
         let shipment = self.node(id).installing.take()?;
         let position = shipment.position;
@@ -477,7 +481,7 @@ impl World {
         self.turn(shipment.from, vec![report]);
     }
 
-    /// Sends a waiting snapshot, installs it and reports back.
+    /// Sends a pending snapshot, installs it and reports the result to the sender.
     pub(crate) fn ship(&mut self, shipment: &Shipment) -> bool {
         let begun = self.begin_install(shipment);
         if begun {
@@ -518,12 +522,12 @@ impl World {
         self.next_ticket - 1
     }
 
-    /// Delivers or loses a message that has been taken off the network.
+    /// Delivers a message that was removed from the network, or drops it if its link is down.
     pub(crate) fn deliver(&mut self, message: Message) {
         self.deliver_together(vec![message]);
     }
 
-    /// Each server gets all that is for it in one turn.
+    /// Delivers each server's messages in a single turn.
     pub(crate) fn deliver_together(&mut self, messages: Vec<Message>) {
         let mut inputs: BTreeMap<MemberId, Vec<Input>> = BTreeMap::new();
         for message in messages {
@@ -538,7 +542,7 @@ impl World {
         }
     }
 
-    /// Delivers until nothing is on its way. Time stands still.
+    /// Delivers messages until none are in flight, without advancing time.
     pub(crate) fn settle_network(&mut self) {
         for _ in 0..100_000 {
             if self.network.is_empty() {
@@ -550,7 +554,7 @@ impl World {
         panic!("messages follow messages without end");
     }
 
-    /// Lets time pass, delivering everything at once and firing every deadline.
+    /// Advances time to `until`, delivering all messages immediately and firing every deadline.
     pub(crate) fn run(&mut self, until: Instant) {
         loop {
             self.settle_network();
@@ -566,7 +570,8 @@ impl World {
         }
     }
 
-    /// What one server's messages say must be so on its disk when they leave.
+    /// Checks that the vote or acknowledgement in an outgoing message is durable on the sender's
+    /// disk.
     fn check_promise(&mut self, message: &Message) {
         let disk = &self.nodes[&message.from].disk;
         let vote = match &message.body {
@@ -605,7 +610,7 @@ impl World {
             let entry = journal.entries.iter().find(|e| e.index == status.commit).unwrap();
             assert_eq!(entry.term, status.term, "only entries of the own term are counted");
             let holds = |id| self.nodes[&id].disk.contains(entry.position());
-            // The commitment may have let the leader append the next configuration.
+            // This commit may have allowed the leader to append the next configuration.
             let agreed =
                 node.members.is_quorum(holds) || status.membership.members.is_quorum(holds);
             assert!(agreed, "committed is durable on a majority");
@@ -614,7 +619,7 @@ impl World {
         self.check_digest(id, &status);
     }
 
-    /// The numbers that recordings compare are those of the state.
+    /// Checks that the digest values that recordings compare match the server's state.
     fn check_digest(&self, id: MemberId, status: &Status) {
         let raft = self.nodes[&id].raft.as_ref().expect("who has a status runs");
         let number = |id: Option<MemberId>| id.map_or(0, |id| id.0);
@@ -662,10 +667,10 @@ impl World {
     }
 }
 
-/// Far more than what a server's own disk and machine ever have to answer at one time.
+/// Far more consecutive turns than a server's own disk and state machine should ever cause.
 const TURNS_MAX: usize = 10_000;
 
-/// Through bytes and back.
+/// Round-trips an input through its encoding.
 fn recode(input: &Input) -> Input {
     let mut writer = Writer::new();
     input.encode(&mut writer);

@@ -1,6 +1,6 @@
-//! Users and roles in etcd's buckets: `authpb.User`, `authpb.Role`, and two single values.
+//! Users and roles in etcd's buckets: `authpb.User`, `authpb.Role`, and two scalar values.
 //!
-//! Passwords are hashed alike on both sides, so they stay valid.
+//! kvraft and etcd hash passwords the same way, so passwords stay valid.
 
 use std::collections::BTreeMap;
 
@@ -18,10 +18,10 @@ use super::{
 pub(super) const AUTH_ENABLED: &[u8] = b"authEnabled";
 pub(super) const AUTH_REVISION: &[u8] = b"authRevision";
 
-/// The user that can do everything, and its role. etcd keeps both as long as authentication is on.
+/// The name of the superuser and of its role. etcd keeps both while authentication is enabled.
 const ROOT: &str = "root";
 
-/// Writes the three buckets, which follow one another.
+/// Writes the three auth buckets, which are adjacent in name order.
 pub(super) fn write_accounts(
     writer: &mut BoltWriter<'_>,
     records: &dyn Records,
@@ -69,7 +69,7 @@ fn encode_permission(permission: &Permission) -> Vec<u8> {
     row
 }
 
-/// Reads them back.
+/// Reads the users, roles and authentication status from an etcd file.
 pub(super) fn read_accounts(file: &EtcdFile<'_>) -> Result<Accounts, BackupError> {
     let (mut users, mut roles) = (Vec::new(), Vec::new());
     file.rows(AUTH_USERS, &mut |key, row| {

@@ -1,20 +1,20 @@
-//! Backups: a state as a file of etcd's backend, and a data directory made of such a file.
+//! Backups: writes the state as an etcd backend file, and restores a data directory from one.
 //!
-//! Why that format: etcd's tools save, check and restore it, and the same code moves data between
-//! etcd and kvraft in both directions.
+//! With this format, etcd's tools can save, check and restore backups, and the same code migrates
+//! data between etcd and kvraft in both directions.
 //!
-//! Records have the same bytes on both sides, so `HashKV` of the copy equals that of the original.
+//! Records are byte-identical in both systems, so the copy has the same `HashKV` as the original.
 //!
-//! | bucket | what is in it |
+//! | bucket | contents |
 //! |---|---|
 //! | `key` | the records |
 //! | `lease` | leases |
-//! | `meta` | applied position, compaction, configuration, version of the layout |
-//! | `members`, `members_removed`, `cluster` | members and cluster version; a restore ignores them |
-//! | `auth`, `authRoles`, `authUsers` | users and roles, and whether they count |
-//! | `alarm` | nothing |
+//! | `meta` | applied position, compaction, configuration, storage version |
+//! | `members`, `members_removed`, `cluster` | members and cluster version; ignored by a restore |
+//! | `auth`, `authRoles`, `authUsers` | users, roles, and whether authentication is enabled |
+//! | `alarm` | empty |
 //!
-//! What it lacks: sessions, which end with their cluster.
+//! Sessions are not included, because they end with their cluster.
 
 mod accounts;
 pub mod archive;
@@ -43,7 +43,8 @@ use kvraft_store::{OpenError, TableError};
 use crate::RecoverError;
 use archive::ArchiveError;
 
-/// How etcd 3.6 names the layout of its backend. Later ones read it, and 3.5 ignores the name.
+/// The storage version of etcd 3.6's backend. Later versions can read it, and 3.5 ignores the
+/// field.
 pub const STORAGE_VERSION: &str = "3.6.0";
 
 const KEY: &str = "key";
@@ -57,20 +58,20 @@ const CONSISTENT_INDEX: &[u8] = b"consistent_index";
 const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
 const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
 
-/// Why a backup cannot be written, or nothing be made of one.
+/// The reason why a backup or restore failed.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     /// The file cannot be read.
     #[error(transparent)]
     File(#[from] BoltError),
-    /// The file can be read, but what is in it contradicts itself.
+    /// The file is readable, but a row is invalid.
     #[error("bucket {bucket}, key {key}: {error}")]
     Row {
-        /// In which bucket.
+        /// The row's bucket.
         bucket: &'static str,
-        /// At which key.
+        /// The row's key.
         key: String,
-        /// What is wrong.
+        /// The decoding error.
         error: DecodeError,
     },
     /// The file's content does not match its checksum.
@@ -82,58 +83,59 @@ pub enum BackupError {
     /// The file is a database, but not etcd's.
     #[error("the file has no bucket {0}: it is no database of etcd 3")]
     NoBucket(&'static str),
-    /// Nobody could turn authentication off, or change a user.
+    /// Authentication is enabled without a root user, so it could never be disabled and users could
+    /// never be changed.
     #[error(
         "authentication is on in the file, and it has no user root with the role root: it is damaged"
     )]
     NoRoot,
-    /// A record is larger than any request may be.
+    /// A record exceeds the maximum request size.
     #[error("key {key} has a value of {size} bytes at revision {revision}; at most {most} fit")]
     TooLarge {
         /// The key.
         key: String,
         /// The revision.
         revision: i64,
-        /// Its size.
+        /// The record's size in bytes.
         size: usize,
         /// The limit.
         most: usize,
     },
-    /// The copy does not hold what the file does.
+    /// The restored records differ from those in the file.
     #[error("the copy differs from the file: checksum {found:08x} instead of {expected:08x}")]
     Differs {
-        /// Of the file's records.
+        /// The checksum of the file's records.
         expected: u32,
-        /// Of the copy's.
+        /// The checksum of the restored records.
         found: u32,
     },
-    /// A folder of backups cannot be used, or not for this.
+    /// The backup archive is unusable for this operation.
     #[error(transparent)]
     Archive(#[from] ArchiveError),
-    /// The revision cannot grow so far.
+    /// The requested revision bump is too large.
     #[error("revision {revision} cannot be raised by {by}")]
     NoRoom {
-        /// The newest in the file.
+        /// The newest revision in the file.
         revision: i64,
-        /// The wish.
+        /// The requested increment.
         by: u64,
     },
-    /// Whoever asked for it wants it no more.
+    /// The caller cancelled the operation.
     #[error("it was given up")]
     GivenUp,
-    /// The state cannot be believed.
+    /// The state is damaged or unsupported.
     #[error(transparent)]
     State(#[from] StateError),
-    /// The data directory cannot be made.
+    /// The data directory cannot be created.
     #[error(transparent)]
     Directory(#[from] OpenError),
-    /// The data directory is there, but its state is not.
+    /// The data directory exists, but its state cannot be recovered.
     #[error(transparent)]
     Recover(#[from] RecoverError),
 }
 
 impl BackupError {
-    /// The disk has no room, and nothing else is wrong.
+    /// Whether the only cause of the error is a full disk.
     #[must_use]
     pub fn is_want_of_room(&self) -> bool {
         match self {
@@ -164,13 +166,14 @@ impl From<TableError> for BackupError {
     }
 }
 
-/// Is given the rows of a bucket, one after the other.
+/// A callback that receives the rows of a bucket in order.
 type Take<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), BackupError> + 'a;
 
-/// For a row that contradicts itself.
+/// Adds the bucket and key to a row's decoding error.
 fn row_error(bucket: &'static str, key: &[u8]) -> impl FnOnce(DecodeError) -> BackupError {
     move |error| BackupError::Row { bucket, key: key.escape_ascii().to_string(), error }
 }
 
-/// Hears how many bytes were copied since the last time. False: give up.
+/// A callback that receives the number of bytes copied since its last call. It returns false to
+/// cancel.
 pub type Progress<'a> = dyn FnMut(u64) -> bool + 'a;

@@ -1,4 +1,4 @@
-//! As much of protobuf as etcd's leases and log entries need.
+//! The subset of protobuf needed for etcd's leases and log entries.
 
 use kvraft_base::DecodeError;
 
@@ -52,14 +52,14 @@ fn number(bytes: &mut &[u8]) -> Result<u64, DecodeError> {
     Err(DecodeError::Unknown { what: "varint", value })
 }
 
-/// Appends a field with a number; 0 is left out.
+/// Appends a varint field, unless the value is 0.
 pub(super) fn put_number(out: &mut Vec<u8>, field: u64, value: u64) {
     if value != 0 {
         put_numbers(out, [field << 3, value]);
     }
 }
 
-/// Appends a field with bytes, also if there are none.
+/// Appends a bytes field, even if it is empty.
 pub(super) fn put_bytes(out: &mut Vec<u8>, field: u64, value: &[u8]) {
     put_numbers(out, [field << 3 | 2, value.len() as u64]);
     out.extend(value);

@@ -1,10 +1,10 @@
-//! A new data directory from a file of etcd's backend.
+//! Restores a new data directory from an etcd backend file.
 //!
 //! Invariants:
-//! - every server of the new cluster makes the same table of the same file, and then has the same
-//!   cluster id: it is made of the contents, the members and the options. One that was given another
-//!   file is refused by the others instead of serving other data;
-//! - the file does not change, and a directory that was begun and not ended is none.
+//! - every server of the new cluster builds the same table from the same file and derives the same
+//!   cluster id from the contents, members and options. A server restored from a different file is
+//!   rejected by its peers instead of serving different data;
+//! - the file is never modified, and a partially restored directory is not a valid data directory.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,30 +32,30 @@ use super::{
     write::LEASE_REMAINING_FIELD,
 };
 
-/// What the new table is of: as if one entry had brought everything.
+/// The applied position of the new table, as if a single entry had written all data.
 const POSITION: Position = Position { term: Term(1), index: Index(1) };
 
-/// An open file of etcd's backend.
+/// An open etcd backend file.
 #[derive(Debug)]
 pub struct EtcdFile<'f> {
     bolt: Bolt<'f>,
     /// The last entry of etcd's log whose effects are in the file.
     pub consistent_index: u64,
-    /// The last compaction; -1 if there was none.
+    /// The revision of the last compaction, or -1 if there was none.
     pub compacted: Revision,
-    /// Clients had to authenticate.
+    /// Whether authentication was enabled.
     pub has_auth: bool,
-    /// How often users and roles have changed.
+    /// The auth revision, which counts changes to users and roles.
     pub auth_revision: u64,
-    /// What is put over it.
+    /// Archived changes to apply on top of the file.
     changes: Option<&'f Chosen<'f>>,
 }
 
 impl<'f> EtcdFile<'f> {
-    /// Looks into a file.
+    /// Opens a backend file and reads its metadata.
     ///
     /// # Errors
-    /// [`BackupError`] when it is damaged, or none of etcd's.
+    /// [`BackupError`] if the file is damaged or is not an etcd database.
     pub fn open(file: &'f dyn DiskFile) -> Result<Self, BackupError> {
         let bolt = Bolt::open(file)?;
         bolt.bucket(KEY).ok_or(BackupError::NoBucket(KEY))?;
@@ -70,7 +70,7 @@ impl<'f> EtcdFile<'f> {
             consistent_index: first(meta.get(CONSISTENT_INDEX)).unwrap_or(0),
             compacted: Revision(compacted.unwrap_or(-1)),
             has_auth: auth.get(AUTH_ENABLED).is_some_and(|row| row[..] == [1]),
-            // It has to grow, whatever the file says.
+            // Cap the value from the file so that the revision can still grow.
             auth_revision: first(auth.get(AUTH_REVISION)).unwrap_or(1).min(u64::MAX / 2),
             bolt,
             changes: None,
@@ -123,10 +123,10 @@ impl<'f> EtcdFile<'f> {
         Ok(version.is_some_and(|it| matches!(it[..], [b'3', b'.', b'0'..=b'5', b'.', ..])))
     }
 
-    /// Its revision.
+    /// The file's revision.
     ///
     /// # Errors
-    /// [`BackupError`] when it is damaged.
+    /// [`BackupError`] if the file is damaged.
     pub fn revision(&self) -> Result<Revision, BackupError> {
         let bucket = self.bolt.bucket(KEY).ok_or(BackupError::NoBucket(KEY))?;
         let newest = match self.bolt.last(bucket)? {
@@ -136,13 +136,13 @@ impl<'f> EtcdFile<'f> {
         Ok(newest.max(self.compacted))
     }
 
-    /// What the database takes. A snapshot has the SHA-256 of so many bytes after them.
+    /// The size of the database. In a snapshot, these bytes are followed by their SHA-256.
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
         self.bolt.size_bytes()
     }
 
-    /// Hands over all rows of a bucket until something is wrong with one.
+    /// Passes each row of a bucket to `take`, and stops at the first error.
     pub(super) fn rows(&self, bucket: &str, take: &mut Take<'_>) -> Result<(), BackupError> {
         let mut outcome = Ok(());
         if let Some(found) = self.bolt.bucket(bucket) {
@@ -155,10 +155,10 @@ impl<'f> EtcdFile<'f> {
     }
 }
 
-/// More rows than any bucket of single values has.
+/// An upper bound on the number of rows in a metadata bucket.
 const SMALL_COUNT_MAX: usize = 64;
 
-/// A bucket of single values.
+/// Reads a metadata bucket into memory.
 fn small(bolt: &Bolt<'_>, name: &str) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, BackupError> {
     let mut rows = BTreeMap::new();
     if let Some(bucket) = bolt.bucket(name) {
@@ -173,58 +173,60 @@ fn small(bolt: &Bolt<'_>, name: &str) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, Back
     Ok(rows)
 }
 
-/// Who the new servers are.
+/// The membership of the restored cluster.
 #[derive(Clone, Debug)]
 pub struct NewCluster {
-    /// A text that no other cluster uses.
+    /// A token that is unique to this cluster.
     pub token: String,
-    /// Whose directory it is.
+    /// The member that owns this data directory.
     pub member: MemberId,
-    /// All of them.
+    /// All members of the new cluster.
     pub members: Members,
-    /// The directory's own number, which is drawn; never 0.
+    /// The random id of the data directory. Never 0.
     pub directory: u64,
 }
 
-/// What clients are to notice.
+/// Options that make a restore visible to clients.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RestoreOptions {
-    /// The revision goes on so much later, so that none that clients have seen comes again. Everything
-    /// before counts as compacted then: a watcher that goes on from there would miss what is lost.
+    /// The amount added to the revision, so that no revision that clients have seen is reused. All
+    /// earlier revisions are then marked compacted, because a watcher resuming from one would miss
+    /// the lost changes.
     pub bump_revision: u64,
-    /// Everything before counts as compacted, so that watchers and caches begin anew.
+    /// Marks all earlier revisions as compacted, so that watchers and caches resynchronize.
     pub mark_compacted: bool,
 }
 
-/// What a new data directory holds.
+/// A summary of a restored data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Restored {
-    /// The new cluster.
+    /// The id of the new cluster.
     pub cluster: ClusterId,
     /// The store's revision.
     pub revision: Revision,
-    /// Up to which history is gone; -1 if all of it is there.
+    /// The compaction revision, or -1 if the history is complete.
     pub compacted: Revision,
-    /// Records, with all kept revisions.
+    /// The number of records, including all retained revisions.
     pub record_count: u64,
-    /// Leases.
+    /// The number of leases.
     pub lease_count: usize,
-    /// Leases that keys name and that the file lacks: they were made again, and never end.
+    /// The number of leases that keys reference but the file lacks. They were recreated and never
+    /// expire.
     pub lost_lease_count: usize,
-    /// Users.
+    /// The number of users.
     pub user_count: usize,
-    /// Roles.
+    /// The number of roles.
     pub role_count: usize,
     /// Whether authentication is on.
     pub has_auth: bool,
-    /// CRC-32C over all records, as etcd's `Hash` takes it.
+    /// CRC-32C over all records, computed like etcd's `Hash`.
     pub(super) sum: u32,
 }
 
-/// Makes an empty directory that of a new cluster with the data of a file.
+/// Restores a file into an empty directory, as the data directory of a new cluster.
 ///
 /// # Errors
-/// [`BackupError`]; then there is no data directory.
+/// [`BackupError`]. No valid data directory exists afterwards.
 pub fn restore(
     disk: &dyn Disk,
     file: &EtcdFile<'_>,
@@ -280,14 +282,15 @@ pub fn restore(
     })
 }
 
-/// The same for the same data, members and options, and below 2^63, as settings have it.
+/// Derives the cluster id from the data, members and options. It is below 2^63, like the ids in
+/// settings.
 fn cluster_id(new: &NewCluster, values: Values, sums: [u32; 3]) -> ClusterId {
     let mut writer = Writer::new();
     writer.bytes(new.token.as_bytes()).i64(values.revision.0).i64(values.compacted.0);
     for sum in sums {
         writer.u32(sum);
     }
-    // Builds that would begin with other rules make another table.
+    // Builds that start at different cluster versions produce different tables.
     writer.u32(Versions::OF_BUILD.newest).count(new.members.voters().len());
     for id in new.members.voters() {
         writer.u64(id.0);
@@ -296,13 +299,13 @@ fn cluster_id(new: &NewCluster, values: Values, sums: [u32; 3]) -> ClusterId {
     ClusterId((half(1) << 31 | half(2) >> 1) | 1)
 }
 
-/// Rows on their way from the file into the table.
+/// The state of copying rows from the file into the table.
 struct Copying {
     filling: Filling,
     leases: BTreeSet<i64>,
-    /// Keys whose newest record so far names a lease that is not there.
+    /// Keys whose newest record so far references a missing lease.
     without_lease: BTreeMap<Box<[u8]>, i64>,
-    /// Revision and place of the last record.
+    /// The revision and sub-revision of the last record.
     last: (i64, u32),
     record_count: u64,
     sum: u32,
@@ -359,7 +362,7 @@ impl Copying {
         Ok(())
     }
 
-    /// Adds a row, and returns the checksum with it.
+    /// Adds a row and returns `sum` updated with it.
     fn add(&mut self, mut sum: u32, row: TableOp) -> Result<u32, BackupError> {
         if let TableOp::Put { key, value, .. } = &row {
             sum = checksum_append(checksum_append(sum, key), value);

@@ -1,10 +1,10 @@
-//! A backup of a data directory whose server does not run.
+//! Backup of a stopped server's data directory.
 //!
-//! The table may be behind the log. What the log has after it is applied in memory only, so the
-//! directory stays as it is.
+//! The table may lag behind the log. The remaining entries are applied in memory only, so the
+//! directory is not modified.
 //!
-//! Invariant: everything in the log is in the backup, as in a cluster that
-//! [`crate::force_new_cluster`] makes: nobody here knows what was acknowledged.
+//! Invariant: the backup includes every entry in the log, as with [`crate::force_new_cluster`],
+//! because one server alone cannot determine which entries were acknowledged.
 
 use std::{collections::BTreeMap, ops::ControlFlow};
 
@@ -18,37 +18,38 @@ use kvraft_store::{Note, Options, TableView};
 use super::{BackupError, BackupMembers, Progress, write_backup};
 use crate::force_new_cluster::{open, survey_opened};
 
-/// What a backup of a stopped server holds.
+/// A summary of a stopped server's backup.
 #[derive(Clone, Debug)]
 pub struct Exported {
-    /// Bytes that were written.
+    /// The number of bytes written.
     pub size_bytes: u64,
-    /// Its revision and hash.
+    /// The backup's revision and hash.
     pub hash: HashKvResponse,
-    /// The last entry in it.
+    /// The last entry included.
     pub last: Position,
-    /// How many of the last entries this server does not know to be committed.
+    /// The number of trailing entries that this server does not know to be committed.
     pub uncommitted: u64,
-    /// Whether all that this server had acknowledged is in it.
+    /// Whether the backup includes everything that this server acknowledged.
     pub is_whole: bool,
-    /// Damage that the server had found in its table while it ran: rows may be missing.
+    /// Table damage that the server detected while running. Rows may be missing.
     pub table_damage: Option<String>,
 }
 
-/// Writes the state of a data directory into an empty file, which is not synced.
+/// Writes the state of a data directory into an empty file, without syncing it.
 ///
 /// # Errors
 /// [`BackupError`].
 ///
 /// # Panics
-/// When the state machine answers another question than it was asked.
+/// If the state machine's response does not match the query.
 pub fn export(
     disk: &dyn Disk,
     schemes: (&'static str, &'static str),
     file: &dyn DiskFile,
     progress: &mut Progress<'_>,
 ) -> Result<Exported, BackupError> {
-    // What is damaged still is read, and refused. What was read wrongly once may be whole.
+    // Persistent damage is still detected on read. After a transient read error the table may be
+    // intact.
     let options = Options { accepts_damaged_table: true, ..Options::default() };
     let opened = open(disk, &options)?;
     let table = opened.table.reader().view()?;
@@ -76,7 +77,7 @@ pub fn export(
     let commit = opened.recovered.hard_state.commit;
     let member = opened.identity.member;
     let members = kv.members().unwrap_or(&opened.identity.members);
-    // What the only voter has on its disk is committed.
+    // With a single voter, every durable entry is committed.
     let is_alone = members.is_quorum(|voter| voter == member);
     let uncommitted = if is_alone { 0 } else { last.index.0.saturating_sub(commit.0) };
     let is_whole = survey_opened(&opened)?.is_whole();
@@ -85,10 +86,10 @@ pub fn export(
     Ok(Exported { size_bytes, hash, last, uncommitted, is_whole, table_damage })
 }
 
-/// A table, and what has changed since.
+/// A table with in-memory changes on top.
 struct Changed {
     table: TableView,
-    /// `None`: deleted.
+    /// `None` marks a deleted row.
     changes: BTreeMap<(TableId, Bytes), Option<Bytes>>,
 }
 

@@ -1,4 +1,4 @@
-//! Whether a new data directory holds what the file does, and can be served.
+//! Verifies that a restored data directory matches its backup and can be served.
 
 use std::ops::ControlFlow;
 
@@ -8,14 +8,14 @@ use kvraft_store::Options;
 
 use super::{BackupError, KEY, Restored};
 
-/// Opens the directory as a server does, reads all of it back, and returns its `HashKV`. etcd's is
-/// the same for the same records.
+/// Opens the directory as a server would, reads all of it back, and returns its `HashKV`. etcd
+/// computes the same hash for the same records.
 ///
 /// # Errors
-/// [`BackupError::Differs`], or why the directory could not be served.
+/// [`BackupError::Differs`], or the reason why the directory cannot be served.
 ///
 /// # Panics
-/// When the state machine answers another question than it was asked.
+/// If the state machine's response does not match the query.
 pub fn verify(disk: &dyn Disk, restored: &Restored) -> Result<HashKvResponse, BackupError> {
     let opened = kvraft_store::open(disk, &Options::default(), None)?;
     let reader = opened.table.reader();
@@ -24,7 +24,8 @@ pub fn verify(disk: &dyn Disk, restored: &Restored) -> Result<HashKvResponse, Ba
         let query = Query::OnBehalfOf { by: Requester::server(), query: Box::new(query) };
         kv.query(&reader, &query).map(|answer| answer.expect("the newest hash is there"))
     };
-    // Not the state's own hash: what was compacted may still be in the file.
+    // The state's own hash is unsuitable here, because the file may still contain compacted
+    // records.
     let mut found = checksum(KEY.as_bytes());
     reader.scan(TableId::Records, &[], None, &mut |key, row| {
         found = checksum_append(checksum_append(found, key), row);

@@ -1,7 +1,7 @@
-//! etcd's write-ahead log, as far as it says what a database file lacks.
+//! Reads etcd's write-ahead log to find requests that are missing from a database file.
 //!
-//! A segment consists of records, each with its size before it. Entries of raft are in some of them;
-//! one with an index that was there before replaces that and all after it.
+//! A segment is a sequence of length-prefixed records, some of which hold Raft entries. An entry
+//! that repeats an index replaces the earlier entry at that index and all entries after it.
 
 use std::collections::BTreeMap;
 
@@ -12,25 +12,25 @@ use super::{
     protobuf::{Field, fields},
 };
 
-/// Of a record: an entry of raft.
+/// The record type of a Raft entry.
 const TYPE_ENTRY: u64 = 2;
-/// Larger ones are no entries.
+/// Larger records cannot be valid entries.
 const RECORD_SIZE_BYTES_MAX: u64 = 256 << 20;
 
 /// Requests that are in the log and not in the database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Missing {
-    /// How many.
+    /// The number of missing requests.
     pub count: usize,
-    /// The last one's index.
+    /// The index of the last missing request.
     pub last: u64,
 }
 
-/// Finds the requests after `consistent_index` in the segments of a log, the oldest first. `None`:
-/// the database has everything.
+/// Finds the requests after `consistent_index` in the log's `segments`, given oldest first. Returns
+/// `None` if the database contains all requests.
 ///
 /// # Errors
-/// When the disk fails. A segment counts up to where it can be read, as for etcd.
+/// When the disk fails. As in etcd, a segment is used up to its first unreadable record.
 pub fn missing_in_wal(
     segments: &[Box<dyn DiskFile>],
     consistent_index: u64,
@@ -62,7 +62,7 @@ pub(super) fn requests_after<T>(
     Ok(requests)
 }
 
-/// The record at an offset, and where the next one begins.
+/// Returns the record at offset `at` and the offset of the next record.
 fn next_record(
     file: &dyn DiskFile,
     at: u64,
@@ -74,7 +74,7 @@ fn next_record(
     let mut field = [0; 8];
     file.read_at(at, &mut field)?;
     let field = u64::from_le_bytes(field);
-    // The uppermost byte says how many bytes fill the record up.
+    // The most significant byte holds the length of the padding.
     let (size, flags) = (field & (u64::MAX >> 8), field >> 56);
     let padding = if flags & 0x80 == 0 { 0 } else { flags & 7 };
     let next = at + 8 + size + padding;

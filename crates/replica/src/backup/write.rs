@@ -1,4 +1,4 @@
-//! Writing a state as a file of etcd's backend.
+//! Writes the state as an etcd backend file.
 
 use std::ops::ControlFlow;
 
@@ -13,21 +13,21 @@ use super::{
     row_error,
 };
 
-/// Who belongs to the cluster, for people who look into the file.
+/// The cluster membership, recorded for operators who inspect the file.
 #[derive(Clone, Debug)]
 pub struct BackupMembers {
-    /// In force if the state names none.
+    /// The members to record if the state has no configuration.
     pub members: Members,
-    /// What the URLs of peers begin with: `http` or `https`.
+    /// The scheme of peer URLs: `http` or `https`.
     pub peer_scheme: &'static str,
-    /// What the URLs of clients begin with: `http` or `https`.
+    /// The scheme of client URLs: `http` or `https`.
     pub client_scheme: &'static str,
 }
 
-/// Writes the state that `records` holds into an empty file, and returns its size. It is not synced.
+/// Writes the state in `records` into an empty file and returns its size. Does not sync the file.
 ///
 /// # Errors
-/// [`BackupError`]; then the file is of no use.
+/// [`BackupError`]. The file is unusable afterwards.
 pub fn write_backup(
     records: &dyn Records,
     members: &BackupMembers,
@@ -40,7 +40,7 @@ pub fn write_backup(
         None => members.members.clone(),
     };
     let mut writer = BoltWriter::new(file);
-    // In order of their names.
+    // Buckets are written in name order.
     writer.bucket("alarm")?;
     write_accounts(&mut writer, records)?;
     writer.bucket("cluster")?;
@@ -58,7 +58,7 @@ pub fn write_backup(
     Ok(writer.finish()?)
 }
 
-/// Hands all rows of a table over until something is wrong.
+/// Passes each row of a table to `take`, and stops at the first error.
 fn copy(
     records: &dyn Records,
     table: TableId,
@@ -86,7 +86,7 @@ fn encode_lease(lease: i64, time: LeaseTime) -> Vec<u8> {
     let mut row = Vec::new();
     put_number(&mut row, 1, lease.cast_unsigned());
     put_number(&mut row, 2, time.ttl_s.cast_unsigned());
-    // 0 means that all of it is left.
+    // 0 means that the full TTL remains.
     let left_s = if time.is_full() { 0 } else { time.left_ms.div_ceil(1000).max(1) };
     put_number(&mut row, LEASE_REMAINING_FIELD, left_s);
     row
@@ -104,7 +104,7 @@ struct Member<'a> {
     client_urls: Vec<String>,
 }
 
-/// The URL of a member's address, which may say itself how it begins.
+/// The URL of a member's address. `scheme` is added unless the address already has one.
 #[must_use]
 pub fn member_url(scheme: &str, address: &str) -> String {
     if address.contains("://") { address.to_owned() } else { format!("{scheme}://{address}") }
@@ -163,7 +163,7 @@ fn write_meta(
     writer.put(b"confState", &json(&configuration))?;
     writer.put(CONSISTENT_INDEX, &values.applied.index.0.to_be_bytes())?;
     if 0 < values.compacted.0 {
-        // A revision, the separator, and the place within its transaction.
+        // A revision, the separator, and the sub-revision.
         let row = [&values.compacted.0.to_be_bytes()[..], b"_", &[0; 8]].concat();
         writer.put(FINISHED_COMPACTION, &row)?;
         writer.put(SCHEDULED_COMPACTION, &row)?;

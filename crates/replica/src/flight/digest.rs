@@ -1,10 +1,11 @@
-//! What a turn came to, in a few bytes.
+//! A short digest of a turn's results.
 //!
-//! Why not the whole state: it is too large to be looked at every turn. These numbers move with
-//! nearly everything that a lane does, every second the machine's whole state is hashed, and where
-//! one segment follows another the replayed state is compared with the recorded one byte for byte.
+//! The whole state is too large to hash on every turn. Instead, the digest covers values that
+//! change with almost every action of a lane. In addition, the machine's whole state is hashed
+//! every second, and the replayed state is compared byte for byte with the recorded one at segment
+//! boundaries.
 //!
-//! Invariant: no payload goes in, so that digests hold where payloads were left out or replaced.
+//! Invariant: digests exclude payloads, so they stay valid when payloads are omitted or redacted.
 
 use kvraft_base::checksum;
 use kvraft_store::Needs;
@@ -35,7 +36,7 @@ impl Digest {
     }
 }
 
-/// Of the node after a turn, and of what it has sent.
+/// The digest of the node's state and outputs after a turn.
 pub(super) fn of_node(node: &Node, outputs: &[LaneOutput]) -> u32 {
     let mut digest = Digest(1);
     digest.add_all(&node.raft().digest_parts());
@@ -47,12 +48,12 @@ pub(super) fn of_node(node: &Node, outputs: &[LaneOutput]) -> u32 {
     digest.finish()
 }
 
-/// Of the machine after a turn, and of what it has answered of the log.
+/// The digest of the machine's state and its outputs for log entries after a turn.
 pub(super) fn of_machine(machine: &MachineLane, outputs: &[LaneOutput]) -> u32 {
     let mut digest = Digest(2);
     digest.add_all(&machine.digest_parts());
     for output in outputs {
-        // Queries change nothing, and are not asked again.
+        // Queries change no state and are not replayed.
         if !matches!(output, LaneOutput::Reply(reply) if matches!(reply.outcome, Outcome::Answered(_)))
         {
             add_output(&mut digest, output);
@@ -101,7 +102,7 @@ fn add_output(digest: &mut Digest, output: &LaneOutput) {
         LaneOutput::Table(TableIn::Commit(pending)) => {
             digest.add_all(&[9, pending.applied().index.0, pending.change_count() as u64]);
         }
-        // A replay has no table to close, and none that was loaded with something to remove.
+        // A replay has no table to close, and no loaded table with rows to remove.
         LaneOutput::Table(TableIn::Close(_) | TableIn::Remove(_)) => {}
         LaneOutput::Table(_) => digest.add(10),
         LaneOutput::Peer { to, kind, frame } => {
@@ -117,7 +118,7 @@ fn add_output(digest: &mut Digest, output: &LaneOutput) {
         }
         LaneOutput::Fatal(_) => digest.add(14),
         LaneOutput::Journal(JournalIn::Remember(met)) => digest.add_all(&[15, met.len() as u64]),
-        // Said to the other lane, whose inputs are recorded; or to who watches, or to people.
+        // These go to the other lane, whose inputs are recorded, to watchers, or to the operator.
         LaneOutput::Node(_) | LaneOutput::Watch(_) | LaneOutput::Event(_) => {}
     }
 }

@@ -1,4 +1,4 @@
-//! The bytes of what a lane is given.
+//! Encoding of lane inputs.
 
 use bytes::{Buf as _, Bytes};
 use kvraft_base::{
@@ -12,7 +12,7 @@ use crate::{
     lane_output::{ClientRequest, MachineIn, NodeIn, NotSent},
 };
 
-/// Appends an input of the node. False: it holds a state that is not in the recording.
+/// Appends a node input. Returns false if the input carries state that is not in the recording.
 pub(super) fn encode_node(input: &NodeIn, writer: &mut Writer) -> bool {
     match input {
         NodeIn::Client { ticket, request } => encode_request(*ticket, request, writer),
@@ -48,7 +48,7 @@ pub(super) fn encode_node(input: &NodeIn, writer: &mut Writer) -> bool {
         NodeIn::SnapshotChunk { to, chunk } => {
             writer.u8(18).u64(to.0).u64(chunk.term.0);
             chunk.position.encode(writer);
-            // The bytes pass through, and nothing looks into them.
+            // The chunk's contents are opaque to the node, so only their length is recorded.
             writer.u64(chunk.seq).count(chunk.bytes.len());
         }
         NodeIn::ExportOpened { to, position } => position.encode(writer.u8(19).u64(to.0)),
@@ -106,15 +106,15 @@ fn encode_request(ticket: Ticket, request: &ClientRequest, writer: &mut Writer) 
 
 fn encode_frame(from: MemberId, frame: &Bytes, writer: &mut Writer) {
     match Frame::chunk_head(frame) {
-        // What is in the chunk goes on to the table, and nothing here looks into it.
+        // The chunk's contents are passed to the table lane and are opaque to the node.
         Some(head) => _ = writer.u8(7).u64(from.0).raw(head),
         None => _ = writer.u8(6).u64(from.0).bytes(frame),
     }
 }
 
-/// What is read back for a follower goes out again. Nothing here looks into commands, but raft
-/// checks that they are intact: their checksums are made anew, of what stands in for them, and are
-/// wrong for those that were not.
+/// Encodes an entry fetched from the journal for a follower. Commands are opaque here, but Raft
+/// verifies their checksums. Decoding therefore recomputes the checksum over the placeholder, and
+/// invalidates it if the original entry was corrupt.
 fn encode_fetched(entry: &Entry, writer: &mut Writer) {
     writer.u64(entry.term.0).u64(entry.index.0).u8(entry.kind.to_u8()).bool(entry.is_intact());
     if entry.kind == EntryKind::Command {
@@ -146,7 +146,7 @@ fn decode_fetched(reader: &mut Reader) -> Result<Entry, DecodeError> {
     Ok(entry)
 }
 
-/// Reads an input of the node.
+/// Decodes a node input.
 pub(super) fn decode_node(reader: &mut Reader) -> Result<NodeIn, DecodeError> {
     let id = |reader: &mut Reader| reader.u64("member").map(MemberId);
     Ok(match reader.u8("input")? {
@@ -205,7 +205,7 @@ pub(super) fn decode_node(reader: &mut Reader) -> Result<NodeIn, DecodeError> {
     })
 }
 
-/// Those that have come with later versions.
+/// Decodes the input kinds that were added in later versions.
 fn decode_later(kind: u8, reader: &mut Reader) -> Result<NodeIn, DecodeError> {
     Ok(match kind {
         26 => NodeIn::Version {
@@ -283,12 +283,12 @@ fn chunk_size(size: u32) -> Result<usize, DecodeError> {
     }
 }
 
-/// Appends an input of the machine that does not come from the node. False: it holds a state that
-/// is not in the recording.
+/// Appends a machine input that does not come from the node. Returns false if the input carries
+/// state that is not in the recording.
 pub(super) fn encode_machine(input: &MachineIn, writer: &mut Writer) -> bool {
     match input {
         MachineIn::Checkpointed(position) => position.encode(writer.u8(1)),
-        // Questions, who stops waiting for them, and where the table is: they change nothing.
+        // Queries, cancellations and table moves change no state.
         MachineIn::Query { .. }
         | MachineIn::Cancel(_)
         | MachineIn::Changes(_)
@@ -300,7 +300,7 @@ pub(super) fn encode_machine(input: &MachineIn, writer: &mut Writer) -> bool {
     true
 }
 
-/// Reads an input of the machine; `None` of one that changes nothing.
+/// Decodes a machine input. Returns `None` for an input that changes no state.
 pub(super) fn decode_machine(reader: &mut Reader) -> Result<Option<MachineIn>, DecodeError> {
     match reader.u8("input of the machine")? {
         1 => Ok(Some(MachineIn::Checkpointed(Position::decode(reader)?))),
@@ -310,7 +310,7 @@ pub(super) fn decode_machine(reader: &mut Reader) -> Result<Option<MachineIn>, D
     }
 }
 
-/// A count, and so many of them.
+/// Decodes a count followed by that many items.
 pub(super) fn decode_list<T>(
     reader: &mut Reader,
     size_min: usize,

@@ -1,14 +1,14 @@
-//! A recording that can be given away: without what clients have written.
+//! Removes client data from a recording so that it can be shared.
 //!
-//! Commands and queries keep their kind, their numbers and their lengths
-//! ([`kvraft_kv::Redaction`]); roles, terms, indexes, messages and times are what they were.
-//! Lengths are all that consensus sees of a payload, so the copy runs to the recorded digests.
+//! Commands and queries keep their kind, numeric fields and lengths ([`kvraft_kv::Redaction`]).
+//! Roles, terms, indexes, messages and times are unchanged. Consensus depends only on a payload's
+//! length, so replaying the copy yields the recorded digests.
 //!
-//! What it lacks: the machine. It compares values, and its state holds checksums of each row, from
-//! which a short value could be guessed: state, rows and hashes of it are left out.
+//! The machine's state, rows and hashes are omitted. The machine compares values, and its state
+//! holds a checksum of each row, from which a short value could be guessed.
 //!
-//! Invariant: every type is taken apart by name, so that a field or an input that is added cannot
-//! be forgotten here.
+//! Invariant: every type is destructured exhaustively, so a new field or input cannot be
+//! overlooked.
 
 use bytes::Bytes;
 use kvraft_base::{Writer, blank};
@@ -24,17 +24,16 @@ use crate::{
     lane_output::{ClientRequest, NodeIn},
 };
 
-/// A block of turns is about as long, in bytes.
+/// The approximate size of a block of turns, in bytes.
 const BLOCK_SIZE_BYTES: usize = 1 << 20;
 
-/// No frame begins with it.
+/// A byte that no valid frame starts with.
 const NO_FRAME: u8 = 0xff;
 
-/// The bytes of a file like this one, without what is to be replaced. Turns that cannot be read are
-/// not in it.
+/// Returns the bytes of a redacted copy of `segment`. Unreadable turns are omitted.
 ///
 /// # Errors
-/// [`SegmentError`] when the state that it begins with is of another version.
+/// [`SegmentError`] if the segment's image is from another version.
 pub fn redacted(segment: &Segment, redaction: Redaction) -> Result<Vec<u8>, SegmentError> {
     let Image { mut node, machine: _ } = segment.image()?;
     node.redact(redaction);
@@ -89,7 +88,7 @@ fn redact_input(input: NodeIn, redaction: Redaction) -> NodeIn {
         NodeIn::Undelivered { to, frame, reason } => {
             NodeIn::Undelivered { to, frame: redact_frame(&frame, redaction), reason }
         }
-        // A recording has the lengths alone of what was read back and of parts of snapshots.
+        // A recording holds only the lengths of fetched commands and snapshot chunks.
         NodeIn::Fetched { .. } | NodeIn::SnapshotChunk { .. } => input,
         NodeIn::Cancel(_)
         | NodeIn::Connected(_)
@@ -131,7 +130,8 @@ fn redact_request(request: ClientRequest, redaction: Redaction) -> ClientRequest
     }
 }
 
-/// What is no frame may hold anything, and is none afterwards.
+/// Redacts a frame. Undecodable bytes could contain anything, so they are overwritten and stay
+/// undecodable.
 fn redact_frame(bytes: &Bytes, redaction: Redaction) -> Bytes {
     let Ok(frame) = Frame::decode(bytes.clone()) else {
         return without_content(bytes);
@@ -146,7 +146,8 @@ fn redact_frame(bytes: &Bytes, redaction: Redaction) -> Bytes {
         Frame::Forward { attempt, command } => {
             Frame::Forward { attempt, command: redaction.command(&command) }.encode()
         }
-        // Rows of the state: zeroes already where one has come, whole where one was not sent.
+        // Chunks contain state rows. Received chunks are already zeroed, but undelivered ones are
+        // recorded in full.
         Frame::SnapshotChunk(chunk) => {
             let zeroes = blank::zeroes(chunk.bytes.len());
             Frame::SnapshotChunk(SnapshotChunk { bytes: zeroes, ..chunk }).encode()
@@ -166,7 +167,7 @@ fn redact_frame(bytes: &Bytes, redaction: Redaction) -> Bytes {
         | Frame::Health(_)
         | Frame::Room { .. } => bytes.clone(),
     };
-    // What a peer has encoded otherwise than this build would keeps its length and no more.
+    // If the peer's encoding differs from this build's, keep only the frame's length.
     if redacted.len() == bytes.len() { redacted } else { without_content(bytes) }
 }
 

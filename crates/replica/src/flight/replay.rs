@@ -1,4 +1,4 @@
-//! Runs a recording through the lanes again.
+//! Replays a recording through the lanes.
 
 use std::fmt;
 
@@ -11,7 +11,7 @@ use crate::{
     node::Node,
 };
 
-/// What a replay does otherwise than the recorded server did.
+/// A divergence between the replay and the recorded server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Difference {
     /// The node's digest after a turn: the recorded one, then the replay's.
@@ -20,9 +20,9 @@ pub enum Difference {
     Machine(u32, u32),
     /// The hash of the machine's whole state.
     State(u64, u64),
-    /// Rows of the table that were read then and not now.
+    /// The number of recorded table rows that the replay did not read.
     Unread(usize),
-    /// The whole state where two segments meet.
+    /// The whole state at a segment boundary.
     Border,
 }
 
@@ -42,20 +42,20 @@ impl fmt::Display for Difference {
     }
 }
 
-/// What came of a turn that was run again.
+/// The result of replaying one turn.
 #[derive(Debug)]
 pub struct Played {
-    /// What the node sent.
+    /// The node's outputs.
     pub node: Vec<LaneOutput>,
-    /// What the machine sent.
+    /// The machine's outputs.
     pub machine: Vec<LaneOutput>,
-    /// What was recorded otherwise, if anything was.
+    /// The divergence from the recording, if any.
     pub difference: Option<Difference>,
-    /// Digests and hashes that were compared.
+    /// The number of digests and hashes compared.
     pub compared: u64,
 }
 
-/// The deciding lanes of one server, run again.
+/// A replay of one server's `Node` and `MachineLane`.
 #[derive(Debug)]
 pub struct Replay {
     node: Node,
@@ -63,7 +63,7 @@ pub struct Replay {
 }
 
 impl Replay {
-    /// Begins with a recorded state.
+    /// Starts from a recorded state.
     #[must_use]
     pub fn new(image: Image) -> Self {
         let Image { mut node, machine } = image;
@@ -71,25 +71,25 @@ impl Replay {
         Self { node, machine: machine.map(MachineLane::restore) }
     }
 
-    /// Role, term, positions and progress as they are now.
+    /// The current role, term, positions and progress.
     #[must_use]
     pub fn status(&self) -> Status {
         self.node.status()
     }
 
-    /// The node, to be looked at.
+    /// The replayed node.
     #[must_use]
     pub fn node(&self) -> &Node {
         &self.node
     }
 
-    /// The machine, where the recording holds it.
+    /// The replayed machine, if the recording includes it.
     #[must_use]
     pub fn machine(&self) -> Option<&MachineLane> {
         self.machine.as_ref()
     }
 
-    /// Makes a recorded turn again.
+    /// Replays one recorded turn.
     pub fn play(&mut self, step: Step) -> Played {
         let Step { turn: Turn { now, node: mut inbox, machine: mut machine_inbox }, end, .. } =
             step;
@@ -134,8 +134,8 @@ impl Replay {
         ((was != is).then_some(Difference::State(was, is)), 3)
     }
 
-    /// Compares the state with the one that the next segment begins with. A machine that was left
-    /// out there is not compared.
+    /// Compares the current state with the next segment's image. The machine is compared only if
+    /// that image includes it.
     pub fn meet(&mut self, next: &Image) -> Option<Difference> {
         let machine = self.machine.as_ref().filter(|_| next.has_machine());
         let now = Image { node: self.node.image()?, machine: machine.map(MachineLane::image) };
@@ -143,7 +143,8 @@ impl Replay {
     }
 }
 
-/// Queries change nothing, and their answers need the table: they are not asked again.
+/// Selects the committed entries for the machine. Queries are not replayed, because they change no
+/// state and need the table.
 fn committed(output: &LaneOutput) -> Option<MachineIn> {
     match output {
         LaneOutput::Machine(MachineIn::Committed(entries)) => {

@@ -1,14 +1,14 @@
-//! One file of a recording: a header, the state it begins with, and the turns that followed.
+//! One file of a recording: a header, the initial state, and the turns that followed.
 //!
-//! Layout, little-endian; every part has a CRC-32C seeded with its place in the file:
+//! The layout is little-endian. Every part has a CRC-32C seeded with its file offset:
 //!
 //! ```text
 //! magic "kvraftfr" | u32 format version | u32 size | header | u32 checksum
 //! block: u32 size | u32 checksum | u8 kind | content
-//!   1 image    2 records: turns and their ends, back to back    3 end: u8 why
+//!   1 image    2 records: turns and their ends, back to back    3 end: u8 reason
 //! ```
 //!
-//! Invariant: what is behind the first block that cannot be believed is not read.
+//! Invariant: nothing after the first invalid block is read.
 
 use bytes::Bytes;
 use kvraft_base::{ClusterId, DecodeError, MemberId, Reader, Writer, checksum_seeded};
@@ -26,58 +26,58 @@ const BLOCK_HEAD_BYTES: usize = 8;
 const KIND_IMAGE: u8 = 1;
 const KIND_END: u8 = 3;
 
-/// What a segment says of itself.
+/// A segment's metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// The program's version: states are those of this one alone.
+    /// The software version. Images are valid only for this version.
     pub software: String,
     /// The cluster.
     pub cluster: ClusterId,
-    /// Whose inputs these are.
+    /// The recorded member.
     pub member: MemberId,
-    /// Which life of that server.
+    /// The incarnation of the recorded server.
     pub incarnation: u64,
-    /// The number of the segment, over all lives.
+    /// The segment's sequence number, across all incarnations.
     pub number: u64,
-    /// The wall clock when it was begun, in milliseconds since 1970.
+    /// The wall-clock time at which the segment started, in milliseconds since 1970.
     pub wall_ms: u64,
-    /// What is between this segment and the one before it.
+    /// The relation to the previous segment.
     pub follows: Follows,
-    /// What clients have written was replaced, and the machine is left out.
+    /// Whether client data was redacted and the machine omitted.
     pub is_redacted: bool,
 }
 
-/// What is between a segment and the one before it.
+/// The relation of a segment to the previous one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Follows {
     /// The server was started.
     Start,
-    /// Nothing: it goes on where that one ends.
+    /// The segment continues directly from the previous one.
     Nothing,
-    /// So many turns that found no room, or that a snapshot was installed in.
+    /// This many turns were not recorded, for lack of space or because they installed a snapshot.
     Gap(u64),
 }
 
-/// Why a segment ends.
+/// The reason why a segment ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cut {
-    /// It is full; the next one goes on.
+    /// The segment is full, and the next one continues it.
     Full,
     /// The server was stopped.
     Stopped,
-    /// Turns found no room.
+    /// Turns were dropped for lack of space.
     Lost,
     /// A snapshot was installed.
     Installed,
 }
 
-/// Why a file is no segment.
+/// The reason why a file is not a valid segment.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("at offset {offset}: {what}")]
 pub struct SegmentError {
-    /// Where in the file, in bytes.
+    /// The byte offset in the file.
     pub offset: u64,
-    /// What is wrong there.
+    /// A description of the problem.
     pub what: String,
 }
 
@@ -87,7 +87,7 @@ impl SegmentError {
     }
 }
 
-/// The first bytes of a file.
+/// Encodes the header at the start of a file.
 #[must_use]
 pub fn header_bytes(header: &Header) -> Bytes {
     let mut inner = Writer::new();
@@ -112,7 +112,7 @@ pub fn header_bytes(header: &Header) -> Bytes {
     writer.finish()
 }
 
-/// The block that a segment begins with.
+/// Encodes the first block of a segment.
 #[must_use]
 pub fn image_block(image: &Image) -> Vec<u8> {
     let mut block = vec![KIND_IMAGE];
@@ -120,10 +120,10 @@ pub fn image_block(image: &Image) -> Vec<u8> {
     block
 }
 
-/// The first byte of a block of turns: bytes of a [`super::TurnWriter`] follow it.
+/// The first byte of a block of turns. The output of a [`super::TurnWriter`] follows it.
 pub const KIND_RECORDS: u8 = 2;
 
-/// The block of these bytes of a [`super::TurnWriter`].
+/// Wraps the output of a [`super::TurnWriter`] in a block.
 #[must_use]
 pub fn records_block(records: &[u8]) -> Vec<u8> {
     let mut block = Vec::with_capacity(records.len() + 1);
@@ -132,7 +132,7 @@ pub fn records_block(records: &[u8]) -> Vec<u8> {
     block
 }
 
-/// The last block.
+/// Encodes the last block of a segment.
 #[must_use]
 pub fn end_block(cut: Cut) -> Vec<u8> {
     let why = match cut {
@@ -144,10 +144,10 @@ pub fn end_block(cut: Cut) -> Vec<u8> {
     vec![KIND_END, why]
 }
 
-/// What stands before a block that is written at `offset`.
+/// Returns the size and checksum that precede a block written at `offset`.
 ///
 /// # Panics
-/// With a block of 4 GiB or more: whoever records writes long before.
+/// If the block is 4 GiB or larger. The recorder flushes long before that.
 #[must_use]
 pub fn seal_block(offset: u64, block: &[u8]) -> [u8; BLOCK_HEAD_BYTES] {
     let size = u32::try_from(block.len()).expect("blocks are bounded");
@@ -157,37 +157,38 @@ pub fn seal_block(offset: u64, block: &[u8]) -> [u8; BLOCK_HEAD_BYTES] {
     head
 }
 
-/// A turn and what came of it.
+/// A turn and its result.
 #[derive(Debug)]
 pub struct Step {
-    /// What went in.
+    /// The turn's inputs.
     pub turn: Turn,
-    /// What came of it; `None` when the server ended in it.
+    /// The turn's result, or `None` if the server stopped during the turn.
     pub end: Option<End>,
-    /// The block that it is in, by its offset in the file.
+    /// The file offset of the block that contains the turn.
     pub offset: u64,
 }
 
-/// A file, read and checked.
+/// A parsed and validated segment file.
 #[derive(Clone, Debug)]
 pub struct Segment {
-    /// What it says of itself.
+    /// The segment's metadata.
     pub header: Header,
     image: Bytes,
     image_offset: usize,
     records: Vec<(usize, Bytes)>,
-    /// Why it ends; `None`: the server ended without a word, or still runs.
+    /// The reason why the segment ends, or `None` if the server stopped abruptly or is still
+    /// running.
     pub cut: Option<Cut>,
-    /// Where the file cannot be believed any more, and what is wrong there. At the end of the file
-    /// of a server that was killed, or whose machine lost power, that is as it has to be.
+    /// The first invalid part of the file. This is expected at the end of the file after a kill or
+    /// a power failure.
     pub torn: Option<SegmentError>,
 }
 
 impl Segment {
-    /// Reads a file.
+    /// Parses a segment file.
     ///
     /// # Errors
-    /// [`SegmentError`] when it has no header and no state to begin with.
+    /// [`SegmentError`] if the header or the initial image is missing.
     pub fn read(file: &Bytes) -> Result<Self, SegmentError> {
         let (header, mut offset) = read_header(file)?;
         let image = read_block(file, offset)?;
@@ -236,28 +237,28 @@ impl Segment {
         }
     }
 
-    /// The state that it begins with.
+    /// Decodes the initial state.
     ///
     /// # Errors
-    /// [`SegmentError`] when it is of another version.
+    /// [`SegmentError`] if the image is from another version.
     pub fn image(&self) -> Result<Image, SegmentError> {
         Image::decode(&self.image)
             .map_err(|error: ImageError| SegmentError::new(self.image_offset, error))
     }
 
-    /// The bytes of that state. For tests.
+    /// The encoded initial state. For tests.
     #[must_use]
     pub fn image_bytes(&self) -> &[u8] {
         &self.image
     }
 
-    /// Bytes of all turns: how much work is in it.
+    /// The total size of all turns, as a measure of the work to replay them.
     #[must_use]
     pub fn records_size_bytes(&self) -> u64 {
         self.records.iter().map(|(_, block)| block.len() as u64).sum()
     }
 
-    /// Its turns, in order.
+    /// Iterates over the turns in order.
     #[must_use]
     pub fn steps(&self) -> Steps {
         let (offset, reader) = (0, Reader::new(Bytes::new()));
@@ -275,7 +276,8 @@ pub struct Steps {
 }
 
 impl Steps {
-    /// True when there is nothing more. An end may stand in the block after its turn's.
+    /// Advances to the next block with data, and returns true if there is none. A turn's end may be
+    /// in the block after the turn.
     fn fill(&mut self) -> bool {
         while self.reader.remaining() == 0 {
             let Some((offset, block)) = self.blocks.next() else {

@@ -1,4 +1,4 @@
-//! What is written while the lanes run, and read when they run again.
+//! The records that are written while the lanes run and read during a replay.
 
 use bytes::Bytes;
 use kvraft_base::{DecodeError, Instant, Reader, Writer, limits};
@@ -15,18 +15,18 @@ use crate::{
     table_reads::Row,
 };
 
-/// A hash of the machine's whole state is kept this often at most, in nanoseconds of its time.
+/// The minimum interval between hashes of the machine's whole state, in nanoseconds of lane time.
 const STATE_HASH_INTERVAL: u64 = 1_000_000_000;
 
 const KIND_TURN: u8 = 1;
 const KIND_END: u8 = 2;
 
-/// The state of the deciding lanes between two turns. Its bytes are those of one version of the
-/// program, and no other reads them.
+/// The state of `Node` and `MachineLane` between two turns. Only the software version that encoded
+/// an image can decode it.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Image {
     pub(super) node: Node,
-    /// Left out where it would be too large.
+    /// Omitted if it is too large.
     pub(super) machine: Option<MachineImage>,
 }
 
@@ -36,8 +36,9 @@ pub struct Image {
 pub struct ImageError(String);
 
 impl Image {
-    /// Looks at the lanes; the machine only if that takes no more than `machine_size_bytes_max`.
-    /// `None` while a snapshot is being installed, or an entry is half applied.
+    /// Captures the lanes' state. The machine is included only if it fits in
+    /// `machine_size_bytes_max`. Returns `None` while a snapshot is being installed or an entry is
+    /// partially applied.
     #[must_use]
     pub fn of(node: &mut Node, machine: &MachineLane, machine_size_bytes_max: u64) -> Option<Self> {
         if machine.kv().is_applying() {
@@ -48,25 +49,25 @@ impl Image {
         Some(Self { node, machine: is_small.then(|| machine.image()) })
     }
 
-    /// Whether the machine is in it.
+    /// Whether the image includes the machine.
     #[must_use]
     pub fn has_machine(&self) -> bool {
         self.machine.is_some()
     }
 
-    /// Its bytes.
+    /// Encodes the image.
     ///
     /// # Panics
-    /// Never: memory is all that it takes.
+    /// Never, because encoding only needs memory.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_stdvec(self).expect("every part of a state has an encoding")
     }
 
-    /// Reads an image.
+    /// Decodes an image.
     ///
     /// # Errors
-    /// [`ImageError`] when it is damaged, or of another version.
+    /// [`ImageError`] if it is damaged or from another version.
     pub fn decode(bytes: &[u8]) -> Result<Self, ImageError> {
         match postcard::take_from_bytes(bytes) {
             Ok((image, [])) => Ok(image),
@@ -76,34 +77,34 @@ impl Image {
     }
 }
 
-/// What was taken into a turn.
+/// The inputs of a turn.
 #[derive(Debug)]
 pub struct Turn {
     /// The clocks of the turn.
     pub now: Now,
-    /// What the node was given.
+    /// The node's inputs.
     pub node: Vec<NodeIn>,
-    /// What the machine was given by others than the node.
+    /// The machine's inputs, except those from the node.
     pub machine: Vec<MachineIn>,
 }
 
-/// What came of a turn.
+/// The result of a turn.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct End {
-    /// Digest of the node and what it sent.
+    /// Digest of the node's state and outputs.
     pub node: u32,
-    /// Digest of the machine and what it answered.
+    /// Digest of the machine's state and outputs.
     pub machine: u32,
-    /// Hash of the machine's whole state, from time to time.
+    /// Hash of the machine's whole state, recorded periodically.
     pub state_hash: Option<u64>,
-    /// Rows that applying has read from the table.
+    /// Rows read from the table while applying.
     pub(super) rows: Vec<Row>,
 }
 
-/// Turns into bytes what goes into the lanes, turn by turn.
+/// Encodes the lanes' inputs, turn by turn.
 ///
-/// Invariant: between [`TurnWriter::turn`] and [`TurnWriter::end`] lies one step of the node and
-/// one of the machine.
+/// Invariant: the node and the machine each step exactly once between [`TurnWriter::turn`] and
+/// [`TurnWriter::end`].
 #[derive(Debug, Default)]
 pub struct TurnWriter {
     writer: Writer,
@@ -115,31 +116,31 @@ pub struct TurnWriter {
 }
 
 impl TurnWriter {
-    /// For these lanes; what applying reads is kept from now on.
+    /// Starts recording. From now on, `machine` retains the rows that it reads while applying.
     #[must_use]
     pub fn new(machine: &mut MachineLane) -> Self {
         machine.set_recorded(true);
         Self::default()
     }
 
-    /// Ends the recording of these lanes.
+    /// Stops recording.
     pub fn stop(self, machine: &mut MachineLane) {
         machine.set_recorded(false);
     }
 
-    /// Bytes since [`TurnWriter::clear`].
+    /// The bytes written since [`TurnWriter::clear`].
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         self.writer.as_slice()
     }
 
-    /// They are kept elsewhere now.
+    /// Discards the buffered bytes after the caller has stored them.
     pub fn clear(&mut self) {
         self.writer.clear();
     }
 
-    /// A turn begins. False: a snapshot comes with it, the state is not that of what is recorded
-    /// any more, and nothing was written.
+    /// Records the start of a turn. Returns false and writes nothing if the turn installs a
+    /// snapshot, because the state then no longer follows from the recording.
     #[must_use]
     pub fn turn(&mut self, now: Now, node: &[NodeIn], machine: &[MachineIn]) -> bool {
         let is_foreign = node.iter().any(|input| matches!(input, NodeIn::Installed { .. }))
@@ -152,12 +153,12 @@ impl TurnWriter {
         true
     }
 
-    /// The node has made its step.
+    /// Computes the node's digest after its step.
     pub fn node_done(&mut self, node: &Node, outputs: &[LaneOutput]) {
         self.node_digest = digest::of_node(node, outputs);
     }
 
-    /// The machine has made its step, and the turn is over.
+    /// Records the end of the turn, after the machine's step.
     pub fn end(&mut self, machine: &mut MachineLane, outputs: &[LaneOutput]) {
         let digest = digest::of_machine(machine, outputs);
         let rows = machine.take_recorded();
@@ -173,7 +174,7 @@ impl TurnWriter {
     }
 }
 
-/// Appends a turn; none of its inputs may bring a state with it.
+/// Appends a turn. None of its inputs may carry a snapshot's state.
 pub(super) fn encode_turn(now: Now, node: &[NodeIn], machine: &[MachineIn], writer: &mut Writer) {
     writer.u8(KIND_TURN).u64(now.instant.0).u64(now.wall_ms).count(node.len());
     for input in node {
@@ -187,7 +188,7 @@ pub(super) fn encode_turn(now: Now, node: &[NodeIn], machine: &[MachineIn], writ
     }
 }
 
-/// Appends what came of a turn.
+/// Appends the result of a turn.
 pub(super) fn encode_end(end: &End, writer: &mut Writer) {
     let End { node, machine, state_hash, rows } = end;
     writer.u8(KIND_END).u32(*node).u32(*machine).bool(state_hash.is_some());
@@ -207,7 +208,7 @@ fn encode_rows(rows: &[Row], writer: &mut Writer) {
     }
 }
 
-/// Reads a turn that begins here.
+/// Decodes the turn at the reader's position.
 pub(super) fn decode_turn(reader: &mut Reader) -> Result<Turn, DecodeError> {
     expect_kind(reader, KIND_TURN)?;
     let instant = Instant(reader.u64("instant")?);
@@ -217,11 +218,12 @@ pub(super) fn decode_turn(reader: &mut Reader) -> Result<Turn, DecodeError> {
     Ok(Turn { now: Now { instant, wall_ms }, node, machine })
 }
 
-/// Frames of one turn take no more. Only so many can wait for a server, and some more come
+/// The maximum total size of one turn's frames: a full peer inbox, plus frames that arrive
 /// meanwhile.
 const FRAMES_SIZE_BYTES_MAX: usize = 2 * limits::PEER_INBOX_SIZE_BYTES_MAX;
 
-/// Reads what the node was given. Parts of snapshots were left out, and take their memory again.
+/// Decodes the node's inputs. Omitted snapshot chunks are expanded to their original size in
+/// memory.
 fn decode_inputs(reader: &mut Reader) -> Result<Vec<NodeIn>, DecodeError> {
     let mut frames_size_bytes = 0;
     decode_list(reader, 1, |reader| {
@@ -237,7 +239,7 @@ fn decode_inputs(reader: &mut Reader) -> Result<Vec<NodeIn>, DecodeError> {
     })
 }
 
-/// Reads the end of a turn that stands here.
+/// Decodes the end of a turn at the reader's position.
 pub(super) fn decode_end(reader: &mut Reader) -> Result<End, DecodeError> {
     expect_kind(reader, KIND_END)?;
     let (node, machine) = (reader.u32("digest")?, reader.u32("digest")?);

@@ -1,4 +1,4 @@
-//! The bytes of frames.
+//! Encoding and decoding of frames.
 
 use bytes::Bytes;
 use kvraft_base::{
@@ -29,10 +29,10 @@ const KIND_LIMITS: u8 = 16;
 const KIND_HEALTH: u8 = 17;
 
 impl Frame {
-    /// Bytes to hand to the transport.
+    /// Encodes the frame for the transport.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        // In one piece from the start: growing copies what is there again and again.
+        // Preallocate, because growing the buffer would copy it repeatedly.
         let mut writer = Writer::with_capacity(self.size_bytes_about());
         match self {
             Self::Raft(messages) => {
@@ -91,7 +91,7 @@ impl Frame {
         writer.finish()
     }
 
-    /// The encoding is about as long when it is long.
+    /// An estimate of the encoded size that is accurate for large frames.
     fn size_bytes_about(&self) -> usize {
         const FIXED_BYTES: usize = 64;
         FIXED_BYTES
@@ -117,10 +117,10 @@ impl Frame {
             }
     }
 
-    /// Reads a frame.
+    /// Decodes a frame.
     ///
     /// # Errors
-    /// Any [`DecodeError`]: the frame is dropped and the peer named in a warning.
+    /// Any [`DecodeError`]. The frame is then dropped, and a warning names the peer.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let size = bytes.len();
         if size > limits::FRAME_SIZE_BYTES_CEILING {
@@ -189,15 +189,15 @@ impl Frame {
         Ok(frame)
     }
 
-    /// Whether an encoded frame passes on what a client wants: the kinds whose loss before they
-    /// left must be told to the node ([`crate::NodeIn::Undelivered`]), since nothing repeats them.
+    /// Whether an encoded frame forwards a client request. Such frames are never retransmitted, so
+    /// a failure to send one must be reported to the node ([`crate::NodeIn::Undelivered`]).
     #[must_use]
     pub fn is_forward(encoded: &[u8]) -> bool {
         matches!(encoded.first(), Some(&(KIND_FORWARD | KIND_FORWARD_CHANGE | KIND_FORWARD_LEASE)))
     }
 
-    /// The beginning of an encoded frame, before the first payload that it can hold: what is the
-    /// same where payloads were left out or replaced.
+    /// The prefix of an encoded frame before its first possible payload. It is unaffected when
+    /// payloads are omitted or redacted.
     #[must_use]
     pub fn head(encoded: &[u8]) -> &[u8] {
         let is_raft = encoded.first() == Some(&KIND_RAFT);
@@ -205,14 +205,14 @@ impl Frame {
         &encoded[..encoded.len().min(size)]
     }
 
-    /// What stands before the bytes of a part of a snapshot, if an encoded frame is one.
+    /// The header of an encoded frame, if the frame is a snapshot chunk.
     pub(crate) fn chunk_head(encoded: &[u8]) -> Option<&[u8]> {
         let (head, bytes) = encoded.split_at_checked(CHUNK_HEAD_BYTES)?;
         let size = u32::try_from(bytes.len()).ok()?.to_le_bytes();
         (head[0] == KIND_SNAPSHOT_CHUNK && head.ends_with(&size)).then_some(head)
     }
 
-    /// The attempt that this frame makes, if it passes on what a client wants.
+    /// The frame's attempt, if it forwards a client request.
     #[must_use]
     pub fn attempt(&self) -> Option<Attempt> {
         match self {
@@ -236,8 +236,8 @@ impl Frame {
         }
     }
 
-    /// What to answer, encoded, to an encoded frame that arrived and finds no room. `None`: no
-    /// answer is due, since its sender repeats what gets lost.
+    /// The encoded response to a received frame that is dropped because the inbox is full. `None`
+    /// if no response is needed, because the sender retransmits such frames.
     #[must_use]
     pub fn answer_to_dropped(encoded: &Bytes) -> Option<Bytes> {
         if !Self::is_forward(encoded) {
@@ -305,7 +305,7 @@ pub(crate) fn encode_changes(writer: &mut Writer, changes: &[Change]) {
     }
 }
 
-/// No change is shorter: kind and member.
+/// The minimum size of an encoded change: kind and member.
 const CHANGE_SIZE_BYTES_MIN: usize = 1 + 8;
 
 pub(crate) fn decode_changes(reader: &mut Reader) -> Result<Vec<Change>, DecodeError> {
@@ -318,14 +318,14 @@ pub(crate) fn decode_changes(reader: &mut Reader) -> Result<Vec<Change>, DecodeE
     (0..count).map(|_| Change::decode(reader)).collect()
 }
 
-/// How long a request for other members is, encoded.
+/// The encoded size of a membership change request.
 pub(crate) fn changes_size_bytes(changes: &[Change]) -> usize {
     let mut writer = Writer::new();
     encode_changes(&mut writer, changes);
     writer.finish().len()
 }
 
-/// No message is shorter: sender, receiver, term and kind.
+/// The minimum size of an encoded message: sender, receiver, term and kind.
 const MESSAGE_SIZE_BYTES_MIN: usize = 8 + 8 + 8 + 1;
 
 fn decode_messages(reader: &mut Reader) -> Result<Vec<Message>, DecodeError> {
@@ -333,7 +333,7 @@ fn decode_messages(reader: &mut Reader) -> Result<Vec<Message>, DecodeError> {
     (0..count).map(|_| Message::decode(reader)).collect()
 }
 
-/// No less than the encoded size of a message, and near to it for what can be large.
+/// An upper bound on a message's encoded size. It is tight for large messages.
 pub(crate) fn message_size_bytes_max(message: &Message) -> usize {
     const FIXED_BYTES: usize = 96;
     FIXED_BYTES + message.body.entries().iter().map(Entry::size_bytes).sum::<usize>()

@@ -1,4 +1,4 @@
-//! How the reasons of a refusal travel. One byte each, and what belongs to it.
+//! Encoding of rejection reasons: a one-byte tag followed by the variant's fields.
 
 use kvraft_base::{DecodeError, Index, MemberId, MembersError, Reader, Writer};
 use kvraft_raft::ChangeError;
@@ -108,6 +108,6 @@ fn decode_id(reader: &mut Reader) -> Result<MemberId, DecodeError> {
 }
 
 fn decode_count(reader: &mut Reader) -> Result<usize, DecodeError> {
-    // Only shown to people.
+    // The count is only displayed, so saturating is harmless.
     reader.u64("count").map(|count| usize::try_from(count).unwrap_or(usize::MAX))
 }

@@ -1,4 +1,4 @@
-//! Frames that were damaged, or that a peer has made up.
+//! Decoding of corrupted or forged frames.
 
 use kvraft_base::{Entry, EntryKind, MemberInfo, MembersError};
 use kvraft_fuzzing::read_mutated;
@@ -121,7 +121,8 @@ fn frames() -> Vec<Frame> {
     frames.into_iter().chain(refused).collect()
 }
 
-/// What was cut is refused. What was changed is, too, or is a frame: its encoding says the same.
+/// A truncated frame is rejected. A mutated frame is either rejected or decodes to one that
+/// round-trips.
 #[test]
 fn damaged_frames_are_refused_or_read() {
     let encoded: Vec<Bytes> = frames().iter().map(Frame::encode).collect();

@@ -1,4 +1,4 @@
-//! The machine as a recording carries it.
+//! The machine's state in a flight recording.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{MachineLane, MachineOptions, OperationCounts, Row, TableReads};
 
-/// Everything that decides what the machine makes of the next entries. Queries are not in it: they
-/// change nothing.
+/// All state that determines how the machine applies future entries. Queries are omitted because
+/// they change no state.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct MachineImage {
     me: MemberId,
@@ -24,15 +24,15 @@ pub(crate) struct MachineImage {
     failed: bool,
 }
 
-/// What a key, a change of it, a session and a result of one take in an image, about. The bytes of
-/// results are in overlay or table.
+/// Approximate sizes in an image of a key, a change, a session and a session result. The results'
+/// bytes are in the overlay or the table.
 const KEY_SIZE_BYTES: u64 = 64;
 const CHANGE_SIZE_BYTES: u64 = 24;
 const SESSION_SIZE_BYTES: u64 = 64;
 const RESULT_SIZE_BYTES: u64 = 16;
 
 impl MachineLane {
-    /// About how large an image would be, in bytes.
+    /// The estimated size of an image, in bytes.
     pub(crate) fn image_size_bytes(&self) -> u64 {
         let stats = self.kv.stats();
         let backlog: usize = self.backlog.iter().map(Entry::size_bytes).sum();
@@ -43,7 +43,7 @@ impl MachineLane {
             + (stats.overlay_size_bytes + backlog) as u64
     }
 
-    /// The machine as it is.
+    /// Captures the current state.
     pub(crate) fn image(&self) -> MachineImage {
         MachineImage {
             me: self.me,
@@ -59,7 +59,7 @@ impl MachineLane {
         }
     }
 
-    /// The machine as it was, without a table.
+    /// Restores a machine from an image, without a table.
     pub(crate) fn restore(image: MachineImage) -> Self {
         Self {
             me: image.me,
@@ -84,28 +84,28 @@ impl MachineLane {
         }
     }
 
-    /// Whether what applying reads from the table is kept from now on.
+    /// Enables or disables recording of the rows read while applying.
     pub(crate) fn set_recorded(&mut self, on: bool) {
         self.is_recorded = on;
         self.table.take_recorded();
     }
 
-    /// What applying has read from the table since this was last asked.
+    /// Takes the rows read while applying since the last call.
     pub(crate) fn take_recorded(&mut self) -> Vec<Row> {
         self.table.take_recorded()
     }
 
-    /// In a replay: what the next turn reads.
+    /// Supplies the rows that the next replayed turn will read.
     pub(crate) fn replay(&mut self, rows: Vec<Row>) {
         self.table.replay(rows);
     }
 
-    /// In a replay: rows that were read then and not now.
+    /// The number of recorded rows that the replay has not read.
     pub(crate) fn unread_count(&self) -> usize {
         self.table.unread_count()
     }
 
-    /// What tells one state from another at the price of a few numbers: not all of it.
+    /// A cheap, partial fingerprint of the state.
     pub(crate) fn digest_parts(&self) -> [u64; 5] {
         [
             self.kv.applied().index.0,

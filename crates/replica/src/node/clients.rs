@@ -1,9 +1,9 @@
-//! The node's clients, its own and those that peers speak for: proposing, passing on, parking.
+//! Proposing, forwarding and parking of client requests, both local and forwarded by peers.
 //!
 //! Invariants:
-//! - "failed" is said only of what is in no log and on no way to one;
-//! - a request is passed on again only after its last attempt was refused, or never left;
-//! - when somebody else leads, or nobody, everyone who relied on the old leader is told at once.
+//! - a request is reported as failed only if it is in no log and cannot reach one;
+//! - a request is forwarded again only after its last attempt was rejected or never sent;
+//! - when the leader changes or is lost, all requests that depended on it are notified immediately.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,11 +23,11 @@ use crate::{
     pending::{ForwardedTo, LeaderRequest, OriginalRequest, ParkedRequest, reply},
 };
 
-/// Parked requests are tried again this often while no leader is known.
+/// The retry interval for parked requests while no leader is known.
 const PARKED_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Parked requests are tried again this long after a refusal by the server that is thought to lead:
-/// it knows better, and will be heard to say so soon.
+/// The retry delay after the presumed leader rejects a request. That server has newer information,
+/// which will reach this one soon.
 const REFUSED_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Node {
@@ -65,7 +65,7 @@ impl Node {
         self.propose(now, ticket, OriginalRequest { request, arrived: now.instant }, out);
     }
 
-    /// Asks raft from which entry on a read that came at `arrived` may be answered.
+    /// Requests a read index from Raft for a query that was received at `arrived`.
     fn read(
         &mut self,
         now: Instant,
@@ -93,7 +93,7 @@ impl Node {
             return;
         }
         let input = match &original.request {
-            // No peer would read it.
+            // No peer would decode a request this large.
             LeaderRequest::Members(changes) if CHANGES_MAX < changes.len() => {
                 let refusal = Refusal::Change(ChangeError::TooMany(changes.len()));
                 reply(ticket, Outcome::Changed(Err(refusal)), out);
@@ -117,8 +117,8 @@ impl Node {
                 return;
             }
             LeaderRequest::Command(command) => {
-                // It may have waited for a leader, and its time is that of the leader that appends
-                // it. What the own edge has made is a command.
+                // Restamp the command: it may have been parked, and must carry the time of the
+                // leader that appends it. Commands from the local edge are always well-formed.
                 let stamped = self.is_leading().then(|| kvraft_kv::set_time(command, now.wall_ms));
                 let payload = stamped.and_then(Result::ok).unwrap_or_else(|| command.clone());
                 Input::Propose { ticket, kind: EntryKind::Command, payload }
@@ -159,7 +159,7 @@ impl Node {
             | Refusal::LeaderChanged
             | Refusal::LogIncomplete
             | Refusal::Transferring { .. }
-            // Over in a moment, if this server stays the leader.
+            // Transient, provided that this server remains the leader.
             | Refusal::TermNotCommitted => {
                 self.pass_on(ticket, original, out);
             }
@@ -174,9 +174,9 @@ impl Node {
         }
     }
 
-    /// This server does not lead: the leader gets the request, or it stays until there is one.
+    /// Forwards a request to the leader, or parks it until there is one.
     fn pass_on(&mut self, ticket: Ticket, original: OriginalRequest, out: &mut Vec<LaneOutput>) {
-        // As it is now, at the end of the turn: what raft said before may be out of date.
+        // Use the leader as of the end of the turn, because Raft's earlier hint may be stale.
         let (leader, term) = (self.raft.leader(), self.raft.hard_state().term);
         let leader = leader.filter(|id| *id != self.me && !self.unreachable.contains(id));
         let Some(leader) = leader else {
@@ -222,12 +222,12 @@ impl Node {
         }
     }
 
-    /// When there should be another leader, if the present one has fallen.
+    /// The time by which a new leader is expected if the current one has failed.
     pub(super) fn next_leader_by(&self, now: Instant) -> Instant {
         now + self.raft.election_timeout() * 2
     }
 
-    /// Tells everybody who relied on the leader that led before.
+    /// Notifies all requests that depended on the previous leader.
     pub(super) fn on_leader_changed(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
         let (leader, term) = self.led_by;
         let until = self.next_leader_by(now);
@@ -239,7 +239,7 @@ impl Node {
         self.parked_retry_at = Instant::ZERO;
     }
 
-    /// What is passed on for clients, and the answers. Those to an earlier life are for nobody.
+    /// Handles forwarded requests and their responses. Ignores responses to an earlier incarnation.
     pub(super) fn on_forward_frame(
         &mut self,
         now: Now,
@@ -279,7 +279,7 @@ impl Node {
         }
     }
 
-    /// A peer's client wants this appended. The leader's clock is stamped, not the peer's.
+    /// Proposes a forwarded command, stamped with the leader's clock instead of the peer's.
     pub(super) fn on_forward(
         &mut self,
         now: Now,
@@ -287,9 +287,9 @@ impl Node {
         command: &Bytes,
         out: &mut Vec<LaneOutput>,
     ) {
-        // A server that does not lead has a better reason to refuse.
-        // One that has not heard yet whose disk is nearly full may be of a build that would not
-        // understand another reason.
+        // A server that is not the leader has a better reason to reject the command. Use `Busy` for
+        // low disk space too: a peer that is unaware of it may run a build that cannot decode
+        // another reason.
         if self.is_leading() && (self.is_overloaded() || self.lacks_room_for(command)) {
             return refuse_forward(remote, ForwardRefusal::Busy, out);
         }
@@ -307,13 +307,14 @@ impl Node {
         self.raft.step(now.instant, Input::Propose { ticket, kind, payload });
     }
 
-    /// A peer's client wants other members.
+    /// Proposes a forwarded membership change.
     pub(super) fn on_forward_change(&mut self, now: Now, remote: Remote, changes: Vec<Change>) {
         let ticket = self.forwards.on_propose(Kind::Change, remote);
         self.raft.step(now.instant, Input::ChangeMembers { ticket, changes });
     }
 
-    /// The leader has not appended it, nor will: it may be passed on again, or refused for good.
+    /// Handles the leader's rejection of an attempt, which will never be appended. The request is
+    /// either retried or failed permanently.
     pub(super) fn on_forward_refused(
         &mut self,
         now: Now,
@@ -351,7 +352,7 @@ impl Node {
             (ForwardRefusal::Change(error), LeaderRequest::Members(_)) => {
                 Outcome::Changed(Err(Refusal::Change(error)))
             }
-            // Damaged on the way, beneath all checksums: it has had no effect.
+            // The request was corrupted in transit despite the checksums, and had no effect.
             (
                 ForwardRefusal::Malformed
                 | ForwardRefusal::ChangePending { .. }
@@ -362,7 +363,7 @@ impl Node {
         reply(ticket, outcome, out);
     }
 
-    /// The leader says that a change that was passed on to it is over.
+    /// Handles the leader's report that a forwarded membership change is complete.
     pub(super) fn on_change_done(
         &mut self,
         from: MemberId,
@@ -376,7 +377,7 @@ impl Node {
         };
         let outcome = match original.request {
             LeaderRequest::Members(_) => Outcome::Changed(Ok(membership)),
-            // No leader says that of a command.
+            // A leader never sends this response for a command.
             LeaderRequest::Command(_) | LeaderRequest::Lease(_) => {
                 Outcome::Unknown(Failure::LeaderChanged)
             }
@@ -384,7 +385,7 @@ impl Node {
         reply(attempt.ticket, outcome, out);
     }
 
-    /// What was to be passed on has not left: it can have had no effect.
+    /// Handles a forwarded request that was never sent and so cannot have had any effect.
     pub(super) fn on_undelivered(
         &mut self,
         to: MemberId,
@@ -406,7 +407,7 @@ impl Node {
     }
 }
 
-/// What the server that passed something on is told.
+/// Converts Raft's rejection into the reason sent to the forwarding peer.
 fn refusal_for_peer(refusal: Refusal) -> ForwardRefusal {
     match refusal {
         Refusal::NotLeader { leader } => ForwardRefusal::NotLeader { leader },

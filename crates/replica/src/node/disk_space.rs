@@ -30,28 +30,28 @@ use crate::{
     outgoing::send,
 };
 
-/// How often the disk is looked at when nothing is written, and others are told.
+/// The interval at which free space is sampled when idle, and at which peers are notified.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Three words of a peer may get lost.
+/// The lifetime of a peer's notification. It tolerates three lost notifications.
 const PEER_PATIENCE: Duration = Duration::from_secs(4);
 
-/// With less than this part of the reserve left, no more entries are taken from a leader.
+/// With less than `reserve / SPENT_PART` bytes free, a follower accepts no more entries.
 const SPENT_PART: u64 = 16;
 
-/// How full the disks are, this server's and those of others.
+/// The disk space status of this server and its peers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct DiskSpace {
-    /// With less than this left, in bytes, the disk is nearly full; 0 is never.
+    /// The free space, in bytes, below which the disk is nearly full. 0 disables the check.
     reserve: u64,
-    /// What was left when the disk was looked at last.
+    /// The free space at the last sample.
     left: u64,
     is_scarce: bool,
     /// The table's rows take more than they may.
     pub(super) is_over_quota: bool,
     /// The table can take as much as the reserve without growing.
     pub(super) has_table_room: bool,
-    /// Something was deleted or compacted since the disk became nearly full.
+    /// Whether a deletion or compaction was committed since the disk became nearly full.
     is_relieved: bool,
     /// The disk is low and the quorum does not need this follower, so it accepts no new values.
     is_paused: bool,
@@ -60,11 +60,11 @@ pub(super) struct DiskSpace {
     /// The last value that was sent in [`Frame::Room`].
     reported_refusal: bool,
     look_at: Instant,
-    /// Others are told when the disk has been looked at.
+    /// Whether peers are notified after the next sample.
     is_told_next: bool,
-    /// Others whose disk is nearly full, and until when that is believed.
+    /// Peers whose disk is nearly full, with the expiry time of their notification.
     peers: BTreeMap<MemberId, Instant>,
-    /// What the journal was told last.
+    /// The retention bounds last sent to the journal.
     needs: Needs,
 }
 
@@ -87,9 +87,9 @@ impl DiskSpace {
         }
     }
 
-    /// So many bytes are left. Once the disk was nearly full, half as much again as the reserve
-    /// must be free before it is no more, so that the two do not alternate; but whoever has deleted
-    /// or compacted has done what can be done.
+    /// Records a sample of the free space. To avoid flapping, a nearly full disk needs 1.5 times
+    /// the reserve to recover. After a deletion or compaction the reserve is enough, because the
+    /// user can do no more.
     pub(super) fn on_measured(&mut self, left: u64) {
         self.left = left;
         let extra = if self.is_scarce && !self.is_relieved { self.reserve / 2 } else { 0 };
@@ -162,19 +162,20 @@ impl Node {
             || (disk.is_low() && is_needed())
     }
 
-    /// Members, this server among them, for whose disks values are refused now.
+    /// The members, including this server, whose lack of space currently causes writes to be
+    /// rejected.
     #[must_use]
     pub fn members_refusing_growth(&self) -> Vec<MemberId> {
         let own = self.refuses_growth().then_some(self.me);
         own.into_iter().chain(self.disk_space.peers.keys().copied()).collect()
     }
 
-    /// What is left on the disk before the first turn.
+    /// Sets the free space before the first turn.
     pub(crate) fn learn_room(&mut self, left: u64) {
         self.disk_space.on_measured(left);
     }
 
-    /// Whether something that is wanted must wait for room on some disk.
+    /// Whether a command must be rejected because some member is short of space.
     pub(super) fn lacks_room_for(&self, command: &bytes::Bytes) -> bool {
         let is_refused = self.refuses_growth() || !self.disk_space.peers.is_empty();
         is_refused && Footprint::of(command) == Footprint::Grows
@@ -191,7 +192,7 @@ impl Node {
         }
     }
 
-    /// How the table is before the first turn.
+    /// Sets the table's status before the first turn.
     pub(crate) fn learn_table(&mut self, is_over_quota: bool, has_room: bool) {
         (self.disk_space.is_over_quota, self.disk_space.has_table_room) = (is_over_quota, has_room);
     }
@@ -213,7 +214,7 @@ impl Node {
         }
     }
 
-    /// Tells the journal what must stay when that has changed, and has it look at the disk.
+    /// Sends the retention bounds to the journal when they change or a free space sample is due.
     pub(super) fn tick_disk_space(
         &mut self,
         now: Instant,
@@ -238,7 +239,7 @@ impl Node {
         }
     }
 
-    /// The disk has been looked at.
+    /// Notifies the peers after a periodic sample if this server is short of space.
     pub(super) fn on_look(&mut self, out: &mut Vec<LaneOutput>) {
         if std::mem::take(&mut self.disk_space.is_told_next) && self.refuses_growth() {
             self.tell_room(out);
@@ -250,8 +251,8 @@ impl Node {
 mod tests {
     use super::*;
 
-    /// A disk that hovers about the border does not change its mind each time, and a deletion is
-    /// enough to try again.
+    /// The status does not flap when free space hovers around the threshold, and a deletion is
+    /// enough to allow writes again.
     #[test]
     fn a_disk_is_nearly_full_until_there_is_more_room_or_something_was_deleted() {
         let mut room = DiskSpace::new(100);

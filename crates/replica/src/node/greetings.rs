@@ -1,32 +1,32 @@
-//! Who the peers are by the disks on which they keep their promises, and whether this server, whose
-//! disk is empty, may take part.
+//! Detection of replaced disks, and admission of a server with an empty disk.
 //!
-//! Why: a server whose disk was replaced has forgotten its votes and what it acknowledged, and
-//! cannot know that. An example: servers 1 and 2 have acknowledged a write that 3 missed. Then 1 is
-//! down, and 2 comes back with an empty disk. It would vote for 3, and the write would be gone.
-//! But its peers have met member 2 with another data directory, and say so.
+//! A server whose disk was replaced has lost its votes and acknowledged entries, and cannot detect
+//! that itself. For example, servers 1 and 2 acknowledge a write that 3 misses. Then 1 goes down
+//! and 2 restarts with an empty disk. Server 2 would vote for 3, and the write would be lost. Its
+//! peers prevent this by reporting that they know member 2 with a different data directory.
 //!
-//! Each directory has a number that is drawn when it is made. Servers greet each other with it when
-//! they connect, note durably whom they have met, and answer with what they have noted. A founder
-//! with an empty disk neither votes nor answers its peers until
-//! - so many others have noted its directory, and had noted none before, that one of them would know
-//!   of an earlier one: a server is noted by a majority, itself included, before it first votes; or
-//! - a majority, itself included, is as new, nobody who answers is not, and the others have had time
-//!   to answer: the cluster begins now.
+//! Each directory gets a random id when it is created. Servers exchange these ids in a greeting
+//! when they connect, persist the peer's id, and respond with the id they have on record. A founder
+//! with an empty disk neither votes nor responds to its peers until either:
+//! - enough peers have recorded its directory, with no earlier record, that one of them would know
+//!   of a previous directory. A majority, including the server itself, records a directory before
+//!   its first vote; or
+//! - a majority, including itself, is new, every peer that responded is new, and the others have
+//!   had time to respond. The cluster is then being founded.
 //!
-//! If a majority of the disks is lost at once, the second rule lets the cluster begin a second
-//! time. Its state then has another founding id, and servers with different ones do not listen to
-//! each other.
+//! If a majority of the disks is lost at once, the second rule founds the cluster a second time.
+//! The new state has a different founding id, and servers with different founding ids ignore each
+//! other.
 //!
 //! Invariants:
-//! - a greeting says only what is durable here;
-//! - nothing but greetings is heard from a peer of another state, or with another directory than the
-//!   one that was noted.
+//! - a greeting reports only durable state;
+//! - only greetings are accepted from a peer with a different founding id, or with a directory
+//!   other than the recorded one.
 //!
-//! What it lacks: any protection where a server that joins later is started without `--join` in an
-//! empty directory before anybody has met it. Who founded the cluster alone and is started on an
-//! empty disk has nobody to ask: it only waits for two election timeouts whether somebody comes who
-//! knows it, and otherwise begins another cluster.
+//! There is no protection if a server that joins later is started without `--join` in an empty
+//! directory before any peer has recorded it. A sole founder that is started on an empty disk has
+//! no peer to ask. It waits two election timeouts for a peer that knows it, and otherwise founds
+//! another cluster.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -46,39 +46,41 @@ use crate::{
     outgoing::send,
 };
 
-/// A server that waits to be admitted says so again after this long.
+/// The interval at which a server reports that it is still waiting for admission.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Whom this server has met on which disk, and whether it may take part.
+/// The peers' known data directories, and this server's admission status.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Greetings {
-    /// This server's directory. 0: it greets nobody.
+    /// This server's directory id. 0 disables greetings.
     directory: u64,
-    /// The founding id of the state here.
+    /// The founding id of the local state.
     founding: u64,
-    /// The directories of the peers, as they are on the disk.
+    /// The peers' directory ids that are durable.
     met: Directories,
-    /// The directories of the peers, with those that are on their way to the disk.
+    /// The peers' directory ids, including those not yet durable.
     noted: Directories,
-    /// Peers that are connected, and whether they have greeted since then.
+    /// Connected peers, and whether each has sent a greeting since it connected.
     connected: BTreeMap<MemberId, bool>,
-    /// Peers that are not listened to.
+    /// Peers whose frames are ignored.
     strangers: BTreeSet<MemberId>,
-    /// The last entry that each peer has said to have on its disk.
+    /// The last entry that each peer has acknowledged as durable.
     confirmed: BTreeMap<MemberId, Position>,
-    /// While this server waits to be admitted.
+    /// Set while this server waits for admission.
     admission: Option<AdmissionAnswers>,
-    /// When those are greeted again who have not answered.
+    /// When to resend greetings to peers that have not responded.
     greet_at: Option<Instant>,
 }
 
-/// What peers have said to a new server that wants to take part.
+/// The peers' responses to a new server that is waiting for admission.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct AdmissionAnswers {
-    /// Since when it waits; [`Instant::NEVER`] if there is a cluster already, so that none begins.
+    /// The start of the wait, or [`Instant::NEVER`] if a cluster already exists and none may be
+    /// founded.
     since: Instant,
     remind_at: Instant,
-    /// Who has noted this server's directory and knows no other, and whether it is new itself.
+    /// The peers that have recorded this server's directory and no other, and whether each is new
+    /// itself.
     answers: BTreeMap<MemberId, bool>,
 }
 
@@ -95,19 +97,19 @@ impl Greetings {
         self.connected.remove(&peer);
     }
 
-    /// Whether this server has ever met a peer, as far as greetings say.
+    /// Whether this server has ever been in contact with `peer`, according to the greetings.
     pub(super) fn has_met(&self, peer: MemberId) -> bool {
-        // Who greets nobody cannot tell.
+        // With greetings disabled, this is unknown.
         self.directory == 0 || self.connected.contains_key(&peer) || self.noted.contains_key(&peer)
     }
 
-    /// Whether what this peer says is of another state, or of a disk that nobody knows.
+    /// Whether the peer has a different founding id or an unrecognized disk.
     pub(super) fn is_stranger(&self, peer: MemberId) -> bool {
         self.strangers.contains(&peer)
     }
 
-    /// Remembers what a peer says to have on its disk: if it ever comes back with less, somebody
-    /// has put an older copy of it in its place.
+    /// Records the position that a peer acknowledges as durable. If the peer later returns with
+    /// less, its directory was replaced with an older copy.
     pub(super) fn on_message(&mut self, message: &Message) {
         if let Body::AppendAnswer { outcome: AppendOutcome::Accepted { matched } }
         | Body::HeartbeatAnswer { matched, .. } = &message.body
@@ -123,8 +125,9 @@ impl Greetings {
 }
 
 impl Node {
-    /// Greets peers from now on, as the server of `directory`, whose disk says that it has `met`
-    /// others. `is_new`: it knows of no promise that it has made.
+    /// Enables greetings. `directory` is this server's directory id, and `met` holds the persisted
+    /// ids of its peers. `is_new` means that the server has no record of any vote or
+    /// acknowledgement.
     pub fn introduce(
         &mut self,
         now: Instant,
@@ -136,7 +139,7 @@ impl Node {
         let lone_founder_waits = self.options.lone_founder_waits;
         let waits =
             self.founding_members().is_some_and(|it| 1 < it.voters().len() || lone_founder_waits);
-        // Its own entry says that it was admitted once on this disk.
+        // An entry for this server means that it was already admitted with this disk.
         let is_admitted = met.contains_key(&self.me);
         let admission = (is_new && waits && !is_admitted).then(|| {
             self.raft.await_admission();
@@ -166,7 +169,7 @@ impl Node {
         (self.greetings.founding, &self.greetings.noted)
     }
 
-    /// A peer is reached: greets it.
+    /// Sends a greeting to a newly connected peer.
     pub(super) fn on_peer_reached(
         &mut self,
         now: Instant,
@@ -181,7 +184,7 @@ impl Node {
         }
     }
 
-    /// How long peers have to answer a greeting.
+    /// The timeout for a response to a greeting.
     fn patience(&self) -> Duration {
         self.raft.election_timeout()
     }
@@ -204,7 +207,7 @@ impl Node {
         send(to, ConnectionKind::Control, &Frame::Greeting(greeting), out);
     }
 
-    /// Greets again who has not answered, and looks whether a new server may take part by now.
+    /// Resends unanswered greetings, and checks whether a new server can now be admitted.
     pub(super) fn tick_greetings(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
         self.decide_admission(now, out);
         if self.greetings.greet_at.is_none_or(|at| now < at) {
@@ -252,7 +255,7 @@ impl Node {
         let is_other_state = greeting.founding != 0
             && self.greetings.founding != 0
             && greeting.founding != self.greetings.founding;
-        // A backup was restored here once more, for a server that has lost its disk since.
+        // A backup was restored again on a server that has lost its disk since the first restore.
         let is_restored = self.greetings.met.is_empty() && !is_other_state;
         if knows_another && (self.greetings.admission.is_some() || is_restored) {
             let fatal = Fatal::DiskReplaced { member: self.me, peer: from };
@@ -272,7 +275,7 @@ impl Node {
         }
         self.greetings.strangers.remove(&from);
         let (last, confirmed) = (self.raft.last(), greeting.confirmed);
-        // Only a leader of a later term can have replaced what was confirmed.
+        // Only a leader of a later term can have overwritten the acknowledged entries.
         let is_replaceable = confirmed.term < self.raft.hard_state().term;
         if last < confirmed && !is_replaceable && !self.raft.is_log_incomplete_or_replaced() {
             let member = self.me;
@@ -289,15 +292,15 @@ impl Node {
             admission.answers.insert(from, greeting.is_new);
             self.decide_admission(now, out);
         } else if !greeting.is_new {
-            // There is a cluster, so none may begin here. This peer may never answer more: it notes
-            // no directory of a server that was removed.
+            // A cluster already exists, so none may be founded here. This peer may never send a
+            // fuller response, because it does not record the directory of a removed server.
             admission.since = Instant::NEVER;
         }
     }
 
-    /// Ends where a leader's log contradicts what is committed here: no majority elects such a
-    /// leader unless its disks have lost entries. Who has not greeted yet may be of another cluster
-    /// that began under the same ids, and is a stranger then.
+    /// Stops the server if a leader's log contradicts locally committed entries. A majority elects
+    /// such a leader only if its disks have lost entries. A peer that has not sent a greeting is
+    /// exempt: it may belong to another cluster founded with the same ids, and is then ignored.
     pub(super) fn end_if_contradicted(&mut self, events: &[Event], out: &mut Vec<LaneOutput>) {
         let by = |event: &Event| match event {
             Event::Ignored { from, reason: IgnoreReason::ContradictsCommit, .. } => Some(*from),
@@ -311,10 +314,10 @@ impl Node {
         }
     }
 
-    /// Notes whom it has met. The answer waits until this is on the disk.
+    /// Records a peer's directory. The response is sent once the record is durable.
     ///
-    /// A removed server is not noted, and so gets no answer. It greets again and again, and if each
-    /// greeting were written, a slow disk would have no time left for the log.
+    /// A removed server is not recorded and gets no response. It keeps resending its greeting, and
+    /// persisting each one would leave a slow disk no time for the log.
     fn note(&mut self, peer: MemberId, directory: u64, out: &mut Vec<LaneOutput>) {
         if self.raft.members().has_removed(peer) {
             return;
@@ -324,13 +327,13 @@ impl Node {
         out.push(LaneOutput::Journal(JournalIn::Remember(self.greetings.noted.clone())));
     }
 
-    /// Said once: whoever hears it stops this server.
+    /// Emits a fatal error once. The owner of the lanes then stops the server.
     fn end_by_greeting(&mut self, fatal: Fatal, out: &mut Vec<LaneOutput>) {
         (self.greetings.directory, self.greetings.greet_at) = (0, None);
         out.push(LaneOutput::Fatal(fatal));
     }
 
-    /// Ids do not come back, so that nobody needs to know the disks of those who have left.
+    /// Drops the records of removed members, whose ids are never reused.
     fn forget_removed_peers(&mut self) {
         let members = self.raft.members();
         let is_removed = |id: &MemberId| members.has_removed(*id);
@@ -338,7 +341,7 @@ impl Node {
         self.greetings.confirmed.retain(|id, _| !is_removed(id));
     }
 
-    /// What was noted is on the disk: those who were met learn of it.
+    /// Responds to the peers whose directory ids have just become durable.
     pub(super) fn on_remembered(&mut self, met: Directories, out: &mut Vec<LaneOutput>) {
         let before = std::mem::replace(&mut self.greetings.met, met);
         let new = self.greetings.met.keys().filter(|id| !before.contains_key(id));
@@ -352,7 +355,8 @@ impl Node {
         let voters = self.bootstrap.voters();
         let answers = &admission.answers;
         let answered = voters.iter().filter(|id| answers.contains_key(id)).count();
-        // Of so many others one at least has noted whatever directory this member had before.
+        // With this many responses, at least one peer has recorded any earlier directory of this
+        // member.
         let majority = majority(voters.len());
         let is_known_enough = voters.len() - majority < answered;
         let is_founding = answers.values().all(|is_new| *is_new)

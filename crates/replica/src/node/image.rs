@@ -1,4 +1,4 @@
-//! The node as a recording carries it.
+//! The node's state in a flight recording.
 
 use kvraft_kv::Redaction;
 use kvraft_raft::Output;
@@ -6,9 +6,8 @@ use kvraft_raft::Output;
 use super::Node;
 
 impl Node {
-    /// A copy that does the same from here on, with zeroes for payloads that nothing looks into.
-    /// `None` in the moment between the table's being replaced and the machine's taking it over:
-    /// the new state is on its way, and not here.
+    /// Returns a copy that behaves identically, with opaque payloads zeroed. Returns `None` between
+    /// the table's replacement and the machine's reload, while the new state is in transit.
     pub(crate) fn image(&mut self) -> Option<Self> {
         if self.installed.is_some() {
             return None;
@@ -45,13 +44,13 @@ impl Node {
         })
     }
 
-    /// A copy that was read is about to run.
+    /// Recomputes entry checksums before a decoded image is replayed.
     pub(crate) fn recompute_checksums(&mut self) {
         self.raft.recompute_checksums();
     }
 
-    /// Takes what clients have written out of a copy. Every field is named, so that a new one is
-    /// thought of.
+    /// Removes client data from an image. All fields are listed so that a new one cannot be
+    /// overlooked.
     pub(crate) fn redact(&mut self, redaction: Redaction) {
         let Self {
             options: _,
@@ -72,7 +71,7 @@ impl Node {
             lease_timers: _,
             greetings: _,
             outgoing_snapshots: _,
-            // A copy holds zeroes for what is in parts of snapshots.
+            // Snapshot chunks are already zeroed in an image.
             pace: _,
             importing: _,
             installing: _,

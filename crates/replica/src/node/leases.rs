@@ -1,22 +1,22 @@
-//! The time of leases, which the leader measures.
+//! Lease timers, which only the leader runs.
 //!
-//! A lease lives for its whole time from each keep-alive on. That costs no entry in the log, so the
-//! next leader does not know of it, and begins every lease anew. To let leases that nobody keeps
-//! alive end all the same, a leader writes to the log what is left of one each time that half of it
-//! has passed, and the next leader goes on from there. Before it answers a keep-alive of such a
-//! lease, it takes that back through the log.
+//! Each keep-alive restores a lease's full TTL. Keep-alives are not logged, so the next leader
+//! restarts every timer. To ensure that abandoned leases still expire, the leader logs a lease's
+//! remaining time whenever half of it has elapsed, and the next leader resumes from there. Before
+//! it responds to a keep-alive for such a lease, the leader logs the full TTL again.
 //!
-//! Example: a lease of 60 s is granted and never kept alive. After 30 s the log says "30 s left",
-//! after 45 s "15 s left". A leader that is elected then ends it 15 s later.
+//! Example: a 60 s lease is granted and never kept alive. After 30 s the log records "30 s left",
+//! and after 45 s "15 s left". A leader elected at that point expires the lease 15 s later.
 //!
 //! Invariants:
-//! - time is measured only by a leader that has applied an entry of its own term: a majority has
-//!   confirmed it, and an earlier leader can end nothing any more;
-//! - a keep-alive is answered only once a majority has confirmed that this server still leads. The
-//!   next leader begins later, and so gives at least what was promised;
-//! - clocks may differ by the bound on their drift: a lease lives longer by twice that.
+//! - only a leader that has applied an entry of its own term runs timers: a majority has confirmed
+//!   it, and an earlier leader can no longer expire a lease;
+//! - a keep-alive is answered only after a majority confirms that this server still leads. The next
+//!   leader starts later, and so grants at least the promised time;
+//! - a lease is extended by twice the bound on clock drift.
 //!
-//! So a leader that was deposed and does not know it yet neither ends leases nor answers keep-alives.
+//! A leader that is unaware of being deposed therefore neither expires leases nor answers
+//! keep-alives.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -37,24 +37,25 @@ use crate::{
     pending::{LeaderRequest, OriginalRequest, reply},
 };
 
-/// Nobody waits for the outcome; no edge and no peer reaches this number.
+/// Ticket for the leader's own lease proposals. Outside the range of client and peer tickets.
 pub(super) const LEASE_TICKET: Ticket = Ticket(u64::MAX - 1);
-/// Names the confirmation of keep-alives; from here on, and below [`LEASE_TICKET`].
+/// The first ticket for confirming leadership for keep-alives. The range ends below
+/// [`LEASE_TICKET`].
 const CONFIRM_TICKET_FIRST: u64 = 3 << 62;
 
-/// What is left of a lease is written down only if it is more than this.
+/// A lease's remaining time is logged only if it exceeds this.
 const LEFT_MIN: Duration = Duration::from_secs(1);
-/// Leases that are ended together at most. Each has an entry of its own, and so a revision: what a
-/// watcher is told of one revision comes in one piece, and a lease can have many keys.
+/// The maximum number of leases expired in one batch. Each gets its own entry and revision, because
+/// a watcher receives a revision in one piece and a lease can have many keys.
 const ENDED_COUNT_MAX: usize = 1000;
-/// Leases of which one entry says what is left at most.
+/// The maximum number of leases whose remaining time one entry records.
 const LEFT_COUNT_MAX: usize = 4000;
-/// What was not taken into the log is tried again so much later.
+/// The delay before a rejected proposal is retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// For peers that ask a server which does not measure. They learn by themselves who leads.
+/// The response to peers while this server runs no timers. They discover the leader themselves.
 const NOT_LEADING: ForwardRefusal = ForwardRefusal::NotLeader { leader: None };
 
-/// Who asks for a lease.
+/// The origin of a lease request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Asker {
     Client(Ticket),
@@ -63,42 +64,42 @@ enum Asker {
 
 type Asked = (Asker, LeaseAsk);
 
-/// A lease, as far as its time matters.
+/// The timer state of one lease.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Held {
-    /// As the log has it.
+    /// The TTL and remaining time according to the log.
     time: LeaseTime,
-    /// When it ends. Of a leader only, like what follows.
+    /// The expiry time. This and the following fields are valid only on the leader.
     deadline: Instant,
-    /// When something is to be done about it.
+    /// When the lease next needs action.
     due: Instant,
-    /// The log says, or is about to say, that less than all of its time is left.
+    /// Whether a logged or proposed entry records less than the full TTL.
     is_shortened: bool,
-    /// Its end is on its way into the log.
+    /// Whether the lease's expiry has been proposed.
     is_ending: bool,
 }
 
-/// When leases end, and who waits for a keep-alive.
+/// The lease timers and pending lease requests.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct LeaseTimers {
     drift_ppm_max: u32,
     held: BTreeMap<i64, Held>,
-    /// The term in which this leader measures.
+    /// The term in which this leader runs the timers.
     term: Option<Term>,
     due: BTreeSet<(Instant, i64)>,
-    /// What has arrived in this turn.
+    /// Requests received in this turn.
     asked: Vec<Asked>,
     /// Waiting for a majority to confirm this leader.
     confirming: BTreeMap<Ticket, Vec<Asked>>,
-    /// Confirmed; waiting for the machine to reach the state of that moment.
+    /// Confirmed, and waiting for the machine to apply the read index.
     confirmed: BTreeMap<(Index, Ticket), Vec<Asked>>,
-    /// Keep-alives that wait for the log.
+    /// Keep-alives waiting for the log to restore the full TTL.
     renewing: BTreeMap<i64, Vec<Asker>>,
-    /// The leases of each entry that is proposed and not known to be in the log.
+    /// The leases of each proposed entry that is not yet known to be appended.
     proposed: VecDeque<Vec<i64>>,
-    /// The last entry in the log, until it is applied. No other is proposed before.
+    /// The last appended lease entry, until it is applied. No new entry is proposed before then.
     entered: Option<Index>,
-    /// Nor before this.
+    /// The earliest time for the next proposal.
     retry_at: Instant,
     applied: Index,
     ticket_next: u64,
@@ -135,13 +136,13 @@ impl LeaseTimers {
         !self.proposed.is_empty() || self.entered.is_some()
     }
 
-    /// How long to wait on this clock until `left_ms` have passed on every other one.
+    /// The local duration after which `left_ms` has elapsed on every other clock.
     fn span(&self, left_ms: u64) -> Duration {
         let drift_ms = u128::from(left_ms) * 2 * u128::from(self.drift_ppm_max) / 1_000_000;
         Duration::from_millis(left_ms.saturating_add(u64::try_from(drift_ms).unwrap_or(u64::MAX)))
     }
 
-    /// The inverse of [`Self::span`]: clients are told the time without the allowance for drift.
+    /// The inverse of [`Self::span`]. The time reported to clients excludes the drift allowance.
     fn left_ms(&self, span: Duration) -> u64 {
         let million = 1_000_000;
         let left_ms = span.as_millis() * million;
@@ -149,7 +150,7 @@ impl LeaseTimers {
         u64::try_from(left_ms).unwrap_or(u64::MAX)
     }
 
-    /// Gives a lease so much time from now on, unless it has more.
+    /// Extends a lease to `left_ms` from now, unless it already has more time.
     fn extend(&mut self, now: Instant, lease: i64, left_ms: u64) {
         let deadline = now + self.span(left_ms);
         let Some(held) = self.held.get_mut(&lease) else { return };
@@ -157,7 +158,7 @@ impl LeaseTimers {
         self.schedule(now, lease);
     }
 
-    /// Looks at a lease again when half of its time has passed, and when it ends.
+    /// Schedules the next check of a lease: after half of its remaining time, or at its expiry.
     fn schedule(&mut self, now: Instant, lease: i64) {
         let held = self.held.get_mut(&lease).expect("only leases that are there are timed");
         self.due.remove(&(held.due, lease));
@@ -172,7 +173,7 @@ impl LeaseTimers {
         }
     }
 
-    /// The log has changed a lease, or it is gone.
+    /// Records an applied change to a lease. `None` means that the lease is gone.
     fn note(&mut self, now: Instant, lease: i64, time: Option<LeaseTime>) {
         let Some(time) = time else { return self.remove(lease) };
         let never = Instant::ZERO;
@@ -199,7 +200,7 @@ impl LeaseTimers {
         }
     }
 
-    /// This server measures no more. Returns who waited for something.
+    /// Stops the timers and returns the pending requests.
     fn end(&mut self) -> Vec<Asked> {
         self.term = None;
         self.proposed.clear();
@@ -219,7 +220,8 @@ impl LeaseTimers {
         asked.into_iter().chain(confirming.chain(confirmed).flatten()).chain(renewing).collect()
     }
 
-    /// Answers a question about a lease as it is now; `None`: the log has to say something first.
+    /// Answers a lease request from the current state. Returns `None` if a log entry is needed
+    /// first.
     fn answer(&mut self, now: Instant, asked: Asked) -> Option<Option<LeaseTime>> {
         let (asker, LeaseAsk { lease, renew }) = asked;
         let Some(held) = self.held.get(&lease).copied() else { return Some(None) };
@@ -238,7 +240,7 @@ impl LeaseTimers {
         Some(Some(LeaseTime { ttl_s: held.time.ttl_s, left_ms }))
     }
 
-    /// What the log should say now.
+    /// Returns the lease entries to propose now.
     fn next_entries(&mut self, now: Instant) -> Vec<Request> {
         let renewed: Vec<i64> = self.renewing.keys().copied().take(LEFT_COUNT_MAX).collect();
         let full = |lease: &i64| {
@@ -278,9 +280,9 @@ impl LeaseTimers {
         entries
     }
 
-    /// The first of the proposed entries is in the log, or did not get there.
+    /// Handles the result of the oldest proposal. `at` is its index, or `None` if it was rejected.
     fn on_entry(&mut self, now: Instant, at: Option<Index>) {
-        // Else this server has stopped measuring since.
+        // The queue is empty if the timers were stopped in the meantime.
         let Some(leases) = self.proposed.pop_front() else { return };
         if at.is_some() {
             self.entered = at;
@@ -298,19 +300,19 @@ impl LeaseTimers {
 }
 
 impl Node {
-    /// The leases of the state that this server begins with.
+    /// Loads the leases of the initial state.
     pub(crate) fn learn_leases(&mut self, leases: impl IntoIterator<Item = (i64, LeaseTime)>) {
         for (lease, time) in leases {
             self.lease_timers.note(Instant::ZERO, lease, Some(time));
         }
     }
 
-    /// Whether this server can say how much time leases have.
+    /// Whether this server runs the lease timers.
     pub(super) fn measures_leases(&self) -> bool {
         self.lease_timers.term.is_some()
     }
 
-    /// A client of this server asks how much time a lease has; only while this server measures.
+    /// Queues a local client's lease request. Call only while this server runs the timers.
     pub(super) fn on_lease_asked(&mut self, ticket: Ticket, ask: LeaseAsk) {
         self.lease_timers.asked.push((Asker::Client(ticket), ask));
     }
@@ -328,7 +330,8 @@ impl Node {
         }
     }
 
-    /// What the machine has applied to leases; of a state that has replaced the old one, all.
+    /// Handles applied lease changes. If `all` is set, the state was replaced and `leases` is
+    /// complete.
     pub(super) fn on_leases(
         &mut self,
         now: Instant,
@@ -351,7 +354,7 @@ impl Node {
         }
     }
 
-    /// The machine has applied everything up to here.
+    /// Answers the confirmed lease requests whose read index is now applied.
     pub(super) fn on_leases_applied(
         &mut self,
         now: Instant,
@@ -381,7 +384,7 @@ impl Node {
     fn tell_lease(&mut self, asker: Asker, told: Option<LeaseTime>, out: &mut Vec<LaneOutput>) {
         match asker {
             Asker::Client(ticket) => {
-                // Else it was cancelled in the meantime.
+                // The request may have been cancelled in the meantime.
                 if self.pending.take_proposed(ticket).is_some() {
                     reply(ticket, Outcome::Lease(told), out);
                 }
@@ -392,7 +395,8 @@ impl Node {
         }
     }
 
-    /// A majority has confirmed this leader, or has not. False if the ticket names something else.
+    /// Handles the result of a leadership confirmation. Returns false if the ticket is not for
+    /// lease requests.
     pub(super) fn on_leases_confirmed(
         &mut self,
         now: Now,
@@ -409,8 +413,9 @@ impl Node {
                 self.answer_leases(now.instant, asked, out)
             }
             Some(at) => {
-                // One that waited behind a long entry would come too late. Of a lease that is not
-                // there, or that ends, what is still to be applied may make a new one.
+                // Answer keep-alives now, because waiting behind a long entry would make them too
+                // late. Those for a missing or expiring lease must wait: an unapplied entry may
+                // grant it again.
                 let is_ready = |(_, ask): &Asked| {
                     let held = self.lease_timers.held.get(&ask.lease);
                     ask.renew && held.is_some_and(|held| !held.is_ending)
@@ -424,7 +429,7 @@ impl Node {
         true
     }
 
-    /// Whoever leads next is asked.
+    /// Requeues local lease requests for the next leader, and rejects forwarded ones.
     fn give_back(&mut self, asked: Vec<Asked>, out: &mut Vec<LaneOutput>) {
         for (asker, _) in asked {
             match asker {
@@ -442,10 +447,11 @@ impl Node {
         self.lease_timers.on_entry(now, at);
     }
 
-    /// Begins or stops to measure, asks for confirmation, and tells the log what time has done.
+    /// Starts or stops the timers, requests leadership confirmation, and proposes expiries and
+    /// remaining times.
     pub(super) fn tick_leases(&mut self, now: Now, out: &mut Vec<LaneOutput>) {
         let term = self.raft.hard_state().term;
-        // With an entry of this term, everything that earlier leaders have said is applied, too.
+        // Once an entry of this term is applied, so are all entries of earlier leaders.
         let is_confirmed =
             self.is_leading() && self.raft.term_at(self.lease_timers.applied) == Some(term);
         let term = is_confirmed.then_some(term);
@@ -477,7 +483,7 @@ impl Node {
         }
     }
 
-    /// The leader says how much time a lease has.
+    /// Handles the leader's response to a forwarded lease request.
     pub(super) fn on_lease_told(
         &mut self,
         from: kvraft_base::MemberId,

@@ -1,10 +1,10 @@
-//! Who asks for other members or another leader, and this server's own removal.
+//! Membership changes, leadership transfer requests, and this server's own removal.
 //!
 //! Invariants:
-//! - a change is answered as done only when a configuration is committed, and not joint, at or
-//!   after the change's own entry, and that entry is still in the log;
-//! - no configuration from before this server became a member is told to the transport;
-//! - a removed server lingers for a moment before it stops, so that what it knows gets out.
+//! - a change is reported as done only when a non-joint configuration at or after its entry is
+//!   committed, and that entry is still in the log;
+//! - the transport never receives a configuration from before this server became a member;
+//! - a removed server lingers briefly before it stops, so that its last messages are sent.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -20,25 +20,25 @@ use crate::{
     pending::reply,
 };
 
-/// A removed server stops so long after it has learnt of that: its answers, and what it has to say
-/// to others, are still on their way.
+/// The delay between learning of its removal and stopping, which lets a server's last replies and
+/// peer messages be delivered.
 const REMOVED_LINGER: Duration = Duration::from_secs(1);
 
-/// Who waits for another leader, and this server's own removal.
+/// Pending leadership transfers and this server's own removal.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct MembershipState {
-    /// Who waits for the end of a transfer.
+    /// Requests waiting for a transfer to finish.
     transfers: BTreeSet<Ticket>,
-    /// This server's removal, and when it may stop because of it.
+    /// The index of this server's removal, and the time at which it may stop.
     removed: Option<(Index, Instant)>,
-    /// The transport has been told of a configuration.
+    /// Whether the transport has received a configuration.
     told: bool,
-    /// The owner has been told to stop.
+    /// Whether the owner has been asked to stop the server.
     stopping: bool,
 }
 
 impl MembershipState {
-    /// How many requests wait for something.
+    /// The number of pending requests.
     pub(super) fn count(&self) -> usize {
         self.transfers.len()
     }
@@ -58,13 +58,13 @@ impl MembershipState {
         }
     }
 
-    /// The client has stopped waiting; whether it waited here.
+    /// Cancels a request. Returns whether it was pending here.
     pub(super) fn cancel(&mut self, ticket: Ticket) -> bool {
         self.transfers.remove(&ticket)
     }
 
-    /// When to step again because of a removal. A leader hands over first, and is stepped by what
-    /// ends that.
+    /// When a removed server should stop. A leader first transfers leadership, and the end of the
+    /// transfer triggers its next step.
     pub(super) fn removal_deadline(&self, leads: bool) -> Instant {
         match self.removed {
             Some((_, at)) if !leads && !self.stopping => at,
@@ -111,9 +111,10 @@ impl Node {
         self.tell_members(membership, out);
     }
 
-    /// A joining server receives the log from a time when it was no member yet. Whom it was told
-    /// to speak to when its disk was formatted is newer than that, and stays in force for the
-    /// transport, or it might lose touch with the leader half-way.
+    /// Publishes a configuration to the transport. A joining server receives log entries from
+    /// before it was a member. The configuration that its disk was formatted with is newer than
+    /// those and stays in effect, so that the server does not lose contact with the leader while
+    /// catching up.
     fn tell_members(&mut self, membership: Membership, out: &mut Vec<LaneOutput>) {
         let first = !std::mem::replace(&mut self.membership_state.told, true);
         let members = &membership.members;
@@ -129,7 +130,7 @@ impl Node {
         }
     }
 
-    /// Said once: whoever hears it stops this server.
+    /// Emits [`Fatal::Removed`] once. The owner of the lanes then stops the server.
     pub(super) fn stop_if_removed(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
         if self.membership_state.removal_deadline(self.is_leading()) <= now
             && let Some((index, _)) = self.membership_state.removed
@@ -140,9 +141,8 @@ impl Node {
     }
 }
 
-/// Whether `me` is no member for good. An id is taken when its member is added and never again, so
-/// a configuration from before this server was added, which it comes across as it receives the log,
-/// has a lower greatest id.
+/// Whether `me` has been removed permanently. Ids are never reused, so a configuration from before
+/// this server was added, which it encounters while catching up, has a lower `id_max`.
 fn is_removed(me: MemberId, membership: &Membership) -> bool {
     let members = &membership.members;
     !membership.is_pending() && !members.contains(me) && me <= members.id_max()

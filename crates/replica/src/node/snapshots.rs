@@ -1,4 +1,4 @@
-//! The node's part in snapshots: those that leave, and the one that replaces this server's state.
+//! The node's handling of outgoing and incoming snapshots.
 
 use kvraft_base::{Instant, MemberId, Members, Position, Term};
 use kvraft_raft::{Body, Input, Message};
@@ -12,9 +12,9 @@ use crate::{
 };
 
 impl Node {
-    // To followers.
+    // Outgoing snapshots.
 
-    /// Whether a snapshot is on its way to a follower, and with it the table as it was is kept.
+    /// Whether a snapshot is being sent to a follower, which pins an old view of the table.
     #[must_use]
     pub fn is_sending_snapshots(&self) -> bool {
         self.outgoing_snapshots.deadline() != Instant::NEVER
@@ -25,7 +25,8 @@ impl Node {
         out.push(LaneOutput::Table(TableIn::Export { to, term }));
     }
 
-    /// Ends what is over, repeats what is overdue, and sends what may leave by now.
+    /// Ends finished transfers, retransmits overdue chunks, and sends the chunks that the rate
+    /// limit allows.
     pub(super) fn tick_snapshots(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
         self.end_finished_snapshots(now, out);
         for due in self.outgoing_snapshots.due(now, |peer| self.pace.is_waiting(peer)) {
@@ -43,8 +44,8 @@ impl Node {
         }
     }
 
-    /// A transfer ends when raft no longer waits for it: the follower has caught up, or this server
-    /// is not its leader any more.
+    /// Ends the transfers that Raft no longer waits for, because the follower has caught up or this
+    /// server is no longer its leader.
     fn end_finished_snapshots(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
         if self.outgoing_snapshots.deadline() == Instant::NEVER {
             return;
@@ -63,9 +64,9 @@ impl Node {
         }
     }
 
-    /// Lets go of the journal after the snapshots of those who are up to date and sent what is in
-    /// memory, or are followers no more. The second alone is not enough: it may get lost on the
-    /// way. Nor is the first, which looks at what the log was a moment ago.
+    /// Releases the journal pins of snapshot recipients that are no longer followers, or that are
+    /// both up to date and replicating from memory. Neither condition suffices alone: entries sent
+    /// from memory may be lost in transit, and being up to date refers to a slightly older log.
     pub(super) fn tick_tails(&mut self, now: Instant) {
         if !self.outgoing_snapshots.has_tails() {
             return;
@@ -78,7 +79,7 @@ impl Node {
         });
     }
 
-    // From the leader.
+    // Incoming snapshots.
 
     pub(super) fn on_chunk(
         &mut self,
@@ -95,16 +96,17 @@ impl Node {
         };
         self.raft.step(now.instant, Input::Receive(notice));
         if self.installing == Some(chunk.position) {
-            // It was asked whether this server is still there: all was taken, and takes its time.
+            // The resent chunk is a liveness check. All chunks have arrived, and the install is
+            // still running.
             let taken = Frame::SnapshotTaken { position: chunk.position, seq: chunk.seq };
             return send(from, ConnectionKind::Bulk, &taken, out);
         }
         if self.installing.is_none() && chunk.position.index <= self.checkpoint.index {
-            // The sender has not heard that nothing is missing here any more.
+            // The sender missed the acknowledgement that the snapshot is installed.
             return self.tell_installed(from, chunk.position, out);
         }
-        // A late beginning of an older one would take the place of what has arrived of a newer one,
-        // whose beginning is not sent again.
+        // A delayed first chunk of an older snapshot would replace the partial import of a newer
+        // one, whose first chunk is not resent.
         let is_late = self.importing.is_some_and(|(term, position)| {
             (chunk.term, chunk.position.index) < (term, position.index)
         });
@@ -115,9 +117,9 @@ impl Node {
         }
     }
 
-    /// Has the table throw away what it has received once nobody will install it: this server has
-    /// got its entries otherwise, or hears another leader. What was sent before in this turn goes
-    /// too: all of that is of this snapshot, or of one that it had superseded.
+    /// Discards an import that will not be installed, because this server got the entries another
+    /// way or follows another leader. Chunks passed to the table lane earlier in this turn are
+    /// discarded too: they belong to this snapshot or to one that it superseded.
     pub(super) fn drop_unwanted_import(&mut self, out: &mut Vec<LaneOutput>) {
         let Some((term, position)) = self.importing else { return };
         if self.installing.is_none() && !self.raft.wants_snapshot(term, position) {
@@ -152,7 +154,7 @@ impl Node {
         self.raft.step(now, Input::SnapshotAbandoned);
     }
 
-    /// The journal begins after the snapshot: the machine takes its state over.
+    /// Passes the snapshot's state to the machine once the journal is reset.
     pub(super) fn on_reset_done(&mut self, position: Position, out: &mut Vec<LaneOutput>) {
         assert_eq!(self.installing, Some(position), "the journal resets only on request");
         let installed = self.installed.take();
@@ -160,8 +162,9 @@ impl Node {
         out.push(LaneOutput::Machine(MachineIn::Reload { reader, kv }));
     }
 
-    /// Table, journal and machine now hold the snapshot; a crash on the way here is rolled forward
-    /// by recovery. Only now may the leader be answered.
+    /// Completes an install and responds to the leader, which is allowed only now that the table,
+    /// journal and machine all reflect the snapshot. Recovery rolls forward an install that a crash
+    /// interrupted.
     pub(super) fn on_reloaded(
         &mut self,
         now: Now,

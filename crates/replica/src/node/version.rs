@@ -39,32 +39,32 @@ use crate::{
     outgoing::send,
 };
 
-/// Nobody waits for the outcome; no edge and no peer reaches this number.
+/// Ticket for the leader's own version proposals. Outside the range of client and peer tickets.
 pub(super) const VERSION_TICKET: Ticket = Ticket(u64::MAX);
 
-/// How many times a round asks who has not answered.
+/// The number of times per round that unresponsive members are queried.
 const ASKS_OF_A_ROUND: u32 = 10;
 
-/// How far the leader's questions about versions are.
+/// The state of the leader's version queries.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct VersionRounds {
-    /// What this server knows.
+    /// The versions that this server supports.
     known: Versions,
-    /// How long a round takes.
+    /// The duration of a round.
     interval: Duration,
-    /// The version of the state that the machine has reached.
+    /// The cluster version of the applied state.
     current: u32,
     /// The term in which this server leads.
     term: Option<Term>,
-    /// Rounds in this life.
+    /// The number of rounds in this incarnation.
     round: u64,
-    /// How many times more this round asks.
+    /// The queries remaining in this round.
     asks_left: u32,
-    /// When it asks again, or the next round begins.
+    /// The time of the next query or round.
     ask_at: Instant,
-    /// What each member has said to know in this round.
+    /// The versions that each member reported in this round.
     said: BTreeMap<MemberId, Versions>,
-    /// What this leader has put into the log in this term, or is putting there.
+    /// The version that this leader has proposed in this term.
     proposed: Option<u32>,
 }
 
@@ -83,7 +83,7 @@ impl VersionRounds {
         }
     }
 
-    /// The machine has reached a state of this version.
+    /// Records the cluster version of the applied state.
     pub(super) fn on_version(&mut self, version: u32) {
         self.current = version;
         if self.proposed.is_some_and(|proposed| proposed <= version) {
@@ -91,17 +91,17 @@ impl VersionRounds {
         }
     }
 
-    /// Another process may answer from now on.
+    /// Discards the peer's response, because a different process may connect next.
     pub(super) fn on_disconnected(&mut self, peer: MemberId) {
         self.said.remove(&peer);
     }
 
-    /// It did not get into the log: the next round tries again.
+    /// Handles a rejected proposal. The next round retries.
     pub(super) fn on_refused(&mut self) {
         self.end_round();
     }
 
-    /// What was said has been of use, or is of none any more.
+    /// Discards the round's responses, which are either used or stale.
     fn end_round(&mut self) {
         self.proposed = None;
         self.asks_left = 0;
@@ -116,7 +116,7 @@ impl VersionRounds {
         self.term.is_some() && self.current < self.known.newest && self.proposed.is_none()
     }
 
-    /// What all of them have said to know, if that is more than the cluster has.
+    /// The highest version that all `members` support, if it exceeds the cluster version.
     fn agreed(&self, members: &BTreeSet<MemberId>) -> Option<u32> {
         let said: Option<Vec<Versions>> =
             members.iter().map(|id| self.said.get(id).copied()).collect();
@@ -128,15 +128,16 @@ impl VersionRounds {
 }
 
 impl Node {
-    /// Begins a round when it is time, and raises the version when all members know a newer one.
+    /// Starts a round when one is due, and raises the version when all members support a newer one.
     pub(super) fn tick_version(&mut self, now: Now, out: &mut Vec<LaneOutput>) {
-        // A leader whose state is missing does not know which version that has.
+        // A leader whose state is missing does not know the cluster version.
         let leads = self.is_leading() && !self.raft.is_state_missing();
         let term = leads.then(|| self.raft.hard_state().term);
         if self.version_rounds.term != term {
             let it = &mut self.version_rounds;
             it.end_round();
-            // Soon: clients of a new cluster may wait for what its newest version can do.
+            // Start soon, because clients of a new cluster may be waiting for features of the
+            // newest version.
             (it.term, it.ask_at) = (term, now.instant + it.interval / ASKS_OF_A_ROUND);
         }
         if !self.version_rounds.is_raising() {
@@ -145,7 +146,8 @@ impl Node {
         if self.version_rounds.ask_at <= now.instant {
             self.ask(now.instant, out);
         }
-        // A leader that was removed leads until that is committed, and is no member any more.
+        // A removed leader keeps leading until its removal is committed, but is no longer among the
+        // members.
         let mut asked = self.raft.members().ids();
         asked.insert(self.me);
         if self.version_rounds.asks_left == 0 && self.raft.leads_from_the_beginning() {
@@ -173,7 +175,8 @@ impl Node {
         self.bootstrap.contains(member) && !is_known
     }
 
-    /// Asks who has not answered in this round, or everybody in the next one.
+    /// Queries the members that have not responded in this round, or starts a new round with all of
+    /// them.
     fn ask(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
         let it = &mut self.version_rounds;
         if it.asks_left == 0 {
@@ -189,7 +192,7 @@ impl Node {
         }
     }
 
-    /// A leader asks what this server knows.
+    /// Responds to a leader's query with the versions that this server supports.
     pub(super) fn on_versions_wanted(
         &self,
         from: MemberId,
@@ -200,7 +203,7 @@ impl Node {
         send(from, ConnectionKind::Control, &Frame::Versions { round, versions }, out);
     }
 
-    /// A member says what it knows.
+    /// Records a member's supported versions.
     pub(super) fn on_versions(&mut self, from: MemberId, round: Round, versions: Versions) {
         let it = &mut self.version_rounds;
         if round == (Round { incarnation: self.incarnation, number: it.round }) {

@@ -1,11 +1,13 @@
-//! How fast snapshots leave this server, all of them together.
+//! The rate limit shared by all outgoing snapshots.
 //!
-//! Why a bound: a snapshot is read from the table and sent as fast as its receiver takes it, and on
-//! one machine's disk and wire it would otherwise compete with all that clients wait for.
+//! Without it, a snapshot would be read and sent as fast as its recipient accepts it, and would
+//! compete with client requests for the disk and network.
 //!
-//! Invariants: chunks leave in the order in which they came; over any second and a moment, no more
-//! bytes leave than the rate allows and one chunk; what waits is bounded by the table lane, which
-//! reads on only when chunks are taken.
+//! Invariants:
+//! - chunks are sent in FIFO order;
+//! - in any interval of slightly over a second, the bytes sent exceed the rate by at most one
+//!   chunk;
+//! - the queue is bounded by the table lane, which reads more only when chunks are acknowledged.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -14,15 +16,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::frame::SnapshotChunk;
 
-/// What a late turn may catch up on. Timers are late by less.
+/// The maximum delay that a late turn may make up for. Timers are less late than this.
 const CATCH_UP_TIME_MAX: Duration = Duration::from_millis(10);
 
-/// Chunks of snapshots that wait to leave, and when they may.
+/// A rate-limited queue of snapshot chunks.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Pace {
     /// Bytes per second, at least 1.
     rate: u64,
-    /// When the next chunk may leave.
+    /// The earliest time to send the next chunk.
     free_at: Instant,
     waiting: VecDeque<(MemberId, SnapshotChunk)>,
 }
@@ -32,7 +34,7 @@ impl Pace {
         Self { rate: rate.max(1), free_at: Instant::ZERO, waiting: VecDeque::new() }
     }
 
-    /// A copy with zeroes for what is in the chunks.
+    /// Returns a copy with the chunks' contents zeroed.
     pub(crate) fn with_blank_payloads(&self) -> Self {
         let mut copy = self.clone();
         for (_, chunk) in &mut copy.waiting {
@@ -45,7 +47,7 @@ impl Pace {
         self.waiting.push_back((to, chunk));
     }
 
-    /// The next chunk, if it may leave now.
+    /// Takes the next chunk, if the rate limit allows it.
     pub(crate) fn pop(&mut self, now: Instant) -> Option<(MemberId, SnapshotChunk)> {
         if now < self.free_at {
             return None;
@@ -57,17 +59,17 @@ impl Pace {
         Some((to, chunk))
     }
 
-    /// When the next chunk may leave.
+    /// The earliest time to send the next chunk.
     pub(crate) fn deadline(&self) -> Instant {
         if self.waiting.is_empty() { Instant::NEVER } else { self.free_at }
     }
 
-    /// Whether chunks for this follower wait.
+    /// Whether chunks for this follower are queued.
     pub(crate) fn is_waiting(&self, to: MemberId) -> bool {
         self.waiting.iter().any(|(waiting, _)| *waiting == to)
     }
 
-    /// Forgets what waits for this follower.
+    /// Drops the queued chunks for this follower.
     pub(crate) fn forget(&mut self, to: MemberId) {
         self.waiting.retain(|(waiting, _)| *waiting != to);
     }

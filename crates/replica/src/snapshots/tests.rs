@@ -1,4 +1,4 @@
-//! When transfers repeat and end, how long the journal stays, and how chunks are paced.
+//! Retransmission and termination of transfers, journal retention, and pacing of chunks.
 
 use super::*;
 use kvraft_base::Term;
@@ -16,7 +16,8 @@ fn opened(now: Instant) -> OutgoingSnapshots {
     transfers
 }
 
-/// Time passes until the transfer is due; what the follower says meanwhile is `say`'s.
+/// Fires the timer repeatedly and returns the number of expiries until the transfer is abandoned.
+/// `say` simulates the follower's responses in between.
 fn ends_after(
     mut transfers: OutgoingSnapshots,
     say: impl Fn(&mut OutgoingSnapshots, Instant),
@@ -32,8 +33,7 @@ fn ends_after(
     None
 }
 
-/// A follower that says the same again and again has not taken anything; one that moves is
-/// waited for.
+/// Duplicate acknowledgements do not keep a transfer alive, but progress does.
 #[test]
 fn only_progress_keeps_a_transfer() {
     let begun = Instant(1);
@@ -46,8 +46,8 @@ fn only_progress_keeps_a_transfer() {
     assert_eq!(moving, None);
 }
 
-/// A follower that has taken all and says so again installs it, for as long as it says so; until
-/// then, and when it says nothing, it is waited for as long as any.
+/// A follower that repeats its acknowledgement of the last chunk is installing, and keeps the
+/// transfer alive. With earlier acknowledgements or none, the normal retry limit applies.
 #[test]
 fn who_installs_is_waited_for() {
     let begun = Instant(1);
@@ -64,8 +64,8 @@ fn who_installs_is_waited_for() {
     assert_eq!(ends_after(all_taken(), |_, _| {}), give_up);
 }
 
-/// A follower that has forgotten the beginning gets the snapshot again, once for all the parts
-/// that it does not know.
+/// A follower that lost the start of a snapshot triggers one restart, however many chunks it
+/// reports as unknown.
 #[test]
 fn a_forgotten_beginning_is_sent_again_once() {
     let mut transfers = opened(Instant(1));
@@ -84,8 +84,8 @@ fn chunk(seq: u64, size_bytes: usize) -> SnapshotChunk {
     SnapshotChunk { term: Term(1), position: position(9), seq, bytes }
 }
 
-/// The journal stays after the snapshot while it travels, then after what its receiver matches,
-/// until that needs it no more.
+/// The journal is pinned at the snapshot during the transfer, and then at the recipient's match
+/// index until it is no longer needed.
 #[test]
 fn the_journal_stays_for_who_reads_it() {
     let mut transfers = opened(Instant(1));
@@ -99,7 +99,7 @@ fn the_journal_stays_for_who_reads_it() {
     assert!(transfers.peers().is_empty() && !transfers.has_tails());
 }
 
-/// A transfer that fails holds nothing any more.
+/// A failed transfer releases its pin.
 #[test]
 fn the_journal_does_not_stay_for_a_failure() {
     let mut transfers = opened(Instant(1));
@@ -107,8 +107,8 @@ fn the_journal_does_not_stay_for_a_failure() {
     assert_eq!(transfers.pin(), None);
 }
 
-/// A follower that lacks its state alone takes no more of the log than memory holds until it has
-/// it; the rest must still be there then, or the next snapshot would end like this one.
+/// A follower that lacks only its state accepts no more entries than fit in memory until it has the
+/// state. The rest must still be in the journal then, or the next snapshot would end the same way.
 #[test]
 fn the_journal_stays_for_who_lacks_the_state_alone() {
     let mut transfers = OutgoingSnapshots::default();
@@ -120,8 +120,8 @@ fn the_journal_stays_for_who_lacks_the_state_alone() {
     assert_eq!(transfers.pin(), Some(Index(9)));
 }
 
-/// A follower that asks again may have asked before its snapshot came, so the journal after the
-/// first stays while another is sent; and longer, if that other one does not arrive.
+/// A follower's repeated request may predate its snapshot, so the first pin is kept during the
+/// second transfer, and after it if that transfer fails.
 #[test]
 fn the_journal_stays_for_who_asks_again() {
     let mut transfers = opened(Instant(1));
@@ -140,7 +140,7 @@ fn the_journal_stays_for_who_asks_again() {
     assert_eq!(transfers.pin(), None);
 }
 
-/// A follower that stands still holds the journal for a while only.
+/// A follower that makes no progress pins the journal only for a limited time.
 #[test]
 fn a_dead_follower_lets_the_journal_go() {
     let mut transfers = opened(Instant(1));
@@ -154,8 +154,8 @@ fn a_dead_follower_lets_the_journal_go() {
     assert_eq!(transfers.pin(), None);
 }
 
-/// A journal that has grown by more than another snapshot would cost does not stay, whether the
-/// snapshot has arrived or not.
+/// The pin is released once the journal has grown by more than another snapshot would cost, whether
+/// or not the snapshot has arrived.
 #[test]
 fn the_journal_does_not_grow_for_ever() {
     let size_bytes = 1 << 20;
@@ -176,7 +176,7 @@ fn the_journal_does_not_grow_for_ever() {
     }
 }
 
-/// What waits for its turn on this side is not repeated.
+/// Chunks that are still queued locally are not retransmitted.
 #[test]
 fn nothing_is_overdue_that_has_not_left() {
     let mut transfers = opened(Instant(1));
@@ -193,8 +193,8 @@ fn nothing_is_overdue_that_has_not_left() {
     assert_eq!(transfers.due(back, |_| false), [Due::Resend(C)]);
 }
 
-/// Over a second no more leaves than the rate and one chunk, for all followers together and in
-/// order; a late turn loses nothing.
+/// In one second, all followers together receive at most the rate plus one chunk, in order. A late
+/// turn loses no throughput.
 #[test]
 fn chunks_are_paced() {
     let size_bytes = 10_000;

@@ -1,4 +1,4 @@
-//! A snapshot that arrives, and what is remembered of one for which there was no room.
+//! An incoming snapshot, and the backoff after one that did not fit on the disk.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,29 +8,29 @@ use kvraft_store::{Import, ImportError};
 
 use super::outgoing::CHUNKS_IN_FLIGHT_MAX;
 
-/// A snapshot on its way here.
+/// A snapshot being received.
 #[derive(Debug)]
 pub(super) struct Incoming {
     pub(super) from: MemberId,
     pub(super) term: Term,
     pub(super) position: Position,
     pub(super) import: Import,
-    /// What was free on the disk when it began.
+    /// The free disk space when the import began.
     pub(super) free_bytes: u64,
     pub(super) next_seq: u64,
-    /// Came before the next one, by number. Invariant: fewer than [`CHUNKS_IN_FLIGHT_MAX`], all of
-    /// them after `next_seq`; none once it is complete.
+    /// Out-of-order chunks, by number. Invariant: there are fewer than [`CHUNKS_IN_FLIGHT_MAX`],
+    /// all after `next_seq`, and none once the import is complete.
     pub(super) early: BTreeMap<u64, Bytes>,
     pub(super) complete: bool,
 }
 
 impl Incoming {
-    /// Takes a chunk if it is the next one, and all that came early and follow it; one that comes
-    /// early is kept. Returns the number to answer with.
+    /// Imports a chunk and its buffered successors if it is the next one, or buffers it if it is
+    /// early. Returns the number to acknowledge.
     pub(super) fn take(&mut self, seq: u64, bytes: Bytes) -> Result<Option<u64>, ImportError> {
         if seq < self.next_seq {
-            // With its own number: the newest one, said twice, would tell of a gap, and what that
-            // has repeated would be answered like this again, and so on.
+            // Acknowledge a duplicate with its own number. Repeating the newest number would signal
+            // a gap and trigger another duplicate, in an endless loop.
             return Ok(Some(seq));
         }
         if !self.complete && seq - self.next_seq < CHUNKS_IN_FLIGHT_MAX as u64 {
@@ -51,13 +51,13 @@ impl Incoming {
     }
 }
 
-/// There was no room for a snapshot. Another one is as large, so none is received for a while: each
-/// would fill the disk and be thrown away, and meanwhile the whole cluster would refuse puts.
+/// The backoff after a snapshot did not fit. The next one would be just as large: it would fill the
+/// disk and be discarded, and the whole cluster would reject puts in the meantime.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Lack {
-    /// What was free when it began.
+    /// The free disk space when the import began.
     free_bytes: u64,
-    /// By then the snapshot may have become smaller.
+    /// The end of the backoff. The snapshot may have shrunk by then.
     until: Instant,
 }
 
@@ -72,9 +72,9 @@ impl Lack {
     }
 }
 
-/// With so much more free than before, a snapshot is tried again at once. What the server itself
-/// gives back on a full disk is less.
+/// The gain in free space that ends the backoff early. It exceeds what the server itself frees on a
+/// full disk.
 const GAIN_BYTES_MIN: u64 = 256 << 20;
 
-/// How long a snapshot is not tried again.
+/// The maximum duration of the backoff.
 const LACK_TIME_MAX: Duration = Duration::from_secs(300);

@@ -1,4 +1,4 @@
-//! Snapshots on their way to followers, a window of chunks at a time.
+//! Outgoing snapshots, sent with a sliding window of chunks.
 
 use std::collections::VecDeque;
 
@@ -12,28 +12,28 @@ use crate::{
     lane_output::{LaneOutput, NodeIn},
 };
 
-/// Chunks sent and not taken yet, per follower, held in memory: some go out while the answer to the
-/// first is on its way.
+/// The maximum number of unacknowledged chunks per follower, held in memory. The window keeps data
+/// flowing while the first acknowledgement is in transit.
 pub(super) const CHUNKS_IN_FLIGHT_MAX: usize = 4;
 
 /// No further chunk is read while this much is in flight. Only rows above the default request limit
 /// reach it, and four of those would overflow the connection's queue.
 const IN_FLIGHT_SIZE_BYTES_MAX: usize = 8 << 20;
 
-/// A snapshot on its way to a follower. Its view of the table never changes.
+/// A snapshot being sent to a follower. Its view of the table never changes.
 #[derive(Debug)]
 pub(super) struct Outgoing {
     term: Term,
     position: Position,
     export: Export,
-    /// Sent, not taken yet; in order. When all was taken, the last.
+    /// Unacknowledged chunks, in order. Holds the last chunk once all are acknowledged.
     in_flight: VecDeque<SnapshotChunk>,
-    /// What was sent last. A follower that has taken everything and then lost it, or whose word on
-    /// the installed snapshot was lost, is only heard of when it is sent something.
+    /// The last chunk sent. It is resent to prompt a response from a follower that lost the chunks
+    /// after acknowledging them, or whose report of the install was lost.
     last: Option<SnapshotChunk>,
     next_seq: u64,
-    /// What was sent again last because the follower lacks it. Once for each chunk: answers may
-    /// come twice, too.
+    /// The last chunk retransmitted because of a gap. This happens once per chunk, because
+    /// acknowledgements may be duplicated too.
     repeated: Option<u64>,
     exhausted: bool,
 }
@@ -44,8 +44,9 @@ impl Outgoing {
         self.in_flight.len() < CHUNKS_IN_FLIGHT_MAX && size_bytes < IN_FLIGHT_SIZE_BYTES_MAX
     }
 
-    /// The chunk after `taken` if it was overtaken by one behind it, or lost, when `taken` is said
-    /// once more. Alone in flight it is not missed: nothing has come after it.
+    /// On a duplicate acknowledgement of `taken`, returns the next chunk, which was lost or
+    /// reordered. A sole chunk in flight does not count as missed, because nothing can have
+    /// overtaken it.
     fn missed(&mut self, taken: u64) -> Option<SnapshotChunk> {
         let first = self.in_flight.front().filter(|_| 1 < self.in_flight.len())?;
         let is_missed = taken.checked_add(1) == Some(first.seq);
@@ -130,7 +131,7 @@ impl TableLane {
         if let Some(outgoing) = self.outgoing.get_mut(&to)
             && outgoing.in_flight.is_empty()
         {
-            // The last one is repeated to a receiver that is silent while it installs.
+            // Keep the last chunk to resend to a receiver that is silent while it installs.
             outgoing.in_flight.extend(taken);
         }
         Ok(())

@@ -17,16 +17,16 @@ use crate::{
 const SLICE_CHUNKS: usize = 32;
 
 impl TableLane {
-    /// Whether the upkeep must not be slowed, since it has fallen behind or is short of room.
+    /// Whether upkeep must not be throttled, because it has fallen behind or disk space is low.
     #[must_use]
     pub fn is_upkeep_urgent(&self) -> bool {
         let is_copy_paused = self.rewriting.is_under_way() && !self.removing.is_empty();
-        // Clients can fill the disk faster than gentle upkeep frees it.
+        // Clients can fill the disk faster than throttled upkeep frees it.
         let is_disk_tight = check_room(&*self.disk, &self.options, self.table.space()).is_err();
         self.removing.is_behind() || is_copy_paused || is_disk_tight
     }
 
-    /// Makes the next slices as small as one snapshot chunk, or full again.
+    /// Sets the slice size to one snapshot chunk if `is_gentle`, and to the full size otherwise.
     pub fn set_gentle(&mut self, is_gentle: bool) {
         self.is_gentle = is_gentle;
     }
@@ -43,14 +43,15 @@ impl TableLane {
         self.removing.is_due(now, self.checkpointed()) || self.can_rewrite(now)
     }
 
-    /// What is about to be removed is not copied before.
+    /// Whether a rewrite can proceed. Pending removals go first, so that their records are not
+    /// copied.
     fn can_rewrite(&self, now: Instant) -> bool {
         self.incoming.is_none()
             && self.removing.is_empty()
             && self.rewriting.is_wanted(now, self.table.space(), &self.options)
     }
 
-    /// Does a slice of what can be done.
+    /// Runs one slice of upkeep.
     pub(super) fn go_on(&mut self, now: Now, out: &mut Vec<LaneOutput>) -> Result<(), Fatal> {
         self.will_go_on = false;
         let size_bytes = self.chunk_size_bytes * if self.is_gentle { 1 } else { SLICE_CHUNKS };
@@ -63,7 +64,7 @@ impl TableLane {
         }
     }
 
-    /// Removes a slice of what was compacted.
+    /// Removes one slice of compacted records.
     fn remove(
         &mut self,
         now: Now,
@@ -79,7 +80,7 @@ impl TableLane {
         Ok(self.rewriting.follow(now.instant, &ops)?)
     }
 
-    /// Copies a slice of the table, and goes on with the copy when that is whole.
+    /// Copies one slice of the table, and switches to the copy when it is complete.
     fn rewrite(
         &mut self,
         now: Now,
@@ -91,7 +92,7 @@ impl TableLane {
             let table = self.rewriting.install(&ReservedDisk::new(disk), options)?;
             self.table.set_replaced();
             self.table = table;
-            // Before the machine is told that anything was checkpointed in it.
+            // The machine must receive this before any checkpoint in the new table is acknowledged.
             out.push(LaneOutput::Machine(MachineIn::Moved(self.table.reader())));
             self.tell_space(out);
         }

@@ -1,4 +1,4 @@
-//! Which connection Appends take, and that the two do not get into each other's way.
+//! Tests which connection Appends use, and that the control and bulk connections do not interfere.
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ use kvraft_replica::{ClientRequest, ConnectionKind, Frame, NodeIn, NodeOptions};
 
 const HEARTBEAT: Duration = Duration::from_millis(100);
 
-/// A leads B; C has missed about 64 KiB of the log, which is far behind in these tests.
+/// A leads, and B is up to date. C has missed about 64 KiB of the log, which is far behind in these
+/// tests.
 fn c_has_missed_much() -> Group {
     let mut group = Group::led_by_a_with(NodeOptions::default(), |config| {
         config.catch_up_bytes_min = 16 << 10;
@@ -35,13 +36,13 @@ fn cut_c_off(group: &mut Group) {
     }
 }
 
-/// The connection of C is back.
+/// Restores the connection to C.
 fn reconnect(group: &mut Group) {
     group.input(A, vec![NodeIn::Connected(C)]);
     group.settle();
 }
 
-/// The connection of every Append that brings entries to C.
+/// The connection of each Append that carries entries to C.
 fn connections(group: &Group) -> Vec<ConnectionKind> {
     let brings = |body: &Body| matches!(body, Body::Append { entries, .. } if !entries.is_empty());
     let connections = |sent: &Sent| match &sent.frame {
@@ -66,7 +67,8 @@ fn matched(group: &Group) -> (u64, PeerState) {
     (progress.matched.0, progress.state)
 }
 
-/// What was missed takes the bulk connection, what is new the other; nothing is refused.
+/// Missed entries use the bulk connection, and new ones the control connection. Nothing is
+/// rejected.
 #[test]
 fn a_follower_catches_up_beside_the_fresh_traffic() {
     let mut group = c_has_missed_much();
@@ -85,7 +87,8 @@ fn a_follower_catches_up_beside_the_fresh_traffic() {
     assert!(to_b, "B has missed nothing");
 }
 
-/// Bulk that is slower than many heartbeats is not taken for lost, and nothing is sent twice.
+/// Bulk traffic that is delayed by many heartbeats is not considered lost, and nothing is sent
+/// twice.
 #[test]
 fn heartbeats_that_overtake_prove_no_loss() {
     let mut group = c_has_missed_much();
@@ -114,7 +117,7 @@ fn heartbeats_that_overtake_prove_no_loss() {
     assert_eq!(connections(&group).last(), Some(&ConnectionKind::Control));
 }
 
-/// Bulk that really is lost, with its connection or without, is sent again.
+/// Lost bulk traffic is resent, whether or not its connection closed.
 #[test]
 fn lost_bulk_is_sent_again() {
     let mut group = c_has_missed_much();
@@ -127,7 +130,7 @@ fn lost_bulk_is_sent_again() {
     assert_eq!(matched(&group).0, group.nodes[&A].status().last.index.0);
 }
 
-/// What is said to one peer in one turn is one frame, as far as a frame may be so long.
+/// The messages of one turn to one peer share a frame, up to the frame size limit.
 #[test]
 fn what_is_too_long_for_one_frame_takes_several() {
     let mut group = Group::led_by_a(NodeOptions::default());

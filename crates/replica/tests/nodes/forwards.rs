@@ -1,4 +1,5 @@
-//! What clients of a follower are told when the leader refuses, steps down, changes or is gone.
+//! Tests the responses to a follower's clients when the leader rejects a request, steps down,
+//! changes or fails.
 
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ fn group() -> Group {
     Group::led_by_a(NodeOptions::default())
 }
 
-/// The attempts that B has passed on.
+/// The attempts that B has forwarded.
 fn attempts(group: &Group) -> Vec<(MemberId, Attempt)> {
     let attempt = |sent: &Sent| match (sent.from, &sent.frame) {
         (B, Frame::Forward { attempt, .. }) => Some((sent.to, *attempt)),
@@ -42,7 +43,7 @@ fn failure(outcome: Option<&Outcome>) -> Option<Failure> {
     }
 }
 
-/// Good weather: passed on once, done once.
+/// Without faults, a command is forwarded once and applied once.
 #[test]
 fn a_command_is_passed_on_and_done() {
     let mut group = group();
@@ -54,8 +55,7 @@ fn a_command_is_passed_on_and_done() {
     assert_eq!(group.nodes[&B].waiting_count(), 0);
 }
 
-/// A leader that has too much to do reads as busy at the server that asked, not as a change of
-/// leaders.
+/// The forwarding server reports an overloaded leader as busy, not as a leader change.
 #[test]
 fn an_overloaded_leader_reads_as_busy() {
     let mut group = Group::led_by_a(NodeOptions { unapplied_count_max: 2, ..Default::default() });
@@ -73,7 +73,8 @@ fn an_overloaded_leader_reads_as_busy() {
     assert_eq!(failure(group.reply(B, late)), Some(Failure::Busy));
 }
 
-/// A server whose disk hangs could not answer, so it refuses at once: another one can do it.
+/// A server with a stalled disk could not respond, so it rejects requests immediately and the
+/// client can try another.
 #[test]
 fn a_server_whose_disk_hangs_refuses_clients() {
     let mut group = group();
@@ -88,7 +89,7 @@ fn a_server_whose_disk_hangs_refuses_clients() {
     assert_eq!(failure(group.reply(B, late)), Some(Failure::Stalled));
     assert_eq!(failure(group.reply(B, read)), Some(Failure::Stalled));
     assert_eq!(attempts(&group).len(), 1);
-    // It works again.
+    // The disk recovers.
     group.hung.clear();
     group.put(A);
     group.settle();
@@ -97,8 +98,8 @@ fn a_server_whose_disk_hangs_refuses_clients() {
     assert!(group.is_done(B, early) && group.is_done(B, late));
 }
 
-/// A leader that steps down, with every connection in place, says so at once to those whose
-/// commands it had appended: their fate is open, unless the next leader decides it soon.
+/// A leader that steps down while still connected immediately notifies the servers whose commands
+/// it appended. The outcome is unknown, unless the next leader decides it soon.
 #[test]
 fn a_deposed_leader_tells_who_relied_on_it() {
     let mut group = group();
@@ -114,8 +115,8 @@ fn a_deposed_leader_tells_who_relied_on_it() {
     assert!(is_unknown(group.reply(B, ticket)), "{:?}", group.reply(B, ticket));
 }
 
-/// A server that sees another term begin gives up what it had passed on, though the old leader is
-/// still connected and says nothing.
+/// A server that sees a new term abandons its forwarded commands, even if the old leader is still
+/// connected but silent.
 #[test]
 fn a_change_of_leader_ends_the_wait() {
     let mut group = group();
@@ -127,7 +128,8 @@ fn a_change_of_leader_ends_the_wait() {
     assert!(is_unknown(group.reply(B, ticket)), "{:?}", group.reply(B, ticket));
 }
 
-/// The old leader had passed it on before it died: the next one commits it, and its client is told so.
+/// The old leader replicated the command before it failed. The next leader commits it, and the
+/// client gets a success.
 #[test]
 fn what_the_next_leader_commits_is_answered() {
     let mut group = group();
@@ -143,8 +145,8 @@ fn what_the_next_leader_commits_is_answered() {
     assert!(group.reply(B, ticket).is_none(), "{:?}", group.reply(B, ticket));
 }
 
-/// What a server that does not lead any more has refused was never appended: it is passed on again
-/// once somebody leads, under another number, and done once.
+/// A command rejected by a former leader was never appended. It is forwarded to the next leader
+/// with a new attempt number, and applied once.
 #[test]
 fn a_refused_command_waits_for_the_next_leader() {
     let mut group = group();
@@ -163,8 +165,7 @@ fn a_refused_command_waits_for_the_next_leader() {
     assert!(numbers.is_sorted_by(|a, b| a < b), "{attempts:?}");
 }
 
-/// A command may be as long as an entry, and not longer: then it is refused at once, wherever it is
-/// wanted.
+/// A command above the entry size limit is rejected immediately, on both leader and follower.
 #[test]
 fn a_command_is_as_long_as_an_entry_at_most() {
     let mut group = group();
@@ -180,7 +181,7 @@ fn a_command_is_as_long_as_an_entry_at_most() {
     }
 }
 
-/// What was refused is not passed on again with every turn, but when its time has come.
+/// A rejected command is retried after a delay, not on every turn.
 #[test]
 fn a_refused_command_is_not_repeated_at_once() {
     let mut group = group();
@@ -198,7 +199,7 @@ fn a_refused_command_is_not_repeated_at_once() {
     assert_eq!(attempts(&group).len(), 2);
 }
 
-/// A client that waits no longer is forgotten by whoever it waited at: here, or at the machine.
+/// A cancelled request is removed from wherever it waits: the node or the state machine.
 #[test]
 fn a_cancelled_request_is_forgotten() {
     let mut group = group();
@@ -211,7 +212,7 @@ fn a_cancelled_request_is_forgotten() {
     assert_eq!(group.cancelled, [(B, answered)], "the machine may have it");
 }
 
-/// Answers to another life, or to an earlier attempt, are for nobody.
+/// Responses to another incarnation or an earlier attempt are ignored.
 #[test]
 fn a_restarted_server_takes_no_old_answer() {
     let mut group = group();
@@ -238,7 +239,7 @@ fn a_restarted_server_takes_no_old_answer() {
     assert_eq!(failure(group.reply(B, ticket)), Some(Failure::Busy));
 }
 
-/// A command that found no room on the connection, or no connection, has not left.
+/// A command that met a full or closed connection was never sent.
 #[test]
 fn an_undelivered_command_has_had_no_effect() {
     let mut group = group();
@@ -259,7 +260,7 @@ fn an_undelivered_command_has_had_no_effect() {
     assert!(group.is_done(B, tickets[1]) && !group.is_done(B, tickets[0]));
 }
 
-/// Without a leader a request waits only so long, and then it is known to have had no effect.
+/// Without a leader, a parked request times out as a definite failure.
 #[test]
 fn a_parked_request_ends_as_failed() {
     let parked_time_max = Duration::from_secs(4);
@@ -275,7 +276,7 @@ fn a_parked_request_ends_as_failed() {
     assert_eq!(group.nodes[&B].waiting_count(), 0);
 }
 
-/// A leader with no room for the frame itself answers all the same.
+/// A leader that drops a forwarded frame for lack of space still responds.
 #[test]
 fn a_dropped_forward_is_refused_and_nothing_else_is() {
     let attempt = Attempt { incarnation: 1, ticket: Ticket(2), number: 3 };

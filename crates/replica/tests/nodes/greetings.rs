@@ -1,4 +1,4 @@
-//! Who may take part with an empty disk, and who is told that it has lost one.
+//! Tests when a server with an empty disk may join, and when peers detect that it lost its disk.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use kvraft_replica::{Fatal, Frame, NodeIn, NodeOptions};
 
 use super::group::{A, B, C, Group, Sent};
 
-/// A, B and C, of whom A leads, have met on these directories.
+/// A, B and C know each other's data directories. A leads.
 fn met() -> Group {
     met_with(NodeOptions::default())
 }
@@ -30,7 +30,7 @@ fn introduce(group: &mut Group, id: MemberId, directory: u64, founding: u64, is_
     node.introduce(now, directory, Default::default(), founding, is_new);
 }
 
-/// Connections between these come up, at both ends.
+/// Connects these pairs at both ends.
 fn connect(group: &mut Group, pairs: &[(MemberId, MemberId)]) {
     for (one, other) in pairs {
         group.input(*one, vec![NodeIn::Connected(*other)]);
@@ -43,7 +43,7 @@ fn three() -> Members {
     Members::new([A, B, C]).expect("three members are a cluster")
 }
 
-/// A server that is started with an empty disk.
+/// Starts a server with an empty disk.
 fn start_empty(group: &mut Group, id: MemberId, directory: u64) {
     group.start(id, &three());
     introduce(group, id, directory, 0, true);
@@ -53,7 +53,7 @@ fn is_admitted(group: &Group, id: MemberId) -> bool {
     group.events.contains(&(id, Event::Admitted))
 }
 
-/// Three empty disks: all of them have answered at once.
+/// Three servers with empty disks are admitted as soon as all have responded.
 #[test]
 fn new_servers_that_meet_take_part_at_once() {
     let mut group = met();
@@ -67,7 +67,7 @@ fn new_servers_that_meet_take_part_at_once() {
     assert!([A, B, C].iter().all(|id| is_admitted(&group, *id)));
 }
 
-/// Two of three empty disks are a majority; the third has time to speak against it.
+/// Two of three servers with empty disks are a majority, but they give the third time to object.
 #[test]
 fn a_new_majority_waits_for_the_others_for_a_moment() {
     let mut group = met();
@@ -84,8 +84,8 @@ fn a_new_majority_waits_for_the_others_for_a_moment() {
     assert!(group.nodes[&A].status().leader.is_some());
 }
 
-/// B comes back with an empty disk, or with a backup that was restored there once more. One peer
-/// that remembers the other disk is enough.
+/// B returns with an empty disk or a newly restored backup. One peer that remembers the old disk is
+/// enough to stop it.
 #[test]
 fn a_server_whose_disk_was_replaced_is_told_and_ends() {
     for (peer, is_empty) in [(A, true), (C, true), (A, false)] {
@@ -100,7 +100,8 @@ fn a_server_whose_disk_was_replaced_is_told_and_ends() {
     }
 }
 
-/// Who founded the cluster alone is told by those who have joined it; where nobody comes, it begins.
+/// Members that joined later detect a sole founder's replaced disk. If none connects, the founder
+/// starts the cluster.
 #[test]
 fn a_lone_founder_waits_a_moment_for_who_may_know_it() {
     let options = NodeOptions { lone_founder_waits: true, ..NodeOptions::default() };
@@ -121,7 +122,7 @@ fn a_lone_founder_waits_a_moment_for_who_may_know_it() {
     assert!(group.follows(A, A));
 }
 
-/// A peer that has never met B is not enough: the one that is away may know it.
+/// A peer that has never met B is not enough, because the absent peer may know it.
 #[test]
 fn a_server_with_an_empty_disk_waits_for_who_may_know_it() {
     let mut group = met();
@@ -140,7 +141,7 @@ fn a_server_with_an_empty_disk_waits_for_who_may_know_it() {
     assert_eq!(group.ended.unwrap().len(), 1);
 }
 
-/// B comes back with an older copy of its disk: the leader knows what it had.
+/// B returns with an older copy of its disk. The leader detects this from what B acknowledged.
 #[test]
 fn a_server_with_an_older_disk_is_told_and_ends() {
     let mut group = met();
@@ -155,8 +156,8 @@ fn a_server_with_an_older_disk_is_told_and_ends() {
     assert!(matches!(ended[..], [(B, Fatal::DiskOlder { peer: A, .. })]), "{ended:?}");
 }
 
-/// C has confirmed an entry that a later leader replaces by an earlier leader's: its log ends
-/// before what A remembers, and nothing is wrong with its disk.
+/// C acknowledged an entry that a later leader replaces with one from an earlier term. Its log now
+/// ends before the position that A remembers, although its disk is intact.
 #[test]
 fn a_server_whose_log_was_replaced_goes_on() {
     let mut group = met();
@@ -182,8 +183,8 @@ fn a_server_whose_log_was_replaced_goes_on() {
     assert!(group.ended.unwrap().is_empty());
 }
 
-/// A server was started on an older copy of its disk: C, which has committed more, learns it from
-/// the new leader's log. Who has not greeted may be of another cluster.
+/// The leader was started on an older copy of its disk. C, which has committed more, detects this
+/// from the leader's log. A peer that has not sent a greeting may belong to another cluster.
 #[test]
 fn a_server_that_has_committed_more_than_the_leader_ends() {
     let mut group = met();
@@ -211,8 +212,8 @@ fn a_server_that_has_committed_more_than_the_leader_ends() {
     assert_eq!(known, commit);
 }
 
-/// C was removed and comes back with an empty disk. It greets the others for ever, and their disks
-/// have nothing to do with that.
+/// C was removed and returns with an empty disk. It keeps sending greetings, which must not cause
+/// disk writes on the others.
 #[test]
 fn greetings_of_a_removed_server_are_not_written_down() {
     let mut group = met();
@@ -220,7 +221,7 @@ fn greetings_of_a_removed_server_are_not_written_down() {
     group.settle();
     group.advance(Duration::from_secs(3));
     start_empty(&mut group, C, 99);
-    // The others have forgotten C, as they do when they meet somebody after it has left.
+    // The others have forgotten C, as they do when they meet a peer after its removal.
     introduce(&mut group, A, A.0, 0, false);
     introduce(&mut group, B, B.0, 0, false);
     group.noted.clear();
@@ -234,8 +235,8 @@ fn greetings_of_a_removed_server_are_not_written_down() {
     assert_eq!(group.noted, [A, B], "they have met each other");
 }
 
-/// B and C were removed, and come back with empty disks. They would be a majority of the first
-/// members, but A greets them, and is not new.
+/// B and C were removed and return with empty disks. They would be a majority of the initial
+/// members, but A's greeting shows that it is not new.
 #[test]
 fn removed_servers_with_empty_disks_begin_no_other_cluster() {
     let mut group = met();
@@ -243,7 +244,7 @@ fn removed_servers_with_empty_disks_begin_no_other_cluster() {
     group.settle();
     group.advance(Duration::from_secs(3));
     assert_eq!(group.members(A), "(1)");
-    // It has forgotten their disks.
+    // A has forgotten their disks.
     introduce(&mut group, A, A.0, 0, false);
     for id in [B, C] {
         start_empty(&mut group, id, 90 + id.0);
@@ -253,7 +254,8 @@ fn removed_servers_with_empty_disks_begin_no_other_cluster() {
     assert!(!is_admitted(&group, B) && !is_admitted(&group, C));
 }
 
-/// Two clusters that began apart under the same ids do not mix, though one leads the other's terms.
+/// Two clusters founded separately with the same ids do not mix, even if one has a leader in the
+/// other's terms.
 #[test]
 fn servers_of_another_beginning_are_not_listened_to() {
     let mut group = met();

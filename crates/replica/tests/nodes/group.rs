@@ -1,5 +1,5 @@
-//! Nodes that talk to each other directly, with journals that are durable at once and machines that
-//! only look at who waits. What passes between them is each test's to decide.
+//! A harness of directly connected nodes. Journal writes are durable immediately, and state
+//! machines only track waiting clients. Each test controls which frames are delivered.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -19,7 +19,7 @@ pub(crate) const A: MemberId = MemberId(1);
 pub(crate) const B: MemberId = MemberId(2);
 pub(crate) const C: MemberId = MemberId(3);
 
-/// What leaves a node for another.
+/// A frame sent from one node to another.
 pub(crate) struct Sent {
     pub(crate) from: MemberId,
     pub(crate) to: MemberId,
@@ -29,52 +29,52 @@ pub(crate) struct Sent {
 
 type Pass = Box<dyn Fn(&Sent) -> bool>;
 
-/// See the module.
+/// A group of nodes. See the module documentation.
 pub(crate) struct Group {
     pub(crate) nodes: BTreeMap<MemberId, Node>,
     inboxes: BTreeMap<MemberId, Vec<NodeIn>>,
     pub(crate) now: Instant,
-    /// Frames that it refuses are lost.
+    /// Frames that fail this filter are dropped.
     pub(crate) pass: Pass,
-    /// Frames that it picks, of those that pass, wait for [`Group::release`].
+    /// Frames that pass and match this filter wait for [`Group::release`].
     pub(crate) hold: Pass,
     held: Vec<(MemberId, MemberId, Bytes)>,
-    /// Everything that was said, delivered or not.
+    /// All sent frames, whether or not they were delivered.
     pub(crate) said: Vec<Sent>,
     wire: VecDeque<(MemberId, MemberId, Bytes)>,
-    /// Machines of these servers apply nothing.
+    /// Servers whose state machine applies nothing.
     pub(crate) lazy: Vec<MemberId>,
-    /// The disks of these servers finish nothing.
+    /// Servers whose disk is stalled.
     pub(crate) hung: Vec<MemberId>,
     /// The last write that each hung disk has received.
     pub(crate) hung_writes: BTreeMap<MemberId, WriteId>,
-    /// Outcomes that nodes decided.
+    /// The replies sent by the nodes themselves.
     pub(crate) replies: Vec<(MemberId, Ticket, Outcome)>,
-    /// Commands that the machine of the server that took them from a client has applied.
+    /// Commands applied by the server that received them from the client.
     pub(crate) done: Vec<(MemberId, Ticket)>,
-    /// What machines were told that nobody waits for any more.
+    /// Cancellations passed to the state machines.
     pub(crate) cancelled: Vec<(MemberId, Ticket)>,
-    /// What consensus had to tell.
+    /// The emitted Raft events.
     pub(crate) events: Vec<(MemberId, Event)>,
-    /// What tables were asked to do.
+    /// The inputs sent to the tables.
     pub(crate) table: Vec<TableIn>,
     /// Every server's log, by server and index.
     pub(crate) written: BTreeMap<(MemberId, Index), Entry>,
-    /// The configuration that each server was last told.
+    /// The last configuration that each node reported.
     pub(crate) told: BTreeMap<MemberId, Membership>,
-    /// Who has ended for another reason, if the test expects that.
+    /// Servers that exited for a reason other than removal. `Some` if the test expects that.
     pub(crate) ended: Option<Vec<(MemberId, Fatal)>>,
-    /// Who has ended because it was removed, at which entry.
+    /// Servers that exited because they were removed, with the index of the removal.
     pub(crate) removed: Vec<(MemberId, Index)>,
-    /// Who has written down whom it has met, once for each time.
+    /// The server of each journal write that persisted known peers.
     pub(crate) noted: Vec<MemberId>,
-    /// How long leases live.
+    /// The TTL of each lease, in seconds.
     ttls: BTreeMap<i64, i64>,
     ticket: u64,
     options: NodeOptions,
 }
 
-/// A server's life in these tests.
+/// A server's incarnation in these tests.
 pub(crate) fn incarnation(id: MemberId) -> u64 {
     id.0 * 100
 }
@@ -94,7 +94,7 @@ fn fresh_node(
     Node::new(options, incarnation(id), raft, bootstrap.clone(), Position::ZERO, versions)
 }
 
-/// This build, in a cluster in which there is nothing to raise.
+/// This build's versions, in a cluster that already has the newest one.
 const RAISED: (Versions, u32) = (Versions::OF_BUILD, Versions::OF_BUILD.newest);
 
 impl Group {
@@ -103,12 +103,12 @@ impl Group {
         Self::led_by_a_with(options, |_| {})
     }
 
-    /// The same, with other settings of consensus.
+    /// Like `led_by_a`, with a modified Raft configuration.
     pub(crate) fn led_by_a_with(options: NodeOptions, change: impl Fn(&mut Config)) -> Self {
         Self::led_by_a_of(options, change, |_| RAISED)
     }
 
-    /// The same, with what each server's build knows and the version that its state has.
+    /// Like `led_by_a_with`, with each server's supported versions and the version of its state.
     pub(crate) fn led_by_a_of(
         options: NodeOptions,
         change: impl Fn(&mut Config),
@@ -145,7 +145,7 @@ impl Group {
             options,
         };
         while group.nodes[&A].status().role != RoleName::Leader {
-            // The others hear A's campaign before their own time comes.
+            // The others receive A's campaign before their own election timeouts expire.
             let deadline = group.nodes[&A].deadline();
             group.now = group.now.max(deadline);
             group.input(A, Vec::new());
@@ -157,13 +157,13 @@ impl Group {
         group
     }
 
-    /// A server on a new disk that was formatted with this configuration, before its first turn.
+    /// Adds a server on a new disk formatted with this configuration, without running a turn.
     pub(crate) fn insert(&mut self, id: MemberId, bootstrap: &Members) {
         let node = fresh_node(id, self.options, bootstrap, self.now, &|_| {}, RAISED);
         self.nodes.insert(id, node);
     }
 
-    /// The same, after it.
+    /// Adds a server like `insert`, and runs its first turn.
     pub(crate) fn start(&mut self, id: MemberId, bootstrap: &Members) {
         self.insert(id, bootstrap);
         self.input(id, Vec::new());
@@ -174,7 +174,7 @@ impl Group {
         Now { instant: self.now, wall_ms: 1 }
     }
 
-    /// A turn of one server, without what follows from it.
+    /// Runs one turn of a server, without delivering the resulting messages.
     pub(crate) fn input(&mut self, id: MemberId, mut inbox: Vec<NodeIn>) {
         let mut outputs = Vec::new();
         let now = self.clock();
@@ -263,7 +263,7 @@ impl Group {
         self.inboxes.entry(id).or_default().append(&mut inbox);
     }
 
-    /// What the state machine would make of leases.
+    /// Emulates the state machine's lease updates for a request.
     fn leases_after(&mut self, request: &Request) -> Vec<(i64, Option<LeaseTime>)> {
         match request {
             &Request::GrantLease { lease, ttl_s } => {
@@ -280,7 +280,7 @@ impl Group {
         }
     }
 
-    /// Until nobody has anything to say any more.
+    /// Delivers messages until none are left.
     pub(crate) fn settle(&mut self) {
         loop {
             for (from, to, frame) in std::mem::take(&mut self.wire) {
@@ -292,13 +292,13 @@ impl Group {
         }
     }
 
-    /// What was held arrives, in order.
+    /// Delivers the held frames in order.
     pub(crate) fn release(&mut self) {
         self.wire.extend(self.held.drain(..));
         self.settle();
     }
 
-    /// Lets time pass, deadline by deadline.
+    /// Advances time, firing each deadline in order.
     pub(crate) fn advance(&mut self, by: Duration) {
         let end = self.now + by;
         loop {
@@ -318,7 +318,7 @@ impl Group {
         self.now = end;
     }
 
-    /// A client of this server puts something.
+    /// Submits a put to this server.
     pub(crate) fn put(&mut self, id: MemberId) -> Ticket {
         self.put_value(id, Bytes::new())
     }
@@ -330,19 +330,19 @@ impl Group {
         ticket
     }
 
-    /// A put, as this server's client wants it.
+    /// Encodes a put from a client of this server.
     pub(crate) fn command(id: MemberId, ticket: Ticket, value: Bytes) -> Bytes {
         let origin = Origin { member: id, incarnation: incarnation(id), ticket };
         let put = PutRequest { key: Bytes::from_static(b"k"), value, ..PutRequest::default() };
         Command::new(origin, 0, Request::Put(put)).encode()
     }
 
-    /// A client of this server wants other members.
+    /// Submits a membership change to this server.
     pub(crate) fn change(&mut self, id: MemberId, changes: Vec<Change>) -> Ticket {
         self.request(id, ClientRequest::ChangeMembers(changes))
     }
 
-    /// A client of this server wants something.
+    /// Submits a client request to this server.
     pub(crate) fn request(&mut self, id: MemberId, request: ClientRequest) -> Ticket {
         let ticket = self.next_ticket();
         self.input(id, vec![NodeIn::Client { ticket, request }]);
@@ -354,7 +354,7 @@ impl Group {
         Ticket(self.ticket)
     }
 
-    /// What a node said to this client, once or not at all.
+    /// The node's reply for this ticket, if any. Asserts that there is at most one.
     pub(crate) fn reply(&self, id: MemberId, ticket: Ticket) -> Option<&Outcome> {
         let mut replies = self.replies.iter().filter(|r| r.0 == id && r.1 == ticket);
         let reply = replies.next().map(|(_, _, outcome)| outcome);
@@ -368,7 +368,7 @@ impl Group {
         count == 1
     }
 
-    /// The configuration in force at this server, as text.
+    /// This server's active configuration, as text.
     pub(crate) fn members(&self, id: MemberId) -> String {
         self.nodes[&id].status().membership.members.to_string()
     }

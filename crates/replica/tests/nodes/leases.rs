@@ -1,4 +1,4 @@
-//! How long leases live: whoever leads, and however often that changes.
+//! Tests lease lifetimes, including across leader changes.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::group::{A, B, C, Group, incarnation};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A leads, and there is a lease 7 of so many seconds.
+/// A leads, and lease 7 exists with the given TTL.
 fn group(ttl_s: i64) -> Group {
     let mut group = Group::led_by_a(NodeOptions::default());
     grant(&mut group, 7, ttl_s);
@@ -35,10 +35,10 @@ fn ask(group: &mut Group, id: MemberId, renew: bool) -> Option<Option<LeaseTime>
     }
 }
 
-/// What is left of leases, and which have ended.
+/// The remaining times of leases, and the ids of those that ended.
 type Tended = (Vec<(i64, u64)>, Vec<i64>);
 
-/// What the logs say of leases, in order.
+/// The `TendLeases` entries in the logs, in order.
 fn tended(group: &Group) -> Vec<Tended> {
     let last = group.written.keys().map(|(_, index)| *index).max().unwrap_or(Index::ZERO);
     let entries = (1..=last.0).filter_map(|index| {
@@ -53,7 +53,7 @@ fn tended(group: &Group) -> Vec<Tended> {
     tended.collect()
 }
 
-/// When the lease has ended, within a tenth of a second.
+/// Advances until lease 7 has ended, and returns that time to within 100 ms.
 fn end_of(group: &mut Group, until: Instant) -> Instant {
     while !tended(group).iter().any(|(_, ended)| ended.contains(&7)) {
         assert!(group.now < until, "it has not ended in time");
@@ -62,8 +62,8 @@ fn end_of(group: &mut Group, until: Instant) -> Instant {
     group.now
 }
 
-/// Nobody keeps it alive: it ends when its time is up, and the log has said what was left of it at
-/// each half.
+/// Without keep-alives, a lease expires after its TTL. The log records the remaining time whenever
+/// it halves.
 #[test]
 fn a_lease_ends_by_itself() {
     let mut group = group(16);
@@ -75,7 +75,8 @@ fn a_lease_ends_by_itself() {
     assert_eq!(whole, [8, 4, 2, 1]);
 }
 
-/// The time that is left runs from the beginning, although the lease may last a little longer.
+/// The reported remaining time counts down from the grant, although the lease may last slightly
+/// longer.
 #[test]
 fn the_time_that_is_left_runs_at_once() {
     let mut group = group(60);
@@ -84,8 +85,8 @@ fn the_time_that_is_left_runs_at_once() {
     assert!(58_000 < time.left_ms && time.left_ms < 59_100, "{time:?}");
 }
 
-/// After a change of leader many leases end at once. What is told of one revision cannot be split, so
-/// that each has one of its own.
+/// After a leader change, many leases expire at once. The events of one revision cannot be split,
+/// so each lease ends in its own revision.
 #[test]
 fn leases_that_end_together_end_one_by_one() {
     let mut group = group(10);
@@ -97,7 +98,7 @@ fn leases_that_end_together_end_one_by_one() {
     assert_eq!(ended.concat().len(), 101);
 }
 
-/// Keeping a lease alive in time, through whatever server, costs the log nothing.
+/// Timely keep-alives through any server add no log entries.
 #[test]
 fn keep_alives_cost_no_entry() {
     let mut group = group(10);
@@ -112,8 +113,8 @@ fn keep_alives_cost_no_entry() {
     assert_eq!(ask(&mut group, B, true), Some(None), "it is gone");
 }
 
-/// A keep-alive does not wait until a long entry is applied: its lease would end before. What is
-/// asked of a lease that is not there does, since it may be made by then.
+/// A keep-alive does not wait for a long entry to be applied, since its lease would expire first. A
+/// request for an unknown lease does wait, since the lease may exist by then.
 #[test]
 fn keep_alives_pass_long_entries() {
     let mut group = group(10);
@@ -128,13 +129,13 @@ fn keep_alives_pass_long_entries() {
     assert!(group.reply(A, ticket).is_none());
 }
 
-/// A lease that has ended may be there again before its leader has applied either: it is not said
-/// to be gone.
+/// A lease may end and be granted again before the leader has applied either entry. It must not be
+/// reported as missing.
 #[test]
 fn a_lease_that_was_made_again_is_not_gone() {
     let mut group = group(10);
     let until = group.now + SECOND * 12;
-    // Until then, the log says how much is left.
+    // Until then, the log records the remaining time.
     group.advance(SECOND * 19 / 2);
     group.lazy.push(A);
     end_of(&mut group, until);
@@ -142,7 +143,7 @@ fn a_lease_that_was_made_again_is_not_gone() {
     assert_eq!(ask(&mut group, A, true), None);
 }
 
-/// A leads no more, and cannot know it yet.
+/// Partitions A from the others, and returns the new leader.
 fn cut_off_a(group: &mut Group) -> MemberId {
     group.pass = Box::new(|sent| sent.from != A && sent.to != A);
     group.advance(SECOND * 5);
@@ -150,7 +151,7 @@ fn cut_off_a(group: &mut Group) -> MemberId {
     leader.expect("one of the two others leads by now")
 }
 
-/// The next leader goes on from what the log says was left, instead of anew.
+/// The next leader continues from the remaining time in the log, instead of restarting the TTL.
 #[test]
 fn a_change_of_leader_gives_no_new_time() {
     let mut group = group(60);
@@ -161,7 +162,8 @@ fn a_change_of_leader_gives_no_new_time() {
     assert!(begin + SECOND * 60 <= end);
 }
 
-/// What was answered counts, also under the next leader: the log takes back what it has said.
+/// An acknowledged keep-alive holds under the next leader, because the remaining time in the log is
+/// reset.
 #[test]
 fn an_answered_keep_alive_counts() {
     let mut group = group(60);
@@ -173,7 +175,8 @@ fn an_answered_keep_alive_counts() {
     assert!(begin + SECOND * 60 <= end);
 }
 
-/// A leader that a majority has left answers nothing: the next one would not know.
+/// A leader that lost its majority does not acknowledge keep-alives, because the next leader would
+/// not know of them.
 #[test]
 fn a_deposed_leader_keeps_nothing_alive() {
     let mut group = group(60);

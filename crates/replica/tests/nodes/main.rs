@@ -1,4 +1,5 @@
-//! The node among its peers: nodes that are stepped by hand, without journals and machines.
+//! Tests of `Node` with its peers. The nodes are stepped manually, without real journals or state
+//! machines.
 
 mod connections;
 mod forwards;

@@ -1,5 +1,5 @@
-//! Other members and another leader, by the wish of clients of any server; and what becomes of
-//! those who ask, and of those who leave.
+//! Tests membership changes and leadership transfers requested through any server: the responses to
+//! clients, and the behaviour of removed members.
 
 use std::time::Duration;
 
@@ -27,8 +27,8 @@ fn learner(id: MemberId, promote: bool) -> Change {
     Change::AddLearner { id, info: info("new"), promote }
 }
 
-/// What the directory of a joining server is formatted with: the newest configuration, and itself
-/// as a learner.
+/// The configuration with which a joining server is formatted: the newest one, with itself as a
+/// learner.
 fn joining(group: &Group, id: MemberId) -> Members {
     let mut draft = group.nodes[&A].status().membership.members.draft();
     draft.voters.remove(&id);
@@ -57,8 +57,8 @@ fn grow_by(group: &mut Group, at: MemberId, id: MemberId) {
     group.advance(ELECTION);
 }
 
-/// A group grows to five by clients of a leader and of a follower, and a joiner of either kind gets
-/// the log from its beginning.
+/// A group grows to five through requests to the leader and to a follower. Both joiners receive the
+/// log from its start.
 #[test]
 fn a_group_grows_and_shrinks() {
     let mut group = group();
@@ -93,8 +93,8 @@ fn a_group_grows_and_shrinks() {
     assert!(group.is_done(D, last));
 }
 
-/// The leader's rules are said to whoever asked, at whichever server; an id that is taken is told
-/// with the greatest, so that another can be tried.
+/// The leader's rejection reaches the client at any server. The error for a reused id includes the
+/// highest id, so that the client can try another.
 #[test]
 fn refusals_reach_who_asked() {
     let mut group = group();
@@ -128,7 +128,8 @@ fn refusals_reach_who_asked() {
     assert_eq!(error, Refusal::Change(reused));
 }
 
-/// A second change is refused while the first is not over, and the first is answered only then.
+/// A second change is rejected while the first is pending. The first gets its response only on
+/// completion.
 #[test]
 fn one_change_at_a_time() {
     let mut group = group();
@@ -155,8 +156,8 @@ fn answers_appends(sent: &Sent) -> bool {
     }
 }
 
-/// When the leader is lost in the middle of a change, whoever asked is told that its fate is open:
-/// a client of the leader as well as one of a follower.
+/// If the leader is lost during a change, the client gets an unknown outcome, on both leader and
+/// follower.
 #[test]
 fn a_lost_leader_leaves_a_change_open() {
     for asked in [A, B] {
@@ -172,8 +173,8 @@ fn a_lost_leader_leaves_a_change_open() {
     }
 }
 
-/// A leader stands still while another one replaces its change by one of its own. It forgets the
-/// change at the first word of that, and says so: it tells nobody that the change was made.
+/// While a leader is paused, a new leader overwrites its change with another. On learning this, the
+/// old leader drops the change and reports it as lost, never as successful.
 #[test]
 fn a_replaced_change_is_not_made() {
     let mut group = group();
@@ -201,14 +202,14 @@ fn a_replaced_change_is_not_made() {
     assert!(matches!(about[..], [Frame::ForwardLost { .. }]), "{about:?}");
 }
 
-/// A joint configuration that its leader could not leave is left by the next one.
+/// The next leader leaves a joint configuration that the previous one could not.
 #[test]
 fn the_next_leader_ends_a_change() {
     let mut group = group();
     for id in [D, E] {
         grow_by(&mut group, A, id);
     }
-    // The joint configuration is committed; its end reaches nobody.
+    // The joint configuration is committed, but the entry that leaves it reaches no follower.
     group.pass = Box::new(|sent| !has_config(sent) || sent.from != A);
     let ticket = group.change(B, vec![Change::Demote { id: D }, Change::Demote { id: E }]);
     group.settle();
@@ -235,7 +236,8 @@ fn has_config(sent: &Sent) -> bool {
     }
 }
 
-/// A leader that removes itself answers first, hands over, and ends; nobody waits for an election.
+/// A leader that removes itself responds, transfers leadership and then exits. No election timeout
+/// is needed.
 #[test]
 fn a_removed_leader_answers_and_hands_over() {
     for asked in [A, B] {
@@ -254,7 +256,7 @@ fn a_removed_leader_answers_and_hands_over() {
     }
 }
 
-/// A server can be asked for its own removal: the answer comes before it ends.
+/// A server that is asked to remove itself responds before it exits.
 #[test]
 fn a_removed_follower_hears_the_answer() {
     let mut group = group();
@@ -267,8 +269,8 @@ fn a_removed_follower_hears_the_answer() {
     assert_eq!(group.removed.len(), 1);
 }
 
-/// A joiner that comes across configurations of before its own does not take itself for removed,
-/// and does not tell the transport of them: whom it was told to speak to is newer.
+/// A joiner that replays configurations from before its addition does not consider itself removed.
+/// It does not pass them to the transport, whose peer list is newer.
 #[test]
 fn a_joiner_is_not_removed_by_the_past() {
     let mut group = group();
@@ -283,7 +285,7 @@ fn a_joiner_is_not_removed_by_the_past() {
     group.settle();
     changed(&group, A, ticket).unwrap();
     let bootstrap = joining(&group, f);
-    // The log comes in small parts, so that its configuration in force is an old one at times.
+    // The log arrives in small parts, so the joiner's active configuration is sometimes an old one.
     group.pass = Box::new(move |sent| sent.to != f || !matches!(sent.frame, Frame::Raft(_)));
     group.start(f, &bootstrap);
     assert_eq!(*group.told[&f].members, bootstrap, "said in the first turn");
@@ -311,7 +313,7 @@ fn a_joiner_is_not_removed_by_the_past() {
     assert_eq!(group.nodes[&f].status().role, RoleName::Follower);
 }
 
-/// A joiner whose own entry never comes does nothing by itself, for as long as that lasts.
+/// A joiner stays passive until it receives the entry that adds it.
 #[test]
 fn a_joiner_never_campaigns_by_what_it_was_told() {
     let mut group = group();
@@ -322,7 +324,7 @@ fn a_joiner_never_campaigns_by_what_it_was_told() {
     assert!(group.said.iter().all(|sent| sent.from != D));
 }
 
-/// Leadership moves by the leader's clients only, and who cannot lead is named.
+/// Only the leader accepts transfer requests, and the error for an ineligible target names it.
 #[test]
 fn leadership_is_handed_over() {
     let mut group = group();
@@ -344,8 +346,8 @@ fn leadership_is_handed_over() {
     assert!(group.events.iter().any(|(id, event)| *id == A && done(event)));
 }
 
-/// A change that reaches a server that leads no more, or never left, is passed on again; each
-/// attempt once.
+/// A change that reached a former leader, or was never sent, is forwarded again. Each attempt is
+/// sent once.
 #[test]
 fn a_refused_change_waits_for_the_next_leader() {
     let mut group = group();
@@ -360,8 +362,8 @@ fn a_refused_change_waits_for_the_next_leader() {
     assert_eq!(changed(&group, B, ticket).unwrap().members.to_string(), "(1 2 3) learners (4)");
 }
 
-/// What is said of another life, another attempt, or by another server is for nobody; and no peer
-/// can answer a command like a change.
+/// Responses for another incarnation or attempt, or from another server, are ignored. A peer cannot
+/// complete a command with a membership response.
 #[test]
 fn strange_answers_are_for_nobody() {
     let mut group = group();
@@ -388,7 +390,7 @@ fn strange_answers_are_for_nobody() {
     assert_eq!(changed(&group, B, change).unwrap().index, Index(9));
 }
 
-/// A change that found no room on the connection, or no connection, has not left.
+/// A change that met a full or closed connection was never sent.
 #[test]
 fn an_undelivered_change_has_had_no_effect() {
     let mut group = group();
@@ -407,7 +409,7 @@ fn an_undelivered_change_has_had_no_effect() {
     changed(&group, B, tickets[1]).unwrap();
 }
 
-/// The closed connection of a server that is no member, or never was one, is not remembered.
+/// Closed connections are not tracked for former members or non-members.
 #[test]
 fn closed_connections_of_strangers_are_forgotten() {
     let mut group = group();
@@ -420,8 +422,8 @@ fn closed_connections_of_strangers_are_forgotten() {
     assert_eq!(*group.nodes[&B].unreachable(), [].into());
 }
 
-/// A peer that wishes for more changes than there can be is not read: to compare each with each
-/// other would take long.
+/// A frame with more changes than the limit is rejected during decoding, because comparing them
+/// pairwise would be slow.
 #[test]
 fn a_frame_of_too_many_changes_is_refused() {
     let attempt = Attempt { incarnation: 1, ticket: Ticket(2), number: 3 };

@@ -1,4 +1,4 @@
-//! What a group does when a member's disk is nearly full.
+//! Tests a group's behaviour when a member's disk is nearly full.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ fn group() -> Group {
     Group::led_by_a(NodeOptions::default())
 }
 
-/// So much is left on the disk of a server.
+/// Reports a server's free disk space.
 fn measure(group: &mut Group, id: MemberId, left: u64) {
     group.input(id, vec![NodeIn::Room(left)]);
     group.settle();
@@ -145,8 +145,8 @@ fn quota_of_a_voter_rejects_puts_but_that_of_a_learner_does_not() {
     assert!([A, B, C].iter().all(|id| put(&mut group, *id).is_ok()));
 }
 
-/// Deleting and compacting frees the table's file, and not the disk. What fits in there is taken, as
-/// long as the log has room beside it.
+/// Deletes and compactions free space in the table's file, not on the disk. Writes that fit there
+/// are accepted, as long as the log also has space.
 #[test]
 fn room_within_the_table_counts() {
     let mut group = group_without_b();
@@ -166,7 +166,7 @@ fn room_within_the_table_counts() {
     assert_eq!(put(&mut group, A), Err(Failure::NoRoom));
 }
 
-/// One that is gone for good keeps nobody from writing.
+/// A full member that is permanently gone does not block writes.
 #[test]
 fn a_silent_peer_is_not_waited_for() {
     let mut group = group();
@@ -178,8 +178,8 @@ fn a_silent_peer_is_not_waited_for() {
     assert_eq!(put(&mut group, A), Ok(()));
 }
 
-/// A leader of an older build sends on: a follower without any room waits until it has some, and
-/// lacks nothing then.
+/// A leader with an older build keeps sending entries. A follower without space waits until it has
+/// some, and then catches up.
 #[test]
 fn a_follower_without_room_takes_no_entries() {
     let mut group = group();

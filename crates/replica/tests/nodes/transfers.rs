@@ -1,4 +1,4 @@
-//! When a snapshot for a follower begins, begins again and ends.
+//! Tests when a snapshot transfer to a follower starts, restarts and ends.
 
 use std::time::Duration;
 
@@ -9,12 +9,12 @@ use kvraft_raft::{Body, Message};
 use super::group::{A, B, C, Group};
 use kvraft_replica::{Frame, NodeIn, NodeOptions, SnapshotChunk, TableIn};
 
-/// A leads, and its journal begins after what C has missed.
+/// A leads, and its journal no longer has the entries that C missed.
 fn c_needs_a_snapshot() -> Group {
     c_needs_a_snapshot_from(1)
 }
 
-/// The same, of a leader that keeps so many bytes of entries in memory.
+/// Like `c_needs_a_snapshot`, with a leader that keeps this many bytes of entries in memory.
 fn c_needs_a_snapshot_from(window_bytes_max: usize) -> Group {
     let mut group =
         Group::led_by_a_with(NodeOptions { retain_count: 0, ..NodeOptions::default() }, |config| {
@@ -54,7 +54,7 @@ fn is_closed(group: &Group) -> bool {
     matches!(last, Some(TableIn::ExportClose { .. }))
 }
 
-/// A leader that steps down ends its transfers: none goes on under an old term.
+/// A leader that steps down ends its transfers, so none continues in an old term.
 #[test]
 fn a_transfer_ends_with_its_leadership() {
     let mut group = c_needs_a_snapshot();
@@ -64,12 +64,12 @@ fn a_transfer_ends_with_its_leadership() {
     group.pass = Box::new(|sent| sent.from != A && sent.to != A);
     group.advance(Duration::from_secs(1));
     assert!(!group.follows(A, A));
-    // At the latest in the next turn.
+    // The transfer ends in the next turn at the latest.
     group.input(A, Vec::new());
     assert!(is_closed(&group), "{:?}", group.table);
 }
 
-/// A follower that has restarted in the middle gets the snapshot again at its first word.
+/// If a follower restarts during a transfer, its first message restarts the snapshot.
 #[test]
 fn a_restarted_follower_gets_the_snapshot_again() {
     let mut group = c_needs_a_snapshot();
@@ -85,8 +85,8 @@ fn a_restarted_follower_gets_the_snapshot_again() {
     assert!(!is_closed(&group));
 }
 
-/// Who hears a later leader and that a follower has restarted, in one turn, sends nothing in that
-/// leader's term.
+/// A leader that learns of a newer leader and of a follower's restart in the same turn sends no
+/// snapshot in the new term.
 #[test]
 fn a_deposed_leader_does_not_begin_a_snapshot_again() {
     let mut group = c_needs_a_snapshot();
@@ -103,8 +103,8 @@ fn a_deposed_leader_does_not_begin_a_snapshot_again() {
     assert_eq!(exports(&group), [(C, status.term)]);
 }
 
-/// What a follower has received of a snapshot stays as long as its leader may go on with it, and is
-/// thrown away when another leads: nobody will send the rest.
+/// A follower keeps a partial snapshot while its leader may resume the transfer. It discards it
+/// when another server leads, because the rest will never arrive.
 #[test]
 fn a_snapshot_that_nobody_will_finish_is_thrown_away() {
     let mut group = c_needs_a_snapshot();
@@ -114,7 +114,7 @@ fn a_snapshot_that_nobody_will_finish_is_thrown_away() {
     let frame = Frame::SnapshotChunk(chunk).encode();
     group.input(C, vec![NodeIn::Frame { from: A, frame }]);
     assert!(matches!(group.table.last(), Some(TableIn::Import { from: A, .. })));
-    // The leader is silent, and may be heard again.
+    // The leader is unreachable, but may return.
     group.pass = Box::new(|sent| sent.from != C && sent.to != C);
     group.advance(Duration::from_secs(3));
     assert!(!group.follows(C, A));
@@ -127,8 +127,8 @@ fn a_snapshot_that_nobody_will_finish_is_thrown_away() {
     assert!(matches!(group.table.last(), Some(TableIn::ImportDrop)), "{:?}", group.table);
 }
 
-/// The beginning of an older snapshot that comes late does not take the place of what has arrived
-/// of a newer one: the leader believes that the newer one's beginning is there.
+/// A late first chunk of an older snapshot does not replace a partially received newer one, whose
+/// start the leader assumes to be present.
 #[test]
 fn a_late_chunk_does_not_replace_a_newer_snapshot() {
     let mut group = c_needs_a_snapshot();
@@ -151,8 +151,9 @@ fn a_late_chunk_does_not_replace_a_newer_snapshot() {
     assert_eq!(imports(&group), 2, "{:?}", group.table);
 }
 
-/// The journal stays for one who has got its snapshot as long as what comes after that may still
-/// get lost on the way, though it is sent from memory: of a released entry nobody knows the term.
+/// After a snapshot, the journal is retained while the following entries may still be lost in
+/// transit. This holds even if they are sent from memory, because the term of a released entry is
+/// unknown.
 #[test]
 fn the_journal_stays_until_what_follows_a_snapshot_has_arrived() {
     let mut group = c_needs_a_snapshot_from(1 << 20);

@@ -1,4 +1,4 @@
-//! When a leader raises the cluster version, and what does not count as an answer.
+//! Tests when a leader raises the cluster version, and which responses it ignores.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ const OLD: Versions = Versions { oldest: 1, newest: 1 };
 const NEW: Versions = Versions { oldest: 1, newest: 2 };
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// A leads; the state of all has version 1.
+/// A leads, and every server's state has version 1.
 fn group(known: impl Fn(MemberId) -> Versions) -> Group {
     Group::led_by_a_of(NodeOptions::default(), |_| {}, |id| (known(id), 1))
 }
@@ -31,7 +31,7 @@ fn raises(group: &Group) -> Vec<u32> {
         .collect()
 }
 
-/// All know the next version: it is raised once, and nobody is asked any more.
+/// If all members support the next version, it is raised once and polling stops.
 #[test]
 fn version_that_all_know_is_raised_once() {
     let mut group = group(|_| NEW);
@@ -44,7 +44,7 @@ fn version_that_all_know_is_raised_once() {
     assert!(!group.said.iter().any(|sent| asks(&sent.frame)), "nothing is left to raise");
 }
 
-/// One member that does not know it, or does not answer, is enough to leave it.
+/// One member that does not support the version, or does not respond, blocks the raise.
 #[test]
 fn version_that_one_does_not_know_is_not_raised() {
     let mut mixed = group(|id| if id == C { OLD } else { NEW });
@@ -60,7 +60,8 @@ fn version_that_one_does_not_know_is_not_raised() {
     assert_eq!(raises(&silent), [2]);
 }
 
-/// A new cluster does not wait for a member that was never started, but for one that was there.
+/// A new cluster does not wait for a member that was never started, but does for one that has
+/// connected before.
 #[test]
 fn member_that_never_came_is_left_out() {
     for (has_come, raised) in [(false, vec![2]), (true, vec![])] {
@@ -105,7 +106,7 @@ fn founder_that_reports_an_old_build_counts_before_its_greeting() {
     assert_eq!(raises(&group), [0; 0]);
 }
 
-/// An answer that got lost is asked for again in the same round, and nobody else is.
+/// A member whose response was lost is polled again in the same round. The others are not.
 #[test]
 fn who_has_not_answered_is_asked_again() {
     let mut group = group(|_| NEW);
@@ -132,8 +133,8 @@ fn learner_that_does_not_know_it_holds_the_version() {
     assert_eq!(raises(&group), [0; 0], "nobody has heard of it");
 }
 
-/// A leader of an older build that removes itself leads for a while without being a member. What the
-/// others know is not all that counts.
+/// A leader with an older build that removes itself leads for a while as a non-member. Its own
+/// supported versions still count.
 #[test]
 fn removed_leader_raises_to_what_it_knows() {
     let mut group = group(|_| NEW);
@@ -150,8 +151,8 @@ fn removed_leader_raises_to_what_it_knows() {
     assert_eq!(raises(&group), [NEW.newest]);
 }
 
-/// What was said in another round, in another life, or before the connection closed says nothing of
-/// the process that runs now.
+/// A response from another round or incarnation, or from before the connection closed, does not
+/// describe the current process.
 #[test]
 fn answer_counts_in_its_round_and_on_its_connection() {
     let mut group = group(|_| NEW);

@@ -1,11 +1,11 @@
-//! The newest changes of keys.
+//! A bounded log of recent key changes.
 
 use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
 use kvraft_proto::kvraft::v1::{Change, ChangesRequest};
 
-/// A change, and whose it was.
+/// A change and the client that made it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Changed {
     pub(crate) key: Bytes,
@@ -18,7 +18,7 @@ pub(crate) struct Changed {
 }
 
 pub(super) struct Changes {
-    /// The oldest first.
+    /// Ordered oldest first.
     known: VecDeque<Changed>,
     size_bytes: usize,
     size_bytes_max: usize,
@@ -29,7 +29,7 @@ impl Changes {
         Self { known: VecDeque::new(), size_bytes: 0, size_bytes_max }
     }
 
-    /// Forgets the oldest ones if it has to.
+    /// Adds a change, evicting the oldest if the size limit is exceeded.
     pub(super) fn add(&mut self, change: Changed) {
         self.size_bytes += size_bytes(&change);
         self.known.push_back(change);

@@ -16,7 +16,7 @@ struct Count {
     reads: u64,
     writes: u64,
     size_bytes: u64,
-    /// What the name had that was forgotten for this one: as much may be missing here.
+    /// The rank of the name that this one evicted: an upper bound on the undercount.
     missing: u64,
 }
 
@@ -27,7 +27,7 @@ impl Count {
 }
 
 impl Ranking {
-    /// Counts one request as `weight`.
+    /// Counts a request with the given `weight`.
     pub(super) fn add(&mut self, name: &[u8], access: Access, size_bytes: usize, weight: u64) {
         if !self.0.contains_key(name) {
             let missing = self.make_room();
@@ -41,7 +41,7 @@ impl Ranking {
         count.size_bytes += weight * size_bytes as u64;
     }
 
-    /// Forgets the rarest name if there is no room. Returns how often it was seen.
+    /// Evicts the least frequent name if the ranking is full, and returns its rank.
     fn make_room(&mut self) -> u64 {
         if self.0.len() < NAME_COUNT_MAX {
             return 0;

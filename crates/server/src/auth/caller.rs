@@ -1,8 +1,9 @@
-//! Who has sent the request that a task works on.
+//! The sender of the request that the current task serves.
 //!
-//! Why not an argument: it concerns every service alike, and whoever adds a method cannot forget it.
+//! It is a task-local, not an argument, because every service needs it and a new method cannot
+//! forget it.
 //!
-//! Invariant: work of which nobody says for whom it is done is done for nobody.
+//! Invariant: work without an explicit caller is anonymous.
 
 use std::{
     pin::Pin,
@@ -25,13 +26,13 @@ tokio::task_local! {
     static CALLER: Caller;
 }
 
-// A name that need not be read anew for each call.
+// Static, so that the header name is not parsed on every call.
 static TOKEN: HeaderName = HeaderName::from_static("token");
 
-/// What is known of who asks, before it is believed.
+/// The unverified credentials of a request.
 #[derive(Clone, Debug, Default)]
 pub(crate) enum Caller {
-    /// A client that has not said who it is.
+    /// An anonymous client.
     #[default]
     Nobody,
     /// This server.
@@ -42,7 +43,7 @@ pub(crate) enum Caller {
     Certificate(Arc<str>),
 }
 
-/// Whose connection it is.
+/// The identity of a client connection.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClientName {
     address: Arc<str>,
@@ -61,7 +62,7 @@ impl ClientName {
         self.is_secure.store(true, Ordering::Relaxed);
     }
 
-    /// The same connection, whose certificate logs nobody in.
+    /// Returns a copy whose certificate does not authenticate a user.
     pub(crate) fn without_certificate(&self) -> Self {
         Self { certificate: Arc::default(), ..self.clone() }
     }
@@ -75,13 +76,13 @@ impl ClientName {
     }
 
     pub(crate) fn set(&self, name: String) {
-        // There is one handshake, and one name.
+        // A connection has one handshake, so the name is set only once.
         drop(self.certificate.set(name.into()));
     }
 }
 
 impl Caller {
-    /// As in etcd, a token counts more than a certificate.
+    /// As in etcd, a token takes precedence over a certificate.
     pub(crate) fn of(headers: &HeaderMap, client: &ClientName) -> Self {
         if let Some(token) = token(headers) {
             return Self::Token(token);
@@ -89,12 +90,12 @@ impl Caller {
         client.certificate.get().cloned().map_or(Self::Nobody, Self::Certificate)
     }
 
-    /// For whom the present task works.
+    /// Returns the caller of the current task.
     pub(crate) fn current() -> Self {
         CALLER.try_with(Clone::clone).unwrap_or_default()
     }
 
-    /// Does something for this caller.
+    /// Runs `work` as this caller.
     pub(crate) async fn run<F: Future>(self, work: F) -> F::Output {
         match self {
             Self::Nobody => work.await,
@@ -102,7 +103,7 @@ impl Caller {
         }
     }
 
-    /// What is made while a response is sent is made for this caller, too.
+    /// Wraps the response so that its body is also polled as this caller.
     pub(crate) fn answered(self, response: Response<Body>) -> Response<Body> {
         if matches!(self, Self::Nobody) || response.body().is_end_stream() {
             return response;

@@ -1,7 +1,8 @@
-//! Any bytes as a token, or as what another server says of its tokens, for tests and for the target
-//! `tokens` in `fuzz/`.
+//! Parses arbitrary bytes as a token or as a peer's token usage frame. Used by tests and by the
+//! `tokens` target in `fuzz/`.
 //!
-//! Some inputs are signed here: a fuzzer cannot guess a signature, so it would never get past it.
+//! Some inputs are signed here, because a fuzzer cannot guess a signature and would never get past
+//! the check.
 
 use std::time::Duration;
 
@@ -16,11 +17,11 @@ use super::{Jwt, SimpleTokens};
 const KEY: &[u8] = b"key";
 const TIME_TO_LIVE: Duration = Duration::from_secs(300);
 const NOW_MS: u64 = 1_000_000;
-/// The revision at which the user got its password.
+/// The revision at which the user's password was set.
 const SINCE: u64 = 5;
 const AUTH_REVISION: u64 = 9;
 
-/// The first byte says what the others are.
+/// The first byte selects how the rest is parsed.
 pub(crate) fn read(input: &[u8]) {
     let Some((kind, bytes)) = input.split_first() else { return };
     match kind % 5 {
@@ -47,7 +48,7 @@ fn signed_jwt(text: &[u8]) -> String {
     format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature(signed.as_bytes())))
 }
 
-/// A token is remembered, and passed to other servers, if and only if it is accepted.
+/// A token is cached and shared with peers if and only if it is accepted.
 fn read_simple(text: &[u8]) -> Option<Requester> {
     let token = SimpleTokens::read(text)?;
     let login = Login {
@@ -69,7 +70,7 @@ fn read_jwt(text: &[u8]) -> Option<Requester> {
     jwt.read(text).inspect(|found| assert_eq!(user.as_ref(), Some(&found.user)))
 }
 
-/// What is passed on is understood, and is no more than what was heard.
+/// Forwarded frames are recognized, and are no larger than the received frame.
 fn read_in_use(frame: &[u8]) {
     let [first, second] = [TIME_TO_LIVE; 2].map(SimpleTokens::new);
     first.elsewhere().hear(&Bytes::copy_from_slice(frame));

@@ -1,16 +1,14 @@
-//! Which tokens are in use at other servers.
+//! Tracks the tokens in use on other servers.
 //!
-//! Why: a token ends when nobody uses it, and a client mostly stays with one server. When that one
-//! fails, the others would refuse the tokens of all its clients at once, and each new login takes a
-//! core for a twentieth of a second.
+//! A token expires when idle, and a client usually stays on one server. If that server failed, the
+//! others would reject all its clients' tokens at once, and each new login takes 50 ms of CPU time.
 //!
 //! Invariants:
-//! - however often a token is told of, it is not younger for that: what is told is how long ago it
-//!   was used;
-//! - what is remembered is bounded.
+//! - forwarding never extends a token's life, because frames carry the time since its last use;
+//! - memory is bounded.
 //!
-//! The frame, in little-endian: kind (1), count (4), and for each token how its HMAC begins (16), and
-//! how many ms ago it was used (8). Earlier builds drop it.
+//! Frame format, little-endian: kind (1), count (4), and for each token its HMAC prefix (16) and
+//! the milliseconds since its last use (8). Earlier builds drop this frame.
 
 use std::{
     collections::HashMap,
@@ -24,22 +22,22 @@ use tokio::{sync::Notify, time::timeout};
 
 use crate::peers::{ConnectionKind, PeerNet};
 
-/// Tokens that are remembered; of more, servers learn later.
+/// Maximum number of tracked tokens. Further tokens are learned later.
 const COUNT_MAX: usize = 100_000;
 
-/// Tokens in one frame. It must not be in the way of heartbeats for long.
+/// Maximum tokens per frame, so that a frame does not delay heartbeats for long.
 const FRAME_COUNT_MAX: usize = 2000;
 
-/// No frame of the replica begins like this.
+/// The frame kind. No replica frame starts with this byte.
 const KIND_IN_USE: u8 = 0xf6;
 
-/// Servers tell each other so often, if tokens live for no longer than a few seconds.
+/// Minimum broadcast interval. It applies if the token TTL is only a few seconds.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 const ID_SIZE_BYTES: usize = 16;
 const TOLD_SIZE_BYTES: usize = ID_SIZE_BYTES + size_of::<u64>();
 
-/// How a token's HMAC begins: no two have the same.
+/// The prefix of a token's HMAC, which identifies the token.
 pub(super) type TokenId = [u8; ID_SIZE_BYTES];
 
 /// A token, and when it was last used.
@@ -49,7 +47,7 @@ pub(super) type Use = (TokenId, Instant);
 pub(super) struct InUse {
     time_to_live: Duration,
     seen: Mutex<HashMap<TokenId, Instant>>,
-    /// A server has come that may know nothing.
+    /// Notified when a peer connects, since it may not know any tokens.
     met: Notify,
 }
 
@@ -62,12 +60,12 @@ impl InUse {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether a token was used elsewhere so lately that it still lives.
+    /// Whether the token was used on another server within its TTL.
     pub(super) fn has(&self, token: &TokenId) -> bool {
         self.seen().get(token).is_some_and(|used| used.elapsed() < self.time_to_live)
     }
 
-    /// Whether this is what another server says of its tokens. Then it is known here, too.
+    /// Records the tokens in a usage frame. Returns false if `frame` is of another kind.
     pub(super) fn hear(&self, frame: &Bytes) -> bool {
         if frame.first() != Some(&KIND_IN_USE) {
             return false;
@@ -88,7 +86,7 @@ impl InUse {
         }
     }
 
-    /// All that is to be said: of what is used here, and of what others have said.
+    /// Encodes the tokens in `used`, and those reported by other servers.
     pub(super) fn frames(&self, mut used: Vec<Use>) -> Vec<Bytes> {
         let mut seen = self.seen();
         seen.retain(|_, used| used.elapsed() < self.time_to_live);
@@ -97,24 +95,24 @@ impl InUse {
         used.chunks(FRAME_COUNT_MAX).map(encode).collect()
     }
 
-    /// Another server has connected.
+    /// Triggers a broadcast because a peer has connected.
     pub(super) fn on_peer(&self) {
         self.met.notify_one();
     }
 
-    /// Returns when the others are to be told again. What gets lost is made up for then.
+    /// Waits until the next broadcast is due, which also makes up for lost frames.
     pub(super) async fn due(&self) {
         let interval = (self.time_to_live / 4).max(INTERVAL_MIN);
-        // Either will do.
+        // A timeout and a notification are equivalent here.
         drop(timeout(interval, self.met.notified()).await);
     }
 }
 
-/// Tells all other servers.
+/// Sends `frames` to all peers.
 pub(super) fn tell(peers: &PeerNet, frames: &[Bytes]) {
     for peer in peers.counts().into_keys() {
         for frame in frames {
-            // Whoever is not there is told when it comes.
+            // A disconnected peer receives the tokens when it connects.
             let _ = peers.send(peer, ConnectionKind::Control, frame.clone());
         }
     }
@@ -139,7 +137,7 @@ fn decode(frame: Bytes) -> Result<Vec<Use>, DecodeError> {
         let mut token = [0; ID_SIZE_BYTES];
         token.copy_from_slice(&reader.take("token", ID_SIZE_BYTES)?);
         let ago = Duration::from_millis(reader.u64("time")?);
-        // What was used before the clock began has ended.
+        // A token last used before the clock's origin has expired.
         told.extend(now.checked_sub(ago).map(|used| (token, used)));
     }
     Ok(told)

@@ -1,7 +1,7 @@
 //! JSON Web Tokens with etcd's claims: `username`, `revision` and `exp`.
 //!
-//! Such a token says itself at which revision of users and roles it was made, so that it is of no use
-//! after any change of them, as in etcd. Clients then log in again.
+//! A token carries the auth revision at which it was issued. As in etcd, any change to users or
+//! roles invalidates it, and the client logs in again.
 
 use std::{path::Path, time::Duration};
 
@@ -14,7 +14,7 @@ use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
 use super::keys;
 use crate::config::JwtSettings;
 
-/// Makes tokens, if there is a key for that, and reads them.
+/// Verifies tokens, and issues them if it has a signing key.
 pub(crate) struct Jwt {
     signs: Option<(Header, EncodingKey)>,
     checks: DecodingKey,
@@ -27,16 +27,16 @@ struct Claims {
     username: String,
     #[serde(deserialize_with = "number")]
     revision: u64,
-    /// A token from elsewhere may have no end.
+    /// An externally issued token may have no expiry.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "number")]
     exp: Option<u64>,
-    /// Some count only later.
+    /// The time before which the token is not valid.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "number")]
     nbf: Option<u64>,
 }
 
-/// Numbers may have a fraction (RFC 7519 §2). Anything else is refused here, since the library ignores
-/// times that it cannot read.
+/// Accepts fractional numbers (RFC 7519 §2). Rejects other values, because the library ignores
+/// times that it cannot parse.
 fn number<'de, D: Deserializer<'de>, T: From<u64>>(from: D) -> Result<T, D::Error> {
     let number = serde_json::Number::deserialize(from)?;
     let whole = number.as_f64().and_then(|number| Duration::try_from_secs_f64(number).ok());
@@ -75,7 +75,8 @@ impl Jwt {
         Self { signs, checks, validation, time_to_live_s: time_to_live.as_secs() }
     }
 
-    /// Otherwise every login would succeed, and every request after it fail.
+    /// Checks that the keys match. Otherwise every login would succeed and every later request
+    /// would fail.
     fn check_pair(&self, settings: &JwtSettings) -> Result<(), String> {
         let (Some(private), Some(_)) = (&settings.private_key, &self.signs) else { return Ok(()) };
         let private = private.display();
@@ -91,7 +92,7 @@ impl Jwt {
         }
     }
 
-    /// `None`: this server can only check tokens.
+    /// Issues a token. Returns `None` if this server can only verify tokens.
     pub(crate) fn issue(&self, user: &str, revision: u64, now_ms: u64) -> Option<String> {
         let exp = Some(now_ms / 1000 + self.time_to_live_s);
         self.sign(&Claims { username: user.to_owned(), revision, exp, nbf: None })
@@ -109,7 +110,8 @@ impl Jwt {
         Some(Requester { user: Bytes::from(claims.username), auth_revision: claims.revision })
     }
 
-    /// Whose token this says to be: for one that was checked when its request was done.
+    /// Returns the user name without verification. Only for a token that was verified when its
+    /// request was served.
     pub(crate) fn user(token: &[u8]) -> Option<Bytes> {
         let claims = URL_SAFE_NO_PAD.decode(token.split(|byte| *byte == b'.').nth(1)?).ok()?;
         let claims: Claims = serde_json::from_slice(&claims).ok()?;
@@ -136,7 +138,7 @@ mod tests {
         KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap().public_key_pem()
     }
 
-    /// Every kind of key signs and checks, and nothing else is believed.
+    /// Every key type signs and verifies its own tokens, and rejects all others.
     #[test]
     fn tokens_are_signed_and_checked() {
         let directory = tempfile::tempdir().unwrap();
@@ -174,7 +176,7 @@ mod tests {
             });
             let old = jwt.issue("alice", 7, now_ms - 61_000).unwrap();
             assert_eq!(jwt.read(old.as_bytes()), None);
-            // What was done in the token's time may be noted later.
+            // A request may be recorded after its token has expired.
             assert_eq!(Jwt::user(old.as_bytes()), Some("alice".into()));
         }
         let checks = Jwt::new(&JwtSettings { private_key: None, ..all[1].clone() }).unwrap();

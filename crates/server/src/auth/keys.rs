@@ -1,6 +1,6 @@
-//! Keys of JSON Web Tokens, in the forms that etcd reads.
+//! Parses JSON Web Token keys in the formats that etcd accepts.
 //!
-//! Why: a private key has the public one in it, and need not be accompanied by it.
+//! The public key is derived from the private key, so it need not be configured.
 
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, errors::Error as JwtError};
 use ring::{
@@ -13,12 +13,12 @@ use ring::{
 };
 use rustls_pki_types::{PrivateKeyDer, pem::PemObject as _};
 
-/// Whether one secret signs and checks.
+/// Whether the algorithm is symmetric.
 pub(super) fn is_secret(algorithm: Algorithm) -> bool {
     matches!(algorithm, Algorithm::HS256 | Algorithm::HS384 | Algorithm::HS512)
 }
 
-/// A key that signs, and the one that checks its signatures.
+/// Parses a private key into a signing key and its verification key.
 pub(super) fn private(
     algorithm: Algorithm,
     file: &[u8],
@@ -66,7 +66,7 @@ pub(super) fn private(
     }
 }
 
-/// A key that checks signatures.
+/// Parses a verification key.
 pub(super) fn public(algorithm: Algorithm, file: &[u8]) -> Result<DecodingKey, String> {
     let key = match algorithm {
         Algorithm::ES256 | Algorithm::ES384 => DecodingKey::from_ec_pem(file),
@@ -81,14 +81,15 @@ const EC_KEY: &[u8] = &[6, 7, 0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1];
 const P256: &[u8] = &[6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7];
 const P384: &[u8] = &[6, 5, 0x2b, 0x81, 4, 0, 0x22];
 
-/// Signatures are made with keys in PKCS#8 only. `openssl ecparam -genkey` writes what stands inside.
+/// Wraps a SEC1 key, as written by `openssl ecparam -genkey`, in PKCS#8. Signing accepts only
+/// PKCS#8.
 fn in_pkcs8(curve: &[u8], sec1: &[u8]) -> Vec<u8> {
     let kind = der(0x30, &[EC_KEY, curve].concat());
     der(0x30, &[&[2, 1, 0], &*kind, &der(4, sec1)].concat())
 }
 
-/// A value with its tag and length. None is longer than 255 bytes here; a longer one is no such key,
-/// and is refused as such.
+/// Encodes a DER value with its tag and length. Valid values here are at most 255 bytes; a longer
+/// one is rejected later as an invalid key.
 fn der(tag: u8, value: &[u8]) -> Vec<u8> {
     let length = u8::try_from(value.len()).unwrap_or(u8::MAX);
     let head: &[u8] = if length < 0x80 { &[tag, length] } else { &[tag, 0x81, length] };
@@ -102,7 +103,7 @@ mod tests {
 
     use super::*;
 
-    /// What openssl writes is read in each of its forms, and the public half found.
+    /// Every openssl key format is parsed, and its public key is derived.
     #[test]
     fn a_private_key_is_enough() {
         let samples = include_str!("../../tests/keys.txt");

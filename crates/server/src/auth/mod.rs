@@ -1,12 +1,12 @@
-//! Finding out who a client is: by a token, or by its certificate.
+//! Client authentication by token or certificate.
 //!
-//! What somebody may do is decided by the state machine alone. Here passwords are compared, and
-//! tokens made and read.
+//! This module verifies passwords, and issues and parses tokens. Only the state machine decides on
+//! permissions.
 //!
 //! Invariants:
-//! - passwords are hashed away from everything else, a few at a time, so that many who log in at
-//!   once delay only each other;
-//! - how many wait for that is bounded.
+//! - passwords are hashed on blocking threads with limited concurrency, so a burst of logins delays
+//!   only other logins;
+//! - the hashing queue is bounded.
 
 mod caller;
 #[cfg(any(test, fuzzing))]
@@ -31,13 +31,13 @@ use crate::{
     edge::ServerEdge,
 };
 
-/// Logins and new passwords that wait for their turn; more are refused.
+/// Maximum number of queued logins and password changes. More are rejected.
 const WAITING_COUNT_MAX: usize = 4096;
 
-/// As much of a password as bcrypt looks at.
+/// bcrypt ignores bytes beyond this length.
 const PASSWORD_SIZE_BYTES_MAX: usize = 72;
 
-/// The tokens that clients get and show.
+/// The configured token provider.
 pub(crate) enum Tokens {
     Simple(SimpleTokens),
     Jwt(Box<Jwt>),
@@ -54,19 +54,19 @@ impl Tokens {
 }
 
 impl Tokens {
-    /// Another server has connected.
+    /// Handles a new peer connection.
     pub(crate) fn on_peer(&self) {
         if let Self::Simple(tokens) = self {
             tokens.elsewhere().on_peer();
         }
     }
 
-    /// Whether this frame of another server is about tokens, and so for nobody else.
+    /// Consumes a peer frame if it is about tokens, and returns whether it was.
     pub(crate) fn hear(&self, frame: &Bytes) -> bool {
         matches!(self, Self::Simple(tokens) if tokens.elsewhere().hear(frame))
     }
 
-    /// Tells the other servers which tokens are in use here, for as long as this one runs.
+    /// Broadcasts the tokens in use to the peers until the server stops.
     pub(crate) async fn tell(self: Arc<Self>, edge: Arc<ServerEdge>, mut stop: Receiver<bool>) {
         let Self::Simple(tokens) = &*self else { return };
         let telling = async {
@@ -83,7 +83,8 @@ impl Tokens {
         }
     }
 
-    /// Who a caller says to be. It is the truth once a request of theirs was done.
+    /// Returns the user name that the caller claims. It is trustworthy once one of the caller's
+    /// requests has succeeded.
     pub(crate) fn user(&self, caller: &Caller) -> Bytes {
         let user = match (caller, self) {
             (Caller::Nobody | Caller::Server, _) => None,
@@ -95,34 +96,34 @@ impl Tokens {
     }
 }
 
-/// Compares passwords and makes their hashes.
+/// Hashes and verifies passwords.
 pub(crate) struct Passwords {
     cost: u32,
     waiting: Arc<Semaphore>,
     running: Arc<Semaphore>,
 }
 
-/// Why there is no hash.
+/// The reason why hashing failed.
 #[derive(Debug)]
 pub(crate) enum NoHash {
-    /// Too many wait.
+    /// The hashing queue is full.
     Busy,
-    /// bcrypt would look at a part of it only.
+    /// bcrypt would truncate the password.
     TooLong,
 }
 
 impl Passwords {
-    /// `cost` is bcrypt's: one more doubles the time that a login takes.
+    /// `cost` is the bcrypt cost. Each increment doubles the login time.
     pub(crate) fn new(cost: u32) -> Self {
-        // Half of the machine is left to everything else.
+        // Leave half of the cores for other work.
         let count = available_parallelism().map_or(1, NonZero::get).div_ceil(2);
         let places = |count| Arc::new(Semaphore::new(count));
         Self { cost, waiting: places(WAITING_COUNT_MAX), running: places(count) }
     }
 
-    /// The hash of a new password.
+    /// Hashes a new password.
     pub(crate) async fn hash(&self, password: String) -> Result<Bytes, NoHash> {
-        // The library's own check refuses the longest, too, which etcd takes.
+        // The library's own check also rejects the maximum length, which etcd accepts.
         if PASSWORD_SIZE_BYTES_MAX < password.len() {
             return Err(NoHash::TooLong);
         }
@@ -134,7 +135,7 @@ impl Passwords {
         })
     }
 
-    /// Whether a hash is of this password. Nothing has an empty one.
+    /// Whether `hash` is the hash of `password`. An empty hash never matches.
     pub(crate) async fn matches(&self, password: String, hash: Bytes) -> Result<bool, NoHash> {
         self.run(move || {
             let hash = std::str::from_utf8(&hash).unwrap_or_default();
@@ -149,7 +150,7 @@ impl Passwords {
     ) -> Result<T, NoHash> {
         let place = Arc::clone(&self.waiting).try_acquire_owned().map_err(|_| NoHash::Busy)?;
         let turn = Arc::clone(&self.running).acquire_owned().await.map_err(|_| NoHash::Busy)?;
-        // The work goes on when whoever asked has gone, and so keeps its turn.
+        // The work continues if the caller is cancelled, so it owns the permits.
         let work = move || {
             let done = work();
             drop((place, turn));
@@ -168,7 +169,7 @@ mod tests {
 
     use super::*;
 
-    /// As in etcd, a password may have 72 bytes, and all of them count.
+    /// As in etcd, a password may have 72 bytes, and all of them are significant.
     #[tokio::test]
     async fn long_passwords_are_whole_or_refused() {
         let passwords = Passwords::new(4);
@@ -179,7 +180,8 @@ mod tests {
         assert!(matches!(passwords.hash(longest + "p").await, Err(NoHash::TooLong)));
     }
 
-    /// The runtime has one thread here: a hash that ran on it would keep the test from releasing it.
+    /// The runtime is single-threaded, so a hash that ran on it would block the test from releasing
+    /// it.
     #[tokio::test]
     async fn a_storm_of_logins_blocks_no_other_task_and_is_bounded() {
         let passwords = Passwords::new(4);
@@ -189,7 +191,7 @@ mod tests {
             let released = Arc::clone(&released);
             passwords.run(move || released.lock().unwrap().recv_timeout(Duration::from_secs(60)))
         };
-        // Unconstrained, or the runtime would stop polling them before each has its place.
+        // Unconstrained, or the runtime would stop polling them before each has its queue slot.
         let mut storm: Vec<_> =
             (0..WAITING_COUNT_MAX).map(|_| Box::pin(unconstrained(login()))).collect();
         for login in &mut storm {

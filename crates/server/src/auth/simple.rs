@@ -1,16 +1,16 @@
-//! Tokens that every server of the cluster can read, since the state has the key that signs them.
+//! Simple tokens. Every server can verify them, because the signing key is in the replicated state.
 //!
-//! In etcd, each member counts by itself how long nobody has used a token, so a client that comes from
-//! another member has to log in again. Here the servers tell each other, see `in_use`.
+//! In etcd, each member tracks a token's idle time separately, so a client that switches members
+//! must log in again. Here the servers share token usage; see `in_use`.
 //!
-//! Layout, in base64 without padding: version (1), since (8), issued (8), the user's name, and the
-//! HMAC-SHA256 of all that (32). `since` is the revision at which the user got its password: with
-//! another password, older tokens end.
+//! Layout, in base64 without padding: version (1), since (8), issued (8), the user name, and the
+//! HMAC-SHA256 of all that (32). `since` is the revision at which the user's password was set, so a
+//! password change invalidates older tokens.
 //!
 //! Invariants:
-//! - a token ends when nobody has used it for its time to live, at whatever server. One of which a
-//!   server knows nothing lives from when it was issued;
-//! - what is remembered is bounded.
+//! - a token expires when it has been idle on all servers for its TTL. If a server has no record of
+//!   a token, the TTL counts from the issue time;
+//! - memory is bounded.
 
 use std::{
     collections::HashMap,
@@ -26,17 +26,17 @@ use ring::hmac;
 
 use super::in_use::{InUse, TokenId};
 
-/// Tokens that one server remembers. When there are more in use, all are forgotten, and live from
-/// when they were issued again.
+/// Maximum number of cached tokens. If more are in use, the cache is cleared, and their TTLs count
+/// from the issue time again.
 const KNOWN_COUNT_MAX: usize = 100_000;
 
-/// Longer ones are not even looked at: a name is at most as long as a request.
+/// Longer tokens are rejected without parsing. A user name can be as long as a request.
 const TOKEN_SIZE_BYTES_MAX: usize = 4096;
 
 const VERSION: u8 = 1;
 const MAC_SIZE_BYTES: usize = 32;
 
-/// A token that was read, and not believed yet.
+/// A parsed but unverified token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SimpleToken {
     pub(crate) user: Bytes,
@@ -53,7 +53,7 @@ impl SimpleToken {
     }
 }
 
-/// A token that was believed.
+/// A verified token.
 #[derive(Debug)]
 struct Known {
     id: TokenId,
@@ -74,8 +74,7 @@ impl SimpleTokens {
         Self { time_to_live, known: Mutex::default(), elsewhere: InUse::new(time_to_live) }
     }
 
-    /// A token for a user who has shown the password that this login is about. It is known here from
-    /// now on.
+    /// Issues and caches a token for a user whose password was verified against `login`.
     pub(crate) fn give(&self, user: &[u8], since: u64, login: &Login, now_ms: u64) -> String {
         let text = Self::issue(user, since, &login.token_key, now_ms);
         let bytes = Bytes::copy_from_slice(text.as_bytes());
@@ -93,7 +92,7 @@ impl SimpleTokens {
         URL_SAFE_NO_PAD.encode(writer.as_slice())
     }
 
-    /// Takes a token apart.
+    /// Parses a token without verifying it.
     pub(crate) fn read(token: &[u8]) -> Option<SimpleToken> {
         if TOKEN_SIZE_BYTES_MAX < token.len() {
             return None;
@@ -110,7 +109,7 @@ impl SimpleTokens {
         Some(SimpleToken { user, since, issued_ms, signed, mac })
     }
 
-    /// Whose token this is, if that was found out at this revision of the users.
+    /// Returns the token's user, if the token was verified at `auth_revision` or later.
     pub(crate) fn find(&self, token: &[u8], auth_revision: u64) -> Option<Requester> {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let found = known.get_mut(token)?;
@@ -125,7 +124,7 @@ impl SimpleTokens {
         Some(found.identity.clone())
     }
 
-    /// Believes a token, or not, by what the state says of its user.
+    /// Verifies a token against its user's state in `login`.
     pub(crate) fn admit(
         &self,
         text: &Bytes,
@@ -134,7 +133,7 @@ impl SimpleTokens {
         now_ms: u64,
     ) -> Option<Requester> {
         if login.token_key.is_empty() {
-            // Anybody could have signed it.
+            // Anyone can sign with an empty key.
             return None;
         }
         let key = hmac::Key::new(hmac::HMAC_SHA256, &login.token_key);
@@ -151,7 +150,7 @@ impl SimpleTokens {
         let identity = Requester { user: token.user.clone(), auth_revision: login.status.revision };
         if KNOWN_COUNT_MAX <= known.len() {
             known.retain(|_, it| it.used.elapsed() < self.time_to_live);
-            // Else every new token might cost a look at all of them.
+            // Otherwise every new token could cause a full scan.
             if KNOWN_COUNT_MAX / 2 < known.len() {
                 known.clear();
             }
@@ -161,12 +160,12 @@ impl SimpleTokens {
         Some(identity)
     }
 
-    /// What other servers know of tokens elsewhere.
+    /// Token usage reported by other servers.
     pub(super) fn elsewhere(&self) -> &InUse {
         &self.elsewhere
     }
 
-    /// What other servers are to know of tokens here.
+    /// Returns the usage frames to send to peers.
     pub(super) fn told(&self) -> Vec<Bytes> {
         let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let known = known.values().filter(|it| it.used.elapsed() < self.time_to_live);
@@ -190,7 +189,7 @@ mod tests {
         }
     }
 
-    /// A token counts for its user, until its time is up, the password or the key changes.
+    /// A token is valid for its user until it expires, or the password or key changes.
     #[test]
     fn tokens_are_believed_for_a_while() {
         let tokens = SimpleTokens::new(Duration::from_secs(300));
@@ -208,7 +207,7 @@ mod tests {
         assert_eq!((tokens.find(&text, 9), tokens.find(&text, 10)), (alice, None));
     }
 
-    /// A client whose server has failed goes on at another one. What nobody uses ends everywhere.
+    /// A client whose server failed can continue on another. An idle token expires on all servers.
     #[test]
     fn servers_know_which_tokens_are_in_use() {
         let time_to_live = Duration::from_secs(300);
@@ -225,7 +224,7 @@ mod tests {
             assert!(frames.iter().all(|frame| tokens.elsewhere().hear(frame)));
         };
         hear(&second, first.told());
-        // A server that was away learns it from any other.
+        // A server that was offline learns of the token from any peer.
         hear(&third, second.told());
         assert!(is_admitted(&second) && is_admitted(&third));
 

@@ -1,4 +1,4 @@
-//! What clients really send, in pieces of every size, and what must pass untouched.
+//! Captured client requests in fragments of every size, and input that must pass unchanged.
 
 use std::{io::ErrorKind, time::Duration};
 
@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{Lenient, NO_HOST, PREFACE};
 
-/// Longer than anything here takes on a busy machine.
+/// A timeout that no test reaches, even on a busy machine.
 const TEST_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// SETTINGS, an acknowledgement, the HEADERS of `endpoint status` for `http://127.0.0.1:14389`, and
@@ -25,7 +25,7 @@ const CAPTURED_LIST: &[u8] = b"@\x05:path\x1e/etcdserverpb.Lease/LeaseGrant\
     @\n:authority\x1f127.0.0.1:36379,127.0.0.1:36380\x83\x86\
     @\x0ccontent-type\x10application/grpc@\x02te\x08trailers";
 
-/// What a server reads of `sent`, written in pieces of `size`.
+/// Returns the bytes that a server reads when `sent` is written in fragments of `size`.
 async fn passed(sent: &[u8], size: usize) -> Vec<u8> {
     let (mut client, server) = tokio::io::duplex(size);
     let mut server = Lenient::new(server, TEST_TIME_MAX, None);
@@ -44,7 +44,7 @@ fn request(block: &[u8], flags: u8) -> Vec<u8> {
     [PREFACE, &head, block].concat()
 }
 
-/// Whether an `:authority` is changed: it has another value, or has become another header.
+/// Whether an `:authority` is rewritten, either by overwriting its value or by renaming it.
 async fn is_changed(value: &[u8], is_huffman: bool) -> bool {
     let size = u8::try_from(value.len()).unwrap() | if is_huffman { 0x80 } else { 0 };
     let sent = request(&[&[0x83, 0x86, 0x44, 1, b'/', 0x41, size], value].concat(), 4);
@@ -68,7 +68,7 @@ async fn captured_url_goes_to_another_header_whatever_the_pieces() {
     for size in [1, 2, 7, 33, 64, 4096] {
         assert_eq!(passed(&sent, size).await, expected, "pieces of {size}");
     }
-    // A second block with the same authority is mended too: header tables forget.
+    // A second block with the same authority is rewritten too, because header tables evict entries.
     let twice = [&sent[..], &CAPTURED[18..]].concat();
     let mended = passed(&twice, 64).await;
     assert_eq!(mended.windows(3).filter(|bytes| *bytes == [0x77, 0x90, 0x9d]).count(), 2);
@@ -84,7 +84,7 @@ async fn captured_list_is_overwritten() {
     assert_eq!(passed(&sent, 7).await, expected);
 }
 
-/// In plain text and in Huffman's code.
+/// Covers both plain and Huffman-coded values.
 #[tokio::test]
 async fn odd_authorities_are_changed_and_others_stay() {
     let cases: [(&[u8], &[u8], bool); 6] = [
@@ -116,7 +116,7 @@ async fn padding_and_priority_are_not_taken_for_headers() {
     assert_eq!(read.len(), PREFACE.len() + 9 + block.len());
 }
 
-/// A client that has begun to speak may be silent afterwards.
+/// The timeout applies only until the client starts sending.
 #[tokio::test]
 async fn silent_connections_end() {
     let (mut client, server) = tokio::io::duplex(64);
@@ -134,7 +134,7 @@ async fn silent_connections_end() {
 async fn everything_else_passes_as_it_is() {
     let name = [&[0x83, 0x41, 9], &b"localhost"[..]].concat();
     let url_elsewhere = [&[0x83, 0x44, 9], &b"http://ab"[..]].concat();
-    // An address in brackets, before the path, the method, or a path that is not kept.
+    // A bracketed address, followed by the path, the method, or a non-indexed path.
     let before = |next: &[u8]| [&[0x41, 8], &b"[::1]:80"[..], next].concat();
     let cut_short = [0x83, 0x41, 0xff, 0xff, 0xff, 0xff, 0xff];
     let cases = [
@@ -148,7 +148,7 @@ async fn everything_else_passes_as_it_is() {
         b"GET / HTTP/1.1\r\n\r\n".to_vec(),
         PREFACE[..10].to_vec(),
         Vec::new(),
-        // A frame beyond what was agreed is for the library to judge.
+        // An oversized frame is left for the library to reject.
         [PREFACE, &[1, 0, 0, 1, 4, 0, 0, 0, 1], &[0; 50]].concat(),
     ];
     for sent in cases {
@@ -158,7 +158,7 @@ async fn everything_else_passes_as_it_is() {
     }
 }
 
-/// Whatever a client sends, as much arrives, and nothing but the authority is changed.
+/// Any input keeps its length, and only the authority is changed.
 #[tokio::test]
 async fn damaged_requests_pass() {
     let sent = [PREFACE, CAPTURED].concat();

@@ -12,10 +12,10 @@ use tokio::{sync::mpsc, time::MissedTickBehavior};
 
 use super::{CollectorConfig, CollectorError, nodes::Batch};
 
-/// How far the files may be behind: half of what is promised.
+/// Half of the guaranteed maximum delay.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Both files, open.
+/// The open output files.
 #[derive(Debug)]
 pub(super) struct Files {
     json: Output,
@@ -50,7 +50,7 @@ impl Output {
 }
 
 impl Files {
-    /// Begins both anew.
+    /// Creates or truncates both files.
     pub(super) fn create(config: &CollectorConfig) -> Result<Self, CollectorError> {
         let json = Output::create(&config.output_file)?;
         let mut shiviz = Output::create(&config.shiviz_output_file)?;
@@ -75,7 +75,7 @@ impl Files {
     }
 }
 
-/// Writes until nobody is left who could send; returns how many records there were.
+/// Writes batches until all senders are dropped. Returns the number of records.
 pub(super) async fn write_records(
     mut files: Files,
     mut batches: mpsc::Receiver<Batch>,

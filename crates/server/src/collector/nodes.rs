@@ -1,4 +1,4 @@
-//! What the tracing server knows of every node.
+//! The tracing server's state for each node.
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
@@ -15,7 +15,7 @@ use crate::recorder::wire::REPLACED;
 /// Records for the files, in order.
 pub(super) type Batch = Vec<Record>;
 
-/// All nodes that have ever come.
+/// All nodes that have ever connected.
 #[derive(Debug, Default)]
 pub(super) struct Nodes {
     nodes: BTreeMap<Identity, Node>,
@@ -24,30 +24,30 @@ pub(super) struct Nodes {
 
 #[derive(Debug, Default)]
 struct Node {
-    /// That of its last record.
+    /// The clock of the node's last record.
     clock: VectorClock,
-    /// Which connection speaks for it: the latest.
+    /// The number of its latest connection, the only one that may send records.
     session: u64,
-    /// How many connections it has that have not ended by themselves.
+    /// The number of its connections that are open, or that were closed by server shutdown.
     connection_count: usize,
-    /// Highest number under which another node knows of a record of it.
+    /// Its highest record number seen in another node's clock.
     known_by_others: u64,
-    /// What stand-ins may still take on this connection, in bytes.
+    /// The remaining budget for placeholder records on this connection, in bytes.
     room: u64,
 }
 
-/// Records that are stood in for at most: a killed node can have had no more in its buffer.
+/// Maximum number of placeholders for one gap. A killed node cannot have buffered more records.
 const FILLED_MAX: u64 = 100_000;
 
-/// Memory that stand-ins take on one connection, about: room for as many, each of which knows 32
-/// nodes. A node could else have any memory taken with a few numbers.
+/// Approximate memory budget for placeholders per connection: enough for `FILLED_MAX` records whose
+/// clocks have 32 nodes. Without it, a node could cause unbounded allocation by skipping numbers.
 const FILLED_SIZE_BYTES_MAX: u64 = 128 << 20;
-/// What a record takes, and each count in its clock.
+/// Estimated size of a record, and of each entry in its clock.
 const RECORD_SIZE_BYTES: u64 = 256;
 const COUNT_SIZE_BYTES: u64 = 24;
 
 impl Nodes {
-    /// A node has come: its connection's number, and where its clock goes on.
+    /// Registers a connection. Returns its number and the clock from which the node resumes.
     pub(super) fn welcome(&mut self, identity: &str) -> io::Result<(u64, VectorClock)> {
         if CLOCK_NODES_MAX <= self.nodes.len() && !self.nodes.contains_key(identity) {
             return Err(rubbish("too many nodes have come already"));
@@ -59,23 +59,24 @@ impl Nodes {
         node.room = FILLED_SIZE_BYTES_MAX;
         let mut clock = node.clock.clone();
         let own = clock.get(identity);
-        // What others say of it is believed within what a killed node can have had in its buffer.
+        // Trust other nodes' clocks only up to the number of records that a killed node could have
+        // buffered.
         let known = node.known_by_others.max(own);
         let bound = if own == 0 { known } else { own.saturating_add(FILLED_MAX) };
         clock.set(&identity.into(), known.min(bound));
         Ok((self.session_last, clock))
     }
 
-    /// A connection of this node has ended by itself.
+    /// Records that a connection of this node ended before server shutdown.
     pub(super) fn left(&mut self, identity: &str) {
         if let Some(node) = self.nodes.get_mut(identity) {
             node.connection_count = node.connection_count.saturating_sub(1);
         }
     }
 
-    /// Stands in for the last records of nodes that were killed and have not come back, as far as others
-    /// know of them: ShiViz refuses a file without them. A node that is still here keeps its records for
-    /// the next tracing server.
+    /// Returns placeholders for the last records of killed nodes that did not reconnect, as far as
+    /// other nodes reference them. ShiViz rejects a file without them. A connected node keeps its
+    /// records for the next tracing server.
     pub(super) fn last_lost(&mut self) -> Batch {
         let mut batch = Vec::new();
         for (identity, node) in &mut self.nodes {
@@ -87,8 +88,8 @@ impl Nodes {
         batch
     }
 
-    /// Takes what a node has sent: what of it is new, with what stands in for lost records, and the
-    /// number up to which all is taken.
+    /// Accepts records from a node. Returns the new ones, with placeholders for lost records, and
+    /// the highest accepted number.
     pub(super) fn take(
         &mut self,
         identity: &str,
@@ -122,7 +123,7 @@ impl Nodes {
         Ok((batch, own))
     }
 
-    /// Notes what these records know of other nodes.
+    /// Updates `known_by_others` from the clocks of these records.
     fn learn(&mut self, batch: &[Record]) {
         for (identity, count) in batch.iter().flat_map(|record| record.clock.iter()) {
             if let Some(node) = self.nodes.get_mut(identity) {
@@ -133,13 +134,13 @@ impl Nodes {
 }
 
 impl Node {
-    /// Stands in for the records between the last one and `next`.
+    /// Adds placeholders for the records between the last one and `next`.
     fn fill(&mut self, identity: &str, next: u64, batch: &mut Batch) {
         let missing = next - self.clock.get(identity) - 1;
         let size_bytes = RECORD_SIZE_BYTES + COUNT_SIZE_BYTES * self.clock.len() as u64;
         let room = self.room.checked_sub(missing.saturating_mul(size_bytes));
         let Some(room) = room.filter(|_| missing <= FILLED_MAX) else {
-            // A hole that the verifier names.
+            // Leave a gap, which the verifier reports.
             return;
         };
         self.room = room;
@@ -154,7 +155,7 @@ impl Node {
 mod tests {
     use super::*;
 
-    /// A node that leaves out numbers again and again has little more kept than it sends.
+    /// A node that repeatedly skips numbers cannot make the server store much more than it sends.
     #[test]
     fn what_stands_in_for_lost_records_is_bounded() {
         let others = (1..CLOCK_NODES_MAX).map(|n| (format!("n{n}").into(), 1));
@@ -171,8 +172,7 @@ mod tests {
         assert_eq!((batch.len(), own), (200 + 5 * 999, 199_001));
     }
 
-    /// A node that was killed has left others with knowledge of records that will never come. One that
-    /// is still there may send them yet.
+    /// Other nodes reference a killed node's lost records. A connected node may still send them.
     #[test]
     fn the_end_of_a_killed_node_is_stood_in_for() {
         let mut nodes = Nodes::default();

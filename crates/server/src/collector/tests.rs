@@ -1,4 +1,4 @@
-//! Nodes that restart, vanish, send rubbish or come twice.
+//! Nodes that restart, vanish, send invalid data or connect twice.
 
 use std::net::Ipv4Addr;
 
@@ -26,7 +26,7 @@ impl Place {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let config = CollectorConfig {
-            // The system chooses a port, and nobody else wants it afterwards.
+            // Let the OS choose a port. It is not needed again afterwards.
             listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
             output_file: directory.path().join("trace_output.log"),
             shiviz_output_file: directory.path().join("shiviz_output.log"),
@@ -39,7 +39,7 @@ impl Place {
     }
 }
 
-/// A node, as far as the tracing server sees it.
+/// A node's connection to the tracing server.
 struct Link {
     reader: Reader<OwnedReadHalf>,
     writer: Writer<OwnedWriteHalf>,
@@ -73,7 +73,7 @@ fn noops(tracer: &mut Tracer, count: usize) -> Vec<Record> {
     (0..count).map(|_| tracer.record(1, &Action::NoOpRequest {})).collect()
 }
 
-/// A node that starts again goes on; what it sends twice is there once.
+/// A restarted node resumes its clock, and duplicate records are stored once.
 #[tokio::test]
 async fn a_node_that_starts_again_goes_on() {
     let place = Place::new();
@@ -84,7 +84,7 @@ async fn a_node_that_starts_again_goes_on() {
     let records = noops(&mut tracer, 3);
     assert_eq!(link.send(&records[..2]).await, Some(Frame::Taken(2)));
     assert_eq!(link.send(&records).await, Some(Frame::Taken(3)));
-    // It vanishes without a word.
+    // Disconnect without a `Bye`.
     drop(link);
     let (mut link, answer) = Link::open(&collector, "server1").await;
     let mut tracer = Tracer::resume("server1", clock_of(answer));
@@ -95,7 +95,7 @@ async fn a_node_that_starts_again_goes_on() {
     drop(place.directory);
 }
 
-/// Records that a killed node never sent, but of which others know, are stood in for.
+/// Placeholders replace records that a killed node never sent but that other nodes reference.
 #[tokio::test]
 async fn lost_records_leave_no_hole() {
     let place = Place::new();
@@ -104,7 +104,7 @@ async fn lost_records_leave_no_hole() {
     let (mut two, _) = Link::open(&collector, "server2").await;
     let (mut first, mut second) = (Tracer::new("server1"), Tracer::new("server2"));
     one.send(&noops(&mut first, 2)).await;
-    // Two records and a token that only server2 ever hears of.
+    // Two unsent records, and a token that only server2 receives.
     noops(&mut first, 2);
     let (token, _) = first.generate_token(1);
     two.send(&[second.receive_token(&token)]).await;
@@ -121,7 +121,7 @@ async fn lost_records_leave_no_hole() {
     assert_eq!(lost, 3);
 }
 
-/// Rubbish ends a connection with a word, and nobody else's.
+/// Invalid data closes its own connection with a reason, and affects no other.
 #[tokio::test]
 async fn rubbish_ends_one_connection_only() {
     let place = Place::new();
@@ -147,7 +147,7 @@ async fn rubbish_ends_one_connection_only() {
     assert_eq!(collector.stop().await.unwrap(), 2);
 }
 
-/// Of two processes with one name the later one speaks.
+/// Of two processes with the same name, only the later one may send records.
 #[tokio::test]
 async fn the_later_process_of_a_name_speaks() {
     let place = Place::new();
@@ -161,7 +161,7 @@ async fn the_later_process_of_a_name_speaks() {
     collector.stop().await.unwrap();
 }
 
-/// It gives up then, and does not take its name back.
+/// The replaced process gives up, and does not reclaim its name.
 #[tokio::test]
 async fn the_earlier_process_of_a_name_gives_up() {
     let place = Place::new();
@@ -179,7 +179,7 @@ async fn the_earlier_process_of_a_name_gives_up() {
     collector.stop().await.unwrap();
 }
 
-/// What has come is in the files soon, without any stop.
+/// Records reach the files promptly while the server is running.
 #[tokio::test]
 async fn files_follow_without_a_stop() {
     let place = Place::new();

@@ -1,5 +1,5 @@
-//! Where to listen, as people write it: an address or a name of this machine, and a port. One
-//! reader for files and flags.
+//! Parses listen addresses: a local IP address or host name, and a port. Used for both files and
+//! flags.
 
 use std::net::{SocketAddr, ToSocketAddrs as _};
 
@@ -7,7 +7,7 @@ use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
 
 use super::{LISTEN_OFF, UnixUrl};
 
-/// A text that says nowhere to listen.
+/// An invalid listen address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is no address to listen on: {why}")]
 pub struct AddressError {
@@ -21,11 +21,11 @@ impl AddressError {
     }
 }
 
-/// Reads `127.0.0.1:2379`, `[::1]:2379` or `localhost:2379`. A name is looked up now; of several
-/// addresses the first of IPv4 is taken, as etcd does.
+/// Parses `127.0.0.1:2379`, `[::1]:2379` or `localhost:2379`. A host name is resolved immediately.
+/// As in etcd, its first IPv4 address is preferred.
 ///
 /// # Errors
-/// [`AddressError`], which says what could be written.
+/// [`AddressError`], which suggests a valid form.
 pub fn parse_listen_address(text: &str) -> Result<SocketAddr, AddressError> {
     let failed = |why: String| AddressError::new(text, why);
     if text.parse::<UnixUrl>().is_ok() {
@@ -101,7 +101,7 @@ pub(crate) fn is_of_this_machine(address: &str) -> bool {
 mod tests {
     use super::parse_listen_address;
 
-    /// What is no address by itself is looked up.
+    /// Host names are resolved.
     #[test]
     fn names_and_addresses_are_read() {
         let read = |text| parse_listen_address(text).map(|address| address.to_string());
@@ -113,7 +113,7 @@ mod tests {
         assert_eq!(parse_listen_address("http://localhost:2379/"), Ok(local));
     }
 
-    /// A refusal says what could be written.
+    /// The error suggests a valid form.
     #[test]
     fn nowhere_is_refused() {
         for (text, help) in [

@@ -1,4 +1,4 @@
-//! Which tokens clients get, as etcd writes it: `simple`, or `jwt,sign-method=RS256,…`.
+//! The auth token setting, in etcd's syntax: `simple`, or `jwt,sign-method=RS256,…`.
 
 use std::{fmt, path::PathBuf, str::FromStr, time::Duration};
 
@@ -7,30 +7,30 @@ use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
 
 use super::units;
 
-/// What a client shows after it has logged in.
+/// The type of token that clients receive at login.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum AuthToken {
-    /// A text that the cluster's own servers can read.
+    /// A token that the cluster's own servers issue and verify.
     #[default]
     Simple,
-    /// A JSON Web Token, which others may make, too.
+    /// A JSON Web Token, which may also be issued externally.
     Jwt(JwtSettings),
 }
 
-/// How JSON Web Tokens are signed.
+/// Signing settings for JSON Web Tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JwtSettings {
     /// `RS256`, `ES256`, `HS256` and so on.
     pub sign_method: String,
-    /// The file of the key that checks signatures. Where there is a key that signs, it is not needed.
+    /// The verification key file. Optional if there is a signing key.
     pub public_key: Option<PathBuf>,
-    /// The file of the key that signs. Without it, tokens have to come from elsewhere.
+    /// The signing key file. Without it, tokens must be issued externally.
     pub private_key: Option<PathBuf>,
-    /// How long a token lives.
+    /// The lifetime of a token.
     pub time_to_live: Duration,
 }
 
-/// A text that names no kind of token.
+/// An invalid auth token setting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{0}: write simple, or jwt,sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=5m as for etcd"
@@ -100,7 +100,7 @@ impl fmt::Display for AuthToken {
 }
 
 impl AuthToken {
-    /// The files that it names.
+    /// The paths of the key files.
     pub(super) fn files(&mut self) -> impl Iterator<Item = &mut PathBuf> {
         let files = match self {
             Self::Simple => [None, None],

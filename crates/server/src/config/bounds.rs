@@ -1,6 +1,7 @@
-//! The bounds of one server: how much of each kind it keeps, sends ahead, or lets wait.
+//! A server's limits on retained, in-flight and queued data.
 //!
-//! Invariant: the defaults are those of the crates that hold to the bounds; nothing is said twice.
+//! Invariant: the defaults come from the crates that enforce the limits, and are not duplicated
+//! here.
 
 use std::time::Duration;
 
@@ -17,19 +18,21 @@ use crate::request_memory::request_count_max;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct Limits {
-    /// A segment of the journal is closed before it grows over this. At least 4 KiB.
+    /// Maximum size of a journal segment. At least 4 KiB.
     #[serde(with = "units::size")]
     pub journal_segment_size: u64,
-    /// Entries kept in the journal behind the checkpoint, so that a follower that is a little
-    /// behind needs no snapshot.
+    /// Entries retained in the journal before the checkpoint, so that a slightly lagging follower
+    /// needs no snapshot.
     pub retained_entries: u64,
-    /// What these entries may take at most.
+    /// Maximum total size of the retained entries.
     #[serde(with = "units::size")]
     pub retained_size: u64,
-    /// With less than this free on the disk, what writes a value is refused; 0 is never.
+    /// Requests that write a value are rejected when free disk space is below this. 0 disables the
+    /// check.
     #[serde(with = "units::size")]
     pub disk_reserve: u64,
-    /// With more than this in the table, what writes a value is refused; 0 is never.
+    /// Requests that write a value are rejected when the table exceeds this size. 0 disables the
+    /// quota.
     #[serde(with = "units::size_or_off")]
     pub quota: u64,
     /// Memory for pages of the table.
@@ -41,40 +44,42 @@ pub struct Limits {
     /// A smaller checkpoint is taken after this long.
     #[serde(with = "units::time")]
     pub checkpoint_interval: Duration,
-    /// With more than this not checkpointed yet, nothing is applied until the table has caught up.
+    /// Maximum size of changes that are not checkpointed. Above it, applying pauses until the table
+    /// catches up.
     #[serde(with = "units::size")]
     pub overlay_size: u64,
-    /// Memory of the requests of clients that wait, 2 KiB each beside their bytes; more are
-    /// refused.
+    /// Memory for pending client requests, each charged its size plus 2 KiB. Further requests are
+    /// rejected.
     #[serde(with = "units::size")]
     pub waiting_size: u64,
-    /// Answers that clients have not read yet; more are dropped, and the client is told so.
+    /// Memory for responses that clients have not read yet. Further responses are replaced by an
+    /// error.
     #[serde(with = "units::size")]
     pub unread_size: u64,
-    /// Entries committed and not applied, beyond which changes wait.
+    /// Maximum number of committed but unapplied entries. Beyond it, proposals wait.
     pub unapplied_entries: u64,
-    /// Changes proposed and not committed, beyond which more wait.
+    /// Maximum size of uncommitted proposals. Beyond it, proposals wait.
     #[serde(with = "units::size")]
     pub uncommitted_size: u64,
-    /// Entries handed to the state machine and not applied.
+    /// Maximum size of entries passed to the state machine but not yet applied.
     #[serde(with = "units::size")]
     pub applying_size: u64,
     /// Recent log kept in memory.
     #[serde(with = "units::size")]
     pub log_window_size: u64,
-    /// Entries in one Append; one entry always fits.
+    /// Maximum size of the entries in one Append. A single entry is always allowed.
     #[serde(with = "units::size")]
     pub append_size: u64,
-    /// Appends on their way to one follower.
+    /// Maximum number of in-flight Appends per follower.
     pub inflight_appends: u64,
-    /// Bytes of the Appends on their way to one follower.
+    /// Maximum size of in-flight Appends per follower.
     #[serde(with = "units::size")]
     pub inflight_size: u64,
-    /// Bytes of snapshots that leave a leader in a second, for all followers together. At least 64
-    /// KiB: there is no word for "no bound", since a great one is as good.
+    /// A leader's total snapshot send rate, in bytes per second. At least 64 KiB. There is no value
+    /// for "unlimited"; use a large rate instead.
     #[serde(with = "units::size")]
     pub snapshot_rate: u64,
-    /// How often a watcher to which nothing has happened is told so, if its client wants that.
+    /// The interval of progress notifications for idle watchers that request them.
     #[serde(with = "units::time")]
     pub watch_progress_notify_interval: Duration,
     /// Size of a write request, up to 32 MiB. The cluster uses the highest value of all members.
@@ -118,7 +123,7 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Checks each by its key.
+    /// Checks each limit. An error names the key.
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
         let numbers = [
             ("table-cache-size", self.table_cache_size),
@@ -174,7 +179,7 @@ impl Limits {
         Ok(())
     }
 
-    /// What the disk is told.
+    /// Returns the store options.
     #[must_use]
     pub fn store(&self) -> Options {
         Options {
@@ -187,12 +192,12 @@ impl Limits {
         }
     }
 
-    /// What the node lane is told.
+    /// Returns the node lane's options.
     #[must_use]
     pub fn node(&self) -> NodeOptions {
         NodeOptions {
-            // A client that goes away gives its place back to the edge at once, to the lane when
-            // its request is done: the lane's bound must not be the first to be met.
+            // A cancelled request frees its slot at the edge immediately, but in the lane only when
+            // it completes. The lane's limit must not be reached first.
             waiting_count_max: request_count_max(self.waiting_size_max()).saturating_mul(4),
             unapplied_count_max: self.unapplied_entries,
             retain_count: self.retained_entries,
@@ -206,7 +211,7 @@ impl Limits {
         }
     }
 
-    /// What the machine lane is told.
+    /// Returns the machine lane's options.
     #[must_use]
     pub fn machine(&self) -> MachineOptions {
         MachineOptions {
@@ -217,19 +222,19 @@ impl Limits {
         }
     }
 
-    /// Memory of the requests that may wait at the edge, in bytes.
+    /// The memory limit for pending requests at the edge, in bytes.
     #[must_use]
     pub fn waiting_size_max(&self) -> usize {
         size(self.waiting_size)
     }
 
-    /// Memory of the answers that clients have not read, in bytes.
+    /// The memory limit for unread responses, in bytes.
     #[must_use]
     pub fn unread_size_max(&self) -> usize {
         size(self.unread_size)
     }
 
-    /// What consensus is told.
+    /// Copies the Raft limits into `raft`.
     pub(super) fn set_raft(&self, raft: &mut kvraft_raft::Config) {
         raft.append_size_bytes_max = size(self.append_size);
         raft.inflight_count_max = size(self.inflight_appends);
@@ -244,25 +249,25 @@ fn limit(key: &'static str, number: u64, why: &'static str) -> ConfigError {
     ConfigError::Limit { key, number, why }
 }
 
-/// A bound beyond this machine's memory is none.
+/// Saturates, since a limit beyond the address space is no limit.
 fn size(number: u64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }
 
-/// 32,768 small requests, or 40 of the greatest.
+/// Room for 32,768 small requests, or 40 of maximum size.
 const WAITING_SIZE_DEFAULT: u64 = 64 << 20;
 
-/// Four of the greatest.
+/// Room for four responses of maximum size.
 const UNREAD_SIZE_DEFAULT: u64 = 1 << 30;
 
 /// As in etcd.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// Two seconds for a chunk: slower, a snapshot would hardly ever end.
+/// Two seconds per chunk. At a lower rate, a snapshot would hardly ever finish.
 const SNAPSHOT_RATE_MIN: u64 = 64 * 1024;
 
-/// What the journal demands.
+/// The journal's minimum.
 const SEGMENT_SIZE_MIN: u64 = 4 * 1024;
 
-/// A segment is read whole when a server starts. The checksums would bear a thousand times as much.
+/// A segment is read in full at startup. The checksums would support a thousand times this size.
 const SEGMENT_SIZE_MAX: u64 = 1 << 30;

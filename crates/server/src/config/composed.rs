@@ -1,14 +1,14 @@
-//! One spelling for texts that look the same: `ü` is one character on some keyboards and two on
-//! others, and ids are made of the bytes (see [`derived_id`]).
+//! Unicode normalization of names and the cluster token. `ü` is one code point on some keyboards
+//! and two on others, and ids are derived from the bytes (see [`derived_id`]).
 //!
-//! Invariant: a data directory whose ids were made of another spelling keeps them.
+//! Invariant: a data directory keeps ids that were derived from another normalization form.
 
 use kvraft_store::Identity;
 use unicode_normalization::UnicodeNormalization as _;
 
 use super::{ConfigFile, derived_id};
 
-/// Spells token and names with as few characters as possible (Unicode's form NFC).
+/// Normalizes the token and names to NFC, unless the data directory uses another form.
 pub(super) fn composed(file: ConfigFile) -> ConfigFile {
     let names = file.members.iter().map(|member| &member.name);
     if names.chain(&file.name).chain(&file.cluster_token).all(|text| text.is_ascii()) {
@@ -31,7 +31,7 @@ fn spelled(file: &ConfigFile, spell: impl Fn(&str) -> String) -> ConfigFile {
     file
 }
 
-/// Whether these are the ids that follow from the file.
+/// Whether `identity` has the ids that are derived from `file`.
 fn is_of(identity: &Identity, file: &ConfigFile) -> bool {
     let Some(token) = &file.cluster_token else { return false };
     let id = |given: Option<u64>, name: &str| given.unwrap_or_else(|| derived_id(token, name));

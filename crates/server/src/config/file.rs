@@ -26,62 +26,62 @@ use super::{
     tls, units,
 };
 
-/// What a file, or the flags, say. Names have hyphens; unknown keys are refused.
+/// The settings from a file or from flags. Keys are kebab-case, and unknown keys are rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct ConfigFile {
-    /// This server's id among the members; may be left out where `name` stands.
+    /// This server's member id. Optional if `name` is set.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "id")]
     pub member: Option<u64>,
-    /// This server's name among the members; may be left out where `member` stands.
+    /// This server's member name. Optional if `member` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// The cluster's id, the same for all of its servers: 1, or what follows from the token.
+    /// The cluster id, shared by all its servers. By default it is derived from the token, or is 1.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "id")]
     pub cluster: Option<u64>,
-    /// A text that no other cluster has, of which ids are made that are not given.
+    /// A string unique to this cluster, from which missing ids are derived.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_token: Option<String>,
-    /// Where everything is kept. Relative to the file that names it.
+    /// The data directory, relative to the configuration file.
     pub data_dir: PathBuf,
     /// Where clients are served.
     #[serde(with = "address_or_off")]
     pub listen_client: SocketAddr,
-    /// Further addresses where clients are served just the same.
+    /// Additional listen addresses for clients, with the same settings.
     #[serde(default, skip_serializing_if = "Vec::is_empty", deserialize_with = "listen_addresses")]
     pub listen_client_also: Vec<SocketAddr>,
-    /// Further addresses where clients are served without TLS, whatever the others have.
+    /// Additional listen addresses for clients that never use TLS.
     #[serde(default, skip_serializing_if = "Vec::is_empty", deserialize_with = "listen_addresses")]
     pub listen_client_plain: Vec<SocketAddr>,
     /// Unix sockets for clients.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub listen_client_unix: Vec<UnixUrl>,
-    /// Where metrics and health checks are served besides the clients' addresses.
+    /// A listen address for metrics and health checks, in addition to the client addresses.
     #[serde(
         default,
         skip_serializing_if = "Option::is_none",
         deserialize_with = "listen_address_option"
     )]
     pub listen_metrics: Option<SocketAddr>,
-    /// Whether that is over TLS, as for clients.
+    /// Whether `listen-metrics` uses TLS, with the client TLS settings.
     #[serde(default)]
     pub listen_metrics_tls: bool,
-    /// Further addresses where they are served just the same.
+    /// Additional listen addresses for metrics, with the same settings.
     #[serde(default, skip_serializing_if = "Vec::is_empty", deserialize_with = "listen_addresses")]
     pub listen_metrics_also: Vec<SocketAddr>,
-    /// Further addresses where they are served without TLS.
+    /// Additional listen addresses for metrics that never use TLS.
     #[serde(default, skip_serializing_if = "Vec::is_empty", deserialize_with = "listen_addresses")]
     pub listen_metrics_plain: Vec<SocketAddr>,
     /// Unix sockets for metrics and health checks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub listen_metrics_unix: Vec<UnixUrl>,
-    /// How much is measured for whoever reads the metrics.
+    /// The level of detail of metrics.
     #[serde(default)]
     pub metrics: MetricsDetail,
     /// Whether clients may send JSON over HTTP.
     #[serde(default = "default_gateway")]
     pub enable_grpc_gateway: bool,
-    /// The names under which HTTP in plain text is answered; any, if there are none.
+    /// The host names accepted in plaintext HTTP requests. If empty, all are accepted.
     #[serde(default)]
     pub host_whitelist: Vec<String>,
     /// Where peers are listened for.
@@ -93,130 +93,131 @@ pub struct ConfigFile {
     /// Unix sockets for peers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub listen_peer_unix: Vec<UnixUrl>,
-    /// How often a leader is heard from.
+    /// The interval between a leader's heartbeats.
     #[serde(default = "default_heartbeat", with = "units::time")]
     pub heartbeat_interval: Duration,
-    /// How long a silent leader is waited for before a campaign.
+    /// The time without contact from the leader before a campaign starts.
     #[serde(default = "default_election", with = "units::time")]
     pub election_timeout: Duration,
-    /// Longest wait before a campaign once the connection to the leader has closed.
-    /// By default 50 ms, or all of a shorter election timeout.
+    /// Maximum delay before a campaign once the connection to the leader has closed. Defaults to 50
+    /// ms, or to the election timeout if that is shorter.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "units::time_option")]
     pub fail_over_jitter: Option<Duration>,
-    /// How long a request may wait; by default 5 s and two election timeouts, as in etcd.
+    /// The request timeout. Defaults to 5 s plus two election timeouts, as in etcd.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "units::time_option")]
     pub request_timeout: Option<Duration>,
-    /// Which old revisions are kept: `8h` or `10000 revisions`. All of them, if left out.
+    /// The retention for auto-compaction: `8h` or `10000 revisions`. By default, all revisions are
+    /// kept.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "super::retention")]
     pub auto_compaction: Option<Retention>,
-    /// Answer linearizable reads without asking a majority, by the clock.
+    /// Serves linearizable reads from a clock-based lease, without a quorum round.
     #[serde(default)]
     pub lease_reads: bool,
     /// Greatest difference in rate between any two clocks of the cluster, in parts per million.
     #[serde(default = "default_clock_drift")]
     pub clock_drift_max: u32,
-    /// For tests: what is not synced is lost when the process is killed.
+    /// For tests: unsynced writes are lost when the process is killed.
     #[serde(default)]
     pub volatile_disk: bool,
-    /// The certificate that clients are shown. With it, they are served over TLS, except at
-    /// `listen-client-plain`.
+    /// The server certificate for clients. Enables TLS, except on `listen-client-plain`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cert_file: Option<PathBuf>,
     /// Its private key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_file: Option<PathBuf>,
-    /// The CA whose certificates clients must show.
+    /// The CA for verifying client certificates, which are then required.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trusted_ca_file: Option<PathBuf>,
-    /// Whether a client's certificate says which user it is. It must show one as soon as there is a CA
-    /// for it.
+    /// Whether a client's certificate identifies its user. A certificate is required whenever a CA
+    /// is set.
     #[serde(default)]
     pub client_cert_auth: bool,
-    /// Certificates of clients that have been revoked.
+    /// The revocation list for client certificates.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_crl_file: Option<PathBuf>,
-    /// Serve clients over TLS with a certificate that nobody can check, if there is no other.
+    /// Serves clients over TLS with a self-signed certificate, unless `cert-file` is set.
     #[serde(default)]
     pub auto_tls: bool,
-    /// The certificate that peers are shown. With it, they are spoken to over TLS only.
+    /// The certificate presented to peers. Makes all peer connections use TLS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer_cert_file: Option<PathBuf>,
     /// Its private key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer_key_file: Option<PathBuf>,
-    /// The CA whose certificates peers must show.
+    /// The CA for verifying peer certificates.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer_trusted_ca_file: Option<PathBuf>,
-    /// Whether peers must show a certificate; with TLS, they always must.
+    /// Whether peers must present a certificate. With TLS, they always must.
     #[serde(default)]
     pub peer_client_cert_auth: bool,
-    /// Certificates of peers that have been revoked.
+    /// The revocation list for peer certificates.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer_crl_file: Option<PathBuf>,
-    /// Common names that a peer's certificate may have; any, if there are none.
+    /// The allowed common names of peer certificates. If empty, all are allowed.
     #[serde(default)]
     pub peer_cert_allowed_cn: Vec<String>,
-    /// Speak to peers over TLS with certificates that nobody checks, if there are no others.
+    /// Uses TLS with unverified, self-signed certificates for peers, unless `peer-cert-file` is
+    /// set.
     #[serde(default)]
     pub peer_auto_tls: bool,
-    /// The cipher suites that may be used with TLS, by etcd's names; all, if there are none.
+    /// The allowed TLS cipher suites, by etcd's names. If empty, all are allowed.
     #[serde(default)]
     pub cipher_suites: Vec<String>,
-    /// The oldest version of TLS that is spoken.
+    /// The minimum TLS version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_min_version: Option<String>,
-    /// The newest version of TLS that is spoken.
+    /// The maximum TLS version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_max_version: Option<String>,
-    /// What a client shows after it has logged in, as etcd's flag says it.
+    /// The type of token that clients receive at login, in the syntax of etcd's flag.
     #[serde(default, with = "super::auth_token")]
     pub auth_token: AuthToken,
-    /// How long a simple token lives that nobody uses.
+    /// The idle time after which a simple token expires.
     #[serde(default = "default_token_ttl", with = "units::time")]
     pub auth_token_ttl: Duration,
-    /// How much work the hash of a password is, from 4 to 31: one more is twice as much.
+    /// The bcrypt cost of password hashes, from 4 to 31. Each increment doubles the work.
     #[serde(default = "default_bcrypt_cost")]
     pub bcrypt_cost: u32,
-    /// How logs look.
+    /// The log output format.
     #[serde(default)]
     pub log_format: LogFormat,
-    /// Which events are logged.
+    /// The log level or filter.
     #[serde(default = "default_log_level")]
     pub log_level: String,
-    /// `host:port` where a coordinator listens for servers, if there is one.
+    /// The coordinator's address for servers, as `host:port`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub coord: Option<String>,
-    /// Where a running cluster serves clients that a new server is to join.
+    /// Client addresses of a running cluster for a new server to join.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub join: Vec<String>,
-    /// Where servers of that cluster listen for each other, if that is what is known of it.
+    /// Peer addresses of that cluster, for when only those are known.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub join_peers: Vec<String>,
     /// Whether a server that joins stays a learner.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub learner: bool,
-    /// `host:port` of the tracing server; nothing is recorded if it is left out.
+    /// The tracing server's address, as `host:port`. Without it, tracing is disabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tracing_server: Option<String>,
     /// This server's name in traces; `server` and its id by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tracing_identity: Option<String>,
-    /// What the ring of the flight recorder may take; `off`: nothing is recorded.
+    /// The size of the flight recorder's ring, or `off`.
     #[serde(default = "default_flight_recorder", with = "units::size_or_off")]
     pub flight_recorder: u64,
-    /// Bounds.
+    /// Resource limits.
     #[serde(default)]
     pub limits: Limits,
-    /// The servers of the cluster; may be left out where there is a data directory.
+    /// The cluster's servers. Optional if the data directory exists.
     #[serde(default)]
     pub members: Vec<MemberEntry>,
 }
 
-/// One member as it is written.
+/// A member entry in the configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct MemberEntry {
-    /// Its id; may be left out where a name stands.
+    /// Its id. Optional if `name` is set.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "id")]
     pub id: Option<u64>,
     /// Its name.
@@ -255,18 +256,18 @@ impl ConfigFile {
         Ok(file)
     }
 
-    /// Reads the text of a file.
+    /// Parses the text of a file.
     ///
     /// # Errors
-    /// The parser's own, with line and column.
+    /// The TOML parser's error, with line and column.
     pub fn parse(text: &str) -> Result<Self, toml::de::Error> {
         toml::from_str(text)
     }
 
-    /// The file that says the same.
+    /// Serializes the settings as TOML.
     ///
     /// # Panics
-    /// Never: every value has a form in TOML.
+    /// Never: every value can be represented in TOML.
     #[must_use]
     pub fn to_toml(&self) -> String {
         toml::to_string(self).expect("ids are below 2^63 and paths are UTF-8: both are checked")
@@ -307,7 +308,7 @@ impl ConfigFile {
         Ok(())
     }
 
-    /// Fills in what was left out, and checks all of it.
+    /// Fills in the defaults and validates the result.
     ///
     /// # Errors
     /// [`ConfigError`], which names the key.
@@ -459,7 +460,7 @@ impl MemberEntry {
     }
 }
 
-/// Which member this server is, by its id, its name, or both.
+/// Determines this server's member id from its id, its name, or both.
 fn own_id(
     id: Option<u64>,
     name: Option<&str>,
@@ -471,7 +472,7 @@ fn own_id(
     let mut named = members.iter().filter(|member| member.name == name);
     let found = match (named.next(), id) {
         (Some(found), _) => found,
-        // It has been added to the cluster since the list was written, or is called otherwise now.
+        // The server was added or renamed after the list was written.
         (None, Some(id)) => return Ok(MemberId(id)),
         (None, None) => return Err(ConfigError::NoSuchName { name: name.to_owned() }),
     };
@@ -486,11 +487,12 @@ fn own_id(
     }
 }
 
-/// The id of the member `name` of the cluster `token`; with an empty name the cluster's own.
+/// Derives the id of member `name` in the cluster `token`. An empty name gives the cluster id.
 ///
-/// FNV-1a of 64 bits over the token, a zero byte and the name, without its highest bit, since
-/// numbers in TOML are signed, and never 0. Ids must differ within a cluster, which is checked; it
-/// need not be hard to find two names with one id. This is a format: data directories carry it.
+/// The id is the 64-bit FNV-1a hash of the token, a zero byte and the name. Its highest bit is
+/// cleared, because TOML integers are signed, and it is never 0. Ids are checked for uniqueness
+/// within a cluster, so the hash need not resist collisions. This is a stable format: data
+/// directories store these ids.
 #[must_use]
 pub fn derived_id(token: &str, name: &str) -> u64 {
     let bytes = token.bytes().chain([0]).chain(name.bytes());
@@ -499,7 +501,8 @@ pub fn derived_id(token: &str, name: &str) -> u64 {
     (hash & (u64::MAX >> 1)).max(1)
 }
 
-/// Word processors and web pages bring characters that only look like those of TOML.
+/// Returns a hint if the failing line has a typographic quote or space, as pasted from word
+/// processors and web pages.
 fn lookalike(text: &str, error: &toml::de::Error) -> Option<String> {
     let (before, rest) = text.split_at_checked(error.span()?.start)?;
     let line = before.rsplit('\n').next()?.chars().chain(rest.lines().next()?.chars());
@@ -518,7 +521,7 @@ pub(super) fn hint(message: &str) -> String {
     else {
         return String::new();
     };
-    // What was only cut short is as near as one wrong letter.
+    // A prefix of a key counts as one wrong letter.
     let distance = |key: &str| if key.starts_with(unknown) { 1 } else { levenshtein(unknown, key) };
     let near = known.iter().map(|key| (distance(key), key)).min();
     match near {
@@ -555,13 +558,13 @@ fn default_jitter() -> Duration {
     kvraft_raft::Config::new(MemberId(1)).fail_over_jitter_max
 }
 
-/// For some 130,000 puts.
+/// Enough for about 130,000 puts.
 fn default_flight_recorder() -> u64 {
     64 << 20
 }
 
-/// A hundred times what the oscillators of two machines differ by, and twenty times as fast as NTP
-/// corrects a clock.
+/// 100 times the typical difference between two machines' oscillators, and 20 times NTP's slew
+/// rate.
 fn default_clock_drift() -> u32 {
     10_000
 }
@@ -571,7 +574,7 @@ fn default_token_ttl() -> Duration {
     Duration::from_secs(300)
 }
 
-/// As in etcd: a login takes a twentieth of a second.
+/// As in etcd. A login takes about 50 ms.
 fn default_bcrypt_cost() -> u32 {
     10
 }

@@ -1,19 +1,18 @@
-//! What a new server is told by the cluster that it joins.
+//! The membership that a new server receives from the cluster that it joins.
 //!
-//! Why: its data directory needs a configuration before it has heard a leader, to know whom to dial
-//! and whom to believe that they are its peers.
+//! The server needs a configuration before it is contacted by a leader, to know which peers to dial
+//! and to accept.
 //!
-//! Invariant: whatever the cluster says, the new server stands among the learners of its own first
-//! configuration. By that one, which is not of the log, a learner never campaigns and counts no
-//! votes, so that a list which is out of date by now can do no harm; that it votes, the server
-//! learns from the log.
+//! Invariant: the new server is always a learner in its initial configuration, which is not in the
+//! log. As a learner it never campaigns or counts votes, so an outdated list is harmless. It learns
+//! from the log that it is a voter.
 
 use kvraft_base::{MemberId, MemberInfo, Members, MembersDraft, MembersError, limits};
 use kvraft_proto::etcdserverpb as pb;
 
 use super::{ConfigError, strip_http_scheme};
 
-/// The cluster that a new server joins, as one of the cluster's members has listed it.
+/// The cluster to join, as listed by one of its members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinInfo {
     /// The newest committed configuration that is known. This server need not be in it.
@@ -21,12 +20,13 @@ pub struct JoinInfo {
 }
 
 impl JoinInfo {
-    /// From the answer to `MemberList` or `MemberAdd`. Peer addresses stand there as URLs. In the
-    /// middle of a change the list may name more voters than a configuration has; those with the
-    /// highest ids are kept. Any would do: the rest is learnt from the log.
+    /// Converts a `MemberList` or `MemberAdd` response, whose peer addresses are URLs.
+    ///
+    /// During a membership change, the list may have more voters than a configuration allows. Those
+    /// with the highest ids are kept. The choice is arbitrary, since the log supplies the rest.
     ///
     /// # Errors
-    /// [`ConfigError::Join`] when that is no configuration.
+    /// [`ConfigError::Join`] if the list is not a valid configuration.
     pub fn from_list(list: &[pb::Member]) -> Result<Self, ConfigError> {
         let mut draft = MembersDraft::default();
         for member in list {
@@ -51,10 +51,10 @@ impl JoinInfo {
         Ok(Self { members: draft.finish().map_err(ConfigError::Join)? })
     }
 
-    /// What the data directory of member `id` is made with.
+    /// Returns the initial membership for the data directory of member `id`.
     ///
     /// # Errors
-    /// [`ConfigError::Join`] when nobody else votes.
+    /// [`ConfigError::Join`] if there is no other voter.
     pub fn first_members(&self, id: MemberId) -> Result<Members, ConfigError> {
         let mut draft = self.members.draft();
         draft.voters.remove(&id);
@@ -62,7 +62,7 @@ impl JoinInfo {
             return Err(ConfigError::Join(MembersError::NoVoters));
         }
         draft.voters_outgoing.clear();
-        // A voter to be takes a learner's place. Where the other learners are, the log tells it.
+        // Even a future voter needs a learner slot. The log supplies any learners dropped here.
         draft.learners.remove(&id);
         while limits::LEARNERS_MAX <= draft.learners.len() {
             draft.learners.pop_first();

@@ -1,4 +1,4 @@
-//! How long old revisions are kept, as people write it: `8h` or `10000 revisions`.
+//! The auto-compaction retention setting: `8h` or `10000 revisions`.
 
 use std::{fmt, str::FromStr, time::Duration};
 
@@ -6,16 +6,16 @@ use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
 
 use super::units;
 
-/// What is older than this is removed by itself.
+/// The amount of history that auto-compaction keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retention {
-    /// Everything of this time is kept.
+    /// Keeps the revisions of this period.
     Time(Duration),
-    /// So many revisions are kept.
+    /// Keeps this many revisions.
     Revisions(u64),
 }
 
-/// A text that says neither a time nor a number of revisions.
+/// An invalid retention setting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is neither a time nor a number of revisions: write 8h or \"10000 revisions\"")]
 pub struct RetentionError(String);
@@ -30,7 +30,7 @@ impl FromStr for Retention {
             let count = count.parse().ok().filter(|count| 0 < *count);
             return count.map(Self::Revisions).ok_or_else(failed);
         }
-        // A number alone would be hours to some, and milliseconds to others.
+        // A bare number is ambiguous: it could mean hours or milliseconds.
         let is_number = text.trim().parse::<u64>().is_ok();
         let time = units::parse_time(text).ok().filter(|time| !time.is_zero() && !is_number);
         time.map(Self::Time).ok_or_else(failed)

@@ -1,4 +1,4 @@
-//! What a configuration file may say, and what is said of a wrong one.
+//! Valid configuration files, and the errors for invalid ones.
 
 use std::{fs, time::Duration};
 
@@ -52,7 +52,7 @@ fn defaults_are_as_documented() {
     assert_eq!(read(&quick).unwrap().fail_over_jitter, Duration::from_millis(30));
 }
 
-/// Every file that there may be for a port.
+/// TLS settings with every file of a port set.
 fn tls_of(port: &str) -> TlsSettings {
     let file = |name: &str| Some(format!("/{port}/{name}").into());
     TlsSettings {
@@ -68,7 +68,7 @@ fn tls_of(port: &str) -> TlsSettings {
     }
 }
 
-/// What is written is read back the same.
+/// A written configuration parses to the same value.
 #[test]
 fn file_round_trips() {
     let mut config = ConfigFile::parse(SMALLEST).unwrap().resolve().unwrap();
@@ -102,7 +102,7 @@ fn units_may_be_written_or_left_out() {
     assert_eq!(config.limits.retained_entries, Limits::default().retained_entries);
 }
 
-/// Names and a token are enough: every server makes the same ids of them, which never change.
+/// Names and a token suffice: every server derives the same stable ids from them.
 #[test]
 fn ids_are_made_of_token_and_names() {
     let file = |name: &str, token: &str| {
@@ -117,7 +117,7 @@ fn ids_are_made_of_token_and_names() {
     assert_eq!(config.member.0, derived_id("prod", "b"));
     assert_eq!(config.cluster.0, derived_id("prod", ""));
     assert_eq!(config.members[0].id.0, derived_id("prod", "a"));
-    // A format: directories that exist must stay valid.
+    // This is a stable format: existing data directories must stay valid.
     assert_eq!(derived_id("prod", "b"), PROD_B);
     assert_ne!(file("b", "test").resolve().unwrap().cluster, config.cluster);
     let error = file("c", "prod").resolve().unwrap_err().to_string();
@@ -130,8 +130,8 @@ fn ids_are_made_of_token_and_names() {
     assert!(untold.resolve().unwrap_err().to_string().contains("no cluster-token"));
 }
 
-/// A text that looks the same makes the same ids, in whichever of Unicode's forms it is typed; but
-/// a data directory that has the ids of another form keeps them.
+/// All Unicode normalization forms of a text give the same ids, but an existing data directory
+/// keeps the ids of its form.
 #[test]
 fn the_same_text_makes_the_same_ids() {
     let (short, long) = ("gr\u{fc}n", "gru\u{308}n");
@@ -157,10 +157,10 @@ fn the_same_text_makes_the_same_ids() {
     assert_eq!((resolve(short), resolve(long)), (ids(long), ids(long)));
 }
 
-/// What `derived_id` made of it on the day that it was written.
+/// The original result of `derived_id("prod", "b")`.
 const PROD_B: u64 = 2_868_682_901_675_871_610;
 
-/// Any key can be set by a flag, and an error says which and what was near.
+/// Any key can be set by a flag. An error names the key and suggests a similar one.
 #[test]
 fn keys_are_set_one_by_one() {
     let mut file = ConfigFile::parse(SMALLEST).unwrap();
@@ -183,7 +183,7 @@ fn keys_are_set_one_by_one() {
     }
 }
 
-/// Every key stands in the documentation, and so do the defaults of the bounds.
+/// Every key is documented, as are the defaults of the limits.
 #[test]
 fn every_key_is_documented() {
     let text = include_str!("../../../../docs/reference/configuration.md");
@@ -286,7 +286,7 @@ fn only_a_new_data_directory_needs_this_server_among_the_members() {
     assert!(error.contains("members: 1 to 7"), "{error}");
 }
 
-/// Whatever the cluster says, who joins begins as a learner, and knows where the others are.
+/// A joining server always starts as a learner, and knows the other members' addresses.
 #[test]
 fn who_joins_begins_as_a_learner() {
     let member = |id: u64, is_learner| pb::Member {
@@ -313,8 +313,8 @@ fn who_joins_begins_as_a_learner() {
     assert!(JoinInfo::from_list(&[]).is_err());
 }
 
-/// A joining server finds room in its own first configuration, however full the cluster is, and
-/// whatever it is in the middle of.
+/// A joining server fits into its initial configuration, even if the cluster is full or in a joint
+/// configuration.
 #[test]
 fn who_joins_finds_room() {
     let member = |id: u64, is_learner| pb::Member { id, is_learner, ..Default::default() };
@@ -330,7 +330,7 @@ fn who_joins_finds_room() {
     assert_eq!(config.first_members().unwrap().to_string(), "(8 9 10 11 12 13 14) learners (20)");
 }
 
-/// Reads by lease are off unless asked for, and then consensus gets the bound on drift.
+/// Lease reads are off by default. When they are enabled, Raft gets the drift bound.
 #[test]
 fn leases_are_asked_for() {
     assert_eq!(read(SMALLEST).unwrap().raft().lease, None);
@@ -338,8 +338,8 @@ fn leases_are_asked_for() {
     assert_eq!(config.raft().lease.unwrap().drift_ppm_max, 500);
 }
 
-/// Whatever is in a file, it is refused, or is written as it was understood. Names of machines would
-/// be looked up: their lines stay as they are, and come first, so that there is no second one.
+/// Any file is either rejected or survives a round trip. The address lines are not mutated, because
+/// host names would be resolved. They come first, so that a mutation cannot add another.
 #[test]
 fn damaged_settings_are_refused_or_read() {
     let addresses = "data-dir = \"d\"\nlisten-client = \"127.0.0.1:2379\"\n\

@@ -1,16 +1,16 @@
-//! The text of a settings file, whatever program has saved it.
+//! Decodes a settings file as UTF-8.
 //!
-//! Why not guess: a file in a code page says something else in another one, and a name that is read
-//! wrongly makes another server. What is not UTF-8 is refused with the way to mend it.
+//! Other encodings are rejected with instructions, not guessed: the same bytes differ between code
+//! pages, and a misread name would identify a different server.
 
 use std::{io, path::Path};
 
 use kvraft_input::Limit;
 
-/// Reads a file of settings, without the byte-order mark that some editors put before it.
+/// Reads a settings file, and strips the byte-order mark that some editors add.
 ///
 /// # Errors
-/// The system's own words; or, for a file in another encoding, how to save it.
+/// The OS error or, for a file in another encoding, instructions for converting it.
 pub fn read_settings(path: &Path) -> io::Result<String> {
     decode(Limit::CONFIG.read_file(path)?)
         .map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))
@@ -42,7 +42,7 @@ mod tests {
 
     const TEXT: &str = "name = \"a\"\ncluster-token = \"grün\"\n";
 
-    /// A mark before the text changes nothing.
+    /// A byte-order mark is ignored.
     #[test]
     fn utf_8_is_read_with_and_without_a_mark() {
         assert_eq!(decode(TEXT.into()).unwrap(), TEXT);
@@ -50,7 +50,7 @@ mod tests {
         assert_eq!(decode(Vec::new()).unwrap(), "");
     }
 
-    /// Another encoding is named, with what to do about it.
+    /// The error names the encoding and the fix.
     #[test]
     fn other_encodings_are_told_how_to_be_saved() {
         let units = |text: &str| text.encode_utf16().collect::<Vec<_>>();

@@ -1,4 +1,4 @@
-//! The keys for TLS, and which of them need which others. Names and meaning are etcd's.
+//! The TLS settings and their dependencies. Names and meanings match etcd's.
 
 use std::path::PathBuf;
 
@@ -6,7 +6,7 @@ use kvraft_tls::{TlsSettings, TlsVersion};
 
 use super::{ConfigError, ConfigFile};
 
-/// Keys of one port, as they are called in files and flags.
+/// The setting names for one port, as used in files and flags.
 struct Keys {
     cert: &'static str,
     key: &'static str,
@@ -31,7 +31,7 @@ const PEER: Keys = Keys {
     crl: "peer-crl-file",
 };
 
-/// What a file says of TLS, for clients and for peers.
+/// Extracts the client and peer TLS settings from a file.
 pub(super) fn resolve(file: &mut ConfigFile) -> Result<(TlsSettings, TlsSettings), ConfigError> {
     let spoken = TlsSettings {
         cipher_suites: std::mem::take(&mut file.cipher_suites),
@@ -45,7 +45,7 @@ pub(super) fn resolve(file: &mut ConfigFile) -> Result<(TlsSettings, TlsSettings
         ConfigError::Tls { key, why: error.to_string() }
     })?;
     let client = TlsSettings {
-        // Certificates that are there win.
+        // A configured certificate takes precedence.
         self_signed: file.auto_tls && file.cert_file.is_none(),
         cert_file: file.cert_file.take(),
         key_file: file.key_file.take(),
@@ -73,13 +73,13 @@ pub(super) fn resolve(file: &mut ConfigFile) -> Result<(TlsSettings, TlsSettings
     Ok((client, peer))
 }
 
-/// As etcd has it, an empty text is none.
+/// As in etcd, an empty string means unset.
 fn version(key: &'static str, text: Option<String>) -> Result<Option<TlsVersion>, ConfigError> {
     let version = text.filter(|text| !text.is_empty()).map(|text| text.parse()).transpose();
     version.map_err(|error: kvraft_tls::TlsError| ConfigError::Tls { key, why: error.to_string() })
 }
 
-/// Checks what belongs together.
+/// Checks the dependencies between settings.
 pub(super) fn validate(client: &TlsSettings, peer: &TlsSettings) -> Result<(), ConfigError> {
     check(&CLIENT, client)?;
     check(&PEER, peer)?;
@@ -127,7 +127,7 @@ fn check(keys: &Keys, settings: &TlsSettings) -> Result<(), ConfigError> {
 }
 
 impl ConfigFile {
-    /// All keys that name a file of TLS.
+    /// The paths of all TLS files.
     pub(super) fn tls_files(&mut self) -> impl Iterator<Item = &mut PathBuf> {
         let files = [
             &mut self.cert_file,

@@ -1,15 +1,15 @@
-//! Times and sizes as people write them: `100ms`, `3s`, `64MiB`, or a bare number of milliseconds
-//! or bytes. One reader for files and flags, so that both take and refuse the same.
+//! Parses durations and sizes: `100ms`, `3s`, `64MiB`, or a bare number of milliseconds or bytes.
+//! Files and flags share this parser, so they accept the same values.
 
 use std::time::Duration;
 
-/// A text that is no time or no size. Says what was written and what could be.
+/// An invalid duration or size. The message quotes the input and lists valid forms.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UnitError {
-    /// No time.
+    /// An invalid duration.
     #[error("{0:?} is no time: write 100ms, 3s, 2m, 1h or a number of milliseconds")]
     Time(String),
-    /// No size.
+    /// An invalid size.
     #[error("{0:?} is no size: write 512KiB, 64MiB, 1GiB or a number of bytes")]
     Size(String),
 }
@@ -38,7 +38,7 @@ pub fn parse_size(text: &str) -> Result<u64, UnitError> {
     parse(text, &SIZES).ok_or_else(|| UnitError::Size(text.to_owned()))
 }
 
-/// Digits and one of the units; nothing when it is something else, or too much.
+/// Parses digits followed by one of `units`. Returns `None` for invalid input or on overflow.
 fn parse(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     let text = text.trim();
     let at = text.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(text.len());
@@ -47,7 +47,7 @@ fn parse(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     digits.parse::<u64>().ok()?.checked_mul(*factor)
 }
 
-/// The shortest text that is read back as the same number.
+/// Formats `number` with the largest unit that represents it exactly.
 fn print(number: u64, units: &[(&str, u64)]) -> String {
     let fitting = units.iter().filter(|(name, factor)| {
         !name.is_empty() && number.is_multiple_of(*factor) && (number != 0 || *factor == 1)
@@ -56,12 +56,12 @@ fn print(number: u64, units: &[(&str, u64)]) -> String {
     format!("{}{name}", number / factor)
 }
 
-/// A time as [`parse_time`] reads it.
+/// Formats a duration for [`parse_time`].
 pub(super) fn time_text(time: Duration) -> String {
     print(u64::try_from(time.as_millis()).unwrap_or(u64::MAX), &TIMES)
 }
 
-/// A number in a file is the text of it: both go one way.
+/// Converts a TOML value to text, so that numbers and strings use the same parser.
 pub(super) fn text_of(value: &toml::Value) -> String {
     match value {
         toml::Value::String(text) => text.clone(),
@@ -85,7 +85,7 @@ pub(super) mod time {
     }
 }
 
-/// For `#[serde(with)]`: a time that may be left out.
+/// For `#[serde(with)]`: an optional time.
 pub(super) mod time_option {
     use std::time::Duration;
 

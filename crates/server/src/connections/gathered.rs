@@ -1,10 +1,10 @@
-//! Gathers what a connection writes, so that all answers of one turn leave in one system call.
+//! Buffers a connection's writes, so that all responses of one turn need one system call.
 //!
-//! Why: the HTTP/2 library writes each message of 256 bytes or more by itself, and the client is
-//! woken for each.
+//! The HTTP/2 library writes each message of 256 bytes or more separately, and each write wakes the
+//! client.
 //!
-//! Invariant: what is written stays here until [`Outlet::poll_write_out`] is called, the
-//! connection is shut down, or [`SIZE_BYTES_MAX`] have gathered.
+//! Invariant: data stays buffered until [`Outlet::poll_write_out`] is called, the connection is
+//! shut down, or the buffer reaches [`SIZE_BYTES_MAX`].
 
 use std::{
     cell::Cell,
@@ -16,27 +16,27 @@ use std::{
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Bytes that wait here, at most.
+/// Maximum size of the buffer.
 const SIZE_BYTES_MAX: usize = 64 * 1024;
 
 thread_local! {
-    /// The buffer of the last connection that has written everything, for the next one that gathers:
-    /// idle connections keep no memory, and few buffers are allocated.
+    /// The most recently drained buffer, for reuse by the next connection that writes. Idle
+    /// connections hold no memory, and few buffers are allocated.
     static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// A connection that is written to later.
+/// A connection with buffered writes.
 pub(super) struct Gathered<S>(Arc<Mutex<Gathering<S>>>);
 
-/// Has what was gathered written.
+/// The handle that flushes the buffer.
 pub(super) struct Outlet<S>(Arc<Mutex<Gathering<S>>>);
 
 struct Gathering<S> {
     stream: S,
-    /// From `written` on it waits.
+    /// The bytes from `written` on are pending.
     bytes: Vec<u8>,
     written: usize,
-    /// The stream may hold back the end of what was written to it, as one with TLS does.
+    /// Whether the stream still needs a flush. A TLS stream, for example, buffers data itself.
     is_flushing: bool,
 }
 
@@ -46,13 +46,13 @@ pub(super) fn gathered<S>(stream: S) -> (Gathered<S>, Outlet<S>) {
     (Gathered(Arc::clone(&gathering)), Outlet(gathering))
 }
 
-/// Only the connection's own task comes here: nobody ever waits.
+/// Only the connection's own task takes this lock, so it is never contended.
 fn lock<S>(gathering: &Mutex<Gathering<S>>) -> MutexGuard<'_, Gathering<S>> {
     gathering.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl<S: AsyncWrite + Unpin> Outlet<S> {
-    /// Writes until everything is written, or the client has to read first.
+    /// Writes until the buffer is empty or the socket is full.
     pub(super) fn poll_write_out(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         lock(&self.0).poll_write_out(context)
     }
@@ -136,7 +136,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Gathered<S> {
         true
     }
 
-    /// Not yet: the library asks for it after each message.
+    /// Does nothing, because the library flushes after every message.
     fn poll_flush(self: Pin<&mut Self>, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
@@ -157,7 +157,7 @@ mod tests {
 
     use super::*;
 
-    /// As one with TLS: what is written leaves only with a flush, and that may take several attempts.
+    /// Like a TLS stream: it sends data only on a flush, which may take several attempts.
     struct Slow {
         held: Vec<u8>,
         sent: Vec<u8>,
@@ -200,7 +200,7 @@ mod tests {
         assert_eq!(gathering.stream.sent, b"answer");
     }
 
-    /// More than fits is on its way at once, the rest when it is said; nothing is lost.
+    /// Data beyond the buffer size is sent immediately, and the rest on request. Nothing is lost.
     #[tokio::test]
     async fn what_is_written_leaves_together() {
         let (near, mut far) = duplex(4 * SIZE_BYTES_MAX);

@@ -1,12 +1,13 @@
-//! One HTTP/2 connection of a client.
+//! Serves one HTTP/2 client connection.
 //!
-//! Why not the library that serves HTTP/1: it starts a task for each request, and hands it through
-//! a dozen layers that cost more than a put itself. Here the connection's own task answers the
-//! calls that matter most, so that all answers of one turn leave in one write.
+//! The library that serves HTTP/1 spawns a task per request, and passes it through a dozen layers
+//! that cost more than a put. Here the connection's own task serves the most important methods, so
+//! all responses of one turn share one write.
 //!
 //! Invariants:
-//! - a call that looks unusual goes the way of all others, which also answers what is wrong with it;
-//! - what has come of all requests is bounded. One that comes whole counts when it is admitted.
+//! - any unusual call takes the general path, which also reports its errors;
+//! - the memory of partially received requests is bounded. A request that arrives whole is charged
+//!   at admission.
 
 use std::{future::poll_fn, task::Poll, time::Duration};
 
@@ -33,40 +34,40 @@ use crate::{
     request_memory::{Arrived, RequestMemory},
 };
 
-/// Requests that may be under way on one client connection. Not the usual hundreds: one connection
-/// of a proxy carries the requests of many, and what is too much is refused further inside.
+/// Maximum concurrent requests per client connection. It is far above the usual hundreds, because a
+/// proxy multiplexes many clients over one connection. Overload is rejected at a later stage.
 pub const CLIENT_STREAMS_MAX: u32 = 65_536;
 
-/// Metadata of one request, in bytes: tokens can be long.
+/// Maximum metadata size per request. Tokens can be long.
 const METADATA_SIZE_BYTES_MAX: u32 = 1 << 20;
 
-/// What a client may send of one request before it is read.
+/// The flow control window of a stream.
 const WINDOW_SIZE_BYTES: u32 = 1 << 20;
 
-/// What a client may send of all requests before it is read. More than of one, so that a stream
-/// that is not read does not stop the others.
+/// The flow control window of the connection. It exceeds the stream window, so that an unread
+/// stream does not block the others.
 const CONNECTION_WINDOW_SIZE_BYTES: u32 = 16 << 20;
 
-/// What small frames that were not read yet take beside their content. Without a leader, the
-/// keep-alives of thousands of leases fill the window of their stream; they are 8 bytes or more.
+/// The budget for the overhead of unread small frames. Without a leader, the keep-alives of
+/// thousands of leases, each 8 bytes or more, fill their stream's window.
 const SMALL_FRAMES_SIZE_BYTES: usize = 32 << 20;
 
-/// Who answers no ping is stopped, or gone. TCP does not notice that once all that the client's
-/// window allows is delivered, and what waits for the window takes memory or disk space.
+/// Pings detect a client that is suspended or gone. TCP does not, once the client's window is used
+/// up, and data waiting for the window holds memory or disk space.
 const PING_INTERVAL: Duration = Duration::from_secs(60);
 const PING_TIME_MAX: Duration = Duration::from_secs(60);
 
-// Names that need not be read anew for each call.
+// Static, so that the header names are not parsed on every call.
 static GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
-/// What a connection has to react to beside requests.
+/// A connection event other than a request.
 enum Signal {
     Stop,
     Silent,
 }
 
-/// Serves until the client leaves, or until the server stops and all requests are answered.
+/// Serves until the client disconnects, or until the server stops and all requests are answered.
 pub(super) async fn serve(
     socket: impl AsyncRead + AsyncWrite + Unpin,
     front: Front,
@@ -88,7 +89,7 @@ pub(super) async fn serve(
         }
         loop {
             while let Poll::Ready(Some(())) = calls.poll_next_unpin(context) {}
-            // Reads all that has come, and takes all that was answered.
+            // Reads all available input, and encodes all pending responses.
             let mut has_more = false;
             while let Poll::Ready(accepted) = connection.poll_accept(context) {
                 let Some(accepted) = accepted else { return Poll::Ready(Ok(())) };
@@ -100,9 +101,9 @@ pub(super) async fn serve(
                 has_more = true;
             }
             if !has_more {
-                // Where the client has to read first, this is called again when it has.
+                // If the socket is full, this task is woken when it becomes writable.
                 return match outlet.poll_write_out(context) {
-                    // The client has left.
+                    // The client has disconnected.
                     Poll::Ready(Err(_)) => Poll::Ready(Ok(())),
                     Poll::Ready(Ok(())) | Poll::Pending => Poll::Pending,
                 };
@@ -126,7 +127,7 @@ fn settings() -> Builder {
     settings
 }
 
-/// Returns when the client does not answer any more.
+/// Returns when the client stops answering pings.
 async fn silence(mut pings: PingPong) -> Signal {
     loop {
         sleep(PING_INTERVAL).await;
@@ -137,7 +138,7 @@ async fn silence(mut pings: PingPong) -> Signal {
     }
 }
 
-/// The method, if the request is a plain call of one that is answered here.
+/// Returns the method if the request is an uncompressed gRPC call that the fast path serves.
 fn direct(request: &Request<RecvStream>) -> Option<DirectMethod> {
     let method = DirectMethod::of(request.uri().path())?;
     let headers = request.headers();
@@ -152,7 +153,7 @@ fn serve_elsewhere(front: &Front, request: Request<Received>, respond: SendRespo
     tokio::spawn(streamed::answer(front.clone(), request, respond));
 }
 
-/// Answers one call, unless its client gives it up.
+/// Serves one call, unless the client cancels it.
 async fn answer(
     front: &Front,
     method: DirectMethod,
@@ -186,19 +187,19 @@ async fn answer(
         answer = front.answer(head.headers, head.extensions, message) => answer,
         _ = poll_fn(|context| respond.poll_reset(context)) => return,
     };
-    // An error means that the client has left.
+    // An error means that the client has disconnected.
     drop(send(respond, answer));
 }
 
 /// The bytes of a request's body.
 struct Body {
     bytes: Bytes,
-    /// Nothing follows them.
+    /// Whether this is the complete body.
     is_all: bool,
 }
 
 impl Body {
-    /// The message, if it is one, whole and not compressed.
+    /// Returns the message if the body is exactly one complete, uncompressed message.
     fn message(&self) -> Option<Bytes> {
         let (prefix, message) = self.bytes.split_first_chunk::<PREFIX_SIZE>()?;
         let is_plain = prefix[0] == 0 && declared_size(prefix) == message.len();
@@ -206,15 +207,15 @@ impl Body {
     }
 }
 
-/// Reads a body, up to a size that no message has that is answered here. `None`: there is no room for
-/// it.
+/// Reads a body, and stops once it exceeds the maximum message size. Returns `None` if request
+/// memory is exhausted.
 async fn receive(
     memory: &RequestMemory,
     body: &mut RecvStream,
     arrived: &mut Arrived,
 ) -> Result<Option<Body>, h2::Error> {
     let mut first = Bytes::new();
-    // What came in parts. Most bodies come in one, and are not copied.
+    // Used only for fragmented bodies. Most arrive in one frame and are not copied.
     let mut joined = BytesMut::new();
     let is_all = loop {
         let Some(part) = body.data().await.transpose()? else { break true };

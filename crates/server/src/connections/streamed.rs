@@ -1,7 +1,7 @@
-//! Requests on HTTP/2 that any service may answer, with streams of any length both ways.
+//! The general HTTP/2 path, for any service and for streams of any length in both directions.
 //!
-//! Invariant: a client that does not read holds up its own stream only, and one that gives up a
-//! request ends whatever works on it.
+//! Invariant: a client that does not read blocks only its own stream, and cancelling a request ends
+//! all work on it.
 
 use std::{
     future::poll_fn,
@@ -35,7 +35,7 @@ const PIECE_SIZE_BYTES: usize = 256 << 10;
 
 /// The body of a request.
 pub(super) struct Received {
-    /// What was read of it before.
+    /// The part that was already read.
     first: Bytes,
     stream: RecvStream,
     has_all_data: bool,
@@ -68,7 +68,7 @@ impl HttpBody for Received {
                     self.stream.flow_control().release_capacity(data.len())?;
                     return Poll::Ready(Some(Ok(Frame::data(data))));
                 }
-                // It has no more to say, and may want the answer (RFC 9113 §8.1).
+                // The client has finished sending, and may still want the response (RFC 9113 §8.1).
                 Some(Err(error)) if error.reason() == Some(Reason::NO_ERROR) => {
                     return Poll::Ready(None);
                 }
@@ -89,7 +89,7 @@ impl HttpBody for Received {
     }
 }
 
-/// Has a service answer, unless the client gives up.
+/// Passes the request to a service and sends its response, unless the client cancels.
 pub(super) async fn answer(
     mut front: Front,
     request: Request<Received>,
@@ -104,7 +104,7 @@ pub(super) async fn answer(
         response = answering => response.unwrap_or_else(|never| match never {}),
         _ = poll_fn(|context| respond.poll_reset(context)) => return,
     };
-    // An error means that the client has left.
+    // An error means that the client has disconnected.
     drop(send(response, respond, is_head, unread).await);
 }
 
@@ -175,14 +175,14 @@ async fn send_or_reset(stream: &mut SendStream<Bytes>, mut data: Bytes) -> Resul
     Ok(())
 }
 
-/// Waits until the client takes more.
+/// Waits for flow control capacity, then sends `data`.
 async fn send_data(stream: &mut SendStream<Bytes>, data: Bytes) -> Result<(), h2::Error> {
-    // Not for all of it: what is reserved and not yet used would be kept from other streams.
+    // Reserve only one byte, because unused reserved capacity is withheld from other streams.
     stream.reserve_capacity(data.len().min(1));
     while !data.is_empty() && stream.capacity() == 0 {
         match poll_fn(|context| stream.poll_capacity(context)).await {
             Some(capacity) => drop(capacity?),
-            // It was reset.
+            // The stream was reset.
             None => return Err(Reason::CANCEL.into()),
         }
     }

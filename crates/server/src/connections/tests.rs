@@ -1,4 +1,4 @@
-//! How long a connection over HTTP/1.1 may be idle.
+//! The idle timeout of HTTP/1.1 connections.
 
 use std::{
     pin::Pin,
@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
 
-/// Notes how long it is to wait, and waits for ever.
+/// A timer that records the requested durations and never fires.
 #[derive(Clone, Default)]
 struct Clock(Arc<Mutex<Vec<Duration>>>);
 
@@ -39,7 +39,7 @@ impl Future for Never {
     }
 }
 
-/// Clients keep connections in a pool, and find out only with their next request that one is closed.
+/// Clients pool connections, and notice a closed one only on their next request.
 #[tokio::test]
 async fn idle_connections_are_kept_for_minutes() {
     let (mut client, server) = tokio::io::duplex(1024);

@@ -1,6 +1,6 @@
-//! A server and its coordinator: joining, reporting, and what it makes of a hint.
+//! A server's side of the coordinator protocol: joining, reporting, and handling hints.
 //!
-//! Invariant: nothing in a server waits for the coordinator, once the server has data.
+//! Invariant: a server that has data never waits for the coordinator.
 
 use std::{
     io,
@@ -32,42 +32,43 @@ use crate::{
     recorder::Recorder,
 };
 
-/// Wait before another try.
+/// Delay between attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long a coordinator may take to answer a server that has data.
+/// Timeout for the coordinator's response to a server that has data.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How long a server that traces waits for its first token before it joins.
+/// Maximum time that a traced server waits for its first token before it joins.
 const TOKEN_WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// Between two hints that are listened to.
+/// Minimum interval between hints that are acted on.
 const HINT_INTERVAL: Duration = Duration::from_millis(10);
 
-/// What a server without data has been told.
+/// The coordinator's response to a server without data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Joined {
-    /// Who it is.
+    /// This server's id.
     pub member: MemberId,
-    /// Made of the coordinator's token and of all members: whoever was told of others is in
-    /// another cluster.
+    /// Derived from the coordinator's token and all members, so a different member list means a
+    /// different cluster.
     pub cluster: ClusterId,
     /// All members.
     pub members: Vec<MemberConfig>,
 }
 
-/// Why a server without data cannot join.
+/// The reason why a server without data cannot join.
 #[derive(Debug, thiserror::Error)]
 pub enum CoordError {
-    /// The coordinator does not want it.
+    /// The coordinator rejected this server.
     #[error("the coordinator refuses this server: {0}")]
     Refused(String),
-    /// What it says makes no cluster.
+    /// The coordinator's member list is invalid.
     #[error("the coordinator speaks of a cluster that cannot be: {0}")]
     Nonsense(&'static str),
 }
 
-/// Joins, and waits until all have come. A coordinator that is not there, or goes, is tried again.
+/// Joins, and waits until all servers have joined. Retries if the coordinator is unreachable or
+/// disconnects.
 ///
 /// # Errors
 /// [`CoordError`].
@@ -80,8 +81,8 @@ pub async fn join_coordinator(
     join_coordinator_over(&TlsSettings::default(), address, None, name, peer, client).await
 }
 
-/// Joins a coordinator, with these certificates for an `address` that begins with `https://`. Asks
-/// for the id `member`, and gets another one if a server has asked for that before.
+/// Joins a coordinator, using `tls` if `address` starts with `https://`. Requests the id `member`,
+/// but receives another if an earlier server has requested it.
 ///
 /// # Errors
 /// As [`join_coordinator`].
@@ -128,13 +129,13 @@ async fn try_join(
         match reader.read(decode).await?.ok_or_else(gone)?.content {
             ToServer::Welcome(membership) => return Ok(Ok(membership)),
             ToServer::Refused(why) => return Ok(Err(CoordError::Refused(why))),
-            // Hints are not for a server without data.
+            // A server without data ignores hints.
             _ => {}
         }
     }
 }
 
-/// What follows from a welcome; nothing in it is believed to be well-formed.
+/// Validates and converts the membership in a welcome message.
 fn joined(membership: Membership) -> Result<Joined, CoordError> {
     let Membership { member, token, members } = membership;
     let mut all = token;
@@ -155,7 +156,7 @@ fn joined(membership: Membership) -> Result<Joined, CoordError> {
     Ok(Joined { member: MemberId(member), cluster: ClusterId(derived_id(&all, "")), members: list })
 }
 
-/// What a running server is to its coordinator.
+/// The state of a running server's link to its coordinator.
 pub(crate) struct Following {
     pub(crate) address: String,
     pub(crate) tls: TlsSettings,
@@ -166,7 +167,7 @@ pub(crate) struct Following {
     pub(crate) recorder: Option<Arc<Recorder>>,
 }
 
-/// Reports, and hears hints, until the server stops.
+/// Sends reports and receives hints until the server stops.
 pub(crate) async fn follow_coordinator(following: Following, mut stop: watch::Receiver<bool>) {
     let follow = async {
         following.wait_for_tokens().await;
@@ -187,21 +188,21 @@ pub(crate) async fn follow_coordinator(following: Following, mut stop: watch::Re
     }
 }
 
-/// What a server has heard and not yet dealt with.
+/// Coordinator messages that are not yet handled.
 #[derive(Default)]
 struct Heard {
-    /// Of whose death it was told; 0: nobody's.
+    /// The id of the leader reported as failed, or 0.
     failed: AtomicU64,
-    /// It was asked how its log ends.
+    /// Notified when the coordinator requests the log state.
     asked: Notify,
 }
 
 impl Following {
-    /// A trace tells more where the join has its token. Nothing but the coordinator waits, and not
-    /// for long: the tracing server need not be there.
+    /// Waits briefly for tracing tokens, because a join with a token gives a more complete trace.
+    /// This delays only the coordinator, and the tracing server may be absent.
     async fn wait_for_tokens(&self) {
         let Some(recorder) = &self.recorder else { return };
-        // Without a token the join is as good.
+        // The join also works without a token.
         let _in_time = tokio::time::timeout(TOKEN_WAIT_MAX, recorder.gives_tokens()).await;
     }
 
@@ -223,8 +224,8 @@ impl Following {
         }
     }
 
-    /// Says how this server is: regularly, at once when it has lost or found a leader, and when it
-    /// is asked.
+    /// Reports this server's status periodically, immediately when it loses or finds a leader, and
+    /// on request.
     async fn report_on(&self, mut writer: WriteHalf<Stream>, heard: &Heard) -> io::Result<()> {
         let server_id = self.hello.member.unwrap_or_default();
         let first = self.report();
@@ -246,7 +247,7 @@ impl Following {
                 !std::mem::replace(&mut is_leading, report.leads) && report.leads;
             if is_asked {
                 let LogEnd { term, index: log_idx } = report.last;
-                // Its token is made after it is recorded.
+                // The token is created after the action is recorded.
                 let token = Some(String::new());
                 let token = self.record_and_tell(&Action::ServerLogState {
                     server_id,
@@ -256,14 +257,14 @@ impl Following {
                 });
                 send(&mut writer, token, &ToCoordinator::LogState(report)).await?;
             } else {
-                // What the coordinator makes of a new leader comes after `BecameLeader`.
+                // The token orders the coordinator's reaction to a new leader after `BecameLeader`.
                 let token = if has_begun_to_lead { self.token() } else { None };
                 send(&mut writer, token, &ToCoordinator::Report(report)).await?;
             }
         }
     }
 
-    /// A failure is dealt with as soon as somebody else leads.
+    /// Records a failure as handled once another server is leader.
     fn look_whether_handled(&self, heard: &Heard, report: &Report) {
         let failed_server_id = heard.failed.load(Ordering::Relaxed);
         let is_led = report.leader.is_some_and(|leader| leader != failed_server_id);
@@ -294,7 +295,7 @@ impl Following {
                 }
                 ToServer::LeaderLost { leader } => {
                     tracing::debug!(leader, "the coordinator says that the leader is dead");
-                    // A coordinator that repeats itself is heard now and then.
+                    // Rate-limit repeated hints.
                     if Instant::now() < next {
                         continue;
                     }
@@ -305,14 +306,14 @@ impl Following {
                     self.driver.on_leader_suspected();
                 }
                 ToServer::Refused(why) => return Err(io::Error::other(why)),
-                // This server knows from its data who it is.
+                // This server's data directory already determines its identity.
                 ToServer::Welcome(_) | ToServer::Joined {} => {}
             }
         }
         Err(gone())
     }
 
-    /// Records an action; the token is for the message that tells of it.
+    /// Records an action, and returns the token for the message that reports it.
     fn record_and_tell(&self, action: &Action) -> Option<String> {
         self.record(action);
         self.token()
@@ -343,14 +344,14 @@ async fn send(
     write_line(writer, &with_token(token, &encode(message))).await
 }
 
-/// Waits until the coordinator takes this server; the token that it says so with.
+/// Waits until the coordinator accepts this server, and returns the token of that message.
 async fn acceptance(reader: &mut LineReader) -> io::Result<Option<String>> {
     loop {
         let line = reader.read(decode::<ToServer>).await?.ok_or_else(gone)?;
         match line.content {
             ToServer::Joined {} => return Ok(line.token),
             ToServer::Refused(why) => return Err(io::Error::other(why)),
-            // It does not report yet, and is in no hurry.
+            // The server is not reporting yet, so other messages are ignored.
             _ => {}
         }
     }

@@ -1,4 +1,4 @@
-//! What a coordinator prints and traces.
+//! The coordinator's console output and trace records.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use kvraft_trace::action::Action;
 
 use crate::recorder::Recorder;
 
-/// Who tells people and the tracing server.
+/// Reports coordinator events to the console and the tracing server.
 pub(super) struct Teller {
     pub(super) recorder: Option<Arc<Recorder>>,
     pub(super) tell: fn(&str),
@@ -24,13 +24,13 @@ impl Teller {
         }
     }
 
-    /// What goes with a message that others are to know of.
+    /// Returns the tracing token to attach to `message`, if any.
     pub(super) fn token_of(&self, message: &ToServer) -> Option<String> {
         match message {
             ToServer::Joined {} | ToServer::GetLogState {} | ToServer::LeaderLost { .. } => {
                 self.token()
             }
-            // Whoever is not in the cluster does not trace yet.
+            // A server that has not joined does not trace yet.
             ToServer::Welcome(_) | ToServer::Refused(_) => None,
         }
     }
@@ -39,7 +39,7 @@ impl Teller {
         self.recorder.as_ref()?.give_token()
     }
 
-    /// A message has brought this.
+    /// Records a received tracing token.
     pub(super) fn take_token(&self, token: &str) {
         if let Some(recorder) = &self.recorder {
             recorder.take_token(token);
@@ -47,7 +47,7 @@ impl Teller {
     }
 }
 
-/// What people see.
+/// Formats an event for the console.
 fn line_of(event: &Event) -> Option<String> {
     Some(match event {
         Event::ServerWaiting(id) | Event::ServerJoining(id) => {
@@ -85,7 +85,7 @@ fn action_of(event: &Event) -> Option<Action> {
             Action::NewClusterView { view }
         }
         Event::NewLeader(id) => Action::LeaderReconfigDone { server_id: *id },
-        // A token that is made after its record stands there empty, as in requests to append.
+        // The token is created after its record, so the field is empty, as in append requests.
         Event::LogStateAsked(id) => {
             Action::ServerLogStateRequest { server_id: *id, token: Some(String::new()) }
         }
@@ -93,7 +93,7 @@ fn action_of(event: &Event) -> Option<Action> {
             server_id: *server,
             failed_leader_id: *failed,
             peers: peers.iter().map(peer).collect(),
-            // That of the election which follows.
+            // The term of the election that follows.
             term: term.saturating_add(1),
             token: Some(String::new()),
         },
@@ -108,7 +108,7 @@ fn action_of(event: &Event) -> Option<Action> {
     })
 }
 
-/// A server, with the names that KVRaft (Go) has for what it is told of one.
+/// Describes a server with the field names of KVRaft (Go).
 fn peer(entry: &MemberEntry) -> serde_json::Value {
     serde_json::json!({
         "ServerId": entry.id,

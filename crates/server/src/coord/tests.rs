@@ -1,4 +1,4 @@
-//! Connections that are refused, and a client that waits.
+//! Rejected connections, and a client that waits for a leader.
 
 use std::net::Ipv4Addr;
 
@@ -24,8 +24,8 @@ async fn coordinator() -> CoordServer {
     CoordServer::start(config, "token".into(), |_| {}).await.unwrap()
 }
 
-/// Rubbish, endless lines and a client on the servers' port end one connection only; the next
-/// server joins.
+/// Invalid data, oversized lines, and a client on the server port each close only their own
+/// connection. The next server can still join.
 #[tokio::test]
 async fn rubbish_ends_one_connection_only() {
     let coordinator = coordinator().await;
@@ -33,7 +33,7 @@ async fn rubbish_ends_one_connection_only() {
     let client_message = b"{\"get-leader\":{\"client\":\"c\"}}\n";
     for bytes in [&b"GET / HTTP/1.1\r\n\r\n"[..], &endless, client_message, b"\xff\n", b"@ \n"] {
         let mut stream = TcpStream::connect(coordinator.servers_address()).await.unwrap();
-        // It may hang up in the middle.
+        // The coordinator may close the connection mid-write.
         stream.write_all(bytes).await.ok();
         let mut line = String::new();
         let read = BufReader::new(stream).read_line(&mut line).await;
@@ -47,7 +47,7 @@ async fn rubbish_ends_one_connection_only() {
     coordinator.stop().await;
 }
 
-/// A client that asks early is told when there is a leader, and whenever it is another.
+/// A client that connects early is notified of the first leader, and of every change.
 #[tokio::test]
 async fn clients_wait_for_the_leader() {
     let coordinator = coordinator().await;
@@ -68,7 +68,7 @@ async fn clients_wait_for_the_leader() {
     assert!(watch.news().await.is_err(), "it has gone");
 }
 
-/// Speaks the protocol of a server, and is none.
+/// A mock that implements the server side of the protocol.
 struct FakeServer {
     reader: LineReader,
     writer: WriteHalf<Stream>,
@@ -96,15 +96,15 @@ impl FakeServer {
         Report { term: 1, leads, leader: Some(1), last, ..Report::default() }
     }
 
-    /// What it is told next, and whether a token came along.
+    /// Returns the next message, and whether it had a token.
     async fn told(&mut self) -> (ToServer, bool) {
         let line = self.reader.read(decode::<ToServer>).await.unwrap().unwrap();
         (line.content, line.token.is_some())
     }
 }
 
-/// The whole way from the first join to the hint that a leader is dead, as a trace has it: the
-/// actions of KVRaft (Go) in their order, with tokens, and clocks without holes.
+/// The trace from the first join to the leader failure hint has the actions of KVRaft (Go) in
+/// order, with tokens, and with no gaps in the clocks.
 #[tokio::test]
 async fn a_leaders_death_is_in_the_trace() {
     let directory = tempfile::tempdir().unwrap();
@@ -123,8 +123,8 @@ async fn a_leaders_death_is_in_the_trace() {
         ..CoordConfig::default()
     };
     let coordinator = CoordServer::start(config, "token".into(), |_| {}).await.unwrap();
-    // Until the tracing server has answered, nobody gets a token; what it has written, it has
-    // answered.
+    // No tokens are issued until the tracing server has responded. A record in its file shows that
+    // it has.
     while !std::fs::read_to_string(&output_file).is_ok_and(|text| text.contains("CoordStart")) {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }

@@ -1,4 +1,4 @@
-//! What the real disk promises, on a real directory.
+//! The guarantees of the real disk, tested on a real directory.
 
 use std::{
     fs,
@@ -29,7 +29,8 @@ fn what_was_written_is_read_back() {
     assert_eq!(error.detail, "the file ends before offset 0 + 8 bytes");
 }
 
-/// Creating again empties; a rename replaces; names are listed sorted, without the edge's own.
+/// Creating an existing file truncates it, a rename replaces, and listings are sorted and omit the
+/// edge's files.
 #[test]
 fn names_behave_as_posix_says() {
     let dir = tempfile::tempdir().unwrap();
@@ -50,7 +51,7 @@ fn names_behave_as_posix_says() {
     assert_eq!(disk.remove("b").unwrap_err().kind, DiskErrorKind::NotFound);
 }
 
-/// The directory is made for its owner alone, with its parents.
+/// The directory and its parents are created with owner-only permissions.
 #[test]
 fn missing_directory_is_created_private() {
     let dir = tempfile::tempdir().unwrap();
@@ -59,7 +60,7 @@ fn missing_directory_is_created_private() {
     assert_eq!(fs::metadata(disk.path()).unwrap().permissions().mode() & 0o777, 0o700);
 }
 
-/// Whoever owns the folder can open what root has made there.
+/// The directory's owner can open files that root has created in it.
 #[test]
 fn files_belong_to_the_owner_of_the_folder() {
     let dir = tempfile::tempdir().unwrap();
@@ -79,8 +80,8 @@ fn files_belong_to_the_owner_of_the_folder() {
     }
 }
 
-/// A second opening is refused with the directory and the holder; closing frees it; a stale file
-/// without a holder is no obstacle.
+/// A second open fails, and the error names the directory and the holder. Closing releases the
+/// lock, and a stale lock file is harmless.
 #[test]
 fn directory_has_one_user() {
     let dir = tempfile::tempdir().unwrap();
@@ -97,7 +98,7 @@ fn directory_has_one_user() {
     RealDisk::open(dir.path()).unwrap();
 }
 
-/// Looking needs no lock and may not change anything.
+/// Inspection needs no lock and cannot change anything.
 #[test]
 fn inspection_is_read_only() {
     let dir = tempfile::tempdir().unwrap();
@@ -113,7 +114,7 @@ fn inspection_is_read_only() {
     assert!(view.open("a").unwrap().write_at(0, b"y").is_err());
 }
 
-/// A file in the place of the directory, or a place that nobody may write to, is named.
+/// The error names the path if it is a file or is not writable.
 #[test]
 fn impossible_directory_is_named() {
     let dir = tempfile::tempdir().unwrap();
@@ -125,7 +126,7 @@ fn impossible_directory_is_named() {
     assert!(error.to_string().contains("/proc/kvraft-cannot-be-here"), "{error}");
 }
 
-/// A full disk is told apart from other failures: `/dev/full` answers every write with ENOSPC.
+/// A full disk is distinguished from other failures. `/dev/full` fails every write with ENOSPC.
 #[test]
 fn full_disk_is_told_apart() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Node and Machine together: what is stepped in turns.
+//! The core: Node and Machine, stepped together in turns.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -27,10 +27,10 @@ use crate::{
     watch,
 };
 
-/// Inputs taken in one turn at most, so that a flood cannot starve deadlines.
+/// Maximum inputs per turn, so that a flood cannot starve deadlines.
 const TURN_INPUT_COUNT_MAX: usize = 4096;
 
-/// Node, Machine, and the ways out of them.
+/// Node, Machine, and their output channels.
 pub(super) struct Core {
     pub(super) node: Node,
     pub(super) machine: MachineLane,
@@ -40,20 +40,20 @@ pub(super) struct Core {
     /// Replies of this turn.
     pub(super) answering: Answers,
     pub(super) waiters: HashMap<Ticket, Waiter>,
-    /// When several clients waited at once, here or at another server, the last time.
+    /// The last time that several clients were waiting at once, on this or another server.
     pub(super) crowded_at: Instant,
     pub(super) answers: UnboundedSender<Answers>,
-    /// Taken from the inbox, and not yet by a turn.
+    /// Inputs taken from the inbox but not yet processed.
     pub(super) arrived: VecDeque<CoreIn>,
     pub(super) journal: Sender<JournalMsg>,
     pub(super) table: Sender<TableMsg>,
     pub(super) watch: UnboundedSender<watch::Message>,
     pub(super) peer_frames_size: Arc<AtomicUsize>,
     pub(super) edge: Arc<ServerEdge>,
-    /// There when this server keeps what its lanes are given.
+    /// The flight recorder, if enabled.
     pub(super) flight: Option<Flight>,
     pub(super) clock: Clock,
-    /// What the edge was told last.
+    /// The auth status last published to the edge.
     pub(super) auth: Option<AuthStatus>,
     /// Dropping it ends the watchdog.
     pub(super) _alive: Sender<()>,
@@ -62,23 +62,23 @@ pub(super) struct Core {
 }
 
 impl Core {
-    /// Says what there is to say before the first turn.
+    /// Publishes the initial status before the first turn.
     pub(super) fn begin(&mut self) {
         self.tell_auth();
         self.publish();
     }
 
-    /// Ends the other lanes, after what they have been given.
+    /// Stops the other lanes after their queued inputs.
     pub(super) fn finish(mut self) {
         drop(self.journal.send(JournalMsg::Stop));
         drop(self.table.send(TableMsg::Stop));
         if let Some(flight) = self.flight.take() {
             flight.finish();
         }
-        // Whoever still waits learns from the dropped waiters that the server has stopped.
+        // Dropping the waiters signals to pending requests that the server has stopped.
     }
 
-    /// Takes all that waits, once it has gone through what it took before.
+    /// Takes all queued inputs, once the previous batch is processed.
     pub(super) fn take(&mut self, inputs: &mut VecDeque<CoreIn>) {
         if self.arrived.is_empty() {
             self.arrived.shrink_to(TURN_INPUT_COUNT_MAX);
@@ -86,12 +86,12 @@ impl Core {
         }
     }
 
-    /// Whether there is something to do without any input.
+    /// Whether there is work without new input.
     pub(super) fn has_work(&self) -> bool {
         !(self.arrived.is_empty() && self.node_inbox.is_empty() && self.machine_inbox.is_empty())
     }
 
-    /// When a turn is due without any input.
+    /// The time at which a turn is due without new input.
     pub(super) fn deadline(&self) -> Instant {
         self.node.deadline().min(self.machine.deadline())
     }
@@ -114,13 +114,13 @@ impl Core {
                 self.node_inbox.push(input);
             }
             CoreIn::Machine(input) => self.machine_inbox.push(input),
-            // The receivers are told by this.
+            // Dropping the waiters notifies their receivers.
             CoreIn::Abandon => self.waiters.clear(),
         }
     }
 
-    /// Steps both lanes once. What they leave for each other is taken in the next turn, together
-    /// with what has arrived by then and under a clock read anew.
+    /// Steps both lanes once. Their messages to each other are processed in the next turn, with new
+    /// inputs and a fresh clock reading.
     pub(super) fn turn(&mut self) {
         let now = self.clock.now();
         for _ in 0..self.arrived.len().min(TURN_INPUT_COUNT_MAX) {
@@ -179,7 +179,7 @@ impl Core {
                     }
                 }
                 LaneOutput::Reply(reply) => {
-                    // One that is not here has gone away.
+                    // A missing waiter means that the request was cancelled.
                     if let Some(waiter) = self.waiters.remove(&reply.ticket) {
                         self.answering.push((waiter, reply));
                     }
@@ -195,12 +195,12 @@ impl Core {
         }
     }
 
-    /// Crosses to the edge's threads once for all replies of a turn.
+    /// Sends all replies of a turn to the edge in one batch.
     fn answer(&mut self) {
         if self.answering.len() == 1 {
             self.answering.drain(..).for_each(Waiter::answer);
         } else if !self.answering.is_empty() {
-            // A closed channel means that the runtime is gone, and with it whoever waited.
+            // A closed channel means that the runtime is gone, and with it all waiters.
             drop(self.answers.send(std::mem::take(&mut self.answering)));
         }
     }
@@ -240,8 +240,8 @@ impl Core {
     }
 }
 
-/// A new leader's first messages are of the turn in which it was elected. In a trace they must come
-/// after its election.
+/// Moves `BecameLeader` before the new leader's first messages. They come from the same turn, but a
+/// trace must show the election first.
 fn tell_of_leadership_first(outputs: &mut [LaneOutput]) {
     let is_elected =
         |output: &LaneOutput| matches!(output, LaneOutput::Event(Event::BecameLeader { .. }));
@@ -250,7 +250,7 @@ fn tell_of_leadership_first(outputs: &mut [LaneOutput]) {
     }
 }
 
-/// Entries that were committed together are of clients that wait together.
+/// Whether several entries were committed together, which indicates concurrent clients.
 fn is_of_several(input: &MachineIn) -> bool {
     matches!(input, MachineIn::Committed(entries) if 1 < entries.len())
 }

@@ -1,4 +1,4 @@
-//! The threads of journal and table, which wait for the disk.
+//! The journal and table threads, which block on disk IO.
 
 mod upkeep_timer;
 
@@ -35,14 +35,15 @@ pub(super) enum TableMsg {
     Stop,
 }
 
-/// What somebody at the edge may wait for the table to do.
+/// A table operation that the edge can wait for.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum TableRequest {
-    /// To have checkpointed everything up to here.
+    /// Completes when everything up to this index is checkpointed.
     Checkpointed(Index),
-    /// To have checkpointed everything up to here, and removed what was compacted up to there.
+    /// Completes when everything up to this index is checkpointed, and the revisions compacted by
+    /// then are removed.
     Compacted(Index),
-    /// To be written anew.
+    /// Completes when the table has been rewritten.
     Defragmented,
 }
 
@@ -52,7 +53,7 @@ impl TableRequest {
         matches!(self, Self::Compacted(_) | Self::Defragmented)
     }
 
-    /// Whether the machine has to write something down for it first.
+    /// Whether the machine must produce a checkpoint first.
     fn needs_checkpoint(self, lane: &TableLane) -> bool {
         match self {
             Self::Checkpointed(index) | Self::Compacted(index) => lane.checkpointed() < index,
@@ -61,7 +62,7 @@ impl TableRequest {
     }
 }
 
-/// Who waits for that: an error says why it was not done.
+/// Receives the result of a `TableRequest`.
 pub(super) type TableWaiter = oneshot::Sender<Result<(), DiskError>>;
 
 pub(super) fn run_journal(
@@ -121,7 +122,7 @@ pub(super) fn run_table(
                 );
                 waiting.push((request, waiter));
             }
-            // A client that has gone away wants none.
+            // A disconnected client no longer needs the backup.
             Ok(TableMsg::Backup(waiter)) => drop(waiter.send(lane.begin_backup())),
             Err(RecvTimeoutError::Timeout) => {}
             Ok(TableMsg::Stop) | Err(RecvTimeoutError::Disconnected) => return,
@@ -175,7 +176,7 @@ fn is_upkeep_urgent(
     is_awaited || needs_room || lane.is_upkeep_urgent()
 }
 
-/// Tells those whose request is done, or cannot be, and forgets those who have gone away.
+/// Completes finished or failed requests, drops cancelled ones, and returns the rest.
 fn still_waiting(
     waiting: Vec<(TableRequest, TableWaiter)>,
     lane: &TableLane,
@@ -198,7 +199,7 @@ fn still_waiting(
     left
 }
 
-/// Journal and table speak to node and machine only.
+/// Routes the outputs of the journal or table, which address only the node and the machine.
 fn route_outputs(outputs: &mut Vec<LaneOutput>, core: &CoreInbox, edge: &ServerEdge) {
     for output in outputs.drain(..) {
         match output {

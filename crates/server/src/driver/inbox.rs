@@ -1,13 +1,14 @@
-//! What waits for the core, and who steps it.
+//! The core's input queue, and the choice of the thread that steps it.
 //!
-//! The core has a thread of its own. But waking a thread costs more than a turn for a single client
-//! does, so whoever brings an input to a core at rest makes that turn at once. With more clients the
-//! thread is better: what arrives until it is awake shares a turn, a sync and messages.
+//! The core has its own thread, but waking it costs more than a turn for a single client. So a
+//! thread that delivers an input to an idle core runs the turn itself. With several clients the
+//! core thread is better, because the inputs that arrive while it wakes share a turn, a sync and
+//! messages.
 //!
 //! Invariants:
-//! - whoever steps the core has taken it out of the inbox, so nobody else can;
-//! - whoever puts it back wakes its thread if something is left to do, or is due earlier than the
-//!   thread will look.
+//! - the thread that steps the core takes it out of the inbox, so access is exclusive;
+//! - the thread that puts it back wakes the core thread if work remains, or if a deadline precedes
+//!   that thread's wake-up time.
 
 use std::{
     collections::VecDeque,
@@ -20,16 +21,16 @@ use tokio::sync::Notify;
 
 use super::{Clock, CoreIn, core::Core};
 
-/// The longest sleep without a deadline: bounds how late a stop is seen.
+/// Maximum sleep time. Bounds the delay in noticing a stop.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
-/// For so long after several clients have waited at once, more are expected.
+/// How long concurrent clients are expected after they were last seen.
 const CROWD_TIME: Duration = Duration::from_millis(10);
 
-/// Most turns that a thread other than the core's own makes before it returns to its work.
+/// Maximum number of turns that a thread other than the core thread runs before it returns.
 const CALLER_TURN_COUNT_MAX: usize = 2;
 
-/// The core's inbox, and the core while it rests.
+/// The core's inbox, which also holds the core while it is idle.
 pub(super) struct CoreInbox {
     state: Mutex<State>,
     filled: Condvar,
@@ -41,7 +42,7 @@ struct State {
     inputs: VecDeque<CoreIn>,
     /// `None` while a thread steps it, and after the driver has stopped.
     core: Option<Box<Core>>,
-    /// Until when the core's thread sleeps, if it does.
+    /// The core thread's wake-up time, if it is sleeping.
     sleeps_until: Option<Instant>,
     stops: bool,
 }
@@ -61,25 +62,25 @@ impl CoreInbox {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Leaves an input for the core's thread.
+    /// Queues an input for the core thread.
     pub(super) fn send(&self, input: CoreIn) {
         let mut state = self.state();
         state.put(input);
         self.wake(state);
     }
 
-    /// Leaves an input for the next [`CoreInbox::step`], which must follow.
+    /// Queues an input for the next [`CoreInbox::step`], which must follow.
     pub(super) fn put(&self, input: CoreIn) {
         self.state().put(input);
     }
 
-    /// Makes the next turn here if the core is at rest, or else leaves it to the core's thread. The
-    /// caller must hold no lock that the [`ServerEdge`](crate::edge::ServerEdge) needs.
+    /// Runs the next turn on this thread if the core is idle, or else leaves it to the core thread.
+    /// The caller must not hold any lock that [`ServerEdge`](crate::edge::ServerEdge) needs.
     pub(super) fn step(&self) {
         self.visit(self.state());
     }
 
-    /// Does both.
+    /// Combines `put` and `step`.
     pub(super) fn put_and_step(&self, input: CoreIn) {
         let mut state = self.state();
         state.put(input);
@@ -116,7 +117,7 @@ impl CoreInbox {
     }
 
     fn visit<'a>(&'a self, mut state: MutexGuard<'a, State>) {
-        // Whoever steps the core already will see what has come.
+        // If another thread is stepping the core, it will see the new inputs.
         let Some(core) = state.core.as_ref().filter(|_| !state.inputs.is_empty()) else {
             return;
         };
@@ -130,13 +131,13 @@ impl CoreInbox {
 
     fn wake(&self, mut state: MutexGuard<'_, State>) {
         if state.core.is_some() && state.sleeps_until.take().is_some() {
-            // First, since the core's thread would only wake up to wait for the lock.
+            // Unlock first, or the core thread would wake only to wait for the lock.
             drop(state);
             self.filled.notify_one();
         }
     }
 
-    /// Makes turns while there is something to do, and so many at most.
+    /// Runs up to `count_max` turns while there is work.
     fn turns<'a>(
         &'a self,
         mut state: MutexGuard<'a, State>,
@@ -156,14 +157,14 @@ impl CoreInbox {
         state
     }
 
-    /// The core's thread.
+    /// The main loop of the core thread.
     pub(super) fn run(&self) {
         let mut state = self.state();
         loop {
             if state.stops
                 && let Some(core) = state.core.take()
             {
-                // Whoever waits for an answer to these learns from it that the server has stopped.
+                // Dropping these inputs signals to their waiters that the server has stopped.
                 let unseen = std::mem::take(&mut state.inputs);
                 drop(state);
                 drop(unseen);
@@ -182,7 +183,7 @@ impl CoreInbox {
         }
     }
 
-    /// Ends the core's thread. What no turn has taken yet is dropped.
+    /// Stops the core thread. Unprocessed inputs are dropped.
     pub(super) fn stop(&self) {
         self.state().stops = true;
         self.has_read.notify_one();
@@ -197,7 +198,8 @@ impl State {
         }
     }
 
-    /// When the core's thread has something to do. Whoever steps the core wakes it afterwards.
+    /// The time at which the core thread next has work. If another thread is stepping the core,
+    /// that thread wakes it afterwards.
     fn due(&self) -> Instant {
         match &self.core {
             None => Instant::NEVER,

@@ -1,8 +1,9 @@
 //! Warns in the log before the quota refuses puts.
 
-/// The warning comes when so many percent of the quota are in use.
+/// The quota usage at which the warning is raised.
 const HIGH_PERCENT: u64 = 80;
-/// It is taken back below this share, so that a size near the threshold does not fill the log.
+/// The usage below which it is cleared. The gap keeps a size near the threshold from flooding the
+/// log.
 const LOW_PERCENT: u64 = 70;
 
 pub(super) struct QuotaWarning {

@@ -1,4 +1,4 @@
-//! Whom a server speaks to while its configuration may be undone, and what it believes of itself.
+//! The peer set during uncommitted membership changes, and the handling of removal claims.
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
@@ -10,7 +10,7 @@ use crate::config::{MemberConfig, ServerConfig};
 
 const ME: MemberId = MemberId(1);
 
-/// These voters, each at an address that names it.
+/// A membership with these voters, each at an address derived from its id.
 fn membership(index: u64, voters: &[u64], committed: bool) -> Membership {
     let ids: Vec<_> = voters.iter().copied().map(MemberId).collect();
     let info = |id: &MemberId| {
@@ -33,7 +33,7 @@ fn edge() -> ServerEdge {
     ServerEdge::new(&config, None, Arc::new(|_| {}))
 }
 
-/// A member that leaves by an uncommitted change stays a peer, and one that joins by it is one.
+/// During an uncommitted change, both the removed and the added member are peers.
 #[test]
 fn a_change_that_may_be_undone_takes_nobody_away() {
     let edge = edge();
@@ -51,8 +51,8 @@ fn a_change_that_may_be_undone_takes_nobody_away() {
     assert_eq!(peers().settled, Some(Index(7)));
 }
 
-/// A server that begins with a change in its log that may be undone knows of nobody that is gone,
-/// and says where it is even if that change removes it.
+/// A server that starts with an uncommitted change treats no member as removed, and advertises its
+/// address even if the change removes it.
 #[test]
 fn what_was_before_a_restart_is_not_known() {
     let edge = edge();
@@ -62,7 +62,7 @@ fn what_was_before_a_restart_is_not_known() {
     assert_eq!(peers.addresses[&ME], ["127.0.0.1:1"]);
 }
 
-/// Whoever has joined has another id than the configuration makes of its name.
+/// The id of a member that joined later differs from the id derived from its name.
 #[test]
 fn configured_members_are_known_by_their_names() {
     let at: SocketAddr = "127.0.0.1:1".parse().unwrap();
@@ -81,7 +81,7 @@ fn configured_members_are_known_by_their_names() {
     assert_eq!(addresses[&MemberId(3)], ["m3:1"]);
 }
 
-/// Only a configuration that is as new as the removal speaks against it.
+/// Only a configuration at least as new as the claimed removal refutes it.
 #[test]
 fn a_removal_is_checked_against_what_is_known() {
     let with = membership(7, &[1, 2], true);

@@ -1,7 +1,7 @@
-//! The files of a recording: numbered segments, of which the oldest goes first.
+//! The files of a recording: numbered segments, evicted oldest first.
 //!
-//! Invariant: only the owner can read them. They contain values, the hashes of passwords, and the key
-//! that signs tokens.
+//! Invariant: only the owner can read them. They contain values, password hashes, and the token
+//! signing key.
 
 use std::{
     collections::VecDeque,
@@ -19,25 +19,25 @@ use kvraft_replica::flight::{
 use super::FlightConfig;
 use crate::disk::give_to_owner;
 
-/// The ring has room for so many full segments.
+/// The number of full segments that fit in the ring.
 const SEGMENT_COUNT: u64 = 4;
 
-/// Ending of the files' names.
+/// The file name extension.
 const FILE_ENDING: &str = "flight";
 
 pub(super) struct Ring {
     config: FlightConfig,
-    /// Numbers and sizes of the files that are there, oldest first; the present one is not in it.
+    /// The numbers and sizes of the closed files, oldest first.
     kept: VecDeque<(u64, u64)>,
     file: Option<File>,
     number: u64,
-    /// Bytes in the present file, and those that stood there before the first turn.
+    /// The size of the current file, and of its part before the first turn.
     size_bytes: u64,
     head_bytes: u64,
 }
 
 impl Ring {
-    /// Looks at what earlier lives have left.
+    /// Opens the ring, including files from earlier runs.
     pub(super) fn open(config: FlightConfig) -> io::Result<Self> {
         if !config.directory.exists() {
             DirBuilder::new().recursive(true).mode(0o700).create(&config.directory)?;
@@ -55,8 +55,8 @@ impl Ring {
         self.config.size_bytes / SEGMENT_COUNT
     }
 
-    /// Whether another segment should begin. A large state takes its share of the ring, but turns
-    /// always get as much again.
+    /// Whether a new segment should start. Even with a large state image, turns get at least half a
+    /// segment.
     pub(super) fn is_full(&self) -> bool {
         let turns = self.size_bytes - self.head_bytes;
         let full = self.segment_size_bytes();
@@ -100,7 +100,7 @@ impl Ring {
         self.put(block)
     }
 
-    /// Ends the present file.
+    /// Closes the current file.
     pub(super) fn end(&mut self, cut: Cut) -> io::Result<()> {
         self.put(&end_block(cut))?;
         if self.file.take().is_some() {
@@ -109,7 +109,7 @@ impl Ring {
         Ok(())
     }
 
-    /// Nothing more is written: most of what was recorded goes.
+    /// Stops recording and deletes most of the files.
     pub(super) fn give_up(&mut self) -> io::Result<()> {
         if self.file.take().is_some() {
             self.kept.push_back((self.number, self.size_bytes));
@@ -137,7 +137,7 @@ impl Ring {
         self.make_room(0)
     }
 
-    /// Removes the oldest files until there is room for so many bytes more.
+    /// Removes the oldest files until `size_bytes` more fit.
     fn make_room(&mut self, size_bytes: u64) -> io::Result<()> {
         let kept: u64 = self.kept.iter().map(|(_, size)| *size).sum();
         let mut all = kept + self.size_bytes + size_bytes;
@@ -160,7 +160,7 @@ fn create(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// Takes the rights of everybody but the owner from a recording that is already there.
+/// Removes group and other permissions from an existing recording.
 pub(crate) fn make_private(directory: &Path) -> io::Result<()> {
     if !directory.exists() {
         return Ok(());
@@ -177,16 +177,16 @@ fn path_of(directory: &Path, number: u64) -> PathBuf {
     directory.join(flight_file_name(number))
 }
 
-/// How the file of the segment with this number is called.
+/// Returns the file name of segment `number`.
 #[must_use]
 pub fn flight_file_name(number: u64) -> String {
     format!("{number:012}.{FILE_ENDING}")
 }
 
-/// The numbers and paths of the files of a recording, oldest first.
+/// Returns the numbers and paths of a recording's files, oldest first.
 ///
 /// # Errors
-/// Whatever the system reports of the folder.
+/// Any OS error from reading the directory.
 pub fn flight_files(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory)? {
@@ -208,7 +208,7 @@ mod tests {
     use super::*;
     use crate::flight::{Item, Sink, write};
 
-    /// Others can read neither what is written nor what was there.
+    /// Neither new nor existing files are readable by other users.
     #[test]
     fn recordings_are_private() {
         let parent = tempfile::tempdir().unwrap();
@@ -233,7 +233,7 @@ mod tests {
         assert_eq!((mode(&directory), mode(&file)), (0o700, 0o600));
     }
 
-    /// Whoever fills the disk at once, the recorder gives most of its room back.
+    /// If the disk fills up suddenly, the recorder frees most of its space.
     #[test]
     fn a_full_disk_gets_its_room_back() {
         let directory = tempfile::tempdir().unwrap();
@@ -245,7 +245,7 @@ mod tests {
         let directory = path.to_owned();
         let config = FlightConfig { directory, size_bytes: 4000, cluster, member, incarnation: 1 };
         let mut ring = Ring::open(config).unwrap();
-        // The fourth file is being written, and there is no room for more.
+        // The fourth file is being written when the disk fills up.
         (ring.number, ring.size_bytes) = ring.kept.pop_back().unwrap();
         ring.file = Some(File::options().write(true).open("/dev/full").unwrap());
         let sink = Sink::default();

@@ -1,4 +1,4 @@
-//! Any bytes as the body of any call, for tests and for the target `gateway` in `fuzz/`.
+//! Parses arbitrary bytes as a request body. Used by tests and by the `gateway` target in `fuzz/`.
 
 use prost::Message as _;
 use prost_reflect::MessageDescriptor;
@@ -8,7 +8,7 @@ use super::{
     paths::{PATHS, find},
 };
 
-/// The first byte says which method is called, and the others are the body.
+/// The first byte selects the method, and the rest is the body.
 pub(crate) fn read(input: &[u8]) {
     let Some((method, body)) = input.split_first() else { return };
     let (path, _) = PATHS[usize::from(*method) % PATHS.len()];
@@ -16,7 +16,7 @@ pub(crate) fn read(input: &[u8]) {
     read_body(body, &method.descriptor.input());
 }
 
-/// A body is refused, or its messages are the same after their way through protobuf and JSON.
+/// A body is either rejected, or its messages survive a round trip through protobuf and JSON.
 pub(super) fn read_body(body: &[u8], kind: &MessageDescriptor) {
     for message in parse(body, kind).unwrap_or_default() {
         let encoded = message.encode_to_vec();
@@ -33,7 +33,7 @@ mod tests {
 
     use super::{PATHS, read};
 
-    /// The first has the fields of most requests: each ignores those of the others.
+    /// The first sample has the fields of most request types. Each type ignores the other fields.
     const SAMPLES: [&[u8]; 3] = [
         include_bytes!("../../../../fuzz/corpus/gateway/fields"),
         include_bytes!("../../../../fuzz/corpus/gateway/txn"),

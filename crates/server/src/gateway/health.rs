@@ -1,4 +1,4 @@
-//! Health checks as etcd has them: `/health` for old load balancers, `/livez` and `/readyz` for
+//! etcd's health checks: `/health` for older load balancers, and `/livez` and `/readyz` for
 //! Kubernetes.
 
 use std::fmt::Write as _;
@@ -14,10 +14,10 @@ use tonic::{
 use super::{JSON, TEXT, respond};
 use crate::{auth::Caller, grpc::Front};
 
-/// One question of a probe.
+/// One check of a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Check {
-    /// For `/livez`: a restart would help.
+    /// For `/livez`. Fails only if a restart would help.
     Alive,
     SerializableRead,
     LinearizableRead,
@@ -47,9 +47,9 @@ impl Check {
             read(front, serializable).await.map_err(|status| status.message().to_owned())
         };
         match self {
-            // What it lacks comes from a peer, and would after a restart.
+            // The missing state must come from a peer, so a restart would not help.
             Self::Alive if raft.state_missing => Ok(()),
-            // A restart would not make it less busy.
+            // A restart would not reduce the load.
             Self::Alive => match front.read_own_state().await {
                 Err(status) if status.code() != Code::ResourceExhausted => {
                     Err(status.message().to_owned())
@@ -67,7 +67,7 @@ impl Check {
     }
 }
 
-/// What is asked at this path: all of a probe, or one check by name.
+/// Returns the checks for a path: all checks of a probe, or one by name.
 pub(super) fn checks(path: &str) -> Option<Vec<Check>> {
     let path = path.strip_prefix('/')?;
     let (probe, name) = path.split_once('/').unwrap_or((path, ""));
@@ -86,7 +86,7 @@ pub(super) fn checks(path: &str) -> Option<Vec<Check>> {
     (!wanted.is_empty()).then_some(wanted)
 }
 
-/// Runs checks, and names them when one fails, or when that is asked for.
+/// Runs the checks. Lists their results if one fails or `verbose` is set.
 pub(super) async fn probe(front: &Front, checks: &[Check], query: &str) -> Response<Body> {
     let (mut told, mut failed) = (String::new(), false);
     for check in checks.iter().filter(|check| !says(query, "exclude", check.name())) {
@@ -126,7 +126,7 @@ pub(super) async fn health(front: &Front, query: &str) -> Response<Body> {
     let is_healthy = reason.is_empty();
     front.edge().metrics.count_health(is_healthy);
     let status = if is_healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    // The value is text, and clients compare it as such.
+    // The value is a string, and clients compare it as one.
     let body = serde_json::json!({ "health": is_healthy.to_string(), "reason": reason });
     respond(status, JSON, body.to_string())
 }
@@ -138,7 +138,7 @@ async fn read(front: &Front, serializable: bool) -> Result<(), Status> {
     Caller::Server.run(client.range(range)).await.map(drop)
 }
 
-/// Whether a query has this pair.
+/// Whether the query string contains `key=value`.
 fn says(query: &str, key: &str, value: &str) -> bool {
     query.split('&').any(|part| part.split_once('=') == Some((key, value)))
 }

@@ -1,5 +1,5 @@
-//! etcd's messages as JSON: names as in the `.proto` files, 64-bit numbers as text, bytes in
-//! base64, nothing that is unset.
+//! The JSON encoding of etcd's messages: field names from the `.proto` files, 64-bit numbers as
+//! strings, bytes in base64, and unset fields omitted.
 
 use prost_reflect::{DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions};
 use serde::Deserialize as _;
@@ -8,22 +8,23 @@ use tonic::Status;
 
 use super::line_breaks::remove_line_breaks;
 
-/// Messages in one body at most: small ones take many times their text in memory.
+/// Maximum messages per body. A small message takes many times its text size in memory.
 const MESSAGE_COUNT_MAX: usize = 1000;
 
-/// What a value takes at most beside its text once it is read: an object has room for many fields.
+/// An upper bound on the memory overhead of a parsed value. An object reserves room for many
+/// fields.
 const VALUE_SIZE_BYTES: usize = 1024;
 
 const READING: DeserializeOptions = DeserializeOptions::new().deny_unknown_fields(false);
 const WRITING: SerializeOptions = SerializeOptions::new().use_proto_field_name(true);
 
-/// What the messages of a body take beside its text, about.
+/// Estimates the memory that a body's parsed messages need in addition to its text.
 pub(super) fn parsed_size(text: &[u8]) -> usize {
     let values = text.iter().filter(|byte| matches!(byte, b'{' | b'[' | b','));
     values.count() * VALUE_SIZE_BYTES
 }
 
-/// The messages of a body, one after the other.
+/// Parses the concatenated messages of a body.
 pub(super) fn parse(text: &[u8], kind: &MessageDescriptor) -> Result<Vec<DynamicMessage>, Status> {
     let mut json = Deserializer::from_slice(text);
     let has_escapes = text.contains(&b'\\');
@@ -93,7 +94,7 @@ mod tests {
         assert_eq!(login[0].get_field_by_name("password").unwrap().as_str(), Some("a\nb"));
     }
 
-    /// Whatever a body holds, it is refused, or is a message that can travel on.
+    /// Any body is either rejected or yields a valid message.
     #[test]
     fn damaged_bodies_are_refused_or_read() {
         let kind = find("/v3/kv/txn").unwrap().descriptor.input();

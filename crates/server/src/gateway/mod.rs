@@ -1,16 +1,14 @@
-//! What the client port serves to plain HTTP: etcd's JSON gateway, health checks, `/version` and
+//! The plain HTTP endpoints of the client port: etcd's JSON gateway, health checks, `/version` and
 //! `/metrics`.
 //!
-//! Why: Patroni, APISIX, OpenStack and every `curl` speak to etcd like this, and so do probes and
-//! Prometheus.
+//! They are used by Patroni, APISIX, OpenStack, `curl`, probes and Prometheus.
 //!
 //! Invariants:
-//! - a call through the gateway becomes a call over gRPC in this process, so that checks, limits
-//!   and errors are the same;
-//! - JSON is made by the descriptors of the `.proto` files: no message has code of its own here.
+//! - a gateway call becomes an in-process gRPC call, so checks, limits and errors are the same;
+//! - JSON conversion uses the descriptors of the `.proto` files, with no per-message code.
 //!
-//! What it lacks: WebSockets; headers for pages of other origins (CORS), so that a browser does not
-//! show them what is here; requests of a stream that come after its first answer.
+//! Not supported: WebSockets; CORS headers, so browsers hide responses from pages of other origins;
+//! stream requests sent after the first response.
 
 mod call;
 #[cfg(any(test, fuzzing))]
@@ -43,13 +41,13 @@ use crate::{
     metrics,
 };
 
-/// What is served to whom.
+/// The gateway's settings.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
-    /// Whether there is etcd's JSON gateway.
+    /// Whether the JSON gateway is enabled.
     pub(crate) is_on: bool,
-    /// The names under which this server may be asked in plain text; empty: any. Otherwise a web page
-    /// could have its own name point here, and read what is here (CVE-2018-5702).
+    /// The host names accepted without TLS. If empty, all are accepted. This prevents DNS rebinding
+    /// attacks by web pages (CVE-2018-5702).
     pub(crate) hosts: Vec<String>,
 }
 
@@ -59,19 +57,19 @@ impl Settings {
     }
 }
 
-/// Every message and method by name.
+/// The descriptors of all messages and methods.
 pub(crate) static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(DESCRIPTORS).expect("the build has made it of valid files")
 });
 
-/// Whether a request is for the services of gRPC, by etcd's rule.
+/// Whether a request is gRPC, by etcd's rule.
 pub(crate) fn is_grpc(request: &Request<Body>) -> bool {
     let content = request.headers().get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
     request.version() == Version::HTTP_2
         && content.is_some_and(|content| content.starts_with(b"application/grpc"))
 }
 
-/// Answers any request that is not for gRPC.
+/// Serves a non-gRPC request.
 pub(crate) async fn answer(front: Front, request: Request<Body>) -> Response<Body> {
     let settings = front.gateway();
     let host = host(&request);
@@ -103,15 +101,16 @@ pub(crate) async fn answer(front: Front, request: Request<Body>) -> Response<Bod
     probe(front, request).await
 }
 
-/// Where to ask instead with an endpoint that ends with a slash. As in etcd, such a request is not
-/// answered itself: a proxy in front may allow some paths only.
+/// Returns the redirect target for a path that starts with `//`, as caused by an endpoint with a
+/// trailing slash. As in etcd, the request is not served directly, because a proxy may allow only
+/// certain paths.
 fn without_second_slash(request: &Request<Body>) -> Option<HeaderValue> {
     let target = request.uri().path_and_query().map(PathAndQuery::as_str)?;
     let path = target.starts_with("//").then(|| target.trim_start_matches('/'))?;
     HeaderValue::try_from(format!("/{path}")).ok()
 }
 
-/// The name of this server as the client has it, without the port.
+/// The request's host name, without the port.
 fn host(request: &Request<Body>) -> &str {
     let header = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
     let host = request.uri().authority().map(Authority::as_str).or(header).unwrap_or_default();
@@ -121,7 +120,7 @@ fn host(request: &Request<Body>) -> &str {
     host.trim_start_matches('[').trim_end_matches(']')
 }
 
-/// What a server says of itself, without a key or a value: `/metrics`, `/version` and the health
+/// Serves the endpoints that expose no keys or values: `/metrics`, `/version` and the health
 /// checks.
 pub(crate) async fn probe(front: Front, request: Request<Body>) -> Response<Body> {
     let path = request.uri().path();
@@ -145,7 +144,7 @@ const JSON: &str = "application/json";
 const TEXT: &str = "text/plain; charset=utf-8";
 const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Clients take these apart at the dots and read each part as a number.
+/// Clients split these versions at the dots and parse each part as a number.
 fn version() -> String {
     let (server, cluster, storage) = (ETCD_VERSION, ETCD_CLUSTER_VERSION, STORAGE_VERSION);
     format!(r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}","storage":"{storage}"}}"#)
@@ -158,8 +157,8 @@ fn respond(status: StatusCode, content: &'static str, body: impl Into<Bytes>) ->
     response
 }
 
-/// An error as clients of every version of etcd read it: those of 3.4 look at `error`, later ones
-/// at `message`.
+/// Builds an error response for all etcd client versions: 3.4 reads `error`, and later versions
+/// read `message`.
 fn refusal(status: &Status) -> Response<Body> {
     let (code, message) = (i32::from(status.code()), status.message());
     let body = serde_json::json!({ "error": message, "code": code, "message": message });
@@ -180,7 +179,7 @@ fn not_found(path: &str) -> Response<Body> {
     respond(StatusCode::NOT_FOUND, TEXT, text)
 }
 
-/// The HTTP status that etcd's gateway gives a code of gRPC.
+/// Maps a gRPC code to an HTTP status, as etcd's gateway does.
 fn http_status(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,
@@ -204,7 +203,7 @@ fn http_status(code: Code) -> StatusCode {
 mod tests {
     use super::*;
 
-    /// Only the name counts, whatever stands around it.
+    /// Only the host name is compared, without port or brackets.
     #[test]
     fn names_of_this_server_are_compared() {
         let settings = |hosts: &[&str]| Settings {

@@ -1,4 +1,4 @@
-//! Where etcd's gateway serves which method.
+//! Maps the paths of etcd's gateway to gRPC methods.
 
 use std::{collections::HashMap, sync::LazyLock};
 
@@ -10,7 +10,7 @@ use super::POOL;
 /// A method of a service.
 #[derive(Clone)]
 pub(super) struct Method {
-    /// Where gRPC serves it.
+    /// The gRPC path.
     pub(super) path: PathAndQuery,
     pub(super) descriptor: MethodDescriptor,
 }
@@ -21,7 +21,7 @@ pub(super) fn find(path: &str) -> Option<Method> {
         let all = PATHS.iter().map(|(path, method)| (*path, describe(method)));
         all.collect()
     });
-    // Clients of etcd 3.3 know it as beta.
+    // etcd 3.3 clients use the beta prefix.
     let name = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))?;
     METHODS.get(name).cloned()
 }
@@ -46,7 +46,7 @@ pub(super) const PATHS: &[(&str, &str)] = &[
     ("lease/keepalive", "/etcdserverpb.Lease/LeaseKeepAlive"),
     ("lease/timetolive", "/etcdserverpb.Lease/LeaseTimeToLive"),
     ("lease/leases", "/etcdserverpb.Lease/LeaseLeases"),
-    // Where they were first.
+    // Legacy paths.
     ("kv/lease/revoke", "/etcdserverpb.Lease/LeaseRevoke"),
     ("kv/lease/timetolive", "/etcdserverpb.Lease/LeaseTimeToLive"),
     ("kv/lease/leases", "/etcdserverpb.Lease/LeaseLeases"),
@@ -102,7 +102,7 @@ mod tests {
         assert!(find("/v3beta/kv/put").is_some() && find("/v3/kv/put/").is_none());
     }
 
-    /// A new method must not be served before somebody has decided who may call it.
+    /// A new method must not be served until its permissions are defined.
     #[test]
     fn every_method_is_in_the_table_of_permissions() {
         let rows = include_str!("../../tests/permissions.txt").lines();

@@ -1,4 +1,4 @@
-//! The service `kvraft.v1.Activity`, and what it is told of requests.
+//! The `kvraft.v1.Activity` service, and the extraction of activity data from requests.
 
 use std::sync::Arc;
 
@@ -18,15 +18,15 @@ use crate::{
     auth::{Caller, ClientName},
 };
 
-/// What is answered when no number is asked for, and at most.
+/// The default and maximum number of results.
 const LIMIT_DEFAULT: usize = 10;
 const LIMIT_MAX: usize = 1000;
 
-/// The changes that a request asks for, until it is known which of them were made.
+/// The changes that a request may make. Its response determines which were made.
 pub(super) enum Touched {
     Nothing,
     Keys(Changed),
-    /// One for each operation, in the order of the answers.
+    /// One entry per operation, in the order of the responses.
     Txn {
         success: Vec<Self>,
         failure: Vec<Self>,
@@ -41,7 +41,7 @@ pub(super) struct Done {
 }
 
 impl Touched {
-    /// What a put or a deletion did. A deletion that finds no key changes nothing.
+    /// Returns the change made by a put or delete. A delete that matches no key changes nothing.
     pub(super) fn done(self, header: Option<&pb::ResponseHeader>, has_changed: bool) -> Done {
         match self {
             Self::Keys(change) if has_changed => Done::new(header, vec![change]),
@@ -49,7 +49,7 @@ impl Touched {
         }
     }
 
-    /// What a transaction did.
+    /// Returns the changes made by a transaction.
     pub(super) fn done_by_txn(self, answer: &pb::TxnResponse) -> Done {
         let mut changes = Vec::new();
         self.collect(answer, &mut changes);
@@ -77,7 +77,7 @@ impl Done {
 }
 
 impl DirectRequest {
-    /// What the request does, the key that stands for it, and its size.
+    /// Returns the request's access type, representative key and size.
     pub(super) fn describe(&self) -> (Access, &[u8], usize) {
         match self {
             Self::Range(range) => (Access::Read, &range.key, range.encoded_len()),
@@ -112,7 +112,7 @@ fn main_key(txn: &pb::TxnRequest) -> Option<(Access, &[u8])> {
     keys.min_by_key(|(access, _)| *access == Access::Read)
 }
 
-// A slice of the request would keep all of it in memory: keys are copied.
+// Keys are copied, because a slice would keep the whole request in memory.
 
 fn of_put(put: &pb::PutRequest) -> Touched {
     Touched::Keys(Changed { key: Bytes::copy_from_slice(&put.key), ..Changed::default() })
@@ -136,13 +136,13 @@ fn of_txn(txn: &pb::TxnRequest) -> Touched {
 }
 
 impl Service {
-    /// Remembers what was changed, and by whom.
+    /// Records the changes and their author.
     pub(super) fn note(&self, done: Done, client: &ClientName, caller: &Caller) {
         let Done { revision, changes } = done;
         if changes.is_empty() {
             return;
         }
-        // Without authentication nobody has checked who it is.
+        // Without authentication, the claimed user is unverified.
         let is_known = self.auth_status().enabled;
         let user = if is_known { self.0.tokens.user(caller) } else { Bytes::new() };
         let time_ms = self.0.driver.wall_ms();

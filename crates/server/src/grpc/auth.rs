@@ -1,6 +1,6 @@
-//! The service `etcdserverpb.Auth`: users, roles, and logging in.
+//! The `etcdserverpb.Auth` service: users, roles and login.
 //!
-//! Passwords end here: what goes on to the cluster, and into its log, are hashes.
+//! Passwords never leave this layer. Only their hashes are replicated and written to the log.
 
 use bytes::Bytes;
 use kvraft_kv::{
@@ -21,7 +21,7 @@ use crate::{
 
 type Header = Option<pb::ResponseHeader>;
 
-/// What tokens are signed with, in bytes: as much as the hash that signs them has.
+/// The size of the token signing key, equal to the output size of the signing hash.
 const TOKEN_KEY_SIZE_BYTES: usize = 32;
 
 impl Service {
@@ -48,7 +48,7 @@ impl Service {
         }
     }
 
-    /// The hash of a new password. Only for who may set one: it takes a while to make.
+    /// Hashes a new password. Checks permission first, because hashing is expensive.
     async fn hash(&self, password: String) -> Result<Bytes, Status> {
         self.permit(Action::Admin).await?;
         self.0.passwords.hash(password).await.map_err(no_hash)
@@ -107,7 +107,7 @@ impl Auth for Service {
             return Err(errors::auth_not_enabled());
         }
         if login.token_key.is_empty() {
-            // The cluster was restored from a backup, and nobody has logged in yet.
+            // This is the first login since the cluster was restored from a backup.
             let enable = AuthRequest::Enable { token_key: draw_token_key()? };
             Self::as_server(self.change_auth(enable)).await?;
             login = self
@@ -125,7 +125,7 @@ impl Auth for Service {
             return Err(errors::auth_failed());
         }
         let now_ms = self.0.driver.wall_ms();
-        // If the password has changed in the meantime, the token is of no use.
+        // If the password has changed in the meantime, the token is invalid.
         let token = match &*self.0.tokens {
             Tokens::Simple(tokens) => tokens.give(name.as_bytes(), since, &login, now_ms),
             Tokens::Jwt(jwt) => {
@@ -181,7 +181,7 @@ impl Auth for Service {
         request: GrpcRequest<pb::AuthUserChangePasswordRequest>,
     ) -> GrpcResult<pb::AuthUserChangePasswordResponse> {
         let pb::AuthUserChangePasswordRequest { name, password, .. } = request.into_inner();
-        // As in etcd, nobody can log in with an empty one afterwards.
+        // As in etcd, an empty password disables password login.
         let hash = if password.is_empty() { Bytes::new() } else { self.hash(password).await? };
         let request = AuthRequest::ChangePassword { name: name.into(), hash };
         let header = self.change_auth(request).await?;
@@ -270,7 +270,7 @@ impl Auth for Service {
     }
 }
 
-/// Names come from text.
+/// Names are created from strings, so the conversion loses nothing.
 fn text(name: &Bytes) -> String {
     String::from_utf8_lossy(name).into_owned()
 }
@@ -280,7 +280,7 @@ fn permission_to_proto(permission: Permission) -> authpb::Permission {
     authpb::Permission { perm_type: kind.number(), key, range_end }
 }
 
-/// etcd keeps a kind that it does not know, and allows nothing for it.
+/// Rejects an unknown permission type. etcd stores it, but grants nothing for it.
 fn permission_from_proto(permission: authpb::Permission) -> Result<Permission, Status> {
     let authpb::Permission { perm_type, key, range_end } = permission;
     let kind = PermissionKind::of_number(perm_type);

@@ -1,13 +1,14 @@
-//! What becomes of requests while a server that has started still lacks much of what the others
-//! have.
+//! Delays or rejects requests while a newly started server catches up.
 //!
-//! Why: a server answers only once it has applied everything before the answer. One that lacks much
-//! would have a write done, and tell its client that the time was up; of users it would know old
-//! rights, and of watchers old revisions. The others serve at once.
+//! A server responds only after it has applied all earlier entries. If it is far behind, a write
+//! would commit but time out, permission checks would use stale users, and watchers would see old
+//! revisions. Other servers can respond immediately.
 //!
 //! Invariants:
-//! - nobody is refused where no other server leads: nobody else would be better;
-//! - what is about this very server is always answered, so that operators and probes see how it is.
+//! - requests are rejected only if another server is leader, since otherwise no server would do
+//!   better;
+//! - requests about the server itself are always served, so operators and probes can see its
+//!   status.
 
 use std::time::Duration;
 
@@ -17,20 +18,20 @@ use tonic::Status;
 
 use super::{Certainty, Service, errors};
 
-/// How long a server that could not catch up waits before it tries again.
+/// Delay before retrying a failed attempt to catch up.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How far this server is since it started.
+/// The server's catch-up progress since it started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CatchingUp {
     Begun,
-    /// A leader is known for a while, and this server still lacks something.
+    /// A leader has been known for a while, and this server is still behind.
     TakesLong,
-    /// It has been up to date once.
+    /// The server has been up to date at least once.
     Done,
 }
 
-/// Services that are about the servers themselves.
+/// Services that report on the servers themselves.
 const OF_SERVERS: [&str; 4] =
     ["/etcdserverpb.Maintenance/", "/etcdserverpb.Cluster/", "/kvraft.v1.Activity/", "/grpc."];
 
@@ -39,7 +40,7 @@ impl Service {
         self.0.catching_up.subscribe()
     }
 
-    /// Returns when this server has been up to date, and notes when that takes long.
+    /// Waits until this server is up to date, and sets `TakesLong` if that is slow.
     pub(crate) async fn catch_up(self) {
         let mut stopping = self.0.stopping.clone();
         let up_to_date = async {
@@ -49,7 +50,7 @@ impl Service {
         };
         let takes_long = async {
             drop(self.board().led().wait_for(|led| *led).await);
-            // Whoever is refused then has the other half of its time for another server.
+            // A rejected client then has half of its timeout left for another server.
             tokio::time::sleep(self.0.request_timeout / 2).await;
             let takes_long = self.0.catching_up.send_if_modified(|it| {
                 let is_begun = *it == CatchingUp::Begun;
@@ -70,8 +71,8 @@ impl Service {
         }
     }
 
-    /// Returns once this server has been up to date since it started: until then it may lack what
-    /// was acknowledged long ago.
+    /// Waits until this server has been up to date once since it started. Until then, it may lack
+    /// writes that were acknowledged long ago.
     pub(super) async fn caught_up(&self) -> Result<(), Status> {
         if !self.has_caught_up() {
             self.barrier().await?;
@@ -82,7 +83,7 @@ impl Service {
 
     /// Whether a call has to wait until this server is [`ready`](Self::ready).
     pub(super) fn needs_state(&self, path: &str) -> bool {
-        // The leader answers keep-alives, and this server only looks whether they are allowed.
+        // The leader serves keep-alives. This server only checks permissions.
         let is_leaders =
             path == "/etcdserverpb.Lease/LeaseKeepAlive" && !self.auth_status().enabled;
         !is_leaders && !OF_SERVERS.iter().any(|service| path.starts_with(service))
@@ -111,7 +112,7 @@ impl Service {
         *self.0.catching_up.borrow() == CatchingUp::Done
     }
 
-    /// Whether another server leads.
+    /// Whether another server is the leader.
     fn follows(&self) -> bool {
         self.published().raft.leader.is_some_and(|leader| leader != self.0.member)
     }

@@ -1,10 +1,10 @@
-//! The service `etcdserverpb.Cluster`: who is in it, and changing that.
+//! The `etcdserverpb.Cluster` service: listing and changing members.
 //!
-//! Any member may be asked; the leader decides. A change that cannot begin yet, because another one
-//! is under way or the leader is new, is asked for again until the request's time is up.
+//! Any member accepts requests, and the leader decides. If a change cannot start yet, because
+//! another is in progress or the leader is new, it is retried until the request times out.
 //!
-//! A voter is added as a learner that is promoted by itself: counted at once, it would be one more that
-//! does not answer until it has started, and could not be told from one that has lost its disk.
+//! A voter is added as a learner with automatic promotion. If it counted immediately, it would be
+//! an unresponsive voter until it starts, and indistinguishable from one that lost its disk.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ use super::{
     membership::{self, View, peer_addresses},
 };
 
-/// Between two attempts, unless the members change in the meantime.
+/// Delay between attempts, unless the membership changes first.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Longer than one round of version requests, after which absent founders are left out.
@@ -63,7 +63,7 @@ impl Cluster for Service {
             view.check_addresses(MemberId::ZERO, &info.peer_addresses)?;
             view.check_add(is_learner)?;
             let (id, info) = (view.members.next_id(), info.clone());
-            // It votes as soon as it has started and caught up.
+            // The new member becomes a voter once it has started and caught up.
             let waits = !is_learner && view.has_room_to_wait();
             Ok(match is_learner || waits {
                 true => Change::AddLearner { id, info, promote: promote || waits },
@@ -72,7 +72,8 @@ impl Cluster for Service {
         };
         let (change, members) = self.change_members(plan).await?;
         let view = self.view(&members);
-        // As it was asked for: a learner may have been promoted by now, and a voter may still wait.
+        // Report the requested role: a learner may already be promoted, and a voter may still be a
+        // learner.
         let as_asked = |member| pb::Member { is_learner, ..member };
         let id = change.id();
         let list = view.list().into_iter();
@@ -135,17 +136,17 @@ impl Service {
         }
     }
 
-    /// As etcd has it in this service: without a revision.
+    /// As in etcd, this service's header has no revision.
     fn cluster_header(&self) -> Option<pb::ResponseHeader> {
         self.header(Revision(0))
     }
 
-    /// For whoever does not ask which members this server reaches.
+    /// Returns a view that treats all members as reachable.
     pub(super) fn view<'a>(&'a self, members: &'a Members) -> View<'a> {
         View { members, configured: &self.0.members, reaches: &|_| true, schemes: self.0.schemes }
     }
 
-    /// The members that stay, whatever becomes of a change under way.
+    /// The members of the latest committed configuration.
     fn members(&self) -> Vec<pb::Member> {
         let membership = self.board().members().borrow().committed().clone();
         self.view(&membership.members).list()
@@ -163,8 +164,8 @@ impl Service {
         waited.map(drop).map_err(|_| errors::stopped(Certainty::Failed))
     }
 
-    /// Has the leader make the change that `plan` finds right for the configuration in force.
-    /// Yields it, and the configuration that it has led to.
+    /// Submits the change that `plan` returns for the configuration in force. Returns the change
+    /// and the resulting configuration.
     async fn change_members(
         &self,
         plan: impl Fn(&View<'_>) -> Result<Change, Status>,
@@ -176,12 +177,12 @@ impl Service {
             let reaches = |id| self.0.edge.reaches(id);
             let planned = plan(&View { reaches: &reaches, ..self.view(&membership.members) });
             let reason = match planned {
-                // What speaks against it may be undone yet.
+                // A rejection is final only if its configuration is committed.
                 Err(status) if membership.committed => return Err(status),
                 Err(status) => status,
                 Ok(change) => match self.ask_for(&change, deadline).await? {
                     Ok(membership) => {
-                        // Whoever lists the members here next is to see the change.
+                        // The next member list from this server must show the change.
                         let seen = known.wait_for(|it| membership.index <= it.committed().index);
                         drop(tokio::time::timeout(self.0.election_timeout, seen).await);
                         return Ok((change, (*membership.members).clone()));
@@ -195,19 +196,19 @@ impl Service {
             if deadline <= Instant::now() + RETRY_INTERVAL {
                 return Err(reason);
             }
-            // An error means that the time is up: then it is tried once more.
+            // A timeout just starts the next attempt.
             let _ = tokio::time::timeout(RETRY_INTERVAL, known.changed()).await;
         }
     }
 
-    /// Asks for a change once.
+    /// Submits a change once.
     async fn ask_for(
         &self,
         change: &Change,
         deadline: Instant,
     ) -> Result<Result<Membership, Refusal>, Status> {
         self.check_member()?;
-        // Whoever has just joined knows less of users than the leader does.
+        // A server that has just joined may have older auth state than the leader.
         if self.published().raft.leader != Some(self.0.member) {
             self.barrier().await?;
         }
@@ -225,13 +226,14 @@ impl Service {
         }
     }
 
-    /// Nobody could say what became of a change; it shows in the configuration if it was made. What
-    /// the lost leader has handed on is committed when a later one answers a read: what is not so
-    /// then is in doubt for ever, and there is nothing left to wait for.
+    /// Resolves a change with an unknown outcome by watching the configuration.
+    ///
+    /// Whatever the lost leader passed on is committed by the time that a later leader serves a
+    /// read. A change that is not visible by then stays in doubt, so waiting longer is useless.
     async fn see_done(&self, change: &Change, deadline: Instant) -> Result<Membership, Status> {
         let mut known = self.board().members();
         let mut reading = std::pin::pin!(self.barrier());
-        // Whether it was answered, once it has ended.
+        // Whether the read succeeded, once it has finished.
         let mut read = None;
         loop {
             let membership = known.borrow_and_update().committed().clone();
@@ -255,7 +257,7 @@ impl Service {
     }
 }
 
-/// Whether what was wanted is so, by this request or by another one for the same.
+/// Whether `members` reflects the change, through this request or an equivalent one.
 fn is_done(change: &Change, members: &Members) -> bool {
     let at = |id, addresses: &[String]| {
         members.info(id).is_some_and(|known| known.peer_addresses == addresses)
@@ -276,7 +278,7 @@ fn is_done(change: &Change, members: &Members) -> bool {
     }
 }
 
-/// Whether a learner that is added is to become a voter by itself.
+/// Whether the new learner should be promoted automatically.
 fn wants_promotion(metadata: &MetadataMap) -> Result<bool, Status> {
     match metadata.get(METADATA_PROMOTE).map(|value| value.as_bytes()) {
         None | Some(b"false") => Ok(false),

@@ -1,7 +1,6 @@
-//! Protobuf messages to the state machine's requests and back, field by field.
+//! Converts between protobuf messages and the state machine's types.
 //!
-//! Numbers that name nothing are refused here, since the state machine's own types cannot hold
-//! them.
+//! Unknown enum values are rejected here, because the state machine's types cannot represent them.
 
 use kvraft_base::Revision;
 use kvraft_kv as kv;
@@ -50,7 +49,7 @@ pub(crate) fn delete_request(request: pb::DeleteRangeRequest) -> kv::DeleteRange
     }
 }
 
-/// Nesting is bounded by the protobuf decoder, which refuses more than 100 levels.
+/// Nesting is bounded by the protobuf decoder, which rejects more than 100 levels.
 pub(crate) fn txn_request(request: pb::TxnRequest) -> Result<kv::TxnRequest, RequestError> {
     Ok(kv::TxnRequest {
         compare: request.compare.into_iter().map(compare).collect::<Result<_, _>>()?,
@@ -82,7 +81,7 @@ fn compare(compare: pb::Compare) -> Result<kv::Compare, RequestError> {
     })
 }
 
-/// The number decides, not the union: a union of another kind counts as absent, which is zero.
+/// The target number takes precedence. A union of another kind counts as absent, which means zero.
 fn compare_target(
     number: i32,
     union: Option<TargetUnion>,
@@ -113,8 +112,8 @@ fn compare_target(
     })
 }
 
-// Responses. The outermost header is the caller's; those within a transaction carry the revision
-// only, as in etcd.
+// Responses. The caller supplies the outermost header. As in etcd, headers inside a transaction
+// carry only the revision.
 
 pub(super) fn inner_header(revision: Revision) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader { revision: revision.0, ..Default::default() })

@@ -1,6 +1,7 @@
-//! The calls that matter most, from bytes to bytes: for a connection that answers them itself.
+//! The fast path for the most important methods, which a connection serves without the gRPC
+//! library.
 //!
-//! They go through the same functions as all others: [`Front::admit`], and the service's own.
+//! These calls use the same [`Front::admit`] and service methods as all others.
 
 use std::pin::pin;
 
@@ -15,7 +16,7 @@ use super::{
 };
 use crate::{blocking::convert, metrics::Call, request_memory::RequestMemory, unread::Unread};
 
-/// A method that is answered like this.
+/// A method that the fast path serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DirectMethod {
     Range,
@@ -24,7 +25,7 @@ pub(crate) enum DirectMethod {
     Txn,
 }
 
-/// What one of them is asked.
+/// A decoded fast-path request.
 pub(crate) enum DirectRequest {
     Range(pb::RangeRequest),
     Put(pb::PutRequest),
@@ -57,7 +58,7 @@ impl DirectMethod {
         }
     }
 
-    /// What an encoded request takes beside its bytes when it is decoded, where that can be much.
+    /// Estimates the additional memory of the decoded request, for methods where it can be large.
     pub(crate) fn decoded_size(self, message: &[u8]) -> usize {
         match self {
             Self::Txn => txn_size::decoded_size(message),
@@ -65,7 +66,7 @@ impl DirectMethod {
         }
     }
 
-    /// `None`: this is no such request.
+    /// Returns `None` if `message` is not a valid request for this method.
     pub(crate) fn decode(self, message: Bytes) -> Option<DirectRequest> {
         let request = match self {
             Self::Range => pb::RangeRequest::decode(message).map(DirectRequest::Range),
@@ -100,19 +101,19 @@ impl DirectRequest {
 }
 
 impl Front {
-    /// What requests may take.
+    /// The memory budget for requests.
     pub(crate) fn request_memory(&self) -> &RequestMemory {
         self.service().0.driver.request_memory()
     }
 
-    /// Refuses a call for which there is no room before it has come completely.
+    /// Rejects a call that runs out of request memory while it is being received.
     pub(crate) fn refuse(&self, method: DirectMethod, headers: &HeaderMap) -> Status {
         let refusal = errors::failed(Failure::Busy);
         Call::begin(&self.edge().metrics, method.path(), headers).ended(refusal.code());
         refusal
     }
 
-    /// Answers a call that has come completely.
+    /// Serves a fully received call.
     pub(crate) async fn answer(
         &self,
         headers: HeaderMap,
@@ -126,7 +127,8 @@ impl Front {
                 let caller = self.caller(&headers);
                 let activity = &self.edge().metrics.activity;
                 activity.count(self.client().address(), || request.describe());
-                // Pinned here: each function that it is given to would have room for it twice.
+                // Pinned here, because each function that took the future by value would store it
+                // twice.
                 let answering = pin!(async {
                     self.service().ready(request.size_bytes()).await?;
                     self.service().answer(headers, extensions, request).await
@@ -237,7 +239,7 @@ mod tests {
         });
     }
 
-    /// Whatever a client sends, it is refused, or is a request.
+    /// Any input is either rejected or yields a request.
     #[test]
     fn damaged_requests_are_refused_or_read() {
         let op = |request| RequestOp { request: Some(request) };

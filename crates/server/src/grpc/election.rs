@@ -101,19 +101,19 @@ fn no_leader_key() -> Status {
     Status::unknown("\"leader\" field must be provided")
 }
 
-/// Follows who leads, and what the leader proclaims.
+/// Tracks the leader of an election and its proclamations.
 struct Observer {
     service: Service,
     prefix: Bytes,
-    /// The key of the present leader, watched.
+    /// A watch on the current leader's key.
     leader: Option<WatchStream>,
-    /// The state of users and roles by which that key could be read.
+    /// The auth status under which that key was read.
     auth: AuthStatus,
     news: VecDeque<(Revision, KeyValue)>,
 }
 
 impl Observer {
-    /// What is new. May be dropped and called again.
+    /// Returns the next update. Cancel-safe.
     async fn next(&mut self) -> Result<LeaderResponse, Status> {
         loop {
             if let Some((revision, leader)) = self.news.pop_front() {
@@ -140,7 +140,7 @@ impl Observer {
         }
     }
 
-    /// Looks who leads, and waits for somebody if nobody does.
+    /// Reads the current leader, or waits for a candidate if there is none.
     async fn find(&mut self) -> Result<(), Status> {
         self.auth = self.service.auth_status();
         let (revision, leader) = self.service.read(first_of(&self.prefix)).await?;

@@ -1,8 +1,8 @@
-//! What clients see when something was not done: etcd's codes and texts.
+//! The errors returned to clients, with etcd's codes and messages.
 //!
-//! Beside the status, a response says in the metadata [`METADATA_OUTCOME`] whether a request whose
-//! fate the code leaves open had no effect ("failed") or may have had one ("unknown").
-//! A client that knows of it retries the first kind without a doubt; others ignore it.
+//! If the code is ambiguous, the [`METADATA_OUTCOME`] metadata states whether the request had no
+//! effect ("failed") or may have had one ("unknown"). Clients that understand it can safely retry
+//! the first kind. Others ignore it.
 
 use kvraft_base::DiskError;
 use kvraft_kv::RequestError;
@@ -13,16 +13,16 @@ use tonic::{Code, Status, codegen::http::HeaderMap, metadata::MetadataValue};
 
 pub(crate) const NO_LEADER: &str = "etcdserver: no leader";
 
-/// Whether a request without an answer can have had an effect.
+/// Whether an unsuccessful request may have taken effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Certainty {
-    /// It had none and never will.
+    /// It has not taken effect, and never will.
     Failed,
-    /// It may or may not.
+    /// It may have taken effect.
     Unknown,
 }
 
-/// The state machine's refusal.
+/// The state machine rejected the request.
 pub(crate) fn refused(refused: RequestError) -> Status {
     let code = match refused.code() {
         kvraft_kv::Code::InvalidArgument => Code::InvalidArgument,
@@ -37,7 +37,7 @@ pub(crate) fn refused(refused: RequestError) -> Status {
     };
     let status = Status::new(code, refused.to_string());
     match code {
-        // Of an etcd this code leaves open whether a put was made.
+        // In etcd, this code leaves open whether a put was applied.
         Code::ResourceExhausted => with_certainty(status, Certainty::Failed),
         _ => status,
     }
@@ -59,20 +59,20 @@ pub(crate) fn failed(failure: Failure) -> Status {
     with_certainty(status, Certainty::Failed)
 }
 
-/// There is no room for the answer. What was asked for may have been done.
+/// There is no memory for the response. The request may have taken effect.
 pub(crate) fn too_many_unread() -> Status {
     let text = "kvraft: too many answers wait for their clients to read them (limits.unread-size)";
     with_certainty(Status::resource_exhausted(text), Certainty::Unknown)
 }
 
-/// The leader went away while the request was with it.
+/// The leader was lost while it was processing the request.
 pub(crate) fn lost() -> Status {
     let text = "etcdserver: request timed out, possibly due to previous leader failure";
     with_certainty(Status::unavailable(text), Certainty::Unknown)
 }
 
-/// Nobody answered in time. Never `DeadlineExceeded`, nor `Cancelled`: when etcd's Go client hears that
-/// before its own time is up, it sends even writes again, and they would be done twice.
+/// The request timed out. The code is never `DeadlineExceeded` or `Cancelled`: if etcd's Go client
+/// receives those before its own deadline, it retries even writes, which would apply them twice.
 pub(crate) fn timed_out(certainty: Certainty) -> Status {
     with_certainty(Status::unavailable("etcdserver: request timed out"), certainty)
 }
@@ -88,17 +88,17 @@ pub(crate) fn of_library(status: &Status) -> Option<Status> {
     is_too_large.then(message_too_large)
 }
 
-/// A message that is not even decoded.
+/// The message is too large to be decoded.
 pub(crate) fn message_too_large() -> Status {
     Status::resource_exhausted("grpc: received message larger than max (see max-request-bytes)")
 }
 
-/// This server is going away.
+/// This server is shutting down.
 pub(crate) fn stopped(certainty: Certainty) -> Status {
     with_certainty(Status::unavailable("etcdserver: server stopped"), certainty)
 }
 
-/// What was asked for could not begin in all the time there was.
+/// The operation could not start before the request timed out.
 pub(crate) fn not_yet(refusal: Refusal) -> Status {
     with_certainty(Status::unavailable(format!("kvraft: {refusal}")), Certainty::Failed)
 }
@@ -120,15 +120,15 @@ pub(crate) fn no_backup(error: &BackupError) -> Status {
     }
 }
 
-/// There is no leader, and the client has not asked to be told. Not etcd's "no leader": its clients
-/// end their watches for good when they hear that.
+/// There is no leader, and the client has not set `hasleader`. The message differs from etcd's "no
+/// leader", which makes etcd's clients cancel their watches permanently.
 pub(crate) fn no_leader_now() -> Status {
     with_certainty(Status::unavailable("kvraft: there is no leader now"), Certainty::Failed)
 }
 
-/// This server cannot serve for now, and others do at once. These are the words for which etcd's Go
-/// client sends a write to another server by itself; after any other refusal its caller would have
-/// to.
+/// This server is temporarily unavailable, but others can serve. This exact message makes etcd's Go
+/// client retry a write on another server. After any other error, the application would have to
+/// retry.
 pub(crate) fn elsewhere() -> Status {
     with_certainty(Status::unavailable("there is no connection available"), Certainty::Failed)
 }
@@ -139,8 +139,8 @@ pub(crate) fn stalled(cause: Stall) -> Status {
     with_certainty(Status::unavailable(text), Certainty::Unknown)
 }
 
-/// Nobody can log in here at the moment. Not in etcd's words: the Go client ends its watches for good
-/// when a login fails with one of these.
+/// Login is temporarily unavailable. The message differs from etcd's, because the Go client cancels
+/// its watches permanently if a login fails with one of those.
 pub(crate) fn no_login(status: Status) -> Status {
     match status.code() {
         Code::Unavailable | Code::ResourceExhausted => {
@@ -150,7 +150,7 @@ pub(crate) fn no_login(status: Status) -> Status {
     }
 }
 
-/// A method of etcd's API that does not exist here.
+/// An etcd API method that is not implemented.
 pub(crate) fn not_here(what: &str) -> Status {
     Status::unimplemented(format!("kvraft: {what} is not implemented"))
 }
@@ -160,49 +160,49 @@ pub(crate) fn not_capable() -> Status {
     with_certainty(Status::failed_precondition("etcdserver: not capable"), Certainty::Failed)
 }
 
-/// A token that nobody has given, or whose time is up.
+/// The token is unknown or expired.
 pub(crate) fn invalid_token() -> Status {
     Status::unauthenticated("etcdserver: invalid auth token")
 }
 
-/// Somebody wants to log in where nobody has to.
+/// A login was attempted while authentication is disabled.
 pub(crate) fn auth_not_enabled() -> Status {
     Status::failed_precondition("etcdserver: authentication is not enabled")
 }
 
-/// There is no such user, or the password is another one: which of the two is nobody's business.
+/// The user is unknown or the password is wrong. The error deliberately does not reveal which.
 pub(crate) fn auth_failed() -> Status {
     let text = "etcdserver: authentication failed, invalid user ID or password";
     Status::invalid_argument(text)
 }
 
-/// The user logs in by a certificate only.
+/// The user can authenticate only by certificate.
 pub(crate) fn no_password() -> Status {
     Status::unknown("auth: authentication failed, password was given for no password user")
 }
 
-/// This server has only the key that checks tokens.
+/// This server has only the key that verifies tokens.
 pub(crate) fn cannot_sign() -> Status {
     Status::unknown("auth: token signing attempted with verify-only key")
 }
 
-/// The user may not do that.
+/// The user lacks permission.
 pub(crate) fn permission_denied() -> Status {
     refused(RequestError::PermissionDenied)
 }
 
-/// A stream has begun when nobody had to say who it is.
+/// The stream was opened before authentication was enabled.
 pub(crate) fn auth_turned_on() -> Status {
     let text = "kvraft: authentication was turned on: open the stream again";
     with_certainty(Status::unavailable(text), Certainty::Unknown)
 }
 
-/// Metadata of a session that cannot be read.
+/// The session metadata is malformed.
 pub(crate) fn bad_metadata(key: &str) -> Status {
     Status::invalid_argument(format!("kvraft: metadata {key} is not a decimal number"))
 }
 
-/// Ends a stream that has begun.
+/// Builds the trailers that end a started stream with `status`.
 pub(crate) fn trailers(status: &Status) -> Result<HeaderMap, Status> {
     let mut trailers = HeaderMap::new();
     status.add_header(&mut trailers)?;

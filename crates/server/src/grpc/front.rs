@@ -1,8 +1,8 @@
-//! What applies to every request: who asks, `hasleader`, `grpc-timeout`, errors of the gRPC library,
-//! and counting. What is not for gRPC goes to the gateway.
+//! Middleware for every request: caller identity, `hasleader`, `grpc-timeout`, gRPC library errors,
+//! and metrics. Non-gRPC requests go to the gateway.
 //!
-//! Why here: etcd's clients rely on it with every method, and new services get it automatically.
-//! What ends a running stream is in `streams`.
+//! etcd's clients rely on this for every method, and new services get it automatically. The
+//! conditions that end a running stream are in `streams`.
 
 use std::{
     convert::Infallible,
@@ -39,7 +39,7 @@ use crate::{
     unread::Unread,
 };
 
-// Names that need not be read anew for each call.
+// Static, so that the header names are not parsed on every call.
 static HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
@@ -49,28 +49,28 @@ pub(crate) struct Front {
     routes: Routes,
     service: Services,
     edge: Arc<ServerEdge>,
-    /// Whom the connection's certificate names.
+    /// The connection's client identity.
     client: ClientName,
 }
 
-/// How much later than a client's own timeout a call ends here.
+/// The margin added to a client's timeout on the server.
 const CLIENT_TIMEOUT_MARGIN: Duration = Duration::from_millis(100);
 
 type Answering = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
 
 impl Front {
-    /// `routes` lead to all services, and `service` is what most of them lead to.
+    /// `routes` dispatches to all services, most of which `service` implements.
     pub(crate) fn new(routes: Routes, service: Services) -> Self {
         let edge = Arc::clone(&service.0.edge);
         Self { routes: routes.prepare(), service, edge, client: ClientName::default() }
     }
 
-    /// This front, for a connection whose client has this certificate.
+    /// Returns this front with the identity of a connection's client.
     pub(crate) fn of_client(self, client: ClientName) -> Self {
         Self { client, ..self }
     }
 
-    /// Whose connection this is for.
+    /// The connection's client identity.
     pub(crate) fn client(&self) -> &ClientName {
         &self.client
     }
@@ -79,17 +79,17 @@ impl Front {
         &self.service.0.gateway
     }
 
-    /// What answers may take until they are read.
+    /// The memory budget for unread responses.
     pub(crate) fn unread(&self) -> &Unread {
         &self.service.0.unread
     }
 
-    /// Who asks, for what is done to answer.
+    /// Determines the caller of a request.
     pub(super) fn caller(&self, headers: &HeaderMap) -> Caller {
         Caller::of(headers, &self.client)
     }
 
-    /// Calls the service, if the caller may do that at all.
+    /// Checks the caller's permission, then calls the service.
     fn serve(&mut self, request: Request<Body>) -> Answering {
         let caller = self.caller(request.headers());
         let needed = permission::needed(request.uri().path());
@@ -113,7 +113,7 @@ impl Front {
         })
     }
 
-    /// Has a service answer once the request has come, and this server has what it needs for it.
+    /// Receives the request, waits until this server is ready for it, and calls the service.
     async fn answer_whole(
         mut self,
         request: Request<Body>,
@@ -154,7 +154,7 @@ impl Front {
         &self.service
     }
 
-    /// Whether this server answers from what it has, even while it catches up.
+    /// Checks that this server can read its local state, even while it catches up.
     pub(crate) async fn read_own_state(&self) -> Result<(), Status> {
         self.service().read_state(false).await
     }
@@ -163,20 +163,21 @@ impl Front {
         &self.edge
     }
 
-    /// The services, for questions of this server to itself: they are nobody's calls.
+    /// The services for internal calls, which are not counted in the metrics.
     pub(crate) fn uncounted(&self) -> Routes {
         self.routes.clone()
     }
 
-    /// Checks what every call of gRPC is checked for, whatever serves it: a new check belongs here.
-    /// Returns how long the answer may take.
+    /// Runs the checks common to all gRPC calls on every path. New checks belong here. Returns the
+    /// call's timeout.
     pub(super) fn admit(
         &self,
         path: &str,
         headers: &HeaderMap,
     ) -> Result<Option<Duration>, Status> {
-        // The client asks to fail without a leader. Streams that end by themselves without one give
-        // the next leader some time: clients that are refused one give up for good.
+        // `hasleader` asks to fail without a leader. Streams that handle leader loss themselves
+        // wait for the next leader instead, because clients give up permanently if such a stream is
+        // rejected.
         let is_refused = needs_leader(headers) && !streams::ends_without_leader(path);
         if is_refused && !self.edge.board.is_led() {
             return Err(errors::failed(kvraft_replica::Failure::NoLeader));
@@ -196,7 +197,7 @@ impl Service<Request<Body>> for Front {
 
     fn call(&mut self, request: Request<Body>) -> Answering {
         if !gateway::is_grpc(&request) {
-            // As in etcd, a certificate logs nobody in who comes through the gateway.
+            // As in etcd, a certificate does not authenticate a gateway client.
             let front = self.clone().of_client(self.client.without_certificate());
             return Box::pin(async { Ok(gateway::answer(front, request).await) });
         }
@@ -220,12 +221,12 @@ impl Service<Request<Body>> for Front {
     }
 }
 
-/// Whether a client wants no answer from a server without a leader.
+/// Whether the client requires this server to have a leader.
 pub(super) fn needs_leader(headers: &HeaderMap) -> bool {
     headers.get(&HAS_LEADER).is_some_and(|value| value == "true")
 }
 
-/// Refuses a call that is not answered in time.
+/// Fails the call if it exceeds `time_max`.
 pub(super) async fn in_time<T>(
     time_max: Option<Duration>,
     answering: impl Future<Output = T>,
@@ -239,8 +240,9 @@ pub(super) async fn in_time<T>(
     }
 }
 
-/// A little more than the client's timeout, as an etcd's answer is a little later. Clients tell their own
-/// timeout from an error, after which some repeat what may have been done.
+/// Returns the client's timeout plus a margin, as etcd's response also comes slightly later.
+/// Clients distinguish their own timeout from a server error, after which some retry a request that
+/// may have taken effect.
 pub(super) fn time_max(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get(&GRPC_TIMEOUT)?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;

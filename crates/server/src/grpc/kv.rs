@@ -24,7 +24,7 @@ impl Kv for Service {
         let (metadata, _, range) = request.into_parts();
         let seen = self.0.edge.recorder.as_deref().filter(|_| range.range_end.is_empty());
         let seen = seen.map(|recorder| {
-            // A read needs no session; who numbers its reads names it for traces only.
+            // A read needs no session. A client that sends one does so only for tracing.
             let session = session_of(&metadata).ok().flatten();
             let seen = GetSeen::new(session, &range.key);
             (recorder, recorder.on_request(trace_token(&metadata), &seen.received()), seen)
@@ -165,12 +165,12 @@ impl Service {
     }
 }
 
-/// The token of a client that traces.
+/// The client's tracing token, if any.
 fn trace_token(metadata: &MetadataMap) -> Option<&str> {
     metadata.get(METADATA_TRACE)?.to_str().ok()
 }
 
-/// The answer to a client that traces has a token, too.
+/// Attaches a tracing token to the response, if there is one.
 fn with_token<T>(mut response: tonic::Response<T>, token: Option<String>) -> tonic::Response<T> {
     if let Some(token) = token.and_then(|token| token.parse().ok()) {
         response.metadata_mut().insert(METADATA_TRACE, token);
@@ -178,8 +178,8 @@ fn with_token<T>(mut response: tonic::Response<T>, token: Option<String>) -> ton
     response
 }
 
-/// A session that reuses an operation's number for another kind of operation gets the first one's
-/// result, which does not fit.
+/// The error for a session that reuses an operation number for another kind of operation, and so
+/// gets a cached result of the wrong type.
 fn mismatch(response: &Response) -> Status {
     Status::invalid_argument(format!(
         "kvraft: this operation number was used for another request, whose result is kept: {}",
@@ -200,7 +200,7 @@ fn mismatch(response: &Response) -> Status {
     ))
 }
 
-/// The session that a request belongs to, if it says so.
+/// Parses the request's session from its metadata, if present.
 fn session_of(metadata: &MetadataMap) -> Result<Option<SessionOp>, Status> {
     let Some(client) = number(metadata, METADATA_CLIENT)? else {
         return Ok(None);

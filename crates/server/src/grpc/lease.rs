@@ -18,9 +18,9 @@ use super::{
 };
 use crate::{driver::Overloaded, request_memory::Urgency};
 
-/// Keep-alives of one stream that are under way at once.
+/// Maximum concurrent keep-alives per stream.
 const KEEP_ALIVE_COUNT_MAX: usize = 1000;
-/// How soon the leader is asked again.
+/// Delay before a request to the leader is retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 #[tonic::async_trait]
@@ -89,7 +89,7 @@ impl Lease for Service {
         &self,
         _: GrpcRequest<pb::LeaseLeasesRequest>,
     ) -> GrpcResult<pb::LeaseLeasesResponse> {
-        // In etcd, each server says what it has.
+        // In etcd, each server answers from its local state.
         let ask = |linearizable| self.query(Query::Leases, linearizable);
         match self.ask_even_without_leader(ask).await? {
             Answer::Leases { revision, leases } => {
@@ -103,14 +103,14 @@ impl Lease for Service {
 }
 
 impl Service {
-    /// Makes a lease; 0 lets the server choose its id. Returns id, time to live and revision.
+    /// Grants a lease. If `id` is 0, the server chooses one. Returns the id, TTL and revision.
     pub(super) async fn grant_lease(
         &self,
         id: i64,
         ttl: i64,
     ) -> Result<(i64, i64, kvraft_base::Revision), Status> {
         self.wait_for_version(VERSION_LEASES).await?;
-        // As in etcd: a lease outlives an election.
+        // As in etcd, the minimum TTL outlasts an election.
         let ttl_min = (self.0.election_timeout * 3 / 2).as_millis().div_ceil(1000);
         let ttl_s = ttl.max(i64::try_from(ttl_min).unwrap_or(i64::MAX));
         loop {
@@ -127,11 +127,11 @@ impl Service {
         }
     }
 
-    /// A cluster that has just begun, or is being upgraded, knows everything in a moment.
+    /// Waits for the cluster to reach `version`, which a new or upgrading cluster does shortly.
     pub(super) async fn wait_for_version(&self, version: u32) -> Result<(), Status> {
         let until = Instant::now() + self.0.request_timeout;
         if self.published().cluster_version < version {
-            // The own state may be older than the cluster's version.
+            // The local state may have a stale cluster version.
             self.barrier().await?;
         }
         while self.published().cluster_version < version {
@@ -158,7 +158,7 @@ impl Service {
         Ok(pb::LeaseKeepAliveResponse { header, id, ttl: time.map_or(0, |time| time.ttl_s) })
     }
 
-    /// Asks the leader, whoever that is by then: nothing is lost by asking twice.
+    /// Sends the request to the current leader. It is idempotent, so retries are safe.
     async fn ask_lease(&self, ask: LeaseAsk) -> Result<Option<LeaseTime>, Status> {
         self.check_member()?;
         let until = Instant::now() + self.0.request_timeout;
@@ -172,7 +172,7 @@ impl Service {
             match outcome {
                 Outcome::Lease(time) => return Ok(time),
                 Outcome::Failed(failure) | Outcome::Unknown(failure) => {
-                    // That there is no leader is only said after all the time that a request has.
+                    // `NoLeader` is reported only after a full request timeout, so do not retry it.
                     if failure == Failure::NoLeader || until <= Instant::now() {
                         return Err(errors::failed(failure));
                     }
@@ -184,13 +184,13 @@ impl Service {
     }
 }
 
-/// A positive number, as in etcd.
+/// Returns a random lease id. As in etcd, it is positive.
 fn draw_id() -> i64 {
     (crate::server::random_u64() >> 1).max(1).cast_signed()
 }
 
-/// The answers to all requests, each when it is there: it names its lease, and one that takes long
-/// must not hold back the others.
+/// Yields responses as they complete, in any order. Each names its lease, and a slow one must not
+/// delay the others.
 fn answers<T, A: Future>(
     requests: impl Stream<Item = T>,
     answer: impl FnMut(T) -> A,
@@ -198,7 +198,7 @@ fn answers<T, A: Future>(
     requests.map(answer).buffer_unordered(KEEP_ALIVE_COUNT_MAX)
 }
 
-/// Ends a stream when its server has to.
+/// Ends the stream with an error when `ending` is reached.
 fn until<T: Send + 'static>(
     answers: impl Stream<Item = Result<T, Status>> + Send + 'static,
     ending: super::streams::Ending,
@@ -218,7 +218,7 @@ mod tests {
 
     use super::*;
 
-    /// A client that hears nothing of any lease gives all of them up.
+    /// A client that receives no keep-alive responses gives up all its leases.
     #[test]
     fn an_answer_that_takes_long_holds_no_other_back() {
         let answer =

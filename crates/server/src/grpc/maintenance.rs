@@ -17,15 +17,15 @@ use super::{
 };
 use crate::driver::TableRequest;
 
-/// The version of etcd whose API is served: the one whose own tests are run here. Clients switch
-/// features on and off by this text, some by its last number, so it names an etcd, not this program.
+/// The etcd version whose API is served, and whose test suite is run here. Clients enable features
+/// based on this string, some on its patch number, so it is not this program's version.
 pub(crate) const ETCD_VERSION: &str = "3.7.4";
 
-/// What all servers of a cluster can do is told without the last number.
+/// The cluster version, whose patch number is always 0.
 pub(crate) const ETCD_CLUSTER_VERSION: &str = "3.7.0";
 
-/// How long the status waits after a start for this server to catch up. Then it says what it has:
-/// operators look for a lost leader this way.
+/// How long `Status` waits for a newly started server to catch up. It then reports the current
+/// state, because operators use it to diagnose a lost leader.
 const STATUS_WAIT_MAX: Duration = Duration::from_secs(1);
 
 #[tonic::async_trait]
@@ -55,7 +55,7 @@ impl Maintenance for Service {
             is_learner: raft.membership.members.learner(self.0.member).is_some(),
             storage_version: STORAGE_VERSION.to_owned(),
             db_size_quota: bytes(self.0.edge.metrics.quota),
-            // Always there in etcd, and clients rely on that.
+            // etcd always sets this field, and clients rely on that.
             downgrade_info: Some(pb::DowngradeInfo::default()),
             kvraft_cluster_version: snapshot.cluster_version,
             kvraft_version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -92,8 +92,8 @@ impl Maintenance for Service {
         self.serve_alarm(request.into_inner()).await.map(tonic::Response::new)
     }
 
-    /// Answers when this server's table is written anew, however long that takes: nothing waits for
-    /// it but who asks.
+    /// Responds when this server's table has been rewritten, without a timeout. Only the caller
+    /// waits for it.
     async fn defragment(
         &self,
         _: GrpcRequest<pb::DefragmentRequest>,
@@ -113,7 +113,7 @@ impl Maintenance for Service {
         &self,
         request: GrpcRequest<pb::MoveLeaderRequest>,
     ) -> GrpcResult<pb::MoveLeaderResponse> {
-        // 0 names nobody: the leader chooses. An etcd refuses that.
+        // With target 0, the leader chooses its successor. etcd rejects that.
         let to = Some(MemberId(request.into_inner().target_id)).filter(|to| *to != MemberId::ZERO);
         let raft = self.published().raft;
         if raft.leader != Some(self.0.member) {
@@ -136,13 +136,12 @@ impl Maintenance for Service {
     }
 }
 
-/// Between two attempts to hand leadership over to a member that still lacks something, or that may
-/// lead already.
+/// Delay before retrying a transfer to a member that is behind or may already be leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Service {
-    /// Has another server lead, the most up-to-date voter that is reachable if none is named, in
-    /// the time that a request has.
+    /// Transfers leadership within the request timeout. Without `to`, the successor is the most
+    /// up-to-date reachable voter.
     async fn transfer(&self, to: Option<MemberId>) -> Result<(), Status> {
         let deadline = Instant::now() + self.0.request_timeout;
         loop {

@@ -1,10 +1,9 @@
-//! Which changes of members are refused before they reach the leader, with etcd's codes and texts,
-//! and how members look to clients.
+//! Checks membership changes before they reach the leader, with etcd's codes and messages, and
+//! converts members for clients.
 //!
-//! Why at the edge: consensus has rules of its own and refuses what breaks them. These here keep a
-//! person from an accident, such as removing the server without which there is no majority. Like
-//! etcd's they look at what the asked server sees at this moment, and promise nothing about the
-//! next.
+//! Raft enforces its own safety rules. These checks prevent operator mistakes, such as removing a
+//! server that the quorum depends on. Like etcd's, they use the local server's current view, and
+//! guarantee nothing about later states.
 
 use kvraft_base::{MemberId, MemberRole, Members, MembersError, limits, majority};
 use kvraft_proto::etcdserverpb as pb;
@@ -14,20 +13,20 @@ use tonic::Status;
 
 use crate::config::MemberConfig;
 
-/// What a rule looks at.
+/// The inputs of the checks.
 pub(super) struct View<'a> {
     /// The configuration that is to be changed.
     pub(super) members: &'a Members,
-    /// What the server's own configuration says of members, for those of which the cluster's says
-    /// nothing.
+    /// The members in this server's configuration, as a fallback where the cluster has no
+    /// information.
     pub(super) configured: &'a [MemberConfig],
-    /// Whether the asked server has a connection to a member, or is it.
+    /// Whether a member is this server or is connected to it.
     pub(super) reaches: &'a dyn Fn(MemberId) -> bool,
     pub(super) schemes: Schemes,
 }
 
-/// How the URLs of members begin, unless the cluster knows better: mostly it keeps addresses without,
-/// since all servers are configured alike.
+/// The default URL schemes of members. The cluster usually stores addresses without a scheme, since
+/// all servers are configured alike.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Schemes {
     pub(super) peer: &'static str,
@@ -63,7 +62,7 @@ impl View<'_> {
         self.members.ids().into_iter().map(|id| self.describe(id)).collect()
     }
 
-    /// Nobody but member `id` listens there.
+    /// Checks that no member other than `id` uses these addresses.
     pub(super) fn check_addresses(&self, id: MemberId, addresses: &[String]) -> Result<(), Status> {
         let others = self.list().into_iter().filter(|member| member.id != id.0);
         let mut taken = others.flat_map(|member| member.peer_ur_ls);
@@ -73,9 +72,9 @@ impl View<'_> {
         Ok(())
     }
 
-    /// Enough voters are connected for a majority with one voter more: all of three, or four of five.
-    /// A single voter is always enough. For a new voter, enough must have started, too, unless it is
-    /// the cluster's second.
+    /// Checks that the connected voters would be a majority with one more voter: all of three, or
+    /// four of five. A single voter always suffices. For a new voter, enough voters must also have
+    /// started, unless it is the cluster's second.
     pub(super) fn check_add(&self, is_learner: bool) -> Result<(), Status> {
         let (voters, started) = self.count(|_| true);
         let waits = is_learner || (started == voters && self.needs_next_voter());
@@ -87,20 +86,20 @@ impl View<'_> {
         is_healthy.then_some(()).ok_or_else(unhealthy)
     }
 
-    /// Whether a new voter can be a learner until it has caught up, and a voter then.
+    /// Whether the limits allow a new voter to be a learner first, and to be promoted later.
     pub(super) fn has_room_to_wait(&self) -> bool {
         self.members.voters().len() < limits::VOTERS_MAX
             && self.members.learners().len() < limits::LEARNERS_MAX
     }
 
-    /// Whether one more voter would be needed for a majority at once, although it has not started.
+    /// Whether a new voter would be needed for the quorum before it has started.
     fn needs_next_voter(&self) -> bool {
         let voters = self.voters().count();
         voters < majority(voters + 1)
     }
 
-    /// Of the voters that remain a majority has started and, unless this one is down itself, is
-    /// connected.
+    /// Checks that a majority of the remaining voters has started and, unless `id` itself is down,
+    /// is connected.
     pub(super) fn check_remove(&self, id: MemberId) -> Result<(), Status> {
         match self.members.role(id) {
             None => return Err(not_found()),
@@ -118,8 +117,8 @@ impl View<'_> {
         Ok(())
     }
 
-    /// Only a learner, and only if those that have started, itself among them, are a majority of
-    /// all voters with it.
+    /// Checks that `id` is a learner, and that the started voters, including it, would be a
+    /// majority.
     pub(super) fn check_promote(&self, id: MemberId) -> Result<(), Status> {
         match self.members.role(id) {
             None => return Err(not_found()),
@@ -133,12 +132,12 @@ impl View<'_> {
         Ok(())
     }
 
-    /// It is a member.
+    /// Checks that `id` is a member.
     pub(super) fn check_member(&self, id: MemberId) -> Result<(), Status> {
         self.members.contains(id).then_some(()).ok_or_else(not_found)
     }
 
-    /// It could lead.
+    /// Checks that `id` can become leader.
     pub(super) fn check_successor(&self, id: MemberId) -> Result<(), Status> {
         let is_voter = self.members.voters().contains(&id);
         let bad = || Status::failed_precondition("etcdserver: bad leader transferee");
@@ -149,7 +148,8 @@ impl View<'_> {
         self.members.voters().iter().copied()
     }
 
-    /// How many of these voters there are, and how many have ever started: such a one has a name.
+    /// Counts the matching voters, and those of them that have ever started. A started member has a
+    /// name.
     fn count(&self, is_counted: impl Fn(MemberId) -> bool) -> (usize, usize) {
         let counted: Vec<_> = self.voters().filter(|id| is_counted(*id)).collect();
         let has_started = |id: &&MemberId| !self.describe(**id).name.is_empty();
@@ -187,8 +187,8 @@ fn urls(scheme: &str, addresses: &[String]) -> Vec<String> {
     addresses.iter().map(|address| member_url(scheme, address)).collect()
 }
 
-/// Why a change was refused by the leader; `None` when it may be asked for again at once, since
-/// that will be over soon.
+/// Converts the leader's rejection of a change to an error. Returns `None` if it is transient and
+/// the change can be retried.
 pub(super) fn refused(refusal: Refusal) -> Option<Status> {
     let too_many = |members: MembersError| match members {
         MembersError::TooManyLearners(_) => {
@@ -225,19 +225,19 @@ pub(super) fn refused(refusal: Refusal) -> Option<Status> {
     })
 }
 
-/// How a request that `to`, or anybody else, should lead ends when it was refused; `None` when it may
-/// be asked for again at once.
+/// Converts a rejected transfer to the request's result. Returns `None` if the transfer can be
+/// retried.
 pub(super) fn not_transferred(
     to: Option<MemberId>,
     refusal: Refusal,
 ) -> Option<Result<(), Status>> {
     Some(Err(match refusal {
-        // Somebody else has asked for the same.
+        // The requested transfer has already happened.
         Refusal::NotLeader { leader: Some(leader) } if to.is_none_or(|to| to == leader) => {
             return Some(Ok(()));
         }
         Refusal::NotLeader { leader: Some(_) } => not_leader(),
-        // Who leads now has not been heard yet.
+        // The new leader is not known yet.
         Refusal::NotLeader { leader: None } => return None,
         Refusal::Transfer(TransferError::Behind(_) | TransferError::Pending(_)) => return None,
         Refusal::Transfer(TransferError::Failed(_)) => transfer_too_long(),

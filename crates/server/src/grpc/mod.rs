@@ -1,13 +1,12 @@
-//! etcd's API, and kvraft's own beside it, over the driver.
+//! etcd's gRPC API and kvraft's extensions, on top of the driver.
 //!
-//! Why here and not below: the lanes know requests, answers and refusals; codes, headers, metadata
-//! and time limits are a matter of this one protocol.
+//! The lanes deal only in requests, responses and rejections. Status codes, headers, metadata and
+//! timeouts are specific to this protocol.
 //!
 //! Invariants:
-//! - what a client is told is honest: a request that got no answer says whether it can have had an
-//!   effect (see `errors`);
-//! - a request is checked before it costs the cluster anything;
-//! - a waiting request is bounded in time and gives its place back when its client goes away.
+//! - a request without a result reports whether it may have taken effect (see `errors`);
+//! - a request is validated before it causes any work for the cluster;
+//! - a pending request has a timeout, and frees its slot when its client disconnects.
 
 mod activity;
 mod alarms;
@@ -83,26 +82,26 @@ use crate::{
     unread::Unread,
 };
 
-/// What the services need to know.
+/// The state shared by all services.
 pub(crate) struct Inner {
     pub(crate) driver: Arc<Driver>,
     pub(crate) edge: Arc<ServerEdge>,
     pub(crate) cluster: ClusterId,
     pub(crate) member: MemberId,
-    /// This life of the server: its tickets mean nothing in another.
+    /// Identifies this run of the server. Tickets are valid only within it.
     pub(crate) incarnation: u64,
     /// The longest that a client waits.
     pub(crate) request_timeout: Duration,
     pub(crate) election_timeout: Duration,
     pub(crate) catching_up: tokio::sync::watch::Sender<CatchingUp>,
-    /// Serializable reads are answered: this server has been up to date once, or had no leader for a
-    /// while.
+    /// Whether serializable reads are served: this server has caught up once, or has had no leader
+    /// for a while.
     pub(crate) serves_local_reads: tokio::sync::watch::Sender<bool>,
     /// Streams end when the server stops.
     pub(crate) stopping: tokio::sync::watch::Receiver<bool>,
-    /// The members in this server's configuration, for what the cluster's own does not say.
+    /// The members in this server's configuration, as a fallback for the cluster's information.
     pub(crate) members: Vec<MemberConfig>,
-    /// How the URLs of members begin.
+    /// The URL schemes of members.
     pub(crate) schemes: Schemes,
     pub(crate) gateway: gateway::Settings,
     pub(crate) unread: Unread,
@@ -119,17 +118,17 @@ pub(crate) struct Service(Arc<Inner>);
 type GrpcRequest<T> = tonic::Request<T>;
 type GrpcResult<T> = Result<tonic::Response<T>, Status>;
 
-/// Greatest message about leases, which is a few numbers: the streams of leases are many and long,
-/// and keep a buffer for the largest message that was unpacked.
+/// Maximum size of a lease message, which holds only a few numbers. Lease streams are numerous and
+/// long-lived, and each keeps a buffer for its largest decompressed message.
 const LEASE_MESSAGE_SIZE_BYTES_MAX: usize = 4 << 10;
 
-/// How long reading may take once it is known up to where; etcd has no limit for it.
+/// Timeout for a long read once its read index is known. etcd has no such limit.
 const READING_TIME_MAX: Duration = Duration::from_secs(600);
 
-/// How soon a write is sent again for which there was no room. Each time, it waits longer by this.
+/// The delay before a write that was rejected as busy is retried. Each retry adds this amount.
 const BUSY_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A range of more keys may take longer than other requests.
+/// A range over more keys is treated as a long read.
 const KEY_COUNT_QUICK: i64 = 1000;
 
 /// All services, ready to be served.
@@ -164,7 +163,7 @@ impl Service {
         Self(Arc::new(inner))
     }
 
-    /// What the core has last said about itself.
+    /// The core's last published status.
     fn published(&self) -> ServerStatus {
         self.board().snapshot()
     }
@@ -173,7 +172,7 @@ impl Service {
         &self.0.edge.board
     }
 
-    /// Waits until this server's table has done something.
+    /// Waits until this server's table has completed `request`.
     async fn ask_table(&self, request: TableRequest) -> Result<(), Status> {
         // A server that only lags behind can still be backed up and defragmented.
         let blocks_table = |stall| !matches!(stall, Stall::DiskFull | Stall::Snapshot);
@@ -198,7 +197,7 @@ impl Service {
         })
     }
 
-    /// A server that was removed does nothing for anybody any more.
+    /// Rejects all requests on a removed server.
     fn check_member(&self) -> Result<(), Status> {
         match self.board().is_removed() {
             true => Err(errors::stopped(Certainty::Failed)),
@@ -206,7 +205,8 @@ impl Service {
         }
     }
 
-    /// Has the cluster do something. `size_bytes` is that of the request as it came.
+    /// Proposes a command and waits until it is applied. `size_bytes` is the request's encoded
+    /// size.
     async fn propose(
         &self,
         request: Request,
@@ -241,7 +241,7 @@ impl Service {
                 Ok(result)
             }
             Outcome::Failed(failure) => {
-                // As in etcd, which refuses it before it is proposed.
+                // Not counted as a failed proposal, because etcd rejects it before proposing.
                 if failure == Failure::NoRoom {
                     proposal.done();
                 }
@@ -257,8 +257,8 @@ impl Service {
         }
     }
 
-    /// Sends a command to the cluster. While that has too much to do, the command waits here:
-    /// etcd's clients do not repeat a write that was refused.
+    /// Submits a command, and retries while the cluster is busy, because etcd's clients do not
+    /// retry a rejected write.
     async fn send(&self, command: &mut Command, size_bytes: usize) -> Result<Outcome, Status> {
         let until = Instant::now() + self.0.request_timeout;
         let memory = self.0.driver.request_memory();
@@ -279,19 +279,19 @@ impl Service {
             if !is_busy || until <= Instant::now() + pause {
                 return Ok(outcome);
             }
-            // What was refused gave its memory back.
+            // The rejected attempt released its memory, so reserve it again.
             let Some(_held) = memory.hold(size_bytes) else { return Ok(outcome) };
             tokio::time::sleep(pause).await;
             pause += BUSY_RETRY_INTERVAL;
         }
     }
 
-    /// Asks this server's state machine.
+    /// Queries this server's state machine.
     async fn query(&self, query: Query, linearizable: bool) -> Result<Answer, Status> {
         self.query_as(None, Box::new(query), linearizable).await
     }
 
-    /// Asks this server's state machine for somebody, if it is known who that is.
+    /// Queries this server's state machine as `known`, or else as the current caller.
     async fn query_as(
         &self,
         known: Option<Requester>,
@@ -325,7 +325,7 @@ impl Service {
             return self.ask_machine(urgency, query, linearizable, self.0.request_timeout).await;
         }
         if linearizable {
-            // Who leads must be known in the usual time. What this server has then is new enough.
+            // Confirm leadership within the normal timeout. The local state is then recent enough.
             let quick = Box::new(cheapest_query());
             self.ask_machine(urgency, quick, true, self.0.request_timeout).await?.ok();
         }
@@ -345,7 +345,7 @@ impl Service {
         let pending = pending.map_err(|_| errors::failed(Failure::Busy))?;
         match wait(pending, Certainty::Failed, Instant::now() + time_max).await?.outcome {
             Outcome::Answered(result) => Ok(result),
-            // A query has no effect, so what became of it matters to nobody.
+            // A query has no effect, so an unknown outcome is simply a failure.
             Outcome::Failed(failure) | Outcome::Unknown(failure) => Err(errors::failed(failure)),
             Outcome::Done(_)
             | Outcome::Changed(_)
@@ -361,7 +361,7 @@ impl Service {
         self.read_state(true).await
     }
 
-    /// Reads keys. Serializable reads wait until this server may answer them.
+    /// Reads keys. Serializable reads wait until they are enabled.
     fn read_keys(
         &self,
         query: Query,
@@ -388,9 +388,11 @@ impl Service {
         answer
     }
 
-    /// Opens serializable reads once this server is up to date: while it replays its log after a
-    /// crash, they would show an older state than before. Without a leader for three election
-    /// timeouts, it opens them all the same, unless it has joined and would show an empty store.
+    /// Enables serializable reads once this server is up to date. During log replay after a crash,
+    /// they would return older state than before.
+    ///
+    /// They are also enabled after three election timeouts without a leader, unless the server has
+    /// just joined and its store is still empty.
     pub(crate) async fn open_local_reads(self) {
         let mut stopping = self.0.stopping.clone();
         let time_max = self.0.election_timeout * LEADERLESS_TIMEOUTS;
@@ -403,7 +405,7 @@ impl Service {
         self.0.serves_local_reads.send_replace(true);
     }
 
-    /// Returns when no leader has been known for so long, and there is a state to answer from.
+    /// Waits until there has been no leader for `time_max`, and this server has state to read.
     async fn alone_with_state(&self, time_max: Duration) {
         loop {
             self.leaderless(time_max).await;
@@ -413,7 +415,7 @@ impl Service {
         }
     }
 
-    /// Waits until serializable reads are answered.
+    /// Waits until serializable reads are enabled.
     async fn local_reads_open(&self) -> Result<(), Status> {
         if *self.0.serves_local_reads.borrow() {
             return Ok(());
@@ -423,7 +425,7 @@ impl Service {
         open.await.map(drop).map_err(|_| errors::timed_out(Certainty::Failed))
     }
 
-    /// Fails if this server has no state of which it could answer anything.
+    /// Performs a minimal read, which fails if this server has no usable state.
     async fn read_state(&self, linearizable: bool) -> Result<(), Status> {
         Self::as_server(self.query(cheapest_query(), linearizable)).await.map(drop)
     }
@@ -441,13 +443,13 @@ async fn wait(pending: Pending<'_>, certainty: Certainty, until: Instant) -> Res
     }
 }
 
-/// For whoever only wants to know whether and when a server answers.
+/// A minimal query, for checking whether and when a server responds.
 fn cheapest_query() -> Query {
     let key = Bytes::from_static(b"\0");
     Query::Range(RangeRequest { key, count_only: true, ..RangeRequest::default() })
 }
 
-/// Whether a query may read any number of records, which takes longer the more there are.
+/// Whether a query may read an unbounded number of records.
 fn is_long(query: &Query) -> bool {
     match query {
         Query::Pairs(_) | Query::HashKv { .. } | Query::Hash => true,
@@ -471,7 +473,7 @@ fn is_long_range(range: &RangeRequest) -> bool {
     !range.range_end.is_empty() && !is_limited
 }
 
-/// Whoever keeps a lease alive, or watches, is first asked whether that may be.
+/// Access checks are urgent, because keep-alives and watches wait for them.
 fn urgency_of(query: &Query) -> Urgency {
     match query {
         Query::CheckAccess(_) => Urgency::Urgent,

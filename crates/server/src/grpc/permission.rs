@@ -1,7 +1,7 @@
-//! Who asks, and whether that may be: for every service alike.
+//! Authentication and authorization for all services.
 //!
-//! The state machine decides. What reaches it carries who asks; for what does not reach it, such as
-//! a change of members, it is asked here first.
+//! The state machine decides on permissions. Requests that reach it carry the caller's identity.
+//! For the others, such as membership changes, it is queried here first.
 
 use std::time::Duration;
 
@@ -21,15 +21,15 @@ use crate::{
 /// no permissions. No real user has this name, because it is not valid UTF-8.
 const NAMELESS_CERTIFICATE: &[u8] = b"\xff(no common name)";
 
-/// How often something is asked for again because users or roles have changed in the meantime.
+/// Maximum number of attempts when users or roles change during a request.
 const ATTEMPT_COUNT_MAX: u32 = 5;
 
-/// How long a request waits for a leader before this server answers it from what it has. etcdctl
-/// gives a login up after two seconds.
+/// How long a request waits for a leader before it is served from local state. etcdctl abandons a
+/// login after two seconds.
 const LEADERLESS_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// What has to be allowed before a method is called at all. Whatever a service of operators gets in
-/// the future is for `root`, too.
+/// Returns the permission required to call a method. New methods of the operator services require
+/// `root` by default.
 pub(super) fn needed(path: &str) -> Option<Action> {
     match path {
         "/etcdserverpb.Maintenance/Status"
@@ -47,12 +47,12 @@ pub(super) fn needed(path: &str) -> Option<Action> {
 }
 
 impl Service {
-    /// Whether authentication is on, and at which revision users and roles are.
+    /// Whether authentication is enabled, and the auth revision.
     pub(super) fn auth_status(&self) -> AuthStatus {
         self.board().auth_status()
     }
 
-    /// Who asks, for something as urgent as this; nobody while authentication is off.
+    /// Authenticates the current caller. The result is anonymous while authentication is disabled.
     pub(super) async fn identity(&self, urgency: Urgency) -> Result<Requester, Status> {
         let status = self.auth_status();
         if !status.enabled {
@@ -107,13 +107,13 @@ impl Service {
             return Ok(Some(identity));
         }
         let Some(token) = SimpleTokens::read(text) else { return Ok(None) };
-        // Boxed: else the future of each request would have room for it, and few need it.
+        // Boxed, because few requests need this future, and it would enlarge all of them.
         let login = Box::pin(self.login(token.user.clone(), urgency)).await?;
         Ok(tokens.admit(text, &token, &login, self.0.driver.wall_ms()))
     }
 
-    /// The revision in a JSON Web Token does no harm where no keys are concerned, so that `root` can
-    /// make several changes with one. But a token ends with its password.
+    /// Accepts a JSON Web Token with an old revision unless the password has changed since. The
+    /// revision matters only for access to keys, so `root` can make several changes with one token.
     async fn check_age(
         &self,
         identity: Requester,
@@ -128,9 +128,11 @@ impl Service {
         Ok(Some(identity).filter(|_| is_users))
     }
 
-    /// What it takes to be this user. Up to date: the user may have been added through another
-    /// server a moment ago. Without a quorum, this server's state decides, as it does about all
-    /// rights: its data could not be saved otherwise.
+    /// Reads a user's credentials. The read is linearizable, because the user may just have been
+    /// added through another server.
+    ///
+    /// Without a quorum, the local state is used, as for all permissions. Otherwise this server's
+    /// data could not be backed up.
     pub(super) async fn login(&self, name: Bytes, urgency: Urgency) -> Result<Login, Status> {
         self.check_member()?;
         let query = Box::new(Query::Auth(AuthQuery::Login { name }));
@@ -145,8 +147,8 @@ impl Service {
         }
     }
 
-    /// Asks for a linearizable answer, with `ask(true)`. When no leader is found, `ask(false)` asks
-    /// for what this server has.
+    /// Performs a linearizable read with `ask(true)`. If there is no leader, falls back to a local
+    /// read with `ask(false)`.
     pub(super) async fn ask_even_without_leader<T, F>(
         &self,
         ask: impl Fn(bool) -> F,
@@ -154,7 +156,7 @@ impl Service {
     where
         F: Future<Output = Result<T, Status>>,
     {
-        // A server that has just joined has nothing.
+        // A server that has just joined has no state.
         let has_state = 0 < self.published().raft.applied.0;
         tokio::select! {
             biased;
@@ -163,7 +165,7 @@ impl Service {
         }
     }
 
-    /// Returns when no leader has been known for so long.
+    /// Waits until no leader has been known for `time_max`.
     pub(super) async fn leaderless(&self, time_max: Duration) {
         let mut led = self.board().led();
         loop {
@@ -175,7 +177,7 @@ impl Service {
         }
     }
 
-    /// Refuses what the caller may not do, by this server's state.
+    /// Checks the caller's permission against the local state.
     pub(super) async fn permit(&self, action: Action) -> Result<(), Status> {
         match self.auth_status().enabled {
             true => self.query(Query::CheckAccess(action), false).await.map(drop),
@@ -183,8 +185,8 @@ impl Service {
         }
     }
 
-    /// Asks as somebody, and again if it turns out that users or roles have changed since it was
-    /// found out who that is.
+    /// Runs `ask` as `by`, and retries with a fresh identity if users or roles have changed since
+    /// authentication.
     pub(super) async fn ask_as<T, F>(
         &self,
         mut by: Requester,
@@ -200,7 +202,7 @@ impl Service {
                 Err(RequestError::AuthRevisionOld) if attempt_count < ATTEMPT_COUNT_MAX => {
                     let now = self.identity(urgency).await?;
                     if now == by {
-                        // Some tokens say themselves of which revision they are.
+                        // The token has a fixed revision, so a retry would not help.
                         return Err(errors::refused(RequestError::AuthRevisionOld));
                     }
                     by = now;
@@ -211,7 +213,7 @@ impl Service {
         }
     }
 
-    /// Does something for this server itself.
+    /// Runs `work` with this server's own identity.
     pub(super) fn as_server<F: Future + Send>(work: F) -> impl Future<Output = F::Output> + Send
     where
         F::Output: Send,

@@ -1,10 +1,10 @@
-//! Keys under one prefix that wait for each other: what locks and elections are made of.
+//! A queue of keys under one prefix, on which locks and elections are built.
 //!
-//! As in etcd's clients, so that both can queue together: each holder of a lease has the key
-//! `prefix/lease`, and it is the turn of the one that was created first.
+//! The layout matches etcd's client libraries, so both can share a queue: each lease has the key
+//! `prefix/lease`, and the key that was created first wins.
 //!
-//! Invariant: a key is deleted only by who has it, by the end of its lease, or by the last call that
-//! has waited with it, if nobody was told that it has won.
+//! Invariant: a key is deleted only by its holder, by the end of its lease, or by the last call
+//! that waited with it, provided that no call reported it as the winner.
 
 use std::time::Duration;
 
@@ -20,58 +20,61 @@ use tonic::{Code, Status};
 use super::{Service, errors};
 use crate::auth::Caller;
 
-/// What a queue asks of its server. Why a trait: tests have one that answers late, or not at all.
+/// The server operations that a queue needs. It is a trait so that tests can delay or drop
+/// responses.
 pub(super) trait Store: Clone + Send + Sync + 'static {
     fn commit(&self, txn: TxnRequest) -> impl Future<Output = Result<TxnResponse, Status>> + Send;
 
-    /// One pair, linearizably, and the store's revision.
+    /// Reads one key-value pair linearizably. Also returns the store's revision.
     fn read(
         &self,
         range: RangeRequest,
     ) -> impl Future<Output = Result<(Revision, Option<KeyValue>), Status>> + Send;
 
-    /// Waits until a key that was there at a revision is deleted. May return before: look again.
+    /// Waits until a key that existed at `revision` is deleted. May return early, so the caller
+    /// must check again.
     fn wait_for_delete(
         &self,
         key: Bytes,
         revision: Revision,
     ) -> impl Future<Output = Result<(), Status>> + Send;
 
-    /// Waits a moment before something is asked again. False: nothing is to be asked any more.
+    /// Waits before a retry. Returns false if the caller should stop retrying.
     fn rest(&self) -> impl Future<Output = bool> + Send;
 }
 
-/// Between two attempts to give a place up.
+/// Delay between attempts to leave the queue.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A place in a queue: a key with a lease. All calls for one name with one lease share it.
+/// An entry in a queue: a key with a lease. All calls with the same name and lease share it.
 ///
-/// Each call writes the key when it begins. So the last writer is the latest call, and what an
-/// earlier one wants deleted is not deleted.
+/// Each call writes the key when it starts, so the last writer is the latest call, and an earlier
+/// call's cleanup does not delete the key.
 pub(super) struct QueueEntry<S: Store> {
     store: S,
     prefix: Bytes,
     pub(super) key: Bytes,
     pub(super) lease: i64,
-    /// When the key was created.
+    /// The key's create revision.
     pub(super) created: Revision,
-    /// When this call has written it.
+    /// The revision at which this call wrote the key.
     written: Revision,
-    /// Nobody was before it then.
+    /// Whether the key was first in the queue at that revision.
     is_first: bool,
-    /// When this value is dropped, its place in the queue is given up.
+    /// Whether dropping this value removes the key from the queue.
     is_temporary: bool,
 }
 
-/// Takes a place, and waits until nobody is before it. Also returns at which revision that was.
-/// `None`: the lease has ended in the meantime, and the key with it.
+/// Joins the queue and waits to be first. Returns the entry and the revision at which it was first,
+/// or `None` if the lease ended and the key was deleted.
 pub(super) async fn wait_for_turn<S: Store>(
     store: &S,
     name: &Bytes,
     lease: i64,
     value: Bytes,
 ) -> Result<Option<(QueueEntry<S>, Revision)>, Status> {
-    // In a task of its own: if the client goes away meanwhile, what comes of it is dropped.
+    // Use a separate task, so that the entry is still dropped and cleaned up if the client
+    // disconnects.
     let entering = enter(store.clone(), name.clone(), lease, value);
     let entered = tokio::spawn(Caller::current().run(entering)).await;
     let mut place = entered.map_err(|_| errors::stopped(errors::Certainty::Unknown))??;
@@ -99,13 +102,13 @@ async fn enter<S: Store>(
     let written = done.revision;
     let created = put.prev_kv.as_ref().map_or(written, |kv| kv.create_revision);
     let is_first = first.kvs.first().is_some_and(|first| first.key == key);
-    // Another call may wait with a key that was there, or have won.
+    // An existing key may belong to another call that is waiting or has won.
     let is_temporary = put.prev_kv.is_none();
     Ok(QueueEntry { store, prefix, key, lease, created, written, is_first, is_temporary })
 }
 
 impl<S: Store> QueueEntry<S> {
-    /// Waits until nobody is before it. Returns at which revision it was still there.
+    /// Waits until the entry is first. Returns a revision at which its key still existed.
     async fn wait(&self) -> Result<Option<Revision>, Status> {
         let Self { store, key, created, .. } = self;
         loop {
@@ -121,7 +124,8 @@ impl<S: Store> QueueEntry<S> {
         match found.filter(|found| found.create_revision == *created) {
             None => Ok(None),
             Some(found) if found.mod_revision == self.written => Ok(Some(revision)),
-            // A later call with this lease waits, too. It must not delete the key any more.
+            // A later call with this lease is also waiting. Rewrite the key so that it cannot
+            // delete it.
             Some(_) => rewrite(store, key, *created, self.lease, None).await,
         }
     }
@@ -134,8 +138,8 @@ impl<S: Store> Drop for QueueEntry<S> {
         }
         let store = self.store.clone();
         let is_last_writer = compare(&self.key, CompareTarget::Mod(self.written));
-        // An error may hide that nothing was deleted, and the key would hold up all others as long as
-        // its lease lives. Whoever has taken the place in the meantime may give it up.
+        // Retry, because after an error the key may remain and block the queue until its lease
+        // ends. If another call has taken over the key, that call cleans it up.
         let leaving = async move {
             while let Err(status) = delete_if(&store, is_last_writer.clone()).await
                 && matches!(status.code(), Code::Unavailable | Code::ResourceExhausted)
@@ -146,16 +150,17 @@ impl<S: Store> Drop for QueueEntry<S> {
     }
 }
 
-/// Deletes a key, whoever has it.
+/// Deletes a key, regardless of its holder.
 pub(super) async fn unlock(store: &impl Store, key: &Bytes) -> Result<Revision, Status> {
     match store.read(get(key)).await? {
-        // Not a later one: when this is done, its client may have the lock again.
+        // Delete only this generation of the key: by the time the delete is applied, the client may
+        // hold the lock again.
         (_, Some(held)) => leave(store, key, held.create_revision).await,
         (revision, None) => Ok(revision),
     }
 }
 
-/// Deletes the key of a place, unless it is another one's by now.
+/// Deletes an entry's key, unless it has been recreated.
 pub(super) async fn leave(
     store: &impl Store,
     key: &Bytes,
@@ -164,7 +169,7 @@ pub(super) async fn leave(
     delete_if(store, compare(key, CompareTarget::Create(created))).await
 }
 
-/// Deletes the key of a comparison if that holds.
+/// Deletes the compared key if the comparison holds.
 async fn delete_if(store: &impl Store, holds: Compare) -> Result<Revision, Status> {
     let delete = DeleteRangeRequest { key: holds.key.clone(), ..DeleteRangeRequest::default() };
     let (compare, success) = (vec![holds], vec![RequestOp::DeleteRange(delete)]);
@@ -172,8 +177,8 @@ async fn delete_if(store: &impl Store, holds: Compare) -> Result<Revision, Statu
     Ok(done.revision)
 }
 
-/// Writes the key of a place; without a value, or a lease, it keeps the one that it has. `None`: it
-/// is lost.
+/// Rewrites an entry's key. Without a value or lease, the existing one is kept. Returns `None` if
+/// the entry no longer exists.
 pub(super) async fn rewrite(
     store: &impl Store,
     key: &Bytes,
@@ -241,7 +246,7 @@ impl Store for Service {
 }
 
 impl Service {
-    /// The lease that a request names, or a new one if it names none.
+    /// Returns `lease`, or grants a new lease if it is 0.
     pub(super) async fn given_or_new_lease(&self, lease: i64) -> Result<i64, Status> {
         if lease != 0 {
             return Ok(lease);
@@ -251,10 +256,10 @@ impl Service {
     }
 }
 
-/// A session that brings no lease gets one of so many seconds, as in etcd.
+/// The TTL of the lease for a session that supplies none, as in etcd.
 const LEASE_TTL_S: i64 = 60;
 
-/// Whose turn it is under a prefix.
+/// A range request for the first entry under `prefix`.
 pub(super) fn first_of(prefix: &Bytes) -> RangeRequest {
     RangeRequest {
         key: prefix.clone(),
@@ -280,7 +285,8 @@ fn compare(key: &Bytes, target: CompareTarget) -> Compare {
     Compare { key: key.clone(), target, ..Compare::default() }
 }
 
-/// etcd implements this call through its own client, which drops the codes of refusals. So do we.
+/// etcd implements this call through its own client, which drops the codes of rejections. This does
+/// the same.
 fn as_by_client(status: &Status) -> Status {
     match status.code() {
         Code::NotFound | Code::InvalidArgument | Code::PermissionDenied | Code::Unauthenticated => {

@@ -1,4 +1,4 @@
-//! A range of any size, in parts: one revision, and memory for a part at a time.
+//! Streams a range of any size in parts, at one revision and with one part in memory at a time.
 
 use bytes::Bytes;
 use futures::stream;
@@ -12,21 +12,21 @@ use tonic::{Status, codegen::BoxStream};
 use super::{Service, convert, errors};
 use crate::request_memory::Urgency;
 
-/// Keys of the first part, before it is known how large they are.
+/// The key count of the first part, before record sizes are known.
 const FIRST_COUNT: i64 = 10;
-/// Keys of a part at most.
+/// Maximum key count of a part.
 const COUNT_MAX: i64 = 10_000;
 
-/// What is left of a range.
+/// The remainder of a streamed range.
 struct Parts {
     service: Service,
-    /// Who reads, once that was found out.
+    /// The authenticated client, set after the first part.
     client: Requester,
-    /// The next part.
+    /// The request for the next part.
     range: RangeRequest,
-    /// How many keys are still wanted; `None`: all.
+    /// The number of keys still to return. `None` means unlimited.
     left: Option<i64>,
-    /// The whole range's, once it is known.
+    /// The key count of the whole range, once known.
     count: i64,
     revision: Revision,
 }
@@ -61,7 +61,7 @@ impl Service {
     }
 }
 
-/// What would need the whole range before its first key.
+/// Rejects options that would need the whole range before the first key is sent.
 fn check_order(range: &RangeRequest) -> Result<(), Status> {
     let is_by_key = range.sort_target == SortTarget::Key && range.sort_order != SortOrder::Descend;
     if !is_by_key {
@@ -92,7 +92,7 @@ impl Parts {
             let linearizable = !range.serializable;
             self.service.read_keys(Query::Range(range), linearizable).await?
         } else {
-            // A token may end on the way: the client could not send another.
+            // The token may expire mid-stream, and the client cannot send a new one.
             let client = self.service.still(self.client.clone()).await?;
             let by = Requester { auth_revision: u64::MAX, ..client };
             let page = Box::new(Query::RangePage(range));
@@ -105,7 +105,7 @@ impl Parts {
         if is_first {
             self.client = self.service.identity(Urgency::Ordinary).await?;
             (self.count, self.revision) = (found.count, found.revision);
-            // What follows is of the same state.
+            // Later parts read the same revision.
             let is_newest = self.range.revision.0 <= 0;
             self.range.revision = if is_newest { found.revision } else { self.range.revision };
         }
@@ -123,7 +123,7 @@ impl Parts {
         Ok((pb::RangeStreamResponse { range_response: Some(response) }, is_last))
     }
 
-    /// The next part begins after the last key, and is as large as a part should be.
+    /// Starts the next part after the last key, with a limit that aims at the target size.
     fn go_on_after(&mut self, found: &RangeResponse) {
         let last = found.kvs.last().expect("there is more after some");
         self.range.key = Bytes::from([last.key.as_ref(), b"\0"].concat());

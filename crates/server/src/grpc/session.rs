@@ -1,4 +1,4 @@
-//! The service `kvraft.v1.Session`: a place in the replicated state for exactly-once.
+//! The `kvraft.v1.Session` service: replicated sessions for exactly-once requests.
 
 use kvraft_base::ClientId;
 use kvraft_kv::{Request, Response};

@@ -43,7 +43,7 @@ type PendingFile = oneshot::Receiver<Result<Arc<SnapshotFile>, Status>>;
 
 impl Service {
     pub(super) async fn stream_snapshot(&self) -> Result<BoxStream<pb::SnapshotResponse>, Status> {
-        // One that has lost its state, or has none yet, would save an empty one.
+        // A server that has lost its state, or has none yet, would produce an empty backup.
         self.read_state(false).await?;
         self.local_reads_open().await?;
         let applied = self.published().raft.applied;

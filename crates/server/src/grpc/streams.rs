@@ -1,4 +1,4 @@
-//! When a stream ends although its client goes on.
+//! The conditions under which the server ends a stream.
 
 use std::time::Duration;
 
@@ -15,11 +15,12 @@ use super::{
     front::{needs_leader, time_max},
 };
 
-/// As in etcd: so many election timeouts without a leader end a stream that needs one.
+/// The number of election timeouts without a leader that end a stream that requires one, as in
+/// etcd.
 pub(super) const LEADERLESS_TIMEOUTS: u32 = 3;
 
-/// Why nothing more can be read of a client's stream. As in etcd, a client that has gone has cancelled
-/// its call: it is no failure of the server, on which an alert would look.
+/// Converts an error from reading a client's stream. As in etcd, a disconnect counts as a
+/// cancellation, not as a server failure that would trigger alerts.
 pub(super) fn unreadable(status: Status) -> Status {
     match status.code() {
         Code::Unknown => Status::cancelled(status.message()),
@@ -37,21 +38,21 @@ pub(super) fn ends_without_leader(path: &str) -> bool {
     )
 }
 
-/// What ends one stream.
+/// The end conditions of one stream.
 pub(super) struct Ending {
     service: Service,
     stopping: watch::Receiver<bool>,
     led: watch::Receiver<bool>,
-    /// How long there may be no leader; `None`: for ever.
+    /// The maximum time without a leader. `None` means unlimited.
     leaderless_time_max: Option<Duration>,
-    /// Since when there is none.
+    /// The time at which the leader was lost.
     lost_at: Option<Instant>,
-    /// When the client's time is up. Clients of gRPC end the stream then, those of JSON do not.
+    /// The client's deadline. gRPC clients end the stream themselves, but JSON clients do not.
     deadline: Option<Instant>,
 }
 
 impl Service {
-    /// For a stream whose client has sent this metadata.
+    /// Builds the end conditions from a stream's metadata.
     pub(super) fn ending(&self, metadata: &MetadataMap) -> Ending {
         let leaderless_time_max = self.0.election_timeout * LEADERLESS_TIMEOUTS;
         let headers = metadata.as_ref();
@@ -70,25 +71,25 @@ impl Service {
         errors::stalled(self.board().stepping_aside(|_| true).await)
     }
 
-    /// Why a stream ends that needs a leader.
+    /// The error that ends a stream that requires a leader.
     fn leaderless_status(&self) -> Status {
         match self.board().has_been_led() {
             true => errors::failed(kvraft_replica::Failure::NoLeader),
-            // An etcd that has just started serves nobody before there is a leader.
+            // A newly started etcd serves no requests until there is a leader.
             false => errors::no_leader_now(),
         }
     }
 }
 
 impl Ending {
-    /// Counts from when the leader was lost, and not from now: whoever keeps a lease alive needs
-    /// the time to ask another server.
+    /// Counts from the loss of the leader instead of from now, so that a keep-alive client has time
+    /// to try another server.
     pub(super) fn since_loss(self) -> Self {
         let lost_at = self.service.board().leaderless_since();
         Self { lost_at, ..self }
     }
 
-    /// Returns when the stream has to end, and why. May be dropped and called again.
+    /// Waits until the stream must end, and returns the reason. Cancel-safe.
     pub(super) async fn reached(&mut self) -> Status {
         let Self { service, stopping, led, leaderless_time_max, lost_at, deadline } = self;
         tokio::select! {

@@ -1,6 +1,6 @@
-//! What an encoded transaction takes once it is decoded.
+//! Estimates the decoded size of a transaction before decoding it.
 //!
-//! Why before that: an operation may have two bytes when it comes, and takes a hundred then.
+//! An operation of two bytes on the wire can take a hundred in memory.
 
 use kvraft_proto::etcdserverpb as pb;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
@@ -13,10 +13,10 @@ const FAILURE: u32 = 3;
 /// A field of `RequestOp`.
 const REQUEST_TXN: u32 = 4;
 
-/// As many transactions within each other are decoded.
+/// The decoder's maximum nesting depth.
 const DEPTH_MAX: usize = 100;
 
-/// The memory of all comparisons and operations, about.
+/// Estimates the memory of all comparisons and operations.
 pub(super) fn decoded_size(txn: &[u8]) -> usize {
     size_within(txn, DEPTH_MAX)
 }
@@ -35,8 +35,8 @@ fn size_within(txn: &[u8], depth_max: usize) -> usize {
     fields(txn).map(size).sum()
 }
 
-/// The fields of a message that are messages or bytes, up to where it is malformed: the decoder does not
-/// get further either.
+/// Iterates over the length-delimited fields of a message. Stops at malformed data, as the decoder
+/// does.
 fn fields(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     std::iter::from_fn(move || {
         loop {

@@ -1,7 +1,6 @@
-//! Services of etcd's API that this version does not have: refused by name.
+//! Rejects unsupported services of etcd's API with an error that names them.
 //!
-//! Why: the library's own answer is a bare "unimplemented", which a person takes for a fault of the
-//! network or of the client.
+//! The library's bare "unimplemented" is easily mistaken for a network or client fault.
 
 use tonic::{
     body::Body,
@@ -9,7 +8,7 @@ use tonic::{
     service::Routes,
 };
 
-/// Refuses by name whatever `routes` do not serve.
+/// Adds a fallback that rejects by name everything that `routes` does not serve.
 pub(super) fn refuse_by_name(routes: Routes) -> Routes {
     let refuse = |uri: Uri| std::future::ready(refuse(uri.path()));
     routes.into_axum_router().fallback(refuse).into()

@@ -1,7 +1,7 @@
-//! The service `etcdserverpb.Watch`.
+//! The `etcdserverpb.Watch` service.
 //!
-//! Served by hand instead of by generated code: events are encoded once for all who watch the same,
-//! and go out as they are.
+//! It does not use the generated code, so that events can be encoded once for all watchers of the
+//! same keys and sent unchanged.
 
 use std::{convert::Infallible, pin::Pin, task::Poll};
 
@@ -34,14 +34,14 @@ use crate::{
     watch::{StreamEnd, WatchStream},
 };
 
-/// A client that does not read its responses is not listened to beyond this many.
+/// With this many unread responses, the client's requests are no longer read.
 const UNREAD_COUNT_MAX: usize = 10_000;
 
-/// Greatest request that was compressed, once it is unpacked: the stream keeps a buffer as large.
+/// Maximum decompressed size of a compressed request. The stream keeps a buffer of that size.
 const UNPACKED_SIZE_BYTES_MAX: usize = 64 << 10;
 
-/// A message to a client, other watchers of its stream that are told the same, and the events in
-/// it, encoded.
+/// A response, the ids of other watchers on the stream that receive the same response, and its
+/// encoded events.
 pub(super) type WatchMessage = (pb::WatchResponse, Vec<i64>, Bytes);
 
 /// The service for tonic's router.
@@ -100,7 +100,7 @@ fn watch(service: Service, request: http::Request<Body>) -> Result<http::Respons
     Ok(response)
 }
 
-/// How a client's messages are compressed.
+/// Parses the compression of the client's messages.
 fn encoding(headers: &HeaderMap) -> Result<Option<CompressionEncoding>, Status> {
     match headers.get("grpc-encoding").map(HeaderValue::as_bytes) {
         None | Some(b"identity") => Ok(None),
@@ -116,16 +116,16 @@ fn encoding(headers: &HeaderMap) -> Result<Option<CompressionEncoding>, Status> 
     }
 }
 
-/// Makes the frames of a client's stream, until that has to end.
+/// Produces the frames of a client's stream until it ends.
 struct FrameSource {
     client: Client,
-    /// Why the stream has to end; begun once, since it is waited for after every frame.
+    /// Resolves when the stream must end. Created once, because it is polled after every frame.
     ending: Pin<Box<dyn Future<Output = Status> + Send>>,
     frames: WatchFrames,
 }
 
 impl FrameSource {
-    /// The next frame; an error is the end.
+    /// Returns the next frame. An error ends the stream.
     async fn next(&mut self) -> Result<Bytes, Status> {
         let Self { client, ending, frames } = self;
         loop {
@@ -149,17 +149,17 @@ impl FrameSource {
 /// A stream of requests and responses.
 struct Client {
     service: Service,
-    /// `None` once the client has said all.
+    /// `None` once the client has closed its side.
     requests: Option<Streaming<pb::WatchRequest>>,
     watch: WatchStream,
     rights: WatchRights,
     count: WatchStreamCount,
-    /// A response that came after users or roles have changed.
+    /// A response that needs a permission check, because users or roles changed before it arrived.
     unchecked: Option<WatchResponse>,
 }
 
 impl Client {
-    /// What can be told at once: the quick way when there is a lot.
+    /// Returns a message that is ready without waiting. This is the fast path under load.
     fn next_ready(&mut self) -> Option<WatchMessage> {
         let response = self.watch.next_ready()?;
         if !self.rights.is_up_to_date(&self.service) {
@@ -169,7 +169,7 @@ impl Client {
         self.message_of(response)
     }
 
-    /// Takes requests until there is something to tell.
+    /// Handles requests until there is a message to send.
     async fn next(&mut self) -> Result<WatchMessage, Status> {
         loop {
             if let Some(response) = self.unchecked.take()
@@ -200,7 +200,7 @@ impl Client {
         }
     }
 
-    /// What is to be told, by what the client may watch now.
+    /// Converts a response after checking it against the client's current permissions.
     async fn checked_message(
         &mut self,
         response: WatchResponse,
@@ -212,18 +212,18 @@ impl Client {
         Ok(self.message_of(response))
     }
 
-    /// Does what is asked.
+    /// Handles one request.
     async fn take(&mut self, request: pb::WatchRequest) -> Result<(), Status> {
         self.service.0.edge.metrics.calls.on_stream_request("/etcdserverpb.Watch/Watch");
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
                 let mut request = watch_request(create);
-                // By old rights, a watcher could be refused for good. And clients take the revision
-                // here for the one that they have seen.
+                // Wait to catch up: stale permissions could reject a watcher permanently, and
+                // clients treat this server's revision as already seen.
                 self.service.ready(0).await?;
                 self.rights.admit(&self.service, &mut request).await?;
                 if request.start_revision == 0 {
-                    // "From now on" is not what this server has last heard of.
+                    // "From now on" must not start at a stale revision.
                     self.service.caught_up().await?;
                 }
                 self.watch.create(request, self.service.published().revision);
@@ -237,7 +237,7 @@ impl Client {
         Ok(())
     }
 
-    /// What the client is told of a response, if it may see it.
+    /// Converts a response, or returns `None` if the client may not see it.
     fn message_of(&mut self, mut response: WatchResponse) -> Option<WatchMessage> {
         let cancel_reason = self.rights.on_response(&mut response)?;
         self.count.on_response(response.created, response.canceled);
@@ -264,8 +264,8 @@ fn ended(end: StreamEnd) -> Status {
     }
 }
 
-/// The end of a stream for a reason that may pass. etcd's clients give up after "no leader", and
-/// after "too many requests" unless it has this code.
+/// Converts a transient error so that clients reopen the stream. etcd's clients give up after "no
+/// leader", and after "too many requests" unless its code is `Unavailable`.
 fn passing(status: Status) -> Status {
     match status.code() {
         Code::ResourceExhausted => Status::unavailable(status.message()),
@@ -279,7 +279,7 @@ fn watch_request(request: pb::WatchCreateRequest) -> WatchRequest {
     WatchRequest {
         no_put: filters(FilterType::Noput),
         no_delete: filters(FilterType::Nodelete),
-        // Else each would keep all that has come with it.
+        // Copied, because a slice would keep the whole receive buffer in memory.
         key: Bytes::copy_from_slice(&request.key),
         range_end: Bytes::copy_from_slice(&request.range_end),
         start_revision: request.start_revision,
@@ -296,8 +296,8 @@ mod tests {
 
     use super::*;
 
-    /// For etcd's Go client, all watches of a stream are over after "no leader" and after any code
-    /// but these.
+    /// etcd's Go client cancels all watches of a stream after "no leader", and after non-retryable
+    /// codes.
     #[test]
     fn a_stream_ends_so_that_its_client_opens_it_again() {
         for failure in [Failure::NoLeader, Failure::LeaderChanged, Failure::Busy, Failure::NoRoom] {

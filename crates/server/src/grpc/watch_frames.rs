@@ -1,6 +1,6 @@
-//! What a client that watches is told, as frames of its HTTP/2 stream.
+//! Encodes watch responses as HTTP/2 frames.
 //!
-//! Why not the gRPC library's encoder: it copies all events anew for each client that gets them.
+//! The gRPC library's encoder would copy all events for each client.
 
 use std::{collections::VecDeque, iter};
 
@@ -13,16 +13,16 @@ use tonic::Status;
 use super::{direct::put_prefix, watch::WatchMessage};
 use crate::watch::{LargeEvents, StreamEnd};
 
-/// What a frame of HTTP/2 holds, unless the client wants more. Responses that are ready gather
-/// until they fill one. Events that do so alone are sent without a copy.
+/// The default HTTP/2 frame size. Ready responses are batched until they fill a frame. Events that
+/// fill one alone are sent without copying.
 const FRAME_SIZE_BYTES: usize = 16 << 10;
 
-/// What stands before the events of a response, at most.
+/// Maximum size of a response without its events.
 const HEAD_SIZE_BYTES: usize = 64;
 
 /// Responses on their way, in order.
 pub(super) struct WatchFrames {
-    /// Complete frames, which leave first.
+    /// Complete frames, which are sent first.
     ready: VecDeque<Bytes>,
     /// Encoded responses, to which more can be added.
     written: BytesMut,
@@ -48,7 +48,7 @@ impl WatchFrames {
         let is_large = events.len() >= WatchOptions::LARGE_SIZE_BYTES && also.is_empty();
         let copied_size = if is_shared { 0 } else { events.len() };
         self.written.reserve((1 + also.len()) * (HEAD_SIZE_BYTES + copied_size));
-        // The header is the same for all. Protobuf joins what is encoded in parts.
+        // All watchers share the header. Protobuf merges separately encoded parts.
         let header = WatchResponse { header: message.header.take(), ..Default::default() };
         let header = header.encode_to_vec();
         for watch_id in iter::once(message.watch_id).chain(also) {
@@ -93,7 +93,7 @@ mod tests {
 
     use super::*;
 
-    /// Small and large events, in any order, are read back as each watcher was told them.
+    /// Any mix of small and large events decodes to the responses that were added.
     #[test]
     fn frames_are_the_messages_in_order() {
         let sizes = [10, FRAME_SIZE_BYTES, 0, 3 * FRAME_SIZE_BYTES, FRAME_SIZE_BYTES - 1, 7];
@@ -103,7 +103,7 @@ mod tests {
             while frames.has_room()
                 && let Some((size, revision)) = told.next()
             {
-                // Bytes of a field that is unknown here: 15, with a size.
+                // A length-delimited field with the unknown number 15.
                 let events = [&[0x7a][..], &varint(*size), &vec![7; *size]].concat();
                 let header = Some(ResponseHeader { revision, ..Default::default() });
                 let message = WatchResponse { header, watch_id: revision, ..Default::default() };

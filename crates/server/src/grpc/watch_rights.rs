@@ -1,10 +1,10 @@
-//! What the client of one stream may watch, also when that changes while it watches.
+//! Enforces the permissions of one watch stream, including changes while it is open.
 //!
-//! Whoever reads events looks here first. The core says that users or roles have changed before it
-//! hands out any event that came after, so that none slips through.
+//! Every event is checked here before it is sent. The core publishes a change to users or roles
+//! before any later event, so no event bypasses the check.
 //!
-//! What it lacks: streams that began while authentication was off. They end when it is turned on,
-//! and clients open them again.
+//! Limitation: streams opened while authentication was disabled end when it is enabled, and clients
+//! reopen them.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -18,21 +18,22 @@ use crate::request_memory::Urgency;
 /// First key and exclusive end.
 type Span = (Bytes, Bytes);
 
-/// A watcher that was asked for: what it is to watch, or why it is refused.
+/// A requested watcher: its key range, or the reason for its rejection.
 type Asked = Result<Span, String>;
 
-/// A revision from which nobody can watch.
+/// An invalid start revision, which makes the creation fail.
 const NEVER: i64 = -1;
 
 pub(super) struct WatchRights {
-    /// By which state of users and roles everything here was judged.
+    /// The auth status against which the watchers were checked.
     status: AuthStatus,
-    /// Who the client is, and at which revision of the users that was found out.
+    /// The client's identity and the auth revision at which it was verified.
     client: Requester,
-    /// What was asked for and not created yet, in order.
+    /// Watchers that are requested but not yet created, in order.
     creating: VecDeque<Asked>,
     watched: HashMap<i64, Span>,
-    /// Watchers whose end is not told yet. They get nothing any more.
+    /// Watchers that lost permission and whose cancellation is not sent yet. They receive no more
+    /// events.
     denied: HashSet<i64>,
 }
 
@@ -47,8 +48,8 @@ impl WatchRights {
         }
     }
 
-    /// Judges a watcher that is asked for, and fails if nobody can do that now. A refusal waits for its
-    /// turn behind everything that the client is still to be told: clients rely on that order.
+    /// Checks a requested watcher, and fails if the check is not possible now. A rejection is
+    /// queued behind all earlier responses, because clients rely on that order.
     pub(super) async fn admit(
         &mut self,
         service: &Service,
@@ -56,7 +57,7 @@ impl WatchRights {
     ) -> Result<(), Status> {
         let status = service.auth_status();
         if !status.enabled {
-            // Whatever begins now has to begin again once authentication is on.
+            // Watchers created now must be recreated once authentication is enabled.
             self.status = status;
             return Ok(());
         }
@@ -64,7 +65,7 @@ impl WatchRights {
             if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key.clone() };
         let span = (key, request.range_end.clone());
         if request.start_revision < 0 {
-            // It will be refused for that, by whomever it is.
+            // The negative revision is rejected regardless of the user.
             self.creating.push_back(Ok(span));
             return Ok(());
         }
@@ -95,12 +96,12 @@ impl WatchRights {
         Ok(span)
     }
 
-    /// Whether nothing has changed since everything here was judged.
+    /// Whether the auth status is unchanged since the last check.
     pub(super) fn is_up_to_date(&self, service: &Service) -> bool {
         self.status == service.auth_status()
     }
 
-    /// Judges all watchers anew; returns those that are to be cancelled.
+    /// Rechecks all watchers, and returns those to cancel.
     pub(super) async fn renew(&mut self, service: &Service) -> Result<Vec<i64>, Status> {
         let status = service.auth_status();
         if !status.enabled {
@@ -112,7 +113,7 @@ impl WatchRights {
             return Err(errors::auth_turned_on());
         }
         if self.creating.is_empty() {
-            // Else those that are being created are judged with the next response.
+            // Otherwise the watchers being created are checked with the next response.
             self.status = status;
         }
         let (ids, spans): (Vec<_>, Vec<_>) =
@@ -120,11 +121,11 @@ impl WatchRights {
         if ids.is_empty() {
             return Ok(ids);
         }
-        // It was found out once who that is. What counts is what that user may do now.
+        // The client is already authenticated, so only the user's current permissions matter.
         let by = Requester { user: self.client.user.clone(), auth_revision: u64::MAX };
         let watchable = match service.watchable(by, spans).await {
             Ok(watchable) => watchable,
-            // The user is no more.
+            // The user was deleted.
             Err(status) if status.code() == Code::PermissionDenied => vec![false; ids.len()],
             Err(status) => return Err(status),
         };
@@ -134,9 +135,11 @@ impl WatchRights {
         Ok(lost)
     }
 
-    /// Notes what a response says of a watcher. Returns why the watcher has ended if that is for
-    /// want of a permission, and `None` if the client must not see the response. Watchers that must
-    /// not are taken off.
+    /// Updates the watcher's state from a response, and removes denied watchers from its
+    /// recipients.
+    ///
+    /// Returns the cancel reason to send, which reports a missing permission if that ended the
+    /// watcher. Returns `None` if the client must not see the response.
     pub(super) fn on_response(&mut self, response: &mut WatchResponse) -> Option<String> {
         let id = response.watch_id;
         if response.created {
@@ -174,8 +177,8 @@ impl Service {
     }
 }
 
-/// Why a watcher is refused, as etcd words it. `None` if the error may pass: then the stream ends, and
-/// its client opens it again. A watcher that was refused would never come back.
+/// Formats a watcher's rejection as etcd does. Returns `None` for a transient error. The stream
+/// then ends and the client reopens it, whereas a rejected watcher is never retried.
 pub(super) fn refusal(status: &Status) -> Option<String> {
     let code = match status.code() {
         Code::InvalidArgument => "InvalidArgument",
@@ -190,7 +193,7 @@ pub(super) fn refusal(status: &Status) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// Watchers that are told the same may have different rights.
+    /// Watchers that share a response may have different permissions.
     #[test]
     fn only_who_may_watch_is_told() {
         let mut rights = WatchRights::new(AuthStatus { enabled: true, revision: 1 });

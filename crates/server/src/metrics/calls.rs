@@ -1,4 +1,4 @@
-//! Calls over gRPC: how many began, whose, how they ended, and, if wanted, how long they took.
+//! gRPC call metrics: calls started, client versions, status codes, and optional latencies.
 
 use std::{
     collections::HashMap,
@@ -22,7 +22,7 @@ use super::{
 };
 use crate::gateway::POOL;
 
-/// Every code, by its number, as Go names it.
+/// The Go names of the status codes, indexed by number.
 const CODES: [&str; 17] = [
     "OK",
     "Canceled",
@@ -52,11 +52,11 @@ const SERVER_STREAM: &str = "server_stream";
 /// Services that are not in the `.proto` files.
 const HEALTH: [(&str, &str); 2] = [("Check", UNARY), ("Watch", SERVER_STREAM)];
 
-/// All calls of one server.
+/// The call metrics of one server.
 pub(crate) struct Calls {
     methods: Vec<Method>,
     versions: ClientVersions,
-    /// The place of each method.
+    /// The index of each method in `methods`.
     by_path: HashMap<String, usize>,
 }
 
@@ -68,9 +68,9 @@ struct Method {
     /// Messages on streams. Those of unary calls follow from `started` and `handled`.
     stream_received: AtomicU64,
     stream_sent: AtomicU64,
-    /// By code.
+    /// Completed calls by status code.
     handled: [AtomicU64; CODES.len()],
-    /// There if it is wanted.
+    /// The latency histogram, if enabled.
     times: Option<Histogram>,
 }
 
@@ -177,12 +177,12 @@ fn kind(method: &MethodDescriptor) -> &'static str {
     }
 }
 
-/// A call that has begun. Whoever drops it before it has ended has given up.
+/// A call in progress. Dropping it before it ends counts as a cancellation.
 pub(crate) struct Call {
     metrics: Arc<Metrics>,
-    /// `None`: there is no such method, or it has ended.
+    /// `None` if the method is unknown or the call has ended.
     method: Option<usize>,
-    /// There if it is wanted how long it takes.
+    /// The start time, if latencies are enabled.
     began: Option<Instant>,
 }
 
@@ -219,7 +219,7 @@ impl Call {
         self.end(code);
     }
 
-    /// Notes how it ended, or will note it when the stream does.
+    /// Records the call's status now or, for a stream, when it ends.
     pub(crate) fn answered(mut self, response: Response<Body>) -> Response<Body> {
         let Some(method) = self.method else { return response };
         if let Some(code) = code_of(response.headers()) {
@@ -228,7 +228,7 @@ impl Call {
             self.end(Code::Ok);
         } else {
             let mut counter = MessageCounter::default();
-            // The trailers say at the end of a stream how that came.
+            // A stream's status is in its trailers.
             return response.map(|body| {
                 Body::new(body.inspect_frame(move |frame| {
                     let count = frame.data_ref().map_or(0, |data| counter.count(data));

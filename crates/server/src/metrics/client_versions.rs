@@ -1,7 +1,7 @@
-//! Calls by the version of the API that their client names. It tells operators whose clients are old.
+//! Counts calls by the client's API version, so that operators can find outdated clients.
 //!
-//! Invariant: clients choose the names, and so only a few short ones are kept; all others count as
-//! unknown.
+//! Invariant: clients choose the version strings, so only a few short ones are tracked. All others
+//! count as unknown.
 
 use std::sync::{
     OnceLock,
@@ -32,7 +32,7 @@ impl Version {
     }
 }
 
-/// All calls of one server.
+/// The per-version call counts of one server.
 pub(super) struct ClientVersions {
     unknown: Version,
     /// Filled from the front.
@@ -51,7 +51,7 @@ impl ClientVersions {
         calls.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// `None`: it is no version, or there are too many.
+    /// Returns `None` if `name` is not a valid version, or if all slots are taken.
     fn find(&self, name: &str) -> Option<&Version> {
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b".-+".contains(&byte);
         let is_version = (1..=VERSION_SIZE_BYTES_MAX).contains(&name.len())
@@ -100,7 +100,7 @@ mod tests {
             format!("{name},type=\"stream\"}} {streams}\n{name},type=\"unary\"}} {unary}\n")
         };
         assert!(page.contains(&samples("3.7", 1, 1)), "{page}");
-        // Six without a version, and all for which there was no room.
+        // Six calls without a valid version, plus all that found no free slot.
         let left = 100 - (VERSION_COUNT_MAX as u64 - 1);
         assert!(page.ends_with(&samples(UNKNOWN, 6 + left, 0)), "{page}");
         assert_eq!(page.lines().count(), 2 + 2 * (VERSION_COUNT_MAX + 1));

@@ -1,28 +1,28 @@
-//! How long something takes, in buckets.
+//! A latency histogram.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
 
-/// Counts durations by size.
+/// Counts durations in buckets.
 #[derive(Debug)]
 pub(crate) struct Histogram {
-    /// Of each bucket but the last, which has none; in order.
+    /// The ascending upper bounds of all buckets except the last, which is unbounded.
     bounds: Box<[Duration]>,
     buckets: Box<[AtomicU64]>,
     sum_ns: AtomicU64,
 }
 
 impl Histogram {
-    /// A bucket for each bound, and one without.
+    /// Creates a bucket for each bound, plus an unbounded one.
     pub(crate) fn new(bounds: impl IntoIterator<Item = Duration>) -> Self {
         let bounds: Box<[Duration]> = bounds.into_iter().collect();
         let buckets = (0..=bounds.len()).map(|_| AtomicU64::new(0)).collect();
         Self { bounds, buckets, sum_ns: AtomicU64::new(0) }
     }
 
-    /// So many bounds, each twice the one before.
+    /// Creates `count` bounds, each twice the previous one.
     pub(crate) fn doubling(first: Duration, count: usize) -> Self {
         let next = |bound: &Duration| Some(*bound * 2);
         Self::new(std::iter::successors(Some(first), next).take(count))
@@ -36,12 +36,12 @@ impl Histogram {
         self.sum_ns.fetch_add(ns, Ordering::Relaxed);
     }
 
-    /// The bounds that there are.
+    /// The finite upper bounds.
     pub(super) fn bounds(&self) -> impl Iterator<Item = Duration> {
         self.bounds.iter().copied()
     }
 
-    /// How many took at most as long as each bound, then how many there were.
+    /// The cumulative count for each bound, followed by the total.
     pub(super) fn totals(&self) -> Vec<u64> {
         let counts = self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed));
         let add = |sum: &mut u64, count| {

@@ -1,6 +1,6 @@
-//! What etcd has no names for: whose disk is short of space, and who is behind.
+//! Metrics that etcd lacks, such as disk space and replication lag.
 //!
-//! Labels are etcd's, so that these numbers can be joined with its own.
+//! They use etcd's labels, so they can be joined with etcd's metrics.
 
 use super::{Metrics, text::Text};
 use crate::{driver::ServerStatus, peers::PeerNet};

@@ -1,4 +1,4 @@
-//! All numbers as Prometheus reads them.
+//! Renders all metrics for Prometheus.
 
 use std::{collections::BTreeMap, sync::atomic::Ordering};
 
@@ -14,7 +14,7 @@ use crate::{
     peers::{PeerCounts, PeerNet},
 };
 
-/// What a server says at `/metrics`.
+/// Renders the `/metrics` page.
 pub(crate) fn page(edge: &ServerEdge) -> String {
     let (metrics, snapshot) = (&edge.metrics, edge.board.snapshot());
     let mut text = Text::default();
@@ -90,7 +90,7 @@ impl Metrics {
         let space = edge.board.space();
         let help = "Total size of the underlying database physically allocated in bytes.";
         text.gauge("etcd_mvcc_db_total_size_in_bytes", help, space.size_bytes);
-        // Its name before etcd 3.4, which widespread dashboards still ask for.
+        // The name before etcd 3.4, which popular dashboards still use.
         text.gauge("etcd_debugging_mvcc_db_total_size_in_bytes", help, space.size_bytes);
         let help = "Total size of the underlying database logically in use in bytes.";
         text.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", help, space.in_use_bytes);
@@ -174,7 +174,7 @@ fn write_limits(text: &mut Text, status: &ServerStatus) {
     }
 }
 
-/// What is in labels only.
+/// Writes the metrics whose information is only in labels.
 fn write_names(text: &mut Text, me: MemberId) {
     let minor = ETCD_VERSION.rsplit_once('.').map_or(ETCD_VERSION, |(minor, _)| minor);
     for (name, help, label, value) in [
@@ -202,7 +202,7 @@ fn write_names(text: &mut Text, me: MemberId) {
     }
 }
 
-/// How much of something there was for one peer.
+/// Selects one counter of a peer.
 type PeerCount = fn(&PeerCounts) -> u64;
 
 fn write_peers(text: &mut Text, me: MemberId, peers: &PeerNet) {

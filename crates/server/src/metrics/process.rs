@@ -1,4 +1,4 @@
-//! What the system says of this process. Other systems than Linux say nothing here.
+//! Process metrics from the OS. Those read from `/proc` are available only on Linux.
 
 use std::{
     fs,
@@ -8,7 +8,7 @@ use std::{
 use super::text::Text;
 use crate::open_files::open_files_max;
 
-/// Ticks of the clock in `/proc/self/stat`: the same on every system that this runs on.
+/// The clock tick rate of `/proc/self/stat`, which is the same on all supported systems.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 pub(super) fn write(text: &mut Text, began: SystemTime) {
@@ -37,14 +37,14 @@ pub(super) fn write(text: &mut Text, began: SystemTime) {
     }
 }
 
-/// Without the one that is open to count them.
+/// Counts open descriptors, except the one used for counting.
 fn open_files() -> Option<usize> {
     Some(fs::read_dir("/proc/self/fd").ok()?.count().saturating_sub(1))
 }
 
 fn processor_time() -> Option<f64> {
     let stat = fs::read_to_string("/proc/self/stat").ok()?;
-    // The name before it may hold anything.
+    // The process name before it may contain any character.
     let (_, fields) = stat.rsplit_once(')')?;
     let ticks = fields.split_ascii_whitespace().skip(11).take(2).map(str::parse::<f64>);
     Some(ticks.sum::<Result<f64, _>>().ok()? / TICKS_PER_SECOND)

@@ -10,7 +10,7 @@ use super::Histogram;
 /// A label and its value. Values come from this program, and need no escapes.
 pub(super) type Label<'a> = (&'a str, &'a str);
 
-/// A page that grows.
+/// A metrics page under construction.
 #[derive(Default)]
 pub(super) struct Text(String);
 
@@ -19,19 +19,19 @@ impl Text {
         self.0
     }
 
-    /// A number that goes up and down.
+    /// Writes a gauge.
     pub(super) fn gauge(&mut self, name: &str, help: &str, value: impl Display) {
         self.head(name, "gauge", help);
         self.sample(name, &[], value);
     }
 
-    /// A number that only goes up.
+    /// Writes a counter.
     pub(super) fn counter(&mut self, name: &str, help: &str, value: impl Display) {
         self.head(name, "counter", help);
         self.sample(name, &[], value);
     }
 
-    /// What is said once, before the samples of a name.
+    /// Writes the `HELP` and `TYPE` lines that precede a metric's samples.
     pub(super) fn head(&mut self, name: &str, kind: &str, help: &str) {
         self.line(format_args!("# HELP {name} {help}\n# TYPE {name} {kind}"));
     }

@@ -39,10 +39,10 @@ use crate::{
 
 type Socket = WebSocketStream<Stream>;
 
-/// Wait for room in this server before a bulk frame is offered again.
+/// Delay before a bulk frame is offered again to a full inbox.
 const ROOM_RETRY: Duration = Duration::from_millis(2);
 
-/// Why an incoming connection was refused or has ended.
+/// The reason why an incoming connection was rejected or closed.
 #[derive(Debug, thiserror::Error)]
 enum AcceptError {
     #[error("{0}")]
@@ -111,7 +111,7 @@ pub(super) async fn accept(net: Arc<Net>, ports: Vec<Port>) {
             }
         }
     }
-    // Closes the port before the connections, so that nobody comes back in between.
+    // Close the port before the connections, so that no peer reconnects in between.
     drop(listener);
     while connections.join_next().await.is_some() {}
 }
@@ -125,7 +125,7 @@ fn has_left(error: &tungstenite::Error) -> bool {
     }
 }
 
-/// A connection whose greeting was welcomed.
+/// A connection whose greeting was accepted.
 struct Greeted {
     socket: Socket,
     peer: Arc<Peer>,
@@ -208,14 +208,14 @@ async fn refuse(socket: Socket, reason: String) -> Result<Greeted, AcceptError> 
     part(socket, &answer, AcceptError::Refused(reason)).await
 }
 
-/// Says why a connection ends, and ends it.
+/// Sends the reason for closing a connection, then closes it.
 async fn part(
     mut socket: Socket,
     answer: &Answer,
     error: AcceptError,
 ) -> Result<Greeted, AcceptError> {
     say(&mut socket, answer).await?;
-    // Best effort: the reason has been said.
+    // Best effort: the reason is already sent.
     time::timeout(FAREWELL_MAX, socket.close(None)).await.ok();
     Err(error)
 }
@@ -225,7 +225,7 @@ async fn say(socket: &mut Socket, answer: &Answer) -> Result<(), AcceptError> {
     sent.map_err(AcceptError::Socket)
 }
 
-/// Whether a greeting is for this server, and if not, what is wrong with it.
+/// Checks that a greeting is addressed to this server.
 fn check(net: &Net, hello: &Hello) -> Result<(), String> {
     let config = &net.config;
     if hello.to == MemberId::ZERO {
@@ -244,7 +244,7 @@ fn check(net: &Net, hello: &Hello) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether a peer's terms for reads by lease are this server's, and if not, both.
+/// Checks that a peer's lease read settings match this server's. The error describes both.
 fn check_terms(net: &Net, hello: &Hello) -> Result<(), String> {
     if hello.lease == net.config.lease {
         return Ok(());
@@ -266,7 +266,7 @@ async fn serve(net: &Net, greeted: Greeted) {
         return; // Its next greeting is told why.
     };
     tracing::debug!(peer = %hex(peer.id), lane = kind.name(), incarnation, "peer has connected");
-    // Each is polled when it has come, and not with every frame.
+    // `FuturesUnordered` polls each signal only when it is woken, not on every frame.
     let mut signals = FuturesUnordered::<BoxFuture<'_, AcceptError>>::new();
     signals.push(net.stopped().map(|()| AcceptError::Closed).boxed());
     signals.push(peer.gone().map(|()| AcceptError::Gone).boxed());
@@ -292,7 +292,7 @@ async fn serve(net: &Net, greeted: Greeted) {
     }
 }
 
-/// Hands on checked frames.
+/// Verifies and delivers frames.
 async fn read(
     net: &Net,
     peer: &Peer,
@@ -315,7 +315,7 @@ async fn read(
                     Err(error) => return AcceptError::BadFrame { number, error },
                 }
             }
-            // The answer to a ping is written by the library with the next read.
+            // The library sends the pong during the next read.
             Some(Ok(Message::Ping(_) | Message::Pong(_))) => {}
             Some(Ok(Message::Close(_))) | None => return AcceptError::Closed,
             Some(Ok(Message::Text(_) | Message::Frame(_))) => {
@@ -327,9 +327,9 @@ async fn read(
     }
 }
 
-/// Gives a frame to the server. On the bulk connection, nothing more is read until there is room:
-/// the sender has more, and its turn to wait has come. On the control connection, what finds no
-/// room is old before there is some, and is dropped.
+/// Delivers a frame to the server. If the inbox is full, the bulk connection stops reading, which
+/// applies backpressure to the sender. The control connection drops the frame, because it would be
+/// stale by the time there is room.
 async fn hand_on(net: &Net, peer: &Peer, kind: ConnectionKind, connection: u64, payload: Bytes) {
     let patience = net.config.patience(kind) / 2;
     let deadline = time::Instant::now() + patience;
@@ -341,7 +341,7 @@ async fn hand_on(net: &Net, peer: &Peer, kind: ConnectionKind, connection: u64, 
     }
 }
 
-/// Tells a frame that breaks the rules from a connection that just broke.
+/// Distinguishes a protocol violation from a broken connection.
 fn broken(number: u64, error: tungstenite::Error) -> AcceptError {
     use tungstenite::{Error, error::ProtocolError};
     match error {

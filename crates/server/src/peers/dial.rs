@@ -1,8 +1,8 @@
-//! The outgoing side: keeps one connection to one peer, and writes the queue to it.
+//! The outgoing side: maintains one connection to one peer, and writes the queue to it.
 //!
-//! A server that hears of a later process of the same member tries for a while before it ends: if
-//! its clock was set back, that process may be its own earlier life, whose connections are about to
-//! close.
+//! If a peer reports a later process of the same member, this server retries for a while before it
+//! exits. If its clock was set back, that process may be its own previous run, whose connections
+//! are about to close.
 
 use std::{
     sync::{
@@ -42,13 +42,13 @@ pub(super) type Socket = WebSocketStream<Stream>;
 /// that a ping is never far behind.
 const BATCH_SIZE_BYTES_MAX: usize = 512 * 1024;
 
-/// Least time without progress that ends a write, however short the patience.
+/// Minimum timeout for a stalled write, however short the silence timeout is.
 const WRITE_MIN: Duration = Duration::from_secs(5);
 
 /// A new peer has this many times `silence_max` to start listening: 5 s by default.
 const START_GRACE_FACTOR: u32 = 5;
 
-/// Why an outgoing connection did not come about or has ended.
+/// The reason why an outgoing connection failed or closed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DialError {
     #[error("cannot connect: {0}")]
@@ -88,7 +88,7 @@ pub(super) enum DialError {
 }
 
 impl DialError {
-    /// Whether the peer has said no, and not only now.
+    /// Whether the error is unlikely to go away on a retry.
     fn is_permanent(&self) -> bool {
         matches!(
             self,
@@ -101,9 +101,9 @@ impl DialError {
     }
 }
 
-/// Keeps a connection until the server stops, or the peer is none any more.
+/// Maintains a connection until the server stops or the peer is removed.
 pub(super) async fn dial(net: Arc<Net>, peer: Arc<Peer>, kind: ConnectionKind) {
-    // Each is polled when it has come, and not with every frame.
+    // `FuturesUnordered` polls each signal only when it is woken, not on every frame.
     let mut ends = FuturesUnordered::<BoxFuture<'_, ()>>::new();
     ends.push(net.stopped().boxed());
     ends.push(peer.gone().boxed());
@@ -111,16 +111,16 @@ pub(super) async fn dial(net: Arc<Net>, peer: Arc<Peer>, kind: ConnectionKind) {
         _ = ends.next() => {}
         () = stay_connected(&net, &peer, kind) => {}
     }
-    // Any way no connection is left; the queue must not fill up for nobody.
+    // In either case the connection is gone, so close the queue.
     peer.outgoing_down(kind);
 }
 
-/// Dials, writes until the connection ends, waits, and begins again.
+/// Dials, writes until the connection ends, backs off, and repeats.
 async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
     let mut backoff = Backoff::new(net, peer, kind);
     let mut problems = ProblemLog::new(net.config.silence_max * START_GRACE_FACTOR);
     let mut claims = Claims::default();
-    // Which of the addresses is tried.
+    // The index of the address to try.
     let mut turn = 0;
     loop {
         let mut kicked = peer.kick.subscribe();
@@ -147,7 +147,7 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
             }
             Err(problem) => {
                 if problem.is_permanent() {
-                    // It will not change its mind soon.
+                    // A quick retry would fail again.
                     backoff.slow();
                 }
                 turn += 1;
@@ -157,8 +157,9 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
         };
         problems.log(peer.id, kind, address, &problem);
         claims.hear(net, peer, &problem);
-        // The next address is tried at once, and all of them again after a while, or when there are
-        // others. A connection that works stays meanwhile: the new addresses may be wrong.
+        // Try the next address immediately. After the last one, back off, unless the addresses
+        // change. A change does not close a working connection, because the new addresses may be
+        // wrong.
         let wait = if more { Duration::ZERO } else { backoff.next() };
         tokio::select! {
             () = time::sleep(wait) => {}
@@ -168,8 +169,9 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
     }
 }
 
-/// Since when a peer says what this server would have to end for. Said once it may be out of date:
-/// the peer is behind, or has not noticed yet who is gone. A welcome takes it back.
+/// The times since which a peer has claimed that this server must exit. A single claim may be
+/// stale: the peer may be behind, or may not have noticed a disconnect yet. An accepted greeting
+/// resets the claims.
 #[derive(Default)]
 struct Claims {
     superseded: Option<Instant>,
@@ -177,8 +179,8 @@ struct Claims {
 }
 
 impl Claims {
-    /// Tells the server of what was said for long enough. That nobody answers at one address says
-    /// nothing about what was heard of a removal at another.
+    /// Reports a claim that has persisted long enough. A failure at one address does not reset a
+    /// removal claim from another.
     fn hear(&mut self, net: &Net, peer: &Peer, problem: &DialError) {
         match problem {
             DialError::Superseded { incarnation } => {
@@ -214,7 +216,7 @@ async fn greet_in_time(
     greeted.unwrap_or(Err(DialError::Slow(HANDSHAKE_MAX)))
 }
 
-/// Connects and introduces this server. Yields the peer's incarnation, too.
+/// Connects and sends the greeting. Also returns the peer's incarnation.
 async fn greet(
     net: &Net,
     peer: &Peer,
@@ -251,7 +253,7 @@ async fn greet(
     }
 }
 
-/// Connects to a peer port, says who is there, and reads the answer.
+/// Connects to a peer port, sends `hello`, and reads the answer.
 pub(super) async fn exchange_hello(
     address: &str,
     tls: Option<&PeerTls>,
@@ -293,13 +295,13 @@ async fn write_frames(
     let mut ticks = time::interval(net.config.ping_interval_on(kind));
     ticks.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
     let moved = socket.get_ref().moved();
-    // The oldest ping without an answer, and how much was written before it.
+    // The time of the oldest unanswered ping, and the bytes written before it.
     let mut unanswered: Option<(Instant, u64)> = None;
-    // So much is known to have arrived.
+    // The number of bytes known to have arrived.
     let mut arrived = moved.load(Ordering::Relaxed);
     let mut number = 0;
     loop {
-        // In this order: what has arrived before what is late, pings before a busy queue.
+        // Biased: check for input before the timeout, and send pings before a busy queue.
         let written = tokio::select! {
             biased;
             message = socket.next() => match message {
@@ -339,7 +341,7 @@ async fn write_frames(
     }
 }
 
-/// Gives a write time for as long as it makes progress: a peer that reads nothing is found out.
+/// Runs a write for as long as it makes progress. This detects a peer that does not read.
 async fn in_time(
     patience: Duration,
     moved: &AtomicU64,
@@ -352,7 +354,7 @@ async fn in_time(
     }
 }
 
-/// Writes one batch with one flush; asks to be called again if more is waiting.
+/// Writes one batch with one flush, and signals the queue again if more is waiting.
 async fn drain(
     peer: &Peer,
     kind: ConnectionKind,
@@ -375,7 +377,7 @@ async fn drain(
     Ok(())
 }
 
-/// Growing, jittered waits between attempts.
+/// Exponential backoff with jitter.
 struct Backoff {
     min: Duration,
     max: Duration,
@@ -403,7 +405,7 @@ impl Backoff {
         self.next = self.max;
     }
 
-    /// Between half of the current wait and all of it; then the wait doubles.
+    /// Returns a delay between half and all of the current backoff, then doubles the backoff.
     fn next(&mut self) -> Duration {
         let wait = self.next;
         self.next = (wait * 2).min(self.max);

@@ -39,29 +39,28 @@ use prost::Message as _;
 
 use super::Introduction;
 
-/// Oldest protocol that this build speaks.
+/// The oldest supported protocol version.
 pub(super) const PROTOCOL_MIN: u32 = 1;
 /// Newest protocol that this build speaks.
 pub(super) const PROTOCOL_MAX: u32 = PROTOCOL_IDENTITY;
-/// The protocol in which a dialer says where it can be reached, and understands that it was
-/// removed.
+/// The first version in which a dialer sends its addresses and understands the "removed" answer.
 pub(super) const PROTOCOL_MEMBERS: u32 = 2;
-/// The protocol in which a dialer says whether reads are answered by lease, and on what terms.
+/// The first version in which a dialer sends its lease read settings.
 pub(super) const PROTOCOL_LEASE: u32 = 3;
 /// The protocol in which servers exchange their [`PeerIdentity`].
 const PROTOCOL_IDENTITY: u32 = 4;
-/// Optional abilities; none yet.
+/// Optional feature flags. None are defined yet.
 pub(super) const FEATURES: u64 = 0;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"kvrp");
 
-/// Bytes in front of every payload.
+/// The size of the checksum before each payload.
 const SEAL_SIZE: usize = 4;
 
 /// Greatest WebSocket message: the greatest payload and its checksum.
 pub(super) const MESSAGE_SIZE_BYTES_MAX: usize = FRAME_SIZE_BYTES_CEILING + SEAL_SIZE;
 
-/// The first frame of a connection: who is there and what it wants.
+/// The greeting: the first frame of a connection, which identifies the dialer and its target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Hello {
     pub(super) protocol_min: u32,
@@ -72,17 +71,17 @@ pub(super) struct Hello {
     pub(super) incarnation: u64,
     pub(super) kind: ConnectionKind,
     pub(super) features: u64,
-    /// Where the dialer can be reached: for those who do not know it yet. Never anything before
+    /// The dialer's addresses, for peers that do not know it yet. Empty before
     /// [`PROTOCOL_MEMBERS`].
     pub(super) addresses: Vec<String>,
-    /// On what terms reads are answered by lease, if they are. Nothing before [`PROTOCOL_LEASE`].
+    /// The lease read settings, if enabled. `None` before [`PROTOCOL_LEASE`].
     pub(super) lease: Option<LeaseTerms>,
     /// The dialer's evidence of its cluster. `None` before [`PROTOCOL_IDENTITY`].
     pub(super) identity: Option<Box<PeerIdentity>>,
 }
 
-/// What all servers of a cluster must have in common when reads are answered by lease: how long
-/// the others are loyal to a leader, and how much of that the clocks may take away.
+/// The settings that must match on all servers for lease reads: how long followers refuse to elect
+/// another leader, and how much of that time clock drift may consume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseTerms {
     /// The election timeout.
@@ -92,7 +91,7 @@ pub struct LeaseTerms {
 }
 
 impl LeaseTerms {
-    /// As the settings are called.
+    /// Formats the terms with the names of the configuration keys.
     pub(super) fn describe(terms: Option<Self>) -> String {
         match terms {
             None => "lease-reads = false".to_owned(),
@@ -104,7 +103,7 @@ impl LeaseTerms {
     }
 }
 
-/// Why a greeting was not understood.
+/// An error in decoding a greeting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum HelloError {
     #[error(
@@ -142,7 +141,7 @@ impl Hello {
         writer.finish()
     }
 
-    /// Reads a greeting; fields behind the last known one belong to later versions.
+    /// Decodes a greeting. Trailing fields from later versions are ignored.
     pub(super) fn decode(bytes: Bytes) -> Result<Self, HelloError> {
         let mut reader = Reader::new(bytes);
         let magic = reader.u32("magic")?;
@@ -151,7 +150,7 @@ impl Hello {
         }
         let (min, max) = (reader.u32("protocol min")?, reader.u32("protocol max")?);
         if max < PROTOCOL_MIN || PROTOCOL_MAX < min {
-            // The rest may have another shape.
+            // The rest may have a different layout.
             return Err(HelloError::Version { min, max });
         }
         Ok(Self {
@@ -200,7 +199,7 @@ fn decode_identity(reader: &mut Reader) -> Result<Option<Box<PeerIdentity>>, Dec
 fn encode_lease(writer: &mut Writer, lease: Option<LeaseTerms>) {
     writer.u8(u8::from(lease.is_some()));
     if let Some(LeaseTerms { election_timeout, drift_ppm_max }) = lease {
-        // Over 500 years are all the same.
+        // Saturates at over 500 years.
         writer.u64(u64::try_from(election_timeout.as_nanos()).unwrap_or(u64::MAX));
         writer.u32(drift_ppm_max);
     }
@@ -239,7 +238,7 @@ fn decode_addresses(reader: &mut Reader) -> Result<Vec<String>, DecodeError> {
     Ok(addresses)
 }
 
-/// What the accepting side says to a greeting.
+/// The acceptor's response to a greeting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Answer {
     Welcome { protocol: u32, incarnation: u64, features: u64 },
@@ -317,7 +316,7 @@ fn decode_reason(reader: &mut Reader) -> Result<String, DecodeError> {
     Ok(String::from_utf8_lossy(&reader.bytes("reason")?).into_owned())
 }
 
-/// Puts the checksum in front of a payload.
+/// Prepends the checksum to a payload.
 pub(super) fn seal(number: u64, payload: &[u8]) -> Bytes {
     assert!(payload.len() <= FRAME_SIZE_BYTES_CEILING, "oversized frames are refused by send");
     let mut frame = Vec::with_capacity(SEAL_SIZE + payload.len());
@@ -326,7 +325,7 @@ pub(super) fn seal(number: u64, payload: &[u8]) -> Bytes {
     Bytes::from(frame)
 }
 
-/// Checks a frame and yields its payload, shared.
+/// Verifies a frame and returns its payload without copying.
 pub(super) fn unseal(number: u64, frame: Bytes) -> Result<Bytes, DecodeError> {
     let mut reader = Reader::new(frame);
     let expected = reader.u32("checksum")?;

@@ -1,9 +1,9 @@
-//! What is known of one peer: its addresses, its connections, its queues, its counters.
+//! The state of one peer: addresses, connections, queues and counters.
 //!
 //! Invariants:
-//! - `Connected` and `Disconnected` alternate, beginning with `Connected`;
-//! - frames of a kind are delivered in the order in which they were sent, with gaps: a newer
-//!   incoming connection of a kind silences the older one before its own first frame.
+//! - `Connected` and `Disconnected` alternate, starting with `Connected`;
+//! - frames of one kind are delivered in send order, possibly with gaps. A new incoming connection
+//!   disables the older one of its kind before it delivers its first frame.
 
 use std::{
     sync::{
@@ -26,50 +26,50 @@ use crate::metrics::Histogram;
 /// One peer, shared by the tasks of its connections.
 pub(super) struct Peer {
     pub(super) id: MemberId,
-    /// What it is to this server.
+    /// The peer's membership status.
     pub(super) standing: watch::Sender<Standing>,
     places: Mutex<Places>,
-    /// Changes when they do: what is dialled may be out of date.
+    /// Changes when the addresses change, so that dialers retry.
     pub(super) moved: watch::Sender<u64>,
     events: Events,
     queues: [Queue; 2],
     state: Mutex<State>,
-    /// Ends every connection when it changes.
+    /// A change closes all connections.
     pub(super) kick: watch::Sender<u64>,
-    /// The number of the incoming connection in force, by kind; older ones end.
+    /// The number of the current incoming connection of each kind. Older ones close.
     incoming: [watch::Sender<u64>; 2],
-    /// The peer has shown that it lives: dial it now.
+    /// Notified when the peer connects, to trigger an immediate dial.
     pub(super) nudge: Notify,
     pub(super) counters: Counters,
-    /// How soon pings on the control connection are answered.
+    /// Ping round-trip times on the control connection.
     pub(super) round_trips: Histogram,
 }
 
-/// Where a peer may be.
+/// The candidate addresses of a peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Places {
-    /// As this server was told, the likeliest first.
+    /// From the membership or the configuration, most likely first.
     pub(super) known: Vec<String>,
-    /// As the peer itself says. What this server was told may be wrong, or out of date.
+    /// From the peer's own greeting, since the known addresses may be wrong or stale.
     pub(super) said: Vec<String>,
 }
 
-/// What a peer is to this server.
+/// A peer's membership status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Standing {
-    /// It is in the configuration.
+    /// In the configuration.
     Member,
-    /// It is not, and has come all the same; looked at again then.
+    /// Connected, but not in the configuration.
     Guest {
-        /// When.
+        /// The time of the next check.
         until: time::Instant,
     },
-    /// It was in the configuration, and is told the last of it.
+    /// Removed from the configuration, but still receiving its last messages.
     Leaving {
-        /// When its connections end.
+        /// The time at which its connections close.
         until: time::Instant,
     },
-    /// Nobody.
+    /// No longer a peer.
     Gone,
 }
 
@@ -77,12 +77,12 @@ pub(super) enum Standing {
 struct State {
     /// The outgoing control connection is up.
     outgoing: bool,
-    /// Number of the incoming connection in force, by kind.
+    /// The number of the current incoming connection of each kind.
     incoming: [Option<u64>; 2],
-    /// The process that they are from.
+    /// The incarnation of the process that opened them.
     incarnation: u64,
     incoming_count: u64,
-    /// What was last reported.
+    /// The last reported connection state.
     connected: bool,
     disconnected_at: Option<Instant>,
 }
@@ -118,7 +118,7 @@ impl Peer {
         }
     }
 
-    /// Where it may be, the likeliest first.
+    /// The peer's addresses, most likely first.
     pub(super) fn addresses(&self) -> Vec<String> {
         let Places { known, said } =
             self.places.lock().unwrap_or_else(PoisonError::into_inner).clone();
@@ -131,12 +131,12 @@ impl Peer {
         self.places.lock().unwrap_or_else(PoisonError::into_inner).known.clone()
     }
 
-    /// It is to be found there from now on, as the cluster or the configuration says.
+    /// Sets the addresses from the membership or the configuration.
     pub(super) fn move_to(&self, addresses: Vec<String>) {
         self.change_places(|places| places.known = addresses);
     }
 
-    /// It says that it is to be found there.
+    /// Sets the addresses from the peer's greeting.
     pub(super) fn says(&self, addresses: Vec<String>) {
         self.change_places(|places| places.said = addresses);
     }
@@ -154,18 +154,18 @@ impl Peer {
         matches!(*self.standing.borrow(), Standing::Guest { .. })
     }
 
-    /// Whether it has a connection to this server.
+    /// Whether the peer has an incoming connection to this server.
     pub(super) fn is_heard(&self) -> bool {
         self.state().incoming.iter().any(Option::is_some)
     }
 
-    /// Returns when this is no peer any more.
+    /// Waits until this is no longer a peer.
     pub(super) async fn gone(&self) {
-        // An error means that nobody can change it any more, and nothing waits then.
+        // An error means that the sender was dropped, in which case there are no waiters.
         self.standing.subscribe().wait_for(|standing| *standing == Standing::Gone).await.ok();
     }
 
-    /// Returns when its time may be over.
+    /// Waits until the peer's deadline passes or it is gone.
     pub(super) async fn expired(&self) {
         let mut standing = self.standing.subscribe();
         loop {
@@ -195,7 +195,7 @@ impl Peer {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// An outgoing connection is up.
+    /// Records that an outgoing connection is up.
     pub(super) fn outgoing_up(&self, kind: ConnectionKind) {
         self.counters.connects.fetch_add(1, Ordering::Relaxed);
         self.queue(kind).open();
@@ -206,7 +206,7 @@ impl Peer {
         }
     }
 
-    /// An outgoing connection is down.
+    /// Records that an outgoing connection is down.
     pub(super) fn outgoing_down(&self, kind: ConnectionKind) {
         let dropped = self.queue(kind).close();
         self.counters.frames_dropped.fetch_add(dropped, Ordering::Relaxed);
@@ -217,15 +217,15 @@ impl Peer {
         }
     }
 
-    /// The later process that is connected as this member, if there is one.
+    /// Returns the incarnation of a later process that is connected as this member, if any.
     pub(super) fn successor_of(&self, incarnation: u64) -> Option<u64> {
         let state = self.state();
         let connected = state.incoming.iter().any(Option::is_some);
         (connected && incarnation < state.incarnation).then_some(state.incarnation)
     }
 
-    /// An incoming connection was welcomed. Yields its number, and a signal that changes when a
-    /// newer one takes its place. `None`: a later process has come in between.
+    /// Registers an accepted incoming connection. Returns its number, and a signal that changes
+    /// when it is replaced. Returns `None` if a later process has connected in the meantime.
     pub(super) fn incoming_up(
         &self,
         kind: ConnectionKind,
@@ -260,7 +260,7 @@ impl Peer {
         Some((number, replacement))
     }
 
-    /// A later process has greeted: the connections of the one before it end, of both kinds.
+    /// Closes both incoming connections of the previous process, because a later one has connected.
     fn end_earlier_process(&self, state: &mut State) {
         for at in 0..state.incoming.len() {
             if state.incoming[at].take().is_some() {
@@ -271,7 +271,7 @@ impl Peer {
         self.report(state, false);
     }
 
-    /// An incoming connection has ended.
+    /// Records that an incoming connection has closed.
     pub(super) fn incoming_down(&self, kind: ConnectionKind, number: u64) {
         let mut state = self.state();
         let at = usize::from(kind.number());
@@ -284,8 +284,8 @@ impl Peer {
         }
     }
 
-    /// The peer answered on the outgoing control connection. If only its own connection to us was
-    /// lost and has not come back, it counts as connected again after `grace`.
+    /// Handles a pong on the outgoing control connection. If only the incoming connection was lost
+    /// and has not returned, the peer counts as connected again after `grace`.
     pub(super) fn outgoing_alive(&self, grace: Duration) {
         let mut state = self.state();
         if state.disconnected_at.is_some_and(|at| grace <= at.elapsed()) {
@@ -294,7 +294,7 @@ impl Peer {
         }
     }
 
-    /// Hands a frame on, unless a newer connection has taken over. False: there was no room for it.
+    /// Delivers a frame, unless its connection was replaced. Returns false if the inbox is full.
     pub(super) fn deliver(&self, kind: ConnectionKind, number: u64, payload: Bytes) -> bool {
         let state = self.state();
         if state.incoming[usize::from(kind.number())] != Some(number) {
@@ -313,17 +313,17 @@ impl Peer {
         taken
     }
 
-    /// This process has been told again and again that a later one runs as the same member.
+    /// Reports the peer's repeated claim that a later process runs as this member.
     pub(super) fn superseded(&self, incarnation: u64) {
         self.events.take(PeerEvent::Superseded { peer: self.id, incarnation });
     }
 
-    /// The peer says that this server was removed from the cluster.
+    /// Reports the peer's claim that this server was removed from the cluster.
     pub(super) fn told_removed(&self, index: Index) {
         self.events.take(PeerEvent::Removed { peer: self.id, index });
     }
 
-    /// Reports a change, once, while the state is locked, so that reports keep their order.
+    /// Reports each change once, with the state locked so that reports stay in order.
     fn report(&self, state: &mut State, connected: bool) {
         if state.connected == connected {
             return;

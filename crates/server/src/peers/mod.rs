@@ -1,20 +1,19 @@
-//! How servers reach each other: WebSocket connections that come back by themselves.
+//! The peer transport: WebSocket connections that reconnect automatically.
 //!
-//! Each server dials every other with two connections, control and bulk; frames travel from dialer
-//! to acceptor only, so a pair of servers has two connections in each direction and both can be
-//! busy at once without a lock between reading and writing.
+//! Each server dials every other with two connections, control and bulk. Frames flow only from
+//! dialer to acceptor, so a pair of servers has two connections in each direction, and reading and
+//! writing need no shared lock.
 //!
 //! Invariants:
-//! - [`PeerNet::send`] never blocks and never awaits; what finds no room or no connection is
-//!   dropped, counted, and said to be. Raft tolerates loss;
-//! - a slow or dead peer has its own tasks and queues, so it delays nobody else;
-//! - a frame is delivered whole, checked and in order, or not at all; a connection that delivers
-//!   anything else is closed, and the peer named in a warning;
-//! - a peer that ends is noticed at once (its sockets close), one that falls silent after
-//!   [`PeerConfig::silence_max`];
-//! - peers come and go while frames flow, see `roster`; the connections of those who stay are not
-//!   touched;
-//! - with [`PeerConfig::tls`], nothing is said or heard in plain text.
+//! - [`PeerNet::send`] never blocks or awaits. If the queue is full or there is no connection, the
+//!   frame is dropped and counted, and an error is returned. Raft tolerates loss;
+//! - each peer has its own tasks and queues, so a slow or dead peer delays no other;
+//! - a frame is delivered whole, verified and in order, or not at all. A connection that delivers
+//!   anything else is closed, with a warning that names the peer;
+//! - a peer that exits is detected immediately, because its sockets close. A silent one is detected
+//!   after [`PeerConfig::silence_max`];
+//! - peers can be added and removed at runtime (see `roster`), without affecting other connections;
+//! - with [`PeerConfig::tls`], nothing is sent or accepted in plaintext.
 
 use std::{
     collections::BTreeMap,
@@ -64,36 +63,36 @@ use crate::{
     metrics::Histogram,
 };
 
-/// Who is where, and how patient to be.
+/// The identity, addresses and timeouts of the peer transport.
 #[derive(Clone, Debug)]
 pub struct PeerConfig {
-    /// Peers of another cluster are refused.
+    /// The cluster id. Peers of another cluster are rejected.
     pub cluster: ClusterId,
     /// This server.
     pub me: MemberId,
-    /// Names this run of this server; a later run has a greater one. Of two processes that run as
-    /// one member, peers keep the later.
+    /// Identifies this run of the server, and is greater for later runs. If two processes run as
+    /// one member, peers keep the later one.
     pub incarnation: u64,
-    /// Where peers are listened for. Port 0 lets the system choose.
+    /// The listen address for peers. Port 0 lets the OS choose.
     pub listen: SocketAddr,
-    /// Who is dialled from the start.
+    /// The initial peers.
     pub peers: Peers,
     /// Time between pings on a control connection. Bulk connections are pinged a tenth as often.
     pub ping_interval: Duration,
-    /// A control connection on which no byte of the peer has come for this long is dead. Bulk
-    /// connections get ten times as long, because a ping waits behind the frame before it.
+    /// The silence after which a control connection is considered dead. Bulk connections get ten
+    /// times as long, because a ping waits behind the preceding frame.
     pub silence_max: Duration,
-    /// How long a peer that has left the configuration keeps its connections; and how long a peer
-    /// must say that this server has left before it counts, unless this server is new.
+    /// How long a removed peer keeps its connections. Also how long a peer must keep claiming that
+    /// this server was removed before the claim is accepted, unless this server is new.
     pub linger: Duration,
-    /// First wait before dialling again; doubles with every failure.
+    /// The initial redial delay. It doubles with every failure.
     pub backoff_min: Duration,
-    /// Longest wait before dialling again.
+    /// The maximum redial delay.
     pub backoff_max: Duration,
-    /// On what terms this server's reads are answered by lease, if they are. A peer with other
-    /// terms is refused: its vote may make a leader while this server's lease lasts.
+    /// This server's lease read settings, if enabled. A peer with different settings is rejected,
+    /// because its vote could elect a leader during this server's lease.
     pub lease: Option<LeaseTerms>,
-    /// What secures the connections; none: they are in plain text.
+    /// The TLS configuration. With `None`, connections use plaintext.
     pub tls: Option<Arc<PeerTls>>,
 }
 
@@ -111,7 +110,7 @@ impl PeerTls {
     /// [`TlsError`], which names the file.
     pub fn new(settings: &TlsSettings) -> Result<Self, TlsError> {
         let acceptor = Acceptor::new(settings, &[])?;
-        // A certificate that a server has made for itself cannot be checked by the others.
+        // Peers cannot verify a self-signed certificate.
         let skip_verify = settings.skip_verify || settings.self_signed;
         let dialling = TlsSettings { skip_verify, ..settings.clone() };
         Ok(Self { acceptor, connector: Connector::new(&dialling, &[])? })
@@ -119,8 +118,8 @@ impl PeerTls {
 }
 
 impl PeerConfig {
-    /// A configuration with the usual timings: silence after ten times `heartbeat_interval`, and at
-    /// least four pings in that time.
+    /// Creates a configuration with the default timings: a silence timeout of ten times
+    /// `heartbeat_interval`, with at least four pings in that time.
     #[must_use]
     pub fn new(
         cluster: ClusterId,
@@ -137,7 +136,7 @@ impl PeerConfig {
             incarnation,
             listen,
             peers,
-            // Not much rarer than heartbeats: a peer may have another setting, and less patience.
+            // Ping about as often as heartbeats are sent, since a peer may have a shorter timeout.
             ping_interval: (silence_max / 4).min(heartbeat_interval.max(PING_INTERVAL_MIN)),
             silence_max,
             linger: silence_max * 4,
@@ -148,7 +147,8 @@ impl PeerConfig {
         }
     }
 
-    /// Pings are most of what an idle server does, and a bulk connection may be silent for long.
+    /// Bulk connections are pinged less often: pings are most of an idle server's work, and their
+    /// silence timeout is longer.
     fn ping_interval_on(&self, kind: ConnectionKind) -> Duration {
         match kind {
             ConnectionKind::Control => self.ping_interval,
@@ -156,7 +156,7 @@ impl PeerConfig {
         }
     }
 
-    /// How long a connection may be silent.
+    /// The silence timeout of a connection.
     fn patience(&self, kind: ConnectionKind) -> Duration {
         match kind {
             ConnectionKind::Control => self.silence_max,
@@ -164,15 +164,15 @@ impl PeerConfig {
         }
     }
 
-    /// How long a ping may stay without an answer that was sent behind so many bytes. The system
-    /// takes more at once than a slow link carries for long.
+    /// The timeout of a ping that was queued behind `bytes` bytes. The kernel buffers more than a
+    /// slow link can transmit quickly.
     fn patience_behind(&self, kind: ConnectionKind, bytes: u64) -> Duration {
         let carrying = Duration::from_millis(bytes / LINK_RATE_MIN);
         self.patience(kind).max(carrying.min(self.patience(ConnectionKind::Bulk)))
     }
 }
 
-/// What happens at the border to the peers.
+/// An event of the peer transport.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerEvent {
     /// The outgoing control connection to this peer is up.
@@ -180,48 +180,47 @@ pub enum PeerEvent {
         /// The peer.
         peer: MemberId,
     },
-    /// A control connection to or from this peer has ended. This is the evidence of a death.
+    /// A control connection to or from this peer has closed. This suggests that the peer has died.
     Disconnected {
         /// The peer.
         peer: MemberId,
     },
-    /// Another process runs as this member, has started later, and is the one that counts: this
-    /// one must end.
+    /// A later process runs as this member, so this one must exit.
     Superseded {
-        /// Who said so.
+        /// The reporting peer.
         peer: MemberId,
-        /// The other process.
+        /// The other process's incarnation.
         incarnation: u64,
     },
-    /// This server is no member any more, and never will be again: so this peer has said for
-    /// [`PeerConfig::linger`], or once if this server is new, and says it again and again. If
-    /// nothing speaks against it, this server must end.
+    /// The peer claims that this server was permanently removed. First emitted once the claim has
+    /// persisted for [`PeerConfig::linger`], or immediately if this server is new, and then
+    /// repeatedly. Unless there is evidence to the contrary, this server must exit.
     Removed {
-        /// Who said so.
+        /// The reporting peer.
         peer: MemberId,
-        /// The configuration without it.
+        /// The index of the configuration that excludes this server.
         index: Index,
     },
-    /// A checked frame.
+    /// A verified frame.
     Frame {
-        /// Who sent it.
+        /// The sender.
         peer: MemberId,
-        /// On which connection.
+        /// The connection on which it arrived.
         lane: ConnectionKind,
         /// Its bytes.
         payload: Bytes,
     },
 }
 
-/// Why the peer network could not start.
+/// The reason why the peer transport could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
     /// The port is in use, or may not be used.
     #[error("cannot listen for peers on {address}: {source}")]
     Listen {
-        /// The address that was asked for.
+        /// The configured address.
         address: SocketAddr,
-        /// What the system said.
+        /// The OS error.
         source: io::Error,
     },
     /// Started outside a tokio runtime.
@@ -229,24 +228,24 @@ pub enum PeerError {
     NoRuntime,
 }
 
-/// Why a frame was dropped before it left.
+/// The reason why a frame was dropped before it was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
     /// There is no connection.
     #[error("no connection")]
     Closed,
-    /// Too much is waiting for the connection already.
+    /// The connection's queue is full.
     #[error("too much is waiting")]
     Full,
     /// The frame is over [`FRAME_SIZE_BYTES_CEILING`].
     #[error("too large for a frame")]
     TooLarge,
-    /// The addressee is no peer.
+    /// The recipient is not a known peer.
     #[error("no such peer")]
     Stranger,
 }
 
-/// What went to and came from one peer since the start.
+/// Traffic counters for one peer since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PeerCounts {
     /// Whether the last event was [`PeerEvent::Connected`].
@@ -259,26 +258,28 @@ pub struct PeerCounts {
     pub frames_received: u64,
     /// Payload bytes delivered.
     pub bytes_received: u64,
-    /// Frames that found no connection or no room, or waited when their connection ended.
+    /// Frames dropped for lack of a connection or queue space, or still queued when their
+    /// connection closed.
     pub frames_dropped: u64,
     /// Outgoing connections established, of both kinds.
     pub connects: u64,
-    /// Incoming frames that were not believed; each has cost its connection.
+    /// Invalid incoming frames. Each closed its connection.
     pub bad_frames: u64,
-    /// Incoming frames that found no room in this server.
+    /// Incoming frames that did not fit into this server's inbox.
     pub frames_refused: u64,
-    /// Bytes that wait for the control connection now.
+    /// Bytes currently queued for the control connection.
     pub control_bytes_waiting: u64,
-    /// Bytes that wait for the bulk connection now.
+    /// Bytes currently queued for the bulk connection.
     pub bulk_bytes_waiting: u64,
 }
 
-/// Who is told of what peers do.
+/// The receiver of peer events.
 pub(crate) trait PeerListener: Send + Sync + 'static {
     /// As `events` in [`PeerNet::start`].
     fn take(&self, event: PeerEvent) -> bool;
 
-    /// Follows frames. While they are handed over, locks of this module are held; now there are none.
+    /// Called after frames are delivered. Unlike `take`, it runs with none of this module's locks
+    /// held.
     fn delivered(&self) {}
 
     /// This server's evidence of its cluster. Without it, peers are judged by their ids alone.
@@ -286,8 +287,8 @@ pub(crate) trait PeerListener: Send + Sync + 'static {
         None
     }
 
-    /// Whether this server is about to begin the cluster, with an empty log. Then it believes at
-    /// once that it was removed: it has nothing to lose, and could begin a second cluster with
+    /// Whether this server is a founding member with an empty log. Such a server accepts a removal
+    /// claim immediately: it has no data to lose, and could otherwise found a second cluster with
     /// others.
     fn is_new_founder(&self) -> bool {
         false
@@ -302,10 +303,10 @@ impl<F: Fn(PeerEvent) -> bool + Send + Sync + 'static> PeerListener for F {
 
 type Events = Arc<dyn PeerListener>;
 
-/// Pings are no more frequent than this because of short heartbeats.
+/// Short heartbeat intervals do not reduce the ping interval below this.
 const PING_INTERVAL_MIN: Duration = Duration::from_millis(250);
 
-/// What all tasks share.
+/// State shared by all tasks.
 struct Net {
     config: PeerConfig,
     events: Events,
@@ -320,7 +321,7 @@ struct Net {
 }
 
 impl Net {
-    /// Ends when the server stops.
+    /// Waits until the server stops.
     async fn stopped(&self) {
         // An error means that the sender is gone, which is a stop too.
         self.stop.subscribe().wait_for(|stop| *stop).await.ok();
@@ -335,7 +336,7 @@ impl Net {
         }
     }
 
-    /// The tasks that run; from now on there are no others.
+    /// Takes the running tasks. No more can be spawned afterwards.
     fn take_tasks(&self) -> Option<JoinSet<()>> {
         self.tasks.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
@@ -349,7 +350,7 @@ pub struct PeerNet {
 
 impl Drop for PeerNet {
     fn drop(&mut self) {
-        // The tasks share what owns them.
+        // Break the reference cycle: the tasks hold the `Net` that owns them.
         drop(self.net.take_tasks());
     }
 }
@@ -364,12 +365,14 @@ impl fmt::Debug for PeerNet {
 }
 
 impl PeerNet {
-    /// Listens on the configured address and begins to dial. Must be called within a tokio runtime.
-    /// `events` is called from the tasks of the connections, sometimes with a lock held: it must
-    /// return at once. False of a frame says that there was no room for it.
+    /// Listens on the configured address and starts dialling. Must be called within a tokio
+    /// runtime.
+    ///
+    /// `events` is called from the connections' tasks, sometimes with a lock held, so it must not
+    /// block. For a frame, it returns false if there is no room.
     ///
     /// # Errors
-    /// [`PeerError`] when the address cannot be listened on.
+    /// [`PeerError`] if the address cannot be bound.
     pub fn start(
         config: PeerConfig,
         events: impl Fn(PeerEvent) -> bool + Send + Sync + 'static,
@@ -435,14 +438,14 @@ impl PeerNet {
         Ok(Self { net, local_address })
     }
 
-    /// Has other peers from now on: new ones are dialled, those whose addresses have changed are
-    /// dialled there when their connection ends, and those who are none any more are parted with
-    /// after a while. May be called from any thread, and returns at once.
+    /// Replaces the set of peers. New peers are dialled, changed addresses apply at the next
+    /// reconnect, and removed peers are disconnected after a delay. May be called from any thread,
+    /// and does not block.
     pub fn set_peers(&self, peers: Peers) {
         self.net.set_peers(peers);
     }
 
-    /// Where peers are listened for.
+    /// The bound listen address.
     #[must_use]
     pub fn local_address(&self) -> SocketAddr {
         self.local_address
@@ -451,8 +454,8 @@ impl PeerNet {
     /// Queues a frame for a peer.
     ///
     /// # Errors
-    /// [`SendError`] if it was dropped instead; nothing of it has left. A frame that was queued may
-    /// get lost as well, together with its connection.
+    /// [`SendError`] if the frame was dropped, in which case none of it was sent. A queued frame
+    /// can still be lost with its connection.
     pub fn send(
         &self,
         to: MemberId,
@@ -475,7 +478,7 @@ impl PeerNet {
         sent
     }
 
-    /// Cuts every connection to and from a peer, without a word; they come back by themselves.
+    /// Aborts all connections to and from a peer. They reconnect automatically.
     pub fn kick(&self, peer: MemberId) {
         if let Some(peer) = self.net.peer(peer) {
             peer.kick.send_modify(|count| *count += 1);
@@ -485,7 +488,7 @@ impl PeerNet {
     /// Counters by peer.
     #[must_use]
     pub fn counts(&self) -> BTreeMap<MemberId, PeerCounts> {
-        // Not with the roster locked: who holds a peer's state may look at the roster.
+        // Release the roster lock first, because a holder of a peer's state lock may take it.
         let peers = self.net.roster().peers.clone();
         peers.iter().map(|(id, peer)| (*id, peer.counts())).collect()
     }
@@ -495,7 +498,7 @@ impl PeerNet {
         self.net.refused_caller.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
-    /// How soon each peer answers.
+    /// Visits the round-trip histogram of each peer.
     pub(crate) fn each_round_trip(&self, mut look: impl FnMut(MemberId, &Histogram)) {
         let peers = self.net.roster().peers.clone();
         peers.iter().for_each(|(id, peer)| look(*id, &peer.round_trips));
@@ -512,20 +515,20 @@ impl PeerNet {
     }
 }
 
-/// The slowest link that is not taken for a dead one, in bytes a millisecond: 1 Mbit/s.
+/// The slowest link that is not considered dead, in bytes per millisecond: 1 Mbit/s.
 const LINK_RATE_MIN: u64 = 125;
 
-/// Longest wait for connections to close at the end.
+/// Timeout for connections to close at shutdown.
 const SHUTDOWN_MAX: Duration = Duration::from_secs(2);
 
-/// Longest wait for a connection, its handshake and its greeting.
+/// Timeout for connecting, the handshake and the greeting.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(2);
 
-/// Longest wait for the other side of a farewell.
+/// Timeout for closing a WebSocket gracefully.
 const FAREWELL_MAX: Duration = Duration::from_millis(200);
 
-/// Waits for `step` for as long as bytes move: a large frame on a slow link is no silence. An error
-/// says that nothing has moved for `patience`.
+/// Waits for `step` as long as bytes are transferred, so that a large frame on a slow link does not
+/// time out. Fails after `patience` without progress.
 async fn while_moving<T>(
     moved: &AtomicU64,
     patience: Duration,
@@ -558,8 +561,7 @@ fn web_socket_config_for(size_bytes_max: usize) -> WebSocketConfig {
 /// Most frames are smaller; a larger one is read in several steps.
 const READ_BUFFER_SIZE_BYTES: usize = 8 << 10;
 
-/// Whether a greeting in plain text was answered with an alert of TLS, or something like it: what
-/// no HTTP server says.
+/// Whether the response to a plaintext handshake is not HTTP, which suggests a TLS alert.
 fn is_answer_of_tls(error: &tungstenite::Error) -> bool {
     use tungstenite::{Error, error::ProtocolError};
     matches!(error, Error::Protocol(ProtocolError::HttparseError(_)))

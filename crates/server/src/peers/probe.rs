@@ -1,16 +1,16 @@
-//! Asking a server on its peer port, without becoming its peer: whether it is there, and who belongs to
-//! its cluster.
+//! Queries a server's peer port without becoming its peer: whether it is alive, and what its member
+//! list is.
 //!
-//! Why: whoever gives a cluster up must know that nobody is there any more, and whoever begins one
-//! that it is not there yet. Whoever wants to join may know nothing else of it. The peer port asks
-//! for no user.
+//! Abandoning a cluster requires that none of its members is alive, and founding one requires that
+//! it does not exist yet. A joining server may know only peer addresses. The peer port needs no
+//! user login.
 //!
-//! Invariant: the greeting is of the earliest incarnation and on the bulk connection, so that it
-//! replaces no connection and tells consensus nothing.
+//! Invariant: the greeting uses the lowest incarnation and the bulk connection, so it replaces no
+//! connection and is invisible to Raft.
 //!
-//! What [`probe_peer`] lacks: certificates. Whoever answers in TLS counts as the member that was asked
-//! for. It lacks terms for reads by lease, too. It greets as one that has none, and whoever refuses it
-//! for that alone is there.
+//! Limitations of [`probe_peer`]: it has no certificates, so any TLS response counts as the
+//! requested member. It also sends no lease read settings, so a rejection for that reason alone
+//! counts as alive.
 
 use std::time::Duration;
 
@@ -25,8 +25,8 @@ use super::{
     identity::is_of_other_cluster,
 };
 
-/// Whether the member `to` of `cluster` answers at `address` within `patience` when the member
-/// `from` greets it.
+/// Whether member `to` of `cluster` answers a greeting from member `from` at `address` within
+/// `patience`.
 pub async fn probe_peer(
     address: &str,
     cluster: ClusterId,
@@ -36,25 +36,25 @@ pub async fn probe_peer(
 ) -> bool {
     let answer = time::timeout(patience, ask(address, None, &hello(cluster, from, to))).await;
     match answer {
-        // Whoever tells the later process, the removed member, or other terms for reads by lease,
-        // is of this cluster, too, and the member that was asked for.
+        // `Superseded`, `Removed` and `OtherTerms` also come only from the requested member of this
+        // cluster.
         Ok(Ok(
             Answer::Welcome { .. }
             | Answer::Superseded { .. }
             | Answer::Removed { .. }
             | Answer::OtherTerms { .. },
         )) => true,
-        // Better to take a stranger for a member than to give up a cluster that is alive.
+        // Mistaking a stranger for a member is safer than abandoning a live cluster.
         Ok(Err(DialError::NeedsTls)) => true,
         Ok(Ok(Answer::Refused { .. } | Answer::Members(..)) | Err(_)) | Err(_) => false,
     }
 }
 
-/// Who belongs to the cluster of the server that listens for peers at `address`. `None`: it is of an
-/// earlier build, which does not say so.
+/// Returns the member list of the server whose peer port is `address`, or `None` if it runs an
+/// earlier build that does not support this.
 ///
 /// # Errors
-/// Why there is no answer, in words.
+/// A description of why there was no answer.
 pub async fn ask_members(address: &str, tls: &TlsSettings) -> Result<Option<Introduction>, String> {
     let tls = tls.is_server_secure().then(|| PeerTls::new(tls)).transpose();
     let tls = tls.map_err(|error| error.to_string())?;
@@ -67,8 +67,9 @@ pub async fn ask_members(address: &str, tls: &TlsSettings) -> Result<Option<Intr
     }
 }
 
-/// A member has looked for another one at this server's address, which may have replaced it. If
-/// this server is about to begin the cluster, it asks that member who belongs to it.
+/// Handles a greeting for another member at this server's address, which may mean that this server
+/// was replaced. If this server is about to found the cluster, it asks the sender for the member
+/// list.
 pub(super) async fn ask_if_replaced(net: &Net, greeting: &Hello) {
     let config = &net.config;
     if greeting.cluster != config.cluster || !net.events.is_new_founder() {
@@ -118,7 +119,7 @@ pub(super) async fn ask(
     hello: &Hello,
 ) -> Result<Answer, DialError> {
     let (mut socket, answer) = exchange_hello(address, tls, hello).await?;
-    // What there was to know is known.
+    // The answer is received, so a close error does not matter.
     drop(socket.close(None).await);
     Ok(answer)
 }

@@ -36,12 +36,13 @@ impl Queue {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Accepts frames from now on: a connection is up.
+    /// Starts accepting frames, because a connection is up.
     pub(super) fn open(&self) {
         self.waiting().open = true;
     }
 
-    /// Drops what waits and everything that comes until the next `open`; says how many waited.
+    /// Drops the queued frames, and rejects new ones until the next `open`. Returns the number
+    /// dropped.
     pub(super) fn close(&self) -> u64 {
         let mut waiting = self.waiting();
         let count = waiting.frames.len() as u64;
@@ -89,7 +90,7 @@ impl Queue {
         taken
     }
 
-    /// Bytes that wait now, with what each frame takes beside its own.
+    /// The queued bytes, including per-frame overhead.
     pub(super) fn size_bytes(&self) -> u64 {
         self.waiting().size_bytes as u64
     }
@@ -101,7 +102,7 @@ impl Queue {
         }
     }
 
-    /// Waits until something may have been added. May return for nothing.
+    /// Waits until a frame may have been added. May wake spuriously.
     pub(super) async fn arrived(&self) {
         self.arrived.notified().await;
     }

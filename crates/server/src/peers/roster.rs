@@ -1,17 +1,17 @@
-//! Who the peers are, and who may become one.
+//! The set of peers, and the admission of new ones.
 //!
-//! Why not just the configuration: who has left is still told so for a moment, and who is not known
-//! yet may be the leader that will say why. A server that was down while others were added has an
-//! old configuration, in which perhaps nobody is left that still runs.
+//! The set differs from the configuration. A removed member stays briefly so that it learns of its
+//! removal. An unknown server may be the leader: a server that was down while members were added
+//! has an old configuration, whose members may all be gone.
 //!
 //! Invariants:
-//! - a member that left keeps its connections for [`PeerConfig::linger`]; then it is told that it
-//!   was removed whenever it asks, and nothing else;
-//! - nobody leaves and nobody is told so but by a configuration that is committed and not joint:
-//!   such a one is never undone, and an id that it says is used up never comes back. By any other
-//!   the rightful leader might be the one that is cut off, and with it the log without the change;
-//! - a guest, which is of this cluster and was not removed for all that is known, is believed no
-//!   more than any peer; there are few, and one that has gone is forgotten.
+//! - a removed member keeps its connections for [`PeerConfig::linger`]. After that, every greeting
+//!   gets only the answer that it was removed;
+//! - a peer is removed or told of its removal only on the basis of a committed, non-joint
+//!   configuration. Such a configuration is never undone, and its used ids are never reused. Any
+//!   other could cut off the legitimate leader, whose log lacks the change;
+//! - a guest is a server of this cluster that is not known to be removed. It is trusted no more
+//!   than any peer. The number of guests is bounded, and a disconnected guest is forgotten.
 //!
 //! [`PeerConfig::linger`]: super::PeerConfig::linger
 
@@ -31,35 +31,35 @@ use super::{
 };
 use crate::logs::hex;
 
-/// Who takes part, as far as this server knows.
+/// This server's view of the cluster's members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Peers {
-    /// Everyone, and where each can be reached: `host:port`, the likeliest first. This server's own
-    /// entry is what it says of itself.
+    /// Each member's `host:port` addresses, most likely first. This server advertises its own
+    /// entry.
     pub addresses: BTreeMap<MemberId, Vec<String>>,
-    /// The entry of the newest configuration that is known to be committed and not joint. Everyone
-    /// in it is in `addresses`, so that who has an id up to `id_max` and is not there was removed
-    /// for good. Without one nobody is known to be removed.
+    /// The index of the latest committed, non-joint configuration. All its members are in
+    /// `addresses`, so a missing id up to `id_max` was permanently removed. With `None`, no member
+    /// is known to be removed.
     pub settled: Option<Index>,
-    /// The greatest id that was ever given to a member, as that configuration says.
+    /// The highest member id ever assigned, according to that configuration.
     pub id_max: MemberId,
-    /// What servers are told that want to join.
+    /// The member list for joining servers.
     pub introduction: Introduction,
 }
 
-/// Who belongs to the cluster, for a server that wants to join it.
+/// The member list for a server that wants to join.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Introduction {
-    /// The entry of the configuration that is listed: the greater, the newer.
+    /// The log index of the listed configuration. Higher is newer.
     pub index: Index,
     /// The members, with addresses as `host:port`, and the cluster's id in the header.
     pub list: MemberListResponse,
 }
 
-/// It has no floating-point number.
+/// The list contains no floating-point numbers.
 impl Eq for Introduction {}
 
-/// What the tasks of the connections see of it.
+/// The peer set, as seen by the connections' tasks.
 #[derive(Default)]
 pub(super) struct Roster {
     pub(super) peers: BTreeMap<MemberId, Arc<Peer>>,
@@ -69,17 +69,17 @@ pub(super) struct Roster {
     settled: Option<Index>,
 }
 
-/// What is answered to a greeting.
+/// The decision on a greeting.
 pub(super) enum GreetingAnswer {
     /// A peer, or a guest.
     Welcome(Arc<Peer>),
-    /// It was removed by the configuration at this index.
+    /// The sender was removed by the configuration at this index.
     Removed(Index),
-    /// Why it is not let in.
+    /// The reason for the rejection.
     Refused(String),
 }
 
-/// Most guests at once: as many as one change of members can bring.
+/// Maximum number of guests: as many as one membership change can add.
 const GUEST_COUNT_MAX: usize = limits::VOTERS_MAX + limits::LEARNERS_MAX;
 
 impl Net {
@@ -91,7 +91,7 @@ impl Net {
         self.roster.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Where this server says that it can be reached.
+    /// This server's advertised addresses.
     pub(super) fn own_addresses(&self) -> Vec<String> {
         self.roster().own.clone()
     }
@@ -100,12 +100,12 @@ impl Net {
         self.roster().peers.get(&id).cloned()
     }
 
-    /// Adds, moves and parts with peers.
+    /// Adds, updates and removes peers.
     pub(super) fn set_peers(self: &Arc<Self>, peers: Peers) {
         let Peers { mut addresses, id_max, settled, introduction } = peers;
         let mut roster = self.roster_mut();
         roster.own = addresses.remove(&self.config.me).unwrap_or_default();
-        // No more are allowed in a greeting.
+        // A greeting cannot hold more.
         roster.own.truncate(limits::MEMBER_ADDRESSES_MAX);
         roster.introduction = introduction;
         roster.id_max = id_max;
@@ -135,7 +135,7 @@ impl Net {
         }
     }
 
-    /// A new peer, whom to dial begins at once.
+    /// Adds a peer and starts dialling it.
     fn begin(
         self: &Arc<Self>,
         roster: &mut Roster,
@@ -152,7 +152,7 @@ impl Net {
         peer
     }
 
-    /// What to answer to a greeting that is for this server.
+    /// Decides on a greeting that is addressed to this server.
     pub(super) fn admit(self: &Arc<Self>, hello: &Hello) -> GreetingAnswer {
         let id = hello.from;
         if id == self.config.me {
@@ -161,8 +161,8 @@ impl Net {
         if id == MemberId::ZERO {
             return GreetingAnswer::Refused("a greeting without a member id".to_owned());
         }
-        // Looked at once and as a whole: who becomes a member right now is not taken for one that
-        // was removed.
+        // Hold the lock throughout, so that a member that is being added is not mistaken for a
+        // removed one.
         let mut roster = self.roster_mut();
         if let Some(peer) = roster.peers.get(&id) {
             if !hello.addresses.is_empty() {
@@ -198,10 +198,11 @@ impl Net {
         !roster.peers.contains_key(&id) && roster.settled.is_some() && id <= roster.id_max
     }
 
-    /// Ends a peer whose time is over; whether it is.
+    /// Removes a peer if its deadline has passed. Returns whether it did.
     fn part_with(&self, peer: &Peer) -> bool {
         let now = Instant::now();
-        // Before the roster is locked: who holds a peer's state may look at the roster.
+        // Read this before locking the roster, because a holder of a peer's state lock may take the
+        // roster lock.
         let is_heard = peer.is_heard();
         let mut roster = self.roster_mut();
         let mut gone = false;
@@ -225,7 +226,7 @@ impl Net {
     }
 }
 
-/// Parts with a peer when it is time.
+/// Removes a peer when its deadline passes.
 async fn watch_over(net: Arc<Net>, peer: Arc<Peer>) {
     let part = async {
         loop {

@@ -1,4 +1,4 @@
-//! What frames and events of a server are called in a trace.
+//! Converts a server's frames and events to trace actions.
 
 use std::collections::BTreeMap;
 
@@ -16,12 +16,10 @@ use kvraft_trace::{
     token::Token,
 };
 
-/// How far each peer's log, or this server's towards each peer, is known to match by the answers
-/// that stand in the trace.
+/// The match position for each peer, in one direction, according to the responses in the trace.
 ///
-/// Why: leaders count what answers to heartbeats say like what answers to Appends say, and the
-/// trace would not show why an entry is committed. Such an answer is worth a record when it says
-/// more than all before it.
+/// Leaders count heartbeat responses like Append responses, so without them the trace would not
+/// show why an entry is committed. A heartbeat response is recorded if it advances the position.
 #[derive(Debug, Default)]
 pub(super) struct Matched(BTreeMap<MemberId, (Term, Index)>);
 
@@ -35,13 +33,13 @@ impl Matched {
         is_more
     }
 
-    /// What was said last has not reached this peer's trace.
+    /// Resets a peer's position, because the last response did not reach its trace.
     pub(super) fn forget(&mut self, peer: MemberId) {
         self.0.remove(&peer);
     }
 }
 
-/// The actions of a frame that leaves; none if it is not worth a record.
+/// Returns the actions for an outgoing frame. Empty if the frame is not recorded.
 pub(super) fn sent(me: MemberId, to: MemberId, frame: &Bytes, told: &mut Matched) -> Vec<Action> {
     match super::decode(frame) {
         Some(Frame::Raft(messages)) => {
@@ -54,7 +52,7 @@ pub(super) fn sent(me: MemberId, to: MemberId, frame: &Bytes, told: &mut Matched
     }
 }
 
-/// The actions of a frame that has come.
+/// Returns the actions for an incoming frame.
 pub(super) fn received(
     me: MemberId,
     from: MemberId,
@@ -126,8 +124,8 @@ fn received_message(
     })
 }
 
-/// A request to a follower that is far behind shows its first entries only: whatever clients have
-/// written, a record fits into a frame, even if every byte of a key becomes six.
+/// Maximum entries shown for one Append, so that a record always fits into a frame, even if
+/// escaping turns each byte of a key into six.
 const ENTRIES_MAX: usize = 512;
 
 fn append_request(message: &Message, token: Option<String>) -> Option<AppendRequest> {
@@ -144,7 +142,7 @@ fn append_request(message: &Message, token: Option<String>) -> Option<AppendRequ
     })
 }
 
-/// An answer to an Append, or to a heartbeat if it says more than is known.
+/// Describes an Append response, or a heartbeat response that advances the match position.
 fn append_response(
     message: &Message,
     peer: MemberId,
@@ -196,7 +194,7 @@ fn vote_response(message: &Message) -> Option<VoteResponse> {
     Some(VoteResponse { term: term.0, voter_id: message.from.0, granted, pre_vote })
 }
 
-/// What an entry does.
+/// Describes a log entry.
 fn entry(entry: &LogEntry) -> Entry {
     let command = match entry.kind {
         EntryKind::Noop => Command::default(),
@@ -235,7 +233,7 @@ fn client_info(session: SessionOp) -> ClientInfo {
     ClientInfo { client_id: session.client.0.to_string(), op_id: session.op.0 }
 }
 
-/// What an event of consensus is in a trace.
+/// Returns the actions for a Raft event.
 pub(super) fn event(me: MemberId, event: &Event) -> Vec<Action> {
     let server_id = me.0;
     let term = |term: &Term| Some(term.0);
@@ -265,7 +263,7 @@ pub(super) fn event(me: MemberId, event: &Event) -> Vec<Action> {
     }]
 }
 
-/// A client's put, as its actions name it.
+/// The trace fields of a client's put.
 #[derive(Clone, Debug)]
 pub(crate) struct PutSeen {
     info: ClientInfo,
@@ -291,10 +289,10 @@ impl PutSeen {
     }
 }
 
-/// A client's get of one key, as its actions name it.
+/// The trace fields of a client's single-key get.
 #[derive(Clone, Debug)]
 pub(crate) struct GetSeen {
-    /// Of a client that numbers its gets.
+    /// Set only if the client numbers its gets.
     info: ClientInfo,
     key: String,
 }
@@ -309,7 +307,7 @@ impl GetSeen {
         Action::GetRecvd { client_id, op_id, key: self.key.clone() }
     }
 
-    /// No value is the empty text.
+    /// A missing value is recorded as an empty string.
     pub(crate) fn answered(self, value: Option<&[u8]>) -> Action {
         let ClientInfo { client_id, op_id } = self.info;
         let value = value.map(text).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Buffers that are full, clocks that are not known yet, and frames with tokens.
+//! Full buffers, clocks that are not known yet, and frames with tokens.
 
 use kvraft_base::{Entry, EntryKind, Index, Position, Term};
 use kvraft_kv::{Command, Origin, PutRequest, Request};
@@ -18,7 +18,8 @@ fn append() -> Bytes {
     Frame::Raft(vec![Message { from, to, term: Term(1), body }]).encode()
 }
 
-/// Before the clock is known frames go out as they are; then with a token, which comes off again.
+/// Frames are sent unchanged until the clock is known. Afterwards they carry a token, which the
+/// receiver strips.
 #[test]
 fn frames_carry_tokens_once_the_clock_is_known() {
     let recorder = recorder();
@@ -36,7 +37,7 @@ fn frames_carry_tokens_once_the_clock_is_known() {
     assert_eq!(own, [41, 42, 43, 44, 45]);
 }
 
-/// A frame that was damaged together with its token is refused, or read.
+/// A corrupted frame with a token is either rejected or parsed.
 #[test]
 fn damaged_tokens_are_refused_or_read() {
     let token =
@@ -51,7 +52,7 @@ fn damaged_tokens_are_refused_or_read() {
     });
 }
 
-/// What others know of an earlier life is never used again.
+/// Record numbers that other nodes know from an earlier run are never reused.
 #[test]
 fn numbers_of_an_earlier_life_are_not_used_again() {
     let recorder = recorder();
@@ -59,7 +60,7 @@ fn numbers_of_an_earlier_life_are_not_used_again() {
     let token = Token { sender: "server2".into(), trace_id: 9, clock };
     let bytes = Bytes::from(token.encode());
     recorder.on_frame_received(MemberId(2), Some(bytes.clone()), &append());
-    // Offered again, since there was no room: recorded once.
+    // A frame that is offered again after a full inbox is recorded once.
     recorder.on_frame_received(MemberId(2), Some(bytes), &append());
     recorder.outbox.buffer().start(&VectorClock::from_iter([("server1".into(), 45)]));
     let state = recorder.outbox.buffer();
@@ -68,7 +69,7 @@ fn numbers_of_an_earlier_life_are_not_used_again() {
     assert_eq!(state.waiting().nth(3).unwrap().clock.get("server2"), 3);
 }
 
-/// Records that learn where the clock stands take more room than before, and give as much back.
+/// Records grow when the initial clock is merged in, and release their full size when acknowledged.
 #[test]
 fn room_is_given_back_whatever_was_learned_meanwhile() {
     let recorder = recorder();
@@ -79,7 +80,7 @@ fn room_is_given_back_whatever_was_learned_meanwhile() {
     assert_eq!((state.waiting().count(), state.waiting_size_bytes()), (0, 0));
 }
 
-/// A full buffer counts what it does not take, and its trace has no hole.
+/// A full buffer counts the dropped records, and the trace has no gap.
 #[test]
 fn a_full_buffer_leaves_no_hole() {
     let recorder = recorder();
@@ -100,7 +101,7 @@ fn a_full_buffer_leaves_no_hole() {
     assert!(state.waiting_size_bytes() < BUFFER_SIZE_BYTES_MAX / 2);
 }
 
-/// Heartbeats are not worth a record, and leave as they are.
+/// Heartbeats are not recorded, and are sent unchanged.
 #[test]
 fn heartbeats_are_left_alone() {
     let recorder = recorder();
@@ -112,7 +113,7 @@ fn heartbeats_are_left_alone() {
     assert_eq!(recorder.outbox.buffer().waiting().count(), 2);
 }
 
-/// But an answer to one by which a leader may commit is recorded, once.
+/// A heartbeat response that lets the leader commit is recorded once.
 #[test]
 fn a_heartbeats_answer_that_says_more_is_recorded() {
     let recorder = recorder();
@@ -131,7 +132,7 @@ fn a_heartbeats_answer_that_says_more_is_recorded() {
     assert!(last.contains('3'), "{last}");
 }
 
-/// Whatever clients have written, a record of it fits into a frame for the tracing server.
+/// A record of any client data fits into a frame for the tracing server.
 #[test]
 fn the_largest_append_fits_into_a_frame() {
     let recorder = recorder();
@@ -149,7 +150,7 @@ fn the_largest_append_fits_into_a_frame() {
     assert!(state.waiting().all(|it| it.to_json().len() < wire::PAYLOAD_SIZE_BYTES_MAX / 2));
 }
 
-/// Whatever a peer writes where a token stands, nothing panics.
+/// A malformed token from a peer causes no panic.
 #[test]
 fn bad_tokens_are_none() {
     let recorder = recorder();

@@ -20,7 +20,7 @@ pub(super) struct Content {
     /// `None` until the file is opened for the first time.
     file: Option<RealFile>,
     size: u64,
-    /// Smallest size since the last sync: the real bytes before it still count.
+    /// The smallest size since the last sync. The real file's bytes before it are still valid.
     valid: u64,
     dirty: BTreeMap<u64, Block>,
 }
@@ -118,7 +118,7 @@ impl Content {
         self.file.as_ref().expect("a file is loaded before anyone gets a handle on it")
     }
 
-    /// Reads what the real file has, zeroes beyond.
+    /// Reads from the real file, and fills with zeroes beyond `valid`.
     fn read_synced(&self, offset: u64, buffer: &mut [u8]) -> Result<(), DiskError> {
         let there = self.valid.saturating_sub(offset).min(buffer.len() as u64);
         let there = usize::try_from(there).expect("at most the buffer");
@@ -137,7 +137,7 @@ impl Content {
     }
 }
 
-/// One block's share of a range.
+/// The part of a range that lies in one block.
 struct Part {
     block: u64,
     /// First byte within the block.
@@ -147,13 +147,13 @@ struct Part {
     size: usize,
 }
 
-/// The block of an offset and the place in it.
+/// Returns an offset's block number and its position in the block.
 fn locate(offset: u64) -> (u64, usize) {
     let at = usize::try_from(offset % BLOCK_SIZE as u64).expect("less than a block");
     (offset / BLOCK_SIZE as u64, at)
 }
 
-/// Splits a range at the borders of blocks.
+/// Splits a range at block boundaries.
 fn parts(offset: u64, size: usize) -> impl Iterator<Item = Part> {
     let mut start = 0;
     std::iter::from_fn(move || {

@@ -1,5 +1,5 @@
-//! What survives a power loss, and what does not. The loss is simulated by dropping the disk
-//! without another sync and opening the directory again.
+//! Durability across a power loss, which is simulated by dropping the disk without a sync and
+//! reopening the directory.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -27,8 +27,8 @@ fn settle(disk: &dyn Disk, path: &str, bytes: &[u8]) -> Box<dyn DiskFile> {
     file
 }
 
-/// A synced file whose name was never synced is gone; the same file is there once the directory was
-/// synced, whichever came first.
+/// A synced file is lost if its name was never synced. It survives once both are synced, in either
+/// order.
 #[test]
 fn content_and_name_are_synced_apart() {
     let dir = tempfile::tempdir().unwrap();
@@ -52,7 +52,7 @@ fn content_and_name_are_synced_apart() {
     assert_eq!(read(&open(dir.path()), "empty"), b"later");
 }
 
-/// The usual pattern without the content's sync: the new name is durable, its bytes are not.
+/// A rename without syncing the content makes the name durable, but not the bytes.
 #[test]
 fn rename_without_content_sync_yields_an_empty_file() {
     let dir = tempfile::tempdir().unwrap();
@@ -67,7 +67,7 @@ fn rename_without_content_sync_yields_an_empty_file() {
     assert_eq!(disk.list("").unwrap(), ["a"]);
 }
 
-/// A directory is a name of its parent: what was synced inside is there only if it is.
+/// A directory's synced contents survive only if its own entry in the parent is synced.
 #[test]
 fn directory_waits_for_its_parent() {
     let dir = tempfile::tempdir().unwrap();
@@ -91,7 +91,7 @@ fn directory_waits_for_its_parent() {
     }
 }
 
-/// A rename between directories is durable, whole, with the target's sync.
+/// A rename between directories becomes durable atomically when the target directory is synced.
 #[test]
 fn rename_between_directories_belongs_to_the_target() {
     let dir = tempfile::tempdir().unwrap();
@@ -113,7 +113,7 @@ fn rename_between_directories_belongs_to_the_target() {
     assert_eq!(read(&disk, "in/x"), b"");
 }
 
-/// An open file survives the loss of its names, as POSIX has it, and leaves nothing behind.
+/// As in POSIX, an open file survives the removal of its names, and leaves nothing behind.
 #[test]
 fn open_file_survives_its_name() {
     let dir = tempfile::tempdir().unwrap();
@@ -132,7 +132,7 @@ fn open_file_survives_its_name() {
     assert_eq!(hidden.count(), 0);
 }
 
-/// Creating again empties the same file; the emptying is durable with the file's sync only.
+/// Creating an existing file truncates it. The truncation is durable only after the file is synced.
 #[test]
 fn recreation_waits_for_sync() {
     let dir = tempfile::tempdir().unwrap();
@@ -191,8 +191,8 @@ fn content_agrees_with_a_model() {
     }
 }
 
-/// Random names, syncs and losses agree with a model: maps from name to content of what is seen
-/// and of what is durable, in one directory.
+/// Random name changes, syncs and losses in one directory agree with a model: one map of the
+/// visible files and one of the durable files.
 #[test]
 fn names_agree_with_a_model() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,11 +1,11 @@
-//! Users and roles that change while clients ask for things.
+//! A reference model of users and roles, which change while clients send requests.
 //!
-//! Whether a request is allowed is decided here a second time, from the log alone: none may be
-//! served at an index at which its user lacked the right, and none be refused that had it.
+//! The model authorizes each request independently, from the log alone. No request may be served at
+//! an index at which its user lacked permission, and none may be denied if the user had it.
 //!
-//! Invariant: the model shares only plain values with the state machine that it judges.
+//! Invariant: the model shares only plain values with the state machine that it checks.
 //!
-//! What it lacks: passwords and tokens, which are the edge's, and the rights of watchers.
+//! Not covered: passwords and tokens, which the edge handles, and the permissions of watchers.
 
 #[cfg(test)]
 mod tests;
@@ -17,22 +17,22 @@ use kvraft_kv::{AuthRequest, PermissionKind, RequestError, Requester};
 
 use crate::history::{Action, Operation};
 
-/// May do everything.
+/// The name of the superuser and of its role.
 const ROOT: &[u8] = b"root";
 
-/// Users and roles, as the log makes them.
+/// Users and roles, as derived from the log.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Accounts {
     is_on: bool,
-    /// How often they have changed.
+    /// The number of changes to users and roles.
     change_count: u64,
-    /// With their roles.
+    /// The roles of each user.
     users: BTreeMap<Bytes, BTreeSet<Bytes>>,
-    /// With what they allow, by first key and end.
+    /// The permissions of each role, by start key and range end.
     roles: BTreeMap<Bytes, BTreeMap<(Bytes, Bytes), PermissionKind>>,
 }
 
-/// Some keys that somebody wants to read or write. No end: one key.
+/// A key range that a request reads or writes. Without `end`, a single key.
 struct Need<'a> {
     is_write: bool,
     key: &'a Bytes,
@@ -44,12 +44,12 @@ impl Accounts {
         self.is_on
     }
 
-    /// Whose a session is that somebody opens now, or may use: `None` is anybody's.
+    /// The owner of a session that `by` opens or uses now. `None` means that any user may use it.
     pub(crate) fn owner<'a>(&self, by: &'a Bytes) -> Option<&'a Bytes> {
         self.is_on.then_some(by)
     }
 
-    /// Makes a change, or nothing of one that cannot be made.
+    /// Applies a change. An invalid change has no effect.
     pub(crate) fn apply(&mut self, request: &AuthRequest) {
         let has_changed = match request {
             AuthRequest::Enable { .. } => {
@@ -95,7 +95,7 @@ impl Accounts {
         self.change_count += u64::from(has_changed);
     }
 
-    /// Whether somebody may do this now.
+    /// Whether the requester is currently authorized for the operation.
     pub(crate) fn allow(&self, by: &Requester, operation: &Operation) -> bool {
         if !self.is_on {
             return true;
@@ -104,18 +104,18 @@ impl Accounts {
         if let Operation::Compact { .. } = operation {
             return roles.contains(ROOT);
         }
-        // Revisions begin at 1. Who somebody is must have been found out since the last change.
+        // Revisions start at 1. The requester must have authenticated since the last change.
         let is_known = self.change_count < by.auth_revision;
         let may = |need: &Need<'_>| roles.contains(ROOT) || self.covers(roles, need);
         is_known && needs(operation).iter().all(may)
     }
 
-    /// Whether somebody may open a session now.
+    /// Whether the user may currently open a session.
     pub(crate) fn know(&self, user: &Bytes) -> bool {
         !self.is_on || self.users.contains_key(user)
     }
 
-    /// A range is covered when its first key is, and so is every end of a permission inside it.
+    /// A range is covered if its first key and every permission end inside the range are covered.
     fn covers(&self, roles: &BTreeSet<Bytes>, need: &Need<'_>) -> bool {
         let missing = if need.is_write { PermissionKind::Read } else { PermissionKind::Write };
         let granted = roles.iter().filter_map(|role| self.roles.get(role)).flatten();
@@ -129,7 +129,7 @@ impl Accounts {
     }
 }
 
-/// One key ends where the next possible one begins.
+/// The exclusive end of a range. For a single key, this is the next possible key.
 fn end_of(key: &Bytes, end: Option<&Bytes>) -> Bytes {
     let end = end.filter(|end| !end.is_empty()).cloned();
     end.unwrap_or_else(|| [key.as_ref(), b"\0"].concat().into())
@@ -146,7 +146,7 @@ fn needs<'a>(operation: &'a Operation) -> Vec<Need<'a>> {
         Operation::One(action) | Operation::Serializable(action) => vec![of_action(action)],
         Operation::Past { key, end, .. } => vec![read(key, end.as_ref())],
         Operation::Compact { .. } => Vec::new(),
-        // Which branch is taken says something about the keys.
+        // The branch taken reveals information about the compared keys.
         Operation::Txn { conditions, then, otherwise } => {
             let compared = conditions.iter().map(|condition| read(&condition.key, None));
             compared.chain(then.iter().chain(otherwise).map(of_action)).collect()
@@ -154,7 +154,7 @@ fn needs<'a>(operation: &'a Operation) -> Vec<Need<'a>> {
     }
 }
 
-/// Whether a refusal says that somebody may not ask.
+/// Whether the error is an authentication or permission failure.
 pub(crate) fn is_denial(refused: &RequestError) -> bool {
     matches!(
         refused,

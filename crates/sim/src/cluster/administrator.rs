@@ -1,7 +1,7 @@
-//! Somebody who sets up users and roles, turns authentication on, and then changes what they may do
-//! all the time.
+//! A simulated administrator that creates users and roles, enables authentication, and then keeps
+//! changing permissions.
 //!
-//! It waits for no answer: the log says what has become of a change.
+//! It does not wait for responses, because the log shows the outcome of each change.
 
 use std::time::Duration;
 
@@ -18,10 +18,10 @@ use super::{
     world::{Event, LANE_DELAY, World},
 };
 
-/// Users that clients are, in turn.
+/// The number of users. Clients are assigned to them round-robin.
 const USER_COUNT: u64 = 2;
 
-/// What permissions are for: all keys of clients, parts that overlap, and single ones.
+/// The ranges of permissions: all client keys, overlapping subranges, and single keys.
 const RANGES: [(&str, &str); 6] =
     [("k", "l"), ("k", "l"), ("k0", "k2"), ("k1", "l"), ("k0", ""), ("k1", "")];
 
@@ -40,12 +40,12 @@ impl Administrator {
         Self { prng: root.fork("administrator"), is_dismissed: false }
     }
 
-    /// Everything stays as it is from now on.
+    /// Stops all further changes.
     pub(crate) fn dismiss(&mut self) {
         self.is_dismissed = true;
     }
 
-    /// A change of what somebody may do. More is given than is taken away.
+    /// Draws a permission change. Grants are more frequent than revocations.
     fn draw(&mut self) -> AuthRequest {
         let prng = &mut self.prng;
         let (user, role) = (user(prng.below(USER_COUNT)), role(prng.below(USER_COUNT)));
@@ -79,7 +79,7 @@ fn grant(role: Bytes, kind: PermissionKind, (key, range_end): (&str, &str)) -> A
     AuthRequest::GrantPermission { role, permission: Some(Permission { kind, key, range_end }) }
 }
 
-/// Users and roles that there must be before authentication can be turned on.
+/// The requests that create the users and roles needed before authentication is enabled.
 fn founders() -> Vec<AuthRequest> {
     let add = |name: Bytes| AuthRequest::AddUser { name, password: Password::default() };
     let root = Bytes::from_static(b"root");
@@ -102,7 +102,7 @@ impl World {
         }
     }
 
-    /// Who a client is, by what this server knows: nobody where authentication is off.
+    /// A client's identity according to this server. Anonymous if authentication is disabled.
     pub(crate) fn identity_of(&self, client: u64, server: MemberId) -> Requester {
         let lanes = self.servers[&server].lanes.as_ref();
         let status = lanes.map(|lanes| lanes.machine.kv().auth_status());
@@ -137,7 +137,7 @@ impl World {
         let now = self.now;
         let server = self.server(id);
         let Some(lanes) = &server.lanes else { return };
-        // The edge waits for the version; here the administrator does.
+        // In production the edge waits for the cluster version. Here the administrator does.
         if lanes.machine.kv().cluster_version() < VERSION_AUTH {
             return;
         }

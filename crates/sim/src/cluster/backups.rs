@@ -1,12 +1,12 @@
-//! Backups that are taken of servers' disks in the middle of a run, and restored at once.
+//! Takes backups of server disks during a run and restores them immediately.
 //!
-//! What is restored must be what the log makes of an empty store up to the last entry in the backup:
-//! records, leases, users and roles. Sessions end with their cluster.
+//! The restored records, leases, users and roles must equal the result of replaying the log on an
+//! empty store, up to the last entry in the backup. Sessions do not outlive their cluster.
 //!
-//! Invariant: nothing of it touches the run. A copy of the disk is taken, as a process that is killed
-//! at that moment leaves it.
+//! Invariant: backups do not affect the run. They use a copy of the disk, in the state in which a
+//! process killed at that moment would leave it.
 //!
-//! What it lacks: disks that are damaged, and the streams by which a running server sends its backup.
+//! Not covered: damaged disks, and the streams over which a running server sends its backup.
 
 use kvraft_base::{Damage, Disk, MemberId, Position, Prng, Records, Revision};
 use kvraft_kv::{Answer, AuthAnswer, AuthQuery, Kv, Query, Requester, Versions};
@@ -23,13 +23,13 @@ use super::{
 };
 use crate::disk::{DiskCosts, SimDisk};
 
-/// Backups of a run: each costs as much as some recoveries.
+/// The maximum number of backups per run. Each costs as much as several recoveries.
 const BACKUP_COUNT_MAX: u64 = 3;
 
-/// Of the moments at which one may be taken, one in so many is used.
+/// A backup is taken at one in this many opportunities.
 const MOMENT_ONE_IN: u64 = 8;
 
-/// How many more are taken, and when.
+/// The remaining backup budget, and the generator that schedules backups.
 #[derive(Debug)]
 pub(crate) struct Backups {
     prng: Prng,
@@ -43,7 +43,7 @@ impl Backups {
 }
 
 impl World {
-    /// Now and then a server's data is saved and restored.
+    /// Occasionally backs up and restores a server's data.
     pub(crate) fn try_backup(&mut self) {
         let servers = self.members_in_use();
         let backups = &mut self.backups;
@@ -65,13 +65,13 @@ impl World {
     }
 
     /// # Errors
-    /// In words, when the data cannot be saved or restored, or is other data then.
+    /// Returns a description if the backup or restore fails, or if the restored data differs.
     fn check_backup(&mut self, disk: &SimDisk) -> Result<(), String> {
         let copy = SimDisk::new("restored", DiskCosts::FREE);
         let (last, restored) = save_and_restore(disk, &copy).map_err(|error| error.to_string())?;
         let agreed = self.checks.agreed();
         let slot = last.index.0.checked_sub(1).and_then(|slot| usize::try_from(slot).ok());
-        // What nobody has committed yet is in a backup, too, and cannot be judged.
+        // A backup may include uncommitted entries, which cannot be checked.
         if slot.and_then(|slot| agreed.get(slot)).is_none_or(|entry| entry.term != last.term) {
             return Ok(());
         }
@@ -85,8 +85,8 @@ impl World {
     }
 }
 
-/// Saves the data on one disk, and makes a new cluster of it on another. Returns the last entry in
-/// the backup, and what has become of it.
+/// Backs up one disk and restores it as a new cluster on another. Returns the position of the last
+/// entry in the backup, and the restored contents.
 fn save_and_restore(from: &SimDisk, to: &SimDisk) -> Result<(Position, Vec<Answer>), BackupError> {
     let file = SimDisk::new("backup", DiskCosts::FREE).create("file")?;
     let saved = export(from, ("http", "http"), &*file, &mut |_| true)?;
@@ -105,7 +105,7 @@ fn save_and_restore(from: &SimDisk, to: &SimDisk) -> Result<(Position, Vec<Answe
     Ok((saved.last, contents(&kv, &table)?))
 }
 
-/// Everything that a backup keeps: the records' hash, leases with their keys, users and roles.
+/// The state that a backup preserves: the records' hash, leases with their keys, users and roles.
 fn contents(kv: &Kv, records: &dyn Records) -> Result<Vec<Answer>, Damage> {
     let ask = |query| {
         let query = Query::OnBehalfOf { by: Requester::server(), query: Box::new(query) };

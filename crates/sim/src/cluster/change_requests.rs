@@ -1,10 +1,9 @@
-//! Changes of the members that operators have asked for, compared with what the logs say became of
-//! them.
+//! Checks the operators' membership change requests against their outcomes in the logs.
 //!
 //! Invariants:
-//! - a configuration follows another because somebody asked for it, because a joint one is left, or
-//!   because a learner is promoted that was to be;
-//! - one request makes one change at most, and none if it was said to be refused.
+//! - every new configuration results from a request, from leaving a joint configuration, or from
+//!   promoting a learner marked for promotion;
+//! - a request causes at most one change, and none if it was reported as rejected.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -13,7 +12,7 @@ use kvraft_raft::{Change, Membership};
 
 use super::violation::{Check, Violation};
 
-/// A step from one configuration to the next, in somebody's log.
+/// A transition from one configuration to the next in some server's log.
 #[derive(Clone, Debug)]
 pub(crate) struct ConfigStep {
     pub(crate) position: Position,
@@ -21,14 +20,14 @@ pub(crate) struct ConfigStep {
     pub(crate) next: Arc<Members>,
 }
 
-/// How a request has ended, for who asked.
+/// The outcome of a request, as seen by the requester.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Outcome {
-    /// Not yet, or nobody knows.
+    /// The request is pending, or its outcome is unknown.
     Unknown,
     /// It had no effect and never will.
     Refused,
-    /// This has come of it.
+    /// The request succeeded with this membership.
     Done(Membership),
 }
 
@@ -36,31 +35,31 @@ enum Outcome {
 struct ChangeRequest {
     changes: Vec<Change>,
     outcome: Outcome,
-    /// The step that its entry took.
+    /// The transition attributed to this request.
     became: Option<ConfigStep>,
-    /// That entry may be there without anybody's request.
+    /// Whether that transition could also have occurred without a request.
     by_itself: bool,
 }
 
 impl ChangeRequest {
-    /// It makes the same of the configuration that a step began with: the two requests may name
-    /// their changes in another order, and any of them may be the one that did.
+    /// Whether this request would produce the same transition. Two requests may list their changes
+    /// in different orders, and either may have caused it.
     fn takes(&self, step: &ConfigStep) -> bool {
         apply(&step.before, &self.changes).as_ref() == Some(&*step.next)
     }
 
-    /// It may still be found to have become an entry.
+    /// Whether a log entry can still be attributed to this request.
     fn is_open(&self) -> bool {
         self.outcome != Outcome::Refused && self.became.is_none()
     }
 }
 
-/// Every request that was ever sent, by number.
+/// All requests sent so far, by number.
 #[derive(Debug, Default)]
 pub(crate) struct ChangeRequests(Vec<ChangeRequest>);
 
 impl ChangeRequests {
-    /// A request is sent; its number.
+    /// Records a sent request and returns its number.
     pub(crate) fn on_sent(&mut self, changes: &[Change]) -> usize {
         let changes = changes.to_vec();
         self.0.push(ChangeRequest {
@@ -81,7 +80,7 @@ impl ChangeRequests {
         open.map(|request| request.changes.as_slice())
     }
 
-    /// A configuration was appended that nobody had before.
+    /// Checks a configuration that was appended for the first time.
     pub(crate) fn on_step(&mut self, step: &ConfigStep) -> Result<(), Violation> {
         let ConfigStep { position, before, next } = step;
         if before.is_joint() {
@@ -103,7 +102,7 @@ impl ChangeRequests {
         Err(Violation::new(Check::ChangeIsAskedFor, detail))
     }
 
-    /// A server said that a request had no effect.
+    /// Records that a server rejected a request as having no effect.
     pub(crate) fn on_refused(&mut self, number: usize) -> Result<(), Violation> {
         self.0[number].outcome = Outcome::Refused;
         let Some(step) = self.0[number].became.take() else { return Ok(()) };
@@ -122,12 +121,13 @@ impl ChangeRequests {
         Err(Violation::new(Check::ChangeIsAskedFor, detail))
     }
 
-    /// A server said that a request is done, and what has come of it.
+    /// Records that a server reported success with the given membership.
     pub(crate) fn on_done(&mut self, number: usize, membership: &Membership) {
         self.0[number].outcome = Outcome::Done(membership.clone());
     }
 
-    /// Whatever was said to be done is in the one log in the end; `agreed` tells what is.
+    /// Checks that every successful request is in the final committed log. `agreed` returns whether
+    /// a position is in that log.
     pub(crate) fn judge(&self, agreed: impl Fn(Position) -> bool) -> Result<(), Violation> {
         for request in &self.0 {
             let Outcome::Done(membership) = &request.outcome else { continue };
@@ -146,8 +146,8 @@ impl ChangeRequests {
     }
 }
 
-/// Every configuration that can come of `first` when any of the `open` requests take effect, in any
-/// order.
+/// All configurations reachable from `first` if any subset of the `open` requests takes effect, in
+/// any order.
 pub(crate) fn reachable(first: Vec<Arc<Members>>, open: &[&[Change]]) -> Vec<Arc<Members>> {
     let mut found: Vec<Arc<Members>> = Vec::new();
     let mut work: Vec<(Arc<Members>, Vec<usize>)> =
@@ -169,7 +169,7 @@ pub(crate) fn reachable(first: Vec<Arc<Members>>, open: &[&[Change]]) -> Vec<Arc
     found
 }
 
-/// What a joint configuration is left for.
+/// The configuration that results from leaving a joint one.
 fn settle(members: &Members) -> Members {
     let mut draft = members.draft();
     draft.voters_outgoing.clear();
@@ -177,7 +177,7 @@ fn settle(members: &Members) -> Members {
     draft.finish().expect("the new half of a joint configuration can stand alone")
 }
 
-/// What `changes` make of a configuration that is not joint; `None` if it cannot be.
+/// Applies `changes` to a non-joint configuration. Returns `None` if they are invalid.
 pub(crate) fn apply(before: &Members, changes: &[Change]) -> Option<Members> {
     let mut draft = before.draft();
     for change in changes {
@@ -247,7 +247,7 @@ mod tests {
         ConfigStep { position, before: Arc::clone(before), next }
     }
 
-    /// What nobody wanted, or what was done once already, is no reason for a change.
+    /// A change needs a request, and a request cannot account for two changes.
     #[test]
     fn change_needs_a_request_of_its_own() {
         let mut requests = ChangeRequests::default();
@@ -259,8 +259,8 @@ mod tests {
         assert_eq!(requests.open().count(), 0);
     }
 
-    /// A request that was said to be refused, and is in the log before or after that, is a lie;
-    /// unless an equal one may be the one in the log.
+    /// A rejected request must not appear in the log, before or after the rejection, unless an
+    /// identical request can account for the entry.
     #[test]
     fn refusals_are_honest() {
         let mut requests = ChangeRequests::default();
@@ -275,8 +275,8 @@ mod tests {
         assert!(requests.on_refused(second).is_err());
     }
 
-    /// Of two requests that name the same changes in another order, any may be the one that did;
-    /// one that asks for something else may not.
+    /// Either of two requests with the same changes in different orders can account for an entry. A
+    /// request for other changes cannot.
     #[test]
     fn order_of_changes_makes_no_difference() {
         let (one, two) = ([remove(1), remove(2)].concat(), [remove(2), remove(1)].concat());
@@ -302,7 +302,7 @@ mod tests {
         assert!(requests.on_refused(second).is_err());
     }
 
-    /// A learner that is promoted by itself is not proof that the request to promote it was heard.
+    /// An automatic promotion does not prove that a promotion request took effect.
     #[test]
     fn promotion_needs_no_request() {
         let info = MemberInfo::default();
@@ -315,7 +315,7 @@ mod tests {
         assert_eq!(requests.on_refused(number), Ok(()));
         assert_eq!(ChangeRequests::default().on_step(&step(7, &before, &promote)), Ok(()));
 
-        // Of two such requests the first is refused, and the second was the one.
+        // Of two such requests, the first is rejected and the second caused the change.
         let mut requests = ChangeRequests::default();
         let (first, second) = (requests.on_sent(&promote), requests.on_sent(&promote));
         let step = step(7, &before, &promote);
@@ -326,7 +326,7 @@ mod tests {
         assert_eq!(requests.judge(|_| true), Ok(()));
     }
 
-    /// "Done" is said of what is in the one log, up to the configuration that is shown.
+    /// A successful request must be in the committed log, at or before the returned configuration.
     #[test]
     fn done_is_in_the_log() {
         let done = |shown: u64, is_agreed: bool| {
@@ -343,7 +343,7 @@ mod tests {
         assert!(done(5, true).is_err() && done(6, false).is_err());
     }
 
-    /// Everything that may come of requests under way, joint steps included.
+    /// Covers all possible results of pending requests, including joint configurations.
     #[test]
     fn reachable_are_all_orders() {
         let (add, remove) = (add(4), remove(1));

@@ -1,7 +1,6 @@
-//! The rules of consensus, checked on every event against what really is on the disks.
+//! Raft's safety properties, checked on every event against the actual disk contents.
 //!
-//! Quorums are counted by the configuration in force, which `members` finds in the entries
-//! themselves.
+//! Quorums are counted under the active configuration, which `members` reads from the log entries.
 
 mod members;
 mod steps;
@@ -26,14 +25,15 @@ use super::{
     violation::{Check, Violation},
 };
 
-/// An entry of the one log that everybody agreed on.
+/// An entry of the cluster's committed log.
 #[derive(Clone, Debug)]
 pub(crate) struct Agreed {
     pub(crate) term: Term,
     pub(crate) kind: EntryKind,
     pub(crate) payload: Bytes,
     checksum: u32,
-    /// Term of the server that first took it as committed: the commit is of this term or earlier.
+    /// The term of the first server that saw it committed. The commit happened in this term or
+    /// earlier.
     committed_in: Term,
 }
 
@@ -43,29 +43,29 @@ impl Agreed {
         Self { term, kind, payload, checksum, committed_in }
     }
 
-    /// As an entry at the index that it has in the log.
+    /// Converts it to an `Entry` with the given log index.
     pub(crate) fn at(&self, index: Index) -> Entry {
         Entry::new(self.term, index, self.kind, self.payload.clone())
     }
 }
 
-/// The log of one server, as the simulator knows it.
+/// The simulator's view of one server's log.
 #[derive(Debug)]
 struct Held {
-    /// What was synced.
+    /// The synced log.
     durable: ShadowLog,
-    /// What was, before the disk was hit: it has been answered for, and losing a minority is what a
-    /// quorum is for. Until the server has everything again.
+    /// The synced log before the disk was damaged. It was acknowledged, and a quorum tolerates the
+    /// loss of a minority. Kept until the server has recovered all entries.
     durable_once: Option<ShadowLog>,
-    /// What consensus has asked to be written: the log that it decides by.
+    /// The log that Raft has requested to write, on which it bases its decisions.
     written: ShadowLog,
-    /// The configuration of a log that has none.
+    /// The configuration that applies if the log contains none.
     bootstrap: Arc<Members>,
-    /// Nobody will ever read it again.
+    /// Whether the log is permanently lost.
     is_lost: bool,
 }
 
-/// How often checks have compared something: one that never does finds nothing either.
+/// The number of comparisons per check. A check that never runs cannot find bugs.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct CheckCounts {
     pub(crate) acknowledgements: u64,
@@ -82,11 +82,11 @@ pub(crate) struct CheckCounts {
 pub(crate) struct Raise {
     pub(crate) index: Index,
     pub(crate) version: u32,
-    /// The configuration in force there.
+    /// The active configuration at that index.
     pub(crate) members: Arc<Members>,
 }
 
-/// What has been seen of the whole cluster since the run began.
+/// Cluster-wide observations since the start of the run.
 #[derive(Debug, Default)]
 pub(crate) struct Checks {
     leaders: BTreeMap<Term, MemberId>,
@@ -94,28 +94,28 @@ pub(crate) struct Checks {
     /// Index 1 is at slot 0.
     agreed: Vec<Agreed>,
     held: BTreeMap<MemberId, Held>,
-    /// Every configuration entry that was ever appended. A position names an entry: what two logs
-    /// have at one position is the same.
+    /// Every configuration entry ever appended. A position identifies an entry: two logs have the
+    /// same entry at the same position.
     configurations: BTreeMap<(Index, Term), Arc<Members>>,
-    /// Commit index of each leader when last looked at, with its term.
+    /// The term and last observed commit index of each leader.
     commits: BTreeMap<MemberId, (Term, Index)>,
-    /// Up to here a quorum was found on the disks when somebody counted.
+    /// The highest commit index that was checked for a quorum on the disks.
     counted: Index,
     /// Terms whose leader has committed an entry of its own.
     settled_terms: BTreeSet<Term>,
-    /// How often a configuration was taken back.
+    /// The number of configurations reverted by truncation.
     pub(crate) cut_count: u64,
     pub(crate) counts: CheckCounts,
-    /// The version that the agreed log has raised the cluster to.
+    /// The cluster version according to the committed log.
     raised_to: u32,
-    /// Entries that did, and that nobody has looked at yet.
+    /// Entries that raised the version and have not been checked yet.
     raises: Vec<Raise>,
     violations: Vec<Violation>,
     pub(crate) syncing: Syncing,
 }
 
 impl Checks {
-    /// A server with an empty log.
+    /// Registers a server with an empty log.
     pub(crate) fn add_server(&mut self, id: MemberId, bootstrap: Members) {
         let (durable, written) = (ShadowLog::default(), ShadowLog::default());
         let (bootstrap, is_lost) = (Arc::new(bootstrap), false);
@@ -124,8 +124,8 @@ impl Checks {
         assert!(before.is_none(), "the simulator gives no id out twice");
     }
 
-    /// Everything on a server's disk is gone for ever. What it had still counts for what is being
-    /// committed: losing a minority is what a quorum is for.
+    /// Records the permanent loss of a server's disk. Its entries still count toward commits in
+    /// progress, because a quorum tolerates the loss of a minority.
     pub(crate) fn on_destroyed(&mut self, id: MemberId) {
         self.held_mut(id).is_lost = true;
     }
@@ -151,12 +151,13 @@ impl Checks {
         self.held.get(&server).is_some_and(|held| Position::ZERO < held.durable.last())
     }
 
-    /// What was synced.
+    /// A server's synced log.
     pub(crate) fn durable(&self, server: MemberId) -> &ShadowLog {
         &self.held(server).durable
     }
 
-    /// What a server has on its disk is no less than what another one has asked to be written.
+    /// Whether the durable log of `server` is at least as up to date as the log of `other`,
+    /// including its pending writes.
     pub(crate) fn is_as_complete(&self, server: MemberId, other: MemberId) -> bool {
         let of = |id| self.held.get(&id);
         of(server).zip(of(other)).is_some_and(|(server, other)| {
@@ -164,19 +165,20 @@ impl Checks {
         })
     }
 
-    /// A write was synced.
+    /// Records a synced write.
     pub(crate) fn on_synced(&mut self, server: MemberId, write: &Write) {
         self.held_mut(server).durable.on_synced(write);
     }
 
-    /// A journal starts over after a snapshot.
+    /// Records a journal reset after a snapshot.
     pub(crate) fn on_reset(&mut self, server: MemberId, position: Position) {
         let held = self.held_mut(server);
         held.durable.on_reset(position);
         held.written.on_reset(position);
     }
 
-    /// A server has recovered. `may_miss`: its disk was hit, and it says that something is missing.
+    /// Checks a server's recovered state. `may_miss` means that its disk was damaged and it reports
+    /// missing data.
     pub(crate) fn on_recovered(&mut self, server: MemberId, found: &Found, may_miss: bool) {
         let held = self.held_mut(server);
         if may_miss && held.durable_once.is_none() {
@@ -190,7 +192,7 @@ impl Checks {
         }
     }
 
-    /// A server whose disk was never hit has lost nothing, and does not say that it has.
+    /// Checks that a server with an undamaged disk reports no data loss.
     pub(crate) fn on_notes(&mut self, server: MemberId, notes: &[Note]) {
         if let Some(note) = Self::loss(notes) {
             let detail = format!("server {server}, whose disk is sound, has found: {note}");
@@ -198,7 +200,7 @@ impl Checks {
         }
     }
 
-    /// What recovery says of a disk on which something is missing.
+    /// The first recovery note that indicates data loss.
     pub(crate) fn loss(notes: &[Note]) -> Option<&Note> {
         let is_loss = |note: &&Note| match note {
             Note::TableSetAside { .. }
@@ -228,8 +230,8 @@ impl Checks {
         self.agreed.get(slot)
     }
 
-    /// A server says that it leads. `last` is the end of its log, if it leads still: it may have
-    /// lost its leadership again in the same turn, and a part of its log with it.
+    /// Checks a server that reports becoming leader. `last` is the end of its log if it is still
+    /// the leader. It may have lost leadership, and part of its log, in the same turn.
     pub(crate) fn on_leader(&mut self, server: MemberId, term: Term, last: Option<Position>) {
         let first = *self.leaders.entry(term).or_insert(server);
         if first != server {
@@ -240,9 +242,10 @@ impl Checks {
         }
         let Some(last) = last else { return };
         self.check_election(server, term);
-        // A leader may be elected late, when a later term has already committed more: it must hold
-        // what terms before its own committed. Log matching makes the last of those enough, but it
-        // must be that very entry: a long tail of an old term is as long.
+        // A leader may be elected late, after a later term has committed more. It only has to hold
+        // the entries committed in terms before its own. By log matching, checking the last of
+        // these suffices. It must be that exact entry, because a tail from an old term can be as
+        // long.
         let earlier = self.agreed.iter().rposition(|agreed| agreed.committed_in < term);
         let Some(slot) = earlier else { return };
         let committed = Position::new(self.agreed[slot].term, Index(slot as u64 + 1));
@@ -254,7 +257,7 @@ impl Checks {
         }
     }
 
-    /// A message leaves a server.
+    /// Checks a message that a server sends.
     pub(crate) fn on_message(&mut self, message: &Message) {
         let (from, term) = (message.from, message.term);
         match &message.body {
@@ -306,7 +309,7 @@ impl Checks {
         }
     }
 
-    /// A server takes entries as committed.
+    /// Checks entries that a server considers committed.
     pub(crate) fn on_committed(&mut self, server: MemberId, term: Term, entries: &[Entry]) {
         for entry in entries {
             let agreed = self.agreed_at(entry.index).map(|agreed| (agreed.term, agreed.checksum));
@@ -355,7 +358,7 @@ impl Checks {
         self.agreed.push(Agreed::new(entry, term));
     }
 
-    /// The version that the cluster has by the log that was agreed on, or 0 if nothing raised it.
+    /// The cluster version according to the committed log, or 0 if it was never raised.
     pub(crate) fn raised_to(&self) -> u32 {
         self.raised_to
     }
@@ -364,7 +367,7 @@ impl Checks {
         std::mem::take(&mut self.raises)
     }
 
-    /// A server has restarted: what it leads and has committed starts over.
+    /// Resets the tracked leader term and commit index of a server that restarts.
     pub(crate) fn on_crash(&mut self, server: MemberId) {
         self.commits.remove(&server);
     }

@@ -1,10 +1,9 @@
-//! Simulated clients: the shipped [`Session`] with a workload instead of a person, and the world
-//! instead of sockets.
+//! Simulated clients: the production [`Session`], driven by a workload over the simulated network.
 //!
-//! Each client stays with one server or roams, numbers its changes or does not, and does what the
-//! plan wants of it, one operation after another. What is asked again, where, when and under which
-//! number is the session's to say, as in the real client. Everything asked for and told goes into
-//! the history.
+//! Each client is pinned to one server or roams, may use sequence numbers for its writes, and runs
+//! its planned operations one at a time. As in the real client, the session decides whether, where,
+//! when and with which sequence number to retry. All requests and responses are recorded in the
+//! history.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -28,10 +27,10 @@ use crate::{
     witness::{Place, Role},
 };
 
-/// A server's name for an attempt: member, life, ticket.
+/// A server's identifier for an attempt: member, incarnation and ticket.
 pub(crate) type OriginKey = (MemberId, u64, Ticket);
 
-/// One try of one operation.
+/// One attempt at an operation.
 #[derive(Clone, Debug)]
 pub(crate) struct Attempt {
     pub(crate) client: u64,
@@ -40,33 +39,33 @@ pub(crate) struct Attempt {
     pub(crate) server: MemberId,
     pub(crate) request: WorkloadRequest,
     pub(crate) session_op: Option<SessionOp>,
-    /// When the client gives it up.
+    /// The time at which the client abandons the attempt.
     pub(crate) deadline: Instant,
 }
 
-/// How an attempt has ended, for the client.
+/// The result of an attempt, as seen by the client.
 #[derive(Clone, Debug)]
 pub(crate) enum AttemptResult {
     /// The server has answered.
     Reply(Reply),
     /// There was no connection: nothing was sent.
     NotConnected,
-    /// The connection broke after the request was sent, or time ran out.
+    /// The connection broke after the request was sent, or the attempt timed out.
     NoAnswer,
 }
 
-/// What follows for the world.
+/// The client's next step after a result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// The word came too late: the client waits for something else.
+    /// The result arrived too late: the client no longer waits for that attempt.
     Stale,
-    /// The client sends again, not before this time.
+    /// The client retries, no earlier than this time.
     Again(Instant),
     /// The operation has ended.
     Ended,
 }
 
-/// A session was opened, the client was told: to be found in the log.
+/// A session whose opening was acknowledged to the client. It must appear in the log.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Opened {
     pub(crate) name: OpName,
@@ -78,7 +77,7 @@ struct Current {
     name: OpName,
     request: WorkloadRequest,
     operation: SessionOperation,
-    /// The attempt under way, where it went and until when.
+    /// The number, endpoint and deadline of the attempt in flight.
     waiting: Option<(u64, EndpointId, Instant)>,
 }
 
@@ -87,33 +86,33 @@ struct Current {
 pub(crate) struct Client {
     id: u64,
     home: EndpointId,
-    /// Which server each place in its list of addresses leads to. As long as the list was in the
-    /// beginning; where a place leads may change, as a name in a directory does.
+    /// The server behind each entry of the client's endpoint list. The length is fixed, but an
+    /// entry may resolve to another server later, like a DNS name.
     places: Vec<MemberId>,
     is_pinned: bool,
-    /// What is left to do.
+    /// The remaining operations.
     operations: VecDeque<PlannedOperation>,
-    /// What is left for the second phase.
+    /// The operations reserved for the second phase.
     reserve: VecDeque<PlannedOperation>,
-    /// Set when changes are to be done exactly once.
+    /// Set if writes must be applied exactly once.
     session_ttl_ms: Option<u64>,
     session: Session,
     memory: Memory,
     op_count: u64,
     attempt_next: u64,
     current: Option<Current>,
-    /// What its sessions are made with.
+    /// The configuration for new sessions.
     config: Config,
-    /// Its process does nothing before this time.
+    /// The client's process is idle until this time.
     idle_until: Instant,
 }
 
 impl Client {
-    /// A client of a cluster whose servers are 1 to `servers` in the beginning. `seed` is for the
-    /// pauses before it asks again.
+    /// Creates a client of a cluster whose initial servers are 1 to `servers`. `seed` seeds the
+    /// retry backoff.
     ///
     /// # Errors
-    /// In words, when it cannot be as the plan wants it.
+    /// Returns a description if the plan is invalid.
     pub(crate) fn new(plan: &ClientPlan, servers: u64, seed: u64) -> Result<Self, String> {
         let wrong = |reason: &dyn fmt::Display| format!("client {}: {reason}", plan.id);
         let home = plan.home.0.checked_sub(1).and_then(|place| usize::try_from(place).ok());
@@ -158,30 +157,30 @@ impl Client {
         self.operations.is_empty() && self.current.is_none()
     }
 
-    /// How long it waits for an answer that does not come. A change without a number has one
+    /// How long the client waits for a response. A write without a sequence number gets only one
     /// attempt.
     pub(crate) fn patience(&self) -> Duration {
         let Config { retry, operation_timeout, .. } = &self.config;
         if self.session_ttl_ms.is_some() { retry.attempt_timeout } else { *operation_timeout }
     }
 
-    /// How long its operations take if none is answered.
+    /// The total time of the remaining operations if all time out.
     pub(crate) fn time_max(&self) -> Duration {
         let count = u32::try_from(self.left()).unwrap_or(u32::MAX);
         self.config.operation_timeout.saturating_mul(count)
     }
 
-    /// How many operations are left to do, the present one included.
+    /// The number of remaining operations, including the current one.
     pub(crate) fn left(&self) -> usize {
         self.operations.len() + usize::from(self.current.is_some())
     }
 
-    /// The only server it asks, if it is pinned to one.
+    /// The server to which the client is pinned, if any.
     pub(crate) fn pinned_to(&self) -> Option<MemberId> {
         self.is_pinned.then(|| self.places[self.home.0])
     }
 
-    /// Whomever it may ask is among these.
+    /// Whether every server that the client may contact is in `servers`.
     pub(crate) fn asks_only(&self, servers: &BTreeSet<MemberId>) -> bool {
         match self.pinned_to() {
             Some(home) => servers.contains(&home),
@@ -189,7 +188,8 @@ impl Client {
         }
     }
 
-    /// The members are others now: places that lead to nobody lead to one of them, and some more.
+    /// Updates the endpoints after a membership change. Those that point to non-members, and some
+    /// others at random, are redirected to members.
     pub(crate) fn repoint(&mut self, members: &[MemberId], prng: &mut Prng) {
         for place in &mut self.places {
             if (!members.contains(place) || prng.chance(1, 4))
@@ -200,47 +200,47 @@ impl Client {
         }
     }
 
-    /// It has nothing to write any more.
+    /// Whether all remaining operations are reads.
     pub(crate) fn only_reads(&self) -> bool {
         let mut left = self.operations.iter().chain(&self.reserve);
         left.all(|operation| matches!(operation.intent, Intent::One(Action::Range { .. })))
     }
 
-    /// Its first address leads to this server now.
+    /// Points the client's home endpoint at this server.
     pub(crate) fn turn_to(&mut self, server: MemberId) {
         self.places[self.home.0] = server;
     }
 
-    /// It has more to do.
+    /// Queues more operations.
     pub(crate) fn ask(&mut self, operations: impl IntoIterator<Item = PlannedOperation>) {
         self.operations.extend(operations);
     }
 
-    /// What was left for the second phase is to be done, too. Who had nothing to do any more must
-    /// be woken after the time that is returned.
+    /// Queues the operations reserved for the second phase. If the client had finished, returns the
+    /// delay after which it must be woken.
     pub(crate) fn grant(&mut self) -> Option<Duration> {
         let was_done = self.is_done();
         self.operations.append(&mut self.reserve);
         was_done.then(|| self.pause())
     }
 
-    /// How long after the end of what it did last the next operation begins.
+    /// The delay between the end of the last operation and the start of the next.
     pub(crate) fn pause(&self) -> Duration {
         self.operations.front().map_or(Duration::ZERO, |operation| operation.after)
     }
 
-    /// Until when its process does nothing.
+    /// The time until which the client's process is idle.
     pub(crate) fn idle_until(&self) -> Instant {
         self.idle_until
     }
 
-    /// Its process stands still until then; what comes meanwhile waits.
+    /// Pauses the client's process until the given time. Incoming messages wait.
     pub(crate) fn pause_until(&mut self, until: Instant) {
         self.idle_until = self.idle_until.max(until);
     }
 
-    /// Its process has ended, and with it all that it knew: its session, what it has seen, and what
-    /// became of the operation that it waited for. Another one goes on with what is left to do.
+    /// Crashes the client's process, which loses its session, its observations and the outcome of
+    /// its pending operation. A new process continues with the remaining operations.
     pub(crate) fn crash(&mut self, now: Instant, seed: u64, history: &mut History) {
         if let Some(Current { name, request: WorkloadRequest::Do(_), .. }) = self.current.take() {
             history.complete(now, name, Outcome::Unknown("the client crashed".to_owned()));
@@ -257,7 +257,7 @@ impl Client {
         format!("client {id} of server {server}: {} left, {current:?}", operations.len())
     }
 
-    /// Begins or repeats an operation. `None`: nothing to do now.
+    /// Starts or retries an operation. Returns `None` if there is nothing to do now.
     pub(crate) fn wake(&mut self, now: Instant, history: &mut History) -> Option<Attempt> {
         if self.current.as_ref().is_some_and(|current| current.waiting.is_some()) {
             return None;
@@ -302,13 +302,13 @@ impl Client {
         Some(())
     }
 
-    /// The attempt that it waits for.
+    /// The number of the attempt in flight.
     pub(crate) fn waited_for(&self) -> Option<u64> {
         let waiting = self.current.as_ref()?.waiting;
         waiting.map(|(number, ..)| number)
     }
 
-    /// It waits for this attempt.
+    /// Whether this attempt is in flight.
     pub(crate) fn waits_for(&self, number: u64) -> bool {
         self.current
             .as_ref()
@@ -316,7 +316,7 @@ impl Client {
             .is_some_and(|(waited, _, _)| waited == number)
     }
 
-    /// The server's word on an attempt, or that there will be none.
+    /// Handles the response to an attempt, or its absence.
     pub(crate) fn on_result(
         &mut self,
         now: Instant,
@@ -370,7 +370,7 @@ enum Verdict {
     Failure(Failure, String),
 }
 
-/// What the real edge and the real client make of a reply between them.
+/// Classifies a result as the real edge and client together would.
 fn verdict_on(result: &AttemptResult) -> Verdict {
     let reply = match result {
         AttemptResult::Reply(reply) => reply,
@@ -407,7 +407,7 @@ fn verdict_on(result: &AttemptResult) -> Verdict {
         ReplicaOutcome::Changed(_) | ReplicaOutcome::Lease(_) | ReplicaOutcome::Transferred(_) => {
             unreachable!("the workload does not ask for what answers so: {reply:?}")
         }
-        // The edge says so beside the status, and the client believes it.
+        // The edge reports this alongside the status, and the client trusts it.
         ReplicaOutcome::Failed(failure) => Verdict::Failure(Failure::NotSent, failure.to_string()),
         ReplicaOutcome::Unknown(failure) => Verdict::Failure(Failure::Unknown, failure.to_string()),
     }
@@ -424,7 +424,7 @@ fn outcome_of(ending: Ending, words: String) -> Outcome {
     }
 }
 
-/// The same answer, whenever it is given: what a duplicate must be answered with.
+/// The response in a time-independent form. A duplicate request must get the same one.
 pub(crate) fn answer_of(reply: &Reply) -> Option<Bytes> {
     match &reply.outcome {
         ReplicaOutcome::Done(Ok(response)) => Some(Bytes::from(format!("{response:?}"))),

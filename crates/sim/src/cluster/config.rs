@@ -1,7 +1,7 @@
-//! What a run is like, drawn from its seed: sizes, timings, delays, costs.
+//! The configuration of a run, drawn from its seed: sizes, timings, delays and costs.
 //!
-//! Swarm testing (Groce et al., ISSTA 2012): each seed draws which extremes it goes to, since bugs
-//! hide where one setting is far out and the others are not.
+//! Swarm testing (Groce et al., ISSTA 2012): each seed selects which settings take extreme values,
+//! because bugs hide where one setting is extreme and the others are not.
 
 use std::time::Duration;
 
@@ -18,62 +18,63 @@ use crate::{
     plan::{DISK_RESERVE_BYTES, DRIFT_PPM_MAX, FaultChoice, FaultKind, FaultKinds, RATE_PPM},
 };
 
-/// A turn of the slowest drawn disk takes about this long: two syncs, and what waits before them.
+/// The approximate duration of a turn on the slowest drawn disk: two syncs plus queueing.
 const DISK_TURN_MAX: Duration = Duration::from_millis(100);
 
-/// From which size of a table on a checkpoint records its free pages: always, from a size that
-/// simulated tables reach, or, twice as likely, never.
+/// Table sizes from which a checkpoint records its free pages: always, from a size that simulated
+/// tables reach, or never, which is twice as likely.
 const QUICK_REPAIR_BYTES: [u64; 4] = [0, 1 << 21, 1 << 40, 1 << 40];
 
-/// Things go wrong for so many election timeouts at least.
+/// The minimum length of the fault phase, in election timeouts.
 const FIRST_PHASE_ELECTION_TIMEOUTS: u32 = 8;
 
-/// One run in so many has its history searched: the search costs more than the pass that every
-/// history gets.
+/// One in this many runs has its history searched. The search costs more than the pass that checks
+/// every history.
 const SEARCHED_ONE_IN: u64 = 2;
 
-/// One run in so many goes on for a while after its end: that costs time in which little happens.
+/// One in this many runs continues in a steady state after its end, which costs time while little
+/// happens.
 const STEADY_ONE_IN: u64 = 4;
 
-/// One run in so many tries losses of power on copies of its disks: it takes twice the time.
+/// One in this many runs tests power loss on copies of its disks, which doubles the run time.
 const CRASH_TRIALS_ONE_IN: u64 = 4;
 
-/// One run in so many has users and roles: there clients are refused a part of what they ask for.
+/// One in this many runs has users and roles, so some client requests are denied.
 const ACCOUNTS_ONE_IN: u64 = 5;
 
-/// One run in so many has tables with a quota.
+/// One in this many runs has a table quota.
 const QUOTA_ONE_IN: u64 = 5;
 
-/// Some tens of values, which clients write in most runs.
+/// Quotas that hold a few dozen values, which clients reach in most runs.
 const QUOTAS: [u64; 2] = [32 << 10, 64 << 10];
 
-/// How long values are there.
+/// The value size in runs with a quota.
 const FULL_VALUE_SIZE_BYTES: usize = 1_000;
 
-/// Waiting requests of a server, as in production: more than all clients of a run can make.
+/// The production limit on a server's pending requests. The clients of a run cannot reach it.
 const WAITING_COUNT_MAX: usize = 65_536;
 
-/// Unapplied entries of a server: more than a run has.
+/// A limit on a server's unapplied entries that no run reaches.
 const UNAPPLIED_COUNT_MAX: u64 = 5_000;
 
 /// An overlay that no run can fill.
 const OVERLAY_SIZE_BYTES_MAX: usize = 64 << 20;
 
-/// Faults may meet so many servers that were not there in the beginning.
+/// The number of servers added during a run that faults may target.
 const NEWCOMER_COUNT: u64 = 4;
 
-/// What a person may choose; the seed draws the rest.
+/// The settings that the user can choose. The rest are drawn from the seed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Choices {
-    /// Servers, 1 to 7. `None`: drawn.
+    /// The number of servers, 1 to 7. Drawn if `None`.
     pub servers: Option<u64>,
-    /// Clients. `None`: drawn.
+    /// The number of clients. Drawn if `None`.
     pub clients: Option<u64>,
-    /// The greatest budget of operations a client may draw.
+    /// The maximum number of operations that a client may draw.
     pub ops_max: u64,
-    /// How long things go wrong. `None`: drawn.
+    /// The duration of the fault phase. Drawn if `None`.
     pub first_phase: Option<Duration>,
-    /// Which faults there may be.
+    /// The allowed faults.
     pub faults: FaultChoice,
     /// Events kept as text for the report; 0 keeps none and is fastest.
     pub trace_line_count: usize,
@@ -95,100 +96,101 @@ impl Default for Choices {
 /// One run's configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterConfig {
-    /// Servers in the beginning.
+    /// The initial number of servers.
     pub servers: u64,
-    /// The black-box search takes this run's history too.
+    /// Whether the black-box search also checks this run's history.
     pub searched: bool,
-    /// Links.
+    /// The network configuration.
     pub network: NetworkConfig,
-    /// Faults happen up to here; then a quorum is mended.
+    /// The end of the fault phase, after which a quorum is repaired.
     pub faults_until: Duration,
-    /// In the second phase some servers stay broken for ever; if not, all members are mended.
+    /// Whether some servers stay broken in the second phase. Otherwise all members are repaired.
     pub leave_broken: bool,
-    /// Disks take no time.
+    /// Whether disk operations take no time.
     pub free_disks: bool,
-    /// Consensus timings.
+    /// Raft's election timeout.
     pub election_timeout: Duration,
-    /// Consensus timings.
+    /// Raft's heartbeat interval.
     pub heartbeat_interval: Duration,
-    /// In-memory log of a server, in bytes.
+    /// The size of a server's in-memory log, in bytes.
     pub window_size_bytes: usize,
-    /// Segments of the journal, in bytes.
+    /// The size of a journal segment, in bytes.
     pub segment_size_bytes: u64,
-    /// Entries kept behind the checkpoint.
+    /// The number of entries retained before the checkpoint.
     pub retain_count: u64,
-    /// What a server wants to keep free on its disk, in bytes; 0 is nothing.
+    /// The disk space that a server keeps free, in bytes. 0 disables the reserve.
     pub disk_reserve: u64,
-    /// What a table may take, in bytes, before values are refused; 0 is any size.
+    /// The table size above which values are rejected, in bytes. 0 means unlimited.
     pub quota: u64,
-    /// Values are at least so long, in bytes.
+    /// The minimum value size, in bytes.
     pub value_size_bytes: usize,
     /// Checkpoint size, in bytes.
     pub checkpoint_size_bytes: usize,
-    /// Checkpoint pace.
+    /// The interval between checkpoints.
     pub checkpoint_interval: Duration,
-    /// From this size of the table on, in bytes, a checkpoint records which pages are free.
+    /// The table size from which a checkpoint records the free pages, in bytes.
     pub quick_repair_bytes: u64,
-    /// The table is written anew when so many bytes of its file, and more than half of it, hold no
+    /// The table is rewritten when this many bytes of its file, and more than half of it, hold no
     /// rows.
     pub rewrite_bytes: u64,
     /// A follower that lacks more than this, in bytes, catches up on the bulk connection.
     pub catch_up_size_bytes: usize,
-    /// Requests that may wait in a server.
+    /// The maximum number of pending requests per server.
     pub waiting_count_max: usize,
-    /// Entries that a log may have and the machine has not applied, before commands are refused.
+    /// The number of unapplied log entries above which commands are rejected.
     pub unapplied_count_max: u64,
-    /// What may be applied and not settled, in bytes, before the machine waits for its table.
+    /// The size of applied but unsettled changes at which the state machine waits for its table, in
+    /// bytes.
     pub overlay_size_bytes_max: usize,
-    /// So many servers, the first ones, begin with an older build, which does not know the newest
-    /// cluster version.
+    /// The number of servers, counted from the first, that start with an older build, which does
+    /// not support the newest cluster version.
     pub old_servers: u64,
-    /// So do servers that are added.
+    /// Whether added servers also start with the older build.
     pub old_newcomers: bool,
-    /// The run goes on for a while when nothing happens any more.
+    /// Whether the run continues for a while in a steady state.
     pub is_steady: bool,
-    /// Losses of power are tried on copies of disks.
+    /// Whether power loss is tested on copies of the disks.
     pub is_rehearsed: bool,
     /// Size of a snapshot's chunks, in bytes.
     pub chunk_size_bytes: usize,
-    /// Operators who share the plan's changes of members.
+    /// The number of operators that share the plan's membership changes.
     pub operators: u64,
-    /// Clients that watch.
+    /// The number of clients that watch.
     pub watchers: u64,
-    /// Clients that hold locks.
+    /// The number of clients that hold locks.
     pub holders: u64,
-    /// Clients have to say who they are, and what they may do changes all the time.
+    /// Whether clients must authenticate, while their permissions keep changing.
     pub accounts: bool,
-    /// A coordinator watches the servers and hints who should lead.
+    /// Whether a coordinator monitors the servers and hints which should lead.
     pub coordinator: bool,
-    /// Reads by lease, within a bound that the clocks keep.
+    /// Enables lease reads, with a drift bound that the clocks respect.
     pub lease: Option<LeaseReads>,
-    /// Events kept as text for the report. It has no part in what happens.
+    /// The number of events kept as text for the report. It does not affect the run.
     pub trace_line_count: usize,
 }
 
-/// A configuration, and what the plan is drawn from.
+/// A configuration, and the parameters for drawing the plan.
 #[derive(Clone, Debug)]
 pub(crate) struct Draft {
     pub(crate) config: ClusterConfig,
-    /// Clients; each has one server for its home.
+    /// The number of clients. Each has one home server.
     pub(crate) clients: u64,
-    /// Greatest budget of a client.
+    /// The maximum number of operations per client.
     pub(crate) ops_max: u64,
-    /// What clients do.
+    /// The clients' workload.
     pub(crate) workload: Workload,
-    /// Which faults there are.
+    /// The enabled fault kinds.
     pub(crate) kinds: FaultKinds,
     /// Mean time between faults.
     pub(crate) fault_pause: Duration,
-    /// Servers added in the run that faults may meet, beside those of the beginning.
+    /// The number of added servers that faults may target, in addition to the initial ones.
     pub(crate) newcomers: u64,
-    /// Slowest and fastest clock.
+    /// The slowest and fastest clock rates.
     pub(crate) drift_ppm: (u64, u64),
 }
 
 impl Draft {
-    /// Draws a configuration, and what its plan is to be like.
+    /// Draws a configuration and the parameters of its plan.
     pub(crate) fn draw(seed: u64, choices: Choices) -> Self {
         let mut prng = Prng::new(seed).fork("configuration");
         let mut workload_prng = prng.fork("workload");
@@ -205,10 +207,10 @@ impl Draft {
         let (lease, drift_ppm) = draw_lease(&mut prng.fork("lease"));
         let is_usurped = lease.is_some() && prng.fork("usurp").chance(1, 2);
         let kinds = if is_usurped { choices.faults.admit(kinds, FaultKind::Usurp) } else { kinds };
-        // A change of members takes a while, and the next one waits for it.
+        // Membership changes are slow and run one at a time.
         let faults_until =
             prng.duration(millis(1_000), millis(8_000)) * if has_changes { 2 } else { 1 };
-        // Several leaders should follow one another.
+        // Leave time for several leader changes.
         let faults_until = faults_until.max(election_timeout * FIRST_PHASE_ELECTION_TIMEOUTS);
         let fault_pause = prng.one_of(&[millis(50), millis(200), millis(800)]);
         let servers = choices.servers.unwrap_or(servers);
@@ -262,8 +264,8 @@ impl Draft {
     }
 }
 
-/// Raft §5.6: the broadcast time, with the disks' share in it, must be well below the election
-/// timeout, or nobody leads for long and a run says nothing.
+/// Raft §5.6: the broadcast time, including disk latency, must be well below the election timeout.
+/// Otherwise no leader lasts, and the run tests nothing.
 pub(crate) fn election_timeout_min(network: &NetworkConfig, free_disks: bool) -> Duration {
     let broadcast = (network.delay_min + network.delay_extra_mean * 3) * 2;
     (broadcast + if free_disks { Duration::ZERO } else { DISK_TURN_MAX }) * 4
@@ -276,7 +278,7 @@ impl ClusterConfig {
         Draft::draw(seed, choices).config
     }
 
-    /// Three servers on a good day with nothing small or late: what is not said of a run is so.
+    /// The default configuration: three healthy servers without small limits or delays.
     #[must_use]
     pub fn plain() -> Self {
         let millis = Duration::from_millis;
@@ -318,13 +320,13 @@ impl ClusterConfig {
         }
     }
 
-    /// A server's edge gives a request up after this, as that of a real server does.
+    /// The request timeout of a server's edge, as in a real server.
     pub(crate) fn request_time_max(&self) -> Duration {
         Duration::from_secs(5) + self.election_timeout * 2
     }
 
-    /// What may be applied and not settled: at least a whole checkpoint, as servers demand it of
-    /// their settings, or the table would only be written at the checkpoints' pace.
+    /// The limit on applied but unsettled changes. Like real servers, this requires at least one
+    /// full checkpoint. Otherwise the table would be written only once per checkpoint interval.
     pub(crate) fn overlay_size_bytes_max(&self) -> usize {
         self.overlay_size_bytes_max.max(self.checkpoint_size_bytes)
     }
@@ -370,7 +372,7 @@ impl ClusterConfig {
                 reserve_size_bytes: self.disk_reserve,
                 waiting_count_max: self.waiting_count_max,
                 unapplied_count_max: self.unapplied_count_max,
-                // Before the least patient client gives its attempt up.
+                // Expires before the shortest attempt timeout of any client.
                 parked_time_max: self.election_timeout.max(Duration::from_millis(500)) * 7 / 8,
                 version_interval: self.election_timeout,
                 clock_drift_ppm_max: self.clock_drift_ppm_max(),
@@ -380,7 +382,7 @@ impl ClusterConfig {
                 checkpoint_size_bytes: self.checkpoint_size_bytes,
                 checkpoint_interval: self.checkpoint_interval,
                 overlay_size_bytes_max: self.overlay_size_bytes_max(),
-                // A few records and entries a turn, so that most work takes several.
+                // Only a few records and entries per turn, so that most work takes several turns.
                 slice_size_bytes: 16 * 1024,
                 apply_count_max: 16,
             },
@@ -393,7 +395,7 @@ impl ClusterConfig {
     }
 }
 
-/// None to three.
+/// Draws a count from 0 to 3.
 fn draw_few(seed: u64, what: &str) -> u64 {
     Prng::new(seed).fork(what).below(4)
 }
@@ -402,19 +404,19 @@ fn draw_accounts(seed: u64) -> bool {
     Prng::new(seed).fork("accounts").chance(1, ACCOUNTS_ONE_IN)
 }
 
-/// Whether members come and go.
+/// Whether the faults include membership changes.
 fn change_members(kinds: FaultKinds) -> bool {
     let changes = [FaultKind::Members, FaultKind::Regrow, FaultKind::Replace];
     changes.into_iter().any(|kind| kinds.has(kind))
 }
 
-/// A snapshot has a few chunks, or many, or one.
+/// Draws a chunk size that splits a snapshot into many chunks, a few, or one.
 fn draw_chunk_size(seed: u64) -> usize {
     let sizes = [256, 4 << 10, SNAPSHOT_CHUNK_BYTES];
     Prng::new(seed).fork("chunks").one_of(&sizes)
 }
 
-/// Some runs keep no reserve, so that servers meet disks that are full.
+/// Some runs have no reserve, so that servers encounter full disks.
 fn draw_disk_reserve(seed: u64, kinds: FaultKinds) -> u64 {
     let is_kept = Prng::new(seed).fork("reserve").chance(1, 2);
     if is_kept || kinds.has(FaultKind::NearlyFull) { DISK_RESERVE_BYTES } else { 0 }
@@ -426,14 +428,14 @@ fn draw_quota(seed: u64) -> u64 {
     if is_kept { prng.one_of(&QUOTAS) } else { 0 }
 }
 
-/// In one run of four a table is written anew as soon as more than half of its file is free; in the
-/// others none becomes large enough.
+/// In one of four runs, a table is rewritten as soon as more than half of its file is free. In the
+/// others, no table reaches the threshold.
 fn draw_rewrite_size(seed: u64) -> u64 {
     let is_eager = Prng::new(seed).fork("rewrite").chance(1, 4);
     if is_eager { 0 } else { Options::default().rewrite_from_bytes }
 }
 
-/// Where servers change their build, mostly all begin with the old one, at times only some.
+/// In runs with upgrades, usually all servers start with the old build, and sometimes only some.
 fn draw_old(seed: u64, kinds: FaultKinds, servers: u64) -> (u64, bool) {
     if !kinds.has(FaultKind::Upgrade) {
         return (0, false);
@@ -443,13 +445,13 @@ fn draw_old(seed: u64, kinds: FaultKinds, servers: u64) -> (u64, bool) {
     (count, prng.chance(1, 2))
 }
 
-/// One run in four answers reads by lease; then no clock leaves the bound that the lease rests on.
+/// One in four runs uses lease reads. All clocks then stay within the lease's drift bound.
 fn draw_lease(prng: &mut Prng) -> (Option<LeaseReads>, (u64, u64)) {
     let (slowest, fastest) = prng.one_of(&[(999_500, 1_000_500), (800_000, 1_200_000)]);
     if !prng.chance(1, 4) {
         return (None, DRIFT_PPM_MAX);
     }
-    // While the fastest clock shows an election timeout, the slowest shows so much less.
+    // The fraction by which the slowest clock lags while the fastest measures an election timeout.
     let drift = ((fastest - slowest) * RATE_PPM).div_ceil(fastest);
     let drift_ppm_max = u32::try_from(drift).expect("less than a whole");
     (Some(LeaseReads { drift_ppm_max, margin: Duration::ZERO }), (slowest, fastest))

@@ -1,13 +1,13 @@
-//! A coordinator in the seeded world: it watches the servers and hints who should lead, and what
-//! can go wrong with it does. It crashes, stands still, is cut off, is late, and lies.
+//! The simulated coordinator, which monitors the servers and hints which should lead. It can crash,
+//! pause, be partitioned, be delayed and send false hints.
 //!
 //! Invariants:
-//! - nothing that a server does waits for it;
-//! - it stays as broken as the plan has left it, for all of the run: progress and agreement must
-//!   not need it. Its lies are what every hint may be.
+//! - no server operation waits for the coordinator;
+//! - it is never repaired beyond what the plan does, because liveness and safety must not depend on
+//!   it. Any hint may be false.
 //!
-//! What it lacks: clients who ask it for the leader, and the first gathering of a cluster: servers
-//! come with their data.
+//! Not covered: clients that query it for the leader, and the initial cluster formation, because
+//! servers start with their data.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,52 +31,52 @@ use super::{
 };
 use crate::{network::Endpoint, plan::CoordinatorFault};
 
-/// What happens between the coordinator and the servers.
+/// An event between the coordinator and the servers.
 #[derive(Debug)]
 pub(crate) enum CoordinatorEvent {
-    /// Servers report.
+    /// The servers send their reports.
     Reports,
-    /// The coordinator looks at its clock.
+    /// The coordinator's timer fires.
     Tick,
-    /// Something reaches the coordinator, if it still lives this life.
+    /// An input reaches the coordinator, if its incarnation still matches.
     Input { incarnation: u64, input: Input },
-    /// Something reaches a server, if it still lives that life.
+    /// A message reaches a server, if its incarnation still matches.
     Message { server: MemberId, incarnation: u64, message: ToServer },
 }
 
-/// The coordinator, and what is wrong with it.
+/// The coordinator and its active faults.
 pub(crate) struct SimCoordinator {
     inner: Coordinator,
     settings: Settings,
-    /// Counts its lives.
+    /// Incremented on each restart.
     incarnation: u64,
     is_up: bool,
     is_paused: bool,
     is_lying: bool,
-    /// From whom it is cut off.
+    /// The servers from which it is partitioned.
     cut: BTreeSet<MemberId>,
-    /// How much longer everything takes.
+    /// The extra delay of every message.
     late: Duration,
-    /// Connections, each with the server's life.
+    /// The open connections, each with the server's incarnation.
     links: BTreeMap<MemberId, (LinkId, u64)>,
     link_next: u64,
-    /// From which leader a server has heard last, in which term, and when on its own clock: as
-    /// frames arrived, whatever the server made of them.
+    /// For each server, the sender, term and local arrival time of the last frame from a leader,
+    /// regardless of how the server handled it.
     heard: BTreeMap<MemberId, (MemberId, Term, Instant)>,
-    /// What has come while it stood still: of each connection the last report only.
+    /// Inputs received while paused. Only the last report of each connection is kept.
     waiting: Vec<Input>,
-    /// When the last of what was sent so far arrives: connections keep the order.
+    /// The arrival time of the last message sent so far. Connections preserve order.
     arrived: Instant,
     prng: Prng,
 }
 
-/// Heartbeats that a leader may miss before anybody believes that it is gone.
+/// The number of heartbeats that a leader may miss before it is suspected.
 const HEARTBEATS_MISSED_MAX: u32 = 3;
 
-/// Consensus knows of a new or lost connection after this time.
+/// The time within which Raft learns of a new or lost connection.
 const LINK_NOTICED_MAX: Duration = Duration::from_millis(1);
 
-/// What a hint must not change in a server that hears its leader.
+/// The state that a hint must not change in a server with a live leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct LeaderView {
     role: RoleName,
@@ -110,7 +110,7 @@ impl SimCoordinator {
         }
     }
 
-    /// A server makes a connection, and says who it is.
+    /// Opens a connection from a server, and returns its handshake.
     fn connect(&mut self, id: MemberId, incarnation: u64) -> (LinkId, Hello) {
         let link = LinkId(self.link_next);
         self.link_next += 1;
@@ -126,7 +126,7 @@ impl SimCoordinator {
         self.links.clear();
     }
 
-    /// Keeps what comes while it stands still.
+    /// Queues an input while the coordinator is paused.
     fn keep(&mut self, input: Input) {
         if let Input::Message(link, ToCoordinator::Report(_)) = &input {
             let is_older = |it: &Input| matches!(it, Input::Message(of, ToCoordinator::Report(_)) if of == link);
@@ -137,7 +137,7 @@ impl SimCoordinator {
         }
     }
 
-    /// It knows nobody then: servers come again.
+    /// Restarts the coordinator with empty state. The servers then reconnect.
     fn restart(&mut self) {
         if !std::mem::replace(&mut self.is_up, true) {
             self.incarnation += 1;
@@ -183,7 +183,7 @@ impl World {
         }
     }
 
-    /// Every server that can says how it is; connections that have ended are noticed.
+    /// Sends a report from every server that can, and detects closed connections.
     fn report_all(&mut self) {
         let Some(mut coordinator) = self.coordinator.take() else { return };
         let mut said = Vec::new();
@@ -209,7 +209,7 @@ impl World {
         self.coordinator = Some(coordinator);
     }
 
-    /// Nothing arrives before what was said earlier.
+    /// Sends inputs to the coordinator in FIFO order.
     fn send_to_coordinator(&mut self, coordinator: &mut SimCoordinator, said: Vec<Input>) {
         let arrives = (self.now + self.coordinator_delay(coordinator)).max(coordinator.arrived);
         coordinator.arrived = arrives;
@@ -223,7 +223,7 @@ impl World {
         !coordinator.cut.contains(&id) && !self.network.is_offline(Endpoint::Server(id))
     }
 
-    /// As long as a frame on a link that carries little, and what the plan adds.
+    /// The delay of a frame on a lightly loaded link, plus the delay from the plan.
     fn coordinator_delay(&self, coordinator: &mut SimCoordinator) -> Duration {
         let network = &self.config.network;
         let extra = coordinator.prng.duration(Duration::ZERO, network.delay_extra_mean * 2);
@@ -322,8 +322,8 @@ impl World {
         self.coordinator = Some(coordinator);
     }
 
-    /// Somebody says that the leader is dead. Whoever hears it must not move, and nobody may move
-    /// further than to ask whether it would be elected.
+    /// Delivers a hint that the leader is dead. A server with a live leader must ignore it, and no
+    /// server may go further than a pre-vote.
     fn on_hint(&mut self, id: MemberId, incarnation: u64) {
         let before = self.leader_view(id);
         let hears = self.hears_leader(id);
@@ -344,7 +344,7 @@ impl World {
         }
     }
 
-    /// `None` where something else may happen together with a hint.
+    /// Returns `None` if other work could be processed in the same turn as a hint.
     fn leader_view(&self, id: MemberId) -> Option<LeaderView> {
         let server = &self.servers[&id];
         let lanes = server.lanes.as_ref()?;
@@ -357,7 +357,8 @@ impl World {
         is_free.then_some(LeaderView { role: status.role, term: status.term, deadline })
     }
 
-    /// Whether a server has heard its leader lately, over a connection that stands, or leads.
+    /// Whether a server is the leader, or recently received a frame from its leader over an
+    /// established connection.
     fn hears_leader(&self, id: MemberId) -> bool {
         let server = &self.servers[&id];
         let Some(lanes) = &server.lanes else { return false };
@@ -379,7 +380,7 @@ impl World {
         }
     }
 
-    /// A frame has come; that of a leader is remembered where hints are judged.
+    /// Records the arrival of a leader's frame, for checking hints.
     pub(crate) fn note_leader_frame(&mut self, to: MemberId, frame: &Bytes) {
         let Some(coordinator) = &mut self.coordinator else { return };
         let Ok(Frame::Raft(messages)) = Frame::decode(frame.clone()) else { return };
@@ -391,7 +392,7 @@ impl World {
         }
     }
 
-    /// Tells somebody, or everybody, that its leader is dead, whether that is so or not.
+    /// Sends one server, or all, a hint that the leader is dead, whether or not that is true.
     fn lie(&mut self) {
         let Some(mut coordinator) = self.coordinator.take() else { return };
         if coordinator.is_lying
@@ -421,7 +422,7 @@ impl World {
         self.coordinator = Some(coordinator);
     }
 
-    /// The plan's word on the coordinator; nothing where there is none.
+    /// Injects a coordinator fault from the plan. Does nothing if the run has no coordinator.
     pub(crate) fn inject_coordinator(&mut self, fault: CoordinatorFault) {
         let cut: Vec<MemberId> = match fault {
             CoordinatorFault::Cut(target) => self.targets(target),
@@ -450,7 +451,7 @@ impl World {
     }
 }
 
-/// Its name in recordings.
+/// The event's name in recordings.
 fn recorded_kind(event: &CoordEvent) -> &'static str {
     match event {
         CoordEvent::ServerFailed(_) => "CoordinatorSawFailure",

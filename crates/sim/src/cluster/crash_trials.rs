@@ -1,16 +1,14 @@
-//! Losses of power that are only tried: on copies of a server's disk, each in several ways, while
-//! the server goes on.
+//! Tests several kinds of power loss on copies of a server's disk, while the server keeps running.
 //!
-//! Why: a sync that is missing shows only if power goes between two certain operations, and keeps
-//! and loses just the wrong half. A run that really loses power has one try, and is another run
-//! afterwards. Here every moment at which a name changes may be tried, and the moment at which a
-//! recovery is over: what that has returned must be durable, and so must what is written next.
-//! Power goes before that write or after it, since its sync makes up for one that is missing.
+//! A missing sync shows only if power fails between two specific operations and exactly the wrong
+//! writes are lost. A real power loss gives one trial and changes the rest of the run. Copies allow
+//! a trial at every change of a file name, and at the end of a recovery: the recovered state must
+//! be durable, and so must the next write. Power fails either before or after that write, because
+//! its sync can mask a missing one.
 //!
-//! Invariant: nothing of it touches the run. The copies' draws are their own.
+//! Invariant: trials do not affect the run. The copies use their own random generator.
 //!
-//! What it lacks: disks that were hit and are not whole again. What may be missing there, nobody knows
-//! beforehand.
+//! Not covered: damaged disks that are not yet repaired, because their losses are unpredictable.
 
 use kvraft_base::{MemberId, Position, Prng};
 use kvraft_store::Note;
@@ -24,24 +22,24 @@ use super::{
 };
 use crate::disk::{ContentLoss, CopyCounts, CrashPolicy, NameLoss, SimDisk};
 
-/// Copies of one turn, of each kind.
+/// The maximum number of copies of each kind per turn.
 const TURN_COPIES_MAX: usize = 6;
 
-/// Copies of a run, by what they are of: they cost as much as a recovery for each way to lose
-/// power. A table changes its size in every run, and names beside it change only in an install.
+/// The maximum numbers of copies per run, by kind. Each costs one recovery per kind of power loss.
+/// A table changes size in every run, but its file names change only during an install.
 const JOURNAL_COPIES_MAX: usize = 6;
 const TABLE_NAME_COPIES_MAX: usize = 8;
 const TABLE_SIZE_COPIES_MAX: usize = 12;
 const START_COPIES_MAX: usize = 2;
 
-/// Copies of a disk in the middle of a recovery, of each kind.
+/// The maximum number of copies of each kind during a recovery.
 const RECOVERY_COPIES_MAX: usize = 4;
 
-/// Of the turns of a journal, one in so many is looked at.
+/// One in this many journal turns is tested.
 const JOURNAL_ONE_IN: u64 = 3;
 
-/// The ways in which power is lost. What is not synced is gone; only names are kept; of these only
-/// the newest; content is kept, but names here and there; and anything.
+/// The kinds of power loss, in order: all unsynced data is lost; only names survive; only the
+/// newest name survives; content survives, but random names are lost; and arbitrary loss.
 const LOSSES: [CrashPolicy; 5] = [
     CrashPolicy::LOSE_ALL,
     CrashPolicy { content: ContentLoss::All, names: NameLoss::None },
@@ -50,7 +48,7 @@ const LOSSES: [CrashPolicy; 5] = [
     CrashPolicy { content: ContentLoss::Each { kept: 1, lost: 1, torn: 0 }, names: NameLoss::Each },
 ];
 
-/// How much more is tried in this run.
+/// The remaining trial budget of a run.
 #[derive(Debug)]
 pub(crate) struct CrashTrials {
     prng: Prng,
@@ -78,18 +76,19 @@ impl CrashTrials {
     }
 }
 
-/// What must be there after a loss of power.
+/// The state that must survive a power loss.
 struct Expected<'a> {
     durable: &'a ShadowLog,
-    /// The journal began anew there meanwhile.
+    /// The position at which the journal was reset in the meantime, if any.
     reset: Option<Position>,
-    /// Disks from which it was recovered, as they were before. What a recovery finds is a function
-    /// of the disk alone: one that is the same again needs no second one.
+    /// The disks already tested, as they were before recovery. Recovery depends only on the disk,
+    /// so an identical disk needs no second trial.
     tried: Vec<SimDisk>,
 }
 
 impl World {
-    /// A turn begins: if it is to be looked at, its disk makes copies from now on.
+    /// Called at the start of a turn. If the turn is selected for testing, its disk starts making
+    /// copies.
     pub(crate) fn start_copies(&mut self, id: MemberId, lane: LaneId) {
         let Some(left) = self.processes.trials.left(lane).copied() else { return };
         let turn = CopyCounts {
@@ -105,8 +104,9 @@ impl World {
         }
     }
 
-    /// The turn is over, and the shadow logs know nothing of it yet: what was durable before must
-    /// be there after any loss of power within. `reset`: in it the journal began anew there.
+    /// Called after a turn, before the shadow logs are updated. Everything that was durable before
+    /// the turn must survive any power loss during it. `reset` is the position at which the turn
+    /// reset the journal, if it did.
     pub(crate) fn check_copies(&mut self, id: MemberId, lane: LaneId, reset: Option<Position>) {
         let Some(left) = self.processes.trials.left(lane) else { return };
         let (copies, made) = self.servers[&id].disk.take_copies();
@@ -121,7 +121,7 @@ impl World {
         }
     }
 
-    /// A server has recovered, and relies on what it has found.
+    /// Checks that the state a server has just recovered is durable.
     pub(crate) fn try_crashes_after_start(&mut self, id: MemberId) {
         let is_first = self.servers[&id].incarnation == 1;
         let is_tried = self.config.is_rehearsed && 0 < self.processes.trials.starts_left;
@@ -169,8 +169,8 @@ impl World {
         Ok(())
     }
 
-    /// The process dies here, and loses nothing; the next one relies on what it finds, perhaps
-    /// writes something behind it, and then power is lost.
+    /// Kills the process without data loss. The next process recovers and possibly appends an
+    /// entry, and then power fails.
     fn kill_on(
         &mut self,
         id: MemberId,
@@ -185,7 +185,7 @@ impl World {
         disk.keep_copies(CopyCounts { names: RECOVERY_COPIES_MAX, sizes: RECOVERY_COPIES_MAX });
         let writes = self.processes.trials.prng.chance(1, 2);
         let (relied_on, completed) = self.recover_on(id, &disk, expected, writes).map_err(told)?;
-        // In the middle of the recovery, too.
+        // Also test power loss during the recovery.
         let reset = expected.reset.or(completed);
         let mut anew = Expected { durable: expected.durable, reset, tried: Vec::new() };
         let anew = if reset == expected.reset { expected } else { &mut anew };
@@ -196,8 +196,8 @@ impl World {
         self.lose_power_on(id, &disk, &mut expected, &LOSSES[..1]).map_err(told)
     }
 
-    /// A process starts on a copy, may write an entry, and ends. Returns what is durable then, and
-    /// the end of a snapshot whose install it has completed.
+    /// Recovers from a copy, optionally writes an entry, and stops. Returns the durable log, and
+    /// the position of a snapshot whose install the recovery completed.
     fn recover_on(
         &mut self,
         id: MemberId,
@@ -219,7 +219,7 @@ impl World {
     }
 }
 
-/// What is there, if that is what was durable, or what an install that was under way leads to.
+/// Returns the recovered log if it matches the durable log or the result of an install in progress.
 fn judge(
     found: &Found,
     expected: &Expected<'_>,

@@ -1,7 +1,7 @@
-//! Draws what clients are like and what they ask for: the half of a plan that is not faults.
+//! Draws the clients and their operations: the part of a plan other than the faults.
 //!
-//! Invariant: each client has a generator of its own, so that one client more or less leaves the
-//! others as they were.
+//! Invariant: each client has its own generator, so adding or removing a client does not change the
+//! others.
 
 use std::time::Duration;
 
@@ -14,21 +14,22 @@ use crate::{
     plan::{ClientPlan, FaultKind, Intent, PlannedOperation},
 };
 
-/// Before every key of the workload.
+/// Sorts before every key of the workload.
 const FIRST_KEY: &[u8] = b"k";
-/// Behind every key of the workload.
+/// Sorts after every key of the workload.
 const END_KEY: &[u8] = b"l";
 
-/// Clients look back by fewer revisions than this.
+/// The exclusive limit on how many revisions clients read into the past.
 const BACK_END: u64 = 12;
 
-/// What each client has to do in the second phase, at least, if its server must make progress.
+/// The minimum number of operations per client in the second phase, if its server must make
+/// progress.
 const RESERVE_OPERATION_COUNT: u64 = 2;
 
-/// Times to live that clients ask for: some expire in a run, some never.
+/// The session TTLs that clients request. Some expire during a run, and some never do.
 const TTLS_MS: [u64; 3] = [2_000, 10_000, 3_600_000];
 
-/// The clients of a seed.
+/// Draws the clients for a seed.
 pub(crate) fn draw(seed: u64, draft: &Draft) -> Vec<ClientPlan> {
     let root = Prng::new(seed);
     let client_prng = root.fork("clients");
@@ -36,7 +37,7 @@ pub(crate) fn draw(seed: u64, draft: &Draft) -> Vec<ClientPlan> {
     let draw = |id| {
         let mut prng = client_prng.fork(&format!("client {id}"));
         let budget = budget_prng.between(1, draft.ops_max);
-        // Somebody must write, and somebody must see what a replaced leader shows.
+        // At least one client must write, and one must be able to observe a stale leader's reads.
         let is_wanted = id == 2 && draft.kinds.has(FaultKind::StaleLeader);
         if 1 < id && (is_wanted || prng.fork("reader").chance(1, READERS_ONE_IN)) {
             return draw_reader(id, draft, &mut prng);
@@ -57,16 +58,16 @@ fn draw_client(id: u64, draft: &Draft, prng: &mut Prng) -> ClientPlan {
     let millis = Duration::from_millis;
     let is_numbered = prng.chance(2, 3);
     let session = is_numbered.then(|| millis(prng.one_of(&TTLS_MS)));
-    // Without a number there is one try: waiting longer for its answer is only waiting.
+    // Without sequence numbers there is only one attempt, so a longer timeout gains nothing.
     let timeouts: &[Duration] = if is_numbered {
         &[millis(3_000), millis(10_000), millis(60_000)]
     } else {
         &[millis(1_000), millis(3_000)]
     };
     let is_pinned = prng.chance(2, 3);
-    // What waits for room keeps its client from making some.
+    // A write that waits for space blocks its client from freeing any.
     let timeouts = if draft.workload.fills_tables { &timeouts[..1] } else { timeouts };
-    // An answer takes so long at times: who waits for less waits in vain.
+    // A response can take this long, so a shorter timeout would be futile.
     let least = draft.config.election_timeout;
     ClientPlan {
         id,
@@ -80,8 +81,9 @@ fn draw_client(id: u64, draft: &Draft, prng: &mut Prng) -> ClientPlan {
     }
 }
 
-/// Reads alone, of one server, each a new operation that is soon given up: only a read that began
-/// after a write was acknowledged shows that a server does not know of the write.
+/// Draws a client that only reads from one server, with short timeouts so that each read is a new
+/// operation. Only a read that starts after a write was acknowledged can show that a server is
+/// stale.
 fn draw_reader(id: u64, draft: &Draft, prng: &mut Prng) -> ClientPlan {
     let mut client = ClientPlan {
         home: MemberId(1 + (id - 1) % draft.config.servers),
@@ -99,24 +101,24 @@ fn draw_reader(id: u64, draft: &Draft, prng: &mut Prng) -> ClientPlan {
     client
 }
 
-/// Where keys belong to leases, one operation in so many is on one of these.
+/// In runs with leased keys, one in this many operations targets such a key.
 const LEASED_ONE_IN: u64 = 5;
 
-/// One client in so many only reads.
+/// One in this many clients only reads.
 const READERS_ONE_IN: u64 = 4;
 
-/// How long such a client waits for an answer.
+/// The timeout of a read-only client.
 const READ_TIME_MAX: Duration = Duration::from_millis(250);
 
-/// The longest pause between two of its reads: together they last as long as things go wrong.
+/// The longest pause between its reads, chosen so that the reads span the fault phase.
 const READ_PAUSE_MAX: Duration = Duration::from_millis(200);
 
-/// The longest pauses between two operations of a client. Who is in haste has done everything long
-/// before things stop going wrong; others are there all the time, a little.
+/// The possible maximum pauses between a client's operations. Fast clients finish long before the
+/// fault phase ends, while slow ones generate light load throughout.
 const PAUSES_MAX: [Duration; 4] =
     [HASTY_PAUSE_MAX, HASTY_PAUSE_MAX, Duration::from_millis(250), Duration::from_millis(800)];
 
-/// The longest pause of who is in haste.
+/// The longest pause of a fast client.
 const HASTY_PAUSE_MAX: Duration = Duration::from_millis(50);
 
 /// Draws the operations of one client.
@@ -133,7 +135,7 @@ impl OperationDraw {
         let mut operations = Vec::new();
         for number in 0..budget + RESERVE_OPERATION_COUNT {
             let is_reserve = budget <= number;
-            // What is asked for in the second phase is asked for at once.
+            // Operations in the second phase follow each other quickly.
             let longest = if is_reserve { HASTY_PAUSE_MAX } else { pause_max };
             let pause = self.prng.duration(Duration::from_millis(1), longest);
             let after = if number == 0 { Duration::from_millis(1) } else { pause };
@@ -161,7 +163,7 @@ impl OperationDraw {
         }
     }
 
-    /// Something on a key that belongs to a lease.
+    /// Draws an operation on a leased key.
     fn draw_leased(&mut self) -> Intent {
         let lock = self.lease_prng.between(1, LOCK_COUNT.unsigned_abs());
         let key = leased_keys::key_of(lock.cast_signed());
@@ -172,8 +174,8 @@ impl OperationDraw {
         }
     }
 
-    /// Something about the past: mostly a little before the newest, so that compactions and reads
-    /// meet.
+    /// Draws a historical read or a compaction, usually close to the latest revision so that the
+    /// two interact.
     fn draw_look_back(&mut self, key: Bytes) -> Intent {
         let back = self.prng.below(BACK_END);
         match self.prng.below(4) {
@@ -195,7 +197,7 @@ impl OperationDraw {
         Action::Put { key, value: self.value() }
     }
 
-    /// Something that concerns several keys.
+    /// Draws a multi-key operation.
     fn draw_wide(&mut self) -> Intent {
         let (key, end) = (Bytes::from_static(FIRST_KEY), Some(Bytes::from_static(END_KEY)));
         match self.prng.below(6) {

@@ -1,4 +1,4 @@
-//! Carries the plan's faults out on the world, and mends everything at the end.
+//! Injects the plan's faults into the world, and repairs everything at the end.
 
 use std::time::Duration;
 
@@ -16,20 +16,20 @@ use crate::{
     plan::{Fault, Plan, RATE_PPM, RunConfig, Target, TimedFault},
 };
 
-/// Every lane, in the order in which a resumed process finds work.
+/// The lanes that a resumed process runs, in order.
 const LANES: [LaneId; 4] = [LaneId::Journal, LaneId::Table, LaneId::Machine, LaneId::Node];
 
 /// If nothing is written for this long, power is lost without reaching the crash point.
 const CRASH_POINT_WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// A machine sleeps no longer, even if nobody else is elected or asks it.
+/// The maximum sleep of a machine, even if no other leader is elected and no request arrives.
 const SLEEP_ELECTION_TIMEOUTS: u32 = 8;
 
-/// The faults of a seed.
+/// Draws the faults for a seed.
 pub(crate) fn draw(seed: u64, draft: &Draft) -> Vec<TimedFault> {
     let mut prng = Prng::new(seed).fork("faults");
     let until = u64::try_from(draft.config.faults_until.as_nanos()).unwrap_or(u64::MAX);
-    // A leader that is back sooner than in two election timeouts is not replaced.
+    // A leader that returns within two election timeouts is not replaced.
     let repair_after_max = Duration::from_secs(2).max(draft.config.election_timeout * 4);
     let run = RunConfig {
         server_count: draft.config.servers,
@@ -224,8 +224,8 @@ impl World {
         });
     }
 
-    /// Power will be lost in the middle of a change to come, in recovery too; or without one, when
-    /// none has come for long.
+    /// Schedules a power loss during a future disk change, including in recovery. If no change
+    /// occurs for a long time, power fails anyway.
     fn await_crash_point(&mut self, id: MemberId) {
         let server = self.server(id);
         let incarnation = server.incarnation;
@@ -239,12 +239,12 @@ impl World {
         self.server(id).paused = true;
     }
 
-    /// The machine stops: its clocks show the same time when it goes on.
+    /// Suspends the machine. Its clocks do not advance until it resumes.
     fn suspend(&mut self, id: MemberId) {
         self.sometimes.suspends += 1;
         let now = self.now;
-        // A lease on a clock that stands still would never end: with leases, servers are given one
-        // that goes on.
+        // A lease would never expire on a stopped clock, so runs with lease reads use a clock that
+        // advances during suspension.
         let stops = self.config.lease.is_none();
         let server = self.server(id);
         server.paused = true;
@@ -253,8 +253,8 @@ impl World {
         }
     }
 
-    /// The machine stops until another server leads and somebody asks this one. Clients that only
-    /// read turn to it. One machine sleeps at a time, or nobody would lead for long.
+    /// Suspends the machine until another server leads and a request reaches this one. Read-only
+    /// clients are redirected to it. Only one machine sleeps at a time, or no leader would last.
     fn sleep(&mut self, id: MemberId) {
         if self.servers.values().any(|server| server.sleeps) {
             return;
@@ -270,14 +270,14 @@ impl World {
         }
     }
 
-    /// Its sleep ends, unless it is among those that stay broken.
+    /// Wakes a sleeping server, unless it is one of those that stay broken.
     pub(crate) fn on_awake(&mut self, id: MemberId) {
         if self.servers[&id].sleeps && !self.second_phase.has_begun() {
             self.resume(id);
         }
     }
 
-    /// From now on time passes at another rate for this server; its deadlines move with it.
+    /// Changes a server's clock rate and reschedules its deadlines.
     pub(crate) fn set_rate(&mut self, id: MemberId, rate_ppm: u64) {
         self.sometimes.drifts += u64::from(rate_ppm != RATE_PPM);
         let now = self.now;
@@ -322,7 +322,7 @@ impl World {
         self.replan_wakes(id);
     }
 
-    /// From now on the disk finishes nothing, or goes on.
+    /// Makes the disk hang, or resume.
     pub(crate) fn set_disk_hangs(&mut self, id: MemberId, hangs: bool) {
         let server = self.server(id);
         let is_paused = server.paused;
@@ -354,7 +354,7 @@ impl World {
         self.connect_all();
     }
 
-    /// Frames that wait for a link that is faster now do so no longer.
+    /// Reschedules queued frames to arrive earlier on links that have become faster.
     fn relieve(&mut self, links: impl IntoIterator<Item = (Endpoint, Endpoint)>) {
         for link in links {
             if let Some(by) = self.network.relieve(self.now, link) {
@@ -363,7 +363,7 @@ impl World {
         }
     }
 
-    /// No more faults from the plan; links among servers work again.
+    /// Stops injecting the plan's faults and heals the links between servers.
     pub(crate) fn end_plan(&mut self) {
         self.second_phase.begin();
         self.trace.record(self.now, None, "heal", 0, String::new);
@@ -371,14 +371,14 @@ impl World {
             recording.on_world(self.now, "Heal", "no more faults from the plan".to_owned());
         }
         self.heal_links();
-        // A member whose disk is nearly full keeps all others from growing, and is meant to.
+        // By design, a member with a nearly full disk prevents all others from growing.
         for server in self.servers.values() {
             server.disk.set_capacity(None);
         }
     }
 
-    /// Whatever is wrong with a server is put right, and it runs. One that was started on a disk that
-    /// lacks its promises is started again, too: somebody must tell it that it is not wanted.
+    /// Clears all faults of a server and starts it. This includes a server started on a disk that
+    /// lacks its acknowledged state, because the cluster must reject it.
     pub(crate) fn mend(&mut self, id: MemberId) {
         if !matches!(self.servers[&id].lifecycle, Lifecycle::InUse | Lifecycle::DataLost) {
             return;
@@ -394,7 +394,7 @@ impl World {
         self.connect_all();
     }
 
-    /// Ends every process without a trace on its disk.
+    /// Stops every process without changing its disk.
     pub(crate) fn sever_all(&mut self) {
         for server in self.servers.values_mut() {
             server.disk.sever();

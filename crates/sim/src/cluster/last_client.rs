@@ -1,10 +1,10 @@
-//! One more client, which asks every server for a write and a read when all is well again.
+//! A final client that sends a write and a read to every server after all faults are repaired.
 //!
-//! Why: the clients of a plan give up after a while, as real ones do. A cluster that elects,
-//! replicates and answers nobody would pass for a good one.
+//! The plan's clients eventually give up, as real ones do. Without this client, a cluster that
+//! elects and replicates but serves no requests would pass.
 //!
-//! What it lacks: clusters with users, who may have lost their rights. Where tables are full, it only
-//! reads.
+//! Not covered: clusters with users, who may have lost their permissions. In runs with a table
+//! quota, the client only reads.
 
 use std::time::Duration;
 
@@ -22,20 +22,21 @@ use crate::{
     plan::{ClientPlan, Intent, Plan, PlannedOperation},
 };
 
-/// A server may lose so many attempts but one, one after the other: where frames get lost, it happens
-/// to one forwarded request in three at worst.
+/// The number of attempts. All but one may be lost in a row: on a lossy network, up to one in three
+/// forwarded requests is lost.
 const ATTEMPT_COUNT: u32 = 9;
 
-/// The shortest time for the first one. Each has twice as long as the one before.
+/// The minimum timeout of the first attempt. It doubles with each retry.
 const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(500);
 
-/// Its number, behind those of the plan.
+/// The final client's id, which follows those in the plan.
 pub(crate) fn number(plan: &Plan) -> u64 {
     1 + plan.clients().iter().map(|client| client.id).max().unwrap_or_default()
 }
 
 impl World {
-    /// The last client asks the first server behind `after`. `None`: it has asked all.
+    /// Sends the final client to the next server after `after`. Returns `None` if no server is
+    /// left.
     pub(crate) fn ask_server_after(&mut self, after: Option<MemberId>) -> Option<MemberId> {
         let servers = if self.config.accounts { Vec::new() } else { self.members_in_use() };
         let server = servers.into_iter().find(|id| after < Some(*id))?;
@@ -70,7 +71,7 @@ impl World {
     }
 
     /// # Errors
-    /// When a server has not served the last client. The evidence names the operation.
+    /// Fails if a server did not serve the final client. The evidence names the operation.
     pub(crate) fn check_service(&mut self, server: MemberId) -> Result<(), Violation> {
         let id = number(&self.plan);
         let refused = self.evidence.history.events().iter().find_map(|event| match event {
@@ -96,7 +97,7 @@ mod tests {
     use super::{OpName, Outcome, World, number};
     use crate::cluster::{Choices, Scenario};
 
-    /// Reports and pages show it, and not what happened last.
+    /// Reports and viewer pages show the blamed operation instead of the last event.
     #[test]
     fn an_operation_without_an_answer_is_blamed() {
         let mut world = World::new(&Scenario::draw(1, Choices::default())).unwrap();

@@ -1,9 +1,9 @@
-//! Keys that belong to a lease: whoever puts `lock-1` names the lease of lock 1, and when that ends,
-//! the key goes with it.
+//! Keys attached to leases: a put of `lock-1` names the lease of lock 1, and the key is deleted
+//! when that lease ends.
 //!
-//! In the history the cluster itself deletes the key: an operation of client 0, at the moment at which
-//! the first server applies the end of the lease. Nobody can have seen it before, and everybody who
-//! asks later must.
+//! The history records the deletion as an operation of client 0, at the moment when the first
+//! server applies the end of the lease. No client can have observed it earlier, and every later
+//! request must.
 
 use bytes::Bytes;
 use kvraft_base::Index;
@@ -15,20 +15,20 @@ use crate::{
     plan::Intent,
 };
 
-/// Before the number of a lock.
+/// The key prefix before a lock's number.
 const PREFIX: &[u8] = b"lock-";
 
-/// The number of the cluster in a history; clients begin at 1.
+/// The client id of the cluster itself in a history. Real clients start at 1.
 const CLUSTER_CLIENT: u64 = 0;
 
-/// Leases have ended in one entry.
+/// The leases that one entry ended.
 #[derive(Debug)]
 pub(crate) struct LeaseEnd {
     pub(crate) index: Index,
     pub(crate) leases: Vec<i64>,
-    /// Of the store, after it.
+    /// The store's revision after the entry.
     pub(crate) revision: i64,
-    /// The keys that went with them.
+    /// The keys deleted with the leases.
     pub(crate) deleted: Vec<Bytes>,
 }
 
@@ -37,12 +37,12 @@ pub(crate) fn key_of(lease: i64) -> Bytes {
     [PREFIX, lease.to_string().as_bytes()].concat().into()
 }
 
-/// The lease that a key is put with; 0 is none.
+/// The lease that a put of this key uses, or 0 for none.
 pub(crate) fn lease_of(key: &[u8]) -> i64 {
     (1..=LOCK_COUNT).find(|lease| key_of(*lease) == key).unwrap_or(0)
 }
 
-/// A put of such a key names its lease.
+/// Attaches the lease to a put of a leased key.
 pub(crate) fn attach(request: &mut Request) {
     if let Request::Put(put) = request {
         put.lease = lease_of(&put.key);
@@ -50,7 +50,8 @@ pub(crate) fn attach(request: &mut Request) {
 }
 
 /// # Errors
-/// In words: whether a transaction puts a key would decide whether that has a lease.
+/// Returns a description if a transaction puts a leased key, because the branch taken would
+/// determine whether the key has a lease.
 pub(crate) fn validate(intent: &Intent) -> Result<(), String> {
     if let Intent::One(_) = intent {
         return Ok(());
@@ -64,7 +65,8 @@ pub(crate) fn validate(intent: &Intent) -> Result<(), String> {
 }
 
 impl ClusterConfig {
-    /// Some keys belong to leases. Where users have rights, a lease would need those to all its keys.
+    /// Whether some keys have leases. Not with authentication, where a lease would require
+    /// permission for all its keys.
     pub(crate) fn has_leased_keys(&self) -> bool {
         0 < self.holders && !self.accounts
     }

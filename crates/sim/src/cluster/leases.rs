@@ -1,7 +1,8 @@
-//! Clients that hold locks. A lock is a lease with an id that all know: only one can make it.
+//! Clients that hold locks. A lock is a lease with a well-known id, so only one client's grant can
+//! succeed.
 //!
-//! Two rules: a lease never ends while its holder may still count on it, and it ends when nobody
-//! keeps it alive. So no two clients ever hold one lock by the store's word.
+//! Two rules are checked: a lease never ends while its holder may still rely on it, and it expires
+//! without keep-alives. The store therefore never grants one lock to two clients at once.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -20,31 +21,31 @@ use super::{
 };
 use crate::network::Endpoint;
 
-/// Holders have numbers of their own on the network.
+/// The first network endpoint of the holders' own range.
 const ENDPOINT_FIRST: u64 = 3_000;
-/// Locks that they compete for.
+/// The number of locks that holders compete for.
 pub(crate) const LOCK_COUNT: i64 = 2;
 /// Shortest and longest time to live, in seconds.
 const TTL_S: (u64, u64) = (1, 6);
-/// One keep-alive in so many is late: by then the log says that less of the lease is left.
+/// One in this many keep-alives is late, so the log has recorded a shorter remaining TTL by then.
 const LATE_ONE_IN: u64 = 4;
-/// Instead of one keep-alive in so many, a holder lets go.
+/// A holder abandons its lock instead of sending one in this many keep-alives.
 const SILENT_ONE_IN: u64 = 12;
 
-/// What happens to holders.
+/// An event of a lock holder.
 #[derive(Debug)]
 pub(crate) enum HolderEvent {
-    /// One wants a lock, or wants to keep it.
+    /// A holder wakes to acquire or renew a lock.
     Wake { holder: usize },
     /// A step of a holder's [`LateRenewer`] is due.
     Renew { holder: usize, renewal: Renewal },
     /// A request arrives at its server.
     Arrives { holder: usize, number: u64, server: MemberId, request: HolderRequest },
-    /// One is answered.
+    /// A response arrives at a holder.
     Hears { holder: usize, number: u64, has_it: bool },
 }
 
-/// What one asks for.
+/// A holder's request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum HolderRequest {
     Acquire { lock: i64, ttl_s: i64 },
@@ -59,21 +60,22 @@ impl HolderRequest {
     }
 }
 
-/// One client that wants locks.
+/// A client that acquires locks.
 #[derive(Debug)]
 struct Holder {
     prng: Prng,
     lock: i64,
     ttl_s: i64,
-    /// Until when it may count on its lock, by the world's clock.
+    /// The world time until which it may rely on its lock.
     until: Option<Instant>,
-    /// Since when it has had it: what it asked before was about the lease of an earlier holder.
+    /// The time at which it acquired the lock. Earlier requests referred to a previous holder's
+    /// lease.
     since: Instant,
-    /// It lets go by saying nothing any more.
+    /// Whether it has abandoned the lock by stopping its keep-alives.
     is_silent: bool,
-    /// Its next keep-alive is late.
+    /// Whether its next keep-alive is late.
     is_late: bool,
-    /// What it has asked for, and when.
+    /// The pending requests, with their send times.
     sent: BTreeMap<u64, (Instant, HolderRequest)>,
     renewer: LateRenewer,
 }
@@ -99,14 +101,14 @@ impl Holder {
         Duration::from_secs(self.ttl_s.unsigned_abs())
     }
 
-    /// The keep-alive that is due, unless it has let go.
+    /// Returns the next keep-alive, unless the holder has abandoned the lock.
     fn keep(&mut self) -> Option<HolderRequest> {
         self.is_silent |= self.prng.chance(1, SILENT_ONE_IN);
         self.is_late = !self.is_silent && self.prng.chance(1, LATE_ONE_IN);
         (!self.is_silent).then_some(HolderRequest::Keep { lock: self.lock, ttl_s: self.ttl_s })
     }
 
-    /// How long it waits before it looks at its lock again.
+    /// Draws the delay until the holder's next wake-up.
     fn pause(&mut self) -> Duration {
         let ttl = self.ttl();
         match self.is_late {
@@ -120,24 +122,24 @@ impl Holder {
     }
 }
 
-/// What a holder does next.
+/// A holder's next action.
 struct Turn {
-    /// What it asks whom for, and the number of that request.
+    /// The number, target server and content of the request to send.
     request: Option<(u64, MemberId, HolderRequest)>,
-    /// Until it looks at its lock again.
+    /// The delay until the next wake-up.
     pause: Duration,
 }
 
-/// All clients that want locks, and what became of their leases.
+/// All lock holders, and the history of their leases.
 #[derive(Debug)]
 pub(crate) struct Holders {
     all: Vec<Holder>,
     request_count: u64,
-    /// Nobody wants or keeps a lock any more, and by then all leases must have ended.
+    /// The time by which all leases must have ended. Set when the holders stop.
     gone_by: Option<Instant>,
-    /// When the log has last ended each lease.
+    /// The last time that the log ended each lease.
     ends: BTreeMap<i64, Instant>,
-    /// Clocks ran apart by more than they may: nothing can be promised.
+    /// Whether clock drift exceeded its bound, which voids the lease guarantees.
     has_drifted: bool,
 }
 
@@ -152,12 +154,12 @@ impl Holders {
         }
     }
 
-    /// Nobody wants or keeps a lock any more: all leases must end by themselves, and until then.
+    /// Stops all holders. Every lease must then expire by `gone_by`.
     pub(crate) fn dismiss(&mut self, gone_by: Instant) {
         self.gone_by = Some(gone_by);
     }
 
-    /// A clock runs at another rate than leases allow.
+    /// Records that a clock drifts more than leases allow.
     pub(crate) fn on_drift(&mut self) {
         self.has_drifted = true;
     }
@@ -186,7 +188,7 @@ impl Holders {
     }
 
     /// # Errors
-    /// In words, when the answer breaks what a lease promises.
+    /// Returns a description if the response violates a lease guarantee.
     fn hear(
         &mut self,
         holder: usize,
@@ -202,7 +204,7 @@ impl Holders {
         }
         let (lock, ttl_s) = request.lock_and_ttl();
         let until = sent + Duration::from_secs(ttl_s.unsigned_abs());
-        // What comes after its own time is up may be of the next holder.
+        // A response that arrives after its own TTL may refer to the next holder's lease.
         let counts_on_it = it.counts_on(lock, now);
         let has_won = matches!(request, HolderRequest::Acquire { .. }) && it.until.is_none();
         if !has_it {
@@ -226,7 +228,7 @@ impl Holders {
         it.until = it.until.max(Some(until));
         sometimes.locks_acquired += u64::from(has_won);
         sometimes.locks_kept += u64::from(!has_won);
-        // It may have waited for the end of the last one to get it.
+        // A successful acquire may have waited for the previous lease to end.
         if !has_won && self.ends.get(&lock).is_some_and(|end| sent <= *end) {
             return Err(format!("lock {lock} has ended since holder {holder} asked for it"));
         }
@@ -234,10 +236,10 @@ impl Holders {
     }
 
     /// The time left in the log must cover what the holder was promised, since a new leader starts
-    /// from it. Checked at every answer, as few runs change leader at just the wrong moment.
+    /// from it. Checked on every response, as few runs change leader at just the wrong moment.
     ///
     /// # Errors
-    /// In words, when the holder counts on more than that.
+    /// Returns a description if the holder relies on more time than that.
     fn check_log(&self, holder: usize, now: Instant, states: &States) -> Result<(), String> {
         let Holder { lock, until: Some(until), .. } = self.all[holder] else { return Ok(()) };
         let Some(LeaseTime { left_ms, .. }) = states.lease(lock) else { return Ok(()) };
@@ -252,7 +254,7 @@ impl Holders {
     }
 
     /// # Errors
-    /// In words, when somebody still counts on the lease, or it has outlived its time.
+    /// Returns a description if a holder still relies on the lease, or if it expired too late.
     fn end(&mut self, lease: i64, now: Instant) -> Result<(), String> {
         self.ends.insert(lease, now);
         if let Some(late) = self.gone_by.filter(|by| *by < now).map(|by| now.since(by)) {
@@ -355,7 +357,7 @@ impl World {
         let server = self.server(id);
         let wall_ms = server.clock.wall_ms(now);
         let Some(lanes) = &server.lanes else { return };
-        // The edge waits for the version; here the holder does.
+        // In production the edge waits for the cluster version. Here the holder does.
         if lanes.machine.kv().cluster_version() < VERSION_LEASES {
             return;
         }
@@ -377,7 +379,7 @@ impl World {
         self.give_up_at_edge(id, incarnation, ticket);
     }
 
-    /// A server's answer goes back.
+    /// Sends a server's response to the holder.
     pub(crate) fn answer_holder(
         &mut self,
         id: MemberId,
@@ -390,12 +392,12 @@ impl World {
         let has_it = match &reply.outcome {
             Outcome::Done(result) => result.is_ok(),
             Outcome::Lease(time) => time.is_some(),
-            // The machine may have the answer on its way while the node gives up.
+            // A response from `MachineLane` may still be in flight when `Node` gives up.
             Outcome::Unknown(_) => {
                 self.server(id).released.insert(reply.ticket);
                 return;
             }
-            // The next keep-alive will tell.
+            // The next keep-alive will reveal the outcome.
             _ => return,
         };
         if has_it {
@@ -418,7 +420,7 @@ impl World {
         self.check_lease(heard);
     }
 
-    /// The log has ended these leases, as the first server applies it.
+    /// Handles the end of these leases when the first server applies it.
     pub(crate) fn on_leases_ended(&mut self, ends: &[LeaseEnd]) {
         for end in ends {
             self.on_lease_end(end);

@@ -1,12 +1,12 @@
-//! A run that somebody watches and meddles with.
+//! An interactive run, which a user observes and injects faults into.
 //!
-//! Whatever is done to it becomes an item of its plan, and the run is replayed with that item up to
-//! where it was. So what is seen is always what the plan says, and nothing can be done that could
-//! not be done again.
+//! Each intervention becomes a plan item, and the run is replayed with that item up to the current
+//! point. The display therefore always matches the plan, and every intervention is reproducible.
 //!
-//! Invariant: the replay reaches the same moment: an item takes effect after all that was seen.
+//! Invariant: the replay reaches the same moment, because an item takes effect after all events
+//! shown so far.
 //!
-//! What it lacks: a bound on the time of a replay other than the events that a run may have.
+//! Limitation: the duration of a replay is bounded only by the run's event limit.
 
 #[cfg(test)]
 mod tests;
@@ -24,40 +24,39 @@ use super::{
 };
 use crate::plan::{Fault, TimedFault};
 
-/// An item takes effect this long after the moment in which it was asked for: after everything that
-/// was there to be seen.
+/// The delay before an injected item takes effect, which orders it after all events shown so far.
 const ITEM_DELAY: Duration = Duration::from_nanos(1);
 
-/// A recording that is longer than this is not continued: a page could not be made anew often
-/// enough.
+/// The run stops at this many recorded events, because the page could no longer be regenerated
+/// often enough.
 const RECORDED_COUNT_MAX: usize = 300_000;
 
-/// A run that goes on when it is told to.
+/// A run that advances on request.
 pub struct Live {
     scenario: Scenario,
-    /// What was done to it, by time.
+    /// The injected faults, in time order.
     done: Vec<TimedFault>,
     world: World,
     phase: Phase,
     ending: Option<Ending>,
 }
 
-/// Why a run does not go on.
+/// The reason why a run has stopped.
 #[derive(Clone, Debug)]
 pub enum Ending {
-    /// It is over, and no rule was broken.
+    /// The run finished without a violation.
     Clean,
-    /// A rule was broken.
+    /// A check failed.
     Broken(Violation),
-    /// It is as long as can be shown.
+    /// The run reached the maximum length that can be displayed.
     Long,
 }
 
 impl Live {
-    /// A run whose cluster has just been started.
+    /// Creates a run and starts its cluster.
     ///
     /// # Errors
-    /// In words, when the scenario cannot be run.
+    /// Returns a description if the scenario cannot be run.
     pub fn new(scenario: Scenario) -> Result<Self, String> {
         let mut world = World::new(&scenario).map_err(|violation| violation.to_string())?;
         let clients: Vec<u64> = world.clients.keys().copied().collect();
@@ -66,25 +65,25 @@ impl Live {
         Ok(Self { scenario, done: Vec::new(), world, phase, ending: None })
     }
 
-    /// How far it has come, in virtual time.
+    /// The current virtual time.
     #[must_use]
     pub fn now(&self) -> Duration {
         self.world.now.since(Instant::ZERO)
     }
 
-    /// Why it does not go on; `None` while it does.
+    /// The reason why the run has stopped, or `None` if it can continue.
     #[must_use]
     pub fn ending(&self) -> Option<&Ending> {
         self.ending.as_ref()
     }
 
-    /// What was done to it, by time.
+    /// The injected faults, in time order.
     #[must_use]
     pub fn done(&self) -> &[TimedFault] {
         &self.done
     }
 
-    /// Goes on by one event that is recorded.
+    /// Advances by one recorded event.
     pub fn step(&mut self) {
         let before = self.recorded_count();
         while self.ending.is_none() && self.recorded_count() == before {
@@ -92,7 +91,8 @@ impl Live {
         }
     }
 
-    /// Goes on to a time, for `event_count_max` events at most. True: it is there, or at its end.
+    /// Advances to `time`, by at most `event_count_max` events. Returns true if the run reached
+    /// that time or ended.
     pub fn run_until(&mut self, time: Duration, event_count_max: u64) -> bool {
         let until = Instant::ZERO + time;
         let count = self.world.event_count;
@@ -105,10 +105,10 @@ impl Live {
         true
     }
 
-    /// Something goes wrong now, or is put right.
+    /// Injects a fault or a repair now.
     ///
     /// # Errors
-    /// In words: it cannot happen here, or no more.
+    /// Returns a description if the fault is invalid in this run, or comes too late.
     pub fn inject(&mut self, fault: Fault) -> Result<(), String> {
         if self.ending.is_some() {
             return Err("the run has ended: branch from an earlier moment".to_owned());
@@ -124,11 +124,10 @@ impl Live {
         Ok(())
     }
 
-    /// Takes it back to a moment: what was done to it after that is undone, and it goes on from
-    /// there.
+    /// Rewinds to `time` and removes the faults injected after it. The run continues from there.
     ///
     /// # Errors
-    /// In words, when that cannot be run.
+    /// Returns a description if the resulting scenario cannot be run.
     pub fn go_back(&mut self, time: Duration) -> Result<(), String> {
         let until = Instant::ZERO + time;
         let (kept, undone): (Vec<_>, Vec<_>) =
@@ -161,7 +160,7 @@ impl Live {
         Ok(())
     }
 
-    /// One event.
+    /// Handles one event.
     fn go(&mut self) {
         let (phase, world) = (&mut self.phase, &mut self.world);
         let result = catch_unwind(AssertUnwindSafe(|| phase.step(world)));
@@ -181,7 +180,7 @@ impl Live {
         self.world.recording.as_ref().map_or(0, |recording| recording.event_count())
     }
 
-    /// The run up to here, for people to look at.
+    /// The recording of the run so far, for the viewer.
     #[must_use]
     pub fn recorded(&self) -> Run {
         let recording = self.world.recording.as_deref().expect("a live run is recorded");
@@ -192,8 +191,8 @@ impl Live {
         recording.clone().finish(&self.world, self.scenario.seed, violation)
     }
 
-    /// The run up to here as a scenario that can be run again: things go wrong until now, and then
-    /// it comes to its end like any other.
+    /// The run so far as a reproducible scenario. Its fault phase ends now, and it then finishes
+    /// like any other run.
     #[must_use]
     pub fn scenario(&self) -> Scenario {
         let mut scenario = self.scenario.clone();

@@ -1,5 +1,5 @@
-//! Servers that come, leave, hand over and stop: what a change of members means to the world around
-//! the logs.
+//! The effects of membership changes outside the logs: servers join, leave, transfer leadership and
+//! stop.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,7 +16,7 @@ use super::{
 };
 use crate::network::Endpoint;
 
-/// A removed server whose supervisor starts it again ends as often as this at most.
+/// The maximum number of times that a removed server exits when its supervisor restarts it.
 const REMOVED_START_COUNT_MAX: u64 = 3;
 
 impl World {
@@ -38,7 +38,7 @@ impl World {
         Ok(())
     }
 
-    /// A number for a data directory that is made now: no other one has it.
+    /// A unique id for a data directory created now.
     pub(crate) fn directory(&self, id: MemberId) -> u64 {
         (id.0 << 32) + self.servers[&id].incarnation + 1
     }
@@ -51,26 +51,26 @@ impl World {
         }
     }
 
-    /// Servers that may run, members or not.
+    /// Servers that may run, whether or not they are members.
     pub(crate) fn servers_in_use(&self) -> Vec<MemberId> {
         let in_use = self.servers.values().filter(|server| server.lifecycle == Lifecycle::InUse);
         in_use.map(|server| server.id).collect()
     }
 
-    /// Members, as agreed, whose servers may run.
+    /// Members of the committed configuration whose servers may run.
     pub(crate) fn members_in_use(&self) -> Vec<MemberId> {
         let (_, members) = self.checks.agreed_members();
         self.servers_in_use().into_iter().filter(|id| members.contains(*id)).collect()
     }
 
-    /// A server says which configuration is in force.
+    /// Records the active configuration that a server reports.
     pub(crate) fn on_members(&mut self, id: MemberId, membership: &Membership) {
         if !membership.is_pending() {
             self.server(id).members = Some(Arc::clone(&membership.members));
         }
     }
 
-    /// Another configuration was agreed on: clients' lists follow, sooner or later.
+    /// Handles a newly committed configuration. The clients' endpoint lists eventually follow it.
     pub(crate) fn on_members_agreed(&mut self, before: Index) {
         let (index, members) = self.checks.agreed_members();
         if index == before {
@@ -94,7 +94,7 @@ impl World {
         }
     }
 
-    /// A disk and everything on it are gone, and nobody will start on it again.
+    /// Destroys a server's disk permanently. The server never starts on it again.
     pub(crate) fn destroy(&mut self, id: MemberId) {
         self.sometimes.disks_lost += 1;
         self.crash(id);
@@ -103,7 +103,7 @@ impl World {
         self.repoint_clients();
     }
 
-    /// A server says that it was removed, and ends. A supervisor may start it again some times.
+    /// Handles a server that exits because it was removed. A supervisor may restart it a few times.
     pub(crate) fn on_removed(&mut self, id: MemberId, index: Index) {
         self.sometimes.removed_stopped += 1;
         let (_, members) = self.checks.agreed_members();
@@ -122,8 +122,8 @@ impl World {
         }
     }
 
-    /// A configuration was appended: whoever is new in it is set up a little later, unless that was
-    /// done before anybody was asked.
+    /// Handles an appended configuration. New members are set up shortly afterwards, unless that
+    /// was done before the request.
     pub(crate) fn on_config_step(&mut self, step: &ConfigStep) {
         if let Err(violation) = self.operators.change_requests.on_step(step) {
             self.checks.fail(violation.check, violation.detail);
@@ -135,7 +135,7 @@ impl World {
         }
     }
 
-    /// Sets up a server that is a member by now, unless it has left again.
+    /// Sets up the server of a new member, unless it has been removed again.
     pub(crate) fn on_set_up(&mut self, id: MemberId) {
         let (_, members) = self.checks.agreed_members();
         let has_left = members.has_removed(id);
@@ -144,17 +144,17 @@ impl World {
         }
     }
 
-    /// Formats a disk for a new server, which knows the others and itself as a learner, and starts
-    /// it.
+    /// Formats a disk for a new server and starts it. Its initial configuration lists the other
+    /// members, and itself as a learner.
     pub(crate) fn set_up(&mut self, id: MemberId, known: &Members) {
         let mut draft = known.draft();
         draft.voters.remove(&id);
         draft.voters_outgoing.clear();
-        // With the others a cluster may have all the learners that there can be.
+        // The cluster may already have the maximum number of learners.
         draft.learners = [(id, false)].into();
         draft.id_max = draft.id_max.max(id);
         draft.infos.clear();
-        // Of the last member of all there is no other to begin with.
+        // If this is the only member left, there is no other voter for its initial configuration.
         if let Ok(members) = draft.finish()
             && !self.servers.contains_key(&id)
         {
@@ -164,7 +164,7 @@ impl World {
         }
     }
 
-    /// Switches a server off for good, if it really is no member any more.
+    /// Shuts a server down permanently, if its removal is committed.
     pub(crate) fn on_retire(&mut self, id: MemberId) {
         let (_, members) = self.checks.agreed_members();
         let is_left = members.has_removed(id);
@@ -177,8 +177,8 @@ impl World {
 
     // Stopping.
 
-    /// The process is asked to stop; a leader hands over first, and waits for that no longer than
-    /// an election timeout.
+    /// Stops a process gracefully. A leader first transfers leadership, and waits at most one
+    /// election timeout for that.
     pub(crate) fn ask_to_stop(&mut self, id: MemberId) {
         let Some(lanes) = &self.servers[&id].lanes else { return };
         self.sometimes.stops += 1;

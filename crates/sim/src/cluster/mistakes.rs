@@ -1,12 +1,12 @@
-//! Operators who do the wrong thing: a disk was lost, or a file on it, and the server is started
-//! again under its old id as if nothing had happened.
+//! Operator mistakes: a server that lost its disk, or a file on it, is restarted under its old id.
 //!
-//! Its votes and what it acknowledged are forgotten, so that it must say nothing to its peers: it
-//! finds out by itself, or is told by them, and ends. Then the operator does the right thing.
+//! It has lost its votes and acknowledged entries, so it must not participate in Raft. It detects
+//! the loss itself or learns of it from its peers, and exits. The operator then replaces it
+//! correctly.
 //!
-//! Invariant: only a server that the others can do without for ever is treated like this, and only
-//! when every other voter has a log: a majority of empty disks would begin the cluster anew. Who
-//! founded the cluster alone is such a majority, and never gets an empty disk.
+//! Invariant: this is done only to a server that the others can permanently do without, and only
+//! when every other voter has a log, because a majority of empty disks would bootstrap a new
+//! cluster. A sole founder is such a majority, so it never gets an empty disk.
 
 use kvraft_base::{Disk, MemberId, Prng};
 use kvraft_replica::ReplicaError;
@@ -18,16 +18,16 @@ use super::{
     world::{CLUSTER, World},
 };
 
-/// What is wrong with the disk on which a server is started again.
+/// The defect of the disk on which a server is restarted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mistake {
-    /// It is another one, and empty.
+    /// The disk was replaced with an empty one.
     EmptyDisk,
-    /// The newest file of the journal was cut short.
+    /// The newest journal file is truncated.
     CutJournal,
-    /// The newest file of the journal is not there.
+    /// The newest journal file is missing.
     MissingJournal,
-    /// The newest file of the journal has nothing but zeroes.
+    /// The newest journal file contains only zeroes.
     BlankJournal,
 }
 
@@ -35,8 +35,8 @@ const MISTAKES: [Mistake; 4] =
     [Mistake::EmptyDisk, Mistake::CutJournal, Mistake::MissingJournal, Mistake::BlankJournal];
 
 impl World {
-    /// A disk is lost with everything on it, or is damaged beyond repair; often somebody starts the
-    /// server on it nevertheless.
+    /// Loses a disk entirely or damages it beyond repair. The server is often restarted on it
+    /// anyway.
     pub(crate) fn lose_disk(&mut self, id: MemberId, prng: &mut Prng) {
         let mistake = prng.one_of(&MISTAKES);
         let draw = prng.next_u64();
@@ -58,7 +58,7 @@ impl World {
         }
     }
 
-    /// Only a founder's settings make a new disk look as if the server had always been there.
+    /// Only a founder's settings make a new disk look like that of an original member.
     fn may_mistake(&self, id: MemberId) -> bool {
         let (_, agreed) = self.checks.agreed_members();
         let has_log = |id: &MemberId| self.checks.has_log(*id);
@@ -79,8 +79,8 @@ impl World {
     }
 
     fn spoil_journal(&mut self, id: MemberId, mistake: Mistake, draw: u64) -> bool {
-        // A failure or a loss of power that waits for its next process would hide what that says, and
-        // a sync that failed in the last one is not for this one to answer for.
+        // A pending failure or power loss would mask the next process's error, and a sync that
+        // failed in the previous process must not be attributed to this one.
         self.servers[&id].disk.sever();
         let disk = self.servers[&id].disk.reboot();
         let mut segments = disk.peek_files("journal");
@@ -102,14 +102,15 @@ impl World {
             }
             file.sync()
         };
-        // With a single segment, one that is missing leaves no journal at all.
+        // Removing the only segment leaves no journal at all.
         let is_spoiled = spoil().is_ok();
         self.server(id).disk = disk.reboot();
         is_spoiled
     }
 
-    /// A server was started on a disk that lacks what it had promised. One that is empty waits for
-    /// its peers; a journal without its end is noticed, unless that had been begun and not used.
+    /// Checks a server that started on a disk without its acknowledged state. With an empty disk it
+    /// waits for its peers. A missing journal tail must be detected, unless that part was created
+    /// but never used.
     pub(crate) fn on_start_without_data(&mut self, id: MemberId, found: &Found) {
         let status = self.servers[&id].lanes.as_ref().map(|lanes| lanes.node.raft());
         if status.is_some_and(|raft| raft.awaits_admission()) {
@@ -123,7 +124,7 @@ impl World {
         self.server(id).lifecycle = Lifecycle::Destroyed;
     }
 
-    /// A server that has lost what it had promised does not start: as it should be.
+    /// Handles the expected startup failure of a server that lost acknowledged state.
     pub(crate) fn on_data_loss_refused(&mut self, id: MemberId, error: &ReplicaError) {
         if matches!(error, ReplicaError::Store(OpenError::HardStateLost { .. })) {
             self.sometimes.mistakes_found += 1;
@@ -134,7 +135,8 @@ impl World {
         self.server(id).lifecycle = Lifecycle::Destroyed;
     }
 
-    /// A server with an empty disk was told that it is known by another one, and ends.
+    /// Handles a server with an empty disk that exits because a peer knows it with a different
+    /// disk.
     pub(crate) fn on_data_loss_told(&mut self, id: MemberId) {
         self.sometimes.mistakes_told += 1;
         self.kill(id);
@@ -142,5 +144,5 @@ impl World {
     }
 }
 
-/// No journal is made with a shorter file than this.
+/// Every journal file is created with at least this size.
 const CUT_SIZE_MAX: u64 = 4096;

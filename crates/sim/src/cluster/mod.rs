@@ -1,4 +1,4 @@
-//! A Raft cluster of the shipped lanes in the seeded world.
+//! A simulated Raft cluster that runs the production lanes deterministically.
 
 mod accounts;
 mod administrator;

@@ -1,12 +1,12 @@
-//! Simulated operators: they carry out what the plan wants of the members, as a person with a
-//! command line would. They ask a server, wait, ask again when they were refused or do not know,
-//! set up new servers, and switch off some of those that have left.
+//! Simulated operators, which perform the plan's membership changes as a person with the CLI would.
+//! They send a request, wait, retry after a rejection or an unknown outcome, set up new servers,
+//! and shut down some of the removed ones.
 //!
 //! Invariants:
-//! - what was asked and what was answered is noted, and held against the logs;
-//! - nothing is asked that could leave a configuration without a quorum of sound servers, in
-//!   whatever order the requests under way take effect;
-//! - no id is given out twice.
+//! - every request and response is recorded and checked against the logs;
+//! - no request can leave a configuration without a quorum of healthy servers, in whatever order
+//!   the pending requests take effect;
+//! - no member id is assigned twice.
 
 use std::{collections::VecDeque, fmt, time::Duration};
 
@@ -25,10 +25,10 @@ use crate::{
     plan::{MemberChange, MemberChoice},
 };
 
-/// An operator's machine on the network: above the number of any client.
+/// The first network endpoint of operators, above all client ids.
 const ENDPOINT_FIRST: u64 = 1_000;
 
-/// An operator gives a task up after so many requests.
+/// An operator abandons a task after this many requests.
 const TRY_COUNT_MAX: u32 = 12;
 
 const NO_SUCH_VOTER: &str = "had no effect: no voter matches";
@@ -42,14 +42,14 @@ pub(crate) enum Task {
     Transfer(Option<MemberChoice>),
 }
 
-/// What an operator asks a server for.
+/// An operator's request to a server.
 #[derive(Clone, Debug)]
 pub(crate) enum OperatorCommand {
     Change(Vec<Change>),
     Transfer(Option<MemberId>),
 }
 
-/// In the words of plans, with the members that were chosen.
+/// Uses the plan syntax, with the chosen member ids.
 impl fmt::Display for OperatorCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let changes = match self {
@@ -74,12 +74,12 @@ struct Current {
     /// Index of the task among the plan's faults.
     item: usize,
     task: Task,
-    /// What is asked of servers for it, once that is clear.
+    /// The request for this task, once it is determined.
     command: Option<OperatorCommand>,
     try_count: u32,
-    /// Number of the request whose answer is awaited, among all of this operator's.
+    /// The per-operator number of the request that awaits a response.
     waits_for: Option<u64>,
-    /// A request may have taken effect.
+    /// Whether an earlier attempt may have taken effect.
     maybe_done: bool,
     /// The latest rejection by a server.
     refusal: Option<Refusal>,
@@ -95,7 +95,7 @@ struct Operator {
     request_count: u64,
 }
 
-/// A request on its way: which operator's, its number, and its number among the changes asked for.
+/// A request in flight: its operator, its number, and its index among the change requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct OperatorRequest {
     pub(crate) operator: usize,
@@ -113,7 +113,7 @@ impl Operator {
         Endpoint::Client(ENDPOINT_FIRST + self.id)
     }
 
-    /// Takes what is next, if nothing is under way.
+    /// Returns the current task, starting the next one if idle.
     fn take_up(&mut self) -> Option<&mut Current> {
         if self.current.is_none() {
             let (item, task) = self.waiting.pop_front()?;
@@ -131,7 +131,7 @@ impl Operator {
         self.current.as_mut()
     }
 
-    /// After doubt: what was wanted is so already.
+    /// Whether the requested changes are already in effect after an unknown outcome.
     fn is_fulfilled(&self, known: &Members) -> bool {
         let Some(current) = &self.current else { return false };
         let Some(OperatorCommand::Change(changes)) = &current.command else { return false };
@@ -146,15 +146,15 @@ impl Operator {
     }
 }
 
-/// All operators, and what they have done together.
+/// All operators and their shared state.
 #[derive(Debug)]
 pub(crate) struct Operators {
     all: Vec<Operator>,
-    /// Every change that was asked for.
+    /// All membership change requests.
     pub(crate) change_requests: ChangeRequests,
-    /// The greatest id that was given out.
+    /// The highest member id assigned so far.
     id_given: MemberId,
-    /// Draws what a change of members means to the others.
+    /// The generator for the side effects of membership changes.
     pub(crate) prng: Prng,
 }
 
@@ -175,7 +175,7 @@ impl Operators {
         current.chain(queued).collect()
     }
 
-    /// None does anything any more but hear how its last request ended.
+    /// Cancels all tasks. Operators still receive the responses to their last requests.
     pub(crate) fn dismiss(&mut self) {
         for operator in &mut self.all {
             operator.waiting.clear();
@@ -183,7 +183,7 @@ impl Operators {
         }
     }
 
-    /// How long it takes until a new member's server is set up.
+    /// Draws the delay until a new member's server is set up.
     pub(crate) fn set_up_delay(&mut self) -> Duration {
         self.all[0].prng.duration(PAUSE_MIN, PAUSE_MAX * 2)
     }
@@ -227,7 +227,7 @@ impl Operators {
         Change::AddVoter { id, info }
     }
 
-    /// The next id as far as anybody knows, and a name.
+    /// Assigns the next unused member id, and a name.
     fn new_member(&mut self, known: &Members) -> (MemberId, MemberInfo) {
         self.id_given = self.id_given.max(known.id_max()).next();
         let name = format!("server {}", self.id_given);
@@ -236,7 +236,7 @@ impl Operators {
 }
 
 impl World {
-    /// The plan wants something of an operator; they take turns.
+    /// Assigns a task from the plan to an operator, round-robin.
     pub(crate) fn on_operator_task(&mut self, item: usize, task: Task) {
         let operator = item % self.operators.all.len();
         self.operators.all[operator].waiting.push_back((item, task));
@@ -260,7 +260,7 @@ impl World {
             self.end_task(operator);
             return;
         }
-        // Mostly the leader: what reaches it is refused less often.
+        // Prefer the leader, which rejects fewer requests.
         let asked =
             leader.filter(|_| it.prng.chance(2, 3)).or_else(|| it.prng.pick(&in_use).copied());
         let known = asked.and_then(|id| self.servers[&id].members.clone());
@@ -337,7 +337,7 @@ impl World {
         self.deliver_to(id, LANE_DELAY, LaneIn::Node(NodeIn::Client { ticket, request }));
     }
 
-    /// A server's answer goes back.
+    /// Sends a server's response to the operator.
     pub(crate) fn answer_operator(&mut self, id: MemberId, request: OperatorRequest, reply: Reply) {
         let node = Some(Endpoint::Server(id));
         let digest = reply.ticket.0;
@@ -378,8 +378,7 @@ impl World {
                 self.wake_later(operator);
             }
             NextStep::Again => self.wake_later(operator),
-            // The id may be used because it was this very request that used it: whoever is asked
-            // next may know.
+            // This same request may have taken the id. The next server contacted may know.
             NextStep::Anew if current.maybe_done && current.try_count < TRY_COUNT_MAX / 2 => {
                 self.wake_later(operator);
             }
@@ -390,7 +389,7 @@ impl World {
         }
     }
 
-    /// Holds an answer against the logs.
+    /// Checks a response against the logs.
     fn note_answer(&mut self, change_request: usize, result: &AttemptResult) {
         let result = match result {
             AttemptResult::NoAnswer => return,
@@ -424,7 +423,7 @@ impl World {
         self.after(pause, Event::OperatorWake { operator });
     }
 
-    /// The task is over, one way or another.
+    /// Ends the task, whether or not it succeeded.
     fn end_task(&mut self, operator: usize) {
         let it = &mut self.operators.all[operator];
         if let Some(Current { command: Some(OperatorCommand::Change(changes)), .. }) =
@@ -434,7 +433,7 @@ impl World {
                 Change::Remove { id } => Some(*id),
                 _ => None,
             });
-            // Others are left running, and may find out by themselves.
+            // The other removed servers keep running, and may detect their removal themselves.
             let retired: Vec<_> = removed.filter(|_| it.prng.chance(1, 3)).collect();
             let delays: Vec<_> =
                 retired.iter().map(|_| it.prng.duration(PAUSE_MIN, PAUSE_MAX)).collect();
@@ -458,7 +457,7 @@ impl World {
     ) -> Result<OperatorCommand, &'static str> {
         let current = self.operators.all[operator].current.as_ref().expect("a task is under way");
         if let Some(command) = &current.command {
-            // It was allowed when it was asked first; since then a disk may have been hit.
+            // The request was safe when first sent, but a disk may have been damaged since.
             let is_harmless = match command {
                 OperatorCommand::Change(changes) => self.leaves_quorums(changes),
                 OperatorCommand::Transfer(_) => true,
@@ -496,7 +495,7 @@ impl World {
         Ok(OperatorCommand::Change(changes))
     }
 
-    /// A disk is lost, and a new server is to take its place: in one step, or by way of a learner.
+    /// Loses a disk and replaces its server with a new one, either in one step or via a learner.
     fn replacement(
         &mut self,
         operator: usize,
@@ -520,20 +519,20 @@ impl World {
             it.waiting.push_front((current.item, Task::Change(vec![remove])));
             vec![MemberChange::AddLearner { promote: true }]
         };
-        // Whatever becomes of this request, no other disk is lost.
+        // Retries of this task must not lose another disk.
         current.task = Task::Change(planned.clone());
         Ok(self.operators.changes_of(&planned, known, leader))
     }
 }
 
-/// What follows from an answer.
+/// The operator's reaction to a response.
 enum NextStep {
     End,
-    /// It may have been done.
+    /// The request may have taken effect.
     Doubt,
-    /// It was not done: the same once more.
+    /// The request had no effect, and is retried unchanged.
     Again,
-    /// It was not done, and cannot be done like that.
+    /// The request had no effect, and cannot succeed in this form.
     Anew,
 }
 
@@ -575,5 +574,5 @@ const PAUSE_MIN: Duration = Duration::from_millis(10);
 /// Longest pause of an operator.
 const PAUSE_MAX: Duration = Duration::from_millis(400);
 
-/// What a person waits for longer than a program.
+/// The extra time that a person waits compared to a program.
 const PATIENCE_EXTRA: Duration = Duration::from_millis(500);

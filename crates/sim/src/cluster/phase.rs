@@ -1,8 +1,8 @@
-//! The two phases of a run, one event at a time. Safety: the plan breaks things, and no rule may be
-//! broken. Liveness: nothing new goes wrong, and what clients wait for must come to be.
+//! The two phases of a run, advanced one event at a time. In the safety phase, the plan injects
+//! faults and no invariant may be violated. In the liveness phase, no new faults occur and client
+//! requests must complete.
 //!
-//! Why a value: a run from its seed to its verdict and a run that somebody steps through go the
-//! same way.
+//! The phase is an explicit value so that batch runs and interactive runs take the same path.
 
 use std::time::Duration;
 
@@ -17,72 +17,73 @@ use super::{
 };
 use crate::plan::Plan;
 
-/// Slow checks look this often.
+/// The interval of expensive checks.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
 
-/// After healing, everybody must agree and every client be served within this time. Generous: the
-/// slowest drawn disks and links need tens of election timeouts for a backlog.
+/// The time after healing within which all servers must converge and all clients be served. It is
+/// generous, because the slowest drawn disks and links need dozens of election timeouts to clear a
+/// backlog.
 const CONVERGENCE_MAX: Duration = Duration::from_secs(120);
 
-/// Beyond that, a client that has more to do gets so long for each operation: in long runs some
-/// find out that they cannot reach their server only when it is over, with most of their work left.
+/// The additional time per remaining operation of a client. In long runs, some clients cannot reach
+/// their server until the end, and have most of their work left.
 const OPERATION_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// And so many heartbeats: where a fifth of all frames is lost and no member of the quorum can be
-/// done without, one operation needs many of them.
+/// The additional heartbeat intervals per operation. An operation needs many if a fifth of all
+/// frames is lost and the quorum has no spare member.
 const HEARTBEATS_PER_OPERATION: u32 = 20;
 
-/// And where frames are lost, so many attempts that are waited for in vain: a forwarded request or
-/// its answer is lost one time in three at worst, and where few may wait those keep others out.
+/// The additional timed-out attempts per operation on a lossy network. Up to one in three forwarded
+/// requests or responses is lost, and with a short request queue these block others.
 const LOST_ATTEMPTS_PER_OPERATION: u32 = 4;
 
-/// Where appends carry less than this, a follower far behind gets few entries in each.
+/// Below this append size, a lagging follower receives only a few entries per append.
 const CATCH_UP_BYTES_FEW: usize = 1024;
 
-/// An append that is lost is noticed by a heartbeat's answer, which may be lost, too.
+/// A lost append is detected by a heartbeat response, which may also be lost.
 const HEARTBEATS_PER_ENTRY: u32 = 6;
 
-/// When nobody keeps leases alive any more, they end within this time: they live for 6 s at most, a
-/// new leader gives them their whole time again, and some were asked for just before.
+/// The time within which leases expire after the last keep-alive. The TTL is at most 6 s, a new
+/// leader restarts the full TTL, and some grants may still be in flight.
 const LEASE_TIME_MAX: Duration = Duration::from_secs(25);
 
-/// And so many election timeouts, in which nobody may have led.
+/// The additional election timeouts allowed for periods without a leader.
 const LEASE_ELECTION_TIMEOUTS: u32 = 30;
 
-/// A run that takes more events than this, and so many more for each planned operation, does not end
-/// by itself.
+/// A run that exceeds this many events, plus `EVENTS_PER_OPERATION` per planned operation, is
+/// considered non-terminating.
 const EVENT_COUNT_MAX: u64 = 5_000_000;
 const EVENTS_PER_OPERATION: u64 = 500;
 
 /// A phase of a run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Phase {
-    /// The plan is carried out, and no rule may be broken.
+    /// The plan is executed, and no invariant may be violated.
     Safety,
-    /// No more of the plan happens, and this must come to be.
+    /// No more faults are injected, and this goal must be reached.
     Liveness(Goal),
-    /// The history was judged, and is clean.
+    /// The history was checked and has no violation.
     Done,
 }
 
-/// What must come to be when the plan's faults are over, one after the other.
+/// The liveness goals after the fault phase, in order.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Goal {
-    /// Some stay broken, and the others make progress within a time.
+    /// Some servers stay broken, and the others make progress within a time limit.
     Progress(Limit),
-    /// In some runs nothing happens for a while then, and they stay as they are.
+    /// In some runs, an idle period follows in which the repaired servers must stay stable.
     SteadyMended(Steady),
-    /// Everybody is mended, and all agree within a time.
+    /// All servers are repaired and converge within a time limit.
     Convergence(Limit),
-    /// Each server, one after the other, serves a client within a time.
+    /// Each server in turn serves a client within a time limit.
     Service(MemberId, Limit),
-    /// In some runs nothing happens for a while then, and they stay as they are.
+    /// In some runs, an idle period follows in which all servers must stay stable.
     SteadyAll(Steady),
-    /// Requests that nobody waits for any more run out until then, and leave nothing behind.
+    /// Abandoned requests expire by this time and leave no state behind.
     Drain(Instant),
 }
 
-/// A time that something must not exceed.
+/// A time limit and its deadline.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limit {
     time: Duration,
@@ -90,8 +91,7 @@ pub(crate) struct Limit {
 }
 
 impl Limit {
-    /// Clients work side by side, so the one that needs longest tells how long it may take until
-    /// everybody is served.
+    /// Clients run concurrently, so the slowest one determines the limit.
     fn begin(world: &World) -> Self {
         let for_clients = world.clients.values().map(|client| Self::for_client(world, client));
         let for_all = for_clients.max().unwrap_or_default();
@@ -99,7 +99,7 @@ impl Limit {
         Self { time, end: world.now + time }
     }
 
-    /// The last client's operations end by themselves, and say then what was wrong.
+    /// Leaves time for the final client's operations to time out and report the cause.
     fn begin_service(world: &World) -> Self {
         let Self { time, .. } = Self::begin(world);
         let last = world.clients.get(&last_client::number(&world.plan));
@@ -107,7 +107,7 @@ impl Limit {
         Self { time, end: world.now + time }
     }
 
-    /// It does one operation after another.
+    /// The time that a client needs to run its operations sequentially.
     fn for_client(world: &World, client: &Client) -> Duration {
         let heartbeats = world.config.heartbeat_interval * HEARTBEATS_PER_OPERATION;
         let is_lossy = 0 < world.config.network.loss_ppm;
@@ -116,7 +116,7 @@ impl Limit {
         for_one.saturating_mul(u32::try_from(client.left()).unwrap_or(u32::MAX))
     }
 
-    /// Where appends are tiny, a server without a log gets the longest one entry by entry.
+    /// With tiny appends, a server without a log receives the longest log one entry at a time.
     fn for_backlog(world: &World) -> Duration {
         let config = &world.config;
         if CATCH_UP_BYTES_FEW <= config.catch_up_size_bytes {
@@ -128,7 +128,7 @@ impl Limit {
 }
 
 impl Phase {
-    /// Starts everybody in a world that was just set up.
+    /// Starts all actors in a new world.
     pub(crate) fn begin(world: &mut World) -> Self {
         for id in world.server_ids() {
             world.start(id);
@@ -146,14 +146,13 @@ impl Phase {
         Self::Safety
     }
 
-    /// Handles one event, after the passage to another phase if it is time for that. False: the
-    /// run is over.
+    /// Changes phase if that is due, and then handles one event. Returns false if the run is over.
     ///
     /// # Errors
-    /// The first rule that is broken.
+    /// Returns the first violation.
     pub(crate) fn step(&mut self, world: &mut World) -> Result<bool, Violation> {
         loop {
-            // What a judgement finds is not the fault of whoever did something last.
+            // A violation found by a phase check must not be attributed to the last event.
             world.record_step();
             let Some(next) = self.next(world)? else { break };
             *self = next;
@@ -173,7 +172,7 @@ impl Phase {
         Ok(true)
     }
 
-    /// What comes next, if it is time for that.
+    /// Returns the next phase, if it is due.
     fn next(self, world: &mut World) -> Result<Option<Self>, Violation> {
         match self {
             Self::Safety if Instant::ZERO + world.config.faults_until <= world.now => {
@@ -197,7 +196,7 @@ fn event_count_max(plan: &Plan) -> u64 {
 }
 
 impl Goal {
-    /// It has been reached, or its time is up.
+    /// Whether the goal is reached or its time limit has expired.
     fn is_due(self, world: &World) -> bool {
         let now = world.now;
         match self {
@@ -210,10 +209,10 @@ impl Goal {
         }
     }
 
-    /// Returns the next one, if there is one.
+    /// Returns the next goal, if any.
     ///
     /// # Errors
-    /// When it was not reached in its time.
+    /// Fails if this goal was not reached in time.
     fn end(self, world: &mut World) -> Result<Option<Self>, Violation> {
         match self {
             Self::Progress(limit) => {
@@ -250,7 +249,8 @@ impl Goal {
         }
     }
 
-    /// The next server has a client. When all have had one, the run may go on for a while.
+    /// Sends the final client to the next server. After the last server, a steady period may
+    /// follow.
     fn serve(world: &mut World, after: Option<MemberId>) -> Option<Self> {
         match world.ask_server_after(after) {
             Some(server) => Some(Self::Service(server, Limit::begin_service(world))),
@@ -278,7 +278,7 @@ mod tests {
     use super::{EVENT_COUNT_MAX, event_count_max};
     use crate::plan::{ClientPlan, Intent, Plan, PlannedOperation};
 
-    /// An operation takes some tens of events, so much work alone may take more than any bound.
+    /// An operation takes dozens of events, so a large workload alone can exceed any fixed limit.
     #[test]
     fn much_work_may_take_many_events() {
         let get = PlannedOperation::new(Duration::ZERO, Intent::get("k".into()));

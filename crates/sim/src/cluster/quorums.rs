@@ -1,5 +1,5 @@
-//! What the cluster can do without, whatever becomes of the changes of members under way: the
-//! simulator breaks no more than that, and its operators ask for nothing that needs more.
+//! Determines which failures the cluster can tolerate under every outcome of the pending membership
+//! changes. Faults and operator requests stay within that limit.
 
 use std::sync::Arc;
 
@@ -12,17 +12,17 @@ use super::{
     world::World,
 };
 
-/// With more requests of unknown fate than this, nothing more is asked.
+/// No further change is requested once this many requests have an unknown outcome.
 const OPEN_COUNT_MAX: usize = 4;
 
 impl World {
-    /// Every configuration that may come to be.
+    /// Every configuration that may become active.
     pub(crate) fn reachable_members(&self, command: Option<&[Change]>) -> Vec<Arc<Members>> {
         let open: Vec<&[Change]> = self.operators.change_requests.open().chain(command).collect();
         reachable(self.checks.possible_members(), &open)
     }
 
-    /// A server that can be counted on, now or as soon as it is set up.
+    /// Whether a server is healthy, now or as soon as it is set up.
     pub(crate) fn is_sound(&self, id: MemberId) -> bool {
         let is_in_use = |server: &Server| server.lifecycle == Lifecycle::InUse;
         !self.disks.is_unhealed(id)
@@ -30,13 +30,13 @@ impl World {
             && self.servers.get(&id).is_none_or(is_in_use)
     }
 
-    /// Whether this is a founder that has never had an entry: before it votes, it may have to ask
-    /// most of the others.
+    /// Whether this is a founder that has never had an entry. It may have to contact most of the
+    /// others before it votes.
     pub(crate) fn may_wait_for_others(&self, id: MemberId) -> bool {
         id.0 <= self.config.servers && !self.checks.has_log(id)
     }
 
-    /// Whether an operator may ask for these changes now.
+    /// Whether an operator may request these changes now.
     pub(crate) fn may_ask(&mut self, changes: &[Change]) -> bool {
         let is_allowed = self.operators.change_requests.open().count() < OPEN_COUNT_MAX
             && self.leaves_quorums(changes);
@@ -44,13 +44,15 @@ impl World {
         is_allowed
     }
 
-    /// Whatever comes of the changes and of those under way, there is a quorum of sound servers.
+    /// Whether a quorum of healthy servers remains under every outcome of these and the pending
+    /// changes.
     pub(crate) fn leaves_quorums(&self, changes: &[Change]) -> bool {
         let reachable = self.reachable_members(Some(changes));
         reachable.iter().all(|members| members.is_quorum(|id| self.is_sound(id)))
     }
 
-    /// The others can do without this server's disk for ever, whatever is under way.
+    /// Whether the cluster can tolerate the permanent loss of this server's disk under all pending
+    /// changes.
     pub(crate) fn may_lose(&self, id: MemberId) -> bool {
         let reachable = self.reachable_members(None);
         let mut promoted = reachable.iter().flat_map(|members| members.learners());
@@ -60,7 +62,8 @@ impl World {
                 .all(|members| members.is_quorum(|other| other != id && self.is_sound(other)))
     }
 
-    /// Every other voter is sound, and some have all that this one has.
+    /// Whether every other voter is healthy, and at least one has a log as up to date as this
+    /// server's.
     pub(crate) fn may_be_led_past(&self, id: MemberId) -> bool {
         self.reachable_members(None).iter().all(|members| {
             let others = || members.voters().iter().filter(|other| **other != id);
@@ -69,7 +72,7 @@ impl World {
         })
     }
 
-    /// Disks that are lost for ever make nobody's vote indispensable among those who are left.
+    /// Whether permanent disk losses have left no remaining voter indispensable for a quorum.
     pub(crate) fn has_votes_to_spare(&self) -> bool {
         let (_, members) = self.checks.agreed_members();
         let voters = members.voters();

@@ -1,12 +1,11 @@
-//! Records a run as people look at it: the world says what happens, and this makes a
-//! [`kvraft_trace::run::Run`] of it.
+//! Records a run for the viewer, by converting the world's events to a [`kvraft_trace::run::Run`].
 //!
 //! Invariants:
-//! - a recording only looks: it draws nothing, schedules nothing and goes into no hash, so that a
-//!   run is the same with and without it;
-//! - what is shown of a server is what it does and says, and not what checks think of it.
+//! - recording is passive: it draws no random numbers, schedules no events and affects no hash, so
+//!   a run is the same with and without it;
+//! - a server is shown by its own actions and status, not by the state that the checks track.
 //!
-//! What it lacks: contents of snapshots, the lanes behind consensus, what operators are told.
+//! Not recorded: snapshot contents, lanes other than consensus, and responses to operators.
 
 mod bands;
 mod broken;
@@ -31,7 +30,7 @@ use self::{
 use super::{clients::Attempt, violation::Violation, world::World};
 use crate::network::Endpoint;
 
-/// The events of the messages in one frame; none if nothing is recorded.
+/// The send events of the messages in one frame. Empty if nothing is recorded.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Sent {
     first: u32,
@@ -39,43 +38,44 @@ pub(crate) struct Sent {
 }
 
 impl Sent {
-    /// Whether an arrival can be shown as that of something that was sent.
+    /// Whether the send was recorded, so that an arrival can link to it.
     pub(crate) fn is_shown(self) -> bool {
         self.count != 0
     }
 }
 
-/// A recording that goes on.
+/// A recording in progress.
 #[derive(Clone, Debug)]
 pub(crate) struct Recording {
     run: Run,
     world: NodeId,
-    /// Once it has said something.
+    /// The coordinator's node, added on its first event.
     coordinator: Option<NodeId>,
     nodes: BTreeMap<Endpoint, NodeId>,
     names: Vec<Arc<str>>,
     shown: BTreeMap<MemberId, Shown>,
     entries: BTreeMap<Position, (Arc<str>, Arc<str>)>,
-    /// The latest send of each attempt of a client, and of its answer.
+    /// The latest send event of each client attempt, and of its response.
     requests: BTreeMap<(u64, u64), EventId>,
     replies: BTreeMap<(u64, u64), EventId>,
-    /// When each entry was first taken as committed; index 1 is at slot 0.
+    /// The time at which each entry was first seen committed. Index 1 is at slot 0.
     committed_at: Vec<u64>,
     bands: Bands,
-    /// Events before this one are of earlier steps of the world.
+    /// The index of the first event of the current simulation step.
     step: usize,
     event_count_max: usize,
-    /// What happens changes what is known of servers, but is not kept.
+    /// Whether events only update the tracked server state and are then discarded.
     leaves_out: bool,
-    /// Events that found no room.
+    /// The number of discarded events.
     left_out: u64,
 }
 
-/// Events that are kept: what is more is left out, which is said. A page of so many opens.
+/// The maximum number of recorded events. Further events are dropped, and the recording notes that.
+/// The viewer can still open a page of this size.
 pub(crate) const EVENT_COUNT_MAX: usize = 1_500_000;
 
 impl Recording {
-    /// A recording of a world with these servers and clients in the beginning.
+    /// Creates a recording with these initial servers and clients.
     pub(crate) fn new(servers: &[MemberId], clients: &[u64]) -> Self {
         let mut run = Run::new("", Clock::Virtual);
         let world = run.add_node("world", NodeKind::World);
@@ -137,7 +137,7 @@ impl Recording {
         Some(self.run.add_event(event))
     }
 
-    /// Events that are kept so far.
+    /// The number of events recorded so far.
     pub(crate) fn event_count(&self) -> usize {
         self.run.events.len()
     }
@@ -146,18 +146,18 @@ impl Recording {
         &mut self.run.events[id.0 as usize]
     }
 
-    /// A step of the world begins.
+    /// Marks the start of a simulation step.
     pub(crate) fn begin_step(&mut self) {
         self.step = self.run.events.len();
     }
 
-    /// What the world itself does.
+    /// Records an event of the world itself.
     pub(crate) fn on_world(&mut self, now: Instant, kind: &'static str, text: String) {
         let event = Event::new(now.0, self.world, kind).with("what", text);
         self.push(event);
     }
 
-    /// The coordinator does or learns something.
+    /// Records a coordinator event.
     pub(crate) fn on_coordinator(&mut self, now: Instant, kind: &'static str, text: String) {
         if self.coordinator.is_none() {
             self.coordinator = Some(self.run.add_node("coord", NodeKind::Coordinator));
@@ -168,7 +168,7 @@ impl Recording {
         self.push(event);
     }
 
-    /// A frame leaves. `is_lost`: it will arrive nowhere.
+    /// Records a sent frame. `is_lost` means that it will not arrive.
     pub(crate) fn on_frame_sent(
         &mut self,
         now: Instant,
@@ -187,7 +187,7 @@ impl Recording {
         Sent { first, count: end - first }
     }
 
-    /// A frame arrives, or is lost just before it does.
+    /// Records that a frame arrives, or is dropped just before delivery.
     pub(crate) fn on_frame_arrived(
         &mut self,
         now: Instant,
@@ -204,7 +204,7 @@ impl Recording {
     fn arrive(&mut self, now: Instant, node: NodeId, cause: EventId, is_lost: bool) {
         let send = self.event(cause);
         if is_lost {
-            // A copy may have arrived before.
+            // A duplicate may have arrived earlier.
             if send.fate == Some(Fate::Pending) {
                 send.fate = Some(Fate::Lost);
             }
@@ -215,7 +215,7 @@ impl Recording {
         self.push(Event { cause: Some(cause), ..Event::new(now.0, node, kind) });
     }
 
-    /// A frame arrives from a server that is not shown, or of which nobody knows when it was sent.
+    /// Records the arrival of a frame whose sender is not shown, or whose send time is unknown.
     pub(crate) fn on_frame_of_stranger(
         &mut self,
         now: Instant,
@@ -232,7 +232,7 @@ impl Recording {
         }
     }
 
-    /// A client sends an attempt.
+    /// Records that a client sends an attempt.
     pub(crate) fn on_request_sent(&mut self, now: Instant, attempt: &Attempt, is_lost: bool) {
         let client = self.node(Endpoint::Client(attempt.client));
         let to = self.name(Endpoint::Server(attempt.server));
@@ -247,7 +247,7 @@ impl Recording {
         }
     }
 
-    /// An attempt arrives at its server, which may be down or cut off.
+    /// Records that an attempt reaches its server, which may be down or partitioned.
     pub(crate) fn on_request_arrived(&mut self, now: Instant, attempt: &Attempt, is_lost: bool) {
         let node = self.server(attempt.server);
         if let Some(cause) = self.requests.get(&(attempt.client, attempt.number)) {
@@ -255,7 +255,7 @@ impl Recording {
         }
     }
 
-    /// A server answers an attempt of a client.
+    /// Records a server's response to a client attempt.
     pub(crate) fn on_reply_sent(
         &mut self,
         now: Instant,
@@ -276,7 +276,7 @@ impl Recording {
         }
     }
 
-    /// A client hears an answer.
+    /// Records that a client receives a response.
     pub(crate) fn on_reply_arrived(&mut self, now: Instant, client: u64, attempt: u64) {
         let node = self.node(Endpoint::Client(client));
         if let Some(cause) = self.replies.remove(&(client, attempt)) {
@@ -284,7 +284,8 @@ impl Recording {
         }
     }
 
-    /// A process starts; `status` is that of a server that could recover.
+    /// Records a process start. `found` holds the server's status and log terms if recovery
+    /// succeeded.
     pub(crate) fn on_start(
         &mut self,
         now: Instant,
@@ -304,26 +305,26 @@ impl Recording {
         self.push(Event { changes, ..Event::new(now.0, node, "Start") });
     }
 
-    /// Whether events from here on are left out, for a run of which only the end is shown.
+    /// Sets whether subsequent events are discarded, for a run of which only the end is shown.
     pub(crate) fn leave_out(&mut self, leaves_out: bool) {
         self.leaves_out = leaves_out;
         self.run.bands.clear();
     }
 
-    /// Events are kept from here on: this server is shown as it is now.
+    /// Records a server's current state at the point from which events are kept.
     pub(crate) fn begin_with(&mut self, now: Instant, id: MemberId, status: &Status) {
         let terms = self.shown.remove(&id).map(Shown::into_terms).unwrap_or_default();
         self.on_start(now, id, Some((status, &terms)));
     }
 
-    /// A process ends.
+    /// Records a process exit.
     pub(crate) fn on_down(&mut self, now: Instant, id: MemberId, kind: &'static str) {
         let node = self.server(id);
         let changes = vec![Change::Power(Power::Down)];
         self.push(Event { changes, ..Event::new(now.0, node, kind) });
     }
 
-    /// The deciding lane of a server has made a turn.
+    /// Records a turn of a server's `Node` lane.
     pub(crate) fn on_turn(
         &mut self,
         now: Instant,
@@ -351,7 +352,7 @@ impl Recording {
         if changes.is_empty() {
             return;
         }
-        // What just happened here in this step is what changed it.
+        // Attribute the changes to this node's latest event in the current step.
         let here = self.run.events[self.step..].iter_mut().rev();
         if let Some(event) = here.filter(|event| event.node == node).find(|e| e.fate.is_none()) {
             event.changes.append(&mut changes);
@@ -361,12 +362,12 @@ impl Recording {
         self.push(Event { changes, ..Event::new(now.0, node, kind) });
     }
 
-    /// An entry is taken as committed for the first time.
+    /// Records the time at which entries are first seen committed.
     fn on_committed(&mut self, now: Instant, count: usize) {
         self.committed_at.resize(count.max(self.committed_at.len()), now.0);
     }
 
-    /// The recorded run, with what clients did and the verdict.
+    /// Returns the recorded run, with the client operations and the verdict.
     pub(crate) fn finish(mut self, world: &World, seed: u64, violation: Option<&Violation>) -> Run {
         let now = world.now.0;
         self.run.title = format!("seed {seed}");
@@ -382,8 +383,8 @@ impl Recording {
         self.run
     }
 
-    /// The run of a replay, which knows nothing of clients, networks and disks. It began at
-    /// `origin_ms` of the wall clock.
+    /// Returns the run of a replay, which has no information on clients, networks or disks. It
+    /// started at the wall-clock time `origin_ms`.
     pub(crate) fn finish_replay(mut self, title: &str, now: Instant, origin_ms: u64) -> Run {
         self.run.title = title.to_owned();
         self.run.clock = Clock::Wall;
@@ -424,15 +425,15 @@ fn node_in(nodes: &BTreeMap<Endpoint, NodeId>, id: MemberId) -> Option<NodeId> {
 }
 
 impl World {
-    /// What is seen before an event is handled.
+    /// Updates the recording before an event is handled.
     pub(crate) fn record_step(&mut self) {
         if let Some(recording) = &mut self.recording {
             recording.begin_step();
         }
     }
 
-    /// What is seen after an event was handled: who runs, what is wrong with whom, and how far the
-    /// cluster has agreed. `is_rare`: more than messages may have changed.
+    /// Updates the recording after an event: running processes, active faults and the commit index.
+    /// `is_rare` means that more than messages may have changed.
     pub(crate) fn record_state(&mut self, is_rare: bool) {
         let Some(mut recording) = self.recording.take() else {
             return;
@@ -445,14 +446,14 @@ impl World {
         self.recording = Some(recording);
     }
 
-    /// A process has ended.
+    /// Records a process exit.
     pub(crate) fn record_down(&mut self, id: MemberId, kind: &'static str) {
         if let Some(recording) = &mut self.recording {
             recording.on_down(self.now, id, kind);
         }
     }
 
-    /// A process has started, or could not.
+    /// Records a successful or failed process start.
     pub(crate) fn record_start(&mut self, id: MemberId) {
         let Some(mut recording) = self.recording.take() else {
             return;
@@ -469,7 +470,7 @@ impl World {
     }
 }
 
-/// Servers come before clients, those that were added later too.
+/// Sorts servers before clients, including servers that were added later.
 fn sort_nodes(run: &mut Run) {
     let mut order: Vec<usize> = (0..run.nodes.len()).collect();
     let rank = |node: &Node| match node.kind {

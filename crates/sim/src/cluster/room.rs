@@ -1,12 +1,12 @@
-//! Refusals for want of room, against what the log says is in the tables.
+//! Checks out-of-space rejections against the table sizes that the log implies.
 //!
-//! A server may refuse what writes a value while some table takes more than its quota, or while some
-//! disk is nearly full. What deletes, compacts or reads must pass all the time, and everything must
-//! once there is room again.
+//! A server may reject requests that write a value while any table exceeds its quota or any disk is
+//! nearly full. Deletes, compactions and reads must always succeed, and so must all requests once
+//! there is space again.
 //!
-//! How much the tables take is estimated from the log, as the most that it can be; no server is asked.
+//! The table size is an upper bound estimated from the log, without querying any server.
 //!
-//! What it lacks: how soon a refusal must come. A table may exceed its quota until a checkpoint.
+//! Not covered: how soon rejections must start. A table may exceed its quota until a checkpoint.
 
 use kvraft_base::MemberId;
 use kvraft_kv::{Response, Stats};
@@ -19,13 +19,13 @@ use super::{
 };
 use crate::history::{Action, OpName, Operation};
 
-/// What a row takes beside the bytes of its record, at most.
+/// The maximum overhead of a row beyond its record.
 const ROW_EXTRA_BYTES_MAX: u64 = 200;
 
-/// What the rows of members, users, roles and versions take together, at most.
+/// The maximum total size of the rows for members, users, roles and versions.
 const OTHER_ROWS_BYTES_MAX: u64 = 4 << 10;
 
-/// The most that the rows of a state can take in a table. Pages may be half empty.
+/// An upper bound on the table size of a state. Pages may be half empty.
 pub(crate) fn table_size_bytes_max(stats: &Stats) -> u64 {
     let rows =
         stats.change_count + (stats.session_count + stats.result_count + stats.lease_count) as u64;
@@ -34,7 +34,7 @@ pub(crate) fn table_size_bytes_max(stats: &Stats) -> u64 {
 }
 
 impl World {
-    /// A server answers a client.
+    /// Checks a server's response to a client.
     pub(crate) fn check_room_of(&mut self, id: MemberId, name: OpName, outcome: &Outcome) {
         match outcome {
             Outcome::Failed(Failure::NoRoom) => {
@@ -56,16 +56,17 @@ impl World {
             return Some("it writes no value");
         }
         let had_full_disk = 0 < self.config.disk_reserve && 0 < self.sometimes.full_disks;
-        // Beside a state, a table can have what a compaction has just removed from one before.
+        // Besides the current state, a table may still hold records that a compaction just removed.
         let size_bytes_max = 2 * self.states.table_size_bytes_max();
         let had_full_table = 0 < self.config.quota && self.config.quota < size_bytes_max;
         (!had_full_disk && !had_full_table).then_some("there always was some")
     }
 
-    /// Everybody has been well for a while: where there is room, nobody refuses anything.
+    /// Checks that no server rejects writes if there is space and the cluster has been healthy for
+    /// a while.
     ///
     /// # Errors
-    /// When a server still does.
+    /// Fails if a server still does.
     pub(crate) fn check_room(&self) -> Result<(), Violation> {
         let size = self.states.table_size_bytes();
         if 0 < self.config.quota && self.config.quota <= size {

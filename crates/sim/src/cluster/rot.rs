@@ -1,14 +1,14 @@
-//! Disks that go wrong without a word: bits of a server that is down flip, its writes were lost or
-//! went elsewhere, sectors cannot be read.
+//! Silent disk faults: bit flips while a server is down, lost or misdirected writes, and unreadable
+//! sectors.
 //!
-//! What exactly is drawn when it happens, from the number in the plan, since only then is it known
-//! what there is. Of the newest segment of a journal only what later batches attest is hit: no
-//! server can tell the damage of the last batch from a torn write.
+//! The location is drawn at injection time from a number in the plan, because the disk contents are
+//! not known earlier. In the newest journal segment, only batches attested by later ones are
+//! damaged, because damage to the last batch is indistinguishable from a torn write.
 //!
 //! Invariants:
-//! - a server that was hit may lose what it had durable, but then it must know;
-//! - until a server that was hit is whole again, the others can do without it, whatever
-//!   configuration may come: what was acknowledged stays on a quorum.
+//! - a damaged server may lose durable data, but must detect the loss;
+//! - until a damaged server is repaired, the others can do without it in every reachable
+//!   configuration, so acknowledged data stays on a quorum.
 
 use std::{collections::BTreeSet, ops::Range};
 
@@ -26,16 +26,16 @@ use crate::{
 
 const SECTOR: u64 = SECTOR_SIZE_BYTES as u64;
 
-/// A write that goes wrong has up to so many sectors.
+/// The maximum number of sectors in a faulty write.
 const SECTOR_COUNT_MAX: u64 = 8;
 
-/// What was done to disks.
+/// Tracks the damage done to disks.
 #[derive(Debug)]
 pub(crate) struct Disks {
     cost_prng: Prng,
-    /// Servers whose disk was hit.
+    /// Servers whose disk was ever damaged.
     hit: BTreeSet<MemberId>,
-    /// Those of them that are not known to be whole again.
+    /// The damaged servers that are not yet known to be repaired.
     unhealed: BTreeSet<MemberId>,
 }
 
@@ -44,7 +44,7 @@ impl Disks {
         Self { cost_prng, hit: BTreeSet::new(), unhealed: BTreeSet::new() }
     }
 
-    /// A new disk, as fast as this run's disks are.
+    /// Creates a disk with this run's latencies.
     pub(crate) fn make(&mut self, id: MemberId, config: &ClusterConfig) -> SimDisk {
         SimDisk::new(&format!("s{id}"), config.disk_costs(&mut self.cost_prng))
     }
@@ -54,7 +54,7 @@ impl Disks {
         self.unhealed.insert(id);
     }
 
-    /// Something on this server's disk was damaged, ever.
+    /// Whether this server's disk was ever damaged.
     pub(crate) fn was_hit(&self, id: MemberId) -> bool {
         self.hit.contains(&id)
     }
@@ -63,8 +63,8 @@ impl Disks {
         self.unhealed.contains(&id)
     }
 
-    /// Finds servers that run and say that nothing is missing, and on whose disk no damaged sector
-    /// is left. Returns how many.
+    /// Marks as repaired the running servers that report no missing data and have no damaged sector
+    /// left. Returns their number.
     fn find_healed(&mut self, servers: &Servers) -> u64 {
         let before = self.unhealed.len();
         self.unhealed.retain(|id| {
@@ -78,8 +78,8 @@ impl Disks {
         (before - self.unhealed.len()) as u64
     }
 
-    /// A server whose disk was hit may find out while it runs: its process ends, and must be able
-    /// to start again.
+    /// Whether injected damage explains a fatal error. A server may detect the damage while
+    /// running. It then exits, and must be able to restart.
     pub(crate) fn explain(&self, id: MemberId, fatal: &Fatal) -> bool {
         let damage = match fatal {
             Fatal::Damage(damage) | Fatal::Table(TableError::Damage(damage)) => damage,
@@ -121,8 +121,8 @@ impl World {
         self.find_healed();
         let may_hit = match part {
             Part::Journal => self.may_lose(id),
-            // Its log is whole, so that it votes, but it does not lead without its state: of two
-            // the other one must be able to.
+            // With an intact log it still votes, but it cannot lead without its state. In a cluster
+            // of two, the other server must be able to lead.
             Part::Table => self.may_lose(id) || self.may_be_led_past(id),
         };
         if !may_hit {
@@ -185,7 +185,7 @@ impl World {
     }
 }
 
-/// What may be hit: a part of a file.
+/// The byte range of a file that may be damaged.
 struct Place {
     path: String,
     bytes: Range<u64>,
@@ -202,7 +202,7 @@ fn has_damage(disk: &SimDisk) -> bool {
     disk.has_damage("table") || segments(disk).iter().any(|segment| disk.has_damage(segment))
 }
 
-/// A file of this part, whole.
+/// Picks an entire file of this part.
 fn choose_whole(disk: &SimDisk, part: Part, prng: &mut Prng) -> Option<Place> {
     let segments = segments(disk);
     let path = match part {
@@ -214,7 +214,7 @@ fn choose_whole(disk: &SimDisk, part: Part, prng: &mut Prng) -> Option<Place> {
     Some(Place { path, bytes: 0..size, is_newest })
 }
 
-/// As much of a file as a server can tell from a torn write.
+/// Picks a file, limited to the range in which damage is distinguishable from a torn write.
 fn choose(disk: &SimDisk, part: Part, prng: &mut Prng) -> Option<Place> {
     let mut place = choose_whole(disk, part, prng)?;
     if place.is_newest {
@@ -223,9 +223,9 @@ fn choose(disk: &SimDisk, part: Part, prng: &mut Prng) -> Option<Place> {
     Some(place)
 }
 
-/// The end of the last batch of a segment that a later one says was durable.
+/// The end of the last batch in a segment that a later batch attests as durable.
 fn attested_end(disk: &SimDisk, path: &str) -> Option<u64> {
-    // What attests must not be lost itself.
+    // The attesting batch must itself be durable.
     if !disk.is_synced(path) {
         return None;
     }
@@ -249,10 +249,10 @@ fn attested_end(disk: &SimDisk, path: &str) -> Option<u64> {
     Some(after.0).filter(|end| SECTOR < *end)
 }
 
-/// Where a batch says which batches were durable before it.
+/// The offset of the field in which a batch records which earlier batches were durable.
 const DURABLE_OFFSET: u64 = 24;
 
-/// Mostly a byte that is not zero: most of a file is room to grow.
+/// Prefers a non-zero byte, because most of a file is preallocated space.
 fn choose_byte(disk: &SimDisk, place: &Place, prng: &mut Prng) -> Option<u64> {
     let size = place.bytes.end.checked_sub(place.bytes.start).filter(|size| 0 < *size)?;
     let mut offset = 0;
@@ -265,17 +265,17 @@ fn choose_byte(disk: &SimDisk, place: &Place, prng: &mut Prng) -> Option<u64> {
     Some(offset)
 }
 
-/// Some sectors of the place were written to other ones of it.
+/// Misdirects the writes of some sectors to other sectors in the range.
 fn misdirect(disk: &SimDisk, place: &Place, prng: &mut Prng) -> bool {
     each_pair(disk, place, prng, |from, to| disk.misdirect(&place.path, from, to))
 }
 
-/// Some sectors of the place will be read from other ones of it, once.
+/// Misdirects one read of some sectors to other sectors in the range.
 fn misread(disk: &SimDisk, place: &Place, prng: &mut Prng) -> bool {
     each_pair(disk, place, prng, |at, from| disk.misread(&place.path, at, from))
 }
 
-/// Draws two stretches of the place, and calls `hit` with each pair of their sectors.
+/// Draws two runs of sectors in the range, and calls `hit` for each pair of sectors.
 fn each_pair(
     disk: &SimDisk,
     place: &Place,
@@ -294,7 +294,7 @@ fn each_pair(
     is_hit
 }
 
-/// Some sectors that the last sync of the file wrote are as they were before it.
+/// Reverts some sectors written by the file's last sync to their previous contents.
 fn lose_writes(disk: &SimDisk, place: &Place, prng: &mut Prng) -> bool {
     let mut written = disk.written_last(&place.path);
     written.retain(|offset| place.bytes.contains(offset) && offset + SECTOR <= place.bytes.end);

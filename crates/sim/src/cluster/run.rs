@@ -29,21 +29,21 @@ use crate::{
     witness::Role,
 };
 
-/// The search takes this much of a history.
+/// The length of the history prefix that is searched.
 const SEARCH_EVENT_COUNT_MAX: usize = 600;
 
 /// The search tries this many operations before it gives up.
 const SEARCH_STEP_COUNT_MAX: u64 = 10_000;
 
-/// How often the embedding program is asked whether the run may go on.
+/// The number of events between calls of the caller's `may_go_on`.
 pub(crate) const EVENTS_BETWEEN_LOOKS: u64 = 4_096;
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// What decided it.
+    /// The scenario that determined the run.
     pub scenario: Scenario,
-    /// The first broken rule.
+    /// The first violation.
     pub violation: Option<Violation>,
     /// Fingerprint of everything that happened: equal for equal runs.
     pub trace_hash: u64,
@@ -51,31 +51,32 @@ pub struct Report {
     pub event_count: u64,
     /// Virtual time passed.
     pub virtual_time: Duration,
-    /// Operations that the plan's clients asked for.
+    /// The number of operations that the plan's clients invoked.
     pub operation_count: u64,
-    /// Entries that were agreed on.
+    /// The number of committed entries.
     pub entry_count: u64,
     /// Elections won.
     pub leader_count: u64,
-    /// The members that were agreed on last.
+    /// The last committed configuration.
     pub members: Members,
-    /// What the black-box search said, if it took this run's history.
+    /// The result of the black-box search, if it ran on this history.
     pub searched: Option<Searched>,
-    /// What clients asked for and were told.
+    /// The clients' requests and responses.
     pub history: History,
-    /// The operations that show the broken rule, if it is one about their answers.
+    /// The operations that demonstrate the violation, if it concerns their responses.
     pub blamed: Vec<OpName>,
-    /// What happened how often.
+    /// Coverage counters.
     pub sometimes: Sometimes,
-    /// The last events, in columns, if text was asked for.
+    /// The last events, formatted in columns, if text was requested.
     pub last_events: Vec<String>,
 }
 
 impl Report {
-    /// For tests.
+    /// Asserts that the run has no violation, for tests.
     ///
     /// # Panics
-    /// A rule was broken: with the rule, the last events and the plan, which repeats the run.
+    /// Panics on a violation, and prints it with the last events and the plan that reproduces the
+    /// run.
     #[track_caller]
     pub fn assert_clean(&self) {
         let Some(violation) = &self.violation else { return };
@@ -90,15 +91,15 @@ pub fn run(seed: u64, choices: Choices) -> Report {
     run_scenario(Scenario::draw(seed, choices), &|| true)
 }
 
-/// Runs a seed as [`run`] does and asks now and then whether it may go on: the embedding program
-/// has a clock, the simulator has none.
+/// Runs a seed like [`run`], and periodically calls `may_go_on`. This lets the caller enforce a
+/// time limit, since the simulator has no real clock.
 #[must_use]
 pub fn run_bounded(seed: u64, choices: Choices, may_go_on: &dyn Fn() -> bool) -> Report {
     run_scenario(Scenario::draw(seed, choices), may_go_on)
 }
 
-/// Where two runs of one seed part: the first event that differs, as each has it. `None`: they are
-/// the same, which is a promise.
+/// Runs a seed twice and returns the first differing event of each run. Returns `None` if the runs
+/// are identical, as determinism guarantees.
 #[must_use]
 pub fn first_difference(seed: u64, choices: Choices) -> Option<String> {
     let choices = Choices { trace_line_count: usize::MAX, ..choices };
@@ -114,14 +115,14 @@ fn difference(left: &Report, right: &Report) -> Option<String> {
     Some(format!("{}\n{}", of(left), of(right)))
 }
 
-/// Runs a scenario, drawn or edited, and asks now and then whether it may go on.
+/// Runs a drawn or edited scenario, and periodically calls `may_go_on`.
 #[must_use]
 pub fn run_scenario(scenario: Scenario, may_go_on: &dyn Fn() -> bool) -> Report {
     run_and_record(scenario, may_go_on, false).report
 }
 
-/// Runs a scenario as [`run_scenario`] does, and records it for people to look at. `None` instead
-/// of a recording when there was no world to look at.
+/// Runs a scenario like [`run_scenario`], and records it for the viewer. The recording is `None` if
+/// the world could not be created.
 #[must_use]
 pub fn record_scenario(scenario: Scenario) -> (Report, Option<Run>) {
     let PlanRun { report, recording, .. } = run_plan(scenario, true);
@@ -158,11 +159,11 @@ fn run_and_record(scenario: Scenario, may_go_on: &dyn Fn() -> bool, is_recorded:
         let clients: Vec<u64> = world.clients.keys().copied().collect();
         world.recording = Some(Box::new(Recording::new(&world.server_ids(), &clients)));
     }
-    // A sweep survives its first finding: a panic is a violation like any other.
+    // Treat a panic as a violation, so that a sweep continues after its first finding.
     let result = catch_unwind(AssertUnwindSafe(|| world.run(may_go_on)));
     let violation = result.unwrap_or_else(|panic| Err(world.on_panic(panic.as_ref()))).err();
-    // Dropping a table writes: a dead server's disk must not be written to, and for a living one
-    // nobody needs it any more.
+    // Dropping a table writes to disk. That must not happen for a dead server, and is unnecessary
+    // for a live one.
     world.sever_all();
     let recording = world.recording.take();
     let recorded = recording.map(|one| one.finish(&world, scenario.seed, violation.as_ref()));
@@ -214,11 +215,11 @@ impl Report {
 }
 
 impl World {
-    /// The whole life of a world.
+    /// Runs the world to completion.
     fn run(&mut self, may_go_on: &dyn Fn() -> bool) -> Result<(), Violation> {
         let mut phase = Phase::begin(self);
-        // Safety: the plan breaks things, and no rule may be broken. Then liveness: nothing new
-        // goes wrong, and what clients wait for must come to be.
+        // Safety: the plan injects faults, and no invariant may be violated. Then liveness: no new
+        // faults occur, and client requests must complete.
         while phase.step(self)? {
             self.ask_whether_to_go_on(may_go_on)?;
         }
@@ -243,9 +244,9 @@ impl World {
         self.after(TICK, Event::Tick);
     }
 
-    /// One leads, no change of members is under way, all of them have applied everything, every
-    /// client is done, and the cluster has the newest version that all know. Who has lost its disk
-    /// for ever is excused.
+    /// Whether there is a leader, no membership change is pending, all members have applied
+    /// everything, all clients are done, and the cluster has the newest version that all support.
+    /// Servers that permanently lost their disk are exempt.
     pub(crate) fn has_converged(&self) -> bool {
         let end = Index(self.checks.agreed().len() as u64);
         let (_, members) = self.checks.agreed_members();
@@ -266,7 +267,7 @@ impl World {
             && self.watchers.have_heard(self.states.revision())
     }
 
-    /// The server's disk is gone for ever, and the server with it.
+    /// Whether the server and its disk are permanently lost.
     pub(crate) fn is_lost(&self, id: MemberId) -> bool {
         self.servers.get(&id).is_some_and(|server| server.lifecycle == Lifecycle::Destroyed)
     }
@@ -299,7 +300,8 @@ impl World {
         text
     }
 
-    /// Completes the history of a run that ended before its verdict, for those who judge it later.
+    /// Completes the history of a run that ended before its verdict, so that it can be checked
+    /// later.
     fn place_operations(&mut self) {
         let history = &self.evidence.history;
         let is_placed = |event: &HistoryEvent| matches!(event, HistoryEvent::Placed { place, .. } if place.role == Role::Executed);
@@ -311,7 +313,7 @@ impl World {
         }
     }
 
-    /// The verdict over the finished history and the final states.
+    /// Checks the complete history and the final states.
     pub(crate) fn judge(&mut self) -> Result<(), Violation> {
         self.sometimes.members_cut += self.checks.cut_count;
         self.sometimes.on_check_counts(self.checks.counts);
@@ -324,8 +326,8 @@ impl World {
         self.judge_states(&judged.state)
     }
 
-    /// The black-box search over the beginning of the history: a prefix of a linearizable history
-    /// is one itself.
+    /// Runs the black-box search on a prefix of the history. A prefix of a linearizable history is
+    /// linearizable.
     fn search(&mut self) -> Result<(), Violation> {
         if !self.config.searched {
             return Ok(());
@@ -343,7 +345,8 @@ impl World {
         result
     }
 
-    /// Every server's store is what the operations of the history make of an empty one.
+    /// Checks that every server's store equals the result of applying the history to an empty
+    /// store.
     fn judge_states(&self, expected: &StoreState) -> Result<(), Violation> {
         let mut hashes = Vec::new();
         for id in self.members_in_use() {
@@ -400,7 +403,7 @@ mod tests {
         assert_eq!(shown.lines().count(), 2);
     }
 
-    /// The message of a panic says nothing of where it was.
+    /// A panic message alone does not identify the server or lane.
     #[test]
     fn a_panic_names_the_server_whose_code_ran() {
         let mut world = World::new(&Scenario::draw(1, Choices::default())).unwrap();
@@ -409,7 +412,7 @@ mod tests {
         assert_eq!(world.on_panic(&"boom").to_string(), "no-panic: server 1, journal: boom");
     }
 
-    /// A seed that takes too long is ended and says so. Its history is as good as any.
+    /// A run that takes too long is stopped and reports that. Its history is still valid.
     #[test]
     fn run_ends_when_it_may_not_go_on() {
         let choices = Choices { ops_max: 60, servers: Some(5), ..Choices::default() };

@@ -1,4 +1,4 @@
-//! A run as a whole: seed, settings, and the plan of operations and faults.
+//! The complete description of a run: seed, settings, and the plan of operations and faults.
 //!
 //! ```text
 //! check linearizable
@@ -9,13 +9,14 @@
 //! at 1.250s crash 3
 //! ```
 //!
-//! The seed decides what the other lines leave open: how long each frame and each turn of a disk
-//! takes, what a crash keeps, when elections begin, who stays broken in the second phase.
+//! The seed determines everything that the other lines leave open: the latency of each frame and
+//! disk turn, which data survives a crash, when elections start, and which servers stay broken in
+//! the second phase.
 //!
 //! Invariants:
 //! - equal scenarios give equal runs, to the last event;
-//! - a scenario prints to text that reads back as the same scenario;
-//! - what reads without an error can be run.
+//! - a scenario round-trips through its text form;
+//! - every scenario that parses can be run.
 
 #[cfg(test)]
 mod tests;
@@ -37,21 +38,21 @@ use crate::plan::{
     read_lines, seconds,
 };
 
-/// Everything that decides a run.
+/// All inputs that determine a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Scenario {
-    /// What the other parts leave open is drawn from it.
+    /// The seed for everything that the other fields leave open.
     pub seed: u64,
     /// The check that the run is known to fail, or to have failed.
     pub check: Option<Check>,
     /// Sizes, timings, delays, costs.
     pub config: ClusterConfig,
-    /// What clients do and what goes wrong.
+    /// The client operations and the faults.
     pub plan: Plan,
 }
 
 impl Scenario {
-    /// The scenario of a seed.
+    /// Draws the scenario for a seed.
     #[must_use]
     pub fn draw(seed: u64, choices: Choices) -> Self {
         let draft = Draft::draw(seed, choices);
@@ -59,18 +60,18 @@ impl Scenario {
         Self { seed, check: None, config: draft.config, plan }
     }
 
-    /// Whether it can be run.
+    /// Checks that the scenario can be run.
     ///
     /// # Errors
-    /// In words, what does not fit together.
+    /// Returns a description of the inconsistency.
     pub fn validate(&self) -> Result<(), String> {
         validate_timing(&self.config)?;
         self.plan.clients().iter().try_for_each(|client| validate_client(client, &self.config))?;
         self.plan.faults().iter().try_for_each(|timed| validate_fault(timed, &self.config))
     }
 
-    /// In words, what of it goes beyond what the simulator assumes: a rule that breaks then says
-    /// nothing about the servers.
+    /// Describes where the scenario exceeds the simulator's assumptions. A violation in such a run
+    /// does not indicate a server bug.
     #[must_use]
     pub fn beyond_assumptions(&self) -> Vec<String> {
         let ClusterConfig { election_timeout, network, free_disks, lease, .. } = &self.config;
@@ -135,7 +136,7 @@ impl fmt::Display for Scenario {
     }
 }
 
-/// What a number by itself does not tell, as a remark.
+/// A trailing comment with the unit, for settings where it is not obvious.
 fn unit_of(setting: &str) -> &'static str {
     match setting {
         "network-loss" | "network-duplicate" | "network-corrupt" => "  # of a million frames",
@@ -149,7 +150,7 @@ impl FromStr for Scenario {
     fn from_str(text: &str) -> Result<Self, PlanError> {
         let mut scenario =
             Self { seed: 0, check: None, config: ClusterConfig::plain(), plan: Plan::default() };
-        // What lines must fit to is known when all settings are.
+        // Read all settings first, because the other lines are validated against them.
         read_lines(text, |statement| scenario.read_head(statement).map(drop))?;
         if let Err(reason) = validate_timing(&scenario.config) {
             let is_timing = |statement: &str| TIMINGS.iter().any(|it| statement.starts_with(it));
@@ -174,7 +175,7 @@ impl FromStr for Scenario {
     }
 }
 
-/// Settings that must fit together.
+/// Settings that must be consistent with each other.
 const TIMINGS: [&str; 3] = ["set election-timeout", "set heartbeat", "set lease-drift"];
 
 impl Scenario {
@@ -198,7 +199,7 @@ impl Scenario {
         notes
     }
 
-    /// Takes a line that is not of the plan; returns whether it is such a line.
+    /// Parses a `seed`, `check` or `set` line. Returns false for any other line.
     fn read_head(&mut self, statement: &str) -> Result<bool, String> {
         let words: Vec<&str> = statement.split_whitespace().collect();
         match words[..] {

@@ -1,7 +1,8 @@
-//! The second phase: some servers stay broken for ever, and the others must make progress.
+//! The second phase: some servers stay broken permanently, and the others must make progress.
 //!
-//! Faults that come and go heal by luck and hide what one that stays would show: a deaf server that
-//! forces election after election, a leader that cannot be heard and does not notice.
+//! Transient faults heal by chance and hide bugs that a permanent fault exposes: a server that
+//! receives nothing and forces repeated elections, or a leader that does not notice that its
+//! messages are lost.
 
 mod stalls;
 
@@ -16,22 +17,22 @@ use super::{
 };
 use crate::network::{Endpoint, Partition};
 
-/// How a server stays broken.
+/// The permanent fault of a server.
 #[derive(Clone, Copy, Debug)]
 enum Fate {
-    /// It does not run.
+    /// The process is down.
     Down,
-    /// It runs and stands still.
+    /// The process is paused.
     Paused,
-    /// Nothing reaches it, and it reaches nobody.
+    /// It is fully disconnected.
     Cut,
-    /// Its peers do not reach it.
+    /// It receives nothing from its peers.
     Deaf,
-    /// It does not reach its peers.
+    /// Its peers receive nothing from it.
     Mute,
-    /// Some of its peers do not reach it, and it does not reach others.
+    /// Some of its links are blocked in one direction.
     OneWay,
-    /// It is cut off, and back, and cut off again.
+    /// It is repeatedly disconnected and reconnected.
     Flapping,
     /// Its disk is very slow.
     Slow,
@@ -54,16 +55,16 @@ const FATES: [Fate; 10] = [
     Fate::Left,
 ];
 
-/// A slow disk's factor.
+/// The latency multiplier of a slow disk.
 const SLOWNESS: u64 = 50;
 
-/// Who was mended for good, and must make progress.
+/// Tracks the permanently repaired servers, which must make progress.
 #[derive(Debug)]
 pub(crate) struct SecondPhase {
     has_begun: bool,
-    /// Nobody while the plan's faults happen, and when everybody is mended.
+    /// Empty during the fault phase, and again once all servers are repaired.
     mended: BTreeSet<MemberId>,
-    /// Some server outside is reached by a part of the others.
+    /// Whether a broken server is reachable by only some of the others.
     is_partial: bool,
     prng: Prng,
 }
@@ -73,7 +74,7 @@ impl SecondPhase {
         Self { has_begun: false, mended: BTreeSet::new(), is_partial: false, prng }
     }
 
-    /// The plan's faults are over.
+    /// Whether the fault phase is over.
     pub(crate) fn has_begun(&self) -> bool {
         self.has_begun
     }
@@ -82,21 +83,22 @@ impl SecondPhase {
         self.has_begun = true;
     }
 
-    /// Everybody is mended.
+    /// Marks all servers as repaired.
     pub(crate) fn mend_all(&mut self) {
         self.mended.clear();
     }
 
-    /// It was not left broken for good.
+    /// Whether the server was not left permanently broken.
     pub(crate) fn is_mended(&self, id: MemberId) -> bool {
         self.mended.is_empty() || self.mended.contains(&id)
     }
 }
 
 impl World {
-    /// Mends a majority for good and leaves the others broken.
+    /// Permanently repairs a majority and leaves the others broken.
     pub(crate) fn begin_second_phase(&mut self) {
-        // What the others suffer is drawn apart, however many are drawn here.
+        // Clone the generator, so that the number of draws here does not affect the faults of the
+        // broken servers.
         let prng = &mut self.second_phase.prng.clone();
         self.note_unfinished_items();
         self.operators.dismiss();
@@ -113,7 +115,7 @@ impl World {
                 self.mend(id);
             } else if members.contains(&id) {
                 let fate = prng.one_of(&FATES);
-                // Others rely on a leader's disk more than on any other.
+                // The cluster depends more on the leader's disk than on any other.
                 let hangs = leader == Some(id) && prng.chance(1, 3);
                 self.leave(id, if hangs { Fate::Hung } else { fate });
             }
@@ -128,7 +130,7 @@ impl World {
         self.second_phase.mended = mended;
     }
 
-    /// Who is mended: the members, or a majority of them, and whoever else may come to be needed.
+    /// Picks the servers to repair: all members or a majority, plus any others that may be needed.
     fn draw_mended(&self, prng: &mut Prng) -> BTreeSet<MemberId> {
         let servers = self.members_in_use();
         let able = servers.iter().filter(|id| !self.may_wait_for_others(**id)).count();
@@ -141,12 +143,12 @@ impl World {
         mended
     }
 
-    /// Adds who must go on in the second phase, too: a quorum of every configuration that may come
-    /// to be, and the learners that may be promoted.
+    /// Adds the servers that must also run in the second phase: a quorum of every reachable
+    /// configuration, and the learners that may be promoted.
     fn add_needed(&self, mended: &mut BTreeSet<MemberId>) {
         let reachable = self.reachable_members(None);
         let is_there = |id: &MemberId| self.servers.contains_key(id) && self.is_sound(*id);
-        // A server whose table was hit votes still: it goes on where there are not enough others.
+        // A server with a damaged table still votes, so it is included if there are too few others.
         let is_able = |id: &MemberId| {
             self.servers.get(id).is_some_and(|server| server.lifecycle == Lifecycle::InUse)
         };
@@ -168,7 +170,7 @@ impl World {
         }
     }
 
-    /// A majority, if possible with a client that depends on it.
+    /// Picks a majority, if possible including a server to which a client is pinned.
     fn draw_majority(&self, servers: &[MemberId], prng: &mut Prng) -> BTreeSet<MemberId> {
         let count = servers.len() as u64;
         let wanted = prng.between(count / 2 + 1, count);
@@ -179,7 +181,7 @@ impl World {
         while (mended.len() as u64) < wanted {
             mended.insert(*prng.pick(servers).expect("at least one server"));
         }
-        // A server whose disk was hit may need the others before it can help anybody.
+        // A server with a damaged disk may depend on the others before it can contribute.
         let majority = servers.len() / 2 + 1;
         let is_able =
             |id: &MemberId| !self.disks.is_unhealed(*id) && !self.may_wait_for_others(*id);
@@ -221,7 +223,7 @@ impl World {
         }
     }
 
-    /// It comes and goes for ever.
+    /// Toggles the connectivity of a flapping server and schedules the next toggle.
     pub(crate) fn on_flap(&mut self, id: MemberId) {
         if self.second_phase.mended.is_empty() {
             return; // It was mended.
@@ -236,7 +238,7 @@ impl World {
         self.after(pause, Event::Flap { server: id });
     }
 
-    /// Stops one direction of each of its links, or none.
+    /// Blocks one direction, or none, of each of the server's links.
     fn block_some(&mut self, id: MemberId, servers: &[MemberId]) {
         for peer in servers.iter().filter(|peer| **peer != id) {
             let (here, there) = (Endpoint::Server(id), Endpoint::Server(*peer));
@@ -248,10 +250,10 @@ impl World {
         }
     }
 
-    /// The clients of the mended servers are served, and these agree on everything so far. So does
-    /// whoever leads: nobody else can keep leases. A server with one-way links may lead: who hears
-    /// it does not help those who do not, so that the least is that somebody leads a quorum and has
-    /// committed everything.
+    /// Whether the repaired servers have served their clients and applied all committed entries.
+    /// The leader must have applied them too, since only it can renew leases. A server with one-way
+    /// links may be the leader, and servers that receive from it do not help those that do not. In
+    /// that case it is enough that a leader has a quorum and has committed its whole log.
     pub(crate) fn have_mended_progressed(&self) -> bool {
         if self.second_phase.is_partial {
             return self.is_led();
@@ -285,7 +287,7 @@ impl World {
                 .is_quorum(|id| status(&id).is_some_and(|status| status.leader == Some(leader)))
     }
 
-    /// No mended server made progress in time, which was `after`.
+    /// The violation for repaired servers that made no progress within `after`.
     pub(crate) fn no_progress(&self, after: Duration) -> Violation {
         let mended: Vec<_> = self.second_phase.mended.iter().map(ToString::to_string).collect();
         let detail =

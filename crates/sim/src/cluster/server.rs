@@ -21,10 +21,10 @@ use kvraft_store::{Identity, Note};
 use super::{operator::OperatorRequest, world::Backlog};
 use crate::{clock::Clock, disk::SimDisk, history::OpName, plan::Build};
 
-/// The wall clock at the start of a run: any will do, the same every time.
+/// The wall-clock time at the start of a run. The value is arbitrary but fixed.
 const WALL_ORIGIN_MS: i64 = 1_700_000_000_000;
 
-/// The four lanes, as actors.
+/// The lanes of a server, as actors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum LaneId {
     Node,
@@ -70,7 +70,7 @@ impl LaneIn {
     }
 }
 
-/// The lanes of a running server, with what waits for each.
+/// The lanes of a running server, with their inboxes.
 #[derive(Debug)]
 pub(crate) struct Lanes {
     pub(crate) node: Node,
@@ -83,31 +83,32 @@ pub(crate) struct Lanes {
     table_inbox: Vec<TableIn>,
     watching: Watching,
     watch_inbox: Vec<WatchIn>,
-    /// What waits in connections since the process stood still.
+    /// Input buffered in connections while the process was paused.
     pub(crate) backlog: Backlog,
-    /// The term that it led when it went on, while another server led a later one.
+    /// The term in which it was leader when it resumed, if another server led a later term.
     pub(crate) stale_term: Option<Term>,
-    /// On its way to streams.
+    /// Watch responses waiting to be sent to their streams.
     pub(crate) told: Vec<(u64, WatchResponse)>,
     /// Watch streams that were evicted in this turn.
     pub(crate) evicted: Vec<u64>,
-    /// Lanes whose last step still costs time: inputs gather meanwhile, which is group commit.
+    /// Lanes whose last step is still taking virtual time. Inputs accumulate meanwhile, which
+    /// models group commit.
     pub(crate) busy: [bool; LANE_COUNT],
-    /// When the world will look at the deadline of node and machine.
+    /// The time at which each lane's deadline is next checked.
     pub(crate) wake_at: [Option<Instant>; LANE_COUNT],
 }
 
-/// Who waits for a ticket's answer.
+/// The requester that waits for a ticket's response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Waiter {
     /// A client: its number, its attempt and the operation.
     Client(u64, u64, OpName),
     Operator(OperatorRequest),
-    /// Who holds a lock, and its request.
+    /// A lock holder and its request number.
     Holder(usize, u64),
-    /// Whoever changes users and roles, and never looks at an answer.
+    /// The administrator, which ignores responses.
     Administrator,
-    /// The process itself, which hands over before it stops.
+    /// The process itself, which transfers leadership before it stops.
     Stop,
 }
 
@@ -115,7 +116,7 @@ pub(crate) enum Waiter {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lifecycle {
     InUse,
-    /// It has left the cluster and was switched off.
+    /// It left the cluster and was shut down.
     Retired,
     /// Its disk is lost.
     Destroyed,
@@ -128,34 +129,34 @@ pub(crate) enum Lifecycle {
 pub(crate) struct Server {
     pub(crate) id: MemberId,
     pub(crate) disk: SimDisk,
-    /// Counts the lives of this server: events of earlier ones are stale.
+    /// Incremented on each start. Events of earlier incarnations are stale.
     pub(crate) incarnation: u64,
     pub(crate) lanes: Option<Lanes>,
     pub(crate) lifecycle: Lifecycle,
-    /// The last settled configuration that it has told of in any of its lives.
+    /// The last non-pending configuration that it reported in any incarnation.
     pub(crate) members: Option<Arc<Members>>,
-    /// Who waits for which ticket.
+    /// The waiter of each pending ticket.
     pub(crate) tickets: BTreeMap<Ticket, Waiter>,
-    /// Tickets of this life of which an answer may still come though nobody waits: the client has
-    /// stopped, or was told that nobody knows.
+    /// Tickets of this incarnation that have no waiter but may still get a response, because the
+    /// client cancelled or received an unknown outcome.
     pub(crate) released: BTreeSet<Ticket>,
     ticket_next: Ticket,
     pub(crate) clock: Clock,
-    /// Stopped for a while: its process exists and does nothing.
+    /// Whether the process is paused.
     pub(crate) paused: bool,
-    /// Its disk finishes nothing.
+    /// Whether its disk hangs.
     pub(crate) disk_hangs: bool,
     /// This lane takes no steps, while the others do.
     pub(crate) hung_lane: Option<LaneId>,
-    /// It is paused, and goes on when a client asks it although another server leads.
+    /// Whether it is paused until a client request arrives while another server leads.
     pub(crate) sleeps: bool,
-    /// Which build its next process is of.
+    /// The build that its next process runs.
     pub(crate) build: Build,
-    /// The newest cluster version that any of its processes has known.
+    /// The newest cluster version that any of its processes has supported.
     pub(crate) newest_known: u32,
 }
 
-/// What a build knows. The old one is one version behind.
+/// The cluster versions that a build supports. The old build is one version behind.
 pub(crate) fn versions_of(build: Build) -> Versions {
     let new = Versions::OF_BUILD;
     match build {
@@ -164,21 +165,21 @@ pub(crate) fn versions_of(build: Build) -> Versions {
     }
 }
 
-/// What a step did to the journal: the writes that are durable now.
+/// The effect of a step on the journal: the writes that became durable.
 pub(crate) struct Synced {
     pub(crate) writes: Vec<Write>,
     pub(crate) reset: Option<Position>,
 }
 
-/// What recovery found, for the checks.
+/// The result of recovery, for the checks.
 pub(crate) struct Found {
     pub(crate) hard_state: HardState,
     pub(crate) applied: Position,
-    /// The log begins behind this.
+    /// The log starts after this position.
     pub(crate) released: Position,
     pub(crate) tail: Vec<(Index, Term)>,
     pub(crate) last: Position,
-    /// It knows that a part of its log is missing.
+    /// Whether the server knows that part of its log is missing.
     pub(crate) log_incomplete: bool,
     pub(crate) notes: Vec<Note>,
 }
@@ -205,7 +206,7 @@ impl Server {
         }
     }
 
-    /// Whether this lane does nothing for now, whatever waits for it.
+    /// Whether this lane is blocked, regardless of pending input.
     pub(crate) fn stands_still(&self, lane: LaneId) -> bool {
         let needs_disk = matches!(lane, LaneId::Journal | LaneId::Table);
         self.paused || (self.disk_hangs && needs_disk) || self.hung_lane == Some(lane)
@@ -221,7 +222,7 @@ impl Server {
         kvraft_store::format(&self.disk, identity).map_err(|error| error.to_string())
     }
 
-    /// What its build knows.
+    /// The cluster versions that its build supports.
     pub(crate) fn versions(&self) -> Versions {
         versions_of(self.build)
     }
@@ -246,13 +247,13 @@ impl Server {
             machine_inbox: Vec::new(),
             table_inbox: Vec::new(),
             watching: Watching::new(WatchOptions {
-                // A few responses, so that who is slow is left behind.
+                // Only a few responses fit, so that slow watchers fall behind.
                 stream_size_bytes_max: 500,
                 streams_size_bytes_max: 1_000,
                 large_size_bytes: 100,
                 large_buffers_size_bytes_max: 200,
                 stall_timeout: Duration::from_millis(300),
-                // One response is enough for changes to gather.
+                // One response is enough to trigger batching.
                 gathering_time: Duration::from_millis(5),
                 ..WatchOptions::default()
             }),
@@ -278,11 +279,11 @@ impl Server {
         Ok((replica, found))
     }
 
-    /// What a process would find on this disk and, if it is to write, what it then makes durable:
-    /// one entry. One that misses a part of its log writes nothing.
+    /// Runs recovery on this disk and returns the result. If `writes` is set, also writes one
+    /// durable entry, unless the log is incomplete.
     ///
     /// # Errors
-    /// In words, why it could not start or write.
+    /// Returns a description if recovery or the write fails.
     pub(crate) fn recover(
         disk: &SimDisk,
         options: OpenOptions,
@@ -296,14 +297,14 @@ impl Server {
             }
             Ok(_) | Err(_) => None,
         };
-        // Nothing is written on the way out.
+        // Prevent writes on drop.
         disk.sever();
         let (_, found) = opened?;
         Ok((found, written.transpose()?))
     }
 
-    /// Ends the process. The caller has severed the disk first, so that nothing is written on the
-    /// way out. Returns who was waiting.
+    /// Stops the process and returns its pending waiters. The caller must sever the disk first, so
+    /// that nothing is written on drop.
     pub(crate) fn stop(&mut self) -> Vec<Waiter> {
         self.lanes = None;
         (self.paused, self.sleeps) = (false, false);
@@ -311,7 +312,7 @@ impl Server {
         std::mem::take(&mut self.tickets).into_values().collect()
     }
 
-    /// A ticket for a request.
+    /// Allocates a ticket for a request.
     pub(crate) fn ticket(&mut self, waiter: Waiter) -> Ticket {
         let ticket = self.ticket_next;
         self.ticket_next = ticket.next();
@@ -320,8 +321,8 @@ impl Server {
     }
 }
 
-/// Makes an entry durable behind what was found. It is of the next term, in which this server has
-/// neither voted nor seen another entry.
+/// Durably appends an entry after the recovered log. It uses the next term, in which this server
+/// has neither voted nor seen another entry.
 fn write_next(journal: &mut JournalLane, found: &Found, now: Now) -> Result<Write, String> {
     let (term, index) = (found.hard_state.term.next(), found.last.index.next());
     let write = Write {
@@ -387,7 +388,7 @@ impl Lanes {
         }
     }
 
-    /// Steps one lane over all that waits for it.
+    /// Steps one lane with all its pending input.
     pub(crate) fn step(&mut self, lane: LaneId, now: Now, outputs: &mut Vec<LaneOutput>) -> Synced {
         let mut synced = Synced { writes: Vec::new(), reset: None };
         match lane {

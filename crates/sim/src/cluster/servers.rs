@@ -1,5 +1,5 @@
-//! The servers of a world by id. Every event asks for one, most of them several times, so one look
-//! is enough as long as ids are given out in order from 1 on.
+//! The servers of a world by id. Every event needs at least one lookup, which takes a single probe
+//! as long as ids are consecutive from 1.
 
 use std::ops::Index;
 
@@ -7,12 +7,12 @@ use kvraft_base::MemberId;
 
 use super::server::Server;
 
-/// In order of their ids.
+/// The servers, sorted by id.
 #[derive(Debug, Default)]
 pub(crate) struct Servers(Vec<Server>);
 
 impl Servers {
-    /// Where a server is, or would be.
+    /// The position of a server, or its insertion point.
     fn place(&self, id: MemberId) -> Result<usize, usize> {
         let usual = usize::try_from(id.0).unwrap_or_default().wrapping_sub(1);
         match self.0.get(usual) {
@@ -22,7 +22,7 @@ impl Servers {
     }
 
     /// # Panics
-    /// When there is one of that id.
+    /// Panics if a server with that id exists.
     pub(crate) fn insert(&mut self, server: Server) {
         let place = self.place(server.id).expect_err("no id is given out twice");
         self.0.insert(place, server);
@@ -69,7 +69,7 @@ mod tests {
         plan::Build,
     };
 
-    /// Ids with gaps, in any order: each server is found, and no other.
+    /// Lookups are correct for ids with gaps, inserted in any order.
     #[test]
     fn servers_are_found_whatever_their_ids_are() {
         let mut servers = Servers::default();

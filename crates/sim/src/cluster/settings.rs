@@ -1,7 +1,7 @@
-//! The settings of a run as words: `set network-loss 20000`.
+//! The text form of a run's settings, such as `set network-loss 20000`.
 //!
-//! Invariant: a configuration is its plain one with what its lines set; a setting that no line
-//! names is plain, so that a plan stays valid when settings are added.
+//! Invariant: a configuration is [`ClusterConfig::plain`] plus the settings in its lines. Omitted
+//! settings keep their defaults, so a plan stays valid when new settings are added.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use kvraft_raft::LeaseReads;
 use super::config::ClusterConfig;
 use crate::settings::{Setting, is_delay, settings};
 
-/// The drift that leases stand, in parts per million, or `none`. Simulated leases have no margin
-/// beside it.
+/// The clock drift that leases tolerate, in parts per million, or `none`. Simulated leases have no
+/// additional margin.
 impl Setting for Option<LeaseReads> {
     fn word(&self) -> String {
         self.map_or_else(|| "none".to_owned(), |lease| lease.drift_ppm_max.to_string())

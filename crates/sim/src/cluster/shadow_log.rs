@@ -1,7 +1,7 @@
-//! The log of a server, kept by the simulator: one from what was really synced, and one from what
-//! was asked to be written.
+//! The simulator's own copies of a server's log: one of the synced writes, and one of the requested
+//! writes.
 //!
-//! Why: a check that asked the server what it believes to be durable would believe its mistakes.
+//! A check that relied on the server's view of its durable state would share the server's bugs.
 
 use kvraft_base::{HardState, Index, Position, Term, Write};
 
@@ -27,12 +27,12 @@ impl ShadowLog {
         Position::new(self.terms.last().copied().unwrap_or(self.base.term), index)
     }
 
-    /// What a snapshot or checkpoint holds, as far as the log begins behind it.
+    /// The snapshot or checkpoint position after which the log starts.
     pub(crate) fn base(&self) -> Position {
         self.base
     }
 
-    /// Whether the log has this very entry, behind its base.
+    /// Whether the log has exactly this entry after its base.
     pub(crate) fn has_entry(&self, position: Position) -> bool {
         self.term_at(position.index) == Some(position.term)
     }
@@ -51,7 +51,7 @@ impl ShadowLog {
         self.terms.get(self.slot(index)?).copied()
     }
 
-    /// A write was synced.
+    /// Applies a synced write.
     pub(crate) fn on_synced(&mut self, write: &Write) {
         self.hard_state = write.hard_state;
         if let Some(slot) = write.truncate_from.and_then(|first| self.slot(first)) {
@@ -66,22 +66,22 @@ impl ShadowLog {
         }
     }
 
-    /// A snapshot was installed.
+    /// Resets the log after a snapshot install.
     pub(crate) fn on_reset(&mut self, position: Position) {
         self.base = position;
         self.terms.clear();
     }
 
-    /// After recovery; see [`ShadowLog::on_recovered`].
+    /// Checks and adopts a recovered log. See [`ShadowLog::on_recovered`].
     pub(crate) fn on_found(&mut self, found: &Found, may_miss: bool) -> Result<(), String> {
         let Found { hard_state, applied, released, tail, last, .. } = found;
         self.on_recovered(*hard_state, (*applied).max(*released), tail, *last, may_miss)
     }
 
-    /// After recovery: what was written and not synced may have been kept, and what was synced must
-    /// have been, unless the server knows what it misses. `begin` is the end of the table or, if it
-    /// is later, what the journal begins behind: they differ when the table of a snapshot that was
-    /// being installed is damaged. Returns what is missing.
+    /// Checks and adopts a recovered log. Unsynced writes may survive. Synced writes must survive,
+    /// unless the server knows that its log is incomplete. `begin` is the later of the table's last
+    /// entry and the journal's base. They differ if the table of a snapshot that was being
+    /// installed is damaged. The error describes what is missing.
     pub(crate) fn on_recovered(
         &mut self,
         hard_state: HardState,
@@ -102,7 +102,7 @@ impl ShadowLog {
             return Err(format!("hard state {before:?} was synced, {hard_state:?} was recovered"));
         }
         self.hard_state = hard_state;
-        // Also where the log had another entry there, which was never committed.
+        // This includes the case where the log had a different, uncommitted entry there.
         if self.base.index < begin.index && !self.has_entry(begin) {
             self.on_reset(begin);
         }
@@ -138,8 +138,8 @@ mod tests {
         }
     }
 
-    /// A journal that begins behind a snapshot which nobody saw to its end is not taken for the
-    /// beginning of the log.
+    /// A journal that starts after a snapshot whose completion was not observed is not mistaken for
+    /// the start of the log.
     #[test]
     fn shadow_log_follows_a_journal_that_begins_later() {
         let mut log = ShadowLog::default();
@@ -149,13 +149,13 @@ mod tests {
         assert_eq!(log.last(), at(26));
         assert!(log.holds(at(25)));
 
-        // The log ended there with an entry that lost to the snapshot's.
+        // The log ended at that index with an entry that the snapshot superseded.
         let newer = Position::new(Term(3), Index(26));
         assert_eq!(log.on_recovered(HardState::default(), newer, &[], newer, false), Ok(()));
         assert_eq!(log.last(), newer);
     }
 
-    /// A truncation forgets what was durable behind it.
+    /// A truncation discards the durable entries from its index on.
     #[test]
     fn shadow_log_follows_truncation() {
         let mut log = ShadowLog::default();
@@ -166,7 +166,7 @@ mod tests {
         assert!(log.holds(Position::new(Term(1), Index(1))));
     }
 
-    /// A log that comes back shorter than what was synced is noticed; a longer one is adopted.
+    /// A recovered log that is shorter than the synced one is detected. A longer one is adopted.
     #[test]
     fn lost_sync_is_noticed() {
         let mut log = ShadowLog::default();

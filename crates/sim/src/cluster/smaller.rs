@@ -1,5 +1,5 @@
-//! Makes a failing run smaller: fewer operations, faults, clients, servers and keys, plainer
-//! settings, rounder times, as long as the same check fails.
+//! Shrinks a failing run while the same check still fails: fewer operations, faults, clients,
+//! servers and keys, default settings, and rounder times.
 
 use std::{cell::Cell, collections::BTreeSet, time::Duration};
 
@@ -18,23 +18,23 @@ use crate::{
     shrink::Shrink,
 };
 
-/// Settings that are not made plain: each has a way of its own to become smaller.
+/// Settings that are not reset to their defaults, because each has its own shrinking strategy.
 const OWN_WAY: [&str; 2] = ["servers", "first-phase"];
 
-/// A run that fails, and how it is told whether a smaller one fails alike.
+/// The criteria for deciding whether a smaller run reproduces a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Trial {
     /// The check that must fail.
     pub check: Check,
-    /// A run that takes more events does not count.
+    /// A run that takes more events does not count as a reproduction.
     pub event_count_max: u64,
-    /// Seeds that are tried beside the run's own. What is left out shifts all that is drawn after
-    /// it, so that the same failure may need another seed.
+    /// The number of seeds tried besides the run's own. Removing an item shifts all later random
+    /// draws, so the same failure may need another seed.
     pub seed_count: u64,
 }
 
 impl Trial {
-    /// How to try smaller runs than this one; `None` if it broke no rule.
+    /// Creates the criteria for shrinking this run. Returns `None` if it has no violation.
     #[must_use]
     pub fn of(report: &Report) -> Option<Self> {
         let check = report.violation.as_ref()?.check;
@@ -43,7 +43,7 @@ impl Trial {
         Some(Self { check, event_count_max, seed_count: 2 })
     }
 
-    /// The candidate as it fails alike, perhaps with another seed; `None` if it does not.
+    /// Returns the candidate if it fails the same check, possibly with another seed.
     #[must_use]
     pub fn fails(&self, candidate: &Scenario) -> Option<Scenario> {
         let own = std::iter::once(candidate.seed);
@@ -91,7 +91,8 @@ impl Shrink for Scenario {
         all.extend(self.with_rounder_times());
         all.extend(self.with_simpler_clients());
         all.extend(self.with_simpler_faults());
-        // Beyond what is assumed any rule may break, and would hide the fault that is looked for.
+        // Outside the simulator's assumptions any check may fail, which would mask the original
+        // bug.
         if self.beyond_assumptions().is_empty() {
             all.retain(|(_, simpler)| simpler.beyond_assumptions().is_empty());
         }
@@ -132,7 +133,7 @@ impl Scenario {
         self.plan.clients().iter().map(without).collect()
     }
 
-    /// All at once, then each.
+    /// Resets all settings at once, and then each one individually.
     fn with_plainer_settings(&self) -> Simpler {
         let plain = ClusterConfig::plain().settings().into_iter();
         let pairs = self.config.settings().into_iter().zip(plain);
@@ -150,7 +151,7 @@ impl Scenario {
         if 1 < odd.len() {
             all.push(("settings".to_owned(), with(&odd)));
         }
-        // Timings must fit to each other.
+        // Timings must be consistent with each other.
         let timings: Vec<_> =
             odd.iter().filter(|(name, _)| TIMINGS.contains(name)).cloned().collect();
         if !timings.is_empty() {
@@ -186,7 +187,7 @@ impl Scenario {
         keys.iter().filter_map(moved).collect()
     }
 
-    /// The end of the first phase and the times of all faults.
+    /// Rounds the end of the first phase and the times of all faults.
     fn with_rounder_times(&self) -> Simpler {
         let mut all = Vec::new();
         let last = self.plan.faults().last().map_or(Instant::ZERO, |timed| timed.at);

@@ -1,5 +1,5 @@
-//! Counters of what should happen in a sweep at least once: a fault that never fires and a path
-//! that is never taken test nothing.
+//! Coverage counters for events that should occur at least once per sweep. A fault that never fires
+//! or a path that is never taken tests nothing.
 
 use std::ops::AddAssign;
 
@@ -10,7 +10,7 @@ use crate::history::{History, HistoryEvent, Outcome};
 
 macro_rules! sometimes {
     ($($(#[$doc:meta])* $field:ident: $name:literal,)*) => {
-        /// How often each thing happened.
+        /// The number of occurrences of each event.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub struct Sometimes {
             $($(#[$doc])* pub $field: u64,)*
@@ -35,7 +35,7 @@ macro_rules! sometimes {
 sometimes! {
     /// A server became leader.
     leader_elected: "leader elected",
-    /// A leader stepped down because it heard from no majority.
+    /// A leader stepped down because it lost contact with a majority.
     quorum_lost: "quorum lost",
     /// A follower's log did not contain what the leader expected.
     conflict_found: "conflict found",
@@ -51,7 +51,7 @@ sometimes! {
     crashes: "crash",
     /// A server lost power in the middle of a write.
     fuse_blown: "crash inside a write",
-    /// Power was lost on a copy of a disk.
+    /// A power loss was tested on a copy of a disk.
     rehearsals: "loss of power tried on a copy",
     /// A process was killed in the middle of a write.
     killed_inside_write: "kill inside a write",
@@ -61,29 +61,29 @@ sometimes! {
     table_rotted: "table rotted",
     /// A bit of a journal flipped.
     journal_rotted: "journal rotted",
-    /// What was hit of a journal was in its newest segment.
+    /// Journal damage was in the newest segment.
     newest_rotted: "newest segment rotted",
-    /// A write went elsewhere.
+    /// A write was misdirected.
     misdirected: "write misdirected",
-    /// A write that was synced was not there.
+    /// A synced write was lost.
     writes_lost: "synced write lost",
-    /// A read was to be answered from elsewhere.
+    /// A misdirected read was injected.
     misreads: "read to be answered from elsewhere",
-    /// A server whose disk was hit was whole again.
+    /// A server with a damaged disk was fully repaired.
     healed: "damage healed",
-    /// A sector could not be read any more.
+    /// A sector became unreadable.
     bad_sectors: "sector unreadable",
     /// A read failed, and its process ended.
     read_failures: "stop after a failed read",
-    /// A damaged table was given up.
+    /// A damaged table was set aside.
     table_set_aside: "table set aside",
-    /// A server ended because it met damage while it ran.
+    /// A server exited because it detected damage while running.
     damage_met: "damage met in use",
     /// A server started with a log but not the state before it.
     hollow_start: "hollow start",
     /// A server started with a part of its log missing.
     muted_start: "muted start",
-    /// A damaged journal began anew after the table.
+    /// A damaged journal was restarted after the table's last entry.
     journal_cut: "journal cut",
     /// Recovery completed an install.
     install_completed: "install completed",
@@ -91,13 +91,13 @@ sometimes! {
     kills: "kill",
     /// All servers lost power at once.
     power_losses: "power lost everywhere",
-    /// A server stood still for a while.
+    /// A server was paused.
     pauses: "pause",
-    /// A machine stood still for a while, its clocks too.
+    /// A machine was suspended, including its clocks.
     suspends: "suspend",
-    /// A leader that had stood still went on, and another one led.
+    /// A paused leader resumed while another server was the leader.
     stale_leaders: "leader resumed beside another",
-    /// It was asked for a read before it knew.
+    /// A stale leader received a read before it learned of its replacement.
     stale_reads: "read asked of a replaced leader",
     /// A wall clock jumped.
     jumps: "wall clock jumped",
@@ -109,119 +109,119 @@ sometimes! {
     stalls: "disk stalled",
     /// A disk hung until it was repaired.
     hung_disks: "disk hung",
-    /// A leader gave way because its disk hung.
+    /// A leader stepped down because its disk hung.
     hung_leaders: "leader gave way for its disk",
-    /// A disk had no room left.
+    /// A disk became full.
     full_disks: "disk filled",
-    /// A server ended itself because its disk had failed.
+    /// A server exited because its disk failed.
     disk_failures: "stop after a disk failure",
-    /// A frame was damaged on its way.
+    /// A frame was corrupted in transit.
     damaged_frames: "frame damaged",
-    /// A directed link was stopped.
+    /// A directed link was blocked.
     blocks: "link blocked",
-    /// A directed link held everything back.
+    /// A directed link held back all frames.
     clogs: "link clogged",
     /// A directed link became slower.
     lags: "link slowed",
-    /// A directed link became narrow.
+    /// A directed link's bandwidth was limited.
     throttles: "link throttled",
-    /// A frame found no room on such a link.
+    /// A frame overflowed the queue of a throttled link.
     overflows: "frame found no room",
-    /// A client and a server lost each other, one way.
+    /// The link between a client and a server was blocked in one direction.
     client_cuts: "client cut off from a server",
-    /// A client's process ended.
+    /// A client crashed.
     client_crashes: "client crashed",
-    /// It was waiting for an answer.
+    /// A client crashed while waiting for a response.
     client_crashes_waiting: "client crashed waiting",
-    /// A client's process stood still.
+    /// A client was paused.
     client_pauses: "client paused",
     /// A crash point was set for one kind of change.
     ambushes: "ambush laid",
-    /// A server started on what reads show and no disk has.
+    /// A server started with cached pages that were marked clean but were not on disk.
     forsaken_starts: "start on falsely clean pages",
-    /// A request was refused since too much waited.
+    /// A request was rejected because the queue was full.
     busy: "request refused as busy",
-    /// A change was refused since a disk was nearly full, or a table over its quota.
+    /// A write was rejected because a disk was nearly full or a table exceeded its quota.
     no_room: "request refused for want of room",
-    /// A value was written after such a refusal.
+    /// A value was written after an out-of-space rejection.
     room_again: "value written after a refusal for room",
-    /// A machine had to wait for its table.
+    /// A state machine had to wait for its table.
     overlay_full: "overlay full",
-    /// A server wrote its table anew.
+    /// A server rewrote its table.
     tables_rewritten: "table written anew",
     /// A server started on a table that still had records which had been compacted.
     compactions_resumed: "compaction resumed",
-    /// A run went on while nothing happened.
+    /// A run included a steady idle period.
     steady: "steady time watched",
-    /// Everybody agreed on other members.
+    /// A new non-joint configuration was committed.
     members_changed: "members changed",
-    /// Everybody agreed on a joint configuration.
+    /// A joint configuration was committed.
     joint_entered: "joint configuration",
-    /// A configuration was cut from a log again.
+    /// A configuration was truncated from a log.
     members_cut: "configuration cut",
-    /// A learner was promoted on its own.
+    /// A learner was promoted automatically.
     learner_promoted: "learner promoted",
     /// A leader committed its own removal or demotion.
     leader_removed: "leader removed",
-    /// A removed server ended itself.
+    /// A removed server exited.
     removed_stopped: "removed server ended",
     /// A removed server asked for votes.
     removed_disturbed: "removed server disturbed",
     /// A new server was set up.
     servers_set_up: "server set up",
-    /// A disk was lost with everything on it.
+    /// A disk was permanently lost.
     disks_lost: "disk lost for ever",
     /// A server that had lost its disk, or a part of its journal, was started under its old id.
     mistakes: "server started on a lost disk",
-    /// It found out by itself.
+    /// Such a server detected the loss itself.
     mistakes_found: "lost journal noticed",
-    /// Its peers told it.
+    /// Such a server learned of the loss from its peers.
     mistakes_told: "replaced disk noticed by peers",
-    /// An operator heard that a change was done.
+    /// An operator's membership change succeeded.
     change_done: "change done",
-    /// An operator heard that a change was refused.
+    /// An operator's membership change was rejected.
     change_refused: "change refused",
-    /// An operator heard nothing.
+    /// The outcome of an operator's membership change was unknown.
     change_unknown: "change unknown",
-    /// A change was not asked for, since too few servers would have been sound.
+    /// A membership change was skipped because it would have left too few healthy servers.
     change_forbidden: "change not dared",
-    /// Leadership was handed over.
+    /// Leadership was transferred.
     transfer_done: "transfer done",
-    /// A transfer ended without the wanted leader.
+    /// A transfer ended without the target becoming leader.
     transfer_failed: "transfer failed",
     /// A process was asked to stop.
     stops: "stop",
-    /// It led, and handed over before.
+    /// A leader was asked to stop, and requested a transfer first.
     stops_of_leaders: "stop of a leader",
-    /// A leader answered a read without asking a majority.
+    /// A leader served a read without contacting a majority.
     lease_reads: "read by lease",
     /// A server stayed broken while the others had to make progress.
     left_behind: "server left broken",
     /// A server was cut off.
     disconnects: "server disconnected",
-    /// A server noticed that a peer had fallen silent.
+    /// A server detected an unresponsive peer.
     silences: "silent peer noticed",
-    /// Something went wrong with the coordinator, or was put right.
+    /// A coordinator fault was injected or repaired.
     coordinator_faults: "coordinator hit",
     /// The coordinator hinted that the leader is dead.
     hints: "hint given",
-    /// It said so without reason.
+    /// The coordinator sent a hint without cause.
     lies: "hint without reason",
-    /// A server that heard its leader was told that it is dead.
+    /// A server with a live leader received a hint that the leader is dead.
     hints_ignored: "hint to one who hears",
-    /// A server began to hurry because it was told that its leader is dead.
+    /// A server acted early on a hint that its leader is dead.
     hints_followed: "hint followed",
-    /// The network was divided.
+    /// The network was partitioned.
     partitions: "partition",
-    /// Everybody agreed on a newer cluster version.
+    /// A newer cluster version was committed.
     versions_raised: "cluster version raised",
-    /// So did servers that had begun with an older build.
+    /// The version was raised in a cluster that started with older builds.
     raised_by_upgrade: "cluster version raised by an upgrade",
     /// A server got a newer build.
     upgrades: "server upgraded",
     /// A server got an older build.
     downgrades: "server downgraded",
-    /// A server did not know the cluster's version, and ended.
+    /// A server exited because it did not support the cluster version.
     builds_refused: "build turned away",
     /// An operation was answered.
     answered: "operation answered",
@@ -229,51 +229,51 @@ sometimes! {
     failed: "operation failed",
     /// An operation's outcome stayed unknown.
     unknown: "operation unknown",
-    /// An operation was sent once more.
+    /// An operation was retried.
     repeated: "operation repeated",
-    /// A client stopped waiting, and its server heard of it.
+    /// A server received a client's cancellation.
     cancelled: "request cancelled",
-    /// A numbered operation reached the log again after it had been done.
+    /// An operation with a sequence number reached the log again after it was applied.
     duplicates: "duplicate in the log",
     /// An operation came after its session had expired.
     expired: "session expired",
-    /// A watcher heard of a change.
+    /// A watcher received an event.
     watch_events: "change heard by a watcher",
-    /// A watcher heard that there was nothing more.
+    /// A watcher received a progress notification.
     watch_progress: "progress heard by a watcher",
-    /// A watcher went on at another stream.
+    /// A watcher resumed on another stream.
     watches_resumed: "watch resumed",
-    /// A watcher had to skip what was compacted.
+    /// A watcher had to skip compacted revisions.
     watches_compacted: "watch behind a compaction",
     /// A server ended a stalled watch stream to free its memory.
     watches_evicted: "watch stream evicted",
-    /// A client got a lock.
+    /// A client acquired a lock.
     locks_acquired: "lock acquired",
-    /// A client kept its lock.
+    /// A client renewed its lock.
     locks_kept: "lock kept alive",
-    /// A lease ended because its time was up.
+    /// A lease expired.
     leases_ended: "lease ended",
     /// A key was deleted since its lease had ended.
     leased_keys_ended: "key deleted with its lease",
-    /// A server's data was saved, and restored.
+    /// A server's data was backed up and restored.
     backups: "backup restored",
-    /// Somebody was refused for want of a right.
+    /// A request was denied for lack of permission.
     denied: "request denied",
-    /// The black-box search took the history.
+    /// The black-box search ran on the history.
     searched: "history searched",
-    /// An acknowledgement was compared with the disk of whoever gave it.
+    /// An acknowledgement was checked against its sender's disk.
     acknowledgements_checked: "acknowledgement checked",
-    /// A vote was.
+    /// A vote was checked against the voter's disk.
     votes_checked: "vote checked",
     /// A leader's votes were counted.
     elections_checked: "election checked",
-    /// The disks that hold what is taken as committed were counted.
+    /// A commit was checked for a quorum on the disks.
     quorums_checked: "quorum checked",
-    /// A commit was compared with what was committed before.
+    /// A commit was compared with earlier commits.
     commits_checked: "commit checked",
-    /// What recovery found was compared with what had been synced.
+    /// A recovered log was compared with the synced log.
     recoveries_checked: "recovery checked",
-    /// The configuration that a server decides by was compared with its log.
+    /// A server's active configuration was compared with its log.
     configurations_checked: "configuration checked",
 }
 
@@ -309,7 +309,7 @@ impl Sometimes {
         }
     }
 
-    /// Counts what the checks of a finished run have looked at.
+    /// Adds the check counts of a finished run.
     pub(crate) fn on_check_counts(&mut self, counts: CheckCounts) {
         self.acknowledgements_checked += counts.acknowledgements;
         self.votes_checked += counts.votes;

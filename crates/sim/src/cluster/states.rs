@@ -1,14 +1,15 @@
-//! What every server's state is at every index it has applied: what the log makes of an empty
-//! store.
+//! Checks that every server's state at every applied index equals the result of replaying the log
+//! on an empty store.
 //!
-//! The log that was agreed on is applied a second time, by one store that never settles, never
-//! starts again and takes no snapshot. Whoever has applied up to an index must be in the state that
-//! this store was in there, however it got it: by applying, from its table, or by a snapshot.
+//! A reference store applies the committed log again, and never checkpoints, restarts or takes a
+//! snapshot. A server that has reached an index must be in the reference store's state at that
+//! index, whether it got there by applying entries, loading its table or installing a snapshot.
 //!
-//! Why not a model: the answers are judged by models, `verdict` does that. This finds what is lost
-//! between two lives or two servers: sessions, members, clocks, revisions, records.
+//! This is not a model: `verdict` checks responses against models. This check finds state that is
+//! lost across restarts or between servers: sessions, members, clocks, revisions and records.
 //!
-//! Invariant: the hash of an index is computed once, and compared with everybody who comes by.
+//! Invariant: the hash of each index is computed once, and compared with every server that reaches
+//! it.
 
 use std::sync::Arc;
 
@@ -27,7 +28,7 @@ use super::{
     watchers::EventLog,
 };
 
-/// A table in which nothing ever was: the store that replays the log keeps all in memory.
+/// An empty table. The reference store keeps everything in memory.
 #[derive(Debug)]
 pub(crate) struct NoTable;
 
@@ -47,10 +48,10 @@ impl Records for NoTable {
     }
 }
 
-/// The store that the log makes up to an index.
+/// Replays the log on an empty store up to an index.
 ///
 /// # Errors
-/// In words, when an entry cannot be applied.
+/// Returns a description if an entry cannot be applied.
 pub(crate) fn replayed(agreed: &[Agreed], upto: Index) -> Result<Kv, String> {
     let mut kv = Kv::new();
     for (index, entry) in (1..=upto.0).map(Index).zip(agreed) {
@@ -60,7 +61,7 @@ pub(crate) fn replayed(agreed: &[Agreed], upto: Index) -> Result<Kv, String> {
     Ok(kv)
 }
 
-/// The log, replayed as far as anybody has applied it.
+/// The log, replayed up to the highest index that any server has applied.
 #[derive(Debug, Default)]
 pub(crate) struct States {
     replayed: Kv,
@@ -68,19 +69,19 @@ pub(crate) struct States {
     hashes: Vec<u64>,
     /// The cluster version after each entry.
     versions: Vec<u32>,
-    /// What watchers should hear.
+    /// The events that watchers should receive.
     events: EventLog,
-    /// The most that tables took after any entry.
+    /// The maximum estimated table size after any entry.
     table_size_bytes_max: u64,
-    /// Leases that have ended, and that nobody has looked at yet.
+    /// Lease ends that have not been checked yet.
     ended: Vec<LeaseEnd>,
 }
 
 impl States {
-    /// A server has applied everything up to `kv.applied()`.
+    /// Checks a server that has applied the log up to `kv.applied()`.
     ///
     /// # Errors
-    /// When its state is not what the log makes it.
+    /// Fails if its state differs from the replayed state.
     pub(crate) fn check(
         &mut self,
         server: MemberId,
@@ -128,10 +129,10 @@ impl States {
         Ok(())
     }
 
-    /// What has happened from one revision up to and with another.
+    /// The events of the revisions `from..=upto`.
     ///
     /// # Errors
-    /// When nobody has applied so much yet.
+    /// Fails if no server has reached `upto` yet.
     pub(crate) fn events(&self, from: i64, upto: i64) -> Result<Vec<Event>, String> {
         if self.revision() < upto {
             return Err(format!("nobody has come to revision {upto} yet"));
@@ -139,12 +140,12 @@ impl States {
         Ok(self.events.range(from, upto))
     }
 
-    /// The newest revision that anybody has come to.
+    /// The newest revision that any server has reached.
     pub(crate) fn revision(&self) -> i64 {
         self.replayed.revision().0
     }
 
-    /// The last compaction that anybody has come to; 0 before the first.
+    /// The latest compaction that any server has applied, or 0 if there is none.
     pub(crate) fn compacted(&self) -> i64 {
         self.replayed.compacted().0
     }
@@ -154,7 +155,7 @@ impl States {
         self.replayed.auth_status().enabled
     }
 
-    /// Users there are.
+    /// The number of users.
     pub(crate) fn user_count(&self) -> u64 {
         let query = Query::Auth(AuthQuery::Users);
         let query = Query::OnBehalfOf { by: Requester::server(), query: Box::new(query) };
@@ -164,27 +165,27 @@ impl States {
         }
     }
 
-    /// What the log says of a lease's time.
+    /// A lease's time according to the log.
     pub(crate) fn lease(&self, lease: i64) -> Option<LeaseTime> {
         self.replayed.lease(lease)
     }
 
-    /// Leases there are.
+    /// The number of leases.
     pub(crate) fn lease_count(&self) -> usize {
         self.replayed.stats().lease_count
     }
 
-    /// The most that a table takes now.
+    /// An upper bound on the current table size.
     pub(crate) fn table_size_bytes(&self) -> u64 {
         room::table_size_bytes_max(&self.replayed.stats())
     }
 
-    /// The most that a table has taken since the beginning.
+    /// An upper bound on the table size at any time so far.
     pub(crate) fn table_size_bytes_max(&self) -> u64 {
         self.table_size_bytes_max
     }
 
-    /// Leases that have ended since this was last asked.
+    /// Returns the leases that have ended since the last call.
     pub(crate) fn take_ended(&mut self) -> Vec<LeaseEnd> {
         std::mem::take(&mut self.ended)
     }
@@ -236,7 +237,7 @@ mod tests {
         Entry::new(Term(1), Index(index), EntryKind::Command, command.encode())
     }
 
-    /// A server applies these; the log is that.
+    /// Applies `applied` on a server, and checks each state against `log`.
     fn check(states: &mut States, applied: &[Entry], log: &[Entry]) -> Result<(), Violation> {
         let log: Vec<Agreed> = log.iter().map(|entry| Agreed::new(entry, Term(1))).collect();
         let mut kv = Kv::new();
@@ -246,7 +247,7 @@ mod tests {
         })
     }
 
-    /// Equal states pass, however many come by; one that has applied something else is found.
+    /// Equal states pass repeatedly, and a server that applied a different entry is detected.
     #[test]
     fn state_that_the_log_does_not_make_is_found() {
         let (log, other) = ([put(1, b"a"), put(2, b"b")], [put(1, b"a"), put(2, b"c")]);
@@ -257,7 +258,7 @@ mod tests {
         assert_eq!(violation.check, Check::StateIsReplayed);
     }
 
-    /// A server that has applied what nobody committed is found.
+    /// A server that applied an uncommitted entry is detected.
     #[test]
     fn state_beyond_the_log_is_found() {
         let log = [put(1, b"a"), put(2, b"b")];

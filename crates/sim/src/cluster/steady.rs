@@ -1,13 +1,12 @@
-//! What must hold while nothing happens: leaders stay, nothing waits for ever, nothing is left
-//! over.
+//! Checks for an idle cluster: leadership is stable, no request waits forever, and nothing leaks.
 //!
-//! A run that ends with its last answer never looks at the time after it. Some runs therefore go on
-//! for a while, once with the servers that stay broken and once with everybody well: terms may
-//! hardly grow, requests that were made must be gone, and what interrupted steps leave on disks
-//! must be removed.
+//! A run that ends with its last response never observes the time after it. Some runs therefore
+//! continue idle, once with the permanently broken servers and once with all servers healthy. Terms
+//! may grow only slightly, all requests must be gone, and files left by interrupted steps must be
+//! removed.
 //!
-//! Why terms are counted and not elections: every campaign takes one, won or not, and a livelock is
-//! made of those that nobody wins.
+//! Terms are counted instead of won elections, because every campaign uses a term and a livelock
+//! consists of failed campaigns.
 
 use kvraft_base::{Instant, MemberId, Term};
 
@@ -16,28 +15,29 @@ use super::{
     world::World,
 };
 
-/// A steady time lasts so many election timeouts.
+/// The length of a steady period, in election timeouts.
 const LENGTH_ELECTION_TIMEOUTS: u32 = 30;
 
-/// So many terms may begin meanwhile when some servers are broken: one that comes and goes may lead
-/// each time it is cut off, and a candidate may fail a few times. So may one that needs the vote of
-/// everybody whose disk is not lost, where frames get lost: each such campaign takes a term.
+/// The maximum number of new terms while some servers are broken. A flapping server may be the
+/// leader each time it is disconnected, and a candidate may fail a few times. So may a candidate
+/// that needs the votes of all remaining servers on a lossy network. Each such campaign uses a
+/// term.
 pub(crate) const TERM_COUNT_MAX_BROKEN: u64 = 12;
 
-/// And when everybody is well, and lost disks make nobody's vote indispensable: one leader may give
-/// way to another that was asked for before.
+/// The maximum number of new terms if all servers are healthy and no vote is indispensable because
+/// of lost disks. A transfer requested earlier may still change the leader.
 pub(crate) const TERM_COUNT_MAX_WELL: u64 = 3;
 
-/// A while in which nothing happens.
+/// An idle period.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Steady {
     until: Instant,
-    /// The greatest term when it began.
+    /// The highest term at its start.
     term: Term,
 }
 
 impl Steady {
-    /// It begins, if this run is one of those that have one.
+    /// Starts a steady period, if this run has one.
     pub(crate) fn begin(world: &World) -> Option<Self> {
         let until = world.now + world.config.election_timeout * LENGTH_ELECTION_TIMEOUTS;
         world.config.is_steady.then(|| Self { until, term: world.term_max() })
@@ -47,10 +47,10 @@ impl Steady {
         self.until
     }
 
-    /// It is over.
+    /// Ends the steady period.
     ///
     /// # Errors
-    /// When more terms than `most` have begun.
+    /// Fails if more than `most` terms have started.
     pub(crate) fn end(self, world: &mut World, most: u64) -> Result<(), Violation> {
         world.sometimes.steady += 1;
         check_terms(self.term, world.term_max(), most)
@@ -58,10 +58,10 @@ impl Steady {
 }
 
 impl World {
-    /// Looks at what is left when everybody is well and nobody waits for anything.
+    /// Checks for leaks once all servers are healthy and no client is waiting.
     ///
     /// # Errors
-    /// When a server has anything left over.
+    /// Fails if a server has leftover requests or files.
     pub(crate) fn check_left_over(&self) -> Result<(), Violation> {
         let ids = self.members_in_use();
         let found = ids.into_iter().find_map(|id| self.leak_of(id));
@@ -73,13 +73,13 @@ impl World {
         running.map(|lanes| lanes.node.raft().hard_state().term).max().unwrap_or_default()
     }
 
-    /// How many entries the longest log has, of servers that run.
+    /// The length of the longest log among running servers.
     pub(crate) fn log_length_max(&self) -> u64 {
         let running = self.servers.values().filter_map(|server| server.lanes.as_ref());
         running.map(|lanes| lanes.node.status().last.index.0).max().unwrap_or_default()
     }
 
-    /// What a server still has though nobody waits for anything.
+    /// Describes a server's leftover requests or files, if any.
     fn leak_of(&self, id: MemberId) -> Option<String> {
         let server = &self.servers[&id];
         let lanes = server.lanes.as_ref()?;
@@ -88,7 +88,7 @@ impl World {
             return Some(format!("server {id} still has {waiting} requests that wait"));
         }
         if lanes.node.is_sending_snapshots() {
-            // To a member that is gone; the old table is let go when that is given up.
+            // The recipient is gone. The old table is released when the transfer is abandoned.
             return None;
         }
         let left = server.disk.left_over();
@@ -97,7 +97,7 @@ impl World {
 }
 
 /// # Errors
-/// When too many terms have begun.
+/// Fails if too many terms have started.
 fn check_terms(before: Term, after: Term, most: u64) -> Result<(), Violation> {
     let begun = after.0.saturating_sub(before.0);
     if begun <= most {
@@ -114,7 +114,7 @@ fn check_terms(before: Term, after: Term, most: u64) -> Result<(), Violation> {
 mod tests {
     use super::*;
 
-    /// A few campaigns are forgiven, a livelock is not.
+    /// A few campaigns are tolerated, but a livelock is not.
     #[test]
     fn too_many_terms_are_noticed() {
         assert_eq!(check_terms(Term(7), Term(10), TERM_COUNT_MAX_WELL), Ok(()));

@@ -1,5 +1,5 @@
-//! "Logs should be syncing": a follower that stays connected to a leader that stays leader has
-//! everything the leader had, within a bound.
+//! Checks replication liveness: a follower that stays connected to a stable leader receives all of
+//! the leader's entries within a time bound.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,10 +11,10 @@ use crate::network::Endpoint;
 /// A follower gets this many election timeouts, and at least [`BOUND_MIN`], to catch up.
 const BOUND_ELECTION_TIMEOUTS: u32 = 50;
 
-/// Slow disks and large snapshots need time that has nothing to do with timeouts.
+/// Slow disks and large snapshots take time regardless of the election timeout.
 const BOUND_MIN: Duration = Duration::from_secs(10);
 
-/// What a follower must have by when, as long as nothing comes between.
+/// The index that a follower must reach in time, unless it is interrupted.
 #[derive(Clone, Copy, Debug)]
 struct Goal {
     leader: MemberId,
@@ -53,7 +53,7 @@ impl World {
         };
         let open = is_good(ends) && is_good((ends.1, ends.0));
         let lanes = |id: &MemberId| self.servers.get(id).and_then(|server| server.lanes.as_ref());
-        // A server that stands still, or was left broken for good, is not connected in a useful sense.
+        // A paused or permanently broken server does not count as connected.
         let is_well = |id: &MemberId| {
             let server = &self.servers[id];
             !server.paused

@@ -1,5 +1,5 @@
-//! Servers of two builds in one cluster: who runs which, who is turned away, and whether the
-//! cluster version was raised as it may be.
+//! Mixed-build clusters: tracks each server's build, handles rejected builds, and checks that
+//! raising the cluster version was allowed.
 
 use kvraft_base::MemberId;
 use kvraft_kv::Unsupported;
@@ -12,7 +12,7 @@ use super::{
 use crate::{network::Endpoint, plan::Build};
 
 impl World {
-    /// What a server begins with.
+    /// A server's initial build.
     pub(crate) fn first_build(&self, id: MemberId) -> Build {
         let is_newcomer = self.config.servers < id.0;
         let is_old =
@@ -20,7 +20,7 @@ impl World {
         if is_old { Build::Old } else { Build::New }
     }
 
-    /// A process ends, and the next one is of another build.
+    /// Kills a server's process and installs another build for its next start.
     pub(crate) fn install(&mut self, id: MemberId, build: Build) {
         if self.servers[&id].lifecycle != Lifecycle::InUse {
             return;
@@ -36,8 +36,8 @@ impl World {
         self.kill(id);
     }
 
-    /// A server does not know the version that the cluster has, and says so. That must be true, and
-    /// it must have lost nothing: an operator gives it the new build, and it goes on.
+    /// Handles a server that reports an unsupported cluster version. The report must be true, and
+    /// the server must have lost no data: an operator installs the new build, and it continues.
     pub(crate) fn on_unsupported(&mut self, id: MemberId, said: Unsupported) {
         let known = versions_of(self.servers[&id].build);
         if said.known != known
@@ -83,12 +83,12 @@ impl World {
         }
     }
 
-    /// Every member knows the newest version, as far as they can be asked, and the cluster has it.
+    /// Whether the cluster has the newest version that all members can confirm.
     pub(crate) fn is_raised(&self) -> bool {
         let (_, members) = self.checks.agreed_members();
         let known = members.ids().into_iter().map(|id| match self.servers.get(&id) {
             Some(server) if server.lifecycle != Lifecycle::Destroyed => versions_of(server.build),
-            // It will never say what it knows, and nothing is raised.
+            // A lost server never reports its versions, so the cluster version is not raised.
             _ => versions_of(Build::Old),
         });
         known.map(|versions| versions.newest).min().is_none_or(|least| {
@@ -96,7 +96,7 @@ impl World {
         })
     }
 
-    /// A server's state has a version that its process knows.
+    /// Checks that a server's build supports the version of its state.
     pub(crate) fn check_version(&mut self, id: MemberId) {
         let server = &self.servers[&id];
         let Some(lanes) = &server.lanes else { return };

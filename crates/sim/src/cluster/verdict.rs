@@ -1,11 +1,11 @@
-//! The verdict over a finished run: what clients were told, against the log that was agreed on.
+//! The verdict on a finished run: checks the clients' responses against the committed log.
 //!
-//! The log says where each change took effect, so the history is completed with those places and
-//! then judged like any other: by the order that the servers say (`witness`), and by a search that
-//! believes only what clients saw (`judge`).
+//! The log shows where each write took effect. The history is annotated with these positions and
+//! then checked like any other: in the order that the servers report (`witness`), and by a search
+//! that uses only client observations (`judge`).
 //!
-//! Sessions are replayed here a second time, in a few lines of their own: which of several entries
-//! of one numbered operation counts is a question that the servers must not answer alone.
+//! Sessions are replayed by a small independent implementation, so that the servers alone do not
+//! decide which duplicate of an operation takes effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,42 +31,42 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(crate) struct Sent {
     pub(crate) name: OpName,
-    /// Who asked, as the server knew it.
+    /// The requester's identity, as the server knew it.
     pub(crate) by: Requester,
-    /// The server said that it failed.
+    /// Whether the server reported a definite failure.
     pub(crate) failed: bool,
 }
 
-/// Whether a read was allowed.
+/// The authorization decision for a read.
 #[derive(Debug)]
 struct JudgedRead {
     name: OpName,
     by: Requester,
-    /// The last entry applied when that was decided.
+    /// The applied index at the time of the decision.
     index: Index,
     is_denied: bool,
 }
 
-/// What clients did, as the world saw it.
+/// The client activity observed by the simulator.
 #[derive(Debug, Default)]
 pub(crate) struct Evidence {
     pub(crate) history: History,
     pub(crate) sent: BTreeMap<OriginKey, Sent>,
     pub(crate) opened: Vec<Opened>,
-    /// The first answer to each change.
+    /// The first response to each write.
     answers: BTreeMap<OpName, Bytes>,
     judged_reads: Vec<JudgedRead>,
-    /// Changes that were refused for want of a right.
+    /// Writes that were denied for lack of permission.
     denied: BTreeSet<OpName>,
-    /// What the black-box search said, if it took the history.
+    /// The result of the black-box search, if it ran.
     pub(crate) searched: Option<Searched>,
-    /// Operations by which the cluster has deleted keys together with their leases.
+    /// The cluster's own operations that deleted keys when their leases ended.
     pub(crate) lease_ends: BTreeMap<Index, OpName>,
-    /// The operations that show the broken rule, if the verdict has found one.
+    /// The operations that demonstrate the violation, if one was found.
     pub(crate) blamed: Vec<OpName>,
 }
 
-/// A broken rule, and the operations that show it.
+/// A violation and the operations that demonstrate it.
 #[derive(Debug)]
 struct Blame {
     violation: Violation,
@@ -87,7 +87,7 @@ impl From<Violation> for Blame {
 
 impl Evidence {
     /// # Errors
-    /// In words, when the same change was answered otherwise before.
+    /// Returns a description if the same write got a different response before.
     pub(crate) fn on_answer(&mut self, name: OpName, answer: Bytes) -> Result<(), String> {
         let first = self.answers.entry(name).or_insert_with(|| answer.clone());
         if *first == answer {
@@ -96,7 +96,7 @@ impl Evidence {
         Err(format!("{name:?} was answered {first:?} and then {answer:?}"))
     }
 
-    /// Notes what a server said of somebody's rights; returns whether it has refused for want of one.
+    /// Records a server's authorization decision. Returns whether the request was denied.
     pub(crate) fn note_denial(&mut self, key: OriginKey, reply: &Reply) -> bool {
         let Some(Sent { name, by, .. }) = self.sent.get(&key) else { return false };
         match &reply.outcome {
@@ -115,21 +115,21 @@ impl Evidence {
     }
 }
 
-/// What a judged run came to.
+/// The result of checking a run.
 #[derive(Debug)]
 pub(crate) struct Judged {
-    /// The store after everything.
+    /// The final state of the store.
     pub(crate) state: StoreState,
-    /// Entries of numbered operations that had been done already.
+    /// The number of entries that duplicated an already applied operation.
     pub(crate) duplicate_count: u64,
     /// Entries whose session had expired.
     pub(crate) expired_count: u64,
 }
 
-/// Places every operation, then judges the history.
+/// Assigns each operation its log position, and then checks the history.
 ///
 /// # Errors
-/// The first rule that was broken. The evidence names the operations that show it.
+/// Returns the first violation. The evidence names the operations that demonstrate it.
 pub(crate) fn check(
     agreed: &[Agreed],
     evidence: &mut Evidence,
@@ -166,7 +166,8 @@ fn judge(agreed: &[Agreed], evidence: &mut Evidence, at: Instant) -> Result<Judg
     Ok(Judged { state, duplicate_count, expired_count })
 }
 
-/// Where operations took effect in a log that may have broken rules: as far as it can be replayed.
+/// The log positions at which operations took effect. For a log with violations, covers only the
+/// prefix that can be replayed.
 pub(crate) fn places(agreed: &[Agreed], evidence: &Evidence) -> BTreeMap<OpName, Place> {
     let mut replayed = Replayed::default();
     for (slot, entry) in agreed.iter().enumerate() {
@@ -181,10 +182,10 @@ pub(crate) fn places(agreed: &[Agreed], evidence: &Evidence) -> BTreeMap<OpName,
     replayed.places.into_iter().map(|(name, index)| (name, place(index))).collect()
 }
 
-/// One session as the log has it.
+/// A session, as derived from the log.
 #[derive(Debug, Default)]
 struct LoggedSession {
-    /// Who has opened it; empty is nobody.
+    /// The user that opened it, or empty for none.
     owner: Bytes,
     ttl_ms: u64,
     expires_ms: u64,
@@ -196,16 +197,17 @@ struct LoggedSession {
 #[derive(Debug, Default)]
 struct ReplicatedClock {
     now_ms: u64,
-    /// From cluster version 2 on: which leader has told the time last, and the latest it has told.
+    /// From cluster version 2 on: the term of the last leader that supplied a timestamp, and its
+    /// highest timestamp.
     leader: Option<(Term, u64)>,
 }
 
 impl ReplicatedClock {
     fn tell(&mut self, term: Term, time_ms: u64) {
         match self.leader {
-            // The greatest time that anybody has told.
+            // Use the highest timestamp from any server.
             None => self.now_ms = self.now_ms.max(time_ms),
-            // What has passed between two times of one leader, and never back.
+            // Advance by the time elapsed between two timestamps of one leader, and never go back.
             Some((of, before)) if of == term => {
                 self.now_ms += time_ms.saturating_sub(before);
                 self.leader = Some((term, time_ms.max(before)));
@@ -225,17 +227,17 @@ impl ReplicatedClock {
 struct Replayed {
     clock: ReplicatedClock,
     sessions: BTreeMap<ClientId, LoggedSession>,
-    /// Where each change of the store took effect.
+    /// The index at which each write took effect.
     places: BTreeMap<OpName, Index>,
     opened: BTreeMap<ClientId, OpName>,
     numbered: BTreeSet<OpName>,
     origins: BTreeSet<OriginKey>,
-    /// Leases there are.
+    /// The existing leases.
     leases: BTreeSet<i64>,
     accounts: Accounts,
     /// Users and roles after each of their changes.
     accounts_at: BTreeMap<Index, Accounts>,
-    /// Changes of the store that their users had no right to.
+    /// Writes that their users lacked permission for.
     denied: BTreeSet<OpName>,
     duplicate_count: u64,
     expired_count: u64,
@@ -265,12 +267,12 @@ impl Replayed {
     ) -> Result<(), Blame> {
         self.clock.tell(term, command.time_ms);
         if let Request::RaiseVersion { version } = command.request {
-            // A leader's own doing: no client has sent it.
+            // The leader proposed this itself, not a client.
             self.clock.raise(version, term, command.time_ms);
             return Ok(());
         }
         if let Request::GrantLease { lease, .. } = command.request {
-            // Holders of locks keep no history.
+            // Lock holders keep no history.
             self.leases.insert(lease);
             return Ok(());
         }
@@ -313,8 +315,8 @@ impl Replayed {
         Ok(())
     }
 
-    /// Which operation an entry is an attempt of. Each attempt is in the log once, and not if its
-    /// client heard that it failed.
+    /// Returns the operation of which an entry is an attempt. An attempt may appear in the log at
+    /// most once, and never if it was reported as failed.
     fn attempt_of(
         &mut self,
         index: Index,
@@ -350,7 +352,7 @@ impl Replayed {
         self.opened.insert(ClientId(index.0), name);
     }
 
-    /// Whether its user has the right to a change. One that was refused may be asked for again.
+    /// Whether the user has permission for a write. A denied write may be retried.
     fn allows(&mut self, command: &Command, name: OpName, evidence: &Evidence) -> bool {
         let by = Requester { user: command.user.clone(), auth_revision: command.auth_revision };
         let operation = operation_of(evidence, name).filter(|_| self.accounts.is_on());
@@ -364,10 +366,11 @@ impl Replayed {
         is_allowed
     }
 
-    /// Whether a numbered operation is done here, and not before or never.
+    /// Whether an operation with a sequence number takes effect at this entry, rather than earlier
+    /// or never.
     fn admit(&mut self, wanted: SessionOp, user: &Bytes) -> bool {
         let clock_ms = self.clock.now_ms;
-        // A session that is older than authentication is nobody's.
+        // A session opened before authentication was enabled belongs to no user.
         let user = self.accounts.owner(user);
         let is_own =
             |s: &LoggedSession| user.is_none_or(|user| !user.is_empty() && *user == s.owner);
@@ -388,7 +391,7 @@ impl Replayed {
     }
 }
 
-/// A session that a client was told of is the one that its entry opened.
+/// Checks that each session returned to a client is the one that its entry opened.
 fn check_opened(replayed: &Replayed, evidence: &Evidence) -> Result<(), Blame> {
     for Opened { name, session } in &evidence.opened {
         if replayed.opened.get(session) != Some(name) {
@@ -400,7 +403,7 @@ fn check_opened(replayed: &Replayed, evidence: &Evidence) -> Result<(), Blame> {
     Ok(())
 }
 
-/// Nobody reads what is not committed.
+/// Checks that no read was served at an uncommitted index.
 fn check_read_indexes(agreed: &[Agreed], evidence: &Evidence) -> Result<(), Blame> {
     let end = agreed.len() as u64;
     for event in evidence.history.events() {
@@ -415,7 +418,7 @@ fn check_read_indexes(agreed: &[Agreed], evidence: &Evidence) -> Result<(), Blam
     Ok(())
 }
 
-/// Reads are served to those who may read, and to no others.
+/// Checks that reads were served exactly if they were permitted.
 fn check_judged_reads(replayed: &Replayed, evidence: &Evidence) -> Result<(), Blame> {
     for JudgedRead { name, by, index, is_denied } in &evidence.judged_reads {
         let accounts = replayed.accounts_at.range(..=*index).next_back();

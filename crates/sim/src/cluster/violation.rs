@@ -1,4 +1,4 @@
-//! What a check says when a rule was broken.
+//! The simulator's checks and their violations.
 
 use std::{fmt, str::FromStr};
 
@@ -34,15 +34,16 @@ checks! {
     PromiseIsDurable: "promise-is-durable",
     /// What is committed at an index never differs between servers or over time (Raft §5.4.3).
     CommittedNeverChanges: "committed-never-changes",
-    /// What is committed is durable on a quorum of the configuration in force at who counted.
+    /// A committed entry is durable on a quorum of the active configuration of the server that
+    /// committed it.
     CommittedIsDurable: "committed-is-durable",
     /// A leader's log contains everything committed (Raft §5.4).
     LeaderCompleteness: "leader-completeness",
     /// A leader commits by counting entries of its own term only (Raft §5.4.2).
     CommitsOwnTerm: "commits-own-term",
-    /// A leader was voted for by a quorum of the configuration in force in its log.
+    /// A leader has the votes of a quorum of the active configuration in its log.
     ElectedByQuorum: "elected-by-quorum",
-    /// A configuration is in force from when it is appended until it is cut (Raft §6).
+    /// A configuration is active from its append until it is truncated (Raft §6).
     MembersWhenAppended: "members-when-appended",
     /// The next configuration is appended when the last one is committed, and a joint one is
     /// followed by its new half.
@@ -53,61 +54,63 @@ checks! {
     ConfigurationsOverlap: "configurations-overlap",
     /// An id that was used is never given to another member.
     IdsNeverReused: "ids-never-reused",
-    /// A server that knows that it has no vote any more never leads again.
+    /// A server that knows that it is no longer a voter never leads again.
     RemovedNeverLeads: "removed-never-leads",
-    /// Members change as somebody asked for, once, and not when that was refused.
+    /// The membership changes only as requested, at most once per request, and never for a rejected
+    /// request.
     ChangeIsAskedFor: "change-is-asked-for",
-    /// Who has lost its disk, or a part of its journal, and is started under its old id, says nothing
-    /// to its peers.
+    /// A server restarted under its old id after losing its disk, or part of its journal, sends no
+    /// Raft messages.
     LostDiskIsSilent: "lost-disk-is-silent",
-    /// What was synced is there after a crash.
+    /// Synced data survives a crash.
     SyncedSurvives: "synced-survives",
     /// A server's data can be opened again after a crash.
     Recovery: "recovery",
-    /// A hint of the coordinator moves nobody who hears its leader, and nobody further than to ask
-    /// whether it would be elected: no healthy leader is deposed by it.
+    /// A coordinator hint never deposes a healthy leader. A server with a live leader ignores it,
+    /// and no server goes further than a pre-vote.
     HintDeposesNobody: "hint-deposes-nobody",
     /// Connected followers keep up with the leader.
     LogsKeepSyncing: "logs-keep-syncing",
-    /// Answers are those of one store that everyone uses one after another.
+    /// Responses are consistent with a single store that executes operations one at a time.
     Linearizable: "linearizable",
-    /// Answers are those of one store, by a search that believes only what clients saw.
+    /// Responses are linearizable according to a search that uses only client observations.
     LinearizableSearch: "linearizable-search",
-    /// A server's state is what the log up to there makes of an empty store, at every index that it
-    /// has applied, after snapshots and restarts too.
+    /// At every applied index, a server's state equals the replay of the log on an empty store,
+    /// including after snapshots and restarts.
     StateIsReplayed: "state-is-replayed",
-    /// What is restored from a backup is what the log makes up to the backup's last entry.
+    /// A restored backup equals the replay of the log up to the backup's last entry.
     BackupIsWhole: "backup-is-whole",
-    /// Nobody runs on a cluster version that its build does not know; all have the same one at one
-    /// index; and it is raised only when every member knows the next one.
+    /// No server runs on a cluster version that its build does not support. All servers have the
+    /// same version at the same index, and it is raised only when every member supports the new
+    /// one.
     VersionsAreSupported: "versions-are-supported",
-    /// What writes a value is refused for want of room only where there is none, and nothing else is.
+    /// Only requests that write a value are rejected for lack of space, and only if there is none.
     RoomIsUsed: "room-is-used",
-    /// What waits in a server is within the bounds that it was given.
+    /// A server's queues stay within their configured limits.
     QueuesAreBounded: "queues-are-bounded",
-    /// While nothing happens terms hardly grow.
+    /// Terms grow only slightly while the cluster is idle.
     ElectionsAreRare: "elections-are-rare",
-    /// When all is done nothing waits in a server, and nothing lies about on its disk.
+    /// At the end of a run, no server has pending requests or leftover files.
     NothingLeaks: "nothing-leaks",
-    /// Who watches hears of every change that it wants, once, in order and by whole revisions, and of
-    /// progress only after everything that belongs to it.
+    /// A watcher receives every matching event once, in order and in whole revisions. A progress
+    /// notification follows all events that it covers.
     WatchIsComplete: "watch-is-complete",
     /// A lease never ends before the time promised to its holder, even if the leader changes.
     LeaseLivesItsTime: "lease-lives-its-time",
-    /// Nobody is served without the right to it, at the index at which that was decided, and nobody
-    /// is refused who had it.
+    /// A request is served exactly if its user had permission at the index at which it was
+    /// authorized.
     RightsHold: "rights-hold",
-    /// A numbered operation takes effect once.
+    /// An operation with a sequence number takes effect once.
     ExactlyOnce: "exactly-once",
-    /// What was said to have failed has no effect.
+    /// A request that was reported as failed has no effect.
     FailedIsHonest: "failed-is-honest",
-    /// A damaged frame is seen as such.
+    /// A corrupted frame is detected.
     DamageIsCaught: "damage-is-caught",
-    /// A majority that can talk makes progress, whatever is wrong with the others.
+    /// A connected majority makes progress, regardless of the other servers' faults.
     Progress: "progress",
-    /// A run comes to its end in the events and the time that it is given.
+    /// A run finishes within its event and time limits.
     RunEnds: "run-ends",
-    /// After the faults end everybody agrees, and every client is served.
+    /// After the faults end, all servers converge and every client is served.
     Convergence: "convergence",
     /// A plan can be carried out: its clients and settings are within their bounds.
     PlanIsSound: "plan-is-sound",
@@ -130,17 +133,17 @@ impl fmt::Display for Check {
     }
 }
 
-/// A broken rule.
+/// A failed check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// Which.
+    /// The check that failed.
     pub check: Check,
-    /// Who did what.
+    /// A description of the failure and the servers or clients involved.
     pub detail: String,
 }
 
 impl Violation {
-    /// Names the rule and what broke it.
+    /// Creates a violation of `check`.
     #[must_use]
     pub fn new(check: Check, detail: impl Into<String>) -> Self {
         Self { check, detail: detail.into() }

@@ -1,9 +1,9 @@
-//! Clients that watch, whatever goes wrong: each goes on at another server when its stream is lost.
+//! Clients that watch despite faults. Each resumes on another server when its stream is lost.
 //!
-//! What they hear is compared with the log: every change, once, in order, whole revisions at a time,
-//! and no progress before everything that belongs to it.
+//! Their responses are checked against the log: every event arrives once, in order and in whole
+//! revisions, and no progress notification precedes the events that it covers.
 //!
-//! A stream is a connection: what is said over it comes in order, and a loss ends it.
+//! A stream is modelled as a connection: messages arrive in order, and a loss closes it.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -22,34 +22,34 @@ use super::{
 };
 use crate::network::Endpoint;
 
-/// Watchers have numbers of their own on the network.
+/// The first network endpoint of the watchers' own range.
 const ENDPOINT_FIRST: u64 = 2_000;
-/// How often a watcher looks after its stream.
+/// The range of intervals at which a watcher checks its stream.
 const CHECK_INTERVAL_RANGE: (Duration, Duration) =
     (Duration::from_millis(100), Duration::from_millis(500));
-/// So many looks without a word, and it tries another server.
+/// A watcher switches servers after this many checks without a response.
 const SILENT_COUNT_MAX: u32 = 6;
 
-/// What happens to watchers.
+/// An event of a watcher.
 #[derive(Debug)]
 pub(crate) enum WatcherEvent {
-    /// One looks after its stream.
+    /// A watcher checks its stream.
     Wake { watcher: usize },
-    /// What one says arrives at its server, whose edge adds the revision.
+    /// A watcher's request arrives at its server, whose edge adds the revision.
     Arrives { server: MemberId, incarnation: u64, input: WatchIn },
-    /// One hears from its server.
+    /// A response arrives at a watcher.
     Hears { watcher: usize, stream: u64, response: WatchResponse },
 }
 
-/// Where a watcher is connected.
+/// A watcher's connection to a server.
 #[derive(Clone, Copy, Debug)]
 struct Connection {
     stream: u64,
     server: MemberId,
     incarnation: u64,
-    /// It wants to know what keys were before.
+    /// Whether the watch requests previous values.
     with_prev: bool,
-    /// What it hears comes in order: the last thing arrives then.
+    /// The arrival time of the last response, which keeps responses in order.
     last_arrival: Instant,
     is_lost: bool,
 }
@@ -61,12 +61,12 @@ struct Watcher {
     key: Bytes,
     range_end: Bytes,
     connection: Option<Connection>,
-    /// It has heard of everything before this revision; `None` before it began.
+    /// The next expected revision, or `None` before the watch has started.
     next: Option<i64>,
     silent_count: u32,
-    /// It reads slowly.
+    /// Whether it reads slowly.
     is_slow: bool,
-    /// What it has not taken yet, in bytes.
+    /// The size of the responses that it has not consumed yet, in bytes.
     untaken: usize,
 }
 
@@ -98,10 +98,10 @@ impl Watcher {
         }
     }
 
-    /// It cannot be told any more what it has missed.
+    /// Skips the revisions lost to a compaction.
     ///
     /// # Errors
-    /// In words, when that could be told.
+    /// Returns a description if the server could have delivered them.
     fn skip_compacted(&mut self, compacted: i64, states: &States) -> Result<(), String> {
         let newest = states.compacted();
         if self.next.is_none_or(|next| next < compacted) && compacted <= newest {
@@ -120,7 +120,7 @@ impl Watcher {
         }
     }
 
-    /// Compares what it has heard with what the log makes of a store.
+    /// Checks a response against the replayed log.
     fn check(
         &mut self,
         response: &WatchResponse,
@@ -168,7 +168,7 @@ impl Watcher {
 #[derive(Debug)]
 pub(crate) struct Watchers {
     all: Vec<Watcher>,
-    /// Streams, ever.
+    /// The number of streams opened so far.
     stream_count: u64,
 }
 
@@ -177,25 +177,25 @@ impl Watchers {
         Self { all: (0..count).map(|id| Watcher::new(id, prng)).collect(), stream_count: 0 }
     }
 
-    /// Who listens to a stream.
+    /// The watcher that owns a stream.
     fn listener(&self, stream: u64) -> Option<usize> {
         self.all.iter().position(|watcher| {
             watcher.connection.is_some_and(|it| it.stream == stream && !it.is_lost)
         })
     }
 
-    /// All have heard of everything up to and with a revision.
+    /// Whether all watchers have received everything up to and including a revision.
     pub(crate) fn have_heard(&self, revision: i64) -> bool {
         self.all.iter().all(|watcher| watcher.next.is_some_and(|next| revision < next))
     }
 
-    /// For a message: how far they are.
+    /// Describes each watcher's progress, for error messages.
     pub(crate) fn describe(&self) -> String {
         let next = |(id, watcher): (usize, &Watcher)| format!("watcher {id} at {:?}", watcher.next);
         self.all.iter().enumerate().map(next).collect::<Vec<_>>().join(", ")
     }
 
-    /// What a stream has not been told when its server's process ends is lost with it.
+    /// Closes the streams of a server whose process ended. Unsent responses are lost.
     pub(crate) fn on_server_ended(&mut self, server: MemberId) {
         for watcher in &mut self.all {
             if watcher.connection.is_some_and(|connection| connection.server == server) {
@@ -238,7 +238,7 @@ impl World {
         }
     }
 
-    /// Connects, or asks how far it is.
+    /// Reconnects, or requests a progress notification.
     fn look_after_stream(&mut self, watcher: usize) {
         let it = &mut self.watchers.all[watcher];
         it.silent_count += 1;
@@ -259,7 +259,7 @@ impl World {
         }
     }
 
-    /// Says that everything heard so far was read.
+    /// Reports all responses received so far as consumed.
     fn take(&mut self, watcher: usize) {
         let it = &mut self.watchers.all[watcher];
         let size_bytes = std::mem::take(&mut it.untaken);
@@ -306,7 +306,7 @@ impl World {
         self.say(watcher, WatchIn::Create { stream, request, revision: Revision(0) });
     }
 
-    /// Sends to the watcher's server; what does not arrive ends the connection.
+    /// Sends a request to the watcher's server. A lost message closes the connection.
     fn say(&mut self, watcher: usize, input: WatchIn) {
         let Some(Connection { server, incarnation, .. }) = self.watchers.all[watcher].connection
         else {
@@ -385,12 +385,12 @@ impl World {
 #[derive(Debug, Default)]
 pub(crate) struct EventLog {
     events: BTreeMap<i64, Vec<WatchEvent>>,
-    /// What is there after the last of them.
+    /// The latest value of each key.
     newest: BTreeMap<Bytes, KeyValue>,
 }
 
 impl EventLog {
-    /// Adds what happened at a revision, and to each event what was there before.
+    /// Adds the events of a revision, and sets the previous value of each.
     pub(crate) fn add(&mut self, revision: i64, mut events: Vec<WatchEvent>) {
         for event in &mut events {
             event.prev_kv = match event.is_delete {
@@ -401,7 +401,7 @@ impl EventLog {
         self.events.insert(revision, events);
     }
 
-    /// Those from one revision up to and with another.
+    /// The events of the revisions `from..=upto`.
     pub(crate) fn range(&self, from: i64, upto: i64) -> Vec<WatchEvent> {
         if upto < from {
             return Vec::new();

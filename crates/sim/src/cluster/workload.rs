@@ -1,7 +1,7 @@
-//! The translation between the words of plans and histories and those of the servers.
+//! Converts between the types of plans and histories and those of the servers.
 //!
-//! A history has words of its own, so that nothing that judges the servers is made of their code;
-//! here is the one place that knows both.
+//! Histories have their own types, so that the checkers share no code with the servers. This is the
+//! only module that uses both.
 
 use std::collections::BTreeMap;
 
@@ -20,10 +20,11 @@ use crate::{
     plan::Intent,
 };
 
-/// What a client asks a server for.
+/// A client's request to a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum WorkloadRequest {
-    /// A session, for exactly-once. It is no operation on the store and stands in no history.
+    /// Opens a session for exactly-once semantics. This is not a store operation, and appears in no
+    /// history.
     OpenSession {
         /// See [`Request::OpenSession`].
         ttl_ms: u64,
@@ -33,7 +34,7 @@ pub(crate) enum WorkloadRequest {
 }
 
 impl WorkloadRequest {
-    /// It goes through the log.
+    /// Whether the request goes through the log.
     pub(crate) fn is_write(&self) -> bool {
         match self {
             Self::OpenSession { .. } => true,
@@ -45,18 +46,18 @@ impl WorkloadRequest {
 /// How a seed's clients behave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Workload {
-    /// Keys in use.
+    /// The number of keys in use.
     pub(crate) keys: u64,
-    /// Transactions and ranges too, not only operations on one key. Without them a history can be
-    /// searched key by key.
+    /// Whether clients also use transactions and ranges. Without them, a history can be searched
+    /// key by key.
     pub(crate) rich: bool,
-    /// Reads that may be stale.
+    /// Whether clients send serializable reads, which may be stale.
     pub(crate) stale_reads: bool,
-    /// Reads of the past, and compactions.
+    /// Whether clients send historical reads and compactions.
     pub(crate) looks_back: bool,
-    /// Tables come to their quota: each client compacts in the end.
+    /// Whether tables reach their quota. Each client then compacts at the end.
     pub(crate) fills_tables: bool,
-    /// Some keys belong to leases.
+    /// Whether some keys have leases.
     pub(crate) has_leased_keys: bool,
 }
 
@@ -73,7 +74,7 @@ impl Workload {
     }
 }
 
-/// What a client has seen last: it decides what a swap compares with.
+/// A client's latest observations, which determine what a swap compares with.
 #[derive(Debug, Default)]
 pub(crate) struct Memory {
     /// Mod revision by key.
@@ -83,7 +84,7 @@ pub(crate) struct Memory {
 }
 
 impl Memory {
-    /// The operation that an intent comes to, by what the client has seen.
+    /// Converts an intent to an operation, using the client's observations.
     pub(crate) fn resolve(&self, intent: &Intent) -> Operation {
         match intent {
             Intent::One(action) => Operation::One(action.clone()),
@@ -103,12 +104,12 @@ impl Memory {
         }
     }
 
-    /// So many revisions before the newest that it has seen, or the first.
+    /// The revision `back` before the newest one observed, but at least 1.
     fn revision_before(&self, back: u64) -> i64 {
         self.revision.saturating_sub_unsigned(back).max(1)
     }
 
-    /// A put that depends on nobody having been quicker, and a look at what came of it.
+    /// A compare-and-swap on the key's mod revision, followed by a read of the result.
     fn swap(&self, key: &Bytes, value: &Bytes) -> Operation {
         let modified = self.seen.get(key).copied().unwrap_or(0);
         let condition = Condition {
@@ -122,7 +123,7 @@ impl Memory {
         Operation::Txn { conditions: vec![condition], then, otherwise: vec![get] }
     }
 
-    /// Remembers what was shown.
+    /// Records the observations in a response.
     pub(crate) fn learn(&mut self, seen: &Seen) {
         self.revision = self.revision.max(seen.revision);
         for answer in &seen.answers {
@@ -134,7 +135,7 @@ impl Memory {
     }
 }
 
-/// The log command, for what goes through the log.
+/// Converts a write to its log request.
 pub(crate) fn request(request: &WorkloadRequest) -> Request {
     match request {
         WorkloadRequest::OpenSession { ttl_ms } => Request::OpenSession { ttl_ms: *ttl_ms },
@@ -164,10 +165,10 @@ pub(crate) fn request(request: &WorkloadRequest) -> Request {
     }
 }
 
-/// Follows a value that was made longer, and is in none of the workload's own.
+/// The padding byte of lengthened values. The workload's own values never contain it.
 const FILLER: u8 = 0;
 
-/// Makes values at least so long. Histories show them without that.
+/// Pads values to at least `size_bytes`. Histories show them without the padding.
 pub(crate) fn lengthen_values(request: &mut Request, size_bytes: usize) {
     let lengthen = |put: &mut PutRequest| {
         if put.value.len() < size_bytes {
@@ -189,7 +190,7 @@ pub(crate) fn lengthen_values(request: &mut Request, size_bytes: usize) {
     }
 }
 
-/// The question, for what does not go through the log, and whether it must be up to date.
+/// Converts a read to its query, and returns whether it must be linearizable.
 pub(crate) fn query(operation: &Operation) -> (Query, bool) {
     match operation {
         Operation::One(Action::Range { key, end }) => {
@@ -268,7 +269,8 @@ pub(crate) fn load_deferred(
     Ok(())
 }
 
-/// What a client sees of a response from the log; `None` for what is no operation on the store.
+/// Converts a write response to a client observation. Returns `None` if it is not a store
+/// operation.
 pub(crate) fn seen_of_response(response: &Response) -> Option<Seen> {
     let (succeeded, answers) = match response {
         Response::Put(_) => (true, vec![Answer::Put]),
@@ -289,7 +291,7 @@ pub(crate) fn seen_of_response(response: &Response) -> Option<Seen> {
     Some(Seen { revision: response.revision().0, succeeded, answers })
 }
 
-/// What a client sees of a refusal that depends on the state.
+/// Converts a state-dependent error to a client observation.
 pub(crate) fn seen_of_refused(refused: &RequestError) -> Option<Seen> {
     match refused {
         RequestError::Compacted => Some(Seen::refused(Answer::TooOld)),
@@ -298,7 +300,8 @@ pub(crate) fn seen_of_refused(refused: &RequestError) -> Option<Seen> {
     }
 }
 
-/// What a client sees of an answer to a query; `None` for what the workload does not ask.
+/// Converts a query response to a client observation. Returns `None` for queries outside the
+/// workload.
 pub(crate) fn seen_of_answer(answer: &KvAnswer) -> Option<Seen> {
     match answer {
         KvAnswer::Range(range) => Some(Seen {
@@ -331,7 +334,7 @@ fn shown_in(range: &RangeResponse) -> Vec<Shown> {
     range.kvs.iter().map(shown).collect()
 }
 
-/// A pair as a history shows it.
+/// Converts a key-value pair to its form in a history.
 pub(crate) fn shown(kv: &KeyValue) -> Shown {
     let end = kv.value.iter().rposition(|byte| *byte != FILLER).map_or(0, |last| last + 1);
     Shown {
@@ -347,7 +350,7 @@ pub(crate) fn shown(kv: &KeyValue) -> Shown {
 mod tests {
     use super::*;
 
-    /// A store may hold more than a history says, and both mean the same value.
+    /// A padded value in the store appears unpadded in the history.
     #[test]
     fn longer_value_is_shown_as_it_was() {
         let put = PutRequest { value: Bytes::from_static(b"v1"), ..PutRequest::default() };

@@ -1,7 +1,8 @@
-//! The seeded world: pop an event, move the clock, step a lane, deliver what it says, check.
+//! The deterministic event loop: pop an event, advance the clock, step a lane, deliver its outputs,
+//! and run the checks.
 //!
-//! Invariants: one thread; every event is ordered by (time, number); nothing outside the seed, the
-//! configuration and the plan has a say; the servers' code is the shipped one.
+//! Invariants: there is one thread; events are ordered by (time, number); only the seed, the
+//! configuration and the plan affect a run; the servers run the production code.
 
 mod backlog;
 mod lanes;
@@ -51,19 +52,19 @@ use crate::{
     trace::Trace,
 };
 
-/// All simulated servers are of this cluster.
+/// The cluster id of all simulated servers.
 pub(crate) const CLUSTER: ClusterId = ClusterId(0x5eed);
 
 /// How long a message takes between two lanes of one server.
 pub(crate) const LANE_DELAY: Duration = Duration::from_micros(2);
 
-/// How long a closed connection takes to be noticed, at most.
+/// The maximum time to detect a closed connection.
 pub(crate) const NOTICE_MAX: Duration = Duration::from_millis(5);
 
-/// A server that ended itself because of its disk is started again after this time at least.
+/// The minimum delay before restarting a server that exited because of its disk.
 pub(crate) const RESTART_MIN: Duration = Duration::from_millis(50);
 
-/// What clients and operators send counts as so much.
+/// The assumed size of a message from a client or operator.
 const MESSAGE_SIZE_BYTES: usize = 100;
 
 /// An event of the simulation.
@@ -71,64 +72,64 @@ const MESSAGE_SIZE_BYTES: usize = 100;
 pub(crate) enum Event {
     /// Input arrives at a lane.
     Deliver { server: MemberId, incarnation: u64, input: LaneIn },
-    /// A lane has paid for its last step.
+    /// The virtual duration of a lane's last step has elapsed.
     Free { server: MemberId, incarnation: u64, lane: LaneId },
-    /// A lane's deadline has come, if it still stands.
+    /// A lane's deadline expires, unless it has changed.
     Wake { server: MemberId, incarnation: u64, lane: LaneId },
-    /// A machine that slept goes on.
+    /// A sleeping machine resumes.
     Awake { server: MemberId },
-    /// A process that had stood still reads from a connection.
+    /// A resumed process reads from a connection.
     Read { server: MemberId, incarnation: u64, source: Source },
     /// A frame arrives.
     Frame { from: MemberId, to: MemberId, bytes: Bytes, sent: Sent },
-    /// A frame arrives that is not what was sent.
+    /// A corrupted frame arrives.
     Damaged { from: MemberId, to: MemberId, bytes: Bytes, sent: Sent },
     /// A client may act.
     ClientWake { client: u64 },
     /// An attempt arrives at its server.
     Request(Attempt),
-    /// A client hears of an attempt.
+    /// A client receives the result of an attempt.
     Response { client: u64, attempt: u64, result: AttemptResult },
-    /// A server hears that a client has stopped waiting.
+    /// A server receives a client's cancellation.
     Cancel { server: MemberId, incarnation: u64, ticket: Ticket },
-    /// A client's patience ends.
+    /// A client's attempt times out.
     Timeout { client: u64, attempt: u64 },
     /// An item of the plan.
     Fault(usize),
-    /// A crashed server comes back.
+    /// A crashed server restarts.
     Restart { server: MemberId },
     /// Power is lost, if the same process still runs.
     PowerLoss { server: MemberId, incarnation: u64 },
-    /// A process that was asked to stop does.
+    /// A process that was asked to stop exits.
     Stop { server: MemberId, incarnation: u64 },
     /// An operator may act.
     OperatorWake { operator: usize },
     /// An operator's request arrives at a server.
     OperatorRequest { request: OperatorRequest, server: MemberId, command: OperatorCommand },
-    /// An operator hears of a request.
+    /// An operator receives the result of a request.
     OperatorResponse { request: OperatorRequest, result: AttemptResult },
     /// A new server is set up.
     SetUp { server: MemberId },
-    /// An operator switches off a server that has left.
+    /// An operator shuts down a removed server.
     Retire { server: MemberId },
-    /// Between the coordinator and the servers.
+    /// An event between the coordinator and the servers.
     Coordinator(CoordinatorEvent),
-    /// Of clients that watch.
+    /// An event of a watcher.
     Watcher(WatcherEvent),
-    /// Of clients that hold locks.
+    /// An event of a lock holder.
     Holder(HolderEvent),
     /// Users and roles may change.
     AdministratorWake,
-    /// A server that comes and goes for ever does one or the other.
+    /// A flapping server disconnects or reconnects.
     Flap { server: MemberId },
-    /// Servers notice the peers from which they hear nothing.
+    /// Servers detect unresponsive peers.
     Silence,
-    /// Look at slow things.
+    /// The periodic checks run.
     Tick,
 }
 
 impl Event {
-    /// The link that it comes by, if it is a frame between servers.
+    /// The link on which the event arrives, if it is a frame between servers.
     pub(crate) fn frame_link(&self) -> Option<(Endpoint, Endpoint)> {
         match self {
             Self::Frame { from, to, .. } | Self::Damaged { from, to, .. } => {
@@ -138,7 +139,7 @@ impl Event {
         }
     }
 
-    /// It may change more than the state of one server and what is on its way.
+    /// Whether the event may change more than one server's state and the messages in flight.
     fn is_rare(&self) -> bool {
         match self {
             Self::Deliver { .. }
@@ -173,7 +174,7 @@ impl Event {
     }
 }
 
-/// Everything there is.
+/// The complete state of a simulation.
 pub(crate) struct World {
     pub(crate) config: ClusterConfig,
     pub(crate) now: Instant,
@@ -188,7 +189,7 @@ pub(crate) struct World {
     pub(crate) watchers: Watchers,
     pub(crate) holders: Holders,
     pub(crate) operators: Operators,
-    /// Who changes users and roles, if there are any.
+    /// The administrator, if the run has users and roles.
     pub(crate) administrator: Option<Administrator>,
     /// The coordinator, if there is one.
     pub(crate) coordinator: Option<SimCoordinator>,
@@ -201,19 +202,19 @@ pub(crate) struct World {
     pub(crate) event_count: u64,
     pub(crate) trace: Trace,
     pub(crate) sometimes: Sometimes,
-    /// What people will look at, if anybody does.
+    /// The recording for the viewer, if enabled.
     pub(crate) recording: Option<Box<Recording>>,
-    /// Whose code runs, and which part of it: a panic is its own.
+    /// The server and component whose code is running, to which a panic is attributed.
     pub(crate) running: Option<(MemberId, &'static str)>,
-    /// Room for what a lane says, used again and again.
+    /// A reusable buffer for lane outputs.
     outputs: Vec<LaneOutput>,
 }
 
 impl World {
-    /// A cluster that has just been set up, with nobody started yet.
+    /// Creates a cluster whose servers are formatted but not started.
     ///
     /// # Errors
-    /// When the scenario cannot be run.
+    /// Fails if the scenario cannot be run.
     pub(crate) fn new(scenario: &Scenario) -> Result<Self, Violation> {
         let Scenario { seed, config, plan, .. } = scenario.clone();
         let root = Prng::new(seed);
@@ -265,7 +266,8 @@ impl World {
         self.heap.push(self.now + delay, event);
     }
 
-    /// Somebody sends a small message. Returns when its copies arrive, none if it is lost.
+    /// Sends a small message. Returns the arrival times of its copies, which are empty if it is
+    /// lost.
     pub(crate) fn send(&mut self, from: Endpoint, to: Endpoint) -> Vec<Instant> {
         self.network.send(self.now, from, to, MESSAGE_SIZE_BYTES, &mut self.links.prng)
     }
@@ -338,7 +340,7 @@ impl World {
         true
     }
 
-    /// Somebody has panicked: a violation like any other, which names the server whose code ran.
+    /// Converts a panic to a violation that names the server whose code was running.
     pub(crate) fn on_panic(&mut self, panic: &(dyn std::any::Any + Send)) -> Violation {
         let said = text_of_panic(panic);
         let Some((id, part)) = self.running.take() else {
@@ -354,7 +356,7 @@ impl World {
         self.servers.get_mut(&id).expect("only ids of this cluster are used")
     }
 
-    /// Who leads, among servers that are up, in the highest term.
+    /// The running leader with the highest term.
     pub(crate) fn leader(&self) -> Option<MemberId> {
         let of = |server: &Server| {
             let raft = server.lanes.as_ref()?.node.raft();

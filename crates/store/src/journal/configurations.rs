@@ -1,59 +1,59 @@
-//! Which configurations the log names, and which was in force where it begins.
+//! Tracks the configurations in the log, and the one in effect at its start.
 //!
-//! Why the journal knows: the table has the configuration of what it holds, and goes when it is
-//! damaged; the entries that say the same have mostly been released by then. Without a
-//! configuration a server that has its log could not help to decide who leads.
+//! The table stores the configuration of its applied state, but a damaged table is discarded, and
+//! by then the corresponding entries have usually been released. Without a configuration, a server
+//! that still has its log could not take part in elections. The journal therefore tracks it too.
 //!
-//! Invariant: `base` was in force after the last entry before the log, or it is `None`: never one
-//! that only may have been.
+//! Invariant: `base` is either `None` or the configuration in effect after the last entry before
+//! the log. It is never a guess.
 
 use kvraft_base::{Entry, EntryKind, Index, Members};
 
-/// The configurations that the log names, and the one in force where it begins.
+/// The configurations in the log, and the one in effect at its start.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Configurations {
     base: Option<Members>,
-    /// Those in the log, in order; `None` is one that this build cannot read.
+    /// The configurations in the log, in order. `None` means that this build cannot decode one.
     named: Vec<(Index, Option<Members>)>,
 }
 
 impl Configurations {
-    /// Of a log without entries.
+    /// Creates the state for an empty log.
     pub(super) fn at(base: Option<Members>) -> Self {
         Self { base, named: Vec::new() }
     }
 
-    /// In force where the log begins, if that is known.
+    /// The configuration in effect at the start of the log, if known.
     pub(super) fn base(&self) -> Option<&Members> {
         self.base.as_ref()
     }
 
-    /// In force where the log ends, if that is known.
+    /// The configuration in effect at the end of the log, if known.
     pub(super) fn newest(&self) -> Option<&Members> {
         self.named.last().map_or_else(|| self.base(), |(_, members)| members.as_ref())
     }
 
-    /// `members` are in force at `index`, which is not before the log. Where no entry up to there
-    /// names any, they were where it begins, too.
+    /// Records that `members` is in effect at `index`, which must not precede the log. If there is
+    /// no configuration entry up to `index`, `members` is also the base configuration.
     pub(super) fn learn(&mut self, index: Index, members: &Members) {
         if self.base.is_none() && self.named.first().is_none_or(|(at, _)| index < *at) {
             self.base = Some(members.clone());
         }
     }
 
-    /// The log goes on with `entries`.
+    /// Records the configurations among the appended `entries`.
     pub(super) fn append(&mut self, entries: &[Entry]) {
         for entry in entries.iter().filter(|entry| entry.kind == EntryKind::Config) {
             self.named.push((entry.index, Members::decode(entry.payload.clone()).ok()));
         }
     }
 
-    /// The log ends at `index` now.
+    /// Drops the configurations after `index`.
     pub(super) fn truncate(&mut self, index: Index) {
         self.named.retain(|(at, _)| *at <= index);
     }
 
-    /// The log begins after `index` now.
+    /// Advances the start of the log past `index`.
     pub(super) fn release(&mut self, index: Index) {
         let count = self.named.partition_point(|(at, _)| *at <= index);
         if let Some((_, members)) = self.named.drain(..count).next_back() {

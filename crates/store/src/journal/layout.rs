@@ -1,16 +1,16 @@
-//! Bytes of a segment: one header sector, then batches, each at a multiple of the sector size.
+//! On-disk format of a segment: one header sector, followed by sector-aligned batches.
 //!
 //! Segment header, 512 bytes: magic, format version, minimum reader version, group, cluster,
-//! member, number of the segment, kind, position before it, sequence of the last batch before it,
-//! attested index, hard state, configuration; zeroes; size of the file in sectors; CRC-32C of all
-//! that, seeded with the segment's number.
+//! member, segment number, kind, preceding position, sequence of the last preceding batch, attested
+//! index, hard state, configuration; zeroes; file size in sectors; CRC-32C of all preceding bytes,
+//! seeded with the segment number.
 //!
 //! Batch header, 96 bytes: magic, CRC-32C of the rest of the header, size and CRC-32C of the body,
-//! sequence, sequence known durable, attested index, hard state, truncated from, position before
-//! the first entry, count of entries, size of the file in sectors. The body is the entries, each
-//! with its own checksum. Both CRCs are seeded with segment and offset, so what an earlier life of
-//! a recycled file left behind is never believed. Batches start at a sector, so that writing one
-//! never touches another's bytes.
+//! sequence, last sequence known to be durable, attested index, hard state, truncation index,
+//! position before the first entry, entry count, file size in sectors. The body holds the entries,
+//! each with its own checksum. Both CRCs are seeded with the segment number and offset, so stale
+//! data in a recycled file never validates. Batches start at a sector boundary, so writing one
+//! never touches the bytes of another.
 
 use std::collections::BTreeMap;
 
@@ -24,26 +24,26 @@ use crate::identity::{FORMAT_VERSION, GROUP, READER_VERSION_MIN};
 
 /// Directory of the segments.
 pub(crate) const DIR: &str = "journal";
-/// Alignment of batches in bytes: the unit that a disk writes or does not write.
+/// Alignment of batches in bytes: the disk's atomic write unit.
 pub(crate) const SECTOR: u64 = 512;
 pub(super) const SECTOR_BYTES: usize = 512;
-/// What a segment's header has left for its configuration, without its length.
+/// Space for the configuration in a segment header, excluding its length prefix.
 const MEMBERS_BYTES_MAX: usize = FILE_SIZE_OFFSET - 105 - 4;
-/// Where a segment's header says how long the file is.
+/// Offset of the file size field in a segment header.
 const FILE_SIZE_OFFSET: usize = SECTOR_BYTES - 4 - 4;
 pub(super) const BATCH_HEADER_BYTES: usize = 96;
 const SEGMENT_MAGIC: u64 = u64::from_le_bytes(*b"kvraftJ1");
 const BATCH_MAGIC: u32 = u32::from_le_bytes(*b"kvBA");
-/// No journal counts so far, so a header with a greater sequence or index is damaged, whatever its
-/// checksum says. Keeps arithmetic on them far from overflow.
+/// Upper bound on sequences and indexes. No real journal reaches it, so a header that exceeds it is
+/// corrupt even if its checksum matches. Keeps arithmetic far from overflow.
 const NUMBER_MAX: u64 = 1 << 63;
 
 /// How a segment relates to those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SegmentKind {
-    /// The log goes on after `prev`; what earlier segments hold beyond it is void.
+    /// The log continues after `prev`. Entries beyond `prev` in earlier segments are void.
     Continue,
-    /// The log begins anew after `prev`; earlier segments are void.
+    /// The log restarts after `prev`. Earlier segments are void.
     Reset,
 }
 
@@ -52,23 +52,24 @@ pub(crate) enum SegmentKind {
 pub(crate) struct SegmentHeader {
     pub(crate) cluster: ClusterId,
     pub(crate) member: MemberId,
-    /// Also in the file's name; strictly grows.
+    /// The segment number, which is also in the file name. Strictly increasing.
     pub(crate) segment: u64,
     pub(crate) kind: SegmentKind,
-    /// The log's last position when the segment was begun.
+    /// The log's last position when the segment was created.
     pub(crate) prev: Position,
-    /// The last batch of the log so far; later ones in earlier segments are void.
+    /// Sequence of the log's last batch so far. Later batches in earlier segments are void.
     pub(crate) sequence: u64,
-    /// The log was durable here up to this index.
+    /// The index up to which the local log was durable.
     pub(crate) attested: Index,
     pub(crate) hard_state: HardState,
-    /// In force at `prev`, if that was known; without names and addresses if they do not fit.
+    /// The configuration in effect at `prev`, if known. Names and addresses are omitted if they do
+    /// not fit.
     pub(crate) members: Option<Members>,
-    /// The file was durably so long when it got its name; 0: nobody knows.
+    /// The durable size of the file when it was renamed into place, or 0 if unknown.
     pub(crate) file_size: u64,
 }
 
-/// Why a segment's header is not believed.
+/// The reason why a segment header was rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum HeaderFault {
     Damaged(&'static str),
@@ -133,9 +134,10 @@ impl SegmentHeader {
         let sequence = reader.u64("sequence")?;
         let attested = Index(reader.u64("attested")?);
         let hard_state = read_hard_state(reader)?;
-        // Empty, too, in a header of a build that did not write it; what cannot be read is unknown.
+        // Older builds did not write this field, so it reads as empty. An unreadable configuration
+        // counts as unknown.
         let members = reader.bytes("members").unwrap_or_default();
-        // Earlier builds have zeroes there, or the end of a large configuration.
+        // Older builds wrote zeroes here, or the tail of a large configuration.
         let room = MEMBERS_BYTES_MAX.checked_sub(members.len());
         let size = room.and_then(|room| reader.take("room", room).ok().map(|_| reader.u32("size")));
         let file_size = size.map_or(0, |size| u64::from(size.unwrap_or(0)) * SECTOR);
@@ -156,12 +158,12 @@ impl SegmentHeader {
     }
 }
 
-/// How many sectors a file has; none of a journal is so long that this matters.
+/// Converts a file size to sectors. Saturates, but no journal file is that large.
 fn sectors(size: u64) -> u32 {
     u32::try_from(size / SECTOR).unwrap_or(u32::MAX)
 }
 
-/// All of a configuration if it fits, or else only who takes part.
+/// Encodes a configuration, without names and addresses if it would not fit otherwise.
 fn encode_members(members: &Members) -> Bytes {
     let whole = members.encode();
     if whole.len() <= MEMBERS_BYTES_MAX {
@@ -171,29 +173,30 @@ fn encode_members(members: &Members) -> Bytes {
     bare.finish().expect("names and addresses are optional").encode()
 }
 
-/// What stands before the entries of a batch.
+/// The header that precedes the entries of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BatchHeader {
     pub(crate) body_size: u32,
     pub(crate) body_sum: u32,
-    /// Grows by one from batch to batch.
+    /// Increases by one with each batch.
     pub(crate) sequence: u64,
-    /// Batches up to this one were durable before this one was written.
+    /// All batches up to this sequence were durable before this batch was written.
     pub(crate) synced: u64,
-    /// The log, as this batch leaves it before its entries, was durable up to this index once.
+    /// The index up to which the log was once durable, after this batch's truncation and before its
+    /// entries.
     pub(crate) attested: Index,
     pub(crate) hard_state: HardState,
-    /// What [`kvraft_base::Write::truncate_from`] said; for people, `prev` is what counts.
+    /// The value of [`kvraft_base::Write::truncate_from`]. Informational; `prev` is authoritative.
     pub(crate) truncate_from: Option<Index>,
-    /// What the entries follow; the log beyond it is void.
+    /// The position that precedes the entries. The earlier log beyond it is void.
     pub(crate) prev: Position,
     pub(crate) entry_count: u32,
-    /// The file was durably so long when this was written; 0: nobody knows.
+    /// The durable size of the file when this batch was written, or 0 if unknown.
     pub(crate) file_size: u64,
 }
 
 impl BatchHeader {
-    /// Bytes it takes in the file.
+    /// Size of the batch in the file, including padding.
     pub(crate) fn padded_size(&self) -> u64 {
         (BATCH_HEADER_BYTES as u64 + u64::from(self.body_size)).next_multiple_of(SECTOR)
     }
@@ -261,8 +264,8 @@ impl BatchHeader {
     }
 }
 
-/// Replaces `bytes` by those of a batch at its place, padded to whole sectors. Fills in size and
-/// checksum of the header.
+/// Encodes a batch for the given location into `bytes`, replacing its contents, and pads it to
+/// whole sectors. Sets the body size and checksum in `header`.
 pub(super) fn encode_batch(
     segment: u64,
     offset: u64,
@@ -272,7 +275,7 @@ pub(super) fn encode_batch(
 ) {
     let place = place(segment, offset);
     bytes.clear();
-    // The header comes last: it has a checksum of the rest.
+    // The header is written last, because it contains the body's checksum.
     bytes.pad_to(BATCH_HEADER_BYTES);
     for entry in entries {
         entry.encode(bytes);
@@ -284,29 +287,29 @@ pub(super) fn encode_batch(
     bytes.pad_to(bytes.len().next_multiple_of(SECTOR_BYTES));
 }
 
-/// Bytes that a batch of these entries takes.
+/// Padded size in bytes of a batch with these entries.
 pub(super) fn batch_size(entries: &[Entry]) -> u64 {
     let body: usize = entries.iter().map(Entry::size_bytes).sum();
     (BATCH_HEADER_BYTES as u64 + body as u64).next_multiple_of(SECTOR)
 }
 
-/// What is found where a batch should begin.
+/// The result of parsing at a possible batch start.
 pub(super) enum Parsed {
-    /// A batch, whole.
+    /// A complete, valid batch.
     Batch(BatchHeader, Vec<Entry>),
-    /// A believed header, but a body that is not.
+    /// A valid header with an invalid body.
     Broken(BatchHeader, &'static str),
     /// No batch.
     Nothing,
 }
 
-/// Reads the batch that begins at the front of `bytes`, which lie at `offset`.
+/// Parses the batch at the start of `bytes`, which were read from `offset`.
 pub(super) fn parse_batch(segment: u64, offset: u64, bytes: &Bytes) -> Parsed {
     let place = place(segment, offset);
     let Some(header) = BatchHeader::decode(place, bytes) else { return Parsed::Nothing };
     let end = BATCH_HEADER_BYTES + header.body_size as usize;
-    // With its padding: a file may end anywhere after a loss of power, and what reads this batch
-    // later, or writes it once more, takes whole sectors.
+    // Require the padding too: a file may end anywhere after a power loss, and later reads and
+    // rewrites of this batch use whole sectors.
     if (bytes.len() as u64) < header.padded_size() {
         return Parsed::Broken(header, "batch is cut short");
     }
@@ -336,8 +339,8 @@ fn decode_entries(header: &BatchHeader, body: Bytes) -> Option<Vec<Entry>> {
     Some(entries)
 }
 
-/// Seed of the checksums of what lies at `offset` of `segment`. Different places have different
-/// seeds as long as offsets stay below 2^40, a tebibyte.
+/// Checksum seed for the data at `offset` in `segment`. Seeds are unique per location as long as
+/// offsets stay below 2^40 (1 TiB).
 fn place(segment: u64, offset: u64) -> u64 {
     segment.rotate_left(40) ^ offset
 }
@@ -347,22 +350,22 @@ pub(crate) fn segment_path(segment: u64) -> String {
     format!("{DIR}/{segment:016x}.seg")
 }
 
-/// Path of a segment that is being made.
+/// Path of a segment that is being created.
 pub(super) fn temp_path(segment: u64) -> String {
     format!("{DIR}/{segment:016x}.new")
 }
 
-/// Path of a released segment that waits to be used again.
+/// Path of a released segment that is kept for reuse.
 pub(super) fn spare_path(segment: u64) -> String {
     format!("{DIR}/{segment:016x}.old")
 }
 
-/// Path of the segment of a directory that becomes that of a new cluster, until that counts.
+/// Staging path of a new cluster's segment, used until the conversion is committed.
 pub(super) fn new_cluster_segment_path(segment: u64) -> String {
     format!("{DIR}/{segment:016x}.refound")
 }
 
-/// The number in a segment's file name.
+/// Parses the segment number from a file name.
 pub(crate) fn segment_of_name(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".seg").filter(|digits| digits.len() == 16)?;
     u64::from_str_radix(digits, 16).ok()

@@ -1,23 +1,23 @@
 //! The journal: the log and the hard state, in a sequence of checksummed segments.
 //!
-//! One [`Write`] becomes one batch, written at once; one sync per turn makes all batches so far
-//! durable. Each batch carries the hard state, what it follows, and what was durable before it was
-//! written, so that recovery can tell a torn tail (nobody was promised anything) from damage to
-//! something acknowledged.
+//! Each [`Write`] becomes one batch, which is written immediately. One sync per turn makes all
+//! batches so far durable. Each batch records the hard state, the preceding position, and what was
+//! durable before it was written. Recovery uses this to distinguish a torn tail, which was never
+//! acknowledged, from damage to acknowledged data.
 //!
 //! Invariants:
-//! - a segment is synced before a later one exists; a segment appears whole, by rename;
-//! - batches begin at a sector, so writing one never touches the bytes of another;
-//! - a file is never shorter than it was when it was last synced, and says how long that is: one
-//!   that is shorter has been cut by somebody else;
-//! - nothing is appended where something unknown lies: recovery then begins a new segment, whose
-//!   header says how much of the earlier ones is the log;
-//! - after a failure everything but reading is refused;
-//! - a journal whose end is lost is only read, so that every later start sees the loss, too. Only
-//!   such a one may be without a segment.
+//! - a segment is synced before a later one exists, and appears atomically, by rename;
+//! - batches are sector-aligned, so writing one never touches the bytes of another;
+//! - a file is never shorter than at its last sync, and records that size, so a shorter file has
+//!   been truncated externally;
+//! - the journal never appends over unrecognized data: recovery starts a new segment instead, whose
+//!   header states how much of the earlier segments belongs to the log;
+//! - after a failure, all operations except reads are rejected;
+//! - a journal that has lost its tail is read-only, so that every later start also detects the
+//!   loss. Only such a journal may have no segment.
 //!
-//! What it lacks: the entries in memory (consensus keeps the recent ones), and any repair of
-//! its own; a damaged region stays as it is until its segment is released.
+//! The journal does not cache entries (consensus keeps the recent ones) and does not repair itself.
+//! A damaged region remains until its segment is released.
 
 mod configurations;
 pub(crate) mod layout;
@@ -63,13 +63,13 @@ pub struct Journal {
     cluster: ClusterId,
     member: MemberId,
     segment_size: u64,
-    /// What is kept for others may take so much, in bytes.
+    /// Maximum number of bytes retained only for followers.
     retained_size: u64,
-    /// In order; the last is written to.
+    /// The segments in order. The last one is active.
     segments: Vec<Segment>,
-    /// Where the entries are, in order, without gaps, from `released` to `last`.
+    /// Locations of the entries from `released` to `last`, in order and without gaps.
     runs: VecDeque<Run>,
-    /// Released segments to be used again.
+    /// Released segment files kept for reuse.
     spares: Vec<String>,
     hard_state: HardState,
     /// Sequence of the last batch.
@@ -77,36 +77,36 @@ pub struct Journal {
     /// Batches up to this one are durable. Invariant: `synced <= sequence`.
     synced: u64,
     released: Position,
-    /// False: what is before `released` was damaged, and may never have been released.
+    /// False if the log before `released` was damaged, and so may never have been released.
     is_base_released: bool,
     last: Position,
-    /// Segments and batches say that the log was durable up to here once; over `last` as long as
-    /// damage is not repaired.
+    /// The index up to which the log was once durable, according to segment and batch headers.
+    /// Exceeds `last` until damage is repaired.
     attested: Index,
     configurations: Configurations,
-    /// Where the next batch goes in the last segment.
+    /// Offset of the next batch in the last segment.
     end: u64,
     /// Size of the last segment's file.
     filled: u64,
-    /// What of it is durable.
+    /// The durable part of `filled`.
     filled_durably: u64,
-    /// The last batch, and the zeroes behind it. The next one takes the same memory.
+    /// Buffer for the last batch and its trailing zeroes. Reused for the next batch.
     batch: Writer,
-    /// The disk is nearly full: nothing is kept that only might be of use.
+    /// Whether the disk is nearly full, in which case no optional data is retained.
     is_scarce: bool,
-    /// Entries that were acknowledged may be missing at its end, and a vote.
+    /// Whether acknowledged entries at the tail, and a vote, may be lost.
     has_lost_end: bool,
     failure: Option<DiskError>,
 }
 
-/// One segment that is kept.
+/// A retained segment.
 #[derive(Debug)]
 struct Segment {
     number: u64,
     file: Box<dyn DiskFile>,
-    /// The log's position before it; `None` if its header is not believed or void.
+    /// The log position before the segment, or `None` if its header is invalid or void.
     prev: Option<Position>,
-    /// The least index that something in it follows: earlier segments end there at the latest.
+    /// The lowest `prev` index in the segment. Entries beyond it in earlier segments are void.
     floor: Index,
 }
 
@@ -115,7 +115,7 @@ struct Segment {
 struct Run {
     first: Index,
     last: Index,
-    /// Last index in the batch; over `last` where the log was truncated since.
+    /// Last index in the batch. Exceeds `last` if the log has since been truncated.
     batch_last: Index,
     /// Term of the entry at `batch_last`.
     batch_last_term: Term,
@@ -131,8 +131,8 @@ impl Journal {
         self.released
     }
 
-    /// Whether all up to [`Journal::released`] is certainly committed: only that is released, but a
-    /// journal whose beginning is damaged begins later.
+    /// Whether everything up to [`Journal::released`] is certainly committed. Only committed
+    /// entries are released, but a journal with a damaged start begins at a later position.
     pub(crate) fn is_base_committed(&self) -> bool {
         self.is_base_released || self.released.index <= self.hard_state.commit
     }
@@ -143,14 +143,14 @@ impl Journal {
         self.last
     }
 
-    /// The configuration in force at [`Journal::released`], if that is known; names and addresses
-    /// may be missing in it.
+    /// The configuration in effect at [`Journal::released`], if known. It may lack names and
+    /// addresses.
     #[must_use]
     pub fn base_members(&self) -> Option<&Members> {
         self.configurations.base()
     }
 
-    /// `members` are in force at `index`, as the table says.
+    /// Records that, according to the table, `members` is in effect at `index`.
     pub(crate) fn learn_members(&mut self, index: Index, members: &Members) {
         if self.released.index <= index {
             self.configurations.learn(index, members);
@@ -163,40 +163,40 @@ impl Journal {
         self.hard_state
     }
 
-    /// The log was durable here up to this index once. Over [`Journal::last`] as long as damage has
-    /// not been repaired from peers: then only a log as long lets a truncation lower it again.
+    /// The index up to which the local log was once durable. Exceeds [`Journal::last`] until peers
+    /// have repaired any damage. A truncation can lower it only once the log has reached it again.
     #[must_use]
     pub fn attested(&self) -> Index {
-        // What is committed was durable, here or elsewhere: it is owed either way.
+        // Committed entries were durable here or on a peer. The log must contain them either way.
         self.attested.max(self.hard_state.commit)
     }
 
-    /// The end of the journal is lost, and with it perhaps a vote. Only with
-    /// [`crate::Options::accepts_lost_end`] is such a journal opened, and only to be read.
+    /// Whether the journal has lost its tail, and possibly a vote. Such a journal can be opened
+    /// only with [`crate::Options::accepts_lost_end`], and is read-only.
     #[must_use]
     pub fn has_lost_end(&self) -> bool {
         self.has_lost_end
     }
 
-    /// A part of the log that was durable is not there.
+    /// Whether a part of the log that was once durable is missing.
     fn is_incomplete(&self) -> bool {
         self.last.index < self.attested()
     }
 
-    /// Whether what was written at `index` or later is known to be missing: then what came after it
-    /// has told the hard state.
+    /// Whether entries at or after `index` are known to be missing. If so, later batches have
+    /// supplied the hard state.
     pub(crate) fn misses(&self, index: Index) -> bool {
         self.last.index < self.attested && index <= self.attested
     }
 
-    /// Whether the log has, or begins after, this position.
+    /// Whether the log contains this position or begins directly after it.
     pub(crate) fn holds(&self, position: Position) -> Result<bool, Damage> {
         let index = position.index;
         let within = self.released.index <= index && index <= self.last.index;
         Ok(within && self.term_at(index)? == position.term)
     }
 
-    /// The file that is written to.
+    /// Path of the active segment.
     pub(crate) fn path(&self) -> String {
         self.segments.last().map_or_else(|| DIR.into(), |active| segment_path(active.number))
     }
@@ -204,11 +204,11 @@ impl Journal {
     /// Writes one batch. It is durable after the next [`Journal::sync`].
     ///
     /// # Errors
-    /// What the disk reports; then the journal refuses all further use.
+    /// Disk errors, after which the journal rejects all further use.
     ///
     /// # Panics
-    /// When the entries do not follow the log, the truncation reaches what is released, or the hard
-    /// state goes back.
+    /// When the entries do not follow the log, the truncation reaches released entries, or the hard
+    /// state regresses.
     pub fn append(&mut self, write: &Write) -> Result<(), DiskError> {
         self.refuse_if_failed("append")?;
         let result = self.try_append(write);
@@ -222,8 +222,8 @@ impl Journal {
             self.rotate()?;
         }
         let prev = self.follow(write)?;
-        // A leader only truncates what was never committed. But as long as part of the log is
-        // missing, what is truncated may be something that the missing part had already replaced.
+        // A leader only truncates uncommitted entries. But while part of the log is missing, the
+        // truncated entries may be ones that the missing part had already replaced.
         let truncates = prev.index < self.last.index && !self.is_incomplete();
         let attested = if truncates { self.attested.min(prev.index) } else { self.attested };
         let entry_count = u32::try_from(write.entries.len()).expect("a batch has few entries");
@@ -242,8 +242,8 @@ impl Journal {
         let active = self.segments.last_mut().expect("segments are never empty");
         encode_batch(active.number, self.end, &mut header, &write.entries, &mut self.batch);
         assert!(self.batch.len() as u64 == size, "the size of a batch is known beforehand");
-        // Zeroes ahead of the log, in the same write: later turns then change no file size, which
-        // makes their syncs cheaper, and what lies behind the last batch is known.
+        // Preallocate with zeroes in the same write. Later turns then do not change the file size,
+        // which makes their syncs cheaper, and the bytes after the last batch are known.
         if self.filled < self.end + size {
             let step = (self.end + size).next_multiple_of(FILL_BYTES).min(self.segment_size);
             self.filled = step.max(self.end + size);
@@ -252,7 +252,7 @@ impl Journal {
         }
         active.file.write_at(self.end, self.batch.as_slice())?;
         if 2 * FILL_BYTES < self.batch.len() as u64 {
-            // Memory that only a large batch needs is not kept.
+            // Free the oversized buffer after a large batch.
             self.batch = Writer::new();
         }
         active.floor = active.floor.min(prev.index);
@@ -286,7 +286,7 @@ impl Journal {
         }
     }
 
-    /// What the entries of `write` follow, checked.
+    /// Returns the position that precedes the entries of `write`, and checks that they follow it.
     fn follow(&self, write: &Write) -> Result<Position, DiskError> {
         let prev = match write.truncate_from {
             Some(from) if from <= self.last.index => {
@@ -309,8 +309,8 @@ impl Journal {
     /// Makes everything appended so far durable.
     ///
     /// # Errors
-    /// What the disk reports; then nothing is known about what is durable, the journal refuses all
-    /// further use, and the process must end.
+    /// Disk errors. It is then unknown what is durable, the journal rejects all further use, and
+    /// the process must exit.
     pub fn sync(&mut self) -> Result<(), DiskError> {
         self.refuse_if_failed("sync")?;
         let result = self.try_sync();
@@ -331,7 +331,7 @@ impl Journal {
         self.segments.last().expect("segments are never empty")
     }
 
-    /// Begins a new segment after the log as it is.
+    /// Syncs the active segment and starts a new one at the end of the log.
     fn rotate(&mut self) -> Result<(), DiskError> {
         self.try_sync()?;
         self.go_on_in_new_segment()
@@ -376,12 +376,12 @@ impl Journal {
         Ok(())
     }
 
-    /// Forgets the log and begins a new one after `position`, once a snapshot of it is installed;
-    /// `members` are in force there, if that is known. Durable when it returns; a crash leaves the
-    /// old log or the new one. Ends an install.
+    /// Discards the log and starts a new one after `position`, which completes the install of a
+    /// snapshot at that position. `members` is the configuration there, if known. The reset is
+    /// durable on return, and a crash leaves either the old log or the new one.
     ///
     /// # Errors
-    /// What the disk reports; then the journal refuses all further use.
+    /// Disk errors, after which the journal rejects all further use.
     pub fn reset(
         &mut self,
         position: Position,
@@ -412,12 +412,12 @@ impl Journal {
         clear_mark(&*self.disk)
     }
 
-    /// Something outside the journal shows that its end is lost.
+    /// Marks the tail as lost, based on evidence from outside the journal.
     pub(crate) fn set_end_lost(&mut self) {
         self.has_lost_end = true;
     }
 
-    /// The log is empty from now on, and begins after `position`. Changes nothing on the disk.
+    /// Empties the log in memory, so that it begins after `position`. Does not write to disk.
     pub(crate) fn forget_log(
         &mut self,
         position: Position,
@@ -433,9 +433,10 @@ impl Journal {
         self.runs.clear();
     }
 
-    /// What the new log owes. Where the old log had another entry at `position`, all after it was
-    /// never committed (Raft §5.3, log matching). Else entries over it may have been acknowledged
-    /// and counted: the server must not vote before it has them again.
+    /// The attested index after a reset to `position`. If the old log had a conflicting entry
+    /// there, nothing after it was ever committed (Raft §5.3, log matching). Otherwise later
+    /// entries may have been acknowledged and counted, and the server must not vote until it has
+    /// them again.
     fn attested_after_reset(&self, position: Position) -> Index {
         let held = self.released.index < position.index && position.index <= self.last.index;
         let conflicts = held
@@ -444,27 +445,28 @@ impl Journal {
         if conflicts {
             return position.index;
         }
-        // Of a log that is given up as a whole the end was durable, whether attested or not.
+        // If the whole log is discarded, its last entry was durable, whether attested or not.
         let given_up =
             if position.index < self.released.index { self.last.index } else { Index::ZERO };
         self.attested.max(position.index).max(given_up)
     }
 
-    /// Writes down the data directories of the peers that were met, durably.
+    /// Persists the data directory ids of known peers.
     ///
     /// # Errors
-    /// What the disk reports; then the journal refuses all further use.
+    /// Disk errors, after which the journal rejects all further use.
     pub fn remember(&mut self, peers: &Directories) -> Result<(), DiskError> {
         self.refuse_if_failed("remember")?;
         let result = write_peers(&*self.disk, self.cluster, peers);
         self.remember_failure(result)
     }
 
-    /// Entries `first..=last` as long as they follow `prev`, at least one, and no more than
-    /// `size_bytes_max` beyond it. `None` when they are released, not there, or follow another.
+    /// Reads the entries `first..=last`, which must follow `prev`. Returns at least one entry, and
+    /// further ones only within `size_bytes_max`. Returns `None` if they are released, are absent,
+    /// or do not follow `prev`.
     ///
     /// # Errors
-    /// [`Damage`] when they cannot be read or believed.
+    /// [`Damage`] when the entries are unreadable or corrupt.
     pub fn read(
         &self,
         prev: Position,
@@ -497,7 +499,7 @@ impl Journal {
         Ok(Some(found))
     }
 
-    /// Term of the entry at `index`, which is at or over `released` and at or below `last`.
+    /// Term of the entry at `index`, where `released <= index <= last`.
     pub(crate) fn term_at(&self, index: Index) -> Result<Term, Damage> {
         if index == self.released.index {
             return Ok(self.released.term);
@@ -516,7 +518,7 @@ impl Journal {
         Ok(entry.expect("a run's entries were checked").term)
     }
 
-    /// The live entries of a run, checked.
+    /// Reads and verifies the live entries of a run.
     fn read_run(&self, run: &Run) -> Result<Vec<Entry>, Damage> {
         let at = self.segments.partition_point(|segment| segment.number < run.segment);
         let segment = &self.segments[at];
@@ -553,7 +555,7 @@ impl Journal {
         }
     }
 
-    /// After a failure, the journal refuses all further use.
+    /// Records a failure, after which the journal rejects all further use.
     fn remember_failure<T>(&mut self, result: Result<T, DiskError>) -> Result<T, DiskError> {
         if let Err(error) = &result {
             self.failure = Some(error.clone());
@@ -562,7 +564,7 @@ impl Journal {
     }
 }
 
-/// Forgets what lies over `index`.
+/// Drops all entries after `index` from `runs`.
 fn truncate_runs(runs: &mut VecDeque<Run>, index: Index) {
     while runs.back().is_some_and(|run| index < run.first) {
         runs.pop_back();

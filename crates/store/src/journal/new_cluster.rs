@@ -1,10 +1,10 @@
-//! A segment that begins the log anew for another cluster, written aside and whole.
+//! Stages a single segment that holds the complete log of a new cluster.
 //!
-//! Why one segment: it gets its name by one rename, so that the journal is either the old one or
-//! the new one. It is a reset, so whatever earlier segments say, of the old cluster, is void.
+//! A single segment is activated by one rename, so the journal is either the old one or the new
+//! one. The segment is a reset, so the old cluster's earlier segments become void.
 //!
-//! Invariant: its last batch attests all before it, so that damage to any of its entries is seen as
-//! damage and never cut as a torn tail.
+//! Invariant: the last batch attests all earlier ones, so damage to any entry is detected as damage
+//! and never truncated as a torn tail.
 
 use kvraft_base::{
     ClusterId, Disk, DiskError, Entry, HardState, Index, MemberId, Position, Writer,
@@ -19,24 +19,24 @@ use super::{
     newest,
 };
 
-/// What the log of a directory that becomes that of a new cluster is.
+/// The log of a directory that is being converted to a new cluster.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NewLog<'a> {
     pub(crate) cluster: ClusterId,
     pub(crate) member: MemberId,
-    /// What the first entry follows: where the table ends.
+    /// The position before the first entry, which is the table's applied position.
     pub(crate) prev: Position,
     pub(crate) hard_state: HardState,
-    /// All that follows `prev`.
+    /// All entries after `prev`.
     pub(crate) entries: &'a [Entry],
 }
 
 impl Journal {
-    /// Writes a segment that holds all of `log`, under a name that nobody looks for; returns its
-    /// number. It is durable, and does nothing before [`name_new_cluster_segment`].
+    /// Writes all of `log` to a segment with a staging name, and returns the segment number. The
+    /// segment is durable, but has no effect until [`name_new_cluster_segment`] is called.
     pub(crate) fn write_new_cluster_segment(&self, log: NewLog<'_>) -> Result<u64, DiskError> {
         let last = self.segments.last().map_or(0, |last| last.number);
-        // Later ones than those that are left may have been there.
+        // Segments later than the remaining ones may have existed.
         let segment = last.max(newest::read(&*self.disk)?) + 1;
         let header = SegmentHeader {
             cluster: log.cluster,
@@ -47,7 +47,7 @@ impl Journal {
             sequence: self.sequence,
             attested: log.prev.index,
             hard_state: log.hard_state,
-            // Its last entry names the only one that is to count.
+            // The only configuration that applies is in the log's last entry.
             members: None,
             file_size: 0,
         };
@@ -76,7 +76,7 @@ impl Journal {
     }
 }
 
-/// Gives the segment its name, durably, unless it has it already.
+/// Durably renames the staged segment into place, unless that was already done.
 pub(crate) fn name_new_cluster_segment(disk: &dyn Disk, segment: u64) -> Result<(), DiskError> {
     let aside = new_cluster_segment_path(segment);
     let name = aside.rsplit('/').next().expect("a path has a last part");
@@ -87,14 +87,14 @@ pub(crate) fn name_new_cluster_segment(disk: &dyn Disk, segment: u64) -> Result<
     newest::write(disk, segment)
 }
 
-/// Where the next batch goes, and what it follows.
+/// Encodes consecutive batches, tracking the next offset and the preceding position.
 struct Batches {
     segment: u64,
     offset: u64,
     sequence: u64,
     prev: Position,
     hard_state: HardState,
-    /// The last one.
+    /// The most recently encoded batch.
     bytes: Writer,
 }
 
@@ -104,7 +104,7 @@ impl Batches {
             body_size: 0,
             body_sum: 0,
             sequence: self.sequence + 1,
-            // The file is synced before it has its name: each batch vouches for those before it.
+            // The file is synced before its rename, so each batch attests the earlier ones.
             synced: self.sequence,
             attested: self.prev.index,
             hard_state: self.hard_state,
@@ -121,7 +121,7 @@ impl Batches {
     }
 }
 
-/// How many entries the next batch takes: at least one, and no more than its bound allows.
+/// Number of entries for the next batch: as many as fit the size limit, but at least one.
 fn batch_length(entries: &[Entry]) -> usize {
     let mut size = 0;
     let fits = |entry: &&Entry| {
@@ -131,7 +131,7 @@ fn batch_length(entries: &[Entry]) -> usize {
     entries.iter().take_while(fits).count().max(1)
 }
 
-/// Checks that `entries` follow `prev` as a log does.
+/// Checks that `entries` form a valid log after `prev`.
 ///
 /// # Panics
 /// When they do not.
@@ -147,5 +147,5 @@ pub(crate) fn check_log(prev: Position, hard_state: HardState, entries: &[Entry]
     assert!(Index::ZERO < before.index, "the log of a new cluster has at least its configuration");
 }
 
-/// Entries of one batch, bounded as a turn of a server is.
+/// Maximum size of the entries in one batch, like the limit on a server's turn.
 const BATCH_SIZE_BYTES_MAX: usize = 1024 * 1024;

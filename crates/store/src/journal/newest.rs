@@ -1,13 +1,12 @@
-//! The number of the newest segment, in a file beside the segments.
+//! A file in the journal directory that records the number of the newest segment.
 //!
-//! Why: nothing in an older segment says that there is a later one, so that a journal whose last
-//! file is missing would look whole, with an earlier end and perhaps an earlier vote.
+//! A segment does not record that it has a successor. Without this file, a journal that has lost
+//! its last segment would look complete, with a shorter log and possibly an outdated vote.
 //!
-//! Layout: magic, number, CRC-32C of both. It lies in one sector, which a disk writes or does not
-//! write, and is written over in place.
+//! Layout: magic, number, CRC-32C of both. It fits in one sector, which a disk writes atomically,
+//! and is overwritten in place.
 //!
-//! Invariant: the number is that of a segment that is there, durably; a crash may leave the one
-//! before it.
+//! Invariant: the recorded segment exists durably. A crash may leave the previous segment's number.
 
 use bytes::Bytes;
 use kvraft_base::{Disk, DiskError, Reader, Writer};
@@ -26,7 +25,7 @@ fn path() -> String {
     format!("{DIR}/{NAME}")
 }
 
-/// Says durably that this segment is there.
+/// Durably records that this segment exists.
 pub(super) fn write(disk: &dyn Disk, segment: u64) -> Result<(), DiskError> {
     let mut writer = Writer::with_capacity(SIZE_BYTES);
     writer.u64(MAGIC).u64(segment);
@@ -39,7 +38,7 @@ pub(super) fn write(disk: &dyn Disk, segment: u64) -> Result<(), DiskError> {
     if is_new { disk.sync_dir(DIR) } else { Ok(()) }
 }
 
-/// The least number that the newest segment must have: 0 if nothing says so.
+/// Returns a lower bound on the newest segment's number, or 0 if none is recorded.
 pub(super) fn read(disk: &dyn Disk) -> Result<u64, DiskError> {
     let Some(file) = found(disk.open(&path()))? else { return Ok(0) };
     if file.size()? != SIZE_BYTES as u64 {

@@ -1,22 +1,22 @@
-//! Recovery of the journal: which bytes are the log, and what the log once was.
+//! Journal recovery: determines which bytes form the log, and how far the log once reached.
 //!
-//! Segments are replayed in order. A batch is believed if its checksums match, its sequence
-//! follows, and the log ends where it says it did. Where that breaks, either nothing later was
-//! durable (a torn tail, cut) or something later attests the missing part (damage): then the log is
-//! *stopped* there, while later batches still tell the hard state and up to where the log was
-//! durable. A later batch that follows a position the stopped log has makes it whole again. Of a
-//! log that stays stopped the end is dropped which the missing part may have cut: else an entry
-//! that was replaced long ago could be taken for committed.
+//! Segments are replayed in order. A batch is accepted if its checksums match, its sequence is the
+//! next one, and the log ends at its `prev`. If a check fails, either nothing later was durable (a
+//! torn tail, which is truncated) or later data attests the missing part (damage). On damage, the
+//! log is *stopped* at that point, while later batches still supply the hard state and the attested
+//! index. A later batch whose `prev` is in the stopped log resumes it. If the log remains stopped,
+//! recovery drops the suffix that the missing part may have truncated. Otherwise an entry that was
+//! replaced long ago could be mistaken for a committed one.
 //!
-//! What the table has is not missed: the log then begins after the damage. That it leads to where
-//! the table ends shows that it is the right one, which the caller checks.
+//! Damage to entries that the table covers is harmless: the log then begins after the damage. The
+//! caller verifies that this is the right log by checking that it reaches the table's position.
 //!
-//! Why the two cases must be told apart: Alagappan et al., "Protocol-Aware Recovery for
-//! Consensus-Based Storage", FAST 2018.
+//! For why torn tails and damage must be distinguished, see Alagappan et al., "Protocol-Aware
+//! Recovery for Consensus-Based Storage", FAST 2018.
 //!
-//! A cut or stopped log goes on in a new segment, whose header says which of the earlier batches
-//! count. So nothing is overwritten, what was cut or damaged can never be believed later, and a
-//! crash in the middle of recovery changes nothing.
+//! A truncated or stopped log continues in a new segment, whose header states which earlier batches
+//! are valid. Thus nothing is overwritten, truncated or damaged data is never accepted later, and a
+//! crash during recovery changes nothing.
 
 use kvraft_base::{ClusterId, Disk, DiskError, DiskErrorKind, Index, MemberId};
 
@@ -50,7 +50,7 @@ pub(crate) fn recover(
         leftovers => leftovers?,
     };
     leftovers.into_iter().for_each(|path| notes.push(Note::LeftoverRemoved { path }));
-    // What a killed process wrote may be visible and still not durable.
+    // Writes of a killed process may be visible but not yet durable.
     disk.sync_dir(DIR)?;
     let plan = plan(disk, identity)?;
     check_newest(disk, &plan, options, notes)?;
@@ -72,7 +72,7 @@ pub(crate) fn recover(
     write_again(&journal, replay.unproven)?;
     journal.segments.last().map_or(Ok(()), |active| active.file.sync())?;
     journal.has_lost_end = notes.iter().any(|note| matches!(note, Note::EndLost { .. }));
-    // A new segment would be whole, and the next start would not see the loss.
+    // A new segment would be intact, and would hide the loss from the next start.
     if replay.needs_segment && !journal.has_lost_end {
         journal.go_on_in_new_segment()?;
     }
@@ -80,7 +80,7 @@ pub(crate) fn recover(
     Ok(journal)
 }
 
-/// A segment that was there is missing: with it the end of the log, and perhaps a vote.
+/// Checks that the newest segment exists. If not, the log's tail and possibly a vote are lost.
 fn check_newest(
     disk: &dyn Disk,
     plan: &[Planned],
@@ -96,7 +96,8 @@ fn check_newest(
     accept_loss(error, options, notes)
 }
 
-/// The newest segment is shorter than it was when it was synced: no torn write does that.
+/// Checks that the newest segment is no shorter than at its last sync. A torn write cannot shrink
+/// it.
 fn check_size(found: &Scan, options: &Options, notes: &mut Vec<Note>) -> Result<(), OpenError> {
     let of_header = found.header.as_ref().map_or(0, |header| header.file_size);
     let of_batches = found.parts.iter().map(|part| match part {
@@ -115,7 +116,8 @@ pub(crate) fn end_lost(path: impl Into<String>, detail: impl Into<String>) -> Op
     OpenError::HardStateLost { path: path.into(), detail: detail.into() }
 }
 
-/// Notes that the end of the journal is lost, if who opens it accepts that.
+/// Turns a lost journal tail into a note if `options` accepts the loss. Otherwise returns the
+/// error.
 pub(crate) fn accept_loss(
     error: OpenError,
     options: &Options,
@@ -130,12 +132,13 @@ pub(crate) fn accept_loss(
     }
 }
 
-/// Writes the batches from `offset` on once more, as they are: those that no later batch attests.
+/// Rewrites the batches from `offset` on, unchanged. These are the ones that no later batch
+/// attests.
 ///
-/// A sync that failed in an earlier process may have marked them clean in the system's cache, where
-/// a read finds them though they are not on the disk; a sync alone would then have nothing to do.
-/// Written again they are dirty, whatever came before. All of it lies in whole sectors that get the
-/// bytes they have, so that it may be cut short anywhere.
+/// A failed sync in an earlier process may have marked their pages clean in the page cache. Reads
+/// then return them although they are not on disk, and another sync would do nothing. Rewriting
+/// makes the pages dirty again. The write covers whole sectors with their existing bytes, so it can
+/// safely be interrupted anywhere.
 fn write_again(journal: &Journal, offset: Option<u64>) -> Result<(), DiskError> {
     let Some(offset) = offset else { return Ok(()) };
     let size = usize::try_from(journal.end - offset).expect("segments fit in memory");
@@ -166,16 +169,17 @@ pub(crate) fn list_segments(disk: &dyn Disk) -> Result<Vec<u64>, DiskError> {
     Ok(numbers)
 }
 
-/// What to do with a segment.
+/// The replay plan for one segment.
 pub(super) struct Planned {
     pub(super) number: u64,
-    /// Nothing in it counts.
+    /// Whether the whole segment is ignored.
     void: bool,
-    /// Batches over this sequence do not count, because a later segment says so.
+    /// Batches above this sequence are ignored, because a later segment's header voids them.
     bound: u64,
 }
 
-/// Reads all headers: who they belong to, where the newest reset is, and how much of each counts.
+/// Reads the segment headers to check their owner, find the newest reset, and determine how much of
+/// each segment is valid.
 fn plan(disk: &dyn Disk, identity: &Identity) -> Result<Vec<Planned>, OpenError> {
     let mut planned = Vec::new();
     let mut bound = u64::MAX;
@@ -197,7 +201,7 @@ fn plan(disk: &dyn Disk, identity: &Identity) -> Result<Vec<Planned>, OpenError>
     Ok(planned)
 }
 
-/// The header of a segment, if it is believed; checks whose it is.
+/// Reads a segment header and checks its owner. Returns `None` if the header is damaged.
 fn read_header(
     disk: &dyn Disk,
     number: u64,

@@ -1,38 +1,38 @@
-//! What the journal lets go of: whole segments at its beginning.
+//! Releases whole segments from the start of the journal.
 //!
-//! Why bytes and not only entries are counted: an entry may have a few bytes or more than a
-//! megabyte, and a disk knows bytes.
+//! Retention is limited in bytes as well as entries, because an entry can range from a few bytes to
+//! over a megabyte, and disk space is measured in bytes.
 //!
 //! Invariants:
-//! - what is needed stays, whatever it takes;
-//! - what may only be of use stays within its bound, the newest of it first, and not at all on a
-//!   disk that is nearly full;
-//! - each removal is durable before the next: a hole in the middle would look like damage.
+//! - required entries are retained, regardless of their size;
+//! - optional entries are retained within a size limit, newest first, and not at all on a nearly
+//!   full disk;
+//! - each removal is durable before the next, because a gap in the middle would look like damage.
 
 use kvraft_base::{DiskError, Index, Position};
 use serde::{Deserialize, Serialize};
 
 use super::{Journal, Segment, layout::DIR, segment_path, spare_path};
 
-/// What of the log must stay, and what may.
+/// Bounds on the required and optional parts of the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Needs {
-    /// Entries after this are needed: for this server's next start, or by a follower that receives
-    /// a snapshot.
+    /// Entries after this index are required, for this server's next start or by a follower that is
+    /// receiving a snapshot.
     pub after: Index,
-    /// Entries after this and up to `after` may be of use to followers that are a little behind.
-    /// They stay within [`crate::Options::retained_size_bytes`].
+    /// Entries after this index and up to `after` are optional, and may help slightly lagging
+    /// followers. They are limited by [`crate::Options::retained_size_bytes`].
     pub useful_after: Index,
-    /// The disk is nearly full: segments are small, and no file is kept to be used again.
+    /// Whether the disk is nearly full. If so, segments are small and no file is kept for reuse.
     pub is_scarce: bool,
 }
 
 impl Journal {
-    /// Gives up what nobody needs, and of what may only be of use the oldest, as far as that takes
-    /// more than its bound. Returns what the log now begins after.
+    /// Releases unneeded entries, and the oldest optional entries that exceed the retention limit.
+    /// Returns the position after which the log now begins.
     ///
     /// # Errors
-    /// What the disk reports; then the journal refuses all further use.
+    /// Disk errors, after which the journal rejects all further use.
     pub fn trim(&mut self, needs: Needs) -> Result<Position, DiskError> {
         self.refuse_if_failed("release")?;
         let result = self.try_trim(needs);
@@ -51,9 +51,10 @@ impl Journal {
         Ok(self.released)
     }
 
-    /// How many of the oldest segments go, and where the rest begins.
+    /// Returns the number of oldest segments to release, and the position before the remaining log.
     fn surplus(&self, needs: Needs) -> Result<Option<(usize, Position)>, DiskError> {
-        // What lies behind the needs if the journal begins with the segment `first`.
+        // `behind` is the number of optional bytes retained if the journal begins with segment
+        // `first`.
         let (mut first, mut behind) = self.place_after(needs.after);
         let mut chosen = None;
         for (count, prev) in self.borders(needs.after) {
@@ -71,9 +72,9 @@ impl Journal {
         Ok(chosen.filter(|_| self.retained_size < behind))
     }
 
-    /// Where the log may begin, newest first: segments before which nothing over `upto` is. A
-    /// border below which a later segment truncated cannot be the log's beginning, nor one before
-    /// the present beginning, which may be in the middle of a segment that is damaged.
+    /// Segment boundaries at or before `upto` at which the log may begin, newest first. Excludes a
+    /// boundary below which a later segment truncated the log. Also excludes any boundary before
+    /// the current start, which may be in the middle of a damaged segment.
     fn borders(&self, upto: Index) -> impl Iterator<Item = (usize, Position)> {
         let mut floor = Index(u64::MAX);
         self.segments.iter().enumerate().skip(1).rev().filter_map(move |(at, segment)| {
@@ -84,13 +85,14 @@ impl Journal {
         })
     }
 
-    /// What the files of these segments take.
+    /// Total file size of the segments `first..end`.
     fn size_between(&self, first: usize, end: usize) -> Result<u64, DiskError> {
         let segments = self.segments.get(first..end).unwrap_or_default();
         segments.iter().map(|segment| segment.file.size()).sum()
     }
 
-    /// Which segment has the first entry over `index`, and where in it; the end if there is none.
+    /// The segment and offset of the first entry after `index`, or the journal's end if there is
+    /// none.
     fn place_after(&self, index: Index) -> (usize, u64) {
         let at = self.runs.partition_point(|run| run.last <= index);
         let Some(run) = self.runs.get(at) else {
@@ -111,7 +113,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Removes a segment or keeps its file for later.
+    /// Removes a segment or keeps its file for reuse.
     fn retire(&mut self, segment: Segment) -> Result<(), DiskError> {
         let path = segment_path(segment.number);
         let is_wanted = !self.is_scarce && self.spares.len() < SPARES_MAX;
@@ -125,7 +127,8 @@ impl Journal {
         self.disk.sync_dir(DIR)
     }
 
-    /// Ends the present segment when much of it is of no use any more: only whole ones can go.
+    /// Rotates the active segment if much of it is obsolete, since only whole segments can be
+    /// released.
     fn close_surplus(&mut self, upto: Index) -> Result<(), DiskError> {
         let (segment, offset) = self.place_after(upto);
         let is_active = segment + 1 == self.segments.len();
@@ -142,13 +145,13 @@ impl Journal {
         self.disk.sync_dir(DIR)
     }
 
-    /// The present segment is closed before it grows over this.
+    /// The current size limit of the active segment.
     pub(super) fn segment_size_now(&self) -> u64 {
         let most = if self.is_scarce { SEGMENT_BYTES_SCARCE } else { u64::MAX };
         self.segment_size.min(most)
     }
 
-    /// What the entries over `index` take here, in bytes.
+    /// Size in bytes of the batches that hold the entries after `index`.
     #[must_use]
     pub fn size_after(&self, index: Index) -> u64 {
         let at = self.runs.partition_point(|run| run.last <= index);
@@ -158,5 +161,5 @@ impl Journal {
 
 /// Size of a segment while the disk is nearly full.
 const SEGMENT_BYTES_SCARCE: u64 = 4 * 1024 * 1024;
-/// Released segments kept for use: one is begun at a time.
+/// Maximum number of released segments kept for reuse. Only one segment is started at a time.
 const SPARES_MAX: usize = 1;

@@ -1,4 +1,4 @@
-//! The log as its segments tell it, replayed one after the other; see `recover` for the rules.
+//! Rebuilds the log by replaying its segments in order. See `recover` for the rules.
 
 use std::collections::VecDeque;
 
@@ -13,47 +13,47 @@ use super::{
 };
 use crate::{Identity, Note, OpenError, Options};
 
-/// Why a log stops before what is attested.
+/// The reason why a log stops before its attested index.
 struct LogStop {
     path: String,
     offset: u64,
     detail: String,
-    /// What was known to be committed before the first batch that is missing.
+    /// The commit index known before the first missing batch.
     commit: Index,
-    /// Up to here the log is what it was before the last batch that is missing. What comes after
-    /// may have been cut by those, and something else agreed on in its place.
+    /// The index up to which the log is unaffected by the missing batches. They may have truncated
+    /// later entries, and others may have been committed in their place.
     trusted: Index,
 }
 
-/// The log as it comes out of replaying segments.
+/// The state of the log during segment replay.
 #[derive(Default)]
 pub(super) struct JournalReplay {
-    /// The table has everything up to here.
+    /// The table covers all entries up to this index.
     covered: Index,
     begun: bool,
-    /// What is before the log has been released, as far as can be told: segments that are gone were
-    /// removed. It is not certain where one is there and its beginning cannot be read.
+    /// Whether the entries before the log were released, assuming that absent segments were removed
+    /// on purpose. False if an earlier segment exists but its start is unreadable.
     is_base_released: bool,
     released: Position,
     /// Terms of the entries after `released`.
     terms: Vec<Term>,
     configurations: Configurations,
     runs: VecDeque<Run>,
-    /// Border and floor of each replayed segment.
+    /// Number, preceding position and floor of each replayed segment.
     segments: Vec<(u64, Option<Position>, Index)>,
     hard_state: HardState,
     attested: Index,
-    /// The last batch that is part of the log.
+    /// Sequence of the last batch that is part of the log.
     sequence: u64,
-    /// The last batch whose hard state was taken.
+    /// Sequence of the last batch whose hard state was applied.
     seen: u64,
-    /// Where the log ended after the last batch seen, whether or not all of it is here.
+    /// The log's last index after the last batch seen, even if some entries are missing.
     logical_last: Index,
-    /// Why the log stops before what is attested.
+    /// The reason why the log stops before its attested index.
     stop: Option<LogStop>,
-    /// Where the log ends in the newest segment.
+    /// Offset of the log's end in the newest segment.
     end: u64,
-    /// Where its first batch begins of which no later one says that it was durable.
+    /// Offset in the newest segment of the first batch that no later batch attests as durable.
     pub(super) unproven: Option<u64>,
     pub(super) needs_segment: bool,
     pub(super) notes: Vec<Note>,
@@ -120,8 +120,8 @@ impl JournalReplay {
         self.logical_last = header.prev.index;
     }
 
-    /// Without its header a segment still has batches, the first of which may be gone; without any,
-    /// if it is the newest, the hard state is lost.
+    /// Handles a segment with a damaged header. Its batches are still usable, although the first
+    /// may be missing. If the newest segment has no valid batch, the hard state is lost.
     fn apply_damaged_header(
         &mut self,
         found: &Scan,
@@ -151,7 +151,8 @@ impl JournalReplay {
 
     fn apply_batches(&mut self, found: Scan, bound: u64, newest: bool) {
         let Scan { segment, path, parts, .. } = found;
-        // What the batches after a gap say was durable; in an older segment everything was.
+        // The last sequence that any batch, even after a gap, attests as durable. In an older
+        // segment, every batch was durable.
         let synced = if newest { last_synced(&parts) } else { u64::MAX };
         let mut strange: Option<(u64, String)> = None;
         let mut is_torn = false;
@@ -194,7 +195,7 @@ impl JournalReplay {
             return;
         }
         if let Some((offset, detail)) = strange {
-            // Where no batch begins, the file's earlier life may have left that.
+            // Bytes without a batch header may be stale data in a recycled file, not a torn write.
             self.notes.extend(is_torn.then_some(Note::TornTail { path, offset, detail }));
             self.needs_segment = true;
         }
@@ -234,9 +235,9 @@ impl JournalReplay {
         self.end = offset + header.padded_size();
     }
 
-    /// Makes the log end at `prev`, if it has that; a stopped log that has it is whole again. If it
-    /// does not, and the table has all up to there, the log begins there. Else it is stopped, and
-    /// what is known not to be part of it any more is dropped.
+    /// Truncates the log to `prev` if it contains that position, which also resumes a stopped log.
+    /// Otherwise, if the table covers `prev`, the log restarts there. Failing both, stops the log,
+    /// drops the entries known to be obsolete, and returns `false`.
     fn follow(&mut self, path: &str, offset: u64, prev: Position) -> bool {
         let last = self.last();
         let has = |log: &Self| prev.index <= last.index && log.term_at(prev.index) == prev.term;
@@ -260,8 +261,9 @@ impl JournalReplay {
         true
     }
 
-    /// The log begins after `prev`. Nobody needs what was before: it was being released when the
-    /// process died, and what was left of that began above a later truncation; or the table has it.
+    /// Restarts the log after `prev`. The earlier entries are not needed: either the table covers
+    /// them, or the process died while releasing them and the remainder began above a later
+    /// truncation.
     fn rebase(&mut self, prev: Position) {
         self.released = prev;
         self.terms.clear();
@@ -270,7 +272,7 @@ impl JournalReplay {
         self.resume_log();
     }
 
-    /// The log is whole again; the damage is worth a note.
+    /// Resumes a stopped log and records the damage in a note.
     fn resume_log(&mut self) {
         if let Some(LogStop { path, offset, detail, .. }) = self.stop.take() {
             self.notes.push(Note::Damaged { path, offset, detail });
@@ -297,7 +299,7 @@ impl JournalReplay {
         self.stop.get_or_insert(LogStop { path, offset, detail, commit, trusted });
     }
 
-    /// Batches are missing: they may have cut whatever was not committed.
+    /// Handles missing batches, which may have truncated any uncommitted entry.
     fn on_gap(&mut self, path: &str, offset: u64, detail: String) {
         self.stop_log(path, offset, detail);
         let commit = self.hard_state.commit;
@@ -305,8 +307,9 @@ impl JournalReplay {
         stop.trusted = stop.trusted.min(commit).max(stop.commit);
     }
 
-    /// The log went on after an entry of this term, beyond the end of the stopped one. A leader
-    /// only appends in its term, so that all it had appended before is there still (Raft §5.3).
+    /// Extends the trusted prefix, given that the log continued after an entry of `term` beyond the
+    /// stopped log's end. A leader only appends within its term, so everything that it had appended
+    /// earlier is still valid (Raft §5.3).
     fn trust_term(&mut self, term: Term) {
         let after = self.terms.iter().rev().take_while(|other| term < **other).count();
         let index = Index(self.released.index.0 + (self.terms.len() - after) as u64);
@@ -318,7 +321,7 @@ impl JournalReplay {
         }
     }
 
-    /// Settles what the log owes.
+    /// Drops the untrusted suffix of a stopped log and finalizes the attested index.
     pub(super) fn finish(&mut self) {
         if let Some(LogStop { path, offset, detail, trusted, .. }) = self.stop.take() {
             self.truncate(trusted.clamp(self.released.index, self.last().index));
@@ -334,7 +337,7 @@ impl JournalReplay {
         }
     }
 
-    /// The journal, open at its end.
+    /// Opens the journal for appending at its end.
     pub(super) fn open_journal(
         &mut self,
         disk: &dyn Disk,
@@ -371,7 +374,7 @@ impl JournalReplay {
             configurations: std::mem::take(&mut self.configurations),
             end: self.end,
             filled,
-            // It is synced before anything is appended.
+            // The file is synced before anything is appended.
             filled_durably: filled,
             batch: Writer::new(),
             is_scarce: false,
@@ -381,7 +384,7 @@ impl JournalReplay {
     }
 }
 
-/// Up to which sequence the batches in `parts` say that everything was durable.
+/// The highest sequence that the batches in `parts` attest as durable.
 fn last_synced(parts: &[Part]) -> u64 {
     let synced = parts.iter().map(|part| match part {
         Part::Batch { header, .. } | Part::Broken { header, .. } => header.synced,

@@ -1,4 +1,4 @@
-//! Reads a whole segment and says what is in it, damaged or not, without judging it.
+//! Splits a whole segment into valid and damaged parts, without interpreting them.
 
 use bytes::Bytes;
 use kvraft_base::{Disk, DiskError, Entry};
@@ -11,15 +11,15 @@ use super::layout::{
 /// A part of a segment after its header.
 #[derive(Debug)]
 pub(crate) enum Part {
-    /// A whole batch.
+    /// A complete, valid batch.
     Batch { offset: u64, header: BatchHeader, entries: Vec<Entry> },
-    /// A batch whose header is believed and whose body is not.
+    /// A batch with a valid header and an invalid body.
     Broken { offset: u64, header: BatchHeader, detail: &'static str },
-    /// Neither a batch nor zeroes: torn, damaged, or left from the file's earlier life.
+    /// Neither a batch nor zeroes: torn, corrupt, or stale data in a recycled file.
     Unknown { offset: u64, size: u64 },
 }
 
-/// What a segment holds.
+/// The contents of a segment.
 #[derive(Debug)]
 pub(crate) struct Scan {
     pub(crate) segment: u64,
@@ -48,7 +48,7 @@ fn scan_parts(segment: u64, bytes: &Bytes) -> Vec<Part> {
     while at < bytes.len() {
         let offset = at as u64;
         let sector = &bytes[at..bytes.len().min(at + SECTOR_BYTES)];
-        // Most of a segment is not written yet: compared as a whole, it costs next to nothing.
+        // Most of a segment is still unwritten. Comparing whole sectors skips that part cheaply.
         if *sector == ZEROES[..sector.len()] {
             at += SECTOR_BYTES;
             continue;
@@ -75,5 +75,5 @@ fn scan_parts(segment: u64, bytes: &Bytes) -> Vec<Part> {
     parts
 }
 
-/// What no batch begins with.
+/// An unwritten sector. No batch begins with one.
 const ZEROES: [u8; SECTOR_BYTES] = [0; SECTOR_BYTES];

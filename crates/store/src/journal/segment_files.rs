@@ -1,4 +1,4 @@
-//! Files of segments: each is whole and on the disk before it has its name.
+//! Creates segment files. Each is complete and durable before it is renamed into place.
 
 use kvraft_base::{Disk, DiskError, DiskFile, HardState, Position};
 
@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{Identity, OpenError};
 
-/// Makes the first segment of a new data directory.
+/// Creates the first segment of a new data directory.
 pub(crate) fn create_first(
     disk: &dyn Disk,
     identity: &Identity,
@@ -33,8 +33,7 @@ pub(crate) fn create_first(
     newest::write(disk, 1)
 }
 
-/// Removes what a format that was cut short may have left; refuses when something was written
-/// since.
+/// Removes the leftovers of an interrupted format. Fails if the journal has been written to since.
 pub(crate) fn clear_unused(disk: &dyn Disk) -> Result<(), OpenError> {
     clear_leftovers(disk)?;
     refuse_used(disk)?;
@@ -56,7 +55,7 @@ pub(crate) fn refuse_used(disk: &dyn Disk) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Writes a segment beside, syncs it, and gives it its name.
+/// Writes a segment to a temporary file, syncs it, and renames it into place.
 pub(super) fn create_segment(
     disk: &dyn Disk,
     mut header: SegmentHeader,
@@ -73,8 +72,8 @@ pub(super) fn create_segment(
     name_segment(disk, header.segment, &temp)
 }
 
-/// Makes a segment of a released one. Its old batches are seeded with another segment's number, so
-/// they are never believed.
+/// Reuses a released file as a new segment. The checksums of its old batches are seeded with
+/// another segment number, so they never validate.
 pub(super) fn recycle_segment(
     disk: &dyn Disk,
     mut header: SegmentHeader,
@@ -94,9 +93,9 @@ fn name_segment(disk: &dyn Disk, number: u64, from: &str) -> Result<Box<dyn Disk
     disk.open(&path)
 }
 
-/// How far zeroes are written ahead of the log: a sync that changes the file's size or layout costs
-/// about twice as much, and now comes once in this many bytes.
+/// Preallocation step: zeroes are written this far ahead of the log. A sync that changes the file's
+/// size or layout costs about twice as much, and happens only once per step.
 pub(super) const FILL_BYTES: u64 = 1024 * 1024;
-/// Size of the first segment of a new data directory, which takes little room as long as nothing is
-/// stored. It grows with its first batch.
+/// Initial size of a new data directory's first segment. It is small so that an empty store uses
+/// little space, and grows with the first batch.
 const FIRST_BYTES: u64 = 4096;

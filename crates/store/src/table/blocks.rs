@@ -1,44 +1,47 @@
-//! The one adapter between redb and our disk: a checksum for every block, verified on every read.
+//! The redb storage backend, which adds a checksum to every block and verifies it on every read.
 //!
-//! redb checks its own checksums only when it repairs, so a flipped byte would be served as a
-//! value. Here every 4 KiB block (redb's page) has a CRC-32C seeded with its number.
+//! redb verifies its own checksums only during repair, so it would return a corrupted byte as part
+//! of a value. Here every 4 KiB block (a redb page) has a CRC-32C seeded with the block number.
 //!
-//! Layout of the file, in pages of 4096 bytes:
-//! - page 0: redb's header in the first sector of 512 bytes: 320 bytes of redb's, then in its last
-//!   40 bytes the least logical length, the seal of the checksums, magic, version and the sector's
-//!   checksum; the rest of the page is unused;
-//! - then groups of two pages of checksums, which are two copies, followed by the 1008 blocks they
-//!   belong to. Which copy is in force is told in [`sums`](super::sums).
+//! File layout, in pages of 4096 bytes:
+//! - page 0 holds the header in its first 512-byte sector: redb's 320-byte header and, in the last
+//!   40 bytes, the minimum logical length, the checksum seal, magic, version and the sector's
+//!   checksum. The rest of the page is unused;
+//! - each following group has two pages of checksums (two copies), followed by the 1008 blocks that
+//!   they cover. See [`sums`](super::sums) for which copy is current.
 //!
-//! Why a crash cannot turn a good block into a damaged one: redb never overwrites a block that its
-//! last durable commit refers to, except the header, and the same is true of the copy of the
-//! block's checksum. The header is one sector, so that it changes as a whole together with its
-//! checksum and the seal: a sector of 512 bytes is what every disk writes or does not write.
+//! A crash cannot corrupt a valid block. Apart from the header, redb never overwrites a block that
+//! its last durable commit references, and the same holds for the current copy of the block's
+//! checksum. The header is a single 512-byte sector, which every disk writes atomically, so it
+//! changes together with its checksum and the seal.
 //!
-//! Why a write that a disk has lost is found out: the header's seal covers every checksum, so that
-//! a block and its checksum cannot both be those of an earlier commit. Of a header that was lost
-//! the one before is read, and is believed as long as all that it covers is there: the table is an
-//! earlier one then, whose position says so. When something else has taken the place since, the
-//! seal does not match.
+//! Lost writes are detected. The header's seal covers every checksum, so a block and its checksum
+//! cannot both be from an earlier commit. If a header write is lost, the previous header is read
+//! and is accepted as long as everything that it covers is intact. The table is then at an earlier
+//! state, which its position shows. If that data has since been overwritten, the seal does not
+//! match.
 //!
-//! The header also carries the logical length that was durable when it was written, which covers
-//! all that it refers to: a file that has lost its end is found out when it is opened, before redb
-//! looks for what is gone. It is made less before the file is made shorter.
+//! The header also records the logical length that was durable when it was written, which covers
+//! everything that it references. A truncated file is thus detected on open, before redb reads the
+//! missing part. The recorded length is lowered before the file is shrunk.
 //!
-//! What an earlier process has written and failed to sync may be found in the system's cache and
-//! not on the disk, for as long as nobody writes it again. Only the header can refer to such
-//! blocks and such copies of checksums, and it refers to what was synced before it was written;
-//! the header itself may be such a sector, and is written again, and synced, before anything is
-//! written that only it makes free: checksums by this module, blocks by redb, which writes and
-//! syncs its header whenever it opens a file.
+//! Data that an earlier process wrote but failed to sync may exist only in the page cache until it
+//! is rewritten. Blocks and checksum copies are reachable only through the header, which references
+//! only data that was synced before it was written. The header itself may be such an unsynced
+//! sector, so it is rewritten and synced before overwriting anything that only this header frees.
+//! This module does so for checksums. redb does so for blocks, because it writes and syncs its
+//! header whenever it opens a file.
 //!
-//! Invariants: checksum 0 means "never written", and such a block must be all zeroes. Checksums are
-//! written before each sync of the file. Every commit is in two phases: a header that refers to new
-//! blocks comes after the sync of these, so that its seal covers them. After the
-//! first failure nothing is done any more, and it is what everything says.
+//! Invariants:
+//! - checksum 0 means "never written", and such a block must be all zeroes;
+//! - checksums are written before each sync of the file;
+//! - every commit is two-phase: new blocks are synced before the header that references them is
+//!   written, so its seal covers them;
+//! - after the first failure, every operation returns that failure and performs no IO.
 //!
-//! The two mutexes are here because redb's trait takes `&self`; below `server` there are no others.
-//! No file is written or synced under the one that readers need: they have heartbeats to send.
+//! The two mutexes exist because redb's trait takes `&self`. They are the only ones below `server`.
+//! No write or sync happens under the mutex that readers need, because readers must send
+//! heartbeats.
 
 #[cfg(test)]
 mod tests;
@@ -58,14 +61,14 @@ use super::sums::{
 use crate::TableError;
 
 const BLOCK_BYTES: usize = 4096;
-/// Of the header sector, what redb may use.
+/// The part of the header sector that redb may use.
 const HEADER_BYTES_MAX: usize = SECTOR_BYTES - 40;
-/// Where in it the least logical length is.
+/// Location of the minimum logical length in the header sector.
 const HEADER_LEN: Range<usize> = HEADER_BYTES_MAX..HEADER_BYTES_MAX + 8;
-/// Where the seal is.
+/// Location of the seal.
 const HEADER_NUMBER: Range<usize> = HEADER_LEN.end..HEADER_LEN.end + 8;
 const HEADER_TOTAL: Range<usize> = HEADER_NUMBER.end..HEADER_NUMBER.end + 8;
-/// Where magic and version of the format are.
+/// Location of the magic and the format version.
 const HEADER_MAGIC_AT: Range<usize> = HEADER_TOTAL.end..HEADER_TOTAL.end + 4;
 const HEADER_FORMAT: Range<usize> = HEADER_MAGIC_AT.end..HEADER_MAGIC_AT.end + 4;
 const HEADER_MAGIC: [u8; 4] = *b"kvTB";
@@ -76,10 +79,10 @@ const FORMAT_VERSION: u32 = 2;
 pub(super) struct Blocks {
     file: Box<dyn DiskFile>,
     path: String,
-    /// Held through every change, so that no growth comes into a sync. redb has one writer, who
-    /// never waits for it.
+    /// Held during every modification, so that the file cannot grow during a sync. redb has a
+    /// single writer, which never waits for this lock.
     writing: Mutex<()>,
-    /// Held only to look at these fields or to change them.
+    /// Held only while reading or updating these fields.
     state: Mutex<State>,
 }
 
@@ -89,17 +92,17 @@ struct State {
     len: u64,
     /// Logical length as of the last sync, in bytes.
     len_synced: u64,
-    /// What the header demands at least.
+    /// The minimum logical length that the header requires.
     len_least: u64,
     sums: Sums,
     /// The newest header.
     header: [u8; SECTOR_BYTES],
-    /// What a header that was written and not synced covers.
+    /// The seal of a header that was written but not yet synced.
     seal_written: Option<Seal>,
-    /// What the header on the disk covers; `None` when one was found, which may be in the system's
-    /// cache alone.
+    /// The seal of the durable header. `None` after opening an existing file, whose header may
+    /// exist only in the page cache.
     seal_durable: Option<Seal>,
-    /// Another file has taken the name of this one.
+    /// Whether another file has replaced this one at its path.
     is_replaced: bool,
     failure: Option<Damage>,
 }
@@ -107,8 +110,8 @@ struct State {
 impl Blocks {
     /// Wraps an open file.
     pub(super) fn open(file: Box<dyn DiskFile>, path: &str) -> Result<Self, TableError> {
-        // A crash may have cut a growth short: what was synced is below, the rest was not referred
-        // to.
+        // A crash may have interrupted an extension of the file. All synced data is below this
+        // length, and the rest is unreferenced.
         let len = logical_len(file.size().map_err(Damage::from)?);
         let state = State {
             len,
@@ -129,7 +132,7 @@ impl Blocks {
         Ok(blocks)
     }
 
-    /// Reads header and checksums of a file that is not empty.
+    /// Reads the header and the checksums of a non-empty file.
     fn read_state(&self) -> Result<(), TableError> {
         let mut state = self.lock();
         state.header = self.read_sector()?;
@@ -167,17 +170,17 @@ impl Blocks {
         self.lock().sums.size_bytes()
     }
 
-    /// Whether there is nothing in the file.
+    /// Whether the file is empty.
     pub(super) fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Whether the disk is gone, and nobody has to try.
+    /// Whether the disk is gone, so that any IO would fail.
     pub(super) fn is_severed(&self) -> bool {
         self.file.is_severed()
     }
 
-    /// Another file has taken its name.
+    /// Records that another file has replaced this one at its path.
     pub(super) fn set_replaced(&self) {
         self.lock().is_replaced = true;
     }
@@ -199,7 +202,7 @@ impl Blocks {
         self.writing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Does something unless something has failed before: after a failed sync nothing is tried.
+    /// Runs an operation unless an earlier one failed. No IO is attempted after a failed sync.
     fn attempt<T>(&self, run: impl FnOnce(&Self) -> Result<T, Damage>) -> io::Result<T> {
         let result = self.failure().map_or_else(|| run(self), Err);
         result.map_err(|damage| {
@@ -227,7 +230,7 @@ impl Blocks {
     fn read_sector(&self) -> Result<[u8; SECTOR_BYTES], TableError> {
         let mut sector = [0; SECTOR_BYTES];
         self.file.read_at(0, &mut sector).map_err(Damage::from)?;
-        // A file that was never begun.
+        // The file was never initialized.
         if sector.iter().all(|byte| *byte == 0) {
             return Ok(sector);
         }
@@ -260,21 +263,21 @@ impl Blocks {
         self.write_sector()
     }
 
-    /// Writes a header that covers what the seal covers; part of a change.
+    /// Writes the header with the current seal. The caller holds `writing`.
     fn write_sector(&self) -> Result<(), Damage> {
         let sector = self.lock().next_sector();
         Ok(self.file.write_at(0, &sector)?)
     }
 
-    /// Syncs the file; part of a change.
+    /// Syncs the file. The caller holds `writing`.
     fn sync_file(&self) -> Result<(), Damage> {
         self.file.sync()?;
         self.lock().on_synced();
         Ok(())
     }
 
-    /// Calls `run` with each stretch of blocks that lies in one group: physical offset, first
-    /// block, and the range of the caller's buffer.
+    /// Calls `run` for each run of blocks within one group, with the physical offset, the first
+    /// block, and the range in the caller's buffer.
     fn each_run(
         &self,
         offset: u64,
@@ -364,7 +367,8 @@ impl Blocks {
         drop(state);
         if is_unwritten {
             if !is_sealed {
-                // What it covers no more is written over.
+                // Make the header durable first: the copies that it no longer covers are about to
+                // be overwritten.
                 self.write_sector()?;
                 self.sync_file()?;
             }
@@ -381,7 +385,7 @@ impl Blocks {
 }
 
 impl State {
-    /// The header as it is written now.
+    /// Builds the header sector for the next write.
     fn next_sector(&mut self) -> [u8; SECTOR_BYTES] {
         let Seal { number, total } = self.sums.sealed();
         let sector = &mut self.header;
@@ -396,14 +400,14 @@ impl State {
         self.header
     }
 
-    /// The file's sync has succeeded.
+    /// Records a successful sync of the file.
     fn on_synced(&mut self) {
         self.sums.on_synced();
         self.seal_durable = self.seal_written.take().or(self.seal_durable);
     }
 }
 
-/// redb's view of [`Blocks`]; shared, so that failures can be asked for afterwards.
+/// redb's view of [`Blocks`]. It is shared so that failures can be queried afterwards.
 #[derive(Debug)]
 pub(super) struct Backend(pub(super) std::sync::Arc<Blocks>);
 
@@ -439,7 +443,7 @@ fn header_sum(sector: &[u8; SECTOR_BYTES]) -> u32 {
     checksum_seeded(0, &sector[..SECTOR_BYTES - 4])
 }
 
-/// Never 0, which stands for "never written".
+/// The checksum of a block. Never 0, which means "never written".
 fn block_sum(block: u64, bytes: &[u8]) -> u32 {
     checksum_seeded(block + 1, bytes).max(1)
 }

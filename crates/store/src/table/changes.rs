@@ -1,4 +1,4 @@
-//! Puts and deletions, as they are made in a transaction of redb.
+//! Applies puts and deletes in a redb transaction.
 
 use std::{iter::Peekable, ops::Bound};
 
@@ -14,7 +14,7 @@ use super::{
 /// full, so with small checkpoints every page of the table would be half full.
 const APPEND_SIZE_BYTES_MIN: usize = 64 << 10;
 
-/// Makes the changes, and keeps the account of what the rows need.
+/// Applies `ops` and updates the estimate of the space that the rows use.
 pub(super) fn apply(
     transaction: &WriteTransaction,
     ops: &[TableOp],
@@ -47,8 +47,8 @@ pub(super) fn apply(
     Ok(())
 }
 
-/// Takes small rows for as long as each sorts after the last one, as new records do. redb then
-/// builds whole pages, and does not search the tree for each row.
+/// Appends small rows as long as each sorts after the last one, as new records do. redb then builds
+/// whole pages instead of searching the tree for each row.
 fn append<'a>(
     rows: &mut Table<'_, &'static [u8], &'static [u8]>,
     ops: &mut Peekable<impl Iterator<Item = &'a TableOp>>,

@@ -1,8 +1,8 @@
-//! Tables under redb's own commits, on a disk that loses power, whose processes are killed, that
-//! lies after a failed sync, and that loses writes.
+//! Crash tests of real redb commits, under power loss, process kills, pages marked clean by a
+//! failed sync, and lost writes.
 //!
-//! Groups of checksums are small in these tests, so that a table of some hundred blocks has many:
-//! it grows and shrinks over their borders.
+//! Checksum groups are small in these tests, so a table of a few hundred blocks has many of them,
+//! and grows and shrinks across their boundaries.
 
 use std::{
     collections::BTreeMap,
@@ -25,27 +25,27 @@ enum Change {
     Len(usize),
 }
 
-/// One file: what reads see, and what is on the disk.
+/// A simulated file, with its cached and its durable contents.
 #[derive(Debug, Default)]
 struct FileState {
     cache: Vec<u8>,
     durable: Vec<u8>,
-    /// Since the last sync, in order.
+    /// Changes since the last sync, in order.
     pending: Vec<Change>,
-    /// What the last sync replaced.
+    /// The sectors that the last sync overwrote.
     previous: Vec<Change>,
-    /// So many changes succeed, and none after them.
+    /// Number of changes until the crash, after which all changes fail.
     crashes_after: Option<u64>,
 }
 
 /// How a process ends.
 #[derive(Clone, Copy, Debug)]
 enum End {
-    /// Of what was not synced any sectors are there, each as one of its writes left it.
+    /// Power loss. Any subset of the unsynced sectors survives, each as left by one of its writes.
     Power,
-    /// The machine goes on.
+    /// The process is killed, and the machine keeps running.
     Kill,
-    /// A sync has failed and marked clean what it has not written.
+    /// A sync failed and marked unwritten pages clean.
     FalseClean,
 }
 
@@ -63,7 +63,7 @@ fn apply(bytes: &mut Vec<u8>, change: &Change) {
         Change::Len(len) => bytes.resize(*len, 0),
         Change::Write(index, new) => {
             let start = index * SECTOR_BYTES;
-            // What was written beyond an end that came later is gone.
+            // A write beyond a later truncation is lost.
             if let Some(old) = bytes.get_mut(start..start + SECTOR_BYTES) {
                 old.copy_from_slice(&**new);
             }
@@ -81,7 +81,7 @@ impl FileState {
         if self.is_dead() { Err(failed()) } else { Ok(()) }
     }
 
-    /// Of each sector's writes a drawn number has reached the disk; of the lengths all or some.
+    /// Persists a random prefix of each sector's writes, and all or some of the length changes.
     fn keep_some(&mut self, prng: &mut Prng, loses_lengths: bool) {
         let mut writes: BTreeMap<usize, u64> = BTreeMap::new();
         for change in &self.pending {
@@ -190,13 +190,13 @@ impl DiskFile for File {
 
 const ROWS: TableDefinition<'static, u64, &'static [u8]> = TableDefinition::new("rows");
 const KEY_COUNT: u64 = 400;
-/// The row that tells one commit from another.
+/// The row that identifies a commit.
 const COMMIT: u64 = KEY_COUNT;
 
 type Rows = BTreeMap<u64, Vec<u8>>;
 
 fn open(file: &File) -> Result<Database, String> {
-    // As when a data directory is opened.
+    // Sync first, as opening a data directory does.
     file.sync().map_err(|error| error.to_string())?;
     let blocks =
         Blocks::open(Box::new(file.clone()), "table").map_err(|error| error.to_string())?;
@@ -244,7 +244,7 @@ fn commit(database: &Database, from: &Rows, to: &Rows, quick: bool) -> Result<()
     Ok(transaction.commit()?)
 }
 
-/// A new table, and the rows of its first commit.
+/// Creates a table and returns the rows of its first commit.
 fn created(file: &File) -> Rows {
     let rows = Rows::from([(COMMIT, vec![0])]);
     commit(&open(file).unwrap(), &Rows::new(), &rows, false).unwrap();
@@ -252,8 +252,8 @@ fn created(file: &File) -> Rows {
     rows
 }
 
-/// However processes end, at any change, the next one finds all rows of the last commit that was
-/// acknowledged, or of the one that was under way.
+/// After any kind of crash at any point, the table holds exactly the rows of the last acknowledged
+/// commit or of the one in progress.
 #[test]
 fn what_was_committed_is_there_whatever_happens() {
     let mut commit_count = 0;
@@ -306,8 +306,8 @@ fn what_was_committed_is_there_whatever_happens() {
     assert!(500 < commit_count, "{commit_count}");
 }
 
-/// A disk has lost some of what its last sync wrote: the rows are those of some commit, or none can
-/// be read; nothing panics.
+/// If the disk loses some writes of its last sync, the table either holds the rows of some commit
+/// or is unreadable. Nothing panics.
 #[test]
 fn lost_writes_show_no_rows_that_never_were() {
     let mut outcomes = BTreeMap::new();

@@ -1,11 +1,11 @@
-//! A new table that is filled with rows beside the old one, if there is any.
+//! Populates a new table with rows, next to the existing table, if any.
 
 use kvraft_base::{Damage, Disk, Position, TableOp};
 
 use super::{Store, apply, begin_temp, close_temp, name_temp, size_in_memory, space::RowSpace};
 use crate::TableError;
 
-/// A table in the making, under the temporary name.
+/// A table that is being built under the temporary name.
 #[derive(Debug)]
 pub(crate) struct Fill {
     pub(super) disk: Box<dyn Disk>,
@@ -16,7 +16,7 @@ pub(crate) struct Fill {
 }
 
 impl Fill {
-    /// Begins an empty one; what was left of another is removed.
+    /// Creates an empty table, removing the leftovers of an earlier attempt.
     pub(crate) fn begin(disk: &dyn Disk) -> Result<Self, TableError> {
         Ok(Self {
             disk: disk.handle(),
@@ -32,7 +32,8 @@ impl Fill {
         if BATCH_BYTES <= self.hold([row], size_bytes) { Ok(self.flush(None)?) } else { Ok(()) }
     }
 
-    /// Keeps rows of so many bytes until the next [`Fill::flush`]. Says how many bytes wait by now.
+    /// Buffers rows of `size_bytes` until the next [`Fill::flush`]. Returns the total bytes
+    /// buffered.
     pub(super) fn hold(
         &mut self,
         rows: impl IntoIterator<Item = TableOp>,
@@ -43,7 +44,7 @@ impl Fill {
         self.pending_bytes
     }
 
-    /// Makes it the table, which is of `position`.
+    /// Installs the file as the table. Its rows must be at `position`.
     pub(crate) fn finish(mut self, position: Position) -> Result<(), TableError> {
         self.flush(Some(position))?;
         assert_eq!(self.store.applied()?, position, "the rows say of which position they are");
@@ -62,5 +63,5 @@ impl Fill {
     }
 }
 
-/// Rows written in one transaction: bounds memory.
+/// Bytes of rows written per transaction. Bounds memory use.
 const BATCH_BYTES: usize = 32 * 1024 * 1024;

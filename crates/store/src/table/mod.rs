@@ -1,16 +1,17 @@
-//! The table: the state as of the last checkpoint, in a redb database over our disk.
+//! The table: the state as of the last checkpoint, stored in a redb database.
 //!
-//! Why redb: copy-on-write views for snapshots and backups, no background threads, and a storage
-//! trait. Each commit is durable and two-phase: without that one damaged byte makes redb reopen
-//! silently at an older commit. Commits of a large table also record which pages are free, so that
-//! a start after a crash need not walk it; to walk a small one costs less than these records.
+//! redb offers copy-on-write views for snapshots and backups, has no background threads, and has a
+//! storage trait. Each commit is durable and two-phase. Otherwise a single corrupt byte could make
+//! redb silently reopen at an older commit. Commits of a large table also record the free pages, so
+//! that a restart after a crash need not scan it. For a small table, the scan is cheaper than these
+//! records.
 //!
 //! Invariants:
-//! - a file becomes the table only by rename, whole and synced, so creation and snapshot
-//!   installation have no half-done state;
-//! - a commit carries the applied position it leads to, which only grows;
-//! - after the first failure everything is refused; dropping a table whose disk is gone writes
-//!   nothing and does not panic.
+//! - a file becomes the table only by rename, once it is complete and synced, so creation and
+//!   snapshot installation are atomic;
+//! - each commit records the resulting applied position, which never decreases;
+//! - after the first failure, all operations are rejected. Dropping a table whose disk is gone
+//!   writes nothing and does not panic.
 
 mod blocks;
 mod changes;
@@ -48,7 +49,7 @@ use crate::{Options, TableError, error::found, rebuild::mark_damaged};
 
 /// Name of the table's file.
 pub(crate) const TABLE_PATH: &str = "table";
-/// Its name while it is being written.
+/// Temporary name of the table while it is being written.
 pub(crate) const TABLE_TEMP_PATH: &str = "table.new";
 
 type Definition = TableDefinition<'static, &'static [u8], &'static [u8]>;
@@ -63,12 +64,12 @@ fn definition(table: TableId) -> Definition {
     })
 }
 
-/// A redb database and the blocks it stands on.
+/// A redb database and its underlying block file.
 struct Store {
     disk: Box<dyn Disk>,
     database: Database,
     blocks: Arc<Blocks>,
-    /// From this size on, in bytes, a commit records which pages are free.
+    /// Table size in bytes from which a commit records the free pages.
     quick_repair_from_bytes: u64,
 }
 
@@ -79,12 +80,12 @@ impl fmt::Debug for Store {
 }
 
 impl Store {
-    /// Opens the file at `path`, or makes a new one.
+    /// Opens the file at `path`, or creates it if `new` is set.
     fn open(disk: &dyn Disk, path: &str, options: &Options, new: bool) -> Result<Self, TableError> {
         let file = if new { disk.create(path)? } else { disk.open(path)? };
         let blocks = Arc::new(Blocks::open(file, path)?);
         if blocks.is_empty() && !new {
-            // redb would make a new database of it.
+            // redb would silently initialize an empty file as a new database.
             let detail = "the file is empty".into();
             return Err(Damage::Lost { what: path.into(), detail }.into());
         }
@@ -107,8 +108,8 @@ impl Store {
         damage
     }
 
-    /// Damage of the table is written down, so that the next start rebuilds it even if it does not
-    /// meet it. The process ends either way, so a failure to do so changes nothing now.
+    /// Records table damage, so that the next start rebuilds the table even if it does not detect
+    /// the damage itself. Errors are ignored, because the process exits either way.
     fn mark_damaged(&self, damage: &Damage) {
         let is_table = self.blocks.path() == TABLE_PATH && !self.blocks.is_replaced();
         if matches!(damage, Damage::Lost { .. }) && is_table {
@@ -133,7 +134,7 @@ impl Store {
         run().map_err(|error| self.fault(&error))
     }
 
-    /// Adds what earlier builds have not made: rows of users and roles.
+    /// Creates the table of users and roles, which earlier builds did not have.
     fn complete(&self) -> Result<(), Damage> {
         let auth = definition(TableId::Auth);
         let reading = self.database.begin_read().map_err(|error| self.fault(&error))?;
@@ -155,7 +156,7 @@ impl Store {
         read().map_err(|error| self.fault(&error))
     }
 
-    /// Closes it, which commits once more and which redb cannot report the failure of.
+    /// Closes the database, and returns any failure of the final commit, which redb cannot report.
     fn close(self) -> Result<(), Damage> {
         let blocks = Arc::clone(&self.blocks);
         drop(self);
@@ -177,8 +178,8 @@ impl Store {
 }
 
 impl Drop for Store {
-    /// redb ends with a commit, and prepares all of it before it finds that the disk is gone. A
-    /// check finds that at once, and then there is no commit.
+    /// On drop, redb prepares a whole commit before it notices that the disk is gone. An integrity
+    /// check fails immediately instead, and redb then skips the commit.
     fn drop(&mut self) {
         if self.blocks.is_severed() {
             drop(self.database.check_integrity());
@@ -186,7 +187,7 @@ impl Drop for Store {
     }
 }
 
-/// What the blocks say went wrong first, or else what redb says.
+/// Returns the block layer's first failure, or redb's error if there was none.
 fn fault(blocks: &Blocks, error: &dyn fmt::Display) -> Damage {
     blocks
         .failure()
@@ -208,14 +209,14 @@ fn encode_position(position: Position) -> Bytes {
     writer.finish()
 }
 
-/// About what an op takes in memory, in bytes.
+/// Approximate memory use of an op in bytes.
 fn size_in_memory(op: &TableOp) -> usize {
-    /// Beside key and value.
+    /// Overhead in addition to the key and value.
     const OVERHEAD_BYTES: usize = 64;
     op.size_bytes() + OVERHEAD_BYTES
 }
 
-/// Whether there is a table that something was committed to.
+/// Whether a table exists and has a checkpoint.
 pub(crate) fn is_used(disk: &dyn Disk) -> Result<bool, TableError> {
     if found(disk.open(TABLE_PATH))?.is_none() {
         return Ok(false);
@@ -224,25 +225,26 @@ pub(crate) fn is_used(disk: &dyn Disk) -> Result<bool, TableError> {
     Ok(store.applied()? != Position::ZERO)
 }
 
-/// Makes an empty table.
+/// Creates an empty table.
 pub(crate) fn create(disk: &dyn Disk) -> Result<(), TableError> {
     let store = create_temp(disk)?;
     close_temp(disk, store)?;
     name_temp(disk)
 }
 
-/// Makes an empty table in the place of one that is kept under another name.
+/// Renames the existing table to `aside` and creates an empty one in its place.
 pub(crate) fn create_over(disk: &dyn Disk, aside: &str) -> Result<(), TableError> {
     let store = create_temp(disk)?;
     close_temp(disk, store)?;
     if found(disk.rename(TABLE_PATH, aside))?.is_some() {
-        // Of two renames the later one alone may survive a crash, and take what is set aside.
+        // Without this sync, a crash could persist only the second rename, which would destroy the
+        // old table.
         disk.sync_dir("")?;
     }
     name_temp(disk)
 }
 
-/// Makes an empty database under the temporary name.
+/// Creates an empty database under the temporary name.
 fn create_temp(disk: &dyn Disk) -> Result<Store, TableError> {
     let store = Store::open(disk, TABLE_TEMP_PATH, &TEMP_OPTIONS, true)?;
     store.write(|transaction| {
@@ -254,32 +256,33 @@ fn create_temp(disk: &dyn Disk) -> Result<Store, TableError> {
     Ok(store)
 }
 
-/// Begins a table under the temporary name. What is there is removed and not written over: who was
-/// just given up may still hold it. What a failure leaves goes, too: a full disk needs the room.
+/// Creates a table under the temporary name. An existing file is removed instead of overwritten,
+/// because an abandoned writer may still have it open. On failure the new file is removed too,
+/// because a full disk needs the space.
 fn begin_temp(disk: &dyn Disk) -> Result<Store, TableError> {
     remove_temp(disk)?;
     create_temp(disk).inspect_err(|_| drop(remove_temp(disk)))
 }
 
-/// Removes what is under the temporary name, if there is anything.
+/// Removes the temporary file, if it exists.
 fn remove_temp(disk: &dyn Disk) -> Result<(), TableError> {
     found(disk.remove(TABLE_TEMP_PATH))?;
     Ok(())
 }
 
-/// Closes a database under the temporary name; it is durable there.
+/// Closes and syncs the database under the temporary name.
 fn close_temp(disk: &dyn Disk, store: Store) -> Result<(), TableError> {
     store.close()?;
     Ok(disk.open(TABLE_TEMP_PATH)?.sync()?)
 }
 
-/// Makes a closed database under the temporary name the table.
+/// Renames the closed temporary database into place as the table.
 fn name_temp(disk: &dyn Disk) -> Result<(), TableError> {
     disk.rename(TABLE_TEMP_PATH, TABLE_PATH)?;
     Ok(disk.sync_dir("")?)
 }
 
-/// The state as of the last checkpoint. One writer; readers are made by [`Table::reader`].
+/// The state as of the last checkpoint. It has one writer; [`Table::reader`] creates readers.
 #[derive(Debug)]
 pub struct Table {
     store: Arc<Store>,
@@ -289,10 +292,10 @@ pub struct Table {
 }
 
 impl Table {
-    /// Opens the table of a data directory; also after an install.
+    /// Opens the table of a data directory, at startup or after an install.
     ///
     /// # Errors
-    /// [`TableError::Damage`] when it cannot be read or believed.
+    /// [`TableError::Damage`] when the table is unreadable or corrupt.
     pub fn open(disk: &dyn Disk, options: &Options) -> Result<Self, TableError> {
         let store = Arc::new(Store::open(disk, TABLE_PATH, options, false)?);
         let found = store.complete().and_then(|()| store.applied());
@@ -308,14 +311,14 @@ impl Table {
         }
     }
 
-    /// Closes it, for who goes on without: only when that has not failed may it be opened again.
-    /// Its readers must have been dropped.
+    /// Closes the table, for callers that continue without it. It may be reopened only if this
+    /// succeeds. Its readers must have been dropped.
     ///
     /// # Errors
-    /// When the disk has failed, now or before.
+    /// When the disk has failed, now or earlier.
     ///
     /// # Panics
-    /// When a reader is left.
+    /// When a reader still exists.
     pub fn close(self) -> Result<(), DiskError> {
         let store = Arc::into_inner(self.store).expect("a table is closed after its readers");
         match store.close() {
@@ -324,7 +327,8 @@ impl Table {
         }
     }
 
-    /// Another file has taken its name: damage that its readers still find says nothing of that.
+    /// Records that another file has replaced this table, so that damage found by its remaining
+    /// readers is not attributed to the new file.
     pub fn set_replaced(&self) {
         self.store.blocks.set_replaced();
     }
@@ -335,7 +339,8 @@ impl Table {
         self.applied
     }
 
-    /// The configuration in force at [`Table::applied`]; `None` as long as it is the bootstrap one.
+    /// The configuration in effect at [`Table::applied`], or `None` for the bootstrap
+    /// configuration.
     ///
     /// # Errors
     /// [`TableError::Damage`].
@@ -343,13 +348,13 @@ impl Table {
         Ok(self.store.members()?)
     }
 
-    /// Makes a checkpoint durable, as a whole or not at all.
+    /// Commits a checkpoint atomically and durably.
     ///
     /// # Errors
-    /// [`TableError`]; then nothing is known about what is durable and the process must end.
+    /// [`TableError`]. It is then unknown what is durable, and the process must exit.
     ///
     /// # Panics
-    /// When the checkpoint would go back, or does not record the position it leads to.
+    /// When the checkpoint does not advance the applied position, or does not record it.
     pub fn commit(&mut self, checkpoint: &Checkpoint) -> Result<(), TableError> {
         self.refuse_if_failed()?;
         assert!(self.applied.index < checkpoint.applied.index, "a checkpoint only goes forward");
@@ -360,11 +365,11 @@ impl Table {
         })
     }
 
-    /// Removes rows that are no part of the state any more, of about `size_bytes` but at least one.
-    /// `next` says which, until it says none. Returns what was done.
+    /// Removes about `size_bytes` of obsolete rows, but at least one. `next` yields their keys
+    /// until it returns `None`. Returns the deletions performed.
     ///
     /// # Errors
-    /// As of [`Table::commit`].
+    /// The same as [`Table::commit`].
     pub fn remove(
         &mut self,
         table: TableId,
@@ -390,7 +395,7 @@ impl Table {
         Ok(ops)
     }
 
-    /// Makes a change durable that leads to `applied`.
+    /// Durably commits a change that results in the position `applied`.
     fn write(
         &mut self,
         applied: Position,
@@ -409,7 +414,7 @@ impl Table {
         Ok(())
     }
 
-    /// How much room it takes, and how much of that its rows need.
+    /// The table's size on disk, and the part of it that the rows use.
     #[must_use]
     pub fn space(&self) -> Space {
         let size_bytes = self.store.blocks.size_bytes();
@@ -432,7 +437,7 @@ impl Table {
         TableReader { store: Arc::clone(&self.store) }
     }
 
-    /// Starts a snapshot: a consistent view that later commits do not disturb.
+    /// Starts a snapshot: a consistent view that is unaffected by later commits.
     ///
     /// # Errors
     /// [`TableError::Damage`].
@@ -468,7 +473,8 @@ impl TableReader {
         TableView::begin(Arc::clone(&self.store))
     }
 
-    /// The state machine found the table's contents damaged: the next start rebuilds it.
+    /// Records damage that the state machine found in the table, so that the next start rebuilds
+    /// it.
     pub fn mark_damaged(&self, damage: &Damage) {
         self.store.mark_damaged(damage);
     }
@@ -490,12 +496,12 @@ impl Records for TableReader {
     }
 }
 
-/// What removing a row costs beside its bytes.
+/// Cost of removing a row, in addition to its size.
 const ROW_OVERHEAD_BYTES: usize = 64;
 
-/// While a table is created, copied or imported: a cache of twice what one import transaction
-/// holds. A file under its temporary name is never repaired, and closing it records what quick
-/// repair needs.
+/// Options for creating, copying or importing a table. The cache is twice the size of one import
+/// transaction. A temporary file is never repaired, and closing it records the data for quick
+/// repair.
 const TEMP_OPTIONS: Options = Options {
     retained_size_bytes: 0,
     reserve_size_bytes: 0,

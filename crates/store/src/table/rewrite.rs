@@ -1,18 +1,17 @@
-//! A table written anew beside itself, while it goes on being used: so the room of what was removed
-//! goes back to the file system.
+//! Online defragmentation: copies the table to a new file while it stays in use, which returns the
+//! space of deleted rows to the file system.
 //!
-//! Why not redb's own compaction: it lets nobody read, and is one piece of work, however large the
-//! table is.
+//! redb's own compaction blocks all readers and runs in one step, regardless of the table's size.
 //!
-//! The rows are copied in order, a slice at a time. What is committed to the table meanwhile is
-//! done in the copy, too, as far as it has come, so that nothing has to be made up for at the end.
+//! Rows are copied in order, one slice at a time. Concurrent commits are also applied to the range
+//! already copied, so no catch-up phase is needed.
 //!
 //! Invariants:
-//! - up to where the copy has come, it has the rows of the table, and none beyond;
-//! - the row that says up to where the table is applied is in the last table that is copied;
-//! - the copy becomes the table by one rename, whole and synced. Until then every commit is durable
-//!   in the table, and a crash leaves a file that recovery removes; afterwards both have been the
-//!   same, so that it does not matter which of them a crash leaves.
+//! - the copy equals the table before its cursor, and has no rows beyond it;
+//! - the row with the applied position is in the last table to be copied;
+//! - the copy replaces the table by one rename, once it is complete and synced. Until then every
+//!   commit is durable in the table, and a crash leaves a file that recovery removes. At the rename
+//!   both files have the same contents, so a crash may leave either.
 
 use std::ops::ControlFlow;
 
@@ -25,20 +24,20 @@ use super::{
 };
 use crate::{Options, TableError};
 
-/// A copy of a table in the making.
+/// A table copy in progress.
 #[derive(Debug)]
 pub struct Rewrite {
     disk: Box<dyn Disk>,
-    /// None once it is closed, whole.
+    /// `None` once the copy is complete and closed.
     store: Option<Store>,
-    /// The first row that is missing.
+    /// The first row not yet copied.
     next: Next,
     space: RowSpace,
-    /// Committed to the table since the last slice.
+    /// Bytes committed to the table since the last slice.
     committed_bytes: usize,
 }
 
-/// A place among all rows: a table by its number in [`ORDER`], and a key in it.
+/// A cursor over all rows: an index into [`ORDER`], and a key in that table.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Next {
     table: usize,
@@ -46,7 +45,7 @@ struct Next {
 }
 
 impl Rewrite {
-    /// Begins a copy; what was left of another is removed.
+    /// Starts a copy, removing the leftovers of an earlier one.
     ///
     /// # Errors
     /// [`TableError::Damage`] when the disk fails.
@@ -60,10 +59,10 @@ impl Rewrite {
         })
     }
 
-    /// Does in the copy what was committed to the table, as far as it has come.
+    /// Applies ops that were committed to the table to the range already copied.
     ///
     /// # Errors
-    /// [`TableError`]; then the copy is of no further use.
+    /// [`TableError`], after which the copy is unusable.
     pub fn follow(&mut self, ops: &[TableOp]) -> Result<(), TableError> {
         self.committed_bytes += ops.iter().map(size_in_memory).sum::<usize>();
         let is_copied = |op: &&TableOp| place(op) < (self.next.table, &self.next.key[..]);
@@ -71,16 +70,17 @@ impl Rewrite {
         self.write(&ops)
     }
 
-    /// Copies the next slice, of about `size_bytes` but at least a row. True: the copy is whole and
-    /// on the disk, and [`Rewrite::install`] must follow before anything else is committed.
+    /// Copies the next slice of about `size_bytes`, but at least one row. Returns `true` once the
+    /// copy is complete and durable. [`Rewrite::install`] must then be called before any further
+    /// commit.
     ///
     /// # Errors
-    /// [`TableError`]; then the copy is of no further use.
+    /// [`TableError`], after which the copy is unusable.
     ///
     /// # Panics
-    /// When it was whole already.
+    /// When the copy was already complete.
     pub fn copy_slice(&mut self, table: &Table, size_bytes: usize) -> Result<bool, TableError> {
-        // Always more than what is committed between two slices: so it ends.
+        // Copy more than was committed since the last slice, so that the rewrite terminates.
         let size = size_bytes.max(2 * std::mem::take(&mut self.committed_bytes));
         let (ops, next) = rows_from(&table.reader().view()?, self.next.clone(), size)?;
         self.write(&ops)?;
@@ -104,22 +104,23 @@ impl Rewrite {
         Ok(store.write(|transaction| apply(transaction, ops, &mut self.space))?)
     }
 
-    /// Makes the copy the table, and opens it through `disk`, the same directory. Readers of the
-    /// one before go on reading that: what is committed from now on is not in it, and its file
-    /// takes room until the last has gone.
+    /// Replaces the table with the copy, and opens it through `disk`, which must be the same
+    /// directory. Existing readers keep reading the old table and do not see later commits. The old
+    /// file occupies space until its last reader is dropped.
     ///
     /// # Errors
-    /// [`TableError`]; then the process must end, and recovery finds the one or the other.
+    /// [`TableError`]. The process must then exit, and recovery finds either the old or the new
+    /// table.
     ///
     /// # Panics
-    /// When the copy is not whole.
+    /// When the copy is incomplete.
     pub fn install(self, disk: &dyn Disk, options: &Options) -> Result<Table, TableError> {
         assert!(self.store.is_none(), "only a whole copy takes the table's place");
         name_temp(disk)?;
         Table::open(disk, options)
     }
 
-    /// Gives the copy up.
+    /// Discards the copy.
     ///
     /// # Errors
     /// [`TableError::Damage`] when the disk fails.
@@ -130,7 +131,7 @@ impl Rewrite {
     }
 }
 
-/// Rows from `next` on, of about `size_bytes`, and what comes after them.
+/// Reads about `size_bytes` of rows starting at `next`, and returns them with the next cursor.
 fn rows_from(
     rows: &dyn Records,
     mut next: Next,
@@ -150,7 +151,7 @@ fn rows_from(
         if size_bytes <= gathered
             && let Some(last) = last
         {
-            // The least key that is greater.
+            // The smallest key greater than `last`.
             next.key = [&last[..], &[0]].concat();
             return Ok((ops, next));
         }
@@ -159,13 +160,13 @@ fn rows_from(
     Ok((ops, next))
 }
 
-/// Where the row of an op is in the order in which they are copied.
+/// The position of an op's row in the copy order.
 fn place(op: &TableOp) -> (usize, &[u8]) {
     let (TableOp::Put { key, .. } | TableOp::Delete { key, .. }) = op;
     let place = ORDER.iter().position(|table| *table == table_of(op));
     (place.expect("ORDER holds every table"), key)
 }
 
-/// The table with the applied position is the last: a copy that is not whole has none.
+/// The copy order. The table with the applied position is last, so an incomplete copy has none.
 const ORDER: [TableId; TableId::ALL.len()] =
     [TableId::Records, TableId::Sessions, TableId::Leases, TableId::Auth, TableId::Meta];

@@ -1,12 +1,12 @@
-//! Snapshots: a table as a stream of checksummed, numbered chunks, and back into a table.
+//! Snapshots: exports a table as a stream of numbered, checksummed chunks, and imports it again.
 //!
-//! A chunk: magic, number, flags (1 first, 2 last); in the first position and configuration; count
-//! of rows, each with table, key and value; in the last the count of all rows and the checksum over
-//! all rows of all chunks; CRC-32C of the chunk seeded with its number. Rows come by table and key,
-//! so the stream is the same on every server with the same rows.
+//! Chunk layout: magic, number, first and last flags; position and configuration (first chunk
+//! only); row count, then table, key and value of each row; total row count and checksum over the
+//! rows of all chunks (last chunk only); CRC-32C of the chunk, seeded with its number. Rows are
+//! ordered by table and key, so servers with the same rows produce the same stream.
 //!
-//! Invariants: an import is invisible until [`Import::install`]; one cut short leaves a file that
-//! recovery removes.
+//! Invariants: an import is invisible until [`Import::install`], and an interrupted one leaves a
+//! file that recovery removes.
 
 use std::{fmt, ops::Bound, sync::Arc};
 
@@ -32,7 +32,7 @@ pub struct Export {
     rows_sum: u32,
 }
 
-/// Where the next row is: in this table, after this key.
+/// The position of the next row: in `table`, after the key `after`.
 #[derive(Clone)]
 struct Cursor {
     table: usize,
@@ -50,7 +50,7 @@ impl fmt::Debug for Export {
 
 impl Export {
     pub(super) fn begin(store: Arc<Store>) -> Result<Self, TableError> {
-        // Commits need `&mut Table`, so all of this is of one state.
+        // Commits need `&mut Table`, so these reads all see the same state.
         let transaction = store.database.begin_read().map_err(|error| store.fault(&error))?;
         let position = store.applied()?;
         let members = store.members()?;
@@ -65,7 +65,7 @@ impl Export {
         self.position
     }
 
-    /// The configuration at that position; `None` as long as it is the bootstrap one.
+    /// The configuration at the snapshot's position, or `None` for the bootstrap configuration.
     #[must_use]
     pub fn members(&self) -> Option<&Members> {
         self.members.as_ref()
@@ -100,7 +100,7 @@ impl Export {
         Ok(Some(writer.finish()))
     }
 
-    /// Rows from `cursor` on: their encoding, how many, and where to go on.
+    /// Encodes rows starting at `cursor`. Returns the encoding, the row count and the next cursor.
     fn collect(
         &self,
         mut cursor: Cursor,
@@ -141,7 +141,7 @@ pub struct Import {
     rows_sum: u32,
 }
 
-/// What a chunk holds.
+/// A decoded chunk.
 struct Chunk {
     number: u32,
     last: bool,
@@ -152,8 +152,8 @@ struct Chunk {
 }
 
 impl Import {
-    /// Starts to receive the snapshot of `position`, in a file beside the table. An earlier import
-    /// that was not finished is removed.
+    /// Starts receiving the snapshot at `position` into a temporary file. Removes any unfinished
+    /// earlier import.
     ///
     /// # Errors
     /// [`TableError::Damage`] when the disk fails.
@@ -169,29 +169,29 @@ impl Import {
         })
     }
 
-    /// The position it was begun for.
+    /// The position of the snapshot being received.
     #[must_use]
     pub fn position(&self) -> Position {
         self.position
     }
 
-    /// The configuration at that position, once the first chunk is here; `None` if it is the
-    /// bootstrap one.
+    /// The snapshot's configuration, once the first chunk has arrived. `None` for the bootstrap
+    /// configuration.
     #[must_use]
     pub fn members(&self) -> Option<&Members> {
         self.members.as_ref()
     }
 
-    /// Whether the last chunk has come.
+    /// Whether the last chunk has arrived.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.complete
     }
 
-    /// Takes the next chunk.
+    /// Verifies and adds the next chunk.
     ///
     /// # Errors
-    /// [`ImportError`]; then the import is of no further use.
+    /// [`ImportError`], after which the import is unusable.
     pub fn push(&mut self, chunk: Bytes) -> Result<(), ImportError> {
         let number = self.number;
         let order = |detail: String| ImportError::Order { number, detail };
@@ -222,7 +222,7 @@ impl Import {
         Ok(())
     }
 
-    /// Throws away what was received.
+    /// Discards the received data.
     ///
     /// # Errors
     /// [`TableError::Damage`] when the disk fails.
@@ -241,10 +241,10 @@ impl Import {
         Ok(&self.fill.store)
     }
 
-    /// Makes what was received the table: synced, marked as an install under way, renamed, the
-    /// directory synced. The old table and its readers must have been dropped; open the new one
-    /// with [`super::Table::open`], then let [`crate::Journal::reset`] follow, which ends the
-    /// install.
+    /// Installs the snapshot as the table: syncs the file, writes the install marker, renames the
+    /// file, and syncs the directory. The old table and its readers must have been dropped.
+    /// Afterwards, open the new table with [`super::Table::open`] and call
+    /// [`crate::Journal::reset`] to complete the install.
     ///
     /// # Errors
     /// [`ImportError::Incomplete`] when chunks are missing, and disk failures.
@@ -252,11 +252,11 @@ impl Import {
         self.replace(true)
     }
 
-    /// Installs a snapshot whose position the journal holds durably: the journal goes on after it,
-    /// the table alone is replaced, and nothing is under way afterwards.
+    /// Installs a snapshot whose position is already durable in the journal. Only the table is
+    /// replaced. The journal is kept, and no further step is needed.
     ///
     /// # Errors
-    /// As of [`Import::install`].
+    /// The same as [`Import::install`].
     pub fn install_keeping_log(self) -> Result<(), ImportError> {
         self.replace(false)
     }
@@ -265,7 +265,7 @@ impl Import {
         let disk = self.fill.disk.handle();
         self.try_replace(marked).inspect_err(|error| {
             if error.is_want_of_room() {
-                // Where this fails, too, recovery or the next import removes it.
+                // If this fails too, recovery or the next import removes the file.
                 drop(remove_temp(&*disk));
             }
         })
@@ -345,10 +345,11 @@ fn table_from_u8(byte: u8) -> Result<TableId, DecodeError> {
 }
 
 const CHUNK_MAGIC: u32 = u32::from_le_bytes(*b"kvSN");
-/// Everything in a chunk beside rows, at most: seven members are far below this.
+/// Upper bound on a chunk's size without its rows. Seven members need far less.
 const CHUNK_OVERHEAD_BYTES: usize = 512;
-/// Table, and the lengths of key and value.
+/// Size of a row's table id and its key and value lengths.
 const ROW_OVERHEAD_BYTES: usize = 1 + 4 + 4;
-/// Rows written in one transaction of an import: bounds memory, and the stall one commit causes.
+/// Bytes of rows written per import transaction. Bounds memory use and the stall caused by a
+/// commit.
 const IMPORT_BATCH_BYTES: usize = 8 * 1024 * 1024;
 const _: () = assert!(META_APPLIED.len() == 7, "the key is part of the format");

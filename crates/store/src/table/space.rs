@@ -1,14 +1,14 @@
-//! How much room a table takes, and how much of that its rows need.
+//! Tracks a table's size on disk, and the part of it that the rows use.
 //!
-//! Why: redb never moves a row, so that a file from which much was removed stays as large as it
-//! was. Who decides whether to write it anew must know what that would give back, and redb says so
-//! only after it has read every row.
+//! redb never moves a row, so the file does not shrink after deletions. Deciding whether to rewrite
+//! it requires knowing how much space that would reclaim, which redb can report only by reading
+//! every row.
 //!
-//! The rows' need is an estimate, kept with every commit: as if every row had come after the one
-//! before it, and were as large.
+//! The space in use is an estimate that is stored with every commit. It assumes that each row was
+//! inserted in order, among rows of the same size.
 //!
-//! Invariant: the sum says at which applied position it was taken. An earlier build writes none;
-//! where the position is another one, the rows are counted.
+//! Invariant: the estimate is stored with the applied position at which it was taken. Earlier
+//! builds do not update it, so the rows are recounted if the position differs.
 
 use std::ops::ControlFlow;
 
@@ -17,24 +17,24 @@ use redb::{ReadableDatabase, TableDefinition, WriteTransaction};
 
 use super::{Definition, Store, view::TableView};
 
-/// Room on the disk, in bytes.
+/// Disk usage in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Space {
-    /// What the table's file takes.
+    /// The size of the table's file.
     pub size_bytes: u64,
-    /// What the rows in it need, about.
+    /// The approximate space that the rows use.
     pub in_use_bytes: u64,
 }
 
 impl Space {
-    /// What would come back if the table were written anew, about.
+    /// The approximate space that rewriting the table would reclaim.
     #[must_use]
     pub fn free_bytes(self) -> u64 {
         self.size_bytes.saturating_sub(self.in_use_bytes)
     }
 }
 
-/// What the rows of a table need, in bytes.
+/// The estimated space that a table's rows use, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct RowSpace(pub(super) u64);
 
@@ -47,7 +47,7 @@ impl RowSpace {
         self.0 = self.0.saturating_sub(row_space(key.len() + value_size));
     }
 
-    /// Writes it down with the change that has led to it.
+    /// Stores the estimate in the transaction that changed it.
     pub(super) fn record(
         self,
         transaction: &WriteTransaction,
@@ -60,7 +60,7 @@ impl RowSpace {
         Ok(())
     }
 
-    /// Finds it, or counts the rows.
+    /// Loads the stored estimate, or counts the rows if it is missing or stale.
     pub(super) fn of(store: &std::sync::Arc<Store>, applied: Position) -> Result<Self, Damage> {
         match recorded(store).map_err(|error| store.fault(&error))? {
             Some((at, space)) if at == applied => Ok(space),
@@ -88,14 +88,14 @@ fn recorded(store: &Store) -> Result<Option<(Position, RowSpace)>, redb::Error> 
     };
     let Some(value) = table.get(NEED)? else { return Ok(None) };
     let mut reader = Reader::new(bytes::Bytes::copy_from_slice(value.value()));
-    // Of another form it was written by another build, and the rows are counted.
+    // A value in another format was written by another build, so the rows are recounted.
     let read = Position::decode(&mut reader).and_then(|at| Ok((at, reader.u64("row space")?)));
     Ok(read.ok().map(|(at, bytes)| (at, RowSpace(bytes))))
 }
 
-/// What a row of `size` bytes takes. A page that is larger than others is so by a power of two, and
-/// holds one row. Where rows come in order, as records do and those of a copy, a page is full before
-/// the next one begins.
+/// Estimated space for a row of `size` bytes. An oversized page is a power-of-two multiple of the
+/// page size, and holds one row. When rows are inserted in order, as records and copied rows are,
+/// each page is filled before the next.
 fn row_space(size: usize) -> u64 {
     let size = (size + ROW_OVERHEAD_BYTES) as u64;
     match (PAGE_BYTES - PAGE_OVERHEAD_BYTES) / size {
@@ -104,12 +104,12 @@ fn row_space(size: usize) -> u64 {
     }
 }
 
-/// Beside the tables of the state: it is this file's alone, and in no snapshot.
+/// A redb table that is local to this file. It is not part of the state or of any snapshot.
 const SPACE: Definition = TableDefinition::new("space");
-/// Not "rows": there earlier builds have left an estimate that is up to twice as high.
+/// The key is not "rows", where earlier builds stored an estimate that is up to twice as high.
 const NEED: &[u8] = b"need";
-/// redb's page.
+/// Size of a redb page.
 pub(super) const PAGE_BYTES: u64 = super::sums::BLOCK_SIZE;
 const PAGE_OVERHEAD_BYTES: u64 = 4;
-/// The lengths of key and value.
+/// Size of a row's key and value lengths.
 const ROW_OVERHEAD_BYTES: usize = 8;

@@ -1,19 +1,19 @@
-//! The checksums of a table's blocks: which of them are in force, and where they are in the file.
+//! Block checksums of a table: their location in the file, and which copies are current.
 //!
-//! A block and its checksum agree with each other when the writes of both were lost, and so does a
-//! block that another commit has used again with its new checksum. What tells them from those of
-//! the commit in force is the seal: the header says which number the newest sectors of checksums
-//! in force have, and what the digests of all of them add up to.
+//! A block still matches its checksum if the writes of both were lost, or if another commit has
+//! reused the block with a new checksum. The *seal* in the header distinguishes these from the
+//! current commit's blocks. It records the write number of the newest current checksum sectors, and
+//! the sum of the digests of all current ones.
 //!
-//! Every sector of checksums has two copies, and each copy the number it was written under. In
-//! force is the newest copy whose number is not above the seal's. A change goes into the other
-//! copy, under a number above the seal's, and is in force when the next seal is on the disk: until
-//! then all that the seal covers stays as it is, whatever a crash keeps of what comes after it.
+//! Each checksum sector has two copies, and each copy records its write number. The current copy is
+//! the newest one whose number does not exceed the seal's. An update goes to the other copy, with a
+//! number above the seal's, and takes effect once the next seal is durable. Until then, everything
+//! that the seal covers is unchanged, regardless of which later writes survive a crash.
 //!
 //! Invariants:
-//! - a copy that a header covers is not overwritten before a newer header is on the disk;
-//! - a seal covers only copies that are on the disk;
-//! - no number of a seal is used again: after a crash numbers go on above all that are found.
+//! - a copy that a header covers is not overwritten until a newer header is durable;
+//! - a seal covers only durable copies;
+//! - seal numbers are never reused: after a crash, numbering continues above every number found.
 
 use std::collections::BTreeSet;
 
@@ -30,33 +30,33 @@ const COPY_COUNT: usize = 2;
 /// tables have many groups.
 const SECTOR_SUMS: usize = if cfg!(test) { 3 } else { (SECTOR_BYTES - 8) / 4 };
 
-/// What a header says of the checksums.
+/// The header's summary of the checksums.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Seal {
-    /// The greatest number of a copy that is in force.
+    /// The highest write number of any current copy.
     pub(super) number: u64,
-    /// Sum of the digests of all copies in force.
+    /// Sum of the digests of all current copies.
     pub(super) total: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Change {
-    /// The copy in force has it.
+    /// The current copy is up to date.
     Unchanged,
-    /// The file does not have it.
+    /// The update has not been written to the file.
     Unwritten,
-    /// The other copy has it.
+    /// The update has been written to the other copy.
     Written,
 }
 
 #[derive(Clone, Debug)]
 struct Sector {
     sums: [u32; SECTOR_SUMS],
-    /// Which copy is in force.
+    /// Index of the current copy.
     copy: usize,
-    /// Its digest; 0 when none was ever in force.
+    /// Digest of the current copy, or 0 if there has never been one.
     digest: u64,
-    /// The digest of what was written into the other copy.
+    /// Digest of the data written to the other copy.
     next_digest: u64,
     change: Change,
 }
@@ -64,28 +64,28 @@ struct Sector {
 /// All checksums of a table.
 #[derive(Debug)]
 pub(super) struct Sums {
-    /// By group and place in it.
+    /// Ordered by group and by position within the group.
     sectors: Vec<Sector>,
-    /// Those that have changed since the seal.
+    /// Indexes of the sectors that have changed since the seal.
     changed: BTreeSet<usize>,
-    /// Blocks that were ever written, and so take room on the disk.
+    /// Number of blocks that have been written and therefore occupy disk space.
     written_count: u64,
     seal: Seal,
-    /// The number under which is written next.
+    /// The write number for the next update.
     number: u64,
-    /// Everything that was written is on the disk.
+    /// Whether all written sectors are durable.
     is_synced: bool,
 }
 
 impl Sums {
-    /// Of an empty table.
+    /// Creates the checksums of an empty table.
     pub(super) fn empty() -> Self {
         let (sectors, changed, seal) = (Vec::new(), BTreeSet::new(), Seal::default());
         Self { sectors, changed, written_count: 0, seal, number: 1, is_synced: true }
     }
 
-    /// Reads those of `blocks` blocks, of which `seal` covers the groups of the first
-    /// `sealed_blocks`. None when they are not those that were sealed.
+    /// Reads the checksums of `blocks` blocks. `seal` covers the groups of the first
+    /// `sealed_blocks`. Returns `None` if the checksums do not match the seal.
     pub(super) fn read(
         file: &dyn DiskFile,
         blocks: u64,
@@ -112,7 +112,7 @@ impl Sums {
         Ok((total == seal.total && newest < u64::MAX).then_some(sums))
     }
 
-    /// The next sector, from its copies; one whose number is above the limit is not in force.
+    /// Builds the next sector from its copies, ignoring any copy whose number exceeds `limit`.
     fn adopt(&mut self, copies: [StoredCopy<'_>; COPY_COUNT], limit: u64) -> Sector {
         let index = self.sectors.len();
         let in_force = |copy: &usize| (1..=limit).contains(&copies[*copy].number);
@@ -125,8 +125,8 @@ impl Sums {
                 sector.digest = digest(index, copies[copy].bytes);
             }
         }
-        // What a crash has left above the seal must not come into force with a later one, and what
-        // lies beyond its end is not covered yet.
+        // Rewrite a copy that a crash left above the seal, so that a later seal cannot make it
+        // current. Also rewrite sectors beyond the sealed length, which are not covered yet.
         let is_open = copies.iter().any(|copy| self.seal.number < copy.number);
         if is_open || (found.is_some() && limit == u64::MAX) {
             sector.change = Change::Unwritten;
@@ -153,7 +153,7 @@ impl Sums {
         }
     }
 
-    /// Blocks from `blocks` on are gone: when they come back they come back never written.
+    /// Drops the blocks from `blocks` on. If the file grows again, they count as never written.
     pub(super) fn cut(&mut self, blocks: u64) {
         let group_end = blocks.next_multiple_of(GROUP_BLOCKS);
         (blocks..group_end).for_each(|block| self.set(block, 0));
@@ -165,15 +165,15 @@ impl Sums {
         self.changed.split_off(&end);
     }
 
-    /// Bytes that the file takes on the disk: what was never written takes none.
+    /// Size of the file on disk in bytes, excluding blocks that were never written.
     pub(super) fn size_bytes(&self) -> u64 {
         let groups = self.sectors.len().div_ceil(PAGE_SECTORS) as u64;
         BLOCK_SIZE * (1 + self.written_count + COPY_COUNT as u64 * groups)
     }
 
-    /// There are so many blocks now. The checksums of new groups are written, zeroes or not: what
-    /// an earlier end has left in their place may come back with a crash, and must not be the
-    /// newest.
+    /// Grows to `blocks` blocks. The checksums of new groups are written even if they are zero,
+    /// because a crash may bring back stale sectors from before a truncation, and those must not be
+    /// the newest.
     pub(super) fn grow(&mut self, blocks: u64) {
         let (sectors, _) = place(blocks.next_multiple_of(GROUP_BLOCKS));
         self.changed.extend(self.sectors.len()..sectors);
@@ -181,13 +181,13 @@ impl Sums {
         self.sectors.resize(sectors.max(self.sectors.len()), unwritten);
     }
 
-    /// Whether the file lacks something.
+    /// Whether any update has not been written to the file.
     pub(super) fn is_unwritten(&self) -> bool {
         self.changed.iter().any(|index| self.sectors[*index].change == Change::Unwritten)
     }
 
-    /// What the file lacks, and where: it must be written now. A header that covers the present seal
-    /// must be on the disk.
+    /// Returns the unwritten sectors and their offsets, which the caller must write immediately. A
+    /// header with the current seal must already be durable.
     pub(super) fn take_unwritten(&mut self) -> Vec<(u64, [u8; SECTOR_BYTES])> {
         let mut unwritten = Vec::new();
         for index in &self.changed {
@@ -208,25 +208,25 @@ impl Sums {
         unwritten
     }
 
-    /// Everything that was written is on the disk.
+    /// Records that all written sectors are durable.
     pub(super) fn on_synced(&mut self) {
         self.is_synced = true;
     }
 
-    /// Whether all that has changed is on the disk.
+    /// Whether all changes are durable.
     pub(super) fn is_settled(&self) -> bool {
         self.is_synced && !self.is_unwritten()
     }
 
-    /// What the header covers that was written last.
+    /// The seal in the most recently written header.
     pub(super) fn sealed(&self) -> Seal {
         self.seal
     }
 
-    /// Covers all that is on the disk, for a header that is written now.
+    /// Advances the seal to cover all durable changes, for a header that is about to be written.
     ///
     /// # Panics
-    /// When something is not on the disk.
+    /// When a change is not yet durable.
     pub(super) fn seal(&mut self) {
         assert!(self.is_settled(), "a seal covers what is on the disk");
         if self.changed.is_empty() {
@@ -280,13 +280,13 @@ fn digest(index: usize, bytes: &[u8]) -> u64 {
     checksum_seeded(index as u64, bytes).into()
 }
 
-/// The sector that has the checksum of a block, and which of its checksums it is.
+/// The sector index and slot of a block's checksum.
 fn place(block: u64) -> (usize, usize) {
     let block = usize::try_from(block).expect("a block's number fits");
     (block / SECTOR_SUMS, block % SECTOR_SUMS)
 }
 
-/// Where a group begins in the file: a page for each copy of its checksums, then its blocks.
+/// File offset of a group, which has one page per checksum copy, followed by its blocks.
 pub(super) fn group_offset(group: u64) -> u64 {
     BLOCK_SIZE * (1 + group * (GROUP_BLOCKS + COPY_COUNT as u64))
 }
@@ -301,7 +301,7 @@ pub(super) fn physical_offset(block: u64) -> u64 {
     group_offset(block / GROUP_BLOCKS) + BLOCK_SIZE * in_group
 }
 
-/// Blocks beside the header in a file of `len` logical bytes.
+/// Number of blocks in a file of `len` logical bytes, excluding the header.
 pub(super) fn block_count(len: u64) -> u64 {
     (len / BLOCK_SIZE).saturating_sub(1)
 }

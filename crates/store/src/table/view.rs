@@ -1,10 +1,10 @@
-//! One committed state of the table, for many reads.
+//! A consistent view of one committed table state, for many reads.
 //!
-//! Opening a read transaction and a table in it costs more than the read itself; a view pays that
-//! once. What is committed after a view was made does not show in it.
+//! Opening a read transaction and a table costs more than the read itself, and a view pays that
+//! cost only once. Later commits are not visible in it.
 //!
-//! While a view lives, redb keeps the pages of its state: who holds one lets go of it at every
-//! checkpoint, or the file grows.
+//! redb retains the pages of a live view, so the holder must drop it at every checkpoint, or the
+//! file grows.
 
 use std::{
     fmt,
@@ -23,8 +23,8 @@ type Rows = ReadOnlyTable<&'static [u8], &'static [u8]>;
 /// One committed state of the table. It keeps the file open, like [`super::TableReader`].
 pub struct TableView {
     transaction: ReadTransaction,
-    /// Opened when first asked for; in the order of [`TableId::ALL`]. A `OnceLock`, since the
-    /// server shares a view with the threads that prefetch.
+    /// Opened lazily, and ordered like [`TableId::ALL`]. Uses `OnceLock` because the server shares
+    /// a view with the prefetch threads.
     tables: [OnceLock<Rows>; TableId::ALL.len()],
     store: Arc<Store>,
 }

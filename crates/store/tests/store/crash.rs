@@ -1,4 +1,4 @@
-//! The power is cut at every single operation of a workload, and again during recovery.
+//! Cuts the power at every disk operation of a workload, and again during recovery.
 
 use kvraft_base::Prng;
 use kvraft_store::open;
@@ -12,8 +12,8 @@ fn losses(at: u64) -> [Loss; 5] {
     [Loss::All, Loss::Nothing, Loss::Torn(3 * at), Loss::Torn(3 * at + 1), Loss::Torn(3 * at + 2)]
 }
 
-/// Whatever operation fails, and however much of what was not synced is lost: everything synced is
-/// there, nothing that was never written is, and the directory goes on working.
+/// For any failing operation and any loss of unsynced data: all synced data survives, no unwritten
+/// data appears, and the directory remains usable.
 #[test]
 fn every_operation_may_be_the_last() {
     let chunks = snapshot();
@@ -39,8 +39,7 @@ fn every_operation_may_be_the_last() {
     assert!(300 < at, "the workload has shrunk to {at} operations");
 }
 
-/// The process dies and is started again on the same kernel, then the power is cut: what recovery
-/// believed the first time is still there.
+/// State recovered after a process crash survives a subsequent power loss.
 #[test]
 fn what_recovery_believed_stays() {
     let chunks = snapshot();
@@ -64,7 +63,7 @@ fn what_recovery_believed_stays() {
     }
 }
 
-/// Recovery itself is cut short anywhere and done again.
+/// Recovery can be interrupted at any point and repeated.
 #[test]
 fn recovery_may_be_cut_short() {
     let chunks = snapshot();
@@ -92,7 +91,7 @@ fn recovery_may_be_cut_short() {
     }
 }
 
-/// A format that is cut short is not taken for a member's directory, and can be done again.
+/// An interrupted format is not mistaken for a member's directory, and can be repeated.
 #[test]
 fn format_may_be_cut_short() {
     let format = |disk: &TestDisk| kvraft_store::format(disk, &identity());
@@ -108,7 +107,7 @@ fn format_may_be_cut_short() {
     }
 }
 
-/// The same disk for a new process: nothing is lost, and it works again.
+/// Returns a working copy of the disk for a restarted process, with no data lost.
 fn revive(disk: &TestDisk) -> TestDisk {
     let alive = disk.fork();
     alive.revive();

@@ -1,4 +1,4 @@
-//! Bytes flip where nobody wrote. Nothing that was acknowledged is lost silently.
+//! Corruption of data at rest. No acknowledged data is lost silently.
 
 use kvraft_base::{Entry, HardState, Index, Prng, Records, TableId};
 use kvraft_fuzzing::{mutated, read_bounded};
@@ -12,8 +12,8 @@ use crate::{
     },
 };
 
-/// Five segments; the second turn truncates, the last has no entries. Every turn commits what was
-/// there before it, but for what is truncated.
+/// Builds a journal of five segments. The second turn truncates, and the last has no entries. Each
+/// turn commits all earlier entries that it does not truncate.
 fn small_journal() -> (TestDisk, Vec<Entry>, Vec<HardState>) {
     let disk = formatted();
     let mut at = opened(&disk);
@@ -43,8 +43,8 @@ fn log_of(at: &Opened) -> Vec<Entry> {
     at.recovered.tail.clone()
 }
 
-/// Any byte of any segment may flip: the whole log is there, or the server knows that it is not.
-/// Only the very last batch, which nothing attests yet, may be taken for torn.
+/// After a flipped byte in any segment, the log is either complete or reported as incomplete. Only
+/// the last batch, which is not attested yet, may be mistaken for a torn write.
 #[test]
 fn every_flipped_byte_of_the_journal_is_seen() {
     let (disk, log, states) = small_journal();
@@ -59,8 +59,8 @@ fn every_flipped_byte_of_the_journal_is_seen() {
             whole += 1;
             torn += u64::from(state != states[9]);
         } else {
-            // Nor may an entry be there again that a lost batch had replaced: what was replaced is
-            // not committed, and the hard state says that something at its index is.
+            // An entry that a lost batch replaced must not reappear: it is uncommitted, but the
+            // hard state marks its index as committed.
             assert!(log.starts_with(&found), "{context}: something else was there");
             assert_eq!(at.recovered.hard_state, states[9], "{context}");
             assert_eq!(at.recovered.attested, Index(log.len() as u64), "{context}");
@@ -74,13 +74,13 @@ fn every_flipped_byte_of_the_journal_is_seen() {
     assert_eq!(refused, 0, "the newest segment has batches");
 }
 
-/// The same beside a table: damage of what that has costs nothing, neither now nor later.
+/// Journal damage that the table covers loses nothing, either at recovery or after later releases.
 #[test]
 fn damage_of_what_the_table_has_costs_nothing() {
     let (disk, log, _) = small_journal();
     let applied = log[10].position();
     opened(&disk).table.commit(&checkpoint(&log[..11])).unwrap();
-    // The fourth segment begins after what the table has.
+    // The fourth segment begins after the table's position.
     let covered = disk.segments()[..3].to_vec();
     let (mut whole, mut incomplete) = (0, 0);
     open_with_flipped_bytes(&disk, 7, |disk, mut at, context| {
@@ -106,8 +106,8 @@ fn damage_of_what_the_table_has_costs_nothing() {
     assert!(0 < whole && 0 < incomplete, "{whole} whole, {incomplete} incomplete");
 }
 
-/// An incomplete log goes on, stays incomplete over restarts until it is as long as it was, and
-/// what is damaged is never believed again.
+/// An incomplete log accepts appends and stays incomplete across restarts until it regains its
+/// former length. The damaged data is never used again.
 #[test]
 fn a_damaged_log_is_repaired_by_appending() {
     let (disk, log, states) = small_journal();
@@ -133,8 +133,8 @@ fn a_damaged_log_is_repaired_by_appending() {
     assert_eq!(at.recovered.notes, []);
 }
 
-/// The end of a damaged log may have been replaced long ago by what is missing: it is not there
-/// again, and the missing part stays owed until all of it is back.
+/// The missing batch may have replaced the tail of a damaged log, so that tail is dropped. The
+/// attested index stays until all missing entries are restored.
 #[test]
 fn what_a_missing_batch_may_have_replaced_is_dropped() {
     let (disk, log, _) = small_journal();
@@ -150,8 +150,8 @@ fn what_a_missing_batch_may_have_replaced_is_dropped() {
     assert_eq!(at.recovered.attested, Index(log.len() as u64));
 }
 
-/// Where the term has not changed meanwhile nothing can have been replaced: all that is before the
-/// missing batch stays.
+/// If the term has not changed, no entry can have been replaced, so everything before the missing
+/// batch is kept.
 #[test]
 fn what_a_missing_batch_cannot_have_replaced_stays() {
     let disk = formatted();
@@ -165,8 +165,8 @@ fn what_a_missing_batch_cannot_have_replaced_stays() {
     assert_eq!(at.recovered.attested, Index(6));
 }
 
-/// As long as a part of the log is missing, what is truncated may be what that part had replaced
-/// before: it stays owed.
+/// While part of the log is missing, a truncation does not lower the attested index, because the
+/// missing part may already have replaced the truncated entries.
 #[test]
 fn a_truncation_forgives_nothing_while_a_part_is_missing() {
     let disk = formatted();
@@ -185,8 +185,8 @@ fn a_truncation_forgives_nothing_while_a_part_is_missing() {
     assert_eq!((at.recovered.last.index, at.recovered.attested), (Index(2), Index(4)));
 }
 
-/// A vote that was written at the end of a segment, and nothing else, is damaged: the next segment
-/// knows it, and the damage is told all the same.
+/// If only a vote at the end of a segment is damaged, it is recovered from the next segment, and
+/// the damage is still reported.
 #[test]
 fn a_damaged_vote_between_segments_is_told() {
     let disk = formatted();
@@ -216,7 +216,7 @@ fn a_damaged_vote_between_segments_is_told() {
     assert!(matches!(&at.recovered.notes[..], [Note::Damaged { .. }]), "{:?}", at.recovered.notes);
 }
 
-/// When nothing says what was voted for, only a new member helps.
+/// If the vote cannot be recovered, the server must rejoin as a new member.
 #[test]
 fn lost_hard_state_is_refused() {
     let disk = formatted();
@@ -227,7 +227,7 @@ fn lost_hard_state_is_refused() {
     assert!(error.to_string().contains("as a new member"), "{error}");
 }
 
-/// What a recorded commit covers is owed even if nothing else attests it.
+/// A recorded commit index raises the attested index, even without other evidence.
 #[test]
 fn a_recorded_commit_is_owed() {
     let disk = formatted();
@@ -240,8 +240,8 @@ fn a_recorded_commit_is_owed() {
     assert_eq!(at.recovered.attested, Index(2));
 }
 
-/// A flipped byte of the table is an error or has no effect; never another value, never "not
-/// found".
+/// A flipped byte in the table causes an error or has no effect. It never yields a wrong value or
+/// "not found".
 #[test]
 fn flipped_bytes_of_the_table_are_seen() {
     let disk = formatted();
@@ -282,7 +282,7 @@ fn read_all(disk: &TestDisk) -> Result<Rows, Box<dyn std::error::Error>> {
     Ok(rows)
 }
 
-/// A table that is truncated, emptied or missing is named.
+/// The error for a truncated, empty or missing table names the file.
 #[test]
 fn a_mangled_table_file_is_named() {
     let disk = formatted();
@@ -309,7 +309,7 @@ fn positions_are_recorded() {
     assert_eq!(at.table.applied(), checkpoint.applied);
 }
 
-/// Whatever a file of the directory holds, opening ends, in memory that follows from the file.
+/// For any file contents, opening terminates and uses memory bounded by the file's size.
 #[test]
 fn damaged_files_are_refused_or_read() {
     let (disk, log, _) = small_journal();

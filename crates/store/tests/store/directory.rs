@@ -1,4 +1,4 @@
-//! Whose directory it is, and directories that cannot be.
+//! Directory ownership, and rejection of invalid directories.
 
 use kvraft_base::{ClusterId, Index, MemberId, Members, checksum, checksum_seeded};
 use kvraft_store::{Identity, Note, OpenError, format, is_formatted, open, reformat};
@@ -11,7 +11,7 @@ use crate::{
     },
 };
 
-/// Another cluster's or member's directory is refused, naming both.
+/// A directory of another cluster or member is rejected, and the error names both.
 #[test]
 fn a_foreign_directory_is_refused() {
     let disk = formatted();
@@ -24,7 +24,7 @@ fn a_foreign_directory_is_refused() {
     }
 }
 
-/// A segment of another member among ours is refused by name.
+/// A segment of another member is rejected, and the error names the file.
 #[test]
 fn a_foreign_segment_is_refused() {
     let other = TestDisk::new();
@@ -36,7 +36,7 @@ fn a_foreign_segment_is_refused() {
     assert!(matches!(&error, OpenError::Foreign { path: named, .. } if named == path), "{error}");
 }
 
-/// Files of a newer format are refused with the version they need.
+/// Files of a newer format are rejected with the version that they require.
 #[test]
 fn newer_formats_are_refused() {
     let disk = formatted();
@@ -78,7 +78,8 @@ fn a_damaged_identity_is_named() {
     }
 }
 
-/// An empty directory is not ours; a used one is not formatted again, even without its identity.
+/// An empty directory cannot be opened. A used one cannot be formatted again, even without its
+/// identity file.
 #[test]
 fn formatting_refuses_what_is_used() {
     let empty = TestDisk::new();
@@ -106,7 +107,8 @@ fn formatting_refuses_what_is_used() {
     assert!(shows(&error, "table"), "{error}");
 }
 
-/// A journal that begins after the end of the table, and names these members at its entry 19.
+/// Builds a journal that begins after the table's position. If given, `members` is the
+/// configuration at entry 19.
 fn with_a_gap(founders: &[u64], members: Option<&[u64]>, commit: u64) -> TestDisk {
     let disk = TestDisk::new();
     let of = |ids: &[u64]| Members::new(ids.iter().copied().map(MemberId)).unwrap();
@@ -125,8 +127,8 @@ fn with_a_gap(founders: &[u64], members: Option<&[u64]>, commit: u64) -> TestDis
     disk
 }
 
-/// A journal that begins after the end of the table is refused where certainly nobody else has the
-/// state: what counts is who votes now, not who founded the cluster.
+/// A gap between table and journal is an error only if no peer can have the state. This depends on
+/// the current voters, not on the founding members.
 #[test]
 fn a_gap_between_table_and_journal_is_refused() {
     for founders in [&[1][..], &[1, 2, 3]] {
@@ -144,7 +146,7 @@ fn a_gap_between_table_and_journal_is_refused() {
     }
 }
 
-/// Files that an interrupted step left are removed and named; unknown ones are left alone.
+/// Leftovers of interrupted operations are removed and reported. Unknown files are kept.
 #[test]
 fn leftovers_are_removed() {
     let disk = formatted();

@@ -1,6 +1,6 @@
-//! A disk in memory for tests. What was not synced may be lost, kept, or torn by sectors of 512 bytes
-//! at a crash; names that were not synced likewise. A fuse lets the n-th operation and all after it
-//! fail; the operation that fails may have happened in part.
+//! An in-memory disk for tests. On a crash, unsynced data may be lost, kept, or torn at 512-byte
+//! sector boundaries, and unsynced directory changes may be lost or kept. A *fuse* makes the n-th
+//! and all later operations fail. The first failing operation may take partial effect.
 
 use std::{
     collections::BTreeMap,
@@ -17,7 +17,7 @@ enum Change {
     SetLen(usize),
 }
 
-/// Contents are shared between copies of a disk until they are written to.
+/// A file's contents, which are copy-on-write between copies of a disk.
 #[derive(Clone, Debug, Default)]
 struct Inode {
     live: Arc<Vec<u8>>,
@@ -40,18 +40,18 @@ struct World {
     pending_names: Vec<NameChange>,
     dirs: Vec<String>,
     fuse: Option<u64>,
-    /// An operation has failed: from now on nothing has any effect.
+    /// Whether an operation has failed, so that later ones have no effect.
     dead: bool,
-    /// The operation that fails now may still happen in part.
+    /// Whether the currently failing operation may still take partial effect.
     partial: bool,
 }
 
-/// What happens at a crash to what was not synced.
+/// The fate of unsynced changes in a crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Loss {
     All,
     Nothing,
-    /// Each sector and each name by a draw from this seed.
+    /// Each sector and directory change is kept or lost at random, using this seed.
     Torn(u64),
 }
 
@@ -74,7 +74,7 @@ impl TestDisk {
         Self { world: Arc::new(Mutex::new(self.lock().clone())) }
     }
 
-    /// The operation after the next `count` and all later ones fail.
+    /// Lets the next `count` operations succeed, and fails all later ones.
     pub(crate) fn set_fuse(&self, count: Option<u64>) {
         self.lock().fuse = count;
     }
@@ -84,13 +84,14 @@ impl TestDisk {
         self.lock().dead
     }
 
-    /// Works again for a new process on the same kernel: nothing is lost, nothing more is durable.
+    /// Simulates a process restart without a reboot: nothing is lost, and nothing more becomes
+    /// durable.
     pub(crate) fn revive(&self) {
         let mut world = self.lock();
         (world.fuse, world.dead, world.partial) = (None, false, false);
     }
 
-    /// The disk as the next start finds it.
+    /// Returns the disk's state after a power loss.
     pub(crate) fn crash(&self, loss: Loss) -> Self {
         let mut world = self.lock().clone();
         let mut prng = Prng::new(match loss {
@@ -118,7 +119,7 @@ impl TestDisk {
         Self { world: Arc::new(Mutex::new(world)) }
     }
 
-    /// Flips bits of a byte, as a bad medium does.
+    /// Flips bits of a byte, to simulate media corruption.
     pub(crate) fn flip(&self, path: &str, offset: usize, mask: u8) {
         let mut bytes = self.contents(path);
         bytes[offset] ^= mask;
@@ -197,7 +198,7 @@ fn error(kind: DiskErrorKind, operation: &'static str, path: &str) -> DiskError 
 }
 
 impl World {
-    /// Whether this operation works.
+    /// Counts an operation against the fuse, and fails once that has blown.
     fn spend(&mut self, operation: &'static str, path: &str) -> Result<(), DiskError> {
         match &mut self.fuse {
             Some(0) => {

@@ -1,5 +1,5 @@
-//! A snapshot install that is cut short is completed or has not happened; a journal that lost its
-//! end is never taken for one.
+//! An interrupted snapshot install is either completed or has no effect. A journal that has lost
+//! its tail is never mistaken for one.
 
 use bytes::Bytes;
 use kvraft_base::{Entry, HardState, Index, Position, Prng, checksum_seeded};
@@ -14,7 +14,7 @@ use crate::{
     },
 };
 
-/// What was voted before the install, and must be known after it.
+/// The vote cast before the install, which must survive it.
 fn voted() -> HardState {
     hard_state(9, 3, 10)
 }
@@ -54,7 +54,7 @@ fn losses(at: u64) -> Vec<Loss> {
     [Loss::All, Loss::Nothing].into_iter().chain(torn).collect()
 }
 
-/// Before or after, never between. Returns whether the snapshot is installed.
+/// Asserts that the install was atomic. Returns whether the snapshot is installed.
 fn check(disk: &TestDisk, context: &str) -> bool {
     let at = open(disk, &OPTIONS, None).unwrap_or_else(|error| panic!("{context}: {error}"));
     let found = &at.recovered;
@@ -69,13 +69,13 @@ fn check(disk: &TestDisk, context: &str) -> bool {
         assert_eq!(ends, expected, "{context}");
     }
     assert!(found.attested <= found.last.index, "{context}: log incomplete");
-    // Of a snapshot that names nobody, who took part is what it was at first.
+    // A snapshot without a configuration implies the initial one.
     assert_eq!(found.members_at_base, Some(identity().members), "{context}");
     assert!(!disk.paths().contains(&"install".into()), "{context}: the mark is left");
     installed
 }
 
-/// The power is cut in every operation of an install; what was not synced is lost, kept, or torn.
+/// Cuts the power at every operation of an install, with unsynced data lost, kept or torn.
 #[test]
 fn an_install_may_be_cut_anywhere() {
     let (before, chunks) = (before_install(), snapshot());
@@ -97,7 +97,7 @@ fn an_install_may_be_cut_anywhere() {
     assert!(100 < old && 50 < new && 20 < forward, "{old} old, {new} new, {forward} completed");
 }
 
-/// The power is cut in every operation of the recovery that completes an install.
+/// Cuts the power at every operation of the recovery that completes an install.
 #[test]
 fn completing_an_install_may_be_cut_anywhere() {
     let (before, chunks) = (before_install(), snapshot());
@@ -108,7 +108,7 @@ fn completing_an_install_may_be_cut_anywhere() {
             install(&disk, &chunks).is_ok()
         })
         .expect("an install ends");
-    // Somewhere in here lie the names, the reset and the end of the mark.
+    // These operations include the renames, the journal reset and the removal of the marker.
     for at in total - 30..total {
         let disk = before.fork();
         disk.set_fuse(Some(at));
@@ -127,7 +127,7 @@ fn completing_an_install_may_be_cut_anywhere() {
     }
 }
 
-/// A log of 20, all of it in the table, in several segments.
+/// Builds a log of 20 entries in several segments, all of them checkpointed.
 fn settled() -> (TestDisk, Vec<Entry>) {
     let disk = formatted();
     let mut at = opened(&disk);
@@ -139,7 +139,7 @@ fn settled() -> (TestDisk, Vec<Entry>) {
     (disk, log)
 }
 
-/// The last segments are gone, and with them perhaps a vote: that is no install under way.
+/// Losing the last segments, and possibly a vote, is not mistaken for an install in progress.
 #[test]
 fn a_journal_that_lost_its_end_is_refused() {
     let (disk, _) = settled();
@@ -156,7 +156,7 @@ fn a_journal_that_lost_its_end_is_refused() {
     }
 }
 
-/// A mark of an earlier install says nothing of a table that has moved on.
+/// A stale install marker is ignored if the table is at another position.
 #[test]
 fn an_old_mark_completes_nothing() {
     let (disk, _) = settled();
@@ -188,14 +188,15 @@ fn debt(at: &Opened) -> (Position, Position, Index) {
     (at.recovered.released, at.recovered.last, at.recovered.attested)
 }
 
-/// Any byte of a journal whose entries are all in the table may flip: the hard state is known, and
-/// nothing is owed; or the directory is refused.
+/// After a flipped byte in a fully checkpointed journal, either the hard state is intact and no
+/// entry is missing, or the directory is rejected.
 #[test]
 fn damage_below_the_table_is_no_install() {
     let (disk, log) = settled();
     let end = log[19].position();
     let mut whole = 0;
-    // Of the last batch nothing later says that it was durable, but the table does: it is refused.
+    // No later batch attests the last one, but the table shows that it was durable, so damage to it
+    // is rejected.
     let refused = open_with_flipped_bytes(&disk, 31, |_, at, context| {
         let notes = &at.recovered.notes;
         let is_reset = |note: &Note| {
@@ -210,14 +211,15 @@ fn damage_below_the_table_is_no_install() {
     assert!(0 < whole && 0 < refused, "{whole} whole, {refused} refused");
 }
 
-/// What came after the table is owed when a journal that is damaged where that ends begins anew.
+/// When a journal that is damaged at the table's position restarts there, the later entries remain
+/// attested.
 #[test]
 fn a_cut_journal_owes_what_came_later() {
     let (disk, log) = settled();
     let mut at = opened(&disk);
     append_all(&mut at, hard_state(2, 3, 20), (21..=25).map(|index| vec![entry(1, index, 600)]));
     drop(at);
-    // The entries 20 and 21.
+    // Corrupt entries 20 and 21.
     for offset in [512 + 1024 + 100, 512 + 2048 + 100] {
         disk.flip(&disk.segments()[6], offset, 1);
     }
@@ -232,8 +234,8 @@ fn a_cut_journal_owes_what_came_later() {
     }
 }
 
-/// A leader can say anything: a snapshot that was damaged before it got its checksums is refused, or
-/// is another one.
+/// A leader may send arbitrary data. A snapshot that was corrupted before it was checksummed is
+/// either rejected or accepted as a different snapshot.
 #[test]
 fn damaged_chunks_are_refused_or_taken() {
     let disk = formatted();

@@ -27,7 +27,7 @@ fn indexes(entries: Option<Vec<Entry>>) -> Option<Vec<u64>> {
     entries.map(|entries| entries.iter().map(|entry| entry.index.0).collect())
 }
 
-/// Entries are read back across segments, bounded by bytes, and only after what they follow.
+/// Reads span segments, respect the byte limit, and require a matching preceding position.
 #[test]
 fn reads_are_checked_against_what_they_follow() {
     let disk = formatted();
@@ -64,8 +64,7 @@ fn truncation_cuts_within_a_batch() {
     assert_eq!(read, Some(second));
 }
 
-/// After a loss of power a file that was growing may end anywhere: a batch counts only with its
-/// padding.
+/// After a power loss, a growing file may end anywhere. A batch is valid only with its padding.
 #[test]
 fn a_growing_segment_may_end_anywhere() {
     let disk = formatted();
@@ -88,8 +87,8 @@ fn a_growing_segment_may_end_anywhere() {
     }
 }
 
-/// Nothing but somebody else makes a file shorter than it was when it was synced: term and vote may
-/// be gone with its end. Who goes on alone may accept that.
+/// Only external truncation makes a file shorter than at its last sync, and term and vote may then
+/// be lost. A server that continues alone may accept that.
 #[test]
 fn a_segment_that_was_cut_is_refused() {
     let disk = formatted();
@@ -104,7 +103,7 @@ fn a_segment_that_was_cut_is_refused() {
         let error = open(&disk, &OPTIONS, None).map(drop).unwrap_err();
         assert!(matches!(error, OpenError::HardStateLost { .. }), "{size}: {error}");
     }
-    // In the middle of the second batch, and between two.
+    // Truncate in the middle of the second batch, and between two batches.
     for (size, last) in [(1500, 1), (1536, 2)] {
         disk.set_contents(path, whole[..size].to_vec());
         let opened = open(&disk, &Options { accepts_lost_end: true, ..OPTIONS }, None).unwrap();
@@ -116,7 +115,7 @@ fn a_segment_that_was_cut_is_refused() {
     }
 }
 
-/// The newest segment is missing, and those before it look whole.
+/// The newest segment is missing, and the earlier ones look complete.
 #[test]
 fn a_journal_without_its_newest_segment_is_refused() {
     let disk = formatted();
@@ -127,8 +126,8 @@ fn a_journal_without_its_newest_segment_is_refused() {
     assert!(error.to_string().contains(&newest), "{error}");
 }
 
-/// Release gives up whole segments, keeps the rest readable, and the file is used again without its
-/// old batches being believed.
+/// Release removes whole segments and keeps the rest readable. A released file is reused, and its
+/// old batches are ignored.
 #[test]
 fn released_segments_are_used_again() {
     let disk = formatted();
@@ -166,7 +165,8 @@ fn released_segments_are_used_again() {
     assert_eq!(at.recovered.tail.len() as u64, last - 12);
 }
 
-/// A border below which a later segment truncated is no beginning: release keeps both sides.
+/// The log cannot begin at a boundary below which a later segment truncated, so release keeps both
+/// segments.
 #[test]
 fn release_respects_truncation_across_segments() {
     let disk = formatted();
@@ -181,7 +181,8 @@ fn release_respects_truncation_across_segments() {
     assert_eq!(left.unwrap().last().unwrap().position(), position(2, 8));
 }
 
-/// After a reset the log begins anew; entries that had another term there are not owed, others are.
+/// A reset restarts the log. Later entries remain attested unless the old log had a different term
+/// at the reset position.
 #[test]
 fn reset_remembers_what_was_acknowledged() {
     for (snapshot, attested) in
@@ -199,7 +200,7 @@ fn reset_remembers_what_was_acknowledged() {
     }
 }
 
-/// After a failed write or sync everything but reading is refused, naming the first failure.
+/// After a failed write or sync, all operations except reads fail and report the first failure.
 #[test]
 fn failure_poisons_the_journal() {
     let disk = formatted();
@@ -218,7 +219,7 @@ fn failure_poisons_the_journal() {
     assert_eq!(indexes(read), Some(vec![2]));
 }
 
-/// A dump shows every entry and names what is damaged, and changes nothing.
+/// A dump shows every entry, reports damage, and modifies nothing.
 #[test]
 fn dump_names_damage() {
     let disk = formatted();
@@ -249,7 +250,7 @@ fn dump_names_damage() {
     assert_eq!(disk.contents("journal/0000000000000001.seg"), before);
 }
 
-/// A server that runs releases segments while its journal is read.
+/// A running server releases segments while its journal is being dumped.
 #[test]
 fn dump_passes_over_what_was_released() {
     let disk = formatted();
@@ -269,12 +270,12 @@ fn dump_passes_over_what_was_released() {
     })
     .unwrap();
     assert_eq!(last, position(1, 40));
-    // The first was read before it was released.
+    // The first segment was read before it was released.
     assert_eq!(released, listed - disk.segments().len() - 1);
     assert!(0 < released);
 }
 
-/// What was torn and cut is never believed later, not even when new batches end just before it.
+/// Batches discarded as torn never reappear, even if new batches end just before them.
 #[test]
 fn cut_batches_stay_cut() {
     let disk = formatted();
@@ -298,9 +299,8 @@ fn cut_batches_stay_cut() {
     assert_eq!(third.recovered.notes, []);
 }
 
-/// What is only of use to others stays within its bound in bytes, however few entries that is; what
-/// is needed stays in any case. On a disk that is nearly full nothing of use stays, and no file to
-/// be used again.
+/// Optional entries are limited in bytes, however few entries that allows, and required entries are
+/// always kept. A nearly full disk keeps no optional entries and no spare file.
 #[test]
 fn what_is_merely_useful_is_bounded_in_bytes() {
     let disk = formatted();
@@ -318,7 +318,8 @@ fn what_is_merely_useful_is_bounded_in_bytes() {
         let released = at.journal.trim(needs).unwrap();
         assert!(released.index <= needs.after, "{released} is needed after {index}");
         let size: usize = disk.segments().iter().map(|path| disk.contents(path).len()).sum();
-        // Four entries and the segment that they begin in, beside what is useful.
+        // The limit covers the optional entries, four required ones, and the segment in which those
+        // begin.
         assert!(size <= (3 + 2 + 1) * 4096, "{size} bytes after {index}");
     }
     assert!(at.journal.released().index < Index(92), "some of what is useful stays");

@@ -1,4 +1,4 @@
-//! The store on a disk that loses, tears, refuses and damages: everything through the public API.
+//! Tests of the store's public API on a disk that loses, tears, rejects and corrupts writes.
 
 #![expect(clippy::unwrap_used, reason = "tests may unwrap")]
 

@@ -1,5 +1,5 @@
-//! The journal knows which configuration was in force where it begins, whatever has happened to the
-//! log: the table that also knew may be gone.
+//! The journal tracks the configuration at its start through all log operations, because the
+//! table's copy may be lost.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::{
     world::{configuration, entry, formatted, hard_state, identity, opened, write},
 };
 
-/// The log as it must be, and the configurations in it.
+/// A model of the expected log and its configurations.
 struct Model {
     term: u64,
     base: Members,
@@ -25,7 +25,7 @@ impl Model {
         self.named.range(..=index.0).next_back().map_or(&self.base, |(_, members)| members)
     }
 
-    /// One to three entries after `prev`; one of five is a configuration.
+    /// Generates one to three entries after `prev`. On average, one in five is a configuration.
     fn entries(&mut self, prev: u64, prng: &mut Prng) -> Vec<Entry> {
         self.named.retain(|index, _| *index <= prev);
         let count = prng.between(1, 3);
@@ -45,7 +45,7 @@ fn some_members(prng: &mut Prng) -> Members {
     Members::new((1..=prng.between(1, 7)).map(MemberId)).unwrap()
 }
 
-/// One random step; everything is durable after it.
+/// Performs one random operation and syncs it.
 fn step(at: &mut Opened, model: &mut Model, prng: &mut Prng) {
     let (released, last) = (at.journal.released().index.0, at.journal.last().index.0);
     match prng.below(8) {
@@ -97,8 +97,8 @@ fn the_journal_knows_who_took_part_where_it_begins() {
     assert!(100 < named_count, "released entries have named configurations");
 }
 
-/// A joining server was told of members that need not be those at the log's beginning: these are
-/// unknown until the log or a snapshot names some.
+/// The members that a joining server received may differ from those at the log's start. The base
+/// configuration is unknown until the log or a snapshot provides one.
 #[test]
 fn who_joins_does_not_know() {
     let disk = TestDisk::new();
@@ -117,7 +117,7 @@ fn who_joins_does_not_know() {
     assert_eq!(at.journal.base_members(), Some(&named));
 }
 
-/// Names and addresses that have no room in a header are left out, and nobody is.
+/// If a configuration does not fit in a header, names and addresses are omitted, but no member is.
 #[test]
 fn a_large_configuration_fits_into_a_header() {
     let disk = formatted();

@@ -1,4 +1,4 @@
-//! A directory becomes that of another cluster as one step, wherever the power is cut.
+//! Converting a directory to a new cluster is atomic under power loss.
 
 use kvraft_base::{
     ClusterId, Disk as _, Entry, EntryKind, HardState, Index, MemberId, Members, Position, Term,
@@ -18,7 +18,7 @@ use crate::{
 const OLD: ClusterId = ClusterId(77);
 const NEW: ClusterId = ClusterId(78);
 
-/// A log of 40 in many small segments, and a table up to 20.
+/// Builds a log of 40 entries in many small segments, and a table up to entry 20.
 fn used() -> TestDisk {
     let disk = formatted();
     let mut at = opened(&disk);
@@ -34,7 +34,7 @@ fn alone() -> Identity {
     Identity { cluster: NEW, members: Members::new([MemberId(1)]).unwrap(), ..identity() }
 }
 
-/// What follows the table, and a configuration at the end.
+/// The entries after the table's position, followed by a new configuration.
 fn new_log(opened: &Opened) -> (HardState, Vec<Entry>) {
     let term = opened.recovered.hard_state.term.next();
     let mut entries = opened.recovered.tail.clone();
@@ -51,10 +51,10 @@ fn made_new(disk: &TestDisk) -> Result<(), OpenError> {
     form_new_cluster(disk, at, &alone(), hard_state, &entries)
 }
 
-/// Demands the old directory or the new one, whole; returns whether it is the new one.
+/// Asserts that the directory is entirely old or entirely new. Returns whether it is new.
 fn check(disk: &TestDisk, whole: &TestDisk, context: &str) -> bool {
     let expected = opened(&whole.fork());
-    // As whose it is opened is what a look at it says.
+    // `read_identity` must agree with the identity that `open` recovers.
     let whose = read_identity(disk).unwrap_or_else(|error| panic!("{context}: {error}"));
     let at = open(disk, &OPTIONS, Some((whose.cluster, whose.member)));
     let at = at.unwrap_or_else(|error| panic!("{context}: {error}"));
@@ -74,8 +74,8 @@ fn check(disk: &TestDisk, whole: &TestDisk, context: &str) -> bool {
     is_new
 }
 
-/// The new directory has the new identity, the old table and the old log with its new end; the old
-/// cluster's servers and this one refuse each other from the first.
+/// The converted directory has the new identity, the old table, and the old log with a new tail.
+/// This server and the old cluster's servers reject each other from the start.
 #[test]
 fn a_directory_becomes_another_clusters() {
     let whole = used();
@@ -85,7 +85,7 @@ fn a_directory_becomes_another_clusters() {
     let error = open(&disk, &OPTIONS, Some((OLD, MemberId(1)))).unwrap_err();
     assert!(matches!(error, OpenError::Foreign { cluster: NEW, .. }), "{error}");
     assert!(check(&disk, &whole, "a new cluster"));
-    // It goes on like any other.
+    // The directory then works like any other.
     let mut at = opened(&disk);
     let next = entry(6, 42, 10);
     at.journal.append(&write(at.recovered.hard_state, None, vec![next.clone()])).unwrap();
@@ -96,8 +96,8 @@ fn a_directory_becomes_another_clusters() {
     assert_eq!(at.recovered.last, Position::new(Term(6), Index(42)));
 }
 
-/// Wherever the power is cut, however much is lost: the directory is the old one or the new one,
-/// and doing it again ends it.
+/// After a power loss at any point, with any data loss, the directory is either old or new, and a
+/// retry completes the conversion.
 #[test]
 fn every_operation_may_be_the_last() {
     let whole = used();
@@ -119,15 +119,15 @@ fn every_operation_may_be_the_last() {
     assert!(40 < old_count && 20 < new_count, "{old_count} stayed old, {new_count} became new");
 }
 
-/// As `whole`, but the table holds everything, and some of the journal is gone.
+/// Returns a copy of `whole` in which `lose` has destroyed part of the journal.
 fn without(whole: &TestDisk, lose: impl Fn(&TestDisk, &[String])) -> TestDisk {
     let disk = whole.fork();
     lose(&disk, &disk.segments());
     disk
 }
 
-/// Of a server that was idle the table holds everything. Whatever its journal has lost, a start
-/// refuses it, and who accepts the loss goes on with the table.
+/// An idle server's table holds everything. After any loss in its journal, a normal start fails,
+/// but a caller that accepts the loss can continue from the table.
 #[test]
 fn a_table_goes_on_without_its_journal() {
     let whole = used();
@@ -186,7 +186,7 @@ fn a_table_goes_on_without_its_journal() {
     }
 }
 
-/// Ending what was cut short may itself be cut short anywhere.
+/// Completing an interrupted conversion can itself be interrupted at any point.
 #[test]
 fn ending_it_may_be_cut_short() {
     let whole = used();
@@ -209,7 +209,8 @@ fn ending_it_may_be_cut_short() {
     assert!(at.recovered.notes.contains(&completed), "{:?}", at.recovered.notes);
 }
 
-/// A damaged entry of the new log, the last one too, is damage and no torn tail.
+/// Corruption of any entry in the new log, including the last, is treated as damage and not as a
+/// torn tail.
 #[test]
 fn the_new_log_attests_itself() {
     let whole = used();
@@ -228,7 +229,7 @@ fn the_new_log_attests_itself() {
     }
 }
 
-/// A directory whose table is behind its journal's beginning lacks what is between.
+/// A directory whose table ends before its journal begins cannot be converted.
 #[test]
 fn a_directory_without_its_state_is_refused() {
     let disk = formatted();

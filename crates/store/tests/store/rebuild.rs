@@ -1,4 +1,5 @@
-//! A damaged table is never served from: it is set aside, and journal and hard state stay.
+//! A damaged table is never used to serve reads. It is moved aside, and the journal and hard state
+//! are kept.
 
 use kvraft_base::{Damage, Disk, Entry, Index, MemberId, Members, Position};
 use kvraft_store::{Identity, Note, OpenError, Options, format, open, rebuild};
@@ -11,12 +12,12 @@ use crate::{
     },
 };
 
-/// A log of 30 and a table up to 20, in a directory of these members.
+/// Builds a directory for `members` with a log of 30 entries and a table up to entry 20.
 fn used(members: &[u64], released: u64) -> (TestDisk, Vec<Entry>) {
     used_by(members, None, released)
 }
 
-/// The same, by a cluster whose members became others with the entry 20, if it names them.
+/// Like `used`, but entry 20 changes the members to `later`, if given.
 fn used_by(members: &[u64], later: Option<&[u64]>, released: u64) -> (TestDisk, Vec<Entry>) {
     let disk = TestDisk::new();
     let of = |ids: &[u64]| Members::new(ids.iter().copied().map(MemberId)).unwrap();
@@ -44,8 +45,8 @@ fn open_and_read(disk: &TestDisk) -> Result<kvraft_store::Opened, Damage> {
     Ok(at)
 }
 
-/// Any byte of the table may flip: what is read is right, or the table is given up and the journal
-/// holds everything that is needed to fill it again.
+/// After a flipped byte in the table, either reads are correct, or the table is discarded and the
+/// journal has everything needed to rebuild it.
 #[test]
 fn a_damaged_table_is_set_aside() {
     let (whole, log) = used(&[1, 2, 3], 0);
@@ -75,8 +76,8 @@ fn a_damaged_table_is_set_aside() {
     assert!(50 < rebuilt && 0 < same, "{rebuilt} rebuilt, {same} without effect");
 }
 
-/// Damage that is met in use is remembered: the next start does not believe the table, even where
-/// it would not meet the damage again.
+/// Damage found at runtime is persisted, so the next start rejects the table even if it would not
+/// detect the damage itself.
 #[test]
 fn what_is_found_in_use_is_remembered() {
     let (disk, _) = used(&[1, 2, 3], 0);
@@ -96,8 +97,8 @@ fn what_is_found_in_use_is_remembered() {
     assert_eq!(at.recovered.notes, []);
 }
 
-/// The empty table may be damaged, too, before its first checkpoint: then it is not taken for what
-/// an earlier attempt has left, and used again and again.
+/// The new empty table may be damaged too, before its first checkpoint. It must not be reused
+/// repeatedly as if an earlier attempt had left it.
 #[test]
 fn an_empty_table_is_not_trusted_twice() {
     let (disk, log) = used(&[1, 2, 3], 0);
@@ -114,7 +115,7 @@ fn an_empty_table_is_not_trusted_twice() {
     }
 }
 
-/// A disk that fails or is full says nothing about the table.
+/// A failing or full disk does not mark the table as damaged.
 #[test]
 fn a_failing_disk_is_no_damage() {
     let (disk, _) = used(&[1, 2, 3], 0);
@@ -127,7 +128,7 @@ fn a_failing_disk_is_no_damage() {
     assert_eq!(opened(&disk.crash(Loss::All)).recovered.applied.index, Index(20));
 }
 
-/// A missing table is a damaged one: to remove it is how a person asks for a rebuild.
+/// A missing table counts as damaged, so an operator can request a rebuild by removing it.
 #[test]
 fn a_missing_table_is_rebuilt() {
     let (disk, log) = used(&[1], 0);
@@ -137,7 +138,7 @@ fn a_missing_table_is_rebuilt() {
     assert_eq!(opened(&disk).recovered.tail, log);
 }
 
-/// One damaged table is kept, the newest.
+/// Only the newest damaged table is kept.
 #[test]
 fn one_damaged_table_is_kept() {
     let (disk, _) = used(&[1, 2, 3], 0);
@@ -152,7 +153,7 @@ fn one_damaged_table_is_kept() {
     assert_eq!(kept, 2, "{:?}", disk.paths());
 }
 
-/// Where the journal has let go of its beginning, a server opens without its state.
+/// If the journal has released its first entries, the server opens without its state.
 #[test]
 fn a_peer_must_help_where_the_journal_is_short() {
     let (disk, log) = used(&[1, 2, 3], 15);
@@ -171,7 +172,8 @@ fn a_peer_must_help_where_the_journal_is_short() {
         assert!(at.recovered.notes.contains(&state_missing), "{:?}", at.recovered.notes);
     }
 
-    // One that began alone may have peers by now; one that cannot tell lacks its state, too.
+    // A server that started alone may have peers by now. One that cannot determine this also opens
+    // without its state.
     for later in [Some(&[1, 2, 3][..]), None] {
         let (disk, _) = used_by(&[1], later, 15);
         disk.flip("table", 40, 1);
@@ -181,18 +183,18 @@ fn a_peer_must_help_where_the_journal_is_short() {
     }
 }
 
-/// Where certainly nobody else votes there is nobody to ask, so nothing is touched; who founded the
-/// cluster does not matter.
+/// If there is certainly no other voter, no peer can help, so nothing is modified. The founding
+/// members are irrelevant.
 #[test]
 fn a_table_is_lost_where_nobody_else_votes() {
-    // The journal names no members; the table can be opened, and neither does it.
+    // Neither the journal nor the table, which can be opened, contains a configuration.
     let (disk, log) = used(&[1], 15);
     let found = Damage::Lost { what: "revision 7".into(), detail: "not in the table".into() };
     for _ in 0..2 {
         let error = rebuild(&disk, &OPTIONS, &found).unwrap_err();
         assert!(matches!(error, OpenError::TableLost { .. }), "{error}");
         assert_eq!(opened(&disk).recovered.tail, log[20..]);
-        // Nor does it matter what the journal lacks, if the table has that.
+        // Journal damage that the table covers makes no difference.
         disk.flip(&disk.segments()[0], 512 + 100, 1);
     }
 
@@ -208,7 +210,7 @@ fn a_table_is_lost_where_nobody_else_votes() {
     assert_eq!(again, damage);
 }
 
-/// The power is cut in every operation of a rebuild: it is done again, and the damaged file is
+/// Cuts the power at every operation of a rebuild. The rebuild is repeated, and the damaged file is
 /// kept.
 #[test]
 fn a_rebuild_may_be_cut_anywhere() {
@@ -240,7 +242,8 @@ fn a_rebuild_may_be_cut_anywhere() {
     }
 }
 
-/// A snapshot fills the table of a server without its state below its log, in one step.
+/// A server without its state can atomically install a snapshot that its log covers, and keep the
+/// log.
 #[test]
 fn a_snapshot_below_the_log_needs_no_reset() {
     let (source, log) = used(&[1, 2, 3], 0);
@@ -271,7 +274,7 @@ fn a_snapshot_below_the_log_needs_no_reset() {
     }
 }
 
-/// A directory that was never used says so by what it opens to.
+/// The table of an unused directory is rebuilt to the empty state.
 #[test]
 fn a_fresh_table_is_rebuilt_like_any_other() {
     let disk = formatted();

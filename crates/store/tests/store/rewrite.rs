@@ -1,4 +1,4 @@
-//! A table that is written anew while it is used, and where the power is cut meanwhile.
+//! Rewriting a table while it is in use, including power loss during the rewrite.
 
 use bytes::Bytes;
 use kvraft_base::{Checkpoint, Entry, Position, TableId, TableOp};
@@ -11,10 +11,10 @@ use crate::{
     },
 };
 
-/// So small that the rows take several slices.
+/// Small enough that the rows need several slices.
 const SLICE_BYTES: usize = 1000;
 
-/// A directory whose log has these entries, the first half of them in the table.
+/// Builds a directory with `count` log entries, the first half of which is checkpointed.
 fn filled(count: u64, size: usize) -> TestDisk {
     let disk = formatted();
     let mut at = opened(&disk);
@@ -26,7 +26,7 @@ fn filled(count: u64, size: usize) -> TestDisk {
     disk.crash(Loss::Nothing)
 }
 
-/// A checkpoint that sets rows, changes the first one, and removes one of each ten.
+/// A checkpoint that adds rows, updates the first one, and removes every tenth.
 fn change(at: &Opened, upto: u64) -> Checkpoint {
     let first = at.table.applied().index.0 + 1;
     let entries: Vec<Entry> = (first..=upto).map(|index| entry(1, index, 100)).collect();
@@ -40,7 +40,7 @@ fn change(at: &Opened, upto: u64) -> Checkpoint {
     checkpoint
 }
 
-/// What a table may be found as: the last state that was acknowledged, and one under way.
+/// The valid table states after a crash: the last acknowledged one, and one in progress.
 type States = Vec<(Position, Rows)>;
 
 type Failed = Box<dyn std::error::Error>;
@@ -64,7 +64,7 @@ fn commit(at: &mut Opened, upto: u64, states: &mut States) -> Result<Checkpoint,
     Ok(checkpoint)
 }
 
-/// Writes the table anew while three checkpoints are taken, and takes one more afterwards.
+/// Rewrites the table during three checkpoints, and commits one more afterwards.
 fn run(disk: &TestDisk, states: &mut States) -> Result<(), Failed> {
     let mut at = open(disk, &OPTIONS, None)?;
     let mut rewrite = Rewrite::begin(disk)?;
@@ -78,8 +78,8 @@ fn run(disk: &TestDisk, states: &mut States) -> Result<(), Failed> {
     Ok(())
 }
 
-/// Whatever operation is the last: every checkpoint that was acknowledged is there, whole, in the
-/// one file or the other, and nothing is left of the copy.
+/// After a crash at any operation, every acknowledged checkpoint is intact in the old or the new
+/// file, and no temporary copy remains.
 #[test]
 fn every_operation_may_be_the_last() {
     let filled = filled(80, 100);
@@ -108,7 +108,7 @@ fn every_operation_may_be_the_last() {
     assert!(200 < at, "the workload has shrunk to {at} operations");
 }
 
-/// The file shrinks to what its rows need, and whoever reads the old one goes on reading it.
+/// The file shrinks to the size of its rows, and existing readers can still read the old file.
 #[test]
 fn the_room_of_what_was_removed_comes_back() {
     let disk = filled(200, 20_000);
@@ -138,8 +138,8 @@ fn the_room_of_what_was_removed_comes_back() {
     assert_eq!(again.space().in_use_bytes, kept.in_use_bytes, "it is kept with the rows");
 }
 
-/// What the rows need is told well enough for every size of them: of a table that was just written
-/// never so little that it would be written anew again, and about half once half of them are gone.
+/// The space estimate is accurate enough for every row size. A freshly written table never triggers
+/// another rewrite, and deleting half of the rows roughly halves the estimate.
 #[test]
 fn the_need_of_rows_is_near_what_they_take() {
     for size in [10, 100, 700, 1400, 2100, 4000, 5000, 20_000, 70_000] {
@@ -164,7 +164,7 @@ fn the_need_of_rows_is_near_what_they_take() {
     }
 }
 
-/// A store that is written slowly takes no more room than one that is filled at once.
+/// A table filled by small checkpoints uses no more space than one filled at once.
 #[test]
 fn small_checkpoints_fill_their_pages() {
     let disk = formatted();
@@ -177,7 +177,7 @@ fn small_checkpoints_fill_their_pages() {
     assert!((space.size_bytes - empty) * 3 < space.in_use_bytes * 4, "{empty}, then {space:?}");
 }
 
-/// Many new rows take another way into the table than few, and what follows them the usual one.
+/// A large run of new rows takes the append path, and the ops after it take the normal path.
 #[test]
 fn a_large_checkpoint_is_whole_or_not_there() {
     let filled = filled(2000, 100);

@@ -18,7 +18,7 @@ fn position(term: u64, index: u64) -> Position {
     Position::new(Term(term), Index(index))
 }
 
-/// Rows in every table, deletions, and the configuration.
+/// Builds a table with rows in every redb table, a deletion and a configuration.
 fn filled(disk: &TestDisk) -> Table {
     let mut table = Table::open(disk, &OPTIONS).unwrap();
     let entries: Vec<Entry> = (1..=50).map(|index| entry(1, index, 100)).collect();
@@ -46,7 +46,7 @@ fn filled(disk: &TestDisk) -> Table {
     table
 }
 
-/// Ops take effect in order, in their tables, and are there after a power loss.
+/// Ops are applied in order to their tables, and survive a power loss.
 #[test]
 fn a_commit_is_durable_and_whole() {
     let disk = formatted();
@@ -65,7 +65,7 @@ fn a_commit_is_durable_and_whole() {
     }
 }
 
-/// Scans respect both bounds and stop when told to.
+/// Scans respect both bounds and stop when the visitor breaks.
 #[test]
 fn scans_are_bounded() {
     let disk = formatted();
@@ -93,7 +93,7 @@ fn chunks(table: &Table, size: usize) -> Vec<Bytes> {
     std::iter::from_fn(|| export.next_chunk(size).unwrap()).collect()
 }
 
-/// A snapshot carries every table, whatever the chunk size, and later commits do not disturb it.
+/// A snapshot includes every table at any chunk size, and is unaffected by later commits.
 #[test]
 fn snapshots_carry_everything() {
     let source = formatted();
@@ -127,7 +127,7 @@ fn snapshots_are_deterministic() {
     assert_eq!(chunks(&filled(&left), 500), chunks(&filled(&right), 500));
 }
 
-/// Chunks that are missing, repeated, of another position, or flipped are refused.
+/// Chunks that are missing, duplicated, corrupt, or for another position are rejected.
 #[test]
 fn wrong_chunks_are_refused() {
     let source = formatted();
@@ -160,8 +160,8 @@ fn wrong_chunks_are_refused() {
     }
 }
 
-/// When the disk goes away a commit fails, later ones are refused, readers report it, and dropping
-/// everything neither panics nor writes.
+/// When the disk disappears, a commit fails, later ones are rejected, and readers report it.
+/// Dropping everything neither panics nor writes.
 #[test]
 fn a_severed_disk_is_survived() {
     let disk = formatted();

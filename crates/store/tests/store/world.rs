@@ -55,7 +55,7 @@ pub(crate) fn write(hard_state: HardState, truncate: Option<u64>, entries: Vec<E
     Write { id: WriteId(1), hard_state, truncate_from: truncate.map(Index), entries }
 }
 
-/// Appends these batches, each durable before the next.
+/// Appends and syncs each batch in turn.
 pub(crate) fn append_all(
     at: &mut Opened,
     state: HardState,
@@ -67,8 +67,8 @@ pub(crate) fn append_all(
     }
 }
 
-/// Does `act` on copies of `disk`, and cuts the power in each of its operations in turn: the number
-/// of the operation, the disk, and whether `act` had ended.
+/// Runs `act` on copies of `disk`, cutting the power at each operation in turn. Yields the
+/// operation number, the disk, and whether `act` completed.
 pub(crate) fn cut_anywhere(
     disk: &TestDisk,
     act: impl Fn(&TestDisk) -> bool,
@@ -124,19 +124,20 @@ pub(crate) fn rows(records: &dyn Records) -> Rows {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Moment {
     pub(crate) hard_state: HardState,
-    /// Before the first entry.
+    /// The position before the first entry.
     pub(crate) start: Position,
     pub(crate) log: Vec<Entry>,
 }
 
-/// What the directory may hold after a crash.
+/// The states that the directory may be in after a crash.
 #[derive(Clone, Debug)]
 pub(crate) struct Model {
-    /// From the last that is durable to the last that was begun.
+    /// Log states, from the last durable one to the last one started.
     pub(crate) moments: Vec<Moment>,
-    /// Likewise; position and rows.
+    /// Table states over the same range, each as a position and rows.
     pub(crate) tables: Vec<(Position, Rows)>,
-    /// Tables from this one on came by snapshot and need the log that was begun for it.
+    /// Tables from this position on came from a snapshot, and require the log that was reset for
+    /// it.
     pub(crate) snapshot: Option<Position>,
 }
 
@@ -169,7 +170,7 @@ impl Model {
         self.tables.drain(..self.tables.len() - 1);
     }
 
-    /// Checks an opened directory against what it may be; then that is what it is.
+    /// Checks that an opened directory is in an allowed state, and narrows the model to that state.
     pub(crate) fn check(&mut self, opened: &Opened, context: &str) {
         let recovered = &opened.recovered;
         let read = rows(&opened.table.reader());
@@ -218,7 +219,7 @@ impl Model {
 
 type Failed = Box<dyn std::error::Error>;
 
-/// Runs the same steps every time; stops where the disk fails, with the model as of then.
+/// Runs the deterministic workload. If the disk fails, stops and leaves the model at that point.
 pub(crate) fn run(disk: &TestDisk, snapshot: &[Bytes], model: &mut Model) -> Result<(), Failed> {
     let mut at = open(disk, &OPTIONS, None)?;
     let mut prng = Prng::new(5);
@@ -266,7 +267,7 @@ fn append(at: &mut Opened, model: &mut Model, prng: &mut Prng, turn: u64) -> Res
     Ok(at.journal.append(&write)?)
 }
 
-/// Settles everything durable into the table.
+/// Checkpoints all durable entries into the table.
 fn settle(at: &mut Opened, model: &mut Model) -> Result<Index, Failed> {
     let (applied, rows) = model.tables.last().unwrap().clone();
     let log: Vec<Entry> =
@@ -285,7 +286,7 @@ fn settle(at: &mut Opened, model: &mut Model) -> Result<Index, Failed> {
     Ok(checkpoint.applied.index)
 }
 
-/// Where the snapshot of the workload is.
+/// The position of the workload's snapshot.
 pub(crate) const SNAPSHOT: Position = Position { term: Term(9), index: Index(1000) };
 
 fn install(
@@ -335,7 +336,7 @@ pub(crate) fn snapshot() -> Vec<Bytes> {
     std::iter::from_fn(|| export.next_chunk(300).unwrap()).collect()
 }
 
-/// Checks that a directory opens to something the model allows, and that a new entry stays.
+/// Checks that a directory opens to a state that the model allows, and that a new entry persists.
 pub(crate) fn check_and_use(disk: &TestDisk, model: &mut Model, context: &str) -> TestDisk {
     let mut at = open(disk as &dyn Disk, &OPTIONS, None)
         .unwrap_or_else(|error| panic!("{context}: cannot be opened: {error}"));
@@ -352,9 +353,9 @@ pub(crate) fn check_and_use(disk: &TestDisk, model: &mut Model, context: &str) -
     disk.crash(crate::disk::Loss::All)
 }
 
-/// Opens copies of a disk in each of which one byte of the journal has flipped: headers byte by
-/// byte; the rest, which one checksum covers, at a stride. Returns how many are refused because
-/// the hard state is lost.
+/// Opens copies of a disk, each with one flipped byte in the journal. Every header byte is tried.
+/// The rest, which a single checksum covers, is sampled at `stride`. Returns the number of copies
+/// rejected because the hard state is lost.
 pub(crate) fn open_with_flipped_bytes(
     disk: &TestDisk,
     stride: usize,
@@ -377,7 +378,7 @@ pub(crate) fn open_with_flipped_bytes(
     refused
 }
 
-/// Gives up what the journal holds up to there, as far as that are whole segments.
+/// Releases the whole segments up to `upto`.
 pub(crate) fn release(
     journal: &mut kvraft_store::Journal,
     upto: Index,

@@ -1,4 +1,4 @@
-//! A run out of a trace.
+//! Converts a trace to a run.
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
@@ -18,11 +18,11 @@ use crate::{
     shiviz::WindowError,
 };
 
-/// The run that a trace tells of. It has no times: its events stand in a causal order, and their
-/// time is a step that is later than whatever they follow from. Broken rules are its violations.
+/// Converts a trace to a run with logical time. The events are in causal order, and each has a
+/// later step than its predecessors. Broken rules become the run's violations.
 ///
 /// # Errors
-/// [`WindowError`] when the trace's clocks have no order.
+/// [`WindowError`] if the trace's clocks cannot be ordered.
 pub fn run_of_log(log: &Log, title: &str) -> Result<Run, WindowError> {
     let history = History::new(log);
     let line = |place: u32| log.lines[place as usize];
@@ -45,7 +45,7 @@ pub fn run_of_log(log: &Log, title: &str) -> Result<Run, WindowError> {
     Ok(run)
 }
 
-/// Coordinator, servers, clients, each by name; returns the node of each host.
+/// Adds the coordinator, servers and clients, each group sorted by name. Returns each host's node.
 fn add_nodes(run: &mut Run, history: &History<'_>) -> Vec<NodeId> {
     let mut hosts: Vec<_> = (0..).zip(history.hosts()).collect();
     let kind = |host: Host| kind_of(history, host);
@@ -64,7 +64,7 @@ fn add_nodes(run: &mut Run, history: &History<'_>) -> Vec<NodeId> {
     nodes
 }
 
-/// By its name, else by what it does; who is neither is shown as a server.
+/// Classifies a host by its name or its actions. The default is a server.
 fn kind_of(history: &History<'_>, host: Host) -> NodeKind {
     let name = history.hosts()[usize::from(host)];
     let does = |tag: &str| {
@@ -82,7 +82,7 @@ fn kind_of(history: &History<'_>, host: Host) -> NodeKind {
     }
 }
 
-/// What a simulation calls the end of a server's process. Real servers cannot write theirs down.
+/// The simulator's tags for the end of a server process. Real servers cannot record their own end.
 const ENDS: [&str; 3] = ["Crash", "Kill", "DiskFailed"];
 
 /// Turns records into events, in a causal order.
@@ -92,11 +92,11 @@ struct Maker<'h, 'a> {
     states: States,
     /// The event of each record.
     events: BTreeMap<u32, EventId>,
-    /// Which record made each token.
+    /// The record that generated each token.
     tokens: BTreeMap<String, u32>,
-    /// By client's node and number: its place among the run's operations.
+    /// Indexes into the run's operations, by client node and operation number.
     operations: BTreeMap<(NodeId, u64), usize>,
-    /// By client's name and number: the same.
+    /// Indexes into the run's operations, by client name and operation number.
     asked: BTreeMap<(String, u64), usize>,
 }
 
@@ -161,7 +161,7 @@ impl<'h, 'a> Maker<'h, 'a> {
         self.events.insert(place, run.add_event(event));
     }
 
-    /// The record of another host that made this one happen.
+    /// Finds the record of another host that caused this one.
     fn cause(&self, place: u32, action: Option<&Action>) -> Option<u32> {
         let history = self.history;
         if let Some(Action::ReceiveTokenTrace { token }) = action
@@ -170,7 +170,7 @@ impl<'h, 'a> Maker<'h, 'a> {
         {
             return Some(*sent);
         }
-        // Of what is newly known, something that nothing else of it knows.
+        // Among the newly known records, pick one that did not happen before any of the others.
         let (own, rank) = history.place(place);
         let number = |rank: u64| usize::try_from(rank - 1).expect("ranks are places in a list");
         let before = (rank != 1).then(|| history.of_host(own)[number(rank - 1)]);
@@ -183,7 +183,7 @@ impl<'h, 'a> Maker<'h, 'a> {
         news.iter().find(is_last).copied()
     }
 
-    /// What clients ask for and are told.
+    /// Updates the run's client operations from an action.
     fn operate(&mut self, run: &mut Run, client: NodeId, at: u64, action: &Action) {
         match action {
             Action::Put { client_id, op_id, key, value } => {
@@ -243,7 +243,7 @@ impl<'h, 'a> Maker<'h, 'a> {
         }
     }
 
-    /// Adds what follows from the whole trace, and what the rules say.
+    /// Adds the facts that depend on the whole trace, and the rule violations.
     fn finish(self, run: &mut Run) {
         for node in self.states.vanished() {
             end_after_last(run, node);
@@ -255,7 +255,7 @@ impl<'h, 'a> Maker<'h, 'a> {
         });
         let places: BTreeMap<_, _> = log.lines.iter().zip(0_u32..).collect();
         for (rule, verdict) in judged {
-            // What is unknown is no violation.
+            // An unknown verdict is not a violation.
             let Verdict::Broken(findings) = verdict else { continue };
             for finding in findings {
                 let events = finding.lines.iter().map(|line| self.events[&places[line]]);
@@ -274,8 +274,8 @@ impl<'h, 'a> Maker<'h, 'a> {
     }
 }
 
-/// A killed server cannot write down its end: it is down from its last record on. One that starts
-/// again may have begun a trace before it says so.
+/// Marks a server as down from its last record on, because a killed server cannot record its end.
+/// Skips `CreateTrace`, which a restarted server may record before its start.
 fn end_after_last(run: &mut Run, node: NodeId) {
     let is_of_life = |event: &&mut Event| event.node == node && event.kind != "CreateTrace";
     if let Some(last) = run.events.iter_mut().rfind(is_of_life) {
@@ -287,8 +287,8 @@ fn tag(record: &Record) -> Name {
     Name::Owned(record.tag.to_string())
 }
 
-/// The body's fields, the two that the viewer knows under its names. Tokens are left out: what they
-/// mean is the cause.
+/// Returns the body's fields, with `Term` and `Key` renamed for the viewer. Tokens are omitted,
+/// because the event's cause replaces them.
 fn fields(record: &Record) -> Vec<crate::run::Field> {
     let body: Option<Fields> = serde_json::from_str(&record.body).ok();
     let mut event = Event::new(0, NodeId(0), "").with("trace", record.trace_id.to_string());
@@ -340,7 +340,7 @@ fn value_of(value: Json) -> Value {
     }
 }
 
-/// Values of many kilobytes are for nobody to look at.
+/// Truncates values that are too long to display.
 fn cut(text: &str) -> Arc<str> {
     match text.char_indices().nth(VALUE_CHARS_MAX) {
         Some((end, _)) => format!("{}…", &text[..end]).into(),

@@ -1,4 +1,4 @@
-//! What the events of a run are called in a trace.
+//! Maps the events of a run to trace actions.
 
 use std::collections::BTreeMap;
 
@@ -10,11 +10,11 @@ use crate::{
     run::{Change, Event, LogEntry, NodeId, Run, Value},
 };
 
-/// Names events, and knows what stands in the logs of servers meanwhile.
+/// Names events, and tracks the servers' logs while doing so.
 pub(super) struct Names<'a> {
     run: &'a Run,
     logs: BTreeMap<NodeId, BTreeMap<u64, &'a LogEntry>>,
-    /// Changes of the events before this one are in the logs.
+    /// The number of events whose changes have been applied to `logs`.
     taken: usize,
 }
 
@@ -23,13 +23,13 @@ impl<'a> Names<'a> {
         Self { run, logs: BTreeMap::new(), taken: 0 }
     }
 
-    /// Name and body of an event. Events are named in order.
+    /// Returns an event's action name and body. Must be called in event order.
     ///
-    /// `token` has brought it.
+    /// `token` is the token that the event's message carried.
     pub(super) fn name(&mut self, event: &Event, token: Option<String>) -> (String, String) {
         self.take_changes(event.at);
         let sent = event.cause.map(|cause| &self.run.events[cause.0 as usize]);
-        // A receive says nothing by itself: what it is stands in its send.
+        // A receive event has no fields of its own, so use those of its send event.
         let shown = match sent {
             Some(sent) if event.fields.is_empty() && sent.kind == event.kind => sent,
             _ => event,
@@ -46,7 +46,8 @@ impl<'a> Names<'a> {
         }
     }
 
-    /// Everything that has changed until then: a message leaves in the turn that makes its entries.
+    /// Applies all changes up to time `at`, because a message is sent in the same turn that creates
+    /// its entries.
     fn take_changes(&mut self, at: u64) {
         let events = &self.run.events[self.taken..];
         for event in events.iter().take_while(|event| event.at <= at) {
@@ -62,7 +63,7 @@ impl<'a> Names<'a> {
         }
     }
 
-    /// The number of a server called `server7`.
+    /// The id in a server name such as `server7`.
     fn id_of(&self, node: NodeId) -> Option<u64> {
         id_in(&self.run.nodes[usize::from(node.0)].name)
     }
@@ -145,7 +146,7 @@ impl<'a> Names<'a> {
         })
     }
 
-    /// The entries are those that the sender's log holds there.
+    /// Builds an `AppendEntries` request, with the entries taken from the sender's log.
     fn append(
         &self,
         shown: &Event,
@@ -177,7 +178,7 @@ impl<'a> Names<'a> {
     }
 }
 
-/// An entry from the line that people see: `Put(k,v) session=3 op=4`.
+/// Parses an entry from its display text: `Put(k,v) session=3 op=4`.
 fn entry_of(entry: &LogEntry) -> Entry {
     let (line, client_info) = match entry.text.rsplit_once(" session=") {
         Some((line, session)) => (line, client_in(session)),
@@ -202,7 +203,7 @@ fn entry_of(entry: &LogEntry) -> Entry {
     Entry { term: entry.term, command, index: entry.index }
 }
 
-/// `3 op=4`
+/// Parses text such as `3 op=4`.
 fn client_in(session: &str) -> ClientInfo {
     let (client, op) = session.split_once(" op=").unwrap_or((session, ""));
     ClientInfo { client_id: client.to_owned(), op_id: op.parse().unwrap_or_default() }

@@ -1,4 +1,4 @@
-//! What servers' states are, as far as the actions of a trace say.
+//! Reconstructs server states from the actions of a trace.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -10,12 +10,12 @@ use crate::{
 /// All servers of a trace.
 #[derive(Debug, Default)]
 pub(super) struct States {
-    /// Nodes by the ids that servers have in actions.
+    /// Nodes by their server id in actions.
     ids: BTreeMap<u64, NodeId>,
     servers: BTreeMap<NodeId, Server>,
-    /// Where operations are in the log.
+    /// The log index of each client operation.
     indexes: BTreeMap<(String, u64), u64>,
-    /// The last term in which somebody leads.
+    /// The highest term that had a leader.
     led_last: u64,
 }
 
@@ -30,18 +30,18 @@ struct Server {
 }
 
 impl States {
-    /// This node is called that in actions.
+    /// Maps a server id to its node.
     pub(super) fn learn(&mut self, id: u64, node: NodeId) {
         self.ids.insert(id, node);
     }
 
-    /// Where an operation is in the log.
+    /// The log index of a client operation.
     pub(super) fn index_of(&self, client: &str, operation: u64) -> Option<u64> {
         self.indexes.get(&(client.to_owned(), operation)).copied()
     }
 
-    /// Who leads at the end of its records, although somebody leads in a later term. A server that
-    /// lives says that it leads no more.
+    /// Returns the servers that are still leader at their last record, although a later term has a
+    /// leader. A live server would have recorded stepping down.
     pub(super) fn vanished(&self) -> Vec<NodeId> {
         let leads = |server: &Server| server.role == Some(Role::Leader);
         let vanished = self.servers.iter().filter(|(_, it)| leads(it) && it.term < self.led_last);
@@ -53,7 +53,7 @@ impl States {
         self.servers.entry(node).or_default().role = None;
     }
 
-    /// What an action changes at its node.
+    /// Applies an action, and returns the resulting state changes of its node.
     pub(super) fn changes(&mut self, node: NodeId, action: &Action) -> Vec<Change> {
         let mut changes = Vec::new();
         let server = self.servers.entry(node).or_default();
@@ -152,7 +152,8 @@ impl Server {
         }
     }
 
-    /// A leader sends only what it has; a follower takes what fits to what it has.
+    /// Appends a request's entries if they match the log. This also holds for a leader, which sends
+    /// only entries that it has.
     fn append(&mut self, request: &AppendRequest, changes: &mut Vec<Change>) {
         let prev = (request.prev_log_index, request.prev_log_term);
         let begins = self.log.is_empty();
@@ -179,7 +180,7 @@ impl Server {
     }
 }
 
-/// As KVRaft (Go) prints entries.
+/// Formats an entry as KVRaft (Go) does.
 fn shown(entry: &Entry) -> LogEntry {
     let command = &entry.command;
     let text: Arc<str> = match command.kind {

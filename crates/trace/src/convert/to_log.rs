@@ -1,4 +1,4 @@
-//! A trace out of a run.
+//! Converts a run to a trace.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,11 +14,11 @@ use crate::{
     tracer::Tracer,
 };
 
-/// The trace that tracers would have made of a run: sends and receives with their tokens, clocks
-/// that follow from causes.
+/// Builds the trace that tracers would have recorded for a run: sends and receives with tokens, and
+/// clocks derived from causes.
 ///
-/// Raft's messages and changes of roles are called as in KVRaft (Go). Everything else keeps its
-/// kind as its name, and its fields, with capital letters, as its body.
+/// Raft messages and role changes get their KVRaft (Go) names. Every other event uses its kind as
+/// the name, and its capitalized fields as the body.
 #[must_use]
 pub fn log_of_run(run: &Run) -> Log {
     let causes: BTreeSet<_> = run.events.iter().filter_map(|event| event.cause).collect();
@@ -36,7 +36,7 @@ pub fn log_of_run(run: &Run) -> Log {
     Log::from_records(maker.records)
 }
 
-/// One for each node; names are one word each, and no two are alike.
+/// Creates one tracer per node, each with a unique one-word name.
 fn tracers(run: &Run) -> Vec<Tracer> {
     let mut names = BTreeSet::new();
     let mut tracers = Vec::new();
@@ -56,9 +56,9 @@ struct Maker<'a> {
     run: &'a Run,
     names: Names<'a>,
     tracers: Vec<Tracer>,
-    /// What each message carries.
+    /// The token of each sent message.
     tokens: BTreeMap<EventId, Token>,
-    /// What was known at events that are causes without being messages.
+    /// The clocks of events that are causes, but not messages.
     clocks: BTreeMap<EventId, VectorClock>,
     records: Vec<Record>,
 }
@@ -86,7 +86,7 @@ impl Maker<'_> {
         }
     }
 
-    /// One trace for each node: below 2^63, never 0, and the same whenever the run is.
+    /// A deterministic trace id for each node, in `1..2^63`.
     fn trace_id(&self, node: NodeId) -> u64 {
         let seed = self.run.seed.unwrap_or_default();
         let mixed = seed ^ (u64::from(node.0) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);

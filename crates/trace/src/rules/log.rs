@@ -56,14 +56,14 @@ fn sent<'a>(facts: &'a Facts<'_>) -> impl Iterator<Item = (u32, &'a AppendReques
     })
 }
 
-/// What a leader shows of its log with a request: terms by index.
+/// The `(index, term)` pairs of the leader's log that a request reveals.
 fn shown(request: &AppendRequest) -> impl Iterator<Item = (u64, u64)> {
     let prev = (request.prev_log_index, request.prev_log_term);
     let entries = request.entries.iter().map(|entry| (entry.index, entry.term));
     std::iter::once(prev).chain(entries).filter(|(index, _)| *index != 0)
 }
 
-/// Where a log ends that has the entries of a request. A trace can say anything.
+/// The last index that a request covers. Saturates, because traces are untrusted.
 fn last_of(request: &AppendRequest) -> u64 {
     request.prev_log_index.saturating_add(request.entries.len() as u64)
 }
@@ -75,7 +75,8 @@ pub(super) const LEADER_COMPLETENESS: Rule = Rule {
     needs: &["AppendEntriesRequestSent"],
     unless: None,
     judge: |facts, findings| {
-        // What is known of the log of each term's leader; of what it committed; and since when.
+        // Each term's known leader log and commit index, and where each entry was first seen
+        // committed.
         let mut logs = BTreeMap::<u64, BTreeMap<u64, u64>>::new();
         let mut until = BTreeMap::<u64, u64>::new();
         let mut committed = BTreeMap::<u64, (u64, u64, u32)>::new();
@@ -108,12 +109,12 @@ pub(super) const LEADER_COMPLETENESS: Rule = Rule {
     },
 };
 
-/// Raft's commitment: a majority has it.
+/// Raft's commit rule: a committed entry is on a majority.
 pub(super) const COMMIT_NEEDS_MAJORITY: Rule = Rule {
     name: "commit-needs-majority",
     says: "a leader commits entries only after a majority has answered that it holds them",
     needs: &["AppendEntriesRequestSent", "AppendEntriesResponseSent", "ServerStart"],
-    // Whose answer counts is then not what the trace says.
+    // After a membership change, the trace does not show whose acknowledgements count.
     unless: Some("MembersChanged"),
     judge: |facts, findings| {
         let named = named(facts);
@@ -163,19 +164,19 @@ pub(super) const COMMIT_NEEDS_MAJORITY: Rule = Rule {
     },
 };
 
-/// What is known of a term in which somebody leads.
+/// The known state of a term that has a leader.
 struct Led {
-    /// Its leader's election; unknown if the trace begins later.
+    /// The record of the leader's election, or `None` if the trace starts later.
     since: Option<u32>,
-    /// The greatest commit index of its requests.
+    /// The highest commit index in the leader's requests.
     commit: u64,
-    /// What they show of its log: terms by index.
+    /// The leader's log as revealed by its requests: terms by index.
     log: BTreeMap<u64, u64>,
 }
 
 impl Led {
-    /// Whose missing records may hold the answers that a commit lacks; nobody's, if they would be
-    /// too few.
+    /// Returns the hosts whose missing records may contain the acknowledgements that a commit
+    /// lacks. Empty if they could not complete a majority.
     fn missing_answers(
         &self,
         facts: &Facts<'_>,
@@ -185,16 +186,16 @@ impl Led {
         hold: &BTreeSet<Host>,
     ) -> Vec<(String, u64)> {
         let leader = facts.host(place);
-        // Nobody held an entry of this term before its leader was elected.
+        // No server had an entry of this term before its leader was elected.
         let is_own = self.log.get(&request.leader_commit) == Some(&request.term);
         let since = self.since.filter(|_| is_own);
         let missing = facts.missing(since, place, |who| match facts.history.host(who) {
             Some(host) => host == leader || (servers.contains(&host) && !hold.contains(&host)),
-            // One that nothing is left of may have been a server.
+            // A host without any records may have been a server.
             None => true,
         });
         let hosts = missing.iter().map(|(who, _)| facts.history.host(who));
-        // What the leader has lost may have brought it any answer.
+        // The leader's own lost records may include any acknowledgement.
         let has_lost = hosts.clone().any(|host| host == Some(leader));
         let strangers = hosts.clone().filter(Option::is_none).count();
         let is_enough = servers.len() + strangers < (hold.len() + hosts.count()) * 2;
@@ -202,7 +203,7 @@ impl Led {
     }
 }
 
-/// When each term's leader was elected, where the trace says so.
+/// The election record of each term's leader, if the trace has it.
 fn elected(facts: &Facts<'_>) -> BTreeMap<u64, u32> {
     let elected = facts.each().filter_map(|(place, action)| match action {
         Action::BecameLeader { term, .. } => Some(((*term)?, place)),
@@ -211,8 +212,8 @@ fn elected(facts: &Facts<'_>) -> BTreeMap<u64, u32> {
     elected.collect()
 }
 
-/// Servers that trace, but for those that have started and were never let in. Older traces do not say
-/// to whom a request goes, and so not who these are.
+/// The tracing servers, except those that started but never became members. Older traces do not
+/// record a request's receiver, so there these cannot be excluded.
 fn members(facts: &Facts<'_>, named: &BTreeSet<u64>) -> BTreeSet<Host> {
     let mut servers = facts.servers();
     if sent(facts).all(|(_, request)| request.to.is_none()) {
@@ -233,9 +234,9 @@ fn named(facts: &Facts<'_>) -> BTreeSet<u64> {
     sent(facts).flat_map(|(_, request)| [Some(request.leader_id), request.to]).flatten().collect()
 }
 
-/// By host: the rank of each answer that says yes, and the greatest index that it has spoken of
-/// until then. Who sends entries has them, too: a leader that was told by the last one what is
-/// committed may know of nobody else's answer.
+/// Maps each host and the rank of each successful response to the highest index acknowledged so
+/// far. A sender also holds the entries that it sends: a leader that learned the commit index from
+/// its predecessor may not have seen any other acknowledgement.
 fn acknowledged(facts: &Facts<'_>) -> BTreeMap<u16, BTreeMap<u64, u64>> {
     let mut received = BTreeMap::<u16, u64>::new();
     let mut holds = BTreeMap::<u16, BTreeMap<u64, u64>>::new();

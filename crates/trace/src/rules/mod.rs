@@ -1,17 +1,16 @@
-//! Raft's rules, judged over what happened before what in a trace.
+//! Checks Raft's rules against the happens-before relation of a trace.
 //!
-//! Why over happens-before and not over the order of lines: records of different nodes are
-//! collected in any order, and "before" between them means something only along messages.
+//! Line order is not usable, because records of different nodes are collected in arbitrary order.
+//! Only messages order them.
 //!
-//! Each rule is a few lines over what is known of a trace; a rule whose actions do not occur in a
-//! trace does not apply to it, which is said. So traces of other programs in this format can be
-//! judged too.
+//! Each rule is a short function over the facts of a trace. If a rule's actions do not occur in a
+//! trace, it is reported as not applicable, so traces of other programs in this format can be
+//! checked too.
 //!
-//! A process that is killed takes its last records with it, and what others heard of it shows that
-//! they are missing. A rule that asks for a record which may be among those is neither kept nor
-//! broken: that is unknown, and said.
+//! A killed process loses its last records, and the clocks of other nodes reveal the gap. If a rule
+//! depends on a record that may have been lost, its verdict is reported as unknown.
 //!
-//! What it lacks: rules over leases, watches and snapshots.
+//! Limitation: there are no rules for leases, watches or snapshots.
 
 use std::{collections::BTreeSet, fmt};
 
@@ -27,52 +26,51 @@ mod terms;
 #[cfg(test)]
 mod tests;
 
-/// A rule.
+/// A safety rule over traces.
 #[derive(Clone, Copy, Debug)]
 pub struct Rule {
-    /// Its name.
+    /// The rule's name.
     pub name: &'static str,
-    /// What it says, in a sentence.
+    /// A one-sentence description.
     pub says: &'static str,
-    /// It applies to traces that have all of these actions.
+    /// The rule applies only to traces that contain all of these actions.
     pub needs: &'static [&'static str],
-    /// It does not apply to traces that have this action.
+    /// The rule does not apply to traces that contain this action.
     pub unless: Option<&'static str>,
     judge: fn(&Facts<'_>, &mut Vec<Finding>),
 }
 
-/// A trace that breaks a rule, and where.
+/// A possible violation of a rule, and its location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// Lines of the records that together break it.
+    /// The lines of the records that together violate the rule.
     pub lines: Vec<u64>,
-    /// What they say.
+    /// A description of the violation.
     pub what: String,
-    /// Who has records that are missing in the trace and may hold what the rule asks for, and how
-    /// many.
+    /// The nodes whose missing records may satisfy the rule, and the number missing for each.
     pub missing: Vec<(String, u64)>,
-    /// What else may explain it, that no trace would show.
+    /// Another possible explanation, which no trace would show.
     pub doubt: Option<&'static str>,
 }
 
-/// How a trace does by a rule.
+/// The result of checking a trace against a rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It keeps it.
+    /// The rule holds.
     Held,
-    /// It lacks what the rule is about, or has what the rule does not understand.
+    /// The trace lacks an action that the rule needs, or has one that the rule does not support.
     NotApplicable {
-        /// Which action it has or has not.
+        /// The missing or unsupported action.
         why: String,
     },
-    /// Whatever is found could be made good by records that are known to be missing, or by what was
-    /// never recorded.
+    /// Every finding could be explained by records that are known to be missing, or by unrecorded
+    /// events.
     Unknown(Vec<Finding>),
-    /// It breaks it, and no record that is known to be missing could make that good.
+    /// The rule is violated, and no record that is known to be missing could explain that.
     Broken(Vec<Finding>),
 }
 
-/// Why a trace cannot be judged.
+/// The reason why a trace cannot be checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JudgeError {
     /// A node's own count does not grow.
@@ -81,7 +79,7 @@ pub enum JudgeError {
         /// A record's line.
         line: u64,
     },
-    /// Servers of one cluster start, and then those of another.
+    /// The trace contains servers of more than one cluster.
     #[error(
         "line {line}: a server of another cluster starts here, and rules hold within one: start \
          the tracing server anew for each cluster"
@@ -119,10 +117,10 @@ pub const RULES: [Rule; 10] = [
     terms::TOKEN_WAS_SENT,
 ];
 
-/// Judges a trace by every rule.
+/// Checks a trace against every rule.
 ///
 /// # Errors
-/// [`JudgeError`] when nothing in it is before anything else.
+/// [`JudgeError`] if the records cannot be ordered, or come from several clusters.
 pub fn judge(log: &Log) -> Result<Vec<(Rule, Verdict)>, JudgeError> {
     let facts = Facts::new(log)?;
     facts.check_cluster()?;
@@ -150,11 +148,11 @@ impl Rule {
     }
 }
 
-/// A trace with its actions understood, in a causal order.
+/// A trace with parsed actions and a causal order.
 struct Facts<'a> {
     history: History<'a>,
     actions: Vec<Option<Action>>,
-    /// Numbers of the records, so that each comes after what happened before it.
+    /// The record numbers, sorted by happens-before.
     order: Vec<u32>,
 }
 
@@ -189,7 +187,7 @@ impl<'a> Facts<'a> {
         self.history.log()
     }
 
-    /// Every understood action, in causal order.
+    /// Iterates over all known actions in causal order.
     fn each(&self) -> impl Iterator<Item = (u32, &Action)> {
         self.order.iter().filter_map(|place| Some((*place, self.at(*place)?)))
     }
@@ -219,8 +217,8 @@ impl<'a> Facts<'a> {
         Finding { lines, what, missing: Vec::new(), doubt: None }
     }
 
-    /// Whose records are missing of those that one event knows of and an earlier one did not, and
-    /// how many. Only nodes that `may` hold what is asked for are looked at.
+    /// Counts, per node, the missing records that are in the causal past of `until` but not of
+    /// `since`. Considers only nodes for which `may` returns true.
     fn missing(
         &self,
         since: Option<u32>,
@@ -236,8 +234,8 @@ impl<'a> Facts<'a> {
         missing.filter(|(_, count)| *count != 0).collect()
     }
 
-    /// Those that do what only servers do. Their start may have been recorded before the trace
-    /// begins, or lost.
+    /// The hosts that perform server actions. Their start record may be lost, or older than the
+    /// trace.
     fn servers(&self) -> BTreeSet<Host> {
         let is_servers = |action: &Action| {
             matches!(

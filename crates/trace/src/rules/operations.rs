@@ -1,4 +1,4 @@
-//! Rules about what clients ask for and are told.
+//! Rules about client operations and their results.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use crate::action::Action;
 /// An operation by its client's name and number.
 type Id = (String, u64);
 
-/// A client hears of a result only after it is one.
+/// A client receives a result only after the operation is committed.
 pub(super) const RESULT_AFTER_COMMIT: Rule = Rule {
     name: "result-after-commit",
     says: "a client has the result of an operation only after it was committed",
@@ -34,7 +34,7 @@ pub(super) const RESULT_AFTER_COMMIT: Rule = Rule {
                 continue;
             };
             let questions = asked.get(&(facts.host(place), *op_id)).into_iter().flatten().rev();
-            // The older format does not say whose result it is: that of whoever asked last.
+            // The older format has no client id in results, so match the latest request.
             let is_answered = |(question, id): &&(u32, Id)| {
                 client_id.as_ref().is_none_or(|it| *it == id.0) && facts.before(*question, place)
             };
@@ -46,7 +46,7 @@ pub(super) const RESULT_AFTER_COMMIT: Rule = Rule {
                      committed before",
                     id.0
                 );
-                // What was known before the question is not its commit, and clients commit nothing.
+                // The commit cannot precede the request, and clients do not commit.
                 let missing = facts.missing(Some(*question), place, |who| !clients.contains(who));
                 findings.push(Finding { missing, ..facts.finding(&[*question, place], what) });
             }
@@ -54,8 +54,8 @@ pub(super) const RESULT_AFTER_COMMIT: Rule = Rule {
     },
 };
 
-/// Operations by the host that asks for them and their number, with whose they are: a client that
-/// runs again has another session, and counts from 1 again.
+/// Client operations by host and number, each with its session id. A restarted client has a new
+/// session, and numbers from 1 again.
 fn asked(facts: &Facts<'_>) -> BTreeMap<(u16, u64), Vec<(u32, Id)>> {
     let mut asked = BTreeMap::<_, Vec<_>>::new();
     for (place, action) in facts.each() {
@@ -68,7 +68,7 @@ fn asked(facts: &Facts<'_>) -> BTreeMap<(u16, u64), Vec<(u32, Id)>> {
     asked
 }
 
-/// Exactly once. A retry that is answered with the first one's result has its revision.
+/// Exactly-once semantics. A deduplicated retry has the revision of the first attempt.
 pub(super) const COMMITTED_ONCE: Rule = Rule {
     name: "committed-once",
     says: "a put takes effect once, however often it is tried",
@@ -78,7 +78,7 @@ pub(super) const COMMITTED_ONCE: Rule = Rule {
         let mut known = BTreeMap::<Id, (u32, Option<i64>)>::new();
         for (place, action) in facts.each() {
             let Action::PutCommitted { client_id, op_id, revision, .. } = action else { continue };
-            // Without a session nothing names the operation.
+            // Without a session, the operation has no identity.
             if client_id.is_empty() {
                 continue;
             }
@@ -92,7 +92,7 @@ pub(super) const COMMITTED_ONCE: Rule = Rule {
     },
 };
 
-/// Nothing comes from nowhere.
+/// Every value that is read was written before.
 pub(super) const READ_OF_A_PUT: Rule = Rule {
     name: "read-of-a-put",
     says: "a value that is read was put before, and no missing key has one",
@@ -117,7 +117,7 @@ pub(super) const READ_OF_A_PUT: Rule = Rule {
             }
             let what = format!("{value:?} is read from {key:?}, and no put had brought it there");
             let missing = facts.missing(None, place, |_| true);
-            // A put that comes later is not where the value is from.
+            // A later put cannot be the source of the value.
             let is_known = puts.iter().any(|put| !facts.before(place, *put));
             let doubt = (missing.is_empty() && !is_known).then_some(
                 "it may be older than the trace, or come from a transaction or a server that does \

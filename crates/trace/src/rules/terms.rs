@@ -1,4 +1,4 @@
-//! Rules about who leads, and about numbers that only grow.
+//! Rules about leadership and monotonic counters.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +24,7 @@ pub(super) const ONE_LEADER_PER_TERM: Rule = Rule {
     },
 };
 
-/// Who leads in which term, as somebody says of himself.
+/// The term and server id, if the action's node claims to be leader.
 fn leadership(action: &Action) -> Option<(u64, u64)> {
     match action {
         Action::AppendEntriesRequestSent(request) => Some((request.term, request.leader_id)),
@@ -33,7 +33,7 @@ fn leadership(action: &Action) -> Option<(u64, u64)> {
     }
 }
 
-/// The term that somebody says he is in.
+/// The term that the action's node reports for itself.
 fn own_term(action: &Action) -> Option<u64> {
     match action {
         Action::AppendEntriesRequestSent(request) => Some(request.term),
@@ -64,7 +64,7 @@ pub(super) const TERM_MONOTONIC: Rule = Rule {
     },
 };
 
-/// What is committed stays so.
+/// Committed entries stay committed.
 pub(super) const COMMIT_MONOTONIC: Rule = Rule {
     name: "commit-monotonic",
     says: "a leader's commit index never goes back within its term",
@@ -74,7 +74,7 @@ pub(super) const COMMIT_MONOTONIC: Rule = Rule {
         let mut commits = BTreeMap::new();
         for (place, action) in facts.each() {
             let Action::AppendEntriesRequestSent(sent) = action else { continue };
-            // What a follower is told may be less than what the leader knows.
+            // The commit index sent to a follower may be lower than the leader's own.
             let of = (facts.host(place), sent.term, sent.to);
             let (last, known) = *commits.entry(of).or_insert((place, sent.leader_commit));
             if sent.leader_commit < known {
@@ -127,7 +127,7 @@ fn stranger(facts: &Facts<'_>, place: u32, token: &str) -> Finding {
     let what = format!("{} receives a token that was never made by {sender}", facts.name(place));
     let mut finding = facts.finding(&[place], what);
     if let Ok(token) = &token {
-        // The record that made it is the last one that it knows of its sender.
+        // The generating record is the sender's latest one in the token's clock.
         let number = token.clock.get(&token.sender);
         let before = number.saturating_sub(1);
         let is_missing = facts.history.missing_count(&token.sender, before, number) != 0;
@@ -136,7 +136,8 @@ fn stranger(facts: &Facts<'_>, place: u32, token: &str) -> Finding {
     finding
 }
 
-/// A sender without any record is not part of the trace, which may be a part of a larger one.
+/// Whether the sender has no records. It is then outside this trace, which may be part of a larger
+/// one.
 fn is_from_outside(facts: &Facts<'_>, token: &str) -> bool {
     Token::from_base64(token)
         .is_ok_and(|token| !facts.history.hosts().contains(&token.sender.as_ref()))

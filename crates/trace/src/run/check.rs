@@ -1,15 +1,15 @@
-//! Whether a run is one: what everybody who reads it relies on.
+//! Validates the invariants that readers of a run rely on.
 
 use std::fmt;
 
 use super::{Change, EventId, NodeId, Run};
 
-/// Why a run is none.
+/// A violated invariant of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RunError {
-    /// An event stands before another that happened earlier.
+    /// An event has an earlier time than its predecessor.
     TimeGoesBack {
-        /// The later one.
+        /// The event that comes later in the list.
         event: EventId,
     },
     /// An event's cause does not come before it.
@@ -17,23 +17,23 @@ pub enum RunError {
         /// The event.
         event: EventId,
     },
-    /// Somebody is named who is not there.
+    /// A referenced node does not exist.
     UnknownNode {
-        /// The number.
+        /// The node's id.
         node: NodeId,
-        /// In what.
+        /// The kind of item that refers to it.
         place: &'static str,
     },
-    /// An event is named that is not there.
+    /// A referenced event does not exist.
     UnknownEvent {
-        /// The number.
+        /// The event's id.
         event: EventId,
     },
-    /// Something ends before it begins.
+    /// An interval ends before it begins.
     EndsBeforeItBegins {
-        /// In what.
+        /// The kind of item.
         place: &'static str,
-        /// Its number.
+        /// The item's index.
         number: usize,
     },
 }
@@ -59,10 +59,10 @@ impl fmt::Display for RunError {
 impl std::error::Error for RunError {}
 
 impl Run {
-    /// Looks at every invariant of the module.
+    /// Checks every invariant of the module.
     ///
     /// # Errors
-    /// The first that does not hold.
+    /// The first violated invariant.
     pub fn check(&self) -> Result<(), RunError> {
         self.check_events()?;
         for (number, band) in self.bands.iter().enumerate() {

@@ -1,33 +1,33 @@
-//! Columns of numbers, as small as a general compressor then needs them.
+//! Columns of numbers, encoded to suit a general-purpose compressor.
 //!
-//! Numbers are written seven bits a byte, least significant first, the high bit set on all bytes
-//! but the last (LEB128). Differences are first folded so that small ones of either sign are small
-//! numbers: 0, -1, 1, -2, 2 become 0, 1, 2, 3, 4.
+//! Numbers use LEB128: seven bits per byte, least significant first, with the high bit set on all
+//! bytes but the last. Deltas are zigzag-encoded first, so that small ones of either sign stay
+//! small: 0, -1, 1, -2, 2 become 0, 1, 2, 3, 4.
 
 use std::collections::BTreeMap;
 
-/// The greatest number that is written; a greater one is written as this one. A browser's numbers
-/// are exact up to 2^53, and the folded difference of two of these is still below that.
+/// The maximum stored number; greater ones are clamped. JavaScript numbers are exact up to 2^53,
+/// and the zigzag-encoded delta of two such numbers stays below that.
 pub(super) const NUMBER_MAX: u64 = (1 << 52) - 1;
 
 /// A column that is being written.
 #[derive(Debug, Default)]
 pub(super) struct Column {
     pub(super) bytes: Vec<u8>,
-    /// Numbers written.
+    /// The count of numbers written.
     pub(super) count: usize,
-    /// The number before, by whom it is of.
+    /// The previous number of each owner.
     before: BTreeMap<u16, u64>,
 }
 
 impl Column {
-    /// One byte.
+    /// Writes one byte.
     pub(super) fn byte(&mut self, byte: u8) {
         self.bytes.push(byte);
         self.count += 1;
     }
 
-    /// A number as it is.
+    /// Writes a number without delta encoding.
     pub(super) fn plain(&mut self, number: u64) {
         self.put(number.min(NUMBER_MAX));
     }
@@ -41,7 +41,7 @@ impl Column {
         self.count += 1;
     }
 
-    /// A number as its difference from the one before it of the same `owner`, 0 at first.
+    /// Writes the delta from the previous number of `owner`, which is initially 0.
     pub(super) fn difference(&mut self, owner: u16, number: u64) {
         let number = number.min(NUMBER_MAX);
         let before = self.before.insert(owner, number).unwrap_or(0);
@@ -70,7 +70,7 @@ impl<'a> ColumnReader<'a> {
         Some(*first)
     }
 
-    /// The next number; `None` at the end, or if it is no number below 2^56.
+    /// Reads the next number. Returns `None` at the end, or if it is not a valid number below 2^56.
     pub(super) fn plain(&mut self) -> Option<u64> {
         let mut number = 0;
         for place in 0..8 {
@@ -83,7 +83,7 @@ impl<'a> ColumnReader<'a> {
         None
     }
 
-    /// The next number of `owner`, from its difference.
+    /// Reads the next delta-encoded number of `owner`.
     pub(super) fn difference(&mut self, owner: u16) -> Option<u64> {
         let folded = self.plain()?;
         let before = self.before.get(&owner).copied().unwrap_or(0);
@@ -108,7 +108,7 @@ impl<'a> ColumnReader<'a> {
 mod tests {
     use super::*;
 
-    /// What was written is read back, at every size and step.
+    /// Numbers and deltas of all sizes round-trip.
     #[test]
     fn numbers_read_back() {
         let numbers = [0, 1, 127, 128, 5, 16_384, 3, 1 << 40, 7, NUMBER_MAX, 0, NUMBER_MAX - 1];
@@ -127,7 +127,7 @@ mod tests {
         assert_eq!((read.plain(), plain.count), (None, numbers.len()));
     }
 
-    /// What was never written is refused, not guessed.
+    /// Invalid input is rejected.
     #[test]
     fn rubbish_is_refused() {
         assert_eq!(ColumnReader::new(&[0x80]).plain(), None);

@@ -1,5 +1,5 @@
-//! Reads a run back from its columns. Bytes may be of any origin: damage is an error, never a
-//! panic, and no more memory is asked for than the columns themselves account for.
+//! Decodes a run from its columns. The input is untrusted: corruption causes an error, never a
+//! panic, and allocations are bounded by the size of the columns.
 
 use std::{borrow::Cow, collections::BTreeMap, fmt, io::Read, sync::Arc};
 
@@ -13,21 +13,21 @@ use super::{
     header::{ColumnSize, Header, Shape, ShapeField},
 };
 
-/// A recording is at most this large when it is decompressed, in bytes: what is more is an attack.
+/// The maximum decompressed size of a recording, as a guard against decompression bombs.
 const SIZE_BYTES_MAX: u64 = 1 << 30;
 
-/// Why bytes are no recorded run.
+/// The reason why a recorded run cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RunDecodeError {
-    /// They are not compressed, or cut short.
+    /// The input is not compressed, or is truncated.
     Compression,
-    /// They begin with something else, or are of another version.
+    /// The magic bytes or the version do not match.
     Magic,
-    /// The header cannot be read, or lacks this.
+    /// The header is invalid, or lacks the named part.
     Header(&'static str),
     /// A column cannot be read.
     Column(String),
-    /// What they say is no run.
+    /// The decoded run violates an invariant.
     Run(RunError),
     /// The page holds no run.
     NoRun,
@@ -87,7 +87,7 @@ impl<'a> Decoder<'a> {
                 rest.split_at_checked(*size).ok_or_else(|| RunDecodeError::Column(name.clone()))?;
             rest = after;
             columns.insert(name.clone(), ColumnReader::new(bytes));
-            // Each number takes a byte at least.
+            // Each number takes at least one byte.
             counts.insert(name.clone(), *count.min(size));
         }
         let mut decoder =
@@ -294,7 +294,7 @@ fn usize_of(number: u64) -> Decoded<usize> {
     usize::try_from(number).map_err(|_| RunDecodeError::Header("number that fits"))
 }
 
-/// 0 is nobody, else one more than the node's number.
+/// Decodes an optional node: 0 is `None`, and `n + 1` is node `n`.
 fn optional(number: u64) -> Decoded<Option<NodeId>> {
     let Some(node) = number.checked_sub(1) else { return Ok(None) };
     let wrong = |_| RunDecodeError::Column("of nodes".to_owned());

@@ -1,19 +1,19 @@
-//! A run in columns, compressed: a few bytes an event.
+//! Encodes a run in compressed columns, at a few bytes per event.
 //!
-//! Layout, compressed with gzip, which a browser decompresses by itself:
+//! The following layout is compressed with gzip, which browsers decompress natively:
 //!
 //! ```text
 //! "kvraft-run 1\n" | u32 size of the header, little-endian | header, JSON | columns, back to back
 //! ```
 //!
-//! `header.columns` names each column in its order, with its size in bytes and its count of
-//! numbers. `header.shapes` are the kinds of event with the names and types of their fields; events
-//! of one shape share the columns `field.SHAPE.PLACE`. Texts stand once, in `string.size` and
-//! `string.bytes`, and are numbers elsewhere. `event.cause` says how many events back the cause is,
-//! 0 for none. How numbers are written is told in `columns`.
+//! `header.columns` lists the columns in order, each with its name, size in bytes and count of
+//! numbers. `header.shapes` lists the event kinds with their field names and types; events of one
+//! shape share the columns `field.SHAPE.PLACE`. Strings are stored once, in `string.size` and
+//! `string.bytes`, and referenced by number. `event.cause` is the distance back to the cause, or 0
+//! for none. The module `columns` describes the number encoding.
 //!
-//! Why columns: what stands below each other is alike, so a general compressor finds it, and a
-//! browser reads each into one typed array without making an object of every event.
+//! Columns group similar values, which compress well. A browser can also read each column into one
+//! typed array, without creating an object per event.
 
 use std::{collections::BTreeMap, io::Write, sync::Arc};
 
@@ -25,20 +25,20 @@ use super::{
     header::{ColumnSize, Header, Shape, ShapeField},
 };
 
-/// What the bytes begin with, once they are decompressed: the format and its version.
+/// The first bytes of the decompressed data, which identify the format and its version.
 pub(super) const MAGIC: &[u8; 13] = b"kvraft-run 1\n";
 
 impl Run {
-    /// The run as bytes for [`Run::decode`] and the viewer.
+    /// Encodes the run for [`Run::decode`] and the viewer.
     ///
-    /// Numbers of more than 52 bits come back as text if they are values of fields, and as the
-    /// greatest number of 52 bits elsewhere: differences must be exact in a browser.
+    /// Deltas must be exact in a browser. So numbers of more than 52 bits are stored as text in
+    /// field values, and clamped to 52 bits elsewhere.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         self.encode_with(Compression::best())
     }
 
-    /// As [`Run::encode`], for somebody who waits for it: larger, and made in less time.
+    /// Like [`Run::encode`], but faster and with larger output.
     #[must_use]
     pub fn encode_quickly(&self) -> Vec<u8> {
         self.encode_with(Compression::fast())
@@ -221,7 +221,7 @@ impl Encoder {
     }
 }
 
-/// As it is written: a number that is too great for a browser is text.
+/// The stored form of a value. Numbers that are too large for a browser become text.
 fn shown(value: &Value) -> Value {
     match value {
         Value::Number(number) if NUMBER_MAX < *number => Value::Text(number.to_string().into()),
@@ -229,7 +229,8 @@ fn shown(value: &Value) -> Value {
     }
 }
 
-/// A change's number and the columns that it goes to; options are 0 for none, else one more.
+/// Returns a change's tag and its column values. An optional node is 0 for `None`, else its id plus
+/// one.
 fn change_numbers(change: &Change) -> (u8, [Option<(&'static str, u64)>; 3]) {
     let some = |node: &Option<super::NodeId>| node.map_or(0, |node| u64::from(node.0) + 1);
     let one = |name, number| [Some((name, number)), None, None];

@@ -1,4 +1,4 @@
-//! What stands before the columns of a recorded run, as JSON. The viewer reads it by these names.
+//! The JSON header that precedes the columns of a recorded run. The viewer depends on these names.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +9,7 @@ pub(super) struct Header {
     pub(super) title: String,
     pub(super) command: String,
     pub(super) version: String,
-    /// As text: a browser's numbers do not hold all 64 bits.
+    /// Stored as text, because JavaScript numbers cannot hold all 64 bits.
     pub(super) seed: Option<String>,
     pub(super) clock: Clock,
     pub(super) origin: Option<u64>,
@@ -30,15 +30,15 @@ pub(super) struct Shape {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct ShapeField {
     pub(super) name: String,
-    /// Whether it is text, else a number.
+    /// Whether the field is text rather than a number.
     pub(super) text: bool,
 }
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct ColumnSize {
     pub(super) name: String,
-    /// Its size.
+    /// The column's size.
     pub(super) bytes: usize,
-    /// How many numbers it holds.
+    /// The count of numbers in the column.
     pub(super) count: usize,
 }

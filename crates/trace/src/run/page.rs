@@ -1,14 +1,14 @@
-//! A page that shows a run: one file with everything in it, which asks for nothing over a network.
+//! A self-contained HTML page that displays a run without network requests.
 //!
-//! The viewer's modules stay modules: each becomes a `data:` address, and an import map says under
-//! which name it is found.
+//! The viewer's modules are not bundled: each becomes a `data:` URL, and an import map resolves its
+//! name.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::json;
 
 use super::{Run, RunDecodeError};
 
-/// The viewer's modules: their names, as they import each other, and their texts.
+/// The import name and source of each viewer module.
 const MODULES: [(&str, &str); 27] = [
     ("viewer/base.js", include_str!("../../../../viewer/base.js")),
     ("viewer/decode.js", include_str!("../../../../viewer/decode.js")),
@@ -42,20 +42,20 @@ const MODULES: [(&str, &str); 27] = [
 const STYLE: &str = include_str!("../../../../viewer/style.css");
 const BODY: &str = include_str!("../../../../viewer/body.html");
 
-/// What the page may load: nothing but itself.
+/// The content security policy, which forbids external resources.
 const POLICY: &str = "default-src 'none'; script-src 'unsafe-inline' data:; \
                       style-src 'unsafe-inline'; img-src data:";
 
-/// The page for these runs: one is shown alone, two side by side.
+/// Renders a page that shows one run, or two side by side.
 #[must_use]
 pub fn page(runs: &[&Run]) -> String {
     page_with(runs, "", "connect-src data:")
 }
 
-/// The page for a run that goes on: it asks whoever served it, at `/live`, for what is new.
+/// Renders a page for a run in progress, which fetches updates from its server at `/live`.
 #[must_use]
 pub fn live_page(run: &Run) -> String {
-    // To a browser, the page's own address includes its WebSockets.
+    // In browsers, `'self'` also covers WebSockets to the page's origin.
     let head = "<meta name=\"kvraft-live\" content=\"/live\">\n";
     page_with(&[run], head, "connect-src 'self'")
 }
@@ -80,7 +80,7 @@ fn page_with(runs: &[&Run], head: &str, reach: &str) -> String {
     page
 }
 
-/// What stands before a run in a page, and after it.
+/// The delimiters around a run that is embedded in a page.
 const BEFORE: &str = "<script type=\"application/x-kvraft-run\">";
 const AFTER: &str = "</script>";
 

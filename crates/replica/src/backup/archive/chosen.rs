@@ -269,7 +269,7 @@ impl Chosen<'_> {
         base_name(self.base)
     }
 
-    /// The revision.
+    /// The selected revision.
     #[must_use]
     pub fn revision(&self) -> Revision {
         self.revision

@@ -49,15 +49,15 @@ impl Mark {
     }
 }
 
-/// How far the changes of a cluster go.
+/// A position in a cluster's change history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
     /// The cluster's id.
     pub cluster: u64,
     /// The newest revision.
     pub revision: Revision,
-    /// Its last change, by which another cluster is recognised. `None` where the changes begin, at first
-    /// or after some that are missing.
+    /// The last change of that revision, used to detect a different cluster. `None` at the start of
+    /// the archive and after a gap.
     pub newest: Option<Row>,
 }
 
@@ -97,21 +97,21 @@ impl fmt::Display for Broken {
     }
 }
 
-/// Why a folder of backups is of no use, or of none for this revision.
+/// The reason why a backup archive is unusable, in general or for the requested revision.
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
     /// There is no base.
     #[error("the folder has no base: the backup has not finished its first one, or it was deleted")]
     Empty,
-    /// It was made before the first base.
+    /// The revision is older than the first base.
     #[error("revision {wanted} is not in the backup, which begins with revision {first}")]
     TooEarly {
-        /// What was asked for.
+        /// The requested revision.
         wanted: Revision,
-        /// The first that is there.
+        /// The oldest available revision.
         first: Revision,
     },
-    /// The changes end before it.
+    /// The changes end before the requested revision.
     #[error(
         "revision {wanted} is not in the backup{}. What can be restored: revisions {base} to \
          {reached}{}",
@@ -119,13 +119,13 @@ pub enum ArchiveError {
         next.map(|next| format!(", and those from {next} on")).unwrap_or_default()
     )]
     Missing {
-        /// What was asked for.
+        /// The requested revision.
         wanted: Revision,
-        /// The last base before it.
+        /// The last base before the requested revision.
         base: Revision,
-        /// The last revision that can be restored from there.
+        /// The last revision that can be restored from that base.
         reached: Revision,
-        /// Why no more.
+        /// The unreadable data that ends the changes, if any.
         broken: Option<Broken>,
         /// The next base.
         next: Option<Revision>,
@@ -136,9 +136,9 @@ pub enum ArchiveError {
          {reached}"
     )]
     Damaged {
-        /// Where.
+        /// The location of the damage.
         broken: Broken,
-        /// The last revision before that.
+        /// The last revision before the damage.
         reached: Revision,
     },
     /// The folder has only bases, of which this is the newest.
@@ -174,32 +174,32 @@ pub enum ArchiveError {
     /// A server violated the protocol.
     #[error("the server sent metadata changes instead of the whole metadata")]
     IncompleteMetadata,
-    /// The file would replace another.
+    /// A file with this name already exists.
     #[error("{0} is there already")]
     Exists(String),
-    /// The disk fails.
+    /// A disk operation failed.
     #[error(transparent)]
     Disk(#[from] DiskError),
 }
 
-/// A folder of backups, as far as its names say.
+/// A backup archive, as described by its file names.
 #[derive(Debug)]
 pub struct Archive {
     disk: Box<dyn Disk>,
     /// Revisions of the bases, ascending.
     bases: Vec<Revision>,
-    /// After which revisions the files of changes begin, ascending.
+    /// The revisions after which the change logs begin, ascending.
     logs: Vec<Revision>,
 }
 
 impl Archive {
-    /// Looks which files there are.
+    /// Lists the archive's files.
     ///
     /// # Errors
     /// When the disk fails.
     pub fn open(disk: &dyn Disk) -> Result<Self, DiskError> {
         let names = disk.list("")?;
-        // Of equal length, the names are in the order of their numbers.
+        // The names have equal length, so they sort in numeric order.
         let find = |read: fn(&str) -> Option<Revision>| {
             names.iter().filter_map(|name| read(name)).collect()
         };
@@ -220,7 +220,7 @@ impl Archive {
         self.bases.is_empty() && self.logs.is_empty()
     }
 
-    /// What the changes after a revision take, or a little more.
+    /// The size of the changes after `revision`. It may be a slight overestimate.
     ///
     /// # Errors
     /// When the disk fails.
@@ -229,8 +229,8 @@ impl Archive {
         logs.iter().try_fold(0, |sum, log| Ok(sum + self.disk.open(&log_name(*log))?.size()?))
     }
 
-    /// The revision after which no change is missing up to the newest. A base from before it may lack
-    /// some.
+    /// The revision after which the changes are contiguous up to the newest. The changes after an
+    /// older base may have gaps.
     ///
     /// # Errors
     /// When the disk fails.
@@ -241,16 +241,16 @@ impl Archive {
                 return Ok(*log);
             }
         }
-        // Earlier builds began with the changes only after a base.
+        // Earlier builds started the change log only after a base.
         Ok(Revision(0))
     }
 
-    /// Removes what is only needed for revisions before one of the bases.
+    /// Removes the files that are needed only for revisions before `base`.
     ///
     /// # Errors
     /// When the disk fails.
     pub fn remove_before(&mut self, base: Revision) -> Result<(), DiskError> {
-        // Bases first: changes without one are removed next time.
+        // Remove bases first: orphaned change logs are removed by the next call.
         while self.bases.first().is_some_and(|first| *first < base) {
             self.disk.remove(&base_name(self.bases.remove(0)))?;
         }
@@ -261,13 +261,13 @@ impl Archive {
         Ok(())
     }
 
-    /// The place of the file that has the change after `revision`.
+    /// The index in `logs` of the file that contains the change after `revision`.
     fn first_log(&self, revision: Revision) -> usize {
         self.logs.partition_point(|after| *after <= revision).saturating_sub(1)
     }
 }
 
-/// The name of a base.
+/// The file name of the base at `revision`.
 #[must_use]
 pub fn base_name(revision: Revision) -> String {
     format!("base-{:020}.db", revision.0)

@@ -9,7 +9,7 @@ use crate::config::MemberConfig;
 
 const HTTP: Schemes = Schemes { peer: "http", client: "http" };
 
-/// Voters 1 to `voters` and a learner 9, of whom `unnamed` have never started.
+/// Voters 1 to `voters` and learner 9. The members in `unnamed` have never started.
 fn members(voters: u64, unnamed: &[u64]) -> Members {
     let mut draft = MembersDraft {
         voters: (1..=voters).map(MemberId).collect(),
@@ -26,7 +26,7 @@ fn members(voters: u64, unnamed: &[u64]) -> Members {
     draft.finish().unwrap()
 }
 
-/// What a server that does not reach these is told.
+/// Runs `rule` on a server that cannot reach the members in `down`.
 fn check(
     members: &Members,
     down: &[u64],
@@ -43,7 +43,7 @@ fn error(code: Code, text: &str) -> Result<(), (Code, String)> {
 
 const NOT_ENOUGH: &str = "re-configuration failed due to not enough started members";
 
-/// Clients are told the scheme that a member has given, and else this server's own.
+/// A URL has the member's own scheme if it has one, and this server's otherwise.
 #[test]
 fn members_are_listed_with_urls() {
     let client = ["a:1", "https://proxy:443"].map(str::to_owned).to_vec();
@@ -54,7 +54,8 @@ fn members_are_listed_with_urls() {
     assert_eq!(view.describe(MemberId(1)).client_ur_ls, ["http://a:1", "https://proxy:443"]);
 }
 
-/// A majority that has started must remain, and one that runs, unless who goes does not run.
+/// A majority of the remaining voters must have started. It must also be running, unless the
+/// removed member is down.
 #[test]
 fn removal_leaves_a_majority() {
     let remove = |id| move |view: &View<'_>| view.check_remove(MemberId(id));
@@ -73,7 +74,7 @@ fn removal_leaves_a_majority() {
     assert_eq!(check(&members(3, &[]), &[], remove(7)), unknown);
 }
 
-/// Nobody is added to a cluster that might then stand still.
+/// A member is not added if the cluster could then lose its quorum.
 #[test]
 fn additions_need_a_healthy_cluster() {
     let add = |is_learner| move |view: &View<'_>| view.check_add(is_learner);
@@ -103,7 +104,7 @@ fn promotion_is_for_learners() {
     assert_eq!(check(&members(3, &[1, 2, 3]), &[], promote(9)), not_enough);
 }
 
-/// Two members never listen at one address; a member may keep its own.
+/// Two members cannot share an address, but a member may keep its own.
 #[test]
 fn addresses_are_one_members_only() {
     let taken = |id: u64, address: &'static str| {
@@ -115,7 +116,7 @@ fn addresses_are_one_members_only() {
     assert_eq!(check(&members(3, &[]), &[], taken(0, "new:1")), Ok(()));
 }
 
-/// What the cluster does not say of a member is taken from the configuration.
+/// Missing member information is taken from the configuration.
 #[test]
 fn configuration_fills_in() {
     let members = Members::new([MemberId(1)]).unwrap();
@@ -136,7 +137,7 @@ fn configuration_fills_in() {
     assert_eq!((&*member.peer_ur_ls[0], &*member.client_ur_ls[0]), ("https://h1:1", "http://h1:2"));
 }
 
-/// Whoever is asked to hand over to somebody that leads by now has nothing left to do.
+/// A transfer to a member that is already the leader succeeds.
 #[test]
 fn a_transfer_that_somebody_else_has_made_is_done() {
     let to = MemberId(2);

@@ -1,9 +1,9 @@
-//! Clients compete for a lock while requests are late and answers are lost. They give up, ask again
-//! with the same lease, or twice at once, and leave calls behind of which nobody hears any more. No
-//! two ever have the lock.
+//! Clients compete for a lock while requests are delayed and responses are lost. They give up,
+//! retry with the same lease, call twice at once, and abandon calls. Two clients never hold the
+//! lock at the same time.
 //!
-//! The state machine is the real one. Everything runs in one thread, where turns are drawn from a
-//! seed and stand for time.
+//! The state machine is the real one. Everything runs on one thread, and seeded numbers of yields
+//! simulate time.
 
 use std::{
     sync::{Arc, Mutex},
@@ -21,7 +21,7 @@ use super::*;
 
 const SEED_COUNT: u64 = 200;
 const CLIENT_COUNT: i64 = 3;
-/// How often each has the lock.
+/// How many times each client acquires the lock.
 const ROUND_COUNT: u32 = 4;
 
 /// All state stays in memory.
@@ -50,7 +50,7 @@ struct World {
     holder: Option<i64>,
 }
 
-/// A cluster that may take its time.
+/// A cluster with random delays.
 #[derive(Clone)]
 struct Cluster(Arc<Mutex<World>>);
 
@@ -79,13 +79,13 @@ impl Cluster {
         self.0.lock().unwrap().prng.below(bound)
     }
 
-    /// One request in ten is at a server that is cut off for a while.
+    /// One request in ten goes to a server that is temporarily partitioned.
     async fn pause(&self) {
         let bound = if self.below(10) == 0 { 300 } else { 10 };
         turns(self.below(bound)).await;
     }
 
-    /// Something that a server does, of which its client may not hear.
+    /// Runs `work` as a server call whose request or response may be lost.
     async fn ask<T>(&self, work: impl FnOnce(&Self) -> T) -> Result<T, Status> {
         self.pause().await;
         if self.below(20) == 0 {
@@ -109,7 +109,7 @@ async fn turns(count: u64) {
 impl Store for Cluster {
     async fn commit(&self, txn: TxnRequest) -> Result<TxnResponse, Status> {
         let cluster = self.clone();
-        // What was asked for happens, whether or not anybody waits for it.
+        // The request takes effect even if the caller stops waiting.
         let done =
             tokio::spawn(
                 async move { cluster.ask(|cluster| cluster.apply(Request::Txn(txn))).await },
@@ -140,8 +140,8 @@ impl Store for Cluster {
     }
 }
 
-/// The first answer that is not an error, within the time that a client has. Whoever answers later
-/// may not notice that nobody waits any more.
+/// Returns the first successful result within the client's timeout. Unless `is_noticed` is set, the
+/// remaining calls keep running.
 async fn first_of_calls<T: Send + 'static>(
     cluster: &Cluster,
     is_noticed: bool,
@@ -216,7 +216,7 @@ async fn locks_have_one_holder() {
     tokio::time::timeout(Duration::from_secs(300), test).await.expect("everybody has a turn");
 }
 
-/// A client that waits no more leaves no key behind, although requests that delete it are lost.
+/// A client that stops waiting leaves no key behind, even if delete requests are lost.
 #[tokio::test]
 async fn who_gives_up_holds_up_nobody() {
     let name = Bytes::from_static(b"name");
@@ -232,7 +232,7 @@ async fn who_gives_up_holds_up_nobody() {
         let Ok(place) = entered else { continue };
         assert!(!place.is_first);
         drop(place);
-        // More than any request takes, and all that come after it.
+        // Longer than any request and its retries take.
         turns(10_000).await;
         let left = Query::Lease { lease: 2 };
         let left = cluster.0.lock().unwrap().kv.query(&NoTable, &left).unwrap().unwrap();
@@ -241,7 +241,8 @@ async fn who_gives_up_holds_up_nobody() {
     }
 }
 
-/// Who proclaims without naming the lease still has it, or nobody else would ever be elected.
+/// Proclaiming without a lease keeps the existing one. Otherwise no other candidate would ever be
+/// elected.
 #[tokio::test]
 async fn a_place_keeps_its_lease() {
     let cluster = Cluster::new(1);

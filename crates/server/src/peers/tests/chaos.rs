@@ -16,13 +16,13 @@ use crate::peers::{PeerConfig, PeerEvent, PeerNet};
 
 const CUT_COUNT: u64 = 320;
 
-/// What one side has received and reported.
+/// The frames and events that one side has received.
 #[derive(Default)]
 struct Seen {
     /// Last number received, by connection.
     last: [AtomicU64; 2],
     connected: AtomicBool,
-    /// Breaches of the promises; must stay 0.
+    /// Counts of violated guarantees, which must stay 0.
     misordered: AtomicU64,
     corrupted: AtomicU64,
     unpaired: AtomicU64,
@@ -61,7 +61,7 @@ impl Seen {
     }
 }
 
-/// A frame that says its number, of a size and filling that follow from it.
+/// A frame that contains its number, from which its size and content are derived.
 fn payload(number: u64) -> Bytes {
     let size = if number.is_multiple_of(50) { 200_000 } else { 16 + number % 3000 };
     let mut bytes = vec![number.to_le_bytes()[0]; usize::try_from(size).unwrap()];
@@ -80,7 +80,7 @@ fn load(net: Arc<PeerNet>, to: MemberId, stop: Arc<AtomicBool>) -> std::thread::
         let mut number = 0;
         while !stop.load(Ordering::Relaxed) {
             number += 1;
-            // Between two connections there is no way.
+            // Sends fail while there is no connection.
             let _ = net.send(to, ConnectionKind::Control, payload(number));
             let _ = net.send(to, ConnectionKind::Bulk, payload(number));
             if number.is_multiple_of(8) {

@@ -1,4 +1,4 @@
-//! Servers whose leases do not fit together do not work together.
+//! Servers with different lease read settings reject each other.
 
 use std::time::Duration;
 
@@ -25,7 +25,8 @@ fn says(lease: Option<LeaseTerms>) -> Hello {
     Hello { protocol_max: 3, lease, ..hello() }
 }
 
-/// Other terms, none, and none that are known are refused, and both sides' are named.
+/// Different, disabled and unknown lease settings are rejected, and the reason describes both
+/// sides.
 #[tokio::test]
 async fn other_terms_are_refused() {
     let ((a, at), (_b, b_at)) = (listener(), listener());
@@ -55,7 +56,8 @@ async fn other_terms_are_refused() {
     assert!(matches!(answer, Some(Answer::Welcome { protocol: 3, .. })), "{answer:?}");
 }
 
-/// Without leases nothing has to fit: who has them is refused, who says nothing of them is not.
+/// A server without lease reads rejects a peer that has them, but accepts one that does not mention
+/// them.
 #[tokio::test]
 async fn without_leases_who_has_them_is_refused() {
     let ((a, at), (_b, b_at)) = (listener(), listener());
@@ -69,7 +71,7 @@ async fn without_leases_who_has_them_is_refused() {
     }
 }
 
-/// A peer of an earlier protocol does not look at the terms; the dialer sees that it does not.
+/// A peer with an earlier protocol does not check the lease settings, so the dialer disconnects.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_does_not_look_at_the_terms_is_no_peer() {
     let ((a, _), (b, b_at)) = (listener(), listener());
@@ -87,7 +89,8 @@ async fn who_does_not_look_at_the_terms_is_no_peer() {
     assert!(a.events.try_recv().map_or(true, |event| event != connected));
 }
 
-/// Whoever looks for a server knows nothing of its terms, and finds it; nobody else is found there.
+/// A probe finds a server without knowing its lease settings, but only with the right cluster and
+/// member ids.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_looks_for_a_server_with_leases_finds_it() {
     let (a, at) = listener();
@@ -98,7 +101,8 @@ async fn who_looks_for_a_server_with_leases_finds_it() {
     assert!(!probe_peer(&at, ClusterId(0xbad), B, A, super::TEST_TIME_MAX).await);
 }
 
-/// The terms survive their encoding, with what later versions may append; a cut greeting does not.
+/// The lease settings survive a round trip, even with trailing fields. A truncated greeting is
+/// rejected.
 #[test]
 fn terms_round_trip() {
     for hello in [says(None), says(Some(TERMS))] {

@@ -1,4 +1,4 @@
-//! Peers that come, go and move while the others work.
+//! Peers that are added, removed and moved while others exchange traffic.
 
 use std::{
     sync::{
@@ -24,7 +24,7 @@ use crate::peers::{
     frame::{Answer, Hello, seal},
 };
 
-/// Nobody for long, after it has left; but long enough to be spoken to on a busy machine.
+/// Short, but long enough to reach a removed peer on a busy machine.
 const LINGER: Duration = Duration::from_secs(1);
 
 fn hasty(config: PeerConfig) -> PeerConfig {
@@ -45,8 +45,7 @@ fn frame(peer: MemberId, payload: &'static [u8]) -> PeerEvent {
     PeerEvent::Frame { peer, lane: ConnectionKind::Control, payload: Bytes::from_static(payload) }
 }
 
-/// A third server joins two that are busy with each other: it is heard and spoken to, and not one
-/// of their frames is lost.
+/// A third server joins two busy ones. It can send and receive, and none of their frames is lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_is_added_while_others_are_busy() {
     let ((a, a_at), (b, b_at), (c, c_at)) = (listener(), listener(), listener());
@@ -90,7 +89,8 @@ async fn a_peer_is_added_while_others_are_busy() {
     assert_eq!(a.net.counts()[&B].connects, 2);
 }
 
-/// A removed member is sent to for a moment, then told why, and its connection ends for good.
+/// A removed member briefly receives frames, then learns of its removal and is disconnected
+/// permanently.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_is_removed_is_told() {
     let ((a, a_at), (b, b_at)) = (listener(), listener());
@@ -109,7 +109,7 @@ async fn who_is_removed_is_told() {
     assert!(a.net.counts().is_empty());
 }
 
-/// A server with an empty disk, which its settings have begin a cluster.
+/// A server with an empty disk that is configured to found a cluster.
 struct Founder(UnboundedSender<PeerEvent>);
 
 impl PeerListener for Founder {
@@ -122,8 +122,8 @@ impl PeerListener for Founder {
     }
 }
 
-/// Who has nothing to lose believes at once that it was removed. If it knows nobody who could say
-/// so, it asks whoever looks for the member that has replaced it.
+/// A server without data accepts a removal claim immediately. If it knows no peers, it asks the
+/// server that dials its replacement.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_founder_is_told_at_once() {
     for is_replaced in [false, true] {
@@ -146,8 +146,7 @@ async fn a_removed_founder_is_told_at_once() {
     }
 }
 
-/// What is said once may be out of date: a server that is told that it was removed, and soon after
-/// that it was not, goes on.
+/// A removal claim may be stale. A server that is accepted again soon afterwards keeps running.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_is_told_of_its_removal_waits_for_more() {
     let ((a, a_at), (b, b_at)) = (listener(), listener());
@@ -161,8 +160,8 @@ async fn who_is_told_of_its_removal_waits_for_more() {
     assert_eq!(b.event().await, PeerEvent::Connected { peer: A });
 }
 
-/// A dialer of the first protocol is told in words; and nobody is told by a configuration that may
-/// yet be undone.
+/// A protocol 1 dialer learns of its removal as text. A configuration that may be undone causes no
+/// removal answer.
 #[tokio::test]
 async fn removal_is_said_as_it_is_understood_and_when_it_is_certain() {
     let (a, at) = listener();
@@ -180,13 +179,13 @@ async fn removal_is_said_as_it_is_understood_and_when_it_is_certain() {
     let (_, answer) = greet(at, seal(0, &newer.encode())).await;
     let Some(Answer::Refused { reason }) = answer else { panic!("{answer:?}") };
     assert!(reason.contains("is unknown here"), "{reason}");
-    // It may be the one that leads, and has to say that this server's configuration is undone.
+    // The dialer may be the leader, which has to undo this server's configuration.
     let reachable = Hello { addresses: vec!["127.0.0.1:1".to_owned()], ..newer };
     let (_, answer) = greet(at, seal(0, &reachable.encode())).await;
     assert!(matches!(answer, Some(Answer::Welcome { .. })), "{answer:?}");
 }
 
-/// A removal that may yet be undone leaves the connections as they were, for as long as it takes.
+/// An uncommitted removal leaves the connections open indefinitely.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_comes_back_was_never_gone() {
     let ((a, a_at), (b, b_at)) = (listener(), listener());
@@ -202,8 +201,8 @@ async fn who_comes_back_was_never_gone() {
     assert_eq!(a.net.counts()[&B].connects, 2);
 }
 
-/// All addresses of a peer are tried. A new one, which may be wrong, costs no connection, and is
-/// dialled as soon as there is none.
+/// All addresses of a peer are tried. A new address may be wrong, so it does not close a
+/// connection, but is dialled as soon as there is none.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_is_found_where_it_is() {
     let ((a, a_at), (b, b_at), (elsewhere, new_at)) = (listener(), listener(), listener());
@@ -229,7 +228,7 @@ async fn a_peer_is_found_where_it_is() {
     second.wait_for(&frame(A, b"found")).await;
 }
 
-/// A member knows better than the cluster where it is.
+/// A peer's own advertised address works even if the cluster's is wrong.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_is_found_where_it_says() {
     let ((a, a_at), (b, b_at), (_nobody, nobody_at)) = (listener(), listener(), nobody());
@@ -240,8 +239,8 @@ async fn a_peer_is_found_where_it_says() {
     b.wait_for(&frame(A, b"found")).await;
 }
 
-/// A server that this one has never heard of, because it was down when that one was added, is let
-/// in and answered; when it has gone it is forgotten, and an earlier id is no excuse.
+/// An unknown server, added while this one was down, is admitted as a guest and forgotten when it
+/// disconnects. It is rejected once its id is known to be removed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_later_member_is_heard_before_it_is_known() {
     let ((a, a_at), (c, c_at)) = (listener(), listener());

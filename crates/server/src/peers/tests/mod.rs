@@ -28,10 +28,10 @@ const A: MemberId = MemberId(1);
 const B: MemberId = MemberId(2);
 const C: MemberId = MemberId(3);
 
-/// Longest wait for anything that must happen: it ends a test that hangs, not one that is slow.
+/// The timeout for expected events. It ends a hung test, but not a slow one.
 const TEST_TIME_MAX: Duration = Duration::from_secs(120);
 
-/// A server's peer network and what it reported.
+/// A server's peer transport and its events.
 struct Server {
     net: Arc<PeerNet>,
     events: UnboundedReceiver<PeerEvent>,
@@ -52,14 +52,14 @@ impl Server {
     }
 }
 
-/// A port that listens already, so that its address can be told to others first.
+/// Binds a port in advance, so that its address can be given to other servers.
 fn listener() -> (TcpListener, SocketAddr) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     (listener, address)
 }
 
-/// A port at which nobody listens. Nobody else gets it as long as the socket is there.
+/// Reserves a port that refuses connections for as long as the socket exists.
 fn nobody() -> (TcpSocket, SocketAddr) {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -72,12 +72,12 @@ fn config(me: MemberId, peers: &[(MemberId, SocketAddr)]) -> PeerConfig {
     let listen = "127.0.0.1:0".parse().unwrap();
     let mut config = PeerConfig::new(CLUSTER, me, 7, listen, peers, Duration::from_millis(100));
     config.backoff_min = Duration::from_millis(5);
-    // A busy machine is silent at times; tests of silence have a bound of their own.
+    // A busy machine can stall, so only the silence tests use a short timeout.
     config.silence_max = TEST_TIME_MAX;
     config
 }
 
-/// These, in a configuration that is committed, and nobody else ever.
+/// A committed configuration with these peers and no higher ids.
 fn peers_at(peers: &[(MemberId, SocketAddr)]) -> Peers {
     let addresses: BTreeMap<_, _> =
         peers.iter().map(|(id, at)| (*id, vec![at.to_string()])).collect();

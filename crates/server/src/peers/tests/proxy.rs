@@ -42,7 +42,7 @@ impl Proxy {
                     };
                     let (source_in, source_out) = source.into_split();
                     let (target_in, target_out) = target.into_split();
-                    // The first end cuts both ways.
+                    // Closing either direction closes both.
                     tokio::select! {
                         () = forward(source_in, target_out, ice.subscribe(), slow.subscribe()) => {}
                         () = forward(target_in, source_out, ice.subscribe(), slow.subscribe()) => {}
@@ -62,7 +62,7 @@ impl Proxy {
         }
     }
 
-    /// Is a slow link from now on.
+    /// Simulates a slow link from now on.
     pub(super) fn slow_down(&self, pause: Duration) {
         self.pause.send_replace(pause);
     }

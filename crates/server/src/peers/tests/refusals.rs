@@ -1,4 +1,4 @@
-//! What the peer port does with strangers, liars and noise.
+//! The peer port's handling of unknown servers, invalid greetings and garbage.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -42,7 +42,7 @@ pub(super) fn hello() -> Hello {
     }
 }
 
-/// Connects as a foreign program would and says this first.
+/// Connects as an external program and sends `first`.
 pub(super) async fn greet(at: SocketAddr, first: Bytes) -> (Socket, Option<Answer>) {
     let (mut socket, _) = tokio_tungstenite::connect_async(format!("ws://{at}/")).await.unwrap();
     socket.send(Message::Binary(first)).await.unwrap();
@@ -60,7 +60,7 @@ pub(super) async fn assert_closed(socket: &mut Socket) {
     tokio::time::timeout(TEST_TIME_MAX, ended).await.expect("the connection must be closed");
 }
 
-/// Each wrong greeting is answered with what is wrong, and closed.
+/// Each invalid greeting is answered with the reason, and the connection is closed.
 #[tokio::test]
 async fn wrong_greetings_are_refused_with_the_reason() {
     let ((a, at), (_b, b_at)) = (listener(), listener());
@@ -87,7 +87,7 @@ async fn wrong_greetings_are_refused_with_the_reason() {
     }
 }
 
-/// Who wants to join learns who is there, whatever it knows of the cluster.
+/// A joining server gets the member list without knowing the cluster id.
 #[tokio::test]
 async fn who_asks_for_the_members_is_told() {
     let ((a, at), (_b, b_at)) = (listener(), listener());
@@ -129,7 +129,7 @@ async fn older_build_is_accepted_if_its_own_address_is_silent() {
     tokio::time::timeout(TEST_TIME_MAX, accepted).await.expect("the listed address answers");
 }
 
-/// Bytes that are no WebSocket, or none at all, disturb nobody.
+/// Non-WebSocket bytes and empty connections do not affect other peers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn garbage_on_the_port_is_harmless() {
     let (mut a, b) = pair();
@@ -149,7 +149,7 @@ async fn garbage_on_the_port_is_harmless() {
     a.wait_for(&PeerEvent::Frame { peer: B, lane: ConnectionKind::Control, payload }).await;
 }
 
-/// A peer's flipped, repeated, oversized or wordy frame is not delivered and ends the connection.
+/// A corrupted, repeated, oversized or text frame is not delivered, and closes the connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bad_frames_end_the_connection() {
     let ((a, at), (_nobody, b_at)) = (listener(), nobody());
@@ -184,7 +184,7 @@ async fn bad_frames_end_the_connection() {
     assert!(a.events.try_recv().is_err(), "nothing else was delivered");
 }
 
-/// A greeting survives its encoding, with what later versions may append.
+/// A greeting survives a round trip, even with trailing fields from later versions.
 #[test]
 fn greeting_round_trips() {
     let mut bytes = hello().encode().to_vec();
@@ -205,7 +205,7 @@ fn greeting_round_trips() {
     }
 }
 
-/// What a stranger says first is refused, or is a greeting; what a server answers likewise.
+/// Any greeting or answer is either rejected or survives a round trip.
 #[test]
 fn damaged_greetings_are_refused_or_read() {
     let terms = LeaseTerms { election_timeout: Duration::from_secs(1), drift_ppm_max: 500 };

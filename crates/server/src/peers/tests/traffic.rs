@@ -1,4 +1,4 @@
-//! Frames, connections and deaths in good weather.
+//! Frame delivery, connections and failure detection.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ async fn send_until_sent(
     }
 }
 
-/// Both connections carry frames both ways, the greatest one included, and they are counted.
+/// Both connections carry and count frames in both directions, including the largest size.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn frames_arrive_on_both_connections() {
     let (mut a, mut b) = pair();
@@ -47,7 +47,7 @@ async fn frames_arrive_on_both_connections() {
     assert_eq!(counts.bytes_received, 1 + FRAME_SIZE_BYTES_CEILING as u64);
 }
 
-/// A stranger as addressee, a frame over the limit and a frame without a connection are dropped.
+/// Frames to an unknown peer, over the size limit, or without a connection are dropped.
 #[tokio::test]
 async fn undeliverable_frames_are_dropped_and_counted() {
     let ((a, _), (_unused, nobody)) = (listener(), listener());
@@ -59,8 +59,8 @@ async fn undeliverable_frames_are_dropped_and_counted() {
     assert_eq!(a.net.counts()[&B].frames_dropped, 2);
 }
 
-/// The end of a process is noticed by its connections, long before its silence would be, and so is
-/// its return.
+/// A process's exit is detected from its closed connections, long before the silence timeout. Its
+/// restart is detected too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn death_is_noticed_at_once() {
     let ((a, a_at), (b, b_at)) = (listener(), listener());
@@ -75,7 +75,7 @@ async fn death_is_noticed_at_once() {
     a.wait_for(&PeerEvent::Connected { peer: B }).await;
 }
 
-/// A peer that accepts and then says nothing more is given up after the configured silence.
+/// A peer that accepts and then goes silent is disconnected after the silence timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn silence_is_death() {
     use crate::peers::tests::proxy::Proxy;
@@ -91,8 +91,8 @@ async fn silence_is_death() {
     a.wait_for(&PeerEvent::Disconnected { peer: B }).await;
 }
 
-/// A frame that takes longer than a peer may be silent arrives, since its bytes keep coming. The
-/// frame is sent again if a busy machine has cut the connection.
+/// A frame that takes longer than the silence timeout still arrives, because its bytes keep
+/// flowing. It is resent if a busy machine has caused a disconnect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_frame_crosses_a_slow_link() {
     use crate::peers::tests::proxy::Proxy;
@@ -118,13 +118,13 @@ async fn a_large_frame_crosses_a_slow_link() {
     }
 }
 
-/// A peer that reads nothing fills its own queue, which is bounded, and delays nobody else.
+/// A peer that does not read fills only its own bounded queue, and delays no other peer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_peer_does_not_block_another() {
     use crate::peers::tests::proxy::Proxy;
     let ((a, a_at), (b, b_at), (c, c_at)) = (listener(), listener(), listener());
     let proxy = Proxy::start(b_at).await;
-    // Frozen for the whole test, it is never given up.
+    // The frozen peer must not time out during the test.
     let patient = |config| PeerConfig { silence_max: TEST_TIME_MAX * 10, ..config };
     let mut a = start(a, patient(config(A, &[(B, proxy.address), (C, c_at)])));
     let _b = start(b, patient(config(B, &[(A, a_at)])));
@@ -136,11 +136,11 @@ async fn slow_peer_does_not_block_another() {
     let mut sent = 0;
     while a.net.send(B, ConnectionKind::Control, payload.clone()).is_ok() {
         sent += 1;
-        // Lets the connection swallow what it can.
+        // Let the socket buffers fill.
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
     assert!(sent * payload.len() < 4 * PEER_QUEUE_SIZE_BYTES_MAX);
-    // What is small and urgent still finds room, and that has an end as well.
+    // Small frames still fit into the reserve, which is also bounded.
     let mut tiny = || a.net.send(B, ConnectionKind::Control, Bytes::from_static(b"!"));
     let tiny = std::iter::repeat_with(&mut tiny).take_while(Result::is_ok).count();
     let most = (PEER_RESERVE_SIZE_BYTES + payload.len()) / PEER_FRAME_OVERHEAD_BYTES;

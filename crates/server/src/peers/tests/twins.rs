@@ -1,4 +1,4 @@
-//! Two processes that run as one member, and a server without room.
+//! Two processes that run as one member, and a server with a full inbox.
 
 use std::{
     sync::{
@@ -13,8 +13,8 @@ use bytes::Bytes;
 use super::{A, B, ConnectionKind, PeerConfig, PeerEvent, config, listener, start};
 use crate::peers::PeerNet;
 
-/// The later of two processes with one id keeps its connections in peace; the earlier is refused,
-/// and told to end when that lasts.
+/// The later of two processes with one id keeps its connections. The earlier is rejected, and must
+/// exit if that persists.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_later_of_two_processes_wins() {
     let ((a, a_at), (b, b_at), (other, _)) = (listener(), listener(), listener());
@@ -24,7 +24,7 @@ async fn the_later_of_two_processes_wins() {
         backoff_max: Duration::from_millis(50),
         ..config(B, &[(A, a_at)])
     };
-    // It believes soon that it is refused for good.
+    // A short timeout, so that it soon treats the rejection as permanent.
     let hasty = PeerConfig { silence_max: Duration::from_millis(100), ..process(7) };
     let mut earlier = start(b, hasty);
     a.wait_for(&PeerEvent::Connected { peer: B }).await;
@@ -34,7 +34,7 @@ async fn the_later_of_two_processes_wins() {
     while later.net.counts()[&A].connects < 2 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    // The loop in which both replace each other would show here.
+    // If the two kept replacing each other, the counts would grow.
     let connects = earlier.net.counts()[&A].connects;
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert_eq!(later.net.counts()[&A].connects, 2);
@@ -44,8 +44,8 @@ async fn the_later_of_two_processes_wins() {
     a.wait_for(&PeerEvent::Frame { peer: B, lane: ConnectionKind::Control, payload }).await;
 }
 
-/// A server that comes back is let in, whatever its clock says, once the connections of its earlier
-/// life are gone.
+/// A restarted server is accepted regardless of its clock, once the connections of its previous run
+/// are closed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_clock_that_was_set_back_keeps_nobody_out() {
     let ((a, a_at), (b, b_at), (other, _)) = (listener(), listener(), listener());
@@ -57,7 +57,7 @@ async fn a_clock_that_was_set_back_keeps_nobody_out() {
     second.wait_for(&PeerEvent::Connected { peer: A }).await;
 }
 
-/// Without room in the receiver, a bulk frame waits and a control frame is dropped and counted.
+/// With a full inbox, a bulk frame waits, and a control frame is dropped and counted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_room_bulk_waits_and_control_is_dropped() {
     let ((a, a_at), (b, b_at)) = (listener(), listener());

@@ -7,7 +7,7 @@ fn grant(kind: PermissionKind, key: &'static str, end: &'static str) -> AuthRequ
     AuthRequest::GrantPermission { role: "r".into(), permission: Some(permission) }
 }
 
-/// `root`, and `u` with the role `r`, which allows this.
+/// Creates `root`, and the user `u` with the role `r`, which has the given permissions.
 fn accounts(granted: &[AuthRequest]) -> Accounts {
     let user = |name: &'static str| AuthRequest::AddUser {
         name: name.into(),
@@ -35,7 +35,7 @@ fn may(accounts: &Accounts, user: &'static str, operation: &Operation) -> bool {
     accounts.allow(&by, operation)
 }
 
-/// Two ranges that touch allow what reaches over both; a gap of one key does not.
+/// Two adjacent ranges cover a request that spans both, but not if there is a gap of one key.
 #[test]
 fn a_range_is_allowed_when_no_key_is_missing() {
     let kind = PermissionKind::ReadWrite;
@@ -47,7 +47,7 @@ fn a_range_is_allowed_when_no_key_is_missing() {
     assert!(may(&gap, "root", &get("k0", "l")) && !may(&gap, "", &get("k2", "")));
 }
 
-/// Who may read may not write, and who was known before a change has to say it again.
+/// Read permission does not allow writes, and a user must authenticate again after a change.
 #[test]
 fn kind_and_revision_count() {
     let accounts = accounts(&[grant(PermissionKind::Read, "k0", "")]);

@@ -1,12 +1,12 @@
-//! Configurations as the logs have them: which one is in force where, who counts by it, and how one
-//! follows another.
+//! Checks configurations in the logs: which one is active on each server, which quorums it implies,
+//! and which transitions are valid.
 //!
-//! Why not by what servers say of themselves: a server that counts by the wrong configuration says
-//! so with conviction. Here each configuration is read from its entry when that is appended, and a
-//! server's is the last one in the log that it has asked to be written.
+//! A server's own status cannot be trusted, because a server that uses the wrong configuration also
+//! reports it. Each configuration is therefore decoded from its entry on append. A server's active
+//! configuration is the last one in the log that it has requested to write.
 //!
-//! Invariant: a truncation needs no code here. A configuration is looked up by position, and what
-//! is cut is at no position of the log any more.
+//! Invariant: truncation needs no code here. Configurations are looked up by position, and a
+//! truncated position is no longer in the log.
 
 use std::sync::Arc;
 
@@ -16,14 +16,14 @@ use kvraft_raft::{RoleName, Status};
 use super::{Checks, Held, steps::check_step};
 use crate::cluster::{change_requests::ConfigStep, shadow_log::ShadowLog, violation::Check};
 
-/// Behind every log.
+/// An index past the end of every log.
 const INDEX_END: Index = Index(u64::MAX);
 
-/// A configuration and the index of its entry; 0 for one that stands before the log.
+/// A configuration and the index of its entry. The index is 0 for the bootstrap configuration.
 pub(crate) type Configured = (Index, Arc<Members>);
 
 impl Checks {
-    /// The last configuration that everybody agreed on, and its entry.
+    /// The last committed configuration and its index.
     pub(crate) fn agreed_members(&self) -> Configured {
         let mut latest = self.configurations.iter().rev();
         let found = latest.find(|((index, term), _)| self.is_agreed(Position::new(*term, *index)));
@@ -36,20 +36,20 @@ impl Checks {
         }
     }
 
-    /// Whether the entry at this position is in the one log.
+    /// Whether the entry at this position is in the committed log.
     pub(crate) fn is_agreed(&self, position: Position) -> bool {
         self.agreed_at(position.index).is_some_and(|agreed| agreed.term == position.term)
     }
 
-    /// Every configuration that is in force somewhere or may come to be: the last agreed one, and
-    /// whatever stands behind it in any log.
+    /// Every configuration that is or may become active: the last committed one, and all later ones
+    /// in any log.
     pub(crate) fn possible_members(&self) -> Vec<Arc<Members>> {
         let (agreed, members) = self.agreed_members();
         let after = self.configurations.range((agreed.next(), Term::ZERO)..);
         let base = self.agreed_at(agreed).map(|entry| Position::new(entry.term, agreed));
         let held = after.filter(|((index, term), _)| {
             let position = Position::new(*term, *index);
-            // A log without the agreed one is not the future.
+            // A log that lacks the committed configuration cannot prevail.
             let has = |log: &ShadowLog| {
                 log.has_entry(position) && base.is_none_or(|base| log.holds(base))
             };
@@ -59,7 +59,7 @@ impl Checks {
         std::iter::once(members).chain(held.map(|(_, members)| Arc::clone(members))).collect()
     }
 
-    /// The configuration in force in the log that a server decides by.
+    /// The active configuration in a server's written log.
     pub(crate) fn members_of(&self, server: MemberId) -> Configured {
         self.configuration_before(&self.held(server).written, server, INDEX_END)
     }
@@ -79,8 +79,8 @@ impl Checks {
         }
     }
 
-    /// The deciding lane has taken a turn and asks for `writes`. Returns the configurations that it
-    /// has appended, with the one before each.
+    /// Records a turn of the `Node` lane that requested `writes`. Returns the configurations that
+    /// it appended, each with its predecessor.
     pub(crate) fn on_turn(
         &mut self,
         status: &Status,
@@ -105,8 +105,8 @@ impl Checks {
         self.check_counting(status, term_at_commit, [&before.1, &after.1]);
         self.check_own_term(status, term_at_commit);
         self.check_in_force(status, &after);
-        // Who stood still may find in one turn that its entry is committed, change the members and
-        // step down: at the end of the turn it leads no more.
+        // A resumed leader may commit its entry, change the membership and step down in one turn,
+        // so it is no longer the leader when the turn ends.
         let own = |term: &Term| appended.iter().any(|(position, _)| position.term == *term);
         self.settled_terms.extend(term_at_commit.filter(own));
         let steps = appended.into_iter().map(|(position, next)| {
@@ -116,7 +116,7 @@ impl Checks {
         steps.collect()
     }
 
-    /// Notes the configuration of an entry; returns it if nobody had it before.
+    /// Records an entry's configuration, and returns it if it is new.
     fn on_configuration(&mut self, server: MemberId, entry: &Entry) -> Option<Arc<Members>> {
         let position = (entry.index, entry.term);
         let Ok(members) = Members::decode(entry.payload.clone()) else {
@@ -136,8 +136,8 @@ impl Checks {
         Some(members)
     }
 
-    /// Whoever takes more as committed than anybody before must have counted a quorum. In one turn
-    /// it may have counted before and after it appended a configuration.
+    /// Checks that a new highest commit index is backed by a quorum. Within one turn, the server
+    /// may have counted before or after appending a configuration.
     fn check_counting(
         &mut self,
         status: &Status,
@@ -192,9 +192,9 @@ impl Checks {
         }
     }
 
-    /// A server decides by the last configuration of its log; one that lacks its state, too, unless
-    /// it knows of none, and then by none. Between the two halves of an install the log is not what
-    /// it decides by.
+    /// Checks that a server uses the last configuration in its log. This includes a server that
+    /// lacks its state, unless it knows no configuration and so uses none. Between the two halves
+    /// of a snapshot install, the log does not determine the configuration.
     fn check_in_force(&mut self, status: &Status, (index, members): &Configured) {
         let held = self.held(status.id);
         let knows_none = status.state_missing && status.membership.index == Index::ZERO;
@@ -202,7 +202,7 @@ impl Checks {
             return;
         }
         self.counts.configurations += 1;
-        // The journal of a server that lacks its state need not have all names and addresses.
+        // The journal of a server that lacks its state may lack some names and addresses.
         let same = if status.state_missing { takes_part_alike } else { Members::eq };
         if !same(&status.membership.members, members) {
             let detail = format!(
@@ -213,7 +213,7 @@ impl Checks {
         }
     }
 
-    /// A leader has appended a configuration. Returns the one before it.
+    /// Checks a configuration that a leader appended, and returns its predecessor.
     fn check_change(
         &mut self,
         server: MemberId,
@@ -243,8 +243,8 @@ impl Checks {
         before
     }
 
-    /// Who leads has the votes of a quorum, and may not know that it was removed. A learner may
-    /// lead, to hand its log on.
+    /// Checks that a leader has the votes of a quorum and does not know that it was removed. A
+    /// learner may lead in order to pass on its log.
     pub(super) fn check_election(&mut self, server: MemberId, term: Term) {
         let (_, members) = self.members_of(server);
         self.counts.elections += 1;
@@ -267,7 +267,7 @@ impl Checks {
     }
 }
 
-/// Whether the same servers take part in the same way.
+/// Whether both configurations have the same voters, outgoing voters and learners.
 fn takes_part_alike(a: &Members, b: &Members) -> bool {
     (a.voters(), a.voters_outgoing(), a.learners())
         == (b.voters(), b.voters_outgoing(), b.learners())

@@ -1,5 +1,5 @@
-//! Which configuration may follow which, told once more from the papers and apart from the code
-//! that is judged.
+//! The valid configuration transitions, implemented from the papers and independently of the code
+//! under test.
 
 use std::collections::BTreeSet;
 
@@ -7,10 +7,10 @@ use kvraft_base::{MemberId, Members};
 
 use crate::cluster::violation::Check;
 
-/// Whether `next` may be appended after `before`.
+/// Checks that `next` may be appended after `before`.
 ///
 /// # Errors
-/// The rule that it breaks, and how.
+/// Returns the violated rule and a description.
 pub(super) fn check_step(before: &Members, next: &Members) -> Result<(), (Check, String)> {
     check_overlap(before, next)?;
     check_ids(before, next)
@@ -28,8 +28,7 @@ fn check_overlap(before: &Members, next: &Members) -> Result<(), (Check, String)
         let why = "the old half of a joint configuration is the one before";
         return if is_entered { Ok(()) } else { wrong(Check::ConfigurationsOverlap, why) };
     }
-    // One server more or less: the two majorities are too large to miss each other (Ongaro 2014,
-    // §4.1).
+    // If the voters differ by one server, the two majorities must overlap (Ongaro 2014, §4.1).
     let (old, new) = (set(before.voters()), set(next.voters()));
     if 1 < old.symmetric_difference(&new).count() {
         return wrong(Check::ConfigurationsOverlap, "more than one voter comes or goes at once");

@@ -1,4 +1,4 @@
-//! Each rule about members, broken on purpose.
+//! Violates each membership rule on purpose.
 
 use std::sync::Arc;
 
@@ -86,7 +86,7 @@ impl Scene {
         }
     }
 
-    /// These servers have everything up to `index` on their disks.
+    /// Makes the log durable up to `index` on these servers.
     fn sync(&mut self, servers: &[u64], index: u64) {
         for id in ids(servers) {
             for index in 1..=index {
@@ -95,13 +95,13 @@ impl Scene {
         }
     }
 
-    /// Server 1 takes everything up to here as committed.
+    /// Advances the commit index of server 1 to `commit`.
     fn commit(&mut self, last: u64, commit: u64) {
         let status = self.status(1, last, commit);
         self.checks.on_turn(&status, Some(Term(1)), &[]);
     }
 
-    /// A group of three that has settled: entry 1 is committed.
+    /// A stable group of three in which entry 1 is committed.
     fn settled() -> Self {
         let mut scene = Self::new();
         scene.append(1, None);
@@ -152,7 +152,7 @@ fn both_halves_of_a_joint_configuration_count() {
     }
 }
 
-/// Of four voters two are no quorum, though of the three before they were.
+/// Two voters are a quorum of three, but no longer of four.
 #[test]
 fn quorum_grows_with_the_configuration() {
     let mut scene = Scene::settled();
@@ -164,7 +164,7 @@ fn quorum_grows_with_the_configuration() {
     scene.breaks(Check::CommittedIsDurable);
 }
 
-/// A learner's disk is worth nothing for a quorum.
+/// A learner does not count toward a quorum.
 #[test]
 fn learners_do_not_count() {
     let mut scene = Scene::settled();
@@ -175,7 +175,7 @@ fn learners_do_not_count() {
     scene.breaks(Check::CommittedIsDurable);
 }
 
-/// A configuration is in force when it is appended, and not any more when it is cut.
+/// A configuration takes effect on append, and is reverted on truncation.
 #[test]
 fn configurations_come_and_go_with_their_entries() {
     let mut scene = Scene::settled();
@@ -193,7 +193,7 @@ fn configurations_come_and_go_with_their_entries() {
     assert_eq!(scene.checks.possible_members().len(), 1);
 }
 
-/// A server that goes on with the configuration before is seen.
+/// Detects a server that keeps using the previous configuration.
 #[test]
 fn server_that_counts_by_another_configuration_is_seen() {
     let mut scene = Scene::settled();
@@ -211,7 +211,7 @@ fn second_change_waits_for_the_first() {
     scene.breaks(Check::OneChangeAtATime);
 }
 
-/// A joint configuration is left for its own new half.
+/// A joint configuration must be followed by its new half.
 #[test]
 fn joint_configuration_is_left_for_its_new_half() {
     let mut scene = Scene::settled();
@@ -222,7 +222,7 @@ fn joint_configuration_is_left_for_its_new_half() {
     scene.breaks(Check::OneChangeAtATime);
 }
 
-/// A leader that has committed nothing of its term changes nobody.
+/// A leader must commit an entry of its term before it changes the membership.
 #[test]
 fn change_waits_for_an_own_commit() {
     let mut scene = Scene::new();
@@ -301,7 +301,7 @@ fn election_needs_both_halves() {
     }
 }
 
-/// A removed member does not lead, whoever votes for it; a learner may, to hand its log on.
+/// A removed member must not lead, regardless of votes. A learner may, to pass on its log.
 #[test]
 fn leader_that_was_removed_is_seen() {
     for (learners, may_lead) in [(&[4][..], true), (&[][..], false)] {
@@ -331,7 +331,7 @@ fn leader_that_was_removed_is_seen() {
     }
 }
 
-/// What nobody has counted is not handed to a machine.
+/// An entry must not reach the state machine before a quorum was counted.
 #[test]
 fn machine_gets_what_was_counted() {
     let mut scene = Scene::new();
@@ -341,7 +341,7 @@ fn machine_gets_what_was_counted() {
     scene.breaks(Check::CommittedIsDurable);
 }
 
-/// A log that is long enough may have another entry at the place of the committed one.
+/// A sufficiently long log may still have a different entry at the committed index.
 #[test]
 fn a_leader_has_the_committed_entry_itself() {
     let lacks = |term_of_second: u64| {

@@ -1,4 +1,4 @@
-//! Tests of live runs: what was done to one is done again by its plan.
+//! Tests that the plan of a live run reproduces its interventions.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ fn crash(id: u64) -> Fault {
     Fault::Crash(Target::Server(MemberId(id)))
 }
 
-/// A run that was meddled with and the replay of its saved plan are the same, event by event.
+/// A run with injected faults and the replay of its saved plan match event by event.
 #[test]
 fn a_saved_plan_is_what_was_seen() {
     let mut live = Live::new(quiet()).unwrap();
@@ -35,13 +35,13 @@ fn a_saved_plan_is_what_was_seen() {
     let (seen, replayed) = (live.recorded(), replayed.unwrap());
     assert!(500 < seen.events.len(), "{} events", seen.events.len());
     for (seen, replayed) in seen.events.iter().zip(&replayed.events) {
-        // What was still on its way has arrived in the replay.
+        // Messages that were still in flight have arrived in the replay.
         assert_eq!((seen.at, seen.node, &seen.kind), (replayed.at, replayed.node, &replayed.kind));
         assert_eq!(seen.changes, replayed.changes);
     }
 }
 
-/// Whoever goes back undoes what was done later, and what happens then is what happened.
+/// Rewinding removes later faults, and the run then repeats its original events.
 #[test]
 fn going_back_undoes() {
     let mut live = Live::new(quiet()).unwrap();
@@ -56,7 +56,7 @@ fn going_back_undoes() {
     assert_eq!(live.recorded().events, before.events);
 }
 
-/// A step is one event that is seen; the end is an end.
+/// A step advances by one visible event, and a finished run rejects further faults.
 #[test]
 fn steps_lead_to_the_end() {
     let text = "set first-phase 1s\nclient 1 home 1\nclient 1 after 0.1s put k v";

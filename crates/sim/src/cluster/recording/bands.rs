@@ -1,7 +1,7 @@
-//! What is wrong with whom, for how long: read off the world, whoever made it so.
+//! Fault intervals per server, derived from the world's state regardless of their cause.
 //!
-//! Why not from the plan: a plan says what was meant to happen; who was hit, and for how long,
-//! depends on who led, who was up, and what mended it.
+//! The plan is not used because it only states intent. The affected server and the duration depend
+//! on which server was the leader, which were up, and what repaired the fault.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,10 +15,10 @@ use crate::{
     plan::RATE_PPM,
 };
 
-/// What can be wrong with one server; the kind is that of the band.
+/// A server and a kind of fault band.
 type Key = (Endpoint, BandKind);
 
-/// Bands that have begun and not ended.
+/// The open bands.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Bands {
     open: BTreeMap<Key, Open>,
@@ -34,7 +34,7 @@ struct Open {
 }
 
 impl Bands {
-    /// From now on the band of `key` says `text`; nothing is wrong if that is `None`.
+    /// Sets the text of the band for `key` from now on. `None` means that there is no fault.
     fn set(&mut self, now: u64, key: Key, node: NodeId, text: Option<String>, to: &mut Vec<Band>) {
         if self.open.get(&key).map(|open| &open.text) == text.as_ref() {
             return;
@@ -47,7 +47,7 @@ impl Bands {
         }
     }
 
-    /// The run is over.
+    /// Closes all bands at the end of the run.
     pub(super) fn close_all(&mut self, now: u64, to: &mut Vec<Band>) {
         for (key, open) in std::mem::take(&mut self.open) {
             to.push(open.close(key.1, now));
@@ -64,7 +64,7 @@ impl Open {
 }
 
 impl Recording {
-    /// Who runs and who stands still.
+    /// Records which processes are running or paused.
     pub(super) fn look_at_processes(&mut self, world: &World) {
         for server in world.servers.values() {
             let id = server.id;
@@ -78,7 +78,7 @@ impl Recording {
         }
     }
 
-    /// A process has started or ended.
+    /// Records a process start or exit.
     pub(crate) fn process_changed(&mut self, now: Instant, id: MemberId, is_up: bool) {
         if is_up {
             self.bands.up.insert(id);
@@ -89,7 +89,7 @@ impl Recording {
         self.set(now, Endpoint::Server(id), BandKind::Crash, text);
     }
 
-    /// A process stands still or goes on.
+    /// Records that a process pauses or resumes.
     pub(crate) fn pause_changed(&mut self, now: Instant, id: MemberId, is_paused: bool) {
         let is_up = self.bands.up.contains(&id);
         if is_paused {
@@ -100,7 +100,7 @@ impl Recording {
         let node = self.server(id);
         let (kind, power) =
             if is_paused { ("Pause", Power::Paused) } else { ("Resume", Power::Up) };
-        // A server that is down has resumed by ending: that was said.
+        // If the server is down, its exit ended the pause and is already recorded.
         if is_up {
             let changes = vec![Change::Power(power)];
             self.push(Event { changes, ..Event::new(now.0, node, kind) });
@@ -109,7 +109,7 @@ impl Recording {
         self.set(now, Endpoint::Server(id), BandKind::Pause, text);
     }
 
-    /// Disks, clocks and links.
+    /// Records disk, clock and link faults.
     pub(super) fn look_at_faults(&mut self, world: &World) {
         for server in world.servers.values() {
             let end = Endpoint::Server(server.id);
@@ -156,8 +156,8 @@ fn clock_trouble(server: &Server) -> Option<String> {
     (rate != RATE_PPM).then(|| format!("clock at {} %", rate / 10_000))
 }
 
-/// Who is cut off from whom. Of all ways to say which links are closed, the one that names the
-/// fewest: again and again whoever most of the links are of that nobody has been named for.
+/// Describes the partitions while naming as few servers as possible. It repeatedly picks the server
+/// with the most blocked links that are not yet described.
 fn cuts(world: &World) -> BTreeMap<Endpoint, String> {
     let ends: Vec<Endpoint> = world.servers.keys().map(|id| Endpoint::Server(*id)).collect();
     let pairs = ends.iter().flat_map(|from| ends.iter().map(move |to| (*from, *to)));

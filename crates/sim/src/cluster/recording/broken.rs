@@ -1,5 +1,5 @@
-//! Where a page opens that shows a broken rule: at the event that broke it, or at the operations that
-//! the verdict over the whole run blames.
+//! Selects where the viewer opens for a violation: at the event that caused it, or at the
+//! operations that the final verdict blames.
 
 use kvraft_base::Instant;
 use kvraft_trace::run::{EventId, NodeId, Violation as Broken};
@@ -29,17 +29,18 @@ impl Recording {
         Broken { at: world.now.0, event, nodes, check, text }
     }
 
-    /// What happened last in the present step; none in a judgement, which is no step.
+    /// The last event of the current step. There is none during a phase check, which is not a step.
     fn last_event(&self) -> Option<EventId> {
         let step = &self.run.events[self.step..];
-        // What a server did says more than the messages that it sent then.
+        // A server's own event is more informative than the messages that it then sent.
         let shows = step.iter().rposition(|event| event.fate.is_none());
         let place = self.step + shows.or_else(|| step.len().checked_sub(1))?;
         Some(EventId(u32::try_from(place).expect("bounded by the greatest count")))
     }
 }
 
-/// When the last of these operations was answered, or asked for if it never was.
+/// The latest completion time of these operations, using the invocation time for those that never
+/// completed.
 fn end_of(events: &[HistoryEvent], names: &[OpName]) -> Option<Instant> {
     let at = |event: &HistoryEvent| match event {
         HistoryEvent::Invoked { at, name, .. } | HistoryEvent::Completed { at, name, .. } => {

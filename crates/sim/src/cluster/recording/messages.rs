@@ -1,4 +1,4 @@
-//! Messages, events of consensus and entries of the log in the words that people see.
+//! Human-readable descriptions of messages, Raft events and log entries.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use kvraft_raft::{AppendOutcome, Body, Event as Raft, Message};
 use kvraft_replica::{Frame, Outcome};
 use kvraft_trace::run::{Event, NodeId};
 
-/// Every message of a frame as the event of sending it.
+/// Returns a send event for each message in a frame.
 pub(super) fn describe_frame(
     now: Instant,
     node: NodeId,
@@ -99,7 +99,7 @@ fn describe_body(event: Event, body: &Body) -> Event {
             event.with("round", *round).with("matched", matched.index.0)
         }
         Body::CommitNotice { commit } => event.with("commit", commit.0),
-        // Their contexts are drawn, and name nothing that people know.
+        // Read contexts are random and mean nothing to a reader, so they are omitted.
         Body::ReadAnswer { index: Some(index), .. } => event.with("index", index.0),
         Body::ReadAnswer { index: None, .. } => event.with("refused", "it does not lead"),
         Body::SnapshotNotice { position } => event.with("index", position.index.0),
@@ -111,7 +111,7 @@ fn yes_no(is_so: bool) -> &'static str {
     if is_so { "yes" } else { "no" }
 }
 
-/// An event of consensus; `None` of one that a change of the shown state says as well.
+/// Describes a Raft event. Returns `None` if a state change already shows it.
 pub(super) fn describe_raft(now: Instant, node: NodeId, event: &Raft) -> Option<Event> {
     let of = |kind: &'static str| Event::new(now.0, node, kind);
     Some(match event {
@@ -170,7 +170,7 @@ pub(super) fn describe_raft(now: Instant, node: NodeId, event: &Raft) -> Option<
     })
 }
 
-/// What an entry says, and the one key that it is about.
+/// Returns an entry's description, and its key if it affects exactly one.
 pub(super) fn describe_entry(entry: &Entry) -> (Arc<str>, Arc<str>) {
     let (text, key) = match entry.kind {
         EntryKind::Noop => ("no-op".to_owned(), String::new()),
@@ -188,7 +188,7 @@ pub(super) fn describe_entry(entry: &Entry) -> (Arc<str>, Arc<str>) {
     (text.into(), key.into())
 }
 
-/// What a server answers, in a line.
+/// A one-line description of a server's response.
 pub(super) fn describe_outcome(outcome: &Outcome) -> String {
     match outcome {
         Outcome::Done(Ok(_)) | Outcome::Answered(Ok(_)) => "done".to_owned(),

@@ -1,4 +1,4 @@
-//! What clients asked for, from question to answer, and when it took effect.
+//! Client operations from request to response, with their linearization points.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -14,7 +14,7 @@ use crate::{
     witness::Place,
 };
 
-/// The operations of a run, in the order in which they were asked for.
+/// The operations of a run, in invocation order.
 pub(super) fn of(
     world: &World,
     nodes: &BTreeMap<Endpoint, NodeId>,
@@ -71,8 +71,9 @@ fn told(shown: &mut Shown, at: u64, outcome: &Outcome) {
     (shown.to, shown.outcome, shown.answer) = (Some(at), outcome, answer.into());
 }
 
-/// Between question and answer, when the entry at its place was first known to be committed: a
-/// change took effect then, and whoever only looked saw no earlier state.
+/// The linearization point: the time at which the operation's entry was first known to be
+/// committed, clamped between request and response. A write took effect then, and a read saw no
+/// earlier state.
 fn point(shown: &Shown, place: Place, committed_at: &[u64]) -> Option<Point> {
     if shown.text.starts_with(STALE) {
         return None; // It may have seen any earlier state.
@@ -83,7 +84,7 @@ fn point(shown: &Shown, place: Place, committed_at: &[u64]) -> Option<Point> {
     Some(Point { at, index: place.order })
 }
 
-/// What a client wants, in a line.
+/// A one-line description of a client request.
 pub(super) fn describe_request(request: &WorkloadRequest) -> String {
     match request {
         WorkloadRequest::OpenSession { .. } => "open a session".to_owned(),
@@ -91,7 +92,7 @@ pub(super) fn describe_request(request: &WorkloadRequest) -> String {
     }
 }
 
-/// Every key that is named, once each; of a span, its beginning.
+/// The distinct keys that an operation names. A range contributes its start key.
 fn keys(operation: &Operation) -> Vec<Arc<str>> {
     let (actions, conditions): (Vec<&Action>, &[Condition]) = match operation {
         Operation::One(action) | Operation::Serializable(action) => (vec![action], &[]),

@@ -1,4 +1,4 @@
-//! What is shown of a server's state, and how it differs from what was shown before.
+//! Tracks the displayed state of a server and computes its changes.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -9,10 +9,10 @@ use kvraft_trace::run::{Change, LogEntry, NodeId, Role};
 
 use super::Terms;
 
-/// What every position says, and about which key.
+/// The description and key of the entry at each position.
 pub(super) type Entries = BTreeMap<Position, (Arc<str>, Arc<str>)>;
 
-/// What was shown last of a server.
+/// The last displayed state of a server.
 #[derive(Clone, Debug)]
 pub(super) struct Shown {
     role: RoleName,
@@ -51,7 +51,7 @@ impl Shown {
         self.log
     }
 
-    /// Everything but the log is as `status` says.
+    /// Updates everything except the log entries from `status`.
     pub(super) fn follow(
         &mut self,
         status: &Status,
@@ -83,10 +83,11 @@ impl Shown {
         self.follow_peers(status, node, changes);
     }
 
-    /// What writes cannot say: what was released, and what a snapshot has taken the place of.
+    /// Applies log changes that writes do not show: released entries, and entries replaced by a
+    /// snapshot.
     fn follow_log(&mut self, status: &Status, changes: &mut Vec<Change>) {
-        // A recovery may read again what was damaged at the one before. Its terms are not known: the
-        // log that is shown does not go back, unless it has lost its end.
+        // A recovery may read entries that were damaged during the previous one. Their terms are
+        // unknown, so the start of the displayed log moves back only if the log lost its tail.
         let shown = self.first.min(status.last.index.next());
         let first = status.released.index.next().max(shown);
         if replaced(&mut self.first, first) {
@@ -123,7 +124,7 @@ impl Shown {
         }
     }
 
-    /// What the server has asked its journal to write.
+    /// Applies the server's journal write requests.
     pub(super) fn write(
         &mut self,
         outputs: &[LaneOutput],
@@ -140,8 +141,8 @@ impl Shown {
         }
     }
 
-    /// The log of a server that has recovered: what was not synced may be gone, and what was cut
-    /// without a sync may be back.
+    /// Updates the log after a recovery. Unsynced entries may be lost, and an unsynced truncation
+    /// may be undone.
     pub(super) fn recover(
         &mut self,
         status: &Status,
@@ -214,7 +215,7 @@ pub(super) fn write_of(output: &LaneOutput) -> Option<&Write> {
     }
 }
 
-/// What to call a turn that nothing else has a name for.
+/// The name of a turn that has no other event.
 pub(super) fn name_of(changes: &[Change]) -> &'static str {
     let is = |wanted: fn(&Change) -> bool| changes.iter().any(wanted);
     if is(|change| matches!(change, Change::LogAppend(_) | Change::LogCut { .. })) {

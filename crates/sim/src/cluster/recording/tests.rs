@@ -1,4 +1,4 @@
-//! Recordings of real runs hold what a run promises, and change nothing.
+//! Recordings of real runs are well-formed and do not affect the run.
 
 use kvraft_trace::run::{Change, Fate, NodeKind, Run};
 
@@ -25,7 +25,7 @@ fn recording_changes_nothing() {
     }
 }
 
-/// What is shown of every server at the end is what it is: its log, by the changes alone.
+/// Replaying the recorded changes reproduces each server's final log.
 #[test]
 fn logs_follow_from_changes() {
     for seed in 0..20 {
@@ -70,15 +70,15 @@ fn servers(run: &Run) -> impl Iterator<Item = (usize, &str)> {
     servers.map(|(number, node)| (number, node.name.as_str()))
 }
 
-/// Every operation of the history is there; those that took effect did so while they were asked
-/// for.
+/// Every operation in the history is recorded, and each linearization point lies between request
+/// and response.
 #[test]
 fn operations_take_effect_while_they_are_asked_for() {
     let mut placed = 0;
     for seed in 0..20 {
         let (report, recorded) = record_scenario(Scenario::draw(seed, choices()));
         let recorded = recorded.expect("there is a world");
-        // The cluster's own operations belong to no client.
+        // Exclude the cluster's own operations, which belong to no client.
         let asked = report.history.of_clients(1..u64::MAX).operation_count();
         assert_eq!(recorded.operations.len() as u64, asked);
         for operation in &recorded.operations {
@@ -91,7 +91,7 @@ fn operations_take_effect_while_they_are_asked_for() {
     assert!(100 < placed, "only {placed} operations were placed");
 }
 
-/// Faults are seen as bands, lost messages as such, in some run of a few.
+/// Across a few runs, faults appear as bands and lost messages are marked as lost.
 #[test]
 fn trouble_is_seen() {
     let mut kinds = std::collections::BTreeSet::new();
@@ -107,7 +107,7 @@ fn trouble_is_seen() {
     assert!(100 < lost);
 }
 
-/// A page of a real run reads back as that run.
+/// The recording of a real run round-trips through its encoding.
 #[test]
 fn recorded_run_reads_back() {
     let run = recorded(3);

@@ -1,4 +1,4 @@
-//! Tests of scenarios: text both ways, replay, and what is refused.
+//! Tests of scenario printing, parsing, replay and validation.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::{
     cluster::{run, run_scenario},
 };
 
-/// A run written down and read again is the same run, to the last event.
+/// A printed and reparsed scenario gives the same run, to the last event.
 #[test]
 fn a_written_run_replays() {
     for seed in 0..6 {
@@ -24,7 +24,7 @@ fn a_written_run_replays() {
     }
 }
 
-/// The seed decides what the lines leave open.
+/// The seed determines what the lines leave open.
 #[test]
 fn the_seed_has_its_say() {
     let scenario: Scenario = "seed 1\nclient 1 home 1\nclient 1 after 1s put k v".parse().unwrap();
@@ -34,7 +34,7 @@ fn the_seed_has_its_say() {
     assert_ne!(first.trace_hash, second.trace_hash);
 }
 
-/// A longer run has more of the same: everything else is as it was drawn.
+/// A longer first phase adds faults and changes nothing else.
 #[test]
 fn a_first_phase_of_ones_own_changes_nothing_else() {
     let drawn = Scenario::draw(3, Choices::default());
@@ -47,7 +47,7 @@ fn a_first_phase_of_ones_own_changes_nothing_else() {
     assert!(drawn.plan.faults().len() < longer.plan.faults().len());
 }
 
-/// What no line says is plain; what is plain is not said.
+/// Omitted settings take their defaults, and defaults are not printed.
 #[test]
 fn plain_settings_are_not_said() {
     let empty: Scenario = "".parse().unwrap();
@@ -59,7 +59,7 @@ fn plain_settings_are_not_said() {
     assert_eq!(scenario.to_string(), text);
 }
 
-/// Drawn runs keep to what is assumed; who asks for more is told.
+/// Drawn runs stay within the assumptions, and scenarios that exceed them are reported.
 #[test]
 fn what_is_not_assumed_is_said() {
     for seed in 0..200 {
@@ -74,7 +74,7 @@ fn what_is_not_assumed_is_said() {
     assert_eq!(beyond(&format!("set lease-drift 1000\n{drift}")), [expected]);
 }
 
-/// A smaller run that fails must say something about the servers, too.
+/// Shrunk runs stay within the assumptions, so their failures still indicate server bugs.
 #[test]
 fn simpler_runs_keep_to_what_is_assumed() {
     let choices =
@@ -86,7 +86,7 @@ fn simpler_runs_keep_to_what_is_assumed() {
     }
 }
 
-/// What is wrong is said, with the line and the word.
+/// Errors name the line and the offending word.
 #[test]
 fn errors_name_line_and_word() {
     let error = |text: &str| text.parse::<Scenario>().unwrap_err().to_string();
@@ -130,7 +130,7 @@ proptest! {
         prop_assert_eq!(read, scenario);
     }
 
-    /// No value of a setting makes the reader panic, and what it takes can be run.
+    /// No setting value makes the parser panic, and every accepted scenario can be run.
     #[test]
     fn any_setting_is_taken_or_refused(which in 0..64_usize, word in "[0-9]{0,20}|[0-9]{1,4}s|yes|no|none") {
         let names = super::super::settings::SETTINGS;
@@ -141,7 +141,7 @@ proptest! {
     }
 }
 
-/// What is read of a damaged plan can be run, and is written as it was understood.
+/// A mutated plan that parses can be run, and round-trips.
 #[test]
 fn damaged_scenarios_are_refused_or_read() {
     let drawn = (0..20).map(|seed| Scenario::draw(seed, Choices::default()).to_string());

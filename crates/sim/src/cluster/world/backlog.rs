@@ -1,9 +1,10 @@
-//! What others send to a process that stands still, and how it takes that up when it goes on.
+//! Buffers the input of a paused process and delivers it on resume.
 //!
-//! Why apart: such a process finds input in the buffers of many connections, and reads these in any
-//! order. A request of a client may so come before an older answer of a peer, or long after it.
+//! A resumed process finds input in the buffers of many connections, and reads them in arbitrary
+//! order. A client request may therefore be handled before an older response from a peer, or long
+//! after it.
 //!
-//! Invariant: what comes from one peer keeps its order, and so do a request and its cancellation.
+//! Invariant: input from one peer stays in order, and so do a request and its cancellation.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -14,7 +15,7 @@ use kvraft_replica::NodeIn;
 use super::{Event, LANE_DELAY, World};
 use crate::cluster::server::{LaneId, LaneIn};
 
-/// Whose input keeps its order.
+/// A source whose input stays in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Source {
     Request(Ticket),
@@ -22,7 +23,7 @@ pub(crate) enum Source {
 }
 
 impl Source {
-    /// `None`: it comes from within the process.
+    /// Returns `None` for input from within the process.
     fn of(input: &LaneIn) -> Option<Self> {
         match input {
             LaneIn::Node(NodeIn::Client { ticket, .. } | NodeIn::Cancel(ticket)) => {
@@ -38,13 +39,13 @@ impl Source {
     }
 }
 
-/// What waits in the buffers of connections.
+/// The input buffered in connections.
 #[derive(Debug, Default)]
 pub(crate) struct Backlog(BTreeMap<Source, Vec<LaneIn>>);
 
 impl Backlog {
-    /// Keeps what comes while its process stands still, and what comes behind that; gives back what
-    /// the process may take.
+    /// Buffers input while the process is paused, or if its source already has buffered input.
+    /// Otherwise returns it for delivery.
     pub(crate) fn keep(&mut self, input: LaneIn, stands_still: bool) -> Option<LaneIn> {
         let source = Source::of(&input).filter(|it| stands_still || self.0.contains_key(it));
         let Some(source) = source else { return Some(input) };
@@ -54,7 +55,8 @@ impl Backlog {
 }
 
 impl World {
-    /// It leads the term in which it stood still while another leader was elected.
+    /// Whether the server still leads the term in which it was paused while another leader was
+    /// elected.
     pub(super) fn is_stale_leader(&self, id: MemberId) -> bool {
         let Some(lanes) = &self.servers[&id].lanes else { return false };
         lanes.stale_term.is_some_and(|term| {
@@ -63,8 +65,8 @@ impl World {
         })
     }
 
-    /// A client asks a leader's machine that sleeps. If another leader has done more than begin its
-    /// term, the machine goes on now, at the worst time.
+    /// Called when a request reaches a sleeping leader. If a new leader has progressed beyond the
+    /// start of its term, the machine resumes now, at the worst moment.
     pub(super) fn wake_if_replaced(&mut self, id: MemberId) {
         if !self.servers[&id].sleeps {
             return;
@@ -79,7 +81,8 @@ impl World {
         }
     }
 
-    /// A process goes on: it reads some connections at once, in any order, and others a little later.
+    /// Delivers the backlog of a resumed process. It reads some connections immediately, in
+    /// arbitrary order, and others slightly later.
     pub(crate) fn take_up_backlog(&mut self, id: MemberId) {
         let Some(lanes) = &self.servers[&id].lanes else { return };
         let mut sources: Vec<Source> = lanes.backlog.0.keys().copied().collect();
@@ -106,7 +109,7 @@ impl World {
         self.after(late, Event::Read { server: id, incarnation, source });
     }
 
-    /// Takes all that waits in a connection, or only the beginning.
+    /// Reads all buffered input of a connection, or only a prefix.
     fn read(&mut self, id: MemberId, source: Source) {
         let Some(lanes) = self.servers.get_mut(&id).and_then(|it| it.lanes.as_mut()) else {
             return;
@@ -127,7 +130,7 @@ impl World {
 
     pub(super) fn on_read(&mut self, id: MemberId, incarnation: u64, source: Source) {
         let server = &self.servers[&id];
-        // Who stands still again reads when it goes on.
+        // A process that is paused again reads on its next resume.
         if server.incarnation != incarnation || server.paused {
             return;
         }
@@ -136,7 +139,7 @@ impl World {
     }
 }
 
-/// How late connections of one kind are read, at most.
+/// The possible maximum read delays for one kind of connection.
 const READ_LATE_MAX: [Duration; 3] =
     [Duration::ZERO, Duration::from_millis(2), Duration::from_millis(20)];
 
@@ -148,8 +151,8 @@ mod tests {
         LaneIn::Node(NodeIn::Connected(MemberId(peer)))
     }
 
-    /// As long as something of a peer waits, what that sends later waits behind it; others, and the
-    /// process itself, do not.
+    /// While a peer has buffered input, its later input queues behind it. Input from other peers
+    /// and from the process itself does not.
     #[test]
     fn backlog_keeps_the_order_of_each_source() {
         let mut backlog = Backlog::default();

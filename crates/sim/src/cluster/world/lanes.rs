@@ -1,12 +1,12 @@
-//! Lanes as actors: input arrives, a step runs over all that has gathered, costs time, and its outputs
-//! go out.
+//! Runs lanes as actors: a step handles all accumulated input, takes virtual time, and emits its
+//! outputs.
 //!
-//! A server's driver steps the same lanes in a fixed order. Here each lane has its own inbox and its own
-//! time, so that runs also meet orders that threads produce only rarely: an entry that is committed
-//! while its sync is under way, or a table that is behind by several checkpoints.
+//! The production driver steps the same lanes in a fixed order. Here each lane has its own inbox
+//! and timing, so runs also cover interleavings that threads rarely produce: an entry that is
+//! committed during its sync, or a table that lags by several checkpoints.
 //!
-//! Invariant: a lane that still pays for its last step takes no new one; what arrives meanwhile
-//! gathers, which is group commit.
+//! Invariant: a lane starts no step until the duration of its previous one has elapsed. Input
+//! accumulates meanwhile, which models group commit.
 
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ impl World {
         }
     }
 
-    /// Input has come so far that the next step of its lane sees it.
+    /// Adds input to its lane's inbox, for the next step.
     pub(super) fn take_in(&mut self, id: MemberId, input: LaneIn) {
         match &input {
             LaneIn::Node(NodeIn::Frame { frame, .. }) => self.note_leader_frame(id, frame),
@@ -57,7 +57,7 @@ impl World {
         }
     }
 
-    /// Steps a lane if something waits for it and it has time.
+    /// Steps a lane if it has pending input and is not busy.
     pub(crate) fn run_if_ready(&mut self, id: MemberId, lane: LaneId) {
         let server = &self.servers[&id];
         let has_time = |it: &Lanes| it.has_input(lane) && !it.busy[lane as usize];
@@ -107,7 +107,7 @@ impl World {
         }
     }
 
-    /// Steps a lane, pays for it, and sends its outputs on their way.
+    /// Steps a lane, charges the elapsed time, and dispatches its outputs.
     pub(crate) fn run_lane(&mut self, id: MemberId, lane: LaneId) {
         let now = self.now;
         self.start_copies(id, lane);
@@ -140,7 +140,7 @@ impl World {
         }
         let incarnation = self.servers[&id].incarnation;
         for output in outputs.drain(..) {
-            // A process that has ended itself says nothing more.
+            // Discard the remaining outputs of a process that has exited.
             if self.servers[&id].incarnation == incarnation && self.servers[&id].is_up() {
                 self.on_output(id, cost, output);
             }
@@ -187,7 +187,7 @@ impl World {
         }
     }
 
-    /// What has been applied is what the log makes of an empty store.
+    /// Checks a server's applied state against the replayed log.
     pub(super) fn check_state(&mut self, id: MemberId) {
         self.check_version(id);
         let Some(lanes) = self.servers.get(&id).and_then(|server| server.lanes.as_ref()) else {
@@ -201,7 +201,7 @@ impl World {
         self.on_leases_ended(&ended);
     }
 
-    /// What waits is within its bounds.
+    /// Checks that queues are within their limits.
     fn check_bounds(&mut self, id: MemberId, lane: LaneId) {
         let Some(lanes) = self.servers.get(&id).and_then(|server| server.lanes.as_ref()) else {
             return;
@@ -234,7 +234,7 @@ impl World {
             return;
         };
         let deadline = server.clock.world_at(lanes.deadline(lane));
-        // Who is busy is looked at again when it is free.
+        // A busy lane is rescheduled when it becomes free.
         if deadline == Instant::NEVER || lanes.busy[lane as usize] {
             return;
         }
@@ -324,7 +324,7 @@ impl World {
     }
 }
 
-/// A disk that has failed explains that a server cannot read or write, and nothing else.
+/// Whether a disk failure can explain the error. It explains only failed reads and writes.
 fn is_of_disk(fatal: &Fatal) -> bool {
     matches!(
         fatal,
@@ -332,12 +332,12 @@ fn is_of_disk(fatal: &Fatal) -> bool {
     )
 }
 
-/// One entry of the workload leaves no more than this in the overlay: a transaction of a few small
-/// puts, what it replaces, and the result that its session keeps.
+/// The most that one workload entry adds to the overlay: a transaction of a few small puts, the
+/// values that it replaces, and the result cached by its session.
 const ENTRY_EFFECT_SIZE_BYTES_MAX: usize = 16 << 10;
 
 /// # Errors
-/// In words, when there are more than there may be.
+/// Returns a description if `count` exceeds `most`.
 fn bounded(what: &str, count: usize, most: usize) -> Result<(), String> {
     if count <= most { Ok(()) } else { Err(format!("{count} {what}, {most} at most")) }
 }
@@ -352,7 +352,7 @@ fn digest(event: &RaftEvent) -> u64 {
 mod tests {
     use super::bounded;
 
-    /// A queue may be full and not fuller.
+    /// A queue may reach its limit, but not exceed it.
     #[test]
     fn queue_over_its_bound_is_noticed() {
         assert_eq!(bounded("requests", 2, 2), Ok(()));

@@ -1,8 +1,8 @@
-//! Frames between servers, as the network treats them, and the news that a connection came or went.
+//! Simulated delivery of frames between servers, and of connection notifications.
 //!
-//! Invariants, which are those of the real connections:
-//! - what one process is told of one peer alternates, begins with "connected", and keeps its order;
-//! - of two processes that reach each other, both are told in the end that they are connected.
+//! Invariants, as for real connections:
+//! - a process's notifications about a peer alternate, start with "connected", and stay in order;
+//! - two processes that can reach each other are both eventually notified that they are connected.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -24,9 +24,9 @@ use crate::{
 /// Connections between servers.
 #[derive(Debug)]
 pub(crate) struct Links {
-    /// Draws what happens on all links, those of clients too.
+    /// The generator for all links, including those of clients.
     pub(crate) prng: Prng,
-    /// What each running process was told last of each peer, and when that arrives.
+    /// The last notification to each running process about each peer, and its arrival time.
     reported: BTreeMap<(MemberId, MemberId), (bool, Instant)>,
 }
 
@@ -35,7 +35,8 @@ impl Links {
         Self { prng, reported: BTreeMap::new() }
     }
 
-    /// Notes that a process is told of a peer; returns when, or `None` if that is no news.
+    /// Records a notification about a peer and returns its arrival time, or `None` if the state is
+    /// unchanged.
     fn on_news(
         &mut self,
         at: MemberId,
@@ -56,12 +57,12 @@ impl Links {
         self.reported.get(&(at, peer)).is_some_and(|(is_up, _)| *is_up)
     }
 
-    /// Whether the news that it is up came before `by`.
+    /// Whether the "connected" notification arrived before `by`.
     fn is_up_since(&self, at: MemberId, peer: MemberId, by: Instant) -> bool {
         self.reported.get(&(at, peer)).is_some_and(|(is_up, on)| *is_up && *on < by)
     }
 
-    /// A process has ended, and what it was told with it.
+    /// Discards the notification state of a process that has ended.
     pub(super) fn forget(&mut self, at: MemberId) {
         self.reported.retain(|(other, _), _| *other != at);
     }
@@ -89,8 +90,8 @@ impl World {
                 }
                 false
             }
-            // One connection delivers a frame once, and these are the kinds that rely on it; the
-            // others are repeated all the same, since their rules must hold even then.
+            // A connection delivers a frame at most once, and these kinds rely on that. The others
+            // may be duplicated anyway, since they must tolerate it.
             Ok(Frame::Forward { .. } | Frame::ForwardChange { .. }) => true,
             Ok(
                 Frame::ForwardRefused { .. }
@@ -142,9 +143,9 @@ impl World {
         }
     }
 
-    /// A frame arrives with flipped bits or cut short. The connection's checksum catches it, and
-    /// the connection is made anew: what else was on it may be lost, which is drawn apart. What the
-    /// checksum would not catch must still not bring a server down.
+    /// Handles a frame that arrives with flipped bits or truncated. The connection's checksum
+    /// detects it, and the connection is re-established. The loss of its other frames is drawn
+    /// separately. Damage that the checksum misses must still not crash a server.
     pub(super) fn on_damaged(&mut self, from: MemberId, to: MemberId, bytes: &Bytes, sent: Sent) {
         if let Some(recording) = &mut self.recording {
             recording.on_frame_arrived(self.now, to, sent, true);
@@ -214,7 +215,7 @@ impl World {
         self.on_deliver(to, incarnation, LaneIn::Node(NodeIn::Frame { from, frame }));
     }
 
-    /// Tells a process that its connection to a peer came up or went down.
+    /// Notifies a process that its connection to a peer came up or went down.
     fn tell_link(&mut self, at: MemberId, peer: MemberId, is_up: bool, delay: Duration) {
         if !self.servers[&at].is_up() {
             return;
@@ -225,7 +226,8 @@ impl World {
         }
     }
 
-    /// A process has ended, or its machine was cut off: those whom that reaches notice at once.
+    /// Promptly notifies the reachable peers that a process has ended or its machine was
+    /// disconnected.
     pub(crate) fn on_links_broken(&mut self, id: MemberId) {
         for peer in self.server_ids() {
             if peer != id && self.network.is_open(Endpoint::Server(id), Endpoint::Server(peer)) {
@@ -235,8 +237,8 @@ impl World {
         }
     }
 
-    /// Links have stopped: who hears nothing from a peer and cannot reach it notices at times, when
-    /// it has been silent for long.
+    /// Called when links are blocked. A server that is cut off from a peer in both directions
+    /// sometimes detects this after a long silence.
     pub(crate) fn on_links_stopped(&mut self) {
         if self.links.prng.chance(1, 2) {
             self.after(self.config.election_timeout, Event::Silence);
@@ -255,8 +257,8 @@ impl World {
         }
     }
 
-    /// Links may work again, or a process has started: whoever can be connected will be. A
-    /// connection that one end has given up is made anew at the other one, too.
+    /// Connects all pairs that can connect, after links heal or a process starts. A connection that
+    /// one end has dropped is also re-established at the other end.
     pub(crate) fn connect_all(&mut self) {
         for (one, other) in self.pairs() {
             let ends = (Endpoint::Server(one), Endpoint::Server(other));
@@ -275,7 +277,7 @@ impl World {
         }
     }
 
-    /// Every two servers, once.
+    /// All unordered pairs of servers.
     fn pairs(&self) -> Vec<(MemberId, MemberId)> {
         let ids = self.server_ids();
         let after = |at: usize| ids[at + 1..].iter();
@@ -288,8 +290,8 @@ impl World {
 mod tests {
     use super::*;
 
-    /// A connection that comes back before the news of its end has arrived: the news keep their
-    /// order, however long each takes.
+    /// Notifications stay in order regardless of their delays, even if a connection is restored
+    /// before its loss was reported.
     #[test]
     fn news_of_a_connection_keep_their_order() {
         let (one, other) = (MemberId(1), MemberId(2));

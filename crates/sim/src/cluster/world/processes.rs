@@ -1,7 +1,7 @@
-//! Processes of servers: how they start, and the ways in which they end.
+//! Starts server processes, and ends them in various ways.
 //!
-//! Invariant: a process that has ended never acts again; its disk is handed to the next one as the
-//! end left it.
+//! Invariant: a process that has ended never acts again, and the next process gets the disk exactly
+//! as it was left.
 
 use std::time::Duration;
 
@@ -21,12 +21,12 @@ use crate::{
     network::Endpoint,
 };
 
-/// What chance decides of processes.
+/// The random generators for process starts and crashes.
 #[derive(Debug)]
 pub(crate) struct Processes {
     seed_prng: Prng,
     crash_prng: Prng,
-    /// Losses of power that are only tried.
+    /// Power-loss trials on copies of disks.
     pub(crate) trials: CrashTrials,
 }
 
@@ -39,17 +39,17 @@ impl Processes {
         }
     }
 
-    /// For a client that starts after a crash.
+    /// Draws the seed for a client that restarts after a crash.
     pub(super) fn next_client_seed(&mut self) -> u64 {
         self.crash_prng.next_u64()
     }
 
-    /// How long it takes until somebody starts a process that has ended itself.
+    /// Draws the delay before a process that exited is restarted.
     pub(crate) fn restart_pause(&mut self) -> Duration {
         self.crash_prng.duration(RESTART_MIN, RESTART_MIN * 20)
     }
 
-    /// What a loss of power takes, and the draws for it.
+    /// Draws the policy of the next power loss, and a generator for applying it.
     fn next_loss(&mut self) -> (CrashPolicy, Prng) {
         let policy = CrashPolicy::draw(&mut self.crash_prng);
         let prng = self.crash_prng.fork("loss");
@@ -78,7 +78,7 @@ impl World {
         let options = self.open_options(id, incarnation);
         let now = self.now;
         let server = self.server(id);
-        // A machine that has stood still is switched on again.
+        // Restart the clock of a suspended machine.
         server.clock.set_stopped(now, false);
         let clock = server.now(now);
         self.running = Some((id, "start"));
@@ -119,7 +119,7 @@ impl World {
 
     fn on_start_failed(&mut self, id: MemberId, cost: Duration, error: &ReplicaError) {
         if self.servers[&id].disk.has_lost_power() {
-            // Power was lost in the middle of recovery: once more.
+            // Power was lost during recovery, so try again.
             self.sometimes.crash_in_recovery += 1;
             self.lose_power(id);
             self.after(cost + Duration::from_millis(50), Event::Restart { server: id });
@@ -135,8 +135,8 @@ impl World {
         }
         if self.disks.was_hit(id) && matches!(error, ReplicaError::Store(OpenError::Damaged { .. }))
         {
-            // A read that was answered from elsewhere has hidden the damage for a moment. Whoever
-            // starts it again finds that, or it makes no progress.
+            // A misdirected read temporarily hid the damage. The next start must find it, or the
+            // server makes no progress.
             self.sometimes.damage_met += 1;
             self.after(RESTART_MIN, Event::Restart { server: id });
             return;
@@ -144,8 +144,8 @@ impl World {
         self.checks.fail(Check::Recovery, format!("server {id} cannot start: {error}"));
     }
 
-    /// A disk has failed as it was told to, and the process has ended itself as it must. What was
-    /// not synced may be lost now: nobody knows what a failed sync leaves in the page cache.
+    /// Handles a process that correctly exited after an injected disk failure. Unsynced data may
+    /// now be lost, because the page cache is undefined after a failed sync.
     pub(super) fn stop_on_failure(&mut self, id: MemberId) {
         let node = Some(Endpoint::Server(id));
         self.trace.record(self.now, node, "stop", id.0, || "its disk has failed".to_owned());
@@ -182,8 +182,8 @@ impl World {
         self.on_links_broken(id);
     }
 
-    /// A crash point was reached. At times it ends the process alone: what that had written and not
-    /// synced is there when the next one starts, and goes if the power does soon after.
+    /// Handles a reached crash point. Sometimes only the process is killed: its unsynced writes are
+    /// visible to the next process, and are lost if power fails soon afterwards.
     pub(super) fn end_inside_write(&mut self, id: MemberId) {
         if !self.processes.crash_prng.chance(1, 3) {
             return self.crash(id);
@@ -224,7 +224,7 @@ impl World {
         self.links.forget(id);
         let server = self.server(id);
         server.disk = server.disk.reboot();
-        // What a dead process spent is nobody's.
+        // Discard the disk time that the dead process accrued.
         let _: Duration = server.disk.take_cost();
         self.watchers.on_server_ended(id);
         for waiter in broken {
@@ -237,7 +237,7 @@ impl World {
                 Waiter::Operator(request) => {
                     self.after(delay, Event::OperatorResponse { request, result });
                 }
-                // It goes by its own clock.
+                // These waiters rely on their own timers.
                 Waiter::Holder(..) | Waiter::Administrator | Waiter::Stop => {}
             }
         }

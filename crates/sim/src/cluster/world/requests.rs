@@ -1,4 +1,4 @@
-//! Requests of clients on their way to servers, and the answers on their way back.
+//! Delivers client requests to servers, and responses back to clients.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ impl World {
             return;
         };
         let event = Event::Timeout { client: id, attempt: attempt.number };
-        // A client that stood still may come too late to wait at all.
+        // The deadline may already have passed if the client was paused.
         self.heap.push(attempt.deadline.max(now), event);
         let arrivals = self.send(Endpoint::Client(id), Endpoint::Server(attempt.server));
         if let Some(recording) = &mut self.recording {
@@ -71,13 +71,12 @@ impl World {
         self.deliver_to(id, LANE_DELAY, LaneIn::Node(NodeIn::Client { ticket, request }));
         self.wake_if_replaced(id);
         if !self.clients.get(&client).is_some_and(|client| client.waits_for(number)) {
-            // The end of the stream was on its way before it.
+            // The stream's close overtook the request.
             self.give_up_at_edge(id, incarnation, ticket);
         }
     }
 
-    /// A server's edge waits for no outcome for ever: a request of which nobody says that it is
-    /// over is cancelled there after a while.
+    /// Schedules the edge's request timeout, which cancels a request that is still pending.
     pub(crate) fn give_up_at_edge(&mut self, server: MemberId, incarnation: u64, ticket: Ticket) {
         let time_max = self.config.request_time_max();
         self.after(time_max, Event::Cancel { server, incarnation, ticket });
@@ -86,8 +85,8 @@ impl World {
     pub(super) fn send_reply(&mut self, id: MemberId, reply: Reply) {
         let incarnation = self.servers[&id].incarnation;
         let Some(waiter) = self.server(id).tickets.remove(&reply.ticket) else {
-            // Machine and node answer apart: one may give up while the other has the answer on its
-            // way. Two answers that both claim to know would be one too many.
+            // `MachineLane` and `Node` respond independently, so one may give up while the other's
+            // response is in flight. Two definite responses are a violation.
             let is_known = !matches!(reply.outcome, Outcome::Unknown(_));
             if is_known && !self.servers[&id].released.contains(&reply.ticket) {
                 let detail = format!("server {id} answers ticket {} again", reply.ticket);
@@ -152,7 +151,7 @@ impl World {
             | Outcome::Changed(_)
             | Outcome::Lease(_)
             | Outcome::Transferred(_) => {}
-            // The machine may have the answer on its way while the node gives up.
+            // A response from `MachineLane` may still be in flight when `Node` gives up.
             Outcome::Unknown(_) => {
                 self.server(id).released.insert(reply.ticket);
             }
@@ -179,7 +178,8 @@ impl World {
         }
     }
 
-    /// However often a numbered change is sent, and by whom ever it is answered, the answer is one.
+    /// Checks that all retries of a write with a sequence number get the same response, from any
+    /// server.
     fn check_answer(&mut self, name: OpName, reply: &Reply) {
         let is_opening =
             matches!(reply.outcome, Outcome::Done(Ok(kvraft_kv::Response::SessionOpened { .. })));
@@ -191,7 +191,7 @@ impl World {
         }
     }
 
-    /// Until when what has happened waits, since its client does nothing.
+    /// The time until which an event is deferred because its client is paused.
     pub(super) fn idle_until(&self, event: &Event) -> Option<Instant> {
         let (Event::ClientWake { client }
         | Event::Response { client, .. }
@@ -211,7 +211,7 @@ impl World {
         }
     }
 
-    /// A client's process ends; its connections close with it.
+    /// Crashes a client, which closes its connections.
     pub(crate) fn crash_client(&mut self, id: u64, down: Duration) {
         let Some(client) = self.clients.get_mut(&id) else { return };
         self.sometimes.client_crashes += 1;
@@ -235,7 +235,8 @@ impl World {
         self.on_response(id, number, &AttemptResult::NoAnswer);
     }
 
-    /// The stream of an attempt is closed; if that gets through, the server drops what it can.
+    /// Closes an attempt's stream. If the close arrives, the server cancels the request as far as
+    /// possible.
     fn hang_up(&mut self, id: u64, number: u64) {
         let waited = self.servers.values().find_map(|server| {
             let is_it = |waiter: &Waiter| {

@@ -8,8 +8,8 @@ use super::{
     logical_len, physical_len,
 };
 
-/// A file, and where it was written and when it was synced. Block 1 of the table on it, if that is
-/// given, is read during each change.
+/// An in-memory file with a log of its writes and syncs. If a table is attached, its block 1 is
+/// read during each modification.
 #[derive(Debug, Default)]
 struct Memory(Mutex<Vec<u8>>, Mutex<Vec<Change>>, OnceLock<Weak<Blocks>>);
 
@@ -86,7 +86,7 @@ impl DiskFile for Shared {
     }
 }
 
-/// Whoever reads is the thread that sends heartbeats, and a sync may take seconds.
+/// Reads run on the thread that sends heartbeats, and a sync may take seconds.
 #[test]
 fn reads_do_not_wait_for_the_disk() {
     let memory = Arc::new(Memory::default());
@@ -107,7 +107,7 @@ fn reads_do_not_wait_for_the_disk() {
     table.set_len(4 * BLOCK_SIZE).unwrap();
 }
 
-/// Blocks that were cut off come back as never written: zeroes, without a complaint.
+/// After shrinking and regrowing the file, truncated blocks read as zeroes without an error.
 #[test]
 fn blocks_cut_off_come_back_empty() {
     let blocks = Blocks::open(Box::new(Memory::default()), "table").unwrap();
@@ -126,7 +126,7 @@ fn blocks_cut_off_come_back_empty() {
     assert!(backend.read(2 * BLOCK_SIZE, &mut block).is_err(), "after a failure");
 }
 
-/// A file that lost its end is refused; one that was made shorter on purpose is not.
+/// An externally truncated file is rejected, but an intentionally shrunk one is accepted.
 #[test]
 fn a_lost_end_is_found_out() {
     let memory = Arc::new(Memory::default());
@@ -149,7 +149,7 @@ fn a_lost_end_is_found_out() {
     assert_eq!(backend().unwrap().len().unwrap(), 4 * BLOCK_SIZE);
 }
 
-/// What the file is after each of three commits, with a block of its own each, as redb writes.
+/// The file's contents after each of three redb-style commits, each of which writes its own block.
 fn three_commits() -> [Vec<u8>; 3] {
     let memory = Arc::new(Memory::default());
     let table =
@@ -176,19 +176,19 @@ fn read(table: &Backend, block: u64) -> Result<u8, String> {
     read.map(|()| bytes[0]).map_err(|error| error.to_string())
 }
 
-/// A block of an earlier commit agrees with its checksum of that time, and not with the seal.
+/// A stale block matches its stale checksum, but not the seal.
 #[test]
 fn a_block_that_was_lost_with_its_checksum_is_found_out() {
     let [_, second, third] = three_commits();
     assert_eq!(read(&opened(third.clone()).unwrap(), 3), Ok(3));
-    // All but the header, which is what the third commit wrote.
+    // Lose everything that the third commit wrote, except the header.
     let lost = [&third[..SECTOR_BYTES], &second[SECTOR_BYTES..]].concat();
     let text = opened(lost).unwrap_err();
     assert!(text.contains("a write was lost"), "{text}");
 }
 
-/// Without the newest header the commit before it is read, whole; with one that is older still,
-/// whose checksums have been written over, nothing is.
+/// If the newest header is lost, the previous commit is fully readable. An even older header, whose
+/// checksums have been overwritten, is rejected.
 #[test]
 fn a_lost_header_leaves_the_commit_before_or_none() {
     let [first, second, third] = three_commits();
@@ -201,7 +201,7 @@ fn a_lost_header_leaves_the_commit_before_or_none() {
     assert!(text.contains("a write was lost"), "{text}");
 }
 
-/// What a crash leaves of a commit is written over by the next, and never comes into force.
+/// The remains of an interrupted commit are overwritten by the next one and never take effect.
 #[test]
 fn a_commit_that_was_cut_short_leaves_nothing() {
     let [_, second, third] = three_commits();
@@ -222,8 +222,8 @@ fn a_commit_that_was_cut_short_leaves_nothing() {
     }
 }
 
-/// A header that was found may be in the system's cache alone. It is made durable before
-/// checksums go where the header before it has its own.
+/// A header read on open may exist only in the page cache. It is made durable before the previous
+/// header's checksums are overwritten.
 #[test]
 fn a_header_that_was_found_is_made_durable_first() {
     let [_, _, third] = three_commits();
@@ -239,7 +239,7 @@ fn a_header_that_was_found_is_made_durable_first() {
     assert!((BLOCK_SIZE..3 * BLOCK_SIZE).contains(&sums), "two pages of checksums");
 }
 
-/// A header of another format is named as such.
+/// A header with a different format version is reported as such.
 #[test]
 fn another_format_is_refused() {
     let [_, _, mut table] = three_commits();
@@ -251,7 +251,8 @@ fn another_format_is_refused() {
     assert!(text.contains("table: has format 1, and this build reads 2"), "{text}");
 }
 
-/// What is not durable yet is not demanded: a crash may lose a growth and keep the header.
+/// The header does not require an unsynced length, because a crash may lose the extension but keep
+/// the header.
 #[test]
 fn a_growth_that_was_not_synced_is_not_demanded() {
     let memory = Arc::new(Memory::default());
@@ -266,8 +267,8 @@ fn a_growth_that_was_not_synced_is_not_demanded() {
     assert!(open().is_ok());
 }
 
-/// The length is recovered from the file's size, at group borders too; a growth that a crash
-/// cut short is rounded down.
+/// The logical length is derived from the file size, including at group boundaries. An interrupted
+/// extension is rounded down.
 #[test]
 fn lengths_round_trip() {
     for blocks in [0, 1, 2, 3, GROUP_BLOCKS, GROUP_BLOCKS + 1, GROUP_BLOCKS + 2, 5000] {
