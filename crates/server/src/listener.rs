@@ -15,6 +15,7 @@ use std::{
     fmt,
     future::poll_fn,
     io::{self, ErrorKind},
+    pin::Pin,
     sync::{Arc, Mutex, PoisonError},
     task::Poll,
     time::{Duration, Instant},
@@ -23,10 +24,11 @@ use std::{
 use kvraft_tls::{Acceptor, Stream, TlsError, TlsSettings};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
-    io::{AsyncBufReadExt as _, BufReader},
-    net::TcpStream,
+    io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, BufReader},
+    net::{TcpStream, UnixStream},
     sync::Semaphore,
 };
+use tokio_io_timeout::TimeoutWriter;
 
 pub(crate) use self::port::{Port, Remote, Socket, connect};
 pub use self::port::{check_ports, check_socket_paths};
@@ -50,7 +52,7 @@ const REFUSAL_REASONS_MAX: usize = 16;
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEP_ALIVE_RETRIES: u32 = 3;
 
-/// The TCP user timeout. A suspended client's kernel still answers keepalive probes, while its
+/// The write timeout. A suspended client's kernel still answers keepalive probes, while its
 /// responses occupy memory that all clients share.
 const UNDELIVERED_TIME_MAX: Duration = Duration::from_secs(120);
 
@@ -155,12 +157,18 @@ pub(crate) fn clients(
             loop {
                 let (stream, address) = listener.accept().await;
                 if let Ok(permit) = permits.clone().try_acquire_owned() {
-                    if let Socket::Left(stream) = &stream {
-                        // An error means that the connection is already closed; reading shows it.
-                        drop(set_options(stream, UNDELIVERED_TIME_MAX));
-                    }
                     let name = ClientName::at(address);
-                    let stream = let_in(gate, mode, stream, address, name.clone());
+                    let stream = match stream {
+                        Socket::Left(stream) => {
+                            // An error means that the connection is closed; reading shows it.
+                            drop(set_options(&stream, UNDELIVERED_TIME_MAX));
+                            let_in(gate, mode, stream, address, name.clone())
+                        }
+                        Socket::Right(stream) => {
+                            let stream = with_write_timeout(stream, UNDELIVERED_TIME_MAX);
+                            let_in(gate, mode, stream, address, name.clone())
+                        }
+                    };
                     let stream = Lenient::new(stream, SILENCE_MAX, permit).named(name);
                     return Some((stream, (listener, full)));
                 }
@@ -210,7 +218,7 @@ impl ClientGate {
 fn let_in(
     gate: Option<Arc<ClientGate>>,
     mode: TlsMode,
-    stream: Socket,
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     address: Remote,
     client: ClientName,
 ) -> Stream {
@@ -283,6 +291,16 @@ fn set_options(stream: &TcpStream, undelivered_time_max: Duration) -> io::Result
     socket.set_tcp_keepalive(&probes)
 }
 
+/// Unix sockets have no equivalent of the TCP user timeout.
+fn with_write_timeout(
+    stream: UnixStream,
+    timeout: Duration,
+) -> Pin<Box<TimeoutWriter<UnixStream>>> {
+    let mut stream = TimeoutWriter::new(stream);
+    stream.set_timeout(Some(timeout));
+    Box::pin(stream)
+}
+
 /// Limits how often a recurring problem is logged.
 #[derive(Debug, Default)]
 struct Complaints {
@@ -321,6 +339,14 @@ mod tests {
             refusals.count(subject.to_string());
         }
         assert!(refusals.complaints.lock().unwrap().len() <= REFUSAL_REASONS_MAX);
+    }
+
+    #[tokio::test]
+    async fn unix_client_that_stops_reading_is_disconnected() {
+        let (stream, _client) = UnixStream::pair().unwrap();
+        let mut stream = with_write_timeout(stream, Duration::from_millis(100));
+        let writing = async { while stream.write_all(&[0; 1 << 16]).await.is_ok() {} };
+        tokio::time::timeout(Duration::from_secs(60), writing).await.unwrap();
     }
 
     #[cfg(target_os = "linux")]
