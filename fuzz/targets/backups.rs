@@ -1,5 +1,5 @@
-//! Databases of etcd that can be read, with any rows: each is a bucket's number, a key and a value.
-//! What is restored must be served.
+//! Fuzzes restore with readable etcd databases of arbitrary rows, each a bucket number, a key and a
+//! value. Any restored data must be servable.
 
 #![no_main]
 

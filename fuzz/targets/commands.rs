@@ -1,4 +1,4 @@
-//! What stands in the log and in the table: the first byte says which of it the others are.
+//! Fuzzes the decoders of log and table contents. The first byte selects the type.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! What another server sends.
+//! Fuzzes the decoder of peer frames.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Bodies of calls through the JSON gateway: the first byte says of which method.
+//! Fuzzes the JSON gateway's request bodies. The first byte selects the method.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Histories that `kvraft check` judges.
+//! Fuzzes the histories that `kvraft check` reads.
 
 #![no_main]
 

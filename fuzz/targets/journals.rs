@@ -1,5 +1,5 @@
-//! Journals that the real writer makes, and that are then damaged, with checksums that are right or
-//! wrong.
+//! Fuzzes journals that the real writer produced and that are then damaged, with valid or invalid
+//! checksums.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Plans of the simulator.
+//! Fuzzes the parser of simulator plans.
 
 #![no_main]
 

@@ -1,5 +1,5 @@
-//! Recordings of the flight recorder, with checksums that are right. The first byte says whether the
-//! others are a state or turns.
+//! Fuzzes flight recordings with valid checksums. The first byte selects between a state image and
+//! turns.
 
 #![no_main]
 
@@ -9,8 +9,8 @@ use kvraft_replica::flight::{
 };
 use libfuzzer_sys::fuzz_target;
 
-// Of parts of snapshots only the size is recorded, and they take their memory again: only the
-// fuzzer's own limit can watch that.
+// Snapshot chunks are recorded by size only and allocated again when read, so only the fuzzer's own
+// memory limit can apply.
 fuzz_target!(|data: &[u8]| read(data));
 
 fn read(bytes: &[u8]) {

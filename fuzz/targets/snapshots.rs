@@ -1,5 +1,4 @@
-//! Snapshots that a peer sends, with any rows, in any order of chunks, and with checksums that are
-//! right.
+//! Fuzzes snapshots from a peer, with arbitrary rows, any chunk order, and valid checksums.
 
 #![no_main]
 

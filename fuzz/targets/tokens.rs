@@ -1,5 +1,5 @@
-//! Simple tokens, JSON Web Tokens, and what another server says of the tokens in use: the first
-//! byte says which, and whether it gets a signature that is right.
+//! Fuzzes simple tokens, JSON Web Tokens, and peer reports of tokens in use. The first byte selects
+//! the kind and whether it gets a valid signature.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Traces, as files and as tokens: the first byte says which.
+//! Fuzzes trace files and trace tokens. The first byte selects which.
 
 #![no_main]
 

@@ -1,6 +1,5 @@
-//! What is measured by hand: against etcd and against servers that do nothing, after the death of a
-//! leader, during a compaction, and while a follower catches up. All on one machine, which the load
-//! generator shares.
+//! Manual benchmarks: comparison with etcd and no-op servers, leader failover, compaction, and
+//! follower catch-up. The servers and the load generator share one machine.
 
 mod compaction;
 mod compare;
@@ -26,13 +25,13 @@ pub(crate) use compare::{BenchOptions, bench_etcd};
 pub(crate) use growth::{GrowthOptions, bench_growth};
 pub(crate) use watchers::{WatchersOptions, bench_watchers};
 
-/// The profile of what is shipped.
+/// The Cargo profile of shipped binaries.
 const PROFILE: &str = "dist";
 
 /// How long a follower may take to catch up.
 const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(300);
 
-/// What `kvraft bench -w json` printed of a run in which no operation failed.
+/// The output of `kvraft bench -w json` for a run without failed operations.
 struct Report(Value);
 
 impl Report {
@@ -48,7 +47,7 @@ impl Report {
     }
 }
 
-/// What the load generator saw.
+/// Throughput and latency as measured by the load generator.
 #[derive(Clone, Copy, Debug)]
 struct Reading {
     operations: f64,
@@ -58,7 +57,7 @@ struct Reading {
 }
 
 impl Reading {
-    /// Reads what `kvraft bench -w json` printed.
+    /// Parses the output of `kvraft bench -w json`.
     fn parse(report: &str) -> Result<Self> {
         let report = Report::parse(report)?;
         Ok(Self {
@@ -75,8 +74,8 @@ impl Reading {
     }
 }
 
-/// The load generator. With a rate, latency counts from when a request was due, so that queueing is
-/// not hidden.
+/// Builds the load generator's command. With a rate, latency is measured from a request's scheduled
+/// time, so it includes queueing.
 fn load_generator(
     kvraft: &Path,
     operation: &str,
@@ -92,11 +91,12 @@ fn load_generator(
     command
 }
 
-/// Fails leaders of three servers under load, and prints how long no write was acknowledged: after
-/// SIGKILL, which closes connections, and after SIGSTOP, which does not; that with a coordinator, too.
+/// Fails the leader of a three-server cluster under load, and prints how long no write was
+/// acknowledged. Covers SIGKILL, which closes connections, and SIGSTOP, which does not, with and
+/// without a coordinator.
 ///
 /// # Errors
-/// When a cluster cannot be run.
+/// Fails if a cluster cannot be run.
 pub(crate) fn fail_over(root: &Path, count: usize) -> Result<()> {
     need("etcdctl", "etcd-client")?;
     let kvraft = build_kvraft(root, PROFILE)?;
@@ -123,10 +123,11 @@ pub(crate) fn fail_over(root: &Path, count: usize) -> Result<()> {
     Ok(())
 }
 
-/// How long no write is acknowledged when the leader gets this signal. It is back afterwards.
+/// Sends the leader a signal and returns the longest gap between acknowledged writes. Restarts that
+/// server afterwards.
 fn pause(kvraft: &Path, cluster: &mut Cluster, name: &str) -> Result<Duration> {
     let leader = cluster.leader()?;
-    // A client of a stopped server would measure its own timeout, and not the cluster.
+    // Use only followers: a client of the stopped server would measure its own timeout.
     let followers: Vec<usize> = cluster.known.iter().copied().filter(|at| *at != leader).collect();
     let written =
         Load::run_through(&followers, kvraft, cluster, &[Writer::Kvraft], |cluster, load| {
@@ -140,13 +141,13 @@ fn pause(kvraft: &Path, cluster: &mut Cluster, name: &str) -> Result<Duration> {
     longest_pause(&written)
 }
 
-/// What to measure when a follower comes back.
+/// Options for the follower catch-up benchmark.
 #[derive(clap::Args)]
 pub(crate) struct RejoinOptions {
-    /// Keys that are written while it is down
+    /// Number of keys written while the follower is down
     #[arg(long, default_value_t = 500_000)]
     keys: u64,
-    /// Writes per second that are offered before and meanwhile
+    /// Offered writes per second, before and during catch-up
     #[arg(long, default_value_t = 5_000)]
     rate: u64,
 }
@@ -164,7 +165,7 @@ pub(crate) fn rejoin(root: &Path, options: &RejoinOptions) -> Result<()> {
     let follower = (leader + 1) % 3;
     cluster.kill(follower);
     cluster.known = vec![leader];
-    // To read at random, the generator writes every key first.
+    // The range benchmark writes every key before it reads.
     let keys = options.keys.to_string();
     cluster.kvraft(&["bench", "range", "--duration", "100ms", "--key-space", &keys])?;
     let load = || load_generator(&kvraft, "put", &cluster.endpoints(), 2048, Some(options.rate));
@@ -174,7 +175,7 @@ pub(crate) fn rejoin(root: &Path, options: &RejoinOptions) -> Result<()> {
     cluster.start_founder(follower)?;
     wait_for("the follower", CATCH_UP_TIME_MAX, || cluster.caught_up(follower))?;
     let took = start.elapsed();
-    // Fewer requests say little of a percentile.
+    // Run for at least 3 s to get enough samples for the percentiles.
     std::thread::sleep(Duration::from_secs(3).saturating_sub(took));
     let during = Reading::parse(&running.interrupt()?)?;
     println!("| {keys} keys missed | puts/s | p50 ms | p99 ms |\n|---|--:|--:|--:|");

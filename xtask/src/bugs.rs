@@ -1,9 +1,9 @@
-//! Plants bugs in a copy of the tree, one by one, and demands that the simulator finds each by the
-//! check that its patch names.
+//! Plants bugs in a copy of the tree, one at a time, and requires the simulator to find each with
+//! the check that its patch names.
 //!
-//! Each bug is looked for from several starting seeds, drawn at run time: a bug that is found from
-//! a seed that somebody chose shows little. The tree without a bug must be clean on the same seeds.
-//! `crates/hunt` does the looking; it is the simulator and little more, and quick to build.
+//! Each search runs from several starting seeds drawn at run time, because a find from a
+//! hand-picked seed proves little. The unpatched tree must pass on the same seeds. The search runs
+//! in `crates/hunt`, a thin wrapper around the simulator that builds quickly.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,42 +19,42 @@ use crate::planted::{Bug, Scratch, planted};
 use crate::processes::Guard;
 use crate::run::{output, target_folder};
 
-/// Seeds in which something has to happen once.
+/// The number of seeds within which a `happens:` event must occur at least once.
 const HAPPENS_SEED_COUNT: u64 = 100;
 
-/// Bugs that CI looks for, another few each day.
+/// The number of bugs that CI searches for. The selection rotates daily.
 const CI_BUG_COUNT: usize = 3;
 
-/// Only ends a search that would go on for ever: no check may fail because a machine is slow.
+/// Only stops an endless search: a slow machine must not fail the check.
 const CI_SECONDS: u64 = 600;
 
-/// The longest time to show that the tree without a bug is clean from one starting seed.
+/// Time limit for verifying the unpatched tree from one starting seed.
 const CLEAN_SECONDS: u64 = 1200;
 
-/// How to look for bugs.
+/// Options for the planted-bug search.
 #[derive(clap::Args)]
 pub(crate) struct BugOptions {
-    /// Only these [default: all]
+    /// Bugs to search for [default: all]
     names: Vec<String>,
     /// Starting seeds for each bug
     #[arg(long, default_value_t = 5)]
     runs: u64,
-    /// Longest time for each starting seed
+    /// Time limit per starting seed
     #[arg(long, default_value_t = 60)]
     seconds: u64,
-    /// Make the first run that was found smaller, for so many seconds at most [default: 30]
+    /// Shrink the first failing run for at most this many seconds [default: 30]
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "30")]
     shrink: Option<u64>,
-    /// What the starting seeds are made of [default: drawn and printed]
+    /// Base of the starting seeds [default: random, and printed]
     #[arg(long, value_name = "NUMBER")]
     from: Option<u64>,
 }
 
-/// Looks for every bug, or for those that are named; prints a markdown table.
+/// Searches for all bugs or the named ones, and prints a markdown table.
 ///
 /// # Errors
-/// When a bug was not found by its check from every starting seed, or the tree without one is not
-/// clean on the same seeds.
+/// Fails if a bug's check misses it from any starting seed, or the unpatched tree fails on the same
+/// seeds.
 pub(crate) fn bugs(root: &Path, options: &BugOptions) -> Result<()> {
     let mut bugs = planted(root, &options.names)?;
     bugs.retain(|bug| bug.check.is_some());
@@ -62,7 +62,7 @@ pub(crate) fn bugs(root: &Path, options: &BugOptions) -> Result<()> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
     let from = options.from.unwrap_or_else(|| u64::from(now.subsec_nanos()));
     println!("the starting seeds again: --from {from}");
-    // Far apart, so that no two runs look at the same seeds.
+    // Space the starts far apart, so that no two runs share seeds.
     let starts: Vec<u64> = (0..options.runs).map(|run| from + run * 1_000_000).collect();
     let scratch = Scratch::new(root)?;
     let clean = target_folder(root)?.join("hunt-without-a-bug");
@@ -73,7 +73,7 @@ pub(crate) fn bugs(root: &Path, options: &BugOptions) -> Result<()> {
     let (mut missed, mut looked_at) = (Vec::new(), BTreeMap::new());
     for (number, bug) in (1..).zip(&bugs) {
         println!("\n── {number}/{} {}", bugs.len(), bug.name);
-        // What is wrong with one bug says nothing of the others.
+        // A failure for one bug does not affect the others, so continue.
         match look_for(&scratch, bug, &starts, options, &mut looked_at) {
             Ok(row) => table.push_str(&row),
             Err(error) => missed.push(format!("{}: {error:#}", bug.name)),
@@ -90,7 +90,7 @@ pub(crate) fn bugs(root: &Path, options: &BugOptions) -> Result<()> {
     Ok(())
 }
 
-/// Looks for a few of the bugs, others each day: `day` is its number.
+/// Searches for a few bugs, selected by the day number `day`.
 ///
 /// # Errors
 /// As [`bugs`].
@@ -102,7 +102,7 @@ pub(crate) fn bugs_of_the_day(root: &Path, day: u64) -> Result<()> {
     bugs(root, &BugOptions { names, runs: 1, seconds: CI_SECONDS, shrink: None, from: None })
 }
 
-/// Gives the bug's row of the table. Notes how many seeds were looked at, by check and start.
+/// Returns the bug's table row. Records the number of seeds searched, per check and starting seed.
 fn look_for(
     scratch: &Scratch,
     bug: &Bug,
@@ -117,11 +117,11 @@ fn look_for(
     let seeds = if check.starts_with("happens:") { HAPPENS_SEED_COUNT } else { u64::MAX };
     let (mut seconds, mut shrunk, mut others) = (Vec::new(), String::new(), BTreeMap::new());
     for start in starts {
-        // The first find is made smaller; that tells enough.
+        // Shrinking the first failing run is enough.
         let shrink = options.shrink.filter(|_| shrunk.is_empty()).unwrap_or(0);
         let found = hunt(&binary, check, *start, seeds, options.seconds, shrink)?;
         println!("  from {start}: {}", found["detail"]);
-        // Whatever fails in a run of the clean tree is wrong.
+        // No check at all may fail in a run of the unpatched tree.
         let clean = if is_of_many { check } else { "any" };
         let most = looked_at.entry((clean.to_owned(), *start)).or_default();
         *most = found["seeds"].as_u64().context("'seeds' is missing")?.max(*most);
@@ -145,7 +145,7 @@ fn look_for(
     Ok(format!("| {} | {check} | {count} | {median:.1} | {shrunk} | {others} |\n", bug.name))
 }
 
-/// Searches `seeds` from `start` on, and gives what the program printed.
+/// Searches `seeds` seeds from `start` and returns the program's output.
 fn hunt(
     binary: &Path,
     check: &str,
@@ -159,17 +159,16 @@ fn hunt(
     command.args(["--seconds", &seconds.to_string(), "--shrink-seconds", &shrink.to_string()]);
     let mut output = tempfile::tempfile()?;
     let mut guard = Guard::spawn(command.stdout(output.try_clone()?))?;
-    // A bug may keep a server from ever returning; then the process is ended.
+    // A bug may hang a server, in which case the process is killed.
     guard.wait(Duration::from_secs(seconds + shrink + 60)).context("the search")?;
     output.rewind()?;
     serde_json::from_reader(output).context("reading what the search found")
 }
 
-/// Plants a bug, finds it, makes the run that shows it smaller, and opens the page that shows the
-/// moment in which a rule is broken.
+/// Plants a bug, finds it, shrinks the failing run, and opens the viewer at the rule violation.
 ///
 /// # Errors
-/// When there is no such bug, the simulator is not who must find it, or does not.
+/// Fails if the bug does not exist, is not meant for the simulator, or is not found.
 pub(crate) fn show_bug(root: &Path, name: &str, is_opened: bool) -> Result<()> {
     let bug = planted(root, &[name.to_owned()])?.remove(0);
     let check = bug.check.as_deref().unwrap_or("happens:");
@@ -189,7 +188,7 @@ pub(crate) fn show_bug(root: &Path, name: &str, is_opened: bool) -> Result<()> {
     println!("the page: {}", page.display());
     if is_opened {
         let opener = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
-        // Where there is no screen, the path is all that can be given.
+        // Ignore failure: without a display, the printed path has to do.
         drop(Command::new(opener).arg(&page).stderr(Stdio::null()).status());
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! A certificate for servers on this machine, and the CA that has signed it, made anew each time.
+//! Generates a fresh CA and a certificate for local servers.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,9 +8,9 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, KeyUsagePurpose,
 };
 
-/// Files in PEM.
+/// Paths of the PEM files.
 pub(crate) struct Certificate {
-    /// Whom clients have to trust.
+    /// The CA certificate that clients must trust.
     pub(crate) authority: PathBuf,
     pub(crate) certificate: PathBuf,
     pub(crate) key: PathBuf,
@@ -19,7 +19,8 @@ pub(crate) struct Certificate {
 impl Certificate {
     pub(crate) fn make(folder: &Path) -> Result<Self> {
         let mut authority = CertificateParams::default();
-        // Another name than the server's, or OpenSSL takes that for its own issuer.
+        // The CA's name must differ from the server's, or OpenSSL treats the server certificate as
+        // self-signed.
         authority.distinguished_name.push(DnType::CommonName, "authority");
         authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         authority.key_usages = vec![KeyUsagePurpose::KeyCertSign];
@@ -27,7 +28,7 @@ impl Certificate {
         let key = KeyPair::generate()?;
         let mut server = CertificateParams::new(["127.0.0.1".to_owned()])?;
         server.distinguished_name.push(DnType::CommonName, "server");
-        // Python from 3.13 on demands it.
+        // Required by Python 3.13 and later.
         server.use_authority_key_identifier_extension = true;
         let server = server.signed_by(&key, &authority)?;
         let write = |name: &str, text: String| {

@@ -1,4 +1,4 @@
-//! Every check that must pass before a change moves on.
+//! The checks that every change must pass.
 
 use std::fs::File;
 use std::io::Seek as _;
@@ -17,14 +17,15 @@ use crate::processes::Guard;
 use crate::run::{Step, build_debug, cargo, need, run, run_steps};
 use crate::seed_demo::seed_demo;
 
-/// What the README tells newcomers to run.
+/// The README's commands for new users.
 const README_RUN: &str = "cargo run -- cluster -n 3 --data-dir data";
 const README_TEST: &str = "cargo test --workspace";
 
-/// Runs every check. Tests with real servers mostly wait, so [`background_checks`] run beside them.
+/// Runs every check. Tests with real servers mostly wait, so [`background_checks`] run
+/// concurrently.
 ///
 /// # Errors
-/// What failed.
+/// Returns the error of the failed check.
 pub(crate) fn ci(root: &Path) -> Result<()> {
     need("etcdctl", "etcd-client")?;
     need("chromium", "chromium")?;
@@ -41,7 +42,7 @@ pub(crate) fn ci(root: &Path) -> Result<()> {
     let foreground = run_steps(vec![
         Step::new(format!("the README's test command, with PROPTEST_RNG_SEED={day}"), || {
             let mut test = cargo(root);
-            // Otherwise nobody would look for what the usual cases do not show.
+            // Vary the seed daily, so that property tests explore new cases.
             test.env("PROPTEST_RNG_SEED", day.to_string());
             run(test.args(README_TEST.split(' ').skip(1)))
         }),
@@ -64,10 +65,10 @@ pub(crate) fn ci(root: &Path) -> Result<()> {
     ])
 }
 
-/// The work that only needs CPU time, and has no time limit.
+/// Runs the CPU-bound checks that have no time limit.
 ///
 /// # Errors
-/// What failed first.
+/// Returns the first failure.
 pub(crate) fn background_checks(root: &Path) -> Result<()> {
     let cargo = |arguments: &str| {
         run(cargo(root).args(arguments.split(' ')).env("RUSTDOCFLAGS", "-D warnings"))
@@ -82,7 +83,7 @@ pub(crate) fn background_checks(root: &Path) -> Result<()> {
     ])
 }
 
-/// A process that runs [`background_checks`] at the lowest priority, and what it prints.
+/// A process that runs [`background_checks`] at the lowest priority, and its output.
 struct Background {
     process: Guard,
     log: File,
@@ -107,7 +108,7 @@ impl Background {
     }
 }
 
-/// The README shows the two commands that the checks run.
+/// Checks that the README contains the two commands that CI runs.
 fn readme(root: &Path) -> Result<()> {
     let text = std::fs::read_to_string(root.join("README.md")).context("reading README.md")?;
     for command in [README_RUN, README_TEST] {
@@ -116,11 +117,11 @@ fn readme(root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Text in which a merge was left half done passes every other check.
+/// Rejects conflict markers, which in text files pass every other check.
 fn no_conflict_markers(root: &Path) -> Result<()> {
     let mut git = Command::new("git");
     git.args(["-c", "safe.directory=*", "grep", "-InE", "^(<{7}|>{7}) "]).current_dir(root);
-    // It exits with 1 when it finds nothing.
+    // `git grep` exits with 1 if nothing matches.
     let found = git.output().context("starting git")?;
     let text = String::from_utf8_lossy(&found.stdout);
     ensure!(found.status.code() == Some(1), "{text}{}", String::from_utf8_lossy(&found.stderr));

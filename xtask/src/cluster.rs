@@ -1,8 +1,8 @@
-//! A cluster of `kvraft server` processes on this machine, which come and go one by one. It may be
-//! of etcd's instead, to compare the two: whose program it is, its file's name says.
+//! A local cluster of `kvraft server` processes that can be started and stopped individually. For
+//! comparisons it can run etcd instead, which is detected from the binary's file name.
 //!
-//! Each server has a log of its own, whose end is shown when something was waited for in vain. No
-//! server outlives its [`Cluster`].
+//! Each server has its own log, whose tail is shown when a wait times out. No server outlives its
+//! [`Cluster`].
 
 use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
@@ -17,16 +17,16 @@ use crate::certificate::Certificate;
 use crate::processes::Guard;
 use crate::run::{output, signal, wait_for};
 
-/// How long a cluster may take to start, to elect, or to agree.
+/// Timeout for a cluster to start, elect a leader or converge.
 pub(crate) const WAIT_TIME_MAX: Duration = Duration::from_secs(20);
 
-/// Servers that a cluster begins with: the first so many.
+/// The number of initial members. They come first in the server list.
 const FOUNDER_COUNT: usize = 3;
 
-/// Lines of a log that are shown when something was waited for in vain.
+/// The number of log lines shown when a wait times out.
 const LOG_LINE_COUNT: usize = 12;
 
-/// Who may do everything in a cluster that asks for a password.
+/// Name and password of the root user when authentication is enabled.
 pub(crate) const USER: (&str, &str) = ("root", "secret");
 
 /// A server, running or not.
@@ -41,7 +41,7 @@ pub(crate) struct Server {
     running: Option<Guard>,
 }
 
-/// What the cluster says of one member.
+/// An entry of the member list.
 #[derive(Clone, Debug)]
 pub(crate) struct Member {
     /// In hexadecimal, as etcdctl takes it.
@@ -50,7 +50,7 @@ pub(crate) struct Member {
     pub(crate) is_learner: bool,
 }
 
-/// What a server says of itself.
+/// The status that a server reports.
 pub(crate) struct Status {
     pub(crate) leads: bool,
     /// Index of the last entry that it has applied.
@@ -59,22 +59,22 @@ pub(crate) struct Status {
 
 pub(crate) struct Cluster {
     binary: PathBuf,
-    /// More arguments for every server.
+    /// Extra arguments for every server.
     arguments: Vec<String>,
-    /// What the servers show to clients, if they speak TLS.
+    /// The certificate presented to clients, if TLS is enabled.
     pub(crate) certificate: Option<Certificate>,
     /// Whether clients need [`USER`].
     pub(crate) asks_password: bool,
-    /// Whether the data of the servers says who belongs to the cluster, from the beginning.
+    /// Whether the servers start from imported data, which already contains the membership.
     is_imported: bool,
     pub(crate) servers: Vec<Server>,
-    /// The servers that clients are told of.
+    /// Indexes of the servers that clients use as endpoints.
     pub(crate) known: Vec<usize>,
 }
 
 impl Cluster {
-    /// Starts three servers with their data in `folder`, and waits until they serve; `spare_count`
-    /// more have names and ports, and may join later.
+    /// Starts three servers with their data in `folder`, and waits until they are healthy. Reserves
+    /// names and ports for `spare_count` more, which may join later.
     pub(crate) fn start(
         binary: &Path,
         folder: &Path,
@@ -86,7 +86,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts servers whose clients need a password, and TLS if that is wanted.
+    /// Starts a cluster with password authentication and, optionally, TLS.
     pub(crate) fn start_locked(binary: &Path, folder: &Path, has_tls: bool) -> Result<Self> {
         let mut cluster = Self::new(binary, folder, 0, &[])?;
         if has_tls {
@@ -105,7 +105,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Three servers of kvraft that have the data of a snapshot, and do not run yet.
+    /// Imports a snapshot into three kvraft servers without starting them.
     pub(crate) fn import(binary: &Path, folder: &Path, snapshot: &Path) -> Result<Self> {
         let mut cluster = Self::new(binary, folder, 0, &[])?;
         cluster.is_imported = true;
@@ -161,7 +161,7 @@ impl Cluster {
         self.spawn(at, &["--initial-cluster-token", "xtask", "--initial-cluster", &founders])
     }
 
-    /// Names and addresses of the first servers, as flags want them.
+    /// Returns the value for `--initial-cluster`.
     fn founders(&self) -> String {
         let scheme = if self.is_etcd() { "http://" } else { "" };
         let member = |server: &Server| format!("{}={scheme}{}", server.name, server.peer);
@@ -202,7 +202,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Stops a founder, and starts it with another program, which the cluster uses from now on.
+    /// Restarts a founder with another binary, which the cluster uses from then on.
     pub(crate) fn restart_as(&mut self, at: usize, binary: &Path) -> Result<()> {
         self.end_with(at, "TERM")?;
         binary.clone_into(&mut self.binary);
@@ -215,14 +215,14 @@ impl Cluster {
         self.servers[at].running = None;
     }
 
-    /// Sends a server a signal, and waits until it has ended, in whatever way.
+    /// Sends a server a signal and waits until it exits, with any status.
     pub(crate) fn end_with(&mut self, at: usize, name: &str) -> Result<()> {
         let mut running = self.servers[at].running.take().context("the server does not run")?;
         signal(running.pid(), name)?;
         running.wait_for_end(WAIT_TIME_MAX).map(drop)
     }
 
-    /// Kills all servers at once, as a power loss does.
+    /// Kills all servers at once, to simulate a power loss.
     pub(crate) fn kill_all(&mut self) -> Result<()> {
         for server in self.servers.iter_mut().filter_map(|server| server.running.as_mut()) {
             server.child.kill()?;
@@ -231,7 +231,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Stops all servers as a person does.
+    /// Stops all servers gracefully with SIGTERM.
     pub(crate) fn stop(&mut self) -> Result<()> {
         for server in &mut self.servers {
             if let Some(mut running) = server.running.take() {
@@ -241,7 +241,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until a server has ended by itself.
+    /// Waits until a server exits on its own.
     pub(crate) fn wait_for_end(&mut self, at: usize) -> Result<()> {
         let running = self.servers[at].running.as_mut().context("the server does not run")?;
         let ended = running.wait(WAIT_TIME_MAX);
@@ -250,23 +250,23 @@ impl Cluster {
         Ok(())
     }
 
-    /// The process of a server.
+    /// Returns a server's process id.
     pub(crate) fn pid(&self, at: usize) -> Result<u32> {
         Ok(self.servers[at].running.as_ref().context("the server does not run")?.pid())
     }
 
-    /// The processes that run.
+    /// Returns the process ids of the running servers.
     pub(crate) fn pids(&self) -> Vec<u32> {
         self.servers.iter().filter_map(|server| Some(server.running.as_ref()?.pid())).collect()
     }
 
-    /// `host:port,host:port` of the servers that clients are told of.
+    /// Returns the known servers as `host:port,host:port`.
     pub(crate) fn endpoints(&self) -> String {
         let clients = self.known.iter().map(|at| self.servers[*at].client.as_str());
         clients.collect::<Vec<_>>().join(",")
     }
 
-    /// Gives a program the variables with which etcdctl is let in.
+    /// Sets etcdctl's environment variables for the CA and the credentials on `command`.
     pub(crate) fn let_in<'a>(&self, command: &'a mut Command) -> &'a mut Command {
         if let Some(files) = &self.certificate {
             command.env("ETCDCTL_CACERT", &files.authority);
@@ -282,7 +282,7 @@ impl Cluster {
         output(self.let_in(&mut etcdctl(&self.endpoints())).args(arguments))
     }
 
-    /// Runs `etcdctl`, and gives its JSON.
+    /// Runs `etcdctl` and parses its JSON output.
     pub(crate) fn ask(&self, arguments: &[&str]) -> Result<Value> {
         let text = self.etcdctl(&[arguments, &["-w", "json"]].concat())?;
         serde_json::from_str(&text).with_context(|| format!("not JSON: {text:?}"))
@@ -293,7 +293,7 @@ impl Cluster {
         output(Command::new(&self.binary).args(arguments).args(["--endpoints", &self.endpoints()]))
     }
 
-    /// What a server says of itself.
+    /// Queries a server's status.
     pub(crate) fn status(&self, at: usize) -> Result<Status> {
         let mut command = etcdctl(&self.servers[at].client);
         self.let_in(&mut command);
@@ -325,7 +325,7 @@ impl Cluster {
         })
     }
 
-    /// Who belongs to the cluster.
+    /// Lists the cluster's members.
     pub(crate) fn members(&self) -> Result<Vec<Member>> {
         let answer = self.ask(&["member", "list"])?;
         let member = |one: &Value| {
@@ -339,7 +339,7 @@ impl Cluster {
         list.iter().map(|one| member(one).context("a member without an id")).collect()
     }
 
-    /// Waits until a server is a member, as a voter or not.
+    /// Waits until a server is a member with the given learner status.
     pub(crate) fn member(&self, at: usize, is_learner: bool) -> Result<Member> {
         let found = wait_for("a member", WAIT_TIME_MAX, || {
             let members = self.members()?;
@@ -362,7 +362,7 @@ impl Cluster {
         })
     }
 
-    /// Adds the end of each log.
+    /// Adds the tail of each server's log to `error`.
     fn explain(&self, error: Error) -> Error {
         let end =
             |server: &Server| format!("{}'s log ends with\n{}", server.name, end_of(&server.log));
@@ -378,7 +378,7 @@ pub(crate) fn end_of(log: &Path) -> String {
     lines[lines.len().saturating_sub(LOG_LINE_COUNT)..].join("\n")
 }
 
-/// `etcdctl` over these endpoints.
+/// Builds an `etcdctl` command for these endpoints.
 pub(crate) fn etcdctl(endpoints: &str) -> Command {
     let mut command = Command::new("etcdctl");
     command.env("ETCDCTL_API", "3").arg(format!("--endpoints={endpoints}"));

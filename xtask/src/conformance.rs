@@ -1,6 +1,6 @@
-//! The shipped program under clients that others wrote: every answer is compared with what etcd
-//! answers. Then the same with servers that are killed, added and removed under load, and with a
-//! disk that forgets what was not synced.
+//! Tests the shipped binary with third-party clients and compares every response with etcd's. Also
+//! covers servers that are killed, added and removed under load, and a disk that loses unsynced
+//! writes.
 
 mod backups;
 mod clients;
@@ -37,46 +37,47 @@ const KILL_PAUSE_MAX: Duration = Duration::from_millis(500);
 /// Longest pause between writes while members change.
 const CHANGE_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// What is written before a power loss: a whole segment of the journal, 64 MiB, and so little more
-/// that nothing done later to its directory can have made the new segment's name durable.
+/// Bytes written before a power loss: one full journal segment of 64 MiB, plus a margin so small
+/// that no later directory operation can have made the new segment's name durable.
 const SEGMENT_SIZE_BYTES: usize = (64 + 4) * 1024 * 1024;
 
-/// How long that may take on a slow machine.
+/// Timeout for writing `SEGMENT_SIZE_BYTES` on a slow machine.
 const SEGMENT_TIME_MAX: Duration = Duration::from_secs(120);
 
-/// Which checks, and of what.
+/// The checks to run and the binaries to test.
 #[derive(Default, clap::Args)]
 pub(crate) struct ConformanceOptions {
     /// Only checks whose name contains one of these [default: all]
     names: Vec<String>,
-    /// This kvraft instead of a released build
+    /// Use this kvraft binary instead of a release build
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
     /// The kvraft to upgrade from [default: a build of the oldest supported commit]
     #[arg(long, value_name = "FILE")]
     older: Option<PathBuf>,
-    /// Other etcdctl programs to use, too
+    /// Additional etcdctl binaries to test with
     #[arg(long, value_name = "PROGRAM")]
     etcdctl: Vec<PathBuf>,
-    /// Without the upgrade, etcd's programs and tests, Kubernetes, Patroni, and clients for Node and Java
+    /// Skip the upgrade, etcd's programs and tests, Kubernetes, Patroni, and the Node and Java
+    /// clients
     #[arg(long)]
     quick: bool,
-    /// Run the tests that were written for etcd with etcd 3.7, too
+    /// Also run the tests written for etcd against etcd 3.7
     #[arg(long)]
     beside_etcd: bool,
 }
 
 impl ConformanceOptions {
-    /// What every change is checked with.
+    /// The options that CI uses for every change.
     pub(crate) fn quick(binary: PathBuf) -> Self {
         Self { quick: true, binary: Some(binary), ..Self::default() }
     }
 }
 
-/// Runs the checks that are wanted.
+/// Runs the selected checks.
 ///
 /// # Errors
-/// The first check that failed, or the program that is missing.
+/// Returns the first failed check, or names a missing program.
 pub(crate) fn conformance(root: &Path, options: &ConformanceOptions) -> Result<()> {
     need("etcdctl", "etcd-client")?;
     let go = Go::find(root)?;
@@ -122,7 +123,7 @@ pub(crate) fn conformance(root: &Path, options: &ConformanceOptions) -> Result<(
     run_steps(steps)
 }
 
-/// Clusters under what happens to servers.
+/// Returns the checks for basic commands, restarts, crashes and membership changes.
 fn own_steps(binary: &Path) -> Vec<Step<'_>> {
     vec![
         Step::new("the README's cluster stops cleanly and starts again", || readme_cluster(binary)),
@@ -141,7 +142,7 @@ fn own_steps(binary: &Path) -> Vec<Step<'_>> {
     ]
 }
 
-/// What `etcdctl` prints. `find` gives the program when it is needed.
+/// Returns the checks of `etcdctl` output. `find` locates the binary lazily.
 fn etcdctl_steps<'a>(
     binary: &'a Path,
     servers: &'a [PathBuf],
@@ -189,7 +190,7 @@ fn readme_cluster(binary: &Path) -> Result<()> {
     };
     let mut cluster = start()?;
     output(etcdctl(&endpoints).args(["put", "greeting", "hello"]))?;
-    // Longer than it gives its servers before it kills them.
+    // Wait longer than `kvraft cluster` does before it kills its servers.
     cluster.stop("INT", WAIT_TIME_MAX * 2)?;
     let mut cluster = start()?;
     let found = output(etcdctl(&endpoints).args(["get", "greeting"]))?;
@@ -197,7 +198,7 @@ fn readme_cluster(binary: &Path) -> Result<()> {
     cluster.stop("INT", WAIT_TIME_MAX * 2)
 }
 
-/// Kills the leader, has it back, and kills the next; in the end all servers at once.
+/// Kills and restarts two successive leaders, then all servers at once.
 fn kills(binary: &Path, cluster: &mut Cluster) -> Result<()> {
     let written = Load::run(binary, cluster, &[Writer::Etcdctl(10); 4], |cluster, load| {
         for _ in 0..2 {
@@ -217,7 +218,8 @@ fn kills(binary: &Path, cluster: &mut Cluster) -> Result<()> {
     all_there(cluster, &written)
 }
 
-/// Three servers become five, then three, then three others: the leader leaves first.
+/// Grows from three servers to five, shrinks to three, and replaces the last founder. The leader is
+/// removed first.
 fn grow_and_shrink(binary: &Path, cluster: &mut Cluster) -> Result<()> {
     let writers = [Writer::Kvraft, Writer::Kvraft, Writer::Etcdctl(10)];
     let written = Load::run(binary, cluster, &writers, |cluster, load| {
@@ -255,7 +257,7 @@ fn shrink(cluster: &mut Cluster, load: &Load, at: usize) -> Result<()> {
     load.wait_for_more(200)
 }
 
-/// Kills all servers in mid-load. What they had not synced lived in their processes only.
+/// Kills all servers under load. Unsynced writes exist only in process memory and are lost.
 fn power_loss(binary: &Path, cluster: &mut Cluster) -> Result<()> {
     let (small, large) = (Writer::Etcdctl(100), Writer::Etcdctl(1 << 20));
     let written = Load::run(binary, cluster, &[small, small, small, large, large], |all, load| {

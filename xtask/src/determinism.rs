@@ -1,4 +1,4 @@
-//! One seed gives one run, whatever builds it and however many threads run beside it.
+//! Checks that a seed produces the same run regardless of build profile and thread count.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,14 +9,14 @@ use serde_json::Value;
 use crate::planted::Scratch;
 use crate::run::{build_debug, output};
 
-/// Runs the same seeds in a debug build on one thread and in a release build on three, and demands
-/// the same fingerprint of everything that happened.
+/// Runs the same seeds in a debug build on one thread and a release build on three, and requires
+/// equal trace hashes.
 ///
-/// The release build is `kvraft-hunt`: it holds little besides the simulator, and the check of
-/// planted bugs builds it anyway.
+/// The release build is `kvraft-hunt`, which contains little besides the simulator and is built for
+/// the planted bugs anyway.
 ///
 /// # Errors
-/// When they differ, or a run breaks a rule.
+/// Fails if the hashes differ or a run violates a rule.
 pub(crate) fn determinism(root: &Path) -> Result<()> {
     let kvraft = build_debug(root)?;
     let debug = trace_hash(&kvraft, &["sim", "--seeds", "0..30", "--json", "--jobs", "1"])?;
@@ -27,7 +27,7 @@ pub(crate) fn determinism(root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The hash of all runs together.
+/// Returns the combined hash of all runs.
 fn trace_hash(program: &Path, arguments: &[&str]) -> Result<String> {
     let told: Value = serde_json::from_str(&output(Command::new(program).args(arguments))?)?;
     Ok(told["trace_hash"].as_str().context("the program tells the trace hash")?.to_owned())

@@ -1,5 +1,5 @@
-//! Records the run of `kvraft sim --example`: a failure that the program itself cannot make, since
-//! it takes a planted bug. Its plan is beside it, and says what it shows.
+//! Records the run for `kvraft sim --example`. The shipped binary cannot produce this failure,
+//! because it needs a planted bug. The plan next to the recording describes the scenario.
 
 use std::path::Path;
 use std::process::Command;
@@ -11,18 +11,18 @@ use serde_json::Value;
 use crate::planted::{Scratch, planted};
 use crate::run::output;
 
-/// The plan, and the run that is made of it.
+/// The plan and its recording.
 const PLAN: &str = "crates/cli/src/sim_cmd/example/two-leaders.plan";
 const RUN: &str = "crates/cli/src/sim_cmd/example/two-leaders.run";
 
-/// What is wrong in it, and the check that says so.
+/// The planted bug and the check that detects it.
 const BUG: &str = "majority-of-an-even-number";
 const CHECK: &str = "one-leader-per-term";
 
-/// Plants the bug in a copy of the tree, and records the run there.
+/// Plants the bug in a copy of the tree and records the run there.
 ///
 /// # Errors
-/// When the run no longer breaks the rule.
+/// Fails if the run no longer violates the rule.
 pub(crate) fn example(root: &Path) -> Result<()> {
     let bug = planted(root, &[BUG.to_owned()])?.remove(0);
     let scratch = Scratch::new(root)?;

@@ -1,7 +1,7 @@
-//! Clients that write while something happens to a cluster, and what must hold of their writes.
+//! Writers that run while a cluster is disrupted, and the checks on their writes.
 //!
-//! A write that is not acknowledged is made again with the same value. So each key has one right
-//! value, and a key without an acknowledgement may be there or not.
+//! An unacknowledged write is retried with the same value. Each key thus has one correct value, and
+//! an unacknowledged key may or may not exist.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -17,12 +17,12 @@ use crate::cluster::{Cluster, WAIT_TIME_MAX, etcdctl};
 use crate::processes::Guard;
 use crate::run::wait_for;
 
-/// A client that writes one key after the other.
+/// A client that writes keys sequentially.
 #[derive(Clone, Copy)]
 pub(crate) enum Writer {
     /// `kvraft client`, one process for all keys.
     Kvraft,
-    /// `etcdctl`, a process for each key, with values of so many bytes.
+    /// `etcdctl`, one process per key, with the given value size in bytes.
     Etcdctl(usize),
 }
 
@@ -33,7 +33,7 @@ pub(crate) struct Write {
     at: Instant,
 }
 
-/// What the writers share.
+/// State shared by the writers.
 #[derive(Default)]
 pub(crate) struct Load {
     stop: AtomicBool,
@@ -41,19 +41,19 @@ pub(crate) struct Load {
 }
 
 impl Load {
-    /// Lets `writers` write to `cluster` while `work` changes it; gives what was acknowledged.
+    /// Runs `writers` against `cluster` while `work` changes it. Returns the acknowledged writes.
     pub(crate) fn run(
         binary: &Path,
         cluster: &mut Cluster,
         writers: &[Writer],
         work: impl FnOnce(&mut Cluster, &Self) -> Result<()>,
     ) -> Result<Vec<Write>> {
-        // All servers, past and future.
+        // Include removed servers and those that join later.
         let servers: Vec<usize> = (0..cluster.servers.len()).collect();
         Self::run_through(&servers, binary, cluster, writers, work)
     }
 
-    /// As [`Load::run`], but the writers know only these servers.
+    /// Like [`Load::run`], but the writers connect only to `servers`.
     pub(crate) fn run_through(
         servers: &[usize],
         binary: &Path,
@@ -84,13 +84,13 @@ impl Load {
         Ok(load.written.into_inner().expect("writers do not panic"))
     }
 
-    /// Keys and bytes that are acknowledged.
+    /// Returns the number of acknowledged keys and bytes.
     pub(crate) fn done(&self) -> (usize, usize) {
         let written = self.written.lock().expect("writers do not panic");
         (written.len(), written.iter().map(|write| write.size_bytes).sum())
     }
 
-    /// Waits until so many more keys are acknowledged.
+    /// Waits until `count` more keys are acknowledged.
     pub(crate) fn wait_for_more(&self, count: usize) -> Result<()> {
         let wanted = self.done().0 + count;
         wait_for("acknowledged writes", WAIT_TIME_MAX, || {
@@ -104,7 +104,7 @@ impl Load {
         self.stop.load(Ordering::Relaxed)
     }
 
-    /// Writes one key after the other, each until it is acknowledged.
+    /// Writes keys sequentially, retrying each until it is acknowledged.
     fn write(
         &self,
         writer: usize,
@@ -129,7 +129,7 @@ impl Load {
     }
 
     fn kvraft(&self, binary: &Path, endpoints: &str, writer: usize) -> Result<()> {
-        // Errors come in order with results when both go the same way.
+        // Merge stderr into stdout to keep errors and results in order.
         let mut command = Command::new("sh");
         command.args(["-c", "exec \"$0\" client --endpoints \"$1\" 2>&1"]).arg(binary);
         command.arg(endpoints).stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -150,11 +150,11 @@ impl Load {
 
     fn etcdctl(&self, endpoints: &str, writer: usize, size_bytes: usize) -> Result<()> {
         self.write(writer, size_bytes, |key, value| {
-            // A short patience: nobody answers once all servers are gone.
+            // Use a short timeout, because no response arrives once all servers are down.
             let mut command = etcdctl(endpoints);
             command.args(["--command-timeout=2s", "put", key]).stdin(Stdio::piped());
             let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
-            // When etcdctl ends early it says so by its exit code.
+            // Ignore write errors: an early exit of etcdctl shows in its exit code.
             drop(child.stdin.take().context("a pipe")?.write_all(value.as_bytes()));
             let output = child.wait_with_output()?;
             Ok(output.status.success() && output.stdout.starts_with(b"OK"))
@@ -166,22 +166,22 @@ fn key(writer: usize, number: usize) -> String {
     format!("load/{writer}/{number:06}")
 }
 
-/// The one value that is ever written at a key.
+/// The only value that is ever written to `key`.
 fn value(key: &str, size_bytes: usize) -> String {
     let mut value = key.repeat(size_bytes.div_ceil(key.len()));
     value.truncate(size_bytes);
     value
 }
 
-/// The longest time without an acknowledgement, whoever got them.
+/// Returns the longest gap between acknowledgements, across all writers.
 pub(crate) fn longest_pause(written: &[Write]) -> Result<Duration> {
     let mut times: Vec<Instant> = written.iter().map(|write| write.at).collect();
     times.sort_unstable();
     times.windows(2).map(|pair| pair[1] - pair[0]).max().context("hardly anything was written")
 }
 
-/// Demands that writes never paused for longer than `pause_max`, that everything acknowledged is
-/// there, and that all servers have the same.
+/// Checks that writes never paused longer than `pause_max`, that every acknowledged write exists,
+/// and that all servers have the same state.
 pub(crate) fn check(cluster: &Cluster, written: &[Write], pause_max: Duration) -> Result<()> {
     let pause = longest_pause(written)?;
     println!("{} writes, the longest pause between two {pause:.1?}", written.len());
@@ -189,14 +189,14 @@ pub(crate) fn check(cluster: &Cluster, written: &[Write], pause_max: Duration) -
     all_there(cluster, written)
 }
 
-/// Demands that everything acknowledged is there, and that all servers have the same.
+/// Checks that every acknowledged write exists and that all servers have the same state.
 pub(crate) fn all_there(cluster: &Cluster, written: &[Write]) -> Result<()> {
     let mut by_writer: BTreeMap<&str, Vec<&Write>> = BTreeMap::new();
     for write in written {
         let (prefix, _) = write.key.rsplit_once('/').context("a key names its writer")?;
         by_writer.entry(prefix).or_default().push(write);
     }
-    // One writer after the other: an answer with all of it would be too large.
+    // Read per writer, because a single response would be too large.
     for (prefix, written) in by_writer {
         let printed = cluster.etcdctl(&["get", "--prefix", &format!("{prefix}/")])?;
         let mut lines = printed.lines();

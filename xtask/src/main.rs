@@ -1,4 +1,4 @@
-//! `cargo xtask`: what a maintainer runs. A step that cannot do its work fails; none is skipped.
+//! `cargo xtask`: maintainer commands. A step that cannot run fails instead of being skipped.
 
 mod bench;
 mod bugs;
@@ -30,19 +30,19 @@ use conformance::ConformanceOptions;
 #[derive(Parser)]
 #[command(name = "cargo xtask")]
 enum Job {
-    /// Every check that must pass before a change moves on
+    /// Run every check that a change must pass
     Ci,
-    /// What `ci` runs in the background: the simulator's release build, clippy and rustdoc
+    /// Run the background part of `ci`: the simulator's release build, clippy and rustdoc
     CiBackground,
-    /// The program under etcd's clients and Kubernetes, with servers killed, added and removed, and
-    /// its pages in a browser
+    /// Test with etcd's clients and Kubernetes while servers are killed, added and removed, and
+    /// test the viewer in a browser
     Conformance(ConformanceOptions),
-    /// The same seeds in a debug build on one thread and in a release build on three: the same runs
+    /// Check that seeds give identical runs in debug on one thread and in release on three
     Determinism,
-    /// Each bug of bugs/*.patch, in a copy of the tree, must be found by the check that it names
+    /// Plant each of bugs/*.patch in a copy of the tree; the check that it names must find it
     Bugs(BugOptions),
-    /// Plants a bug of bugs/*.patch in a copy of the tree, finds it, makes the run that shows it
-    /// smaller, and opens the page at the moment in which a rule is broken
+    /// Plant one of bugs/*.patch in a copy of the tree, find it, shrink the failing run, and open
+    /// the viewer at the violation
     ShowBug {
         /// The patch's name
         name: String,
@@ -50,40 +50,40 @@ enum Job {
         #[arg(long)]
         no_open: bool,
     },
-    /// Records the run of `kvraft sim --example` anew, with the bug that it takes
+    /// Record the run for `kvraft sim --example` again, with its planted bug
     Example,
-    /// Every order of events in small groups, within bounds
+    /// Explore every event order in small clusters, within bounds
     ModelCheck {
-        /// Longest time for each search
+        /// Time limit per search
         #[arg(long, default_value_t = 3600)]
         seconds: u64,
-        /// Instead, each bug of bugs/*.patch that has a line "model:" must be found
+        /// Instead, find each bug of bugs/*.patch that has a "model:" line
         #[arg(long)]
         planted: bool,
     },
-    /// Builds the Debian package, installs it into a folder, and starts the server as its unit does
+    /// Build the Debian package, install it into a directory, and start the server as its unit does
     Packages {
         /// Package this program instead of building one
         #[arg(long, value_name = "FILE")]
         binary: Option<PathBuf>,
     },
-    /// KVRaft (Go)'s example from beginning to end: its logs and a page stay in target/seed-demo
+    /// Run KVRaft (Go)'s example end to end; writes logs and a page to target/seed-demo
     SeedDemo,
-    /// etcd, kvraft and servers that do nothing, side by side: a markdown table
+    /// Compare etcd, kvraft and no-op servers in a markdown table
     BenchEtcd(BenchOptions),
-    /// What watchers get and what they cost writers, beside etcd
+    /// Compare watch throughput and its cost to writers with etcd
     BenchWatchers(WatchersOptions),
-    /// Speed, memory, idle CPU and the time of a start, by the number of keys, beside etcd
+    /// Compare throughput, memory, idle CPU and startup time with etcd, by key count
     BenchGrowth(GrowthOptions),
-    /// What a compaction does to the latency of puts
+    /// Measure the effect of compaction on put latency
     BenchCompaction(CompactionOptions),
-    /// How long writes pause when leaders are killed, or stopped without closing connections
+    /// Measure the write pause when leaders are killed, or stopped without closing connections
     FailOver {
-        /// How many leaders
+        /// Number of leaders to fail
         #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..))]
         count: u16,
     },
-    /// A follower misses many keys and comes back: what that does to the latency of writes
+    /// Measure write latency while a follower catches up on many keys
     Rejoin(RejoinOptions),
 }
 

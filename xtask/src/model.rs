@@ -1,5 +1,5 @@
-//! Every order of events in small groups, within bounds: `crates/raft-model` does the work. A
-//! checker that has never found anything may be blind, so that planted bugs are looked for, too.
+//! Runs `crates/raft-model`, which explores every event order in small clusters, within bounds.
+//! Also searches for planted bugs, to show that the checker can find violations.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,13 +9,13 @@ use anyhow::{Context, Result, ensure};
 use crate::planted::{Scratch, planted};
 use crate::run::{cargo, run};
 
-/// The exit code of `raft-model` when a rule was broken.
+/// The exit code of `raft-model` for a rule violation.
 const BROKEN: i32 = 100;
 
-/// Runs the large searches, each for `seconds` at most.
+/// Runs the large searches, each for at most `seconds`.
 ///
 /// # Errors
-/// When a rule is broken or a search is not exhausted in time.
+/// Fails if a rule is violated or a search does not finish in time.
 pub(crate) fn model_check(root: &Path, seconds: u64) -> Result<()> {
     for list in ["small", "large"] {
         let mut command = cargo(root);
@@ -25,10 +25,11 @@ pub(crate) fn model_check(root: &Path, seconds: u64) -> Result<()> {
     Ok(())
 }
 
-/// Plants each bug with a line `model:` and demands that this rule breaks, and none without a bug.
+/// Plants each bug that has a `model:` line and requires a violation of that rule. The unpatched
+/// tree must violate none.
 ///
 /// # Errors
-/// When a bug was not found by the rule that it names.
+/// Fails if a bug is not found by the rule that it names.
 pub(crate) fn model_check_planted(root: &Path) -> Result<()> {
     let scratch = Scratch::new(root)?;
     let found = broken_rule(&scratch)?;
@@ -42,7 +43,7 @@ pub(crate) fn model_check_planted(root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Builds the copy and searches it until the first rule breaks.
+/// Builds the copy, runs the search, and returns the first violated rule.
 fn broken_rule(scratch: &Scratch) -> Result<Option<String>> {
     let mut command = Command::new(scratch.build("kvraft-raft-model", "raft-model")?);
     let output = command.args(["--list", "hunt"]).output().context("starting the search")?;

@@ -1,6 +1,7 @@
-//! The Debian package: built, installed into a folder, started as its unit starts it, and removed.
+//! Builds the Debian package, installs it into a directory, starts it as its unit does, and purges
+//! it.
 //!
-//! Why a folder: an installation into the system would start a server there.
+//! A system-wide installation is avoided because it would start a server on the host.
 
 use std::fs;
 use std::os::unix::net::UnixDatagram;
@@ -16,10 +17,10 @@ use crate::run::{need, output, run};
 
 const WAIT_TIME_MAX: Duration = Duration::from_secs(120);
 
-/// Checks `packaging/debian` and `packaging/kvraft.service` with this program.
+/// Checks `packaging/debian` and `packaging/kvraft.service` with this binary.
 ///
 /// # Errors
-/// What does not work.
+/// Returns the first failure.
 pub(crate) fn packages(root: &Path, kvraft: &Path) -> Result<()> {
     need("dpkg-deb", "dpkg")?;
     need("objdump", "binutils")?;
@@ -46,7 +47,7 @@ pub(crate) fn packages(root: &Path, kvraft: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A folder in the place of `/`.
+/// A directory that stands in for `/`.
 struct System {
     root: PathBuf,
 }
@@ -65,7 +66,8 @@ impl System {
         self.root.join(absolute.trim_start_matches('/'))
     }
 
-    /// The package's scripts run outside of the folder, and are told of it by `DPKG_ROOT`.
+    /// Runs `dpkg`. The package's scripts run without a chroot and find the directory in
+    /// `DPKG_ROOT`.
     fn dpkg(&self, action: &[&str], package: &Path) -> Result<()> {
         let mut dpkg = Command::new("dpkg");
         dpkg.arg(format!("--root={}", self.root.display()))

@@ -1,7 +1,7 @@
-//! Planted bugs: `bugs/*.patch`, what is written above their diffs, and the copy of the tree that
-//! they go into. The tree itself is never touched.
+//! Planted bugs: the patches in `bugs/*.patch`, their headers, and the copy of the tree that they
+//! are applied to. The tree itself is never modified.
 //!
-//! Why: a simulator that finds nothing shows something only if it would have found something.
+//! A clean simulator run is evidence only if the simulator is known to find bugs.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -38,7 +38,7 @@ impl Bug {
     }
 }
 
-/// All planted bugs, or those that are named.
+/// Returns all planted bugs, or the named ones.
 pub(crate) fn planted(root: &Path, names: &[String]) -> Result<Vec<Bug>> {
     let mut paths = Vec::new();
     for entry in fs::read_dir(root.join("bugs")).context("reading bugs")? {
@@ -53,7 +53,7 @@ pub(crate) fn planted(root: &Path, names: &[String]) -> Result<Vec<Bug>> {
     Ok(bugs)
 }
 
-/// A copy of the tree in the target folder. It shares the libraries that were built for the tree.
+/// A copy of the tree in the target directory. It reuses the tree's compiled dependencies.
 pub(crate) struct Scratch {
     root: PathBuf,
     folder: PathBuf,
@@ -61,7 +61,7 @@ pub(crate) struct Scratch {
 }
 
 impl Scratch {
-    /// Makes the copy, equal to the tree.
+    /// Creates the copy and synchronizes it with the tree.
     pub(crate) fn new(root: &Path) -> Result<Self> {
         let target = target_folder(root)?;
         let scratch = Self { root: root.to_path_buf(), folder: target.join("planted"), target };
@@ -69,11 +69,12 @@ impl Scratch {
         Ok(scratch)
     }
 
-    /// Makes the copy equal to the tracked files, writing only what differs: builds stay short.
+    /// Synchronizes the copy with the tracked files. Writes only changed files, to keep rebuilds
+    /// short.
     pub(crate) fn restore(&self) -> Result<()> {
         let git = ["-c", "safe.directory=*", "ls-files", "-z"];
         let listing = output(Command::new("git").args(git).current_dir(&self.root))?;
-        // What is no longer in the tree would still be compiled: then the copy begins anew.
+        // Start over if a file has left the tree, because its copy would still be compiled.
         let files = self.folder.join("FILES");
         let copied = fs::read_to_string(&files).unwrap_or_default();
         let paths: BTreeSet<&str> = listing.split_terminator('\0').collect();
@@ -93,21 +94,21 @@ impl Scratch {
         Ok(())
     }
 
-    /// Makes the copy equal to the tree with this bug.
+    /// Resets the copy and applies this bug's patch.
     pub(crate) fn plant(&self, bug: &Bug) -> Result<()> {
         self.restore()?;
         let mut command = Command::new("git");
         command.arg("apply").arg(&bug.patch).current_dir(&self.folder);
-        // The copy lies inside the repository; without the ceiling git would look for the files
+        // The copy is inside the repository. Without the ceiling, git would resolve the paths
         // there.
         output(command.env("GIT_CEILING_DIRECTORIES", &self.target)).map(drop)
     }
 
-    /// Builds a program of the copy and gives its path. Until the next build, it is this one.
+    /// Builds a binary from the copy and returns its path. The next build overwrites it.
     pub(crate) fn build(&self, package: &str, binary: &str) -> Result<PathBuf> {
         let mut command = cargo(&self.folder);
         command.args(["build", "--quiet", "--release", "--locked", "--package", package]);
-        // Each bug is a build of some crates, again and again.
+        // Build incrementally, because each bug recompiles a few crates.
         run(command.env("CARGO_INCREMENTAL", "1").env("CARGO_TARGET_DIR", &self.target))?;
         Ok(self.target.join("release").join(binary))
     }
@@ -117,7 +118,7 @@ impl Scratch {
 mod tests {
     use crate::run::{output, workspace_root};
 
-    /// Code that moved under a patch is seen at once.
+    /// Detects code changes that break a patch.
     #[test]
     fn every_patch_applies_and_says_who_must_find_it() {
         let root = workspace_root();

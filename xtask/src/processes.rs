@@ -1,4 +1,4 @@
-//! Processes that end with their owner, and what they have used.
+//! Child processes that are killed on drop, and their resource usage.
 
 use std::fs;
 use std::io::Read as _;
@@ -19,12 +19,12 @@ pub(crate) struct Guard {
 }
 
 impl Guard {
-    /// Starts `command` with its output thrown away.
+    /// Starts `command` and discards its output.
     pub(crate) fn quiet(command: &mut Command) -> Result<Self> {
         Self::spawn(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()))
     }
 
-    /// Starts `command` with whatever output it was given.
+    /// Starts `command` without changing its standard streams.
     pub(crate) fn spawn(command: &mut Command) -> Result<Self> {
         let name = command.get_program().to_string_lossy().into_owned();
         Ok(Self { child: command.spawn().with_context(|| format!("starting {name}"))? })
@@ -34,27 +34,27 @@ impl Guard {
         self.child.id()
     }
 
-    /// Waits until the process has ended by itself, in whatever way.
+    /// Waits until the process exits, with any status.
     pub(crate) fn wait_for_end(&mut self, patience: Duration) -> Result<ExitStatus> {
         wait_for("the end of a process", patience, || {
             self.child.try_wait()?.context("the process still runs")
         })
     }
 
-    /// Waits until the process has ended by itself, cleanly.
+    /// Waits until the process exits successfully.
     pub(crate) fn wait(&mut self, patience: Duration) -> Result<()> {
         let status = self.wait_for_end(patience)?;
         ensure!(status.success(), "the process ended with {status}");
         Ok(())
     }
 
-    /// Sends `signal` and waits for a clean end.
+    /// Sends the signal `name` and waits for a successful exit.
     pub(crate) fn stop(&mut self, name: &str, patience: Duration) -> Result<()> {
         signal(self.pid(), name)?;
         self.wait(patience).with_context(|| format!("after SIG{name}"))
     }
 
-    /// Interrupts the process, and gives what it printed. Its output is a pipe.
+    /// Sends SIGINT and returns the process's stdout, which must be piped.
     pub(crate) fn interrupt(mut self) -> Result<String> {
         signal(self.pid(), "INT")?;
         let mut text = String::new();
@@ -66,13 +66,13 @@ impl Guard {
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        // Already ended is as good as ended now: the outcome makes no difference.
+        // Ignore errors: the process may have exited already.
         drop(self.child.kill());
         drop(self.child.wait());
     }
 }
 
-/// Processor time in microseconds that a process has used so far, and its resident memory in KiB.
+/// Returns a process's CPU time in microseconds and its resident memory in KiB.
 pub(crate) fn usage(pid: u32) -> Result<(u64, u64)> {
     let read = |file| fs::read_to_string(format!("/proc/{pid}/{file}"));
     let stat = read("stat").with_context(|| format!("process {pid} is gone"))?;
@@ -80,7 +80,7 @@ pub(crate) fn usage(pid: u32) -> Result<(u64, u64)> {
 }
 
 fn parse_usage(stat: &str, status: &str) -> Option<(u64, u64)> {
-    // The second field, the name, may hold blanks and brackets: count from behind it.
+    // The second field, the name, may contain spaces and parentheses, so count from its end.
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
     let ticks: u64 = fields.get(11)?.parse::<u64>().ok()? + fields.get(12)?.parse::<u64>().ok()?;
     let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;

@@ -1,4 +1,4 @@
-//! Running other programs, and steps that are named and timed.
+//! Helpers for running other programs and named, timed steps.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,9 +8,9 @@ use anyhow::{Context, Result, ensure};
 
 /// One step of a longer job.
 pub(crate) struct Step<'a> {
-    /// What the step shows when it passes.
+    /// The property that the step verifies.
     pub(crate) name: String,
-    /// Does the work, or says why it could not.
+    /// The function that runs the step.
     pub(crate) work: Box<dyn FnOnce() -> Result<()> + 'a>,
 }
 
@@ -49,7 +49,7 @@ const PACKAGE_VARIABLES: [&str; 6] = [
     "CARGO_PKG_VERSION_PRE",
 ];
 
-/// The cargo that runs this tool, at work in `root`.
+/// Builds a command for the cargo that runs this tool, with `root` as its working directory.
 pub(crate) fn cargo(root: &Path) -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.current_dir(root);
@@ -61,7 +61,7 @@ pub(crate) fn cargo(root: &Path) -> Command {
     command
 }
 
-/// Runs `command` with its output shown. Fails when it does.
+/// Runs `command` with its output shown. Fails if the command fails.
 pub(crate) fn run(command: &mut Command) -> Result<()> {
     println!("$ {}", line(command));
     let status = command.status().with_context(|| format!("starting {}", line(command)))?;
@@ -69,7 +69,7 @@ pub(crate) fn run(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// Runs `command` and gives what it printed. Fails, with both outputs, when it does.
+/// Runs `command` and returns its stdout. On failure, the error includes stdout and stderr.
 pub(crate) fn output(command: &mut Command) -> Result<String> {
     let output = command.output().with_context(|| format!("starting {}", line(command)))?;
     let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -85,14 +85,14 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
     Ok(stdout)
 }
 
-/// Fails unless the command has failed, with this text in its error.
+/// Checks that a command failed with `text` in its error.
 pub(crate) fn expect_refusal(result: Result<String>, arguments: &[&str], text: &str) -> Result<()> {
     let error = result.err().with_context(|| format!("{arguments:?} is done"))?;
     ensure!(error.to_string().contains(text), "{arguments:?}: no {text:?} in: {error}");
     Ok(())
 }
 
-/// `command` as a reader would type it.
+/// Formats `command` as a command line.
 pub(crate) fn line(command: &Command) -> String {
     let name =
         Path::new(command.get_program()).file_name().unwrap_or_else(|| command.get_program());
@@ -104,7 +104,7 @@ pub(crate) fn line(command: &Command) -> String {
     line
 }
 
-/// Where cargo puts what it builds.
+/// Returns cargo's target directory.
 pub(crate) fn target_folder(root: &Path) -> Result<PathBuf> {
     let metadata = cargo_metadata::MetadataCommand::new()
         .manifest_path(root.join("Cargo.toml"))
@@ -114,14 +114,14 @@ pub(crate) fn target_folder(root: &Path) -> Result<PathBuf> {
     Ok(metadata.target_directory.into())
 }
 
-/// Builds `kvraft` with a profile and gives its path.
+/// Builds `kvraft` with a profile and returns its path.
 pub(crate) fn build_kvraft(root: &Path, profile: &str) -> Result<PathBuf> {
     run(cargo(root).args(["build", "--locked", "--package", "kvraft", "--profile", profile]))?;
     Ok(target_folder(root)?.join(profile).join("kvraft"))
 }
 
-/// The program as the tests use it. Why not `cargo build`: without the tests libraries have fewer
-/// features, and all of them would be built once more.
+/// Builds the binary that the tests use. `cargo build` would enable fewer features in the
+/// dependencies and so compile them all again.
 pub(crate) fn build_debug(root: &Path) -> Result<PathBuf> {
     run(cargo(root).args(["test", "--no-run", "--quiet", "--workspace", "--locked"]))?;
     let binary = target_folder(root)?.join("debug/kvraft");
@@ -148,7 +148,7 @@ pub(crate) fn workspace_root() -> PathBuf {
     xtask.parent().expect("xtask lies in the workspace").to_path_buf()
 }
 
-/// Asks again until `ask` gives something, for `patience` at most.
+/// Retries `ask` until it succeeds, for at most `patience`.
 pub(crate) fn wait_for<T>(
     what: &str,
     patience: Duration,

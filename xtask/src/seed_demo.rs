@@ -1,11 +1,11 @@
-//! The example of KVRaft (Go), from beginning to end: a tracing server, a coordinator, three
-//! servers, a client that puts and gets twenty keys, and the leader killed in the middle.
+//! Runs the example of KVRaft (Go) end to end: a tracing server, a coordinator, three servers, and
+//! a client that puts and gets twenty keys while the leader is killed.
 //!
-//! Why: to see the five programs together, and to have their logs and a page to look at.
+//! It shows the five programs working together, and leaves their logs and a viewer page.
 //!
 //! Invariants:
-//! - everything listens on free ports of loopback, and nothing outlives the demonstration;
-//! - what it leaves behind was checked: the clocks, Raft's rules, and what the client was told.
+//! - every process listens on free loopback ports, and none outlives the demo;
+//! - the output is checked: the clocks, Raft's rules, and the client's results.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -22,17 +22,17 @@ use crate::run::{line, output, run, target_folder, wait_for};
 /// How long a step may take on a busy machine.
 const WAIT_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// Servers, and operations of each kind.
+/// The number of servers, and of operations of each kind.
 const SERVER_COUNT: u16 = 3;
 const KEY_COUNT: usize = 20;
 
-/// The put in whose neighbourhood the leader dies.
+/// The put around which the leader is killed.
 const KILL_AT: usize = 13;
 
-/// Runs the demonstration; what it leaves is in `target/seed-demo`.
+/// Runs the demo and writes its output to `target/seed-demo`.
 ///
 /// # Errors
-/// What did not work, or does not hold.
+/// Returns the first failed step or check.
 pub(crate) fn seed_demo(root: &Path, binary: &Path) -> Result<()> {
     let folder = target_folder(root)?.join("seed-demo");
     if folder.exists() {
@@ -45,7 +45,7 @@ pub(crate) fn seed_demo(root: &Path, binary: &Path) -> Result<()> {
     demo.tell()
 }
 
-/// What each of the programs records, among other things.
+/// Tags that must appear in the trace.
 const TAGS: [&str; 9] = [
     "KvslibStart",
     "KvslibStop",
@@ -103,7 +103,7 @@ impl Demo {
             println!("kills the leader, process {}", killed.pid());
             drop(killed);
         })?;
-        // The tracing server last: it has everybody's last records then.
+        // Stop the tracing server last, so that it receives the final records of all others.
         for server in &mut servers {
             server.stop("INT", WAIT_TIME_MAX)?;
         }
@@ -111,7 +111,7 @@ impl Demo {
         tracing_server.stop("INT", WAIT_TIME_MAX)
     }
 
-    /// Starts a server that knows its coordinator, and where to listen.
+    /// Starts a server with the given coordinator and listen addresses.
     fn server(
         &self,
         server: u16,
@@ -136,7 +136,7 @@ impl Demo {
         Ok(port.parse()?)
     }
 
-    /// A client that waits for all servers, puts and gets; `kill` kills its leader in the middle.
+    /// Runs a client that waits for all servers, then puts and gets. Calls `kill` partway through.
     fn talk(&self, coordinator: &str, tracing: &str, kill: impl FnOnce()) -> Result<()> {
         let mut command = self.command(&["client", "--coord", coordinator, "--wait-for-all"]);
         command.args(["--tracing-server", tracing, "--ch-capacity", "1"]);

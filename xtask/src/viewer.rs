@@ -1,9 +1,9 @@
-//! The viewer in a real browser: Debian's Chromium, driven through DevTools.
+//! Tests the viewer in Debian's Chromium, driven through DevTools.
 //!
-//! Why: what a page shows and how fast it does can be told by a browser alone. What it decodes and
-//! derives is compared with the same derived here from the model, so that neither checks itself.
+//! Only a browser can verify what a page renders and how fast. The page's decoded and derived data
+//! is compared with an independent derivation from the model.
 //!
-//! Screenshots stay in `target/viewer/`, for people.
+//! Screenshots are saved in `target/viewer/` for manual review.
 
 mod browser;
 mod devtools;
@@ -30,7 +30,7 @@ use crate::run::{Step, need, output, run_steps, target_folder};
 /// Opens pages in Chromium and checks what they show.
 ///
 /// # Errors
-/// The first check that failed, or the program that is missing.
+/// Returns the first failed check, or names a missing program.
 pub(crate) fn viewer(root: &Path, binary: &Path) -> Result<()> {
     need("chromium", "chromium")?;
     let pictures = pictures(root)?;
@@ -49,7 +49,7 @@ pub(crate) fn viewer(root: &Path, binary: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Opens a run with a million events, and demands that it is fast and hides nothing rare.
+/// Opens a run with a million events, and checks that the viewer is fast and hides no rare event.
 ///
 /// # Errors
 /// As [`viewer`].
@@ -64,7 +64,7 @@ pub(crate) fn million_events(root: &Path, binary: &Path) -> Result<()> {
     browser.no_errors()
 }
 
-/// Where screenshots are kept.
+/// Creates and returns the screenshot directory.
 fn pictures(root: &Path) -> Result<PathBuf> {
     let pictures = target_folder(root)?.join("viewer");
     std::fs::create_dir_all(&pictures)?;
@@ -152,7 +152,7 @@ struct Pages {
     both: PathBuf,
 }
 
-/// A run with faults and elections, as the command records it, and with a violation in the middle.
+/// Records a run with faults and elections, and inserts a fake violation in the middle.
 fn recorded(binary: &Path, folder: &Path) -> Result<Run> {
     let page = folder.join("recorded.html");
     let page_text = page.to_str().context("a temporary folder has a name")?;
@@ -174,7 +174,7 @@ fn recorded(binary: &Path, folder: &Path) -> Result<Run> {
     Ok(run)
 }
 
-/// Where the second of the compared runs parts from the first.
+/// The event at which the compared runs diverge.
 const PARTING: usize = 700;
 
 fn write_pages(run: &Run, folder: &Path) -> Result<Pages> {
@@ -187,7 +187,7 @@ fn write_pages(run: &Run, folder: &Path) -> Result<Pages> {
     Ok(Pages { single, both })
 }
 
-/// Every event is decoded as it was written.
+/// Checks that every event is decoded as it was written.
 fn shows_the_run(browser: &Browser, run: &Run) -> Result<()> {
     let script = "const { run } = app.stage;
         return import('viewer/decode.js').then(({ fieldsOf, isReceive }) =>
@@ -210,7 +210,7 @@ fn shows_the_run(browser: &Browser, run: &Run) -> Result<()> {
     Ok(())
 }
 
-/// After every hundredth event every server's state and log is what its changes make of it.
+/// Compares every server's state and log with a replay of its changes, at every hundredth event.
 fn states(browser: &Browser, run: &Run) -> Result<()> {
     let script = "const { history } = app.stage; const event = arguments[0];
         return history.servers.flatMap((server, node) => server ? [node] : []).map((node) => {
@@ -272,7 +272,7 @@ fn filter(browser: &Browser, run: &Run) -> Result<()> {
     let expected = run.events.iter().filter(is_meant).count();
     let shown = browser.run("return app.stage.found.events.length")?;
     ensure!(shown == json!(expected) && 0 < expected, "{shown} of {expected} were found");
-    // Escape leaves the field; n and N go on and back, o shows nothing else.
+    // Escape leaves the field, n and N select the next and previous match, and o hides non-matches.
     browser.press("Escape")?;
     let before = browser.run("return app.stage.event")?;
     browser.keys("n")?;
@@ -290,9 +290,9 @@ fn filter(browser: &Browser, run: &Run) -> Result<()> {
     browser.run("app.search(''); return true").map(|_| ())
 }
 
-/// What a person does with a mouse leads where it should.
+/// Checks the mouse controls.
 fn mouse(browser: &Browser, run: &Run) -> Result<()> {
-    // An event of a server, close up, is selected by a click on it.
+    // A click selects a server's event when zoomed in.
     let is_meant = |event: &&Event| &*event.kind == "BecameLeader";
     let event = run.events.iter().position(|event| is_meant(&event)).context("somebody leads")?;
     let script = "app.go(arguments[0]); app.frame(); app.escape(); return true";
@@ -304,7 +304,7 @@ fn mouse(browser: &Browser, run: &Run) -> Result<()> {
     ensure!(there == json!([event, true]), "a click on event {event} selects {there}");
     let panel = browser.text("#panel")?;
     ensure!(panel.contains("BecameLeader") && panel.contains("before"), "the panel says: {panel}");
-    // The wheel zooms about the pointer, and a drag moves.
+    // The wheel zooms around the pointer, and dragging pans.
     let span = "return app.view.to - app.view.from";
     let number = |value: Value| value.as_f64().context("a number");
     let before = number(browser.run(span)?)?;
@@ -317,11 +317,11 @@ fn mouse(browser: &Browser, run: &Run) -> Result<()> {
     browser.mouse("mouseReleased", &to_the_left, &place[1])?;
     browser.settle()?;
     ensure!(from < number(browser.run("return app.view.from")?)?, "a drag moves");
-    // The strip below leads elsewhere.
+    // A click on the minimap moves the view.
     let from = number(browser.run("return app.view.from")?)?;
     browser.click(".minimap")?;
     ensure!(from != number(browser.run("return app.view.from")?)?, "the strip leads elsewhere");
-    // The moment is scrubbed and played.
+    // Scrub and play.
     browser.run(
         "app.whole(); const bar = document.querySelector('#scrub'); bar.value = 5000;
         bar.dispatchEvent(new Event('input')); return true",
@@ -338,7 +338,7 @@ fn mouse(browser: &Browser, run: &Run) -> Result<()> {
     browser.no_errors()
 }
 
-/// Where an event is in the window.
+/// Script that returns an event's window coordinates.
 const PLACE_OF_EVENT: &str = "const { painter, canvas, run, scroll } = app.stage;
     const box = canvas.getBoundingClientRect();
     const lane = painter.layout.byNode.get(run.node[arguments[0]]);
@@ -348,7 +348,7 @@ fn a_key(run: &Run) -> Result<&Arc<str>> {
     run.operations.iter().find_map(|one| one.keys.first()).context("a key")
 }
 
-/// Every operation on a key is listed, in the order in which they took effect.
+/// Checks that all operations on a key are listed in the order in which they took effect.
 fn key(browser: &Browser, run: &Run) -> Result<()> {
     let key = a_key(run)?;
     browser.keys("2")?;
@@ -373,7 +373,7 @@ fn keyboard(browser: &Browser) -> Result<()> {
         ensure!(browser.run_with(exists, &[json!(action)])? == json!(true), "{key}: {action}");
         let script = "document.body.dispatchEvent(new KeyboardEvent('keydown', { key: arguments[0],
             bubbles: true })); return true";
-        // Asking for the clipboard opens a question, which only a person answers.
+        // Skip clipboard access, which opens a permission prompt.
         if action != "copyLink" {
             browser.run_with(script, &[json!(key)])?;
         }
@@ -405,7 +405,7 @@ fn address(browser: &Browser, page: &Path) -> Result<()> {
 }
 
 fn table(browser: &Browser, run: &Run) -> Result<()> {
-    // What was searched for last need not match the violation.
+    // Clear the previous search, which may not match the violation.
     browser.run("app.search(''); return true")?;
     browser.keys("vt")?;
     browser.wait("return document.querySelector('table.events tr.selected') !== null")?;

@@ -1,14 +1,14 @@
-//! Which crate may depend on which.
+//! Enforces the dependency rules between crates.
 //!
-//! `raft`, `store` and `kv` can each be read, tested and replaced alone as long as they never meet.
-//! What is simulated is what ships as long as no core can reach a clock, a socket, a thread or
-//! randomness, not even through a library. Dependencies of tests are free.
+//! `raft`, `store` and `kv` must not depend on each other, so that each can be read, tested and
+//! replaced alone. No core crate may reach a clock, socket, thread or randomness, even through a
+//! library, so that the simulated code is the shipped code. Dev-dependencies are exempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use cargo_metadata::{DependencyKind, MetadataCommand};
 
-/// The cores, and what each may know of this workspace. All other crates may know any.
+/// The core crates and the workspace crates that each may depend on. Other crates are unrestricted.
 const CORES: [(&str, &[&str]); 10] = [
     ("base", &[]),
     ("bolt", &["base"]),
@@ -40,7 +40,7 @@ const EDGE_ONLY: [&str; 14] = [
     "tracing",
 ];
 
-/// Each package with those that are compiled into it directly.
+/// Maps each package to its direct normal dependencies.
 fn graph() -> BTreeMap<String, BTreeSet<String>> {
     let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/../Cargo.toml");
     let options = vec!["--locked".to_owned()];

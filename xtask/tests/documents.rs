@@ -1,4 +1,4 @@
-//! Links between documents lead to files and headings that are there.
+//! Checks that links between documents point to existing files and headings.
 
 use std::path::Path;
 use std::process::Command;
@@ -12,7 +12,7 @@ fn links_lead_somewhere() {
     assert!(listing.lines().any(|path| path == "README.md"), "git lists the documents: {listing}");
     let mut broken = Vec::new();
     for path in listing.lines() {
-        // What is deleted and not yet committed has no links.
+        // Treat a file with an uncommitted deletion as empty.
         let text = std::fs::read_to_string(root.join(path)).unwrap_or_default();
         for link in text.split("](").skip(1).filter_map(|rest| rest.split([')', ' ']).next()) {
             if !link.contains("://") && !leads_somewhere(&root.join(path), link) {
@@ -23,7 +23,7 @@ fn links_lead_somewhere() {
     assert!(broken.is_empty(), "{}", broken.join("\n"));
 }
 
-/// Whether the file exists that a link in `document` names, and has the heading.
+/// Whether the file and heading of a link in `document` exist.
 fn leads_somewhere(document: &Path, link: &str) -> bool {
     let (file, heading) = link.split_once('#').unwrap_or((link, ""));
     let target = match file {
@@ -37,7 +37,7 @@ fn leads_somewhere(document: &Path, link: &str) -> bool {
     text.lines().filter(|line| line.starts_with('#')).any(|line| anchor(line) == heading)
 }
 
-/// What a link calls a heading: GitHub drops the punctuation and joins the words.
+/// Returns a heading's anchor. GitHub drops the punctuation and joins the words with hyphens.
 fn anchor(line: &str) -> String {
     let words = line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
     words.chars().filter(|c| c.is_alphanumeric() || "-_".contains(*c)).collect()

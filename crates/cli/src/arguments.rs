@@ -1,7 +1,7 @@
-//! The command line, made into what the commands understand.
+//! Command-line parsing.
 //!
-//! Why: whoever comes from etcdctl writes `--endpoints` and `-w` before the command. Each command
-//! declares those of them that it has, so a flag before the command is moved behind it.
+//! etcdctl users write `--endpoints` and `-w` before the subcommand. Here each subcommand declares
+//! its own flags, so a leading flag is moved after the subcommand.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -16,7 +16,7 @@ use clap::{
 
 use crate::{Arguments, connection::Common};
 
-/// Reads this process' arguments. Ends it when they ask for help, or cannot be understood.
+/// Parses the process arguments. Exits on a help request or a usage error.
 pub(crate) fn parse() -> Arguments {
     let words = name_command(std::env::args_os().collect());
     let words = arrange(&Arguments::command(), words);
@@ -27,7 +27,7 @@ pub(crate) fn parse() -> Arguments {
     parsed.unwrap_or_else(|error| refuse(error, &words))
 }
 
-/// An empty variable is as none, as for etcdctl: files of variables often have such lines.
+/// Treats empty environment variables as unset, like etcdctl. Env files often have such lines.
 fn without_empty_variables(command: Command) -> Command {
     let is_empty = |arg: &Arg| {
         let value = arg.get_env().and_then(std::env::var_os);
@@ -38,7 +38,7 @@ fn without_empty_variables(command: Command) -> Command {
         .mut_subcommands(without_empty_variables)
 }
 
-/// A link that is called `etcd` stands for the command of that name.
+/// Inserts the `etcd` subcommand if the program is invoked through a link named `etcd`.
 fn name_command(mut words: Vec<OsString>) -> Vec<OsString> {
     let program = words.first().map(Path::new).and_then(Path::file_stem);
     if program == Some(OsStr::new("etcd")) {
@@ -47,8 +47,8 @@ fn name_command(mut words: Vec<OsString>) -> Vec<OsString> {
     words
 }
 
-/// Says what is wrong. clap counts what comes from the environment as typed, and would show it in
-/// the usage as if it were needed. Help is an error, too, and names the variables.
+/// Prints a usage error and exits. Parses again without the environment, because clap would show
+/// its values as required in the usage line. Help is printed as is, and lists the variables.
 fn refuse(error: clap::Error, words: &[OsString]) -> ! {
     if !error.use_stderr() {
         error.exit();
@@ -68,7 +68,7 @@ const OF_ETCDCTL: [(&str, &str); 7] = [
     ("version", "`kvraft --version` shows that of this program, and `kvraft status` the servers'"),
 ];
 
-/// For a command of etcdctl, clap would name one that begins with the same letters.
+/// Replaces clap's spelling suggestion with specific advice if the subcommand is one of etcdctl's.
 fn translated(mut error: clap::Error) -> clap::Error {
     if let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand)
         && let Some((_, advice)) = OF_ETCDCTL.iter().find(|(name, _)| name == word)
@@ -84,7 +84,7 @@ fn without_environment(command: Command) -> Command {
     command.mut_args(|arg| arg.env(Resettable::Reset)).mut_subcommands(without_environment)
 }
 
-/// Moves flags that stand before a command, or before a command's own command, behind it.
+/// Moves common flags that precede a subcommand or nested subcommand after it.
 fn arrange(program: &Command, words: Vec<OsString>) -> Vec<OsString> {
     let flags = common_flags();
     let mut words = words.into_iter().peekable();
@@ -101,13 +101,14 @@ fn arrange(program: &Command, words: Vec<OsString>) -> Vec<OsString> {
             moved.extend(words.next());
             moved.extend(words.next_if(|_| has_value_behind));
         } else {
-            // What is unknown is this word, and not the flags before it.
+            // Make clap report this word as unknown, not the flags before it.
             let is_flag = word.as_encoded_bytes().starts_with(b"-");
             arranged.extend(words.next_if(|_| !is_flag));
             break;
         }
     }
-    // Alone they would be called unknown, though it is the command that is missing.
+    // Without a subcommand, clap would report the flags as unknown instead of the missing
+    // subcommand.
     if command.get_name() != program.get_name() || words.peek().is_some() {
         arranged.extend(moved);
     }
@@ -115,12 +116,12 @@ fn arrange(program: &Command, words: Vec<OsString>) -> Vec<OsString> {
     arranged
 }
 
-/// What commands that talk to servers have in common.
+/// The flags shared by all client commands.
 fn common_flags() -> Command {
     Common::augment_args(Command::new("flags"))
 }
 
-/// Whether this is one of the flags; and if so, whether the next word is its value.
+/// Returns whether the next word is this flag's value, or `None` if `word` is not one of `flags`.
 fn find(flags: &Command, word: &OsStr) -> Option<bool> {
     let word = word.to_str()?;
     let (flag, has_value_within) = match word.strip_prefix("--") {
@@ -139,8 +140,8 @@ fn find(flags: &Command, word: &OsStr) -> Option<bool> {
     Some(flag.get_action().takes_values() && !has_value_within)
 }
 
-/// What clap says of a line that was typed at a prompt or read as a part of the input, in one line
-/// that also says what to do.
+/// Condenses a clap error to one line that includes the usage. Used for lines read at the prompt or
+/// from standard input.
 pub(crate) fn brief(error: &clap::Error) -> String {
     let text = error.to_string();
     let says = |line: &&str| !line.is_empty() && !line.starts_with("For more information");

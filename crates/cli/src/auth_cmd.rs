@@ -1,4 +1,4 @@
-//! `kvraft auth enable|disable|status`: whether clients have to say who they are.
+//! `kvraft auth enable|disable|status`: controls client authentication.
 
 pub(crate) mod answer;
 
@@ -9,10 +9,10 @@ use kvraft_client::{Client, Error, proto::etcdserverpb::AuthEnableResponse};
 use self::answer::{show, show_done};
 use crate::{connection::Common, json::plain};
 
-/// What servers say when `root` has yet to get the role of that name.
+/// The server's error when the user `root` lacks the role `root`.
 const ROOT_ROLE_IS_MISSING: &str = "etcdserver: root user does not have root role";
 
-/// Turn authentication on or off: with it, users do only what their roles permit
+/// Enable or disable authentication, which limits users to the permissions of their roles
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft user add root           asks for the password
@@ -25,15 +25,15 @@ pub(crate) struct AuthArgs {
 
 #[derive(Subcommand, Debug)]
 enum Action {
-    /// Turn authentication on; there must be a user root, who gets the role root if need be
+    /// Enable authentication; requires a user root, which is granted the role root if needed
     #[command(after_help = "Example:
   kvraft auth enable")]
     Enable(Common),
-    /// Turn authentication off: everybody may do everything
+    /// Disable authentication, giving every client full access
     #[command(after_help = "Example:
   kvraft --user root auth disable")]
     Disable(Common),
-    /// Show whether authentication is on, and the revision of users and roles
+    /// Show whether authentication is enabled, and the revision of users and roles
     #[command(after_help = "Example:
   kvraft auth status")]
     Status(Common),
@@ -63,7 +63,7 @@ pub(crate) async fn run(args: AuthArgs) -> Result<()> {
     }
 }
 
-/// Gives `root` its role before, if that is all that is missing.
+/// Enables authentication, first granting `root` its role if only that is missing.
 async fn enable(client: &Client) -> Result<AuthEnableResponse> {
     let auth = client.auth();
     match auth.enable().await {

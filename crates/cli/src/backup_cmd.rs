@@ -1,4 +1,4 @@
-//! `kvraft backup`: the state of a running cluster in one file, or all of its states in a folder.
+//! `kvraft backup`: saves a running cluster to a snapshot file, or continuously to a directory.
 
 mod continuous;
 
@@ -18,8 +18,8 @@ use crate::{
 
 /// Save the data of a running cluster to a file
 ///
-/// The file has the format of etcd's snapshots: `etcdutl snapshot restore` takes it, too. The leader
-/// is asked, or without one the first server that answers.
+/// The file is in etcd's snapshot format, so `etcdutl snapshot restore` also accepts it. It is
+/// taken from the leader or, if there is none, from the first server that responds.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft backup monday.db
@@ -28,18 +28,19 @@ use crate::{
   kvraft backup --continuous ./backups
   kvraft restore ./backups --at 2026-12-20T14:05:00Z --data-dir ./new")]
 pub(crate) struct BackupArgs {
-    /// Where to save it
+    /// Destination path
     file: PathBuf,
-    /// Run on, and save every change to a folder of this name, which can be restored to any revision
+    /// Keep running and save every change to a directory at this path, which can be restored to any
+    /// revision
     #[arg(long, conflicts_with = "overwrite")]
     continuous: bool,
-    /// How far back the folder goes; what is older is deleted
+    /// Retention period; older data is deleted
     #[arg(long, value_name = "TIME", default_value = "168h", value_parser = parse_duration, requires = "continuous")]
     keep: Duration,
-    /// How often everything is saved anew, so that a restore has fewer changes to read
+    /// Interval between full backups, which reduce the changes that a restore must replay
     #[arg(long, value_name = "TIME", default_value = "24h", value_parser = parse_duration, requires = "continuous")]
     base_every: Duration,
-    /// Replace the file if it is there
+    /// Overwrite the file if it exists
     #[arg(long)]
     overwrite: bool,
     #[command(flatten)]
@@ -51,7 +52,7 @@ pub(crate) async fn run(args: BackupArgs) -> Result<()> {
     if args.continuous {
         return continuous::run(&args).await;
     }
-    // A password is asked for while Ctrl-C still ends the process by itself.
+    // Prompt for the password before installing signal handlers, so that Ctrl-C still exits.
     args.connection.user.login()?;
     let mut stop = Stop::listen().and_hangup();
     let file = Unfinished::create(&args.file, args.overwrite)?;
@@ -61,7 +62,7 @@ pub(crate) async fn run(args: BackupArgs) -> Result<()> {
     };
     let (size, server) = tokio::select! {
         saved = args.connection.ask(save) => saved?,
-        // The unfinished file is removed.
+        // Dropping `file` removes the partial backup.
         signal = stop.asked() => bail!("{signal}: the backup was not finished"),
     };
     file.finish()?;
@@ -74,7 +75,7 @@ async fn save_from(client: &Client, endpoint: EndpointId, file: &dyn DiskFile) -
     let mut snapshot = client.snapshot(endpoint).await.context("asking for a backup")?;
     let (mut at, mut sum) = (0, Sha256::new());
     let mut bar = None;
-    // The last part is the sum of those before it.
+    // The last chunk is the checksum of all earlier chunks.
     let mut last = bytes::Bytes::new();
     while let Some(part) = snapshot.next().await.context("receiving the backup")? {
         sum.update(&last);
@@ -105,7 +106,7 @@ async fn find_server(client: &Client) -> Result<EndpointId> {
     for (endpoint, _) in client.endpoints() {
         match client.status(endpoint).await {
             Ok(_) => return Ok(endpoint),
-            // What a server says tells more than that another is away.
+            // A server's rejection is more informative than a connection error.
             Err(error) if refusal.is_none() || matches!(error, Error::Refused { .. }) => {
                 refusal = Some(error);
             }

@@ -1,7 +1,7 @@
-//! A backup on its way into its file.
+//! Writes backup files atomically.
 //!
-//! Invariants: the file has its name only when it is whole and on the disk, and takes no other's
-//! place unless that was asked for.
+//! Invariants: the file gets its final name only when it is complete and durable, and replaces an
+//! existing file only on request.
 
 use std::{
     fs::{self, File},
@@ -13,10 +13,10 @@ use indicatif::{HumanBytes, ProgressBar};
 use kvraft_base::{Disk as _, DiskFile};
 use kvraft_server::RealDisk;
 
-/// A SHA-256.
+/// Size of a SHA-256 digest.
 pub(crate) const SUM_SIZE_BYTES: usize = 32;
 
-/// A file that is not whole yet, under a name of its own.
+/// A partial file with a temporary name.
 pub(crate) struct Unfinished {
     wanted: PathBuf,
     part: PathBuf,
@@ -34,7 +34,7 @@ impl Unfinished {
         Ok(Self { wanted: wanted.into(), file, part, overwrites })
     }
 
-    /// Makes it durable, and gives it its name.
+    /// Syncs the file and renames it to its final name.
     pub(crate) fn finish(self) -> Result<()> {
         self.file.sync()?;
         refuse_existing(&self.wanted, self.overwrites)?;
@@ -48,7 +48,7 @@ impl Unfinished {
 
 impl Drop for Unfinished {
     fn drop(&mut self) {
-        // After `finish` it has another name.
+        // Does nothing after `finish`, which renames the file.
         drop(fs::remove_file(&self.part));
     }
 }
@@ -67,7 +67,7 @@ pub(crate) fn folder_of(path: &Path) -> &Path {
     path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."))
 }
 
-/// Opens a file to read it.
+/// Opens a file read-only.
 pub(crate) fn open(path: &Path) -> Result<Box<dyn DiskFile>> {
     let name = path.file_name().and_then(|name| name.to_str());
     let Some(name) = name else { bail!("{} is no name of a file", path.display()) };
@@ -82,13 +82,13 @@ pub(crate) fn advance(bar: &ProgressBar) -> impl FnMut(u64) -> bool {
     }
 }
 
-/// Shows how far something has come, if somebody looks.
+/// Creates a byte progress bar, visible only on a terminal.
 pub(crate) fn progress(what: &'static str, size: u64) -> ProgressBar {
     let template = "{msg} {bar:30} {bytes} of {total_bytes}, {bytes_per_sec}";
     crate::progress::bar(size, template).with_message(what)
 }
 
-/// A size for people.
+/// Formats a size in human-readable units.
 pub(crate) fn size_text(size: u64) -> String {
     HumanBytes(size).to_string()
 }
@@ -97,7 +97,7 @@ pub(crate) fn size_text(size: u64) -> String {
 mod tests {
     use super::*;
 
-    /// A finished backup could not take the place of a folder.
+    /// The final rename could not replace a directory.
     #[test]
     fn a_folder_is_refused_at_once() {
         let refused = Unfinished::create(&std::env::temp_dir(), true).err();

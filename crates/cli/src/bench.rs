@@ -1,14 +1,14 @@
 //! `kvraft bench`: a load generator for any etcd v3 endpoint.
 //!
-//! It sends each request once and as cheaply as it can, so that what is measured are the servers and
-//! not this program.
+//! Sends each request once and with minimal overhead, so that it measures the servers and not
+//! itself.
 //!
 //! Invariants:
-//! - at a rate, latency counts from the moment at which a request was due, not from when a busy
-//!   client came round to sending it;
-//! - a failed request is counted as an error and is in no percentile.
+//! - at a fixed rate, latency is measured from when a request was due, not from when a busy client
+//!   sent it;
+//! - a failed request counts as an error and is excluded from percentiles.
 //!
-//! What it lacks: histograms on disk, several machines, transactions.
+//! Not supported: histogram files, multiple machines, transactions.
 
 mod lease;
 mod load;
@@ -42,25 +42,25 @@ use crate::{
     user_args::ClientUser,
 };
 
-/// What a request does.
+/// The workload.
 #[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Operation {
     /// Write a random key, `key0000000000` and so on, and leave it there.
     Put,
     /// Read a random key.
     Range,
-    /// One or the other.
+    /// Mix reads and writes.
     Mixed,
-    /// Write random keys, while others watch them all.
+    /// Write random keys while watchers watch all of them.
     Watch,
     /// Grant leases, then keep them alive.
     Lease,
 }
 
-/// Measure how fast a cluster answers; kvraft's or etcd's
+/// Measure the throughput and latency of a kvraft or etcd cluster
 ///
-/// Without --rate each client sends its next request when the last one is answered. With it,
-/// requests are due at a fixed rate whether or not the servers keep up, and their latency counts
+/// Without --rate, each client sends its next request after the previous response. With it,
+/// requests are due at a fixed rate whether or not the servers keep up, and latency is measured
 /// from when they were due.
 #[derive(clap::Args, Clone, Debug)]
 #[command(after_help = "Examples:
@@ -71,10 +71,10 @@ pub(crate) enum Operation {
   kvraft bench watch --watchers 1000 --rate 1000
   kvraft bench lease --leases 100000 --clients 64")]
 pub(crate) struct BenchArgs {
-    /// What the requests do
+    /// The workload to run
     #[arg(value_enum)]
     operation: Operation,
-    /// Servers, host:port or https://host:port; connections are spread over them in turn
+    /// Servers, as host:port or https://host:port; connections are assigned round-robin
     #[arg(
         long,
         env = "KVRAFT_ENDPOINTS",
@@ -83,10 +83,10 @@ pub(crate) struct BenchArgs {
         default_value = "127.0.0.1:2379"
     )]
     endpoints: Vec<String>,
-    /// How many requests may be under way at once
+    /// Maximum number of requests in flight
     #[arg(long, value_name = "COUNT", default_value = "16")]
     clients: NonZeroU32,
-    /// How many connections they share [default: one per client, at most 16]
+    /// Number of connections that the clients share [default: one per client, at most 16]
     #[arg(long, value_name = "COUNT")]
     connections: Option<NonZeroU32>,
     /// How long to send requests
@@ -95,29 +95,29 @@ pub(crate) struct BenchArgs {
     /// Size of each value in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 256)]
     value_size: usize,
-    /// How many different keys
+    /// Number of distinct keys
     #[arg(long, value_name = "COUNT", default_value = "10000")]
     key_space: NonZeroU64,
-    /// Requests per second, of all clients together
+    /// Total requests per second across all clients
     #[arg(long, value_name = "COUNT")]
     rate: Option<NonZeroU32>,
-    /// How many of 100 requests read (for mixed)
+    /// Percentage of requests that are reads (for mixed)
     #[arg(long, value_name = "PERCENT", default_value_t = 50,
           value_parser = clap::value_parser!(u64).range(0..=100))]
     read_percent: u64,
-    /// How many watches there are, each of all keys (for watch)
+    /// Number of watches, each on all keys (for watch)
     #[arg(long, value_name = "COUNT", default_value = "100")]
     watchers: NonZeroU32,
-    /// How many streams they share (for watch) [default: one per connection]
+    /// Number of streams that the watches share (for watch) [default: one per connection]
     #[arg(long, value_name = "COUNT")]
     streams: Option<NonZeroU32>,
-    /// How many leases are granted (for lease)
+    /// Number of leases to grant (for lease)
     #[arg(long, value_name = "COUNT", default_value = "10000")]
     leases: NonZeroU32,
-    /// How reads are served: l is linearizable, s is serializable
+    /// Read consistency: l is linearizable, s is serializable
     #[arg(long, value_name = "KIND", default_value = "l", value_parser = ["l", "s"])]
     consistency: String,
-    /// How long a request may take before it counts as an error
+    /// Timeout after which a request counts as an error
     #[arg(
         long,
         alias = "timeout",
@@ -126,7 +126,7 @@ pub(crate) struct BenchArgs {
         default_value = "10s"
     )]
     command_timeout: Duration,
-    /// Decides the order of keys
+    /// Random seed for the order of keys
     #[arg(long, default_value_t = 1)]
     seed: u64,
     #[command(flatten)]
@@ -142,7 +142,7 @@ impl BenchArgs {
         self.connections.map_or_else(|| self.clients.get().min(16), NonZeroU32::get)
     }
 
-    /// How many of 100 requests read.
+    /// Percentage of requests that are reads.
     fn read_percent(&self) -> u64 {
         match self.operation {
             Operation::Put | Operation::Watch | Operation::Lease => 0,
@@ -152,7 +152,7 @@ impl BenchArgs {
     }
 }
 
-/// Measures and prints the report; an error if nothing succeeded.
+/// Runs the benchmark and prints the report. Fails if no request succeeded.
 pub(crate) async fn run(args: BenchArgs) -> Result<()> {
     let endpoints = reachable(&args).await?;
     let load = Arc::new(Load::new(
@@ -233,7 +233,8 @@ async fn prepare(args: &BenchArgs, load: &Arc<Load>, endpoints: &[Server]) -> Re
     }
 }
 
-/// Lets all clients run for the time; what they saw, and how many requests waited for a client.
+/// Runs all clients for the duration. Returns their tallies and the number of requests that waited
+/// for a free client.
 async fn measure(
     args: &BenchArgs,
     load: &Arc<Load>,

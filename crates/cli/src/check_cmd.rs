@@ -1,4 +1,4 @@
-//! `kvraft check`: is a recorded history linearizable?
+//! `kvraft check`: checks a recorded history for linearizability.
 
 pub(crate) mod explain;
 
@@ -11,7 +11,7 @@ use kvraft_sim::{History, Searched, history::OpName, judge};
 
 use crate::{connection::parse_duration, exit_codes::EXIT_VIOLATION};
 
-/// The search could not tell within its budget.
+/// The search was inconclusive within its budget.
 const EXIT_UNKNOWN: u8 = 3;
 
 /// Arguments of `kvraft check`.
@@ -34,11 +34,11 @@ const EXIT_UNKNOWN: u8 = 3;
 pub(crate) struct CheckArgs {
     /// The history, as JSON lines
     history: PathBuf,
-    /// Tries of an operation that the search may take, for each key if keys can be told apart
+    /// Maximum operations that the search may try, per key if keys can be checked independently
     #[arg(long, default_value_t = 5_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     steps_max: u64,
-    /// By how much the clocks that `at` comes from may differ, such as 50ms: what is nearer than that
-    /// may have overlapped [default: all times are of one clock]
+    /// Maximum skew between the clocks behind `at`, such as 50ms; operations closer than this may
+    /// have overlapped [default: all times come from one clock]
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     clock_error: Option<Duration>,
 }
@@ -76,7 +76,7 @@ pub(crate) fn run(args: &CheckArgs) -> Result<ExitCode> {
         );
     }
     match (&judgement.searched, &explained) {
-        // The sentence says the same, and without a Rust value in it.
+        // The explanation above covers this, without Rust debug output.
         (Searched::Violation(_), Some(_)) => println!("search: not linearizable"),
         (searched, _) => println!("search: {searched}"),
     }

@@ -1,7 +1,7 @@
-//! What `kvraft lock` and `kvraft elect` have in common: they wait for a name, and keep it for as
-//! long as they run.
+//! Code shared by `kvraft lock` and `kvraft elect`, which acquire a name and hold it while they
+//! run.
 //!
-//! Invariant: whatever ends these commands, but for a kill, the name is free at once.
+//! Invariant: the name is released immediately on any exit except a kill.
 
 use std::{convert::Infallible, future::pending, time::Duration};
 
@@ -15,20 +15,20 @@ use crate::{
     signals::Stop,
 };
 
-/// Whoever waits longer is told for whom.
+/// After this wait, the current holder is reported.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 
-/// For so long, no signal ends the release: systemd may send two kinds at once.
+/// Signals do not abort the release for this long, because systemd may send two at once.
 const RELEASE_TIME_MIN: Duration = Duration::from_secs(1);
 
-/// Does `work` with a lease. Returns what came of it, and whether the lease was ended.
+/// Runs `work` with a new lease. Returns its result, and the result of revoking the lease.
 pub(crate) async fn with_lease<T>(
     client: &Client,
     ttl_s: i64,
     work: impl AsyncFnOnce(&Lease, &mut Stop) -> Result<T>,
 ) -> Result<(T, Result<()>)> {
     let lease = client.lease(Duration::from_secs(ttl_s.unsigned_abs())).await?;
-    // Only now: until then Ctrl-C ends this process at once, even if no server answers.
+    // Install handlers only now, so that until here Ctrl-C exits even if no server responds.
     let mut stop = Stop::listen().and_hangup();
     let outcome = work(&lease, &mut stop).await;
     let gives_up = async {
@@ -52,7 +52,7 @@ pub(crate) async fn win<T>(
 ) -> Result<T> {
     let tell = async {
         tokio::time::sleep(SILENCE_MAX).await;
-        // A lock's holder is found as a leader is: both have the oldest key.
+        // A lock holder is found like an election leader: it has the oldest key.
         if let Ok(Some(first)) = client.election(name.to_vec()).leader().await
             && first.lease != lease.id()
         {
@@ -67,7 +67,7 @@ pub(crate) async fn win<T>(
     }
 }
 
-/// Prints the key that was won, and keeps it until a signal comes.
+/// Prints the acquired key and holds it until a signal arrives.
 pub(crate) async fn keep(
     client: &Client,
     lease: &Lease,

@@ -1,11 +1,11 @@
-//! `kvraft cluster`: several servers on this machine, each in a process of its own.
+//! `kvraft cluster`: runs several servers on this machine, each in its own process.
 //!
 //! Invariants:
-//! - the servers do not outlive this process: their standard input is a pipe from it, and they stop
-//!   when that closes, whatever ended this process;
-//! - a server that dies is reported, not restarted: how to start it again is on the screen;
-//! - a member that was removed is neither started again nor offered to be. With authentication,
-//!   nobody tells this process who was removed: it then says that this may be the reason of an end.
+//! - the servers do not outlive this process, however it ends: they stop when the pipe to their
+//!   standard input closes;
+//! - a server that dies is not restarted, but reported along with the command to restart it;
+//! - a removed member is neither restarted nor suggested for restart. With authentication, this
+//!   process cannot see removals, and reports removal as a possible cause of an exit.
 
 mod advice;
 mod child;
@@ -46,7 +46,7 @@ use crate::{connection::parse_service, panics, signals::Stop};
   kvraft cluster -n 3 --heartbeat-interval 3s --election-timeout 30s
   ETCDCTL_API=3 etcdctl --endpoints 127.0.0.1:2379,127.0.0.1:2381,127.0.0.1:2383 put k v")]
 pub(crate) struct ClusterArgs {
-    /// How many servers [default: 3, or as many as the data directory began with]
+    /// Number of servers [default: 3, or the initial size of the cluster in the data directory]
     #[arg(
         short = 'n',
         long,
@@ -55,50 +55,50 @@ pub(crate) struct ClusterArgs {
         value_parser = clap::value_parser!(u64).range(1..=7)
     )]
     servers: Option<u64>,
-    /// Keep data here, and continue from what is here [default: a temporary directory]
+    /// Keep data here, and resume from existing data [default: a temporary directory]
     #[arg(long)]
     data_dir: Option<PathBuf>,
     /// Client ports are this, +2, +4, …; peer ports +1, +3, …
     #[arg(long, default_value_t = 2379)]
     base_port: u16,
-    /// How servers log
+    /// Log format of the servers
     #[arg(long, value_enum, default_value_t = LogFormat::Text)]
     log_format: LogFormat,
-    /// How often a leader tells the others that it is there: 100ms, 3s, or a number of
-    /// milliseconds [default: 100ms]
+    /// Interval between the leader's heartbeats: 100ms, 3s, or a number of milliseconds [default:
+    /// 100ms]
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     heartbeat_interval: Option<Duration>,
-    /// How long a follower waits for a leader's sign before it campaigns [default: 1s]
+    /// How long a follower waits for the leader before starting an election [default: 1s]
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     election_timeout: Option<Duration>,
-    /// Record what the servers do at this tracing server
+    /// Send the servers' traces to this tracing server
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_service)]
     tracing_server: Option<String>,
-    /// Set any other key of the servers' configuration, as in limits.retained-entries=1000
+    /// Set any other server configuration key, such as limits.retained-entries=1000
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// Which events servers log: error, warn, info, debug, trace, or a filter
+    /// Log level of the servers: error, warn, info, debug, trace, or a filter
     #[arg(long, value_name = "FILTER", default_value = "info")]
     log_level: String,
-    /// Keep what each server is given in a ring of this size, for kvraft replay; or off
+    /// Record each server's inputs in a ring buffer of this size, for kvraft replay; or off
     /// [default: 64MiB]
     #[arg(long, value_name = "SIZE", value_parser = parse_size_or_off)]
     flight_recorder: Option<u64>,
-    /// DANGER, for tests: what was not fsynced is lost when a server is killed
+    /// DANGER, for tests: data that was not fsynced is lost when a server is killed
     #[arg(long)]
     volatile_disk: bool,
 }
 
-/// How logs look.
+/// The log format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum LogFormat {
-    /// For people
+    /// Human-readable text
     Text,
-    /// One JSON object a line
+    /// One JSON object per line
     Json,
 }
 
-/// One server, as the table shows it.
+/// One server of the local cluster.
 #[derive(Clone, Debug)]
 struct Member {
     number: u64,
@@ -109,7 +109,7 @@ struct Member {
 
 /// Runs until it is interrupted.
 pub(crate) async fn run(args: ClusterArgs) -> Result<ExitCode> {
-    // Before anything is started: an early Ctrl-C must not leave processes behind.
+    // Install handlers first: an early Ctrl-C must not leave processes behind.
     let mut stop = Stop::listen();
     panics::report();
     let screen = Screen::new(args.log_format == LogFormat::Json);
@@ -147,7 +147,7 @@ pub(crate) async fn run(args: ClusterArgs) -> Result<ExitCode> {
     outcome.map(|()| ExitCode::SUCCESS)
 }
 
-/// The servers that belong to the cluster, with ports that are free at this moment.
+/// Returns the remaining members, after checking that their ports are currently free.
 fn members(directory: &ClusterDirectory, base: u16) -> Result<Vec<Member>> {
     let numbers = (1..=directory.size()).filter(|number| !directory.is_removed(*number));
     let member = |number| {
@@ -171,7 +171,7 @@ fn members(directory: &ClusterDirectory, base: u16) -> Result<Vec<Member>> {
     Ok(members)
 }
 
-/// Where server `number` listens for clients and for peers, if there are such ports.
+/// The client and peer addresses of server `number`, or `None` if a port is out of range.
 fn addresses(base: u16, number: u64) -> Option<[SocketAddr; 2]> {
     let offset = u16::try_from(2 * (number - 1)).ok()?;
     let client = base.checked_add(offset).filter(|port| *port != 0)?;
@@ -179,7 +179,7 @@ fn addresses(base: u16, number: u64) -> Option<[SocketAddr; 2]> {
     Some([address(client), address(client.checked_add(1)?)])
 }
 
-/// Writes a server's configuration, anew at each start: ports may have changed.
+/// Writes a server's configuration. Called at each start, because ports may have changed.
 fn write_config(
     member: &Member,
     all: &[Member],
@@ -216,7 +216,7 @@ fn write_config(
     std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Starts the servers, tells about them, and stops them in the end.
+/// Starts the servers, monitors them, and finally stops them.
 async fn serve(
     members: &[Member],
     directory: &mut ClusterDirectory,
@@ -244,7 +244,7 @@ async fn serve(
     watched
 }
 
-/// Reports who dies and who comes back, until asked to stop.
+/// Reports servers that exit or restart, until a stop signal arrives.
 async fn watch_members(
     members: &[Member],
     directory: &mut ClusterDirectory,
@@ -321,7 +321,7 @@ async fn end_all(
     bail!("not stopped cleanly: {}", failed.join(", "))
 }
 
-/// What is said of a member that is none any more.
+/// The message for a removed member.
 fn removed(id: u64, members: &[Member]) -> String {
     match members.iter().find(|member| member.number == id) {
         Some(member) => format!(
@@ -333,5 +333,5 @@ fn removed(id: u64, members: &[Member]) -> String {
     }
 }
 
-/// A server that takes longer to flush than this has a problem that waiting does not solve.
+/// Shutdown timeout. A server that takes longer to flush is considered stuck.
 const STOP_TIME_MAX: Duration = Duration::from_secs(20);

@@ -1,4 +1,4 @@
-//! Files of settings, of programs whose flags win over them.
+//! Reads configuration files. Flags take precedence over them.
 
 use std::path::Path;
 
@@ -7,10 +7,10 @@ use serde::de::DeserializeOwned;
 
 use crate::tls_args::ServiceTls;
 
-/// Reads the file at `path`, or nothing: then every setting has its default.
+/// Reads the file at `path`, or returns the defaults if there is no path.
 ///
 /// # Errors
-/// Names the file, and what is wrong in it.
+/// Fails if the file is unreadable or invalid. The error names the file and the problem.
 pub(crate) fn read<T: DeserializeOwned + Default>(path: Option<&Path>) -> Result<T> {
     let Some(path) = path else { return Ok(T::default()) };
     parse(&read_text(path)?, path)
@@ -25,7 +25,7 @@ fn parse<T: DeserializeOwned>(text: &str, path: &Path) -> Result<T> {
     toml::from_str(text).with_context(|| format!("{name} is no configuration for this program"))
 }
 
-/// Reads the file of a program that may speak TLS: its settings, and its certificates.
+/// Like [`read`], but also returns the file's TLS settings.
 ///
 /// # Errors
 /// As [`read`].
@@ -40,7 +40,7 @@ pub(crate) fn read_secure<T: DeserializeOwned + Default>(
     let directory = path.parent().unwrap_or_else(|| Path::new(""));
     let count = keys.len();
     let tls = ServiceTls::take(&mut keys, directory).with_context(named)?;
-    // An error of the text itself says in which line it is.
+    // Parse the text again if possible, so that errors have line numbers.
     let settings = if keys.len() == count {
         parse(&text, path)?
     } else {

@@ -1,4 +1,4 @@
-//! What every command that talks to servers asks for.
+//! Connection flags and value parsers shared by client commands.
 
 use std::{convert::Infallible, future::pending, io::IsTerminal as _, sync::Once, time::Duration};
 
@@ -12,13 +12,13 @@ use crate::{
     user_args::ClientUser,
 };
 
-/// The server to ask if none is named.
+/// The default endpoint.
 const LOCAL: &str = "127.0.0.1:2379";
 
-/// How long a command may be silent before it says that no server answers.
+/// Delay before a command warns that no server responds.
 const SILENCE_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// What every command takes that prints an answer of the servers.
+/// Flags of every command that prints a server response.
 #[derive(clap::Args, Debug)]
 pub(crate) struct Common {
     #[command(flatten)]
@@ -27,10 +27,10 @@ pub(crate) struct Common {
     pub(crate) connection: Connection,
 }
 
-/// Where the servers are and how patient to be.
+/// Endpoints, timeouts and credentials.
 #[derive(clap::Args, Clone, Debug)]
 pub(crate) struct Connection {
-    /// Servers to ask, host:port or https://host:port, the first one first [default: 127.0.0.1:2379]
+    /// Servers to try in order, as host:port or https://host:port [default: 127.0.0.1:2379]
     #[arg(
         long,
         env = "KVRAFT_ENDPOINTS",
@@ -39,7 +39,7 @@ pub(crate) struct Connection {
         help_heading = "Connection"
     )]
     endpoints: Vec<String>,
-    /// Ask this coordinator who leads, and where the others are, instead of --endpoints
+    /// Discover the leader and the other servers through this coordinator instead of --endpoints
     #[arg(
         long,
         env = "KVRAFT_COORD",
@@ -48,10 +48,10 @@ pub(crate) struct Connection {
         help_heading = "Connection"
     )]
     coord: Option<String>,
-    /// How long making a connection may take [default: 1s]
+    /// Timeout for establishing a connection [default: 1s]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, help_heading = "Connection")]
     dial_timeout: Option<Duration>,
-    /// How long a command may take, with all attempts [default: 5s; at the prompt 1m]
+    /// Timeout for a command, including retries [default: 5s; at the prompt 1m]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, help_heading = "Connection")]
     command_timeout: Option<Duration>,
     #[command(flatten, next_help_heading = "Connection")]
@@ -72,12 +72,12 @@ impl Connection {
         Self { endpoints, coord, dial_timeout, command_timeout, tls, user }
     }
 
-    /// Of servers that a command names beside its own.
+    /// Creates settings for a second cluster that a command accesses.
     pub(crate) fn beside(endpoints: Vec<String>, tls: ClientTls, user: ClientUser) -> Self {
         Self { tls, ..Self::new(endpoints, None, None, None, user) }
     }
 
-    /// What was given, and what `other` says of the rest.
+    /// Fills unset values from `other`.
     pub(crate) fn or(self, other: Self) -> Self {
         let coord = self.coord().map(ToOwned::to_owned);
         let coord = coord.or_else(|| other.coord.filter(|_| self.endpoints.is_empty()));
@@ -88,7 +88,7 @@ impl Connection {
         Self { endpoints, coord, dial_timeout, command_timeout, tls: self.tls, user }
     }
 
-    /// The servers to ask.
+    /// The endpoints to connect to.
     pub(crate) fn endpoints(&self) -> Vec<String> {
         if self.endpoints.is_empty() {
             tell_of_etcdctl();
@@ -114,17 +114,18 @@ impl Connection {
         })
     }
 
-    /// What holds for clients of any server: whom to believe, and who asks.
+    /// Returns a builder with the endpoint-independent settings: TLS and credentials.
     pub(crate) fn settings(&self) -> Result<Builder> {
         self.user.apply(self.tls.apply(Client::builder()))
     }
 
-    /// A client for one command, that any etcd server understands.
+    /// Builds a client for one command, compatible with any etcd server.
     pub(crate) fn client(&self) -> Result<Client> {
         Ok(self.builder(Duration::from_secs(5))?.build()?)
     }
 
-    /// Carries out a command with such a client. When nobody could serve it, the error says why.
+    /// Runs `command` with a new client. Adds a diagnosis to the error if the cluster was
+    /// unavailable.
     pub(crate) async fn ask<T>(
         &self,
         command: impl AsyncFnOnce(&Client) -> Result<T>,
@@ -140,13 +141,13 @@ impl Connection {
         }
     }
 
-    /// A client of other servers than `--endpoints` names, with this command's other flags.
+    /// Builds a client for other endpoints, with this command's remaining flags.
     pub(crate) fn client_of(&self, endpoints: &[String]) -> Result<Client> {
         Ok(self.builder(Duration::from_secs(5))?.endpoints(endpoints).build()?)
     }
 
-    /// Settings of a client for a person who waits for a new leader. One that has a coordinator
-    /// must be connected, and not only built.
+    /// Returns a builder for interactive use, whose timeout outlasts an election. With a
+    /// coordinator, the caller must connect the client, not just build it.
     pub(crate) fn patient(&self) -> Result<Builder> {
         let builder = self.timed(self.command_timeout.unwrap_or(Duration::from_secs(60)))?;
         Ok(match self.coord() {
@@ -155,7 +156,7 @@ impl Connection {
         })
     }
 
-    /// Whether a coordinator says where the servers are.
+    /// Whether servers are discovered through a coordinator.
     pub(crate) fn has_coordinator(&self) -> bool {
         self.coord().is_some()
     }
@@ -165,19 +166,19 @@ impl Connection {
         let is_from = |variable, value: &str| std::env::var(variable).is_ok_and(|it| it == value);
         let names_servers =
             !self.endpoints.is_empty() && !is_from("KVRAFT_ENDPOINTS", &self.endpoints.join(","));
-        // What somebody types counts more than what the environment says.
+        // Flags take precedence over the environment.
         (!names_servers || !is_from("KVRAFT_COORD", coord)).then_some(coord)
     }
 }
 
-/// A list as people write it, with blanks behind its commas, or a comma at its end.
+/// Trims whitespace and drops empty entries, such as one after a trailing comma.
 pub(crate) fn addresses(written: &[String]) -> Vec<String> {
     let addresses = written.iter().map(|address| address.trim());
     addresses.filter(|address| !address.is_empty()).map(ToOwned::to_owned).collect()
 }
 
-/// Tells a person who has named servers for etcdctl that others are asked. Why they are not used: a
-/// script may run beside an etcd, and writes to kvraft today.
+/// Warns an interactive user that `ETCDCTL_ENDPOINTS` is ignored. Using it could redirect a script
+/// that runs next to an etcd and currently writes to kvraft.
 fn tell_of_etcdctl() {
     static ONCE: Once = Once::new();
     let others = std::env::var_os("ETCDCTL_ENDPOINTS").filter(|others| others != LOCAL);
@@ -190,7 +191,7 @@ fn tell_of_etcdctl() {
     }
 }
 
-/// Tells a person once if no server answers for a while. The command goes on trying.
+/// Warns an interactive user once if no server responds. The command keeps retrying.
 async fn tell_of_silence(client: &Client) -> Infallible {
     tokio::time::sleep(SILENCE_TIME_MAX).await;
     if std::io::stderr().is_terminal()
@@ -201,12 +202,12 @@ async fn tell_of_silence(client: &Client) -> Infallible {
     pending().await
 }
 
-/// Where servers are, the leader first, as their coordinator says; waits until there is one.
+/// Fetches the endpoints from the coordinator, leader first. Waits until there is a leader.
 fn endpoints_of(coord: &str, tls: &ClientTls, time_max: Duration) -> Result<Vec<String>> {
     let tls = tls.settings().unwrap_or_default();
     let name = format!("client-{}", std::process::id());
     let ask = tokio::time::timeout(time_max, kvraft_client::ask_leader_over(&tls, coord, &name));
-    // A command does nothing else meanwhile.
+    // Blocking is fine: the command has nothing else to do.
     let wait = || tokio::runtime::Handle::current().block_on(ask);
     let info = tokio::task::block_in_place(wait)
         .map_err(|_| anyhow::anyhow!("the coordinator {coord} names no leader in {time_max:?}"))?
@@ -214,8 +215,8 @@ fn endpoints_of(coord: &str, tls: &ClientTls, time_max: Duration) -> Result<Vec<
     Ok(info.endpoints)
 }
 
-/// Reads `1500ms`, `20s`, `5m`, as servers do, but not a bare number: etcdctl's times need a unit
-/// too, and whoever writes `5` means seconds as often as milliseconds. Not zero.
+/// Parses a nonzero duration such as `1500ms`, `20s` or `5m`. Unlike the server, and like etcdctl,
+/// it requires a unit, because `5` could mean seconds or milliseconds.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(format!("{text:?} has no unit: write {text}s or {text}ms"));
@@ -225,7 +226,7 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     if time.is_zero() { Err("must be greater than zero".to_owned()) } else { Ok(time) }
 }
 
-/// Reads the time of a lease, in seconds: a bare number, as etcdctl wants it, or a time with a unit.
+/// Parses a lease TTL into seconds: a bare number, as in etcdctl, or a duration with a unit.
 pub(crate) fn parse_ttl(text: &str) -> Result<i64, String> {
     let seconds = match text.parse() {
         Ok(seconds) => seconds,
@@ -237,7 +238,7 @@ pub(crate) fn parse_ttl(text: &str) -> Result<i64, String> {
     if 0 < seconds { Ok(seconds) } else { Err("must be greater than zero".to_owned()) }
 }
 
-/// Reads `host:port`, with or without `http://` before it; gives it without.
+/// Parses `host:port`, stripping an optional `http://`.
 pub(crate) fn parse_address(text: &str) -> Result<String, String> {
     let address = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
     match address.rsplit_once(':').map(|(host, port)| (host, port.parse::<u16>())) {
@@ -246,8 +247,7 @@ pub(crate) fn parse_address(text: &str) -> Result<String, String> {
     }
 }
 
-/// Reads the address of a coordinator or a tracing server, which speaks TLS if `https://` stands
-/// before it.
+/// Parses the address of a coordinator or tracing server. An `https://` prefix selects TLS.
 pub(crate) fn parse_service(text: &str) -> Result<String, String> {
     match text.strip_prefix("https://") {
         Some(address) => Ok(format!("https://{}", parse_address(address)?)),
@@ -255,20 +255,20 @@ pub(crate) fn parse_service(text: &str) -> Result<String, String> {
     }
 }
 
-/// Reads the address of a member and leaves out a scheme: whether there is TLS, its certificates
-/// say.
+/// Parses a member's address and strips the scheme. The member's certificates determine whether TLS
+/// is used.
 pub(crate) fn parse_member_address(text: &str) -> Result<String, String> {
     parse_address(text.strip_prefix("https://").unwrap_or(text))
 }
 
-/// Reads where clients reach a member, and keeps the scheme: they are told it as it is given.
+/// Parses a member's client address. Keeps the scheme, because it is advertised as given.
 pub(crate) fn parse_client_address(text: &str) -> Result<String, String> {
     let address = parse_member_address(text)?;
     let scheme = text.split_once("://").map(|(scheme, _)| format!("{scheme}://"));
     Ok(scheme.unwrap_or_default() + &address)
 }
 
-/// For a shell: unchanged when it has plain characters only.
+/// Quotes `text` for a shell, unless it has only safe characters.
 pub(crate) fn quote(text: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+:@%,=".contains(c);
     if !text.is_empty() && text.chars().all(plain) {

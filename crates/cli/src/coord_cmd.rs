@@ -1,4 +1,5 @@
-//! `kvraft coord`: gathers servers, watches them and hints, until a signal asks it to stop.
+//! `kvraft coord`: forms a cluster, monitors its servers and sends election hints, until a signal
+//! arrives.
 
 use std::{
     net::SocketAddr,
@@ -15,10 +16,10 @@ use crate::{config_file, connection::parse_service, panics, signals::Stop, tls_a
 
 /// Run a coordinator, which forms a cluster and speeds up elections
 ///
-/// Servers started with --coord join here and are told who belongs to the cluster once all have
-/// come. From then on their health is watched, clients are told who leads, and when the leader dies
-/// the server with the longest log is told so. It only hints: servers elect their leader by
-/// themselves, and go on without a coordinator.
+/// Servers started with --coord register here and receive the member list once all have joined. The
+/// coordinator then monitors their health and directs clients to the leader. When the leader fails,
+/// it notifies the server with the longest log. These are only hints: servers elect their own
+/// leader and keep working without a coordinator.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft coord --servers 3
@@ -26,19 +27,19 @@ use crate::{config_file, connection::parse_service, panics, signals::Stop, tls_a
   kvraft server --coord 127.0.0.1:23002      three times, each in a terminal of its own
   kvraft put --coord 127.0.0.1:23009 KEY VALUE")]
 pub(crate) struct CoordArgs {
-    /// Read the configuration from here
+    /// Read the configuration from this file
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Servers that make the cluster [default: 3]
+    /// Number of servers in the cluster [default: 3]
     #[arg(short = 'n', long = "servers", alias = "num-servers", value_name = "COUNT")]
     num_servers: Option<usize>,
-    /// Reports that may be missing in a row before a server is taken for dead [default: 3]
+    /// Consecutive reports that a server may miss before it is considered dead [default: 3]
     #[arg(long, value_name = "COUNT")]
     lost_msgs_thresh: Option<u32>,
-    /// Where to listen for servers [default: 127.0.0.1:23002]
+    /// Address to listen on for servers [default: 127.0.0.1:23002]
     #[arg(long, value_name = "ADDRESS", value_parser = parse_listen_address)]
     listen_servers: Option<SocketAddr>,
-    /// Where to listen for clients [default: 127.0.0.1:23009]
+    /// Address to listen on for clients [default: 127.0.0.1:23009]
     #[arg(
         long,
         alias = "listen-client",
@@ -46,17 +47,17 @@ pub(crate) struct CoordArgs {
         value_parser = parse_listen_address
     )]
     listen_clients: Option<SocketAddr>,
-    /// Record what it does at this tracing server
+    /// Send traces to this tracing server
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_service)]
     tracing_server: Option<String>,
     #[command(flatten, next_help_heading = "TLS")]
     tls: ServiceTls,
-    /// For tests: tell every server this often that its leader is dead, whether or not it is
+    /// For tests: report the leader as dead to every server at this interval, even if it is alive
     #[arg(long, value_name = "MILLISECONDS", hide = true)]
     lie_interval_ms: Option<u64>,
 }
 
-/// Runs until a signal; ends with 0 after a clean stop.
+/// Runs until a signal arrives. Exits with 0 after a clean stop.
 pub(crate) async fn run(args: CoordArgs) -> Result<ExitCode> {
     let (config, tls) = resolve(args)?;
     kvraft_server::start_logs(LogFormat::Text, "warn")?;
@@ -73,12 +74,12 @@ pub(crate) async fn run(args: CoordArgs) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Does not block if nobody reads it.
+/// Prints a line without blocking, even if standard output is not read.
 fn tell(line: &str) {
     kvraft_server::stdout().line(line);
 }
 
-/// Flags win over the file.
+/// Merges the flags and the configuration file. Flags take precedence.
 fn resolve(args: CoordArgs) -> Result<(CoordConfig, TlsSettings)> {
     let (mut config, tls) = config_file::read_secure::<CoordConfig>(args.config.as_deref())?;
     config.num_servers = args.num_servers.unwrap_or(config.num_servers);

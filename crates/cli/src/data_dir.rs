@@ -1,17 +1,16 @@
-//! Refuses folders that are no data directory, and finds the one that somebody meant who named the
-//! folder above it.
+//! Validates data directory arguments, and suggests the right path if a parent directory was given.
 //!
-//! Why: `kvraft cluster --data-dir data` puts a folder for each server into `data`, and the data
-//! directory into that.
+//! That mistake is easy: `kvraft cluster --data-dir data` creates a directory per server in `data`,
+//! with the data directory inside it.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-/// How far below a folder it is looked for.
+/// Maximum search depth.
 const DEPTH_MAX: u32 = 2;
 
-/// Refuses a folder that is no data directory, and names those below it, if there are some.
+/// Fails unless `folder` is a data directory. The error lists any data directories below it.
 pub(crate) fn refuse_other_folder(folder: &Path) -> Result<()> {
     refuse_folder_above(folder)?;
     let identity = kvraft_server::read_identity(folder)
@@ -25,7 +24,7 @@ pub(crate) fn refuse_other_folder(folder: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Refuses a folder that is no data directory, but has some below it, and names those.
+/// Fails if `folder` is not a data directory but contains some, and lists them.
 pub(crate) fn refuse_folder_above(folder: &Path) -> Result<()> {
     if is_data_directory(folder) {
         return Ok(());
@@ -57,7 +56,7 @@ fn look(folder: &Path, depth: u32, found: &mut Vec<PathBuf>) {
 }
 
 pub(crate) fn is_data_directory(folder: &Path) -> bool {
-    // One that is damaged is one, too: whoever opens it says what is wrong.
+    // A corrupt data directory also counts. Opening it reports the error.
     !matches!(kvraft_server::read_identity(folder), Ok(None))
 }
 
@@ -65,7 +64,7 @@ pub(crate) fn is_data_directory(folder: &Path) -> bool {
 mod tests {
     use super::*;
 
-    /// Nothing is said of a folder that has none below it: there is a better reason then.
+    /// Without data directories below it, a later check gives a better error.
     #[test]
     fn an_empty_folder_is_not_explained() {
         let folder = std::env::temp_dir().join(format!("kvraft-above-{}", std::process::id()));

@@ -1,8 +1,8 @@
-//! How the servers of a cluster are; and why nobody could serve a command, and what to do about it.
+//! Queries the status of servers, and explains why a cluster is unavailable and how to fix it.
 //!
-//! Why here: a server without a leader keeps a request longer than a command waits, since there may
-//! be a leader any moment. So when a command has ended without an answer, the servers are asked how
-//! they are, which each of them answers by itself.
+//! A server without a leader queues requests beyond the command's timeout, since a leader may be
+//! elected at any moment. After a timeout, the client therefore requests each server's status,
+//! which needs no leader.
 
 use std::time::Duration;
 
@@ -15,24 +15,24 @@ use kvraft_client::{
 
 use crate::{connection::Connection, member_cmd::without_scheme};
 
-/// How long a server may take to say how it is.
+/// Timeout for a status request.
 pub(crate) const STATUS_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// One server, and how it is; or why that is not known.
+/// The result of a status request to one server.
 #[derive(Clone, Debug)]
 pub(crate) struct Asked {
-    /// Where it was asked, as that was written; nothing if nobody knows where.
+    /// The endpoint as given. Empty if the address is unknown.
     pub(crate) endpoint: String,
     pub(crate) answer: Result<StatusResponse, NoStatus>,
-    /// What the others say of it.
+    /// The server's entry in the member list.
     pub(crate) member: Option<Member>,
 }
 
-/// Why a server has not said how it is.
+/// The reason why a status request failed.
 #[derive(Clone, Debug)]
 pub(crate) struct NoStatus {
     pub(crate) cause: String,
-    /// It answers, but does not tell this client.
+    /// Whether the server responded, but rejected the request.
     pub(crate) is_refusal: bool,
 }
 
@@ -43,12 +43,12 @@ impl From<&str> for NoStatus {
 }
 
 impl Asked {
-    /// Whether the server runs, be it that it tells this client nothing.
+    /// Whether the server responded, even with a rejection.
     pub(crate) fn is_running(&self) -> bool {
         self.answer.as_ref().map_or_else(|failure| failure.is_refusal, |_| true)
     }
 
-    /// Whether this is that member: by its own word, or else by its address.
+    /// Whether this server is `member`, by its reported id or else by its address.
     fn is(&self, member: &Member) -> bool {
         if let Ok(StatusResponse { header: Some(header), .. }) = &self.answer {
             return header.member_id == member.id;
@@ -57,32 +57,32 @@ impl Asked {
         member.client_ur_ls.iter().any(|url| without_scheme(url) == address)
     }
 
-    /// Which member this is, if it or another has said so.
+    /// The member id, from the server's response or the member list.
     pub(crate) fn id(&self) -> Option<u64> {
         let own = self.answer.as_ref().ok().and_then(|status| status.header.as_ref());
         own.map(|header| header.member_id).or_else(|| Some(self.member.as_ref()?.id))
     }
 
-    /// Where it is: for clients, or else for its peers.
+    /// The client address, or else the peer address.
     pub(crate) fn place(&self) -> &str {
         let peers = self.member.as_ref().and_then(|member| member.peer_ur_ls.first());
         let url = if self.endpoint.is_empty() { peers } else { Some(&self.endpoint) };
         url.map_or("", |url| without_scheme(url))
     }
 
-    /// What a person calls it: its name, or where it is.
+    /// The display name: the member name, or else the address.
     pub(crate) fn name(&self) -> &str {
         let name = self.member.as_ref().map_or("", |member| &member.name);
         if name.is_empty() { self.place() } else { name }
     }
 }
 
-/// What a server says to somebody whom it does not know.
+/// The server's error for an unauthenticated request.
 pub(crate) const WANTS_USER: &str = "etcdserver: user name is empty";
 const SAY_WHO: &str = "Say who you are, with --user NAME or KVRAFT_USER.";
 
-/// Adds to an error that nobody could serve a command why that is, if the servers tell; and to one
-/// that the servers want to know who asks, how to say so.
+/// Adds a diagnosis to an unavailability error, if the servers' status gives one, and a hint to an
+/// error about missing credentials.
 pub(crate) async fn explain(
     error: anyhow::Error,
     client: &Client,
@@ -103,21 +103,21 @@ pub(crate) async fn explain(
         return error;
     }
     let description = describe(&asked);
-    // The error says of one server what the description says of all.
+    // The description covers all servers, including the one in the error.
     if !is_in_doubt && !asked.iter().any(Asked::is_running) {
         return anyhow!(description);
     }
     anyhow!("{error:#}\n{description}")
 }
 
-/// The member that leads, and its term, as the newest answer says.
+/// The leader's id and term, from the response with the highest term.
 pub(crate) fn leader(asked: &[Asked]) -> Option<(u64, u64)> {
     let answers = asked.iter().filter_map(|asked| asked.answer.as_ref().ok());
     let newest = answers.filter(|status| status.leader != 0).max_by_key(|status| status.raft_term);
     newest.map(|status| (status.leader, status.raft_term))
 }
 
-/// Asks the endpoints how they are, in their order, and then all members that are not among them.
+/// Requests the status of the endpoints, in order, and then of all other members.
 pub(crate) async fn ask_all(
     client: &Client,
     connection: &Connection,
@@ -127,7 +127,7 @@ pub(crate) async fn ask_all(
     let members = members(client, &asked).await;
     for one in &mut asked {
         one.member = members.iter().find(|member| one.is(member)).cloned();
-        // Starting such a server again would not help.
+        // Restarting such a server would not help.
         if let Err(failure) = &mut one.answer
             && one.member.is_none()
             && !members.is_empty()
@@ -142,7 +142,7 @@ pub(crate) async fn ask_all(
     asked
 }
 
-/// Asks the endpoints only.
+/// Requests the status of the endpoints only.
 pub(crate) async fn ask_endpoints(client: &Client, time_max: Duration) -> Vec<Asked> {
     let ask = |(endpoint, name): (_, &str)| {
         let endpoint_name = name.to_owned();
@@ -163,12 +163,12 @@ pub(crate) async fn ask_endpoints(client: &Client, time_max: Duration) -> Vec<As
     join_all(client.endpoints().map(ask)).await
 }
 
-/// The cause without the system's number for it.
+/// Strips the OS error number from `cause`.
 fn in_words(cause: &str) -> &str {
     cause.split(" (os error").next().unwrap_or(cause)
 }
 
-/// All members, as the first that answers knows them.
+/// Fetches the member list from the first server that responds.
 async fn members(client: &Client, asked: &[Asked]) -> Vec<Member> {
     for ((endpoint, _), _) in client.endpoints().zip(asked).filter(|(_, one)| one.answer.is_ok()) {
         let list = tokio::time::timeout(STATUS_TIME_MAX, client.member_list_of(endpoint)).await;
@@ -179,7 +179,7 @@ async fn members(client: &Client, asked: &[Asked]) -> Vec<Member> {
     Vec::new()
 }
 
-/// Asks a member that the caller did not name.
+/// Requests the status of a member that is not among the endpoints.
 async fn ask_member(member: Member, connection: &Connection, time_max: Duration) -> Asked {
     let url = member.client_ur_ls.first().cloned().unwrap_or_default();
     let unknown = if member.name.is_empty() { "has not started yet" } else { "address unknown" };
@@ -194,7 +194,7 @@ async fn ask_member(member: Member, connection: &Connection, time_max: Duration)
     Asked { member: Some(member), ..asked }
 }
 
-/// What to say if all servers that answer refuse to tell this client how they are.
+/// Returns a message if every responding server rejected the status request.
 pub(crate) fn refused_by_all(asked: &[Asked]) -> Option<String> {
     let failures: Option<Vec<&NoStatus>> =
         asked.iter().map(|one| one.answer.as_ref().err()).collect();
@@ -203,7 +203,7 @@ pub(crate) fn refused_by_all(asked: &[Asked]) -> Option<String> {
     Some(format!("The servers answer, but do not say who leads: {cause}.{advice}"))
 }
 
-/// What to do if a server is there, and yet has not answered for this cause.
+/// Suggests a fix if `cause` shows that the server is reachable but the connection failed.
 pub(crate) fn advice(cause: &str) -> Option<&'static str> {
     if cause.contains("is signed by the unknown authority") {
         return Some("Name the CA that signed the server's certificate, with --cacert.");
@@ -219,11 +219,11 @@ pub(crate) fn advice(cause: &str) -> Option<&'static str> {
     )
 }
 
-/// Why there is no leader, and what to do: to be read below the error.
+/// Explains why there is no leader and how to fix it. Printed below the error.
 pub(crate) fn describe(asked: &[Asked]) -> String {
     let (mut running, mut silent) = (Vec::new(), Vec::new());
     for one in asked {
-        // A learner is not missed where votes are.
+        // A missing learner does not affect the quorum.
         let counts = one.member.as_ref().is_none_or(|member| !member.is_learner);
         match &one.answer {
             _ if one.is_running() => running.push(one.place()),
@@ -272,7 +272,7 @@ mod tests {
         Asked { endpoint: name.to_owned(), answer, member: None }
     }
 
-    /// Each case says who answers, who does not, and what to do.
+    /// Each description names the responding servers, the others, and the fix.
     #[test]
     fn what_is_wrong_is_said() {
         let text = describe(&[asked("a:1", true), asked("b:1", false), asked("c:1", false)]);

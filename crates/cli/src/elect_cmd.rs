@@ -1,4 +1,4 @@
-//! `kvraft elect`: become the leader of an election, or see who it is.
+//! `kvraft elect`: campaigns in an election, or observes its leader.
 
 use std::{ffi::OsString, os::unix::ffi::OsStringExt as _, pin::pin};
 
@@ -17,11 +17,11 @@ use crate::{
     signals::{Stop, interrupted},
 };
 
-/// Take part in an election, or watch who is elected
+/// Campaign in an election, or observe its leaders
 ///
 /// A candidate waits until it is elected, prints its key and value, and leads until Ctrl-C. With
-/// --listen the key and value of each leader are printed. All keys that begin with NAME/ count as
-/// candidates; the oldest leads.
+/// --listen, the key and value of each leader are printed. Every key with the prefix NAME/ is a
+/// candidate; the oldest is the leader.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft elect scheduler 10.0.0.7:80
@@ -29,14 +29,14 @@ use crate::{
 pub(crate) struct ElectArgs {
     /// The election's name
     name: OsString,
-    /// What the others see of this candidate
+    /// The value that this candidate publishes
     #[arg(required_unless_present = "listen", conflicts_with = "listen")]
     proposal: Option<OsString>,
-    /// Only watch
+    /// Observe without campaigning
     #[arg(short, long)]
     listen: bool,
-    /// How soon another is elected if this command is killed: a number of seconds, or a time with a
-    /// unit
+    /// Time until another candidate is elected if this command is killed: a number of seconds, or a
+    /// duration with a unit
     #[arg(long, value_name = "TTL", value_parser = parse_ttl, default_value = "60")]
     ttl: i64,
     #[command(flatten)]
@@ -63,10 +63,10 @@ pub(crate) async fn run(args: ElectArgs) -> Result<()> {
     connection.ask(lead).await
 }
 
-/// Prints every leader until a signal comes.
+/// Prints each leader until a signal arrives.
 async fn listen(client: &Client, name: Vec<u8>, output: Output) -> Result<()> {
     let election = client.election(name);
-    // Only this fails when no server answers.
+    // Unlike `observe`, this call fails if no server responds.
     election.leader().await?;
     let print_all = async {
         let mut leaders = pin!(election.observe());

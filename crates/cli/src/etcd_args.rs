@@ -1,10 +1,10 @@
-//! `etcd`: the same server under etcd's own name, flags, environment and configuration file.
+//! Runs the server with etcd's name, flags, environment variables and configuration file.
 //!
-//! Whoever has etcd's manifests and unit files puts this program in its place: as `kvraft etcd …`,
-//! or through a link that is called `etcd`. Each setting becomes a flag of `kvraft server`.
+//! Existing manifests and unit files can run `kvraft etcd …`, or a link named `etcd`. Each setting
+//! is translated to a flag of `kvraft server`.
 //!
-//! Invariant: nothing is ignored in silence. What would change nothing here is named once; what
-//! cannot be done is refused.
+//! Invariant: no setting is silently ignored. Settings without effect are reported once, and
+//! unsupported ones are rejected.
 
 mod addresses;
 mod file;
@@ -24,7 +24,7 @@ use self::{
     values::{duration, list},
 };
 
-/// Where etcd's clients find a server of which only the peer address is known.
+/// The client port assumed for a server of which only the peer address is known.
 const CLIENT_PORT: u16 = 2379;
 
 /// As in etcd.
@@ -33,7 +33,7 @@ const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// Flags of `kvraft server` that etcd does not have.
 const OURS: [&str; 2] = ["check-config", "print-config"];
 
-/// `kvraft server`'s flags, and what to tell whoever starts it.
+/// The flags for `kvraft server`, and notes for the operator.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Translated {
     pub(crate) flags: Vec<String>,
@@ -42,14 +42,14 @@ pub(crate) struct Translated {
     pub(crate) problems: Vec<String>,
 }
 
-/// A value, and what to call its setting: a flag, a variable, or a key of the file.
+/// A value and its source for messages: a flag, a variable, or a key of the file.
 #[derive(Debug)]
 struct Given {
     value: String,
     label: String,
 }
 
-/// What was given, by the names of etcd's flags.
+/// The given settings, keyed by etcd flag name.
 type Settings = BTreeMap<String, Given>;
 
 /// Reads etcd's flags, over etcd's variables of the environment; or, as etcd does it, the
@@ -91,8 +91,8 @@ pub(crate) fn translate(
     Ok(translation.out)
 }
 
-/// As in etcd, variables of other names are no error. They are noted, since one may be misspelt; but
-/// not those by which Kubernetes tells every container where a service called etcd is.
+/// Reads the `ETCD_` variables. As in etcd, unknown ones are not an error. They are reported as
+/// possible typos, except for those that Kubernetes injects for a service named etcd.
 fn variables(
     environment: impl IntoIterator<Item = (String, String)>,
     notes: &mut Vec<String>,
@@ -149,9 +149,9 @@ fn read_flags(
 
 struct Translation {
     name: String,
-    /// Who this server is, if there is data. As in etcd, flags about the beginning do not say it then.
+    /// The identity in an existing data directory. As in etcd, it overrides the bootstrap flags.
     identity: Option<Identity>,
-    /// What was given and not looked at yet.
+    /// Settings that are not translated yet.
     given: Settings,
     out: Translated,
 }
@@ -165,7 +165,7 @@ impl Translation {
         self.out.flags.extend([format!("--{flag}"), value.into()]);
     }
 
-    /// Whether a flag is there and not off.
+    /// Whether a flag is set to something other than empty or false.
     fn has(&self, name: &str) -> bool {
         self.given.get(name).is_some_and(|given| !matches!(given.value.as_str(), "" | "false"))
     }
@@ -211,7 +211,8 @@ impl Translation {
         }
     }
 
-    /// Says how to take it over. Servers that did so one by one would each be alone afterwards.
+    /// Rejects an etcd data directory and explains how to import it. Importing each member's own
+    /// directory would create separate clusters.
     fn refuse_data_of_etcd(&mut self, data_dir: &str) -> Result<()> {
         let members = match self.given.get("initial-cluster") {
             Some(members) => values::members(members)?,
@@ -282,8 +283,8 @@ impl Translation {
         Ok(members)
     }
 
-    /// Where others are looked for beside the addresses that the cluster knows. If all have moved, they
-    /// find each other again only by these.
+    /// Passes the peer addresses as a fallback for those in the membership. If all members have
+    /// moved, they can only find each other through these.
     fn also_at(&mut self, identity: &Identity, token: String, members: &Given) -> Result<()> {
         let own = identity.members.info(identity.member);
         let others = self.others(members, own.map_or("", |own| &own.name))?;
@@ -420,8 +421,8 @@ impl Translation {
     }
 
     fn rest(&mut self) {
-        // kvraft shows other servers one certificate, whichever side connects. So etcd's separate files
-        // for outgoing connections say nothing new if they are the same.
+        // kvraft uses one peer certificate for both directions, so etcd's separate files for
+        // outgoing connections are redundant if they are the same.
         for (both, client) in
             [("peer-cert-file", "peer-client-cert-file"), ("peer-key-file", "peer-client-key-file")]
         {
@@ -443,7 +444,7 @@ impl Translation {
                 Fate::WithoutEffect(why) => {
                     self.out.notes.push(format!("{label} changes nothing here: {why}"));
                 }
-                // A server that serves already goes on.
+                // A server with existing data must still start.
                 Fate::RefusedWhenNew(why) if self.identity.is_some() => {
                     self.out.notes.push(format!("{label} changes nothing here: {why}"));
                 }
@@ -495,7 +496,7 @@ fn auth_token(Given { value, label }: &Given, notes: &mut Vec<String>) -> Result
     Ok(kept.join(","))
 }
 
-/// As a setting of `kvraft server`, in which a name may be a number, too.
+/// Formats the `members` setting of `kvraft server`. Names are quoted, because they may be numeric.
 fn setting(members: &[(String, String)]) -> String {
     let text = |text: &str| toml::Value::from(text).to_string();
     let entries = members.iter();

@@ -27,17 +27,17 @@ pub(crate) struct EtcdArgs {
 
 pub(crate) async fn run(args: EtcdArgs) -> Result<ExitCode> {
     if args.flags.iter().any(|flag| matches!(flag.as_str(), "--version" | "-version")) {
-        // Launchers of etcd read the first line.
+        // Programs that launch etcd parse the first line.
         let (etcd, own) = (kvraft_server::ETCD_VERSION, env!("CARGO_PKG_VERSION"));
         output::print(format!("etcd Version: {etcd}\nkvraft Version: {own}\n").as_bytes())?;
         return Ok(ExitCode::SUCCESS);
     }
-    // Variables that are no text are none of etcd's.
+    // Skip variables that are not UTF-8. They are not etcd's.
     let environment = std::env::vars_os();
     let texts =
         environment.filter_map(|(k, v)| Some((k.into_string().ok()?, v.into_string().ok()?)));
     let translated = etcd_args::translate(args.flags, texts)?;
-    // A program that reads the log as JSON reads these lines, too.
+    // Log parsers that expect JSON also read these lines.
     let is_json = translated.flags.windows(2).any(|pair| pair == ["--log-format", "json"]);
     for note in translated.notes {
         let line = serde_json::json!({"level": "WARN", "message": note});

@@ -1,11 +1,11 @@
-//! How commands end that judge something: a simulated run, a history, a trace.
+//! Exit codes of commands that check a simulated run, a history or a trace.
 
 use std::process::ExitCode;
 
-/// What was judged breaks a rule.
+/// The check found a violation.
 pub(crate) const EXIT_VIOLATION: u8 = 100;
 
-/// The code for what was judged: [`EXIT_VIOLATION`], or success.
+/// Returns [`EXIT_VIOLATION`] if `is_broken`, and success otherwise.
 pub(crate) fn exit_code(is_broken: bool) -> ExitCode {
     if is_broken { ExitCode::from(EXIT_VIOLATION) } else { ExitCode::SUCCESS }
 }

@@ -1,4 +1,4 @@
-//! `kvraft export`: the state of a server that does not run, in one file.
+//! `kvraft export`: saves a stopped server's state to a snapshot file.
 
 use std::path::PathBuf;
 
@@ -15,23 +15,23 @@ use crate::{
 
 /// Save the data of a stopped server to a file that etcd can restore
 ///
-/// From a running cluster, `kvraft backup` saves the same.
+/// For a running cluster, use `kvraft backup`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Example:
   kvraft export data.db --data-dir ./data/server-1/data
   etcdutl snapshot restore data.db --data-dir ./etcd")]
 pub(crate) struct ExportArgs {
-    /// Where to save it
+    /// Destination path
     file: PathBuf,
     /// The stopped server's data directory
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// Replace the file if it is there
+    /// Overwrite the file if it exists
     #[arg(long)]
     overwrite: bool,
 }
 
-/// What to do if the data directory cannot be opened.
+/// Suggests a fix for a data directory that cannot be opened.
 fn advice(problem: DiskErrorKind) -> Option<&'static str> {
     match problem {
         DiskErrorKind::Locked => Some("save a running server with 'kvraft backup'"),
@@ -94,7 +94,7 @@ pub(crate) fn run(args: &ExportArgs) -> Result<()> {
 mod tests {
     use super::*;
 
-    /// Only a server that runs can be asked for a backup.
+    /// `kvraft backup` only works with a running server.
     #[test]
     fn each_problem_has_its_own_advice() {
         assert!(advice(DiskErrorKind::Locked).unwrap().contains("kvraft backup"));

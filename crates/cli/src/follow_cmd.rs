@@ -1,11 +1,11 @@
-//! `kvraft follow`: brings a cluster that was imported from an etcd up to date with it, while that etcd
-//! still serves, and takes over from it.
+//! `kvraft follow`: replicates a live etcd to a cluster that was imported from it, and performs the
+//! cutover.
 //!
 //! Invariants:
-//! - the new cluster gets the same changes at the same revisions, or following ends;
-//! - if it ends early, etcd takes puts as before.
+//! - the new cluster gets the same changes at the same revisions, or the command fails;
+//! - if the command ends before the cutover, etcd accepts puts as before.
 //!
-//! What it lacks: users and roles, which have no revisions.
+//! Users and roles are not replicated, because they have no revisions.
 
 mod applier;
 mod changes;
@@ -28,20 +28,20 @@ use tonic::Code;
 use self::{etcd::Etcd, follower::Follower, lock::Lock, source::Source};
 use crate::{connection::Connection, diagnosis::explain, output::print, signals::Stop};
 
-/// Requests wait so long for servers that are down.
+/// Request timeout, long enough to outlast server outages.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(24 * 60 * 60);
-/// When to say that the new cluster does not answer yet.
+/// Delay before reporting that the new cluster does not respond yet.
 const QUIET_TIME: Duration = Duration::from_secs(1);
-/// How long to tidy up at the end.
+/// Timeout for cleanup on exit.
 const LEAVE_TIME_MAX: Duration = Duration::from_secs(3);
 const NAME_NEW_CLUSTER: &str = "--endpoints (or KVRAFT_ENDPOINTS, by default 127.0.0.1:2379) must \
     name the new kvraft cluster, and --from the etcd that it was imported from";
 
 /// Copy the changes of a running etcd to a cluster that was imported from it
 ///
-/// Start it before the servers of the new cluster: it waits for them, and keeps their leases alive,
-/// since clients do so only in etcd. It can be stopped, and goes on where it was. Users and roles are not
-/// followed.
+/// Start it before the servers of the new cluster: it waits for them and keeps their leases alive,
+/// since clients only renew leases in etcd. It can be stopped, and resumes where it left off. Users
+/// and roles are not copied.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft follow --from 10.0.0.1:2379 --endpoints 10.0.0.4:2379
@@ -49,10 +49,11 @@ const NAME_NEW_CLUSTER: &str = "--endpoints (or KVRAFT_ENDPOINTS, by default 127
 pub(crate) struct FollowArgs {
     #[command(flatten)]
     source: Source,
-    /// Have etcd refuse puts as soon as nearly all is there, and say when it can be stopped
+    /// Make etcd reject puts once the copy has almost caught up, and report when etcd can be
+    /// stopped
     #[arg(long)]
     finish: bool,
-    /// Finish although an etcd 3.4 or 3.5 checks no permissions while it refuses puts
+    /// Finish even though etcd 3.4 and 3.5 skip permission checks while rejecting puts
     #[arg(long, requires = "finish")]
     unguarded: bool,
     #[command(flatten)]
@@ -73,7 +74,7 @@ pub(crate) async fn run(args: FollowArgs) -> Result<()> {
         _ = stop.asked() => Ok(()),
     };
     if lock.is_lost().await {
-        // Who has it now may have taken over from etcd, which must not take puts then.
+        // The new lock holder may have completed the cutover, so etcd must keep rejecting puts.
         etcd.leave();
         return outcome;
     }
@@ -90,18 +91,17 @@ pub(crate) async fn run(args: FollowArgs) -> Result<()> {
         ),
         _ => return outcome,
     };
-    // How it went counts more than whether anybody reads that.
+    // A print error must not replace the outcome.
     drop(say(&advice));
     outcome
 }
 
-/// Prints a line. Why not `println!`: that ends the process if nobody reads it, and etcd would go on
-/// refusing puts.
+/// Prints a line. `println!` would exit on a closed pipe, and leave etcd rejecting puts.
 fn say(line: &str) -> Result<()> {
     print(format!("{line}\n").as_bytes())
 }
 
-/// Waits for the new cluster, and until nobody else follows.
+/// Connects to both clusters and acquires the follow lock.
 async fn prepare(args: &FollowArgs) -> Result<(Etcd, Client, Lock)> {
     let etcd = Etcd::connect(&args.source.connection(&args.connection.user)).await?;
     let new = connect(&args.connection).await?;
@@ -144,9 +144,9 @@ async fn follow(etcd: &Etcd, new: &Client, args: &FollowArgs) -> Result<()> {
     Follower::begin(etcd, new, applied, args.finish).await?.run().await
 }
 
-/// Gives leases their full time, and lets another one follow. Returns how long the shortest lease has.
+/// Renews all leases and releases the lock. Returns the shortest lease TTL.
 async fn leave(new: &Client, lock: Lock) -> Option<Duration> {
-    // Whatever is still on its way is refused without its session.
+    // Closing the session makes the servers reject any changes still in flight.
     let is_closed = new.close().await.is_ok();
     let ttl = leases::keep_once(new).await.ok().flatten();
     if is_closed {

@@ -4,7 +4,7 @@ use kvraft_client::proto::etcdserverpb::ResponseHeader;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
-/// JSON whose fields keep their order: those of a [`Value`] are sorted.
+/// JSON that preserves field order. [`Value`] sorts its fields.
 #[derive(Clone, Debug)]
 pub(crate) enum Json {
     Plain(Value),
@@ -38,27 +38,27 @@ impl Json {
     }
 }
 
-/// An object of those fields that Go would not leave out.
+/// Builds an object, omitting empty fields as Go does.
 pub(crate) fn object(fields: impl IntoIterator<Item = (&'static str, Json)>) -> Json {
     Json::Object(fields.into_iter().filter(|(_, value)| !value.is_empty()).collect())
 }
 
-/// A number, a text or a truth value; also a list of them.
+/// Wraps a number, string or boolean, or a list of them.
 pub(crate) fn plain(value: impl Into<Value>) -> Json {
     Json::Plain(value.into())
 }
 
-/// A list of what `to_json` makes of each item.
+/// Builds a list by applying `to_json` to each item.
 pub(crate) fn list<T>(items: &[T], to_json: impl Fn(&T) -> Json) -> Json {
     Json::List(items.iter().map(to_json).collect())
 }
 
-/// Null, if there is no such value.
+/// Converts `value`, or returns null for `None`.
 pub(crate) fn optional<T>(value: Option<T>, to_json: impl FnOnce(T) -> Json) -> Json {
     value.map_or(Json::Plain(Value::Null), to_json)
 }
 
-/// Who answered, and when.
+/// Converts a response header.
 pub(crate) fn header(header: Option<ResponseHeader>) -> Json {
     optional(header, |header| {
         object([

@@ -1,8 +1,8 @@
-//! `kvraft put|get|del|txn|compact`: one request each, printed as etcdctl prints it.
+//! `kvraft put|get|del|txn|compact`: one request each, with etcdctl's output.
 //!
 //! Invariants:
-//! - results go to standard output, errors to standard error with a non-zero exit;
-//! - nothing is sent that a plain etcd server does not know.
+//! - results go to standard output, and errors to standard error with a non-zero exit code;
+//! - all requests are compatible with a plain etcd server.
 
 mod json;
 mod options;
@@ -60,7 +60,7 @@ pub(crate) struct GetArgs {
     common: Common,
 }
 
-/// Delete a key or a range of keys; prints how many
+/// Delete a key or a range of keys, and print the number deleted
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft del color
@@ -73,12 +73,12 @@ pub(crate) struct DelArgs {
     common: Common,
 }
 
-/// Run a transaction: compare keys, then do one of two lists of operations
+/// Run a transaction: compare keys, then run one of two lists of operations
 ///
-/// Reads from standard input: comparisons, an empty line, what to do if all hold, an empty line,
-/// what to do otherwise, an empty line. A comparison is TARGET("KEY") OP "VALUE" with TARGET one of
-/// value, version, create, mod, lease (or val, ver, c, m) and OP one of = != < >. An operation is
-/// put, get or del with its options.
+/// Reads three sections from standard input, each ended by an empty line: the comparisons, the
+/// operations to run if all hold, and the operations to run otherwise. A comparison is
+/// TARGET("KEY") OP "VALUE" with TARGET one of value, version, create, mod, lease (or val, ver, c,
+/// m) and OP one of = != < >. An operation is put, get or del with its options.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Example:
   kvraft txn <<'END'
@@ -151,7 +151,7 @@ pub(crate) async fn txn(args: TxnArgs) -> Result<()> {
             println!("{}", sections.title());
         }
     }
-    // Whoever presses Ctrl-D in the middle has not finished; a script may leave the last lines out.
+    // An early Ctrl-D aborts the transaction, but a script may omit the last lines.
     if !is_complete && std::io::stdin().is_terminal() {
         bail!("the transaction was not finished, so nothing was done");
     }
@@ -164,7 +164,7 @@ pub(crate) async fn compact(args: CompactArgs) -> Result<()> {
     show(args.common, async |client| compact_with(client, args.options).await).await
 }
 
-/// Carries out a command, and prints what came of it.
+/// Runs a command and prints its reply.
 async fn show(common: Common, command: impl AsyncFnOnce(&Client) -> Result<Reply>) -> Result<()> {
     let reply = common.connection.ask(command).await?;
     print(&reply.render(common.output.write_out)?)
@@ -175,13 +175,13 @@ pub(crate) async fn put_with(client: &Client, options: PutOptions) -> Result<Rep
     Ok(Reply::Put(client.put_with(options.request()?).await?))
 }
 
-/// Reads.
+/// Reads a key or a range.
 pub(crate) async fn get_with(client: &Client, options: GetOptions) -> Result<Reply> {
     let show = options.show();
     Ok(Reply::Range(client.range(options.request()?).await?, show))
 }
 
-/// Gives a person time to think again, as etcdctl does. Scripts do not wait.
+/// Warns and pauses before a range deletion, like etcdctl. Only at a terminal.
 pub(crate) async fn warn_of_range(options: &DelOptions) {
     if let Some(warning) = options.warning().filter(|_| std::io::stdin().is_terminal()) {
         eprintln!("{warning}");
@@ -189,17 +189,17 @@ pub(crate) async fn warn_of_range(options: &DelOptions) {
     }
 }
 
-/// Deletes.
+/// Deletes a key or a range.
 pub(crate) async fn del_with(client: &Client, options: DelOptions) -> Result<Reply> {
     Ok(Reply::Delete(client.delete_range(options.request()?).await?))
 }
 
-/// Does one of two lists.
+/// Runs a transaction.
 pub(crate) async fn txn_with(client: &Client, request: TxnRequest) -> Result<Reply> {
     Ok(Reply::Txn(client.txn(request).await?))
 }
 
-/// Forgets.
+/// Compacts the history.
 pub(crate) async fn compact_with(client: &Client, options: CompactOptions) -> Result<Reply> {
     let response = client.compact(options.revision, options.physical).await?;
     Ok(Reply::Compact(response, options.revision))

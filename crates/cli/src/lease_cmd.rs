@@ -16,7 +16,7 @@ use crate::{
     output::{WriteOut, print},
 };
 
-/// Grant, renew and revoke leases: keys with a lease vanish when it ends
+/// Grant, renew and revoke leases; attached keys are deleted when a lease ends
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft lease grant 60                            prints the lease's id
@@ -32,7 +32,7 @@ pub(crate) struct LeaseArgs {
 #[derive(Subcommand, Debug)]
 enum Action {
     Grant(GrantArgs),
-    /// End a lease and delete its keys
+    /// Revoke a lease and delete its keys
     #[command(after_help = "Example:
   kvraft lease revoke 694d82c1a2c0f508")]
     Revoke(TargetArgs),
@@ -44,20 +44,20 @@ enum Action {
     List(Common),
 }
 
-/// Grant a lease; the servers may give it more time than is asked for
+/// Grant a lease; the servers may choose a longer TTL than requested
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft lease grant 60
   kvraft lease grant 5m")]
 struct GrantArgs {
-    /// How long it lives without being renewed: a number of seconds, or a time with a unit
+    /// Time to live without renewal: a number of seconds, or a duration with a unit
     #[arg(value_name = "TTL", value_parser = parse_ttl)]
     ttl: i64,
     #[command(flatten)]
     common: Common,
 }
 
-// What is said of it stands with the command that takes it.
+// The help text is on the subcommand that uses these arguments.
 #[derive(clap::Args, Debug)]
 struct TargetArgs {
     /// The lease's id, in hexadecimal
@@ -67,25 +67,25 @@ struct TargetArgs {
     common: Common,
 }
 
-/// Print how long a lease has left
+/// Print the remaining TTL of a lease
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Example:
   kvraft lease timetolive 694d82c1a2c0f508 --keys")]
 struct TimeToLiveArgs {
-    /// Also print its keys
+    /// Also print the attached keys
     #[arg(long)]
     keys: bool,
     #[command(flatten)]
     target: TargetArgs,
 }
 
-/// Renew a lease every third of its time, until it ends
+/// Renew a lease at intervals of a third of its TTL, until it ends
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft lease keep-alive 694d82c1a2c0f508
   kvraft lease keep-alive 694d82c1a2c0f508 --once")]
 struct KeepAliveArgs {
-    /// Renew it once only
+    /// Renew once and exit
     #[arg(long)]
     once: bool,
     #[command(flatten)]
@@ -121,8 +121,8 @@ pub(crate) async fn run(args: LeaseArgs) -> Result<()> {
     print(&reply.render(output.write_out)?)
 }
 
-/// Renews a lease and prints each answer. Servers that cannot answer for a while do not end it: a
-/// new leader may have given the lease more time.
+/// Keeps renewing a lease, and prints each response. Retries through outages, because a new leader
+/// may have extended the lease.
 async fn keep_alive(client: &Client, id: i64, once: bool, write_out: WriteOut) -> Result<()> {
     let mut has_answered = false;
     loop {

@@ -1,6 +1,7 @@
-//! `kvraft lock`: hold a lock while a command runs, or until told to stop.
+//! `kvraft lock`: holds a lock while a command runs, or until a signal arrives.
 //!
-//! Invariant: a command that ran decides the exit code, but 0 becomes 125 if the lock was lost.
+//! Invariant: if the command ran, its exit code is returned, except that 0 becomes 125 if the lock
+//! was lost.
 
 mod command;
 
@@ -22,25 +23,25 @@ use crate::{
     signals::{Asked, Stop},
 };
 
-/// What `timeout` and `env` return if they fail themselves: the other codes are the command's.
+/// The code that `timeout` and `env` use for their own failures. Other codes are the command's.
 const EXIT_FAILED: u8 = 125;
 
-/// Take a lock, and hold it while a command runs
+/// Acquire a lock, and hold it while a command runs
 ///
-/// Without a command it prints the key that stands for the lock and holds it until Ctrl-C. All keys
-/// that begin with NAME/ count as holders, and the older ones are waited for.
+/// Without a command, prints the lock's key and holds the lock until Ctrl-C. Every key with the
+/// prefix NAME/ counts as a holder, and older keys go first.
 ///
-/// The command finds the lock's key in ETCD_LOCK_KEY, and in ETCD_LOCK_REV a number that grows with
-/// every holder. If the lock is lost, the command runs on beside the next holder; with
-/// --stop-when-lost it gets SIGTERM, but may still write before it ends. So it should change keys
-/// only in transactions that need ETCD_LOCK_KEY to exist, and give ETCD_LOCK_REV to other systems,
-/// which refuse lower numbers than they have seen.
+/// The command receives the lock's key in ETCD_LOCK_KEY, and in ETCD_LOCK_REV a fencing token that
+/// increases with every holder. If the lock is lost, the command keeps running alongside the next
+/// holder; with --stop-when-lost it gets SIGTERM, but may still write before it exits. It should
+/// therefore change keys only in transactions that require ETCD_LOCK_KEY to exist, and pass
+/// ETCD_LOCK_REV to other systems so that they can reject lower numbers than they have seen.
 ///
-/// SIGINT, SIGTERM and SIGHUP are passed on to the command, and away from a terminal to all that it
-/// runs. systemd sends them SIGTERM as well, unless the unit has KillMode=mixed.
+/// SIGINT, SIGTERM and SIGHUP are forwarded to the command and, when not run from a terminal, to
+/// its child processes. systemd also sends them SIGTERM, unless the unit has KillMode=mixed.
 ///
-/// The exit code is the command's; or 127 if there is no such command, 126 if it cannot be run, and
-/// 125 if the lock was not taken, or was lost before the command ended with 0.
+/// The exit code is the command's; or 127 if the command is not found, 126 if it cannot be run, and
+/// 125 if the lock was not acquired, or was lost before the command exited with 0.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft lock backup -- ./backup.sh /srv
@@ -51,12 +52,12 @@ pub(crate) struct LockArgs {
     /// The command to run, and its arguments
     #[arg(trailing_var_arg = true, value_name = "COMMAND")]
     command: Vec<OsString>,
-    /// How soon others get the lock if this process is killed: a number of seconds, or a time with
-    /// a unit. COMMAND gets SIGTERM then, but the processes that it has started do not
+    /// Time until the lock is released if this process is killed: a number of seconds, or a
+    /// duration with a unit. COMMAND then gets SIGTERM, but its child processes do not
     #[arg(long, value_name = "TTL", value_parser = parse_ttl, default_value = "10")]
     ttl: i64,
-    /// Send SIGTERM to COMMAND when the lock is lost: no server answered in time, or its lease was
-    /// revoked
+    /// Send SIGTERM to COMMAND if the lock is lost because no server responded in time or its lease
+    /// was revoked
     #[arg(long)]
     stop_when_lost: bool,
     #[command(flatten)]
@@ -70,7 +71,7 @@ pub(crate) async fn run(args: LockArgs) -> Result<ExitCode> {
         let (code, closed) = with_lease(client, args.ttl, work).await?;
         let closed = closed.context("releasing the lock; it is released when its time is over");
         match closed {
-            // The command has run, and its code is what the caller wants to know.
+            // The command has run, so the caller needs its exit code.
             Err(error) if !args.command.is_empty() => {
                 kvraft_server::stderr().line(&format!("warning: {error:#}"));
             }
@@ -103,7 +104,7 @@ async fn hold(
     attend(lease, running, args, stop).await
 }
 
-/// Waits for the command. Signals do not end this process meanwhile.
+/// Waits for the command, and forwards signals to it instead of exiting.
 async fn attend(
     lease: &Lease,
     mut running: Running,
@@ -132,7 +133,7 @@ async fn attend(
     Ok(ExitCode::from(code))
 }
 
-/// The command's own, or what a shell says of one that a signal has ended.
+/// The command's exit code, or 128 plus the signal number, as in a shell.
 fn exit_code(ended: ExitStatus) -> u8 {
     let code = ended.code().or_else(|| ended.signal().map(|signal| 128 + signal));
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX)

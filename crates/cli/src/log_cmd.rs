@@ -1,4 +1,4 @@
-//! `kvraft log DIR`: what a server's journal holds, one line an entry, damaged parts named.
+//! `kvraft log DIR`: prints a server's journal, one entry per line, and reports corruption.
 
 use std::{
     io::{self, BufWriter, Write},
@@ -13,9 +13,9 @@ use kvraft_store::DumpItem;
 
 use crate::{data_dir::refuse_folder_above, output::check_written};
 
-/// Print the entries of a server's Raft log, and name damaged parts
+/// Print the entries of a server's Raft log, and report damaged parts
 ///
-/// Reads only, and takes no lock: it works while the server runs. Ends with 1 when a part is
+/// Read-only and takes no lock, so it works while the server runs. Exits with 1 if a part is
 /// damaged.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
@@ -27,7 +27,7 @@ pub(crate) struct LogArgs {
     dir: PathBuf,
 }
 
-/// Prints it.
+/// Runs the command.
 pub(crate) fn run(args: &LogArgs) -> Result<ExitCode> {
     refuse_folder_above(&args.dir)?;
     let disk = RealDisk::inspect(&args.dir)?;
@@ -37,17 +37,17 @@ pub(crate) fn run(args: &LogArgs) -> Result<ExitCode> {
     printer.finish()
 }
 
-/// Writes lines until nobody reads them.
+/// Prints journal items until a write fails.
 struct Printer<W> {
     out: W,
-    /// The last item that was not readable. It is damage if a batch is missing where it stands, and
-    /// else the rest of a file's earlier life, or what was just being written.
+    /// The last unreadable item. It is corruption if a batch is missing there, and otherwise stale
+    /// data in a recycled file, or a write in progress.
     unreadable: Option<String>,
-    /// Number of the last batch.
+    /// Sequence number of the last batch.
     batch_last: Option<u64>,
-    /// Where the log is after the last batch.
+    /// The log position after the last batch.
     last: Position,
-    /// The log begins after `last`, and no entry has come yet.
+    /// Whether the log starts after `last` and no entry was seen yet.
     is_beginning: bool,
     damaged_count: u64,
     failed: Option<io::Error>,
@@ -95,14 +95,14 @@ impl<W: Write> Printer<W> {
                 self.unreadable.get_or_insert(text);
             }
             DumpItem::Released { path } => {
-                // What follows begins anew, and lacks nothing.
+                // The sequence restarts here, which is not a gap.
                 (self.unreadable, self.batch_last) = (None, None);
                 self.line(&format!("(the server has released {path} meanwhile)"));
             }
         }
     }
 
-    /// Names what was not readable, if something is missing there.
+    /// Reports the unreadable item as damage if there is a gap.
     fn end_part(&mut self, gap: bool, next: &str) {
         let unreadable = self.unreadable.take();
         if gap {
@@ -150,7 +150,7 @@ mod tests {
 
     use super::*;
 
-    /// Whoever compares the ends of logs finds one in a log that begins after a snapshot.
+    /// Users compare last lines, so even an empty log after a snapshot must print its position.
     #[test]
     fn the_last_line_tells_where_the_log_ends() {
         let mut out = Vec::new();

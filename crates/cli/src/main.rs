@@ -1,8 +1,8 @@
-//! The `kvraft` command: everything that a person does with kvraft begins here.
+//! The `kvraft` command-line program.
 //!
-//! Here are only the names of the commands and the way to them; each has a module of its own.
+//! This file only declares and dispatches the subcommands. Each has its own module.
 
-// First, since its macros hold for what comes after it.
+// Declared first, so that its macros apply to the modules below.
 #[macro_use]
 mod output;
 
@@ -59,8 +59,8 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result};
 use clap::{CommandFactory as _, Parser, Subcommand};
 
-/// With the system's allocator, a put takes an eighth more instructions. Tests use an allocator
-/// that counts.
+/// With the system allocator, a put takes an eighth more instructions. Tests use a counting
+/// allocator.
 #[cfg(not(test))]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -131,7 +131,7 @@ enum Command {
   source <(kvraft completion bash)
   kvraft completion fish > ~/.config/fish/completions/kvraft.fish")]
 struct CompletionArgs {
-    /// Which shell
+    /// The shell to generate the script for
     #[arg(value_enum)]
     shell: clap_complete::Shell,
 }
@@ -191,7 +191,7 @@ fn run(command: Command) -> Result<ExitCode> {
     }
 }
 
-/// A command that has only one good end.
+/// Maps a command's `Ok(())` to a successful exit code.
 async fn done(command: impl Future<Output = Result<()>>) -> Result<ExitCode> {
     command.await.map(|()| ExitCode::SUCCESS)
 }
@@ -207,11 +207,11 @@ fn completion(args: &CompletionArgs) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs a command that waits for sockets, processes or signals.
+/// Runs an async command on a new runtime.
 fn block_on(command: impl Future<Output = Result<ExitCode>>) -> Result<ExitCode> {
     let runtime = tokio::runtime::Runtime::new().context("cannot start the runtime")?;
     let outcome = runtime.block_on(command);
-    // A thread that reads a terminal's input cannot be interrupted: it is not waited for.
+    // Do not wait for blocking threads: a read from the terminal cannot be interrupted.
     runtime.shutdown_background();
     outcome
 }

@@ -1,12 +1,11 @@
-//! `kvraft member list|add|promote|remove|update`: who belongs to the cluster.
+//! `kvraft member list|add|promote|remove|update`: cluster membership.
 //!
 //! Invariants:
-//! - results are printed as etcdctl prints them, ids in hexadecimal;
-//! - a member may be named by its id, its name, or a peer address; what names two is refused;
-//! - nothing is sent that a plain etcd server does not know, but for the mark of a learner that is
-//!   to vote by itself, which etcd ignores;
-//! - nobody is added who votes before it has caught up: until then it would count as a server that
-//!   has failed, and if it has lost its disk meanwhile nobody could tell.
+//! - the output matches etcdctl's, with ids in hexadecimal;
+//! - a member is identified by its id, name or peer address, and ambiguous references are rejected;
+//! - all requests are compatible with a plain etcd server, which ignores the auto-promotion flag;
+//! - a new member does not vote before it has caught up. Until then it would count as a failed
+//!   voter, and the loss of its disk could not be detected.
 
 mod find;
 mod render;
@@ -29,7 +28,7 @@ use crate::{
     tables::ListOutput,
 };
 
-/// Show who belongs to the cluster, or change it while it runs
+/// List or change the members of a running cluster
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft member list
@@ -49,11 +48,11 @@ pub(crate) struct MemberArgs {
 enum Action {
     List(ListArgs),
     Add(AddArgs),
-    /// Turn a learner that has caught up into a voter
+    /// Promote a learner that has caught up to a voter
     #[command(after_help = "Example:
   kvraft member promote d")]
     Promote(TargetArgs),
-    /// Remove a member for good: its server ends, and its id is never used again
+    /// Remove a member permanently: its server exits, and its id is never reused
     #[command(after_help = "Examples:
   kvraft member remove d
   kvraft member remove 8e9e05c52164694d
@@ -62,7 +61,7 @@ enum Action {
     Update(UpdateArgs),
 }
 
-/// List the members: id, whether it was started, name, peer and client addresses, learner or not
+/// List the members: id, whether started, name, peer and client addresses, and whether a learner
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft member list
@@ -74,47 +73,47 @@ struct ListArgs {
     connection: Connection,
 }
 
-/// Add a member; prints the command that starts it
+/// Add a member, and print the command that starts it
 ///
-/// It begins as a learner, and votes by itself as soon as it has caught up; with --learner it stays
-/// one until `kvraft member promote`, as it also does when the servers are etcd's.
+/// The member joins as a learner and is promoted automatically once it has caught up. With
+/// --learner, or on etcd servers, it remains a learner until `kvraft member promote`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft member add d --peer 10.0.0.4:2380
   kvraft member add d --learner --peer d.example:2380 --client d.example:2379")]
 struct AddArgs {
-    /// The new server's name, for people
+    /// The new server's human-readable name
     name: String,
-    /// Where the other servers will reach it
+    /// Its address for other servers
     #[arg(long, value_name = "HOST:PORT", required = true, value_parser = parse_member_address)]
     peer: String,
-    /// Where clients will reach it [default: the peer's host, and the port before]
+    /// Its address for clients [default: the peer's host, and the peer port minus one]
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_member_address)]
     client: Option<String>,
-    /// It stays a learner, which receives everything and does not vote
+    /// Keep it a learner, which replicates all data but does not vote
     #[arg(long)]
     learner: bool,
     #[command(flatten)]
     common: Common,
 }
 
-// What is said of it stands with each of the commands that take it.
+// The help text is on each subcommand that uses these arguments.
 #[derive(clap::Args, Debug)]
 struct TargetArgs {
-    /// Its id in hexadecimal, its name, or its peer address
+    /// The member's id in hexadecimal, name, or peer address
     member: String,
     #[command(flatten)]
     common: Common,
 }
 
-/// Say where the other servers reach a member from now on
+/// Change the peer addresses of a member
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Example:
   kvraft member update d --peer 10.0.0.14:2380")]
 struct UpdateArgs {
-    /// Its id in hexadecimal, its name, or its peer address so far
+    /// The member's id in hexadecimal, name, or current peer address
     member: String,
-    /// Where it is reached from now on; several with commas
+    /// The new peer addresses, separated by commas
     #[arg(long, value_name = "HOST:PORT", required = true, value_delimiter = ',', value_parser = parse_member_address)]
     peer: Vec<String>,
     #[command(flatten)]
@@ -197,13 +196,13 @@ fn show(reply: &MemberReply, write_out: WriteOut) -> Result<()> {
     print(&reply.render(write_out)?)
 }
 
-/// The id of the member that is meant.
+/// Resolves an id, name or peer address to a member id.
 async fn id_of(client: &Client, wanted: &str) -> Result<u64> {
     let list = client.member_list().await.context("asking who belongs to the cluster")?;
     Ok(find(&list.members, wanted)?.id)
 }
 
-/// Where to look when nobody knows whether a change was made.
+/// Adds a hint to an error that leaves the outcome of a change unknown.
 fn in_doubt(error: Error) -> anyhow::Error {
     let certain = error.is_certain();
     let error = anyhow::Error::new(error);
@@ -238,7 +237,8 @@ fn start_command(args: &AddArgs, members: &[Member]) -> Result<String> {
     Ok(format!("kvraft {}", words.join(" ")))
 }
 
-/// The servers that were asked; or what members say of themselves, if only this machine reaches those.
+/// The endpoints for `--join`: those of this command, or the members' advertised ones if the former
+/// are only reachable locally.
 fn endpoints_to_join(args: &AddArgs, members: &[Member]) -> Vec<String> {
     let asked = args.common.connection.endpoints();
     let is_local = |address: &String| is_of_this_machine(without_scheme(address));
@@ -252,7 +252,7 @@ fn endpoints_to_join(args: &AddArgs, members: &[Member]) -> Vec<String> {
     if urls.is_empty() { asked } else { urls }
 }
 
-/// Where a server listens that is reached there: names are for others, itself it takes any.
+/// The listen address for an advertised address. A host name maps to all interfaces.
 fn listen_address(address: &str) -> String {
     match (address.parse::<std::net::SocketAddr>(), address.rsplit_once(':')) {
         (Err(_), Some((_, port))) => format!("0.0.0.0:{port}"),

@@ -1,4 +1,4 @@
-//! `kvraft move-leader`: another server leads, without an election that anyone has to wait for.
+//! `kvraft move-leader`: transfers leadership without waiting for an election timeout.
 
 use std::time::Duration;
 
@@ -11,21 +11,21 @@ use crate::{
     output::print,
 };
 
-/// How long the old leader may take to say who leads now.
+/// Timeout for the old leader to report the new one.
 const LEADER_KNOWN_TIME_MAX: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Hand leadership to another server
+/// Transfer leadership to another server
 ///
-/// Finds the leader by itself, through any endpoint. Without a name or an id the leader chooses the
-/// voter that is the most up to date.
+/// Finds the leader automatically through any endpoint. Without a name or an id, the leader chooses
+/// the most up-to-date voter.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft move-leader
   kvraft move-leader b
   kvraft move-leader 8e9e05c52164694d")]
 pub(crate) struct MoveLeaderArgs {
-    /// Who is to lead: id in hexadecimal, name, or peer address [default: the leader chooses]
+    /// The new leader: id in hexadecimal, name, or peer address [default: the leader chooses]
     member: Option<String>,
     #[command(flatten)]
     common: Common,
@@ -55,7 +55,7 @@ pub(crate) async fn run(args: MoveLeaderArgs) -> Result<()> {
     print(&reply.render(args.common.output.write_out)?)
 }
 
-/// The leader, among the endpoints or where the members say that it is.
+/// Finds the leader among the endpoints, or else among the members' client URLs.
 async fn find_leader(
     connection: &Connection,
     client: Client,
@@ -79,7 +79,7 @@ async fn member_id(client: &Client, endpoint: EndpointId) -> Result<u64> {
     Ok(status.header.map_or(0, |header| header.member_id))
 }
 
-/// Whom the old leader follows now.
+/// Polls the old leader until it reports a new one.
 async fn next_leader(client: &Client, old: EndpointId, from: u64) -> Result<u64> {
     let known = async {
         loop {

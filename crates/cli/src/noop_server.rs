@@ -1,6 +1,6 @@
-//! `kvraft noop-server`: answers every request at once and does nothing.
+//! `kvraft noop-server`: responds to every request immediately, without doing any work.
 //!
-//! Why: the ceiling that this machine and this gRPC library allow, to compare a real server with.
+//! A benchmark baseline: the upper bound for this machine and gRPC library.
 
 use std::{net::SocketAddr, process::ExitCode};
 
@@ -16,7 +16,7 @@ use tonic::{
     transport::{Server, server::TcpIncoming},
 };
 
-/// Answer everything at once and do nothing, to measure what this machine can do at most
+/// Respond to every request without doing any work, to measure this machine's upper bound
 #[derive(clap::Args, Debug)]
 pub(crate) struct NoopServerArgs {
     /// Address to listen on

@@ -1,9 +1,8 @@
-//! How results are printed: their formats, and what becomes of a command whose output is cut short,
-//! as by `| head`.
+//! Output formats, and handling of a closed standard output, as with `| head`.
 //!
-//! Whoever reads no more has seen enough: the command ends, and that is no failure. [`print()`] tells
-//! its caller, who may have something to clean up; the macros end the process. They take the place
-//! of the standard library's in this whole program, because those panic.
+//! A closed pipe ends the command successfully. [`print()`] returns an error so that the caller can
+//! clean up, while the macros exit the process. They replace the standard macros throughout this
+//! program, because those panic.
 
 use std::{
     fmt::{self, Arguments, Formatter},
@@ -32,7 +31,7 @@ macro_rules! eprintln {
     };
 }
 
-/// How results are printed.
+/// The output format.
 #[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WriteOut {
     /// Plain lines, as etcdctl prints them.
@@ -41,15 +40,15 @@ pub(crate) enum WriteOut {
     Json,
 }
 
-/// The choice of it.
+/// The output format flag.
 #[derive(clap::Args, Clone, Copy, Debug)]
 pub(crate) struct Output {
-    /// How to print the result
+    /// Output format
     #[arg(short = 'w', long, value_enum, value_name = "FORMAT", default_value_t = WriteOut::Simple)]
     pub(crate) write_out: WriteOut,
 }
 
-/// Nobody reads the output any more: no failure, but nothing more can be printed.
+/// Standard output was closed. This ends the command, but is not a failure.
 #[derive(Debug)]
 pub(crate) struct OutputClosed;
 
@@ -61,13 +60,13 @@ impl fmt::Display for OutputClosed {
 
 impl std::error::Error for OutputClosed {}
 
-/// Prints a result, all of it at once. Fails with [`OutputClosed`] if nobody reads it.
+/// Writes and flushes `bytes`. Fails with [`OutputClosed`] on a broken pipe.
 pub(crate) fn print(bytes: &[u8]) -> Result<()> {
     let mut stdout = io::stdout().lock();
     check_written(stdout.write_all(bytes).and_then(|()| stdout.flush()))
 }
 
-/// Judges an attempt to write to standard output. Fails with [`OutputClosed`] if nobody reads it.
+/// Converts the result of a write to standard output. A broken pipe becomes [`OutputClosed`].
 pub(crate) fn check_written(outcome: io::Result<()>) -> Result<()> {
     match outcome {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Err(OutputClosed.into()),
@@ -75,15 +74,15 @@ pub(crate) fn check_written(outcome: io::Result<()>) -> Result<()> {
     }
 }
 
-/// A result as a line of JSON.
+/// Serializes `value` as one line of JSON.
 pub(crate) fn json_line(value: &impl Serialize) -> Result<Vec<u8>> {
     let mut line = serde_json::to_vec(value).context("writing JSON")?;
     line.push(b'\n');
     Ok(line)
 }
 
-/// For `print!` and `println!`. Ends the process if the text cannot be written: nobody reads it, or
-/// it would be lost.
+/// Implements `print!` and `println!`. Exits with 0 on a broken pipe, and with 1 on other write
+/// errors.
 pub(crate) fn to_stdout(text: Arguments<'_>) {
     let written = io::stdout().lock().write_fmt(text);
     if let Err(error) = check_written(written) {
@@ -95,7 +94,7 @@ pub(crate) fn to_stdout(text: Arguments<'_>) {
     }
 }
 
-/// For `eprintln!`. Where the text cannot be written nobody misses it.
+/// Implements `eprintln!`. Ignores write errors.
 pub(crate) fn to_stderr(text: Arguments<'_>) {
     let _unread = io::stderr().lock().write_fmt(text);
 }

@@ -7,12 +7,13 @@ use std::{
 
 use kvraft_server::{flush_flight_recorders, flush_output, stderr};
 
-/// Reports panics from now on. The standard library's own report blocks if nobody reads it.
+/// Installs a non-blocking panic hook. The default hook blocks if standard error is not read.
 pub(crate) fn report() {
     std::panic::set_hook(Box::new(describe));
 }
 
-/// Reports a panic and ends the process: after a bug, the server's state cannot be trusted.
+/// Installs a hook that reports a panic and aborts: after a bug, the server's state cannot be
+/// trusted.
 pub(crate) fn end_process() {
     std::panic::set_hook(Box::new(|panic| {
         describe(panic);

@@ -1,12 +1,12 @@
-//! `kvraft client`: a prompt that stays connected.
+//! `kvraft client`: an interactive prompt with a persistent connection.
 //!
-//! Why: to see a cluster live through the death of its leader. A change that was under way is sent
-//! again to the next leader under the same operation number, and is done once.
+//! It demonstrates leader failover: a write in flight is retried at the next leader with the same
+//! operation number, and is applied exactly once.
 //!
 //! Invariants:
-//! - all changes of a prompt belong to one session, and are numbered from 1;
-//! - read from a script (standard input is no terminal) it prints results only, goes on after an
-//!   error, and then exits non-zero.
+//! - all writes of a prompt belong to one session, and are numbered from 1;
+//! - if standard input is not a terminal, it prints only results, continues after errors, and then
+//!   exits non-zero.
 
 mod editor;
 mod pipelined;
@@ -44,16 +44,17 @@ use crate::{
     status_cmd,
 };
 
-/// How often the prompt looks who leads.
+/// Interval between leader checks.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a command may take before the prompt says that it is still trying.
+/// Delay before the prompt reports that a command is still being retried.
 const STILL_TRYING_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Read and write keys at a prompt, which goes on when the leader fails
+/// Read and write keys at an interactive prompt that survives leader failures
 ///
-/// Changes belong to a session and are numbered, so that one whose answer was lost is sent again
-/// and still done once. Type `help` there for the commands; Tab completes, arrows recall.
+/// Writes are numbered within a session, so a write whose response was lost is retried and still
+/// applied only once. Type `help` at the prompt for the commands; Tab completes, and the arrow keys
+/// recall earlier lines.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft client
@@ -62,27 +63,27 @@ const STILL_TRYING_INTERVAL: Duration = Duration::from_secs(1);
   kvraft client --config config/client.toml --ch-capacity 8 < script
   kvraft client --no-session               for a plain etcd")]
 pub(crate) struct ClientArgs {
-    /// Send changes without a session: for a plain etcd, and not sent again when in doubt
+    /// Send writes without a session, for a plain etcd; writes with an unknown outcome are not
+    /// retried
     #[arg(long)]
     no_session: bool,
-    /// Read the configuration from here; flags win over it
+    /// Read the configuration from this file; flags take precedence
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Start puts and gets of one key without waiting for their results, at most so many at a
-    /// time; results are printed under the operation's number. Those on the same key run one after
-    /// the other
+    /// Pipeline single-key puts and gets, with at most this many in flight; results are printed
+    /// with the operation's number. Operations on the same key run in order
     #[arg(long, value_name = "COUNT")]
     ch_capacity: Option<NonZeroUsize>,
-    /// Ask nothing before all servers have joined
+    /// Send no requests until all servers have joined
     #[arg(long)]
     wait_for_all: bool,
-    /// Record what this client does, at this tracing server
+    /// Send this client's traces to this tracing server
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_service, conflicts_with = "no_session")]
     tracing_server: Option<String>,
-    /// This client's name in traces: one word, and another one for each client [default: client1]
+    /// This client's name in traces: one word, unique per client [default: client1]
     #[arg(long, value_name = "NAME")]
     tracing_identity: Option<String>,
-    /// Where typed lines are kept [default: ~/.kvraft_history]
+    /// File for the command history [default: ~/.kvraft_history]
     #[arg(long, value_name = "FILE")]
     history: Option<PathBuf>,
     #[command(flatten)]
@@ -99,17 +100,17 @@ enum Command {
     Get(GetOptions),
     /// Delete a key or a range: `del KEY [RANGE_END]`
     Del(DelOptions),
-    /// Run a transaction; asks for each part
+    /// Run a transaction; prompts for each part
     Txn,
     /// Delete the history before a revision
     Compact(CompactOptions),
-    /// Ask each server how it is
+    /// Show the status of each server
     Status,
-    /// Show who leads
+    /// Show the leader
     Leader,
     /// Show this session and its last operation
     Session,
-    /// Leave
+    /// Exit the prompt
     #[command(alias = "quit")]
     Exit,
 }
@@ -124,7 +125,7 @@ impl std::fmt::Display for Interrupted {
     }
 }
 
-/// A prompt and what it talks to.
+/// The state of a running prompt.
 struct Prompt {
     client: Client,
     connection: Connection,
@@ -132,11 +133,11 @@ struct Prompt {
     editor: Editor,
     is_terminal: bool,
     failed_count: u64,
-    /// Of a prompt that does not wait for results.
+    /// Present in pipelined mode.
     pipelined: Option<Pipelined>,
 }
 
-/// Reads and carries out lines until the end.
+/// Reads and executes lines until the end of input.
 pub(crate) async fn run(args: ClientArgs) -> Result<()> {
     let is_terminal = std::io::stdin().is_terminal();
     let history = is_terminal
@@ -178,7 +179,7 @@ pub(crate) async fn run(args: ClientArgs) -> Result<()> {
     if let Some(watching) = watching {
         watching.abort();
     }
-    // A session that cannot be given back expires by itself.
+    // A session that cannot be closed expires eventually.
     let brief = Duration::from_secs(3);
     let _closed = tokio::time::timeout(brief, prompt.client.close()).await;
     outcome?;
@@ -188,11 +189,11 @@ pub(crate) async fn run(args: ClientArgs) -> Result<()> {
     Ok(())
 }
 
-/// What a client is called in traces if nobody says it. Programs look for it there.
+/// The default client name in traces. Other programs search for it.
 pub(crate) const TRACING_NAME: &str = "client1";
 
-/// Without a coordinator nothing is waited for that was not asked for: a prompt is of use without a
-/// leader, too.
+/// Builds the client. Without a coordinator it only waits if `waits_for_all`, since the prompt is
+/// useful even without a leader.
 async fn connected(builder: Builder, has_coordinator: bool, waits_for_all: bool) -> Result<Client> {
     if has_coordinator {
         let builder = if waits_for_all { builder.wait_for_all() } else { builder };
@@ -242,7 +243,7 @@ impl Prompt {
         }
     }
 
-    /// Carries out one line; false means leave.
+    /// Executes one line. Returns false to exit.
     async fn obey(&mut self, text: &str) -> Result<bool> {
         let words = words(text)?.into_iter().map(OsString::from_vec);
         let command = match Command::try_parse_from(words) {
@@ -293,7 +294,8 @@ impl Prompt {
         Ok(true)
     }
 
-    /// Starts what need not be waited for. Gives back what must, when all before it has ended.
+    /// Starts `command` if it can be pipelined. Otherwise drains the pipeline and returns the
+    /// command.
     async fn start(&mut self, command: Command) -> Result<Option<Command>> {
         let Some(pipelined) = &mut self.pipelined else { return Ok(Some(command)) };
         match command {
@@ -309,7 +311,7 @@ impl Prompt {
         Ok(None)
     }
 
-    /// Waits for a reply and says so when it takes long; Ctrl-C gives up waiting.
+    /// Waits for a reply, and reports if it is slow. Ctrl-C cancels the wait.
     async fn patiently(&self, reply: impl Future<Output = Result<Reply>>) -> Result<Reply> {
         let mut reply = std::pin::pin!(reply);
         let mut ticks = tokio::time::interval(STILL_TRYING_INTERVAL);
@@ -405,7 +407,7 @@ fn session_text(client: &Client) -> String {
     }
 }
 
-/// What was wrong with a line, and what to do.
+/// Formats a parse error, with a suggestion.
 fn refusal(error: &clap::Error) -> String {
     let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) else {
         return brief(error);

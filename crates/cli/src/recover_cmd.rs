@@ -1,13 +1,13 @@
-//! `kvraft recover`: when a majority is lost for good, one server goes on alone.
+//! `kvraft recover`: after permanent loss of quorum, turns one server into a new cluster.
 //!
 //! Invariants:
-//! - the cluster that the directory belongs to is not changed before the directory's lock is held,
-//!   the other servers were looked for, and a person, or `--yes`, has agreed. Opening it repairs it
-//!   as every start does: a torn end is cut, an interrupted step is ended. If the end of the journal
-//!   is lost, it stays as it is, and every start still refuses it;
-//! - as long as a quorum answers, it is refused: the cluster can go on by itself;
-//! - whatever interrupts it, the directory is the old one or the new one, and the same command ends
-//!   it.
+//! - the directory's cluster changes only after its lock is held, the other servers were probed,
+//!   and the user or `--yes` has confirmed. Opening it performs the normal startup repairs:
+//!   truncating a torn write and completing an interrupted step. A journal with a lost tail is left
+//!   as is, and still prevents a start;
+//! - recovery is rejected while a quorum responds, because the cluster can continue without it;
+//! - after any interruption, the directory is in either the old or the new state, and rerunning the
+//!   command completes the recovery.
 
 use std::{
     collections::BTreeSet,
@@ -30,14 +30,14 @@ use crate::{
     tls_args::ClientTls,
 };
 
-/// How long one server may take to answer.
+/// Timeout for each server's response.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Continue with one surviving server when a majority is lost for good
+/// Continue with one surviving server after a permanent loss of quorum
 ///
-/// Works on a data directory whose server does not run. Keys, revisions and sessions stay; the
-/// members become this server alone, under another cluster id, so that servers of the old cluster
-/// are refused. Add servers with `kvraft server --join` then.
+/// Operates on the data directory of a stopped server. Keys, revisions and sessions are kept. The
+/// server becomes the only member, under a new cluster id, so that servers of the old cluster are
+/// rejected. Afterwards, add servers with `kvraft server --join`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "What it means:
   - what the other servers had and this one lacks is lost, even if it was acknowledged
@@ -51,20 +51,20 @@ Examples:
   kvraft recover --force-new-cluster --data-dir ./data/server-1/data
   kvraft recover --force-new-cluster --data-dir ./data --endpoints 10.0.0.2:2379,10.0.0.3:2379")]
 pub(crate) struct RecoverArgs {
-    /// Give up the old cluster: the only kind of recovery that there is
+    /// Abandon the old cluster; this is the only recovery mode
     #[arg(long, required = true)]
     force_new_cluster: bool,
     /// The surviving server's data directory
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// Where else servers of the old cluster may still answer: host:port, beside the addresses that
-    /// the data directory knows
+    /// Other addresses at which servers of the old cluster may still respond, as host:port, in
+    /// addition to those in the data directory
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',')]
     endpoints: Vec<String>,
-    /// The new cluster's id [default: drawn]
+    /// The new cluster's id [default: random]
     #[arg(long, value_name = "ID", value_parser = parse_id)]
     cluster_id: Option<u64>,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
     #[command(flatten, next_help_heading = "TLS of the old cluster, to ask its servers")]
@@ -79,7 +79,7 @@ pub(crate) async fn run(args: RecoverArgs) -> Result<ExitCode> {
     let disk = RealDisk::open(directory)?;
     let options = Options::default();
     let found = survey(&disk, &options).with_context(named)?;
-    // One that has lost a part of its log would wait for a peer to repair it, and has none.
+    // A sole member that lost part of its log still needs recovery: it has no peer to repair it.
     if found.is_alone() && found.is_whole() {
         let text = format!("{} is a cluster of its own already.\n", directory.display());
         print(format!("{text}{}", next_steps(&found)).as_bytes())?;
@@ -107,13 +107,13 @@ pub(crate) async fn run(args: RecoverArgs) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Which members of the old cluster answer, beside this one.
+/// The other members of the old cluster that respond.
 #[derive(Default)]
 struct Reached {
     all: BTreeSet<MemberId>,
-    /// Who of them has lost its disk: it waits for the others, and has no vote without them.
+    /// Members that lost their disk. They wait for the others and cannot vote without them.
     empty: BTreeSet<MemberId>,
-    /// Who of them has not said whether it has data.
+    /// Members that did not report whether they have data.
     unknown: BTreeSet<MemberId>,
 }
 
@@ -156,8 +156,8 @@ async fn reach(found: &Survey, endpoints: &[String], tls: &ClientTls) -> Result<
     Ok(reached)
 }
 
-/// Which member of `cluster` answers clients there, and whether it has no log at all; an error if
-/// that is no address.
+/// Returns the member of `cluster` that serves clients at `address`, and whether its log is empty.
+/// Fails if the address is invalid.
 async fn answering_member(
     address: &str,
     cluster: ClusterId,
@@ -175,7 +175,7 @@ async fn answering_member(
     Ok(ours.map(|header| (MemberId(header.member_id), status.raft_index == 0)))
 }
 
-/// As long as a quorum can be had, nothing must be given up.
+/// Rejects the recovery if a quorum is still available.
 fn refuse_if_quorum(found: &Survey, reached: &Reached) -> Result<()> {
     let Reached { all, empty, unknown } = reached;
     let reached: BTreeSet<_> = all.difference(empty).copied().collect();
@@ -206,7 +206,7 @@ fn refuse_if_quorum(found: &Survey, reached: &Reached) -> Result<()> {
     );
 }
 
-/// What will be done, and what it means.
+/// Describes the recovery and its consequences.
 fn plan(directory: &Path, found: &Survey, reached: &Reached) -> String {
     let mut text = format!(
         "{} is of member {} of cluster {:x}.\nIts log ends at {} and is known to be committed up \
@@ -235,7 +235,7 @@ fn plan(directory: &Path, found: &Survey, reached: &Reached) -> String {
     text
 }
 
-/// Who belonged to the old cluster beside this server, and who of them answers.
+/// Lists the other members of the old cluster, and those that respond.
 fn others(found: &Survey, reached: &Reached) -> String {
     if found.is_alone() {
         return "It was the only member already, and has lost a part of its log.\n".to_owned();
@@ -267,7 +267,7 @@ fn names(found: &Survey, ids: impl Iterator<Item = MemberId>) -> String {
     ids.map(name).collect::<Vec<_>>().join(", ")
 }
 
-/// Asks whoever sits at the terminal.
+/// Asks for confirmation at the terminal.
 fn confirmed() -> Result<bool> {
     let stdin = std::io::stdin();
     if !stdin.is_terminal() {

@@ -1,4 +1,4 @@
-//! `kvraft replay`: runs what flight recorders have kept through the same code again.
+//! `kvraft replay`: re-executes flight recordings with the same code.
 
 use std::{
     collections::BTreeSet,
@@ -23,16 +23,17 @@ use crate::{
     progress,
 };
 
-/// A turn came out otherwise than it was recorded.
+/// A turn diverged from the recording.
 const EXIT_DIFFERS: u8 = 1;
-/// A recording cannot be read, or the command was not understood.
+/// A recording is unreadable, or the arguments are invalid.
 const EXIT_USAGE: u8 = 2;
 
-/// Replay what servers have recorded, and compare
+/// Replay the servers' flight recordings, and compare the results
 ///
-/// Every server keeps its inputs in a ring of files in its data directory
-/// (--flight-recorder). This runs it through the same code to the same states; several servers of
-/// one cluster become one run, put in order by their messages. The servers may be running.
+/// Every server records its inputs in a ring of files in its data directory (--flight-recorder).
+/// This command runs them through the same code to reproduce the same states. Recordings from
+/// several servers of one cluster are merged into one run, ordered by their messages. The servers
+/// may be running.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   kvraft replay ./data
@@ -46,34 +47,34 @@ const EXIT_USAGE: u8 = 2;
 
 Exit codes: 0 everything is equal, 1 a step differs, 2 a recording cannot be read.")]
 pub(crate) struct ReplayArgs {
-    /// Data directories of servers, or folders of recordings
+    /// Data directories of servers, or directories of recordings
     #[arg(value_name = "DIR", required = true)]
     directories: Vec<PathBuf>,
-    /// Write a copy without the values into this new folder, and go on with the copy
+    /// Write a copy without values to this new directory, and replay the copy
     ///
-    /// Every byte of a value becomes an x, and the state machine, which compares values, is left
-    /// out: consensus alone is run. Names and addresses of servers stay.
+    /// Every byte of a value is replaced with an x. Only consensus is replayed, since the state
+    /// machine compares values. Server names and addresses are kept.
     #[arg(long, value_name = "FOLDER")]
     redact: Option<PathBuf>,
-    /// Without the keys, too
+    /// Also redact keys
     #[arg(long, requires = "redact")]
     redact_keys: bool,
-    /// Write a page that shows the run
+    /// Write an HTML page that shows the run
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
     /// Print the run
     #[arg(long, value_enum, value_name = "FORMAT")]
     to: Option<Format>,
-    /// Show no more than the end of the run, such as 10m
+    /// Show only the last part of the run, such as 10m
     ///
-    /// A page has room for some hours of an idle cluster. Of a longer run it shows the end, too.
+    /// A page holds a few hours of an idle cluster. Longer runs are always cut to their last part.
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     last: Option<Duration>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Format {
-    /// A line for each event
+    /// One line per event
     Text,
 }
 
@@ -104,7 +105,7 @@ fn replay_all(args: &ReplayArgs) -> Result<bool> {
         let redaction = if all { Redaction::KeysAndValues } else { Redaction::Values };
         servers = redact(folder, servers, redaction)?;
     }
-    // Lanes that break an assertion are caught, and told.
+    // Silence the hook: assertion failures in lanes are caught and reported.
     std::panic::set_hook(Box::new(|_| {}));
     let (mut viewed, mut all_equal) = (Vec::new(), true);
     let looks = args.html.is_some() || args.to.is_some();
@@ -133,8 +134,8 @@ fn replay_all(args: &ReplayArgs) -> Result<bool> {
 
 type Server = (MemberId, Vec<NamedSegment>);
 
-/// Servers of two clusters, or one server twice, are no run. A server that went on alone by
-/// `kvraft recover` has been in two clusters, and is shown with the servers of both.
+/// Rejects recordings from different clusters, or two of the same server. A server that went
+/// through `kvraft recover` was in two clusters, and may be combined with servers of both.
 fn check_cluster(servers: &[Server]) -> Result<()> {
     let clusters_of = |(_, segments): &Server| -> BTreeSet<ClusterId> {
         segments.iter().map(|named| named.segment.header.cluster).collect()
@@ -151,7 +152,7 @@ fn check_cluster(servers: &[Server]) -> Result<()> {
     }
 }
 
-/// Reads a recording: that of a data directory, or what lies in the folder itself.
+/// Reads the recording in a data directory, or directly in `directory`.
 fn read(directory: &Path) -> Result<Vec<NamedSegment>> {
     let beside_data = directory.join(FLIGHT_DIRECTORY);
     let folder = if beside_data.is_dir() { &beside_data } else { directory };
@@ -164,7 +165,7 @@ fn read(directory: &Path) -> Result<Vec<NamedSegment>> {
     for (_, path) in files {
         let name = path.display().to_string();
         let bytes = match kvraft_input::Limit::RECORDING.read_file(&path) {
-            // The ring of a running server has let go of it meanwhile.
+            // A running server has rotated the file out.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
             bytes => bytes.with_context(|| format!("cannot read {name}"))?,
         };
@@ -179,7 +180,7 @@ fn read(directory: &Path) -> Result<Vec<NamedSegment>> {
     Ok(segments)
 }
 
-/// Writes the copy, and takes its place: what is said and shown from here on is of the copy.
+/// Writes a redacted copy and returns it, so that all further output refers to the copy.
 fn redact(folder: &Path, servers: Vec<Server>, redaction: Redaction) -> Result<Vec<Server>> {
     std::fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))?;
     let mut entries =

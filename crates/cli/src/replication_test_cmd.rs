@@ -1,8 +1,8 @@
-//! `kvraft replication-test`: what KVRaft (Go) tested its log replication with, against a running
-//! cluster: ten puts, ten gets, and a key that was missing.
+//! `kvraft replication-test`: runs the log replication test of KVRaft (Go) against a live cluster:
+//! ten puts, ten gets, and a missing key.
 //!
-//! Invariant: every line that says "Passed" was checked; the first that does not hold ends the
-//! command with an error.
+//! Invariant: "Passed" is printed only after a check, and the first failed check ends the command
+//! with an error.
 
 use std::{io::IsTerminal as _, num::NonZeroUsize};
 
@@ -18,16 +18,16 @@ use crate::{
 
 /// Check that a running cluster stores keys and returns them
 ///
-/// Writes the keys 1 to 10 and 1000, and leaves them there. If one of them has another value than
-/// the test gives it, nothing is changed.
+/// Writes the keys 1 to 10 and 1000, and leaves them in place. If one of them already has a
+/// different value than the test would write, nothing is changed.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Example:
   kvraft replication-test --endpoints 127.0.0.1:2379,127.0.0.1:2381,127.0.0.1:2383")]
 pub(crate) struct ReplicationTestArgs {
-    /// Record what this client does, at this tracing server
+    /// Send this client's traces to this tracing server
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_service)]
     tracing_server: Option<String>,
-    /// This client's name in traces: one word, and another one for each client
+    /// This client's name in traces: one word, unique per client
     #[arg(long, value_name = "NAME", default_value = TRACING_NAME)]
     tracing_identity: String,
     #[command(flatten)]
@@ -41,13 +41,13 @@ fn value_of(key: u32) -> String {
     (key * 10).to_string()
 }
 
-/// Operations, one after the other.
+/// Runs the test's operations sequentially.
 struct Test {
     pipeline: Pipeline,
     results: Results,
 }
 
-/// Runs to the end, or to what does not hold.
+/// Runs the test until it ends or a check fails.
 pub(crate) async fn run(args: ReplicationTestArgs) -> Result<()> {
     let mut builder = args.connection.patient()?.exactly_once();
     if let Some(address) = args.tracing_server {
@@ -62,13 +62,12 @@ pub(crate) async fn run(args: ReplicationTestArgs) -> Result<()> {
     let mut test = Test { pipeline, results };
     let outcome = test.run().await;
     test.pipeline.stop().await;
-    // A session that cannot be given back expires by itself.
+    // A session that cannot be closed expires eventually.
     drop(client.close().await);
     outcome
 }
 
-/// Ends the test before it overwrites what somebody else has written. What an earlier test has left
-/// is no obstacle.
+/// Fails if the test would overwrite other data. Values from an earlier test are fine.
 async fn refuse_foreign(client: &Client) -> Result<()> {
     for key in (1..=10).chain([MISSING]) {
         let found = client.get(key.to_string()).await?;
@@ -103,7 +102,7 @@ impl Test {
         }
     }
 
-    /// A missing key reads as the empty text.
+    /// A missing key reads as an empty string.
     async fn get(&mut self, key: u32, expected: &str) -> Result<()> {
         let op = self.pipeline.get(key.to_string()).await?;
         let Outcome::Get(found) = self.outcome(op).await? else { bail!("a get brought no value") };
@@ -120,7 +119,7 @@ impl Test {
     }
 }
 
-/// Green, as there.
+/// Prints a line, in green at a terminal, like KVRaft (Go).
 fn say(line: &str) -> Result<()> {
     let line = match std::io::stdout().is_terminal() {
         true => format!("\x1b[32m{line}\x1b[0m\n"),

@@ -1,8 +1,8 @@
-//! `kvraft restore`, also called `import`: a new cluster with the data of a backup, or of an etcd.
+//! `kvraft restore`, alias `import`: creates a new cluster from a backup or from etcd's data.
 //!
 //! Invariants:
-//! - the source does not change, and the data directory was empty before;
-//! - what the source has and the new cluster lacks is said, and refused if it could be missed.
+//! - the source is not modified, and the data directory must be empty;
+//! - anything in the source that is not restored is reported, and is an error if it could matter.
 
 mod moment;
 mod source;
@@ -22,13 +22,13 @@ use crate::{
     server_cmd::{named, parse_id, parse_member},
 };
 
-/// Restore a backup, or import the data of an etcd
+/// Restore a backup, or import etcd's data
 ///
-/// Takes what `kvraft backup`, `kvraft export` and `etcdctl snapshot save` have saved, and the data
-/// directory of a stopped etcd, 3.4 to 3.7. A folder of `kvraft backup --continuous` is restored to
-/// the newest revision, or to the one that --at or --revision names. Keys, revisions, leases and
-/// users stay; the cluster is a new one. For several servers, run it on each, with the same file
-/// and members, and with that server's --name.
+/// Accepts files from `kvraft backup`, `kvraft export` and `etcdctl snapshot save`, and the data
+/// directory of a stopped etcd, 3.4 to 3.7. A directory from `kvraft backup --continuous` is
+/// restored to its latest revision, or to the one selected by --at or --revision. Keys, revisions,
+/// leases and users are kept, but the result is a new cluster. For several servers, run it on each
+/// with the same file and members, and with that server's --name.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft restore monday.db --data-dir ./new
@@ -37,11 +37,11 @@ use crate::{
   kvraft restore monday.db --data-dir ./a --name a \\
       --initial-cluster a=10.0.0.1:2380,b=10.0.0.2:2380,c=10.0.0.3:2380")]
 pub(crate) struct RestoreArgs {
-    /// A backup, or the data directory of an etcd
+    /// A backup, or an etcd data directory
     source: PathBuf,
     #[command(flatten)]
     moment: Moment,
-    /// Where the new server's data goes; must be empty
+    /// The new server's data directory; must be empty
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
     /// This server's name among the members
@@ -54,17 +54,17 @@ pub(crate) struct RestoreArgs {
     /// server alone]
     #[arg(long, value_name = "MEMBERS", value_delimiter = ',', value_parser = parse_member)]
     initial_cluster: Vec<MemberEntry>,
-    /// A text that no other cluster uses
+    /// A token that is unique to this cluster
     #[arg(long, value_name = "TEXT", default_value = "etcd-cluster")]
     initial_cluster_token: String,
-    /// Go on with a revision greater by this, so that none that clients have seen comes again. All
-    /// history then counts as compacted
+    /// Increase the revision by this amount, so that no revision that clients have seen is reused.
+    /// All history then counts as compacted
     #[arg(long, value_name = "COUNT", default_value_t = 0)]
     bump_revision: u64,
-    /// Count all history as compacted, so that watchers and caches begin anew
+    /// Mark all history as compacted, so that watchers and caches start over
     #[arg(long)]
     mark_compacted: bool,
-    /// Leave out requests that etcd has logged and not yet written to its database
+    /// Skip requests that are in etcd's write-ahead log but not yet in its database
     #[arg(long)]
     skip_wal: bool,
     /// Import an etcd although it has keys of the v2 API, which are left out
@@ -152,7 +152,7 @@ fn report(args: &RestoreArgs, new: &NewCluster, restored: &Restored, hash: u32) 
     text
 }
 
-/// Who the servers are, by the rules of `kvraft server`.
+/// Resolves the membership by the same rules as `kvraft server`.
 fn new_cluster(args: &RestoreArgs) -> Result<NewCluster> {
     let peer = ([127, 0, 0, 1], 2380).into();
     let client = ([127, 0, 0, 1], 2379).into();

@@ -15,7 +15,7 @@ use crate::{
     kv_commands::Span,
 };
 
-/// Add and remove roles, and say what they permit
+/// Add and remove roles, and manage their permissions
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft role add web
@@ -30,15 +30,15 @@ pub(crate) struct RoleArgs {
 
 #[derive(Subcommand, Debug)]
 enum Action {
-    /// Add a role, which permits nothing yet
+    /// Add a role with no permissions
     #[command(after_help = "Example:
   kvraft role add web")]
     Add(NameArgs),
-    /// Remove a role, also from its users
+    /// Delete a role, and revoke it from all users
     #[command(after_help = "Example:
   kvraft role delete web")]
     Delete(NameArgs),
-    /// Show what a role permits
+    /// Show the permissions of a role
     #[command(after_help = "Example:
   kvraft role get web")]
     Get(NameArgs),
@@ -50,7 +50,7 @@ enum Action {
     RevokePermission(RevokeArgs),
 }
 
-// What is said of these stands with each of the commands that take them.
+// The help text is on each subcommand that uses these arguments.
 #[derive(clap::Args, Debug)]
 struct NameArgs {
     /// The role
@@ -59,7 +59,7 @@ struct NameArgs {
     common: Common,
 }
 
-/// Permit a role to read or write keys
+/// Grant a role permission to read or write keys
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft role grant-permission web read color
@@ -67,7 +67,7 @@ struct NameArgs {
 struct GrantArgs {
     /// The role
     role: String,
-    /// What it may do there
+    /// The type of access to grant
     #[arg(value_enum, ignore_case = true, value_name = "PERMISSION")]
     kind: Kind,
     #[command(flatten)]
@@ -76,7 +76,7 @@ struct GrantArgs {
     common: Common,
 }
 
-/// Take a permission from a role; name the keys as they were granted
+/// Revoke a permission from a role; specify the keys as they were granted
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft role revoke-permission web color

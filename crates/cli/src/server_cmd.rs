@@ -1,7 +1,7 @@
-//! `kvraft server`: one server in this process, until a signal asks it to stop.
+//! `kvraft server`: runs one server in this process until a signal arrives.
 //!
-//! Invariant: a data directory that has been formatted is what it is; who a server is comes from
-//! there unless it is told, and what it is told must then be the same.
+//! Invariant: a formatted data directory is authoritative. It supplies the server's identity, and
+//! any configured identity must match it.
 
 mod advertise;
 mod founding;
@@ -53,36 +53,37 @@ use crate::{
   kvraft server --data-dir ./data --print-config > server.toml
   kvraft server --config server.toml --check-config")]
 pub(crate) struct ServerArgs {
-    /// Read the configuration from here
+    /// Read the configuration from this file
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// This server's id among the members [default: 1, unless --name says who it is]
+    /// This server's member id [default: 1, unless --name identifies the server]
     #[arg(long, value_name = "ID", value_parser = parse_id)]
     member: Option<u64>,
-    /// This server's name among the members
+    /// This server's member name
     #[arg(long)]
     name: Option<String>,
-    /// The cluster's id, the same for all of its servers [default: 1, or made of the token]
+    /// The cluster's id, the same on all of its servers [default: 1, or derived from the token]
     #[arg(long, value_name = "ID", value_parser = parse_id)]
     cluster_id: Option<u64>,
-    /// A text that no other cluster uses; ids that are not given are made from it and the names
+    /// A token that is unique to this cluster; ids that are not given are derived from it and the
+    /// names
     #[arg(long, value_name = "TEXT")]
     initial_cluster_token: Option<String>,
-    /// Where everything is kept [default: kvraft-data]
+    /// The data directory [default: kvraft-data]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Where clients are served [default: 127.0.0.1:2379]
+    /// Address to listen on for clients [default: 127.0.0.1:2379]
     #[arg(long, value_name = "ADDRESS", value_parser = parse_listen_address)]
     listen_client: Option<SocketAddr>,
-    /// Where to listen for other servers [default: 127.0.0.1:2380]
+    /// Address to listen on for other servers [default: 127.0.0.1:2380]
     #[arg(long, value_name = "ADDRESS", value_parser = parse_listen_address)]
     listen_peer: Option<SocketAddr>,
     /// All members and their peer addresses: ID=HOST:PORT,… or NAME=HOST:PORT,… [default: this
     /// server alone]
     #[arg(long, value_name = "MEMBERS", value_delimiter = ',', value_parser = parse_member)]
     initial_cluster: Vec<MemberEntry>,
-    /// Join the running cluster that is served here: this server is added as a learner, and votes
-    /// by itself as soon as it has caught up. Ignored once there is data
+    /// Join the running cluster at these client endpoints: this server is added as a learner, and
+    /// is promoted automatically once it has caught up. Ignored if the server already has data
     #[arg(
         long,
         value_name = "ENDPOINTS",
@@ -90,14 +91,14 @@ pub(crate) struct ServerArgs {
         conflicts_with = "initial_cluster"
     )]
     join: Vec<String>,
-    /// With --join: where servers of that cluster listen for each other, if that is what is known
-    /// of it, as from etcd's flags
+    /// With --join: the peer addresses of that cluster, if only those are known, as with etcd's
+    /// flags
     #[arg(long, hide = true, value_delimiter = ',', requires = "join")]
     join_peers: Vec<String>,
-    /// Start with nothing but the address of a coordinator: it tells this server who belongs to the
-    /// cluster once all have come. Where nothing else is said, this server takes the first free
-    /// ports from 2379 up, and the data directory kvraft-data-PORT. With --join, this server only
-    /// reports there
+    /// Start with only the address of a coordinator, which sends the member list once all servers
+    /// have joined. Unless configured otherwise, this server uses the first free ports from 2379
+    /// up, and the data directory kvraft-data-PORT. With --join, this server only reports to the
+    /// coordinator
     #[arg(
         long,
         value_name = "HOST:PORT",
@@ -105,7 +106,7 @@ pub(crate) struct ServerArgs {
         conflicts_with = "initial_cluster"
     )]
     coord: Option<String>,
-    /// With --join: stay a learner, which receives everything and does not vote
+    /// With --join: remain a learner, which replicates all data but does not vote
     #[arg(long, requires = "join")]
     learner: bool,
     /// Where other servers reach this one, when that is not where it listens
@@ -115,44 +116,46 @@ pub(crate) struct ServerArgs {
     /// they need another than this server speaks
     #[arg(long, value_name = "HOST:PORT,…", value_parser = advertise::parse_clients)]
     advertise_client: Option<String>,
-    /// How often a leader reports: 100ms, 3s, or a number of milliseconds [default: 100ms]
+    /// Interval between the leader's heartbeats: 100ms, 3s, or a number of milliseconds [default:
+    /// 100ms]
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     heartbeat_interval: Option<Duration>,
-    /// How long followers wait for a silent leader [default: 1s]
+    /// How long a follower waits for the leader before starting an election [default: 1s]
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     election_timeout: Option<Duration>,
-    /// How long a request may wait [default: 5s and two election timeouts]
+    /// Timeout for a request [default: 5s plus two election timeouts]
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     request_timeout: Option<Duration>,
-    /// Record what this server does, at this tracing server
+    /// Send this server's traces to this tracing server
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_service)]
     tracing_server: Option<String>,
-    /// This server's name in traces: one word [default: server and its id]
+    /// This server's name in traces: one word [default: server followed by its id]
     #[arg(long, value_name = "NAME")]
     tracing_identity: Option<String>,
-    /// Set any other key of the configuration file, as in limits.retained-entries=1000
+    /// Set any other key of the configuration file, such as limits.retained-entries=1000
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// How logs look: text or json
+    /// Log format: text or json
     #[arg(long, value_enum)]
     log_format: Option<crate::cluster::LogFormat>,
-    /// Which events are logged: error, warn, info, debug, trace, or a filter
+    /// Log level: error, warn, info, debug, trace, or a filter
     #[arg(long, value_name = "FILTER")]
     log_level: Option<String>,
-    /// Keep what the server is given in a ring of this size, for kvraft replay; or off
+    /// Record the server's inputs in a ring buffer of this size, for kvraft replay; or off
     /// [default: 64MiB]
     #[arg(long, value_name = "SIZE", value_parser = parse_size_or_off)]
     flight_recorder: Option<u64>,
-    /// DANGER, for tests: what was not fsynced is lost when this process is killed
+    /// DANGER, for tests: data that was not fsynced is lost when this process is killed
     #[arg(long)]
     volatile_disk: bool,
-    /// Stop cleanly when standard input closes: for whoever starts this process
+    /// Stop cleanly when standard input closes; for use by a parent process
     #[arg(long, hide = true)]
     stop_on_stdin_close: bool,
-    /// Print the configuration as a file would hold it, and end
+    /// Print the configuration in the file format, and exit
     #[arg(long)]
     print_config: bool,
-    /// Say whether the server could start with this configuration and its data directory, and end
+    /// Check whether the server could start with this configuration and its data directory, and
+    /// exit
     #[arg(long, conflicts_with = "print_config")]
     check_config: bool,
     #[command(flatten, next_help_heading = "TLS")]
@@ -163,7 +166,7 @@ pub(crate) struct ServerArgs {
     join_user: ClientUser,
 }
 
-/// Runs until a signal; ends with 0 after a clean stop.
+/// Runs until a signal arrives. Exits with 0 after a clean stop.
 pub(crate) async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     let place = settle_down(&mut args)?;
     let stdin_ends = args.stop_on_stdin_close;
@@ -225,15 +228,15 @@ pub(crate) fn check(args: ServerArgs) -> Result<()> {
     Ok(kvraft_server::check_tokens(&config)?)
 }
 
-/// Tells systemd, if that started this process. A server is ready when it serves, even without a
-/// majority: otherwise the first of several servers would be stopped for waiting for the others.
+/// Notifies systemd, if it started this process. A server is ready once it serves, even without a
+/// quorum. Otherwise systemd would stop the first server while it waits for the others.
 fn tell_systemd(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
         stderr().line(&format!("cannot tell systemd how this server is doing: {error}"));
     }
 }
 
-/// What is wrong with a file of the data directory names the file; this names the directory.
+/// Adds the data directory to errors that only name a file in it.
 fn in_data_dir(error: StartError, path: &Path) -> anyhow::Error {
     match error {
         StartError::Disk(_) | StartError::Format(_) | StartError::Replica(_) => {
@@ -243,23 +246,23 @@ fn in_data_dir(error: StartError, path: &Path) -> anyhow::Error {
     }
 }
 
-/// Where a server learns who belongs to its cluster.
+/// The source of a server's initial membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Origin {
-    /// It has data.
+    /// The existing data directory.
     Data,
-    /// It is new, and its settings say it.
+    /// The configuration of a new server.
     Settings,
-    /// It is new, and the cluster that it joins says it.
+    /// The running cluster that a new server joins.
     Cluster(RunningCluster),
-    /// It is new, and its coordinator says it.
+    /// The coordinator of a new server.
     Coordinator {
-        /// The id that it asks for.
+        /// The requested member id.
         wanted: Option<MemberId>,
     },
 }
 
-/// A running cluster, as the settings `join`, `join-peers` and `learner` have it.
+/// The cluster to join, from the settings `join`, `join-peers` and `learner`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct RunningCluster {
     endpoints: Vec<String>,
@@ -267,7 +270,7 @@ struct RunningCluster {
     as_learner: bool,
 }
 
-/// The configuration as a file. Ids are left out where the cluster to be joined gives them.
+/// Formats the configuration as TOML. Omits ids that the joined cluster will assign.
 fn to_toml(config: &ServerConfig, origin: Origin) -> Result<String> {
     let mut file = ConfigFile::from(config);
     if let Origin::Cluster(cluster) = origin {
@@ -289,7 +292,7 @@ fn resolve(args: ServerArgs) -> Result<(ServerConfig, Origin)> {
 /// Completes the settings from the data directory, and validates them.
 fn resolve_file(mut file: ConfigFile, args: ServerArgs) -> Result<(ServerConfig, Origin)> {
     let data_dir = file.data_dir.clone();
-    // A directory that cannot be read is no new one; what is wrong with it, the start says.
+    // An unreadable directory does not count as new. Startup reports the error.
     let identity = kvraft_server::read_identity(&data_dir);
     let origin = match &identity {
         Ok(None) if !file.join.is_empty() => Origin::Cluster(RunningCluster {
@@ -340,7 +343,7 @@ fn missing_members(file: &ConfigFile, path: Option<&Path>) -> String {
     )
 }
 
-/// The file, overlaid by the flags; or the flags over the defaults.
+/// Applies the flags to the configuration file, or else to the defaults.
 fn overlay(args: &ServerArgs) -> Result<ConfigFile> {
     let mut file = match &args.config {
         Some(path) => ConfigFile::read(path)?,
@@ -379,7 +382,7 @@ fn overlay(args: &ServerArgs) -> Result<ConfigFile> {
     Ok(file)
 }
 
-/// A server alone, on etcd's ports.
+/// The defaults: a single server on etcd's ports.
 fn alone(args: &ServerArgs) -> ConfigFile {
     let address = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     let peer = args.listen_peer.unwrap_or_else(|| address(2380));
@@ -395,10 +398,9 @@ fn alone(args: &ServerArgs) -> ConfigFile {
     file
 }
 
-/// Finds a place for a server that was told of its coordinator and nothing else: the first two
-/// free ports from etcd's up, and a data directory that is called after them, so that a server that
-/// starts again finds its data. What is returned keeps the ports until the server listens there by
-/// itself: others look for a place meanwhile.
+/// Picks defaults for a server that only has a coordinator address: the first two free ports from
+/// etcd's up, and a data directory named after them, so that a restart finds its data. The returned
+/// listeners reserve the ports against other starting servers until this one binds them.
 fn settle_down(args: &mut ServerArgs) -> Result<Vec<TcpListener>> {
     let mut place = Vec::new();
     if args.coord.is_none() || args.config.is_some() || !args.join.is_empty() {
@@ -424,10 +426,11 @@ fn bind(address: SocketAddr) -> Option<TcpListener> {
     TcpListener::bind(address).ok()
 }
 
-/// Servers of one machine that find a place by themselves.
+/// Maximum number of port pairs to try.
 const PLACES_MAX: u16 = 64;
 
-/// Waits until all servers have come to the coordinator, and becomes one of them.
+/// Waits until all servers have registered with the coordinator, and adopts the resulting
+/// membership.
 async fn be_gathered(config: &mut ServerConfig, wanted: Option<MemberId>) -> Result<()> {
     let address = config.coord.clone().context("a server that is gathered has a coordinator")?;
     let own = config.members.iter().find(|member| member.id == config.member);
@@ -467,7 +470,7 @@ pub(crate) fn parse_member(text: &str) -> Result<MemberEntry, String> {
     Ok(MemberEntry { id, name, peer: peer.to_owned(), client: String::new() })
 }
 
-/// Who says only that it is called `1` means names, and not ids, where members are called `1` and `2`.
+/// Treats numeric members such as `1` and `2` as names rather than ids if `own_name` is numeric.
 pub(crate) fn named(members: &[MemberEntry], own_name: Option<&str>) -> Vec<MemberEntry> {
     let mut members = members.to_vec();
     if own_name.is_some_and(|name| name.parse::<i64>().is_ok()) {
@@ -486,7 +489,8 @@ pub(crate) fn named(members: &[MemberEntry], own_name: Option<&str>) -> Vec<Memb
     merged
 }
 
-/// From 1, and below 2^63 as in a file; with `0x` in hexadecimal, as commands show ids.
+/// Parses an id in `1..2^63`, the range of the file format. A `0x` prefix selects hexadecimal, in
+/// which commands print ids.
 pub(crate) fn parse_id(text: &str) -> Result<u64, String> {
     let id = match text.strip_prefix("0x") {
         Some(digits) => i64::from_str_radix(digits, 16),
@@ -509,7 +513,7 @@ impl From<crate::cluster::LogFormat> for LogFormat {
 async fn stdin_closed() {
     let mut stdin = tokio::io::stdin();
     let mut buffer = [0; 64];
-    // Whatever is written there is ignored; an error is an end too.
+    // Discard all input. An error counts as end of file.
     while matches!(stdin.read(&mut buffer).await, Ok(size) if 0 < size) {}
 }
 
@@ -560,7 +564,7 @@ mod tests {
         }
     }
 
-    /// A scheme is kept where clients would be told another.
+    /// The scheme is kept if it differs from the server's own.
     #[test]
     fn clients_are_told_what_is_advertised() {
         for (given, told) in
@@ -573,7 +577,7 @@ mod tests {
         }
     }
 
-    /// Servers that wait for each other do not take the same place.
+    /// Servers that start together pick different ports and directories.
     #[test]
     fn servers_find_places_of_their_own() {
         let line = || Line::parse_from(["server", "--coord", "127.0.0.1:23002"]).args;

@@ -1,4 +1,4 @@
-//! Waiting to be asked to stop.
+//! Shutdown signals.
 
 use std::{
     fmt::{self, Display, Formatter},
@@ -13,11 +13,11 @@ use tokio::{
     time::Instant,
 };
 
-/// A signal that comes twice within this time is one: `timeout` sends it to its process, and again
-/// to the whole group.
+/// A signal repeated within this time counts once, because `timeout` sends it to both the process
+/// and its group.
 const TWICE_TIME: Duration = Duration::from_millis(200);
 
-/// SIGINT (Ctrl-C), SIGTERM, and where that is wanted SIGHUP.
+/// A listener for SIGINT (Ctrl-C), SIGTERM and optionally SIGHUP.
 pub(crate) struct Stop {
     interrupt: Option<unix::Signal>,
     terminate: Option<unix::Signal>,
@@ -25,7 +25,7 @@ pub(crate) struct Stop {
     last: Option<(Signal, Instant)>,
 }
 
-/// What asks this process to stop.
+/// A received stop signal.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Asked(pub(crate) Signal);
 
@@ -40,9 +40,9 @@ impl Display for Asked {
 }
 
 impl Stop {
-    /// From here on the signals no longer end the process by themselves.
+    /// Installs the handlers, so that the signals no longer terminate the process.
     pub(crate) fn listen() -> Self {
-        // Without a handler the signal keeps its default effect, which is an end as well.
+        // If a handler cannot be installed, the default action also ends the process.
         Self {
             interrupt: signal(SignalKind::interrupt()).ok(),
             terminate: signal(SignalKind::terminate()).ok(),
@@ -51,14 +51,14 @@ impl Stop {
         }
     }
 
-    /// SIGHUP as well, which comes when the terminal is closed. One that is ignored, as by `nohup`, stays
-    /// so.
+    /// Also listens for SIGHUP, sent when the terminal closes, unless it is ignored, as under
+    /// `nohup`.
     pub(crate) fn and_hangup(self) -> Self {
         let hangup = if is_hangup_ignored() { None } else { signal(SignalKind::hangup()).ok() };
         Self { hangup, ..self }
     }
 
-    /// Resolves at the next of them.
+    /// Waits for the next signal.
     pub(crate) async fn asked(&mut self) -> Asked {
         loop {
             let signal = tokio::select! {
@@ -75,14 +75,14 @@ impl Stop {
     }
 }
 
-/// Where the system does not say it, it is not.
+/// Whether SIGHUP is ignored. False if `/proc` is unavailable.
 fn is_hangup_ignored() -> bool {
     fs::read_to_string("/proc/self/status").is_ok_and(|status| ignores_hangup(&status))
 }
 
 fn ignores_hangup(status: &str) -> bool {
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    // The first signal is the lowest bit.
+    // SIGHUP is signal 1, the lowest bit of the mask.
     ignored.is_some_and(|mask| mask.trim().ends_with(['1', '3', '5', '7', '9', 'b', 'd', 'f']))
 }
 

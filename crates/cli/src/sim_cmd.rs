@@ -25,13 +25,13 @@ use serde_json::{Value, json};
 use crate::{check_cmd::explain::explain, exit_codes::exit_code};
 use plan_files::Origin;
 
-/// No rule was broken, but a seed's second run was not the first again.
+/// No rule was violated, but two runs of a seed differed.
 const EXIT_DIFFERS: u8 = 101;
 
-/// A sweep that somebody has interrupted, and that was clean until then.
+/// A sweep was interrupted before it found a violation.
 const EXIT_INTERRUPTED: u8 = 130;
 
-/// A file that cannot be read or written ends with the code of a wrong command line.
+/// A usage error, or a file that cannot be read or written.
 const EXIT_USAGE: u8 = 2;
 
 /// Events printed before a violation.
@@ -61,31 +61,31 @@ const LAST_EVENT_COUNT: usize = 60;
         written."
 )]
 pub(crate) struct SimArgs {
-    /// Servers, 1 to 7 [default: 3 for one run; drawn from each seed in a sweep]
+    /// Number of servers, 1 to 7 [default: 3 for one run; derived from each seed in a sweep]
     #[arg(short = 'n', long, value_parser = clap::value_parser!(u64).range(1..=7))]
     servers: Option<u64>,
-    /// The seed of one run [default: drawn and printed]
+    /// The seed of one run [default: random, and printed]
     #[arg(long, conflicts_with = "seeds")]
     seed: Option<u64>,
-    /// A sweep over these seeds: FIRST..END, END excluded
+    /// Sweep over these seeds: FIRST..END, END excluded
     #[arg(long, value_parser = sweep::parse_seeds)]
     seeds: Option<Range<u64>>,
-    /// Threads of a sweep or of shrinking [default: all cores]
+    /// Number of threads for a sweep or for shrinking [default: all cores]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=256))]
     jobs: Option<u64>,
-    /// Clients [default: drawn from the seed]
+    /// Number of clients [default: derived from the seed]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=64))]
     clients: Option<u64>,
-    /// The greatest number of operations a client may draw
+    /// Maximum number of operations per client
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     ops_max: u64,
-    /// Virtual seconds in which things go wrong [default: drawn from the seed]
+    /// Virtual seconds during which faults are injected [default: derived from the seed]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=600))]
     seconds: Option<u64>,
-    /// Faults that a seed may draw [default: everything]
+    /// The set of faults that a seed may choose from [default: everything]
     #[arg(long, value_parser = profiles())]
     profile: Option<String>,
-    // Its help names them all.
+    // The help text is generated, to list all faults.
     #[arg(
         long,
         value_name = "NAMES",
@@ -97,14 +97,14 @@ pub(crate) struct SimArgs {
     /// Simulate only the I-th of N equal parts of the seeds, as in 1/4
     #[arg(long, value_name = "I/N", requires = "seeds", value_parser = sweep::parse_shard)]
     shard: Option<sweep::Shard>,
-    /// Seconds of real time for one seed of a sweep; one that takes longer twice counts as broken
+    /// Timeout for one seed of a sweep, in seconds of real time; a seed that exceeds it twice fails
     #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..))]
     seed_seconds_max: u64,
-    /// Name a seed of a sweep that takes longer than this, in seconds of real time
+    /// Report seeds of a sweep that take longer than this, in seconds of real time
     #[arg(long, value_name = "SECONDS", default_value_t = 20)]
     slow_seconds: u64,
-    /// Print how fast a sweep was: events, operations and virtual time for each second of a core,
-    /// and the memory that it needed
+    /// Print the speed of a sweep, as events, operations and virtual time per core-second, and its
+    /// memory usage
     #[arg(long, requires = "seeds")]
     stats: bool,
     /// Print the outcome as one JSON object
@@ -113,14 +113,14 @@ pub(crate) struct SimArgs {
     /// Write the history of one run to this file, for `kvraft check`
     #[arg(long, value_name = "FILE", conflicts_with = "seeds")]
     history: Option<PathBuf>,
-    /// Write a page that shows one run to this file: open it with a browser
+    /// Write an HTML page that shows one run to this file
     #[arg(long, value_name = "FILE", conflicts_with = "seeds")]
     html: Option<PathBuf>,
-    /// Write the traces of one run into this folder: trace_output.log and shiviz_output.log, as
+    /// Write the traces of one run to this directory: trace_output.log and shiviz_output.log, as
     /// `kvraft tracing-server` does
     #[arg(long, value_name = "DIR", conflicts_with = "seeds")]
     trace_dir: Option<PathBuf>,
-    /// Run what this file says, instead of drawing a run
+    /// Run the plan in this file instead of generating a run
     #[arg(
         long,
         value_name = "FILE",
@@ -129,14 +129,14 @@ pub(crate) struct SimArgs {
         ]
     )]
     plan: Option<PathBuf>,
-    /// Write one run to this file before it begins: its settings, its operations and its faults
+    /// Write the plan of one run to this file before it starts: settings, operations and faults
     #[arg(long, value_name = "FILE", conflicts_with = "seeds")]
     write_plan: Option<PathBuf>,
-    /// When the run breaks a rule, look for the smallest one that breaks the same rule, and write
-    /// it to a folder: its plan, its events, its history
+    /// If the run violates a rule, search for the smallest run that violates the same rule, and
+    /// write its plan, events and history to a directory
     #[arg(long, conflicts_with = "seeds")]
     shrink: bool,
-    /// Seconds of real time that --shrink may take
+    /// Time limit for --shrink, in seconds of real time
     #[arg(
         long,
         value_name = "SECONDS",
@@ -145,18 +145,18 @@ pub(crate) struct SimArgs {
         requires = "shrink"
     )]
     shrink_time: u64,
-    /// The folder that --shrink writes [default: shrunk-SEED]
+    /// Output directory for --shrink [default: shrunk-SEED]
     #[arg(long, value_name = "DIR", requires = "shrink")]
     out: Option<PathBuf>,
-    /// Serve a page on this machine alone that shows the run while it goes on, with buttons to stop
-    /// and step it, to break things and to mend them. Without a profile, faults or a plan, nothing
-    /// goes wrong for ten minutes but what you break
+    /// Serve a page on localhost that shows the run live, with buttons to pause and step it, and to
+    /// inject and heal faults. Without a profile, faults or a plan, it runs for ten minutes with
+    /// only the faults that you inject
     #[arg(
         long,
         conflicts_with_all = ["seeds", "html", "history", "write_plan", "shrink", "trace", "json"]
     )]
     ui: bool,
-    /// Port of that page [default: one that is free]
+    /// Port of that page [default: any free port]
     #[arg(
         long,
         value_name = "PORT",
@@ -165,10 +165,10 @@ pub(crate) struct SimArgs {
         requires = "ui"
     )]
     ui_port: u16,
-    /// Write a page that shows a failure, which ships with the program
+    /// Write a page that shows a bundled example failure
     #[arg(long, conflicts_with_all = ["seed", "seeds", "plan", "ui", "shrink", "json", "trace"])]
     example: bool,
-    /// Stop a sweep after this many seeds that broke a rule
+    /// Stop a sweep after this many seeds have violated a rule
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
     max_fail: u64,
     /// Print every event of one run, in columns
@@ -196,7 +196,7 @@ impl SimArgs {
         self.profile.as_deref().unwrap_or_else(|| Profile::default().name())
     }
 
-    /// Nobody says what is to go wrong, or how much is to be done.
+    /// Whether this is a `--ui` run with no plan, faults or size specified.
     fn is_calm(&self) -> bool {
         let is_drawn = self.profile.is_some() || self.faults.is_some();
         let is_sized = self.clients.is_some() || self.seconds.is_some();
@@ -222,7 +222,7 @@ impl SimArgs {
 
 /// Runs the command.
 pub(crate) fn main(args: &SimArgs) -> ExitCode {
-    // A panic inside a run is a finding, and printed as such.
+    // A panic inside a run is reported as a violation.
     panics::keep();
     match &args.seeds {
         Some(seeds) => sweep::sweep(args, seeds.clone()),
@@ -230,7 +230,7 @@ pub(crate) fn main(args: &SimArgs) -> ExitCode {
     }
 }
 
-/// The run of the command line, and where it comes from.
+/// Builds the scenario for the arguments, and returns it with its origin.
 fn scenario_of(args: &SimArgs) -> Result<(Scenario, Origin), String> {
     let trace_line_count = if args.trace { usize::MAX } else { LAST_EVENT_COUNT };
     if let Some(path) = &args.plan {
@@ -307,7 +307,7 @@ fn run_one_scenario(args: &SimArgs) -> Result<ExitCode, String> {
     Ok(exit_code(report.violation.is_some()))
 }
 
-/// Runs it, and writes what shows it: a page, its traces.
+/// Runs the scenario, and writes the requested page and traces.
 fn run_as_asked(args: &SimArgs, scenario: Scenario, origin: &Origin) -> Result<Report, String> {
     let is_recorded = args.html.is_some() || args.trace_dir.is_some();
     let PlanRun { report, recording, notes, .. } = run_plan(scenario, is_recorded);
@@ -327,7 +327,7 @@ fn run_as_asked(args: &SimArgs, scenario: Scenario, origin: &Origin) -> Result<R
     Ok(report)
 }
 
-/// Shrinks a run that broke a rule, and shows what is left of it.
+/// Shrinks a failing run and prints the result.
 fn shrink_one(args: &SimArgs, whole: &Report, origin: &Origin) -> Result<ExitCode, String> {
     let effort = shrinking::Effort {
         jobs: jobs(args),
@@ -405,7 +405,8 @@ fn print_summary(report: &Report, took: Duration) {
 
 fn replay_command(choices: Choices, seed: u64) -> String {
     let mut command = format!("kvraft sim --seed {seed}");
-    // A sweep without -n draws the size from the seed; one run has its default.
+    // Always pass `-n`: a sweep derives the size from the seed, but a single run has a fixed
+    // default.
     let servers =
         choices.servers.unwrap_or_else(|| kvraft_sim::ClusterConfig::draw(seed, choices).servers);
     command.push_str(&format!(" -n {servers}"));
@@ -433,7 +434,7 @@ fn print_violation(replay: &str, report: &Report, with_events: bool) {
         return;
     };
     if !report.blamed.is_empty() {
-        // The last events are of the idle time before the verdict.
+        // The last events would only show the idle time before the verdict.
         println!("\nthe operations that show it:");
         print!("{}", report.history.of(&report.blamed).to_jsonl());
     } else if with_events && !report.last_events.is_empty() {
@@ -456,7 +457,7 @@ fn print_violation(replay: &str, report: &Report, with_events: bool) {
     }
 }
 
-/// Threads of a sweep or of shrinking.
+/// Number of threads for a sweep or for shrinking.
 fn jobs(args: &SimArgs) -> usize {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     args.jobs.and_then(|jobs| usize::try_from(jobs).ok()).unwrap_or(cores)

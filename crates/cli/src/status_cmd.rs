@@ -1,6 +1,6 @@
-//! `kvraft status`: who leads, and how every member is.
+//! `kvraft status`: shows the leader and the status of every member.
 //!
-//! Invariant: plain lines and JSON are etcdctl's, and hold those that answered.
+//! Invariant: the simple and JSON formats match etcdctl's, and list the servers that responded.
 
 use std::time::Duration;
 
@@ -16,12 +16,12 @@ use crate::{
     tables::{ListOutput, table},
 };
 
-/// Show who leads, and how each server is doing
+/// Show the leader and the status of each server
 ///
-/// Asks every member, also those that --endpoints does not name. With -w simple or -w json it asks
-/// those of --endpoints only, as etcdctl does, unless --cluster is given. A plain line is: endpoint,
-/// member id, version of etcd's API, size of its table, whether it leads, whether it is a learner,
-/// term, committed index, applied index, errors, and the cluster version.
+/// Queries every member, including those not in --endpoints. With -w simple or -w json it queries
+/// only --endpoints, as etcdctl does, unless --cluster is given. The fields of a plain line are:
+/// endpoint, member id, etcd API version, table size, whether it is the leader, whether it is a
+/// learner, term, committed index, applied index, errors, and the cluster version.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft status
@@ -29,7 +29,7 @@ use crate::{
 
 Exit codes: 0 all of --endpoints answer, even if only to refuse this user; 1 one of them does not.")]
 pub(crate) struct StatusArgs {
-    /// Ask every member, in each format
+    /// Query every member, whatever the output format
     #[arg(long)]
     cluster: bool,
     #[command(flatten)]
@@ -45,14 +45,14 @@ pub(crate) async fn run(args: StatusArgs) -> Result<()> {
     show(&client, &args.connection, args.output.for_programs(), is_for_all).await
 }
 
-/// Asks and prints. Fails if one of the client's endpoints does not answer.
+/// Requests and prints the status. Fails if one of the client's endpoints does not respond.
 pub(crate) async fn show(
     client: &Client,
     connection: &Connection,
     for_programs: Option<WriteOut>,
     is_for_all: bool,
 ) -> Result<()> {
-    // The client has a limit of its own, which a person can choose.
+    // The client has its own timeout, which the user can set.
     let time_max = Duration::MAX;
     let asked = if is_for_all || for_programs.is_none() {
         ask_all(client, connection, time_max).await
@@ -71,7 +71,8 @@ pub(crate) async fn show(
     }
     let endpoint_count = client.endpoints().count();
     let listed = asked.iter().take(endpoint_count);
-    // A health check need not know a password, and a wrong one says nothing of the server.
+    // A rejection counts as healthy: health checks need no password, and a wrong one is not the
+    // server's fault.
     match listed.filter(|one| !one.is_running()).count() {
         0 => Ok(()),
         count => bail!("{count} of {endpoint_count} servers did not answer"),
@@ -86,7 +87,7 @@ fn lines(asked: &[Asked]) -> Reply {
     Reply::Status(answered.collect())
 }
 
-/// A table of all, and below it who leads, or why nobody does.
+/// Formats a table of all servers, followed by the leader or the reason why there is none.
 fn for_people(asked: &[Asked]) -> String {
     let header =
         ["server", "endpoint", "role", "id", "version", "size", "term", "applied", "errors"];
@@ -103,7 +104,7 @@ fn for_people(asked: &[Asked]) -> String {
     text
 }
 
-/// Only servers of kvraft have one.
+/// Formats the cluster version, which only kvraft servers report.
 fn cluster_version(asked: &[Asked]) -> String {
     let versions = asked.iter().filter_map(|one| one.answer.as_ref().ok());
     match versions.map(|status| status.kvraft_cluster_version).max() {
@@ -130,7 +131,7 @@ fn row(one: &Asked) -> [String; 9] {
         false if one.id() == Some(status.leader) => "leader",
         false => "follower",
     };
-    // An etcd has only the other one.
+    // etcd reports only `version`.
     let versions = [&status.kvraft_version, &status.version];
     let version = versions.into_iter().find(|version| !version.is_empty());
     [
@@ -159,7 +160,7 @@ mod tests {
         Asked { endpoint: format!("10.0.0.{id}:2379"), answer, member: Some(member) }
     }
 
-    /// A person reads who leads, and sees the server that is gone.
+    /// The output names the leader and shows the unreachable server.
     #[test]
     fn the_leader_is_named_in_words() {
         let status = |member_id| StatusResponse {

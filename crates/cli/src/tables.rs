@@ -1,7 +1,7 @@
-//! Lists for people: tables with a header, where etcdctl has them, too.
+//! Human-readable tables, for the lists that etcdctl can also print as tables.
 //!
-//! Why the terminal decides: a person wants to know what the columns mean, and programs have read
-//! the plain lines all along.
+//! Tables are the default only at a terminal: users need column headers, while existing scripts
+//! parse the plain lines.
 
 use std::io::IsTerminal as _;
 
@@ -9,10 +9,10 @@ use comfy_table::{Table, presets};
 
 use crate::output::WriteOut;
 
-/// How a list is printed.
+/// The output format of a list.
 #[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ListFormat {
-    /// With a header, for people.
+    /// A human-readable table with a header.
     Table,
     /// Plain lines, as etcdctl prints them.
     Simple,
@@ -20,16 +20,16 @@ pub(crate) enum ListFormat {
     Json,
 }
 
-/// The choice of it.
+/// The list format flag.
 #[derive(clap::Args, Clone, Copy, Debug)]
 pub(crate) struct ListOutput {
-    /// How to print the list [default: table at a terminal, and simple elsewhere]
+    /// Output format [default: table at a terminal, and simple elsewhere]
     #[arg(short = 'w', long, value_enum, value_name = "FORMAT")]
     pub(crate) write_out: Option<ListFormat>,
 }
 
 impl ListOutput {
-    /// The format for programs that is asked for; `None` if it is a table.
+    /// The selected machine-readable format, or `None` for a table.
     pub(crate) fn for_programs(self) -> Option<WriteOut> {
         let of_place = || {
             let is_read = std::io::stdout().is_terminal();
@@ -43,7 +43,7 @@ impl ListOutput {
     }
 }
 
-/// A table, ended by a newline.
+/// Formats a table, with a trailing newline.
 pub(crate) fn table<const COLUMNS: usize>(
     header: [&str; COLUMNS],
     rows: impl IntoIterator<Item = [String; COLUMNS]>,

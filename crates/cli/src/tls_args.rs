@@ -1,4 +1,4 @@
-//! Certificates and keys on the command line, under etcd's names.
+//! TLS flags, with etcd's names.
 
 use std::path::{Path, PathBuf};
 
@@ -6,19 +6,19 @@ use clap::builder::BoolishValueParser;
 use kvraft_client::{Builder, TlsSettings};
 use kvraft_server::ConfigFile;
 
-/// What a client shows, and whom it believes, as etcdctl is told.
+/// A client's TLS flags, as in etcdctl.
 #[derive(clap::Args, Clone, Debug, Default)]
 pub(crate) struct ClientTls {
-    /// Speak TLS, and trust servers whose certificate a CA in this file has signed
+    /// Use TLS, and verify server certificates against the CAs in this file
     #[arg(long = "cacert", env = "KVRAFT_CACERT", value_name = "FILE")]
     tls_ca: Option<PathBuf>,
-    /// Show this certificate to servers that ask for one
+    /// Client certificate to present to servers that request one
     #[arg(long = "cert", env = "KVRAFT_CERT", value_name = "FILE")]
     tls_cert: Option<PathBuf>,
     /// The private key of that certificate
     #[arg(long = "key", env = "KVRAFT_KEY", value_name = "FILE")]
     tls_key: Option<PathBuf>,
-    /// DANGER, for tests: trust any server, whatever its certificate
+    /// DANGER, for tests: do not verify server certificates
     #[arg(
         long = "insecure-skip-tls-verify",
         env = "KVRAFT_INSECURE_SKIP_TLS_VERIFY",
@@ -28,7 +28,7 @@ pub(crate) struct ClientTls {
 }
 
 impl ClientTls {
-    /// For servers that a command names beside its own, with flags of other names.
+    /// Creates settings for a second cluster, which has its own flags.
     pub(crate) fn of_files(
         tls_ca: Option<PathBuf>,
         tls_cert: Option<PathBuf>,
@@ -37,7 +37,7 @@ impl ClientTls {
         Self { tls_ca, tls_cert, tls_key, tls_skip_verify: false }
     }
 
-    /// Nothing if none of this was given.
+    /// The TLS settings, or `None` if no TLS flag was given.
     pub(crate) fn settings(&self) -> Option<TlsSettings> {
         let settings = TlsSettings {
             cert_file: self.tls_cert.clone(),
@@ -49,7 +49,7 @@ impl ClientTls {
         (settings != TlsSettings::default()).then_some(settings)
     }
 
-    /// Gives a client what was given.
+    /// Applies the TLS settings to a client builder.
     pub(crate) fn apply(&self, builder: Builder) -> Builder {
         match self.settings() {
             Some(settings) => builder.tls(settings),
@@ -58,23 +58,23 @@ impl ClientTls {
     }
 }
 
-/// What a coordinator or a tracing server shows, and whom it believes.
+/// TLS flags of a coordinator or a tracing server.
 #[derive(clap::Args, Debug, Default, serde::Deserialize)]
 #[serde(rename_all = "kebab-case", default)]
 pub(crate) struct ServiceTls {
-    /// Speak TLS only, and show this certificate
+    /// Require TLS, and present this certificate
     #[arg(long, value_name = "FILE")]
     cert_file: Option<PathBuf>,
     /// The private key of --cert-file
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
-    /// Believe only those who show a certificate of a CA of this file
+    /// Require a certificate signed by a CA in this file
     #[arg(long, value_name = "FILE")]
     trusted_ca_file: Option<PathBuf>,
 }
 
 impl ServiceTls {
-    /// What was given, or else what a file says.
+    /// Merges the flags with the file's settings. Flags take precedence.
     pub(crate) fn or(self, file: Self) -> TlsSettings {
         TlsSettings {
             cert_file: self.cert_file.or(file.cert_file),
@@ -84,7 +84,8 @@ impl ServiceTls {
         }
     }
 
-    /// Takes the keys out of a file of settings, whose paths are relative to it.
+    /// Removes the TLS keys from a configuration table, and resolves their paths against
+    /// `directory`.
     pub(crate) fn take(keys: &mut toml::Table, directory: &Path) -> Result<Self, toml::de::Error> {
         let names = ["cert-file", "key-file", "trusted-ca-file"];
         let taken = names.iter().filter_map(|name| keys.remove_entry(*name));
@@ -95,62 +96,62 @@ impl ServiceTls {
     }
 }
 
-/// What a server shows, and whom it believes, as etcd is told.
+/// A server's TLS flags, as in etcd.
 #[derive(clap::Args, Debug)]
 pub(crate) struct ServerTls {
-    /// Serve clients over TLS only, and show them this certificate
+    /// Serve clients over TLS only, with this certificate
     #[arg(long, value_name = "FILE")]
     cert_file: Option<PathBuf>,
     /// The private key of --cert-file
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
-    /// Serve only clients that show a certificate of a CA of this file
+    /// Require client certificates signed by a CA in this file
     #[arg(long, value_name = "FILE")]
     trusted_ca_file: Option<PathBuf>,
-    /// Take the common name of a client's certificate as its user; needs --trusted-ca-file
+    /// Use the common name of a client's certificate as its user name; requires --trusted-ca-file
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     client_cert_auth: Option<bool>,
-    /// Certificates of clients that their CA has revoked
+    /// Revocation list for client certificates
     #[arg(long, value_name = "FILE")]
     client_crl_file: Option<PathBuf>,
-    /// As etcd has it: without --cert-file, serve clients over TLS with a certificate that nobody can
-    /// check
+    /// As in etcd: without --cert-file, serve clients over TLS with a self-signed certificate that
+    /// cannot be verified
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     auto_tls: Option<bool>,
-    /// Speak to other servers over TLS only, and show them this certificate
+    /// Use only TLS with other servers, with this certificate
     #[arg(long, value_name = "FILE")]
     peer_cert_file: Option<PathBuf>,
     /// The private key of --peer-cert-file
     #[arg(long, value_name = "FILE")]
     peer_key_file: Option<PathBuf>,
-    /// Trust only servers whose certificate a CA in this file has signed
+    /// Verify the certificates of other servers against the CAs in this file
     #[arg(long, value_name = "FILE")]
     peer_trusted_ca_file: Option<PathBuf>,
-    /// As etcd has it: other servers must show a certificate. With --peer-cert-file they must anyway
+    /// As in etcd: require certificates from other servers. Implied by --peer-cert-file
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     peer_client_cert_auth: Option<bool>,
-    /// Certificates of servers that their CA has revoked
+    /// Revocation list for the certificates of other servers
     #[arg(long, value_name = "FILE")]
     peer_crl_file: Option<PathBuf>,
-    /// Common names that other servers' certificates may have [default: any]
+    /// Common names allowed in the certificates of other servers [default: any]
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     peer_cert_allowed_cn: Vec<String>,
-    /// As etcd has it: without --peer-cert-file, speak to other servers over TLS, and trust anyone
+    /// As in etcd: without --peer-cert-file, use TLS with other servers, and trust any certificate
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     peer_auto_tls: Option<bool>,
-    /// Use only these cipher suites, for clients and servers [default: all that are safe]
+    /// Allow only these cipher suites, for clients and servers [default: all secure ones]
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     cipher_suites: Vec<String>,
-    /// The oldest version of TLS that is spoken [default: TLS1.2]
+    /// Minimum TLS version [default: TLS1.2]
     #[arg(long, value_name = "VERSION")]
     tls_min_version: Option<String>,
-    /// The newest version of TLS that is spoken [default: TLS1.3]
+    /// Maximum TLS version [default: TLS1.3]
     #[arg(long, value_name = "VERSION")]
     tls_max_version: Option<String>,
 }
 
 impl ServerTls {
-    /// Puts what was given over what a file says.
+    /// Overrides the file's settings with the given flags.
     pub(crate) fn overlay(&self, file: &mut ConfigFile) {
         for (given, key) in [
             (&self.cert_file, &mut file.cert_file),

@@ -1,6 +1,7 @@
-//! `kvraft top` and `kvraft who`: which keys and clients make the load, and who changed a key.
+//! `kvraft top` and `kvraft who`: show which keys and clients cause the load, and who changed a
+//! key.
 //!
-//! Why all members are asked: each server knows its own clients only.
+//! Both query all members, because each server only knows its own clients.
 
 use std::{
     cmp::Reverse,
@@ -32,37 +33,37 @@ use crate::{
     tables::table,
 };
 
-/// Clears a terminal and goes to its first place.
+/// Clears the terminal and moves the cursor to the top left.
 const CLEAR: &str = "\x1b[2J\x1b[H";
 
-/// How the answer is printed.
+/// The output format.
 #[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 enum Format {
-    /// With a header, for people
+    /// A human-readable table with a header
     Table,
-    /// One line of JSON, once, with keys in base64
+    /// One line of JSON, printed once, with keys in base64
     Json,
 }
 
 /// Show which keys and clients cause the load
 ///
-/// Asks every member. Rates are estimates of the last seconds, from one request in 16. At a terminal
-/// they are renewed until Ctrl-C.
+/// Queries every member. Rates are estimates over the last few seconds, from a sample of one
+/// request in 16. At a terminal they are refreshed until Ctrl-C.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft top
   kvraft top --rows 3 --once")]
 pub(crate) struct TopArgs {
-    /// How many folders and clients to show
+    /// Number of key prefixes and clients to show
     #[arg(short = 'n', long, default_value_t = 10)]
     rows: u32,
-    /// Print once and end, as it does without a terminal
+    /// Print once and exit, which is the default without a terminal
     #[arg(long)]
     once: bool,
-    /// Time between two looks
+    /// Refresh interval
     #[arg(long, value_name = "TIME", default_value = "2s", value_parser = parse_duration)]
     interval: Duration,
-    /// How to print it
+    /// Output format
     #[arg(short = 'w', long, value_enum, value_name = "FORMAT", default_value_t = Format::Table)]
     write_out: Format,
     #[command(flatten)]
@@ -73,7 +74,7 @@ pub(crate) struct TopArgs {
 pub(crate) async fn top(args: TopArgs) -> Result<()> {
     let client = all_members(&args.connection).await?;
     let is_live = !args.once && std::io::stdout().is_terminal();
-    // More than is shown: what is busy at two servers may be first at neither.
+    // Fetch extra rows: an entry that is busy on two servers may top neither list.
     let limit = args.rows.saturating_mul(4);
     loop {
         let answers = ask(&client, |endpoint| client.top(endpoint, limit)).await?;
@@ -89,10 +90,10 @@ pub(crate) async fn top(args: TopArgs) -> Result<()> {
     }
 }
 
-/// Show who has changed a key, the newest first
+/// Show who changed a key, newest first
 ///
-/// Each server remembers the newest changes of its own clients, in 4 MiB of memory, until it stops.
-/// The end of a key with its lease is not among them, nor are etcd's locks and elections.
+/// Each server keeps its own clients' most recent changes in 4 MiB of memory, until it stops. Keys
+/// deleted with their lease are not recorded, nor are etcd's locks and elections.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft who config/limits
@@ -100,13 +101,13 @@ pub(crate) async fn top(args: TopArgs) -> Result<()> {
 pub(crate) struct WhoArgs {
     /// The key
     key: String,
-    /// All keys that begin like this
+    /// All keys with this prefix
     #[arg(long)]
     prefix: bool,
-    /// How many changes to show
+    /// Number of changes to show
     #[arg(short = 'n', long, default_value_t = 10)]
     rows: u32,
-    /// How to print them
+    /// Output format
     #[arg(short = 'w', long, value_enum, value_name = "FORMAT", default_value_t = Format::Table)]
     write_out: Format,
     #[command(flatten)]
@@ -147,17 +148,17 @@ pub(crate) async fn who(args: WhoArgs) -> Result<()> {
     Ok(())
 }
 
-/// What is there now, without the value.
+/// Reads the key's current metadata, without its value.
 async fn look(client: &Client, key: &Bytes) -> Result<RangeResponse, Error> {
     let key = key.clone();
     let range = RangeRequest { key, keys_only: true, serializable: true, ..Default::default() };
     client.range(range).await
 }
 
-/// What has become of the key since the newest change that is known, if that is not all.
+/// Returns a note if the key has changed since the newest recorded change.
 fn later_change(state: &RangeResponse, newest: &Change) -> Option<String> {
     let revision = state.header.as_ref().map_or(0, |header| header.revision);
-    // This server may not have had that change yet.
+    // This server may not have applied that change yet.
     if revision < newest.revision {
         return None;
     }
@@ -174,13 +175,13 @@ fn later_change(state: &RangeResponse, newest: &Change) -> Option<String> {
     }
 }
 
-/// A client of all members that answer: at the endpoints that were given, and else at their own
-/// addresses, which can be unreachable from here.
+/// Builds a client for all responding members. Prefers the given endpoints, since advertised
+/// addresses may be unreachable from here.
 async fn all_members(connection: &Connection) -> Result<Client> {
     let asked = ask_all(&connection.client()?, connection, Duration::MAX).await;
     let (mut known, mut endpoints) = (BTreeSet::new(), Vec::new());
     for one in asked.iter().filter(|one| one.answer.is_ok()) {
-        // Two endpoints can lead to one server.
+        // Two endpoints may refer to the same server.
         if known.insert(one.id()) {
             endpoints.push(one.endpoint.clone());
         }
@@ -196,8 +197,8 @@ async fn all_members(connection: &Connection) -> Result<Client> {
     connection.client_of(&endpoints)
 }
 
-/// What the servers answer. Those that do not are named; fails if that is all of them, and says it
-/// once if they refuse.
+/// Sends a request to every server, and reports those that fail. Fails if none succeeds. A
+/// rejection is then reported only once.
 async fn ask<T, F>(client: &Client, ask: impl Fn(EndpointId) -> F) -> Result<Vec<T>>
 where
     F: Future<Output = Result<T, Error>>,
@@ -249,7 +250,7 @@ fn load_as_json(answers: &[TopResponse], rows: u32) -> Value {
     json!({"keys": folders.collect::<Value>(), "clients": clients.collect::<Value>()})
 }
 
-/// In a second.
+/// Rates per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Rate {
@@ -265,7 +266,7 @@ impl Rate {
     }
 }
 
-/// Those of all servers together, the busiest first.
+/// Sums the rates of all servers, busiest first.
 fn rates(
     answers: &[TopResponse],
     rows: u32,
@@ -293,7 +294,7 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// What was done to the key, or from it on.
+/// Describes the operation on the key, or on the range that starts at it.
 fn deed(Change { key, range_end, is_delete, .. }: &Change) -> String {
     match &range_end[..] {
         _ if !is_delete => "put".to_owned(),
@@ -328,7 +329,7 @@ fn change_as_json(change: &Change) -> Result<Value> {
     }))
 }
 
-/// In the largest unit that fits.
+/// Formats the time since `time_ms` in the largest suitable unit.
 fn age(time_ms: u64) -> String {
     let then = UNIX_EPOCH + Duration::from_millis(time_ms);
     let seconds = SystemTime::now().duration_since(then).unwrap_or_default().as_secs();

@@ -1,4 +1,4 @@
-//! `kvraft trace`: looks at recorded traces, and turns them into what other viewers read.
+//! `kvraft trace`: checks recorded traces, and converts them for other viewers.
 
 use std::{
     path::{Path, PathBuf},
@@ -17,7 +17,7 @@ use kvraft_trace::{
 
 use crate::{exit_codes::exit_code, output::print};
 
-/// What is wrong with a trace is listed up to so many lines.
+/// Maximum number of problems listed.
 const PROBLEMS_SHOWN_MAX: usize = 20;
 
 /// Arguments of `kvraft trace`.
@@ -40,7 +40,7 @@ enum Command {
     Verify(VerifyArgs),
 }
 
-/// Convert a trace into what a viewer reads
+/// Convert a trace to a viewer's format
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   kvraft trace convert --to shiviz trace_output.log -o shiviz.log
@@ -50,16 +50,16 @@ enum Command {
   kvraft trace convert --to html shiviz_output.log -o run.html
   kvraft trace convert --to text trace_output.log | less")]
 struct ConvertArgs {
-    /// Into what
+    /// Output format
     #[arg(long, value_enum, value_name = "FORMAT")]
     to: Format,
-    /// The trace
+    /// The trace file
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Where to write; the standard output if not given
+    /// Output file; standard output if not given
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
-    /// Events of a window for ShiViz, at most
+    /// Maximum number of events per ShiViz window
     #[arg(long, default_value_t = shiviz::WINDOW_EVENTS_MAX, value_name = "COUNT",
           value_parser = window_size)]
     window: usize,
@@ -67,34 +67,34 @@ struct ConvertArgs {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Format {
-    /// Windows that ShiViz takes: clocks from 1, without holes
+    /// Windows for ShiViz: clocks start at 1 and have no gaps
     Shiviz,
     /// JSON for Perfetto and Chrome
     Perfetto,
-    /// A page that shows it, in one file
+    /// A self-contained HTML page
     Html,
-    /// A line for each event
+    /// One line per event
     Text,
     /// JSON lines, as in trace_output.log
     Json,
 }
 
-/// Judge a trace by Raft's rules
+/// Check a trace against Raft's rules
 ///
-/// Rules are evaluated over what happened before what. A rule whose actions do not occur in the
-/// trace does not apply to it. A process that is killed takes its last records along: a rule that
-/// asks for one of those is neither kept nor broken but unknown.
+/// Rules are evaluated over the happens-before relation. A rule does not apply if its actions do
+/// not occur in the trace. A killed process loses its last records; a rule that depends on one of
+/// those is reported as unknown.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   kvraft trace check trace_output.log
 
 Exit codes: 0 no rule is broken, though some may be unknown, 100 one is broken, 1 the file cannot be judged.")]
 struct CheckArgs {
-    /// The trace
+    /// The trace file
     file: PathBuf,
 }
 
-/// Verify the clocks of a trace: no holes, no steps back, no cycles
+/// Verify the clocks of a trace: no gaps, no regressions, no cycles
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   kvraft trace verify shiviz_output.log
@@ -102,7 +102,7 @@ struct CheckArgs {
 
 Exit codes: 0 the clocks are right, 100 they are not, 1 the file cannot be read.")]
 struct VerifyArgs {
-    /// The trace
+    /// The trace file
     file: PathBuf,
     /// Print every problem, not only the first 20
     #[arg(long)]
@@ -126,7 +126,7 @@ fn window_size(text: &str) -> Result<usize, String> {
     }
 }
 
-/// Reads a trace; says so if its end is missing.
+/// Reads a trace, and warns if it is truncated.
 fn read(path: &Path) -> Result<Log> {
     let name = path.display();
     let bytes = kvraft_input::Limit::TRACE
@@ -166,7 +166,7 @@ fn write(path: Option<&Path>, text: &str) -> Result<()> {
     }
 }
 
-/// One file for one window; several are numbered before the ending of their name.
+/// Writes one file per window. Several files get a number before the extension.
 fn write_windows(path: Option<&Path>, windows: &[String]) -> Result<ExitCode> {
     let Some(path) = path.filter(|_| windows.len() != 1) else {
         if 1 < windows.len() {

@@ -1,4 +1,4 @@
-//! `kvraft tracing-server`: gathers what nodes record, until a signal asks it to stop.
+//! `kvraft tracing-server`: collects the traces of nodes until a signal arrives.
 
 use std::{net::SocketAddr, path::PathBuf, process::ExitCode};
 
@@ -10,8 +10,9 @@ use crate::{config_file, panics, signals::Stop, tls_args::ServiceTls};
 
 /// Collect the traces of servers and clients in two files
 ///
-/// Whatever is started with --tracing-server sends what it does; it is written as JSON lines and for ShiViz, each node under its own vector clock. The files are begun anew at
-/// every start. They are at most a second behind, and whole after a clean stop.
+/// Every process started with --tracing-server sends its actions here. They are written as JSON
+/// lines and for ShiViz, with a vector clock per node. The files are overwritten at every start.
+/// They lag by at most a second, and are complete after a clean stop.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft tracing-server
@@ -20,23 +21,23 @@ use crate::{config_file, panics, signals::Stop, tls_args::ServiceTls};
   kvraft trace check trace_output.log
   kvraft trace convert --to shiviz trace_output.log -o shiviz.log")]
 pub(crate) struct TracingServerArgs {
-    /// Read the configuration from here
+    /// Read the configuration from this file
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Where to listen for nodes [default: 127.0.0.1:23000]
+    /// Address to listen on for nodes [default: 127.0.0.1:23000]
     #[arg(long, value_name = "ADDRESS", value_parser = parse_listen_address)]
     listen: Option<SocketAddr>,
-    /// The trace as JSON lines [default: trace_output.log]
+    /// Output file for JSON lines [default: trace_output.log]
     #[arg(long, value_name = "FILE")]
     output_file: Option<PathBuf>,
-    /// The trace for ShiViz [default: shiviz_output.log]
+    /// Output file for ShiViz [default: shiviz_output.log]
     #[arg(long, value_name = "FILE")]
     shiviz_output_file: Option<PathBuf>,
     #[command(flatten, next_help_heading = "TLS")]
     tls: ServiceTls,
 }
 
-/// Runs until a signal; ends with 0 after a clean stop.
+/// Runs until a signal arrives. Exits with 0 after a clean stop.
 pub(crate) async fn run(args: TracingServerArgs) -> Result<ExitCode> {
     let (config, tls) = resolve(args)?;
     kvraft_server::start_logs(LogFormat::Text, "info")?;
@@ -55,7 +56,7 @@ pub(crate) async fn run(args: TracingServerArgs) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Flags win over the file.
+/// Merges the flags and the configuration file. Flags take precedence.
 fn resolve(args: TracingServerArgs) -> Result<(CollectorConfig, TlsSettings)> {
     let (mut config, tls) = config_file::read_secure::<CollectorConfig>(args.config.as_deref())?;
     config.listen = args.listen.unwrap_or(config.listen);

@@ -1,6 +1,6 @@
-//! Who asks, on the command line and in a file, and passwords that somebody types.
+//! Client credentials from flags, configuration files and password prompts.
 //!
-//! Invariant: no output has a password in it, help and errors included.
+//! Invariant: passwords never appear in any output, including help and errors.
 
 use std::{
     fmt,
@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, ensure};
 use kvraft_client::Builder;
 use kvraft_input::Limit;
 
-/// A text that is not shown.
+/// A string that is redacted in debug output.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Secret(pub(crate) String);
 
@@ -29,40 +29,40 @@ impl From<String> for Secret {
     }
 }
 
-/// As whom a client logs in, as etcdctl is told.
+/// A client's credential flags, as in etcdctl.
 #[derive(clap::Args, Clone, Debug, Default)]
 pub(crate) struct ClientUser {
-    /// Log in as this user; a password that is missing is asked for
+    /// Log in as this user; prompts for the password if it is not given
     #[arg(long, env = "KVRAFT_USER", hide_env_values = true, value_name = "NAME[:PASSWORD]")]
     user: Option<Secret>,
-    /// The password of --user, which is then a name only
+    /// The password for --user, whose whole value is then the name
     #[arg(long, env = "KVRAFT_PASSWORD", hide_env_values = true, value_name = "PASSWORD")]
     password: Option<Secret>,
-    /// Where the password is, if a file of settings says so.
+    /// The password file from the configuration file, if any.
     #[arg(skip)]
     password_file: Option<PathBuf>,
-    /// Name and password, once they were needed: nobody is asked twice.
+    /// The cached name and password, so that the user is prompted only once.
     #[arg(skip)]
     found: Arc<OnceLock<(String, Secret)>>,
 }
 
 impl ClientUser {
-    /// As a file of settings says.
+    /// Creates credentials from a configuration file's settings.
     pub(crate) fn of_file(user: Option<String>, password_file: Option<PathBuf>) -> Self {
         Self { user: user.map(Secret), password_file, ..Self::default() }
     }
 
-    /// What was given, or else `other`.
+    /// Falls back to `other` if no user was given.
     pub(crate) fn or(self, other: Self) -> Self {
         if self.user.is_some() { self } else { Self { password: self.password, ..other } }
     }
 
-    /// Whether there is a user.
+    /// Whether a user was given.
     pub(crate) fn is_given(&self) -> bool {
         self.user.is_some()
     }
 
-    /// Gives a client the user, if there is one.
+    /// Applies the credentials, if any, to a client builder.
     pub(crate) fn apply(&self, builder: Builder) -> Result<Builder> {
         Ok(match self.login()? {
             Some((name, password)) => builder.user(name, password.0),
@@ -70,7 +70,7 @@ impl ClientUser {
         })
     }
 
-    /// Name and password, if there is a user.
+    /// Returns the name and password, if a user was given.
     pub(crate) fn login(&self) -> Result<Option<(String, Secret)>> {
         let Some(user) = &self.user else { return Ok(None) };
         if self.found.get().is_none() {
@@ -98,8 +98,7 @@ impl ClientUser {
     }
 }
 
-/// Asks at the terminal, which does not show what is typed. Without a terminal, the password is the
-/// next line of standard input.
+/// Prompts for a password without echo. Without a terminal, reads the next line of standard input.
 pub(crate) fn ask_password(prompt: &str) -> Result<Secret> {
     if !io::stdin().is_terminal() {
         return read_password();
@@ -107,7 +106,7 @@ pub(crate) fn ask_password(prompt: &str) -> Result<Secret> {
     rpassword::prompt_password(prompt).map(Secret).context("asking for a password")
 }
 
-/// The next line of standard input.
+/// Reads a password from the next line of standard input.
 pub(crate) fn read_password() -> Result<Secret> {
     let line = Limit::PASSWORD.read_line(io::stdin().lock()).context("reading a password")?;
     let line = line.context("a password is needed, and standard input has none")?;
@@ -127,7 +126,7 @@ mod tests {
         Some((name, password))
     }
 
-    /// A colon ends the name, unless the password stands elsewhere.
+    /// A colon ends the name, unless the password is given separately.
     #[test]
     fn names_and_passwords_are_told_apart() {
         let pair = |name: &str, password: &str| Some((name.to_owned(), password.to_owned()));

@@ -13,7 +13,7 @@ use crate::{
     user_args::{Secret, ask_password, read_password},
 };
 
-/// Add, change and remove users, and give them roles
+/// Add, change and delete users, and grant them roles
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft user add alice                  asks for the password
@@ -29,7 +29,7 @@ pub(crate) struct UserArgs {
 #[derive(Subcommand, Debug)]
 enum Action {
     Add(AddArgs),
-    /// Remove a user
+    /// Delete a user
     #[command(after_help = "Example:
   kvraft user delete alice")]
     Delete(NameArgs),
@@ -39,32 +39,32 @@ enum Action {
   kvraft user list")]
     List(Common),
     Passwd(PasswdArgs),
-    /// Give a role to a user
+    /// Grant a role to a user
     #[command(after_help = "Example:
   kvraft user grant-role alice web")]
     GrantRole(RoleArgs),
-    /// Take a role from a user
+    /// Revoke a role from a user
     #[command(after_help = "Example:
   kvraft user revoke-role alice web")]
     RevokeRole(RoleArgs),
 }
 
-/// Add a user; a password that is missing is asked for
+/// Add a user; prompts for the password if it is not given
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft user add alice
   kvraft user add alice --interactive=false < password
   kvraft user add alice --no-password")]
 struct AddArgs {
-    /// The new user's name; a password may follow it after a colon
+    /// The new user's name, optionally followed by a colon and the password
     #[arg(value_name = "NAME[:PASSWORD]")]
     name: Secret,
     #[command(flatten)]
     asking: Asking,
-    /// The new user's password; then NAME is a name only
+    /// The new user's password; the whole of NAME is then the name
     #[arg(long, value_name = "PASSWORD", conflicts_with = "no_password")]
     new_user_password: Option<Secret>,
-    /// The user logs in by a certificate only
+    /// The user can only log in with a certificate
     #[arg(
         long,
         value_name = "BOOL",
@@ -88,14 +88,14 @@ struct AddArgs {
 struct GetArgs {
     /// The user's name
     name: String,
-    /// Also show what the roles permit
+    /// Also show the permissions of the roles
     #[arg(long)]
     detail: bool,
     #[command(flatten)]
     common: Common,
 }
 
-/// Give a user another password
+/// Change a user's password
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft user passwd alice
@@ -111,7 +111,7 @@ struct PasswdArgs {
 
 #[derive(clap::Args, Debug)]
 struct Asking {
-    /// Ask for the password at the terminal; with =false it is a line of standard input
+    /// Prompt for the password at the terminal; with =false, read it as a line from standard input
     #[arg(
         long,
         value_name = "BOOL",
@@ -125,7 +125,7 @@ struct Asking {
     interactive: bool,
 }
 
-// What is said of these stands with each of the commands that take them.
+// The help text is on each subcommand that uses these arguments.
 #[derive(clap::Args, Debug)]
 struct NameArgs {
     /// The user's name
@@ -232,7 +232,7 @@ async fn get(args: GetArgs) -> Result<()> {
 }
 
 impl Asking {
-    /// A password that a user is to have. At a terminal it is typed twice.
+    /// Reads a new password. At a terminal, it must be typed twice.
     fn new_password(&self, name: &str) -> Result<Secret> {
         let password = if self.interactive && io::stdin().is_terminal() {
             let password = ask_password(&format!("Password of {name}: "))?;

@@ -1,8 +1,8 @@
-//! `kvraft watch`: changes as they happen, printed, or handed to a command one by one.
+//! `kvraft watch`: prints changes as they happen, or runs a command for each.
 //!
 //! Invariants:
-//! - output and environment variables are those of etcdctl;
-//! - a command that runs holds up its watch and nothing else: events wait at the server.
+//! - the output and environment variables match etcdctl's;
+//! - a running command blocks only its own watch, and events wait at the server.
 
 use std::{
     convert::Infallible,
@@ -30,19 +30,20 @@ use crate::{
     output::{WriteOut, print},
 };
 
-/// How often the servers are asked whether there is a leader.
+/// Interval between leader checks.
 const LOOK_INTERVAL: Duration = Duration::from_secs(5);
-/// After so many answers without a leader it is an outage: an election is over before that.
+/// Consecutive checks without a leader that count as an outage. An election takes less time.
 const LEADERLESS_COUNT: u32 = 2;
 
-/// How many watches one command may have.
+/// Maximum number of watches per invocation.
 const WATCH_COUNT_MAX: usize = 1_000;
 
-/// Print changes of keys as they happen, or run a command for each
+/// Print changes to keys as they happen, or run a command for each
 ///
-/// It goes on at another server when one fails. A command finds the change in its environment:
-/// ETCD_WATCH_REVISION, ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and ETCD_WATCH_VALUE, the last three
-/// in double quotes with escapes, as etcdctl gives them. If it fails, the watch ends.
+/// The watch resumes at another server if one fails. The command receives the change in its
+/// environment: ETCD_WATCH_REVISION, ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and ETCD_WATCH_VALUE,
+/// the last three in double quotes with escapes, as in etcdctl. If the command fails, the watch
+/// ends.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft watch color
@@ -53,7 +54,7 @@ const WATCH_COUNT_MAX: usize = 1_000;
 pub(crate) struct WatchArgs {
     #[command(flatten)]
     options: WatchOptions,
-    /// Read watches from standard input, one a line, until it ends
+    /// Read watches from standard input, one per line, until it ends
     #[arg(short, long)]
     interactive: bool,
     #[command(flatten)]
@@ -86,8 +87,7 @@ async fn watch(args: &WatchArgs, client: &Client) -> Result<()> {
     follow(args.common.connection.ask(open).await?, args.options.command(), write_out).await
 }
 
-/// Says when there is no leader, and so no change that could be printed: the watch itself only
-/// waits.
+/// Reports when the cluster has no leader, since the watch itself just waits silently.
 async fn tell_of_outages(client: &Client, connection: &Connection) -> Infallible {
     let mut leaderless_count = 0_u32;
     loop {
@@ -108,7 +108,7 @@ async fn tell_of_outages(client: &Client, connection: &Connection) -> Infallible
     }
 }
 
-/// Follows every watch that is read, until there are no more lines or one of them fails.
+/// Starts a watch for each input line. Runs until the input ends or a watch fails.
 async fn follow_lines(client: &Client, write_out: WriteOut) -> Result<()> {
     let read_line = || spawn_blocking(|| Limit::REQUEST.read_line(std::io::stdin().lock()));
     let mut next_line = read_line();
@@ -137,7 +137,7 @@ async fn follow_lines(client: &Client, write_out: WriteOut) -> Result<()> {
     }
 }
 
-/// Opens the watch that a line asks for, and gives the command for its events.
+/// Opens the watch that a line describes, and returns it with its command.
 async fn start(client: &Client, line: &str) -> Result<(Watch, Vec<OsString>)> {
     let words = words(line)?.into_iter().map(OsString::from_vec);
     let Line::Watch(options) =
@@ -146,7 +146,7 @@ async fn start(client: &Client, line: &str) -> Result<(Watch, Vec<OsString>)> {
     Ok((options.watch(client)?.open().await?, command))
 }
 
-/// Prints what happens, and runs the command for each event, if there is one.
+/// Prints each response, and runs the command, if any, for each event.
 async fn follow(mut watch: Watch, command: &[OsString], write_out: WriteOut) -> Result<()> {
     loop {
         let response = match watch.try_next().await {

@@ -1,10 +1,9 @@
-//! Damaged input for everything that reads bytes which somebody else wrote.
+//! Mutated input for all decoders of untrusted bytes.
 //!
-//! Why here: property tests of all crates and the fuzz targets in `fuzz/` damage samples in the same
-//! way, and hold their readers to the same bound: memory follows from the size of the input, not
-//! from what a length in it claims.
+//! The property tests of all crates and the fuzz targets in `fuzz/` share these mutations and one
+//! memory bound: usage must depend on the size of the input, not on a length field in it.
 //!
-//! Invariant: a seed always gives the same bytes.
+//! Invariant: a seed always produces the same bytes.
 
 #![warn(missing_docs)]
 
@@ -14,17 +13,17 @@ pub use mutate::mutated;
 
 use kvraft_base::Prng;
 
-/// What reading may take for each byte of input: a decoded value is larger than its encoding.
+/// The memory allowed per input byte. A decoded value is larger than its encoding.
 const MEMORY_FACTOR: u64 = 64;
 
-/// What reading any input may take: a little more than the greatest frame between servers, of which
-/// a recording has the size alone.
+/// The memory allowed for any input: slightly more than the largest peer frame, because a recording
+/// stores only a frame's size.
 const MEMORY_SIZE_BYTES_MIN: u64 = 4 << 20;
 
-/// Reads damaged copies of `samples`, so many in all, each within [`read_bounded`].
+/// Calls `read` on `count` mutated copies of `samples` in total, each through [`read_bounded`].
 ///
 /// # Panics
-/// When reading does, or takes too much memory. The input is printed.
+/// If `read` panics or uses too much memory. Prints the input.
 pub fn read_mutated(samples: &[impl AsRef<[u8]>], count: u64, read: impl Fn(&[u8])) {
     for seed in 0..count {
         let mut prng = Prng::new(seed);
@@ -33,10 +32,10 @@ pub fn read_mutated(samples: &[impl AsRef<[u8]>], count: u64, read: impl Fn(&[u8
     }
 }
 
-/// Reads one input, on this thread.
+/// Calls `read` on one input on this thread, and checks its peak memory usage.
 ///
 /// # Panics
-/// When reading does, or takes much more memory than the input. The input is printed.
+/// If `read` panics or uses much more memory than the size of the input. Prints the input.
 pub fn read_bounded(input: &[u8], read: impl FnOnce(&[u8])) {
     let _shown = ShownOnPanic(input);
     let used = allocation_counter::measure(|| read(input)).bytes_max;

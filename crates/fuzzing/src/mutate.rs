@@ -1,18 +1,18 @@
-//! How bytes are damaged.
+//! Byte mutations.
 
 use std::ops::Range;
 
 use kvraft_base::Prng;
 
-/// Numbers at which arithmetic and bounds go wrong.
+/// Boundary values that tend to break arithmetic and bounds checks.
 const EDGES: [u64; 8] =
     [0, 1, 0x7f, 0x7fff_ffff, 0xffff_ffff, i64::MAX.cast_unsigned(), 1 << 63, u64::MAX];
 
-/// Pieces are repeated so often at most.
+/// The upper bound on repetitions of a slice.
 const REPEAT_COUNT_MAX: u64 = 20;
 
-/// A copy with one to four things wrong: bits flipped, a part cut out, put in or repeated, or a
-/// number that is suddenly huge, be it binary or written out.
+/// Returns a copy with one to four mutations: flipped bits, a removed, inserted or repeated slice,
+/// or a huge number in binary or decimal form.
 #[must_use]
 pub fn mutated(bytes: &[u8], prng: &mut Prng) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
@@ -51,14 +51,14 @@ fn mutate(bytes: &mut Vec<u8>, prng: &mut Prng) {
     }
 }
 
-/// A few bytes somewhere, or many.
+/// Picks a random range, which is usually short.
 fn part(bytes: &[u8], prng: &mut Prng) -> Range<usize> {
     let begin = below(bytes.len() + 1, prng);
     let most = if prng.chance(3, 4) { 16 } else { bytes.len() };
     begin..bytes.len().min(begin + below(most + 1, prng))
 }
 
-/// Writes an edge over what stands there: 1, 2, 4 or 8 bytes, in either order.
+/// Overwrites 1, 2, 4 or 8 bytes with a boundary value, in either byte order.
 fn put_number(bytes: &mut Vec<u8>, place: usize, prng: &mut Prng) {
     let size = 1 << prng.below(4);
     let mut number = edge(prng).to_le_bytes()[..size].to_vec();
@@ -69,7 +69,7 @@ fn put_number(bytes: &mut Vec<u8>, place: usize, prng: &mut Prng) {
     bytes.splice(place..end, number);
 }
 
-/// Writes an edge in digits over the first number behind a place.
+/// Replaces the first decimal number after `place` with a boundary value.
 fn put_digits(bytes: &mut Vec<u8>, place: usize, prng: &mut Prng) {
     let Some(begin) = (place..bytes.len()).find(|at| bytes[*at].is_ascii_digit()) else { return };
     let digits = bytes[begin..].iter().take_while(|byte| byte.is_ascii_digit()).count();

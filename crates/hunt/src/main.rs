@@ -1,12 +1,12 @@
-//! Simulates seeds from one on until a named check fails, makes that run smaller, and says what it
-//! took in one line of JSON. `cargo xtask bugs` builds it anew for each planted bug.
+//! Simulates consecutive seeds until a named check fails, shrinks that run, and prints the result
+//! as one line of JSON. `cargo xtask bugs` rebuilds it for each planted bug.
 //!
-//! Why not `kvraft sim`: that is built with servers, clients and everything they stand on, and is
-//! slow to build. This is the simulator and little more.
+//! `kvraft sim` is slow to build, because it includes the server, the client and their
+//! dependencies. This binary contains little more than the simulator.
 //!
 //! Invariants:
-//! - only the named check counts; what else fails on the way is told beside it;
-//! - it ends when its time is over, whatever a bug does to a run, as long as the lanes return.
+//! - only the named check counts; other failures are reported separately;
+//! - it exits at its deadline regardless of the bug, as long as the lanes return.
 
 mod search;
 
@@ -68,7 +68,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// What came of it, in one line.
+/// Runs the search or replay, and returns the result as JSON.
 fn hunt(arguments: &Arguments) -> Result<Value, String> {
     // A panic inside a run is a finding, and counted as such.
     std::panic::set_hook(Box::new(|_| {}));
@@ -119,7 +119,8 @@ fn replay(plan: &Path, folder: &Path) -> Result<Value, String> {
     Ok(json!({ "check": check }))
 }
 
-/// What is left of the run, when there is one and time was given, and whether that is minimal.
+/// Shrinks the failing run, if there is one and shrinking is enabled. Also returns whether the
+/// result is minimal.
 fn shrink(arguments: &Arguments, found: &Found) -> Option<(Scenario, bool)> {
     let report = found.report.as_ref().filter(|_| 0 < arguments.shrink_seconds)?;
     let until = Instant::now() + Duration::from_secs(arguments.shrink_seconds);

@@ -1,4 +1,4 @@
-//! The search itself: seeds on several threads, and what is left of the run that was found.
+//! The parallel seed search, and shrinking of the failing run.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -10,7 +10,7 @@ use kvraft_sim::{
     Check, Choices, Judged, Report, Scenario, Sometimes, Trial, digest, run_bounded, shrink,
 };
 
-/// What is looked for.
+/// The condition to search for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Wanted {
     /// This check fails.
@@ -19,7 +19,7 @@ pub(crate) enum Wanted {
     FailsAny,
     /// Two runs of one seed differ.
     Differs,
-    /// What a sweep counts under this name never happens.
+    /// The event that a sweep counts under this name never occurs.
     Never(String),
 }
 
@@ -41,35 +41,35 @@ impl FromStr for Wanted {
     }
 }
 
-/// How to search.
+/// The parameters of a search.
 pub(crate) struct Hunt<'a> {
     pub(crate) wanted: &'a Wanted,
     pub(crate) from: u64,
     pub(crate) seeds: u64,
     pub(crate) until: Instant,
     pub(crate) jobs: usize,
-    /// Says on stderr how many seeds there were, more and more seldom.
+    /// Whether to print the seed count to stderr, at increasing intervals.
     pub(crate) is_loud: bool,
 }
 
-/// What came of it.
+/// The result of a search.
 #[derive(Default)]
 pub(crate) struct Found {
     pub(crate) is_found: bool,
     /// The run that broke the rule.
     pub(crate) report: Option<Report>,
     pub(crate) detail: String,
-    /// Runs that were done.
+    /// The number of completed runs.
     pub(crate) seed_count: u64,
-    /// Other checks that failed on the way, and how often.
+    /// The failure count of each other check.
     pub(crate) others: BTreeMap<String, u64>,
-    /// Of all runs, in whatever order they end: what `kvraft sim` tells of the same seeds.
+    /// An order-independent hash of all runs, equal to that of `kvraft sim` for the same seeds.
     pub(crate) trace_hash: u64,
     sometimes: Sometimes,
 }
 
 impl Hunt<'_> {
-    /// Seeds one after another until the first find.
+    /// Runs consecutive seeds until the first match.
     pub(crate) fn run(&self) -> Found {
         let (next, enough) = (AtomicU64::new(0), AtomicBool::new(false));
         let found = Mutex::new(Found::default());
@@ -87,7 +87,7 @@ impl Hunt<'_> {
                             found.add(self.wanted, report, differs);
                             found.say(self.is_loud);
                         }
-                        // Whether something never happens is known at the end.
+                        // `Wanted::Never` can be decided only after the last seed.
                         enough.store(found.is_found, Ordering::Relaxed);
                     }
                 });
@@ -104,7 +104,7 @@ impl Hunt<'_> {
         Instant::now() < self.until
     }
 
-    /// A run, and whether a second one of the same seed differs if that is looked for.
+    /// Runs one seed. For `Wanted::Differs`, also returns whether a second run differs.
     fn run_one(&self, seed: u64) -> (Report, bool) {
         let run = || run_bounded(seed, Choices::default(), &|| self.has_time());
         let report = run();
@@ -150,8 +150,8 @@ impl Found {
     }
 }
 
-/// The smallest run that fails the same check, as far as time allows, and whether nothing more can
-/// be taken from it. `None` if the run failed no check.
+/// Returns the smallest run found before `until` that fails the same check, and whether it is
+/// minimal. Returns `None` if the run failed no check.
 pub(crate) fn shrunk(report: &Report, until: Instant, is_loud: bool) -> Option<(Scenario, bool)> {
     let trial = Trial::of(report)?;
     let start = Scenario { check: Some(trial.check), ..report.scenario.clone() };

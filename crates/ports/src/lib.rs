@@ -1,13 +1,13 @@
-//! Free ports for the servers of tests. A port stays with the process that got it, also while its
+//! Allocates free ports for test servers. A port stays reserved for its process, even while its
 //! server is down.
 //!
-//! Why not ports that the system chooses: until the server listens, and whenever it is down,
-//! another server or an outgoing connection may get the port.
+//! An OS-assigned port would not be safe: before the server listens, and whenever it is down,
+//! another server or an outgoing connection could take it.
 //!
 //! Invariants:
-//! - all ports are below 32,768: from there on, Linux gives them to outgoing connections;
-//! - a block of ports is for the process that listens on its first, until that process ends, and
-//!   each of its ports is given once.
+//! - all ports are below 32,768, where Linux's ephemeral port range starts;
+//! - a block of ports belongs to the process that listens on its first port, until that process
+//!   exits, and each port is allocated once.
 
 #![warn(missing_docs)]
 
@@ -20,30 +20,30 @@ use std::{
 /// The first port of the first block.
 const FIRST: u16 = 10_000;
 
-/// Ports in a block. The first is its claim, and not given to anybody.
+/// The number of ports in a block. The first one marks the claim, and is never allocated.
 const BLOCK_SIZE: u16 = 50;
 
-/// So many blocks fit below port 32,000.
+/// The number of blocks that fit below port 32,000.
 const BLOCK_COUNT: u16 = 440;
 
-/// Ports of which nobody but this process takes any.
+/// A range of ports that is reserved for this process.
 struct Block {
-    /// On the port before the others. Held, never asked for a connection.
+    /// The listener on the block's first port. It never accepts a connection.
     _claim: TcpListener,
     next: u16,
     end: u16,
 }
 
-/// What this process has claimed; only the last has ports left.
+/// The blocks that this process has claimed. Only the last one has ports left.
 static CLAIMED: Mutex<Vec<Block>> = Mutex::new(Vec::new());
 
-/// The first of `count` neighbouring ports on which nobody listens, and which nobody else is given.
+/// Reserves `count` consecutive unused ports, and returns the first.
 ///
 /// # Errors
-/// When all blocks are claimed, or used by others.
+/// If all blocks are claimed or in use by other processes.
 ///
 /// # Panics
-/// When more are wanted than a block has.
+/// If `count` exceeds the usable ports of a block.
 pub fn free_ports(count: u16) -> io::Result<u16> {
     assert!(count < BLOCK_SIZE, "a block has {BLOCK_SIZE} ports, and one is its claim");
     let mut claimed = CLAIMED.lock().unwrap_or_else(PoisonError::into_inner);
@@ -55,18 +55,17 @@ pub fn free_ports(count: u16) -> io::Result<u16> {
     }
 }
 
-/// An address on loopback, with a port from [`free_ports`].
+/// Returns a loopback address with a port from [`free_ports`].
 ///
 /// # Panics
-/// When there is none.
+/// If no port is free.
 #[must_use]
 pub fn free_address() -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, free_ports(1).expect("there is a free port")))
 }
 
 impl Block {
-    /// Claims a block that nobody has. Processes begin their search at different blocks, so that
-    /// it is short.
+    /// Claims a free block. Processes start at different blocks, which keeps the search short.
     fn claim() -> io::Result<Self> {
         let offset = u16::try_from(std::process::id() % u32::from(BLOCK_COUNT));
         let offset = offset.expect("a remainder below the number of blocks");
@@ -82,8 +81,8 @@ impl Block {
         })
     }
 
-    /// The first of the next `count` neighbouring ports at which nobody listens. A server that its
-    /// test has left behind may still have some.
+    /// Takes the next `count` consecutive unused ports, and returns the first. A server leaked by
+    /// an earlier test may still occupy some.
     fn take(&mut self, count: u16) -> Option<u16> {
         while self.next + count <= self.end {
             let first = self.next;
@@ -109,8 +108,8 @@ mod tests {
 
     use super::{BLOCK_SIZE, FIRST, free_ports};
 
-    /// Whoever asks at the same time, and whoever asks before anything listens, gets others; so do
-    /// those who ask for more than is left of a block.
+    /// Ports are unique across concurrent callers, even before any server listens, and when a
+    /// request exceeds the remainder of a block.
     #[test]
     fn no_port_is_given_twice() {
         let ask = || (0..20).map(|_| free_ports(7).unwrap()).collect::<Vec<_>>();
@@ -122,7 +121,7 @@ mod tests {
         assert_eq!(different.len(), given.len());
     }
 
-    /// What another process claims or listens on is passed over.
+    /// Ports that another process has claimed or listens on are skipped.
     #[test]
     fn taken_ports_are_passed_over() {
         let first = free_ports(1).unwrap();

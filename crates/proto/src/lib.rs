@@ -1,14 +1,14 @@
-//! The etcd v3 protobuf definitions and what is generated from them, nothing else.
+//! The etcd v3 protobuf definitions and their generated code.
 //!
-//! Why: any etcd client must be able to talk to a kvraft server, and kvraft's client and load
-//! generator to any etcd server; both sides are generated from the files under `proto/`, which keep
+//! Any etcd client must work with a kvraft server, and kvraft's client and load generator must work
+//! with any etcd server. So both sides are generated from the files under `proto/`, which keep
 //! etcd's packages, names and field numbers.
 //!
 //! Invariants:
-//! - a field number, once published, never changes its meaning;
+//! - a published field number never changes its meaning;
 //! - every `bytes` field is a [`bytes::Bytes`](https://docs.rs/bytes), so decoding copies nothing.
 //!
-//! What it lacks: HTTP annotations of etcd's gateway, whose paths are in
+//! The HTTP annotations of etcd's gateway are omitted. Its paths are in
 //! `crates/server/src/gateway/paths.rs`.
 
 /// One module per protobuf package, nested as the packages are, because generated code refers to
@@ -41,9 +41,9 @@ mod generated {
     pub mod v3electionpb {
         tonic::include_proto!("v3electionpb");
     }
-    /// Packages of kvraft's own.
+    /// kvraft's own packages.
     pub mod kvraft {
-        /// Package `kvraft.v1`: sessions, and what keeps a server busy.
+        /// Package `kvraft.v1`: sessions and server activity.
         pub mod v1 {
             tonic::include_proto!("kvraft.v1");
         }
@@ -52,26 +52,26 @@ mod generated {
 
 pub use generated::{authpb, etcdserverpb, kvraft, mvccpb, v3electionpb, v3lockpb};
 
-/// All files under `proto/` as a protobuf `FileDescriptorSet`, for whoever has to know messages by
-/// name: etcd's JSON gateway does.
+/// All files under `proto/` as a protobuf `FileDescriptorSet`, for code that looks up messages by
+/// name, such as the etcd JSON gateway.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
 /// Metadata key of a KV request: the client id of its session, in decimal.
 pub const METADATA_CLIENT: &str = "kvraft-client";
 /// Metadata key of a KV request: the number of the operation, in decimal, from 1.
 pub const METADATA_OP: &str = "kvraft-op";
-/// Metadata key of a KV request: every operation up to this number has been answered to the client
-/// and may be forgotten by the server, in decimal.
+/// Metadata key of a KV request: a decimal operation number. The client has received the responses
+/// up to this number, so the server may discard them.
 pub const METADATA_ACKED: &str = "kvraft-acked";
-/// Metadata key of a `MemberAdd` request for a learner: "true" makes it a voter by itself as
-/// soon as it is in step with the leader.
+/// Metadata key of a `MemberAdd` request for a learner: "true" promotes it automatically once it
+/// has caught up with the leader.
 pub const METADATA_PROMOTE: &str = "kvraft-promote";
-/// Metadata key of a failed response whose code leaves that open: "failed" when the request has had
-/// no effect and never will, "unknown" when it may have one.
+/// Metadata key of an error response whose code is ambiguous: "failed" if the request had no effect
+/// and never will, or "unknown" if it may have one.
 pub const METADATA_OUTCOME: &str = "kvraft-outcome";
 
-/// A client that traces puts the token of its trace here, in base64, and finds the server's in the
-/// metadata of the answer.
+/// Metadata key of the base64 trace token: the client's in a request, and the server's in the
+/// response.
 pub const METADATA_TRACE: &str = "kvraft-trace";
 
 #[cfg(test)]

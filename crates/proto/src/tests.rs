@@ -1,10 +1,10 @@
-//! The wire is a promise to foreign clients, so a few of its bytes are written down.
+//! Golden tests for the wire format, on which third-party clients depend.
 
 use prost::Message as _;
 
 use crate::{etcdserverpb::*, mvccpb::KeyValue};
 
-/// Every field of a range request lands under etcd's number.
+/// Every field of a range request has etcd's field number.
 #[test]
 fn range_request_has_etcds_field_numbers() {
     let request = RangeRequest {

@@ -1,38 +1,39 @@
-//! How far a search goes.
+//! The bounds of a search.
 //!
-//! Why as data: a search is exhaustive only within its bounds, so they are printed with every
+//! A search is exhaustive only within its bounds, so they are kept as data and printed with every
 //! result.
 
 use std::fmt;
 
-/// What may happen in an explored run, at most. Losses, repetitions and delays of messages are not
-/// bounded: the network never forgets a message and delivers it any number of times.
+/// Limits on an explored run. Message loss, duplication and delay are unbounded: the network keeps
+/// every message, and delivers it any number of times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
     /// Highest term that a server campaigns in.
     pub term_max: u64,
     /// Client proposals over the whole run. The no-op of each leader comes in addition.
     pub proposal_count_max: u8,
-    /// Changes of the configuration: a leader removes one or two of the three.
+    /// Configuration changes, in which a leader removes one or two of the three servers.
     pub change_count_max: u8,
     /// Crashes of one server.
     pub crash_count_max: u8,
     /// Crashes over the whole run.
     pub crash_total_max: u8,
-    /// Whether elections are single steps, and those that nobody wins are left out.
+    /// Whether each election is one atomic step, and elections without a winner are omitted.
     pub whole_elections: bool,
-    /// Whether servers crash, too, that lose nothing but memory.
+    /// Whether servers also crash when they have no pending write, and so lose only memory.
     pub idle_crashes: bool,
-    /// Heartbeats of one leader in its term. Without any, a leader sends on proposals and answers.
+    /// Heartbeats of one leader in its term. With 0, a leader sends only after proposals and
+    /// responses.
     pub heartbeat_count_max: u8,
-    /// Writes of one server under way at once; one more waits for the oldest.
+    /// Pending writes per server. A further write waits for the oldest one.
     pub write_count_max: usize,
     /// Encoded bytes of entries in one Append. With 1, each Append carries one entry.
     pub append_size_bytes_max: usize,
 }
 
 impl Bounds {
-    /// Every interleaving of two elections and what they append: the frame of the others.
+    /// Every interleaving of two elections and their appends. The other bounds derive from these.
     const ELECTIONS: Self = Self {
         term_max: 2,
         proposal_count_max: 0,
@@ -46,11 +47,11 @@ impl Bounds {
         append_size_bytes_max: 4096,
     };
 
-    /// The leader of the first term removes members, another may take over.
+    /// The leader of the first term removes members, and another leader may take over.
     const MEMBERS: Self =
         Self { change_count_max: 1, whole_elections: true, write_count_max: 1, ..Self::ELECTIONS };
 
-    /// What the default test run exhausts.
+    /// The searches that the default test run exhausts.
     #[must_use]
     pub fn small() -> Vec<Search> {
         vec![
@@ -83,7 +84,7 @@ impl Bounds {
         ]
     }
 
-    /// What `cargo xtask model-check` exhausts beside.
+    /// The additional searches that `cargo xtask model-check` exhausts.
     #[must_use]
     pub fn large() -> Vec<Search> {
         let every = Self { idle_crashes: false, ..Self::ELECTIONS };
@@ -120,10 +121,11 @@ impl Bounds {
         ]
     }
 
-    /// Reads `terms=3,crashes=1,whole`; what is not said is as in a search without any writes.
+    /// Parses text such as `terms=3,crashes=1,whole`. Omitted bounds default to those of a search
+    /// without proposals.
     ///
     /// # Errors
-    /// The first part that says nothing that is known.
+    /// Names the first invalid part.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut bounds = Self { crash_total_max: 0, idle_crashes: false, ..Self::ELECTIONS };
         for part in text.split(',') {
@@ -144,7 +146,7 @@ impl Bounds {
         Ok(bounds)
     }
 
-    /// Where planted bugs are looked for, shallow ones first.
+    /// The searches for planted bugs, shallow ones first.
     #[must_use]
     pub fn hunt() -> Vec<Search> {
         let crash = Self { crash_total_max: 1, ..Self::ELECTIONS };
@@ -163,9 +165,9 @@ impl Bounds {
 /// Bounds with a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Search {
-    /// What it is about.
+    /// A description of the scenario.
     pub name: &'static str,
-    /// How far it goes.
+    /// The limits of the search.
     pub bounds: Bounds,
 }
 

@@ -1,79 +1,81 @@
-//! The production consensus value under a model checker: every interleaving within bounds.
+//! Bounded model checking of the production Raft implementation.
 //!
-//! Why: tests and simulations look at many runs; this looks at all of them, of a small group. What
-//! is checked is [`kvraft_raft::Raft`] itself, through `step` and `finish`, and nothing else
-//! decides what a server does.
+//! Tests and simulations sample many runs; this crate explores all runs of a small group. It checks
+//! [`kvraft_raft::Raft`] itself, through `step` and `finish`, and no other code determines a
+//! server's behaviour.
 //!
-//! "Exhausted" always means: within the printed [`Bounds`], the model below, and the chance of
-//! about n²/2⁶⁵ that two of n states have one 64-bit fingerprint.
+//! "Exhausted" always means within the printed [`Bounds`] and the model below, up to a probability
+//! of about n²/2⁶⁵ that two of n states share a 64-bit fingerprint.
 //!
-//! # What the model is
+//! # The model
 //!
-//! - **Three servers** in a ring, each with a disk that takes writes in order and loses those under
-//!   way in a crash, and a machine that applies at once.
-//! - **The network** keeps every message for ever and delivers any of them at any time, any number
-//!   of times, in any order. Loss is a delivery that does not come. So any number of losses,
-//!   repetitions and overtakings is covered, not only one of each.
-//! - **Time** is no part of a state. A timeout may come at any moment: the clock of that server is
-//!   moved to where its own deadline says. At no other moment does a clock reach a deadline, which
-//!   is asserted.
-//! - **Randomness** only draws durations, so it is no part of a state either.
+//! - **Three servers** form a ring. Each has a disk that completes writes in order and loses
+//!   pending ones in a crash, and a state machine that applies entries immediately.
+//! - **The network** keeps every message forever, and delivers any of them at any time, any number
+//!   of times, in any order. A lost message is one that is never delivered. This covers any number
+//!   of losses, duplications and reorderings, not just one of each.
+//! - **Time** is not part of the state. A timeout may fire at any moment, by advancing the server's
+//!   clock to its own deadline. An assertion checks that no clock reaches a deadline otherwise.
+//! - **Randomness** only determines durations, so it is not part of the state either.
 //!
-//! Two server states are one if what `Debug` prints of them is, without times, draws, and absolute
-//! write numbers; `tree` says exactly what is left out. Everything the group does is put together
-//! from single steps of single servers, each run through the production code once (`table`).
+//! Two server states are equal if their `Debug` output is, ignoring times, random state and
+//! absolute write ids; `tree` lists exactly what is ignored. Group transitions are composed of
+//! single-server steps, each of which runs through the production code once (`table`).
 //!
-//! # Reductions, and why nothing is lost
+//! # Reductions and their soundness
 //!
-//! **Symmetry.** Each server calls itself 1 and its neighbours 2 and 3, so turning the ring changes
-//! no server's state, and mirroring it exchanges two names. The six images of a group behave the
-//! same up to names: consensus compares ids only for equality, and no rule names a server. One of
-//! the six is explored.
+//! **Symmetry.** Each server calls itself 1 and its neighbours 2 and 3, so rotating the ring
+//! changes no server's state, and mirroring it swaps two names. The six images of a group behave
+//! the same up to names, because consensus compares ids only for equality, and no rule names a
+//! server. Only one of the six is explored.
 //!
-//! **Pre-votes are granted by the model**, unasked. They change nothing at a voter but timers, and
-//! a mark that only learners heed, of which the model has none. So more servers campaign than in
-//! reality, and every real campaign is among them. A refused one changes roles, timers and at most
-//! the term, see below.
+//! **The model grants all pre-votes**, without a request. At a voter, a pre-vote changes only
+//! timers and a flag that only learners use, and the model has no learners. So the model's
+//! campaigns are a superset of the real ones. A rejected pre-vote changes roles, timers and at most
+//! the term; see below.
 //!
-//! **A term is learned when it matters.** To hear of a later term makes a server drop its role and
-//! refuse what is older, which is no more than to be silent to it. It enables two things: to vote
-//! in that term, for which the vote request suffices, and to campaign in the one after, for which
-//! the model lets a server hear of a term right before, once anybody has been in it. For the same
-//! reason a vote request that wins no vote is left out, and a leader finds that it lost its quorum
-//! when another asks for its vote.
+//! **A server learns a term only when that matters.** Learning of a later term makes a server step
+//! down and reject older messages, which is equivalent to not responding to them. It enables two
+//! actions. One is voting in that term, for which the vote request suffices. The other is
+//! campaigning in the next term, so the model lets a server learn a term just before it campaigns,
+//! once any server has reached that term. For the same reason, rejected vote requests are omitted,
+//! and a leader detects its loss of quorum when another server requests its vote.
 //!
-//! **What can do nothing any more is taken from the network**: messages of a term that the
-//! receiver's disk has left behind, answers to who is no longer candidate or leader of their term,
-//! vote requests once they cannot win or are no longer needed, answers and commit notices that say
-//! what is known, Appends whose entries are on the follower's disk while it follows their sender.
-//! What such a delivery could still do is refuse, repeat an answer, or, after a crash, follow a
-//! leader again that other messages lead to as well.
+//! **Messages that can have no more effect are removed from the network**: messages older than the
+//! receiver's durable term, responses to a server that is no longer candidate or leader of their
+//! term, vote requests that cannot succeed or are no longer needed, responses and commit notices
+//! without new information, and Appends whose entries are on the follower's disk while it follows
+//! their sender. Delivering one could only cause a rejection, repeat a response, or, after a crash,
+//! make the server follow a leader again, which other messages also do.
 //!
-//! **Whole elections** ([`Bounds::whole_elections`]). A candidate does nothing between its campaign
-//! and its victory but wait: what would make it do something ends its candidacy. A voter does
-//! nothing between its vote and the write of it but what voids the vote. And what either does
-//! commutes with what the third server does. So in every run, each election that is won can be
-//! moved together into one step. Elections that nobody wins only make servers refuse more, and
-//! leave terms unused, which nothing but comparisons looks at. Rests on
-//! [`Rule::PromiseIsDurable`], which is checked in every step. Searches without this reduction
-//! explore every interleaving of elections, within smaller bounds.
+//! **Whole elections** ([`Bounds::whole_elections`]). A candidate only waits between its campaign
+//! and its victory, because any event that would make it act ends its candidacy. Between voting and
+//! persisting the vote, a voter does nothing that does not void the vote. The steps of both commute
+//! with those of the third server. So in every run, each successful election can be merged into one
+//! step. Elections without a winner only make servers reject more, and leave terms unused, which is
+//! harmless because terms are only compared. This argument relies on [`Rule::PromiseIsDurable`],
+//! which is checked in every step. Searches without this reduction explore every interleaving of
+//! elections, within smaller bounds.
 //!
-//! **Crashes that lose only memory** ([`Bounds::idle_crashes`]) make a server a silent follower;
-//! larger searches leave them out.
+//! **Crashes that lose only memory** ([`Bounds::idle_crashes`]) turn a server into a silent
+//! follower. Larger searches omit them.
 //!
-//! # What was tried
+//! # Experiments
 //!
-//! - Three terms with a crash of each server are exhausted with whole elections only; with every
-//!   interleaving of elections one crash is. Three proposals beside the no-ops have not been
-//!   exhausted, nor has one over three terms with a crash of each server.
-//! - A network that forgets what it has delivered has more states, not fewer: what has arrived is a
-//!   part of each state then, while here what is under way follows from what was sent.
-//! - Letting servers first do what nobody else can see saved a third of the steps, and no state.
+//! - Three terms with a crash of each server have been exhausted only with whole elections. With
+//!   every interleaving of elections, one crash has been exhausted. Three proposals in addition to
+//!   the no-ops have not been exhausted, nor has one proposal over three terms with a crash of each
+//!   server.
+//! - A network that drops delivered messages has more states, not fewer. The set of delivered
+//!   messages then becomes part of each state, whereas here the in-flight messages follow from
+//!   those sent.
+//! - Prioritizing steps that are invisible to other servers saved a third of the steps, but no
+//!   states.
 //!
-//! # What it lacks
+//! # Limitations
 //!
-//! Snapshots, reads, damage, clocks that matter (leases), closed connections, logs that outgrow
-//! memory. Those are the simulator's.
+//! The model has no snapshots, reads, corruption, clock-dependent behaviour (leases), closed
+//! connections, or logs larger than memory. The simulator covers those.
 
 mod bounds;
 mod model;

@@ -1,7 +1,7 @@
-//! Runs searches one after another and prints what each came to.
+//! Runs searches in sequence and prints their results.
 //!
-//! Ends with 0 when each was exhausted without a find, with 100 and the name of the rule when one
-//! was broken, and with 101 when a search ran out of time.
+//! Exits with 0 if all were exhausted without a violation, with 100 and the rule's name if a rule
+//! was violated, and with 101 if a search timed out.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -37,7 +37,7 @@ enum List {
 
 fn main() -> ExitCode {
     let Arguments { list, bounds, seconds } = Arguments::parse();
-    // Failed assertions of production code are findings, and reported as such.
+    // Assertion failures in production code are reported as violations instead.
     std::panic::set_hook(Box::new(|_| {}));
     let own = bounds.map(|text| Bounds::parse(&text));
     let (searches, order) = match (list, own) {

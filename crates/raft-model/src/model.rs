@@ -1,4 +1,4 @@
-//! The group as a model for the checker: what may happen next, and what then holds.
+//! The group as a model for the checker: its transitions and properties.
 
 use std::{
     ops::RangeInclusive,
@@ -16,27 +16,27 @@ use crate::{
     table::{Digest, Event, MessageId, NodeId, Outcome, Table, Tables},
 };
 
-/// One step of the group. Servers are named by their place in the ring, from 0.
+/// One step of the group. Servers are identified by their position in the ring, from 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Something happens to a server.
+    /// An event at one server.
     One(usize, Event),
-    /// A server campaigns, makes its vote durable and asks a neighbour, who makes its own durable
-    /// and answers: the server leads.
+    /// A whole election. The candidate persists its vote and sends a request, the voter persists
+    /// its vote and responds, and the candidate becomes leader.
     Elect {
-        /// Who leads then.
+        /// The new leader.
         candidate: usize,
-        /// Which of its neighbours vote for it.
+        /// The neighbours that vote for it.
         voters: Voters,
         /// The term.
         term: u64,
     },
 }
 
-/// Who is asked for votes, as the candidate sees it. Its own is not mentioned.
+/// The neighbours whose votes a candidate requests, in addition to its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Voters {
-    /// Nobody: it is alone.
+    /// None, because the candidate is the only voter.
     None,
     /// The right neighbour.
     Right,
@@ -47,10 +47,10 @@ pub enum Voters {
 }
 
 impl Voters {
-    /// All of them, those first that a group of three needs.
+    /// All variants, starting with those that a group of three needs.
     const ALL: [Self; 4] = [Self::Right, Self::Left, Self::None, Self::Both];
 
-    /// Whether the right neighbour is asked, and the left.
+    /// One element per requested neighbour: `true` for the right one, `false` for the left.
     fn asked(self) -> &'static [bool] {
         match self {
             Self::None => &[],
@@ -67,30 +67,30 @@ pub struct Group {
     bounds: Bounds,
     table: Table,
     fresh: NodeId,
-    /// Nothing happens any more: the search has taken too long.
+    /// Disables all transitions, after the search has timed out.
     stopped: AtomicBool,
 }
 
 impl Group {
-    /// A group that has never run.
+    /// Creates a group in its initial state.
     #[must_use]
     pub fn new(bounds: Bounds) -> Self {
         let (table, fresh) = Table::new(bounds);
         Self { bounds, table, fresh, stopped: AtomicBool::new(false) }
     }
 
-    /// Lets the search come to an end without looking further, or lets things happen again.
+    /// Disables all transitions, so that the search ends, or enables them again.
     pub(crate) fn stop(&self, stopped: bool) {
         self.stopped.store(stopped, Ordering::Relaxed);
     }
 
-    /// How many server states, messages and steps of a server are known.
+    /// The numbers of known server states, messages and single-server steps.
     #[must_use]
     pub fn counts(&self) -> [usize; 3] {
         self.table.read().counts()
     }
 
-    /// How far the search goes.
+    /// The bounds of the search.
     #[must_use]
     pub fn bounds(&self) -> &Bounds {
         &self.bounds
@@ -123,7 +123,8 @@ impl Group {
         }
     }
 
-    /// Terms are only compared, so none is skipped that nobody has been in.
+    /// The terms in which a server may campaign. Terms are only compared, so unused ones are never
+    /// skipped.
     fn next_terms(&self, state: &State, look: &Look) -> RangeInclusive<u64> {
         look.term + 1..=self.bounds.term_max.min(state.term_seen + 1)
     }
@@ -153,7 +154,7 @@ impl Group {
             && outcome.sent.iter().all(has)
     }
 
-    /// One event at one server. Returns whether anything came of it.
+    /// Applies one event at one server. Returns whether it had any effect.
     fn step(&self, state: &mut State, place: usize, event: Event) -> bool {
         let outcome = self.table.outcome(state.servers[place].node, event);
         if Self::is_noop(state, place, &outcome) {
@@ -163,7 +164,7 @@ impl Group {
         true
     }
 
-    /// A whole election. Returns whether it was won, or broke a rule.
+    /// Runs a whole election. Returns whether the candidate won or a rule was violated.
     fn elect(&self, state: &mut State, candidate: usize, voters: Voters, term: u64) -> bool {
         let voters = voters.asked();
         self.step(state, candidate, Event::Local(Local::Campaign(term)));
@@ -193,8 +194,8 @@ impl Group {
         }
     }
 
-    /// The first message in an inbox that is from the right or left neighbour, of this term, and
-    /// wanted, arrives.
+    /// Delivers the first message in the inbox that is from the given neighbour, has this term, and
+    /// matches `wanted`.
     fn receive_first(
         &self,
         state: &mut State,
@@ -235,7 +236,7 @@ impl Group {
         state.broken = outcome.broken.or_else(|| judge(&tables, state, place, outcome));
     }
 
-    /// Puts what was sent into the inboxes, and drops what has become pointless.
+    /// Adds sent messages to the inboxes, and drops those that can have no more effect.
     fn deliver(
         &self,
         tables: &Tables,
@@ -252,7 +253,7 @@ impl Group {
                 state.servers[receiver].put(*message, record.digest);
             }
         }
-        // A crash anywhere may have been the last, for everyone.
+        // Any crash may have used up the crash budget of all servers.
         for at in (0..SERVER_COUNT).filter(|at| crashed || *at == place) {
             let look = &tables.node(state.servers[at].node).look;
             let may_crash = self.may_crash(state, look);
@@ -365,8 +366,8 @@ fn neighbour(place: usize, right: bool) -> usize {
     (place + if right { 1 } else { SERVER_COUNT - 1 }) % SERVER_COUNT
 }
 
-/// A candidate that is none any more needs no votes of that term; to give one now would only make a
-/// server refuse more.
+/// Removes the vote requests of a former candidate. It no longer needs votes in that term, and
+/// granting one would only make the voter reject more.
 fn withdraw_requests(tables: &Tables, state: &mut State, place: usize, look: &Look) {
     let before = &tables.node(state.servers[place].node).look;
     let candidate = |look: &Look| look.role == RoleName::Candidate;
@@ -384,7 +385,7 @@ fn withdraw_requests(tables: &Tables, state: &mut State, place: usize, look: &Lo
     }
 }
 
-/// Updates what is remembered of the past, and names the first rule that does not hold.
+/// Updates the history variables, and returns the first violated rule.
 fn judge(tables: &Tables, state: &mut State, place: usize, outcome: &Outcome) -> Option<Rule> {
     let nodes: [NodeId; SERVER_COUNT] = state.servers.each_ref().map(|server| server.node);
     let looks = nodes.map(|node| &tables.node(node).look);
@@ -435,8 +436,8 @@ fn judge_commits(state: &mut State, looks: &[&Look], place: usize) -> Option<Rul
             let holder = if id == ME { place } else { neighbour(place, id == RIGHT) };
             looks[holder].disk_log.get(at) == Some(tag)
         };
-        // As the committing leader counts; a configuration that it has committed and left behind
-        // in the same step is the one case in which it counted otherwise before.
+        // Count by the committing leader's configuration. The leader used a different one only if
+        // it committed and replaced a configuration in the same step.
         if look.role == RoleName::Leader && !look.members.is_quorum(holds) {
             return Some(Rule::CommittedIsDurable);
         }
@@ -474,6 +475,6 @@ fn match_each_other(left: &[Tag], right: &[Tag]) -> bool {
     last.is_none_or(|last| both().take(last + 1).all(|(left, right)| left == right))
 }
 
-/// What must be reachable, or the model has come to a halt for a reason of its own.
+/// Reachability properties, which detect a model that is stuck because of its own bug.
 pub(crate) const SOMETIMES: [&str; 3] =
     ["a leader exists", "an entry is committed", "a second leader commits"];

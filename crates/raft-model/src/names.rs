@@ -1,31 +1,31 @@
-//! What one server calls 1, 2 and 3 in the words of another.
+//! Translates the server names 1, 2 and 3 between servers.
 //!
-//! Why: every server speaks of itself as 1 and of its neighbours as 2 and 3, and configurations in
-//! the log name servers, too. They are translated on the way from one to the other.
+//! Every server calls itself 1 and its neighbours 2 and 3. So the ids in a message, including those
+//! in configuration entries, are translated in transit.
 
 use bytes::Bytes;
 use kvraft_base::{Entry, EntryKind, MemberId, Members, MembersDraft};
 use kvraft_raft::{Body, Message};
 
-/// How names are rewritten: index is the name.
+/// A table of new names, indexed by the old name.
 pub(crate) type Renaming = [u64; 4];
 
-/// Every name stays.
+/// The identity renaming.
 pub(crate) const AS_IS: Renaming = [0, 1, 2, 3];
-/// The right and the left neighbour change places.
+/// Swaps the right and left neighbours.
 pub(crate) const MIRRORED: Renaming = [0, 1, 3, 2];
-/// As the right neighbour says it.
+/// Translates to the right neighbour's names.
 pub(crate) const TO_RIGHT: Renaming = [0, 3, 1, 2];
-/// As the left neighbour says it.
+/// Translates to the left neighbour's names.
 pub(crate) const TO_LEFT: Renaming = [0, 2, 3, 1];
 
-/// A server by its new name.
+/// Renames a server.
 pub(crate) fn member(id: MemberId, renaming: &Renaming) -> MemberId {
     let index = usize::try_from(id.0).expect("names of servers are small");
     MemberId(renaming[index])
 }
 
-/// A message with everyone by their new names.
+/// Renames all servers in a message.
 pub(crate) fn message(mut message: Message, renaming: &Renaming) -> Message {
     message.from = member(message.from, renaming);
     message.to = member(message.to, renaming);
@@ -38,7 +38,7 @@ pub(crate) fn message(mut message: Message, renaming: &Renaming) -> Message {
     message
 }
 
-/// A configuration, encoded, with everyone by their new names. The other payloads are empty.
+/// Renames all servers in an encoded configuration. All other payloads are empty.
 pub(crate) fn payload(bytes: &[u8], renaming: &Renaming) -> Vec<u8> {
     let members = Members::decode(Bytes::copy_from_slice(bytes)).expect("only members are named");
     let MembersDraft { voters, voters_outgoing, learners, id_max, infos } = members.draft();

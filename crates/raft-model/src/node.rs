@@ -1,12 +1,12 @@
-//! One server of the model: the production value, its disk, and what is on the way to the disk.
+//! One server of the model: the production `Raft`, its disk, and its pending writes.
 //!
-//! Why neighbours instead of ids: every server calls itself 1, its right neighbour 2 and its left
-//! neighbour 3, so that turning the ring leaves every server's state as it is.
+//! Servers use relative names instead of ids. Each calls itself 1, its right neighbour 2 and its
+//! left neighbour 3, so that rotating the ring changes no server's state.
 //!
 //! Invariants:
-//! - the production value is only ever changed through `step` and `finish`;
-//! - `disk` and then `writes` are the log and the hard state that the value has;
-//! - between two events, nothing waits in the value but for what an event brings.
+//! - `Raft` is modified only through `step` and `finish`;
+//! - applying `writes` to `disk` yields the log and hard state of `Raft`;
+//! - between events, `Raft` has no pending work that does not depend on another event.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -22,11 +22,11 @@ use kvraft_raft::{
 
 use crate::{bounds::Bounds, rules::Rule};
 
-/// How every server calls itself.
+/// Every server's name for itself.
 pub(crate) const ME: MemberId = MemberId(1);
-/// How every server calls the next one in the ring.
+/// Every server's name for the next one in the ring.
 pub(crate) const RIGHT: MemberId = MemberId(2);
-/// How every server calls the one before it in the ring.
+/// Every server's name for the previous one in the ring.
 pub(crate) const LEFT: MemberId = MemberId(3);
 
 /// One server.
@@ -34,44 +34,44 @@ pub(crate) const LEFT: MemberId = MemberId(3);
 pub(crate) struct Node {
     raft: Raft,
     disk: Disk,
-    /// Handed to the disk, not yet durable, in order.
+    /// Submitted writes that are not yet durable, in order.
     writes: VecDeque<Write>,
     crash_count: u8,
     /// Heartbeats in this term as its leader.
     heartbeat_count: u8,
     clock: Instant,
-    /// The clock when a leader may last have been heard.
+    /// The latest time at which the server may have received a message from a leader.
     heard: Instant,
 }
 
-/// What survives a crash.
+/// The state that survives a crash.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Disk {
     hard_state: HardState,
     entries: Vec<Entry>,
 }
 
-/// What may happen to a server, apart from messages.
+/// A server event other than a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Local {
-    /// The oldest write under way becomes durable, and the server is told.
+    /// The oldest pending write becomes durable, and the server is notified.
     Sync,
-    /// The server stops and starts again with what is on its disk.
+    /// The server crashes and restarts from its disk.
     Crash,
-    /// It has heard that the term before this one began, its timeout passes, and it is granted
-    /// pre-votes: it campaigns in this term.
+    /// The server campaigns in this term: it learns of the previous term, times out, and is granted
+    /// pre-votes.
     Campaign(u64),
-    /// Its timeout passes: it gives up the leader that it follows.
+    /// The election timeout fires, and the server stops following its leader.
     Doubt,
-    /// A client's entry arrives.
+    /// A client proposes an entry.
     Propose,
-    /// Its heartbeat is due.
+    /// The heartbeat timer fires.
     Heartbeat,
-    /// As leader, it is asked to remove some.
+    /// The leader receives a request to remove members.
     Remove(Removed),
 }
 
-/// Who is to be removed, as the leader sees it.
+/// The members to remove, relative to the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Removed {
     /// The leader itself.
@@ -85,7 +85,7 @@ pub enum Removed {
 }
 
 impl Removed {
-    /// All of them.
+    /// All variants.
     pub const ALL: [Self; 4] = [Self::Me, Self::Right, Self::Left, Self::Both];
 
     fn changes(self) -> Vec<Change> {
@@ -99,24 +99,25 @@ impl Removed {
     }
 }
 
-/// What an event did to a server.
+/// The effect of an event on a server.
 #[derive(Clone, Debug)]
 pub(crate) struct Effect {
     /// The server afterwards.
     pub node: Node,
-    /// What it sent, in its own names.
+    /// The sent messages, in the sender's names.
     pub messages: Vec<Message>,
-    /// A rule that it broke all by itself.
+    /// A rule that this server violated on its own.
     pub broken: Option<Rule>,
 }
 
-/// An entry, as far as servers must agree on it.
+/// The parts of an entry on which servers must agree.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Tag {
     /// Its term.
     pub term: u64,
     kind: EntryKind,
-    /// Of a configuration: voters and outgoing voters, whom each server calls by other names.
+    /// For a configuration, the numbers of voters and outgoing voters. Their names differ between
+    /// servers.
     counts: [usize; 2],
 }
 
@@ -129,14 +130,14 @@ impl Tag {
     }
 }
 
-/// What the rules and the model look at.
+/// The view of a server that the rules and the model use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Look {
     /// Its role.
     pub role: RoleName,
     /// Its term.
     pub term: u64,
-    /// Whether it follows somebody.
+    /// Whether it is a follower with a known leader.
     pub follows: bool,
     /// Term that survives a crash.
     pub disk_term: u64,
@@ -150,9 +151,9 @@ pub(crate) struct Look {
     pub commit: Index,
     /// The configuration in force, in the server's own names.
     pub members: Members,
-    /// If it leads: up to where followers that it sends ahead to are known to match.
+    /// For a leader, the match index of each follower in the replicate state.
     pub matched: Vec<(MemberId, Index)>,
-    /// Writes under way.
+    /// The number of pending writes.
     pub write_count: usize,
     /// Crashes so far.
     pub crash_count: u8,
@@ -171,7 +172,7 @@ impl Look {
 }
 
 impl Node {
-    /// A server that has never run.
+    /// Creates a server in its initial state.
     #[must_use]
     pub(crate) fn fresh(bounds: &Bounds) -> Self {
         let disk = Disk::default();
@@ -181,7 +182,7 @@ impl Node {
         Self { raft, disk, writes, crash_count: 0, heartbeat_count: 0, clock, heard: clock }
     }
 
-    /// A look at it.
+    /// Builds the view for the rules and the model.
     #[must_use]
     pub(crate) fn look(&self) -> Look {
         let status = self.raft.status();
@@ -206,7 +207,7 @@ impl Node {
         }
     }
 
-    /// The whole log, as the disk will have it.
+    /// The disk's contents once all pending writes complete.
     fn log(&self) -> Disk {
         let mut log = self.disk.clone();
         self.writes.iter().for_each(|write| log.take(write));
@@ -221,7 +222,7 @@ impl Node {
         *self.raft.members() == members.and_then(Result::ok).unwrap_or_else(everyone)
     }
 
-    /// Whether nothing has changed, not even a clock.
+    /// Whether the two states are identical.
     #[must_use]
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         self.raft == other.raft
@@ -231,7 +232,7 @@ impl Node {
                 == (other.crash_count, other.heartbeat_count)
     }
 
-    /// A message arrives.
+    /// Delivers a message.
     #[must_use]
     pub(crate) fn receive(&self, bounds: &Bounds, message: &Message) -> Effect {
         self.run(bounds, |turn| {
@@ -243,7 +244,7 @@ impl Node {
         })
     }
 
-    /// Something else happens.
+    /// Applies a local event.
     #[must_use]
     pub(crate) fn happen(&self, bounds: &Bounds, local: Local) -> Effect {
         self.run(bounds, |turn| match local {
@@ -251,7 +252,7 @@ impl Node {
             Local::Crash => turn.crash(),
             Local::Campaign(term) => {
                 turn.campaign(Term(term));
-                // A server without a vote does not campaign; nothing has happened then.
+                // A non-voter does not campaign, so the event has no effect.
                 if turn.node.raft.status().role != RoleName::Candidate {
                     turn.node = self.clone();
                     turn.messages.clear();
@@ -303,7 +304,7 @@ impl Node {
     }
 }
 
-/// A server while something happens to it.
+/// A server while it processes an event.
 struct Turn<'a> {
     bounds: &'a Bounds,
     node: Node,
@@ -320,8 +321,8 @@ impl Turn<'_> {
         assert!(!campaigns || role == RoleName::PreCandidate, "no timer fires by itself");
     }
 
-    /// Ends the turn, and has the machine apply at once what it is given: that touches nothing but
-    /// the bounds of memory, which are far away.
+    /// Ends the turn, and applies committed entries immediately. Applying affects only the memory
+    /// limits, which the model never approaches.
     fn finish(&mut self) {
         loop {
             let mut out = Output::default();
@@ -360,15 +361,15 @@ impl Turn<'_> {
         self.node.heard = self.node.clock;
     }
 
-    /// The next timer fires.
+    /// Fires the next timer.
     fn expire(&mut self) {
         self.node.clock = self.node.clock.max(self.node.raft.deadline());
         self.finish();
     }
 
-    /// Whoever may help to elect another stops what would keep it from that: a leader finds that it
-    /// hears from no majority, a follower has not heard its leader for a while. Otherwise a vote
-    /// request is ignored, which is as if it were late.
+    /// Advances time so that the server can grant a vote: a leader loses its quorum, and a
+    /// follower's contact with its leader expires. Otherwise the server would ignore the vote
+    /// request, which is equivalent to delaying it.
     fn be_persuaded(&mut self, term: Term) {
         let status = self.node.raft.status();
         match status.role {
@@ -387,12 +388,12 @@ impl Turn<'_> {
         self.node.heard = self.node.clock;
     }
 
-    /// From any role to candidate of `term`. Pre-votes are granted without being asked for: the
-    /// model lets more servers campaign than the protocol does.
+    /// Makes the server a candidate in `term`, from any role. Pre-votes are granted without a
+    /// request, so the model allows more campaigns than the protocol.
     fn campaign(&mut self, term: Term) {
         let before = Term(term.0 - 1);
         if self.node.raft.status().term < before {
-            // Any answer from the term before would do.
+            // Any response from the previous term would work.
             let body = Body::PreVoteAnswer { campaign: before, granted: false };
             self.step(Input::Receive(Message { from: RIGHT, to: ME, term: before, body }));
         }
@@ -449,7 +450,7 @@ impl Disk {
             Body::HeartbeatAnswer { matched, .. } => {
                 matched.index == Index::ZERO || (in_term && self.holds(*matched))
             }
-            // Everything else leaves at once and promises nothing.
+            // All other messages are sent immediately and promise nothing.
             _ => true,
         }
     }
@@ -477,10 +478,11 @@ fn start(bounds: &Bounds, disk: &Disk, clock: Instant) -> Raft {
 /// Heartbeats are 100 ms apart, and three may be missed.
 const DISLOYAL_AFTER: Duration = Duration::from_millis(300);
 
-/// The longest time that a leader, or a follower's wait, can last without being heard.
+/// The longest time for which a leader stays leader, or a follower waits, without receiving a
+/// message.
 const QUORUM_LOST_AFTER: Duration = Duration::from_secs(2);
 
 const CLOCK_START: u64 = 1_000_000_000_000;
 
-/// Drawn are only durations, which the model ignores.
+/// The seed affects only durations, which the model ignores.
 const SEED: u64 = 1;

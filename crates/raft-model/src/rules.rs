@@ -1,7 +1,7 @@
-//! What must never happen, by name.
+//! The named safety rules.
 //!
-//! Why one list: the same names are the properties of the search, the verdicts of its report and
-//! the headers of planted bugs.
+//! One list provides the names for the search's properties, its report, and the headers of planted
+//! bugs.
 
 use stateright::Property;
 
@@ -9,17 +9,17 @@ use crate::{model::Group, state::State};
 
 macro_rules! rules {
     ($($(#[$doc:meta])* $rule:ident: $name:literal,)*) => {
-        /// A rule of the protocol (Raft figure 3), or of ours that it rests on.
+        /// A safety property of Raft (figure 3), or one of ours that those depend on.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Rule {
             $($(#[$doc])* $rule,)*
         }
 
         impl Rule {
-            /// All of them.
+            /// All rules.
             pub const ALL: &[Self] = &[$(Self::$rule,)*];
 
-            /// Its name in reports and in the headers of planted bugs.
+            /// The rule's name in reports and in the headers of planted bugs.
             #[must_use]
             pub fn name(self) -> &'static str {
                 match self {
@@ -27,7 +27,7 @@ macro_rules! rules {
                 }
             }
 
-            /// That none of them is ever broken, for the search.
+            /// One `always` property per rule, for the checker.
             pub(crate) fn properties() -> Vec<Property<Group>> {
                 vec![$(Property::always($name, |_: &Group, state: &State| {
                     state.broken != Some(Self::$rule)
@@ -40,7 +40,7 @@ macro_rules! rules {
 rules! {
     /// At most one leader in a term, over the whole run.
     OneLeaderPerTerm: "one-leader-per-term",
-    /// A server never lets a second vote of one term be known, not even after a crash.
+    /// A server never sends two different votes in one term, even after a crash.
     OneVotePerTerm: "one-vote-per-term",
     /// Two logs that agree on an entry agree on everything before.
     LogMatching: "log-matching",
@@ -50,9 +50,9 @@ rules! {
     CommittedNeverChanges: "committed-never-changes",
     /// A majority of disks holds what is committed.
     CommittedIsDurable: "committed-is-durable",
-    /// What a message promises is on the sender's disk when it leaves.
+    /// The state that a message promises is durable on the sender before it is sent.
     PromiseIsDurable: "promise-is-durable",
-    /// What is given to the machine is on the server's own disk.
+    /// A server applies only entries that are durable on its own disk.
     AppliedIsDurable: "applied-is-durable",
     /// A leader commits by counting only entries of its own term (Raft §5.4.2).
     CommitsOwnTerm: "commits-own-term",

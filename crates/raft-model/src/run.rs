@@ -1,4 +1,4 @@
-//! A search from start to end, with progress and a verdict.
+//! Runs a search, and reports its progress and result.
 
 use std::fmt;
 use std::thread::JoinHandle;
@@ -13,35 +13,35 @@ use crate::{
     state::State,
 };
 
-/// In which order states are looked at.
+/// The order in which states are explored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
     /// Depth first: little memory.
     Depth,
-    /// Breadth first: the first find is as short as can be.
+    /// Breadth first, which finds a shortest counterexample.
     Breadth,
 }
 
-/// What a search came to.
+/// The result of a search.
 #[derive(Debug)]
 pub struct Verdict {
-    /// How far it went.
+    /// The bounds of the search.
     pub bounds: Bounds,
-    /// States reached, counting those reached again.
+    /// The number of visited states, including repeat visits.
     pub state_count: usize,
-    /// Different states, up to symmetry.
+    /// The number of distinct states, up to symmetry.
     pub unique_count: usize,
     /// Steps of the longest run.
     pub depth: usize,
-    /// Different states of a single server, messages, and steps of a single server.
+    /// The numbers of distinct server states, messages and single-server steps.
     pub local_counts: [usize; 3],
-    /// How long it took.
+    /// The duration of the search.
     pub elapsed: Duration,
-    /// Whether every state within the bounds was looked at.
+    /// Whether every state within the bounds was explored.
     pub exhausted: bool,
-    /// The first broken rule, and what led to it, a step a line.
+    /// The first violated rule and its counterexample, with one step per line.
     pub broken: Option<(Rule, Vec<String>)>,
-    /// What should have been reached and was not.
+    /// The reachability properties that were never satisfied.
     pub missing: Vec<&'static str>,
 }
 
@@ -72,7 +72,7 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// Looks at every state within `bounds`, until a rule is broken or `patience` ends.
+/// Explores every state within `bounds`, until a rule is violated or `patience` elapses.
 pub fn explore(
     bounds: Bounds,
     order: Order,
@@ -112,7 +112,7 @@ fn watch(
         handle.join().expect("panics of production code are caught, and the model has none");
     }
     let elapsed = start.elapsed();
-    // What was found is told by going there once more.
+    // Enable transitions again, because reporting a counterexample replays its path.
     checker.model().stop(false);
     let mut found = checker.discoveries();
     let broken = Rule::ALL.iter().find_map(|rule| Some((*rule, found.remove(rule.name())?)));

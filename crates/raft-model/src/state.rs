@@ -1,9 +1,7 @@
-//! The whole group: three servers in a ring, what is on its way to each, and what must be
-//! remembered of the past.
+//! The group's state: three servers in a ring, their in-flight messages, and history variables.
 //!
-//! Why a ring: turning it, or looking at it in a mirror, gives a group that behaves the same, and
-//! of such six only one is explored. [`Hash`] is the same for all six; the checker tells states
-//! apart by nothing else.
+//! Rotating or mirroring the ring yields an equivalent group, and only one of these six is
+//! explored. All six have the same [`Hash`], which is the checker's only way to distinguish states.
 
 use std::hash::{Hash, Hasher};
 
@@ -18,14 +16,14 @@ use crate::{
 /// Servers in the group.
 pub const SERVER_COUNT: usize = 3;
 
-/// The whole group, and what is on its way to each server.
+/// The state of the group, including in-flight messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct State {
-    /// In order of the ring.
+    /// The servers, in ring order.
     pub servers: [Server; SERVER_COUNT],
     /// Every entry that any server has known to be committed, from index 1.
     pub committed: Vec<Committed>,
-    /// For each term from 1: who has led it, a bit for each server. Forgotten once nobody can win
+    /// The leaders of each term from 1, with one bit per server. Cleared once no server can win
     /// that term any more.
     pub leaders: Vec<u8>,
     /// The highest term that any server has been in.
@@ -36,23 +34,23 @@ pub struct State {
     pub change_count: u8,
     /// Crashes so far.
     pub crash_count: u8,
-    /// A rule that was broken in the last step. Nothing happens after that.
+    /// A rule that the last step violated. Such a state has no successors.
     pub broken: Option<Rule>,
 }
 
-/// One place in the ring.
+/// One position in the ring.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {
-    /// Its state.
+    /// The server's state.
     pub node: NodeId,
-    /// Stands for its state.
+    /// The digest of the server's state.
     pub digest: Digest,
-    /// Every message that was ever sent to it and can still do something, in order of number.
+    /// All messages sent to the server that can still have an effect, sorted by id.
     pub inbox: Vec<MessageId>,
-    /// Stands for the inbox: the sums of its messages' digests.
+    /// The sum of the digests of the messages in the inbox.
     pub inbox_digest: Digest,
-    /// Votes that it let others know of: term, and a bit for each name it voted for. Only of terms
-    /// that its disk has not left behind.
+    /// The votes that the server has sent, as a term and one bit per candidate name. Terms before
+    /// its durable term are dropped.
     pub votes: Vec<(u64, u8)>,
 }
 
@@ -84,8 +82,8 @@ impl Hash for State {
 }
 
 impl State {
-    /// The digest of the ring when `place` says which server, and which digest of it, comes at
-    /// each place.
+    /// The digest of one arrangement of the ring. `place` maps each position to a server and its
+    /// digest.
     fn arranged(&self, place: impl Fn(usize) -> (usize, u64)) -> u64 {
         let mut digest = 0;
         let mut leaders = 0u64;
@@ -113,7 +111,7 @@ impl Server {
         digest
     }
 
-    /// Puts a message in, if it is not there. Returns whether it was put.
+    /// Adds a message to the inbox unless it is present. Returns whether it was added.
     pub fn put(&mut self, message: MessageId, digest: Digest) -> bool {
         let Err(at) = self.inbox.binary_search(&message) else { return false };
         self.inbox.insert(at, message);
@@ -121,7 +119,7 @@ impl Server {
         true
     }
 
-    /// Keeps the messages that `keep` says, given their digests too.
+    /// Filters the inbox. `keep` returns whether to keep a message, and its digest.
     pub fn retain(&mut self, mut keep: impl FnMut(MessageId) -> (bool, Digest)) {
         let total = &mut self.inbox_digest;
         self.inbox.retain(|message| {

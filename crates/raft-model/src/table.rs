@@ -1,11 +1,11 @@
-//! Every state that a single server has been seen in, and what each event did to it.
+//! A cache of all single-server states and their transitions.
 //!
-//! Why: the group has far more states than its servers have. Each server state is run through the
-//! production code once for each event; from then on the step of the group is a look-up.
+//! The group has far more states than one server. Each pair of server state and event runs through
+//! the production code once, and later group steps only look up the result.
 //!
 //! Invariants:
-//! - numbers are given in order of discovery and never change their meaning;
-//! - two servers have one number only if their normal forms are equal.
+//! - ids are assigned in order of discovery, and never reassigned;
+//! - two server states share an id only if their normal forms are equal.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -22,66 +22,66 @@ use crate::{
     tree::Tree,
 };
 
-/// A server's state.
+/// The id of a server state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(u32);
 
-/// A message as its receiver sees it.
+/// The id of a message, in its receiver's names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MessageId(u32);
 
-/// One thing that happens to one server.
+/// An event at one server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Event {
     /// A message arrives.
     Receive(MessageId),
-    /// Something else.
+    /// A local event.
     Local(Local),
 }
 
-/// Digests of something as it is and as its mirror image.
+/// The digests of a value and of its mirror image.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Digest {
-    /// As it is.
+    /// The digest of the unchanged value.
     pub as_is: u64,
     /// With the right and the left neighbour exchanged.
     pub mirrored: u64,
 }
 
-/// What is known of a server's state.
+/// A cached server state.
 #[derive(Debug)]
 pub(crate) struct NodeRecord {
-    /// The production value with its disk.
+    /// The production `Raft` and its disk.
     node: Node,
-    /// What rules look at.
+    /// The view that the rules use.
     pub look: Look,
-    /// Stands for the normal form.
+    /// The digest of the normal form.
     pub digest: Digest,
 }
 
-/// What is known of a message.
+/// A cached message.
 #[derive(Debug)]
 pub(crate) struct MessageRecord {
     /// The message, in the receiver's names.
     pub message: Message,
-    /// Stands for it.
+    /// The message's digest.
     pub digest: Digest,
 }
 
-/// What an event does to a server's state.
+/// The result of an event in a server state.
 #[derive(Debug)]
 pub(crate) struct Outcome {
     /// The state afterwards.
     pub node: NodeId,
-    /// What it sent, and whether to the right neighbour.
+    /// The sent messages, each with `true` if it goes to the right neighbour.
     pub sent: Vec<(bool, MessageId)>,
-    /// Votes that became known: term, and whom, in its own names.
+    /// The sent votes, as term and candidate, in the voter's names.
     pub votes: Vec<(u64, u64)>,
-    /// A rule that it broke.
+    /// A rule that the server violated.
     pub broken: Option<Rule>,
 }
 
-/// Every state that a single server has been seen in, and what each event did to it.
+/// All discovered server states, messages and transitions.
 #[derive(Debug, Default)]
 pub(crate) struct Tables {
     nodes: Vec<Arc<NodeRecord>>,
@@ -99,7 +99,7 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    /// Knows only the server that has never run. Its number is returned.
+    /// Creates a table with only the initial server state, and returns that state's id.
     #[must_use]
     pub(crate) fn new(bounds: Bounds) -> (Self, NodeId) {
         let mut tables = Tables::default();
@@ -107,12 +107,12 @@ impl Table {
         (Self { bounds, tables: RwLock::new(tables) }, fresh)
     }
 
-    /// What is known so far.
+    /// Locks the tables for reading.
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, Tables> {
         self.tables.read().expect("no step panics while it holds the lock")
     }
 
-    /// What `event` does to a server in this state.
+    /// Returns the result of `event` in state `id`, computing it on first use.
     pub(crate) fn outcome(&self, id: NodeId, event: Event) -> Arc<Outcome> {
         let (record, message) = {
             let tables = self.read();
@@ -147,19 +147,19 @@ impl Table {
 }
 
 impl Tables {
-    /// What is known of a server's state.
+    /// Looks up a server state.
     #[must_use]
     pub(crate) fn node(&self, id: NodeId) -> &NodeRecord {
         &self.nodes[id.index()]
     }
 
-    /// What is known of a message.
+    /// Looks up a message.
     #[must_use]
     pub(crate) fn message(&self, id: MessageId) -> &MessageRecord {
         &self.messages[id.index()]
     }
 
-    /// How many server states, messages and steps of a server are known.
+    /// The numbers of known server states, messages and single-server steps.
     #[must_use]
     pub(crate) fn counts(&self) -> [usize; 3] {
         [self.nodes.len(), self.messages.len(), self.outcomes.len()]
@@ -224,16 +224,17 @@ impl MessageId {
 }
 
 impl Look {
-    /// Whether a server in this state, which may crash or not, will ignore the message now and
-    /// for ever, or react only in ways that the model has other steps for.
+    /// Whether a server in this state will always ignore the message, or react only in ways that
+    /// other steps of the model cover. `may_crash` is whether it can still crash.
     ///
-    /// - A term on disk never goes back, so what is of an earlier term stays stale. An answer to it
-    ///   only tells of the later term, which [`Local::Campaign`] needs no message for.
-    /// - What says nothing new, and whose answer its sender has, changes nothing.
-    /// - Answers are heard only by the candidate or leader of their term, and nobody becomes that
-    ///   twice: answers are sent only after the term was durable at who asked.
-    /// - A vote for somebody else makes every answer to a vote request a refusal, unless a crash
-    ///   takes it away; whether a crash may is for the model to find out.
+    /// - The durable term never decreases, so a message of an earlier term stays stale. A response
+    ///   would only announce the later term, which [`Local::Campaign`] learns without a message.
+    /// - A message without new information changes nothing if its sender already has the response.
+    /// - Only the candidate or leader of a term processes that term's responses. No server enters
+    ///   that role twice, because responses are sent only after the requester has persisted the
+    ///   term.
+    /// - After voting for another candidate, the server rejects every vote request, unless a crash
+    ///   erases the vote. Whether a crash can do so is for the model to check.
     #[must_use]
     pub(crate) fn is_deaf_to(&self, message: &Message, may_crash: bool) -> bool {
         let term = message.term.0;
@@ -267,8 +268,8 @@ impl Look {
     }
 }
 
-/// Pre-votes are granted by the model itself, and refusals change nothing but timers and terms,
-/// which other steps of the model change at any time. So does being told to campaign.
+/// Whether the model must deliver this message. It grants pre-votes itself. Rejections and
+/// `TimeoutNow` change only timers and terms, which other steps can change at any time.
 fn matters(message: &Message) -> bool {
     !matches!(
         message.body,
@@ -279,8 +280,8 @@ fn matters(message: &Message) -> bool {
     )
 }
 
-/// A vote request that wins no vote does nothing but raise the term, which only makes a server
-/// refuse more.
+/// Whether a vote request was rejected. It then only raises the term, which only makes the server
+/// reject more.
 fn is_refused(message: &Message, effect: &Effect) -> bool {
     matches!(message.body, Body::VoteRequest { .. })
         && effect.node.look().vote != Some(message.from)

@@ -1,16 +1,15 @@
-//! The state of a server as text without what the model abstracts from.
+//! A textual normal form of a server's state, without the details that the model abstracts from.
 //!
-//! Why through `Debug`: the derived output names every field of the production value, private ones
-//! too, and a field that is added tomorrow is part of the state without anyone having to think of
-//! it. What is left out is listed here, and nothing else is.
+//! It is based on derived `Debug` output, which includes every field of the production type, even
+//! private ones. So new fields become part of the state automatically.
 //!
-//! Left out or rewritten:
-//! - instants and durations: when a timer fires is an action of the model;
-//! - the random numbers, which only draw durations, and the seed of the read contexts;
-//! - write ids count from the last completed one: only their order to it matters;
+//! Only the following are omitted or rewritten:
+//! - instants and durations, because timeouts are actions of the model;
+//! - the random state, which only determines durations, and the seed of the read contexts;
+//! - write ids are relative to the last completed write, because only their order to it matters;
 //! - checksums follow from the rest of an entry, and the greatest id ever used is always 3;
-//! - promises that are held are a set: the network neither orders nor counts what it is given;
-//! - maps and sets are sorted by their renamed keys, so that a mirrored state reads the same.
+//! - held promises are a set, because the network ignores the order and count of messages;
+//! - maps and sets are sorted by their renamed keys, so that mirrored states have the same text.
 
 use std::fmt::Write as _;
 
@@ -31,14 +30,14 @@ pub(crate) enum Tree {
     Map(Vec<(Self, Option<Self>)>),
 }
 
-/// Renames the servers that the payload of an entry speaks of.
+/// Renames the servers in an entry's payload.
 pub(crate) type RenamePayload = fn(&[u8], &Renaming) -> Vec<u8>;
 
 impl Tree {
-    /// Reads what `{:?}` printed.
+    /// Parses `{:?}` output.
     ///
     /// # Panics
-    /// When the text is not what derived `Debug` prints.
+    /// If the text is not derived `Debug` output.
     #[must_use]
     pub(crate) fn parse(text: &str) -> Self {
         let mut parser = Parser { rest: text };
@@ -61,7 +60,7 @@ impl Tree {
         fields.iter().find(|(field, _)| field == name).map(|(_, value)| value)
     }
 
-    /// The first field of that name, anywhere.
+    /// Searches recursively for the first field with this name.
     fn find(&self, name: &str) -> Option<&Self> {
         match self {
             Self::Struct(_, fields) => {
@@ -166,7 +165,7 @@ fn render_struct(name: &str, fields: &[(String, Tree)], context: &Context<'_>, o
     for (field, value) in fields {
         match (field.as_str(), value) {
             ("prng" | "next_context" | "id_max" | "checksum", _) => {}
-            // All but the server's own name is the same for every server.
+            // The config is identical for all servers, except for the id.
             ("config", config) => {
                 if let Some(id) = config.field("id") {
                     id.render(context, out);
@@ -191,7 +190,7 @@ fn render_struct(name: &str, fields: &[(String, Tree)], context: &Context<'_>, o
     out.push('}');
 }
 
-/// The bytes that `b"…"` stands for.
+/// Decodes a `b"…"` literal.
 fn unquoted(text: &str) -> Vec<u8> {
     let inner = text.strip_prefix("b\"").and_then(|rest| rest.strip_suffix('"'));
     let mut rest = inner.expect("bytes print as a byte string").bytes();
@@ -323,7 +322,7 @@ mod tests {
         Tree::parse(text).normal(renaming, |bytes, _| bytes.to_vec())
     }
 
-    /// Times, draws and absolute write ids are gone; everything else stays.
+    /// Times, random state and absolute write ids are removed, and everything else is kept.
     #[test]
     fn what_is_abstracted_is_gone_and_nothing_else() {
         let text = "Core { prng: Prng { state: [1, 2] }, now: Instant(7), wait: 1.5s, \
@@ -334,7 +333,7 @@ mod tests {
         assert_eq!(normal(text, &AS_IS), expected);
     }
 
-    /// Payloads are bytes again before they are renamed.
+    /// Payloads are decoded to bytes before they are renamed.
     #[test]
     fn bytes_are_read_back() {
         let bytes: Vec<u8> = (0..=255).collect();

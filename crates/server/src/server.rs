@@ -64,7 +64,7 @@ pub enum StartError {
     /// The address is in use or is not local.
     #[error("cannot listen for {role} on {address}: {error}")]
     Listen {
-        /// Clients or peers.
+        /// Clients, peers or metrics.
         role: &'static str,
         /// The configured address.
         address: SocketAddr,

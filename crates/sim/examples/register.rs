@@ -1,10 +1,13 @@
-//! A system of one's own in the simulator: a register on several servers, after Attiya, Bar-Noy and
-//! Dolev ("Sharing memory robustly in message-passing systems", 1995), which is not Raft.
+//! Runs a custom, non-Raft system in the simulator: the replicated register of Attiya, Bar-Noy and
+//! Dolev ("Sharing memory robustly in message-passing systems", 1995).
 //!
-//! Each server keeps a value and a stamp. Who writes asks a majority for the greatest stamp, and
-//! stores its value with a greater one at a majority; who reads stores what it has seen at a
-//! majority, too, so that no later reader sees an older value. With `half_is_enough` two of four
-//! are a majority: the simulator finds it, shrinks it to a few lines, and shows it on a page.
+//! Each server stores a value and a timestamp. A writer queries a majority for the highest
+//! timestamp, then stores its value with a higher one on a majority. A reader also writes the value
+//! it read back to a majority, so that no later reader sees an older one.
+//!
+//! `half_is_enough` plants a bug: two of four servers count as a majority. The simulator finds it,
+//! shrinks it to a few lines, and renders it as an HTML page:
+//!
 //! `cargo run -p kvraft-sim --example register -- PAGE.html`
 
 use kvraft_sim::stage::{
@@ -18,12 +21,12 @@ struct Register {
     half_is_enough: bool,
 }
 
-/// What `write NUMBER` writes; everything else is a read.
+/// Returns the value of a `write NUMBER` operation; any other operation is a read.
 fn written(operation: &str) -> Option<u64> {
     operation.strip_prefix("write ")?.parse().ok()
 }
 
-/// A value with its stamp: a count, and who wrote.
+/// A timestamp (counter and writer id) and a value.
 type Stamped = ((u64, u64), u64);
 
 #[derive(Clone, Debug)]
@@ -33,12 +36,12 @@ enum Message {
     Told { round: u64, held: Stamped },
 }
 
-/// A client, and how far its operation is.
+/// A client and the progress of its current operation.
 #[derive(Default)]
 struct Client {
     number: u64,
     write: Option<u64>,
-    /// Counts questions to all; answers to earlier ones are void.
+    /// Counts broadcast rounds. Responses to earlier rounds are ignored.
     round: u64,
     is_storing: bool,
     newest: Stamped,
@@ -108,7 +111,7 @@ impl System for Register {
         if let Message::Store { held: held @ ((count, writer), value), .. } = message
             && *kept < held
         {
-            // Less than a sector, which disks write whole or not at all.
+            // The write is atomic because it is smaller than a sector.
             file.write_at(0, &[count, writer, value].map(u64::to_le_bytes).concat())?;
             file.sync()?;
             *kept = held;
@@ -132,7 +135,8 @@ impl System for Register {
             Input::Message { from, message: Message::Told { round, held } }
                 if round == client.round =>
             {
-                // What is stored stays what it is, whatever others have stored meanwhile.
+                // In the store phase the value is fixed, whatever other clients have stored
+                // meanwhile.
                 client.newest =
                     if client.is_storing { client.newest } else { client.newest.max(held) };
                 client.heard.insert(from);
@@ -150,7 +154,7 @@ impl System for Register {
     }
 }
 
-/// What a register is: a read returns what was written last.
+/// The model of a register: a read returns the last value written.
 struct OneRegister;
 
 impl Model for OneRegister {
@@ -169,7 +173,7 @@ impl Model for OneRegister {
     }
 }
 
-/// The first of these seeds whose play breaks a rule, made small.
+/// Finds the first seed whose play breaks a rule, and shrinks its script.
 fn find(system: &Register, seeds: std::ops::Range<u64>) -> Option<Script<String>> {
     let mut scripts = seeds.map(|seed| Script::draw(system, seed, DrawOptions::default()));
     let failing = scripts.find(|script| play(system, script).broken.is_some())?;

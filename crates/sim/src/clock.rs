@@ -1,9 +1,9 @@
-//! The clocks of one simulated machine: monotonic and wall, as wrong as real ones.
+//! The monotonic and wall clocks of a simulated machine, with drift, jumps and pauses.
 //!
 //! Invariants:
-//! - the monotonic clock never goes back, whatever its rate does;
-//! - the wall clock moves with the monotonic one and may be set either way;
-//! - a stopped clock shows the same time until it goes on.
+//! - the monotonic clock never decreases, even when its rate changes;
+//! - the wall clock advances with the monotonic clock and may jump in either direction;
+//! - a stopped clock shows the same time until it resumes.
 
 use kvraft_base::Instant;
 
@@ -12,18 +12,18 @@ use crate::plan::RATE_PPM;
 /// Both clocks of a machine, as functions of the world's time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
-    /// When rate or state changed last, in the world's time.
+    /// Simulation time of the last change of rate or state.
     since: Instant,
-    /// What the monotonic clock showed then.
+    /// The monotonic clock's reading at `since`.
     shown: Instant,
     rate_ppm: u64,
     is_stopped: bool,
-    /// Wall clock less monotonic clock, in milliseconds.
+    /// Wall clock minus monotonic clock, in milliseconds.
     wall_offset_ms: i64,
 }
 
 impl Clock {
-    /// Clocks that agree with the world's, the wall clock showing `wall_ms` at its beginning.
+    /// Creates clocks that follow simulation time, with the wall clock at `wall_ms` at time zero.
     pub(crate) fn new(wall_ms: i64) -> Self {
         Self {
             since: Instant::ZERO,
@@ -34,12 +34,11 @@ impl Clock {
         }
     }
 
-    /// How fast the clocks run, of the world's time.
+    /// The clock rate relative to simulation time, in parts per million.
     pub(crate) fn rate_ppm(&self) -> u64 {
         self.rate_ppm
     }
 
-    /// The clocks stand still.
     pub(crate) fn is_stopped(&self) -> bool {
         self.is_stopped
     }
@@ -63,7 +62,8 @@ impl Clock {
         u64::try_from(monotonic_ms.saturating_add(self.wall_offset_ms)).unwrap_or(0)
     }
 
-    /// When, in the world's time, the monotonic clock will show `at`; never, if it is stopped.
+    /// Returns the simulation time at which the monotonic clock reaches `at`, or `NEVER` if it is
+    /// stopped.
     pub(crate) fn world_at(&self, at: Instant) -> Instant {
         if self.is_stopped || at == Instant::NEVER {
             return Instant::NEVER;
@@ -73,19 +73,19 @@ impl Clock {
         Instant(self.since.0.saturating_add(u64::try_from(left).unwrap_or(u64::MAX)))
     }
 
-    /// From now on, time passes at this rate.
+    /// Changes the clock rate from `now` on.
     pub(crate) fn set_rate(&mut self, now: Instant, rate_ppm: u64) {
         self.settle(now);
         self.rate_ppm = rate_ppm.max(1);
     }
 
-    /// The machine stops, or goes on.
+    /// Stops or resumes the clocks.
     pub(crate) fn set_stopped(&mut self, now: Instant, is_stopped: bool) {
         self.settle(now);
         self.is_stopped = is_stopped;
     }
 
-    /// Somebody sets the wall clock.
+    /// Steps the wall clock by `by_ms`.
     pub(crate) fn jump(&mut self, by_ms: i64) {
         self.wall_offset_ms = self.wall_offset_ms.saturating_add(by_ms);
     }
@@ -102,8 +102,8 @@ mod tests {
 
     use super::Clock;
 
-    /// Through any changes of rate the clock never goes back, and a deadline is reached exactly
-    /// when the clock says so.
+    /// The clock stays monotonic across rate changes, and reaches a deadline at the time that
+    /// `world_at` predicts.
     #[test]
     fn monotonic_clock_keeps_its_word() {
         let mut prng = Prng::new(7);
@@ -129,7 +129,7 @@ mod tests {
         }
     }
 
-    /// The wall clock goes where it is set, and no further back than its origin.
+    /// The wall clock follows jumps and saturates at 0.
     #[test]
     fn wall_clock_jumps() {
         let mut clock = Clock::new(5_000);

@@ -1,20 +1,20 @@
-//! A disk in memory that loses power: the simulated side of [`kvraft_base::Disk`].
+//! An in-memory [`kvraft_base::Disk`] that simulates power loss.
 //!
-//! What is synced is safe; what is not may be lost, kept or torn when [`SimDisk::crash`] draws so.
-//! Handles are cheap: they share one store behind a mutex that nobody contends for, since a
-//! simulated world runs on one thread.
+//! Synced data is durable. [`SimDisk::crash`] randomly loses, keeps or tears unsynced data. Handles
+//! are cheap: they share one store behind a mutex, which is uncontended because a simulation runs
+//! on one thread.
 //!
 //! Invariants:
 //! - content synced under a durable name survives every crash;
-//! - after a crash, a byte of a file is the one last synced, the one last written, or zero in a
-//!   stretch the file grew by; nothing else;
-//! - a handle from before a crash answers [`kvraft_base::DiskErrorKind::Severed`] for ever;
+//! - after a crash, each byte of a file has its last synced value, its last written value, or zero
+//!   in a region by which the file grew;
+//! - a handle from before a crash always returns [`kvraft_base::DiskErrorKind::Severed`];
 //! - the same calls with the same seed give the same bytes.
 //!
-//! Under these, [`decay`] lets content go wrong without a word, where the world says so.
+//! In addition, the simulator can inject silent corruption through [`decay`].
 //!
-//! What it lacks: a second sync of a process after a failed one. It panics: no process may try it.
-//! That of the next process may lie, see [`SimDisk::arm_sync_failure`].
+//! A process must not retry a failed sync; doing so panics. The next process's sync may falsely
+//! report success, see [`SimDisk::arm_sync_failure`].
 
 mod copies;
 mod costs;
@@ -44,32 +44,32 @@ use image::Image;
 use names::{FileId, Names};
 pub use policy::{ContentLoss, CrashPolicy, NameLoss};
 
-/// Unit of what a loss of power keeps or loses.
+/// The unit in which a power loss keeps or loses data.
 pub const SECTOR_SIZE_BYTES: usize = 512;
 
-/// A kind of change, where power may be lost.
+/// A kind of disk operation during which power may be lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChangePoint {
     /// A write of content.
     Write,
-    /// A sync of content: writes are pending.
+    /// A file sync, with writes pending.
     Sync,
-    /// A sync of a directory: names are pending.
+    /// A directory sync, with name changes pending.
     SyncDir,
-    /// A new file.
+    /// A file creation.
     Create,
-    /// A file gets another name.
+    /// A rename.
     Rename,
-    /// A name is removed.
+    /// A file removal.
     Remove,
 }
 
 impl ChangePoint {
-    /// Every point.
+    /// All change points.
     pub const ALL: [Self; 6] =
         [Self::Write, Self::Sync, Self::SyncDir, Self::Create, Self::Rename, Self::Remove];
 
-    /// Its name in plans.
+    /// The name used in plans.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -83,14 +83,14 @@ impl ChangePoint {
     }
 }
 
-/// What is wrong with a disk.
+/// The active faults of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskTrouble {
-    /// Everything takes so many times as long.
+    /// The factor by which all operations are slowed down.
     pub slowness: u64,
-    /// It has only so much room.
+    /// Whether the capacity is limited.
     pub is_bounded: bool,
-    /// A sync or a write to come will fail.
+    /// Whether a sync or write failure is armed.
     pub is_armed: bool,
 }
 
@@ -98,44 +98,44 @@ pub struct DiskTrouble {
 struct File {
     /// Shared with copies of the disk until it changes.
     image: Arc<Image>,
-    /// Handles of the present power cycle; a file without name lives as long as one is open.
+    /// Open handles in the current power cycle. An unlinked file lives as long as one is open.
     open_count: u64,
     /// A sync of this file has failed; the process must end.
     sync_failed: bool,
-    /// Sectors whose next read is answered with another one.
+    /// Maps a sector to the sector whose content its next read returns.
     misreads: BTreeMap<usize, usize>,
 }
 
-/// Everything behind the handles.
+/// The state shared by all handles.
 #[derive(Clone, Debug)]
 struct DiskState {
     label: Arc<str>,
     files: BTreeMap<FileId, File>,
     file_count: u64,
     names: Names,
-    /// Counts power cycles and ends of processes. Handles of another cycle are severed.
+    /// Counts power cycles and process exits. Handles of another cycle are severed.
     cycle: u64,
     /// False from a crash point until the next cycle.
     powered: bool,
-    /// Changes left until power is lost, that one included.
+    /// Changes left until power is lost, including the interrupted one.
     crash_countdown: Option<u64>,
-    /// Syncs left until one fails, that one included.
+    /// Syncs left until one fails, including the failing one.
     sync_failure: Option<u64>,
-    /// The sync that fails marks clean what it has not written.
+    /// Whether the failing sync marks unwritten pages as clean.
     marks_clean: bool,
-    /// The one kind of change that is counted for it; `None`: every change.
+    /// The kind of change that `crash_countdown` counts; `None` counts all.
     crash_kind: Option<ChangePoint>,
-    /// Writes left until one fails, that one included.
+    /// Writes left until one fails, including the failing one.
     write_failure: Option<u64>,
-    /// Reads left until one fails, that one included.
+    /// Reads left until one fails, including the failing one.
     read_failure: Option<u64>,
-    /// An operation of this cycle was refused by an armed failure or for want of room.
+    /// Whether an operation in this cycle hit an injected failure or a full disk.
     has_failed: bool,
-    /// A read was.
+    /// Whether a read has failed.
     has_read_failed: bool,
-    /// Every cost counts so many times.
+    /// Multiplier for all costs.
     slowness: u64,
-    /// What the next operation costs on top.
+    /// Extra latency of the next operation.
     stall_ns: u64,
     capacity_bytes: Option<u64>,
     costs: DiskCosts,
@@ -144,20 +144,20 @@ struct DiskState {
     copies: copies::Copies,
 }
 
-/// A simulated disk, or rather a handle on it: of one power cycle where it acts as a
-/// [`kvraft_base::Disk`], of the machine where the world acts through it.
+/// A handle to a simulated disk. As a [`kvraft_base::Disk`] it is valid for one power cycle; the
+/// simulator's control methods work across cycles.
 #[derive(Clone)]
 pub struct SimDisk {
     state: Arc<Mutex<DiskState>>,
     cycle: u64,
 }
 
-/// A panicking run must still be able to sever its disks, so a poisoned lock is taken as it is.
+/// Ignores lock poisoning, because a panicking run must still be able to sever its disks.
 fn lock(state: &Mutex<DiskState>) -> MutexGuard<'_, DiskState> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The world's side.
+/// Control methods for the simulator.
 impl SimDisk {
     /// An empty disk; `label` names it in errors.
     #[must_use]
@@ -188,48 +188,49 @@ impl SimDisk {
         Self { state: Arc::new(Mutex::new(state)), cycle: 0 }
     }
 
-    /// Power is lost: handles are severed and what was not synced meets its fate.
+    /// Simulates a power loss: severs all handles and applies `policy` to unsynced data.
     pub fn crash(&self, prng: &mut Prng, policy: CrashPolicy) {
         lock(&self.state).crash(prng, policy);
     }
 
-    /// The process ends but the machine does not: handles are severed, nothing is lost, and what
-    /// was not synced stays so.
+    /// Simulates a process exit without power loss: severs all handles, loses nothing, and leaves
+    /// unsynced data unsynced.
     pub fn sever(&self) {
         lock(&self.state).end_cycle();
     }
 
-    /// A disk for the process that starts now, on whatever the last crash left.
+    /// Returns a handle for a new process, on the state that the last crash left.
     #[must_use]
     pub fn reboot(&self) -> Self {
         Self { state: Arc::clone(&self.state), cycle: lock(&self.state).cycle }
     }
 
-    /// Power will be lost in the `change_count`-th change (create, write, rename, sync, …) from
-    /// now: that one and everything after it answer [`kvraft_base::DiskErrorKind::Severed`]. A
-    /// write then may have written a part. Call [`SimDisk::crash`] when the process has noticed.
+    /// Schedules a power loss during the `change_count`-th change (create, write, rename, sync, …)
+    /// from now. That change and all later operations return
+    /// [`kvraft_base::DiskErrorKind::Severed`]. An interrupted write may be partial. Call
+    /// [`SimDisk::crash`] once the process has seen the error.
     ///
     /// # Panics
-    /// When `change_count` is 0: the past cannot fail.
+    /// If `change_count` is 0.
     pub fn set_crash_point(&self, change_count: u64) {
         assert!(0 < change_count, "power is lost in a change to come");
         let mut state = lock(&self.state);
         (state.crash_countdown, state.crash_kind) = (Some(change_count), None);
     }
 
-    /// As [`SimDisk::set_crash_point`], but only changes of one kind are counted: power is lost
-    /// where it hurts most, in a sync with writes pending or between a rename and the sync of its
-    /// directory.
+    /// Like [`SimDisk::set_crash_point`], but counts only one kind of change. This targets the
+    /// riskiest moments: a sync with writes pending, or the gap between a rename and its directory
+    /// sync.
     ///
     /// # Panics
-    /// When `change_count` is 0: the past cannot fail.
+    /// If `change_count` is 0.
     pub fn set_crash_point_at(&self, point: ChangePoint, change_count: u64) {
         assert!(0 < change_count, "power is lost in a change to come");
         let mut state = lock(&self.state);
         (state.crash_countdown, state.crash_kind) = (Some(change_count), Some(point));
     }
 
-    /// Takes back a crash point that has not been reached.
+    /// Cancels a crash point that has not been reached.
     pub fn clear_crash_point(&self) {
         lock(&self.state).crash_countdown = None;
     }
@@ -240,20 +241,20 @@ impl SimDisk {
         !lock(&self.state).powered
     }
 
-    /// The `sync_count`-th sync from now will fail, once. With `marks_clean`, what it has not
-    /// written counts as written from then on, as most file systems have it: reads show it as long
-    /// as the machine has power, the next process's sync succeeds, and it is not on the disk.
+    /// Makes the `sync_count`-th sync from now fail, once. With `marks_clean`, the unwritten pages
+    /// are marked clean, as on most file systems: reads return them until power is lost and the
+    /// next process's sync succeeds, but they never reach the disk.
     ///
     /// # Panics
-    /// When `sync_count` is 0: the past cannot fail.
+    /// If `sync_count` is 0.
     pub fn arm_sync_failure(&self, sync_count: u64, marks_clean: bool) {
         assert!(0 < sync_count, "a sync to come fails");
         let mut state = lock(&self.state);
         (state.sync_failure, state.marks_clean) = (Some(sync_count), marks_clean);
     }
 
-    /// What no running server needs: names that only interrupted steps leave, more than one segment
-    /// that is kept for use, and open files without a name.
+    /// Lists leftovers that no running server needs: temporary files of interrupted operations,
+    /// spare segments beyond the first, and open but unlinked files.
     pub(crate) fn left_over(&self) -> Vec<String> {
         let state = lock(&self.state);
         let endings = [".new", ".rebuild", ".refound"];
@@ -269,22 +270,22 @@ impl SimDisk {
         left
     }
 
-    /// Reads show something that no sync has written or will write.
+    /// Whether reads return data that no sync has written or will write.
     #[must_use]
     pub fn has_falsely_clean_pages(&self) -> bool {
         lock(&self.state).files.values().any(|file| file.image.has_falsely_clean())
     }
 
-    /// The `write_count`-th write from now will fail, once, and write nothing.
+    /// Makes the `write_count`-th write from now fail, once, without writing anything.
     ///
     /// # Panics
-    /// When `write_count` is 0: the past cannot fail.
+    /// If `write_count` is 0.
     pub fn arm_write_failure(&self, write_count: u64) {
         assert!(0 < write_count, "a write to come fails");
         lock(&self.state).write_failure = Some(write_count);
     }
 
-    /// Takes armed failures back, makes every sector readable, and gives room again.
+    /// Clears armed failures, unreadable sectors, slowdowns and the capacity limit.
     pub fn mend(&self) {
         let mut state = lock(&self.state);
         (state.sync_failure, state.write_failure, state.read_failure) = (None, None, None);
@@ -292,7 +293,7 @@ impl SimDisk {
         state.mend_sectors();
     }
 
-    /// What is wrong with it for longer than one operation.
+    /// Returns the faults that last longer than one operation.
     #[must_use]
     pub fn trouble(&self) -> DiskTrouble {
         let state = lock(&self.state);
@@ -303,23 +304,23 @@ impl SimDisk {
         }
     }
 
-    /// Since the process began, an operation failed because it was told to, or for want of room.
+    /// Whether an operation hit an injected failure or a full disk since the process started.
     #[must_use]
     pub fn has_failed(&self) -> bool {
         lock(&self.state).has_failed
     }
 
-    /// From now on everything takes `factor` times as long; 1 is as before.
+    /// Makes all operations take `factor` times as long; 1 restores normal speed.
     pub fn set_slowness(&self, factor: u64) {
         lock(&self.state).slowness = factor.max(1);
     }
 
-    /// The next operation takes so much longer.
+    /// Delays the next operation by `lasts`.
     pub fn stall(&self, lasts: Duration) {
         lock(&self.state).stall_ns = u64::try_from(lasts.as_nanos()).unwrap_or(u64::MAX);
     }
 
-    /// Growth beyond this many bytes in all files together is refused as
+    /// Limits the total size of all files. Growth beyond it fails with
     /// [`kvraft_base::DiskErrorKind::Full`].
     pub fn set_capacity(&self, capacity_bytes: Option<u64>) {
         lock(&self.state).capacity_bytes = capacity_bytes;
@@ -333,21 +334,21 @@ impl SimDisk {
         Duration::from_nanos(cost_ns)
     }
 
-    /// What [`SimDisk::take_cost`] and [`SimDisk::has_lost_power`] say: every step of a lane asks for
-    /// both, and locks cost more than what is done under this one.
+    /// Combines [`SimDisk::take_cost`] and [`SimDisk::has_lost_power`]. Every lane step needs both,
+    /// and locking costs more than the work itself.
     pub(crate) fn end_step(&self) -> (Duration, bool) {
         let mut state = lock(&self.state);
         let cost_ns = std::mem::take(&mut state.cost_ns);
         (Duration::from_nanos(cost_ns), !state.powered)
     }
 
-    /// What was done so far.
+    /// Returns the operation counters.
     #[must_use]
     pub fn stats(&self) -> DiskStats {
         lock(&self.state).stats
     }
 
-    /// Bytes in all files that a name or a handle leads to.
+    /// Total size of all files reachable through a name or a handle.
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
         lock(&self.state).size_bytes()
@@ -380,7 +381,7 @@ impl DiskState {
         self.reap();
     }
 
-    /// Forgets files that no name, no change of names and no handle leads to.
+    /// Drops files that no name, pending name change or handle refers to.
     fn reap(&mut self) {
         let reachable = self.names.reachable();
         self.files.retain(|id, file| 0 < file.open_count || reachable.contains(id));
@@ -394,7 +395,7 @@ impl DiskState {
         self.files.get_mut(&id).expect("a named or open file is kept: see reap")
     }
 
-    /// The content of a file, for changes.
+    /// Returns a file's content for modification.
     fn image_mut(&mut self, id: FileId) -> &mut Image {
         Arc::make_mut(&mut self.file(id).image)
     }

@@ -1,17 +1,17 @@
-//! The event queue of a simulated world.
+//! The simulator's event queue.
 //!
-//! Events stay where they are, and what the heap moves is small: time, number and place.
+//! Events stay in fixed slots, so the heap moves only small keys: time, sequence number and slot.
 //!
 //! Invariants:
-//! - events come out by time, and those of one time in the order they went in. The order is total,
-//!   so it never depends on how the heap is built;
-//! - each key names a place with an event, every other place is free.
+//! - events are ordered by time, then by insertion. The order is total, so it never depends on the
+//!   heap's layout;
+//! - each key refers to an occupied slot, and all other slots are free.
 
 use std::{cmp::Reverse, collections::BinaryHeap};
 
 use kvraft_base::Instant;
 
-/// A queue of things that happen at times.
+/// A priority queue of timed events.
 #[derive(Clone, Debug)]
 pub struct EventHeap<T> {
     heap: BinaryHeap<Reverse<Key>>,
@@ -20,7 +20,7 @@ pub struct EventHeap<T> {
     pushed_count: u64,
 }
 
-/// When an event happens, and where it is. No two have the same number.
+/// An event's time, unique sequence number and slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Key {
     at: Instant,
@@ -41,7 +41,7 @@ impl<T> EventHeap<T> {
         Self { heap: BinaryHeap::new(), events: Vec::new(), free: Vec::new(), pushed_count: 0 }
     }
 
-    /// Lets `event` happen at `at`, after everything already put there.
+    /// Schedules `event` at `at`, after all events already scheduled for that time.
     pub fn push(&mut self, at: Instant, event: T) {
         let place = self.free.pop().unwrap_or_else(|| {
             self.events.push(None);
@@ -66,7 +66,7 @@ impl<T> EventHeap<T> {
         self.heap.peek().map(|Reverse(key)| key.at)
     }
 
-    /// Forgets the events that `keep` does not want; the others stay in their order.
+    /// Removes the events for which `keep` returns false, preserving the order of the rest.
     pub fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
         let Self { heap, events, free, .. } = self;
         heap.retain(|Reverse(key)| {
@@ -79,8 +79,8 @@ impl<T> EventHeap<T> {
         });
     }
 
-    /// Lets the events that `is_hastened` names happen at `by`, unless they happen before. Among
-    /// each other they come in the order in which they were pushed.
+    /// Moves the events that match `is_hastened` forward to `by`, unless they are due earlier. The
+    /// moved events are ordered by insertion.
     pub fn hasten(&mut self, by: Instant, is_hastened: impl Fn(&T) -> bool) {
         let mut keys = std::mem::take(&mut self.heap).into_vec();
         for Reverse(key) in &mut keys {
@@ -98,7 +98,7 @@ impl<T> EventHeap<T> {
         self.heap.len()
     }
 
-    /// Nothing is waiting.
+    /// Whether the queue is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.heap.is_empty()
@@ -132,8 +132,8 @@ mod tests {
         assert!(heap.is_empty() && heap.next_at().is_none());
     }
 
-    /// Hastened events come at the new time in the order they went in; the others, and what comes
-    /// before that time, stay where they were.
+    /// Moved events come at the new time in insertion order. Other events, and earlier ones, keep
+    /// their times.
     #[test]
     fn hasten_moves_what_is_late() {
         let mut heap = EventHeap::default();
@@ -146,7 +146,7 @@ mod tests {
         assert_eq!(rest, [at(3, 1), at(5, 0), at(5, 2), at(5, 4), at(8, 3)]);
     }
 
-    /// What is forgotten leaves no trace in the order of the rest.
+    /// Removing events preserves the order of the rest.
     #[test]
     fn retain_keeps_order() {
         let mut heap = EventHeap::default();

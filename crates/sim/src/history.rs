@@ -1,12 +1,12 @@
-//! What clients asked for and what they were told: the evidence that checks judge.
+//! The history of client requests and responses, which is the input of the checkers.
 //!
 //! Invariants:
-//! - events stand in the order in which they happened; a client's operations are named once each;
-//! - an outcome is honest: [`Outcome::Failed`] means it never took and never will take effect,
-//!   anything less certain is [`Outcome::Unknown`];
-//! - a history is text, one JSON object a line, and reads back as the same history.
+//! - events are in chronological order, and each operation of a client has a unique name;
+//! - [`Outcome::Failed`] means that the operation never took and never will take effect. Anything
+//!   less certain is [`Outcome::Unknown`];
+//! - a history round-trips through its text form, one JSON object per line.
 //!
-//! What it lacks: watches, leases, previous values of writes.
+//! Not covered: watches, leases, and previous values of writes.
 
 #![expect(
     clippy::disallowed_types,
@@ -34,7 +34,7 @@ use crate::{
 
 pub use text::HistoryError;
 
-/// Names one operation of one client of the workload.
+/// Identifies one operation of one workload client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct OpName {
     /// Number of the client.
@@ -49,40 +49,40 @@ impl fmt::Display for OpName {
     }
 }
 
-/// One step on the store.
+/// A single read or write.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Action {
     /// Sets a key.
     Put {
-        /// Which.
+        /// The key.
         #[serde(with = "text::content")]
         key: Bytes,
-        /// To what.
+        /// The new value.
         #[serde(with = "text::content")]
         value: Bytes,
     },
     /// Reads a key, or those in `key..end`.
     Range {
-        /// The first.
+        /// The first key.
         #[serde(with = "text::content")]
         key: Bytes,
-        /// Just after the last; `None` for one key.
+        /// The exclusive end of the range; `None` for one key.
         #[serde(with = "text::end", default, skip_serializing_if = "Option::is_none")]
         end: Option<Bytes>,
     },
     /// Removes a key, or those in `key..end`.
     Delete {
-        /// The first.
+        /// The first key.
         #[serde(with = "text::content")]
         key: Bytes,
-        /// Just after the last; `None` for one key.
+        /// The exclusive end of the range; `None` for one key.
         #[serde(with = "text::end", default, skip_serializing_if = "Option::is_none")]
         end: Option<Bytes>,
     },
 }
 
-/// How a comparison compares.
+/// A comparison operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Relation {
     /// Equal.
@@ -91,19 +91,19 @@ pub enum Relation {
     /// Not equal.
     #[serde(rename = "!=")]
     NotEqual,
-    /// The key's is greater.
+    /// The key's field is greater than the operand.
     #[serde(rename = ">")]
     Greater,
-    /// The key's is less.
+    /// The key's field is less than the operand.
     #[serde(rename = "<")]
     Less,
 }
 
-/// What of a key is compared, and with what. An absent key has zeroes and no value.
+/// The field of a key to compare, and the expected value. An absent key has zeroes and no value.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Operand {
-    /// How often it was written since it was created.
+    /// The number of writes since the key was created.
     Version(i64),
     /// The revision that created it.
     Create(i64),
@@ -116,50 +116,50 @@ pub enum Operand {
 /// One condition of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Condition {
-    /// Of which key.
+    /// The key to compare.
     #[serde(with = "text::content")]
     pub key: Bytes,
-    /// How.
+    /// The comparison operator.
     #[serde(rename = "is")]
     pub relation: Relation,
-    /// What, with what.
+    /// The compared field and the expected value.
     #[serde(flatten)]
     pub operand: Operand,
 }
 
-/// What a client asks for.
+/// A client request.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Operation {
-    /// One step.
+    /// A single action.
     One(Action),
-    /// A read that may be stale: it is in no order with the others.
+    /// A read that may be stale, and has no real-time order with other operations.
     Serializable(Action),
-    /// Several steps at once, depending on conditions.
+    /// An atomic, conditional transaction.
     Txn {
-        /// All must hold,
+        /// The conditions.
         conditions: Vec<Condition>,
-        /// for these steps;
+        /// The actions to run if all conditions hold.
         then: Vec<Action>,
-        /// otherwise these.
+        /// The actions to run otherwise.
         otherwise: Vec<Action>,
     },
-    /// Reads what was there at a revision.
+    /// A read at a past revision.
     Past {
         /// The first key.
         key: Bytes,
-        /// Just after the last; `None` for one key.
+        /// The exclusive end of the range; `None` for one key.
         end: Option<Bytes>,
-        /// When.
+        /// The revision to read at.
         revision: i64,
     },
-    /// Forgets what was there before a revision.
+    /// Discards the history before a revision.
     Compact {
-        /// The oldest that can still be read.
+        /// The oldest revision that remains readable.
         revision: i64,
     },
 }
 
-/// A key as a read shows it.
+/// A key-value pair returned by a read.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Shown {
     /// The key.
@@ -173,141 +173,141 @@ pub struct Shown {
     /// The revision that wrote it last.
     #[serde(rename = "mod")]
     pub modified: i64,
-    /// How often it was written since it was created.
+    /// The number of writes since the key was created.
     pub version: i64,
 }
 
-/// What one step answered.
+/// The result of one action.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Answer {
     /// A key was set.
     Put,
-    /// These keys are there, in order.
+    /// The keys found, in order.
     Range(Vec<Shown>),
-    /// So many keys were removed.
+    /// The number of deleted keys.
     Deleted(i64),
-    /// What was there before is forgotten.
+    /// The compaction succeeded.
     Compacted,
-    /// Refused: the revision is forgotten.
+    /// Rejected: the revision has been compacted.
     #[serde(rename = "too old")]
     TooOld,
-    /// Refused: the revision is still to come.
+    /// Rejected: the revision is in the future.
     #[serde(rename = "too new")]
     TooNew,
 }
 
-/// What a client saw of a successful operation.
+/// The response to a successful operation.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Seen {
-    /// The store's revision, from the header; 0 with a refusal, which has none.
+    /// The store's revision from the header; 0 for a rejection, which has no header.
     pub revision: i64,
-    /// Whether a transaction's conditions held; true for single steps.
+    /// Whether a transaction's conditions held; true for single actions.
     #[serde(default = "text::yes")]
     pub succeeded: bool,
-    /// One for each step.
+    /// One result per action.
     pub answers: Vec<Answer>,
 }
 
-/// How an operation ended, for its client.
+/// The outcome of an operation as its client sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It took effect.
+    /// The operation took effect.
     Ok(Seen),
-    /// It did not and never will; in the server's words.
+    /// The operation did not and never will take effect. Contains the server's error message.
     Failed(String),
-    /// Nobody told; in whose words ever.
+    /// The outcome is unknown. Contains an error message from any source.
     Unknown(String),
 }
 
-/// Something that happened at the border between clients and servers.
+/// An event at the boundary between clients and servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HistoryEvent {
-    /// A client asks.
+    /// A client sends a request.
     Invoked {
-        /// When.
+        /// The time of the event.
         at: Instant,
-        /// Which operation.
+        /// The operation's id.
         name: OpName,
-        /// For what.
+        /// The request.
         operation: Operation,
     },
-    /// A client is told, or gives up.
+    /// A client receives a response, or gives up.
     Completed {
-        /// When.
+        /// The time of the event.
         at: Instant,
-        /// Which operation.
+        /// The operation's id.
         name: OpName,
-        /// What.
+        /// The outcome.
         outcome: Outcome,
     },
-    /// The world saw where an operation took effect; its client need not know.
+    /// The simulator observed where an operation took effect. Its client may not know.
     Placed {
-        /// When.
+        /// The time of the event.
         at: Instant,
-        /// Which operation.
+        /// The operation's id.
         name: OpName,
-        /// Where.
+        /// The position in the servers' order.
         place: Place,
     },
 }
 
-/// Everything that clients asked for and were told.
+/// All client requests and responses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
     events: Vec<HistoryEvent>,
 }
 
-/// An operation with what is known of it, for a model: `seen` is `None` when its client saw
-/// nothing.
+/// An operation and its response, as input for a model. `seen` is `None` if the client got no
+/// result.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StoreOp {
-    /// Which.
+    /// The operation's id.
     pub name: OpName,
-    /// What was asked for.
+    /// The request.
     pub operation: Operation,
-    /// What was seen.
+    /// The response.
     pub seen: Option<Seen>,
 }
 
-/// One operation, gathered from its events. Times are places among all events of the history.
+/// One operation, assembled from its events. Times are indexes into the history's events.
 #[derive(Clone, Debug)]
 pub struct Episode<'a> {
-    /// Which.
+    /// The operation's id.
     pub name: OpName,
-    /// What was asked for.
+    /// The request.
     pub operation: &'a Operation,
-    /// Place of the question.
+    /// The index of the invocation.
     pub called: u64,
-    /// Place of the answer and the answer; `None` when the history ends before it.
+    /// The index of the completion, and the outcome; `None` if the history ends first.
     pub completed: Option<(u64, &'a Outcome)>,
     /// Where it took effect.
     pub place: Option<Place>,
 }
 
 impl History {
-    /// Nothing yet.
+    /// Creates an empty history.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// A client asks.
+    /// Records a request.
     pub fn invoke(&mut self, at: Instant, name: OpName, operation: Operation) {
         self.events.push(HistoryEvent::Invoked { at, name, operation });
     }
 
-    /// A client is told, or gives up.
+    /// Records a response, or that the client gave up.
     pub fn complete(&mut self, at: Instant, name: OpName, outcome: Outcome) {
         self.events.push(HistoryEvent::Completed { at, name, outcome });
     }
 
-    /// The world saw where an operation took effect.
+    /// Records where an operation took effect.
     pub fn place(&mut self, at: Instant, name: OpName, place: Place) {
         self.events.push(HistoryEvent::Placed { at, name, place });
     }
 
-    /// Operations asked for.
+    /// The number of invoked operations.
     #[must_use]
     pub fn operation_count(&self) -> u64 {
         let is_invoked = |event: &&HistoryEvent| matches!(event, HistoryEvent::Invoked { .. });
@@ -320,27 +320,27 @@ impl History {
         &self.events
     }
 
-    /// The first `event_count` events: a prefix of a linearizable history is one itself.
+    /// Returns the first `event_count` events. A prefix of a linearizable history is linearizable.
     #[must_use]
     pub fn prefix(&self, event_count: usize) -> Self {
         Self { events: self.events.iter().take(event_count).cloned().collect() }
     }
 
-    /// What happened to the operations of some clients.
+    /// Returns the events of these clients.
     pub(crate) fn of_clients(&self, clients: Range<u64>) -> Self {
         let is_of = |event: &&HistoryEvent| clients.contains(&event.name().client);
         Self { events: self.events.iter().filter(is_of).cloned().collect() }
     }
 
-    /// What happened to these operations.
+    /// Returns the events of these operations.
     #[must_use]
     pub fn of(&self, names: &[OpName]) -> Self {
         let is_of = |event: &&HistoryEvent| names.contains(&event.name());
         Self { events: self.events.iter().filter(is_of).cloned().collect() }
     }
 
-    /// The operations, in the order in which they were called. Events of an operation that was
-    /// never invoked, and all but its first answer and place, are passed over.
+    /// Returns the operations in invocation order. Ignores events of operations that were never
+    /// invoked, and all but the first completion and position of each operation.
     #[must_use]
     pub fn episodes(&self) -> Vec<Episode<'_>> {
         let mut episodes: Vec<Episode<'_>> = Vec::new();
@@ -368,16 +368,16 @@ impl History {
         episodes
     }
 
-    /// What the search can judge: failed operations, stale reads and reads that nobody saw are left
-    /// out, as they can contradict nothing.
+    /// Returns the input for the linearizability search. Omits failed operations, serializable
+    /// reads and reads without a response, which cannot cause a violation.
     #[must_use]
     pub fn calls(&self) -> Vec<Call<StoreOp>> {
         let episodes = self.episodes();
         episodes.iter().filter_map(Episode::to_call).collect()
     }
 
-    /// What the witness check can judge: every operation with a place. A stale read saw the store
-    /// as it was at its place, whenever that was: it is given no times.
+    /// Returns the input for the witness check: every operation with a position. A serializable
+    /// read may see the state at any position, so it gets no real-time bounds.
     #[must_use]
     pub fn witnessed(&self) -> Vec<Witnessed<StoreOp>> {
         let mut all = Vec::new();
@@ -391,22 +391,22 @@ impl History {
         all
     }
 
-    /// Whether it says of any operation where it took effect.
+    /// Whether the history records the position of any operation.
     #[must_use]
     pub fn has_places(&self) -> bool {
         self.events.iter().any(|event| matches!(event, HistoryEvent::Placed { .. }))
     }
 
-    /// The first operation of which its client saw a result, and nobody says where it took effect.
+    /// Returns the first operation that has a result but no recorded position.
     #[must_use]
     pub fn unplaced(&self) -> Option<OpName> {
         let episodes = self.episodes();
         episodes.iter().find(|it| it.is_seen() && it.place.is_none()).map(|it| it.name)
     }
 
-    /// Operations that contradict their own outcome: said to have failed and yet executed, or said
-    /// to have succeeded and yet executed nowhere. Both can be told only if the world has placed
-    /// everything.
+    /// Returns the operations that contradict their outcome: reported as failed but executed, or
+    /// reported as successful but never executed. Valid only if the simulator has recorded all
+    /// positions.
     #[must_use]
     pub fn dishonest(&self) -> Vec<OpName> {
         let is_dishonest = |episode: &Episode<'_>| match episode.completed {
@@ -421,7 +421,7 @@ impl History {
 }
 
 impl HistoryEvent {
-    /// Of which operation it is.
+    /// The operation that this event belongs to.
     #[must_use]
     pub fn name(&self) -> OpName {
         match self {
@@ -431,7 +431,7 @@ impl HistoryEvent {
         }
     }
 
-    /// When it happened.
+    /// The time of the event.
     #[must_use]
     pub fn at(&self) -> Instant {
         match self {
@@ -441,7 +441,8 @@ impl HistoryEvent {
 }
 
 impl Seen {
-    /// A refusal that depends on the state: the operation had no effect, but it had its place.
+    /// Creates a state-dependent rejection. The operation had no effect, but has a position in the
+    /// order.
     #[must_use]
     pub fn refused(why: Answer) -> Self {
         Self { revision: 0, succeeded: false, answers: vec![why] }
@@ -449,7 +450,7 @@ impl Seen {
 }
 
 impl Episode<'_> {
-    /// Its client saw a result.
+    /// Whether the client received a result.
     #[must_use]
     pub fn is_seen(&self) -> bool {
         self.seen().is_some()
@@ -462,7 +463,7 @@ impl Episode<'_> {
         }
     }
 
-    /// When it was known to have taken effect.
+    /// The index of the successful completion, if any.
     fn returned(&self) -> Option<u64> {
         self.completed.filter(|_| self.seen().is_some()).map(|(moment, _)| moment)
     }
@@ -484,7 +485,7 @@ impl Episode<'_> {
 }
 
 impl Action {
-    /// It may change the store.
+    /// Whether the action may change the store.
     #[must_use]
     pub fn may_write(&self) -> bool {
         matches!(self, Self::Put { .. } | Self::Delete { .. })
@@ -492,7 +493,7 @@ impl Action {
 }
 
 impl Operation {
-    /// It may change the store.
+    /// Whether the operation may change the store.
     #[must_use]
     pub fn may_write(&self) -> bool {
         match self {

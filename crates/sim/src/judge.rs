@@ -1,10 +1,11 @@
-//! A whole history, judged twice: by the order that the servers say, and by a search that believes
-//! only what clients saw.
+//! Checks a history twice: against the order that the servers report (the witness check), and by a
+//! linearizability search that uses only client observations.
 //!
-//! The two fail in different ways. The first is one pass over any history but trusts the places in
-//! it: a place that is wrong in the same way as an answer hides a stale read. The second trusts
-//! nothing but is exponential in what overlaps, so it has a budget and may not know. What `answers`
-//! sees needs neither places nor a budget.
+//! The two have different weaknesses. The witness check takes one pass over any history, but trusts
+//! the recorded positions: a position that is wrong in the same way as a response hides a stale
+//! read. The search trusts nothing, but is exponential in the number of concurrent operations, so
+//! it has a budget and may be inconclusive. The checks in `answers` need neither positions nor a
+//! budget.
 
 mod answers;
 
@@ -23,37 +24,36 @@ use crate::{
     witness::{WitnessViolation, Witnessed, check_witness},
 };
 
-/// What the search says of a history.
+/// The result of the linearizability search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Searched {
-    /// Some order explains everything that clients saw.
+    /// Some order explains all responses.
     Linearizable,
-    /// No order does; told for a person.
+    /// No order explains all responses. Contains a human-readable explanation.
     Violation(String),
-    /// The budget ran out before either was clear.
+    /// The budget ran out before the search finished.
     Unknown,
 }
 
-/// What came of judging a history.
+/// The result of checking a history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Judgement {
-    /// Operations that a client asked for.
+    /// The number of invoked operations.
     pub operation_count: usize,
-    /// Those of which a client, or the world, knows that they took effect.
+    /// The number of operations that a client or the simulator knows to have taken effect.
     pub known_count: usize,
-    /// Whether the history says where all operations took effect. If it says so only of some, their
-    /// order proves nothing.
+    /// Whether the history records the positions of all operations. A partial order proves nothing.
     pub is_placed: bool,
-    /// What contradicts the places; empty if nothing does, or there are none.
+    /// Violations found by the witness check; empty if there are none, or no positions.
     pub witness: Vec<String>,
-    /// What the search says.
+    /// The result of the search.
     pub searched: Searched,
-    /// Looks at the past and compactions, which the search leaves to the places.
+    /// The number of historical reads and compactions, which only the witness check covers.
     pub unsearched_count: usize,
 }
 
 impl Judgement {
-    /// Something contradicts something.
+    /// Whether either check found a violation.
     #[must_use]
     pub fn is_violated(&self) -> bool {
         !self.witness.is_empty() || matches!(self.searched, Searched::Violation(_))
@@ -70,7 +70,7 @@ impl fmt::Display for Searched {
     }
 }
 
-/// Judges a history of any origin. The search may take `step_count_max` tries of an operation.
+/// Checks a history from any source. The search tries at most `step_count_max` operations.
 #[must_use]
 pub fn judge(history: &History, step_count_max: u64) -> Judgement {
     let is_placed = history.has_places() && history.unplaced().is_none();
@@ -98,7 +98,7 @@ fn contradictions(history: &History) -> Vec<String> {
     all
 }
 
-/// Tells a violation by the names of operations: nobody finds their places in a slice.
+/// Describes a violation with operation ids, since slice indexes mean nothing to the reader.
 pub(crate) fn in_words(violation: WitnessViolation, all: &[Witnessed<StoreOp>]) -> String {
     let name = |number: usize| all[number].op.name;
     match violation {
@@ -121,8 +121,8 @@ fn is_searched(op: &StoreOp) -> bool {
     !matches!(op.operation, Operation::Past { .. } | Operation::Compact { .. })
 }
 
-/// Searches for an order that explains what clients saw: key by key where every operation is on one
-/// key, else over the whole store. Looks at the past and compactions are left to the other judge.
+/// Searches for an order that explains all responses: per key if every operation has a single key,
+/// otherwise over the whole store. Historical reads and compactions are left to the witness check.
 #[must_use]
 pub fn search(history: &History, step_count_max: u64) -> Searched {
     let mut calls = history.calls();
@@ -181,7 +181,7 @@ mod tests {
 
     const BUDGET: u64 = 200_000;
 
-    /// Right histories pass both judges; each wrong kind is seen by at least one of them.
+    /// Correct histories pass both checks, and at least one check detects each planted bug.
     #[test]
     fn judges_see_what_is_wrong() {
         let caught = |bug: Bug| {
@@ -194,7 +194,7 @@ mod tests {
         }
     }
 
-    /// A history without places is judged by the search alone.
+    /// A history without positions is checked by the search alone.
     #[test]
     fn places_are_not_needed() {
         let text: String = sample(Shape { bug: Bug::LostUpdate, ..Shape::SMALL }, 4)
@@ -208,7 +208,7 @@ mod tests {
         assert!(matches!(judgement.searched, Searched::Violation(_)), "{judgement:?}");
     }
 
-    /// Places of some operations prove nothing.
+    /// Positions are ignored unless all operations have one.
     #[test]
     fn places_of_writes_alone_are_not_used() {
         let text = sample(Shape::SMALL, 4).to_jsonl();
@@ -217,7 +217,8 @@ mod tests {
         assert!(!judgement.is_placed && !judgement.is_violated(), "{judgement:?}");
     }
 
-    /// Two leaders that each take writes count revisions apart, though each key looks right.
+    /// Two leaders that both accept writes assign conflicting revisions, although each key looks
+    /// correct.
     #[test]
     fn keys_share_one_revision() {
         let judged = |first: i64, second: i64| {
@@ -244,7 +245,7 @@ mod tests {
         assert_eq!(judged(2, 4), found(&late));
     }
 
-    /// What cannot be explained is told as people read it.
+    /// A violation names the operation and its response in readable form.
     #[test]
     fn an_answer_that_fits_nowhere_is_shown() {
         let text = r#"{"at":1,"client":1,"op":1,"invoke":{"put":{"key":"a","value":"1"}}}
@@ -257,7 +258,7 @@ mod tests {
         assert_eq!(found, Searched::Violation(expected.to_owned()));
     }
 
-    /// A stale read may show an old value, and no invented one.
+    /// A stale read may return an old value, but not one that was never written.
     #[test]
     fn stale_reads_show_what_was_written() {
         let judged = |value: &str| {
@@ -280,7 +281,7 @@ mod tests {
         }
     }
 
-    /// Not to know is not to pass.
+    /// An exhausted budget is inconclusive, not a pass.
     #[test]
     fn small_budget_is_unknown() {
         let shape = Shape { client_count: 6, event_count: 400, ..Shape::SMALL };

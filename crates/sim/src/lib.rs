@@ -1,10 +1,17 @@
-//! The seeded world: network, disk, clock, processes, workload, checks.
+//! The deterministic simulator: network, disk, clocks, processes, workload and checks.
 //!
-//! The foundations know nothing of consensus: a disk that loses power (`disk`), links that fail in
-//! every direction (`network`), a total order of events (`heap`), a run's faults as data (`plan`),
-//! its fingerprint (`trace`), what clients saw (`history`) and whether that is linearizable: by
-//! search (`linear`) or by the order that the servers say (`witness`), against plain `models`.
-//! What fails is made smaller by `shrink`. `cluster` puts the shipped lanes into that world.
+//! The building blocks are independent of consensus:
+//! - `disk`: a disk that loses power;
+//! - `network`: directed links that fail;
+//! - `heap`: a total order of events;
+//! - `plan`: a run's faults as data;
+//! - `trace`: a run's fingerprint;
+//! - `history`: client requests and responses;
+//! - `linear` and `witness`: linearizability checks against simple `models`, by search or by the
+//!   order that the servers report;
+//! - `shrink`: minimizes failing runs.
+//!
+//! `cluster` runs the production lanes on top of them.
 //!
 //! Invariant: a run is a function of its seed and its plan.
 
@@ -27,7 +34,7 @@ pub mod stage;
 mod trace;
 mod witness;
 
-// What a stage's systems are written with, so that they depend on this crate alone.
+// Re-exported so that systems on a stage need to depend only on this crate.
 pub use kvraft_base::{Disk, DiskError, DiskErrorKind, DiskFile, Instant, MemberId, Prng};
 pub use kvraft_trace::run::{Run, page};
 
@@ -62,7 +69,7 @@ pub type Wish = MemberChange;
 #[deprecated(note = "it is called `MemberChoice` now")]
 pub type Whom = MemberChoice;
 
-/// What a panic says.
+/// Returns the message of a panic.
 fn text_of_panic(panic: &(dyn std::any::Any + Send)) -> &str {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message")

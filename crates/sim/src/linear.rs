@@ -1,16 +1,17 @@
-//! Is a history linearizable? A black-box search that believes nothing but what clients saw.
+//! A black-box linearizability checker that uses only client observations.
 //!
-//! Wing and Gong's search ("Testing and verifying concurrent objects", 1993) over a doubly linked
-//! list of calls and returns, with Lowe's memory of what was tried ("Testing for linearizability",
-//! 2017). Linear in the length of a history, exponential in how many operations overlap.
+//! Implements Wing and Gong's search ("Testing and verifying concurrent objects", 1993) over a
+//! doubly linked list of calls and returns, with Lowe's memoization ("Testing for linearizability",
+//! 2017). It is linear in the length of a history and exponential in the number of concurrent
+//! operations.
 //!
 //! Invariants:
 //! - an operation without a return may take effect at any time after its call, or never;
-//! - a budget of steps bounds time, and one of bytes memory; running out is
+//! - a step budget bounds time and a byte budget bounds memory. Exceeding either gives
 //!   [`LinearVerdict::Unknown`], which is not a pass;
-//! - the answer is a function of the arguments.
+//! - the result is a function of the arguments.
 //!
-//! What it lacks: any use of what servers know; see `witness` for the check that has it.
+//! See `witness` for the check that uses the servers' knowledge.
 
 #[cfg(test)]
 mod tests;
@@ -20,56 +21,57 @@ use std::{
     fmt,
 };
 
-/// What a history is compared with: one object, one operation at a time.
+/// The sequential specification that a history is checked against.
 pub trait Model {
-    /// The object's state. Its order is used only to remember what was tried.
+    /// The object's state. Its ordering is used only for memoization.
     type State: Clone + Ord + fmt::Debug;
-    /// An operation with whatever its client saw of the result.
+    /// An operation and the result that its client observed, if any.
     type Op: fmt::Debug;
 
     /// The state before the first operation.
     fn initial(&self) -> Self::State;
 
-    /// Executes `op`. False when what its client saw is not what it would have seen in `state`; the
-    /// state is then of no further use.
+    /// Executes `op`. Returns false if the observed result is impossible in `state`, which must
+    /// then be discarded.
     fn apply(&self, state: &mut Self::State, op: &Self::Op) -> bool;
 
-    /// About how much memory a state takes, in bytes. A state that holds more than itself says so.
+    /// The approximate memory use of a state, in bytes. Override this if the state owns heap
+    /// memory.
     fn size_bytes(&self, _state: &Self::State) -> usize {
         size_of::<Self::State>()
     }
 }
 
-/// What a search may remember, in bytes.
+/// The memory budget of a search.
 const SIZE_BYTES_MAX: usize = 1 << 30;
 
-/// What a set of remembered states takes for each of them, beside the state.
+/// Per-entry overhead of the set of visited states.
 const TRIED_OVERHEAD_BYTES: usize = 64;
 
 /// One operation of one client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Call<Op> {
-    /// What was asked for and seen.
+    /// The request and its observed result.
     pub op: Op,
-    /// When it was called: a place in the order of all calls and returns.
+    /// The invocation's position in the order of all calls and returns.
     pub called: u64,
     /// When it returned; `None` if its outcome is unknown.
     pub returned: Option<u64>,
 }
 
-/// What the search found. Numbers are places in the slice of calls.
+/// The result of the search. Numbers are indexes into the slice of calls.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LinearVerdict {
     /// The operations can have taken effect in this order.
     Linearizable {
-        /// Every returned operation, and those unknown ones that were needed.
+        /// All completed operations, and those with unknown outcome that the order needs.
         order: Vec<usize>,
     },
-    /// No order explains what clients saw.
+    /// No order explains all responses.
     Violation {
-        /// The longest order that explains its own operations.
+        /// The longest valid partial order.
         longest: Vec<usize>,
-        /// The operation that returned before it could be placed after those.
+        /// The operation that returned before it could be appended to `longest`.
         stuck: usize,
     },
     /// The budget ran out.
@@ -79,11 +81,11 @@ pub enum LinearVerdict {
     },
 }
 
-/// Searches for an order of `calls` that `model` explains, in at most `step_count_max` tries of an
-/// operation, and about 1 GiB.
+/// Searches for an order of `calls` that `model` accepts, trying at most `step_count_max`
+/// operations and using about 1 GiB at most.
 ///
 /// # Panics
-/// When a call returns before it was made.
+/// If a call returns before it was made.
 pub fn check_linear<M: Model>(
     model: &M,
     calls: &[Call<M::Op>],
@@ -118,10 +120,11 @@ pub fn check_linear<M: Model>(
     LinearVerdict::Linearizable { order: search.placed.into_iter().map(|(call, _)| call).collect() }
 }
 
-/// Checks the operations on each key by themselves: linearizable objects compose, so the whole is
-/// linearizable when every part is (Herlihy and Wing 1990). The budget holds for each key.
+/// Checks each key separately. Linearizability is compositional, so the history is linearizable if
+/// every part is (Herlihy and Wing 1990). The budget applies per key.
 ///
-/// Returns the first key that is violated or unknown, with a verdict in numbers of `calls`.
+/// Returns the first key with a violation, or else the first inconclusive one. Indexes in the
+/// verdict refer to `calls`.
 pub fn check_linear_by_key<M: Model, K: Ord + Clone>(
     model: &M,
     calls: &[Call<M::Op>],
@@ -159,12 +162,12 @@ enum Event {
     End,
 }
 
-/// Calls and returns in order, from which placed operations are lifted.
+/// The ordered list of calls and returns, from which linearized operations are lifted.
 struct EventList {
     events: Vec<Event>,
     next: Vec<usize>,
     prev: Vec<usize>,
-    /// Where each operation's call and return are.
+    /// The index of each operation's call and return.
     call_at: Vec<usize>,
     return_at: Vec<Option<usize>>,
 }
@@ -173,7 +176,8 @@ impl EventList {
     fn new<Op>(calls: &[Call<Op>]) -> Self {
         let mut moments = Vec::with_capacity(calls.len() * 2);
         for (number, call) in calls.iter().enumerate() {
-            // At one moment calls come before returns: when in doubt, operations overlap.
+            // At equal times calls sort before returns, so that such operations count as
+            // concurrent.
             moments.push((call.called, 0, number));
             if let Some(returned) = call.returned {
                 assert!(call.called <= returned, "an operation returns after it is called");
@@ -192,7 +196,7 @@ impl EventList {
                 events.push(Event::Return(number));
             }
         }
-        // The end is also the beginning: the list is a ring.
+        // The list is circular, with `End` as its sentinel.
         let end = events.len();
         events.push(Event::End);
         let next = (0..=end).map(|at| if at == end { 0 } else { at + 1 }).collect();
@@ -241,13 +245,13 @@ struct Search<'a, M: Model> {
     state: M::State,
     /// Operations placed so far, each with the state before it.
     placed: Vec<(usize, M::State)>,
-    /// One bit for each operation: placed.
+    /// Bitmap of the placed operations.
     placed_bits: Vec<u64>,
     /// Returned operations not yet placed.
     returns_left: usize,
-    /// Every set of placed operations and state that was ever reached.
+    /// Every visited pair of placed operations and state.
     tried: BTreeSet<(Vec<u64>, M::State)>,
-    /// What all these states take.
+    /// Memory used by the stored states.
     size_bytes: usize,
     longest: Vec<usize>,
     stuck: usize,
@@ -271,7 +275,7 @@ impl<'a, M: Model> Search<'a, M> {
         }
     }
 
-    /// Places `call` next, if the model explains it and that has not been tried.
+    /// Places `call` next, if the model accepts it and the resulting configuration is new.
     fn place(&mut self, call: usize) -> bool {
         let mut state = self.state.clone();
         if !self.model.apply(&mut state, &self.calls[call].op) {
@@ -291,7 +295,7 @@ impl<'a, M: Model> Search<'a, M> {
         true
     }
 
-    /// Takes back the last placed operation and names it.
+    /// Backtracks: removes and returns the last placed operation.
     fn unplace(&mut self) -> Option<usize> {
         let (call, state) = self.placed.pop()?;
         self.size_bytes -= self.model.size_bytes(&state);

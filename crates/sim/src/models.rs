@@ -1,11 +1,12 @@
-//! Models that histories are compared with: one key, the whole store, and the store with its past.
+//! Reference models for checking histories: one key, the whole store, and the store with past
+//! revisions.
 //!
-//! All know revisions. They prune a search more than values do: a write that was told its revision
-//! has at most one place among the other writes.
+//! All track revisions, which prune the search more than values do: a write with a known revision
+//! has at most one position among the other writes.
 //!
-//! Invariant: a model shares no code with the state machine it judges.
+//! Invariant: a model shares no code with the state machine that it checks.
 //!
-//! What they lack: leases, previous values.
+//! Not modelled: leases and previous values.
 
 #[cfg(test)]
 mod tests;
@@ -20,7 +21,7 @@ use crate::{
     witness::Witnessed,
 };
 
-/// The whole store, every number exact.
+/// An exact model of the whole store, including revisions and versions.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StoreModel;
 
@@ -44,7 +45,7 @@ impl Model for StoreModel {
         op.seen.as_ref().is_none_or(|seen| *seen == answered)
     }
 
-    /// A node of a map has room for 11 keys, and is half full at least.
+    /// A `BTreeMap` node holds up to 11 keys and is at least half full.
     fn size_bytes(&self, state: &StoreState) -> usize {
         let node = 11 * (size_of::<Bytes>() + size_of::<Shown>());
         size_of::<StoreState>() + node * (1 + state.keys.len() / 8)
@@ -52,31 +53,32 @@ impl Model for StoreModel {
 }
 
 impl StoreState {
-    /// The revision: 1 in the beginning.
+    /// The current revision; initially 1.
     #[must_use]
     pub fn revision(&self) -> i64 {
         self.revision
     }
 
-    /// Every key that is there, in order.
+    /// All keys, in order.
     pub fn shown(&self) -> impl ExactSizeIterator<Item = &Shown> {
         self.keys.values()
     }
 
-    /// Executes an operation and says what its client will see.
+    /// Executes an operation and returns the expected response.
     pub fn execute(&mut self, operation: &Operation) -> Seen {
         let (succeeded, actions) = match operation {
             Operation::One(action) | Operation::Serializable(action) => {
                 (true, std::slice::from_ref(action))
             }
-            // Only [`PastModel`] knows more of these; a search leaves them out.
+            // Only [`PastModel`] implements these; the search omits them.
             Operation::Past { .. } | Operation::Compact { .. } => (true, &[][..]),
             Operation::Txn { conditions, then, otherwise } => {
                 let succeeded = conditions.iter().all(|condition| self.holds(condition));
                 (succeeded, if succeeded { then.as_slice() } else { otherwise.as_slice() })
             }
         };
-        // All writes of one operation share one revision, used up only if there is one.
+        // All writes of an operation share one revision, which is consumed only if there is a
+        // write.
         let revision = self.revision + 1;
         let answers = actions.iter().map(|action| self.act(action, revision)).collect();
         Seen { revision: self.revision, succeeded, answers }
@@ -118,7 +120,7 @@ impl StoreState {
             Operand::Mod(other) => number(|shown| shown.modified).cmp(other),
             Operand::Value(other) => match shown {
                 Some(shown) => shown.value.cmp(other),
-                // An absent key has no value: no comparison with one holds.
+                // An absent key has no value, so every value comparison fails.
                 None => return false,
             },
         };
@@ -131,7 +133,7 @@ impl StoreState {
     }
 }
 
-/// The store and everything that it was: for the one pass that judges a whole history.
+/// A model of the store and its past revisions, for the single-pass witness check.
 #[derive(Clone, Copy, Debug)]
 pub struct PastModel {
     keeps: bool,
@@ -140,16 +142,17 @@ pub struct PastModel {
 /// State of [`PastModel`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PastState {
-    /// As it is.
+    /// The current state.
     pub store: StoreState,
     /// The oldest revision that can be read.
     compacted: i64,
-    /// Every key that was there, by revision.
+    /// All keys at each revision.
     past: BTreeMap<i64, BTreeMap<Bytes, Shown>>,
 }
 
 impl PastModel {
-    /// For these operations: the past is kept only if some of them reads it.
+    /// Creates a model for these operations. It keeps past revisions only if one of them is a
+    /// historical read.
     #[must_use]
     pub fn of(operations: &[Witnessed<StoreOp>]) -> Self {
         let reads_past =
@@ -219,8 +222,8 @@ fn span(keys: &BTreeMap<Bytes, Shown>, key: &Bytes, end: Option<&Bytes>) -> Vec<
     keys.range::<Bytes, _>(key..end).map(|(_, shown)| shown.clone()).collect()
 }
 
-/// One key by itself, for histories of single puts, reads and deletes: then each key can be
-/// searched alone, see [`KeyModel::key_of`].
+/// A model of one key, for histories of single-key puts, reads and deletes. Each key can then be
+/// searched separately, see [`KeyModel::key_of`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct KeyModel;
 
@@ -229,13 +232,13 @@ pub struct KeyModel;
 pub struct KeyState {
     /// The value and the revision that wrote it, if a client has seen that.
     held: Option<(Bytes, Option<i64>)>,
-    /// The newest revision of the store that an operation on this key has shown.
+    /// The highest store revision that an operation on this key has returned.
     floor: i64,
 }
 
 impl KeyModel {
-    /// The one key of an operation; `None` when it has several or is a transaction, which
-    /// [`StoreModel`] must judge.
+    /// Returns the operation's single key, or `None` for a range or a transaction, which need
+    /// [`StoreModel`].
     #[must_use]
     pub fn key_of(operation: &Operation) -> Option<&Bytes> {
         match operation {
@@ -262,7 +265,7 @@ impl Model for KeyModel {
     }
 
     /// # Panics
-    /// When the operation is not of one key.
+    /// If the operation is not on a single key.
     fn apply(&self, state: &mut KeyState, op: &StoreOp) -> bool {
         assert!(Self::key_of(&op.operation).is_some(), "the model knows operations on one key");
         let Operation::One(action) = &op.operation else { return false };
@@ -294,7 +297,7 @@ impl KeyState {
         let fits = match (&mut self.held, &shown[..]) {
             (None, []) => true,
             (Some((value, modified)), [shown]) => {
-                // Written at an unknown revision: a later one than any shown before that.
+                // If the write's revision is unknown, it must exceed all revisions seen before.
                 let can_be = self.floor < shown.modified && shown.modified <= seen.revision;
                 let is_known = *modified == Some(shown.modified);
                 let is_found = modified.is_none() && can_be;
@@ -306,7 +309,7 @@ impl KeyState {
         fits && self.raise(Some(seen.revision), true)
     }
 
-    /// The store's revision never falls, and a write raises it.
+    /// Checks that the store's revision never decreases, and that a write increases it.
     fn raise(&mut self, revision: Option<i64>, may_stay: bool) -> bool {
         let Some(revision) = revision else { return true };
         let rises = self.floor < revision || (may_stay && self.floor == revision);

@@ -1,17 +1,18 @@
-//! The simulated network: directed links that delay, lose, duplicate, reorder and stop.
+//! The simulated network: directed links that delay, drop, duplicate, reorder and block frames.
 //!
-//! It promises nothing: a frame arrives never, once or twice, late, and after a younger one. The
-//! world asks twice, once when a frame leaves and again when it arrives, so a partition also
-//! catches what is under way.
+//! There are no delivery guarantees: a frame may arrive never, once or twice, late, or after a
+//! newer one. The simulator checks the link both on send and on arrival, so a partition also drops
+//! frames in flight.
 //!
 //! Invariants:
-//! - a frame never arrives before the least delay has passed;
-//! - blocking is directed: `a` may be deaf to `b` while `b` hears `a`;
-//! - with FIFO links, frames of one connection arrive in the order they left, copies apart.
+//! - a frame never arrives before the minimum delay has passed;
+//! - blocking is directed: `b` may receive from `a` while `a` receives nothing from `b`;
+//! - with FIFO links, frames of one connection arrive in the order they were sent, except for
+//!   duplicates.
 //!
-//! What it lacks: connections (who notices that a peer has gone is the world's to say), the damage
-//! itself (it says which frames are damaged, the world has their bytes), and bandwidth that links
-//! share.
+//! Not modelled here: connections (the simulator decides which side detects a disconnect),
+//! corruption itself (this module picks the frames, the simulator has their bytes), and bandwidth
+//! shared between links.
 
 #[cfg(test)]
 mod tests;
@@ -36,12 +37,12 @@ pub enum Endpoint {
     Client(u64),
 }
 
-/// How links behave in one run. Chances are in parts per million of frames.
+/// Link behaviour for one run. Probabilities are per frame, in parts per million.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NetworkConfig {
-    /// No frame is faster.
+    /// The minimum delay of a frame.
     pub delay_min: Duration,
-    /// Mean of what is added to that; roughly exponential.
+    /// The mean additional delay, roughly exponentially distributed.
     pub delay_extra_mean: Duration,
     /// Nanoseconds for each KiB of a frame.
     pub kib_ns: u64,
@@ -51,12 +52,12 @@ pub struct NetworkConfig {
     pub duplicate_ppm: u64,
     /// Chance that a frame between servers is damaged, or its connection ends inside it.
     pub corrupt_ppm: u64,
-    /// Links keep the order of frames, as one TCP connection does.
+    /// Whether links preserve the order of frames, like a TCP connection.
     pub fifo: bool,
 }
 
 impl NetworkConfig {
-    /// A good local network: a quarter of a millisecond, nothing lost, order kept.
+    /// A healthy LAN: 0.25 ms of latency, no loss, no reordering.
     pub const CALM: Self = Self {
         delay_min: Duration::from_micros(100),
         delay_extra_mean: Duration::from_micros(150),
@@ -67,7 +68,7 @@ impl NetworkConfig {
         fifo: true,
     };
 
-    /// The behaviour of one run: how strong each trouble is that is among `kinds`.
+    /// Draws the configuration for one run, including the intensity of each fault in `kinds`.
     #[must_use]
     pub fn draw(prng: &mut Prng, kinds: FaultKinds) -> Self {
         let (min_us_max, extra_us_max) = match prng.below(3) {
@@ -94,59 +95,59 @@ impl NetworkConfig {
     }
 }
 
-/// A shape of who cannot hear whom, among servers. Clients are not touched: a server cut off from
-/// its peers that still answers clients is the dangerous case.
+/// The shape of a partition between servers. Clients are unaffected, because the dangerous case is
+/// a server that is cut off from its peers but still serves clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Partition {
-    /// One server and all others, neither way.
+    /// Cuts one server off from all others, in both directions.
     Isolate(MemberId),
-    /// One server hears no other, but is heard.
+    /// One server can send but not receive.
     Deaf(MemberId),
-    /// One server is heard by no other, but hears.
+    /// One server can receive but not send.
     Mute(MemberId),
-    /// These servers and the others, neither way.
+    /// Cuts these servers off from the others, in both directions.
     Split(Vec<MemberId>),
-    /// Frames from these servers to the others are stopped; the other way is open.
+    /// Blocks frames from these servers to the others, but not the reverse.
     OneWay(Vec<MemberId>),
     /// Each server reaches only its two neighbours in the order of ids.
     Ring,
-    /// Two halves that only this server reaches both of.
+    /// Two halves that are connected only through this server.
     Bridge(MemberId),
 }
 
-/// All links of a world.
+/// All links of a simulation.
 #[derive(Clone, Debug)]
 pub struct Network {
     config: NetworkConfig,
-    /// Directed links that carry nothing.
+    /// Blocked directed links.
     blocked: BTreeSet<(Endpoint, Endpoint)>,
-    /// Endpoints whose every link is dead.
+    /// Endpoints whose links are all down.
     offline: BTreeSet<Endpoint>,
-    /// Links on which everything waits until the given time.
+    /// Links that hold all frames until the given time.
     clogged: BTreeMap<(Endpoint, Endpoint), Instant>,
-    /// What links add to the delay of all, in the mean.
+    /// The mean extra delay per link.
     lags: BTreeMap<(Endpoint, Endpoint), Duration>,
-    /// Links that carry only so much.
+    /// Bandwidth-limited links.
     throttles: BTreeMap<(Endpoint, Endpoint), Throttle>,
-    /// With FIFO links: when the last frame of each arrives.
+    /// With FIFO links, the arrival time of each connection's last frame.
     last_arrival: BTreeMap<(Endpoint, Endpoint, u8), Instant>,
     stats: NetworkStats,
 }
 
-/// A link with a bound on what it carries.
+/// The bandwidth limit of a link.
 #[derive(Clone, Copy, Debug)]
 struct Throttle {
-    /// Bytes a second, at least 1.
+    /// Bytes per second, at least 1.
     rate_bytes: u64,
-    /// Bytes that may wait.
+    /// The queue capacity.
     queue_bytes: u64,
-    /// When all that waits has left.
+    /// The time at which the queue is drained.
     free_at: Instant,
 }
 
 impl Throttle {
-    /// When a frame has left that begins to wait at `now`. `None`: there is no room for it. A frame
-    /// that finds an idle link always has room.
+    /// Queues a frame at `now` and returns its departure time, or `None` if the queue is full. An
+    /// idle link accepts any frame.
     fn admit(&mut self, now: Instant, size_bytes: usize) -> Option<Instant> {
         let waiting_ns = u128::from(self.free_at.max(now).0 - now.0);
         let waiting_bytes = waiting_ns * u128::from(self.rate_bytes) / 1_000_000_000;
@@ -160,25 +161,25 @@ impl Throttle {
     }
 }
 
-/// What became of frames. Those lost on arrival, to a partition, are the world's to count.
+/// Frame counters. The simulator itself counts frames that a partition drops on arrival.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NetworkStats {
-    /// Frames handed in.
+    /// Frames sent.
     pub sent_count: u64,
-    /// Their bytes.
+    /// Bytes sent.
     pub sent_bytes: u64,
-    /// Frames lost by chance.
+    /// Frames lost at random.
     pub lost_count: u64,
-    /// Frames stopped when they left, on a blocked link.
+    /// Frames dropped on send because the link was blocked.
     pub blocked_count: u64,
     /// Frames that will arrive twice.
     pub duplicated_count: u64,
-    /// Frames that found no room on a throttled link.
+    /// Frames dropped because a throttled link's queue was full.
     pub overflowed_count: u64,
 }
 
 impl Network {
-    /// Links that all work.
+    /// Creates a network with all links up.
     #[must_use]
     pub fn new(config: NetworkConfig) -> Self {
         Self {
@@ -193,7 +194,7 @@ impl Network {
         }
     }
 
-    /// A frame leaves; returns when its copies arrive, none if it is lost. Ask
+    /// Sends a frame and returns the arrival time of each copy; empty if the frame is lost. Check
     /// [`Network::is_open`] again on each arrival.
     pub fn send(
         &mut self,
@@ -206,8 +207,8 @@ impl Network {
         self.send_on(0, now, from, to, size_bytes, prng)
     }
 
-    /// As [`Network::send`], on one of several connections between the two: with FIFO links, each
-    /// keeps its own order, and frames of one overtake those of another.
+    /// Like [`Network::send`], on one of several connections between the endpoints. With FIFO
+    /// links, order is preserved within a connection but not across connections.
     pub fn send_on(
         &mut self,
         connection: u8,
@@ -245,7 +246,7 @@ impl Network {
         vec![first]
     }
 
-    /// Whether a frame between servers is damaged on its way.
+    /// Draws whether a frame between servers is corrupted in transit.
     pub fn draw_damage(&mut self, prng: &mut Prng) -> bool {
         self.is_hit(self.config.corrupt_ppm, prng)
     }
@@ -258,19 +259,20 @@ impl Network {
             && !self.offline.contains(&to)
     }
 
-    /// The link from `from` to `to` is blocked, whether or not the two are cut off from everything.
+    /// Whether the link from `from` to `to` is blocked, ignoring whether either endpoint is
+    /// disconnected.
     #[must_use]
     pub fn is_blocked(&self, from: Endpoint, to: Endpoint) -> bool {
         self.blocked.contains(&(from, to))
     }
 
-    /// Whom frames from `from` do not reach for a while, though nothing is lost.
+    /// The endpoints to which frames from `from` are currently held back, without loss.
     pub fn clogged_from(&self, from: Endpoint, now: Instant) -> impl Iterator<Item = Endpoint> {
         let clogged = self.clogged.iter().filter(move |(_, until)| now < **until);
         clogged.filter(move |((end, _), _)| *end == from).map(|((_, to), _)| *to)
     }
 
-    /// Stops frames from `from` to `to`, those under way too.
+    /// Blocks frames from `from` to `to`, including those in flight.
     pub fn block(&mut self, from: Endpoint, to: Endpoint) {
         self.blocked.insert((from, to));
     }
@@ -290,7 +292,7 @@ impl Network {
         self.offline.remove(&endpoint);
     }
 
-    /// An endpoint is cut off from everything.
+    /// Whether an endpoint is disconnected from everything.
     #[must_use]
     pub fn is_offline(&self, endpoint: Endpoint) -> bool {
         self.offline.contains(&endpoint)
@@ -301,8 +303,7 @@ impl Network {
         self.clogged.insert((from, to), until);
     }
 
-    /// Adds so much in the mean, with an exponential tail, to the delay of one link; nothing if it
-    /// is 0.
+    /// Adds a delay with this mean and an exponential tail to one link. Zero removes it.
     pub fn lag(&mut self, from: Endpoint, to: Endpoint, mean: Duration) {
         if mean.is_zero() {
             self.lags.remove(&(from, to));
@@ -311,8 +312,8 @@ impl Network {
         }
     }
 
-    /// From now on a link carries `rate_bytes` a second, and `queue_bytes` may wait for it; beyond
-    /// that, frames are lost.
+    /// Limits a link to `rate_bytes` per second, with a queue of `queue_bytes`. Frames that
+    /// overflow the queue are dropped.
     pub fn throttle(&mut self, from: Endpoint, to: Endpoint, rate_bytes: u64, queue_bytes: u64) {
         let rate_bytes = rate_bytes.max(1);
         let throttle = Throttle { rate_bytes, queue_bytes, free_at: Instant::ZERO };
@@ -335,8 +336,8 @@ impl Network {
         }
     }
 
-    /// Opens every blocked link, and clears every clog, lag and throttle. Disconnected endpoints
-    /// stay so.
+    /// Opens all blocked links and clears all clogs, lags and throttles. Disconnected endpoints
+    /// stay disconnected.
     pub fn heal(&mut self) {
         self.blocked.clear();
         self.clogged.clear();
@@ -344,7 +345,7 @@ impl Network {
         self.throttles.clear();
     }
 
-    /// Frames from `from` to `to` take longer than elsewhere now.
+    /// Whether the link from `from` to `to` is clogged, lagging or throttled at `now`.
     pub(crate) fn is_slowed(&self, from: Endpoint, to: Endpoint, now: Instant) -> bool {
         let link = (from, to);
         self.clogged.get(&link).is_some_and(|until| now < *until)
@@ -359,13 +360,13 @@ impl Network {
         links.copied().collect()
     }
 
-    /// By when all arrives that is under way on a link that was made faster at `now`; what leaves
-    /// from now on comes after it, if order is kept. `None`: the link is throttled still, and
-    /// nothing changes.
+    /// Returns the time by which all frames in flight must arrive on a link that became faster at
+    /// `now`. With FIFO links, later frames arrive after them. Returns `None`, and changes nothing,
+    /// if the link is still throttled.
     ///
-    /// What [`Network::send`] answered for a slow link may lie far ahead: a frame of ten thousand
-    /// bytes takes ten seconds at a thousand bytes a second. Nobody may wait for that once the link
-    /// is mended.
+    /// The arrival times that [`Network::send`] returned for a slow link may be far in the future:
+    /// 10,000 bytes take ten seconds at 1,000 bytes per second. That delay must not outlast the
+    /// repair of the link.
     pub fn relieve(&mut self, now: Instant, link: (Endpoint, Endpoint)) -> Option<Instant> {
         if self.throttles.contains_key(&link) {
             return None;
@@ -380,7 +381,7 @@ impl Network {
         Some(by)
     }
 
-    /// What became of frames so far.
+    /// Returns the frame counters.
     #[must_use]
     pub fn stats(&self) -> NetworkStats {
         self.stats
@@ -418,11 +419,11 @@ impl Network {
     }
 }
 
-/// A draw with roughly the given mean and an exponential tail, in integers only.
+/// Draws from an approximately exponential distribution with the given mean, using only integers.
 ///
-/// Minus the binary logarithm of a uniform number: the leading zeroes are its whole part, and what
-/// follows the first one is taken linearly. That is within 9 % of the curve, and 4 % above its
-/// mean.
+/// Computes the negative binary logarithm of a uniform number: the leading zeroes give the integer
+/// part, and the bits after the first one are interpolated linearly. The result is within 9 % of
+/// the true curve, and its mean is 4 % too high.
 fn exponential(mean: Duration, prng: &mut Prng) -> Duration {
     const HALVINGS_MAX: u64 = 16;
     const LN_2_PPM: u64 = 693_147;
@@ -437,7 +438,7 @@ fn exponential(mean: Duration, prng: &mut Prng) -> Duration {
 }
 
 impl Partition {
-    /// Frames from `from` to `to`, two different ones of `servers`, are stopped.
+    /// Whether frames from `from` to `to`, two distinct members of `servers`, are blocked.
     #[must_use]
     pub fn blocks(&self, from: MemberId, to: MemberId, servers: &[MemberId]) -> bool {
         match self {
@@ -463,7 +464,7 @@ fn are_neighbours(left: MemberId, right: MemberId, servers: &[MemberId]) -> bool
     distance == 1 || distance + 1 == servers.len()
 }
 
-/// The server is in the first half of those that are not the bridge.
+/// Whether the server is in the first half of the servers other than the bridge.
 fn is_lower_half(server: MemberId, bridge: MemberId, servers: &[MemberId]) -> bool {
     let mut others = servers.iter().filter(|other| **other != bridge);
     let place = others.position(|other| *other == server).unwrap_or(0);
@@ -471,7 +472,7 @@ fn is_lower_half(server: MemberId, bridge: MemberId, servers: &[MemberId]) -> bo
 }
 
 impl Endpoint {
-    /// This end is a server.
+    /// Whether this endpoint is a server.
     #[must_use]
     pub fn is_server(self) -> bool {
         matches!(self, Self::Server(_))
@@ -487,7 +488,7 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// A text that names no endpoint.
+/// The error for a string that is not a valid endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EndpointError(String);
 

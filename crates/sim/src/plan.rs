@@ -1,15 +1,15 @@
-//! What clients do and what goes wrong in a run, as data: drawn from a seed, printed, read, and cut
-//! down.
+//! A run's workload and faults as data, which can be generated from a seed, printed, parsed and
+//! shrunk.
 //!
-//! A plan is a list of operations and of faults with times, one a line: `client 1 after 0.010s put
-//! k0 v1`, `at 1.250s crash 3`. Shrinking a failing run removes lines from it, a regression test
-//! keeps it, a person can write one by hand.
+//! A plan is a list of timed operations and faults, one per line: `client 1 after 0.010s put k0
+//! v1`, `at 1.250s crash 3`. Shrinking a failing run removes lines from it. Regression tests store
+//! plans, and plans can be written by hand.
 //!
 //! Invariants:
-//! - a plan prints to text that reads back as the same plan;
-//! - faults are sorted by time, and those of one time keep their order;
-//! - drawing is a function of configuration and seed, with a stream for each kind of fault, so that
-//!   turning one kind off leaves the others where they were.
+//! - a plan round-trips through its text form;
+//! - faults are sorted by time, and simultaneous faults keep their order;
+//! - generation is a function of configuration and seed. Each fault kind has its own random stream,
+//!   so disabling one kind does not change the others.
 
 mod client_text;
 mod clients;
@@ -39,249 +39,248 @@ pub(crate) use simpler::{GRAINS, rounded};
 pub use text::PlanError;
 pub(crate) use text::{PlanLine, PlanReader, header_error, parse_time, read_lines, seconds};
 
-/// What a simulated server wants to keep free on its disk, where it does: some times what its table
-/// grows by at once.
+/// The free disk space that a simulated server reserves, if it has a reserve: a few times its
+/// table's growth step.
 pub(crate) const DISK_RESERVE_BYTES: u64 = 8 << 20;
 
 /// The rate of a clock that does not drift.
 pub const RATE_PPM: u64 = 1_000_000;
 
-/// Slowest and fastest rate that is ever drawn: from a machine that hardly gets time to one that
-/// runs wild.
+/// The slowest and fastest clock rates ever drawn, from a starved machine to a runaway clock.
 pub const DRIFT_PPM_MAX: (u64, u64) = (250_000, 4_000_000);
 
-/// Whom a fault meets.
+/// The servers that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Target {
     /// This server.
     Server(MemberId),
-    /// Whoever leads at that time; nobody when nobody does.
+    /// The leader at that time; no server if there is no leader.
     Leader,
     /// Every server to which it can apply.
     All,
 }
 
-/// Something that goes wrong, or is put right again.
+/// A fault or a repair.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// Power is lost: the process ends and unsynced writes are at risk.
     Crash(Target),
-    /// The process ends, the machine goes on: nothing written is lost.
+    /// The process exits but the machine stays up, so no written data is lost.
     Kill(Target),
-    /// Power is lost in the n-th change of the disk from now.
+    /// Power is lost during the n-th disk change from now.
     Fuse {
-        /// Whose disk.
+        /// The affected servers.
         target: Target,
-        /// Which change, from 1.
+        /// The number of the change, starting at 1.
         change_count: u64,
     },
-    /// Power is lost in the n-th change of one kind from now.
+    /// Power is lost during the n-th disk change of one kind from now.
     Ambush {
-        /// Whose disk.
+        /// The affected servers.
         target: Target,
-        /// Which kind of change.
+        /// The kind of change.
         point: ChangePoint,
-        /// Which of them, from 1.
+        /// The number of the change, starting at 1.
         change_count: u64,
     },
     /// A server that is down starts again.
     Restart(Target),
-    /// A server stops executing, and notices nothing.
+    /// A server stops executing, without being notified.
     Pause(Target),
     /// A server stops executing, and its clocks stop too.
     Suspend(Target),
-    /// A server stops executing, its clocks too, until another leader has committed something and a
-    /// client asks this server.
+    /// A server and its clocks stop until another leader has committed an entry and a client sends
+    /// this server a request.
     Sleep(Target),
-    /// A paused or suspended server goes on.
+    /// A paused or suspended server resumes.
     Resume(Target),
     /// The wall clock jumps.
     Jump {
-        /// Whose.
+        /// The affected servers.
         target: Target,
-        /// By how much, in milliseconds; back if negative.
+        /// The step in milliseconds; negative is backwards.
         by_ms: i64,
     },
     /// The clocks run at another rate.
     Drift {
-        /// Whose.
+        /// The affected servers.
         target: Target,
-        /// Of the world's time, in parts per million. Greater than 0.
+        /// The rate relative to simulation time, in parts per million. Greater than 0.
         rate_ppm: u64,
     },
-    /// Everything that the disk does takes longer.
+    /// All disk operations slow down.
     Slow {
-        /// Whose disk.
+        /// The affected servers.
         target: Target,
-        /// So many times as long; 1 is as before.
+        /// The slowdown factor; 1 is normal speed.
         factor: u64,
     },
-    /// The next operation of the disk takes longer.
+    /// The next disk operation is delayed.
     Stall {
-        /// Whose disk.
+        /// The affected servers.
         target: Target,
-        /// By so much.
+        /// The delay.
         lasts: Duration,
     },
-    /// The disk finishes nothing more.
+    /// The disk stops completing operations.
     Hang(Target),
-    /// A disk that hung goes on.
+    /// A hung disk resumes.
     Unhang(Target),
     /// The n-th sync of the disk from now fails, once.
     SyncError {
-        /// Whose disk.
+        /// The affected servers.
         target: Target,
-        /// Which sync, from 1.
+        /// The number of the sync, starting at 1.
         sync_count: u64,
     },
-    /// The n-th sync of the disk from now fails, once, and what it has not written counts as
-    /// written: only a loss of power will show that it is not.
+    /// The n-th sync from now fails, once, and its unwritten pages are marked clean. Only a power
+    /// loss reveals that they are not durable.
     FalseClean {
-        /// Whose disk.
+        /// The affected servers.
         target: Target,
-        /// Which sync, from 1.
+        /// The number of the sync, starting at 1.
         sync_count: u64,
     },
     /// The n-th write of the disk from now fails, once.
     WriteError {
-        /// Whose disk.
+        /// The affected servers.
         target: Target,
-        /// Which write, from 1.
+        /// The number of the write, starting at 1.
         write_count: u64,
     },
-    /// The disk has only so much room left.
+    /// The disk's free space is limited.
     Full {
-        /// Whose disk.
+        /// The affected servers.
         target: Target,
-        /// In bytes.
+        /// The remaining free space.
         left_bytes: u64,
     },
-    /// The disk has room again.
+    /// Removes the limit on free space.
     Space(Target),
     /// Cut off from everything, clients included.
     Disconnect(Target),
     /// Undoes a disconnection.
     Reconnect(Target),
-    /// Cut off from the other servers, and not from clients.
+    /// Cut off from the other servers, but not from clients.
     Isolate(Target),
-    /// Links among servers stop, in the given shape, on top of what is stopped already.
+    /// Partitions the servers, in addition to any links already blocked.
     Partition(Partition),
-    /// One directed link stops.
+    /// Blocks one directed link.
     Block {
-        /// Frames from here are stopped,
+        /// The sender.
         from: Endpoint,
-        /// on their way to here.
+        /// The receiver.
         to: Endpoint,
     },
     /// One directed link works again.
     Unblock {
-        /// Frames from here pass again,
+        /// The sender.
         from: Endpoint,
-        /// on their way to here.
+        /// The receiver.
         to: Endpoint,
     },
-    /// One directed link holds everything back for a while.
+    /// One directed link holds back all frames for a while.
     Clog {
-        /// Frames from here wait,
+        /// The sender.
         from: Endpoint,
-        /// on their way to here,
+        /// The receiver.
         to: Endpoint,
-        /// for so long.
+        /// The duration.
         lasts: Duration,
     },
     /// One directed link is slower than others.
     Lag {
-        /// Frames from here take longer,
+        /// The sender.
         from: Endpoint,
-        /// on their way to here,
+        /// The receiver.
         to: Endpoint,
-        /// by so much in the mean; 0 is as before.
+        /// The mean extra delay; 0 removes it.
         mean: Duration,
     },
-    /// One directed link carries only so much.
+    /// Limits the bandwidth of one directed link.
     Throttle {
-        /// Frames from here are throttled,
+        /// The sender.
         from: Endpoint,
-        /// on their way to here,
+        /// The receiver.
         to: Endpoint,
-        /// to so many bytes a second. Greater than 0.
+        /// Bytes per second. Greater than 0.
         rate_bytes: u64,
-        /// So many bytes may wait; a frame that finds no room is lost.
+        /// The queue capacity. Frames that overflow it are dropped.
         queue_bytes: u64,
     },
-    /// One directed link carries as much as others again.
+    /// Removes the bandwidth limit of one directed link.
     Unthrottle {
-        /// Frames from here,
+        /// The sender.
         from: Endpoint,
-        /// on their way to here.
+        /// The receiver.
         to: Endpoint,
     },
-    /// A client's process ends; another one goes on with what is left to do.
+    /// A client process crashes, and a new one continues with the remaining operations.
     ClientCrash {
         /// Number of the client.
         client: u64,
-        /// After so long.
+        /// The time until the new process starts.
         down: Duration,
     },
-    /// A client's process stands still.
+    /// A client process pauses.
     ClientPause {
         /// Number of the client.
         client: u64,
-        /// For so long.
+        /// The duration of the pause.
         lasts: Duration,
     },
-    /// All partitions, blocks and clogs end, and all links are as fast and as wide as they were.
+    /// Ends all partitions, blocks, clogs, lags and throttles.
     Heal,
-    /// Power is lost, and what was durable is not what it was.
+    /// Power is lost, and durable data is corrupted.
     Rot {
-        /// In which way.
+        /// The kind of corruption.
         decay: Decay,
-        /// Whose disk.
+        /// The affected server.
         server: MemberId,
-        /// Where on it.
+        /// The affected part of the disk.
         part: Part,
-        /// Which file, byte and bit are drawn from this.
+        /// The seed that selects the file, byte and bit.
         draw: u64,
     },
     /// The n-th read of the disk from now fails, once.
     ReadError {
-        /// Whose disk.
+        /// The affected servers.
         target: Target,
-        /// Which read, from 1.
+        /// The number of the read, starting at 1.
         read_count: u64,
     },
-    /// A sector cannot be read any more.
+    /// A sector becomes unreadable.
     BadSector {
-        /// Whose disk.
+        /// The affected server.
         server: MemberId,
-        /// Where on it.
+        /// The affected part of the disk.
         part: Part,
-        /// Which file and sector are drawn from this.
+        /// The seed that selects the file and sector.
         draw: u64,
     },
-    /// Every sector can be read again.
+    /// All sectors become readable again.
     GoodSectors(Target),
-    /// The operator wants other members: all of it or nothing.
+    /// The operator requests an atomic membership change.
     Change(Vec<MemberChange>),
-    /// The operator wants another leader; whoever is nearest if it is not said who.
+    /// The operator requests a leadership transfer; `None` picks the nearest candidate.
     Transfer(Option<MemberChoice>),
-    /// A disk is lost with everything on it, and the operator wants a new server in its place.
+    /// A disk is lost completely, and the operator replaces its server with a new one.
     Replace(MemberChoice),
-    /// The process is asked to stop: a leader hands over before it does.
+    /// A graceful shutdown: a leader transfers leadership first.
     Stop(Target),
-    /// Something is wrong with the coordinator, or is put right.
+    /// A coordinator fault or repair.
     Coordinator(CoordinatorFault),
-    /// The process ends, and the next one is of another build.
+    /// The process exits, and restarts later with another build.
     Install {
-        /// Whose.
+        /// The affected servers.
         target: Target,
-        /// Which.
+        /// The build to install.
         build: Build,
     },
 }
 
 impl Fault {
-    /// Which servers it meets, if it names them by a [`Target`].
+    /// The affected servers, if the fault has a [`Target`].
     pub(crate) fn target(&self) -> Option<Target> {
         match self {
             Self::Crash(target)
@@ -315,10 +314,10 @@ impl Fault {
         }
     }
 
-    /// Has a disk fail in this way, or work again.
+    /// Applies this fault or repair to a disk.
     ///
     /// # Panics
-    /// When it is not about a disk alone.
+    /// If it is not purely a disk fault.
     pub(crate) fn apply_to_disk(&self, disk: &SimDisk) {
         match self {
             Self::Slow { factor, .. } => disk.set_slowness(*factor),
@@ -341,94 +340,94 @@ impl Fault {
     }
 }
 
-/// What goes wrong with the coordinator; nothing where there is none.
+/// A coordinator fault or repair. Has no effect in a run without a coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CoordinatorFault {
-    /// Its process ends, and all that it knew is gone.
+    /// The coordinator exits and loses all its state.
     Crash,
-    /// It starts again and knows nobody.
+    /// The coordinator restarts with no known servers.
     Restart,
-    /// It stands still; what it is told waits.
+    /// The coordinator pauses, and its incoming messages queue up.
     Pause,
-    /// It goes on.
+    /// The coordinator resumes.
     Resume,
-    /// It is cut off from these servers.
+    /// The coordinator is cut off from these servers.
     Cut(Target),
-    /// What it says and is told takes so much longer.
+    /// Messages to and from the coordinator are delayed by this much.
     Late(Duration),
-    /// It says again and again, to one server or to all, that the leader is dead.
+    /// The coordinator repeatedly reports, to one server or to all, that the leader is dead.
     Lie,
-    /// It tells the truth, in time, and reaches everybody.
+    /// Ends false reports, delays and disconnections.
     Mend,
 }
 
-/// Which build of the software a server runs.
+/// The software build that a server runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Build {
-    /// One that does not know what the new one brings.
+    /// A build that lacks the new build's features.
     Old,
-    /// The one that is simulated.
+    /// The current build.
     New,
 }
 
-/// How content goes wrong without a word.
+/// A kind of silent data corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decay {
     /// A bit flips.
     Flip,
-    /// Some sectors were written where others are.
+    /// Some sectors were written to the wrong location.
     Misdirect,
     /// Some sectors that were synced were never written.
     Lose,
-    /// Some sectors are right, and what is read for them next, once, is what others hold.
+    /// Some sectors are intact, but their next read returns other sectors' content, once.
     Misread,
 }
 
 /// Part of a server's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// The settled state.
+    /// The table, which holds the applied state.
     Table,
-    /// The log, as far as something later attests it.
+    /// The log, up to the point that a later record attests.
     Journal,
 }
 
 /// A fault and its time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TimedFault {
-    /// When, since the start of the run.
+    /// The time since the start of the run.
     pub at: Instant,
-    /// What.
+    /// The fault or repair.
     pub fault: Fault,
 }
 
-/// What a run is made of, as far as faults go.
+/// The parameters for generating a run's faults.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RunConfig {
-    /// Servers in the beginning, with ids 1 and upwards.
+    /// The initial number of servers, with ids from 1.
     pub server_count: u64,
-    /// How many servers that are added later faults may meet, too.
+    /// The number of servers added later that faults may also target.
     pub newcomer_count: u64,
-    /// Clients, with numbers from 1 upwards.
+    /// The number of clients, numbered from 1.
     pub client_count: u64,
-    /// The widest that clocks differ: slowest and fastest rate, in parts per million.
+    /// The slowest and fastest clock rates, in parts per million.
     pub drift_ppm: (u64, u64),
-    /// No fault before this time: the cluster may form.
+    /// No fault occurs before this time, so that the cluster can form.
     pub faults_from: Instant,
-    /// No new fault from this time on; whatever is broken is then repaired, unless
-    /// [`RunConfig::leave_broken`].
+    /// No new fault occurs from this time on. Active faults are then repaired, unless
+    /// [`RunConfig::leave_broken`] is set.
     pub faults_until: Instant,
-    /// Mean time between two faults of one kind that is on.
+    /// Mean time between two faults of one enabled kind.
     pub fault_interval_mean: Duration,
     /// Longest time until a fault is repaired; the shortest is a hundredth of it.
     pub repair_after_max: Duration,
-    /// Which kinds of fault there are.
+    /// The enabled fault kinds.
     pub kinds: FaultKinds,
-    /// The end of the plan repairs nothing.
+    /// Whether to omit the final repairs.
     pub leave_broken: bool,
 }
 
-/// What clients do, and a run's faults, sorted by time.
+/// A run's client operations, and its faults sorted by time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     clients: Vec<ClientPlan>,
@@ -436,7 +435,8 @@ pub struct Plan {
 }
 
 impl RunConfig {
-    /// A run without faults, half a virtual minute of them possible.
+    /// A configuration with no fault kinds enabled, and a fault window that ends after 30 virtual
+    /// seconds.
     #[must_use]
     pub fn calm(server_count: u64) -> Self {
         Self {
@@ -453,7 +453,7 @@ impl RunConfig {
         }
     }
 
-    /// A run drawn whole: each kind of fault is on or off, then how often it comes.
+    /// Draws a whole configuration: which fault kinds are enabled, and how often faults occur.
     #[must_use]
     pub fn draw(prng: &mut Prng) -> Self {
         let server_count = *prng.pick(&[1, 2, 3, 3, 3, 3, 4, 5, 5, 7]).unwrap_or(&3);
@@ -482,8 +482,7 @@ impl Plan {
         Self { clients, faults }
     }
 
-    /// The faults of a run: a function of `config` and the state of `prng`, which is not drawn
-    /// from.
+    /// Generates a run's faults from `config` and the state of `prng`, without advancing `prng`.
     #[must_use]
     pub fn draw_faults(config: &RunConfig, prng: &Prng) -> Vec<TimedFault> {
         let mut faults = Vec::new();
@@ -520,7 +519,7 @@ impl Plan {
         &self.clients
     }
 
-    /// This plan's clients under other faults.
+    /// Replaces the faults, keeping the clients.
     #[must_use]
     pub fn with_faults(self, faults: Vec<TimedFault>) -> Self {
         Self::new(self.clients, faults)
@@ -538,7 +537,7 @@ impl Plan {
         self.operation_count() + self.faults.len()
     }
 
-    /// Nobody does anything, and nothing goes wrong.
+    /// Whether the plan has neither operations nor faults.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0

@@ -1,14 +1,15 @@
-//! Runs recordings of real servers again: the same lanes, given what they were given.
+//! Replays recordings of real servers by feeding the recorded inputs to the same lanes.
 //!
-//! Why here: a replay is a world like the simulated one, in which time and inputs come from files.
+//! This belongs in the simulator crate because a replay is a simulation whose time and inputs come
+//! from files.
 //!
-//! Each server is run by itself: its recorded inputs are all that it needs. What several have in
-//! common, messages, is only looked for when the run is shown ([`Viewed`]).
+//! Each server is replayed independently from its own inputs. Messages between servers are matched
+//! only for display ([`Viewed`]).
 //!
-//! Invariant: a recording never makes a replay panic. A lane that breaks one of its assertions is
-//! caught and told, as a server that did the same would be.
+//! Invariant: no recording makes a replay panic. A failed assertion in a lane is caught and
+//! reported, as it would be for a server.
 //!
-//! What it lacks: the disk lanes, and answers to queries.
+//! Not replayed: the disk lanes, and responses to queries.
 
 mod merge;
 
@@ -26,69 +27,71 @@ use crate::text_of_panic;
 
 pub use merge::{Viewed, merge, merge_last};
 
-/// A segment, and how its file is called.
+/// A segment and its file name.
 #[derive(Clone, Debug)]
 pub struct NamedSegment {
-    /// For messages.
+    /// The file name, for messages.
     pub name: String,
-    /// What is in it.
+    /// The file's content.
     pub segment: Segment,
 }
 
-/// What is kept of each turn for those who look at it.
+/// The data of one turn that is kept for display.
 #[derive(Debug)]
 pub struct SeenTurn {
     /// The clocks.
     pub now: Now,
-    /// Frames that came in, with their senders.
+    /// Received frames, with their senders.
     pub frames: Vec<(MemberId, bytes::Bytes)>,
-    /// What the node sent.
+    /// The lanes' outputs.
     pub hops: Vec<LaneOutput>,
-    /// The node's state after it.
+    /// The node's status after the turn.
     pub status: Status,
-    /// The recording begins here, or goes on after a gap: terms of the log as far as it is known.
+    /// The terms of the known log entries, if the recording starts here or resumes after a gap.
     pub begins: Option<Vec<(u64, u64)>>,
-    /// When the server is to go on, whatever comes in.
+    /// The node's next deadline, regardless of input.
     pub due: Instant,
-    /// The process ended after it, `Stop` or `Kill`; or nothing more was written yet.
+    /// `Stop` or `Kill` if the process ended after this turn. `Kill` may also mean that nothing
+    /// more has been written yet.
     pub ended: Option<&'static str>,
 }
 
-/// A turn that came out otherwise than it was recorded.
+/// A turn whose replay differs from the recording.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Divergence {
-    /// Which file.
+    /// The file name.
     pub file: String,
-    /// The block of the file that the turn is in, by its offset.
+    /// The offset of the block that contains the turn.
     pub offset: u64,
-    /// Which turn of the file, from 1.
+    /// The turn's number within the file, starting at 1.
     pub turn: u64,
-    /// What is different.
+    /// A description of the difference.
     pub what: String,
 }
 
-/// What a replay of one server has come to.
+/// The result of replaying one server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
-    /// Turns that were run again.
+    /// The number of replayed turns.
     pub turns: u64,
-    /// Digests and hashes that were compared, all equal but the last if there is a divergence.
+    /// The number of digests and hashes compared. All were equal, except the last if there is a
+    /// divergence.
     pub compared: u64,
-    /// Places where two segments meet, whose whole states were equal.
+    /// The number of segment boundaries at which the full states matched.
     pub borders: u64,
-    /// The first turn that came out otherwise.
+    /// The first turn that diverged.
     pub divergence: Option<Divergence>,
-    /// What whoever looks at it should know: gaps, torn ends, files that cannot be read.
+    /// Warnings for the user: gaps, torn ends and unreadable files.
     pub notes: Vec<String>,
-    /// The last state of the machine: applied index and hash; none where it is not recorded.
+    /// The state machine's final applied index and hash; `None` if it was not recorded.
     pub state: Option<(u64, u64)>,
 }
 
-/// Whose recording it is, and in which cluster it ends: a server that went on alone when a majority
-/// was lost has been in two.
+/// Returns the recording's final cluster id and its member id. A server that continued alone after
+/// a loss of quorum has been in two clusters.
 ///
 /// # Errors
-/// A sentence, when the segments are not of one server.
+/// A message, if there are no segments or they belong to different servers.
 pub fn owner(segments: &[NamedSegment]) -> Result<(ClusterId, MemberId), String> {
     let last = segments.last().ok_or("there is no file of a recording in it")?;
     let member = last.segment.header.member;
@@ -98,7 +101,8 @@ pub fn owner(segments: &[NamedSegment]) -> Result<(ClusterId, MemberId), String>
     }
 }
 
-/// Runs a server's segments, in order. `progress` hears of bytes done; `see` of every turn.
+/// Replays a server's segments in order. Calls `progress` with the bytes processed and `see` with
+/// every turn.
 pub fn replay(
     segments: &[NamedSegment],
     software: &str,
@@ -106,7 +110,7 @@ pub fn replay(
     mut see: impl FnMut(SeenTurn),
 ) -> Outcome {
     let mut outcome = Outcome::default();
-    // With the number of the segment that goes on where it stands.
+    // The running replay, with the number of the segment that continues it.
     let mut running: Option<(u64, Replay)> = None;
     for (at, named) in segments.iter().enumerate() {
         let number = named.segment.header.number;
@@ -124,7 +128,7 @@ pub fn replay(
             return outcome;
         }
         let mut begins = fresh.then(|| terms(&replay));
-        // The last turn of a file is held back: it says how the process ended.
+        // The last turn of a file is held back so that it can record how the process ended.
         let mut last: Option<SeenTurn> = None;
         let mut is_whole = named.segment.cut == Some(Cut::Full);
         for (number, step) in (1..).zip(named.segment.steps()) {
@@ -161,7 +165,8 @@ fn state_of(kv: &Kv) -> (u64, u64) {
     (kv.applied().index.0, kv.state_hash())
 }
 
-/// The lanes at the beginning of a segment: as the one before has left them, or as this one says.
+/// Returns the lanes at the start of a segment: continued from the previous segment, or restored
+/// from this one's image.
 fn begin(
     named: &NamedSegment,
     running: Option<Replay>,
@@ -246,7 +251,7 @@ fn play(
     Some(SeenTurn { now, frames, hops, status, begins: None, due, ended: None })
 }
 
-/// What ended the process, if a file of its recording ends with it.
+/// Returns how the process ended, if it ended with this file.
 fn end_of(named: &NamedSegment) -> Option<&'static str> {
     match named.segment.cut {
         Some(Cut::Stopped) => Some("Stop"),

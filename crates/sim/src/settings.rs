@@ -1,18 +1,18 @@
-//! Settings of a run as words: `set network-loss 20000`.
+//! The text form of a run's settings: `set network-loss 20000`.
 //!
-//! What has settings lists them with [`settings!`]: their names, the fields behind them, what they
-//! may be.
+//! A configuration declares its settings with [`settings!`]: their names, fields and allowed
+//! values.
 
 use std::time::Duration;
 
 use crate::plan::{parse_time, seconds};
 
-/// A value of a setting as one word.
+/// A setting's value, written as one word.
 pub(crate) trait Setting: Sized {
-    /// The word.
+    /// Formats the value.
     fn word(&self) -> String;
 
-    /// What the word says; `None` if that is nothing.
+    /// Parses a value; `None` if the word is invalid.
     fn parse(word: &str) -> Option<Self>;
 }
 
@@ -60,18 +60,18 @@ impl Setting for Duration {
     }
 }
 
-/// Chances are so many of a million; the last million would be all.
+/// Whether `ppm` is a valid probability in parts per million.
 pub(crate) fn is_chance(ppm: &u64) -> bool {
     *ppm <= 1_000_000
 }
 
-/// Whatever takes longer than a minute takes for ever.
+/// Whether a delay is at most one minute. Anything longer is effectively infinite.
 pub(crate) fn is_delay(delay: &Duration) -> bool {
     *delay <= Duration::from_secs(60)
 }
 
-/// Gives a configuration its settings: `settings()` and `set()`. One that has a network has the
-/// network's, too.
+/// Generates `settings()` and `set()` for a configuration. The `and its network` form adds the
+/// network's settings.
 macro_rules! settings {
     ($config:ty, $all:ident, and its network; $($own:tt)*) => {
         $crate::settings::settings! {
@@ -89,7 +89,7 @@ macro_rules! settings {
         }
     };
     ($config:ty, $all:ident; $($name:literal: ($($field:ident).+), $hint:literal, $is_allowed:expr;)*) => {
-        /// Names of all settings, in the order in which a plan says them.
+        /// The names of all settings, in the order in which a plan lists them.
         pub(crate) const $all: &[&str] = &[$($name),*];
 
         impl $config {
@@ -99,10 +99,11 @@ macro_rules! settings {
                 vec![$(($name, $crate::settings::Setting::word(&self.$($field).+))),*]
             }
 
-            /// Sets what is called `name` to what `word` says.
+            /// Sets the setting `name` to the value `word`.
             ///
             /// # Errors
-            /// In words, with the word: there is no such setting, or it cannot be so.
+            /// A message that quotes the input, if the setting is unknown or the value is not
+            /// allowed.
             pub fn set(&mut self, name: &str, word: &str) -> Result<(), String> {
                 match name {
                     $($name => {

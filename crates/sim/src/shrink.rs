@@ -1,74 +1,74 @@
-//! Makes something that fails smaller, as long as it goes on failing.
+//! Generic test-case minimization: shrinks a failing input as long as it keeps failing.
 //!
-//! It knows nothing of what it shrinks: a [`Shrink`] has items that can be left out and says which
-//! simpler things it could be instead; a judge says whether a candidate still fails. Items go
-//! first, in ever finer pieces (Zeller and Hildebrandt 2002), then one simplification after
-//! another, and both again until neither helps.
+//! A [`Shrink`] value has removable items and offers simpler variants of itself. A `judge` callback
+//! decides whether a candidate still fails. The search first removes items in ever smaller chunks
+//! (Zeller and Hildebrandt 2002), then tries each simplification, and repeats both until neither
+//! helps.
 //!
-//! The judge gets candidates in batches, best first, and names the first that fails: it may try
-//! several at once, on threads that this crate does not have, and the outcome is the same.
+//! The judge receives candidates in batches, best first, and returns the first that fails. It may
+//! test them in parallel on its own threads without changing the result.
 //!
 //! Invariants:
-//! - what is returned failed when the judge saw it, or is what was begun with;
-//! - unless the judge has stopped the search, no single item can be left out of it and none of its
-//!   simplifications fails;
-//! - candidates are strictly smaller than what they are made of, so that the search ends.
+//! - the result failed when the judge tested it, or is the initial value;
+//! - unless the judge stopped the search, neither removing a single item from the result nor
+//!   simplifying it gives a failing value;
+//! - candidates are strictly smaller than their source, so the search terminates.
 //!
-//! What it lacks: leaving out pairs of items that only go together, unless they are neighbours.
+//! Limitation: two items that can only be removed together stay, unless they are adjacent.
 
 #[cfg(test)]
 mod tests;
 
-/// What can be made smaller.
+/// A value that can be shrunk.
 pub trait Shrink: Clone {
-    /// How many items can be left out, each for itself.
+    /// The number of individually removable items.
     fn item_count(&self) -> usize;
 
-    /// A copy without the items from `first` up to `end`, which is excluded.
+    /// Returns a copy without the items in `first..end`.
     #[must_use]
     fn without(&self, first: usize, end: usize) -> Self;
 
-    /// Simpler things that it could be instead, each after the name of what is simpler, the boldest
-    /// first. None must be reachable from itself again by simplifying.
+    /// Returns simpler variants, each with the name of the simplification, most aggressive first.
+    /// Simplification must have no cycles.
     fn simpler(&self) -> Vec<(String, Self)>;
 }
 
-/// What a judge says of a batch of candidates.
+/// The judge's verdict on a batch of candidates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Judged<T> {
     /// None of them fails.
     NoneFails,
-    /// The first that fails, by its place in the batch, and as it failed: a judge may have changed
-    /// what does not count, such as a seed.
+    /// The index of the first failing candidate, and the value that failed. The judge may have
+    /// changed irrelevant parts, such as the seed.
     Fails(usize, T),
-    /// Time is over.
+    /// The budget is exhausted; stop the search.
     Stop,
 }
 
-/// How far a search has come.
+/// A progress report.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShrinkStep<'a, T> {
-    /// The smallest that fails so far.
+    /// The smallest failing value so far.
     pub smallest: &'a T,
-    /// What was done to it last.
+    /// The name of the last step.
     pub what: &'a str,
 }
 
-/// What came of a search.
+/// The result of shrinking.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shrunk<T> {
-    /// The smallest that fails.
+    /// The smallest failing value.
     pub smallest: T,
-    /// Candidates that were accepted.
+    /// The number of accepted candidates.
     pub step_count: usize,
-    /// Nothing more can be taken from it in one step; false if the judge stopped the search.
+    /// Whether no single step shrinks it further; false if the judge stopped the search.
     pub is_minimal: bool,
 }
 
-/// Shrinks `start`, which fails.
+/// Shrinks `start`, which must fail.
 ///
-/// `judge` gets candidates, the most wanted first, and names the first of them that fails. `report`
-/// hears of every step.
+/// `judge` receives candidates, best first, and returns the first that fails. `report` is called
+/// after every step.
 pub fn shrink<T: Shrink>(
     start: T,
     mut judge: impl FnMut(&[T]) -> Judged<T>,
@@ -80,7 +80,7 @@ pub fn shrink<T: Shrink>(
     Shrunk { smallest: search.smallest, step_count: search.step_count, is_minimal }
 }
 
-/// No batch is larger: candidates are copies of what is shrunk.
+/// Limits the batch size, because each candidate is a full copy.
 const BATCH_COUNT_MAX: usize = 32;
 
 struct Search<'a, T> {
@@ -91,7 +91,7 @@ struct Search<'a, T> {
 }
 
 impl<T: Shrink> Search<'_, T> {
-    /// `None` as soon as the judge stops the search, here and below.
+    /// Returns `None` once the judge stops the search, as do the methods below.
     fn run(&mut self) -> Option<()> {
         loop {
             let before = self.step_count;
@@ -103,13 +103,13 @@ impl<T: Shrink> Search<'_, T> {
         }
     }
 
-    /// Leaves out items, in pieces of half of them and less.
+    /// Removes items in chunks, halving the chunk size each time.
     fn leave_out(&mut self) -> Option<()> {
         let mut piece = self.smallest.item_count();
         while 0 < piece {
             let before = self.step_count;
             self.leave_out_pieces(piece)?;
-            // At single items, go on until a whole round removes nothing.
+            // At chunk size 1, repeat until a whole pass removes nothing.
             if 1 < piece || self.step_count == before {
                 piece /= 2;
             }
@@ -118,7 +118,7 @@ impl<T: Shrink> Search<'_, T> {
     }
 
     fn leave_out_pieces(&mut self, piece: usize) -> Option<()> {
-        // The last first: what comes late is mostly of no account.
+        // Start from the end, since late items rarely matter.
         let mut kept = 0;
         while kept < self.smallest.item_count() {
             let count = self.smallest.item_count();
@@ -137,7 +137,7 @@ impl<T: Shrink> Search<'_, T> {
         Some(())
     }
 
-    /// Takes the first simplification that fails, then looks at those that came after it.
+    /// Accepts the first simplification that still fails, then continues with the later ones.
     fn simplify(&mut self) -> Option<()> {
         let mut from = 0;
         loop {

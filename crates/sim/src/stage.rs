@@ -1,25 +1,26 @@
-//! A stage for a system of somebody's own: its servers and clients, as values, in the same world of
-//! links, clocks and disks that fail, under plans that can be written, read and shrunk.
+//! A simulation harness for user-defined systems. Their servers and clients run on the simulator's
+//! faulty links, clocks and disks, under scripts that can be printed, parsed and shrunk.
 //!
-//! What belongs to the system is a [`System`]: how a server starts on its disk, what servers and
-//! clients do with what they hear, and what must hold. Everything else is here: time, delivery,
-//! faults, the history of calls, the fingerprint, the recording that people look at.
+//! A [`System`] defines how a server starts from its disk, how servers and clients handle inputs,
+//! and which invariants must hold. This module provides the rest: time, message delivery, faults,
+//! the call history, the fingerprint, and the recording for the viewer. One run of a script is
+//! called a play.
 //!
 //! ```text
 //! seed 7
 //! set servers 3
-//! client 1 after 0.002s write 5      # a line of the system's own words
-//! at 0.250s crash 3                  # a fault in the words of every plan
+//! client 1 after 0.002s write 5      # an operation in the system's own syntax
+//! at 0.250s crash 3                  # a fault in the syntax of plans
 //! ```
 //!
 //! Invariants:
 //! - a play is a function of its script: the same script gives the same hash;
-//! - a server acts only in its own steps, on its own disk, by its own clock, and says nothing
-//!   before its disk is done with the step;
-//! - when the faults are over everything is mended, and every call must be answered.
+//! - a server acts only in its own steps, on its own disk and by its own clock. Its messages leave
+//!   only after the step's disk operations complete;
+//! - after the fault phase all faults are repaired, and every call must be answered.
 //!
-//! What it lacks: servers that come and go, a leader that faults could name, rot, and damage that
-//! reaches the receiver: a damaged message is lost, as behind a checksum.
+//! Not supported: membership changes, faults that target a leader, disk corruption, and delivery of
+//! corrupt messages. A corrupt message is dropped, as if by a checksum.
 
 mod host;
 mod play;
@@ -44,37 +45,37 @@ pub use script::{DrawOptions, Line, Script, StageConfig};
 pub use smaller::shrink_script;
 pub use step::Step;
 
-/// A system that is played: what its servers and clients are, and what must hold.
+/// A system under test: its servers, clients and invariants.
 ///
-/// Its methods are functions of their arguments: no clock, no thread, no randomness but
+/// Its methods must be deterministic: no clocks, no threads, and no randomness except
 /// [`Step::prng`].
 pub trait System: Sized {
-    /// What clients ask for. Its text is one line, the end of a line of a script.
+    /// A client operation. Its text form must fit on one line, where it ends a line of a script.
     type Operation: Clone + fmt::Debug + fmt::Display + FromStr<Err: fmt::Display>;
-    /// What a client is told in the end.
+    /// The result of an operation.
     type Answer: Clone + fmt::Debug;
-    /// What servers and clients say to each other. The first word of its `Debug` text is what the
-    /// recording calls it.
+    /// A message between servers and clients. The recording labels it with the first word of its
+    /// `Debug` output.
     type Message: Clone + fmt::Debug;
     /// A running server.
     type Server;
     /// A client.
     type Client;
 
-    /// An operation for a script that is drawn: the `number`-th of this client, from 1.
+    /// Generates this client's `number`-th operation, counted from 1, for a random script.
     fn draw(&self, client: u64, number: u64, prng: &mut Prng) -> Self::Operation;
 
-    /// A server starts, for the first time or again, with what is on its disk.
+    /// Starts or restarts a server from its disk.
     ///
     /// # Errors
-    /// When its disk fails it: the process ends.
+    /// If a disk operation fails. The process then exits.
     fn start(&self, step: &mut Step<'_, Self>) -> Result<Self::Server, DiskError>;
 
-    /// A server hears something.
+    /// Handles one input on a server.
     ///
     /// # Errors
-    /// When its disk fails it: the process ends, what it said in this step is not heard, and it is
-    /// started again after a while.
+    /// If a disk operation fails. The process then exits, the step's messages are discarded, and
+    /// the server restarts after a delay.
     fn serve(
         &self,
         server: &mut Self::Server,
@@ -82,58 +83,58 @@ pub trait System: Sized {
         step: &mut Step<'_, Self>,
     ) -> Result<(), DiskError>;
 
-    /// A client, before its first operation.
+    /// Creates a client.
     fn client(&self, number: u64) -> Self::Client;
 
-    /// A client hears something. It is asked for one operation after another, the next when it has
-    /// called [`Step::answer`].
+    /// Handles one input on a client. The client gets its next operation only after it has called
+    /// [`Step::answer`].
     fn act(&self, client: &mut Self::Client, input: Input<Self>, step: &mut Step<'_, Self>);
 
-    /// Looks at the running servers after every event.
+    /// Checks invariants over the running servers after every event.
     ///
     /// # Errors
-    /// The rule that they break.
+    /// The violated invariant.
     fn check(&self, _servers: &BTreeMap<MemberId, &Self::Server>) -> Result<(), BrokenRule> {
         Ok(())
     }
 
-    /// Judges what clients asked for and were told, at the end of every play.
+    /// Checks the history of calls at the end of every play.
     ///
     /// # Errors
-    /// The rule that it breaks.
+    /// The violated invariant.
     fn judge(&self, calls: &[Asked<Self>]) -> Result<(), BrokenRule>;
 }
 
 /// A call of a client: the operation, and the answer if there was one.
 pub type Asked<S> = Call<(<S as System>::Operation, Option<<S as System>::Answer>)>;
 
-/// What a server or a client hears.
+/// An input to a server or a client.
 #[derive(Clone, Debug)]
 pub enum Input<S: System> {
     /// A message.
     Message {
-        /// From whom.
+        /// The sender.
         from: Endpoint,
-        /// What.
+        /// The payload.
         message: S::Message,
     },
-    /// The time that it asked for with [`Step::wake_after`] is over.
+    /// The timer set by [`Step::wake_after`] has expired.
     Wake,
-    /// A client alone: this is what to do.
+    /// The next operation to run. Only clients receive this.
     Ask(S::Operation),
 }
 
-/// A broken rule.
+/// An invariant violation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrokenRule {
     /// The rule's name: one word, which scripts refer to.
     pub check: String,
-    /// Who did what.
+    /// A description of the violation.
     pub detail: String,
 }
 
 impl BrokenRule {
-    /// A rule that was broken.
+    /// Creates a violation of the rule named `check`.
     #[must_use]
     pub fn new(check: impl Into<String>, detail: impl Into<String>) -> Self {
         Self { check: check.into(), detail: detail.into() }
@@ -146,22 +147,22 @@ impl fmt::Display for BrokenRule {
     }
 }
 
-/// What came of a play.
+/// The result of a play.
 #[derive(Clone, Debug)]
 pub struct Report<S: System> {
     /// The first broken rule.
     pub broken: Option<BrokenRule>,
-    /// Fingerprint of everything that happened: equal for equal plays.
+    /// The fingerprint of all events; equal for identical plays.
     pub trace_hash: u64,
     /// Events handled.
     pub event_count: u64,
     /// Virtual time passed.
     pub virtual_time: Duration,
-    /// What clients asked for and were told, in the order in which they asked.
+    /// All calls and their results, in invocation order.
     pub calls: Vec<Asked<S>>,
     /// Every event in columns, if it was recorded.
     pub lines: Vec<String>,
-    /// What the viewer shows, if it was recorded: see [`kvraft_trace::run::page`].
+    /// The data for the viewer, if the play was recorded. See [`kvraft_trace::run::page`].
     pub recorded: Option<Run>,
 }
 
@@ -170,16 +171,16 @@ pub fn play<S: System>(system: &S, script: &Script<S::Operation>) -> Report<S> {
     play::play(system, script, false, &|| true)
 }
 
-/// Plays a script as [`play()`] does, and records it for people to look at.
+/// Like [`play()`], but also records the play for the viewer.
 pub fn play_and_record<S: System>(system: &S, script: &Script<S::Operation>) -> Report<S> {
     play::play(system, script, true, &|| true)
 }
 
-/// Judges calls by a search for an order that `model` explains. A search that needs more than
-/// `step_count_max` tries finds nothing wrong.
+/// Checks that `calls` are linearizable under `model`. A search that needs more than
+/// `step_count_max` tries counts as a pass.
 ///
 /// # Errors
-/// The rule `linearizable`, with the first call that no order explains.
+/// A violation of the rule `linearizable`, with the first call that no order explains.
 pub fn judge_linear<M: Model>(
     model: &M,
     calls: &[Call<M::Op>],

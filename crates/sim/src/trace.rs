@@ -1,12 +1,12 @@
-//! What a run did, in 64 bits and in the last few lines.
+//! A run's 64-bit fingerprint and its most recent events.
 //!
-//! Every event goes into a rolling hash: two runs of one seed that differ anywhere end with
-//! different hashes. The last events are kept as text for a person, if room was given; text that
-//! nobody will see is never made.
+//! Every event is mixed into a rolling hash, so two runs of one seed that differ anywhere end with
+//! different hashes. The last events are optionally kept as readable text, which is formatted only
+//! in that case.
 //!
-//! Invariant: the hash depends on events and their order only, never on whether lines are kept.
+//! Invariant: the hash depends only on the events and their order, never on whether lines are kept.
 //!
-//! What it lacks: strength against an adversary. It is a fingerprint, not a signature.
+//! The hash is not cryptographic.
 
 use std::{collections::VecDeque, fmt};
 
@@ -19,7 +19,7 @@ use crate::network::Endpoint;
 pub struct TraceHash(u64);
 
 impl TraceHash {
-    /// The hash of nothing.
+    /// The initial hash.
     pub const EMPTY: Self = Self(0x6b76_7261_6674_0001);
 
     /// Mixes in one number. Order matters.
@@ -33,7 +33,7 @@ impl TraceHash {
         self.0 = low ^ high ^ left.rotate_left(41);
     }
 
-    /// Mixes in bytes, with their count, so that two pieces are not the same as one.
+    /// Mixes in bytes and their length, so that the boundaries between slices affect the hash.
     pub fn mix_bytes(&mut self, bytes: &[u8]) {
         self.mix(bytes.len() as u64);
         for chunk in bytes.chunks(8) {
@@ -50,7 +50,7 @@ impl TraceHash {
     }
 }
 
-/// The fingerprint of some bytes: what an event's digest may be made of.
+/// Hashes bytes, for use as an event's digest.
 #[must_use]
 pub fn digest(bytes: &[u8]) -> u64 {
     let mut hash = TraceHash::EMPTY;
@@ -58,18 +58,18 @@ pub fn digest(bytes: &[u8]) -> u64 {
     hash.value()
 }
 
-/// One event as a person reads it.
+/// One event in readable form.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TraceLine {
     /// Number of the event in its run, from 0.
     pub number: u64,
-    /// When.
+    /// The time of the event.
     pub at: Instant,
-    /// Where; `None` is the world itself.
+    /// The endpoint; `None` for a global event.
     pub node: Option<Endpoint>,
-    /// What kind of event.
+    /// The kind of event.
     pub kind: &'static str,
-    /// In the event's own words.
+    /// A description of the event.
     pub detail: String,
 }
 
@@ -104,8 +104,8 @@ impl Trace {
         Self { hash, count: 0, lines: VecDeque::new(), line_count_max, marks: None }
     }
 
-    /// Also notes the hash now and then, so that [`Trace::first_difference`] can tell where two
-    /// runs parted.
+    /// Also stores the hash periodically, so that [`Trace::first_difference`] can locate where two
+    /// runs diverged.
     #[must_use]
     pub fn with_marks(mut self) -> Self {
         self.marks = Some(Vec::new());
@@ -158,8 +158,8 @@ impl Trace {
         self.lines.iter()
     }
 
-    /// The range of event numbers in which two traces first differ; `None` when they are equal.
-    /// With marks in both it is a block's width, without it is everything.
+    /// Returns the range of event numbers in which two traces first differ, or `None` if they are
+    /// equal. The range is one block if both have marks, and all events otherwise.
     #[must_use]
     pub fn first_difference(&self, other: &Self) -> Option<std::ops::Range<u64>> {
         if self.hash == other.hash && self.count == other.count {
@@ -215,13 +215,13 @@ mod tests {
         trace
     }
 
-    /// A fingerprint must mean the same in every build, or recorded ones are worthless.
+    /// The hash must be stable across builds, or stored fingerprints become useless.
     #[test]
     fn hash_of_a_trace_never_changes() {
         assert_eq!(run(0, 100, None).hash(), 3_977_190_522_201_682_145);
     }
 
-    /// The text is a by-product: it changes nothing.
+    /// Keeping lines does not affect the hash.
     #[test]
     fn hash_does_not_depend_on_lines_kept() {
         assert_eq!(run(0, 1_000, None).hash(), run(10, 1_000, None).hash());
@@ -229,7 +229,7 @@ mod tests {
         assert_ne!(run(0, 1_000, None).hash(), run(0, 999, None).hash());
     }
 
-    /// Two runs that part are told where.
+    /// Marks locate the block in which two runs diverge.
     #[test]
     fn first_difference_is_found() {
         let trace = run(0, 2_000, None);
@@ -239,7 +239,7 @@ mod tests {
         assert_eq!(trace.first_difference(&run(0, 1_500, None)), Some(1_280..2_000));
     }
 
-    /// Only the last lines are kept, and they stand in columns.
+    /// Only the last lines are kept, and they print in columns.
     #[test]
     fn last_events_print_in_columns() {
         let mut trace = run(3, 12, None);
@@ -253,7 +253,7 @@ mod tests {
         assert_eq!((trace.lines().count(), trace.count()), (3, 13));
     }
 
-    /// Small inputs in every order and cut give different values.
+    /// Small inputs hash differently for every order and length.
     #[test]
     fn mixing_does_not_collide_easily() {
         let mut seen = BTreeSet::new();

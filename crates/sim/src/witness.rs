@@ -1,11 +1,13 @@
-//! Is a history linearizable in the order that the servers say? One pass, any length.
+//! Checks in one pass that a history of any length is linearizable in the order that the servers
+//! report.
 //!
-//! The simulated world knows where each operation took effect: a write at its index in the log, a
-//! read after the last entry applied when it was served. So there is nothing to search: execute the
-//! operations in that order and compare, and see that no operation is ordered before another that
-//! had returned before it was called. A stale read fails the second, a lost update the first.
+//! The simulator knows where each operation took effect: a write at its log index, a read after the
+//! last entry that was applied when it was served. No search is needed. The check executes the
+//! operations in that order and compares the results, and verifies that no operation is ordered
+//! before one that returned before it was called. A lost update fails the first test, a stale read
+//! the second.
 //!
-//! What it lacks: distrust of the order itself. The search in `linear` is there for that.
+//! This check trusts the reported order; the search in `linear` does not.
 
 #[cfg(test)]
 mod tests;
@@ -14,53 +16,54 @@ use std::fmt;
 
 use crate::linear::Model;
 
-/// Where in the order of all operations one took effect.
+/// The position at which an operation took effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
-    /// Index of the log, or revision of the store; all of a history must use the same.
+    /// A log index or a store revision. A history must use the same kind throughout.
     pub order: u64,
-    /// Whether it is what happened there, or only looked.
+    /// Whether the operation was executed at this position or only read the state there.
     pub role: Role,
 }
 
-/// What an operation did at its place. What happens there comes before who looks.
+/// An operation's role at its position. The executed operation sorts before the readers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// It is the one operation executed at this place.
+    /// The single operation executed at this position.
     Executed,
-    /// It saw the state that this place left.
+    /// An operation that read the state after this position.
     Looked,
 }
 
-/// One operation and its place.
+/// An operation and its position.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Witnessed<Op> {
-    /// What was asked for and seen.
+    /// The request and its observed result.
     pub op: Op,
-    /// When it was called: a place in the order of all calls and returns.
+    /// The invocation's position in the order of all calls and returns.
     pub called: u64,
-    /// When it returned; `None` if its client never learnt of it.
+    /// The position of the return; `None` if the client never got a result.
     pub returned: Option<u64>,
     /// Where it took effect.
     pub place: Place,
 }
 
-/// Why the order is no explanation. Numbers are places in the slice of operations.
+/// The reason why the order is invalid. Numbers are indexes into the slice of operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WitnessViolation {
-    /// A client did not see what the operation would have answered at its place.
+    /// The observed result differs from the model's result at that position.
     WrongResult {
         /// The operation.
         operation: usize,
     },
-    /// An operation is ordered after one that was called only when it had already returned.
+    /// The order violates real time: an operation is ordered after one that was called only after
+    /// it had returned.
     OutOfTime {
-        /// Called too late to be ordered first.
+        /// The operation that is ordered first but was called later.
         ordered_first: usize,
-        /// Had already returned.
+        /// The operation that had already returned.
         ordered_second: usize,
     },
-    /// Two operations were executed at one place.
+    /// Two operations were executed at the same position.
     SharedPlace {
         /// One of them.
         first: usize,
@@ -89,16 +92,18 @@ impl fmt::Display for WitnessViolation {
 
 impl std::error::Error for WitnessViolation {}
 
-/// Executes `operations` by place and compares; O(n log n). Returns the state after the last one.
+/// Executes `operations` in order of position and compares the results, in O(n log n). Returns the
+/// final state.
 ///
 /// # Errors
-/// The first violation in the order of places.
+/// The first violation in that order.
 pub fn check_witness<M: Model>(
     model: &M,
     operations: &[Witnessed<M::Op>],
 ) -> Result<M::State, WitnessViolation> {
     let mut order: Vec<usize> = (0..operations.len()).collect();
-    // Lookers at one place may stand in any order among each other: by call is one that fits time.
+    // Reads at one position may be in any order. Sorting them by call time is consistent with real
+    // time.
     order.sort_by_key(|number| {
         let operation = &operations[*number];
         (operation.place, operation.called, *number)

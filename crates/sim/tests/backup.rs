@@ -1,4 +1,4 @@
-//! Data moves between etcd and kvraft, and keeps etcd's hash.
+//! Tests that data moved between etcd and kvraft keeps etcd's hash.
 
 use std::{collections::BTreeMap, io::Read as _, ops::ControlFlow, time::Duration};
 
@@ -22,7 +22,7 @@ use kvraft_sim::{CrashPolicy, DiskCosts, SimDisk};
 use kvraft_store::{Identity, OpenError, Options};
 
 const ME: MemberId = MemberId(1);
-/// What etcd 3.7 said of the sample: `etcdctl endpoint hashkv`.
+/// The sample's hash according to `etcdctl endpoint hashkv` on etcd 3.7.
 const ETCDS_HASH: u32 = 3_779_582_133;
 
 fn new_disk() -> SimDisk {
@@ -92,7 +92,7 @@ fn run(disk: &dyn Disk, restored: &Restored) -> Replica {
     replica
 }
 
-/// A file of etcd becomes a server that leads, with etcd's hash.
+/// A server restored from an etcd snapshot becomes leader and has etcd's hash.
 #[test]
 fn the_data_of_an_etcd_has_its_hash() {
     let (disk, file) = (new_disk(), sample());
@@ -107,7 +107,7 @@ fn the_data_of_an_etcd_has_its_hash() {
     assert_eq!((kv.revision(), kv.leases().count()), (Revision(17), 2));
 }
 
-/// What was restored is written as a file again, which has the same data.
+/// Exporting restored data gives a file with the same data.
 #[test]
 fn a_backup_is_restored_as_it_was() {
     let (first, second, file) = (new_disk(), new_disk(), new_disk().create("copy").expect("works"));
@@ -129,7 +129,7 @@ fn a_backup_is_restored_as_it_was() {
                 ControlFlow::Continue(())
             });
             scanned.expect("the disk works");
-            // etcd writes this one only when it was on.
+            // etcd writes this key only if authentication has been enabled.
             rows.retain(|(key, _)| key != b"authEnabled");
             rows
         };
@@ -157,7 +157,7 @@ fn authentication_stays_on() {
     assert!(EtcdFile::open(&*copy).expect("it can be read").has_auth);
 }
 
-/// Revisions that clients have seen do not come again, and all history counts as compacted.
+/// Revisions that clients have seen are not reused, and all history counts as compacted.
 #[test]
 fn watchers_are_told_of_a_restore() {
     for mark_compacted in [true, false] {
@@ -174,7 +174,7 @@ fn watchers_are_told_of_a_restore() {
     assert!(matches!(error, BackupError::NoRoom { .. }), "{error}");
 }
 
-/// A crash leaves a directory that is whole, or none: one that no server starts on.
+/// A crash leaves either a complete directory or one on which no server starts.
 #[test]
 fn a_crash_leaves_all_or_nothing() {
     let mut prng = Prng::new(3);
@@ -194,7 +194,7 @@ fn a_crash_leaves_all_or_nothing() {
             assert_eq!(hash.hash, ETCDS_HASH, "change {change}");
         } else {
             assert!(done.is_err(), "what was done stays done");
-            // A server that starts there must not begin with nothing.
+            // A server started here must not initialize an empty store.
             let has_begun = disk.list("").expect("the disk works").contains(&"table.new".into());
             let NewCluster { member, members, directory, .. } = new_cluster();
             let empty = Identity { cluster: ClusterId(7), member, members, directory };
@@ -209,7 +209,7 @@ fn a_crash_leaves_all_or_nothing() {
     assert!(10 < refused, "{refused} were refused");
 }
 
-/// The log of a stopped server counts, though its table does not have it yet.
+/// The backup of a stopped server includes log entries that its table does not have yet.
 #[test]
 fn the_log_is_in_a_backup_of_a_stopped_server() {
     let disk = new_disk();
@@ -299,7 +299,7 @@ fn write_buckets(buckets: &Buckets) -> Box<dyn DiskFile> {
     file
 }
 
-/// A cluster that nobody may administrate is not made.
+/// A restore that would enable authentication without a root user is rejected.
 #[test]
 fn authentication_needs_root() {
     let mut buckets = small_sample();
@@ -330,8 +330,8 @@ fn an_etcd_whose_revision_was_raised_is_restored() {
     assert_eq!(run(&disk, &restored).machine.kv().revision(), Revision(2_000));
 }
 
-/// Servers that were given other leases would serve other data. A lease without keys shows in no
-/// revision.
+/// Different leases give a different cluster id, since the servers would serve different data. A
+/// lease without keys affects no revision.
 #[test]
 fn other_leases_make_another_cluster() {
     let mut buckets = small_sample();
@@ -341,13 +341,13 @@ fn other_leases_make_another_cluster() {
     };
     let before = cluster(&buckets);
     assert_eq!(cluster(&buckets), before);
-    // An id and a time.
+    // A lease id and a TTL.
     let (key, row) = (99_i64.to_be_bytes().to_vec(), vec![8, 99, 16, 60]);
     buckets.get_mut("lease").expect("it is there").insert(key, row);
     assert_ne!(cluster(&buckets), before);
 }
 
-/// One change cannot both write and delete: nothing is made of such a file.
+/// A file in which one change is both a put and a deletion is rejected.
 #[test]
 fn a_revision_stands_once() {
     let mut buckets = small_sample();
@@ -358,7 +358,8 @@ fn a_revision_stands_once() {
     assert!(matches!(restored, Err(BackupError::Row { .. })), "{restored:?}");
 }
 
-/// A database that can be read may hold anything: it is refused, or what is restored can be served.
+/// A readable database with arbitrary rows is either rejected, or restored to a state that can be
+/// served.
 #[test]
 fn damaged_rows_are_refused_or_restored() {
     let whole = small_sample();
@@ -382,7 +383,7 @@ fn damaged_rows_are_refused_or_restored() {
     assert!(20 < restored_count && restored_count < 180, "{restored_count} were restored");
 }
 
-/// The log of an etcd may be cut off or damaged anywhere.
+/// An etcd WAL may be truncated or corrupt at any position.
 #[test]
 fn damaged_logs_are_read_as_far_as_they_go() {
     let log = unpack(include_bytes!("../../../testdata/etcd-3.7/log.wal.gz"));

@@ -7,7 +7,7 @@ fn assert_clean(seed: u64, choices: Choices) {
     run(seed, choices).assert_clean();
 }
 
-/// Every size from one to seven, each with its own faults, stays right.
+/// Clusters of one to seven servers pass all checks under random faults.
 #[test]
 fn seeds_of_every_size_are_clean() {
     for servers in 1..=7 {
@@ -17,7 +17,7 @@ fn seeds_of_every_size_are_clean() {
     }
 }
 
-/// A seed is the whole of a run, to the last event, whatever runs beside it.
+/// A seed determines every event of a run, even with other runs in parallel.
 #[test]
 fn one_seed_gives_one_run() {
     let fingerprint = |seed, trace_line_count| {

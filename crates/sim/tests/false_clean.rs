@@ -1,7 +1,8 @@
-//! A sync fails and marks clean what it has not written; the next process reads it all the same.
+//! Tests recovery after a failed sync has marked unwritten pages clean, which the next process
+//! still reads.
 //!
-//! What that process recovers it gives out as durable, so it must be on the disk when it has
-//! recovered, whatever the cache says.
+//! That process reports the recovered data as durable, so recovery must put it on disk, whatever
+//! the page cache claims.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +26,7 @@ fn open(disk: &SimDisk) -> Opened {
     kvraft_store::open(disk, &Options::default(), None).expect("the directory can be opened")
 }
 
-/// A process ends, and the next one has the machine as it was.
+/// Simulates a process restart without a power loss.
 fn next_process(disk: &SimDisk) -> SimDisk {
     disk.sever();
     disk.reboot()
@@ -44,8 +45,8 @@ fn write(index: u64) -> Write {
     Write { id: WriteId(index), hard_state, truncate_from: None, entries: vec![entry] }
 }
 
-/// Vote and entries that are found are there for good: with one batch that nothing attests, with
-/// several, and with some before them that are attested.
+/// The recovered vote and entries are durable: with one unattested batch, with several, and with
+/// attested batches before them.
 #[test]
 fn what_is_recovered_of_the_journal_is_on_the_disk() {
     for (synced, unsynced) in [(0, 1), (0, 3), (3, 1), (3, 3)] {
@@ -70,7 +71,7 @@ fn what_is_recovered_of_the_journal_is_on_the_disk() {
     }
 }
 
-/// A checkpoint that is found is there for good, whichever of its syncs has failed.
+/// A recovered checkpoint is durable, whichever of its syncs failed.
 #[test]
 fn what_is_recovered_of_the_table_is_on_the_disk() {
     let mut found_positions = BTreeSet::new();
@@ -88,7 +89,7 @@ fn what_is_recovered_of_the_table_is_on_the_disk() {
         assert_eq!(open(&disk).recovered.applied, found, "sync {sync_count}");
         found_positions.insert(found);
     }
-    // The second is that of the header, which shows the checkpoint.
+    // The second sync is the header's, which makes the checkpoint visible.
     assert_eq!(found_positions.len(), 2);
 }
 

@@ -1,4 +1,4 @@
-//! Public names that were changed still work: each is used here as a program would.
+//! Checks that deprecated public names still work.
 #![expect(deprecated, reason = "that is what is tested")]
 
 use kvraft_sim::{

@@ -7,8 +7,8 @@ use kvraft_sim::{
     run_scenario,
 };
 
-/// Three servers become five and then three others, under load and with a loss of power in every
-/// step. Nothing is lost, and the change goes through.
+/// Three servers become five and then three new ones, under load and with a power loss in every
+/// step. No data is lost, and the change completes.
 #[test]
 fn cluster_moves_to_other_servers() {
     let plan: Plan = include_str!("../testdata/grow-and-shrink.plan").parse().unwrap();
@@ -34,7 +34,7 @@ fn cluster_moves_to_other_servers() {
     }
 }
 
-/// Whatever can happen to members happens, and every rule holds.
+/// Every kind of membership event occurs, and all invariants hold.
 #[test]
 fn everything_about_members_happens() {
     let mut seen = Sometimes::default();

@@ -1,4 +1,4 @@
-//! One server of three goes on alone, on a simulated disk, and leads.
+//! Tests forcing a new cluster from one of three servers, on a simulated disk.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ fn three() -> Members {
     draft.finish().expect("a configuration")
 }
 
-/// What the log holds: puts, then a joint configuration that nobody has left, then one more put.
+/// The log: puts, an unfinished joint configuration, and one more put.
 fn log() -> Vec<Entry> {
     let put = |index: u64| {
         let key = Bytes::from(format!("k{index}"));
@@ -104,7 +104,7 @@ fn look(disk: &SimDisk) -> Survey {
     survey(disk, &Options::default()).expect("the directory can be opened")
 }
 
-/// The survivor leads alone, all that its log held is committed, and no member id is used again.
+/// The survivor becomes the sole leader, its whole log is committed, and no member id is reused.
 #[test]
 fn a_survivor_leads_alone() {
     let disk = survivor();
@@ -129,7 +129,7 @@ fn a_survivor_leads_alone() {
     assert_eq!(replica.machine.kv().revision().0, 10, "nine puts upon revision 1");
 }
 
-/// Whatever the crash leaves is the one or the other, and doing it again ends it.
+/// A crash leaves either the old or the new cluster, and a retry completes the operation.
 #[test]
 fn a_crash_leaves_the_one_or_the_other() {
     let mut prng = Prng::new(17);
@@ -158,7 +158,7 @@ fn a_crash_leaves_the_one_or_the_other() {
     }
 }
 
-/// Damage that lost entries is known, and what is left goes on: a cut log does not mute it.
+/// Lost entries are detected, and the server still leads with the truncated log.
 #[test]
 fn what_is_left_after_damage_goes_on() {
     let disk = survivor();
@@ -178,12 +178,12 @@ fn what_is_left_after_damage_goes_on() {
     assert_eq!(replica.node.raft().status().role, RoleName::Leader);
 }
 
-/// A server whose journal was cut may have forgotten a vote and acknowledged entries. Who looks at it
-/// or saves its data does not make it startable again, only who gives up the old cluster does.
+/// A server whose journal was truncated may have lost a vote and acknowledged entries. Inspecting
+/// or exporting it does not make it startable again; only forcing a new cluster does.
 #[test]
 fn a_lost_end_is_not_forgotten() {
     let disk = survivor();
-    // In the middle of the only batch, so that a start that did not see the loss would cut it.
+    // Truncate in the middle of the only batch, which a start that missed the loss would discard.
     let segment = disk.open("journal/0000000000000001.seg").expect("it is there");
     segment.set_len(1024).expect("the disk works");
     let refused = || kvraft_store::open(&disk, &Options::default(), None).map(drop);
@@ -202,8 +202,8 @@ fn a_lost_end_is_not_forgotten() {
     assert_eq!(replica.node.raft().status().role, RoleName::Leader);
 }
 
-/// Damage that was found once may have been a wrong answer of the disk: what is there can be saved,
-/// and nothing is built upon it.
+/// Corruption seen once may have been a transient read error. The data can be exported, but cannot
+/// seed a new cluster.
 #[test]
 fn a_table_that_was_damaged_can_be_saved() {
     let disk = survivor();
@@ -217,7 +217,7 @@ fn a_table_that_was_damaged_can_be_saved() {
     assert!(survey(&disk, &Options::default()).is_err());
 }
 
-/// A file that cannot be read keeps a server from starting, and it says what helps.
+/// An unreadable file prevents the start, and the error suggests a fix.
 #[test]
 fn an_unreadable_file_is_told_with_advice() {
     for (path, advice) in

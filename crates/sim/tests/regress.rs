@@ -1,23 +1,23 @@
-//! Plans of bugs that were really found: each must run clean for ever.
+//! Regression plans for bugs that were found. Each must keep passing.
 //!
-//! The head of each plan says in remarks what it is: `found:` the bug, `check:` the check that
-//! found it, `fails before:` the commit that mended it, or what of it has to be undone.
+//! A plan's header comments describe it: `found:` the bug, `check:` the check that detected it,
+//! `fails before:` the commit that fixed it, or the part of it to revert.
 
 use std::{fs, path::Path};
 
 use kvraft_sim::{Check, Scenario, run_scenario};
 
-/// What every head must say.
+/// The required header keys.
 const KEYS: [&str; 3] = ["found", "check", "fails before"];
 
-/// What the head of a plan says after `key`.
+/// Returns the value of `key` in a plan's header.
 fn head<'a>(text: &'a str, key: &str) -> Option<&'a str> {
     let remarks = text.lines().map_while(|line| line.strip_prefix('#'));
     let mut values = remarks.filter_map(|line| line.trim().strip_prefix(key)?.strip_prefix(':'));
     values.next().map(str::trim).filter(|value| !value.is_empty())
 }
 
-/// What is wrong with a plan of a bug, in words.
+/// Validates and runs a regression plan, and describes any failure.
 fn fault_of(text: &str) -> Result<(), String> {
     if let Some(key) = KEYS.iter().find(|key| head(text, key).is_none()) {
         return Err(format!("its head lacks a line '# {key}: …'"));
@@ -49,7 +49,7 @@ fn bugs_that_were_found_stay_mended() {
     }
 }
 
-/// A plan whose head says too little is refused.
+/// A plan with an incomplete header is rejected.
 #[test]
 fn a_head_without_its_story_fails() {
     let plan = "check convergence\nseed 1\nset first-phase 0.100s\n";

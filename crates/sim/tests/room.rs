@@ -1,11 +1,12 @@
-//! Disks and tables that are full, or nearly so: growth is refused, all else goes on, and no server ends.
+//! Tests of full and nearly full disks and tables: growth is rejected, everything else continues,
+//! and no server exits.
 
 use kvraft_sim::{
     Choices, FaultChoice, FaultKind, FaultKinds, Profile, Report, Scenario, Sometimes, run,
     run_scenario,
 };
 
-/// Every rule is kept, and nobody's disk has ended a server.
+/// Asserts that all invariants hold and that no server exited because of its disk.
 fn judge(report: &Report) -> Sometimes {
     report.assert_clean();
     let seen = report.sometimes;
@@ -13,8 +14,8 @@ fn judge(report: &Report) -> Sometimes {
     seen
 }
 
-/// What is refused while a disk is nearly full, and what is done on one without any room, is told in
-/// the heads of the plans.
+/// The plans' headers describe what is rejected on a nearly full disk, and what still works on a
+/// full one.
 #[test]
 fn puts_wait_for_room_and_all_else_goes_on() {
     let plans = [
@@ -31,7 +32,7 @@ fn puts_wait_for_room_and_all_else_goes_on() {
     }
 }
 
-/// Whatever else a seed draws of a good day.
+/// Holds for any seed that has no other faults.
 #[test]
 fn a_disk_that_is_nearly_full_ends_no_server() {
     let on = FaultKinds::NONE.with(FaultKind::NearlyFull);

@@ -2,8 +2,8 @@
 
 use kvraft_sim::{Choices, FaultChoice, Sometimes, run};
 
-/// A table that a bit flipped in is given up and filled again, from the journal or by a snapshot; a
-/// journal is repaired by its peers; all servers end up equal.
+/// A table with a flipped bit is discarded and rebuilt from the journal or a snapshot. A journal is
+/// repaired from peers. All servers converge.
 #[test]
 fn rotten_disks_are_repaired() {
     let mut seen = Sometimes::default();

@@ -1,14 +1,15 @@
-//! The scenarios of KVRaft (Go), as plans: each keeps every rule, and shows what its head says.
-//!
-//! A head says in remarks: `answered:` how many operations are answered, which must be all of them;
-//! `shows:` what must happen at least once, by its name in a sweep's table; `leaders:` how many
-//! elections are won, and `members:` how many servers there are in the end, if that matters.
+//! The scenarios of KVRaft (Go) as plans. Each must pass all checks and meet the expectations in
+//! its header comments:
+//! - `answered:` the number of answered operations, which must be all of them;
+//! - `shows:` events that must occur at least once, named as in a sweep's table;
+//! - `leaders:` the number of elections won, if it matters;
+//! - `members:` the final number of servers, if it matters.
 
 use std::{fs, path::Path};
 
 use kvraft_sim::{Report, Scenario, run_scenario};
 
-/// What the head of a plan says after `key`.
+/// Returns the value of `key` in a plan's header.
 fn head<'a>(text: &'a str, key: &str) -> Option<&'a str> {
     let remarks = text.lines().map_while(|line| line.strip_prefix('#'));
     let mut values = remarks.filter_map(|line| line.trim().strip_prefix(key)?.strip_prefix(':'));
@@ -56,7 +57,7 @@ fn judge(text: &str, report: &Report) -> Result<(), String> {
     Ok(())
 }
 
-/// Every plan in the folder shows what it says.
+/// Every plan in the folder meets its header's expectations.
 #[test]
 fn scenarios_of_the_older_system() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../testdata/scenarios");

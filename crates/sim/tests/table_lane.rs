@@ -1,4 +1,4 @@
-//! Snapshots on their way between the tables of two servers, on simulated disks.
+//! Tests of snapshot transfer between two servers' tables, on simulated disks.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -63,7 +63,7 @@ fn parts(from: MemberId, index: u64) -> Vec<SnapshotChunk> {
     export(&mut lane(from), from, index)
 }
 
-/// A state with ten records, after so many entries.
+/// A state with ten records, applied up to `index`.
 fn filled(index: u64) -> Kv {
     let put = |at: u8| {
         let (key, value) = (Bytes::from(vec![at; 8]), Bytes::from(vec![at; 100_000]));
@@ -95,7 +95,7 @@ fn export(lane: &mut TableLane, from: MemberId, index: u64) -> Vec<SnapshotChunk
     chunks(step(lane, TableIn::Export { to: C, term: Term(from.0) }))
 }
 
-/// All parts of such a snapshot, and so more than may be in flight.
+/// All chunks of such a snapshot, which is more than may be in flight.
 fn all_parts(from: MemberId, index: u64) -> Vec<SnapshotChunk> {
     let mut sender = lane(from);
     let mut parts = export(&mut sender, from, index);
@@ -132,7 +132,7 @@ fn is_taken(said: &[NodeIn], number: u64) -> bool {
     matches!(said, [NodeIn::ImportTaken { seq, .. }] if *seq == number)
 }
 
-/// A server that has restarted says at once that it lacks the beginning of what goes on arriving.
+/// A restarted receiver immediately reports that it lacks the beginning of the incoming snapshot.
 #[test]
 fn a_lost_beginning_is_said() {
     let parts = parts(A, 9);
@@ -148,7 +148,7 @@ fn a_lost_beginning_is_said() {
     );
 }
 
-/// What was thrown away is off the disk and begins anew, and so does what had superseded another.
+/// A dropped import is removed from disk and starts over, even if it had superseded another.
 #[test]
 fn what_was_dropped_begins_anew() {
     let (old, new) = (parts(A, 9), parts(B, 12));
@@ -165,8 +165,8 @@ fn what_was_dropped_begins_anew() {
     assert!(is_taken(&import(&mut receiver, B, &new[0]), 0));
 }
 
-/// A follower that has taken everything may have lost it again, or its last word may have been
-/// lost: it is sent the end once more, so that it says which.
+/// A follower that received all chunks may have lost them, or its last message may have been lost.
+/// The last chunk is resent so that it reports which.
 #[test]
 fn who_has_taken_everything_is_asked_all_the_same() {
     let mut sender = lane(A);
@@ -182,7 +182,7 @@ fn who_has_taken_everything_is_asked_all_the_same() {
     assert!(matches!(said[..], [NodeIn::ImportUnknown { .. }]), "{said:?}");
 }
 
-/// Chunks that overtake each other are all taken, as soon as those before them are there.
+/// Reordered chunks are all accepted once their predecessors have arrived.
 #[test]
 fn chunks_in_reversed_order_are_all_taken() {
     let parts = all_parts(A, 9);
@@ -201,7 +201,7 @@ fn chunks_in_reversed_order_are_all_taken() {
     assert!(matches!(said[..], [_, NodeIn::ImportReady { from: A, .. }]), "{said:?}");
 }
 
-/// What was taken last is said again when something after it is missing, and only then.
+/// The last acknowledgement is repeated only when there is a gap after it.
 #[test]
 fn a_gap_is_told_by_saying_again_what_was_taken_last() {
     let parts = parts(A, 9);
@@ -213,7 +213,7 @@ fn a_gap_is_told_by_saying_again_what_was_taken_last() {
     assert!(is_taken(&import(&mut receiver, A, &parts[1]), 1));
 }
 
-/// What a receiver keeps is bounded, whatever it is sent.
+/// The receiver's buffer is bounded, whatever it is sent.
 #[test]
 fn a_chunk_far_ahead_is_not_kept() {
     let parts = all_parts(A, 9);
@@ -227,7 +227,7 @@ fn a_chunk_far_ahead_is_not_kept() {
     }
 }
 
-/// A damaged chunk that came early is found when its turn comes: all begins anew.
+/// A corrupt early chunk is detected when its turn comes, and the import starts over.
 #[test]
 fn a_damaged_early_chunk_is_thrown_away_with_the_rest() {
     let parts = parts(A, 9);
@@ -240,7 +240,8 @@ fn a_damaged_early_chunk_is_thrown_away_with_the_rest() {
     assert!(is_taken(&import(&mut receiver, A, &parts[1]), 1));
 }
 
-/// The first missing chunk is sent again at once, but answers that come twice cause no storm.
+/// The first missing chunk is resent immediately, but duplicate acknowledgements cause no
+/// retransmission storm.
 #[test]
 fn what_is_missing_is_repeated_once() {
     let mut sender = lane(A);
@@ -254,7 +255,8 @@ fn what_is_missing_is_repeated_once() {
     assert_eq!(numbers(step(&mut sender, TableIn::ExportResend { to: C })), [3, 4, 5, 6]);
 }
 
-/// The last chunk is never missed on account of answers: nothing that follows it has come.
+/// Acknowledgements never trigger a resend of the last chunk, because no later chunk can reveal a
+/// gap.
 #[test]
 fn the_last_chunk_is_repeated_only_when_it_is_overdue() {
     let mut sender = lane(A);
@@ -269,7 +271,7 @@ fn the_last_chunk_is_repeated_only_when_it_is_overdue() {
     }
 }
 
-/// One answer that comes twice has one chunk repeated, and not one in every window from then on.
+/// One duplicate acknowledgement causes one retransmission, not one in every later window.
 #[test]
 fn a_needless_repeat_brings_no_other() {
     let (mut sender, mut receiver) = (lane(A), lane(C));
@@ -302,7 +304,7 @@ fn a_needless_repeat_brings_no_other() {
     assert_eq!(count - sent.len(), 1);
 }
 
-/// Everything that the lane says, while what it says to itself comes back to it.
+/// Steps the lane until it stops sending itself messages, and returns all other outputs.
 fn run(lane: &mut TableLane, mut inbox: Vec<TableIn>) -> Vec<LaneOutput> {
     let mut said = Vec::new();
     while !inbox.is_empty() {
@@ -319,7 +321,7 @@ fn run(lane: &mut TableLane, mut inbox: Vec<TableIn>) -> Vec<LaneOutput> {
     said
 }
 
-/// How often the machine is told of a table that was written anew.
+/// Counts the notifications to the machine that the table was rewritten.
 fn moves(said: &[LaneOutput]) -> usize {
     said.iter().filter(|output| matches!(output, LaneOutput::Machine(MachineIn::Moved(_)))).count()
 }
@@ -336,8 +338,8 @@ fn removal(index: u64) -> Vec<TableIn> {
     removed.chain([commit(&kv)]).collect()
 }
 
-/// The room of what was removed comes back when it is asked for; a snapshot that is on its way to a
-/// follower goes on, and what is settled afterwards is in the new table.
+/// Defragmentation reclaims the space of removed records. A snapshot transfer in progress
+/// continues, and later checkpoints go to the new table.
 #[test]
 fn a_table_is_written_anew_while_it_is_sent() {
     let disk = SimDisk::new("disk", DiskCosts::FREE);
@@ -364,7 +366,7 @@ fn a_table_is_written_anew_while_it_is_sent() {
     assert_eq!(opened.applied(), position(11));
 }
 
-/// Gentle slices take more turns to the same end.
+/// Gentle upkeep reaches the same result in more slices.
 #[test]
 fn gentle_upkeep_removes_the_same_in_more_slices() {
     let remove = |is_gentle| {
@@ -381,7 +383,7 @@ fn gentle_upkeep_removes_the_same_in_more_slices() {
     assert!(full_count + 4 <= gentle_count, "{full_count} and {gentle_count} commits");
 }
 
-/// Otherwise regular compactions could keep the table from ever being written anew.
+/// Otherwise regular compactions could starve defragmentation.
 #[test]
 fn upkeep_that_fell_behind_is_urgent_until_it_has_caught_up() {
     let mut lane = lane(A);
@@ -409,7 +411,7 @@ fn a_copy_makes_upkeep_urgent_when_a_compaction_holds_it_up() {
     assert!(lane.is_upkeep_urgent());
 }
 
-/// What was removed makes room within the table's file, and the node hears of it.
+/// Removing records frees space within the table's file, and the node is notified.
 #[test]
 fn room_within_the_table_is_told() {
     let disk = SimDisk::new("disk", DiskCosts::FREE);
@@ -429,7 +431,8 @@ fn room_within_the_table_is_told() {
     assert!(told(run(&mut lane, removal(12))).is_empty(), "it was told");
 }
 
-/// A snapshot that arrives has the only temporary name; who has asked is served when it is gone.
+/// An incoming snapshot occupies the only temporary file name, so a requested defragmentation waits
+/// until it is gone.
 #[test]
 fn a_table_is_not_written_anew_while_another_arrives() {
     let mut receiver = lane(C);
@@ -446,7 +449,8 @@ fn a_table_is_not_written_anew_while_another_arrives() {
     assert_eq!(receiver.defragmented(), Some(Ok(())));
 }
 
-/// Without room for a second table the first is used as before, and whoever has asked is told.
+/// Without space for a second table, the first stays in use and the defragmentation returns an
+/// error.
 #[test]
 fn a_full_disk_leaves_the_table_as_it_is() {
     let disk = SimDisk::new("disk", DiskCosts::FREE);
@@ -465,8 +469,8 @@ fn a_full_disk_leaves_the_table_as_it_is() {
     assert_eq!(lane.defragmented(), Some(Ok(())));
 }
 
-/// A snapshot that has found no room is left alone for a while. If its sender heard of that, it would
-/// begin anew at once, fill the disk again, and so on.
+/// A snapshot that ran out of space is ignored for a while. If the sender were notified, it would
+/// restart immediately and fill the disk again, in a loop.
 #[test]
 fn a_snapshot_without_room_is_not_received_again_at_once() {
     let disk = SimDisk::new("disk", DiskCosts::FREE);

@@ -1,5 +1,5 @@
-//! Servers of two builds in one cluster: the cluster version is raised when all know it, and never
-//! before; who comes too late with the old build is turned away, and loses nothing.
+//! Tests of clusters with two builds. The cluster version is raised when all members support it,
+//! and never before. After that, the old build is rejected without data loss.
 
 use kvraft_sim::{
     Choices, FaultChoice, FaultKind, FaultKinds, Profile, Report, Scenario, Sometimes, run,
@@ -18,7 +18,7 @@ client 2 after 1.900s put k2 c2v2
 client 2 after 1.900s get k0..k9
 ";
 
-/// Runs a plan and demands that no rule is broken.
+/// Runs a plan and asserts that no invariant is violated.
 fn clean(settings: &str, faults: &str) -> Report {
     let text = format!("seed 7\n{settings}{CLIENTS}{faults}");
     let mut scenario: Scenario = text.parse().expect("the plan can be read");
@@ -29,8 +29,8 @@ fn clean(settings: &str, faults: &str) -> Report {
     report
 }
 
-/// One server after the other gets the new build. In between both builds serve together, and the
-/// first one goes back and forth once more, which is allowed as long as nothing was raised.
+/// A rolling upgrade, during which both builds serve together. The first server is downgraded and
+/// upgraded again, which is allowed until the version is raised.
 #[test]
 fn cluster_is_raised_when_the_last_server_has_the_new_build() {
     let faults = "\
@@ -47,12 +47,12 @@ at 5.200s restart 3
 ";
     let seen = clean("set old-servers 3\n", faults).sometimes;
     assert_eq!((seen.upgrades, seen.downgrades, seen.builds_refused), (4, 1, 0));
-    // First to what the old build knows, then to what the new one does.
+    // First to the old build's version, then to the new build's.
     assert_eq!((seen.versions_raised, seen.raised_by_upgrade), (2, 2));
 }
 
-/// As long as one member has the old build, a learner will do, everything stays as it is, and the
-/// new one can be taken back. The version that the old build knows is reached.
+/// While any member, even a learner, runs the old build, the cluster stays at the old build's
+/// version and downgrades are allowed.
 #[test]
 fn one_old_member_holds_the_version() {
     let faults = "\
@@ -66,8 +66,8 @@ at 4.200s restart 2
     assert_eq!((seen.downgrades, seen.builds_refused, seen.versions_raised), (1, 0, 1));
 }
 
-/// After the cluster was raised the old build is turned away, at a start and as a new server, and
-/// the new one goes on with what is there.
+/// After the version is raised, the old build is rejected both on restart and as a new server. The
+/// new build continues with the existing data.
 #[test]
 fn old_build_is_turned_away_from_a_raised_cluster() {
     let faults = "\
@@ -82,7 +82,7 @@ at 4.000s change add-voter
     assert_eq!(report.members.voters().len(), 4, "with the new build it is one of them");
 }
 
-/// The same where the newcomer gets a snapshot.
+/// The same, when the new server receives a snapshot.
 #[test]
 fn snapshot_of_a_raised_cluster_is_refused_before_it_replaces_anything() {
     let settings = "\
@@ -97,7 +97,7 @@ set segment-bytes 4096
     assert!(0 < seen.snapshot_needed && 0 < seen.snapshot_installed, "{seen:?}");
 }
 
-/// With every other fault in between, whatever can happen does, and every rule holds.
+/// Combined with all other faults, every upgrade event occurs and all invariants hold.
 #[test]
 fn everything_about_builds_happens() {
     let mut seen = Sometimes::default();

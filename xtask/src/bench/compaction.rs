@@ -1,4 +1,4 @@
-//! What a compaction does to the latency of puts.
+//! Measures the effect of compaction on put latency.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use crate::cluster::Cluster;
 use crate::processes::Guard;
 use crate::run::output;
 
-/// Enough that the rate is kept while answers are late.
+/// Enough clients to sustain the rate while responses are delayed.
 const CLIENT_COUNT: u32 = 256;
 
 /// About as long as a compaction: a shorter baseline would miss the machine's rare stalls.
@@ -21,19 +21,19 @@ const BASELINE_SECONDS: u64 = 30;
 /// 2 s for which the removal may wait for a checkpoint.
 const POLL_INTERVAL: Duration = Duration::from_secs(4);
 
-/// How much the 99th percentile may grow.
+/// The maximum factor by which p99 latency may grow.
 const FACTOR_MAX: f64 = 1.5;
 
-/// What to measure.
+/// Options for the compaction benchmark.
 #[derive(clap::Args)]
 pub(crate) struct CompactionOptions {
-    /// How long puts at full speed make the history that is compacted
+    /// Duration of the full-speed puts that create the history to compact
     #[arg(long, default_value_t = 10)]
     seconds: u64,
-    /// Puts per second that are offered before and meanwhile
+    /// Offered puts per second, before and during compaction
     #[arg(long, default_value_t = 2_000)]
     rate: u64,
-    /// Compactions; the median counts
+    /// Number of compactions; the median is reported
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
     #[command(flatten)]
@@ -55,7 +55,7 @@ pub(crate) fn bench_compaction(root: &Path, options: &CompactionOptions) -> Resu
     Ok(())
 }
 
-/// Makes history and compacts it. Gives the factor by which the 99th percentile grew.
+/// Creates history and compacts it. Returns the factor by which p99 latency grew.
 fn round(kvraft: &Path, cluster: &Cluster, options: &CompactionOptions) -> Result<f64> {
     let endpoints = cluster.endpoints();
     let load = |rate, seconds: u64| {
@@ -81,7 +81,7 @@ fn round(kvraft: &Path, cluster: &Cluster, options: &CompactionOptions) -> Resul
 /// Compacts, and waits until the tables have stopped shrinking.
 fn compact(cluster: &Cluster, revision: &str) -> Result<()> {
     let before = in_use_bytes(cluster)?;
-    // Not `--physical`: a server hurries when somebody waits.
+    // Avoid `--physical`: a server compacts faster when a client is waiting.
     cluster.etcdctl(&["compact", revision])?;
     let (mut earlier, mut latest) = (u64::MAX, before);
     while latest < earlier {
@@ -95,7 +95,7 @@ fn compact(cluster: &Cluster, revision: &str) -> Result<()> {
     Ok(())
 }
 
-/// What the rows of all servers' tables need.
+/// Returns the sum of `dbSizeInUse` over all servers.
 fn in_use_bytes(cluster: &Cluster) -> Result<u64> {
     let statuses = cluster.ask(&["endpoint", "status"])?;
     let statuses = statuses.as_array().context("no list of statuses")?;

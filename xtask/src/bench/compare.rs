@@ -1,7 +1,8 @@
-//! etcd, kvraft and servers that do nothing, side by side: etcd shows what users have, and the
-//! servers that do nothing what this machine, this library and these message types allow at all.
+//! Compares etcd, kvraft and no-op servers. etcd is the baseline, and the no-op servers show the
+//! upper bound for this machine, library and message types.
 //!
-//! The systems take turns, and medians count. Every server syncs its log before it acknowledges.
+//! The systems run alternately, and medians are reported. Every server syncs its log before it
+//! acknowledges.
 
 use std::path::Path;
 use std::process::Command;
@@ -14,25 +15,25 @@ use super::{Reading, load_generator};
 use crate::processes::Guard;
 use crate::run::output;
 
-/// Offered load of the second table, in percent of what etcd reached at most.
+/// Offered load for the second table, in percent of etcd's peak throughput.
 const RATE_PERCENT: f64 = 70.0;
 
-/// Clients that carry the offered load: enough that none waits for its turn.
+/// Enough clients to send the offered load without client-side queueing.
 const RATE_CLIENT_COUNT: u32 = 256;
 
-/// What to measure, and for how long.
+/// Options for the comparison with etcd.
 #[derive(clap::Args)]
 pub(crate) struct BenchOptions {
     /// Length of one run
     #[arg(long, default_value_t = 20)]
     seconds: u64,
-    /// Runs of each system at each load; the median counts
+    /// Runs per system and load; the median is reported
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Numbers of clients, each with one request under way
+    /// Client counts; each client has one request in flight
     #[arg(long, value_delimiter = ',', default_values_t = [1, 16, 64, 256])]
     clients: Vec<u32>,
-    /// What the clients do: `put`, or `range`, a linearizable read of one key
+    /// Operation to measure: `put`, or `range` (a linearizable read of one key)
     #[arg(long, default_value = "put", value_parser = ["put", "range"])]
     operation: String,
     /// Size of each value in bytes
@@ -42,7 +43,7 @@ pub(crate) struct BenchOptions {
     setup: SetupOptions,
 }
 
-/// Three servers and how to reach them.
+/// The endpoints and process ids of three servers.
 struct System {
     name: &'static str,
     endpoints: String,
@@ -88,7 +89,7 @@ pub(crate) fn bench_etcd(root: &Path, options: &BenchOptions) -> Result<()> {
     rounds(kvraft, &systems, options, RATE_CLIENT_COUNT, Some(rate)).map(drop)
 }
 
-/// Starts three servers that do nothing.
+/// Starts three no-op servers.
 fn start_no_op(kvraft: &Path) -> Result<(Vec<Guard>, System)> {
     let first = free_ports(3)?;
     let addresses = [first, first + 1, first + 2].map(|port| format!("127.0.0.1:{port}"));
@@ -100,7 +101,7 @@ fn start_no_op(kvraft: &Path) -> Result<(Vec<Guard>, System)> {
     Ok((guards, System { name: "no-op", endpoints: addresses.join(","), pids }))
 }
 
-/// Measures each system some times, and prints and gives the median of each column.
+/// Measures each system repeatedly, then prints and returns the median of each column.
 fn rounds(
     kvraft: &Path,
     systems: &[System],

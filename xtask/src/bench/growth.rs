@@ -1,4 +1,4 @@
-//! How speed, memory and the time of a start change with the number of keys.
+//! Measures how throughput, memory and startup time scale with the number of keys.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -12,30 +12,30 @@ use crate::run::{output, wait_for};
 
 const CLIENT_COUNT: u32 = 256;
 
-/// How long idle servers are watched: the system counts their time in hundredths of a second.
+/// Sampling period for idle servers. It is long because CPU time has a resolution of 10 ms.
 const IDLE_TIME: Duration = Duration::from_secs(15);
 
-/// What servers get to finish their writing before they count as idle.
+/// Time for servers to finish background writes before they count as idle.
 const SETTLING_TIME: Duration = Duration::from_secs(3);
 
-/// Puts in the second before a server is ended, so that its log holds more than its table.
+/// Puts in the second before a server is stopped, so that its log is ahead of its table.
 const PUT_COUNT_BEFORE_END: u64 = 2_000;
 
 const START_TIME_MAX: Duration = Duration::from_secs(600);
 
-/// What to measure.
+/// Options for the growth benchmark.
 #[derive(clap::Args)]
 pub(crate) struct GrowthOptions {
-    /// Numbers of keys; ten millions take 15 GB of disk
+    /// Key counts; ten million keys need 15 GB of disk
     #[arg(long, value_delimiter = ',', default_values_t = [10_000, 100_000, 1_000_000, 10_000_000])]
     keys: Vec<u64>,
-    /// Measure etcd, too, up to so many keys
+    /// Also measure etcd, up to this many keys
     #[arg(long, value_name = "KEYS", default_value_t = 1_000_000)]
     etcd_up_to: u64,
-    /// Length of the runs of reads and of puts
+    /// Duration of each read run and put run
     #[arg(long, default_value_t = 5)]
     seconds: u64,
-    /// New clusters for each row; the median counts
+    /// Fresh clusters per row; the median is reported
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
     #[command(flatten)]
@@ -81,7 +81,7 @@ fn measure(setup: &Setup, mut servers: Servers, keys: u64, seconds: u64) -> Resu
         load.args(["--key-space", &keys.to_string(), "--duration", &format!("{seconds}s")]);
         Reading::parse(&output(&mut load)?).map(|reading| reading.per_second)
     };
-    // To read at random, the generator writes every key first.
+    // The range benchmark writes every key before it reads.
     let reads = per_second("range", None, seconds)?;
     std::thread::sleep(SETTLING_TIME);
     let before = Usage::of(&pids)?;
@@ -95,18 +95,19 @@ fn measure(setup: &Setup, mut servers: Servers, keys: u64, seconds: u64) -> Resu
         restart(&mut servers.cluster, signal)
     };
     let (killed, stopped) = (restart_after_puts("KILL")?, restart_after_puts("TERM")?);
-    // Last, since a start would have to read all revisions that these make.
+    // Run last, because a restart would have to read all revisions that these puts create.
     let puts = per_second("put", None, seconds)?;
     Ok([reads, puts, memory, idle, killed, stopped])
 }
 
-/// Ends a follower with a signal, and starts it: the seconds until it answers a linearizable read.
+/// Stops a follower with a signal and restarts it. Returns the seconds until it serves a
+/// linearizable read.
 fn restart(cluster: &mut Cluster, name: &str) -> Result<f64> {
     let follower = (cluster.leader()? + 1) % cluster.known.len();
     cluster.end_with(follower, name)?;
     let start = Instant::now();
     cluster.start_founder(follower)?;
-    // gRPC waits a second before it connects again, so each attempt is a short one.
+    // Keep each attempt short, because gRPC backs off for a second before it reconnects.
     let read = || {
         let mut get = etcdctl(&cluster.servers[follower].client);
         output(get.args(["--command-timeout=100ms", "get", "key0000000000"]))

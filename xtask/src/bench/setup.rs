@@ -1,4 +1,4 @@
-//! What measurements beside etcd have in common: the programs, their clusters, and medians.
+//! Shared code for the comparisons with etcd: binaries, clusters and medians.
 
 use std::path::{Path, PathBuf};
 
@@ -11,29 +11,29 @@ use crate::conformance::Go;
 use crate::processes::usage;
 use crate::run::{build_kvraft, need, target_folder};
 
-/// With etcd's own quota of 2 GiB, it would refuse the puts of a long run.
+/// Raises the quota: with its default of 2 GiB, etcd would reject the puts of a long run.
 const ETCD_ARGUMENTS: [&str; 2] = ["--log-level=error", "--quota-backend-bytes=68719476736"];
 
-/// What is measured, and where.
+/// The binary to measure and the location of its data.
 #[derive(clap::Args)]
 pub(super) struct SetupOptions {
-    /// This kvraft instead of a build with the profile `dist`
+    /// Use this kvraft binary instead of building with the `dist` profile
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
-    /// Folder for the data of the servers: must lie on a real disk [default: in target]
+    /// Directory for server data; must be on a real disk [default: in target]
     #[arg(long)]
     data_dir: Option<PathBuf>,
 }
 
-/// Both programs, ready to be started.
+/// The kvraft and etcd binaries.
 pub(super) struct Setup {
     pub(super) kvraft: PathBuf,
-    /// In the release that `conformance/go.mod` names.
+    /// The etcd release pinned in `conformance/go.mod`.
     pub(super) etcd: PathBuf,
     data_dir: PathBuf,
 }
 
-/// Three servers of one program. Their data goes with them.
+/// A three-server cluster whose data is deleted on drop.
 pub(super) struct Servers {
     pub(super) name: &'static str,
     pub(super) cluster: Cluster,
@@ -58,8 +58,8 @@ impl Setup {
         self.start("kvraft", &self.kvraft, &[])
     }
 
-    /// The leader is the first of the known servers, so that a single client of either program
-    /// speaks to it.
+    /// Starts a cluster and lists the leader first, so that a single client connects to the leader
+    /// in both systems.
     fn start(&self, name: &'static str, program: &Path, arguments: &[&str]) -> Result<Servers> {
         let folder = tempfile::tempdir_in(&self.data_dir);
         let folder = folder.context("a folder for the servers' data")?;
@@ -70,7 +70,7 @@ impl Setup {
     }
 }
 
-/// What some processes have used together.
+/// Combined resource usage of a set of processes.
 pub(super) struct Usage {
     pub(super) cpu_us: f64,
     pub(super) resident_mib: f64,
@@ -88,7 +88,8 @@ impl Usage {
     }
 }
 
-/// Measures all systems in turns, so many times, and gives each one's median of each column.
+/// Measures the systems alternately for `round_count` rounds. Returns each system's median per
+/// column.
 pub(super) fn medians<S, const COLUMNS: usize>(
     systems: &[S],
     round_count: u32,

@@ -1,4 +1,4 @@
-//! What watchers get and what they cost, beside etcd.
+//! Compares watch throughput, latency and cost with etcd.
 
 use std::path::Path;
 use std::process::Command;
@@ -11,23 +11,23 @@ use super::{Report, load_generator};
 use crate::processes::Guard;
 use crate::run::output;
 
-/// Watchers that get hardly any event, for their memory, and how long they have to begin.
+/// The number of nearly idle watchers in the memory measurement, and the time they get to start.
 const IDLE_WATCHER_COUNT: u32 = 10_000;
 const IDLE_TIME: Duration = Duration::from_secs(5);
 
-/// What to measure, and for how long.
+/// Options for the watch benchmark.
 #[derive(clap::Args)]
 pub(crate) struct WatchersOptions {
     /// Length of one run
     #[arg(long, default_value_t = 5)]
     seconds: u64,
-    /// Runs of each system at each load; the median counts
+    /// Runs per system and load; the median is reported
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Numbers of clients that write
+    /// Writer counts
     #[arg(long, value_delimiter = ',', default_values_t = [16, 256])]
     clients: Vec<u32>,
-    /// Numbers of watchers, each of all keys
+    /// Watcher counts; each watcher watches all keys
     #[arg(long, value_delimiter = ',', default_values_t = [0, 100, 1000])]
     watchers: Vec<u32>,
     #[command(flatten)]
@@ -41,7 +41,7 @@ pub(crate) struct WatchersOptions {
 pub(crate) fn bench_watchers(root: &Path, options: &WatchersOptions) -> Result<()> {
     let setup = Setup::build(root, &options.setup)?;
     let systems = [setup.start_etcd()?, setup.start_kvraft()?];
-    // First, while the servers have no freed memory that they could use again.
+    // Measure memory first, before the servers have freed memory to reuse.
     for servers in &systems {
         let one = idle_memory(&setup, servers, 1)?;
         let many = idle_memory(&setup, servers, IDLE_WATCHER_COUNT)?;
@@ -51,7 +51,7 @@ pub(crate) fn bench_watchers(root: &Path, options: &WatchersOptions) -> Result<(
     println!("\n| writers | watchers | system | puts/s | events/s | delay p99 ms |");
     println!("|--:|--:|---|--:|--:|--:|");
     for clients in &options.clients {
-        // All numbers of watchers take turns, too: their puts are compared.
+        // Interleave the watcher counts too, because their put rates are compared.
         let pairs =
             options.watchers.iter().flat_map(|count| systems.iter().map(move |it| (count, it)));
         let pairs: Vec<_> = pairs.collect();
@@ -94,7 +94,8 @@ fn measure(load: &mut Command, watchers: u32) -> Result<[f64; 3]> {
     Ok([puts, report.number("/events/per_second")?, delay_ms])
 }
 
-/// The servers' MiB with so many watchers that get an event a second.
+/// Returns the servers' resident MiB with `watchers` watchers that each receive one event per
+/// second.
 fn idle_memory(setup: &Setup, servers: &Servers, watchers: u32) -> Result<f64> {
     let mut load = load(setup, servers, 16, watchers, Some(1));
     let running = Guard::spawn(load.args(["--duration", "1h"]))?;

@@ -1,4 +1,5 @@
-//! Data moves from kvraft to etcd and back, by the tools of both, and keeps its hash.
+//! Moves data from kvraft to etcd and back with the tools of both, and checks that its hash is
+//! preserved.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,7 +13,7 @@ use crate::cluster::{Cluster, WAIT_TIME_MAX, etcdctl};
 use crate::processes::Guard;
 use crate::run::{Step, output, signal, wait_for};
 
-/// A backup of kvraft becomes an etcd, whose data becomes a kvraft.
+/// Restores kvraft backups into etcd, then imports etcd's data into kvraft.
 pub(crate) fn there_and_back<'a>(go: &'a Go, kvraft: &'a Path) -> Step<'a> {
     Step::new("backups: from kvraft to etcd and back", || {
         let tools = Tools {
@@ -67,7 +68,7 @@ impl Tools {
         server.arg(format!("--listen-peer-urls=http://{peer}"));
         let changed = serve(&mut server, &client, |client| {
             ensure!(hash_of(client)? == hash, "etcd has another hash than kvraft had: {hash}");
-            // It goes on with the data, and kvraft takes that.
+            // etcd writes more data, which kvraft then imports.
             fill(client)?;
             hash_of(client)
         })?;
@@ -83,7 +84,7 @@ impl Tools {
     }
 }
 
-/// Runs a server, and stops it as a person does.
+/// Starts a server, runs `work`, and stops the server with SIGTERM.
 fn serve<T>(
     command: &mut Command,
     client: &str,
@@ -94,7 +95,7 @@ fn serve<T>(
         output(etcdctl(client).args(["endpoint", "health"]))
     })?;
     let done = work(client)?;
-    // An etcd that has stopped cleanly ends by that signal, too.
+    // Ignore the exit status: etcd exits by the signal even after a clean shutdown.
     signal(running.pid(), "TERM")?;
     running.wait_for_end(WAIT_TIME_MAX)?;
     Ok(done)
@@ -117,7 +118,7 @@ fn fill(endpoints: &str) -> Result<()> {
     Ok(())
 }
 
-/// `HashKV` of a server that has everything, in the words of `kvraft import`.
+/// Returns an up-to-date server's `HashKV`, formatted as `kvraft import` prints it.
 pub(super) fn hash_of(endpoint: &str) -> Result<String> {
     // This read waits until the server has applied what was acknowledged before.
     output(etcdctl(endpoint).args(["get", "last"]))?;

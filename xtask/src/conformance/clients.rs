@@ -1,5 +1,5 @@
-//! Clients of etcd in other languages, which people already use: tests of ours in that language call
-//! all that a client offers. etcd has to pass them as well as kvraft, or they would demand too much.
+//! Tests with popular etcd clients in other languages. Our tests in each language cover the
+//! client's whole API. They must also pass against etcd, which shows that they are not too strict.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,10 +12,10 @@ use crate::cluster::{Cluster, WAIT_TIME_MAX};
 use crate::processes::Guard;
 use crate::run::{Step, line, need, run, target_folder, wait_for};
 
-/// How long the tests of one client may take: a test that hangs ends itself earlier.
+/// Timeout for one client's test suite. A hanging test hits its own timeout first.
 const TIME_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// How clients get in.
+/// The authentication and transport security that clients need.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Access {
     Open,
@@ -23,10 +23,10 @@ pub(crate) enum Access {
     PasswordAndTls,
 }
 
-/// As most people begin, and as they should go on.
+/// The typical initial setup and the recommended one.
 pub(crate) const BOTH: &[Access] = &[Access::Open, Access::PasswordAndTls];
 
-/// `quick`: with open servers only.
+/// Tests the Python clients. With `quick`, uses only servers without authentication.
 pub(crate) fn python<'a>(root: &'a Path, servers: &'a [PathBuf], quick: bool) -> Step<'a> {
     Step::new("Python's clients: etcd3gw, etcd3, aetcd", move || {
         let tests = root.join("conformance/python");
@@ -51,7 +51,7 @@ pub(crate) fn python<'a>(root: &'a Path, servers: &'a [PathBuf], quick: bool) ->
         on_each(servers, &[Access::PasswordAndTls], |cluster| {
             ["etcd3gw", "etcd3"].iter().try_for_each(|client| test(client, cluster))
         })?;
-        // It knows no TLS.
+        // aetcd does not support TLS.
         on_each(servers, &[Access::Password], |cluster| test("aetcd", cluster))
     })
 }
@@ -59,7 +59,7 @@ pub(crate) fn python<'a>(root: &'a Path, servers: &'a [PathBuf], quick: bool) ->
 pub(crate) fn node<'a>(root: &'a Path, servers: &'a [PathBuf]) -> Step<'a> {
     Step::new("Node's client: etcd3", || {
         need("npm", "npm")?;
-        // Node looks for libraries beside the tests.
+        // Node resolves modules relative to the test files.
         let tests = target_folder(root)?.join("conformance/node");
         fs::create_dir_all(&tests)?;
         for file in fs::read_dir(root.join("conformance/node"))? {
@@ -92,7 +92,8 @@ pub(crate) fn java<'a>(root: &'a Path, servers: &'a [PathBuf]) -> Step<'a> {
     })
 }
 
-/// Installs what `conformance/NAME/requirements.txt` lists, and yields the folder of its programs.
+/// Installs `conformance/NAME/requirements.txt` into a virtual environment and returns its `bin`
+/// directory.
 pub(crate) fn install_python(root: &Path, name: &str, python: &str) -> Result<PathBuf> {
     need("python3", "python3-venv")?;
     let environment = target_folder(root)?.join("conformance").join(name);
@@ -105,7 +106,7 @@ pub(crate) fn install_python(root: &Path, name: &str, python: &str) -> Result<Pa
     Ok(programs)
 }
 
-/// Does the work with three servers of each kind, once for each way to get in.
+/// Runs `work` on a three-server cluster for each server binary and access mode.
 pub(crate) fn on_each(
     servers: &[PathBuf],
     ways: &[Access],
@@ -128,7 +129,7 @@ pub(crate) fn on_each(
     Ok(())
 }
 
-/// Waits until members can be added: etcd refuses that in its first seconds.
+/// Waits until members can be added, which etcd rejects in its first seconds.
 fn settle(cluster: &Cluster) -> Result<()> {
     let add = ["member", "add", "probe", "--learner", "--peer-urls=http://127.0.0.1:1"];
     let added = wait_for("servers that take another member", WAIT_TIME_MAX, || cluster.ask(&add))?;
@@ -136,7 +137,8 @@ fn settle(cluster: &Cluster) -> Result<()> {
     cluster.etcdctl(&["member", "remove", &format!("{id:x}")]).map(drop)
 }
 
-/// Runs tests to their end. They read etcdctl's variables to find the servers, and to be let in.
+/// Runs a test suite to completion. The tests read endpoints and credentials from etcdctl's
+/// environment variables.
 fn judge(command: &mut Command, cluster: &Cluster) -> Result<()> {
     println!("$ {}", line(command));
     command.env("ETCDCTL_ENDPOINTS", cluster.endpoints());

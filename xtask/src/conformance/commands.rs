@@ -1,4 +1,4 @@
-//! What `etcdctl` prints for keys, transactions and endpoints, and what it is refused.
+//! Checks the output and errors of `etcdctl` for keys, transactions and endpoints.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -15,7 +15,7 @@ pub(crate) fn conform(cluster: &mut Cluster) -> Result<()> {
     refusals(cluster)
 }
 
-/// Runs `etcdctl` and compares what it prints, blanks at the ends aside.
+/// Runs `etcdctl` and compares its output, ignoring leading and trailing whitespace.
 fn expect(cluster: &Cluster, arguments: &[&str], expected: &str) -> Result<()> {
     let printed = cluster.etcdctl(arguments)?;
     let command = arguments.join(" ");
@@ -83,7 +83,7 @@ fn endpoints(cluster: &Cluster) -> Result<()> {
     ensure!(leaders.iter().all(|leader| *leader == leaders[0]), "two leaders: {status}");
     ensure!(cluster.members()?.len() == 3, "there are three members");
     cluster.equal_hashes()?;
-    // Spelled as a URL, an endpoint is an authority that HTTP/2 does not allow.
+    // An endpoint written as a URL produces an `:authority` that is invalid in HTTP/2.
     let urls = format!("http://{}", cluster.endpoints().replace(',', ",http://"));
     for words in ["endpoint status", "endpoint health", "endpoint hashkv", "member list", "get a"] {
         output(etcdctl(&urls).args(words.split(' ')))?;

@@ -1,4 +1,4 @@
-//! What `etcdctl` prints for watches, leases, locks and elections, and what it is refused.
+//! Checks the output and errors of `etcdctl` for watches, leases, locks and elections.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -10,13 +10,13 @@ use crate::cluster::{Cluster, WAIT_TIME_MAX, etcdctl};
 use crate::processes::Guard;
 use crate::run::{expect_refusal, output, signal, wait_for};
 
-/// An `etcdctl`, and whom it asks.
+/// An `etcdctl` binary and its target cluster.
 struct Client<'a> {
     cluster: &'a Cluster,
     program: &'a Path,
 }
 
-/// An `etcdctl` that goes on until it is stopped.
+/// An `etcdctl` process that runs until it is stopped.
 struct Running {
     guard: Guard,
     printed: tempfile::NamedTempFile,
@@ -54,7 +54,7 @@ impl Client<'_> {
         expect_refusal(self.run(arguments), arguments, text)
     }
 
-    /// Starts a command that does not end by itself. It reads `input`, which does not end either.
+    /// Starts a long-running command and writes `input` to its stdin, which stays open.
     fn start(&self, arguments: &[&str], input: &str) -> Result<Running> {
         let printed = tempfile::NamedTempFile::new()?;
         let mut command = self.command(arguments);
@@ -64,7 +64,7 @@ impl Client<'_> {
         Ok(Running { guard, printed })
     }
 
-    /// Grants a lease, and gives its id.
+    /// Grants a lease and returns its id.
     fn grant(&self, seconds: u32) -> Result<String> {
         let printed = self.run(&["lease", "grant", &seconds.to_string()])?;
         let id = printed.split(' ').nth(1).unwrap_or_default().to_owned();
@@ -124,7 +124,7 @@ impl Client<'_> {
         self.refused(&["watch", "a", &since], text)
     }
 
-    /// Several watches, and a question for progress, on one stream.
+    /// Checks several watches and a progress request on one stream.
     fn interactive_watches(&self) -> Result<()> {
         let header = self.cluster.ask(&["put", "b", "1"])?;
         let revision = header["header"]["revision"].as_u64().context("header.revision")?;
@@ -133,7 +133,7 @@ impl Client<'_> {
         watches.prints("PUT\nb\n1\n")?;
         let input = watches.guard.child.stdin.as_mut().context("its input is a pipe")?;
         input.write_all(b"progress\n")?;
-        // Both watches are told.
+        // Both watches receive the notification.
         let progress = format!("progress notify: {revision}\n");
         watches.prints(&format!("PUT\nb\n1\n{progress}{progress}"))
     }
@@ -192,8 +192,8 @@ impl Running {
         })
     }
 
-    /// Stops the command, and waits until it has cleaned up. Not as Ctrl-C does: that signal is ignored
-    /// by whatever a shell has started in the background.
+    /// Stops the command with SIGTERM and waits until it has cleaned up. Avoids SIGINT, which a
+    /// shell's background processes ignore.
     fn stop(&mut self) -> Result<()> {
         signal(self.guard.pid(), "TERM")?;
         self.guard.wait_for_end(WAIT_TIME_MAX).map(drop)

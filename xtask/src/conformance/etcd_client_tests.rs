@@ -1,8 +1,8 @@
-//! The integration tests of etcd's Go client, with programs in the place of the servers that they
-//! expect in their own process.
+//! Runs the integration tests of etcd's Go client against server processes instead of in-process
+//! servers.
 //!
-//! Everything else of their code is as it was: `conformance/etcd` replaces the files that start
-//! servers. What is left out is in `conformance/etcd-client-tests.txt`.
+//! `conformance/etcd` replaces the files that start servers; the rest of the test code is
+//! unchanged. Exclusions are listed in `conformance/etcd-client-tests.txt`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -26,7 +26,7 @@ const PACKAGES: [&str; 10] = [
     "./integration/proxy/grpcproxy",
 ];
 
-/// Where their servers are started, and by which files.
+/// The package that starts the servers, and its files that are replaced.
 const FRAMEWORK: &str = "framework/integration";
 const REPLACED: [&str; 5] =
     ["bridge.go", "cluster.go", "cluster_direct.go", "cluster_proxy.go", "integration.go"];
@@ -57,7 +57,7 @@ pub(crate) fn step<'a>(root: &'a Path, go: &'a Go, servers: &'a [PathBuf]) -> St
     })
 }
 
-/// Whether a name in the list is that of a file, and not of a test.
+/// Whether a list entry names a file rather than a test.
 fn is_file(name: &str) -> bool {
     name.ends_with(".go")
 }

@@ -1,7 +1,7 @@
-//! etcd's robustness tests: clients write, read, watch and compact while servers are killed, cut off
-//! and replaced, and etcd's own model judges what they saw.
+//! Runs etcd's robustness tests: clients write, read, watch and compact while servers are killed,
+//! partitioned and replaced, and etcd's model validates the history.
 //!
-//! Each run chooses its failures at random.
+//! Each run chooses its faults at random.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,11 +16,12 @@ use crate::run::{Step, need};
 
 const PACKAGE: &str = "./robustness";
 
-/// What of their code is changed: file, text, and what stands there instead.
+/// Patches to the test code: file, old text, new text.
 const CHANGES: [(&str, &str, &str); 2] = [
-    // They cannot read kvraft's log: what was committed is reconstructed from what clients saw.
+    // The tests cannot read kvraft's log, so reconstruct the committed requests from client
+    // reports.
     ("main_test.go", "report.PersistedRequestsCluster(lg, c)", "changesTold(clientReports)"),
-    // Failures within etcd's own code.
+    // Disable the failpoints inside etcd's own code.
     ("scenarios/scenarios.go", "WithGoFailEnabled(true)", "WithGoFailEnabled(false)"),
 ];
 
@@ -39,7 +40,7 @@ pub(crate) fn step<'a>(root: &'a Path, go: &'a Go, servers: &'a [PathBuf]) -> St
             let folder = tempfile::tempdir()?;
             let mut command = in_own_network(&unshare, &tests.program);
             command.args(["-test.v", "-test.run=^TestRobustnessExploratory$", "-test.count=3"]);
-            // What clients saw is kept there when a test fails.
+            // A failed test saves its client reports in `RESULTS_DIR`.
             command.env("TMPDIR", folder.path()).env("RESULTS_DIR", log.with_extension("d"));
             programs.prepare(server, &tests, folder.path(), &mut command)?;
             score(&mut command, log)

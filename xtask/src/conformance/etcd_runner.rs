@@ -1,6 +1,6 @@
-//! Runs etcd's own tests, each in a process and a network of its own.
+//! Runs etcd's tests, each in its own process and network namespace.
 //!
-//! Most of the time they wait, so several run side by side. They could not share a network, since
+//! The tests mostly wait, so several run concurrently. They need separate namespaces because they
 //! all use the same ports.
 
 use std::fs::{self, File};
@@ -16,20 +16,20 @@ use super::go::{Go, Score, Tests};
 use crate::processes::Guard;
 use crate::run::{need, output};
 
-/// How long a test may take. Each has limits of its own, but a few wait for ever.
+/// Timeout per test. Tests have their own timeouts, but a few can wait forever.
 const TIME_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// Tests at a time for each processor.
+/// Concurrent tests per CPU.
 const TESTS_PER_PROCESSOR: usize = 2;
 
-/// Processes in a network of their own, which end with the first of them.
+/// Arguments for new network and PID namespaces, whose processes all exit with the first one.
 const UNSHARE_ARGS: [&str; 5] = ["--net", "--pid", "--fork", "--kill-child", "--mount-proc"];
 
-/// Tells a test which server to use: a program, the test's suite, a folder that the test can have,
-/// and the command that will run it.
+/// Configures a test to use a server. Takes the server binary, the test's suite, a scratch
+/// directory, and the command that will run the test.
 type Prepare<'a> = dyn Fn(&Path, &Tests, &Path, &mut Command) -> Result<()> + Sync + 'a;
 
-/// Runs tests with each server, and fails when one has failed with the last, kvraft.
+/// Runs the tests against each server. Only failures with the last one, kvraft, are errors.
 pub(super) fn run_suites(
     go: &Go,
     name: &str,
@@ -50,14 +50,14 @@ pub(super) fn run_suites(
     Ok(())
 }
 
-/// A test, and the pattern for `-test.skip` of its parts that are left out.
+/// A test, and the `-test.skip` pattern for its excluded subtests.
 pub(super) struct Test<'a> {
     suite: &'a Tests,
     name: String,
     skipped: String,
 }
 
-/// All tests but those that the list names. A name that no test has is a mistake.
+/// Returns all tests except those in `left_out`. An unknown name is an error.
 pub(super) fn select_tests<'a, 'b>(
     suites: &'a [Tests],
     left_out: impl Iterator<Item = &'b str>,
@@ -70,7 +70,7 @@ pub(super) fn select_tests<'a, 'b>(
         for name in told.lines().filter(is_test) {
             let is_of_it = |line: &mut &str| line.split('/').next() == Some(name);
             let mut found: Vec<_> = left_out.extract_if(.., is_of_it).collect();
-            // Go looks no further when a longer pattern could still fit.
+            // Shortest first: Go stops at a longer pattern that could still match.
             found.sort_by_key(|line| line.matches('/').count());
             if found.contains(&name) {
                 whole_count += 1;
@@ -85,13 +85,13 @@ pub(super) fn select_tests<'a, 'b>(
     Ok(chosen)
 }
 
-/// Tests are indented, and reasons are not.
+/// Returns the names in an exclusion list. Names are indented, and reasons are not.
 pub(super) fn names(list: &str) -> impl Iterator<Item = &str> {
     list.lines().filter(|line| line.starts_with(' ')).map(str::trim)
 }
 
-/// The arguments of `unshare`. Without root, `--map-root-user` gives the right to set up the
-/// network.
+/// Returns the arguments for `unshare`. Without root, `--map-root-user` grants permission to set up
+/// the network.
 pub(super) fn unshare_args() -> Result<Vec<&'static str>> {
     for first in [None, Some("--map-root-user")] {
         let words: Vec<_> = first.into_iter().chain(UNSHARE_ARGS).collect();
@@ -105,7 +105,7 @@ pub(super) fn unshare_args() -> Result<Vec<&'static str>> {
     )
 }
 
-/// A program in a network of its own.
+/// Builds a command that runs `program` in its own network namespace.
 pub(super) fn in_own_network(unshare: &[&str], program: &Path) -> Command {
     let mut command = Command::new("unshare");
     command.args(unshare).args(["sh", "-c", "ip link set lo up && exec \"$@\"", "sh"]);
@@ -113,7 +113,7 @@ pub(super) fn in_own_network(unshare: &[&str], program: &Path) -> Command {
     command
 }
 
-/// Where tests find a server and leave their logs.
+/// The server binary and log directory for a test run.
 struct Runner<'a> {
     unshare: &'a [&'static str],
     server: &'a Path,
@@ -122,8 +122,8 @@ struct Runner<'a> {
 }
 
 impl Runner<'_> {
-    /// Runs all side by side, and those that failed once more, alone: on a busy machine, their own
-    /// limits can be too short. Gives the number of those that failed twice.
+    /// Runs all tests concurrently, then retries each failure alone, because the tests' timeouts
+    /// can be too short on a busy machine. Returns the number that failed twice.
     fn run_all(&self, tests: &[Test<'_>]) -> Result<usize> {
         let (queue, failed) = (Mutex::new(tests.iter()), Mutex::new(Vec::new()));
         let next = || queue.lock().ok()?.next();
@@ -180,7 +180,7 @@ impl Runner<'_> {
 mod tests {
     use super::names;
 
-    /// Each test that is left out stands below a reason.
+    /// Every excluded test is listed under a reason.
     #[test]
     fn the_lists_give_reasons() {
         for list in [

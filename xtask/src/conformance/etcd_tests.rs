@@ -1,7 +1,7 @@
-//! etcd's own end-to-end tests, with kvraft in the place of etcd.
+//! Runs etcd's end-to-end tests with kvraft in place of etcd.
 //!
-//! They start servers by etcd's name and flags, and look at them through `etcdctl` and `curl`. What
-//! is left out is in `conformance/etcd-tests.txt`.
+//! The tests start servers with etcd's binary name and flags, and query them with `etcdctl` and
+//! `curl`. Exclusions are listed in `conformance/etcd-tests.txt`.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -30,7 +30,7 @@ pub(crate) fn step<'a>(root: &'a Path, go: &'a Go, servers: &'a [PathBuf]) -> St
     })
 }
 
-/// etcd's tools, which tests find beside the server.
+/// etcd's tools, which the tests expect next to the server binary.
 pub(super) struct Programs([PathBuf; 2]);
 
 impl Programs {
@@ -39,7 +39,7 @@ impl Programs {
         Ok(Self([tool("etcdctl")?, tool("etcdutl")?]))
     }
 
-    /// Puts them and the server into a folder of a test, and tells the test of it.
+    /// Links the tools and the server into the test's directory and passes it as `-bin-dir`.
     pub(super) fn prepare(
         &self,
         server: &Path,
@@ -47,7 +47,7 @@ impl Programs {
         folder: &Path,
         command: &mut Command,
     ) -> Result<()> {
-        // Some leave files where they run, and all look for certificates beside that.
+        // Some tests write to their working directory, and all expect certificates next to it.
         let [programs, here] = ["programs", "here"].map(|name| folder.join(name));
         fs::create_dir(&programs)?;
         fs::create_dir(&here)?;

@@ -1,5 +1,5 @@
-//! A running etcd is replaced under load: nothing that it has acknowledged is lost, and its clients write
-//! on at the same addresses.
+//! Replaces a running etcd under load. No acknowledged write may be lost, and clients keep writing
+//! to the same addresses.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -16,10 +16,10 @@ use crate::load::{Load, Writer, all_there, longest_pause};
 use crate::processes::Guard;
 use crate::run::{Step, output, wait_for};
 
-/// Keys that are deleted at once: more than a transaction may have operations.
+/// The number of keys deleted at once. Exceeds the operation limit of a transaction.
 const DELETED_COUNT: usize = 300;
 
-/// `kvraft follow`, from a snapshot to the change-over.
+/// Tests `kvraft follow` from snapshot to cutover.
 pub(crate) fn replaced<'a>(go: &'a Go, kvraft: &'a Path) -> Step<'a> {
     Step::new("kvraft follow: a running etcd is replaced", || {
         let etcd = go.etcd()?;
@@ -51,7 +51,7 @@ fn replace(kvraft: &Path, folder: &Path, etcd: &mut Cluster, load: &Load) -> Res
     etcd.etcdctl(&["compact", &revision(&new)?.to_string()])?;
     follow.running.stop("INT", WAIT_TIME_MAX)?;
 
-    // The next one goes on where it was.
+    // A new `kvraft follow` resumes where the previous one stopped.
     let mut follow = Follow::start(kvraft, folder, etcd, &new, &["--finish"])?;
     follow.wait("Stop etcd now")?;
     wait_for("equal hashes", WAIT_TIME_MAX, || {
@@ -70,7 +70,8 @@ fn replace(kvraft: &Path, folder: &Path, etcd: &mut Cluster, load: &Load) -> Res
     Ok(new)
 }
 
-/// What a load of puts lacks: transactions, a large deletion, and leases of which one ends soon.
+/// Adds what the put load does not cover: transactions, a large deletion, and leases, one of which
+/// expires soon.
 fn change(etcd: &Cluster) -> Result<()> {
     for first in (0..DELETED_COUNT).step_by(100) {
         let puts: String = (first..first + 100).map(|n| format!("put many/{n} value\n")).collect();

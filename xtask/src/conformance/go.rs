@@ -1,4 +1,4 @@
-//! Test programs in Go: compiled once, run against any server, and counted.
+//! Compiles Go test binaries once, runs them against any server, and counts the results.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -11,41 +11,41 @@ use serde_json::Value;
 use crate::processes::Guard;
 use crate::run::{line, output, run, target_folder, wait_for};
 
-/// How long the test programs may take: a test that hangs ends itself much earlier.
+/// Timeout for a test binary. A hanging test hits its own timeout much earlier.
 const TIME_MAX: Duration = Duration::from_secs(45 * 60);
 
-/// What a test says when it wants servers to be killed.
+/// The text that a test prints when it is ready for servers to be killed.
 const IS_UNDER_LOAD: &str = "under load";
 
-/// Lines before a failure that say what was wrong.
+/// The number of output lines kept to explain a failure.
 const REASON_LINE_COUNT: usize = 12;
 
-/// The Go module in `conformance`, and where its programs and their logs are put.
+/// The Go module in `conformance`, and the directory for its binaries and logs.
 pub(crate) struct Go {
     module: PathBuf,
     programs: PathBuf,
-    /// Another `go.mod` than the module's own.
+    /// An alternative `go.mod`.
     requirements: Option<PathBuf>,
 }
 
 /// A compiled test program.
 pub(crate) struct Tests {
     pub(crate) program: PathBuf,
-    /// Where its tests expect to be run.
+    /// The working directory that the tests expect.
     pub(crate) folder: PathBuf,
 }
 
-/// What a server achieves.
+/// Test results for one server.
 #[derive(Default)]
 pub(crate) struct Score {
     pub(crate) passed: usize,
     pub(crate) skipped: usize,
-    /// Each with what was printed before it.
+    /// The failures, each with the output that preceded it.
     pub(crate) failed: Vec<String>,
 }
 
 impl Go {
-    /// Fails when Go is missing, and says how to install it.
+    /// Checks that Go is installed, and otherwise fails with installation instructions.
     pub(crate) fn find(root: &Path) -> Result<Self> {
         let version = output(Command::new("go").arg("version"));
         version.context("these checks need Go 1.26 or newer on PATH: see https://go.dev/dl")?;
@@ -54,8 +54,8 @@ impl Go {
         Ok(Self { module: root.join("conformance"), programs, requirements: None })
     }
 
-    /// This module with one file of another one replaced by ours. Why a copy of that module: Go
-    /// does not replace files that it has downloaded.
+    /// Returns this module with one file of a dependency replaced by ours. Copies the dependency,
+    /// because Go does not replace downloaded files.
     pub(crate) fn with_replaced(&self, module: &str, file: &str, ours: &str) -> Result<Self> {
         let copy = self.copy(&self.downloaded(module)?, &module.replace('/', "-"))?;
         fs::copy(self.module.join(ours), copy.join(file)).with_context(|| file.to_owned())?;
@@ -68,9 +68,9 @@ impl Go {
         Ok(Self { module, programs, requirements: Some(requirements) })
     }
 
-    /// Works in a copy of etcd's module `name`, in the release of our `go.mod`, after `change` has
-    /// edited it. Its own `go.mod` replaces modules by folders of etcd's repository. Those lines are
-    /// removed, and `packages` can then be compiled.
+    /// Copies etcd's module `name`, at the release in our `go.mod`, and lets `change` edit it.
+    /// Drops its `replace` directives, which point into etcd's repository, so that `packages`
+    /// compile.
     pub(crate) fn with_etcd_module(
         &self,
         name: &str,
@@ -93,20 +93,20 @@ impl Go {
         }
         output(edit.arg(&requirements))?;
         let go = Self { module: copy, programs: self.programs.clone(), requirements: None };
-        // Adds the checksums of what was replaced.
+        // Adds the checksums of the previously replaced modules.
         let mut list = go.command("list");
         output(list.args(["-mod=mod", "-deps", "-test", "-tags=e2e"]).args(packages))?;
         Ok(go)
     }
 
-    /// Where Go keeps a module, which it downloads if need be.
+    /// Returns a module's directory in the module cache, downloading it if necessary.
     fn downloaded(&self, module: &str) -> Result<String> {
         let told = output(self.command("mod").args(["download", "-json", module]))?;
         let told: Value = serde_json::from_str(&told)?;
         Ok(told["Dir"].as_str().context("Go does not say where the module is")?.to_owned())
     }
 
-    /// Copies a folder of Go's into one of ours, where it can be changed.
+    /// Makes a writable copy of a directory in the module cache.
     fn copy(&self, theirs: &str, name: &str) -> Result<PathBuf> {
         let copy = self.programs.join(name);
         // An earlier run may have left a copy with other changes.
@@ -119,7 +119,7 @@ impl Go {
         Ok(copy)
     }
 
-    /// `go NAME`, which reads the requirements.
+    /// Builds `go NAME`, using the alternative `go.mod` if there is one.
     fn command(&self, name: &str) -> Command {
         let mut command = Command::new("go");
         command.current_dir(&self.module).arg(name);
@@ -129,8 +129,8 @@ impl Go {
         command
     }
 
-    /// Fails when our code is not as `gofmt` and `go vet` want it. What needs Kubernetes is not
-    /// vetted: that would compile it.
+    /// Checks our code with `gofmt` and `go vet`. Does not vet the packages that depend on
+    /// Kubernetes, to avoid compiling it.
     pub(crate) fn check(&self) -> Result<()> {
         let unformatted = output(Command::new("gofmt").arg("-l").arg(&self.module))?;
         ensure!(unformatted.is_empty(), "gofmt would change\n{unformatted}");
@@ -144,7 +144,7 @@ impl Go {
         Ok(program)
     }
 
-    /// Builds etcd, in the release that `go.mod` names.
+    /// Builds the etcd release pinned in `go.mod`.
     pub(crate) fn etcd(&self) -> Result<PathBuf> {
         self.tool("etcd", "go.etcd.io/etcd/server/v3")
     }
@@ -154,7 +154,7 @@ impl Go {
         self.tests_with(package, &[])
     }
 
-    /// Builds the tests of a package with more flags for the compiler.
+    /// Compiles the tests of a package with extra compiler flags.
     pub(crate) fn tests_with(&self, package: &str, flags: &[&str]) -> Result<Tests> {
         let name = package.rsplit('/').next().unwrap_or(package);
         let program = self.programs.join(format!("{name}.test"));
@@ -163,7 +163,7 @@ impl Go {
         Ok(Tests { program, folder: folder.trim().into() })
     }
 
-    /// Where to keep what a test program prints.
+    /// Returns the path of a test binary's log.
     pub(crate) fn log(&self, name: &str) -> PathBuf {
         self.programs.join(format!("{name}.log"))
     }
@@ -178,12 +178,12 @@ impl Tests {
     }
 }
 
-/// Runs tests from beginning to end. All that they print goes to `log`.
+/// Runs tests to completion and writes all their output to `log`.
 pub(crate) fn score(command: &mut Command, log: &Path) -> Result<Score> {
     score_while(command, log, || Ok(()))
 }
 
-/// Runs a test under load. Its load begins before `work` does, and ends afterwards.
+/// Runs a test whose load starts before `work` and ends after it.
 pub(crate) fn score_under_load(
     command: &mut Command,
     log: &Path,
@@ -193,7 +193,7 @@ pub(crate) fn score_under_load(
         wait_for("a test under load", TIME_MAX / 10, || {
             let text = fs::read(log)?;
             let text = String::from_utf8_lossy(&text);
-            // It may have failed before.
+            // The test may have failed before starting its load.
             let is_under_load = text.contains(IS_UNDER_LOAD) || text.contains("\nFAIL");
             ensure!(is_under_load, "there is no load yet");
             Ok(())
@@ -202,7 +202,7 @@ pub(crate) fn score_under_load(
     })
 }
 
-/// Standard input stays open while `work` is done.
+/// Runs tests, keeping their stdin open until `work` returns.
 fn score_while(
     command: &mut Command,
     log: &Path,
@@ -226,7 +226,7 @@ fn score_while(
 }
 
 impl Score {
-    /// Counts the tests of a program's output; tests within tests belong to the outer one.
+    /// Counts the results in a test binary's output. Subtests count as part of their parent.
     pub(crate) fn read(text: &str) -> Self {
         let mut score = Self::default();
         let mut since_last = Vec::new();

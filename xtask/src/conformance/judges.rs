@@ -1,5 +1,5 @@
-//! Programs that others wrote for etcd judge kvraft, and etcd itself if wanted: its official Go
-//! client, and Kubernetes.
+//! Tests kvraft, and optionally etcd, with third-party software written for etcd: the official Go
+//! client and Kubernetes.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,19 +11,19 @@ use super::on_cluster;
 use crate::cluster::Cluster;
 use crate::run::Step;
 
-/// How many leaders are killed under load, one after the other.
+/// The number of successive leaders killed under load.
 const KILL_COUNT: usize = 4;
 
-/// How long clients may work between two kills.
+/// The pause between two kills.
 const CALM: Duration = Duration::from_secs(1);
 
-/// The official Go client makes every call, and works on while leaders are killed.
+/// Tests every call of the official Go client, and that it keeps working while leaders are killed.
 pub(crate) fn client<'a>(go: &'a Go, servers: &'a [PathBuf]) -> Step<'a> {
     Step::new("etcd's Go client: every call, and leaders killed under load", || {
         let tests = go.tests("./client")?;
         judge(go, "client", servers, |server, log| {
             on_cluster(server, 0, &[], |cluster| {
-                // One server: another may not know yet what was just written.
+                // Use one server, because another may not have applied the latest write yet.
                 let endpoint = format!("-endpoints={}", cluster.servers[0].client);
                 score(&mut tests.command(&["-test.skip=UnderLoad", &endpoint]), log)
             })
@@ -43,10 +43,10 @@ pub(crate) fn certificates<'a>(go: &'a Go, binary: &'a Path) -> Step<'a> {
     })
 }
 
-/// Kubernetes' tests of what it keeps in etcd, and of its cache in front of it.
+/// Runs Kubernetes' tests of its etcd storage layer, or of the cache in front of it.
 pub(crate) fn storage<'a>(go: &'a Go, servers: &'a [PathBuf], package: &'a str) -> Step<'a> {
     Step::new(format!("Kubernetes' storage tests: {package}"), move || {
-        // Their tests start servers by this file.
+        // This file starts the servers for Kubernetes' tests.
         let file = "pkg/storage/etcd3/testserver/test_server.go";
         let go = go.with_replaced("k8s.io/apiserver", file, "kubernetes/testserver/server.go")?;
         let tests = go.tests(&format!("k8s.io/apiserver/pkg/storage/{package}"))?;
@@ -56,7 +56,7 @@ pub(crate) fn storage<'a>(go: &'a Go, servers: &'a [PathBuf], package: &'a str) 
     })
 }
 
-/// A whole API server of Kubernetes, whose resources come and go while leaders are killed.
+/// Runs a full Kubernetes API server, creating and deleting resources while leaders are killed.
 pub(crate) fn api_server<'a>(go: &'a Go, servers: &'a [PathBuf]) -> Step<'a> {
     Step::new("Kubernetes' API server: leaders killed under load", || {
         let tests = go.tests("./kubernetes")?;
@@ -64,7 +64,7 @@ pub(crate) fn api_server<'a>(go: &'a Go, servers: &'a [PathBuf]) -> Step<'a> {
     })
 }
 
-/// Kubernetes knows every field of `packaging/kubernetes.yml`.
+/// Checks that Kubernetes recognizes every field of `packaging/kubernetes.yml`.
 pub(crate) fn manifest(go: &Go) -> Step<'_> {
     Step::new("the manifest for Kubernetes", || {
         let score = score(&mut go.tests("./manifest")?.command(&[]), &go.log("manifest"))?;
@@ -73,7 +73,7 @@ pub(crate) fn manifest(go: &Go) -> Step<'_> {
     })
 }
 
-/// Runs a suite with each server, and fails when the last, kvraft, has failed.
+/// Runs a suite against each server. Only failures with the last one, kvraft, are errors.
 pub(super) fn judge(
     go: &Go,
     suite: &str,
@@ -98,7 +98,7 @@ fn under_load(tests: &Tests, server: &Path, log: &Path) -> Result<Score> {
     })
 }
 
-/// Kills the leader, and has it back.
+/// Kills the leader and restarts it.
 fn kill(cluster: &mut Cluster) -> Result<()> {
     let leader = cluster.leader()?;
     cluster.kill(leader);

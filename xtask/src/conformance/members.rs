@@ -1,4 +1,4 @@
-//! Changes of members and of the leader: what `etcdctl` prints for each, and what it is refused.
+//! Checks the output and errors of `etcdctl` for membership changes and leadership transfers.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use crate::cluster::{Cluster, WAIT_TIME_MAX, etcdctl};
 use crate::run::{expect_refusal, output, wait_for};
 
-/// A fourth server that comes and goes.
+/// Index of the fourth server, which is added and removed.
 const NEW: usize = 3;
 
 /// A cluster, and the `etcdctl` that changes it.
@@ -16,7 +16,7 @@ struct Members<'a> {
     program: &'a Path,
 }
 
-/// Runs them all with this `etcdctl`.
+/// Runs all checks with this `etcdctl`.
 pub(crate) fn conform(cluster: &mut Cluster, program: &Path) -> Result<()> {
     let mut members = Members { cluster, program };
     let id = members.added()?;
@@ -48,7 +48,7 @@ impl Members<'_> {
         expect_refusal(self.run(arguments), arguments, text)
     }
 
-    /// Adds the fourth as a learner, and gives its id.
+    /// Adds the fourth server as a learner and returns its id.
     fn added(&self) -> Result<String> {
         let new = &self.cluster.servers[NEW];
         let url = format!("--peer-urls=http://{}", new.peer);
@@ -56,7 +56,7 @@ impl Members<'_> {
         let printed = self.run(&add)?;
         let first = printed.lines().next().unwrap_or_default();
         let id = first.split_whitespace().nth(1).unwrap_or_default().to_owned();
-        // Only newer releases of etcdctl say that it is a learner.
+        // Only newer etcdctl releases print "as learner".
         let is_added = first.replace(" as learner", "").contains("added to cluster");
         ensure!(is_added && !id.is_empty(), "member add: {printed:?}");
         let environment = format!("ETCD_NAME=\"{}\"", new.name);
@@ -71,7 +71,7 @@ impl Members<'_> {
 
     fn promoted(&self, id: &str) -> Result<()> {
         let promote = ["member", "promote", id];
-        // It has the log a moment after it has said its name.
+        // Retry: the learner catches up shortly after it has published its name.
         let promoted = format!("{id} promoted in cluster");
         wait_for("a promotion", WAIT_TIME_MAX, || self.expect(&promote, &promoted))?;
         self.refused(&promote, "etcdserver: can only promote a learner member")
@@ -86,7 +86,7 @@ impl Members<'_> {
         self.refused(&nobody, "etcdserver: member not found")
     }
 
-    /// Leadership goes to the fourth and back.
+    /// Transfers leadership to the fourth server and back.
     fn moved(&mut self) -> Result<()> {
         self.cluster.known.push(NEW);
         let first = self.cluster.leader()?;

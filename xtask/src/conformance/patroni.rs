@@ -1,7 +1,8 @@
-//! Patroni, which keeps PostgreSQL available: whoever holds a lease in the store is the primary.
+//! Tests Patroni, a PostgreSQL failover manager whose primary is the holder of a lease in the
+//! store.
 //!
-//! Its primary is killed together with the store's leader. Replication is synchronous, so what a
-//! client was told to be written must be there afterwards.
+//! The primary is killed together with the store's leader. Replication is synchronous, so every
+//! acknowledged row must survive.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -24,22 +25,23 @@ use crate::run::{Step, need, output, signal, wait_for};
 
 const NODE_COUNT: u16 = 3;
 
-/// The lease of a primary, in seconds. Patroni takes no shorter one.
+/// The primary's lease TTL in seconds, which is Patroni's minimum.
 const LEASE_SECONDS: u16 = 20;
 
-/// How long nodes may take to start, to elect, or to follow: slow machines have to copy a database.
+/// Timeout for nodes to start, elect or replicate. It allows for copying a database on a slow
+/// machine.
 const WAIT_TIME_MAX: Duration = Duration::from_secs(180);
 
-/// Where Debian puts each version of PostgreSQL.
+/// Debian's installation directory for PostgreSQL versions.
 const POSTGRES: &str = "/usr/lib/postgresql";
 
-/// A node of PostgreSQL with its Patroni.
+/// A PostgreSQL node and its Patroni process.
 struct Node {
     name: String,
     folder: PathBuf,
-    /// Whose processes these are, if not ours: PostgreSQL refuses to run as root.
+    /// The uid and gid to run as, if not ours: PostgreSQL refuses to run as root.
     owner: Option<(u32, u32)>,
-    /// Patroni.
+    /// The Patroni executable.
     program: PathBuf,
     running: Option<Guard>,
 }
@@ -54,13 +56,13 @@ struct Writes {
 pub(crate) fn step<'a>(root: &'a Path, servers: &'a [PathBuf]) -> Step<'a> {
     Step::new("Patroni: the primary and the store's leader are killed", || {
         need("psql", "postgresql-client")?;
-        // Debian's Python: other users can run it wherever this one has its own.
+        // Use Debian's Python, which other users can run regardless of where this user's Python is.
         let patroni = install_python(root, "patroni", "/usr/bin/python3")?.join("patroni");
         on_each(servers, BOTH, |cluster| conform(cluster, &patroni))
     })
 }
 
-/// Elects, loses its primary and the store's leader, and elects again, while a client writes.
+/// Elects a primary, kills it and the store's leader, and checks failover while a client writes.
 fn conform(cluster: &mut Cluster, patroni: &Path) -> Result<()> {
     let folder = tempfile::tempdir()?;
     let port = free_ports(2 * NODE_COUNT)?;
@@ -157,11 +159,11 @@ fn start(cluster: &Cluster, patroni: &Path, folder: &Path, port: u16) -> Result<
     (0..NODE_COUNT).map(node).collect()
 }
 
-/// Where the store is, and how it is entered.
+/// Returns Patroni's settings for the store's endpoints, TLS and credentials.
 fn store(cluster: &Cluster, folder: &Path) -> Result<Value> {
     let mut store = json!({ "hosts": cluster.endpoints() });
     if let Some(files) = &cluster.certificate {
-        // The owner of these processes may not read the cluster's folder.
+        // Copy the CA, because the nodes' user may not read the cluster's directory.
         let authority = folder.join("ca.crt");
         fs::copy(&files.authority, &authority)?;
         store["protocol"] = "https".into();
@@ -173,7 +175,7 @@ fn store(cluster: &Cluster, folder: &Path) -> Result<Value> {
     Ok(store)
 }
 
-/// JSON is YAML, too.
+/// Returns Patroni's configuration as JSON, which is valid YAML.
 fn configuration(name: &str, folder: &Path, port: u16, programs: &Path, store: &Value) -> String {
     let (postgres, patroni) = (format!("127.0.0.1:{port}"), format!("127.0.0.1:{}", port + 1));
     json!({
@@ -213,7 +215,7 @@ fn configuration(name: &str, folder: &Path, port: u16, programs: &Path, store: &
     .to_string()
 }
 
-/// Runs SQL on whatever node is the primary.
+/// Runs SQL on the current primary.
 fn sql(port: u16, text: &str) -> Result<String> {
     let ports: Vec<_> = (0..NODE_COUNT).map(|number| (port + 2 * number).to_string()).collect();
     let mut command = Command::new("psql");
@@ -223,7 +225,7 @@ fn sql(port: u16, text: &str) -> Result<String> {
     output(command.args(["--username", "postgres", "--dbname", "postgres", "--command", text]))
 }
 
-/// Fails unless the primary has all others as followers, one of them a synchronous one.
+/// Fails unless all other nodes replicate from the primary, one of them synchronously.
 fn followed(sql: &impl Fn(&str) -> Result<String>) -> Result<()> {
     let states = sql("select sync_state from pg_stat_replication where state = 'streaming'")?;
     let is_followed = states.lines().count() == usize::from(NODE_COUNT) - 1;
@@ -231,7 +233,7 @@ fn followed(sql: &impl Fn(&str) -> Result<String>) -> Result<()> {
     Ok(())
 }
 
-/// Fails until the store says who may follow the primary: nobody else is ever promoted.
+/// Fails until the store records a synchronous standby. Patroni promotes no other node.
 fn has_successor(cluster: &Cluster) -> Result<()> {
     let key = "/service/conformance/sync";
     let text = cluster.etcdctl(&["get", "--print-value-only", key])?;
@@ -240,7 +242,7 @@ fn has_successor(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Who holds the lease.
+/// Returns the name of the lease holder.
 fn primary(cluster: &Cluster) -> Result<String> {
     let key = "/service/conformance/leader";
     let name = cluster.etcdctl(&["get", "--print-value-only", key])?;
@@ -248,7 +250,7 @@ fn primary(cluster: &Cluster) -> Result<String> {
     Ok(name.trim().to_owned())
 }
 
-/// What each Patroni said last.
+/// Returns the tail of each Patroni log.
 fn logs(nodes: &[Node]) -> String {
     let end = |node: &Node| format!("{}:\n{}", node.name, end_of(&node.folder.join("patroni.log")));
     nodes.iter().map(end).collect::<Vec<_>>().join("\n")
@@ -270,18 +272,18 @@ impl Node {
         Ok(())
     }
 
-    /// Kills Patroni first, which would start PostgreSQL again.
+    /// Kills Patroni, then PostgreSQL. In the other order, Patroni would restart PostgreSQL.
     fn kill(&mut self) {
         self.running = None;
         let data = self.folder.join("data");
         let file = fs::read_to_string(data.join("postmaster.pid")).unwrap_or_default();
         let pid = file.lines().next().and_then(|line| line.parse().ok());
-        // The number may be of a process that has ended, and belong to another one by now.
+        // The pid may be stale and reused by another process.
         let is_ours = |pid: &u32| {
             fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|folder| folder == data)
         };
         if let Some(pid) = pid.filter(is_ours) {
-            // It may end by itself meanwhile.
+            // The process may have exited in the meantime.
             drop(signal(pid, "KILL"));
         }
     }
@@ -294,7 +296,7 @@ impl Drop for Node {
 }
 
 impl Writes {
-    /// Inserts one row after the other. What fails may be there or not.
+    /// Inserts rows sequentially. A failed insert may or may not have taken effect.
     fn run(&self, sql: &impl Fn(&str) -> Result<String>) {
         for number in 0.. {
             if self.stop.load(Ordering::Relaxed) {
@@ -306,10 +308,10 @@ impl Writes {
         }
     }
 
-    /// Waits for some rows that are inserted from now on. Yields when the first was acknowledged.
+    /// Waits for several new rows and returns the time at which the first was acknowledged.
     fn wait_for_more(&self) -> Result<Instant> {
         let count = || self.done.lock().expect("nobody panics").len();
-        // One may have been under way.
+        // Skip one insert, which may already have been in flight.
         let first = count() + 1;
         wait_for("acknowledged rows", WAIT_TIME_MAX, || {
             ensure!(first + 20 < count(), "{} rows are acknowledged", count());

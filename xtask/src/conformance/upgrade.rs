@@ -1,4 +1,4 @@
-//! A rolling upgrade from an older build under load, and the way back.
+//! Tests a rolling upgrade from an older build under load, and the rollback.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,7 +10,7 @@ use crate::cluster::Cluster;
 use crate::load::{Load, Writer, check};
 use crate::run::{Step, cargo, run, target_folder};
 
-/// The oldest build whose data and peers every later one must understand.
+/// The oldest build whose data and peer protocol all later builds must support.
 const OLDEST_COMMIT: &str = "47c66c8ac7ee635c849ddb8995730cd08fdc1ef9";
 
 /// Upgrades from `older`, or else from a build of the oldest supported commit.
@@ -39,8 +39,8 @@ fn build_oldest(root: &Path) -> Result<PathBuf> {
     Ok(folder.join("target/debug/kvraft"))
 }
 
-/// The way back is open only while an old server holds the cluster version down. So two servers go
-/// there and back, and then all three go there.
+/// Upgrades two servers, rolls them back, then upgrades all three. Rollback is possible only while
+/// an old server keeps the cluster version from advancing.
 fn roll(cluster: &mut Cluster, older: &Path, newer: &Path) -> Result<()> {
     let writers = [Writer::Kvraft, Writer::Kvraft, Writer::Etcdctl(10)];
     let written = Load::run(newer, cluster, &writers, |cluster, load| {
@@ -49,7 +49,7 @@ fn roll(cluster: &mut Cluster, older: &Path, newer: &Path) -> Result<()> {
                 load.wait_for_more(100)?;
                 cluster.restart_as(at, program)?;
                 println!("{} runs {}", cluster.servers[at].name, program.display());
-                // Each build must lead the other, too.
+                // Test each build as the leader of the other.
                 cluster.kvraft(&["move-leader", &cluster.servers[at].name])?;
             }
         }

@@ -1,4 +1,4 @@
-//! What a person does to a page: opens it, types, clicks, looks.
+//! User actions on a page: open, type, click and inspect.
 
 use std::path::Path;
 use std::time::Instant;
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::devtools::{DevTools, WAIT_TIME_MAX};
 
-/// A browser with the page that is looked at.
+/// A browser with the page under test.
 pub(super) struct Browser {
     devtools: DevTools,
 }
@@ -28,7 +28,7 @@ impl Browser {
 
     /// Opens a page, and waits until it has painted.
     pub(super) fn open_address(&self, address: &str) -> Result<()> {
-        // Another fragment alone would not load the page again.
+        // Changing only the fragment would not reload the page.
         self.navigate("about:blank")?;
         self.navigate(address)?;
         self.wait_until("return globalThis.viewer !== undefined")?;
@@ -36,7 +36,7 @@ impl Browser {
         self.no_errors().with_context(|| format!("opening {address}"))
     }
 
-    /// Chooses a file in a field for files, as a person does in the dialog that it opens.
+    /// Selects a file in a file input, as the file dialog would.
     pub(super) fn choose_file(&self, selector: &str, path: &Path) -> Result<()> {
         let expression = format!("document.querySelector({})", json!(selector));
         let field = self.devtools.call("Runtime.evaluate", json!({ "expression": expression }))?;
@@ -54,12 +54,12 @@ impl Browser {
         self.wait_until(&script)
     }
 
-    /// What a script returns, or what the promise that it returns becomes.
+    /// Runs a script and returns its result, awaiting it if it is a promise.
     pub(super) fn run(&self, script: &str) -> Result<Value> {
         self.run_with(script, &[])
     }
 
-    /// As [`Browser::run`], with what the script knows as `arguments`.
+    /// Like [`Browser::run`], but passes `arguments` to the script.
     pub(super) fn run_with(&self, script: &str, arguments: &[Value]) -> Result<Value> {
         let expression = format!("(function () {{ {script} }})(...{})", json!(arguments));
         let parameters = json!({
@@ -71,7 +71,7 @@ impl Browser {
         Ok(answer["result"]["value"].take())
     }
 
-    /// Types characters into whatever has the focus.
+    /// Types characters into the focused element.
     pub(super) fn keys(&self, keys: &str) -> Result<()> {
         for key in keys.chars() {
             let key = key.to_string();
@@ -94,7 +94,7 @@ impl Browser {
         Ok(())
     }
 
-    /// Gives the window another size, in pixels.
+    /// Resizes the window, in pixels.
     pub(super) fn resize(&self, width: u32, height: u32) -> Result<()> {
         self.devtools.resize(width, height)?;
         self.settle()
@@ -117,7 +117,7 @@ impl Browser {
         self.click_at(&place[0], &place[1])
     }
 
-    /// Clicks on a place of the window, in pixels.
+    /// Clicks at window coordinates, in pixels.
     pub(super) fn click_at(&self, x: &Value, y: &Value) -> Result<()> {
         for kind in ["mouseMoved", "mousePressed", "mouseReleased"] {
             self.mouse(kind, x, y)?;
@@ -125,7 +125,7 @@ impl Browser {
         self.settle()
     }
 
-    /// Does something with the mouse, as the protocol names it.
+    /// Dispatches a mouse event of the DevTools type `kind`.
     pub(super) fn mouse(&self, kind: &str, x: &Value, y: &Value) -> Result<()> {
         let event = json!({ "type": kind, "x": x, "y": y, "button": "left", "clickCount": 1 });
         self.devtools.call("Input.dispatchMouseEvent", event).map(drop)
@@ -145,7 +145,7 @@ impl Browser {
         text.as_str().map(str::to_owned).with_context(|| format!("{selector} has no text"))
     }
 
-    /// Waits until a script returns true, and what it led to is painted.
+    /// Waits until a script returns true and the page has repainted.
     pub(super) fn wait(&self, script: &str) -> Result<()> {
         self.wait_until(script)?;
         self.settle()
@@ -154,7 +154,7 @@ impl Browser {
     fn wait_until(&self, script: &str) -> Result<()> {
         let began = Instant::now();
         loop {
-            // While a page goes away, its scripts fail.
+            // Scripts fail while a page unloads, so retry on errors.
             match self.run(script) {
                 Ok(Value::Bool(true)) => return Ok(()),
                 Ok(_) if began.elapsed() < WAIT_TIME_MAX => {}
@@ -166,14 +166,14 @@ impl Browser {
         }
     }
 
-    /// No script has failed, and nothing was asked of the network, since this was asked last.
+    /// Checks that no script has failed and no network request was made since the last call.
     pub(super) fn no_errors(&self) -> Result<()> {
         let complaints = self.devtools.complaints();
         ensure!(complaints.is_empty(), "{}", complaints.join("; "));
         Ok(())
     }
 
-    /// Keeps a picture of what is seen.
+    /// Saves a screenshot.
     pub(super) fn screenshot(&self, path: &Path) -> Result<()> {
         self.settle()?;
         let answer = self.devtools.call("Page.captureScreenshot", json!({ "format": "png" }))?;

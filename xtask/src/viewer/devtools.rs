@@ -1,9 +1,9 @@
-//! Chromium behind its own protocol (DevTools): one browser, one page, calls that wait.
+//! A blocking DevTools client for one Chromium process with one page.
 //!
-//! Why: the protocol is JSON over a WebSocket. What a test needs of it are a dozen calls, for which
-//! a WebDriver client would bring sixty packages and a second program to run.
+//! The protocol is JSON over a WebSocket, and the tests need a dozen calls. A WebDriver client
+//! would add sixty packages and a second program.
 //!
-//! Invariants: every wait is bounded, and the browser ends with its owner.
+//! Invariants: every wait is bounded, and the browser does not outlive its owner.
 
 use std::cell::RefCell;
 use std::net::TcpStream;
@@ -20,29 +20,29 @@ use tungstenite::{Message, WebSocket};
 
 use crate::run::wait_for;
 
-/// What has not come after this long does not come.
+/// Timeout for every wait on the browser.
 pub(super) const WAIT_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// A screenshot is far below; an answer beyond it is a mistake of a test.
+/// Response size limit, far above a screenshot. A larger response is a bug in a test.
 const ANSWER_SIZE_MAX: usize = 64 << 20;
 
 /// Size of the window in pixels.
 pub(super) const WINDOW: (u32, u32) = (1500, 950);
 
-/// A browser that runs, with one page that is attached to.
+/// A running browser with one attached page.
 pub(super) struct DevTools {
     wire: RefCell<Wire>,
     process: Child,
-    /// Where the browser keeps what it wants to remember.
+    /// The browser's profile directory.
     _profile: TempDir,
 }
 
 struct Wire {
     socket: WebSocket<TcpStream>,
-    /// Names the page in calls; none until it is attached to.
+    /// The page's session id; `None` until attached.
     session: Option<String>,
     number: u64,
-    /// What the page did that no page of ours may do, as it was told of.
+    /// Errors and forbidden requests that the browser has reported for the page.
     complaints: Vec<String>,
 }
 
@@ -77,20 +77,20 @@ impl DevTools {
         self.resize(WINDOW.0, WINDOW.1)
     }
 
-    /// Gives the window another size.
+    /// Resizes the window.
     pub(super) fn resize(&self, width: u32, height: u32) -> Result<()> {
         let window =
             json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
         self.call("Emulation.setDeviceMetricsOverride", window).map(drop)
     }
 
-    /// Calls a method of the protocol, and waits for its answer.
+    /// Calls a protocol method and waits for its response.
     pub(super) fn call(&self, method: &str, parameters: Value) -> Result<Value> {
         let answer = self.wire.borrow_mut().call(method, parameters);
         answer.with_context(|| format!("the browser's {method}"))
     }
 
-    /// What went wrong in the page since this was asked last.
+    /// Takes the page errors recorded since the last call.
     pub(super) fn complaints(&self) -> Vec<String> {
         std::mem::take(&mut self.wire.borrow_mut().complaints)
     }
@@ -118,7 +118,7 @@ impl Wire {
         bail!("no answer within {WAIT_TIME_MAX:?}")
     }
 
-    /// Scripts that fail, and requests beyond the page itself, are kept; other news is let go.
+    /// Records script errors and external requests, and ignores other events.
     fn on_news(&mut self, news: &Value) {
         let parameters = &news["params"];
         match news["method"].as_str() {
@@ -146,7 +146,7 @@ impl Wire {
 
 impl Drop for DevTools {
     fn drop(&mut self) {
-        // Whether it takes leave or not, it is ended.
+        // The process is killed whether or not it closes cleanly.
         let _asked = self.wire.get_mut().call("Browser.close", json!({}));
         end(&mut self.process);
     }
@@ -163,7 +163,7 @@ fn command(profile: &Path) -> Result<Command> {
     command.args(["--no-first-run", "--disable-background-networking", "--disable-gpu"]);
     command.args(["--force-color-profile=srgb", "--force-prefers-reduced-motion"]);
     command.arg(format!("--user-data-dir={}", profile.display()));
-    // The kernel does not let root have the sandbox; everybody else has it.
+    // The sandbox is unavailable to root. Keep it for all other users.
     if std::fs::metadata("/proc/self")?.uid() == 0 {
         command.arg("--no-sandbox");
     }
@@ -172,7 +172,7 @@ fn command(profile: &Path) -> Result<Command> {
     Ok(command)
 }
 
-/// Connects to the browser, which writes where it listens into its profile.
+/// Connects to the address that the browser writes into its profile.
 fn connect(profile: &Path) -> Result<WebSocket<TcpStream>> {
     let (port, path) = wait_for("chromium", WAIT_TIME_MAX, || {
         let text = std::fs::read_to_string(profile.join("DevToolsActivePort"))?;

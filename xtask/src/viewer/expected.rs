@@ -1,9 +1,9 @@
-//! What the viewer has to show, derived from the model in another way than the viewer does it.
+//! The viewer's expected output, derived from the model independently of the viewer.
 
 use kvraft_trace::run::{Change, Event, EventId, Fate, NodeKind, Power, Role, Run};
 use serde_json::{Value, json};
 
-/// An event as the script of the test lists it.
+/// Formats an event as the test script lists it.
 pub(super) fn event(run: &Run, event: &Event) -> Value {
     let fate = match event.fate {
         None => 0,
@@ -17,7 +17,7 @@ pub(super) fn event(run: &Run, event: &Event) -> Value {
     json!([event.at, name, event.kind, cause, fate, fields.collect::<Vec<_>>()])
 }
 
-/// States that are replayed, change by change.
+/// Server states, rebuilt by replaying each change.
 pub(super) struct Replay<'a> {
     run: &'a Run,
     servers: Vec<Option<State>>,
@@ -83,7 +83,7 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Every server's state, as the viewer gives it.
+    /// Returns every server's state in the viewer's format.
     pub(super) fn states(&self) -> Value {
         self.servers.iter().flatten().map(State::shown).collect()
     }
@@ -124,8 +124,8 @@ fn power_name(power: Power) -> &'static str {
     }
 }
 
-/// The causal cone of an event: for each node its last event that is before, and its first that is
-/// after, -1 if there is none. By vector clocks, one for each event.
+/// Computes an event's causal cone from per-event vector clocks: for each node, the last event that
+/// happens before it and the first that happens after it, or -1 if there is none.
 pub(super) fn cone(run: &Run, event: usize) -> Value {
     let clocks = clocks(run);
     let mut before = vec![-1_i64; run.nodes.len()];

@@ -1,5 +1,5 @@
-//! What somebody sees who has just found this: where a page opens, what leads on from there, and
-//! that a phone shows the diagram first.
+//! Checks a new user's first view: where a page opens, navigation from there, and that a phone
+//! shows the diagram first.
 
 use std::path::Path;
 use std::process::Command;
@@ -12,10 +12,10 @@ use super::browser::Browser;
 use super::devtools::WINDOW;
 use crate::run::{Step, output};
 
-/// Widths of windows: a screen, half of one, a phone.
+/// Window widths: full screen, half screen, phone.
 const WIDTHS: [u32; 3] = [1440, 800, 390];
 
-/// All that is looked at.
+/// Returns this module's checks.
 pub(super) fn steps<'a>(
     browser: &'a Browser,
     run: &'a Run,
@@ -50,7 +50,8 @@ pub(super) fn steps<'a>(
     ]
 }
 
-/// All of its time is in view, and the panel says which rule was broken and what the client tried.
+/// Checks that the whole operation is in view, and that the panel shows the violated rule and the
+/// client's attempts.
 fn opens_on_an_operation(browser: &Browser, run: &Run, folder: &Path) -> Result<()> {
     let mut unanswered = run.operations.iter().filter(|one| one.outcome == Outcome::Unknown);
     let ended = unanswered.find_map(|one| Some((one, one.to?)));
@@ -141,7 +142,7 @@ fn keys(browser: &Browser) -> Result<()> {
     Ok(())
 }
 
-/// An event stays selected while the view moves on; what is said of all servers does not.
+/// Checks that the selection stays when the view moves, while the server states follow the view.
 fn states_follow(browser: &Browser) -> Result<()> {
     browser.run("app.go(100); app.show(app.end * 0.8, app.end * 0.9); return true")?;
     browser.wait("return document.querySelector('#moment').textContent.includes(' s ')")?;
@@ -201,7 +202,7 @@ fn example(browser: &Browser, binary: &Path, folder: &Path) -> Result<()> {
     browser.no_errors()
 }
 
-/// An election fills the view, without the wait before it.
+/// Checks that an election fills the view, without the wait before it.
 fn close_up(browser: &Browser) -> Result<()> {
     browser.click("[data-action=frame]")?;
     let seen = "const { story, run, history } = app.stage;
@@ -212,7 +213,8 @@ fn close_up(browser: &Browser) -> Result<()> {
     Ok(())
 }
 
-/// Of moments at one time, that is marked which was chosen, and the next one follows.
+/// Checks that among simultaneous moments the chosen one is marked, and that stepping selects the
+/// next.
 fn moments_of_one_time(browser: &Browser) -> Result<()> {
     let script = "const { moments } = app.stage.history;
         const place = moments.findIndex(({ at }, place) => at === moments[place + 1]?.at);

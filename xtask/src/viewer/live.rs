@@ -1,4 +1,4 @@
-//! `kvraft sim --ui` in the browser: stepped, run, meddled with, taken back, saved and replayed.
+//! Tests `kvraft sim --ui` in the browser: step, run, inject faults, undo, save and replay.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -15,10 +15,10 @@ use super::devtools::WAIT_TIME_MAX;
 use crate::processes::Guard;
 use crate::run::output;
 
-/// A run that waits to be meddled with.
+/// Arguments for a quiet run into which the test injects faults.
 const RUN: &str = "sim --ui --seed 5 -n 3 --clients 3 --ops-max 200 --seconds 600 --profile quiet";
 
-/// A run that is served; it ends with its owner.
+/// A `kvraft sim --ui` process, killed on drop.
 pub(super) struct Served {
     process: Guard,
     address: String,
@@ -41,7 +41,7 @@ impl Served {
         anyhow::bail!("kvraft sim --ui ended")
     }
 
-    /// What it answers to whoever asks for `path` with these lines of a head.
+    /// Requests `path` with the header lines `head`, and returns the start of the status line.
     fn ask(&self, path: &str, head: &str) -> Result<String> {
         let host = self.address.trim_start_matches("http://").trim_end_matches('/');
         let mut stream = TcpStream::connect(host)?;
@@ -53,7 +53,7 @@ impl Served {
         Ok(String::from_utf8_lossy(&answer).into_owned())
     }
 
-    /// Only its own page is answered.
+    /// Checks that only requests from the server's own page are accepted.
     pub(super) fn refuses_others(&self) -> Result<()> {
         let upgrade = "Host: HOST\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
                        Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==";
@@ -73,13 +73,13 @@ impl Served {
         Ok(())
     }
 
-    /// Ctrl-C ends it cleanly, though a page is open.
+    /// Checks that Ctrl-C stops the server cleanly while a page is open.
     pub(super) fn ends(&mut self) -> Result<()> {
         self.process.stop("INT", Duration::from_secs(10))
     }
 }
 
-/// Opens it.
+/// Opens the live run's page.
 pub(super) fn open(browser: &Browser, served: &Served) -> Result<()> {
     browser.open_address(&served.address)
 }
@@ -105,11 +105,11 @@ pub(super) fn goes_on(browser: &Browser) -> Result<()> {
     browser.no_errors()
 }
 
-/// Crashes, pauses, parts and heals by click, and goes back to before that.
+/// Crashes, pauses, partitions and heals by click, then undoes it all.
 pub(super) fn is_meddled_with(browser: &Browser) -> Result<()> {
     browser.click("[data-fault='crash 1']")?;
     browser.wait(&power_is(1, "down"))?;
-    // It says what the last step was, and all of what is wrong.
+    // The page shows the last step, and error messages in full.
     let now = "return document.querySelector('#live-now').textContent";
     browser.wait(&format!("{now}.endsWith('server1 crashes')"))?;
     browser.run("app.live.fault('crsh 1'); return true")?;
@@ -130,7 +130,7 @@ pub(super) fn is_meddled_with(browser: &Browser) -> Result<()> {
     browser.wait("return app.stage.run.bands.some((band) => band.kind === 'partition')")?;
     browser.click("[data-fault='heal']")?;
     browser.wait("return app.live.status.done.length === 6")?;
-    // Back to before all that: it is undone.
+    // Branching from an earlier time undoes the faults.
     browser.run("app.goTime(5e8); return true")?;
     browser.click("#live-branch")?;
     browser.wait("return app.live.status.done.length === 0 && app.live.status.now <= 5e8")?;
@@ -145,7 +145,7 @@ fn power_is(id: u64, power: &str) -> String {
     )
 }
 
-/// Another crash, and the saved plan is replayed: the same events.
+/// Injects another crash, saves the plan, and checks that its replay has the same events.
 pub(super) fn is_saved(browser: &Browser, binary: &Path, folder: &Path) -> Result<()> {
     browser.run("app.live.tell({ do: 'until', at: 800000000 }); return true")?;
     browser.wait("return app.live.status.now > 7e8")?;

@@ -1,4 +1,4 @@
-//! A run with a million events: how fast it opens and moves, and that nothing rare is hidden.
+//! Checks a run with a million events: load time, frame time, and visibility of rare events.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,27 +8,26 @@ use serde_json::{Value, json};
 
 use super::browser::Browser;
 
-/// A recorded run with this many events and more opens within this time, in milliseconds: three
-/// times what it takes where nothing else runs.
+/// Load time limit in milliseconds: three times the time on an idle machine.
 const OPEN_MS_MAX: f64 = 9_000.0;
 
-/// The 95th percentile of the times between frames while it is moved and zoomed, in milliseconds:
-/// again three times as much, two frames of a screen that shows sixty a second.
+/// Limit for the p95 frame time while panning and zooming, in milliseconds: three times the usual
+/// two frames at 60 Hz.
 const FRAME_MS_MAX: f64 = 100.0;
 
-/// Other programs on the machine make it slower and never faster: the best of so many counts.
+/// The best of this many attempts counts, because other load can only slow the viewer down.
 const ATTEMPTS: usize = 8;
 
-/// The page has at most so many bytes.
+/// The maximum page size.
 const PAGE_SIZE_BYTES_MAX: u64 = 15_000_000;
 
-/// The run has at least so many events.
+/// The minimum number of events in the run.
 const EVENT_COUNT_MIN: u64 = 1_000_000;
 
-/// Five servers under every kind of fault, with enough to do for that many.
+/// Five servers under every kind of fault, with enough load for a million events.
 const RUN: &str = "sim -n 5 --clients 64 --ops-max 1200 --seconds 600";
 
-/// A seed whose cluster is slow or ends early records less: then the next one is taken.
+/// Seeds to try in order. A cluster that is slow or ends early records too few events.
 const SEEDS: [&str; 5] = ["7", "11", "12", "13", "5"];
 
 /// Every kind of fault.
@@ -64,10 +63,10 @@ const FAULTS: [&str; 29] = [
     "usurp",
 ];
 
-/// Makes the page, and opens it.
+/// Generates the page and opens it.
 ///
-/// With so much to do the clients of some seeds do not end in time, which the verdict calls no
-/// progress. That is for other checks to judge: here it is one more thing to be shown.
+/// Under this load, the clients of some seeds do not finish in time, which the verdict reports as
+/// lack of progress. Other checks cover that; here it is just more to display.
 pub(super) fn open(browser: &Browser, binary: &Path, folder: &Path) -> Result<PathBuf> {
     let page = folder.join("million.html");
     for seed in SEEDS {
@@ -86,7 +85,7 @@ pub(super) fn open(browser: &Browser, binary: &Path, folder: &Path) -> Result<Pa
     bail!("no seed of {SEEDS:?} gives {EVENT_COUNT_MIN} events")
 }
 
-/// Opens it, moves and zooms in it, and compares with what is aimed at.
+/// Opens, pans and zooms the page, and compares the timings with the limits.
 pub(super) fn fast_enough(browser: &Browser, page: &Path) -> Result<()> {
     let size = std::fs::metadata(page)?.len();
     ensure!(size <= PAGE_SIZE_BYTES_MAX, "the page has {size} bytes");
@@ -114,8 +113,8 @@ pub(super) fn fast_enough(browser: &Browser, page: &Path) -> Result<()> {
     bail!("it takes {open_ms} ms to open, and the 95th percentile of frame times is {p95} ms")
 }
 
-/// Zooms in to a thousandth and out again, and moves at several depths; gives the median, the 95th
-/// percentile and the greatest of the times between frames, and the 95th percentile of each part.
+/// Script that zooms in to a thousandth and out again, panning at several levels. Returns the
+/// median, p95 and maximum frame time, and the p95 of each phase.
 const MOVE: &str = "return new Promise((done) => {
     const times = []; let before = null; let frame = 0;
     const tick = (now) => {
@@ -144,7 +143,7 @@ const MOVE: &str = "return new Promise((done) => {
     requestAnimationFrame(tick);
 });";
 
-/// At every zoom, each fault, election and violation in view has left its colour where it is.
+/// Checks that every fault, election and violation in view is painted at every zoom level.
 pub(super) fn nothing_rare_is_hidden(browser: &Browser) -> Result<()> {
     let looked = browser.run(LOOK)?;
     let (count, missing) = (looked[0].as_u64().context("a count")?, &looked[1]);
@@ -154,8 +153,8 @@ pub(super) fn nothing_rare_is_hidden(browser: &Browser) -> Result<()> {
     Ok(())
 }
 
-/// Looks for the colour of each rare event around where it has to be: gives how many were looked
-/// for, and those that were not found.
+/// Script that searches for each rare event's colour near its expected position. Returns the number
+/// checked and the missing ones.
 const LOOK: &str = "
     const { painter, history, run, canvas } = app.stage;
     const ratio = canvas.width / painter.width;
@@ -186,7 +185,7 @@ const LOOK: &str = "
         const span = (app.end - app.begin) * share;
         app.show(begin, begin + span);
         const { scroll } = app.stage;
-        // Lanes below the window are looked at, too.
+        // Also check the lanes below the window.
         for (let top = 0; top < scroll.scrollHeight; top += scroll.clientHeight - 60) {
             scroll.scrollTop = top;
             app.render();

@@ -1,5 +1,5 @@
-//! What is seen on the page, looked for in its pixels and tables: bands, lost messages, operations
-//! with the moment of their effect, logs; a second run from a file; recordings of real servers.
+//! Checks the page's pixels and tables: fault bands, lost messages, operations and their
+//! linearization points, logs, a second run from a file, and recordings of real servers.
 
 use std::path::Path;
 use std::process::Command;
@@ -15,10 +15,10 @@ use crate::cluster::{Cluster, WAIT_TIME_MAX};
 use crate::processes::Guard;
 use crate::run::{Step, output, wait_for};
 
-/// Where a second run from a file parts from the first.
+/// The event at which the run from a file diverges from the first.
 const PARTING: usize = 900;
 
-/// All that is looked at.
+/// Returns this module's checks.
 pub(super) fn steps<'a>(
     browser: &'a Browser,
     run: &'a Run,
@@ -52,7 +52,7 @@ pub(super) fn steps<'a>(
     ]
 }
 
-/// What each script finds: how many pixels of a box of a lane have a colour.
+/// Script prelude that defines `count`: the number of pixels of a colour in a box of a lane.
 const PIXELS: &str = "
     const { painter, history, run, scroll } = app.stage;
     const count = (node, x, width, color) => {
@@ -74,7 +74,7 @@ const PIXELS: &str = "
     };
     app.escape();";
 
-/// Each kind of band darkens its lane while it lasts, and not before.
+/// Checks that each kind of band darkens its lane while it lasts, and not before.
 fn bands(browser: &Browser) -> Result<()> {
     let script = format!(
         "{PIXELS}
@@ -102,7 +102,7 @@ fn bands(browser: &Browser) -> Result<()> {
     Ok(())
 }
 
-/// A lost message is drawn, and what the pointer finds there is that message.
+/// Checks that a lost message is drawn and that hit testing finds it.
 fn lost(browser: &Browser) -> Result<()> {
     let script = "const { painter, history, run, pointer } = app.stage;
         const event = history.lost.find((one) => history.target[one] >= 0);
@@ -117,7 +117,7 @@ fn lost(browser: &Browser) -> Result<()> {
     Ok(())
 }
 
-/// An operation is a box with a mark where it took effect; its panel says when that was.
+/// Checks that an operation has a mark where it took effect, and that its panel shows when.
 fn operations(browser: &Browser) -> Result<()> {
     let script = format!(
         "{PIXELS}
@@ -147,8 +147,8 @@ fn operations(browser: &Browser) -> Result<()> {
     Ok(())
 }
 
-/// The head of every server's log says how far it is committed, durable and applied, and each
-/// entry has the mark that follows from that.
+/// Checks that each log's header shows the committed, durable and applied indexes, and that each
+/// entry has the matching mark.
 fn logs(browser: &Browser) -> Result<()> {
     browser.run("app.goTime((app.begin + app.end) / 2); return true")?;
     browser.settle()?;
@@ -180,7 +180,7 @@ fn logs(browser: &Browser) -> Result<()> {
     Ok(())
 }
 
-/// A second page is chosen, and its run is shown beside the first.
+/// Loads a second page from a file and checks that its run appears next to the first.
 fn from_a_file(browser: &Browser, run: &Run, folder: &Path) -> Result<()> {
     let mut other = run.clone();
     "the run of a file".clone_into(&mut other.title);
@@ -199,7 +199,8 @@ fn from_a_file(browser: &Browser, run: &Run, folder: &Path) -> Result<()> {
     browser.no_errors()
 }
 
-/// Times of a clock on the wall are shown as such, and a coordinator has a lane above the servers.
+/// Checks that wall-clock times are labelled as such, and that the coordinator's lane is above the
+/// servers.
 fn real_times(browser: &Browser, run: &Run, folder: &Path) -> Result<()> {
     let mut real = run.clone();
     real.clock = Clock::Wall;
@@ -224,7 +225,7 @@ fn real_times(browser: &Browser, run: &Run, folder: &Path) -> Result<()> {
     browser.no_errors()
 }
 
-/// Three servers of the binary are traced, and what they did is looked at.
+/// Traces three real servers and checks the resulting page.
 fn real_servers(browser: &Browser, binary: &Path, folder: &Path) -> Result<()> {
     let port = free_ports(1)?;
     let (log, shiviz) = (folder.join("trace_output.log"), folder.join("shiviz_output.log"));
@@ -260,7 +261,7 @@ fn real_servers(browser: &Browser, binary: &Path, folder: &Path) -> Result<()> {
     ensure!(seen[0] == json!(3) && seen[1] == json!(true), "it shows {seen}");
     ensure!(seen[3] == json!(true), "no message arrives: {seen}");
     println!("{} events of real servers", seen[2]);
-    // A message is called what it says, and not after the token that carries it.
+    // A message is labelled by its content, not by the token that carries it.
     let drawn = "const { painter, history } = app.stage; const kinds = [];
         painter.arrows.from(0, (x1, y1, x2, y2, event) => kinds.push(history.kind(event)));
         return [...new Set(kinds)]";
@@ -268,7 +269,7 @@ fn real_servers(browser: &Browser, binary: &Path, folder: &Path) -> Result<()> {
     let kinds = drawn.as_array().context("kinds of messages")?;
     ensure!(kinds.contains(&json!("Append")), "no entries are seen on their way: {drawn}");
     ensure!(!drawn.to_string().contains("Token"), "tokens are seen: {drawn}");
-    // Servers write down no votes.
+    // Servers do not record votes.
     let votes = "const { run, history } = app.stage;
         const node = run.nodes.findIndex(({ kind }) => kind === 'server');
         return history.state(node, run.count - 1).vote";

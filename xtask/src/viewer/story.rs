@@ -1,4 +1,4 @@
-//! Why something happened, as the page tells it: step by step, and in words.
+//! Checks the page's step-by-step explanation of what caused an event.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use serde_json::json;
 use super::browser::Browser;
 use crate::run::Step;
 
-/// All that is looked at.
+/// Returns this module's checks.
 pub(super) fn steps<'a>(browser: &'a Browser, run: &'a Run, folder: &'a Path) -> Vec<Step<'a>> {
     vec![
         Step::new("each step of what led to an event comes before it", || {
@@ -23,7 +23,7 @@ pub(super) fn steps<'a>(browser: &'a Browser, run: &'a Run, folder: &'a Path) ->
     ]
 }
 
-/// Steps that cross from one node to another are messages, but for the faults at the beginning.
+/// Checks that steps between nodes are messages, except for the initial faults.
 fn in_order(browser: &Browser) -> Result<()> {
     let script = "const { run, history } = app.stage;
         return import('viewer/story.js').then(({ storyOf }) => {
@@ -50,7 +50,7 @@ fn in_order(browser: &Browser) -> Result<()> {
     browser.no_errors()
 }
 
-/// A put is asked for, copied to a majority, and answered.
+/// Checks that a put is shown as requested, replicated to a majority, and answered.
 fn answers(browser: &Browser) -> Result<()> {
     let script = "const { run, history } = app.stage;
         return import('viewer/story.js').then(({ answerOf, storyOfAnswer }) => {

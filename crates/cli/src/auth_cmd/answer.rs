@@ -1,4 +1,4 @@
-//! Answers about users and roles, as etcdctl prints them.
+//! Formats user and role responses like etcdctl.
 
 use anyhow::Result;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -15,7 +15,7 @@ use crate::{
     output::{Output, WriteOut, json_line, print},
 };
 
-/// Prints the text, or else the header and the fields.
+/// Prints `text`, or the header and `fields` as JSON.
 pub(crate) fn show(
     text: &[u8],
     of: Option<ResponseHeader>,
@@ -31,17 +31,17 @@ pub(crate) fn show(
     }
 }
 
-/// Prints a line that says what was done, or else the header alone.
+/// Prints a confirmation line, or only the header as JSON.
 pub(crate) fn show_done(line: &str, of: Option<ResponseHeader>, output: Output) -> Result<()> {
     show(format!("{line}\n").as_bytes(), of, [], output)
 }
 
-/// One name a line.
+/// Formats one name per line.
 pub(crate) fn lines(names: &[String]) -> Vec<u8> {
     names.iter().flat_map(|name| [name.as_bytes(), b"\n"].concat()).collect()
 }
 
-/// What a role may read and write.
+/// Formats a role's read and write permissions.
 pub(crate) fn role_text(role: &str, permissions: &[Permission]) -> Vec<u8> {
     let mut text = format!("Role {role}\n").into_bytes();
     for (title, kind) in [("KV Read:\n", Type::Read), ("KV Write:\n", Type::Write)] {
@@ -60,7 +60,7 @@ pub(crate) fn role_text(role: &str, permissions: &[Permission]) -> Vec<u8> {
     text
 }
 
-/// What a role may do, as JSON has it.
+/// Formats a role's permissions as JSON.
 pub(crate) fn permissions_json(permissions: &[Permission]) -> Json {
     list(permissions, |permission| {
         object([
@@ -84,7 +84,7 @@ pub(crate) fn span_text(key: &[u8], range_end: &[u8]) -> Vec<u8> {
 mod tests {
     use super::{Permission, Type, permissions_json, role_text};
 
-    /// The lines are etcdctl's.
+    /// The expected lines are etcdctl's output.
     #[test]
     fn permissions_look_like_etcdctls() {
         let permission = |kind: Type, key: &'static str, end: &'static str| Permission {

@@ -1,4 +1,4 @@
-//! Leases: how many are granted, and how many kept alive, in a second.
+//! The lease benchmark: grants and keep-alives per second.
 
 use std::{
     fmt::Write as _,
@@ -27,7 +27,7 @@ use super::{
 };
 use crate::output::{WriteOut, json_line, print};
 
-/// How long a lease lives beyond the measurement: it is revoked in the end, if that goes well.
+/// TTL added to the benchmark's duration. Leases are normally revoked at the end.
 const TTL_MARGIN_S: u64 = 120;
 
 #[derive(Debug, Serialize)]
@@ -39,7 +39,7 @@ struct Report {
     connections: u32,
 }
 
-/// A client with its leases, and what it saw.
+/// A client with its leases and its tally.
 struct Client {
     lease: LeaseClient<Channel>,
     timeout: Duration,
@@ -47,7 +47,7 @@ struct Client {
     tally: Arc<Mutex<Tally>>,
 }
 
-/// Grants leases, keeps them alive for the time, prints the report, and revokes them.
+/// Grants leases, keeps them alive for the duration, prints the report, and revokes them.
 pub(super) async fn run(args: &BenchArgs, channels: &[Channel]) -> Result<()> {
     let [granted, kept_alive] = [(); 2].map(|()| Arc::new(Mutex::new(Tally::new())));
     let clients = channels.iter().cycle().take(args.clients.get() as usize);
@@ -85,7 +85,7 @@ pub(super) async fn run(args: &BenchArgs, channels: &[Channel]) -> Result<()> {
     Ok(())
 }
 
-/// Lets all work at once.
+/// Runs all clients concurrently.
 async fn all(
     work: impl Iterator<Item = impl Future<Output = Client> + Send + 'static>,
 ) -> Result<Vec<Client>> {
@@ -98,7 +98,7 @@ async fn all(
 }
 
 impl Client {
-    /// Grants leases while there are some `left` to grant.
+    /// Grants leases until `left` reaches zero.
     async fn grant(mut self, ttl: i64, left: Arc<AtomicU32>, start: Instant) -> Self {
         let take = |left: u32| left.checked_sub(1);
         while left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok() {
@@ -112,7 +112,7 @@ impl Client {
         self
     }
 
-    /// Renews its leases in turn, on one stream, as long as the schedule wants.
+    /// Renews this client's leases round-robin on one stream until the schedule ends.
     async fn keep_alive(mut self, schedule: Arc<Schedule>) -> Self {
         let mut ids = self.ids.clone().into_iter().cycle();
         let mut stream = None;
@@ -127,7 +127,7 @@ impl Client {
         self
     }
 
-    /// So that nothing is left of the measurement. What fails expires.
+    /// Revokes this client's leases. If that fails, they expire.
     async fn revoke(mut self) -> Self {
         for id in std::mem::take(&mut self.ids) {
             drop(answer(self.timeout, self.lease.lease_revoke(LeaseRevokeRequest { id })).await);
@@ -136,7 +136,7 @@ impl Client {
     }
 }
 
-/// A stream that renews one lease after the other.
+/// A keep-alive stream that renews one lease at a time.
 struct Renewals {
     requests: mpsc::Sender<LeaseKeepAliveRequest>,
     answers: Streaming<LeaseKeepAliveResponse>,
@@ -157,7 +157,7 @@ async fn renew(
         }
         None => {
             let (mut requests, queue) = mpsc::channel(1);
-            // A server may say nothing before it has a request.
+            // A server may not send response headers before the first request.
             requests.send(request).await.map_err(|_| ended())?;
             let answers = client.lease_keep_alive(queue).await?.into_inner();
             stream.insert(Renewals { requests, answers })

@@ -1,4 +1,4 @@
-//! The clients: what they send, when, and what they note.
+//! Benchmark clients: requests, scheduling and measurements.
 
 use std::{
     collections::BTreeMap,
@@ -24,17 +24,17 @@ use tonic::Status;
 
 use super::wire::Wire;
 
-/// Latencies above this, in µs, are noted as this: ten minutes.
+/// Larger latencies are clamped to this value: ten minutes in µs.
 const LATENCY_US_MAX: u64 = 600_000_000;
 
-/// How long a client rests after an error, so that a dead server is not hammered.
+/// Delay after an error, to avoid flooding a dead server.
 pub(super) const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(10);
 
-/// What a transaction writes at most, unless a single value is larger.
+/// Limits for one transaction. A single value may exceed the size limit.
 const BATCH_KEY_COUNT_MAX: usize = 100;
 const BATCH_SIZE_BYTES: usize = 32 << 10;
 
-/// What is sent; shared by all clients.
+/// The workload, shared by all clients.
 #[derive(Debug)]
 pub(super) struct Load {
     seed: u64,
@@ -45,22 +45,22 @@ pub(super) struct Load {
     timeout: Duration,
     done_count: AtomicU64,
     error_count: AtomicU64,
-    /// When writes were acknowledged.
+    /// Acknowledgement times of writes.
     pub(super) acknowledged: Acknowledged,
 }
 
-/// What some clients saw. Not one for each: its histograms are a quarter of a megabyte, and memory
-/// that is touched for the first time while requests are due makes them late.
+/// Measurements shared by several clients. The histograms take a quarter of a megabyte, so one
+/// tally per client would cause page faults that delay requests.
 #[derive(Debug)]
 pub(super) struct Tally {
     pub(super) reads: Histogram<u64>,
     pub(super) writes: Histogram<u64>,
     pub(super) errors: BTreeMap<String, u64>,
-    /// When the last request was answered.
+    /// Time of the last response, relative to the start.
     pub(super) elapsed: Duration,
 }
 
-/// An empty histogram of µs.
+/// Creates an empty histogram of microseconds.
 pub(super) fn latencies() -> Histogram<u64> {
     // Three digits are exact enough for percentiles and cost 16 bits per bucket and power.
     Histogram::new_with_bounds(1, LATENCY_US_MAX, 3)
@@ -77,7 +77,7 @@ impl Tally {
         }
     }
 
-    /// One answer, and when it came.
+    /// Records the latency and arrival time of a response.
     pub(super) fn note(&mut self, is_read: bool, latency_us: u64, elapsed: Duration) {
         let histogram = if is_read { &mut self.reads } else { &mut self.writes };
         histogram.saturating_record(latency_us);
@@ -113,12 +113,12 @@ impl Load {
         self.key_count.get()
     }
 
-    /// Requests answered and failed so far.
+    /// Numbers of successful and failed requests so far.
     pub(super) fn progress(&self) -> (u64, u64) {
         (self.done_count.load(Ordering::Relaxed), self.error_count.load(Ordering::Relaxed))
     }
 
-    /// How many keys [`Load::put_many`] may be given.
+    /// Maximum number of keys for [`Load::put_many`].
     pub(super) fn batch_key_count(&self) -> usize {
         (BATCH_SIZE_BYTES / self.value.len().max(1)).clamp(1, BATCH_KEY_COUNT_MAX)
     }
@@ -152,7 +152,7 @@ impl Load {
     }
 }
 
-/// The answer to a request, or what to note as its error.
+/// Awaits a response with a timeout, and converts a failure to an error message.
 pub(super) async fn answer<R>(
     timeout: Duration,
     answer: impl Future<Output = Result<R, Status>>,
@@ -168,16 +168,17 @@ pub(super) async fn in_time<R>(
     answer.unwrap_or_else(|_elapsed| Err(format!("no answer within {timeout:?}")))
 }
 
-/// When the last writes were acknowledged, by their revisions.
+/// Acknowledgement times of recent writes, in a ring indexed by revision.
 #[derive(Debug)]
 pub(super) struct Acknowledged {
     start: Instant,
-    /// Of each revision, its time in µs, and above that how often its place was used. 0 is never.
+    /// Each slot holds a time in µs in its low bits, and the ring's lap number above them. 0 means
+    /// unused.
     places: Vec<AtomicU64>,
 }
 
 impl Acknowledged {
-    /// More than any watcher is behind whose delay is of interest.
+    /// Ring size. Exceeds the lag of any watcher whose latency is of interest.
     const COUNT: u64 = 1 << 20;
     const TIME_BITS: u32 = 40;
 
@@ -190,7 +191,7 @@ impl Acknowledged {
         u64::try_from(at.duration_since(self.start).as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// The place of a revision, and how often it was used then.
+    /// Returns a revision's slot and lap number.
     fn place(&self, revision: i64) -> (&AtomicU64, u64) {
         let revision = revision.unsigned_abs();
         let at = usize::try_from(revision % Self::COUNT).expect("the places are in memory");
@@ -202,8 +203,9 @@ impl Acknowledged {
         place.store((round << Self::TIME_BITS) | self.time_us(Instant::now()), Ordering::Relaxed);
     }
 
-    /// Microseconds from the acknowledgement of a revision's write until `now`; 0 if there is none
-    /// yet. For a revision too old to be remembered, the time of a later one is used.
+    /// Returns a function that maps a revision to the microseconds from its acknowledgement until
+    /// `now`, or 0 if it is not acknowledged yet. An overwritten slot yields the time of a later
+    /// revision.
     pub(super) fn ages_us(&self, now: Instant) -> impl Fn(i64) -> u64 {
         let now_us = self.time_us(now);
         move |revision| {
@@ -217,7 +219,7 @@ impl Acknowledged {
     }
 }
 
-/// The server's words, or the innermost cause on our side.
+/// Returns the server's error message, or the root cause of a client-side error.
 pub(super) fn describe(status: &Status) -> String {
     let mut cause: &dyn std::error::Error = status;
     while let Some(inner) = cause.source() {
@@ -230,12 +232,12 @@ pub(super) fn describe(status: &Status) -> String {
     }
 }
 
-/// The name of a key: all of one length, in order.
+/// Formats a key with a fixed width, so that keys sort numerically.
 fn name(key: u64) -> Bytes {
     format!("key{key:010}").into()
 }
 
-/// When requests are due.
+/// The schedule of requests.
 #[derive(Debug)]
 pub(super) struct Schedule {
     start: Instant,
@@ -244,7 +246,7 @@ pub(super) struct Schedule {
     /// One permit for each request that is due and not yet taken.
     due: Semaphore,
     taken_count: AtomicU64,
-    /// Of those, how many were due before a client was free.
+    /// Number of taken requests that were due before a client was free.
     late_count: AtomicU64,
     is_stopped: AtomicBool,
 }
@@ -266,7 +268,7 @@ impl Schedule {
         self.start.elapsed()
     }
 
-    /// No request is sent any more; those under way are finished.
+    /// Stops issuing requests. Requests in flight still complete.
     pub(super) fn stop(&self) {
         self.is_stopped.store(true, Ordering::Relaxed);
         self.due.close();
@@ -276,15 +278,15 @@ impl Schedule {
         self.is_stopped.load(Ordering::Relaxed) || self.duration <= self.elapsed()
     }
 
-    /// Hands out requests at the rate, if there is one, from a thread of its own: tokio's timer
-    /// counts milliseconds, which is as long as a request takes. The thread ends with the schedule.
+    /// Starts a thread that releases requests at the configured rate, if any, until the schedule
+    /// ends. tokio's timer is too coarse: its 1 ms resolution is as long as a request.
     pub(super) fn start(self: Arc<Self>) -> Option<JoinHandle<()>> {
         let rate = self.rate?;
         Some(std::thread::spawn(move || {
             let mut number = 0;
             while !self.is_over() {
                 std::thread::sleep(due_at(number, rate).saturating_sub(self.elapsed()));
-                // After a late wake-up, everything that has become due meanwhile.
+                // After a late wake-up, release all overdue requests.
                 let mut count = 0;
                 while due_at(number, rate) <= self.elapsed() {
                     number += 1;
@@ -296,7 +298,7 @@ impl Schedule {
         }))
     }
 
-    /// Waits for the next request; the moment from which its latency counts, or `None` at the end.
+    /// Waits for the next request. Returns the start time for its latency, or `None` at the end.
     pub(super) async fn next(&self) -> Option<Instant> {
         let Some(rate) = self.rate else {
             return (!self.is_over()).then(Instant::now);
@@ -314,25 +316,25 @@ impl Schedule {
         Some(self.start + due_at(number, rate))
     }
 
-    /// How many requests had to wait until a client was free.
+    /// Number of requests that waited for a free client.
     pub(super) fn late_count(&self) -> u64 {
         self.late_count.load(Ordering::Relaxed)
     }
 
-    /// How many requests are due and not yet taken.
+    /// Number of requests that are due but not yet taken.
     #[cfg(test)]
     pub(super) fn due_count(&self) -> usize {
         self.due.available_permits()
     }
 }
 
-/// When the request of this number is due, since the start.
+/// The due time of request `number`, relative to the start.
 fn due_at(number: u64, rate: NonZeroU32) -> Duration {
     let nanos = u128::from(number) * 1_000_000_000 / u128::from(rate.get());
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
 }
 
-/// One client: a request at a time until the time is up. What it sees goes into the tally.
+/// Sends one request at a time until the schedule ends, and records the results in `tally`.
 pub(super) async fn client(
     number: u64,
     load: Arc<Load>,
@@ -352,7 +354,7 @@ pub(super) async fn client(
     }
 }
 
-/// Notes how a request ended, and rests after an error.
+/// Records a request's result, and pauses after an error.
 pub(super) async fn note(
     tally: &Mutex<Tally>,
     is_read: bool,
@@ -360,7 +362,7 @@ pub(super) async fn note(
     elapsed: Duration,
     error: Option<String>,
 ) {
-    // A client that panicked has left whole numbers behind.
+    // The counters stay valid even if a client panicked.
     let tally = || tally.lock().unwrap_or_else(PoisonError::into_inner);
     match error {
         None => {

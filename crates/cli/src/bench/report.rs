@@ -1,4 +1,4 @@
-//! What was measured, for people and for programs.
+//! Benchmark reports, as text and JSON.
 
 use std::{collections::BTreeMap, fmt::Write as _, time::Duration};
 
@@ -8,15 +8,15 @@ use serde::Serialize;
 
 use super::{BenchArgs, Operation, load::Tally, watch::Events};
 
-/// What came of requests of one kind.
+/// Results for one kind of request.
 #[derive(Debug, Serialize)]
 pub(super) struct Part {
     pub(super) operations: u64,
     pub(super) operations_per_second: f64,
-    /// From the start to the last answer.
+    /// Time from the start to the last response.
     pub(super) seconds: f64,
     pub(super) error_count: u64,
-    /// How often each error was seen.
+    /// Count per error message.
     pub(super) errors: BTreeMap<String, u64>,
     pub(super) latency_us: Latency,
 }
@@ -52,28 +52,28 @@ impl Part {
     }
 }
 
-/// All clients' tallies as one.
+/// The combined tallies of all clients.
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
     operation: String,
     #[serde(flatten)]
     all: Part,
-    /// Of reads and writes apart, if there were both.
+    /// Separate read and write latencies, for the mixed workload.
     #[serde(skip_serializing_if = "Option::is_none")]
     read_latency_us: Option<Latency>,
     #[serde(skip_serializing_if = "Option::is_none")]
     write_latency_us: Option<Latency>,
-    /// The rate asked for, requests per second.
+    /// The requested rate, in requests per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     rate: Option<u32>,
-    /// Requests that were due before a client was free: their latency has that wait in it.
+    /// Requests that were due before a client was free. Their latency includes the wait.
     #[serde(skip_serializing_if = "Option::is_none")]
     late: Option<u64>,
     clients: u32,
     connections: u32,
     value_size: usize,
     key_space: u64,
-    /// What watchers received.
+    /// Results of the watchers.
     #[serde(skip_serializing_if = "Option::is_none")]
     events: Option<Events>,
 }

@@ -1,21 +1,21 @@
-//! What a watcher reads of a stream of `WatchResponse`s.
+//! A minimal streaming decoder for `WatchResponse`s.
 //!
-//! Watchers share the machine with the servers that they measure. So messages are read where they
-//! arrive, field by field; values are passed over, and nothing is read after an event's revision.
+//! Watchers share the machine with the measured servers. To save CPU, messages are decoded in
+//! place, field by field. Values are skipped, as is everything after an event's revision.
 
 use super::wire::PREFIX_SIZE;
 
-/// The parts that count, of all messages so far.
+/// The relevant fields of all messages decoded so far.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Seen {
     pub(super) created_count: usize,
-    /// There once a watch was canceled.
+    /// Set once a watch was canceled.
     pub(super) cancel_reason: Option<String>,
-    /// Of each event, until they are taken.
+    /// The revision of each event, until the caller drains them.
     pub(super) revisions: Vec<i64>,
-    /// What is left of the message that has begun, in bytes.
+    /// Remaining bytes of the current message.
     message_size: usize,
-    /// The beginning of a field or prefix whose end has not come.
+    /// The start of an incomplete field or prefix.
     partial: Vec<u8>,
 }
 
@@ -24,11 +24,11 @@ enum Value<'a> {
     Bytes(&'a [u8]),
 }
 
-/// What is added to a partial field before it is tried again: at least so many bytes.
+/// Minimum number of bytes appended to a partial field before decoding is retried.
 const STEP_SIZE_BYTES: usize = 512;
 
 impl Seen {
-    /// Takes the next bytes of the stream. `None` if they are not such messages.
+    /// Decodes the next bytes of the stream. Returns `None` if they are malformed.
     pub(super) fn read(&mut self, mut bytes: &[u8]) -> Option<()> {
         while !self.partial.is_empty() && !bytes.is_empty() {
             let mut partial = std::mem::take(&mut self.partial);
@@ -49,7 +49,7 @@ impl Seen {
         0 < self.message_size
     }
 
-    /// Reads the prefixes and fields that are whole, and says how many bytes those are.
+    /// Decodes all complete prefixes and fields, and returns the number of bytes consumed.
     fn read_whole(&mut self, bytes: &[u8]) -> Option<usize> {
         let mut rest = bytes;
         loop {
@@ -104,7 +104,7 @@ fn find(mut message: &[u8], wanted: u64) -> Option<Value<'_>> {
     }
 }
 
-/// Takes the next field, with its number; `None` if it is not whole.
+/// Consumes the next field and returns its number and value, or `None` if it is incomplete.
 #[inline(always)]
 fn field<'a>(message: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
     let key = varint(message)?;
@@ -120,7 +120,7 @@ fn field<'a>(message: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
     }
 }
 
-/// Why not `prost`'s: it is not inlined, and would take a quarter of a watcher's time.
+/// Decodes a varint. `prost`'s version is not inlined and would take a quarter of a watcher's time.
 #[inline(always)]
 fn varint(message: &mut &[u8]) -> Option<u64> {
     let mut value = 0;

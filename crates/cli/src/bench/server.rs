@@ -1,4 +1,4 @@
-//! The servers that are measured: over TLS, and with a login, where that is asked for.
+//! Connections to the measured servers, with optional TLS and authentication.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -17,10 +17,10 @@ use tonic::{
 use super::BenchArgs;
 use crate::{connection::addresses, diagnosis::advice};
 
-/// How long a server may take to answer the first time.
+/// Timeout for a server's first response.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// A server, and how to speak with it.
+/// A server and its connection settings.
 #[derive(Clone)]
 pub(super) struct Server {
     client: Client,
@@ -29,7 +29,7 @@ pub(super) struct Server {
     pub(super) token: Option<Token>,
 }
 
-/// A connection that shows a token with each request, if there is one.
+/// A channel that attaches the auth token, if any, to each request.
 pub(super) type Channel = InterceptedService<transport::Channel, ShowToken>;
 
 type Token = MetadataValue<Ascii>;
@@ -46,7 +46,7 @@ impl Interceptor for ShowToken {
     }
 }
 
-/// The server of each connection; those that cannot be reached are left out with a warning.
+/// Returns one server per connection. Skips unreachable servers with a warning.
 pub(super) async fn reachable(args: &BenchArgs) -> Result<Vec<Server>> {
     let mut reachable = Vec::new();
     let mut last_error = None;
@@ -77,7 +77,7 @@ async fn log_in(args: &BenchArgs, client: &Client) -> Result<Option<Token>> {
     let Some((name, password)) = args.user.login()? else { return Ok(None) };
     match client.auth().authenticate(name, password.0).await {
         Ok(answer) => Ok(Some(answer.token.parse().context("the token")?)),
-        // Then nobody needs to.
+        // Authentication is disabled, so no token is needed.
         Err(Error::Refused { message, .. }) if message.contains("is not enabled") => Ok(None),
         Err(error) => Err(error).context("logging in"),
     }
@@ -106,13 +106,13 @@ impl Server {
     async fn answers(&self) -> Result<(), Error> {
         let (endpoint, _) = self.client.endpoints().next().expect("it was given one");
         match self.client.status(endpoint).await {
-            // Who may not ask for it has reached the server, too.
+            // A rejection also proves that the server is reachable.
             Ok(_) | Err(Error::Refused { .. }) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
-    /// A connection of its own, for bytes.
+    /// Opens a new raw connection.
     pub(super) async fn connect(&self) -> io::Result<Stream> {
         let address = self.uri.authority().map_or("", |authority| authority.as_str());
         let stream = TcpStream::connect(address).await?;
@@ -124,11 +124,11 @@ impl Server {
     }
 }
 
-/// Connections for the library for gRPC.
+/// Opens channels for the gRPC library.
 pub(super) async fn channels(args: &BenchArgs, servers: &[Server]) -> Result<Vec<Channel>> {
     let mut channels = Vec::new();
     for Server { uri, token, .. } in servers {
-        // One for each: a client has a single connection.
+        // A client has a single connection, so each channel needs its own client.
         let server = Server::new(args, &uri.to_string())?;
         server.answers().await.context("opening connections")?;
         let (endpoint, _) = server.client.endpoints().next().expect("it was given one");

@@ -1,4 +1,4 @@
-//! Schedules, reports, and how requests are sent; the load itself is measured by hand.
+//! Tests of scheduling, reports and the transport. The load itself is measured manually.
 
 use std::{
     num::NonZeroU32,
@@ -31,7 +31,7 @@ fn args(line: &str) -> BenchArgs {
     Line::try_parse_from(words).map(|line| line.args).unwrap()
 }
 
-/// A late client gets the moment at which its request was due, not the present one.
+/// A late client gets its request's due time, not the current time.
 #[tokio::test]
 async fn latency_counts_from_when_a_request_was_due() {
     let start = Instant::now();
@@ -55,7 +55,7 @@ async fn latency_counts_from_when_a_request_was_due() {
     pacer.join().unwrap();
 }
 
-/// Tallies are summed; errors are in no percentile.
+/// Tallies are summed, and errors are excluded from percentiles.
 #[test]
 fn report_sums_clients() {
     let mut first = Tally::new();
@@ -78,7 +78,7 @@ fn report_sums_clients() {
     assert!(report.text().contains("1 of 2 waited for a free client"));
 }
 
-/// Connections follow the clients, up to a bound.
+/// The connection count matches the client count, up to a limit.
 #[test]
 fn connections_follow_clients() {
     assert_eq!(args("put").connection_count(), 16);
@@ -87,7 +87,7 @@ fn connections_follow_clients() {
     assert_eq!(args("put --connections 40").connection_count(), 40);
 }
 
-/// Answers one request, and ends the connection.
+/// Responds to one request, and closes the connection.
 async fn serve_one(port: &TcpListener, refusal: Option<&'static str>) {
     let (socket, _) = port.accept().await.unwrap();
     let mut connection = h2::server::handshake(socket).await.unwrap();
@@ -110,7 +110,7 @@ async fn serve_one(port: &TcpListener, refusal: Option<&'static str>) {
     while connection.accept().await.is_some() {}
 }
 
-/// What a server refuses is an error in its words, and a lost connection comes back.
+/// A rejection returns the server's message, and a lost connection is reestablished.
 #[tokio::test]
 async fn requests_outlive_a_connection() {
     let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -124,7 +124,7 @@ async fn requests_outlive_a_connection() {
     let put = || wire.call::<PutResponse>("/etcdserverpb.KV/Put", &request);
     let client = async {
         assert_eq!(put().await, Ok(PutResponse::default()));
-        // Until it is back, requests fail for another reason.
+        // Requests fail with a different error until the connection is reestablished.
         while put().await != Err("no leader".to_owned()) {
             tokio::task::yield_now().await;
         }

@@ -1,10 +1,9 @@
-//! Watchers of all keys that are written: how many events they receive, and how late.
+//! The watch benchmark: event throughput and latency for watchers of all written keys.
 //!
-//! Invariant: an event's latency counts from when its write was acknowledged to its writer; one that
-//! comes before that has none.
+//! Invariant: an event's latency is measured from the acknowledgement of its write. It is zero if
+//! the event arrives first.
 //!
-//! The watchers share the machine with the servers, so they read no more of an event than its
-//! revision.
+//! The watchers share the machine with the servers, so they decode only each event's revision.
 
 use std::{
     fmt::Write as _,
@@ -29,34 +28,34 @@ use super::{
     wire::{Answer, Io, Wire},
 };
 
-/// How often to look whether all events have come.
+/// Interval for checking whether all events have arrived.
 const LOOK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The part of a report that is about watchers.
+/// The watcher section of a report.
 #[derive(Debug, Serialize)]
 pub(super) struct Events {
     watchers: u32,
     streams: u32,
     count: u64,
     per_second: f64,
-    /// Of acknowledged writes, when the time for the last events was over.
+    /// Events of acknowledged writes that had not arrived by the final timeout.
     missing: u64,
-    /// Streams that have broken.
+    /// Errors of failed streams.
     errors: Vec<String>,
-    /// From when a write was acknowledged to when a watcher had its event.
+    /// Time from a write's acknowledgement to the arrival of its event.
     latency_us: Latency,
 }
 
-/// Watches that are open.
+/// The open watches.
 pub(super) struct Watchers {
     watcher_count: u32,
-    /// What each stream has received, and the tasks that read them.
+    /// One tally per stream, followed by the tasks that read the streams.
     tallies: Vec<Arc<Mutex<Tally>>>,
     readers: JoinSet<()>,
     start: Instant,
 }
 
-/// What a stream has received.
+/// Measurements of one stream.
 struct Tally {
     latencies: Histogram<u64>,
     last_at: Instant,
@@ -104,7 +103,7 @@ impl Watchers {
         Ok(Self { watcher_count, tallies, readers, start: Instant::now() })
     }
 
-    /// Waits for the events of all writes that were acknowledged, and sums up.
+    /// Waits for the events of all acknowledged writes, and aggregates the results.
     pub(super) async fn finish(mut self, load: &Load, patience: Duration) -> Events {
         let wanted = load.progress().0 * u64::from(self.watcher_count);
         let end = Instant::now() + patience;
@@ -166,7 +165,7 @@ struct Stream {
 }
 
 impl Stream {
-    /// Opens one with so many watches.
+    /// Opens a stream with `count` watches.
     async fn open(wire: &Wire, count: usize) -> Result<Self, String> {
         let create = WatchCreateRequest {
             key: "key".into(),
@@ -193,7 +192,7 @@ impl Stream {
         }
     }
 
-    /// Notes every event until the stream ends.
+    /// Records every event until the stream ends.
     async fn read(mut self, load: &Load, tally: &Mutex<Tally>) {
         loop {
             let received = self.receive().await;

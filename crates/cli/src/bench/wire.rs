@@ -1,8 +1,8 @@
-//! Puts, reads and watches on HTTP/2 alone.
+//! Puts, reads and watches over raw HTTP/2.
 //!
-//! Why without the library for gRPC: with it, a request costs the load generator as much CPU time as
-//! its server, and they often share a machine. Here, the clients of a connection are part of the
-//! task that reads and writes it, and their requests leave together.
+//! With the gRPC library, a request costs the load generator as much CPU as the server, and the two
+//! often share a machine. Here a connection's clients run in its IO task, so their requests are
+//! batched.
 
 use std::{
     convert::Infallible,
@@ -34,45 +34,45 @@ use super::{
     server::Server,
 };
 
-/// What stands before a message: whether it is compressed, and its size.
+/// Size of the gRPC message prefix: a compression flag and the length.
 pub(super) const PREFIX_SIZE: usize = 5;
 
-/// Answers are taken at once, so that nothing needs to hold them back.
+/// Responses are consumed immediately, so flow control is unnecessary.
 const WINDOW_SIZE_BYTES: u32 = 1 << 30;
 
-/// A connection that comes back when it was lost.
+/// A connection that reconnects automatically.
 pub(super) struct Wire {
     server: Server,
     /// `None` while there is no connection.
     requests: Mutex<Option<SendRequest<Bytes>>>,
 }
 
-/// Does a connection's reading and writing.
+/// The future that drives a connection's IO.
 pub(super) type Io = Connection<Together, Bytes>;
 
 impl Wire {
-    /// Connects; requests get on their way in [`Wire::run`].
+    /// Connects. Requests are only sent while [`Wire::run`] runs.
     pub(super) async fn open(server: Server) -> Result<(Arc<Self>, Io), String> {
         let (requests, io) = connect(&server).await?;
         Ok((Arc::new(Self { server, requests: Mutex::new(Some(requests)) }), io))
     }
 
-    /// Runs those who send requests here, until all of them have ended.
+    /// Drives the connection and its clients until all clients have finished.
     pub(super) async fn run(&self, io: Io, clients: impl IntoIterator<Item: Future<Output = ()>>) {
         let mut clients: FuturesUnordered<_> = clients.into_iter().collect();
         let clients = async { while clients.next().await.is_some() {} };
         tokio::select! {
-            // In this order: what they ask for leaves at once.
+            // Poll the clients first, so that their requests are sent immediately.
             biased;
             () = clients => {}
             never = self.keep(io) => match never {},
         }
     }
 
-    /// Reads and writes, and connects again when the connection has ended.
+    /// Drives IO, and reconnects when the connection closes.
     async fn keep(&self, mut io: Io) -> Infallible {
         loop {
-            // The requests under way say why it has ended.
+            // The requests in flight report the error.
             drop(io.await);
             self.set(None);
             io = loop {
@@ -91,7 +91,7 @@ impl Wire {
         *self.requests.lock().unwrap_or_else(PoisonError::into_inner) = requests;
     }
 
-    /// Asks a method, and waits for its answer.
+    /// Makes a unary call and waits for the response.
     pub(super) async fn call<A: Message + Default>(
         &self,
         path: &'static str,
@@ -106,7 +106,8 @@ impl Wire {
         A::decode(message).map_err(|error| error.to_string())
     }
 
-    /// Opens a stream with so many copies of a message. It stays open until the answer is dropped.
+    /// Opens a stream and sends `count` copies of `message`. It stays open until the `Answer` is
+    /// dropped.
     pub(super) async fn stream(
         &self,
         path: &'static str,
@@ -150,14 +151,14 @@ impl Wire {
     }
 }
 
-/// What a server sends to a call, as it arrives.
+/// The streaming response to a call.
 pub(super) struct Answer {
     body: RecvStream,
     _request: SendStream<Bytes>,
 }
 
 impl Answer {
-    /// The next bytes, which may end within a message; `None` when the call has ended well.
+    /// Returns the next bytes, which may end mid-message, or `None` when the call has succeeded.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, String> {
         let Some(part) = self.body.data().await.transpose().map_err(text)? else {
             check(&self.body.trailers().await.map_err(text)?.unwrap_or_default())?;
@@ -190,7 +191,7 @@ pub(super) fn framed(message: &impl Message) -> Bytes {
     bytes.freeze()
 }
 
-/// Whether headers or trailers say that the request has failed.
+/// Returns an error if the headers or trailers carry a failure status.
 fn check(headers: &HeaderMap) -> Result<(), String> {
     match Status::from_header_map(headers) {
         Some(status) if status.code() != tonic::Code::Ok => Err(describe(&status)),
@@ -198,8 +199,8 @@ fn check(headers: &HeaderMap) -> Result<(), String> {
     }
 }
 
-/// A connection of which the HTTP/2 library does not believe that it takes several pieces at once:
-/// with that, it would write each message of 256 bytes by itself.
+/// Hides a stream's support for vectored writes. With them, the HTTP/2 library would write each
+/// 256-byte message separately.
 pub(super) struct Together(Stream);
 
 impl AsyncRead for Together {

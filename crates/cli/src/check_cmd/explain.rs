@@ -1,8 +1,8 @@
-//! Why a history is not linearizable, in a sentence: a read that missed what had been acknowledged,
-//! or that saw what nobody had written.
+//! One-sentence explanations of non-linearizable histories: a read that missed an acknowledged
+//! write, or returned a value that was never written.
 //!
-//! Invariant: what is said is a proof by itself. Most broken histories have such a read; for the
-//! others there is the search.
+//! Invariant: each explanation is a proof by itself. Most violations include such a read. The
+//! search handles the rest.
 
 use bytes::Bytes;
 use kvraft_sim::{
@@ -10,22 +10,23 @@ use kvraft_sim::{
     history::{Action, Answer, Operation, StoreOp},
 };
 
-/// What may have been written to a key.
+/// A write that may have taken effect.
 struct Write<'a> {
     key: &'a Bytes,
-    /// None: it was deleted.
+    /// `None` for a deletion.
     value: Option<&'a Bytes>,
     called: u64,
     returned: Option<u64>,
-    /// It is a single operation, which took effect if it was acknowledged.
+    /// Whether this is a standalone operation, which took effect if it was acknowledged.
     is_single: bool,
 }
 
-/// The first read that contradicts what was acknowledged; none if it takes more than one to see.
+/// Describes the first read that contradicts the acknowledged writes. `None` if no single read
+/// does.
 pub(crate) fn explain(history: &History) -> Option<String> {
     let calls = history.calls();
     let writes: Vec<Write<'_>> = calls.iter().flat_map(writes_of).collect();
-    // A deletion of several keys may be of any.
+    // A range deletion may affect any key.
     let is_wide = |action: &Action| matches!(action, Action::Delete { end: Some(_), .. });
     if calls.iter().flat_map(|call| actions_of(&call.op.operation)).any(is_wide) {
         return None;
@@ -44,7 +45,8 @@ fn contradiction(call: &Call<StoreOp>, writes: &[Write<'_>]) -> Option<String> {
     if seen.is_some() && !of_key().any(|write| gave(&write)) {
         return Some(format!("{read}, which nobody had written"));
     }
-    // Whoever wrote what was read had done so before the acknowledged write began.
+    // Every write that could explain the read finished before `newer` began, or began after the
+    // read.
     let hides = |newer: &&Write<'_>| {
         let is_hidden = |write: &Write<'_>| {
             let is_before = write.returned.is_some_and(|at| at < newer.called);
@@ -126,7 +128,7 @@ mod tests {
         assert_eq!(explained(&read(&shown("7"))).as_deref(), Some(expected));
     }
 
-    /// The key may have been deleted meanwhile: nobody knows.
+    /// A pending delete may have removed the key.
     #[test]
     fn what_may_be_right_is_not_blamed() {
         let delete = r#"{"at":3,"client":3,"op":1,"invoke":{"delete":{"key":"a"}}}"#;

@@ -1,4 +1,4 @@
-//! What a person needs to use a local cluster and to hurt it: addresses, and commands to paste.
+//! Instructions for using a local cluster and injecting failures: addresses and commands to paste.
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{connection::quote, tables::table};
 
-/// All of it.
+/// Returns the complete instructions.
 pub(super) fn text(members: &[Member], pids: &[u32], directory: &ClusterDirectory) -> String {
     let row = |(member, pid): (&Member, &u32)| {
         [
@@ -40,7 +40,7 @@ pub(super) fn text(members: &[Member], pids: &[u32], directory: &ClusterDirector
     text
 }
 
-/// How to start the servers again that were added, and how to add one more.
+/// Commands to restart added servers and to add another.
 fn more_servers(members: &[Member], endpoints: &str, directory: &ClusterDirectory) -> String {
     let mut text = String::new();
     let base = members.first().and_then(|first| {
@@ -70,12 +70,12 @@ fn more_servers(members: &[Member], endpoints: &str, directory: &ClusterDirector
     text
 }
 
-/// The command line that starts a server by hand.
+/// The command that starts a server manually.
 pub(super) fn start_command(config: &Path) -> String {
     format!("{} server --config {}", program(), quote(&config.display().to_string()))
 }
 
-/// This program, for a shell.
+/// The shell-quoted path of this executable.
 fn program() -> String {
     let program = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("kvraft"));
     quote(&program.display().to_string())

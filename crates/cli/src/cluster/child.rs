@@ -1,4 +1,4 @@
-//! One server process of a local cluster: started, listened to, stopped.
+//! Starts, supervises and stops one server process of a local cluster.
 
 use std::{path::Path, process::Stdio};
 
@@ -11,13 +11,13 @@ use tokio::{
 
 use super::screen::Screen;
 
-/// What the processes are asked to do.
+/// The requested state of the server processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Order {
     Run,
     /// Flush and exit.
     Stop,
-    /// Now.
+    /// Terminate immediately.
     Kill,
 }
 
@@ -26,11 +26,11 @@ pub(super) enum Order {
 pub(super) struct Ended {
     pub(super) number: u64,
     pub(super) how: String,
-    /// With exit code 0.
+    /// Whether the exit code was 0.
     pub(super) clean: bool,
 }
 
-/// Starts server `number`; returns its process id and the future of its end.
+/// Starts server `number`. Returns its process id and a future that resolves when it exits.
 pub(super) fn start(
     number: u64,
     config: &Path,
@@ -43,12 +43,12 @@ pub(super) fn start(
         .arg("server")
         .arg("--config")
         .arg(config)
-        // Its standard input is how it learns that this process has gone, whatever ended it.
+        // Standard input closes when this process exits for any reason.
         .arg("--stop-on-stdin-close")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
-        // Ctrl-C on the terminal is for this process; it stops the servers itself.
+        // Keep Ctrl-C from reaching the servers. This process stops them itself.
         .process_group(0)
         .kill_on_drop(true);
     if screen.is_coloured() {
@@ -84,7 +84,7 @@ async fn supervise(
                 match order {
                     Order::Run => {}
                     Order::Stop => drop(stdin.take()),
-                    // Already gone is as good.
+                    // The process may have exited already.
                     Order::Kill => drop(process.start_kill()),
                 }
             }

@@ -1,13 +1,13 @@
-//! Where a local cluster keeps its files, and how abandoned directories are found and removed.
+//! The directory of a local cluster, and cleanup of abandoned directories.
 //!
 //! ```text
-//! DIR/cluster.toml           what this is: size, cluster id, whether it is temporary
+//! DIR/cluster.toml           marker: size, cluster id, whether it is temporary
 //! DIR/cluster.lock           locked as long as a `kvraft cluster` runs here
 //! DIR/server-1/server.toml   configuration, written at each start
 //! DIR/server-1/data/         the data directory
 //! ```
-//! Invariant: nothing is removed but a directory that says in its marker that it is temporary, and
-//! that nobody holds a lock in.
+//! Invariant: a directory is removed only if its marker declares it temporary and no lock in it is
+//! held.
 
 use std::{
     collections::BTreeSet,
@@ -20,24 +20,24 @@ use anyhow::{Context as _, Result, bail};
 use kvraft_store::Identity;
 use serde::{Deserialize, Serialize};
 
-/// Beginning of the name of every temporary directory.
+/// Name prefix of temporary directories.
 const TEMPORARY_PREFIX: &str = "kvraft-cluster-";
-/// How many servers a cluster has if nobody says it.
+/// Default number of servers.
 pub(super) const SIZE_DEFAULT: u64 = 3;
 const MARKER_FILE: &str = "cluster.toml";
 const LOCK_FILE: &str = "cluster.lock";
 
-/// What the marker says.
+/// The contents of the marker file.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 struct Marker {
-    /// Number of servers that it began with.
+    /// Initial number of servers.
     size: u64,
-    /// Tells this cluster from every other.
+    /// The unique id of this cluster.
     cluster_id: u64,
     /// Whether it is removed at a clean stop.
     temporary: bool,
-    /// Ids of members that are none any more, and are not started again.
+    /// Ids of removed members, which are not restarted.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     removed: BTreeSet<u64>,
 }
@@ -53,19 +53,19 @@ impl Marker {
 pub(crate) struct ClusterDirectory {
     root: PathBuf,
     marker: Marker,
-    /// Whether servers have been here before.
+    /// Whether the directory already held a cluster.
     pub(crate) used: bool,
     /// Held, never read: closing it releases the lock.
     _lock: File,
 }
 
-/// What somebody has put where another server would have its files.
+/// The contents of the directory of a server beyond the initial ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Added {
     Nothing,
     /// A server that was added to the cluster.
     Member,
-    /// One that does not belong to it, or no longer.
+    /// A server of another cluster, or a removed member.
     Foreign,
 }
 
@@ -77,7 +77,7 @@ pub(crate) struct ServerFiles {
 }
 
 impl ClusterDirectory {
-    /// A new directory below the system's temporary one.
+    /// Creates a directory in the system's temporary directory.
     pub(crate) fn temporary(size: u64) -> Result<Self> {
         let root = std::env::temp_dir().join(format!("{TEMPORARY_PREFIX}{}", std::process::id()));
         fs::create_dir(&root).with_context(|| format!("cannot create {}", root.display()))?;
@@ -87,7 +87,7 @@ impl ClusterDirectory {
         Ok(Self { root, marker, used: false, _lock: lock })
     }
 
-    /// A directory that stays; continues what is there, of whatever size unless one is given.
+    /// Opens or creates a persistent directory. An existing cluster must match `size`, if given.
     pub(crate) fn kept(root: &Path, size: Option<u64>) -> Result<Self> {
         fs::create_dir_all(root).with_context(|| format!("cannot create {}", root.display()))?;
         let root = root
@@ -125,23 +125,23 @@ impl ClusterDirectory {
         self.marker.temporary
     }
 
-    /// Number of servers that the cluster began with.
+    /// Initial number of servers.
     pub(crate) fn size(&self) -> u64 {
         self.marker.size
     }
 
-    /// Whether this member is none any more.
+    /// Whether this member was removed.
     pub(crate) fn is_removed(&self, member: u64) -> bool {
         self.marker.removed.contains(&member)
     }
 
-    /// From now on it is not started again.
+    /// Marks a member as removed, so that it is not restarted.
     pub(crate) fn remove(&mut self, member: u64) -> Result<()> {
         self.marker.removed.insert(member);
         write_marker(&self.root, &self.marker)
     }
 
-    /// What is where the files would be of server `number`, which this cluster did not begin with.
+    /// Inspects the directory of server `number`, which is not an initial member.
     pub(crate) fn added(&self, number: u64) -> Added {
         match identity(&self.root, number) {
             None => Added::Nothing,
@@ -151,7 +151,7 @@ impl ClusterDirectory {
         }
     }
 
-    /// The files of server `number`; its directory exists from here on.
+    /// Returns the paths of server `number`, and creates its directory.
     pub(crate) fn server(&self, number: u64) -> Result<ServerFiles> {
         let directory = self.root.join(format!("server-{number}"));
         fs::create_dir_all(&directory)
@@ -159,7 +159,8 @@ impl ClusterDirectory {
         Ok(ServerFiles { config: directory.join("server.toml"), data: directory.join("data") })
     }
 
-    /// At a clean stop: removes it if it is temporary. False: something still runs in it.
+    /// Removes a temporary directory after a clean stop. Returns false if a server still runs in
+    /// it.
     pub(crate) fn leave(self) -> Result<bool> {
         if !self.marker.temporary {
             return Ok(true);
@@ -173,15 +174,15 @@ impl ClusterDirectory {
     }
 }
 
-/// Whose data directory that of server `number` is, if it is one.
+/// Reads the identity in the data directory of server `number`, if any.
 fn identity(root: &Path, number: u64) -> Option<Identity> {
     let data = root.join(format!("server-{number}")).join("data");
-    // What cannot be read is refused by the server itself, with the reason.
+    // The server itself reports an unreadable identity.
     kvraft_server::read_identity(&data).ok().flatten()
 }
 
-/// After `kvraft recover` one server is a cluster of its own. The others were given up, and would
-/// be a second cluster if they were started with it.
+/// Marks the other servers as removed after `kvraft recover` has turned one into a new cluster. If
+/// started, they would form a second cluster.
 fn give_up_others(root: &Path, marker: &mut Marker) -> Result<()> {
     let left = (1..=marker.size).filter(|number| !marker.removed.contains(number));
     let of_others = left.filter_map(|number| {
@@ -210,11 +211,11 @@ pub(crate) fn remove_abandoned() -> Vec<PathBuf> {
     entries
         .flatten()
         .filter(|entry| entry.file_name().to_string_lossy().starts_with(TEMPORARY_PREFIX))
-        // Not through a symbolic link.
+        // Do not follow symbolic links.
         .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
         .map(|entry| entry.path())
         .filter(|path| is_abandoned(path))
-        // Someone else's, or still busy: the next start tries again.
+        // Removal fails if the directory is another user's or still busy. The next start retries.
         .filter(|path| fs::remove_dir_all(path).is_ok())
         .collect()
 }
@@ -224,7 +225,7 @@ fn is_abandoned(root: &Path) -> bool {
     temporary && !is_locked(&root.join(LOCK_FILE)) && !is_served(root)
 }
 
-/// Whether a server runs in it, be it one that was started by hand.
+/// Whether any server runs in `root`, including a manually started one.
 fn is_served(root: &Path) -> bool {
     let Ok(entries) = fs::read_dir(root) else {
         return false;
@@ -235,7 +236,7 @@ fn is_served(root: &Path) -> bool {
 }
 
 fn is_locked(path: &Path) -> bool {
-    // A file that is not there is locked by nobody; one that cannot be opened is not ours.
+    // A missing file is unlocked. One that cannot be opened is not ours, and counts as locked.
     match File::open(path) {
         Ok(file) => file.try_lock_shared().is_err(),
         Err(error) => !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory),
@@ -279,7 +280,7 @@ fn write_marker(root: &Path, marker: &Marker) -> Result<()> {
     fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Not zero, not negative when read as TOML's signed integer, and another one each time.
+/// Returns a random id that is nonzero and fits TOML's signed integers.
 pub(crate) fn new_cluster_id() -> u64 {
     (kvraft_server::random_u64() >> 1).max(1)
 }

@@ -1,13 +1,13 @@
-//! What a local cluster prints: its own lines and those of its servers, a colour for each.
+//! Output of a local cluster: its own messages, and server logs in one colour per server.
 //!
-//! With logs in JSON, standard output carries those and nothing else, so that it can be piped.
-//! Printing never blocks the cluster.
+//! With JSON logs, standard output carries only the logs, so that it can be piped. Printing never
+//! blocks the cluster.
 
 use std::io::IsTerminal;
 
 use kvraft_server::{stderr, stdout};
 
-/// Where lines go, and how.
+/// The output destination and style.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Screen {
     json: bool,
@@ -24,7 +24,7 @@ impl Screen {
         self.coloured
     }
 
-    /// A line of the cluster's own.
+    /// Prints a message of this process.
     pub(super) fn say(self, text: &str) {
         if self.json {
             stderr().line(text);
@@ -33,10 +33,10 @@ impl Screen {
         }
     }
 
-    /// A line of a server.
+    /// Prints a server's log line.
     pub(super) fn relay(self, number: u64, line: &str) {
         let text = if self.json {
-            // Which server it is becomes the first field of the object.
+            // Insert the server's name as the first field of the object.
             let named = line
                 .strip_prefix('{')
                 .map(|rest| format!("{{\"server\":\"server-{number}\",{rest}"));
@@ -51,5 +51,6 @@ impl Screen {
     }
 }
 
-/// ANSI foreground colours that read well on dark and light: none is a level's colour.
+/// ANSI foreground colours that are legible on dark and light backgrounds, and not used for log
+/// levels.
 const COLOURS: [u8; 7] = [36, 35, 34, 96, 95, 94, 90];

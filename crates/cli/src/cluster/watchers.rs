@@ -1,5 +1,5 @@
-//! Sees from outside how servers are: that a leader is known, that one is back that was started by
-//! hand, that it is gone again; and who belongs to the cluster.
+//! Monitors a local cluster as a client: the first leader, manual restarts, later exits, and
+//! membership.
 
 use std::{
     collections::BTreeSet,
@@ -24,22 +24,22 @@ use super::{Member, screen::Screen};
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// How often it is asked who belongs to the cluster. A server that is removed ends a second later,
-/// and it should be known by then why.
+/// Interval between membership polls. A removed server exits after one second, and the removal
+/// should be known by then.
 const MEMBERS_INTERVAL: Duration = Duration::from_millis(400);
 
-/// Tasks that look at the servers.
+/// The monitoring tasks.
 #[derive(Debug)]
 pub(super) struct Watchers {
     screen: Screen,
     ready: Arc<AtomicBool>,
-    /// Ids of all members, as the cluster said last.
+    /// The most recently reported member ids.
     members: watch::Receiver<BTreeSet<u64>>,
     tasks: Vec<JoinHandle<()>>,
 }
 
 impl Watchers {
-    /// Begins with waiting for a leader.
+    /// Starts polling for the membership and the first leader.
     pub(super) fn new(members: &[Member], screen: Screen) -> Self {
         let ready = Arc::new(AtomicBool::new(false));
         let endpoints = members.iter().map(|member| member.client.to_string());
@@ -59,16 +59,16 @@ impl Watchers {
         self.ready.load(Ordering::Relaxed)
     }
 
-    /// Who belongs to the cluster, as soon as that has changed.
+    /// Waits for a membership change and returns the new member ids.
     pub(super) async fn members(&mut self) -> BTreeSet<u64> {
         if self.members.changed().await.is_err() {
-            // Nobody will tell any more.
+            // The polling task has ended.
             std::future::pending::<()>().await;
         }
         self.members.borrow_and_update().clone()
     }
 
-    /// From now on, someone may start this server by hand.
+    /// Starts watching for a manual restart of this server.
     pub(super) fn expect_back(&mut self, member: Member) {
         self.tasks.push(tokio::spawn(tell_returns(member, self.screen)));
     }
@@ -80,10 +80,10 @@ impl Watchers {
     }
 }
 
-/// Tells who belongs to the cluster whenever that changes.
+/// Publishes the member ids whenever they change.
 async fn follow_members(client: Client, told: watch::Sender<BTreeSet<u64>>) {
     loop {
-        // Without a majority nothing changes.
+        // Ignore errors: membership cannot change without a quorum.
         if let Ok(list) = client.member_list().await {
             let ids: BTreeSet<u64> = list.members.iter().map(|member| member.id).collect();
             told.send_if_modified(|known| std::mem::replace(known, ids.clone()) != ids);
@@ -105,11 +105,12 @@ async fn tell_first_leader(client: Client, ready: Arc<AtomicBool>, screen: Scree
     }
 }
 
-/// That the cluster serves, if this server knows a leader.
+/// Returns the readiness message if this server knows a leader.
 async fn ready_text(client: &Client, endpoint: EndpointId) -> Option<String> {
     match client.status(endpoint).await.map(|status| status.leader) {
         Ok(leader) => (leader != 0).then(|| format!("ready: server-{leader} leads")),
-        // With authentication, only users learn who leads. This anybody learns, from a leader.
+        // With authentication, status requires a user. The auth status does not, but needs a
+        // leader.
         Err(Error::Refused { .. }) => {
             client.auth().status().await.is_ok().then(|| "ready".to_owned())
         }

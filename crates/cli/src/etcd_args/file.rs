@@ -13,7 +13,7 @@ use serde_saphyr::DuplicateKeyPolicy;
 
 use super::{Given, OURS, Settings, Translated, flags::is_known};
 
-/// Keys of a section about TLS, and their flags for clients and for peers.
+/// Keys of the TLS sections, with the corresponding client and peer flags.
 const SECURITY: &[(&str, &str, &str)] = &[
     ("allowed-cn", "client-cert-allowed-cn", "peer-cert-allowed-cn"),
     ("allowed-hostname", "client-cert-allowed-hostname", "peer-cert-allowed-hostname"),
@@ -56,7 +56,7 @@ fn settings(mut file: impl std::io::Read, out: &mut Translated) -> Result<Settin
     let options = serde_saphyr::options! {
         duplicate_keys: DuplicateKeyPolicy::LastWins,
         leading_zero_numbers_as_strings: true,
-        // A server may be called `y`. Where only on and off make sense, `yes` is understood later.
+        // A server may be named `y`. Boolean flags accept `yes` later.
         strict_booleans: true,
         with_snippet: false,
     };
@@ -105,7 +105,7 @@ fn ignored(key: &str, hint: Option<String>) -> String {
     format!("'{key}' is ignored, as in etcd: {hint}")
 }
 
-/// The flag that a key of a section stands for.
+/// Maps a key in a section to its flag.
 fn flag_of(section: &str, key: &str) -> Option<String> {
     let security = SECURITY.iter().find(|(name, ..)| *name == key);
     match section {
@@ -139,7 +139,7 @@ fn hint_in_section(key: &str) -> Option<String> {
 
 fn add(settings: &mut Settings, flag: String, label: String, value: &Value) {
     let mut value = text(value);
-    // etcd's file has times as numbers of nanoseconds.
+    // In etcd's file, durations are numbers of nanoseconds.
     if flag.ends_with("watch-progress-notify-interval")
         && let Ok(ns) = value.parse::<u64>()
     {
@@ -148,14 +148,14 @@ fn add(settings: &mut Settings, flag: String, label: String, value: &Value) {
     settings.insert(flag, Given { value, label });
 }
 
-/// A value as a flag has it.
+/// Formats a YAML value as a flag value.
 fn text(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
         Value::String(text) => text.clone(),
         Value::Array(values) => values.iter().map(text).collect::<Vec<_>>().join(","),
         Value::Number(number) => match number.as_f64() {
-            // 1e9 and 100.0 are whole numbers, too.
+            // Format 1e9 and 100.0 as integers.
             Some(number) if value.is_f64() => number.to_string(),
             _ => number.to_string(),
         },
@@ -203,7 +203,7 @@ mod tests {
         }
     }
 
-    /// Whatever a file holds, and however often it repeats itself.
+    /// Covers arbitrary bytes and exponential alias expansion.
     #[test]
     fn damaged_files_are_refused_or_read() {
         let text = "name: one\nelection-timeout: 1e3\nlog-outputs: &all [stderr, 'a b']\n\

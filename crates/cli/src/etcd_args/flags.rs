@@ -1,6 +1,6 @@
-//! etcd's flags: which there are, and what becomes of each that is not read one by one.
+//! Tables of etcd's flags, and the handling of those without a dedicated translation.
 
-/// Flags that are on or off, and need no value.
+/// Boolean flags, which need no value.
 const SWITCHES: &[&str] = &[
     "auto-tls",
     "check-config",
@@ -28,7 +28,7 @@ const SWITCHES: &[&str] = &[
     "unsafe-no-fsync",
 ];
 
-/// Values that ask for what kvraft always does: they are accepted and ignored.
+/// Values that match kvraft's fixed behaviour. They are accepted and ignored.
 const REDUNDANT_VALUES: &[(&str, &[&str])] = &[
     ("cors", &["*"]),
     ("log-outputs", &["default", "stderr"]),
@@ -39,8 +39,8 @@ const REDUNDANT_VALUES: &[(&str, &[&str])] = &[
 /// Switches that are always on in kvraft. All others are always off.
 const ALWAYS_ON: &[&str] = &["pre-vote", "strict-reconfig-check"];
 
-/// Flags that cannot be followed, and what to do instead. They come before what is below: a name
-/// that ends with `*` stands for all that begin so.
+/// Unsupported flags and their alternatives. Takes precedence over `WITHOUT_EFFECT`. A `*` in a
+/// name is a wildcard.
 const REFUSED: &[(&str, &str)] = &[
     (
         "client-cert-allowed-*",
@@ -87,7 +87,7 @@ const OBSOLETE: &[&str] = &[
     "vv",
 ];
 
-/// Flags that change nothing here, and why.
+/// Flags that have no effect in kvraft, with the reason.
 const WITHOUT_EFFECT: &[(&str, &str)] = &[
     ("backend-*", "the table has limits of its own"),
     ("bootstrap-defrag-threshold-megabytes", "free space is given back while it serves"),
@@ -133,7 +133,7 @@ const WITHOUT_EFFECT: &[(&str, &str)] = &[
     ("warning-*", "slow requests are not logged"),
 ];
 
-/// Flags that are read one by one.
+/// Flags with a dedicated translation.
 const READ: &[&str] = &[
     "advertise-client-urls",
     "auto-compaction-mode",
@@ -157,7 +157,7 @@ const READ: &[&str] = &[
     "print-config",
 ];
 
-/// Flags that go on as a setting, with another name or the same.
+/// Flags that map directly to a setting, with that setting's name.
 pub(super) const SETTINGS: &[(&str, &str)] = &[
     ("auth-token", "auth-token"),
     ("auth-token-ttl", "auth-token-ttl"),
@@ -188,26 +188,27 @@ pub(super) const SETTINGS: &[(&str, &str)] = &[
     ("watch-progress-notify-interval", "limits.watch-progress-notify-interval"),
 ];
 
-/// Begins `ETCD_ROOT_PASSWORD` and `ETCD_ROOT_PASSWORD_FILE`, with which Bitnami's image turns
-/// authentication on.
+/// Prefix of `ETCD_ROOT_PASSWORD` and `ETCD_ROOT_PASSWORD_FILE`, which enable authentication in
+/// Bitnami's image.
 const ROOT_PASSWORD: &str = "root-password";
 
-/// What becomes of a flag that nothing else reads.
+/// The handling of a flag that has no translation.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Fate {
-    /// It asks for what kvraft always does.
+    /// The flag matches kvraft's fixed behaviour.
     Redundant,
-    /// It changes nothing, and this is why.
+    /// The flag has no effect, for the given reason.
     WithoutEffect(&'static str),
-    /// It cannot be followed; this is what to do instead.
+    /// The flag is unsupported. Holds the alternative.
     Refused(&'static str),
-    /// A new server cannot follow it; this is what to do. One that has data serves on.
+    /// The flag is rejected on a new server, but a server with data still starts. Holds the
+    /// alternative.
     RefusedWhenNew(&'static str),
     /// etcd has no such flag.
     Unknown,
 }
 
-/// Says what becomes of a flag with this value.
+/// Classifies a flag with the given value.
 pub(super) fn fate(name: &str, value: &str) -> Fate {
     let is_so = |(flag, values): &(&str, &[&str])| *flag == name && values.contains(&value);
     let is_usual = (value == "false") != ALWAYS_ON.contains(&name);
@@ -235,20 +236,20 @@ pub(super) fn fate(name: &str, value: &str) -> Fate {
     }
 }
 
-/// Whether etcd has such a flag, or this program in its place.
+/// Whether this is a flag of etcd or of `kvraft etcd`.
 pub(super) fn is_known(name: &str) -> bool {
     let tables = [SETTINGS, WITHOUT_EFFECT, REFUSED, REFUSED_WHEN_NEW].into_iter().flatten();
     let patterns = tables.map(|(pattern, _)| pattern).chain(READ).chain(OBSOLETE);
     name.starts_with(ROOT_PASSWORD) || patterns.into_iter().any(|pattern| matches(pattern, name))
 }
 
-/// Whether it is on or off.
+/// Whether this is a boolean flag.
 pub(super) fn is_switch(name: &str) -> bool {
     let takes_prefix = name == "experimental-enable-v2v3";
     !takes_prefix && SWITCHES.iter().chain(OBSOLETE).any(|pattern| matches(pattern, name))
 }
 
-/// On or off, as Go and YAML have it.
+/// Normalizes Go and YAML booleans to `true` or `false`.
 pub(super) fn switch(value: &str) -> &str {
     match value.to_ascii_lowercase().as_str() {
         "1" | "t" | "true" | "y" | "yes" | "on" => "true",
@@ -257,7 +258,7 @@ pub(super) fn switch(value: &str) -> &str {
     }
 }
 
-/// Whether a pattern fits, in which one `*` may stand for anything.
+/// Matches `name` against a pattern with at most one `*` wildcard.
 fn matches(pattern: &str, name: &str) -> bool {
     match pattern.split_once('*') {
         Some((start, end)) => name.strip_prefix(start).is_some_and(|rest| rest.ends_with(end)),

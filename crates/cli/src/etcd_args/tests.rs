@@ -1,4 +1,4 @@
-//! What etcd's flags become.
+//! Tests of the translation of etcd's flags.
 
 use super::*;
 
@@ -40,7 +40,8 @@ fn flags_of_a_usual_cluster_are_followed() {
     assert!(variables.ends_with("no such settings: ETCD_VERSION"), "{variables}");
 }
 
-/// Bitnami's image turns authentication on for it. Who has data has decided that.
+/// Bitnami's image enables authentication for this variable. A server with data keeps its own
+/// setting.
 #[test]
 fn a_password_for_root_is_not_ignored() {
     for (variable, value) in
@@ -53,7 +54,7 @@ fn a_password_for_root_is_not_ignored() {
     assert!(of("", &[("ETCD_ROOT_PASSWORD", "")]).unwrap().notes.is_empty());
 }
 
-/// What is good for one etcd makes several clusters of several.
+/// The advice for a single etcd would split a multi-member cluster.
 #[test]
 fn data_of_etcd_is_taken_over_by_all_servers_alike() {
     let folder = tempfile::tempdir().unwrap();
@@ -68,7 +69,7 @@ fn data_of_etcd_is_taken_over_by_all_servers_alike() {
     assert!(several.contains(command), "{several}");
 }
 
-/// RKE2 has etcd listen at loopback first.
+/// RKE2 lists etcd's loopback address first.
 #[test]
 fn remote_addresses_come_before_loopback() {
     let urls = "https://127.0.0.1:2380,https://10.0.0.1:2380";
@@ -91,7 +92,7 @@ fn every_address_is_served() {
     assert!(flags.contains(expected), "{flags}");
 }
 
-/// Where there is a certificate, each address has TLS or not, as its scheme says.
+/// With a certificate, each address's scheme determines whether it uses TLS.
 #[test]
 fn schemes_decide() {
     let of = |urls: &str, metrics: &str| {
@@ -115,7 +116,7 @@ fn versions_and_ciphers_of_tls_are_followed() {
     assert!(flags.ends_with(expected), "{flags}");
 }
 
-/// Each address for metrics is served, and clients are told the scheme that etcd would tell them.
+/// Every metrics address is served, and the advertised scheme matches etcd's.
 #[test]
 fn addresses_keep_their_schemes() {
     let line = "--auto-tls --listen-client-urls https://a:1 --advertise-client-urls http://a:1 \
@@ -125,13 +126,13 @@ fn addresses_keep_their_schemes() {
                     --set listen-metrics-also=[\"10.0.0.2:2\"] \
                     --set listen-metrics-plain=[\"127.0.0.1:2\"] --advertise-client http://a:1";
     assert!(flags.contains(expected), "{flags}");
-    // TLS is spoken there, whatever the URLs say.
+    // The server uses TLS here, regardless of the URLs.
     let line = "--auto-tls --listen-client-urls http://a:1 --advertise-client-urls http://a:1";
     let flags = of(line, &[]).unwrap().flags.join(" ");
     assert!(flags.contains("--advertise-client a:1"), "{flags}");
 }
 
-/// Guides name cipher suites that only Go has, beside better ones.
+/// Guides list Go-only cipher suites alongside stronger ones.
 #[test]
 fn weak_cipher_suites_are_left_out() {
     let (good, weak) = ("TLS_AES_128_GCM_SHA256", "TLS_RSA_WITH_AES_128_GCM_SHA256");
@@ -147,7 +148,7 @@ fn weak_cipher_suites_are_left_out() {
     }
 }
 
-/// What etcd can be told twice, or with no meaning.
+/// Redundant and meaningless settings are dropped.
 #[test]
 fn what_says_nothing_is_left_out() {
     let line = "--listen-client-urls http://127.0.0.1:0 --advertise-client-urls http://127.0.0.1:0";
@@ -195,7 +196,7 @@ fn a_member_that_was_added_joins() {
     assert!(flags.ends_with("--join a:2379 --join-peers a:2380"), "{flags}");
 }
 
-/// A member may have several addresses, and be called by a number.
+/// A member may have several addresses and a numeric name.
 #[test]
 fn members_are_named() {
     let line = "--name 0 --initial-cluster 0=http://a:2380,1=http://b:2380,0=http://c:2380";

@@ -1,4 +1,4 @@
-//! What the values of etcd's flags say: URLs, members and times.
+//! Parsers for etcd flag values: URLs, members and durations.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ pub(super) fn members(Given { value, label }: &Given) -> Result<Vec<(String, Str
     list(value).map(member).collect()
 }
 
-/// What stands between commas. As in YAML files, there may be space and line ends around it.
+/// Splits at commas and trims whitespace, including the newlines found in YAML files.
 pub(super) fn list(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|part| !part.is_empty())
 }

@@ -1,9 +1,11 @@
-//! Changes on their way to the new cluster: many at a time, and made one after the other.
+//! Pipelines changes to the new cluster, which applies them in order.
 //!
 //! Invariants:
-//! - a change is made only after the one before it: its transaction asks for that, unless that is known;
-//! - a change is made once, since the client has a session, and never after that was closed;
-//! - each gets the revision that it has in etcd, or following ends.
+//! - a change is applied only after its predecessor: its transaction checks this, unless it is
+//!   already known;
+//! - the client's session ensures that a change is applied once, and never after the session is
+//!   closed;
+//! - each change gets the same revision as in etcd, or the command fails.
 
 use std::collections::VecDeque;
 
@@ -17,26 +19,26 @@ use kvraft_client::{
 
 use super::{changes::Change, leases::Leases, ranges::with_ranges};
 
-/// On their way at once. More would not be faster, since they overtake each other in the servers.
+/// Maximum changes in flight. More would not be faster, because the servers would reorder them.
 const COUNT_MAX: usize = 32;
-/// Bytes on their way at once; one more transaction may come on top.
+/// Limit on bytes in flight. One transaction may exceed it.
 const SIZE_BYTES_MAX: usize = 8 << 20;
 
-/// What a transaction has brought.
+/// The result of a transaction.
 pub(super) type Answer = Result<TxnResponse, Error>;
 
 pub(super) struct Applier {
     new: Client,
     leases: Leases,
-    /// The last revision that the new cluster has.
+    /// The last revision applied by the new cluster.
     applied: i64,
-    /// On their way, in order.
+    /// Changes in flight, in order.
     sent: VecDeque<Change>,
-    /// The answer to each of them.
+    /// The pending response to each change in `sent`.
     answers: FuturesOrdered<BoxFuture<'static, Answer>>,
-    /// Those that follow. Invariant: there are none if nothing is on its way.
+    /// Changes not yet sent. Invariant: empty if `sent` is empty.
     waiting: VecDeque<Change>,
-    /// What all of them take.
+    /// Total size of `sent` and `waiting`.
     size_bytes: usize,
 }
 
@@ -54,17 +56,17 @@ impl Applier {
         self.sent.len() + self.waiting.len() < COUNT_MAX && self.size_bytes < SIZE_BYTES_MAX
     }
 
-    /// Whether nothing is on its way.
+    /// Whether no change is in flight.
     pub(super) fn is_idle(&self) -> bool {
         self.sent.is_empty()
     }
 
-    /// The next answer; `None` if nothing is on its way. To be given to [`Self::take`].
+    /// Waits for the next response, to be passed to [`Self::take`]. Returns `None` if idle.
     pub(super) async fn answer(&mut self) -> Option<Answer> {
         self.answers.next().await
     }
 
-    /// Makes the change that follows those before.
+    /// Queues the change with the next revision.
     pub(super) async fn add(&mut self, change: Change) -> Result<()> {
         let last = self.waiting.back().or_else(|| self.sent.back());
         let next = last.map_or(self.applied, |last| last.revision) + 1;
@@ -79,7 +81,7 @@ impl Applier {
         self.send().await
     }
 
-    /// Sends what can be sent now.
+    /// Sends as many waiting changes as possible.
     async fn send(&mut self) -> Result<()> {
         while let Some(change) = self.waiting.front() {
             let request = match self.sent.iter().next_back() {
@@ -99,7 +101,7 @@ impl Applier {
         Ok(())
     }
 
-    /// Takes the next answer.
+    /// Handles the next response.
     pub(super) async fn take(&mut self, answer: Answer) -> Result<()> {
         let change = self.sent.front().context("an answer belongs to a change")?;
         let refused = || {
@@ -128,7 +130,8 @@ impl Applier {
         self.send().await
     }
 
-    /// One has overtaken the one before it. So it was not made, and nothing after it.
+    /// Resends all changes in flight. One overtook its predecessor, so neither it nor any later one
+    /// was applied.
     async fn send_again(&mut self) -> Result<()> {
         while let Some(answer) = self.answers.next().await {
             ensure!(!answer?.succeeded, "the new cluster has left out a change. {NEW_SNAPSHOT}");
@@ -138,7 +141,7 @@ impl Applier {
         self.send().await
     }
 
-    /// Waits until nothing is on its way.
+    /// Waits until no change is in flight.
     pub(super) async fn settle(&mut self) -> Result<()> {
         while let Some(answer) = self.answer().await {
             self.take(answer).await?;
@@ -146,7 +149,8 @@ impl Applier {
         Ok(())
     }
 
-    /// The request for a change, which may be too large as it is. Nothing may be on its way.
+    /// Builds the request for a change, merging deletions into ranges if it is too large. No change
+    /// may be in flight.
     async fn fit(&self, change: &Change) -> Result<TxnRequest> {
         if let Some(request) = change.transaction(None) {
             return Ok(request);
@@ -165,12 +169,13 @@ impl Applier {
         Ok(usize::try_from(self.new.range(request).await?.count)?)
     }
 
-    /// Makes the leases those of etcd. Nothing may be on its way, or this could end a lease too early.
+    /// Synchronizes leases with etcd. No change may be in flight, or a lease could be revoked too
+    /// early.
     pub(super) async fn tend_leases(&mut self) -> Result<()> {
         self.leases.tend().await
     }
 }
 
-/// What to do when the new cluster is no copy any more.
+/// Advice for when the new cluster has diverged from etcd.
 pub(super) const NEW_SNAPSHOT: &str = "Import a new snapshot into empty directories, and run `kvraft \
                                        follow` before you start the servers.";

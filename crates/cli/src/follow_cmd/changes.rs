@@ -1,7 +1,7 @@
-//! What etcd has changed, as requests that change the same: one transaction for each revision.
+//! Converts etcd's events to equivalent requests: one transaction per revision.
 //!
-//! Invariant: the operations stand in the order of the events, so that each record gets the same
-//! revision as in etcd.
+//! Invariant: operations keep the order of the events, so that each record gets the same revision
+//! as in etcd.
 
 use std::collections::VecDeque;
 
@@ -17,11 +17,11 @@ use kvraft_client::proto::{
 };
 use prost::Message as _;
 
-/// Operations side by side in one transaction. More become transactions within it: four levels of
-/// them are as many as the servers allow, and hold a million operations.
+/// Maximum operations per transaction level. Larger changes are nested: the servers allow four such
+/// levels, which hold a million operations.
 const WIDTH: usize = limits::TXN_OPS_MAX / 4;
 
-/// One key, written or deleted.
+/// A put or a deletion.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Operation {
     Put {
@@ -29,24 +29,24 @@ pub(super) enum Operation {
         value: Bytes,
         lease: i64,
     },
-    /// All keys from the first up to but not including the second; if that is empty, the first alone.
+    /// Deletes `key..range_end`, or only `key` if `range_end` is empty.
     Delete {
         key: Bytes,
         range_end: Bytes,
     },
 }
 
-/// All that etcd has changed at one revision.
+/// All of etcd's changes at one revision.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Change {
     pub(super) revision: i64,
-    /// At least one.
+    /// Never empty.
     pub(super) operations: Vec<Operation>,
-    /// Of all that the events say, versions included: it is equal where the same was done.
+    /// Checksum of the complete events, including versions. Equal for identical changes.
     pub(super) checksum: u32,
 }
 
-/// Events of whole revisions, in order.
+/// Groups events by revision. The events must be in order and cover whole revisions.
 pub(super) fn by_revision(events: Vec<Event>) -> VecDeque<Change> {
     let mut changes: VecDeque<Change> = VecDeque::new();
     for event in events {
@@ -94,7 +94,7 @@ impl Operation {
 }
 
 impl Change {
-    /// What it takes to keep it.
+    /// Approximate memory usage.
     pub(super) fn size_bytes(&self) -> usize {
         let size = |operation: &Operation| match operation {
             Operation::Put { key, value, .. } => key.len() + value.len(),
@@ -103,7 +103,7 @@ impl Change {
         self.operations.iter().map(|operation| size(operation) + size_of::<Operation>()).sum()
     }
 
-    /// Leases that puts name.
+    /// The leases that the puts refer to.
     pub(super) fn leases(&self) -> impl Iterator<Item = i64> {
         self.operations.iter().filter_map(|operation| match operation {
             Operation::Put { lease, .. } if *lease != 0 => Some(*lease),
@@ -111,8 +111,9 @@ impl Change {
         })
     }
 
-    /// What holds once this change has been made, and not before; `None` if nothing tells. `earlier`
-    /// are changes before it that may be missing still: a key that they write is absent before that, too.
+    /// Returns a comparison that holds only once this change is applied, or `None` if there is
+    /// none. `earlier` lists preceding changes that may be unapplied: the absence of a key that
+    /// they write proves nothing.
     pub(super) fn mark<'a>(&self, earlier: impl Iterator<Item = &'a Self>) -> Option<Compare> {
         let is_put = |operation: &&Operation| matches!(operation, Operation::Put { .. });
         let (key, target, union) = match self.operations.iter().find(is_put) {
@@ -177,7 +178,7 @@ mod tests {
         Change { revision: 7, operations, checksum: 0 }
     }
 
-    /// The operations in the order in which a server does them, and how deep they lie.
+    /// Collects the keys in execution order, with their nesting depth.
     fn flat(request: &TxnRequest, depth: usize, found: &mut Vec<(Bytes, usize)>) {
         assert!(request.success.len() <= WIDTH);
         for operation in &request.success {
@@ -239,7 +240,7 @@ mod tests {
             (&mark.key[..], mark.target_union),
             (&b"000000"[..], Some(TargetUnion::Version(0)))
         );
-        // Before it is written, it is absent as well.
+        // The key is also absent before revision 5 writes it.
         assert_eq!(deletes(2).mark([put(5, "000000"), put(6, "p")].iter()), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Whether the new cluster is a copy of etcd.
+//! Verifies that the new cluster is a copy of etcd.
 
 use std::time::Duration;
 
@@ -16,12 +16,12 @@ use super::{
     say,
 };
 
-/// Between two attempts to get a hash.
+/// Delay between attempts to get a hash.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// How often etcd may compact its history while it is compared.
+/// Maximum number of comparisons. A concurrent compaction in etcd forces a retry.
 const ATTEMPT_COUNT_MAX: u32 = 5;
 
-/// Compares all records up to the newest revision of the new cluster, which it returns.
+/// Compares all records up to the new cluster's latest revision, and returns that revision.
 pub(super) async fn check(etcd: &Etcd, new: &Client) -> Result<i64> {
     let here = header(new).await?;
     ensure!(here.cluster_id != etcd.cluster, "--from and --endpoints name the same cluster");
@@ -43,8 +43,8 @@ pub(super) async fn check(etcd: &Etcd, new: &Client) -> Result<i64> {
     Ok(here)
 }
 
-/// The hash of all records up to a revision, if it is that of both. It depends on what was compacted, so
-/// the new cluster compacts what etcd has compacted: up to `compacted` at least.
+/// Returns the hash of all records up to `revision` if both clusters agree on it. The hash depends
+/// on compaction, so the new cluster is compacted as far as etcd, at least to `compacted`.
 async fn hash_of_both(
     etcd: &Etcd,
     new: &Client,
@@ -53,7 +53,7 @@ async fn hash_of_both(
 ) -> Result<Option<u32>> {
     say("Comparing all data. One of etcd's servers answers no requests for data meanwhile.")?;
     for attempt in 0..ATTEMPT_COUNT_MAX {
-        // Of the very revision that it compacts, etcd keeps the hash from before.
+        // For the compacted revision itself, etcd keeps the hash from before the compaction.
         if compacted < revision || 0 < attempt {
             compact_like(etcd, new, revision).await?;
         }
@@ -79,12 +79,12 @@ async fn hash_of_both(
     bail!("etcd compacts its history again and again while it is compared: try later")
 }
 
-/// Without a compaction, servers say -1 or 0.
+/// Normalizes the compact revision, which is -1 or 0 before the first compaction.
 fn compacted_of(answer: &HashKvResponse) -> i64 {
     answer.compact_revision.max(1)
 }
 
-/// Compacts the new cluster, which has everything up to `applied`, as etcd is.
+/// Compacts the new cluster as far as etcd, but not beyond `applied`.
 pub(super) async fn compact_like(etcd: &Etcd, new: &Client, applied: i64) -> Result<()> {
     let known = compacted(new, 0, applied).await?;
     let wanted = compacted(&etcd.client, known, applied).await?;
@@ -97,8 +97,8 @@ pub(super) async fn compact_like(etcd: &Etcd, new: &Client, applied: i64) -> Res
     Ok(())
 }
 
-/// The revision up to which history was compacted, at least `known` and at most `newest`; 1 if it never
-/// was. Why so: only a hash says it, which reads everything.
+/// Finds the compact revision in `known..=newest` by binary search. Returns 1 if there was no
+/// compaction. Only a hash request reports it directly, and that reads all data.
 async fn compacted(client: &Client, known: i64, newest: i64) -> Result<i64> {
     if 0 < known && is_there(client, known).await? {
         return Ok(known);
@@ -123,8 +123,8 @@ async fn is_there(client: &Client, revision: i64) -> Result<bool> {
     }
 }
 
-/// Asks a server that does not lead, if there is one: it is busy meanwhile. `None`: an etcd before 3.4.27
-/// and 3.5.10 has compacted this very revision.
+/// Requests a hash, preferably from a follower, since hashing keeps the server busy. Returns `None`
+/// if an etcd older than 3.4.27 or 3.5.10 has compacted exactly this revision.
 async fn hash(client: &Client, revision: i64) -> Result<Option<HashKvResponse>> {
     loop {
         let leader = client.find_leader().await;
@@ -135,7 +135,7 @@ async fn hash(client: &Client, revision: i64) -> Result<Option<HashKvResponse>> 
                 Ok(answer) => return Ok(Some(answer)),
                 Err(Error::Unavailable { .. }) => {}
                 Err(Error::Refused { code: Code::Unavailable, .. }) => {}
-                // It is behind.
+                // This server is behind.
                 Err(Error::Refused { message, .. }) if message.contains("future revision") => {}
                 Err(Error::Refused { message, .. }) if message.contains("compacted") => {
                     return Ok(None);
@@ -147,13 +147,13 @@ async fn hash(client: &Client, revision: i64) -> Result<Option<HashKvResponse>> 
     }
 }
 
-/// The hash of a revision, as it is since the last compaction, if it is the newest.
+/// Returns the current, post-compaction hash if `revision` is the latest revision.
 async fn newest_hash(client: &Client, revision: i64) -> Result<Option<HashKvResponse>> {
     loop {
         let answer = hash(client, 0).await?;
         let header = answer.as_ref().and_then(|answer| answer.header.as_ref());
         let newest = header.map_or(0, |header| header.revision);
-        // One that is behind is asked again.
+        // Retry if the server is behind.
         if revision <= newest {
             return Ok(answer.filter(|_| newest == revision));
         }

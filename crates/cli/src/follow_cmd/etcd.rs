@@ -1,4 +1,4 @@
-//! The etcd that is followed.
+//! Access to the source etcd cluster.
 
 use std::{
     collections::VecDeque,
@@ -26,43 +26,43 @@ use super::{
 };
 use crate::connection::Connection;
 
-/// It counts as silent after that.
+/// Timeout after which etcd counts as unresponsive.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
-/// Who has the alarm in etcd: no member, so that the next one that follows knows it. "kvfollow".
+/// The alarm's member id: "kvfollow". It is not a real member, so a later run recognizes the alarm.
 const ALARM_OWNER: u64 = u64::from_be_bytes(*b"kvfollow");
-/// They check no permissions while there is an alarm.
+/// etcd versions that skip permission checks during an alarm.
 const UNGUARDED: [&str; 2] = ["3.4.", "3.5."];
-/// How long to try to have puts taken again.
+/// Timeout for disarming the alarm.
 const REOPEN_TIME_MAX: Duration = Duration::from_secs(30);
 
 pub(super) struct Etcd {
     pub(super) client: Client,
-    /// Another cluster may get its addresses.
+    /// The cluster id, to detect another cluster at the same addresses.
     pub(super) cluster: u64,
     puts: Mutex<Puts>,
 }
 
-/// What it does with puts.
+/// Whether etcd accepts puts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Puts {
     Taken,
-    /// They are refused until the alarm is ended.
+    /// Rejected until the alarm is disarmed.
     Refused,
-    /// They are refused for good.
+    /// Rejected permanently, after the cutover.
     Over,
 }
 
-/// How it is.
+/// The result of polling etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Now {
     At(i64),
     Silent,
-    /// Another cluster answers in its place.
+    /// A different cluster responds at etcd's addresses.
     Replaced,
 }
 
 impl Etcd {
-    /// Fails soon if nobody answers.
+    /// Connects, and fails fast if no server responds.
     pub(super) async fn connect(connection: &Connection) -> Result<Self> {
         let ask = async |client: &Client| Ok(header(client).await?);
         let cluster = connection.ask(ask).await.context("asking etcd, --from")?.cluster_id;
@@ -70,7 +70,7 @@ impl Etcd {
         Ok(Self { client, cluster, puts: Mutex::new(Puts::Taken) })
     }
 
-    /// Its newest revision.
+    /// Returns etcd's latest revision.
     pub(super) async fn revision(&self) -> Result<i64> {
         let header = header(&self.client).await?;
         ensure!(header.cluster_id == self.cluster, "another cluster answers in etcd's place");
@@ -86,25 +86,25 @@ impl Etcd {
         }
     }
 
-    /// Has it refuse puts, as when its disk is full: deletions and ending leases still pass.
+    /// Raises a NOSPACE alarm, so that etcd rejects puts. Deletions and lease expiry still work.
     pub(super) async fn refuse_puts(&self) -> Result<()> {
         if self.alarm_owners().await?.iter().any(|owner| *owner != ALARM_OWNER) {
             return say("etcd refuses puts already: it has the alarm NOSPACE.");
         }
-        // Before it is asked: the answer may be lost.
+        // Set this before the request, because the response may be lost.
         self.set_puts(Puts::Refused);
         self.client.alarm(alarm(AlarmAction::Activate)).await?;
         say("etcd refuses puts now.")
     }
 
-    /// Who has had it refuse puts.
+    /// Returns the member ids of all NOSPACE alarms.
     async fn alarm_owners(&self) -> Result<Vec<u64>> {
         let alarms = self.client.alarm(alarm(AlarmAction::Get)).await?.alarms;
         let alarms = alarms.iter().filter(|alarm| alarm.alarm() == AlarmType::Nospace);
         Ok(alarms.map(|alarm| alarm.member_id).collect())
     }
 
-    /// Says so if it refuses puts since somebody has finished before, or was killed.
+    /// Warns if an earlier run that finished or was killed left its alarm active.
     pub(super) async fn tell_of_alarm(&self) -> Result<()> {
         if self.alarm_owners().await.is_ok_and(|owners| owners.contains(&ALARM_OWNER)) {
             say(
@@ -115,7 +115,7 @@ impl Etcd {
         Ok(())
     }
 
-    /// Fails if everybody could delete everything while it refuses puts.
+    /// Fails if the alarm would disable etcd's permission checks.
     pub(super) async fn check_guard(&self) -> Result<()> {
         for (endpoint, name) in self.client.endpoints() {
             let status = timeout(ANSWER_TIME_MAX, self.client.status(endpoint)).await;
@@ -134,7 +134,7 @@ impl Etcd {
     async fn has_authentication(&self) -> Result<bool> {
         match self.client.auth().status().await {
             Ok(status) => Ok(status.enabled),
-            // 3.4 tells only who tries to log in.
+            // etcd 3.4 only reveals this on a login attempt.
             Err(Error::Refused { code: Code::Unimplemented, .. }) => {
                 let refusal = self.client.auth().authenticate("", "").await.err();
                 let is_off = refusal.is_some_and(|refusal| {
@@ -146,7 +146,7 @@ impl Etcd {
         }
     }
 
-    /// Puts stay refused, since another cluster takes them.
+    /// Records the cutover, after which etcd must keep rejecting puts.
     pub(super) fn set_replaced(&self) {
         self.set_puts(Puts::Over);
     }
@@ -155,7 +155,7 @@ impl Etcd {
         *self.puts.lock().unwrap_or_else(PoisonError::into_inner) = puts;
     }
 
-    /// Leaves it as it is, for another one that follows it.
+    /// Leaves the alarm to another run, and warns if it may still be active.
     pub(super) fn leave(&self) {
         if self.puts() == Puts::Refused {
             eprintln!(
@@ -168,7 +168,7 @@ impl Etcd {
         *self.puts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Has it take puts again, unless it is replaced. True if it goes on as before.
+    /// Disarms the alarm, unless the cutover is complete. Returns true if etcd remains in service.
     pub(super) async fn take_puts(&self) -> bool {
         let puts = self.puts();
         if puts != Puts::Refused {
@@ -176,7 +176,7 @@ impl Etcd {
         }
         let request = alarm(AlarmAction::Deactivate);
         match timeout(REOPEN_TIME_MAX, self.client.alarm(request)).await {
-            // Whether anybody reads that or not, there is more to tidy up.
+            // Ignore print errors, because more cleanup follows.
             Ok(Ok(_)) => drop(say("etcd takes puts again.")),
             _ => eprintln!("etcd may still refuse puts: run `etcdctl alarm disarm` there."),
         }
@@ -188,22 +188,22 @@ fn alarm(action: AlarmAction) -> AlarmRequest {
     AlarmRequest { action: action.into(), member_id: ALARM_OWNER, alarm: AlarmType::Nospace.into() }
 }
 
-/// What a cluster says of itself, with its newest revision.
+/// Fetches a response header, with the cluster id and latest revision.
 pub(super) async fn header(client: &Client) -> Result<ResponseHeader, Error> {
     let answer = client.range(RangeRequest { key: "\0".into(), ..Default::default() }).await?;
     Ok(answer.header.unwrap_or_default())
 }
 
-/// What a cluster changes, as it happens.
+/// A live stream of a cluster's changes.
 pub(super) struct Changes {
     watch: Watch,
     cluster: u64,
-    /// Of one response.
+    /// The remaining changes of the last response.
     ready: VecDeque<Change>,
 }
 
 impl Changes {
-    /// Begins after a revision.
+    /// Starts watching after revision `after`.
     pub(super) async fn open(client: &Client, after: i64) -> Result<Self> {
         let cluster = header(client).await?.cluster_id;
         let watch = client.watch("\0").range_end("\0").start_revision(after + 1);
@@ -211,7 +211,7 @@ impl Changes {
         Ok(Self { watch, cluster, ready: VecDeque::new() })
     }
 
-    /// The next one. `None`: another cluster answers in its place.
+    /// Returns the next change, or `None` if a different cluster responds.
     pub(super) async fn next(&mut self) -> Result<Option<Change>> {
         loop {
             if let Some(change) = self.ready.pop_front() {

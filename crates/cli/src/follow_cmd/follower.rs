@@ -1,4 +1,4 @@
-//! Brings what etcd changes to the new cluster, and takes over from it.
+//! The main loop: replicates etcd's changes to the new cluster, and performs the cutover.
 
 use std::time::Duration;
 
@@ -16,19 +16,19 @@ use super::{
     say,
 };
 
-/// Time between two looks at etcd.
+/// Interval between polls of etcd.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Looks between two times that leases and compactions are made equal.
+/// Ticks between synchronizations of leases and compaction.
 const TICKS_OF_TENDING: u64 = 5;
-/// Looks between two lines of progress.
+/// Ticks between progress lines.
 const TICKS_OF_PROGRESS: u64 = 10;
-/// Etcd is gone when it was silent at so many looks.
+/// Consecutive failed polls after which etcd is considered stopped.
 const SILENT_COUNT_MAX: u32 = 3;
-/// How long anything else may wait for leases and compactions.
+/// Maximum time that synchronizing leases and compaction may block the loop.
 const TENDING_TIME_MAX: Duration = Duration::from_secs(30);
-/// Revisions that may be missing when etcd is told to refuse puts.
+/// Maximum lag, in revisions, at which the cutover begins.
 const BEHIND_MAX: i64 = 500;
-/// How long etcd may have to refuse puts in vain.
+/// Timeout for the cutover, during which etcd rejects puts.
 const FINISH_TIME_MAX: Duration = Duration::from_secs(60);
 
 pub(super) struct Follower<'a> {
@@ -36,24 +36,24 @@ pub(super) struct Follower<'a> {
     new: &'a Client,
     changes: Changes,
     applier: Applier,
-    /// The newest revision of etcd that is known.
+    /// The latest known revision of etcd.
     newest: i64,
     silent_count: u32,
-    /// What the last line of progress has said.
+    /// The last progress line.
     told: String,
-    /// Until this has finished, if it is to.
+    /// Present from the start until the cutover, if one was requested.
     mirror: Option<Mirror>,
     is_finished: bool,
 }
 
-/// What can happen next.
+/// An event of the main loop.
 enum Next {
     Answer(Answer),
     Change(Option<Change>),
 }
 
 impl<'a> Follower<'a> {
-    /// Begins after the revision `applied`, at which both clusters are equal.
+    /// Starts after revision `applied`, at which both clusters are equal.
     pub(super) async fn begin(
         etcd: &'a Etcd,
         new: &'a Client,
@@ -74,7 +74,7 @@ impl<'a> Follower<'a> {
         })
     }
 
-    /// Runs until it has finished and etcd is gone, or something fails.
+    /// Runs until the cutover is complete and etcd has stopped, or an error occurs.
     pub(super) async fn run(&mut self) -> Result<()> {
         let mut ticks = interval(INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -100,7 +100,7 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Nothing is lost if this is dropped.
+    /// Waits for the next event. Cancel safe.
     async fn next(&mut self) -> Result<Next> {
         tokio::select! {
             Some(answer) = self.applier.answer() => Ok(Next::Answer(answer)),
@@ -108,11 +108,11 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// False: there is nothing more to follow.
+    /// Handles an event. Returns false if there is nothing more to follow.
     async fn handle(&mut self, next: Next) -> Result<bool> {
         match next {
             Next::Answer(answer) => match self.applier.take(answer).await {
-                // It was not refused, but has got another revision.
+                // The change was not rejected, but got a different revision.
                 Err(error) if self.is_finished && !error.is::<Error>() => {
                     return leave_to_clients();
                 }
@@ -124,7 +124,7 @@ impl<'a> Follower<'a> {
             Next::Change(None) => bail!("another cluster answers in etcd's place"),
             Next::Change(Some(change)) => {
                 self.newest = self.newest.max(change.revision);
-                // Asked once for changes that come together, or etcd could be stopped before all are here.
+                // Check once per burst of changes, or etcd could be stopped before all are copied.
                 if self.is_finished && self.applier.is_idle() && !self.is_alone().await? {
                     return leave_to_clients();
                 }
@@ -137,7 +137,8 @@ impl<'a> Follower<'a> {
         Ok(true)
     }
 
-    /// Etcd is gone after the change-over. Fails if it has deleted keys that are still here.
+    /// Called when etcd has stopped after the cutover. Fails if its last deletions were not
+    /// replicated.
     async fn check_complete(&mut self) -> Result<()> {
         // The new servers may have been stopped.
         timeout(TENDING_TIME_MAX, self.applier.settle()).await.unwrap_or(Ok(()))?;
@@ -151,12 +152,12 @@ impl<'a> Follower<'a> {
         say("etcd is gone, so there is nothing more to follow.")
     }
 
-    /// Whether nobody else has written to the new cluster. Nothing may be on its way.
+    /// Whether no other client has written to the new cluster. No change may be in flight.
     async fn is_alone(&self) -> Result<bool> {
         Ok(header(self.new).await?.revision == self.applier.applied())
     }
 
-    /// Looks how far etcd is. False: it is replaced and gone.
+    /// Polls etcd's revision. Returns false if etcd has stopped after the cutover.
     async fn poll_etcd(&mut self) -> Result<bool> {
         match self.etcd.now().await? {
             Now::At(revision) => (self.newest, self.silent_count) = (revision, 0),
@@ -166,7 +167,7 @@ impl<'a> Follower<'a> {
         Ok(!self.is_finished || self.silent_count < SILENT_COUNT_MAX)
     }
 
-    /// What is to be done now and then.
+    /// Periodically reports progress, and synchronizes leases and compaction.
     async fn do_periodic_work(&mut self, tick_count: u64) -> Result<()> {
         if tick_count.is_multiple_of(TICKS_OF_PROGRESS) {
             self.report_progress()?;
@@ -176,7 +177,7 @@ impl<'a> Follower<'a> {
         }
         self.applier.settle().await?;
         let tending = async {
-            // Afterwards, clients may have leases here that etcd never had.
+            // After the cutover, clients may have leases here that etcd never had.
             if !self.is_finished {
                 self.applier.tend_leases().await?;
             }
@@ -186,11 +187,11 @@ impl<'a> Follower<'a> {
                 None => compact_like(self.etcd, self.new, self.applier.applied()).await,
             }
         };
-        // If etcd has stopped meanwhile, that must be noticed.
+        // Time out, so that the loop notices if etcd has stopped.
         timeout(TENDING_TIME_MAX, tending).await.unwrap_or(Ok(()))
     }
 
-    /// Says how far it is, unless it has said so.
+    /// Prints the progress if it has changed.
     fn report_progress(&mut self) -> Result<()> {
         let applied = self.applier.applied();
         let text = match self.newest - applied {
@@ -205,11 +206,11 @@ impl<'a> Follower<'a> {
         Ok(())
     }
 
-    /// Takes over from etcd, if that is wanted and not done.
+    /// Performs the cutover if it was requested and is still pending.
     async fn try_take_over(&mut self) -> Result<()> {
         let Some(mut mirror) = self.mirror.take() else { return Ok(()) };
         self.applier.settle().await?;
-        // So that little is left to compare while etcd refuses puts.
+        // Compare now, so that little remains while etcd rejects puts.
         mirror.compare(self.applier.applied()).await?;
         self.mirror = Some(mirror);
         match timeout(FINISH_TIME_MAX, self.take_over()).await {
@@ -221,7 +222,7 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Has etcd refuse puts, and compares what has come since.
+    /// Makes etcd reject puts, then applies and compares the remaining changes.
     async fn take_over(&mut self) -> Result<()> {
         self.etcd.refuse_puts().await?;
         let last = self.etcd.revision().await?;
@@ -236,7 +237,7 @@ impl<'a> Follower<'a> {
         }
         self.applier.tend_leases().await?;
         compact_like(self.etcd, self.new, revision).await?;
-        // First of all: if nobody reads it, etcd must go on.
+        // Print first: if that fails, etcd must return to service.
         say(&format!(
             "The new cluster equals etcd at revision {revision}.\n\
              Stop etcd now, and leave this command running until it ends by itself. Then let clients use \
@@ -249,7 +250,7 @@ impl<'a> Follower<'a> {
     }
 }
 
-/// There is nothing more to follow.
+/// Stops following because clients now write to the new cluster.
 fn leave_to_clients() -> Result<bool> {
     say("Clients write to the new cluster, so etcd is not followed any more.")?;
     Ok(false)

@@ -1,4 +1,4 @@
-//! Leases of the new cluster. Clients keep theirs alive in etcd, so somebody must do it here.
+//! Maintains the new cluster's leases, which clients only renew in etcd.
 
 use std::{collections::BTreeMap, collections::BTreeSet, time::Duration};
 
@@ -10,14 +10,14 @@ use tonic::Code;
 
 use super::{changes::Change, lock::is_own};
 
-/// Time between two looks at the leases. None lives shorter than a second.
+/// Interval between lease checks. The minimum TTL is one second.
 pub(super) const INTERVAL: Duration = Duration::from_millis(250);
-/// Requests at once.
+/// Maximum concurrent requests.
 const COUNT_MAX: usize = 32;
-/// Of a lease that etcd has ended, but of which it still has to be told here.
+/// TTL for a lease that has ended in etcd, but is still needed to replay its changes.
 const ENDED_TTL_S: i64 = 60;
 
-/// Keeps all leases alive. Ends only if it is not allowed to.
+/// Keeps all leases alive. Returns only if a request is rejected.
 pub(super) async fn keep_all(new: &Client) -> anyhow::Error {
     let mut due = BTreeMap::new();
     loop {
@@ -28,14 +28,14 @@ pub(super) async fn keep_all(new: &Client) -> anyhow::Error {
     }
 }
 
-/// Gives all leases their full time, and says which is the shortest.
+/// Renews all leases and returns the shortest TTL.
 pub(super) async fn keep_once(new: &Client) -> Result<Option<Duration>, Error> {
     let (mut due, start) = (BTreeMap::new(), Instant::now());
     keep_due(new, &mut due).await?;
     Ok(due.values().min().map(|due| (*due - start) * 3))
 }
 
-/// Renews those whose time has come, which is after a third of what they live.
+/// Renews the leases for which a third of the TTL has elapsed.
 async fn keep_due(new: &Client, due: &mut BTreeMap<i64, Instant>) -> Result<(), Error> {
     let leases = list(new).await?;
     due.retain(|lease, _| leases.contains(lease));
@@ -52,7 +52,7 @@ async fn keep_due(new: &Client, due: &mut BTreeMap<i64, Instant>) -> Result<(), 
                 let ttl = Duration::from_secs(answer.ttl.unsigned_abs().min(1 << 32));
                 due.insert(lease, now + ttl / 3);
             }
-            // It has been revoked meanwhile.
+            // The lease was revoked concurrently.
             Err(Error::Refused { code: Code::NotFound, .. }) => {}
             Err(error) => return Err(error),
         }
@@ -65,7 +65,7 @@ async fn list(client: &Client) -> Result<BTreeSet<i64>, Error> {
     Ok(leases.into_iter().map(|lease| lease.id).filter(|lease| !is_own(*lease)).collect())
 }
 
-/// Grants a lease with this id. False: there is one.
+/// Grants a lease with this id. Returns false if it already exists.
 pub(super) async fn grant(new: &Client, id: i64, ttl: i64) -> Result<bool> {
     loop {
         match new.lease_grant_with(LeaseGrantRequest { id, ttl }).await {
@@ -77,11 +77,11 @@ pub(super) async fn grant(new: &Client, id: i64, ttl: i64) -> Result<bool> {
     }
 }
 
-/// The leases of both.
+/// Synchronizes leases between the two clusters.
 pub(super) struct Leases {
     etcd: Client,
     new: Client,
-    /// Those that the new cluster has for certain.
+    /// Leases known to exist in the new cluster.
     known: BTreeSet<i64>,
 }
 
@@ -90,7 +90,7 @@ impl Leases {
         Self { etcd, new, known: BTreeSet::new() }
     }
 
-    /// Before a change is made: the leases that it names.
+    /// Grants any missing leases of `change`. Call before applying it.
     pub(super) async fn grant_for(&mut self, change: &Change) -> Result<()> {
         for lease in change.leases() {
             if !self.known.contains(&lease) {
@@ -102,8 +102,8 @@ impl Leases {
         Ok(())
     }
 
-    /// Grants what only etcd has, and revokes what etcd has not and what no key here has. No change may
-    /// be on its way.
+    /// Grants leases that only etcd has, and revokes those that etcd lacks and that have no keys
+    /// here. No change may be in flight.
     pub(super) async fn tend(&mut self) -> Result<()> {
         let there = list(&self.etcd).await.context("listing the leases of etcd")?;
         self.known = list(&self.new).await?;
@@ -129,14 +129,14 @@ impl Leases {
         }
     }
 
-    /// `None`: etcd has ended it meanwhile.
+    /// Copies a lease. Returns `None` if it has ended in etcd.
     async fn copy(&self, lease: i64) -> Result<Option<i64>> {
         let Some(ttl_s) = self.ttl_s(lease).await? else { return Ok(None) };
         grant(&self.new, lease, ttl_s).await?;
         Ok(Some(lease))
     }
 
-    /// What etcd has granted it for, if it is there.
+    /// The granted TTL in etcd, if the lease still exists.
     async fn ttl_s(&self, lease: i64) -> Result<Option<i64>> {
         let answer = self.etcd.lease_time_to_live(lease, false).await?;
         Ok((0 < answer.granted_ttl && 0 <= answer.ttl).then_some(answer.granted_ttl))

@@ -1,12 +1,13 @@
-//! Only one `kvraft follow` changes the new cluster.
+//! Ensures that only one `kvraft follow` writes to the new cluster.
 //!
-//! Why a lease is not enough: changes of its holder may still be on their way when it ends. So all changes
-//! of a follower belong to one session, which the next one closes before it begins.
+//! A lease alone is not enough, because its holder's changes may still be in flight when it
+//! expires. For fencing, all changes of a run use one session, which the next run closes before it
+//! starts.
 //!
-//! Invariant: once another one has begun, the servers refuse all changes of keys by this one.
+//! Invariant: once another run has started, the servers reject all key changes from this one.
 //!
-//! What it lacks: where users log in, a session can be closed only by the user who has opened it.
-//! Leases do not belong to a session; but only those without keys are revoked.
+//! Limitations: with authentication, only the user who opened a session can close it. Lease
+//! operations are not fenced, but only leases without keys are revoked.
 
 use std::time::Duration;
 
@@ -28,18 +29,18 @@ use super::{
     say,
 };
 
-/// The lease of whoever follows: "kvfollow".
+/// Id of the lease that serves as the lock: "kvfollow".
 const LOCK: i64 = i64::from_be_bytes(*b"kvfollow");
-/// How long another one waits if this one was killed.
+/// How long the next run waits if this one is killed.
 const LOCK_TTL_S: i64 = 10;
-/// A lease with this id and that of a session in its last five bytes: a follower had that session. No
-/// server gives a lease a negative id.
+/// Id prefix of marker leases, whose last five bytes hold a run's session id. Servers never assign
+/// negative lease ids.
 const MARK: i64 = i64::from_be_bytes([0xff, b'k', b'v', 0, 0, 0, 0, 0]);
 const SESSION_MAX: i64 = (1 << 40) - 1;
-/// Twice as long as a session lives unused.
+/// Twice the idle timeout of a session.
 const MARK_TTL_S: i64 = 1_200;
 
-/// Whether a lease is one of these, and none of etcd's.
+/// Whether this is the lock or a marker, rather than one of etcd's leases.
 pub(super) fn is_own(lease: i64) -> bool {
     lease == LOCK || session_of(lease).is_some()
 }
@@ -49,14 +50,14 @@ fn session_of(lease: i64) -> Option<ClientId> {
     is_mark.then_some(ClientId((lease & SESSION_MAX).unsigned_abs()))
 }
 
-/// The right to change the new cluster.
+/// Exclusive write access to the new cluster.
 pub(super) struct Lock {
     new: Client,
     mark: i64,
 }
 
 impl Lock {
-    /// Waits until nobody else follows. The client must have its only session.
+    /// Waits for the lock. The client must be in single-session mode.
     pub(super) async fn get(new: &Client) -> Result<Self> {
         let mut has_told = false;
         while !grant(new, LOCK, LOCK_TTL_S).await? {
@@ -70,7 +71,8 @@ impl Lock {
         let (ClientId(session), _) = new.session().context("the session was lost")?;
         let session = i64::try_from(session).ok().filter(|session| *session <= SESSION_MAX);
         let lock = Self { new: new.clone(), mark: MARK | session.context("a session's id")? };
-        // Before others are shut out: of two that do so at once, one at least sees the other.
+        // Grant the marker before fencing, so that at least one of two concurrent runs sees the
+        // other.
         grant(new, lock.mark, MARK_TTL_S).await?;
         lock.shut_out_others().await.context("ending an earlier kvraft follow")?;
         Ok(lock)
@@ -82,7 +84,7 @@ impl Lock {
                 continue;
             };
             match self.new.close_session(session).await {
-                // It has expired.
+                // The session may have expired.
                 Ok(()) | Err(Error::SessionLost { .. }) => {}
                 Err(error) => return Err(error),
             }
@@ -94,7 +96,7 @@ impl Lock {
         Ok(())
     }
 
-    /// Keeps it. Ends only if it is lost.
+    /// Keeps renewing the lock. Returns only if it is lost.
     pub(super) async fn hold(&self) -> anyhow::Error {
         loop {
             sleep(Duration::from_secs(LOCK_TTL_S.unsigned_abs() / 4)).await;
@@ -106,26 +108,26 @@ impl Lock {
 
     async fn renew(&self) -> Result<(), Error> {
         touch(&self.new).await?;
-        // The lock may be another one's by now; the mark may not.
+        // Another run may own the lock by now, but never this marker.
         self.new.lease_keep_alive(self.mark).await?;
         self.new.lease_keep_alive(LOCK).await.map(drop)
     }
 
-    /// Whether another one is known to have it.
+    /// Whether another run is known to hold the lock.
     pub(super) async fn is_lost(&self) -> bool {
         let renewed = timeout(LEAVE_TIME_MAX, self.new.lease_keep_alive(self.mark)).await;
         matches!(renewed, Ok(Err(Error::Refused { code: Code::NotFound, .. })))
     }
 
-    /// Lets the next one follow at once. The session must be closed.
+    /// Releases the lock for the next run. The session must be closed.
     pub(super) async fn release(self) {
-        // If that fails they expire.
+        // If revoking fails, the leases expire.
         drop(self.new.lease_revoke(self.mark).await);
         drop(self.new.lease_revoke(LOCK).await);
     }
 }
 
-/// Uses the session, which would expire while etcd changes nothing. It changes nothing either.
+/// Sends a no-op transaction, so that the session does not expire while etcd is idle.
 async fn touch(new: &Client) -> Result<(), Error> {
     let never = Compare {
         result: CompareResult::Less.into(),

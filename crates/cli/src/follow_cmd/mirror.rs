@@ -1,7 +1,7 @@
-//! Whether the new cluster has made the same changes as etcd: what both say of them is compared.
+//! Verifies that both clusters made the same changes, by comparing their watch events.
 //!
-//! Why not `HashKV` alone: it reads everything, and etcd must refuse puts meanwhile. So all records are
-//! compared by it while etcd still serves, and all later changes here.
+//! `HashKV` reads all data, and etcd would have to reject puts for that long. So it is only used
+//! initially, while etcd still serves, and later changes are compared here.
 
 use anyhow::{Context as _, Result, ensure};
 use kvraft_base::checksum_append;
@@ -10,11 +10,11 @@ use kvraft_client::Client;
 use super::{applier::NEW_SNAPSHOT, changes::Change, etcd::Changes};
 
 pub(super) struct Mirror {
-    /// Those of the new cluster.
+    /// The new cluster's changes.
     changes: Changes,
-    /// The last of them that was read.
+    /// The last revision read from `changes`.
     revision: i64,
-    /// Checksums of all changes that were read here, and that etcd has told.
+    /// Running checksums of the changes of the new cluster (`here`) and of etcd (`there`).
     here: u32,
     there: u32,
 }
@@ -26,12 +26,13 @@ impl Mirror {
         Ok(Self { changes, revision: after, here: 0, there: 0 })
     }
 
-    /// Takes the next change of etcd.
+    /// Adds etcd's next change.
     pub(super) fn add(&mut self, change: &Change) {
         self.there = checksum_append(self.there, &change.checksum.to_le_bytes());
     }
 
-    /// Compares up to the last change that was added, at `revision`, which the new cluster must have.
+    /// Compares the checksums at `revision`, which is that of the last added change. The new
+    /// cluster must have applied it.
     pub(super) async fn compare(&mut self, revision: i64) -> Result<()> {
         while self.revision < revision {
             let change = self.changes.next().await?.context("another cluster answers there")?;

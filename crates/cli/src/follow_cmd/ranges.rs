@@ -1,6 +1,6 @@
-//! Deletions of so many keys that they do not fit into one request, as deletions of ranges.
+//! Merges deletions into range deletions when they do not fit in one request.
 //!
-//! Invariant: a range is used only if it holds exactly the keys that are to be deleted.
+//! Invariant: a range is used only if it contains exactly the keys to delete.
 
 use std::collections::BTreeSet;
 
@@ -9,8 +9,8 @@ use bytes::Bytes;
 
 use super::changes::Operation;
 
-/// Replaces deletions of neighbouring keys by deletions of ranges. `count` says how many keys there
-/// are from one key up to but not including another, before any of this is done.
+/// Replaces deletions of adjacent keys with range deletions. `count` returns the number of keys in
+/// a half-open range before the operations are applied.
 pub(super) async fn with_ranges(
     operations: &[Operation],
     count: impl AsyncFn(&Bytes, &Bytes) -> Result<usize>,
@@ -18,7 +18,7 @@ pub(super) async fn with_ranges(
     let is_put = |operation: &&Operation| matches!(operation, Operation::Put { .. });
     let puts: BTreeSet<&Bytes> = operations.iter().filter(is_put).map(Operation::key).collect();
     let mut done = Vec::new();
-    // What has not been looked at yet, the next one last.
+    // A stack of unprocessed runs.
     let mut todo: Vec<&[Operation]> = operations.chunk_by(are_neighbours).collect();
     todo.reverse();
     while let Some(some) = todo.pop() {
@@ -39,7 +39,7 @@ pub(super) async fn with_ranges(
     Ok(done)
 }
 
-/// A range is deleted in the order of its keys.
+/// Whether two operations can share a range, which is deleted in key order.
 fn are_neighbours(one: &Operation, next: &Operation) -> bool {
     let are_deleted = matches!((one, next), (Operation::Delete { .. }, Operation::Delete { .. }));
     are_deleted && one.key() < next.key()
@@ -80,7 +80,7 @@ mod tests {
         assert_eq!(grouped("a b c cc d", &all).await, most);
     }
 
-    /// Each record gets the same place in its revision.
+    /// Each record must keep its position within the revision.
     #[tokio::test]
     async fn the_order_stays() {
         let operations = [delete("b", ""), delete("a", ""), put("x"), delete("c", "")];

@@ -1,10 +1,10 @@
-//! The etcd that is followed, on the command line.
+//! Flags for the source etcd cluster.
 
 use std::path::PathBuf;
 
 use crate::{connection::Connection, tls_args::ClientTls, user_args::ClientUser};
 
-/// Where it is, whom to believe there, and who asks.
+/// The source's endpoints, TLS settings and credentials.
 #[derive(clap::Args, Clone, Debug)]
 pub(super) struct Source {
     /// Servers of the etcd to follow, host:port or https://host:port
@@ -13,10 +13,10 @@ pub(super) struct Source {
     /// Log in to etcd as this user [default: --user]
     #[arg(long, value_name = "NAME[:PASSWORD]")]
     from_user: Option<String>,
-    /// Speak TLS with etcd, and trust servers whose certificate a CA in this file has signed
+    /// Connect to etcd over TLS, and verify its certificate against the CAs in this file
     #[arg(long, value_name = "FILE")]
     from_cacert: Option<PathBuf>,
-    /// Show this certificate to etcd
+    /// Client certificate to present to etcd
     #[arg(long, value_name = "FILE")]
     from_cert: Option<PathBuf>,
     /// The private key of that certificate
@@ -25,7 +25,8 @@ pub(super) struct Source {
 }
 
 impl Source {
-    /// How to reach it. An import has brought its users to the new cluster, so the same user may do.
+    /// Returns the connection settings. Defaults to the new cluster's user, since an import copies
+    /// users.
     pub(super) fn connection(&self, same: &ClientUser) -> Connection {
         let Self { from, from_user, from_cacert, from_cert, from_key } = self.clone();
         let tls = ClientTls::of_files(from_cacert, from_cert, from_key);

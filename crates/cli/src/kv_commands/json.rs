@@ -79,8 +79,7 @@ fn txn(response: &TxnResponse, depth: usize) -> Json {
     ])
 }
 
-/// The answer to one operation, under the name that etcdctl gives it from 3.7 on, and under the one
-/// before that.
+/// Formats one operation's response under both its etcdctl 3.7 name and its older name.
 fn answer(response: &Response, depth: usize) -> Json {
     let (name, old_name, answer) = match response {
         Response::ResponseRange(response) => ("response_range", "ResponseRange", range(response)),
@@ -88,7 +87,8 @@ fn answer(response: &Response, depth: usize) -> Json {
         Response::ResponseDeleteRange(response) => {
             ("response_delete_range", "ResponseDeleteRange", delete(response))
         }
-        // Commands send none, and two names at each depth would be too much.
+        // Commands send no nested transactions, and two names would double the output at each
+        // level.
         Response::ResponseTxn(response) => {
             return Json::Object(vec![("response_txn", txn(response, depth + 1))]);
         }

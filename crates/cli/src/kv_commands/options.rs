@@ -1,5 +1,5 @@
-//! The options of each operation and the request they make; the same for a command, a line of a
-//! transaction and a line at the prompt.
+//! The options of each operation, and their conversion to requests. Shared by commands, transaction
+//! lines and the prompt.
 
 use std::{
     ffi::OsString,
@@ -18,20 +18,20 @@ use kvraft_client::{
 
 use super::words::in_quotes;
 
-/// Of `put`.
+/// Options of `put`.
 #[derive(clap::Args, Clone, Debug)]
 pub(crate) struct PutOptions {
     /// The key
     key: OsString,
     /// The value
     value: Option<OsString>,
-    /// Also return what was there before
+    /// Also return the previous key and value
     #[arg(long)]
     prev_kv: bool,
-    /// Keep the present value
+    /// Keep the current value
     #[arg(long)]
     ignore_value: bool,
-    /// Keep the present lease
+    /// Keep the current lease
     #[arg(long)]
     ignore_lease: bool,
     /// Lease to attach, in hexadecimal
@@ -39,30 +39,30 @@ pub(crate) struct PutOptions {
     lease: i64,
 }
 
-/// Of `get`.
+/// Options of `get`.
 #[derive(clap::Args, Clone, Debug)]
 pub(crate) struct GetOptions {
     #[command(flatten)]
     span: Span,
-    /// Most keys to return; 0 is all
+    /// Maximum number of keys to return; 0 means no limit
     #[arg(long, value_name = "COUNT", default_value_t = 0)]
     limit: i64,
-    /// Revision to read at; 0 is the newest
+    /// Revision to read at; 0 means the latest
     #[arg(long, value_name = "REVISION", default_value_t = 0)]
     rev: i64,
-    /// What to sort by
+    /// Field to sort by
     #[arg(long, value_enum, ignore_case = true, value_name = "TARGET")]
     sort_by: Option<SortBy>,
-    /// Which way to sort
+    /// Sort order
     #[arg(long, value_enum, ignore_case = true, value_name = "ORDER")]
     order: Option<Order>,
-    /// Only keys, no values
+    /// Return only the keys
     #[arg(long)]
     keys_only: bool,
-    /// Only how many
+    /// Return only the number of keys
     #[arg(long)]
     count_only: bool,
-    /// Only values, no keys (with -w simple)
+    /// Print only the values (with -w simple)
     #[arg(long)]
     print_value_only: bool,
     /// l: linearizable; s: serializable, which is faster and may be stale
@@ -70,68 +70,68 @@ pub(crate) struct GetOptions {
     consistency: Consistency,
 }
 
-/// Of `del`.
+/// Options of `del`.
 #[derive(clap::Args, Clone, Debug)]
 pub(crate) struct DelOptions {
     #[command(flatten)]
     span: Span,
-    /// Do not wait: at a terminal, a warning and a pause of 2 seconds come before a range of keys,
-    /// or all keys, are deleted
+    /// Skip the warning and the pause of 2 seconds that precede deleting a range or all keys at a
+    /// terminal
     #[arg(long)]
     range: bool,
-    /// Also return what was there before
+    /// Also return the deleted keys and values
     #[arg(long)]
     prev_kv: bool,
 }
 
-/// Of `compact`.
+/// Options of `compact`.
 #[derive(clap::Args, Clone, Debug)]
 pub(crate) struct CompactOptions {
-    /// Nothing older than this is kept
+    /// History before this revision is deleted
     pub(crate) revision: i64,
-    /// Wait until the space is free
+    /// Wait until the space is freed
     #[arg(long)]
     pub(crate) physical: bool,
 }
 
-/// Of `watch`.
+/// Options of `watch`.
 #[derive(clap::Args, Clone, Debug)]
 pub(crate) struct WatchOptions {
-    /// The key, or the first one
+    /// The key, or the start of the range
     key: Option<OsString>,
-    /// The end of the range, which is not included
+    /// The end of the range, exclusive
     range_end: Option<OsString>,
     /// The command to run for each event, and its arguments
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
-    /// All keys that begin with KEY
+    /// All keys with the prefix KEY
     #[arg(long)]
     prefix: bool,
-    /// All keys from KEY on
+    /// All keys greater than or equal to KEY
     #[arg(long)]
     from_key: bool,
-    /// The first revision whose changes are printed; 0 is the next
+    /// Revision to start from; 0 means the next one
     #[arg(long, value_name = "REVISION", default_value_t = 0)]
     rev: i64,
-    /// Also print what was there before
+    /// Also print the previous key and value
     #[arg(long)]
     prev_kv: bool,
-    /// Also print now and then up to which revision everything was seen
+    /// Also print periodic progress notifications with the revision reached
     #[arg(long)]
     progress_notify: bool,
 }
 
-/// Which keys.
+/// A key or a key range.
 #[derive(clap::Args, Clone, Debug)]
 pub(crate) struct Span {
-    /// The key, or the first one
+    /// The key, or the start of the range
     key: OsString,
-    /// The end of the range, which is not included
+    /// The end of the range, exclusive
     range_end: Option<OsString>,
-    /// All keys that begin with KEY
+    /// All keys with the prefix KEY
     #[arg(long)]
     prefix: bool,
-    /// All keys from KEY on
+    /// All keys greater than or equal to KEY
     #[arg(long)]
     from_key: bool,
 }
@@ -159,7 +159,7 @@ enum Consistency {
     Serializable,
 }
 
-/// What of a range is printed.
+/// The parts of a range response to print.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Show {
     /// Keys and values.
@@ -172,12 +172,12 @@ pub(crate) enum Show {
 }
 
 impl PutOptions {
-    /// True if a value is missing that must come from elsewhere.
+    /// Whether the caller must supply the value with `set_value`.
     pub(crate) fn wants_value(&self) -> bool {
         self.value.is_none() && !self.ignore_value
     }
 
-    /// The value that came from elsewhere.
+    /// Sets a value that was not given as an argument.
     pub(crate) fn set_value(&mut self, value: Vec<u8>) {
         self.value = Some(OsString::from_vec(value));
     }
@@ -196,7 +196,7 @@ impl PutOptions {
 }
 
 impl GetOptions {
-    /// What of the answer to print.
+    /// The parts of the response to print.
     pub(crate) fn show(&self) -> Show {
         match (self.count_only, self.print_value_only) {
             (true, _) => Show::Count,
@@ -205,7 +205,7 @@ impl GetOptions {
         }
     }
 
-    /// Whether one key is asked for, and nothing special.
+    /// Whether this reads a single key with default options.
     pub(crate) fn is_plain(&self) -> bool {
         let plain = |key| RangeRequest { key, ..RangeRequest::default() };
         let is_plain = |request: RangeRequest| request == plain(request.key.clone());
@@ -246,8 +246,8 @@ impl GetOptions {
 }
 
 impl DelOptions {
-    /// What to say first to somebody who has typed two keys, and may mean only these two; or whose
-    /// prefix is empty, perhaps since a variable is.
+    /// Returns a warning for a likely mistake: two keys that may not be meant as a range, or an
+    /// empty prefix, perhaps from an empty variable.
     pub(crate) fn warning(&self) -> Option<String> {
         let Span { key, range_end, prefix, from_key } = &self.span;
         let end = range_end.as_ref().filter(|end| !end.is_empty());
@@ -277,7 +277,7 @@ impl WatchOptions {
         self.key.is_none()
     }
 
-    /// What to run for each event; empty if nothing.
+    /// The command to run for each event. Empty if there is none.
     pub(crate) fn command(&self) -> &[OsString] {
         &self.command
     }
@@ -304,7 +304,7 @@ impl Span {
         to_bytes(self.key.clone())
     }
 
-    /// First key and range end as the API wants them.
+    /// Returns the request's `key` and `range_end`.
     pub(crate) fn bounds(self) -> Result<(Bytes, Bytes)> {
         let everything = Bytes::from_static(b"\0");
         let key = to_bytes(self.key);
@@ -328,7 +328,7 @@ impl Span {
     }
 }
 
-/// Reads a lease id as etcdctl writes it.
+/// Parses a hexadecimal lease id, as printed by etcdctl.
 pub(crate) fn parse_lease(text: &str) -> Result<i64, String> {
     i64::from_str_radix(text, 16).map_err(|_| "not a lease id in hexadecimal".to_owned())
 }

@@ -1,4 +1,4 @@
-//! What came back, ready to be printed.
+//! Responses to commands, and their rendering.
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
@@ -13,36 +13,36 @@ use kvraft_client::{
 use super::{json, options::Show, simple};
 use crate::output::WriteOut;
 
-/// One server's answer to `status`.
+/// One server's status response.
 #[derive(Clone, Debug)]
 pub(crate) struct MemberStatus {
-    /// As the user wrote it.
+    /// The endpoint as given by the user.
     pub(crate) endpoint: String,
-    /// What it said.
+    /// The server's response.
     pub(crate) status: StatusResponse,
 }
 
-/// The answer to a command.
+/// The response to a command.
 #[derive(Clone, Debug)]
 pub(crate) enum Reply {
     Put(PutResponse),
     Range(RangeResponse, Show),
     Delete(DeleteRangeResponse),
     Txn(TxnResponse),
-    /// With the revision that was asked for.
+    /// Includes the requested revision.
     Compact(CompactionResponse, i64),
     Status(Vec<MemberStatus>),
     Watch(WatchResponse),
 }
 
 impl Reply {
-    /// What a key holds.
+    /// Reads a single key.
     pub(crate) async fn key(client: &Client, key: Bytes) -> Result<Self> {
         let found = client.range(RangeRequest { key, ..RangeRequest::default() }).await?;
         Ok(Self::Range(found, Show::Pairs))
     }
 
-    /// As text, ended by a newline.
+    /// Renders the reply, with a trailing newline.
     pub(crate) fn render(&self, write_out: WriteOut) -> Result<Vec<u8>> {
         if write_out == WriteOut::Json {
             ensure!(

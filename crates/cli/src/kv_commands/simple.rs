@@ -1,4 +1,4 @@
-//! etcdctl's plain format: the one of its formats that is promised not to change.
+//! etcdctl's simple format, the only one that it guarantees to be stable.
 
 use kvraft_client::proto::{
     etcdserverpb::{
@@ -99,7 +99,7 @@ pub(super) fn status(out: &mut Vec<u8>, member: &MemberStatus) {
         status.errors.join(", "),
     ];
     let mut text = fields.join(", ");
-    // Behind all that etcdctl writes, and only of servers that have one.
+    // Appended after etcdctl's fields, and only if the server reports a cluster version.
     if status.kvraft_cluster_version != 0 {
         text.push_str(&format!(", cluster version {}", status.kvraft_cluster_version));
     }

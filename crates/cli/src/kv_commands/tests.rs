@@ -1,4 +1,4 @@
-//! Text in, requests out; responses in, text out.
+//! Tests of request parsing and response formatting.
 
 use clap::Parser as _;
 use kvraft_client::proto::{
@@ -43,7 +43,7 @@ fn render(reply: &Reply, write_out: WriteOut) -> String {
     String::from_utf8(reply.render(write_out).unwrap()).unwrap()
 }
 
-/// Quotes keep blanks; double ones know Go's escapes, single ones know none.
+/// Quotes preserve whitespace. Only double quotes support Go's escapes.
 #[test]
 fn words_are_split_as_etcdctl_does() {
     let line = r#"put "a b\n\x41\u00e9" 'c\n d'  plain"#;
@@ -83,7 +83,7 @@ fn transaction_is_read() {
     assert_eq!(del.range_end, "l");
 }
 
-/// Who names two keys may mean only these two, and an empty prefix may be an empty variable.
+/// Two keys may not be meant as a range, and an empty prefix may come from an empty variable.
 #[test]
 fn deleting_a_range_needs_a_second_thought() {
     #[derive(clap::Parser)]
@@ -101,7 +101,7 @@ fn deleting_a_range_needs_a_second_thought() {
     }
 }
 
-/// What is wrong in a transaction is quoted back with the reason.
+/// Errors quote the offending line and give the reason.
 #[test]
 fn bad_transactions_are_named() {
     assert!(refusal("\n\n\n").starts_with("the transaction is empty"));
@@ -159,7 +159,7 @@ fn json_output_is_etcdctls() {
     );
 }
 
-/// Events in both formats; without any, how far everything was seen.
+/// Events in both formats, and a progress notification.
 #[test]
 fn watches_are_printed_as_etcdctl_does() {
     let event = |kind: EventType, kv, prev_kv| Event { r#type: kind.into(), kv, prev_kv };
@@ -185,7 +185,7 @@ fn watches_are_printed_as_etcdctl_does() {
     assert_eq!(render(&changes, WriteOut::Json), expected);
 }
 
-/// What is put into quotes is read back from them.
+/// Quoting round-trips.
 #[test]
 fn quotes_keep_every_byte() {
     let bytes = b"a \"b\" \\ \n\0\x7f\xff \xc3\xa9 \xc2\x85";
@@ -194,7 +194,7 @@ fn quotes_keep_every_byte() {
     assert_eq!(words(&quoted).unwrap(), [bytes]);
 }
 
-/// Two digits are enough for people.
+/// Sizes are rounded to two or three significant digits.
 #[test]
 fn sizes_are_short() {
     let cases = [
@@ -212,7 +212,7 @@ fn sizes_are_short() {
     }
 }
 
-/// Times need a unit that is known, and are never zero.
+/// Durations need a known unit, and must be nonzero.
 #[test]
 fn durations_are_read() {
     let milliseconds = |text| parse_duration(text).map(|duration| duration.as_millis());
@@ -225,7 +225,7 @@ fn durations_are_read() {
     }
 }
 
-/// What is typed or piped in may be anything.
+/// The parser must handle arbitrary input.
 #[test]
 fn damaged_transactions_are_refused_or_read() {
     let text = "mod(\"k\") > \"17\"\nvalue(\"\\x41\\u00e9\") = \"v\"\n\n\

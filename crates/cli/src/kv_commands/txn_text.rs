@@ -17,13 +17,13 @@ use super::{
 };
 use crate::arguments::brief;
 
-/// A transaction as far as it has been read.
+/// A partially parsed transaction.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sections {
     request: TxnRequest,
-    /// Which section the next line belongs to; 3 is "all read".
+    /// Index of the current section. 3 means complete.
     section: usize,
-    /// How many lines that section has.
+    /// Number of lines read in the current section.
     line_count: usize,
 }
 
@@ -37,7 +37,7 @@ enum Line {
 }
 
 impl Sections {
-    /// What the section that comes next is called.
+    /// The title of the current section.
     pub(crate) fn title(&self) -> &'static str {
         match self.section {
             0 => "compares:",
@@ -51,7 +51,7 @@ impl Sections {
         self.line_count == 0
     }
 
-    /// Takes a line; true when it ended the last section.
+    /// Parses a line. Returns true if it ended the last section.
     pub(crate) fn push(&mut self, line: &str) -> Result<bool> {
         let line = line.trim();
         if line.is_empty() {

@@ -1,11 +1,11 @@
-//! A line of text as words, with etcdctl's quoting.
+//! Splits a line into words, with etcdctl's quoting rules.
 
 use std::fmt::Write as _;
 
 use anyhow::{Result, bail};
 
-/// Splits at blanks. `"…"` takes Go's escapes (`\n`, `\t`, `\xff`, `\"`, `\\` …), `'…'` takes
-/// everything as it is.
+/// Splits at whitespace. `"…"` supports Go's escapes (`\n`, `\t`, `\xff`, `\"`, `\\` …), and `'…'`
+/// is literal.
 pub(crate) fn words(line: &str) -> Result<Vec<Vec<u8>>> {
     let mut rest = line.trim_start();
     let mut found = Vec::new();
@@ -50,7 +50,7 @@ pub(crate) fn quoted(text: &str) -> Result<(Vec<u8>, &str)> {
     bail!("a closing \" is missing")
 }
 
-/// Pushes what an escape stands for; returns how many of the letters after it belong to it.
+/// Appends the decoded escape to `value`. Returns the number of characters consumed from `after`.
 fn unescape(escape: char, after: &str, value: &mut Vec<u8>) -> Result<usize> {
     let byte = match escape {
         'a' => 0x07,
@@ -83,7 +83,7 @@ fn unescape(escape: char, after: &str, value: &mut Vec<u8>) -> Result<usize> {
     Ok(0)
 }
 
-/// In double quotes, with Go's escapes: what [`quoted`] reads.
+/// Quotes `bytes` with Go's escapes. The inverse of [`quoted`].
 pub(crate) fn in_quotes(bytes: &[u8]) -> String {
     let mut out = String::from('"');
     for chunk in bytes.utf8_chunks() {

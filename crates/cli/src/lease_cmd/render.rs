@@ -1,4 +1,4 @@
-//! Answers about leases, as etcdctl prints them.
+//! Formats lease responses like etcdctl.
 
 use std::fmt::Write as _;
 
@@ -15,20 +15,20 @@ use crate::{
     output::{WriteOut, json_line},
 };
 
-/// An answer.
+/// The response to a lease command.
 #[derive(Clone, Debug)]
 pub(super) enum LeaseReply {
     Granted(LeaseGrantResponse),
-    /// With the id that was asked for.
+    /// Includes the requested id.
     Revoked(i64, LeaseRevokeResponse),
     KeptAlive(LeaseKeepAliveResponse),
-    /// And whether to print the keys.
+    /// The flag selects whether to print the keys.
     TimeToLive(LeaseTimeToLiveResponse, bool),
     List(LeaseLeasesResponse),
 }
 
 impl LeaseReply {
-    /// As text, ended by a newline.
+    /// Renders the reply, with a trailing newline.
     pub(super) fn render(&self, write_out: WriteOut) -> Result<Vec<u8>> {
         match write_out {
             WriteOut::Simple => Ok(self.simple()),
@@ -90,7 +90,7 @@ impl LeaseReply {
     }
 }
 
-/// The header's fields stand beside the others here.
+/// A JSON reply with the header's fields inlined.
 #[derive(serde::Serialize)]
 struct Answer {
     #[serde(flatten)]

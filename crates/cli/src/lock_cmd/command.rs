@@ -1,14 +1,14 @@
-//! The command that runs under a lock: how it is started, and who gets the signals that are meant
-//! for it.
+//! Starts the command that runs under a lock, and forwards signals to it.
 //!
-//! Invariant: away from a terminal, a signal for `kvraft lock` reaches all that the command runs. For
-//! the command alone, it would end a script, release the lock, and leave what the script runs.
+//! Invariant: when not run from a terminal, a signal to `kvraft lock` reaches the command's whole
+//! process group. Otherwise it would end a script and release the lock while the script's children
+//! keep running.
 //!
-//! At a terminal the command stays in this process' group, so that it can read there, and that
-//! Ctrl-C and Ctrl-Z reach both.
+//! At a terminal, the command stays in this process's group, so that it can read input, and Ctrl-C
+//! and Ctrl-Z reach both.
 //!
-//! What it lacks: only the command gets SIGTERM, and not what it runs, at a terminal, and when this
-//! process is killed.
+//! Limitation: at a terminal, or if this process is killed, only the command gets SIGTERM, not its
+//! children.
 
 use std::{
     ffi::OsString,
@@ -33,14 +33,14 @@ use tokio::process::Child;
 pub(super) struct Running {
     pub(super) child: Child,
     pid: Pid,
-    /// All that it runs is in its group.
+    /// Whether the command has its own process group, which includes its children.
     leads_group: bool,
 }
 
 impl Running {
     pub(super) fn start(lock: &Lock, command: &[OsString]) -> Result<Self> {
         let leads_group = !is_job();
-        // This program, since another one may be in its file by now.
+        // Use `/proc/self/exe`, because the executable may have been replaced on disk.
         let mut under_lock = tokio::process::Command::new("/proc/self/exe");
         under_lock.args(["under-lock", &getpid().to_string(), "--"]).args(command);
         under_lock.env("ETCD_LOCK_KEY", OsString::from_vec(lock.key().to_vec()));
@@ -54,16 +54,16 @@ impl Running {
         Ok(Self { child, pid, leads_group })
     }
 
-    /// Passes on a signal that this process got.
+    /// Forwards a signal that this process received.
     pub(super) fn pass_on(&self, signal: Signal) {
-        // A terminal sends the others to the command, too.
+        // The terminal already sends the other signals to the command.
         if signal == Signal::TERM || self.leads_group || !is_in_foreground() {
             self.tell(signal);
         }
     }
 
     pub(super) fn tell(&self, signal: Signal) {
-        // If it has just ended, there is nobody to tell.
+        // The command may have just exited.
         let _ = match self.leads_group {
             true => kill_process_group(self.pid, signal),
             false => kill_process(self.pid, signal),
@@ -71,18 +71,18 @@ impl Running {
     }
 }
 
-/// Whether a shell at a terminal may stop this process and go on with it: it leads a job, or is in
-/// the foreground with the script that has started it.
+/// Whether this process is under a shell's job control: it leads a job, or is in the foreground
+/// with the script that started it.
 fn is_job() -> bool {
     is_in_foreground() || getpgrp() == getpid() && File::open("/dev/tty").is_ok()
 }
 
-/// Whether this process gets what is typed at its terminal.
+/// Whether this process is in its terminal's foreground process group.
 fn is_in_foreground() -> bool {
     File::open("/dev/tty").is_ok_and(|terminal| tcgetpgrp(terminal) == Ok(getpgrp()))
 }
 
-/// Become a command that gets SIGTERM when the process that holds its lock is killed
+/// Execute a command that gets SIGTERM when the process that holds its lock is killed
 #[derive(clap::Args, Debug)]
 pub(crate) struct UnderLockArgs {
     /// The process that holds the lock
@@ -91,8 +91,8 @@ pub(crate) struct UnderLockArgs {
     command: Vec<OsString>,
 }
 
-/// `kvraft under-lock`. Returns only if the command cannot be run, with the code that `env` has
-/// then.
+/// `kvraft under-lock`. Returns only if the command cannot be run, with the same exit code as
+/// `env`.
 pub(crate) fn run(args: &UnderLockArgs) -> Result<ExitCode> {
     set_parent_process_death_signal(Some(Signal::TERM))
         .context("cannot watch the lock's holder")?;

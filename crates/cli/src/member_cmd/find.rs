@@ -1,12 +1,12 @@
-//! From what a person calls a member to the member.
+//! Looks up a member by id, name or address.
 
 use anyhow::{Result, bail};
 use kvraft_client::proto::etcdserverpb::Member;
 
-/// The one member whose id (in hexadecimal), name or peer address this is.
+/// Finds the member with this hexadecimal id, name or peer address.
 ///
 /// # Errors
-/// When there is none, naming those that there are, or more than one.
+/// Fails if no member or several members match. The error lists the candidates.
 pub(crate) fn find<'a>(members: &'a [Member], wanted: &str) -> Result<&'a Member> {
     let digits = wanted.strip_prefix("0x").unwrap_or(wanted);
     let id = u64::from_str_radix(digits, 16).ok();
@@ -28,7 +28,7 @@ pub(crate) fn find<'a>(members: &'a [Member], wanted: &str) -> Result<&'a Member
     }
 }
 
-/// `1 (a), 2 (b)`. A server gives its name when it starts.
+/// Formats members as `1 (a), 2 (b)`. A member has no name until its server starts.
 fn names<'a>(members: impl Iterator<Item = &'a Member>) -> String {
     let name = |member: &Member| match (member.name.as_str(), member.peer_ur_ls.first()) {
         ("", Some(url)) => format!("{:x} ({}, not started)", member.id, without_scheme(url)),

@@ -1,4 +1,4 @@
-//! Answers about members, as etcdctl prints them.
+//! Formats membership responses like etcdctl.
 
 use std::fmt::Write as _;
 
@@ -11,27 +11,27 @@ use crate::{
     tables::table,
 };
 
-/// An answer.
+/// The response to a membership command.
 #[derive(Clone, Debug)]
 pub(crate) enum MemberReply {
-    /// Who belongs to the cluster.
+    /// The member list.
     List { header: Option<ResponseHeader>, members: Vec<Member> },
-    /// One more, and how to start it.
+    /// An added member, and the command that starts it.
     Added { header: Option<ResponseHeader>, member: Member, members: Vec<Member>, start: String },
-    /// Something else about a member, in words that end before the cluster.
+    /// Any other change. `what` is the phrase before "cluster", such as "removed from".
     Changed { what: &'static str, id: u64, header: Option<ResponseHeader>, members: Vec<Member> },
-    /// Who led before, and who leads now.
+    /// The old and the new leader.
     LeaderMoved { header: Option<ResponseHeader>, from: u64, to: u64 },
 }
 
-/// What the printed command may lack: nobody tells clients with which settings servers run.
+/// A caveat for the printed command, since clients cannot see the servers' settings.
 const LIKE_THE_OTHERS: &str = "\
 and, where the other servers' settings differ from the defaults, with the same: above all
 heartbeat-interval, election-timeout, and with lease-reads clock-drift-max, too
 ";
 
 impl MemberReply {
-    /// As text, ended by a newline.
+    /// Renders the reply, with a trailing newline.
     pub(crate) fn render(&self, write_out: WriteOut) -> Result<Vec<u8>> {
         match write_out {
             WriteOut::Simple => Ok(self.simple().into_bytes()),
@@ -78,7 +78,7 @@ impl MemberReply {
     }
 }
 
-/// For people.
+/// Formats the members as a human-readable table.
 pub(super) fn list_table(members: &[Member]) -> String {
     let row = |member: &Member| {
         let is_started = !member.name.is_empty();

@@ -1,4 +1,4 @@
-//! What members are called, and what is printed of them.
+//! Tests of member lookup and output.
 
 use clap::Parser;
 use kvraft_client::proto::etcdserverpb::{Member, ResponseHeader};
@@ -34,7 +34,7 @@ fn members() -> Vec<Member> {
     vec![member(10, "x", 2380), member(11, "y", 2380), member(12, "a", 2380), member(13, "", 9)]
 }
 
-/// A member is found by id, name and peer address, and only when one alone is meant.
+/// A member is found by id, name or peer address, but only if the match is unique.
 #[test]
 fn members_are_found_by_what_they_are_called() {
     let members = members();
@@ -55,7 +55,7 @@ fn members_are_found_by_what_they_are_called() {
     assert!(id("").is_err(), "the empty name is nobody's");
 }
 
-/// The lines are etcdctl's.
+/// The expected lines are etcdctl's output.
 #[test]
 fn answers_look_like_etcdctls() {
     let header = Some(ResponseHeader { cluster_id: 0xabc, member_id: 10, ..Default::default() });
@@ -89,7 +89,7 @@ fn answers_look_like_etcdctls() {
     );
 }
 
-/// What starts a new server is printed whole, for addresses and for names of hosts.
+/// The start command is complete for both IP addresses and host names.
 #[test]
 fn the_start_of_a_new_server_is_printed() {
     let args = add("d --peer http://10.0.0.4:2380 --endpoints 10.0.0.1:2379,b:2379");
@@ -104,7 +104,7 @@ fn the_start_of_a_new_server_is_printed() {
         "kvraft server --join 10.0.0.10:2379,10.0.0.11:2379 --name 'it'\\''s' --data-dir 'it'\\''s' \
          --listen-client 10.0.0.4:7 --listen-peer 0.0.0.0:99 --advertise-peer d.example:99 --learner"
     );
-    // On one machine, what was asked is reached by the new server, too.
+    // On the same machine, the new server can also reach the given endpoints.
     let args = add("d --peer 127.0.0.1:2386 --endpoints localhost:2379");
     let start = start_command(&args, &members()).unwrap();
     assert!(start.starts_with("kvraft server --join localhost:2379 "), "{start}");

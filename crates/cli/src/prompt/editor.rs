@@ -18,10 +18,10 @@ use rustyline::{
     highlight::Highlighter, hint::Hinter, history::DefaultHistory, validate::Validator,
 };
 
-/// What was typed.
+/// The result of reading a line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Line {
-    /// A line, without its end.
+    /// A line without its terminator.
     Text(String),
     /// Ctrl-C.
     Cancelled,
@@ -60,7 +60,7 @@ impl Editor {
         let printer = Printer::default();
         let mut editor = line_editor(DefaultHistory::new(), &printer)?;
         if let Some(path) = &history {
-            // There is none the first time.
+            // The file does not exist on the first run.
             let _missing = editor.load_history(path);
         }
         Ok(Self { editor: Some(editor), history, pending: VecDeque::new(), printer })
@@ -132,7 +132,7 @@ fn line_editor(history: DefaultHistory, printer: &Printer) -> Result<LineEditor>
 impl Drop for Editor {
     fn drop(&mut self) {
         if let (Some(editor), Some(path)) = (&mut self.editor, &self.history) {
-            // History is a convenience; not worth a failure at the end.
+            // Failing to save the history is not worth an error.
             let _unwritable = editor.save_history(path);
         }
     }
@@ -162,7 +162,7 @@ impl Default for Completions {
 }
 
 impl Completions {
-    /// Where the word at the end of `line` starts, and what it may become.
+    /// Returns the start of the last word in `line`, and its completions.
     pub(super) fn of(&self, line: &str) -> (usize, Vec<String>) {
         let start = line.rfind(char::is_whitespace).map_or(0, |at| at + 1);
         let (before, word) = line.split_at(start);
@@ -173,9 +173,9 @@ impl Completions {
                 of_command.map(|(_, options)| options.clone()).unwrap_or_default()
             }
         };
-        // Options are offered to those who began one: a key comes first.
+        // Offer options only after a character is typed, because a key comes first.
         found.retain(|candidate| candidate.starts_with(word) && (start == 0 || !word.is_empty()));
-        // What follows a whole word is the next one.
+        // Append a space, ready for the next word.
         found.iter_mut().for_each(|candidate| candidate.push(' '));
         (start, found)
     }

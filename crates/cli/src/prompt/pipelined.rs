@@ -1,6 +1,6 @@
-//! Puts and gets that the prompt starts and does not wait for.
+//! Pipelined puts and gets for the prompt.
 //!
-//! Invariant: what is started before any other command has ended before that command begins.
+//! Invariant: all pipelined operations complete before any other command begins.
 
 use std::num::NonZeroUsize;
 
@@ -10,18 +10,18 @@ use kvraft_client::{
 };
 use tokio::{sync::watch, task::JoinHandle};
 
-/// Operations under way, and who prints their results.
+/// The operations in flight, and the task that prints their results.
 pub(super) struct Pipelined {
     pipeline: Pipeline,
     last: OpId,
-    /// How many results were printed, and how many of them were failures.
+    /// Number of printed results, and of failures among them.
     printed: watch::Receiver<(u64, u64)>,
     printing: JoinHandle<()>,
 }
 
 impl Pipelined {
-    /// At most `capacity` operations are under way; those of a terminal have their results in
-    /// colour.
+    /// Starts a pipeline with at most `capacity` operations in flight. Results are coloured at a
+    /// terminal.
     pub(super) async fn start(
         client: &Client,
         capacity: NonZeroUsize,
@@ -46,11 +46,11 @@ impl Pipelined {
     /// Waits until all results are printed.
     pub(super) async fn drain(&mut self) {
         let last = self.last.0;
-        // The printer ends after the pipeline.
+        // The printing task outlives the pipeline.
         drop(self.printed.wait_for(|(count, _)| last <= *count).await);
     }
 
-    /// Waits for all results; how many were failures.
+    /// Waits for all results, and returns the number of failures.
     pub(super) async fn end(self) -> u64 {
         self.pipeline.stop().await;
         drop(self.printing.await);
@@ -64,7 +64,7 @@ async fn print_all(mut results: Results, count: watch::Sender<(u64, u64)>, is_co
         let line = line(&completed);
         match (has_failed, is_coloured) {
             (false, false) => println!("{line}"),
-            // Cyan and purple, as there.
+            // Cyan and purple, as in KVRaft (Go).
             (false, true) => println!("\x1b[36m{line}\x1b[0m"),
             (true, false) => eprintln!("{line}"),
             (true, true) => eprintln!("\x1b[35m{line}\x1b[0m"),
@@ -76,14 +76,14 @@ async fn print_all(mut results: Results, count: watch::Sender<(u64, u64)>, is_co
     }
 }
 
-/// As KVRaft (Go) prints it: the operation's number, and what it brought.
+/// Formats the operation's number and result like KVRaft (Go).
 pub(super) fn line(completed: &Completed) -> String {
     let op = completed.op.0;
     match &completed.result {
         Ok(Outcome::Get(Some(record))) => {
             format!("Result: {{{op} {}}}", String::from_utf8_lossy(&record.value))
         }
-        // There, no key is the empty text.
+        // KVRaft (Go) prints a missing key as an empty string.
         Ok(Outcome::Get(None)) => format!("Result: {{{op} }}"),
         Ok(_) => format!("Result: {{{op} OK}}"),
         Err(error) => format!("error: operation {op}: {error}"),

@@ -1,4 +1,4 @@
-//! What a client is told by a file: `kvraft client --config config/client.toml`.
+//! The client's configuration file: `kvraft client --config config/client.toml`.
 
 use std::{
     num::NonZeroUsize,
@@ -15,38 +15,38 @@ use crate::{
     user_args::ClientUser,
 };
 
-/// The keys of the file, all of which may be left out.
+/// The file's keys, all optional.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
 pub(crate) struct Settings {
     endpoints: Vec<String>,
-    /// A coordinator that is asked for them instead.
+    /// A coordinator that provides the endpoints instead.
     coord: Option<String>,
     #[serde(deserialize_with = "duration")]
     dial_timeout: Option<Duration>,
     #[serde(deserialize_with = "duration")]
     pub(super) command_timeout: Option<Duration>,
-    /// As whom to log in.
+    /// The user to authenticate as.
     user: Option<String>,
-    /// A file with the password; without it, the password is asked for.
+    /// A file that contains the password. Without it, the client prompts for one.
     password_file: Option<PathBuf>,
-    /// Operations that are under way at a time, if they are not waited for one by one.
+    /// Maximum operations in flight. Enables pipelining.
     pub(crate) ch_capacity: Option<NonZeroUsize>,
-    /// Whether all servers must have joined before anything is asked.
+    /// Whether to wait for all servers to join before sending requests.
     pub(crate) wait_for_all: bool,
-    /// Where what this client does is recorded.
+    /// The tracing server that receives this client's traces.
     pub(crate) tracing_server: Option<String>,
-    /// Its name there.
+    /// This client's name in traces.
     pub(crate) tracing_identity: Option<String>,
 }
 
 impl Settings {
-    /// Reads a file, or nothing.
+    /// Reads the file, or returns the defaults if there is no path.
     pub(crate) fn read(path: Option<&Path>) -> Result<Self> {
         config_file::read(path)
     }
 
-    /// What it says of the connection.
+    /// The connection settings from the file.
     pub(crate) fn connection(&self) -> Connection {
         let endpoints = self.endpoints.clone();
         let user = ClientUser::of_file(self.user.clone(), self.password_file.clone());

@@ -1,4 +1,4 @@
-//! What can be known of a prompt without a terminal and a server.
+//! Prompt tests that need neither a terminal nor a server.
 
 use std::{path::Path, time::Duration};
 
@@ -7,7 +7,7 @@ use kvraft_client::{Completed, Error, OpId, Outcome, proto::mvccpb::KeyValue};
 
 use super::{Command, editor::Completions, pipelined, refusal, settings::Settings};
 
-/// Tab knows commands, and options once one is begun.
+/// Tab completes commands, and options after their first character.
 #[test]
 fn tab_completes_commands_and_options() {
     let completions = Completions::default();
@@ -20,7 +20,7 @@ fn tab_completes_commands_and_options() {
     assert!(all.len() == 10 && all.contains(&"help ".to_owned()), "{all:?}");
 }
 
-/// A wrong line is answered in one line, that says what to do.
+/// An invalid line gets a one-line error with a suggestion.
 #[test]
 fn wrong_lines_are_explained_briefly() {
     let refusal = |line: &str| refusal(&Command::try_parse_from(line.split(' ')).unwrap_err());
@@ -41,7 +41,7 @@ fn wrong_lines_are_explained_briefly() {
     assert!(matches!(Command::try_parse_from(["quit"]), Ok(Command::Exit)));
 }
 
-/// Results that come over the channel are printed as KVRaft (Go) prints them.
+/// Pipelined results are formatted as in KVRaft (Go).
 #[test]
 fn results_are_printed_under_their_numbers() {
     let line = |result| pipelined::line(&Completed { op: OpId(3), result });
@@ -52,7 +52,7 @@ fn results_are_printed_under_their_numbers() {
     assert_eq!(line(Err(lost)), "error: operation 3: the session was lost 3 times in a row");
 }
 
-/// The shipped file is read, and words that nobody knows are refused.
+/// The shipped file parses, and unknown keys are rejected.
 #[test]
 fn a_file_configures_a_client() {
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../../config/client.toml");

@@ -1,4 +1,4 @@
-//! Which state of a folder of `kvraft backup --continuous` is restored.
+//! Selects the revision to restore from an archive of `kvraft backup --continuous`.
 
 use std::path::Path;
 
@@ -11,13 +11,14 @@ use kvraft_replica::backup::{
 use kvraft_server::RealDisk;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
-/// A revision, named in one way or the other.
+/// A restore point, given as a time or a revision.
 #[derive(clap::Args, Debug)]
 pub(super) struct Moment {
-    /// Of a continuous backup: the last revision before this time, as in 2026-12-20T14:05:00+01:00
+    /// For a continuous backup: restore the last revision before this time, such as
+    /// 2026-12-20T14:05:00+01:00
     #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "revision")]
     at: Option<u64>,
-    /// Of a continuous backup: this revision
+    /// For a continuous backup: restore this revision
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
     revision: Option<i64>,
     /// Of a continuous backup: use the nearest known users and roles if the exact ones are unknown
@@ -25,13 +26,13 @@ pub(super) struct Moment {
     approximate_auth: bool,
 }
 
-/// What is restored, and what people should know of it.
+/// The selected changes, and a note for the user.
 pub(super) struct Restorable<'a> {
     pub(super) changes: Chosen<'a>,
     pub(super) note: String,
 }
 
-/// The folder of a continuous backup, if this is one.
+/// Opens `source` as an archive, if it is a continuous backup.
 pub(super) fn archive(source: &Path) -> Result<Option<Archive>> {
     if !source.is_dir() {
         return Ok(None);
@@ -41,7 +42,8 @@ pub(super) fn archive(source: &Path) -> Result<Option<Archive>> {
 }
 
 impl Moment {
-    /// Looks for it. Other backups have one state only.
+    /// Finds the restore point in `archive`. Returns `None` for other backups, which have only one
+    /// state.
     pub(super) fn choose<'a>(
         &self,
         source: &Path,
@@ -133,7 +135,7 @@ fn describe(mark: Mark) -> String {
     format!("revision {} at {}", mark.revision, text(mark.wall_ms))
 }
 
-/// Reads a time as RFC 3339 has it, in milliseconds since 1970.
+/// Parses an RFC 3339 time into milliseconds since the Unix epoch.
 fn parse_time(given: &str) -> Result<u64, String> {
     let time = OffsetDateTime::parse(given, &Rfc3339).ok();
     let wall_ms = time.and_then(|time| u64::try_from(time.unix_timestamp_nanos() / 1_000_000).ok());

@@ -1,4 +1,4 @@
-//! Who a server is: by its settings and by its data directory, which must agree.
+//! Resolves a server's identity from its settings and its data directory, which must agree.
 
 use std::path::Path;
 
@@ -11,13 +11,14 @@ use kvraft_store::Identity;
 
 use super::{ServerArgs, in_data_dir};
 
-/// Whether the coordinator says who belongs to the cluster, if this server is new.
+/// Whether a new server would get its membership from the coordinator.
 pub(super) fn is_gathered(file: &ConfigFile, args: &ServerArgs) -> bool {
     let is_listed = !file.members.is_empty();
     file.join.is_empty() && (args.coord.is_some() || file.coord.is_some() && !is_listed)
 }
 
-/// Fills in who this server is, where nobody has said it: its data does, or the cluster will.
+/// Fills in unconfigured ids from the data directory, or with placeholders until the cluster
+/// assigns them.
 pub(super) fn complete(file: &mut ConfigFile, args: &ServerArgs, identity: Option<&Identity>) {
     let is_joining = !file.join.is_empty();
     match identity {
@@ -45,15 +46,15 @@ pub(super) fn complete(file: &mut ConfigFile, args: &ServerArgs, identity: Optio
                 file.member.get_or_insert(id);
             }
             if is_joining || id != 1 {
-                // The defaults' list is of a server alone.
+                // The default member list is for a single server.
                 file.members.clear();
             }
         }
     }
 }
 
-/// The file could only guess the id that the cluster has given this server. What is advertised
-/// stands under the guess.
+/// Moves this server's advertised addresses from the file's placeholder id to the id that the
+/// cluster assigned.
 fn move_own(file: &mut ConfigFile, id: u64) {
     let Some(guess) = file.member.filter(|guess| *guess != id && !is_listed(file)) else { return };
     file.members.retain(|member| member.id != Some(id));
@@ -71,7 +72,7 @@ fn take_cluster(file: &mut ConfigFile, args: &ServerArgs, identity: &Identity) {
     }
 }
 
-/// The file of a server that has joined need not say which ids the cluster gave it.
+/// Fills in the ids that the cluster assigned to a joined server, which its file may omit.
 fn take_missing_ids(file: &mut ConfigFile, identity: &Identity) {
     let id = identity.member.0;
     let has_joined = identity.founding_members().is_none();
@@ -86,7 +87,7 @@ fn take_missing_ids(file: &mut ConfigFile, identity: &Identity) {
     }
 }
 
-/// The cluster will give this server its id. Until then it has one that no other in the list has.
+/// Gives this server a placeholder id, unique in the list, until the cluster assigns one.
 fn expect_id(file: &mut ConfigFile) {
     let is_guess = file.member.is_none();
     let id = *file.member.get_or_insert(1);
@@ -99,7 +100,7 @@ fn is_listed(file: &ConfigFile) -> bool {
     file.members.iter().any(|member| Some(&member.name) == file.name.as_ref())
 }
 
-/// Whether the list gives this id to another server: then this is the directory of that one.
+/// Whether the list assigns this id to another server, which then owns the data directory.
 fn is_anothers(file: &ConfigFile, id: u64) -> bool {
     let token = file.cluster_token.as_deref();
     let has_id = |other: &MemberEntry| match other.id {
@@ -110,7 +111,8 @@ fn is_anothers(file: &ConfigFile, id: u64) -> bool {
     others.any(has_id)
 }
 
-/// The list has the founders. Who has joined in the place of one, and has its name, has another id.
+/// Sets this server's id in the list of founders. A replacement has a founder's name but a
+/// different id.
 fn list_own(file: &mut ConfigFile, id: u64) {
     let ConfigFile { name, members, .. } = file;
     members.retain(|member| Some(&member.name) == name.as_ref() || member.id != Some(id));
@@ -118,7 +120,8 @@ fn list_own(file: &mut ConfigFile, id: u64) {
     own.for_each(|own| own.id = Some(id));
 }
 
-/// Why nobody knows who this server is. Its data would tell, if it could be read.
+/// Explains a configuration error. An unknown identity may be due to an unreadable or empty data
+/// directory.
 pub(super) fn explain(
     error: ConfigError,
     config: Option<&Path>,
@@ -139,8 +142,7 @@ pub(super) fn explain(
     }
 }
 
-/// Refuses a data directory of another server than the settings say, and returns whether it has
-/// data.
+/// Rejects a data directory whose ids differ from the settings. Returns whether it has data.
 pub(super) fn refuse_other(config: &ServerConfig) -> Result<bool> {
     let ServerConfig { member, cluster, data_dir, .. } = config;
     let identity =
@@ -162,8 +164,8 @@ pub(super) fn refuse_other(config: &ServerConfig) -> Result<bool> {
     Ok(true)
 }
 
-/// What a server would be that starts like this. Fails if it could not start. `is_told`: others say
-/// who belongs to the cluster.
+/// Describes the server that would start with `config`, or fails if it could not start. `is_told`
+/// means that the membership comes from a cluster or coordinator.
 pub(super) fn check(config: &ServerConfig, is_told: bool) -> Result<String> {
     kvraft_server::check_tls(config)?;
     kvraft_server::check_tokens(config)?;
@@ -205,7 +207,7 @@ mod tests {
         args: ServerArgs,
     }
 
-    /// A folder with settings, and the data of member 5 of cluster 77.
+    /// A directory with settings, and the data of member 5 of cluster 77.
     struct Place(PathBuf);
 
     impl Place {
@@ -213,7 +215,7 @@ mod tests {
             Self::of(name, MemberId(5), &Members::new([MemberId(1), MemberId(5)]).unwrap())
         }
 
-        /// It has joined later.
+        /// The data of a member that joined after the founding.
         fn joined(name: &str) -> Self {
             let (voters, learners) = ([MemberId(1)].into(), [(MemberId(5), false)].into());
             let draft =
@@ -232,7 +234,7 @@ mod tests {
             Self(folder)
         }
 
-        /// What `kvraft server --config` makes of these settings.
+        /// Resolves these settings as `kvraft server --config` does.
         fn settings(&self, text: &str) -> Result<ServerConfig> {
             self.settings_and(text, &[])
         }
@@ -268,7 +270,7 @@ mod tests {
         }
     }
 
-    /// A coordinator says who belongs to a new cluster, unless a list does; a flag or the file names it.
+    /// Without a member list, a coordinator given by flag or file supplies the membership.
     #[test]
     fn a_coordinator_is_asked_where_no_list_is() {
         let place = Place::new("gathered");
@@ -298,7 +300,7 @@ mod tests {
         assert!(matches!(joins.1, Origin::Cluster(_)));
     }
 
-    /// What a start would refuse, the check refuses, too.
+    /// The check rejects whatever a start would reject.
     #[test]
     fn settings_that_cannot_start_are_found() {
         let place = Place::new("check");
@@ -313,7 +315,7 @@ mod tests {
         assert!(check(&config, true).unwrap().contains("is new"));
     }
 
-    /// What is set counts, and who is refused learns what to leave out.
+    /// Explicit ids must match the data, and the error says which settings to omit.
     #[test]
     fn other_ids_are_refused() {
         let place = Place::new("other");
@@ -327,8 +329,8 @@ mod tests {
         assert!(refuse_other(&place.settings("name = 'a'").unwrap()).unwrap());
     }
 
-    /// A server takes the place of one of its name, with the settings of that one: it joins, and
-    /// starts again, under an id that the list does not have.
+    /// A replacement server reuses its predecessor's name and settings. It joins and restarts with
+    /// an id that is not in the list.
     #[test]
     fn the_list_of_the_founders_does_not_name_who_joins() {
         let place = Place::joined("replaced");
@@ -341,7 +343,7 @@ mod tests {
             assert!(refuse_other(&config).unwrap());
             assert_eq!(config.own_info().peer_addresses, ["c:1"]);
         }
-        // The directory of another one is no right one.
+        // Another member's directory is rejected.
         let others = text.replace("id = 1", "id = 5");
         assert!(refuse_other(&place.settings(&others).unwrap()).is_err());
         fs::remove_dir_all(place.0.join("data")).unwrap();
@@ -352,7 +354,7 @@ mod tests {
         }
     }
 
-    /// The file of a service says where to join, and says it still when there is data.
+    /// A service's file keeps its `join` setting after the server has data.
     #[test]
     fn a_file_may_say_where_to_join() {
         let place = Place::joined("join");
@@ -374,7 +376,8 @@ mod tests {
         assert_eq!(founds.1, Origin::Settings);
     }
 
-    /// Whose data would tell who it is hears what is wrong with the data.
+    /// If the identity should come from the data directory, the error reports what is wrong with
+    /// it.
     #[test]
     fn data_that_is_missing_is_named() {
         let place = Place::joined("unmounted");
@@ -389,7 +392,7 @@ mod tests {
         }
     }
 
-    /// What `kvraft recover` advises: the same flags, and the new cluster's id.
+    /// Follows the advice of `kvraft recover`: the same flags, plus the new cluster id.
     #[test]
     fn a_recovered_server_starts_with_its_flags_and_the_new_id() {
         let own = derived_id("prod", "b");

@@ -1,16 +1,15 @@
-//! `kvraft server --join`: a new server becomes a member of a running cluster before it starts.
+//! `kvraft server --join`: makes a new server a member of a running cluster before it starts.
 //!
-//! It learns from the cluster who it is: it finds itself in the list of members by its peer
-//! address, where `member add` or an earlier attempt has put it, or else adds itself. What was
-//! added and not started costs nothing but a learner that does not answer, so an attempt that was
-//! cut short is simply made again.
+//! The server gets its identity from the cluster. It looks for its peer address in the member list,
+//! where `member add` or an earlier attempt may have put it, and otherwise adds itself. An
+//! interrupted attempt leaves only an unresponsive learner, so it is safe to retry.
 //!
 //! Invariants:
-//! - a member that may have voted is never started on an empty directory, since it would not know
-//!   (Raft §5.2). One with a name has been started before, and is refused. One without may have
-//!   been, too, and have lost its data before it could say its name: if it is a voter, it is
-//!   replaced by a new member, and if it is a learner, nobody has counted on it;
-//! - every attempt is bounded, and says what it waits for.
+//! - a member that may have voted never starts on an empty directory, since it would have forgotten
+//!   its vote (Raft §5.2). A named member has been started before, and is rejected. An unnamed one
+//!   may have started and lost its data before publishing its name: a voter is therefore replaced
+//!   by a new member, while a learner is reused, since no quorum counted it;
+//! - every attempt has a timeout, and reports what it is waiting for.
 
 mod cluster;
 mod selection;
@@ -35,28 +34,28 @@ use crate::{
     user_args::ClientUser,
 };
 
-/// How long a cluster may take to answer and to add a member.
+/// Overall timeout for joining.
 const JOIN_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// Wait between two attempts.
+/// Delay between attempts.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Which member of which cluster this server is.
+/// This server's cluster and member ids, and the member list.
 struct Membership {
     cluster: u64,
     member: u64,
     members: Vec<Member>,
 }
 
-/// Why an attempt has not led to a membership.
+/// The failure of a join attempt.
 enum Setback {
-    /// Time may help.
+    /// A transient error, worth retrying.
     Passing(anyhow::Error),
-    /// Asking again brings the same.
+    /// A permanent error.
     Lasting(anyhow::Error),
 }
 
-/// How to speak to the servers of the cluster, and as whom.
+/// TLS settings and credentials for the cluster's client API.
 pub(super) struct Login {
     tls: Option<TlsSettings>,
     user: ClientUser,
@@ -68,7 +67,7 @@ impl Login {
     }
 }
 
-/// Gives a server that has no data yet its place in this cluster.
+/// Joins a server without data to the cluster, and updates `config` with its ids.
 pub(super) async fn join(
     config: &mut ServerConfig,
     RunningCluster { endpoints, peers, as_learner }: RunningCluster,
@@ -101,7 +100,7 @@ pub(super) async fn join(
         .with_context(|| format!("joining the cluster at {} as {}", cluster.place(), own.peer))?;
     say(&format!("joining cluster {:x} as member {:x}", membership.cluster, membership.member));
     config.cluster = ClusterId(membership.cluster);
-    // What is advertised stands under the id that was only a guess.
+    // Move the advertised addresses from the placeholder id to the assigned one.
     let id = MemberId(membership.member);
     config.members.iter_mut().filter(|own| own.id == config.member).for_each(|own| own.id = id);
     config.member = id;
@@ -109,8 +108,8 @@ pub(super) async fn join(
     Ok(())
 }
 
-/// All servers show certificates of the same CA, as a rule, and what this one has is at hand. Where
-/// clients need none, only the files for peers may name their CA.
+/// Derives client TLS settings from this server's own, since all servers normally share a CA. If
+/// clients need no certificates, the CA may only appear in the peer settings.
 fn as_client(own: &TlsSettings, peer: &TlsSettings) -> TlsSettings {
     let of_peers = peer.trusted_ca_file.clone().filter(|ca| own.is_signed_by(ca));
     let trusted_ca_file = own.trusted_ca_file.clone().or(of_peers);
@@ -122,7 +121,7 @@ fn say(text: &str) {
     kvraft_server::stderr().line(text);
 }
 
-/// Who wants to join.
+/// The server that is joining.
 struct Own {
     name: String,
     /// Its peer addresses, separated by commas.
@@ -130,7 +129,7 @@ struct Own {
     kind: NewMember,
 }
 
-/// Tries until this server is a member or time is up.
+/// Retries until this server is a member or the timeout expires.
 async fn obtain_membership(cluster: &Cluster, own: &Own) -> Result<Membership> {
     let start = Instant::now();
     loop {
@@ -164,12 +163,12 @@ async fn attempt(cluster: &Cluster, own: &Own) -> Result<Membership, Setback> {
     };
     if let Some(Found::Voter(member)) = found {
         say(&format!("joining: a new member takes the place of voter {member:x}"));
-        // Whatever became of an answer that was lost: the next look at the list shows it.
+        // If the response is lost, the next attempt sees the outcome in the member list.
         client.member_remove(member).await.map_err(setback)?;
     }
     let added = match client.member_add(own.peer.split(','), own.kind).await {
         Ok(added) => added,
-        // Perhaps it was added all the same: the next look at the list shows it.
+        // The member may have been added anyway. The next attempt checks the list.
         Err(error @ Error::Unknown { .. }) => return Err(Setback::Passing(error.into())),
         Err(error) => return Err(setback(error)),
     };
@@ -177,8 +176,8 @@ async fn attempt(cluster: &Cluster, own: &Own) -> Result<Membership, Setback> {
     membership(added.header, member, added.members)
 }
 
-/// Refuses a cluster with a voter that no other machine can reach: this server would receive the
-/// log, and could never answer.
+/// Rejects a cluster in which a voter advertises only local addresses. This server would receive
+/// the log, but could never respond.
 async fn refuse_hidden(members: &[Member], own: &Own) -> Result<()> {
     if own.peer.split(',').all(is_of_this_machine) {
         return Ok(());
@@ -189,7 +188,7 @@ async fn refuse_hidden(members: &[Member], own: &Own) -> Result<()> {
             continue;
         }
         let Some(address) = addresses.first() else { continue };
-        // Perhaps it is on this very machine.
+        // The voter may be on this machine.
         if TcpStream::connect(address).await.is_err() {
             let (id, name) = (voter.id, &voter.name);
             bail!(
@@ -213,15 +212,15 @@ fn membership(
     }
 }
 
-/// The member at this server's address, which has no name yet.
+/// The unnamed member at this server's address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Found {
     Learner(u64),
-    /// It may have voted.
+    /// A member that may have voted.
     Voter(u64),
 }
 
-/// This server's place, if the list has one; an error if it must not be started at its address.
+/// Finds this server's entry in the list. Fails if the server must not start at its address.
 fn find_own(members: &[Member], own: &Own) -> Result<Option<Found>> {
     let is_own = |url: &String| own.peer.split(',').any(|peer| peer == without_scheme(url));
     let is_at_home = |member: &&Member| member.peer_ur_ls.iter().any(is_own);
@@ -250,7 +249,7 @@ fn find_own(members: &[Member], own: &Own) -> Result<Option<Found>> {
     Ok(Some(place(found.id)))
 }
 
-/// Whether an error may pass with time.
+/// Classifies an error as transient or permanent.
 fn setback(error: Error) -> Setback {
     if matches!(&error, Error::Refused { message, .. } if message == WANTS_USER) {
         let hint = "authentication is on: say with --user, or KVRAFT_USER and KVRAFT_PASSWORD, who \
@@ -259,12 +258,12 @@ fn setback(error: Error) -> Setback {
     }
     let passes = match &error {
         Error::Refused { code, message } => {
-            // A change is under way, or the address was added in this moment.
+            // A membership change is in progress, or the address was just added.
             *code != tonic::Code::Unimplemented
                 && PASSING_REFUSALS.iter().any(|text| message.contains(text))
         }
         Error::Unavailable { .. } | Error::Unknown { .. } | Error::SessionLost { .. } => true,
-        // Whatever else there may be does not go away by itself.
+        // Treat all other errors as permanent.
         _ => false,
     };
     if passes { Setback::Passing(error.into()) } else { Setback::Lasting(error.into()) }
@@ -281,7 +280,7 @@ mod tests {
 
     use super::*;
 
-    /// The CA of peers is believed if it is the one that signs for clients, too.
+    /// The peer CA is trusted if it also signed the certificate for clients.
     #[test]
     fn the_ca_of_peers_is_used_if_it_fits() {
         let directory = tempfile::tempdir().unwrap();
@@ -315,7 +314,7 @@ mod tests {
         Member { id, name: name.to_owned(), peer_ur_ls, ..Member::default() }
     }
 
-    /// Whom nobody can reach must say first where it is.
+    /// An unreachable voter must update its address first.
     #[tokio::test]
     async fn a_voter_that_hides_is_named() {
         let refusal = async |voter: &str, peer: &str| {
@@ -331,7 +330,7 @@ mod tests {
         assert_eq!(refusal(&here.local_addr().unwrap().to_string(), "b:2380").await, None);
     }
 
-    /// A server is the learner at its address that has no name yet, or else a new member.
+    /// A server takes over the unnamed learner at its address, or else becomes a new member.
     #[test]
     fn a_server_finds_itself() {
         let learner = Member { is_learner: true, ..member(2, "", "h:2") };

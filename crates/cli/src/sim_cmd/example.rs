@@ -1,7 +1,7 @@
-//! `kvraft sim --example`: a failure to look at, for somebody who has none.
+//! `kvraft sim --example`: shows a bundled example failure.
 //!
-//! The program cannot make it, since it takes a planted bug: `cargo xtask example` recorded it, from
-//! the plan beside it.
+//! The failure needs a planted bug, so this program cannot produce it. `cargo xtask example`
+//! recorded it from the plan stored next to it.
 
 use std::{path::Path, process::ExitCode};
 
@@ -11,13 +11,13 @@ use super::plan_files;
 
 const RUN: &[u8] = include_bytes!("example/two-leaders.run");
 
-/// Where the page is written, unless somebody says another place.
+/// The default output path.
 const PAGE: &str = "two-leaders.html";
 
 /// Writes the page.
 ///
 /// # Errors
-/// In words: the file cannot be written.
+/// Returns a message if the file cannot be written.
 pub(super) fn write(path: Option<&Path>) -> Result<ExitCode, String> {
     let path = path.unwrap_or_else(|| Path::new(PAGE));
     let run = Run::decode(RUN).map_err(|error| format!("the example cannot be read: {error}"))?;
@@ -36,7 +36,7 @@ mod tests {
 
     use super::{RUN, Run};
 
-    /// It ships with every program.
+    /// The recording is embedded in every binary.
     const SIZE_BYTES_MAX: usize = 64 * 1024;
 
     #[test]

@@ -1,6 +1,6 @@
-//! Where a panic was: the simulator takes it for a finding, and knows its message alone.
+//! Records panic locations. The simulator treats a panic as a violation, but only sees its message.
 //!
-//! A run stays on its thread, so the last panic of a thread is that of the last run that had one.
+//! A run stays on one thread, so a thread's last panic belongs to its last run that panicked.
 
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
@@ -16,7 +16,7 @@ thread_local! {
     static LAST: RefCell<Option<Kept>> = const { RefCell::new(None) };
 }
 
-/// From now on, panics are kept instead of printed.
+/// Installs a hook that records panics instead of printing them.
 pub(super) fn keep() {
     std::panic::set_hook(Box::new(|panic| {
         let place = panic.location().map_or_else(|| "nobody knows".to_owned(), ToString::to_string);
@@ -30,8 +30,7 @@ pub(super) fn place() -> Option<String> {
     LAST.with_borrow(|last| last.as_ref().map(|kept| kept.place.clone()))
 }
 
-/// Prints where this thread panicked last, with the functions that led there if the environment
-/// asks for them.
+/// Prints the location of this thread's last panic, with a backtrace if the environment enables it.
 pub(super) fn print() {
     LAST.with_borrow(|last| {
         let Some(Kept { place, backtrace }) = last else { return };

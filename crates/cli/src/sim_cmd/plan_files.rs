@@ -1,5 +1,5 @@
-//! Files of one run: what `--plan` reads, and what `--write-plan`, `--html` and
-//! `--trace-dir` write.
+//! Files of one run: the input of `--plan`, and the outputs of `--write-plan`, `--html` and
+//! `--trace-dir`.
 
 use std::{
     fmt::Write as _,
@@ -12,17 +12,17 @@ use kvraft_trace::run::Run;
 
 const NOTE_COUNT_MAX: usize = 20;
 
-/// Where a run comes from: how a person is told to run it again.
+/// The origin of a run, which determines how to reproduce it.
 #[derive(Clone, Debug)]
 pub(super) enum Origin {
-    /// This command draws it again.
+    /// Generated from a seed by this command.
     Drawn(String),
-    /// It was read from this file.
+    /// Read from this plan file.
     File(PathBuf),
 }
 
 impl Origin {
-    /// The command that runs it again.
+    /// The command that reproduces the run.
     pub(super) fn replay(&self) -> String {
         match self {
             Self::Drawn(command) => command.clone(),
@@ -65,8 +65,8 @@ pub(super) fn print_notes(notes: &[String], is_complete: bool) {
     }
 }
 
-/// Says so when a fault is of a server that does not exist. Where a plan adds servers nobody knows
-/// their numbers beforehand: there it is silent.
+/// Returns a message if `fault` targets a nonexistent server. Skips plans that add servers, whose
+/// ids are not known in advance.
 pub(super) fn absent_server(scenario: &Scenario, fault: &Fault) -> Option<String> {
     let adds = |fault: &Fault| matches!(fault, Fault::Change(_) | Fault::Replace(_));
     let servers = scenario.config.servers;
@@ -80,12 +80,12 @@ pub(super) fn absent_server(scenario: &Scenario, fault: &Fault) -> Option<String
     Some(format!("there is no server {absent}, only {those}"))
 }
 
-/// The numbers of the servers that a fault names.
+/// The ids of the servers that a fault refers to.
 fn servers_of(fault: &str) -> Vec<u64> {
     let words: Vec<&str> = fault.split_whitespace().collect();
     let named: Vec<&str> = match words[..] {
         ["partition", _, list] => list.split(',').collect(),
-        // Their ends are servers, s1, or clients, c1.
+        // The ends of a link are servers (s1) or clients (c1).
         ["block" | "unblock" | "clog" | "lag" | "throttle" | "unthrottle", from, to, ..] => {
             [from, to].into_iter().filter_map(|end| end.strip_prefix('s')).collect()
         }
@@ -96,10 +96,10 @@ fn servers_of(fault: &str) -> Vec<u64> {
     named.into_iter().filter_map(|id| id.parse().ok()).collect()
 }
 
-/// Writes a scenario, with a head that says where it comes from and how to run it.
+/// Writes a scenario, with a header that gives its origin and how to run it.
 ///
 /// # Errors
-/// In words: the file cannot be written.
+/// Returns a message if the file cannot be written.
 pub(super) fn write(path: &Path, scenario: &Scenario, origin: &Origin) -> Result<(), String> {
     let mut text = String::new();
     let Ok(()) = write!(
@@ -113,12 +113,12 @@ pub(super) fn write(path: &Path, scenario: &Scenario, origin: &Origin) -> Result
     write_text(path, &text)
 }
 
-/// What was recorded of a run, with the command and the version that make it again.
+/// Labels a recording with the command and version that reproduce it.
 ///
-/// A plan's run is called after the file, since two plans may have one seed.
+/// A run from a plan is titled after its file, since two plans may have the same seed.
 ///
 /// # Errors
-/// In words: nothing was recorded.
+/// Returns a message if nothing was recorded.
 pub(super) fn titled(recorded: Option<Run>, origin: &Origin) -> Result<Run, String> {
     let mut recorded = recorded.ok_or("the cluster could not be set up: nothing to show")?;
     if let Origin::File(path) = origin {
@@ -129,18 +129,18 @@ pub(super) fn titled(recorded: Option<Run>, origin: &Origin) -> Result<Run, Stri
     Ok(recorded)
 }
 
-/// Writes a page that shows a run.
+/// Writes an HTML page that shows a run.
 ///
 /// # Errors
-/// In words: the file cannot be written.
+/// Returns a message if the file cannot be written.
 pub(super) fn write_page(path: &Path, recorded: &Run) -> Result<(), String> {
     write_text(path, &kvraft_trace::run::page(&[recorded]))
 }
 
-/// Writes what shows a recorded run as `kvraft tracing-server` would have written it.
+/// Writes a recorded run in the formats of `kvraft tracing-server`.
 ///
 /// # Errors
-/// In words: the folder cannot be made, or a file in it cannot be written.
+/// Returns a message if the directory cannot be created or a file cannot be written.
 pub(super) fn write_traces(folder: &Path, recorded: &Run) -> Result<(), String> {
     std::fs::create_dir_all(folder)
         .map_err(|error| format!("cannot make {}: {error}", folder.display()))?;
@@ -152,7 +152,7 @@ pub(super) fn write_traces(folder: &Path, recorded: &Run) -> Result<(), String> 
 /// Writes a file.
 ///
 /// # Errors
-/// In words: which file, and why it cannot be written.
+/// Returns a message with the path and the cause.
 fn write_text(path: &Path, text: &str) -> Result<(), String> {
     std::fs::write(path, text).map_err(|error| format!("cannot write {}: {error}", path.display()))
 }

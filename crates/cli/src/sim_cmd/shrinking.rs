@@ -1,4 +1,4 @@
-//! `kvraft sim --shrink`: the smallest run that fails alike, and the bundle that shows it.
+//! `kvraft sim --shrink`: finds the smallest run with the same failure, and writes it as a bundle.
 
 use std::{
     fmt::Write as _,
@@ -22,35 +22,35 @@ use super::{
     plan_files::{self, Origin},
 };
 
-/// How to search.
+/// Limits and options of the search.
 pub(super) struct Effort {
-    /// Candidates that are tried at once.
+    /// Number of candidates tried in parallel.
     pub(super) jobs: usize,
-    /// The search ends after this time with what it has.
+    /// Time limit, after which the search returns its best result.
     pub(super) time_max: Duration,
-    /// No progress bar.
+    /// Whether to hide the progress bar.
     pub(super) is_quiet: bool,
 }
 
-/// What came of a search.
+/// The result of a search.
 pub(super) struct Found {
-    /// The smallest run, run once more.
+    /// The report from rerunning the smallest run.
     pub(super) report: Report,
-    /// The smallest run as a recording, for people to look at.
+    /// A recording of the smallest run, for the viewer.
     recorded: Option<Run>,
-    /// Nothing more can be taken from it.
+    /// Whether the run cannot be reduced further.
     pub(super) is_minimal: bool,
-    /// Runs that were tried.
+    /// Number of runs tried.
     pub(super) tried_count: u64,
     pub(super) took: Duration,
 }
 
-/// Shrinks a run that broke a rule; `None` if it broke none.
+/// Shrinks a failing run. Returns `None` if it has no violation.
 pub(super) fn search(report: &Report, effort: &Effort) -> Option<Found> {
     let trial = Trial::of(report)?;
     let bar = progress(effort);
     let began = Instant::now();
-    // It was run on this thread.
+    // The original run was on this thread.
     let panic_place = panics::place().filter(|_| trial.check == Check::NoPanic);
     let judges = Judges { trial, panic_place, effort, began, tried_count: AtomicU64::new(0) };
     let whole = report.scenario.plan.len();
@@ -94,7 +94,7 @@ fn progress(effort: &Effort) -> ProgressBar {
 
 struct Judges<'a> {
     trial: Trial,
-    /// A panic elsewhere is another failure.
+    /// The location of the original panic. A panic elsewhere is a different failure.
     panic_place: Option<String>,
     effort: &'a Effort,
     began: Instant,
@@ -102,8 +102,8 @@ struct Judges<'a> {
 }
 
 impl Judges<'_> {
-    /// Tries candidates in their order on several threads. The first that fails counts, and not the
-    /// one that is done first, so that the outcome does not depend on how many threads there are.
+    /// Tries candidates in parallel. Picks the first failing one in list order, not in completion
+    /// order, so that the result is independent of the thread count.
     fn judge(&self, candidates: &[Scenario]) -> Judged<Scenario> {
         let next = AtomicUsize::new(0);
         let best: Mutex<Option<(usize, Scenario)>> = Mutex::new(None);
@@ -145,11 +145,10 @@ impl Judges<'_> {
     }
 }
 
-/// Writes what somebody needs who was not there: the plan, the events, the history, where it comes
-/// from.
+/// Writes a self-contained bundle: the plan, the events, the history and the origin.
 ///
 /// # Errors
-/// In words: a file cannot be written.
+/// Returns a message if a file cannot be written.
 pub(super) fn write_bundle(
     folder: &Path,
     whole: &Report,
@@ -172,12 +171,12 @@ pub(super) fn write_bundle(
     plan_files::write_page(&page_path(folder), &recorded)
 }
 
-/// The plan of a bundle.
+/// The path of a bundle's plan.
 pub(super) fn plan_path(folder: &Path) -> PathBuf {
     folder.join("run.plan")
 }
 
-/// The page of a bundle.
+/// The path of a bundle's HTML page.
 pub(super) fn page_path(folder: &Path) -> PathBuf {
     folder.join("run.html")
 }

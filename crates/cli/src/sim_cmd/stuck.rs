@@ -1,23 +1,24 @@
-//! Finds seeds of a sweep in which one step of a server does not end: only between two events can a
-//! run be asked to stop.
+//! Detects seeds of a sweep in which a server's step hangs. A run can only be stopped between
+//! events.
 //!
-//! Looks are counted instead of time: after a pause of the whole process, every seed would be late.
+//! Counts polls instead of elapsed time, because suspending the whole process would make every seed
+//! look stuck.
 
 use std::{collections::BTreeMap, mem, time::Duration};
 
-/// How long after a look the next one is due.
+/// Interval between polls.
 pub(super) const LOOK_PAUSE: Duration = Duration::from_millis(100);
 
-/// Seeds that run: how often each has asked whether it may go on, and for how many looks in a row that
-/// has stayed the same.
+/// For each running seed, its number of cancellation checks, and for how many consecutive polls
+/// that number was unchanged.
 #[derive(Default)]
 pub(super) struct Stuck {
     seeds: BTreeMap<u64, (u64, u128)>,
 }
 
 impl Stuck {
-    /// Looks at the seeds that run now, each with how often it has asked. Returns one that has not
-    /// asked for `time_max`.
+    /// Records each running seed's number of cancellation checks. Returns a seed that has made none
+    /// for `time_max`.
     pub(super) fn look(&mut self, asked: BTreeMap<u64, u64>, time_max: Duration) -> Option<u64> {
         let before = mem::take(&mut self.seeds);
         for (seed, count) in asked {

@@ -1,6 +1,6 @@
-//! `kvraft sim --seeds`: many seeds on all cores, and what a person sees meanwhile.
+//! `kvraft sim --seeds`: runs many seeds on all cores, and shows the progress.
 //!
-//! Ctrl-C ends it with what there is: runs that were under way do not count.
+//! Ctrl-C ends the sweep with the results so far. Unfinished runs are discarded.
 
 use std::{
     cell::Cell,
@@ -32,13 +32,13 @@ use crate::{
     signals::Stop,
 };
 
-/// One seed in so many of a sweep is run twice: the second run must be the first again.
+/// One in this many seeds runs twice, to check determinism.
 const REPEATED_ONE_IN: u64 = 20;
 
-/// After Ctrl-C, a seed that does not stop within this time is named.
+/// After Ctrl-C, a seed that does not stop within this time is reported.
 const STOP_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Which part of a sweep: `index` of `count`, from 1.
+/// Part `index` of `count` of a sweep, numbered from 1.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Shard {
     index: u64,
@@ -66,24 +66,24 @@ pub(super) fn parse_seeds(text: &str) -> Result<Range<u64>, String> {
     }
 }
 
-/// A sweep under way: what its threads share, and what the status line shows.
+/// The shared state of a running sweep.
 struct Sweep<'a> {
     args: &'a SimArgs,
     choices: Choices,
     began: Instant,
     totals: Mutex<Totals>,
-    /// Seeds that run now.
+    /// The seeds that are currently running.
     running: Mutex<BTreeMap<u64, Running>>,
     bar: ProgressBar,
-    /// Seeds that it is to run.
+    /// Total number of seeds to run.
     seed_count: u64,
     is_interrupted: Arc<AtomicBool>,
 }
 
-/// A seed that runs.
+/// A running seed.
 struct Running {
     since: Instant,
-    /// How often it has asked whether it may go on.
+    /// Number of cancellation checks so far.
     asked_count: Arc<AtomicU64>,
 }
 
@@ -142,7 +142,7 @@ impl Sweep<'_> {
         self.is_interrupted.load(Ordering::Relaxed)
     }
 
-    /// Shows how the sweep stands when somebody asks, and ends it when a seed hangs.
+    /// Prints the status on request, and aborts the sweep if a seed hangs.
     fn watch(&self, is_over: &AtomicBool) {
         let is_terminal = std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
         let questions = (!self.args.json && is_terminal).then(questions);
@@ -164,7 +164,7 @@ impl Sweep<'_> {
         }
     }
 
-    /// A thread cannot be ended from outside: the whole sweep is over.
+    /// Reports a hung seed and exits the process, because a thread cannot be killed.
     fn give_up(&self, seed: u64, after: Duration) -> ! {
         let replay = replay_command(self.choices, seed);
         let text = format!(
@@ -179,7 +179,7 @@ impl Sweep<'_> {
         Duration::from_secs(self.args.seed_seconds_max)
     }
 
-    /// Runs a seed within its time. Returns how long it took, and whether that was too long.
+    /// Runs a seed with a timeout. Returns its report, its duration, and whether it timed out.
     fn run_in_time(&self, seed: u64, asked_count: &AtomicU64) -> (Report, Duration, bool) {
         let (began, is_late) = (Instant::now(), Cell::new(false));
         let may_go_on = || {
@@ -195,10 +195,10 @@ impl Sweep<'_> {
         let choices = self.choices;
         let (mut report, mut took, is_late) = self.run_in_time(seed, asked_count);
         if is_late {
-            // The process may have been stopped meanwhile, or the machine have been busy.
+            // Retry once: the process may have been suspended, or the machine busy.
             (report, took, _) = self.run_in_time(seed, asked_count);
         }
-        // Drawn by seed rather than every nth: a shard's seeds could all miss the nth.
+        // Choose by seed rather than every nth, which a shard could miss entirely.
         let is_drawn = kvraft_base::Prng::new(seed).fork("repeated").chance(1, REPEATED_ONE_IN);
         let is_repeated = is_drawn && report.violation.is_none();
         let again = || {
@@ -210,7 +210,7 @@ impl Sweep<'_> {
         };
         let is_equal = !is_repeated || again() == report.trace_hash || self.is_interrupted();
         let difference = (!is_equal).then(|| {
-            // These runs do not ask.
+            // These runs make no cancellation checks, and would look stuck.
             self.running().remove(&seed);
             let found = first_difference(seed, choices);
             found.unwrap_or_else(|| "a third and a fourth run were equal again".to_owned())
@@ -218,7 +218,7 @@ impl Sweep<'_> {
         One { report, took, is_repeated, difference }
     }
 
-    /// Runs one seed, and returns how many have failed by now.
+    /// Runs one seed, and returns the number of failures so far.
     fn run_seed(&self, seed: u64) -> u64 {
         let asked_count = Arc::<AtomicU64>::default();
         let running = Running { since: Instant::now(), asked_count: Arc::clone(&asked_count) };
@@ -261,8 +261,7 @@ impl Sweep<'_> {
         }
     }
 
-    /// Runs the shortest of the seeds that failed once more, with its last events as text: sweeps
-    /// keep none.
+    /// Reruns the shortest failing seed to print its last events, which sweeps do not keep.
     fn print_shortest_failure(&self, totals: &Totals) {
         let Some(shortest) = totals.failures.iter().min_by_key(|report| report.event_count) else {
             return;
@@ -278,7 +277,7 @@ impl Sweep<'_> {
         print_violation(&replay_command(choices, seed), &report, true);
     }
 
-    /// What came of it.
+    /// Prints the results and returns the exit code.
     fn tell(&self, jobs: usize) -> ExitCode {
         let took = self.began.elapsed();
         let totals = self.totals();
@@ -301,11 +300,11 @@ impl Sweep<'_> {
     }
 }
 
-/// True from the first Ctrl-C on; the second ends the process at once.
+/// Returns a flag that the first Ctrl-C sets. The second exits immediately.
 fn interruption() -> Arc<AtomicBool> {
     let is_interrupted = Arc::new(AtomicBool::new(false));
     let told = Arc::clone(&is_interrupted);
-    // Without this thread, Ctrl-C ends the process as it always does.
+    // Without this thread, Ctrl-C keeps its default action.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     if let Ok(runtime) = runtime {
         thread::spawn(move || {
@@ -321,7 +320,7 @@ fn interruption() -> Arc<AtomicBool> {
     is_interrupted
 }
 
-/// Waits until the next look is due, or somebody asks before that.
+/// Waits for the next poll. Returns true early if the user requests the status.
 fn is_asked(questions: Option<&Receiver<()>>) -> bool {
     match questions.map(|questions| questions.recv_timeout(LOOK_PAUSE)) {
         Some(Ok(())) => true,
@@ -334,8 +333,8 @@ fn is_asked(questions: Option<&Receiver<()>>) -> bool {
     }
 }
 
-/// A message for each line `t` that a person enters. Its thread ends with the process: reading a
-/// terminal cannot be given up.
+/// Sends a message for each input line `t`. The thread runs until the process exits, because a
+/// terminal read cannot be cancelled.
 fn questions() -> Receiver<()> {
     let (asks, asked) = std::sync::mpsc::channel();
     thread::spawn(move || {

@@ -1,4 +1,4 @@
-//! What a sweep adds up, and how programs are told; people read what `report` makes of it.
+//! Aggregate results of a sweep, and their JSON output. `report` formats them as text.
 
 mod report;
 mod words;
@@ -12,24 +12,24 @@ use super::{SimArgs, json_of, replay_command};
 
 pub(super) use report::Asked;
 
-/// What came of one seed of a sweep.
+/// The result of one seed.
 pub(super) struct One {
     pub(super) report: Report,
-    /// Of real time, for one run of it.
+    /// Real time of a single run.
     pub(super) took: Duration,
     pub(super) is_repeated: bool,
     pub(super) difference: Option<String>,
 }
 
-/// In how many seeds something happened.
+/// The seeds in which a counter was nonzero.
 struct Seen {
     seeds: u64,
-    /// The best run to look at: whether it has too few servers to show much, its events, its seed,
-    /// its servers.
+    /// Sort key of the best example run: whether it has too few servers to be instructive, its
+    /// event count, its seed, and its server count.
     best: (bool, u64, u64, u64),
 }
 
-/// What a sweep adds up, shared by its threads.
+/// Aggregate results, shared by the sweep's threads.
 #[derive(Default)]
 pub(super) struct Totals {
     pub(super) seeds: u64,
@@ -37,35 +37,35 @@ pub(super) struct Totals {
     operations: u64,
     virtual_time: Duration,
     sometimes: Sometimes,
-    /// What was seen, by how many seeds.
+    /// Occurrences by counter name.
     seen: BTreeMap<&'static str, Seen>,
-    /// Histories that the search took, and those of them on which its budget ran out.
+    /// Number of histories searched, and of those that exhausted the search budget.
     searched: u64,
     search_unknown: u64,
     /// Seeds that were run twice.
     repeated: u64,
-    /// Seeds whose second run was not the first again, with the first event that differs.
+    /// Seeds whose two runs differed, with the first differing event.
     differing: Vec<(u64, String)>,
-    /// By check.
+    /// Number of violations per check.
     broken: BTreeMap<&'static str, u64>,
-    /// By fault in the plan: seeds that had it, and those of them that broke a rule.
+    /// For each kind of fault, the number of seeds that had it, and of those with a violation.
     faults: BTreeMap<String, (u64, u64)>,
     pub(super) failures: Vec<Report>,
-    /// Equal for equal seeds, in whatever order they were run.
+    /// Combined trace hash, independent of the order in which seeds ran.
     trace_hash: u64,
-    /// Real time of all runs that count, one after another.
+    /// Total real time of all counted runs.
     busy: Duration,
-    /// Virtual time of each seed over its real time.
+    /// Ratio of virtual to real time for each seed.
     speeds: Vec<f64>,
 }
 
-/// How fast a sweep was.
+/// Performance figures of a sweep.
 struct Speed {
     events_per_second: f64,
     operations_per_second: f64,
-    /// Times real time, in the middle of all seeds.
+    /// Median ratio of virtual to real time.
     median: f64,
-    /// The most memory that the process had, for each of its threads.
+    /// Peak memory of the process, divided by the number of threads.
     job_size_bytes: Option<u64>,
 }
 
@@ -115,7 +115,7 @@ impl Totals {
         (self.failures.len() + self.differing.len()) as u64
     }
 
-    /// Counters of what should have happened and did not.
+    /// Names of the counters that stayed at zero.
     pub(super) fn never(&self) -> Vec<&'static str> {
         let rows = self.sometimes.rows();
         rows.into_iter().filter(|(_, count)| *count == 0).map(|(name, _)| name).collect()
@@ -193,12 +193,12 @@ impl Totals {
     }
 }
 
-/// The word that a plan calls a fault by.
+/// The keyword of a fault in plan files.
 fn word_of(timed: &kvraft_sim::TimedFault) -> String {
     timed.fault.to_string().split_whitespace().next().unwrap_or_default().to_owned()
 }
 
-/// The most memory that this process has had, where the system tells.
+/// The peak resident memory of this process, if available.
 fn peak_size_bytes() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;

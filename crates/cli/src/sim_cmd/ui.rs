@@ -1,12 +1,12 @@
-//! `kvraft sim --ui`: the page that shows a run, while it runs, with buttons that meddle with it.
+//! `kvraft sim --ui`: serves a page that shows a live run and can inject faults.
 //!
-//! One thread owns the run; connections ask it and wait for its answer. The page asks for what is
-//! new when it has painted what it had, so that a slow browser sees fewer moments and never lags.
+//! One thread owns the run, and connections send it requests. The page requests an update only
+//! after painting the last one, so a slow browser skips frames instead of lagging.
 //!
 //! Invariants:
-//! - loopback only: it listens there, and answers to no other name than its own, so that a page of
-//!   somebody else's cannot reach it;
-//! - nothing that arrives ends it: what is not understood is answered with an error.
+//! - the server listens on loopback only and rejects other host names, so that foreign pages cannot
+//!   reach it;
+//! - no input terminates the server: invalid requests get an error response.
 
 pub(super) mod calm;
 mod session;
@@ -33,7 +33,7 @@ use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use self::session::{Answer, Session};
 use crate::signals::interrupted;
 
-/// A command is a line of a plan at most.
+/// A command holds at most one line of a plan.
 const COMMAND_SIZE_BYTES_MAX: usize = 64 * 1024;
 
 #[derive(Clone)]
@@ -42,10 +42,10 @@ struct Server {
     port: u16,
 }
 
-/// Serves a run until interrupted. `is_running`: it goes on by itself as soon as a page is there.
+/// Serves a run until interrupted. If `is_running`, the run starts as soon as a page connects.
 ///
 /// # Errors
-/// In words: the scenario cannot be run, or the port cannot be had.
+/// Returns a message if the scenario cannot be run or the port cannot be bound.
 pub(super) fn serve(
     scenario: Scenario,
     replay: String,
@@ -78,8 +78,8 @@ pub(super) fn serve(
     })
 }
 
-/// Whether a request comes from this machine's own page, and not from another that a browser was
-/// led to believe lies here.
+/// Whether `Host` and `Origin` match this server. Rejects foreign pages, including by DNS
+/// rebinding.
 fn is_own(headers: &HeaderMap, port: u16) -> bool {
     let names = [format!("127.0.0.1:{port}"), format!("localhost:{port}")];
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
@@ -99,7 +99,7 @@ async fn show_page(State(server): State<Server>, headers: HeaderMap) -> Response
     }
 }
 
-/// The opening of a WebSocket (RFC 6455, 4.2).
+/// Performs the WebSocket opening handshake (RFC 6455, 4.2).
 async fn connect(State(server): State<Server>, mut request: Request) -> Response {
     let headers = request.headers();
     if !is_own(headers, server.port) || !headers.contains_key(header::ORIGIN) {
@@ -127,7 +127,7 @@ async fn connect(State(server): State<Server>, mut request: Request) -> Response
     answer.unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
 }
 
-/// Answers one command after the other until the page is gone.
+/// Handles commands sequentially until the page disconnects.
 async fn converse<S>(mut socket: WebSocketStream<S>, session: &Session)
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin,

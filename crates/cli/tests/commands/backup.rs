@@ -1,4 +1,4 @@
-//! Backups of real servers, and the data of a real etcd.
+//! Tests backups of real servers, and the import of real etcd data.
 
 use std::{
     fs,
@@ -10,7 +10,7 @@ use std::{
 
 use crate::nodes::{KVRAFT, Node, Running, found, nodes, run, signal, text};
 
-/// Runs the command; what it says, and whether it was done.
+/// Runs a command and returns whether it succeeded, and its combined output.
 fn ask(arguments: &[&str]) -> (bool, String) {
     let output = run(arguments);
     let said = [output.stdout, output.stderr].concat();
@@ -24,8 +24,8 @@ fn unpack(packed: &[u8], to: &Path) {
     fs::write(to, bytes).unwrap();
 }
 
-/// A backup becomes a new cluster, users included. What is there is not replaced, and what is
-/// damaged not restored.
+/// A backup restores to a new cluster, including users. Existing data is not overwritten, and a
+/// damaged backup is rejected.
 #[test]
 fn a_cluster_goes_on_from_its_backup() {
     let mut nodes = nodes("backup", 4);
@@ -77,13 +77,13 @@ fn a_cluster_goes_on_from_its_backup() {
     assert!(!said.status.success(), "authentication is on, as it was");
 }
 
-/// A backup that is stopped leaves nothing on the disk, which would fill up otherwise.
+/// An interrupted backup removes its partial file, which would otherwise fill the disk.
 #[test]
 fn a_backup_that_is_stopped_removes_its_file() {
     let nodes = nodes("backup-stopped", 1);
     let folder = nodes[0].data.parent().unwrap();
     let count = || fs::read_dir(folder).unwrap().count();
-    // It accepts a connection, and never answers.
+    // This listener accepts a connection but never responds.
     let silent = TcpListener::bind(&nodes[0].client).unwrap();
     let mut backup = Command::new(KVRAFT);
     backup.args(["backup", text(&folder.join("x.db")), "--endpoints", &nodes[0].client]);
@@ -96,7 +96,7 @@ fn a_backup_that_is_stopped_removes_its_file() {
     assert_eq!(count(), 0);
 }
 
-/// The data directory of an etcd has the hash that this etcd has told.
+/// An imported etcd data directory has the hash that etcd reported.
 #[test]
 fn the_data_directory_of_an_etcd_is_taken_over() {
     let nodes = nodes("import", 1);
@@ -109,7 +109,7 @@ fn the_data_directory_of_an_etcd_is_taken_over() {
     let import = ["import", text(&etcd), "--data-dir", text(&nodes[0].data)];
     let (done, said) = ask(&import);
     assert!(!done && said.contains("--skip-wal"), "without its log: {said}");
-    // It is looked for when only the database is named, too. Here it cannot be read.
+    // The WAL is also looked up when only the database is named. Here it is unreadable.
     let database = etcd.join("member/snap/db");
     fs::create_dir_all(etcd.join("member/wal/0.wal")).unwrap();
     let (done, said) = ask(&["import", text(&database), "--data-dir", text(&nodes[0].data)]);

@@ -1,5 +1,5 @@
-//! What the real binary says of bad input: a non-zero exit, one message that names the culprit, no
-//! panic, and what was acknowledged is still there.
+//! Tests how the binary handles bad input: a non-zero exit code, one message that names the cause,
+//! no panic, and no loss of acknowledged writes.
 
 use std::{
     fs,
@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::nodes::{KVRAFT, Running, folder, run};
 
-/// A server on ports that the system chose, killed in the end.
+/// A server on OS-assigned ports, killed on drop.
 struct Server {
     running: Running,
     clients: String,
@@ -31,7 +31,7 @@ impl Server {
             let line: Value = serde_json::from_str(&line.unwrap()).unwrap();
             (line["message"] == "serving").then(|| line["clients"].as_str().unwrap().to_owned())
         });
-        // Read on, or the server's log blocks.
+        // Drain the log, or the server's logging blocks.
         std::thread::spawn(move || log.for_each(drop));
         Self { running: Running(child), clients: clients.unwrap() }
     }
@@ -41,7 +41,7 @@ impl Server {
     }
 }
 
-/// `kvraft server`, alone, on ports that the system chooses.
+/// Builds the command for a single `kvraft server` on OS-assigned ports.
 fn command(data: &Path) -> Command {
     let mut command = Command::new(KVRAFT);
     command.args(["server", "--log-format", "json", "--data-dir", data.to_str().unwrap()]);
@@ -50,7 +50,7 @@ fn command(data: &Path) -> Command {
     command
 }
 
-/// Demands a failure with a message that holds all of `texts`, and no panic.
+/// Asserts a failure without a panic, with a message that contains all of `texts`.
 #[track_caller]
 fn refused(output: &Output, texts: &[&str]) {
     let said = String::from_utf8_lossy(&output.stderr);
@@ -63,7 +63,7 @@ fn refused(output: &Output, texts: &[&str]) {
     }
 }
 
-/// A data directory in which `key-0` to `key-9` are written, and whose server was killed.
+/// Creates a data directory with `key-0` to `key-9` and kills its server.
 fn used(name: &str) -> PathBuf {
     let data = folder(name).join("data");
     let server = Server::start(&data);
@@ -112,7 +112,7 @@ fn requests_are_refused_in_etcds_words() {
 
 #[test]
 fn what_cannot_be_reached_is_named() {
-    // Nobody is given this port.
+    // Port 1 is never allocated, so nothing listens there.
     let nobody = "127.0.0.1:1";
     for command in [&["get", "k"][..], &["status"]] {
         let asked =
@@ -125,7 +125,7 @@ fn what_cannot_be_reached_is_named() {
     refused(&run(&["get", "k", "--command-timeout", "5"]), &["--command-timeout", "5s"]);
 }
 
-/// Files of variables often have lines without a value.
+/// Environment files often contain variables without a value.
 #[test]
 fn empty_variables_are_none() {
     let mut get = Command::new(KVRAFT);
@@ -134,7 +134,7 @@ fn empty_variables_are_none() {
         get.env(format!("KVRAFT_{name}"), "");
     }
     refused(&get.output().unwrap(), &["No server answers"]);
-    // TLS, and nobody there to speak it with.
+    // This enables TLS, but there is still no server.
     get.env("KVRAFT_INSECURE_SKIP_TLS_VERIFY", "1");
     refused(&get.output().unwrap(), &["127.0.0.1:1"]);
 }
@@ -162,9 +162,9 @@ fn unusable_directory_is_named() {
     refused(&command(&below).output().unwrap(), &[name]);
     refused(&run(&["cluster", "--data-dir", name]), &[name]);
     refused(&run(&["log", name]), &[name]);
-    // Not even the administrator makes a folder there.
+    // Not even root can create a directory there.
     refused(&command(Path::new("/proc/kvraft")).output().unwrap(), &["/proc/kvraft"]);
-    // Somebody else's files are not taken for a cluster's.
+    // Unrelated files are not mistaken for a cluster's data.
     let name = root.to_str().unwrap();
     refused(&run(&["cluster", "--data-dir", name]), &[name, "was not made by `kvraft cluster`"]);
     refused(&run(&["log", name]), &[name]);
@@ -186,7 +186,7 @@ fn foreign_and_newer_directories_are_named() {
     refused(&command(&data).output().unwrap(), &[name, "identity", "checksum"]);
     fs::write(&identity, &bytes[..10]).unwrap();
     refused(&command(&data).output().unwrap(), &[name, "identity"]);
-    // Format version and least reader follow the magic; the checksum ends it.
+    // The format version and minimum reader version follow the magic. The checksum comes last.
     let mut newer = bytes[..bytes.len() - 4].to_vec();
     newer[8..16].copy_from_slice(&[9, 0, 0, 0, 9, 0, 0, 0]);
     let sum = kvraft_base::checksum(&newer);
@@ -201,7 +201,7 @@ fn foreign_and_newer_directories_are_named() {
     refused(&second, &[name, "another process"]);
 }
 
-/// `kvraft log` names the damaged part, and the server does not serve what is left.
+/// `kvraft log` names the damaged part, and the server does not serve the remainder.
 #[test]
 fn damaged_journal_is_named() {
     let data = used("bad-input-damage");
@@ -215,9 +215,9 @@ fn damaged_journal_is_named() {
     assert!(printed.contains("DAMAGED") && printed.contains(file), "{printed}");
     assert!(printed.contains("Put(key-9,value)"), "what follows is printed: {printed}");
 
-    // A server alone has no peer that could repair it: it serves nothing rather than less.
+    // A single server has no peer to repair from, so it serves nothing rather than partial data.
     let server = Server::start(&data);
-    // At first it waits for a leader before it says how it is.
+    // It first waits for a leader before it reports its state.
     let is_advised = (0..100).any(|_| {
         let get = server.run(&["get", "key-9", "--command-timeout", "1s"]);
         assert!(!get.status.success(), "{get:?}");
@@ -226,7 +226,7 @@ fn damaged_journal_is_named() {
     assert!(is_advised);
 }
 
-/// A table that has lost its end is kept aside, and filled again from the journal.
+/// A truncated table is set aside and rebuilt from the journal.
 #[test]
 fn table_cut_short_is_set_aside() {
     let data = used("bad-input-table");
@@ -241,8 +241,8 @@ fn table_cut_short_is_set_aside() {
     }
 }
 
-/// A disk that takes no more bytes, here by a limit on the size of files: the server ends and says
-/// which file; with room again, everything acknowledged is there.
+/// On a full disk, simulated by a file size limit, the server exits and names the file. Once there
+/// is space, every acknowledged write is present.
 #[test]
 fn full_disk_ends_the_server_and_loses_nothing() {
     let data = used("bad-input-full");
@@ -270,7 +270,7 @@ fn full_disk_ends_the_server_and_loses_nothing() {
     let server = Server::start(&data);
     let count = server.run(&["get", "more-", "--prefix", "--count-only"]).stdout;
     let count: u64 = String::from_utf8_lossy(&count).trim().parse().unwrap();
-    // The last one may have been written without an answer.
+    // The last put may have been written but not acknowledged.
     assert!((acknowledged..=acknowledged + 1).contains(&count), "{count} of {acknowledged}");
     assert_eq!(server.run(&["get", "key-9"]).stdout, b"key-9\nvalue\n");
 }
@@ -307,8 +307,8 @@ fn configuration_errors_name_file_and_key() {
     assert_eq!(run(&["fly"]).status.code(), Some(2));
 }
 
-/// A plan that cannot be read is refused with the line and the word; one that can is run again to
-/// the same end.
+/// An invalid plan is rejected with the offending line and word. A valid plan replays to the same
+/// result.
 #[test]
 fn plans_are_read_or_refused() {
     let root = folder("bad-input-plan");

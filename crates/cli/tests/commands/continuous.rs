@@ -1,4 +1,4 @@
-//! `kvraft backup --continuous` of a real server, and what is restored of it.
+//! Tests `kvraft backup --continuous` against a real server, and restores from it.
 
 use std::{
     collections::BTreeMap,
@@ -21,7 +21,7 @@ use kvraft_server::RealDisk;
 
 use crate::nodes::{KVRAFT, Node, Running, found, nodes, run, text};
 
-/// A backup that runs.
+/// A running continuous backup.
 struct Backup {
     folder: PathBuf,
     running: Running,
@@ -43,7 +43,7 @@ impl Backup {
         Self { folder: folder.to_path_buf(), running: Running(command.spawn().unwrap()) }
     }
 
-    /// Waits until the folder fulfils a condition.
+    /// Waits until the archive satisfies a condition.
     fn wait(&mut self, server: &Node, until: impl Fn(&Archive) -> bool) {
         server.wait_for(|| {
             if self.running.0.try_wait().unwrap().is_some() {
@@ -70,7 +70,7 @@ impl Backup {
     }
 }
 
-/// All keys at each revision, and the hash of all records up to there.
+/// Maps each revision to its keys and the hash of all records up to it.
 type Seen = BTreeMap<i64, (Vec<KeyValue>, u32)>;
 
 async fn see(client: &Client, revision: i64) -> (Vec<KeyValue>, u32) {
@@ -81,7 +81,7 @@ async fn see(client: &Client, revision: i64) -> (Vec<KeyValue>, u32) {
     (kvs, client.hash_kv(endpoint, revision).await.unwrap().hash)
 }
 
-/// Makes random changes, and notes what each has left.
+/// Makes random changes and records the state after each.
 async fn change(client: &Client, prng: &mut Prng, count: u32, seen: &mut Seen) -> i64 {
     let mut last = 0;
     for _ in 0..count {
@@ -89,7 +89,7 @@ async fn change(client: &Client, prng: &mut Prng, count: u32, seen: &mut Seen) -
         let put = |prng: &mut Prng| PutRequest {
             key: key(prng).into(),
             value: prng.next_u64().to_string().into(),
-            // Both are there from the beginning.
+            // Leases 1 and 2 exist from the start.
             lease: i64::try_from(prng.below(3)).unwrap(),
             ..Default::default()
         };
@@ -114,7 +114,7 @@ async fn change(client: &Client, prng: &mut Prng, count: u32, seen: &mut Seen) -
     last
 }
 
-/// Restores a revision, and compares all of it with what was there.
+/// Restores a revision and compares it with the recorded state.
 async fn compare(folder: &Path, place: &mut Node, revision: i64, seen: &Seen) {
     drop(fs::remove_dir_all(&place.data));
     let data = text(&place.data).to_owned();
@@ -133,8 +133,8 @@ async fn compare(folder: &Path, place: &mut Node, revision: i64, seen: &Seen) {
     place.kill();
 }
 
-/// Backup and server are killed, users change, and history is compacted: each revision that was saved
-/// is restored as it was.
+/// Every saved revision restores exactly, despite kills of the backup and the server, user changes
+/// and compaction.
 #[tokio::test(flavor = "multi_thread")]
 async fn any_revision_of_a_server_is_restored() {
     let mut nodes = nodes("continuous", 2);
@@ -152,7 +152,7 @@ async fn any_revision_of_a_server_is_restored() {
     grant(1).await;
     let mut backup = Backup::start(&folder, server);
     backup.wait_for_revision(server, 2);
-    // The base lacks this one.
+    // The base snapshot does not contain this lease.
     grant(2).await;
     change(&client, &mut prng, 30, &mut seen).await;
     drop(backup);
@@ -173,7 +173,7 @@ async fn any_revision_of_a_server_is_restored() {
 
     let gone = change(&client, &mut prng, 10, &mut seen).await;
     client.compact(gone, false).await.unwrap();
-    // Something is in the way of a new base. The changes do not wait for it.
+    // Block the path of the new base. Changes must be saved without waiting for it.
     let in_the_way = folder.join("base.part");
     fs::create_dir(&in_the_way).unwrap();
     assert!(!Backup::start(&folder, server).running.0.wait().unwrap().success());
@@ -202,7 +202,7 @@ async fn any_revision_of_a_server_is_restored() {
     let said = String::from_utf8(output.stdout).unwrap();
     assert!(said.contains(&format!("revision {newest}, ")), "{said}");
 
-    // What is no longer kept goes at once: the disk may be full.
+    // Expired backups are deleted immediately, because the disk may be full.
     drop(backup);
     let mut backup = Backup::start_with(&folder, server, &["--keep", "1ms"]);
     backup.wait(server, |archive| archive.bases().len() == 1);

@@ -1,4 +1,4 @@
-//! Watches, leases, locks and elections of real servers, by command and by library.
+//! Tests watches, leases, locks and elections on real servers, through the CLI and the library.
 
 use std::{
     io::{BufRead as _, BufReader, Lines, Read as _, Write as _},
@@ -17,12 +17,12 @@ use kvraft_client::{Client, Error};
 
 use crate::nodes::{KVRAFT, Node, Running, TEST_TIME_MAX, found, nodes, signal};
 
-/// A cluster's server, and what commands say there.
+/// A server, with helpers that run commands against it.
 struct Store(Node);
 
 impl Store {
-    /// It runs as in the background, away from a terminal, and signals have their usual effect on
-    /// it, however this test was started.
+    /// Builds a command that runs without a terminal and with default signal handling, however this
+    /// test was started.
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new("setsid");
         command.args(["env", "--default-signal", KVRAFT]).args(arguments);
@@ -35,7 +35,7 @@ impl Store {
         self.command(arguments).output().unwrap()
     }
 
-    /// What a command prints that succeeds.
+    /// Runs a command, asserts success, and returns its stdout.
     #[track_caller]
     fn say(&self, arguments: &[&str]) -> String {
         let output = self.ask(arguments);
@@ -44,7 +44,7 @@ impl Store {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// A command that goes on.
+    /// Starts a long-running command.
     fn follow(&self, arguments: &[&str]) -> Following {
         let mut command = self.command(arguments);
         let mut child = command.stdin(Stdio::piped()).spawn().unwrap();
@@ -53,7 +53,7 @@ impl Store {
     }
 }
 
-/// A command that prints line by line.
+/// A running command whose output is read line by line.
 struct Following {
     running: Running,
     lines: Lines<BufReader<ChildStdout>>,
@@ -76,7 +76,7 @@ impl Following {
     }
 }
 
-/// One cluster of so many servers that answer.
+/// Starts a cluster of `count` servers and waits until it serves.
 fn stores(name: &str, count: usize) -> Vec<Store> {
     let mut nodes = nodes(&format!("coordination-{name}"), count);
     found(&mut nodes, &[]);
@@ -93,7 +93,7 @@ fn client(stores: &[Store]) -> Client {
     Client::builder().endpoints(endpoints).request_timeout(TEST_TIME_MAX).build().unwrap()
 }
 
-/// Events as etcdctl prints them, several watches in one process, and a command for each event.
+/// Covers etcdctl's event format, several watches in one process, and running a command per event.
 #[test]
 fn events_are_printed_and_handed_over() {
     let store = store("watch");
@@ -124,7 +124,7 @@ fn events_are_printed_and_handed_over() {
     assert!(watches.running.0.wait().unwrap().success());
 }
 
-/// A watch that would begin in compacted history says from where it can.
+/// A watch that starts in compacted history reports the earliest available revision.
 #[test]
 fn a_watch_of_compacted_history_says_what_to_do() {
     let store = store("compacted");
@@ -138,7 +138,7 @@ fn a_watch_of_compacted_history_says_what_to_do() {
     assert_eq!(output.status.code(), Some(1));
 }
 
-/// The life of a lease by commands.
+/// Covers a lease's lifecycle through the CLI.
 #[test]
 fn a_lease_is_granted_renewed_and_revoked() {
     let store = store("lease");
@@ -165,7 +165,7 @@ fn a_lease_is_granted_renewed_and_revoked() {
     }
 }
 
-/// A lock has one holder; the next one gets it when that is killed.
+/// A lock has one holder. The next waiter acquires it when the holder is killed.
 #[test]
 fn a_lock_changes_hands_when_its_holder_is_killed() {
     let store = store("lock");
@@ -185,12 +185,12 @@ fn a_lock_changes_hands_when_its_holder_is_killed() {
     assert!(!queue().contains(&held[0]));
 }
 
-/// A script whose end nobody but itself decides, for a minute at most.
+/// Builds a script that runs for at most a minute and controls its own exit.
 fn busy(before: &str) -> String {
     format!("{before}; echo up; for i in $(seq 600); do sleep 0.1; done")
 }
 
-/// Whoever stops only the process that it has started stops the command, and all that it runs.
+/// A signal to the `lock` process alone reaches the command and all its children.
 #[test]
 fn a_command_under_a_lock_is_told_to_stop() {
     let store = store("stop");
@@ -205,7 +205,7 @@ fn a_command_under_a_lock_is_told_to_stop() {
     }
 }
 
-/// It must not work on beside the next holder.
+/// The command must not keep running alongside the next holder.
 #[test]
 fn a_command_that_has_lost_its_lock_is_told_to_stop() {
     let store = store("lost");
@@ -223,7 +223,7 @@ fn a_command_that_has_lost_its_lock_is_told_to_stop() {
     assert_eq!(killed.next(1), ["told"]);
 }
 
-/// As without the lock.
+/// Stdin and exit codes behave as they do without the lock.
 #[test]
 fn a_command_under_a_lock_has_its_input_and_exit_code() {
     let store = store("input");
@@ -237,14 +237,14 @@ fn a_command_under_a_lock_has_its_input_and_exit_code() {
     assert_eq!(code(&["lock", "l", "--endpoints", "127.0.0.1:1", "true"]), Some(125));
 }
 
-/// Who is hung up, as when a connection over ssh breaks, leaves the name to others.
+/// A holder releases the name on SIGHUP, as when an ssh connection drops.
 #[test]
 fn a_name_is_free_when_its_holder_is_hung_up() {
     let store = store("hangup");
     for arguments in [&["lock", "l", "--ttl", "600"][..], &["elect", "l", "me", "--ttl", "600"]] {
         let mut holder = store.follow(arguments);
         holder.next(1);
-        // Both at once, as systemd sends them.
+        // Send both at once, as systemd does.
         holder.signal("TERM");
         holder.signal("HUP");
         assert!(holder.running.0.wait().unwrap().success());
@@ -252,7 +252,8 @@ fn a_name_is_free_when_its_holder_is_hung_up() {
     }
 }
 
-/// Data under the name of a lock holds it for ever, and only who knows that can do something.
+/// An ordinary key under a lock's prefix blocks the lock forever, so the waiter must report that
+/// key.
 #[test]
 fn whoever_waits_is_told_for_whom() {
     let store = store("waiting");
@@ -268,8 +269,8 @@ fn whoever_waits_is_told_for_whom() {
     }
 }
 
-/// Signals have their usual effect as long as there is nothing to release. Here SIGTERM, since
-/// shells let what they run in the background ignore SIGINT.
+/// Signals keep their default action while there is nothing to release. Uses SIGTERM, because a
+/// shell's background processes ignore SIGINT.
 #[test]
 fn a_server_that_is_silent_holds_nobody() {
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -285,7 +286,7 @@ fn a_server_that_is_silent_holds_nobody() {
     }
 }
 
-/// A candidate is elected, and seen by those who listen.
+/// A candidate is elected, and listeners observe it.
 #[test]
 fn an_election_has_a_leader_whom_others_see() {
     let store = store("elect");
@@ -301,7 +302,7 @@ fn an_election_has_a_leader_whom_others_see() {
     assert!(!store.ask(&["elect", "e"]).status.success(), "a proposal is missing");
 }
 
-/// A watch sees every write once and in order, though its server is killed.
+/// A watch receives every write once and in order, even if its server is killed.
 #[tokio::test]
 async fn a_watch_survives_its_server() {
     const LAST: usize = 300;
@@ -312,7 +313,7 @@ async fn a_watch_survives_its_server() {
         let client = client.clone();
         async move {
             for value in 0..=LAST {
-                // One of unknown fate is made again: then there are two events for it.
+                // Retrying a put with an unknown outcome may produce two events.
                 while client.put("k", value.to_string()).await.is_err() {}
             }
         }
@@ -334,7 +335,7 @@ async fn a_watch_survives_its_server() {
     writer.await.unwrap();
 }
 
-/// Nobody has a lock while another has it; who gives up waiting holds up nobody.
+/// A lock has at most one holder, and a cancelled waiter does not block others.
 #[tokio::test]
 async fn a_lock_has_one_holder() {
     let stores = stores("holders", 1);
@@ -356,7 +357,7 @@ async fn a_lock_has_one_holder() {
         })
     });
     let waiting: Vec<_> = waiting.collect();
-    // It gives up at once, and then a little later; with the lease of the holder, too.
+    // Cancel at once, then after short delays. Also do so with the holder's lease.
     let impatient = client.lease(Duration::from_secs(60)).await.unwrap();
     for count in [1, 1, 5, 1, 5, 20] {
         for lease in [&impatient, &lease] {
@@ -395,12 +396,12 @@ async fn a_deposed_leader_is_told() {
     assert_eq!(election.leader().await.unwrap().unwrap().value, "b");
     client.lease_revoke(lease.id()).await.unwrap();
     let error = leadership.proclaim("c").await.unwrap_err();
-    // The store has no such lease, or no such key.
+    // Either the lease or the key is reported missing.
     assert!(matches!(error, Error::LeaseLost { .. } | Error::Refused { .. }), "{error}");
     assert_eq!(election.leader().await.unwrap(), None);
 }
 
-/// Whoever has only one session changes nothing after another one has closed it.
+/// A single-session client cannot write after another client has closed its session.
 #[tokio::test]
 async fn a_client_is_shut_out_with_its_session() {
     let stores = stores("session", 1);

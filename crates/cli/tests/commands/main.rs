@@ -1,4 +1,4 @@
-//! The program as people and scripts use it, with real processes.
+//! Tests the CLI with real processes, as users and scripts run it.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 

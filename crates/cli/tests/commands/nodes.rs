@@ -9,7 +9,7 @@ use std::{
 
 pub(crate) const KVRAFT: &str = env!("CARGO_BIN_EXE_kvraft");
 
-/// Ends a test that hangs, not one that is slow.
+/// Long enough to stop only a hanging test, not a slow one.
 pub(crate) const TEST_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// A process that does not outlive its test.
@@ -36,7 +36,7 @@ pub(crate) fn signal(process: &Child, name: &str) {
     assert!(Command::new("kill").args(["-s", name, &pid]).status().unwrap().success());
 }
 
-/// A server's place, and its process while it runs.
+/// A server's name, directory and addresses, and its process while running.
 pub(crate) struct Node {
     pub(crate) name: String,
     pub(crate) data: PathBuf,
@@ -61,12 +61,12 @@ impl Node {
         self.running = None;
     }
 
-    /// What `kvraft` says at this server.
+    /// Runs `kvraft` against this server.
     pub(crate) fn ask(&self, arguments: &[&str]) -> Output {
         run(&[arguments, &["--endpoints", &self.client]].concat())
     }
 
-    /// Asks until it works.
+    /// Retries a command until it succeeds and its output satisfies `until`.
     pub(crate) fn wait(&self, arguments: &[&str], until: impl Fn(&str) -> bool) -> String {
         self.wait_for(|| {
             let output = self.ask(arguments);
@@ -79,7 +79,7 @@ impl Node {
         })
     }
 
-    /// Tries until there is a result.
+    /// Retries `attempt` until it succeeds.
     pub(crate) fn wait_for<T>(&self, mut attempt: impl FnMut() -> Result<T, String>) -> T {
         let start = Instant::now();
         loop {
@@ -103,7 +103,7 @@ pub(crate) fn run(arguments: &[&str]) -> Output {
     Command::new(KVRAFT).args(arguments).stdin(Stdio::null()).output().unwrap()
 }
 
-/// A folder of the test's own, empty.
+/// Creates an empty directory for a test.
 pub(crate) fn folder(name: &str) -> PathBuf {
     let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
     drop(fs::remove_dir_all(&path));
@@ -111,7 +111,7 @@ pub(crate) fn folder(name: &str) -> PathBuf {
     path
 }
 
-/// `count` places in an empty folder; no port is given twice.
+/// Prepares `count` nodes in an empty directory, with unique ports.
 pub(crate) fn nodes(name: &str, count: usize) -> Vec<Node> {
     let root = folder(name);
     let first = usize::from(kvraft_ports::free_ports(u16::try_from(2 * count).unwrap()).unwrap());
@@ -124,13 +124,13 @@ pub(crate) fn nodes(name: &str, count: usize) -> Vec<Node> {
     (0..count).map(node).collect()
 }
 
-/// What `--initial-cluster` says for them.
+/// Returns the `--initial-cluster` value for these nodes.
 pub(crate) fn first_members(nodes: &[Node]) -> String {
     let member = |node: &Node| format!("{}={}", node.name, node.peer);
     nodes.iter().map(member).collect::<Vec<_>>().join(",")
 }
 
-/// Starts all of them as one new cluster.
+/// Starts the nodes as a new cluster.
 pub(crate) fn found(nodes: &mut [Node], more: &[&str]) {
     let members = first_members(nodes);
     let first = ["--initial-cluster-token", "t", "--initial-cluster", &members];

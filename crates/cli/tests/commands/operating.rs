@@ -1,5 +1,5 @@
-//! What an operator's ordinary steps lead to, with real servers: growing from one server to two,
-//! finding all servers through one, losing a majority, and starting on half a data directory.
+//! Tests common operator scenarios with real servers: growing from one server to two, discovering
+//! all servers through one, losing quorum, and starting on an incomplete data directory.
 
 mod prompt;
 
@@ -13,8 +13,8 @@ use kvraft_client::{Client, NewMember};
 
 use crate::nodes::{KVRAFT, found, nodes, run};
 
-/// As `etcdctl member add` does it on a single server: writes go on while the second has not
-/// started, and when it has, it votes.
+/// Adds a voter to a single server, as `etcdctl member add` does. Writes continue before the second
+/// server starts, and it votes afterwards.
 #[test]
 fn a_single_server_grows_by_a_voter() {
     let mut nodes = nodes("grow", 2);
@@ -45,8 +45,7 @@ fn a_single_server_grows_by_a_voter() {
     nodes[1].wait(&["put", "k", "both"], |said| said == "OK\n");
 }
 
-/// Servers that were told only where the others listen for peers tell each other where clients
-/// reach them.
+/// Servers configured only with peer addresses exchange their client addresses.
 #[test]
 fn every_server_knows_where_clients_reach_all() {
     let mut nodes = nodes("addresses", 3);
@@ -55,14 +54,14 @@ fn every_server_knows_where_clients_reach_all() {
     for node in &nodes {
         node.wait(&["member", "list"], |list| clients.iter().all(|client| list.contains(client)));
     }
-    // One of them is enough to see all, but a program that chose its format gets what it named.
+    // One endpoint is enough to show all servers, but `-w simple` lists only the named ones.
     nodes[0].wait(&["status"], |said| clients.iter().all(|client| said.contains(client)));
     nodes[0].wait(&["status", "-w", "simple"], |said| said.lines().count() == 1);
     nodes[0].wait(&["status", "-w", "table"], |said| said.contains(" leads in term "));
 }
 
-/// Without a majority the command line says so, who answers and who does not, though it was told of
-/// one server only.
+/// Without quorum, the CLI reports that and lists the reachable and unreachable servers, even when
+/// given only one endpoint.
 #[test]
 fn a_lost_majority_is_named() {
     let mut nodes = nodes("majority", 3);
@@ -74,14 +73,14 @@ fn a_lost_majority_is_named() {
     let said = nodes[0].wait_for(|| {
         let output = nodes[0].ask(&["put", "k", "v", "--command-timeout", "1s"]);
         let said = String::from_utf8(output.stderr).unwrap();
-        // Until its leader has noticed.
+        // Retry until the server has noticed the loss of quorum.
         if said.contains("no leader") { Ok(said) } else { Err(said) }
     });
     assert!(said.contains(&format!("These answer: {}.", clients[0])), "{said}");
     let silent = said.lines().find(|line| line.starts_with("These do not: ")).unwrap();
     assert!(silent.contains(&clients[1]) && silent.contains(&clients[2]), "{said}");
 
-    // Who watches hears of it, too, and of the end.
+    // A watcher also reports the loss of the leader, and the recovery.
     let mut watch = Command::new(KVRAFT);
     watch.args(["watch", "k", "--endpoints", &clients[0]]).stderr(Stdio::piped());
     let mut watch = watch.spawn().unwrap();
@@ -93,7 +92,7 @@ fn a_lost_majority_is_named() {
     watch.wait().unwrap();
 }
 
-/// A server that was killed gives no older answers than before, also to those who ask it alone.
+/// A killed server returns no older data after its restart, even for serializable reads.
 #[test]
 fn killed_servers_take_no_step_back() {
     let mut nodes = nodes("back", 1);
@@ -108,7 +107,7 @@ fn killed_servers_take_no_step_back() {
     assert_eq!(said, "last\n");
 }
 
-/// A data directory of which a part is missing is refused by naming that part, and is not changed.
+/// A data directory with a missing part is rejected with that part's name, and left unchanged.
 #[test]
 fn half_a_data_directory_is_refused() {
     let mut nodes = nodes("half", 1);
@@ -134,7 +133,7 @@ fn half_a_data_directory_is_refused() {
     node.wait(&["get", "k", "--print-value-only"], |said| said == "v\n");
 }
 
-/// Whichever server a change went through, one of them is enough to find who made it.
+/// Any one server can report who made a change, whichever server handled it.
 #[test]
 fn who_changed_a_key_is_known() {
     let mut nodes = nodes("who", 3);
@@ -154,19 +153,19 @@ fn who_changed_a_key_is_known() {
     let other = nodes[0].ask(&["who", "jobs"]);
     assert!(!other.status.success(), "nobody has changed this key");
 
-    // Most requests are not looked at.
+    // Only a sample of requests is recorded.
     nodes[1].wait(&["top", "--once"], |said| {
         (0..20).for_each(|_| drop(nodes[1].ask(&["get", "jobs/8"])));
         said.contains("jobs/") && said.contains("127.0.0.1:")
     });
 }
 
-/// Servers are asked where they are reached from here, whatever they say of themselves. A key that has
-/// ended with its lease was deleted by nobody.
+/// `who` uses the given endpoints, not the advertised addresses. A key that ended with its lease is
+/// not attributed to a client.
 #[test]
 fn who_is_answered_through_the_endpoints() {
     let mut nodes = nodes("who-endpoints", 1);
-    // Nobody is given this port.
+    // Port 1 is never allocated, so nothing listens there.
     found(&mut nodes, &["--advertise-client", "127.0.0.1:1"]);
     let node = &nodes[0];
     let granted = node.wait(&["lease", "grant", "60"], |_| true);

@@ -1,6 +1,6 @@
-//! The README's commands exist, and its sample of a simulation is what the simulator prints.
+//! Checks that the README's commands exist and that its simulation sample matches the real output.
 //!
-//! Why: a sample is believed by those who read it first, and goes stale without a sound.
+//! New readers trust the sample, and it goes stale silently.
 
 use std::path::Path;
 
@@ -17,7 +17,7 @@ fn sample<'a>(readme: &'a str, prompt: &str) -> Vec<&'a str> {
     after.take_while(|line| *line != "```" && !line.starts_with("$ ")).collect()
 }
 
-/// The time that the machine took is nobody's promise.
+/// Strips the elapsed time, which depends on the machine.
 fn without_duration(line: &str) -> &str {
     line.rsplit_once(" (").filter(|(_, end)| end.ends_with(" s)")).map_or(line, |(start, _)| start)
 }
@@ -42,7 +42,7 @@ fn every_command_that_is_named_exists() {
     let named = named.map(|word| word.trim_matches(|c: char| !c.is_ascii_alphanumeric()));
     let mut asked = 0;
     for command in named {
-        // `put|range|mixed` and words of a sentence are no commands.
+        // Skip `put|range|mixed` and ordinary prose, which are not commands.
         let Some(first) = command.split('|').next().filter(|word| is_command(&readme, word)) else {
             continue;
         };
@@ -53,7 +53,7 @@ fn every_command_that_is_named_exists() {
     assert!(10 < asked, "the README was understood: {asked} commands");
 }
 
-/// Whether a word stands behind the program's name in code.
+/// Whether `word` follows `kvraft` in code.
 fn is_command(readme: &str, word: &str) -> bool {
     !word.is_empty()
         && word.chars().all(|c| c.is_ascii_lowercase() || c == '-')

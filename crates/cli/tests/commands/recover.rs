@@ -1,5 +1,5 @@
-//! Three real servers, of which two are lost for good: the third goes on alone with all that it
-//! has, and grows to three again. And as which member a server with an empty directory starts.
+//! Tests recovery from permanent loss of quorum: one of three servers continues alone with all its
+//! data and grows back to three. Also tests which member id a server with an empty directory gets.
 
 use std::{fs, time::Duration};
 
@@ -19,7 +19,7 @@ fn hash(node: &Node, revision: i64) -> u32 {
     runtime.block_on(asked)
 }
 
-/// Revision and number of keys, as a linearizable read tells.
+/// Returns the revision and key count from a linearizable read.
 fn count(node: &Node) -> (i64, i64) {
     let arguments = ["get", "", "--prefix", "--count-only", "-w", "json"];
     let said = node.wait(&arguments, |_| true);
@@ -35,8 +35,8 @@ fn recover(node: &Node, more: &[&str]) -> (bool, String) {
     (output.status.success(), said)
 }
 
-/// The survivor keeps every key and revision, is refused as long as a quorum answers, asks before
-/// it does anything, shuts the old servers out, and grows to three again.
+/// Recovery keeps every key and revision, is rejected while a quorum responds, asks for
+/// confirmation, locks out the old servers, and allows growing back to three.
 #[test]
 fn one_of_three_goes_on_alone() {
     let mut nodes = nodes("recover", 5);
@@ -47,7 +47,7 @@ fn one_of_three_goes_on_alone() {
     nodes[0].wait(&["del", "k3"], |said| said == "1\n");
     let before = count(&nodes[0]);
     assert_eq!(before.1, 19);
-    // What is read linearizably there is applied there.
+    // The linearizable read above ensures that this server has applied the revision.
     let state = hash(&nodes[0], before.0);
 
     let (done, said) = recover(&nodes[0], &["--yes"]);
@@ -62,7 +62,7 @@ fn one_of_three_goes_on_alone() {
     fs::remove_dir_all(&nodes[1].data).unwrap();
     let (done, said) = recover(&nodes[0], &[]);
     assert!(!done && said.contains("the cluster was not changed"), "{said}");
-    // One that comes back without its disk answers, and is no help.
+    // A server that returns without its disk responds, but does not count towards a quorum.
     let first = first_members(&nodes[..3]);
     nodes[1].start(&["--initial-cluster-token", "t", "--initial-cluster", &first, "--auto-tls"]);
     nodes[0].wait_for(|| match recover(&nodes[0], &[]) {
@@ -86,14 +86,14 @@ fn one_of_three_goes_on_alone() {
     nodes[0].start(&[&before_it[..], &["--cluster-id", "0x1267"]].concat());
     assert_eq!(count(&nodes[0]), before);
     assert_eq!(hash(&nodes[0], before.0), state);
-    // What it did in both clusters is one run, also with a server that was left behind.
+    // Its recordings from both clusters replay as one run, even together with an old server's.
     let replayed = run(&["replay", text(&nodes[0].data), text(&nodes[2].data)]);
     assert!(replayed.status.success(), "{replayed:?}");
     grow_again(&mut nodes, before, state);
 }
 
 fn grow_again(nodes: &mut [Node], before: (i64, i64), state: u32) {
-    // The one whose directory is still there cannot come back.
+    // The old server that still has its data cannot rejoin.
     nodes[2].start(&[]);
     let through = nodes[0].client.clone();
     for at in [3, 4] {
@@ -125,7 +125,8 @@ fn grow_again(nodes: &mut [Node], before: (i64, i64), state: u32) {
     assert!(!refused.status.success() && said.contains("has lost its data"), "{said}");
 }
 
-/// As `etcdctl member add` does without `--learner`; `kvraft member add` adds no such voter.
+/// Adds a voter as `etcdctl member add` does without `--learner`. `kvraft member add` cannot do
+/// this.
 fn add_voter(endpoint: &str, peer: &str) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let client = Client::builder().endpoints([endpoint]);
@@ -142,8 +143,8 @@ fn add_voter(endpoint: &str, peer: &str) {
     });
 }
 
-/// A voter that was added waits as a learner, so that nobody has counted on it: its server becomes that
-/// member, and whoever has added it knows its id.
+/// An added voter waits as a learner, so no quorum has counted it. Its server can therefore become
+/// that member, under the id that the caller received.
 #[test]
 fn a_voter_that_was_added_keeps_its_id() {
     let mut nodes = nodes("join", 3);

@@ -1,5 +1,5 @@
-//! Three real servers under load, killed without a word: what their flight recorders have kept
-//! runs again to the same digests, a copy without values does, too, and what was damaged is told.
+//! Kills three real servers under load and replays their flight recordings. The originals and
+//! redacted copies yield the same digests, and damage is reported.
 
 use std::{
     collections::BTreeSet,
@@ -17,10 +17,10 @@ use serde_json::Value;
 
 use crate::nodes::{KVRAFT, Node, found, nodes, run, text};
 
-/// The load fills more than a segment, which is a quarter of it, and less than the whole.
+/// The load fills more than one segment (a quarter of this size), but not the whole recorder.
 const RECORDER: [&str; 2] = ["--flight-recorder", "16MiB"];
 
-/// In every value and key of this test that is looked for.
+/// Markers in the values and keys that the test searches for.
 const SECRET: &str = "nobody-else-may-read-this";
 const KEY: &str = "not-everybody-may-read-this";
 
@@ -30,15 +30,15 @@ fn files(folder: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Every turn that the server's recorder has written down so far.
+/// Returns every turn that the server has recorded so far.
 fn steps(node: &Node) -> impl Iterator<Item = Step> {
-    // One that is just being begun is no segment yet, and the oldest may have gone.
+    // Skip unreadable files: the newest may be incomplete, and the oldest may be deleted.
     let read = |path: PathBuf| Segment::read(&fs::read(path).ok()?.into()).ok();
     let segments = files(&node.data.join("flight")).into_iter().filter_map(read);
     segments.flat_map(|segment| segment.steps().filter_map(Result::ok))
 }
 
-/// Waits until it has a turn in which this is so.
+/// Waits until a recorded turn satisfies `is_so`.
 fn wait_recorded(node: &Node, what: &str, is_so: impl Fn(&Step) -> bool) {
     node.wait_for(|| match steps(node).any(|step| is_so(&step)) {
         true => Ok(()),
@@ -46,13 +46,13 @@ fn wait_recorded(node: &Node, what: &str, is_so: impl Fn(&Step) -> bool) {
     });
 }
 
-/// Waits until the server has taken everything up to here to its table.
+/// Waits until the server has checkpointed everything up to `index`.
 fn wait_settled(node: &Node, index: u64) {
     let settles = |input: &MachineIn| matches!(input, MachineIn::Checkpointed(position) if index <= position.index.0);
     wait_recorded(node, "a checkpoint", |step| step.turn.machine.iter().any(settles));
 }
 
-/// Waits until the recording holds what the server has applied up to here.
+/// Waits until the recording shows `index` as applied.
 fn wait_applied(node: &Node, index: u64) {
     let applies =
         |input: &NodeIn| matches!(input, NodeIn::Applied { index: at, .. } if index <= at.0);
@@ -70,7 +70,7 @@ fn put(node: &Node, key: &str, value: &str) {
     node.wait(&["put", key, value], |said| said == "OK\n");
 }
 
-/// A value that is returned, and so is read from the table, and one that is compared with.
+/// Overwrites a key with `--prev-kv`, which reads the table, then compares and swaps it.
 fn swap(node: &Node, key: &str, value: &str) {
     node.wait(&["put", key, &format!("{value}-2"), "--prev-kv"], |said| said.contains(value));
     let mut txn = Command::new(KVRAFT);
@@ -82,8 +82,8 @@ fn swap(node: &Node, key: &str, value: &str) {
     assert!(String::from_utf8_lossy(&said).starts_with("SUCCESS"));
 }
 
-/// Puts through every server, while one is killed under load and comes back, and while old values
-/// go to the table and are read from there. Then all are killed.
+/// Puts through every server, kills and restarts one under load, and reads checkpointed values from
+/// the table. Then kills all servers.
 fn incident(nodes: &mut [Node]) {
     found(nodes, &RECORDER);
     let endpoints: Vec<_> = nodes.iter().map(|node| node.client.clone()).collect();
@@ -100,7 +100,7 @@ fn incident(nodes: &mut [Node]) {
     let count = ["get", "", "--prefix", "--count-only"];
     nodes[1].wait(&count, |said| said.lines().any(is_under_way));
     nodes[0].kill();
-    // Without the one that was killed some of the load has failed, as it has to.
+    // Ignore the exit status: some requests must fail when a server is killed.
     let _ = load.wait().unwrap();
     nodes[0].start(&RECORDER);
     nodes.iter().for_each(|node| wait_settled(node, first));
@@ -136,7 +136,7 @@ fn a_killed_cluster_runs_again_to_the_same_digests() {
     damage_is_told(&nodes[1].data);
 }
 
-/// All three servers did what this program does.
+/// Asserts that the replay matches the recordings of all three servers.
 fn equal(replayed: &Output) -> String {
     let said = String::from_utf8(replayed.stderr.clone()).unwrap();
     assert!(replayed.status.success(), "{said}");
@@ -144,7 +144,7 @@ fn equal(replayed: &Output) -> String {
     said
 }
 
-/// Servers that have applied the same have the same state.
+/// Asserts that servers at the same applied index have the same state.
 fn states_are_alike(said: &str) {
     let states = said.lines().filter_map(|line| line.split_once(": at index "));
     let mut states: Vec<&str> = states.map(|(_, state)| state).collect();
@@ -155,7 +155,7 @@ fn states_are_alike(said: &str) {
     assert_eq!(states.len(), indexes.len(), "{said}");
 }
 
-/// How many files of a tree hold this.
+/// Counts the files under `folder` that contain `what`.
 fn count(folder: &Path, what: &str) -> usize {
     let holds = |path: PathBuf| {
         if path.is_dir() {
@@ -186,7 +186,7 @@ fn values_are_redacted(root: &Path, data: &[&str]) {
         let refused = run(&[&arguments, data].concat());
         assert_eq!(refused.status.code(), Some(2), "a copy is not written over another");
 
-        // Whoever is given it can run it, and sees what happened.
+        // The recipient of a redacted copy can replay it and see what happened.
         let copies = files(&copy);
         let copies: Vec<&str> = copies.iter().map(|copy| text(copy)).collect();
         let replayed = run(&[&["replay", "--to", "text"], &copies[..]].concat());

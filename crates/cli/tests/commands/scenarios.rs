@@ -24,10 +24,10 @@ use tokio::{
 
 use crate::nodes::{self, KVRAFT, Running, TEST_TIME_MAX, signal};
 
-/// How long nothing is looked at when nothing must happen.
+/// How long to wait when asserting that nothing happens.
 const LULL: Duration = Duration::from_millis(1500);
 
-/// Servers of one cluster, by their place in the list; server 1 is at 0.
+/// The servers of one cluster, by index. Server 1 has index 0.
 struct Cluster {
     root: PathBuf,
     first_port: u16,
@@ -101,7 +101,7 @@ impl Cluster {
         self.builder().wait_for_all().connect().await.unwrap()
     }
 
-    /// Who leads, by place.
+    /// Waits for a leader and returns its index.
     async fn leader(&self, client: &Client) -> usize {
         loop {
             if let Some(endpoint) = client.find_leader().await {
@@ -111,7 +111,7 @@ impl Cluster {
         }
     }
 
-    /// Stops all that run, and prints the log of one: `INDEX. Term=…, Index=…, Entry=…`.
+    /// Stops all running servers and returns one server's log: `INDEX. Term=…, Index=…, Entry=…`.
     fn log_of(&mut self, at: usize) -> Vec<String> {
         self.servers.iter_mut().filter_map(Option::take).for_each(stop);
         let output = run(&["log", self.data(at).to_str().unwrap()]);
@@ -119,14 +119,14 @@ impl Cluster {
     }
 }
 
-/// Ends a process cleanly.
+/// Stops a process gracefully.
 fn stop(mut running: Running) {
     signal(&running.0, "TERM");
     assert!(running.0.wait().unwrap().success());
 }
 
-/// No rule is broken, and those of clients are kept, or left open for what the killed server took
-/// along: nobody else's records are missing.
+/// Asserts that no rule is violated. Client rules may be undecided, but only because records of the
+/// killed server are missing.
 fn assert_rules(trace: &str, killed: &str) {
     let checked = run(&["trace", "check", trace]);
     for rule in ["result-after-commit", "committed-once", "read-of-a-put"] {
@@ -165,7 +165,7 @@ async fn bounded(test: impl Future<Output = ()>) {
     timeout(TEST_TIME_MAX, test).await.unwrap();
 }
 
-/// A client that asks for it waits until the last of three servers has joined.
+/// With `wait_for_all`, a client waits until all three servers have joined.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_waits_until_all_have_joined() {
     bounded(async {
@@ -181,8 +181,8 @@ async fn a_client_waits_until_all_have_joined() {
     .await;
 }
 
-/// 20 puts and gets, and the leader is killed in the middle: a survivor leads in a later term with
-/// a no-op of its own, logs agree, every put is in them in order, and the trace breaks no rule.
+/// The leader is killed during 20 puts and gets. A survivor leads a later term with its own no-op,
+/// the logs agree and contain every put in order, and the trace violates no rule.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_leader_dies_in_the_middle() {
     bounded(async {
@@ -242,7 +242,7 @@ async fn the_leader_dies_in_the_middle() {
     .await;
 }
 
-/// Two of three are down: operations stay open, and complete when one is back.
+/// With two of three servers down, operations stay pending. They complete when one restarts.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_quorum_operations_stay_open() {
     bounded(async {
@@ -275,8 +275,8 @@ async fn without_a_quorum_operations_stay_open() {
     .await;
 }
 
-/// The leader and a follower of five fall silent: one of the other three leads, and knows all that
-/// was acknowledged; when the two come back they follow, and have all of it.
+/// The leader and one follower of five are paused. Another server becomes leader and has all
+/// acknowledged writes. The two resume as followers and catch up.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_of_five_fall_silent() {
     bounded(async {
@@ -307,7 +307,7 @@ async fn two_of_five_fall_silent() {
     .await;
 }
 
-/// Carries bytes to a server, and back as long as it is not mute.
+/// Proxies connections to a server, and drops its responses while `is_mute` is set.
 async fn relay(listener: TcpListener, to: String, is_mute: Arc<AtomicBool>) {
     while let Ok((client, _)) = listener.accept().await {
         let Ok(server) = TcpStream::connect(&to).await else { continue };
@@ -318,7 +318,7 @@ async fn relay(listener: TcpListener, to: String, is_mute: Arc<AtomicBool>) {
     }
 }
 
-/// Carries bytes one way; what comes while it must not is lost.
+/// Copies bytes in one direction, and discards them while `is_cut` is set.
 async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, is_cut: Arc<AtomicBool>) {
     let mut bytes = vec![0; 1 << 16];
     while let Ok(count) = from.read(&mut bytes).await {
@@ -329,8 +329,8 @@ async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, is_cut: Arc<Atom
     }
 }
 
-/// The leader commits a put and dies before its answer arrives: the put is asked for again, has the
-/// same answer, and took effect once.
+/// The leader commits a put and dies before its response arrives. The retry returns the same
+/// response, and the put takes effect once.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_same_put_twice() {
     bounded(async {
@@ -365,13 +365,13 @@ async fn the_same_put_twice() {
     .await;
 }
 
-/// The command prints what the test there printed.
+/// The command prints the same output as the test of KVRaft (Go).
 #[tokio::test(flavor = "multi_thread")]
 async fn logs_are_replicated() {
     bounded(async {
         let cluster = Cluster::all("replication", 3, None);
         let endpoints = cluster.endpoints().join(",");
-        // Twice: what the first left behind is no obstacle.
+        // Run twice, to check that leftovers of the first run do not interfere.
         for _ in 0..2 {
             let said = run(&["replication-test", "--endpoints", &endpoints]);
             let lines: Vec<&str> = said.lines().collect();

@@ -1,4 +1,4 @@
-//! Coordinator, tracing server and load generator where everything speaks TLS.
+//! Tests the coordinator, tracing server and load generator with TLS everywhere.
 
 use std::{fs, path::Path, process::Command};
 
@@ -6,13 +6,13 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair,
 
 use crate::nodes::{KVRAFT, Node, Running, first_members, found, nodes, run, text};
 
-/// Runs beside the servers. The first argument names its log.
+/// Starts an auxiliary process. The first argument names its log file.
 fn start(arguments: &[&str], directory: &Path) -> Running {
     let log = directory.join(arguments[0]).with_extension("log");
     Running::start(Command::new(KVRAFT).args(arguments).current_dir(directory), &log)
 }
 
-/// Files of a CA, and of a certificate of it for this machine.
+/// The files of a CA and of a certificate that it issued for 127.0.0.1.
 struct Files {
     ca: String,
     cert: String,
@@ -45,14 +45,15 @@ impl Files {
     }
 }
 
-/// What a command says, whether it was done or not.
+/// Runs a command and returns its combined output, as `Err` if it failed.
 fn said(server: &Node, arguments: &[&str]) -> Result<String, String> {
     let output = server.ask(arguments);
     let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     if output.status.success() { Ok(said) } else { Err(said) }
 }
 
-/// A server without members joins by its coordinator, a client finds it there, and all are traced.
+/// A server without a member list joins through its coordinator, a client discovers it there, and
+/// all are traced.
 #[test]
 fn coordinator_and_tracing_server_speak_tls() {
     let mut nodes = nodes("secure-coord", 3);
@@ -63,7 +64,7 @@ fn coordinator_and_tracing_server_speak_tls() {
 
     let listen = ["tracing-server", "--listen", &nodes[2].client];
     let _tracing = start(&[&listen[..], &files.of_service()].concat(), &directory);
-    // In its file, paths are relative.
+    // The configuration file uses relative paths.
     let settings = "cert-file = \"me.crt\"\nkey-file = \"me.key\"\ntrusted-ca-file = \"ca.crt\"\n";
     let file = directory.join("coord.toml");
     fs::write(&file, format!("num-servers = 1\n{settings}")).unwrap();
@@ -88,7 +89,7 @@ fn coordinator_and_tracing_server_speak_tls() {
     });
 }
 
-/// Servers that want certificates and a login are measured like others.
+/// The load generator works with servers that require certificates and a login.
 #[test]
 fn the_load_generator_logs_in_over_tls() {
     let mut nodes = nodes("secure-bench", 1);
@@ -103,7 +104,7 @@ fn the_load_generator_logs_in_over_tls() {
         let report = said(server, &[&bench[..], &["--user", "root:r"]].concat()).unwrap();
         assert!(report.contains("\"errors\":{}"), "{report}");
         let refused = said(server, &bench).unwrap_err();
-        // Without `client-cert-auth`, its certificate logs nobody in.
+        // Without `client-cert-auth`, a certificate does not authenticate a user.
         assert!(refused.contains("user name is empty"), "{refused}");
     }
     let stranger = ["bench", "put", "--cert", &files.cert, "--key", &files.key];

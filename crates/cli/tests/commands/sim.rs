@@ -1,4 +1,4 @@
-//! What `kvraft sim` and `kvraft check` say to a person.
+//! Tests the human-readable output of `kvraft sim` and `kvraft check`.
 
 use std::{
     fs,
@@ -13,12 +13,12 @@ fn said(output: &Output) -> String {
     String::from_utf8(output.stdout.clone()).unwrap()
 }
 
-/// A file of the test's own.
+/// Returns a file path in a fresh test directory.
 fn file(name: &str) -> PathBuf {
     folder(&format!("sim-{name}")).join(name)
 }
 
-/// The verdict stands first, and each line of what happened has a run that shows it.
+/// The verdict comes first, and each event line names a seed that shows it.
 #[test]
 fn a_sweep_begins_with_its_verdict() {
     let text = said(&run(&["sim", "--seeds", "0..4", "--jobs", "1"]));
@@ -34,7 +34,8 @@ fn an_interrupted_sweep_tells_what_there_is() {
     let mut sweep = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
     let mut stdout = BufReader::new(sweep.stdout.take().unwrap());
     let mut text = String::new();
-    // Every seed is slow today: the first is done when it is named.
+    // With `--slow-seconds 0` every seed is reported, so one line means that the first has
+    // finished.
     stdout.read_line(&mut text).unwrap();
     signal(&sweep, "INT");
     stdout.read_to_string(&mut text).unwrap();
@@ -48,7 +49,7 @@ fn there_is_nothing_to_shrink_in_a_clean_run() {
     assert!(said(&output).ends_with("nothing to shrink: the run broke no rule\n"), "{output:?}");
 }
 
-/// Whoever was not there finds what was lost, and what the numbers mean.
+/// A shrunk run's files show what was lost and explain their numbers.
 #[test]
 fn a_shrunk_run_explains_itself() {
     let plan = file("loss.plan");
@@ -115,7 +116,7 @@ fn the_example_is_a_page() {
     assert!(fs::read_to_string(&page).unwrap().contains("Two leaders in one term"));
 }
 
-/// Whoever writes a history begins with the lines that are documented.
+/// Users start their histories from the documented example.
 #[test]
 fn the_documented_history_is_linearizable() {
     let history = file("documented.jsonl");

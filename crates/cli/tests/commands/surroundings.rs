@@ -21,7 +21,7 @@ struct Server {
 }
 
 impl Server {
-    /// `program` is what runs `kvraft server` in the end.
+    /// Starts a server. `program` must ultimately run `kvraft server`.
     fn start(name: &str, mut program: Command, log: impl Into<Stdio>) -> Self {
         let port = kvraft_ports::free_ports(2).unwrap();
         let (clients, peers) = (format!("127.0.0.1:{port}"), format!("127.0.0.1:{}", port + 1));
@@ -30,7 +30,7 @@ impl Server {
         Self { running: Running(program.stderr(log).spawn().unwrap()), clients }
     }
 
-    /// A client whom the server has answered.
+    /// Returns a client, once the server has responded to it.
     async fn client(&self) -> Client {
         let client = Client::builder().endpoints([&self.clients]);
         let client = client.request_timeout(TEST_TIME_MAX).build().unwrap();

@@ -1,4 +1,4 @@
-//! What `kvraft trace` says of files, with the real binary.
+//! Tests `kvraft trace` on files, with the real binary.
 
 use std::{
     fs,
@@ -15,7 +15,7 @@ fn out(output: &Output) -> String {
     String::from_utf8(output.stdout.clone()).unwrap()
 }
 
-/// Two nodes, and so many events at each.
+/// Builds a trace of two nodes with `count` events each.
 fn log(count: u64) -> String {
     let mut text = String::new();
     for own in 1..=count {
@@ -29,7 +29,7 @@ fn log(count: u64) -> String {
     text
 }
 
-/// Every format, and back.
+/// Converts to every format, and back.
 #[test]
 fn traces_are_converted() {
     let dir = folder("trace-convert");
@@ -61,7 +61,7 @@ fn traces_are_converted() {
     assert!(10 < json["traceEvents"].as_array().unwrap().len());
 }
 
-/// As after `| head`: whoever read the output has seen enough.
+/// The reader has closed the pipe, as with `| head`.
 #[test]
 fn a_closed_pipe_ends_quietly() {
     let file = folder("trace-pipe").join("trace_output.log");
@@ -73,7 +73,7 @@ fn a_closed_pipe_ends_quietly() {
     assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
 }
 
-/// Errors name the file, the line and the column; findings end with 100.
+/// Errors name the file, line and column. Violations exit with code 100.
 #[test]
 fn errors_say_where() {
     let dir = folder("trace-errors");
@@ -98,7 +98,7 @@ fn errors_say_where() {
     assert!(out(&checked).contains("not applicable  one-leader-per-term"));
 }
 
-/// What a simulated run has recorded keeps Raft's rules, and its clocks are right.
+/// A simulated run's trace satisfies Raft's rules and has consistent clocks.
 #[test]
 fn simulated_runs_write_traces() {
     let dir = folder("trace-sim");

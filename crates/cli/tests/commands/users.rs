@@ -1,4 +1,4 @@
-//! Users and roles of a real server, by command and by library.
+//! Tests users and roles on a real server, through the CLI and the library.
 
 use std::{
     io::Write as _,
@@ -14,8 +14,7 @@ use kvraft_client::{
 
 use crate::nodes::{KVRAFT, Node, TEST_TIME_MAX, found, nodes, text};
 
-/// Commands as somebody types them, after a dollar, and what they print: the lines of etcdctl 3.7,
-/// given the same.
+/// A transcript of commands, prefixed with `$`, and the output of etcdctl 3.7 for each.
 const SESSION: &str = "\
 $ user add root:r
 User root created
@@ -101,7 +100,7 @@ fn ask(node: &Node, arguments: &[&str], input: &str) -> Output {
     command.args(arguments).env("KVRAFT_ENDPOINTS", &node.client);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
-    // It may have ended without reading it.
+    // The command may exit without reading its input.
     drop(child.stdin.take().unwrap().write_all(input.as_bytes()));
     child.wait_with_output().unwrap()
 }
@@ -138,7 +137,7 @@ fn commands_look_like_etcdctls() {
     assert_eq!(said, SESSION);
 }
 
-/// Passwords come from standard input where there is no terminal, and errors say what to do.
+/// Without a terminal, passwords are read from stdin. Errors explain the fix.
 #[test]
 fn passwords_are_read_and_not_shown() {
     let node = node("passwords");
@@ -148,7 +147,7 @@ fn passwords_are_read_and_not_shown() {
 
     let error = refusal(&node, &["get", "first"], "");
     assert!(error.contains("user name is empty") && error.contains("--user NAME"), "{error}");
-    // It answers, which is what health checks want to know.
+    // `status` succeeds, because health checks only need to know that the server responds.
     let status = ask(&node, &["status"], "");
     let errors = String::from_utf8_lossy(&status.stderr);
     assert!(status.status.success() && errors.contains("user name is empty"), "{errors}");
@@ -180,7 +179,7 @@ fn passwords_are_read_and_not_shown() {
     assert_eq!(say(&node, &script, "get first\n"), "first\n1\n");
 }
 
-/// A client that stays connected hears of what it may do, and logs in again when it has to.
+/// Permission changes apply to a connected client, which logs in again when necessary.
 #[tokio::test]
 async fn permissions_change_while_a_client_is_connected() {
     let node = node("library");
@@ -210,7 +209,7 @@ async fn permissions_change_while_a_client_is_connected() {
     alice.put("web/a", "1").await.unwrap();
     assert!(denied(alice.put("other", "1").await.unwrap_err()));
 
-    // With another password, though it is the same text, the token counts no more.
+    // A password change invalidates the token, even if the password is the same.
     for step in ["watch", "lease", "status"] {
         auth.user_change_password("alice", "a").await.unwrap();
         match step {
@@ -239,7 +238,7 @@ async fn permissions_change_while_a_client_is_connected() {
     assert!(error.to_string().contains("authentication failed"), "{error}");
 }
 
-/// Only `root` may change who belongs to a cluster, and a server that joins does that.
+/// Joining changes the membership, which only `root` may do.
 #[test]
 fn a_server_joins_as_root() {
     let mut nodes = nodes("join-as-root", 2);

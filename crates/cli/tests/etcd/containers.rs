@@ -1,5 +1,5 @@
-//! The image, the Compose file and the Kubernetes manifest of `packaging/`. What they would run in
-//! containers runs here as processes.
+//! Tests the image, Compose file and Kubernetes manifest in `packaging/` by running their commands
+//! as local processes.
 
 use std::{fs, path::Path};
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::launch::{Launch, Process, folder, free_ports, kvraft, read};
 
-/// What the image sets for all of its processes.
+/// Returns the image's `ENV` variables.
 fn variables_of_image() -> Vec<(String, String)> {
     let image = read("packaging/Dockerfile");
     let variables = image.lines().filter_map(|line| line.strip_prefix("ENV ")?.split_once('='));
@@ -18,13 +18,13 @@ fn texts(values: &Value) -> Vec<String> {
     values.as_array().unwrap().iter().map(|it| it.as_str().unwrap().to_owned()).collect()
 }
 
-/// Runs containers, which have names for each other, as one cluster. Gives where each has its
-/// clients.
+/// Runs the containers as one cluster, mapping their host names to local ports. Returns each
+/// process with its client address.
 fn run(test: &str, containers: Vec<(String, Launch)>) -> Vec<(Process, String)> {
     run_in(&folder(test), containers)
 }
 
-/// The same with the volumes that are there.
+/// Like `run`, but reuses the volumes in `folder`.
 fn run_in(folder: &Path, containers: Vec<(String, Launch)>) -> Vec<(Process, String)> {
     let first = free_ports(2 * u16::try_from(containers.len()).unwrap()).unwrap();
     let address = |port| format!("127.0.0.1:{port}");
@@ -48,14 +48,14 @@ fn run_in(folder: &Path, containers: Vec<(String, Launch)>) -> Vec<(Process, Str
     containers.into_iter().zip(ports()).map(start).collect()
 }
 
-/// What one server is given, all have.
+/// Asserts that a write to one server is readable on all.
 fn assert_is_a_cluster(servers: &[(Process, String)]) {
     let (first, client) = &servers[0];
     first.wait_for(|| kvraft(&["put", "k", "v", "--endpoints", client]));
     for (server, client) in servers {
         let ask = ["get", "k", "--print-value-only", "--endpoints", client];
         assert_eq!(server.wait_for(|| kvraft(&ask)), "v\n");
-        // Launchers of etcd wait for these words.
+        // Tools that launch etcd wait for this log message.
         let said = "ready to serve client requests";
         server.wait_for(|| if server.log().contains(said) { Ok(()) } else { Err(said.into()) });
     }
@@ -69,7 +69,7 @@ fn the_compose_file_makes_a_cluster() {
         let volumes = texts(&service["volumes"]);
         let (volume, place) = volumes[0].split_once(':').unwrap();
         assert_eq!(place, "/var/lib/kvraft");
-        // Compose takes one letter for a drive of Windows, and would mount nothing there.
+        // Compose treats a single letter as a Windows drive and would not mount the volume.
         assert!(1 < volume.len() && file["volumes"].get(volume).is_some(), "{volume}");
         let mut variables = variables_of_image();
         let own = service["environment"].as_object().unwrap().iter();
@@ -80,7 +80,7 @@ fn the_compose_file_makes_a_cluster() {
     assert_eq!(servers.len(), 3);
     assert_is_a_cluster(&servers);
 
-    // A server is healthy while it runs, whatever becomes of the others.
+    // A running server is healthy even if the others are down.
     let image = read("packaging/Dockerfile");
     let check = image.lines().find(|line| line.starts_with("HEALTHCHECK")).unwrap();
     let (_, check) = check.split_once("CMD ").unwrap();
@@ -122,7 +122,7 @@ fn the_kubernetes_manifest_makes_a_cluster() {
     }
 }
 
-/// Images of etcd that are set up by variables alone are used like this.
+/// The typical setup of etcd images that are configured only by environment variables.
 fn by_variables() -> Vec<(String, Launch)> {
     let members = "a=http://a:2380,b=http://b:2380,c=http://c:2380";
     let container = |name: &str| {
@@ -152,7 +152,8 @@ fn variables_alone_make_a_cluster() {
     assert_is_a_cluster(&run("variables", by_variables()));
 }
 
-/// All have new addresses, and nobody leads who could tell them: the flags do.
+/// All addresses have changed and there is no leader to distribute them, so the servers use their
+/// flags.
 #[test]
 fn servers_that_have_all_moved_find_each_other() {
     let folder = folder("moved");

@@ -4,7 +4,7 @@ use std::{fs, path::Path};
 
 use crate::launch::{Launch, folder, kvraft, read};
 
-/// The configuration that flags and variables lead to, and what is noted about them.
+/// Returns the configuration resolved from flags and variables, and the notes printed about it.
 fn resolved(folder: &Path, line: &str, variables: &[(&str, &str)]) -> (String, String) {
     let line = format!("etcd {line} --print-config");
     let output = Launch::new(&line, variables).to_command(folder).output().unwrap();
@@ -19,7 +19,7 @@ fn assert_has(config: &str, lines: &[&str]) {
     }
 }
 
-/// As in etcd, the file alone counts; whoever also gives flags is told so.
+/// As in etcd, the file overrides everything else. Ignored flags are reported.
 #[test]
 fn a_configuration_file_takes_the_place_of_flags() {
     let folder = folder("file");
@@ -50,7 +50,7 @@ fn check_reports_all_problems_and_ignored_keys_at_once() {
     }
 }
 
-/// Whoever goes on with the printed file joins, too, and founds no cluster.
+/// A server started from the printed configuration also joins, instead of founding a cluster.
 #[test]
 fn a_server_that_is_to_join_prints_that() {
     let folder = folder("printed");
@@ -66,7 +66,7 @@ fn a_server_that_is_to_join_prints_that() {
     assert!(read("--check-config").contains("is right: a new member"));
 }
 
-/// What editors do to a file changes nothing that it says.
+/// Line endings, byte order marks and UTF-16 do not change a file's meaning.
 #[test]
 fn a_file_is_read_however_it_was_saved() {
     let folder = folder("saved");

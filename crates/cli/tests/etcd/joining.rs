@@ -4,8 +4,8 @@ use std::fs;
 
 use crate::launch::{Launch, folder, free_ports, kvraft};
 
-/// As etcd's manual has it, somebody adds the server, and then it starts with the new list. It needs
-/// no user for that, and need not know where clients are served.
+/// As in etcd's manual, the server is added first and then started with the new member list. It
+/// needs neither credentials nor client addresses.
 #[test]
 fn a_member_that_was_added_starts_without_a_user() {
     let folder = folder("joining");
@@ -35,6 +35,6 @@ fn a_member_that_was_added_starts_without_a_user() {
         if list.lines().any(is_voter) { Ok(()) } else { Err(list) }
     });
 
-    // An etcd that is started here by accident finds no directory for its data.
+    // `member` is a file, so an etcd started here by accident cannot create its data directory.
     assert!(fs::metadata(folder.join("1.etcd/member")).unwrap().is_file());
 }

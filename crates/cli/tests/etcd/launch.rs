@@ -1,4 +1,4 @@
-//! Processes under the name of etcd, which do not outlive their test.
+//! Runs kvraft under the name `etcd`, in processes that do not outlive their test.
 
 use std::{
     fs::{self, File},
@@ -12,10 +12,10 @@ use std::{
 
 pub(crate) use kvraft_ports::free_ports;
 
-/// Ends a test that hangs, not one that is slow.
+/// Long enough to stop only a hanging test, not a slow one.
 const TEST_TIME_MAX: Duration = Duration::from_secs(120);
 
-/// A folder of the test's own with a link to the program that is called `etcd`.
+/// Creates a test directory with a symlink named `etcd` to the binary.
 pub(crate) fn folder(name: &str) -> PathBuf {
     let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("etcd-{name}"));
     drop(fs::remove_dir_all(&path));
@@ -24,13 +24,13 @@ pub(crate) fn folder(name: &str) -> PathBuf {
     path
 }
 
-/// A file of the project.
+/// Reads a file relative to the workspace root.
 pub(crate) fn read(path: &str) -> String {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
     fs::read_to_string(root.join(path)).unwrap()
 }
 
-/// The command line and the environment of a process; nothing else is in its environment.
+/// The command line and complete environment of a process.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Launch {
     pub(crate) command: Vec<String>,
@@ -46,7 +46,7 @@ impl Launch {
         }
     }
 
-    /// The same with places of this test for those of another machine.
+    /// Replaces another machine's paths and addresses with this test's.
     pub(crate) fn at(mut self, places: &[(String, String)]) -> Self {
         let values = self.variables.iter_mut().map(|(_, value)| value);
         for text in self.command.iter_mut().chain(values) {
@@ -55,7 +55,7 @@ impl Launch {
         self
     }
 
-    /// The first word is `etcd`, wherever it is installed.
+    /// Builds the command. Its first word must be `etcd`, under any path.
     pub(crate) fn to_command(&self, folder: &Path) -> Command {
         let (program, flags) = self.command.split_first().unwrap();
         assert!(program.ends_with("etcd"), "{program}");
@@ -65,7 +65,7 @@ impl Launch {
         command
     }
 
-    /// Starts it with its log in the folder.
+    /// Starts the process with its log in `folder`.
     pub(crate) fn start(&self, folder: &Path, name: &str) -> Process {
         let log = folder.join(format!("{name}.log"));
         let mut command = self.to_command(folder);
@@ -74,7 +74,7 @@ impl Launch {
     }
 }
 
-/// Looks at each place in the text once: what was put there is not searched again.
+/// Applies the replacements in one pass, without rescanning inserted text.
 fn replaced(mut text: &str, places: &[(String, String)]) -> String {
     let mut replaced = String::new();
     while let Some(next) = text.chars().next() {
@@ -97,7 +97,7 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// Tries until there is a result.
+    /// Retries `attempt` until it succeeds.
     pub(crate) fn wait_for<T>(&self, mut attempt: impl FnMut() -> Result<T, String>) -> T {
         let start = Instant::now();
         loop {
@@ -121,7 +121,7 @@ impl Drop for Process {
     }
 }
 
-/// What `kvraft` prints, if it succeeds.
+/// Runs `kvraft` and returns its stdout on success.
 pub(crate) fn kvraft(arguments: &[&str]) -> Result<String, String> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvraft"));
     let output = command.args(arguments).stdin(Stdio::null()).output().unwrap();
@@ -129,7 +129,7 @@ pub(crate) fn kvraft(arguments: &[&str]) -> Result<String, String> {
     if output.status.success() { Ok(said) } else { Err(format!("{arguments:?}: {said}{errors}")) }
 }
 
-/// What is served over plain HTTP with status 200.
+/// Sends a plain HTTP GET and returns the body if the status is 200.
 pub(crate) fn get(address: &str, path: &str) -> Result<String, String> {
     let ask = || {
         let mut stream = TcpStream::connect(address)?;

@@ -1,5 +1,4 @@
-//! Whoever has started etcd so far starts this program in the same way, and looks at it with the same
-//! dashboards.
+//! Tests that etcd's launch configurations and dashboards work unchanged with kvraft.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 

@@ -6,7 +6,7 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 
 use crate::launch::{Launch, folder, free_ports, get, kvraft};
 
-/// What kubeadm 1.36 writes for the first server of a control plane.
+/// The command that kubeadm 1.36 generates for the first control plane server.
 const KUBEADM: &str = "etcd
     --advertise-client-urls=https://10.0.0.1:2379
     --cert-file=/etc/kubernetes/pki/etcd/server.crt
@@ -28,7 +28,7 @@ const KUBEADM: &str = "etcd
     --trusted-ca-file=/etc/kubernetes/pki/etcd/ca.crt
     --watch-progress-notify-interval=5s";
 
-/// Makes a CA, and certificates for these names with it.
+/// Creates a CA and issues certificates for `names`.
 fn certify(folder: &Path, names: &[&str]) {
     fs::create_dir_all(folder).unwrap();
     let mut params = CertificateParams::default();
@@ -94,7 +94,7 @@ fn the_static_pods_of_kubeadm_make_a_cluster() {
     assert_eq!(other.wait_for(|| ask(&["get", "k", "--print-value-only"], &address(6))), "v\n");
 }
 
-/// It sets variables, adds none of the flags that it could, and waits to be notified.
+/// The unit sets variables, passes no extra flags, and waits for the readiness notification.
 #[test]
 fn the_systemd_unit_of_debian_starts() {
     let folder = folder("debian");

@@ -1,5 +1,5 @@
-//! Programs that were written against the first public names still compile: each name of the crates
-//! `client`, `server` and `sim` of that time is used here. It is enough that this compiles.
+//! Compile-time check that programs written against the first public API still build. Uses every
+//! name that `client`, `server` and `sim` exported at that time.
 #![expect(deprecated, reason = "former names are tested, too")]
 
 mod client;

@@ -10,7 +10,7 @@ use kvraft_sim::{
 
 use crate::{fields, members};
 
-/// A server that repeats what it is told.
+/// A server that echoes each message.
 struct Echo;
 
 impl System for Echo {
@@ -59,7 +59,7 @@ impl System for Echo {
     }
 }
 
-/// Nothing goes wrong for a second, so that each call is answered at once.
+/// There are no faults in the first second, so each call completes immediately.
 #[test]
 fn system_of_that_time_is_played() {
     let config = StageConfig { faults_until: Duration::from_secs(1), ..StageConfig::plain() };

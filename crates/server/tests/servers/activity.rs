@@ -1,4 +1,4 @@
-//! What a server remembers of its clients' changes.
+//! Tests a server's record of recent changes by clients.
 
 use kvraft_proto::{
     etcdserverpb::{

@@ -1,4 +1,4 @@
-//! `Maintenance.Snapshot`, as `etcdctl` and `kvraft backup` see it.
+//! Tests `Maintenance.Snapshot`, as used by `etcdctl` and `kvraft backup`.
 
 use std::path::Path;
 
@@ -16,7 +16,7 @@ use super::{TEST_TIME_MAX, channel, lone_config, run};
 
 type Maintenance = MaintenanceClient<Channel>;
 
-/// Keys of a kilobyte; more than all buffers between server and client hold.
+/// Enough 1 kB keys to exceed all buffers between server and client.
 const KEY_COUNT: u32 = 4000;
 
 async fn start(
@@ -35,11 +35,11 @@ async fn put(kv: &mut KvClient<Channel>, number: u32) {
     kv.put(PutRequest { key, value, ..PutRequest::default() }).await.unwrap();
 }
 
-/// The parts are as etcd's, and what they make has the server's hash.
+/// The chunks match etcd's format, and the restored data has the server's hash.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_running_server_is_saved() {
     let directory = tempfile::tempdir().unwrap();
-    // A backup waits for no checkpoint that would come by itself.
+    // A backup must not wait for a periodic checkpoint.
     let set = |config: &mut ServerConfig| config.limits.checkpoint_interval = 10 * TEST_TIME_MAX;
     let (server, mut kv, mut maintenance) = start(directory.path(), set).await;
     for number in 0..100 {
@@ -73,7 +73,7 @@ async fn a_running_server_is_saved() {
     assert_eq!(verify(&disk, &restored).unwrap().hash, hash);
 }
 
-/// Each of several backups at once is whole, although only one is written at a time.
+/// Concurrent backups are all complete, although only one is written at a time.
 #[tokio::test(flavor = "multi_thread")]
 async fn backups_wait_for_one_another() {
     let directory = tempfile::tempdir().unwrap();
@@ -90,7 +90,7 @@ async fn backups_wait_for_one_another() {
         }
         assert_eq!(last, sum.finalize()[..]);
     };
-    // One that nobody wants any more does not hold up the others.
+    // Abandoned backups do not block the others.
     let given_up = maintenance.clone().snapshot(SnapshotRequest {}).await.unwrap();
     let unread = maintenance.clone().snapshot(SnapshotRequest {}).await.unwrap();
     drop((given_up, unread));
@@ -147,7 +147,7 @@ async fn stalled_clients_hold_at_most_two_snapshot_files() {
     server.stop().await;
 }
 
-/// A client that reads no further keeps no server from stopping, nor its data directory locked.
+/// A client that stops reading neither blocks shutdown nor keeps the data directory locked.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_stops_beside_a_slow_client() {
     let directory = tempfile::tempdir().unwrap();
@@ -162,7 +162,7 @@ async fn a_server_stops_beside_a_slow_client() {
     drop(parts);
 }
 
-/// Without room for a backup beside the reserve there is none, and the server goes on.
+/// A backup that would use the disk reserve is rejected, and the server keeps running.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_leaves_the_reserve_alone() {
     let directory = tempfile::tempdir().unwrap();

@@ -1,5 +1,6 @@
-//! Three real servers in one process, on loopback and on disk: what is acknowledged on one is read
-//! on another, survives the loss of the leader, and reaches it again when it is back.
+//! Tests three real servers in one process, on loopback and on disk. An acknowledged write is
+//! readable on other servers, survives the loss of the leader, and reaches that server after its
+//! restart.
 
 mod metrics;
 
@@ -74,7 +75,7 @@ impl Cluster {
         Ok(kv.range(range).await?.into_inner())
     }
 
-    /// Hash at a revision, once the server has reached it.
+    /// Returns the hash at a revision, once the server has reached it.
     async fn hash(&self, at: usize, revision: i64) -> u32 {
         let mut maintenance = MaintenanceClient::connect(self.url(at)).await.unwrap();
         loop {
@@ -98,8 +99,8 @@ impl Cluster {
     }
 }
 
-/// A put on a follower is read on another; the leader stops, and puts go on without it; it comes
-/// back, catches up, and all agree on every byte.
+/// A put on one follower is readable on the other. Puts continue after the leader stops. It
+/// restarts and catches up, and all hashes match.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_survives_its_leader() {
     tokio::time::timeout(TEST_TIME_MAX, survive_leader()).await.unwrap();
@@ -129,7 +130,7 @@ async fn survive_leader() {
     cluster.stop().await;
 }
 
-/// What cannot be done is refused with etcd's codes and texts, and what is asked is answered.
+/// Invalid requests fail with etcd's codes and messages, and valid ones succeed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn refusals_and_answers_are_those_of_etcd() {
     tokio::time::timeout(TEST_TIME_MAX, refuse_and_answer()).await.unwrap();
@@ -181,7 +182,7 @@ async fn refuse_and_answer() {
     cluster.stop().await;
 }
 
-/// Errors at the start name the culprit, and leave nothing behind that stops the next start.
+/// Startup errors name their cause and leave nothing behind that blocks the next start.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn start_errors_name_the_culprit() {
     tokio::time::timeout(TEST_TIME_MAX, fail_to_start()).await.unwrap();
@@ -205,8 +206,8 @@ async fn fail_to_start() {
     assert!(refused.contains("cluster 77 (0x4d)"), "{refused}");
 }
 
-/// A compaction answers, if that is wanted, when what it removes is gone from the table of whoever
-/// was asked; then the file is as small as its rows when it was written anew.
+/// A physical compaction returns once the data is gone from the contacted server's table.
+/// Defragmentation then shrinks the file to fit its rows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_values_give_their_room_back() {
     tokio::time::timeout(TEST_TIME_MAX, give_room_back()).await.unwrap();

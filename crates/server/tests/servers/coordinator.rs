@@ -1,5 +1,5 @@
-//! Real servers that are told nothing but their coordinator's address: they join, elect, hear its
-//! hints, and work without it.
+//! Tests real servers that know only their coordinator's address: they join, elect a leader,
+//! receive hints, and keep working without it.
 
 use std::{collections::BTreeSet, net::SocketAddr, path::Path, sync::Mutex, time::Duration};
 
@@ -28,7 +28,7 @@ fn coord_config(lie_interval_ms: Option<u64>) -> CoordConfig {
     }
 }
 
-/// As `kvraft server --coord` does.
+/// Starts a server as `kvraft server --coord` does.
 async fn start(directory: &Path, coord: SocketAddr, addresses: [SocketAddr; 2]) -> Server {
     start_tracing(directory, coord, addresses, None).await
 }
@@ -67,8 +67,9 @@ async fn put(server: &Server, key: &str) {
     kv.put(put).await.unwrap();
 }
 
-/// Three servers join by one address, a fourth is refused; the coordinator says who leads; without
-/// it everything goes on; a new one knows them by their data.
+/// Three servers join through one address, and a fourth is rejected. The coordinator reports the
+/// leader. The cluster works without it, and a new coordinator recognizes the servers by their
+/// data.
 #[tokio::test(flavor = "multi_thread")]
 async fn servers_join_and_go_on_without_their_coordinator() {
     let test = async {
@@ -114,7 +115,7 @@ async fn servers_join_and_go_on_without_their_coordinator() {
     tokio::time::timeout(TEST_TIME_MAX, test).await.unwrap();
 }
 
-/// The records of two puts, from the client to the leader and back, have an id for each.
+/// Checks that each of two puts has its own trace id, from the client to the leader and back.
 fn each_put_is_a_trace(log: &Log) {
     let of = |tag: &str| {
         let records = log.records.iter().filter(|it| *it.tag == *tag);
@@ -139,8 +140,7 @@ fn leaders_are_announced_after_their_election(log: &Log) {
     }
 }
 
-/// What servers and clients say to their coordinator, and it to them, is in the trace, under clocks
-/// that fit.
+/// Messages between the coordinator and the servers and clients are traced with consistent clocks.
 #[tokio::test(flavor = "multi_thread")]
 async fn joins_and_hints_are_in_the_trace() {
     let test = async {
@@ -153,7 +153,7 @@ async fn joins_and_hints_are_in_the_trace() {
         };
         let collector = Collector::start(collector).await.unwrap();
         let tracing = Some(collector.local_address());
-        // It lies, so that there are hints.
+        // Make the coordinator lie, so that it sends hints.
         let mut config = coord_config(Some(50));
         config.tracing_server = Some(collector.local_address().to_string());
         let coordinator = CoordServer::start(config.clone(), "t".into(), |_| {}).await.unwrap();

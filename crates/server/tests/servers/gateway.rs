@@ -1,5 +1,5 @@
-//! Clients without gRPC: what Patroni, APISIX, `curl`, probes and Prometheus send, and how they read
-//! the answers.
+//! Tests the requests and responses of clients without gRPC: Patroni, APISIX, `curl`, probes and
+//! Prometheus.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -24,7 +24,7 @@ async fn start() -> (Server, TempDir) {
     start_with(|_| {}).await
 }
 
-/// Starts a server of which something is different.
+/// Starts a server with a modified configuration.
 async fn start_with(change: impl FnOnce(&mut ServerConfig)) -> (Server, TempDir) {
     let directory = tempfile::tempdir().unwrap();
     let mut config = lone_config(directory.path());
@@ -48,7 +48,7 @@ async fn send_to(address: SocketAddr, what: &str, body: &str) -> TcpStream {
     stream
 }
 
-/// Status and body.
+/// Sends a request and returns the response's status and body.
 async fn ask(server: &Server, what: &str, body: &str) -> (u16, String) {
     ask_at(server.local_addr(), what, body).await
 }
@@ -60,7 +60,7 @@ async fn ask_at(address: SocketAddr, what: &str, body: &str) -> (u16, String) {
     (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
 }
 
-/// What came of a call, without the header.
+/// Posts JSON and returns the status and the body without its `header` field.
 async fn call(server: &Server, path: &str, body: &Value) -> (u16, Value) {
     let (status, body) = ask(server, &format!("POST {path}"), &body.to_string()).await;
     let mut body: Value = serde_json::from_str(&body).unwrap();
@@ -155,7 +155,7 @@ async fn watch() {
     watch.read_to_string(&mut told).await.unwrap();
     let (head, body) = told.split_once("\r\n\r\n").unwrap();
     assert!(head.contains("\r\nx-accel-buffering: no"), "{head}");
-    // Sizes and messages take turns, up to the last chunk, which is empty.
+    // Sizes and messages alternate until the final, empty chunk.
     let lines: Vec<_> = body.split("\r\n").collect();
     for chunk in lines.chunks(2).take_while(|chunk| chunk[0] != "0") {
         assert_eq!(usize::from_str_radix(chunk[0], 16).unwrap(), chunk[1].len());
@@ -164,7 +164,7 @@ async fn watch() {
     }
 }
 
-/// A program that asks for changes now and then cannot end a stream itself.
+/// A polling client cannot end a stream itself, so it sets a timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn streams_end_when_the_client_wants() {
     tokio::time::timeout(TEST_TIME_MAX, watch_for_a_second()).await.unwrap();
@@ -174,7 +174,7 @@ async fn watch_for_a_second() {
     let (server, _directory) = start().await;
     for path in ["/v3/watch", "/v3/election/observe"] {
         let body = r#"{"create_request":{"key":"YQ=="}}"#;
-        // The last header takes up what usually follows the path.
+        // `X-Rest` absorbs the HTTP version that `send` appends.
         let what = format!("POST {path} HTTP/1.1\r\nGrpc-Timeout: 1S\r\nX-Rest:");
         let mut told = String::new();
         send(&server, &what, body).await.read_to_string(&mut told).await.unwrap();
@@ -241,7 +241,7 @@ async fn probe() {
     ] {
         assert!(page.lines().any(|line| line.starts_with(sample)), "{sample} is not in {page}");
     }
-    // Probes read, too.
+    // Probes count as reads.
     let none = "etcd_server_range_duration_seconds_count{success=\"true\"} 0\n";
     assert!(!page.contains(none), "{page}");
     server.stop().await;
@@ -278,7 +278,8 @@ async fn load_balancer_and_shell_probes_succeed_on_every_port() {
     server.stop().await;
 }
 
-/// Alerts look at failures of the servers. That a client goes, or writes too much, is none.
+/// Alerts track server failures. Client disconnects and writes rejected for lack of space must not
+/// count.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_clients_do_is_counted_as_by_etcd() {
     tokio::time::timeout(TEST_TIME_MAX, go_and_write()).await.unwrap();
@@ -297,7 +298,7 @@ async fn go_and_write() {
         client.lease_keep_alive(requests).await.unwrap();
     };
     clients.spawn(calls).await.unwrap();
-    // Breaks their connections.
+    // Drops the clients' connections.
     clients.shutdown_background();
     assert_eq!(call(&server, "/v3/kv/put", &json!({ "key": "YQ==" })).await.0, 429);
 
@@ -318,7 +319,7 @@ async fn go_and_write() {
     server.stop().await;
 }
 
-/// Whether an answer over HTTP/2 has no body.
+/// Whether an HTTP/2 response has no body.
 async fn ends_with_headers(address: SocketAddr, method: &str, path: &str) -> bool {
     let socket = TcpStream::connect(address).await.unwrap();
     let (mut client, connection) = h2::client::handshake(socket).await.unwrap();
@@ -332,7 +333,7 @@ async fn ends_with_headers(address: SocketAddr, method: &str, path: &str) -> boo
     response.body().is_end_stream()
 }
 
-/// A client that asks and does not read keeps memory until it goes.
+/// An unread response holds memory until its client disconnects.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn answers_count_until_they_are_read() {
     tokio::time::timeout(TEST_TIME_MAX, leave_unread()).await.unwrap();
@@ -340,7 +341,7 @@ async fn answers_count_until_they_are_read() {
 
 async fn leave_unread() {
     let (server, _directory) = start_with(|config| config.limits.unread_size = 1 << 20).await;
-    // Much more than a client takes before it reads.
+    // Much more than a client buffers before it reads.
     let value = "A".repeat(800_000);
     call(&server, "/v3/kv/put", &json!({ "key": "YQ==", "value": value })).await;
     let socket = TcpStream::connect(server.local_addr()).await.unwrap();
@@ -367,7 +368,8 @@ async fn leave_unread() {
     server.stop().await;
 }
 
-/// Clients have further addresses; probes and Prometheus one on which there are no keys.
+/// Extra client addresses serve the full API. The metrics address serves probes and Prometheus, but
+/// no keys.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn further_ports_serve_what_they_are_for() {
     let (clients, metrics) = (free_address(), free_address());

@@ -1,5 +1,5 @@
-//! The lock service on real servers: whoever gives up waiting takes the lock from nobody, however
-//! late a server notices.
+//! Tests the lock service on real servers. A cancelled waiter never takes the lock from its holder,
+//! however late a server notices the cancellation.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ use super::{
     run,
 };
 
-/// What clients of the lock `name` do. Their leases are their numbers.
+/// Clients of the lock `name`, identified by their lease ids.
 #[derive(Clone)]
 struct Clients(Channel);
 
@@ -37,7 +37,7 @@ impl Clients {
         }
     }
 
-    /// A call that waits for the lock in a task.
+    /// Spawns a task that waits for the lock.
     fn lock(&self, lease: i64) -> JoinHandle<Result<(), Status>> {
         let mut locks = LockClient::new(self.0.clone());
         let request = LockRequest { name: "name".into(), lease };
@@ -49,7 +49,7 @@ impl Clients {
         LockClient::new(self.0.clone()).unlock(UnlockRequest { key }).await.unwrap();
     }
 
-    /// How often calls have written the key of a lease since it was created.
+    /// Returns the version of a lease's lock key: the number of writes since its creation.
     async fn version(&self, lease: i64) -> i64 {
         let key = format!("name/{lease:x}").into();
         let range = RangeRequest { key, ..RangeRequest::default() };
@@ -63,28 +63,28 @@ impl Clients {
         }
     }
 
-    /// Whom the server takes for the leader, or 0.
+    /// Returns the leader according to this server, or 0.
     async fn leader(&self) -> u64 {
         let status = MaintenanceClient::new(self.0.clone()).status(StatusRequest {}).await;
         status.unwrap().into_inner().leader
     }
 }
 
-/// Three servers, the first of which hears the others only while nothing is cut.
+/// Starts three servers. `cut` blocks the traffic from the others to the first.
 async fn start(directory: &TempDir, cut: &Cut) -> (Vec<Server>, Vec<ServerConfig>) {
     let mut configs = cluster_configs(directory.path(), 3);
     make_cuttable(&mut configs, 0, cut).await;
     let mut servers = Vec::new();
     for config in &mut configs {
-        // What nobody answers is kept for as long as the test runs.
+        // Keep unanswered requests pending for the whole test.
         config.request_timeout = Some(TEST_TIME_MAX);
         servers.push(run(config).await);
     }
     (servers, configs)
 }
 
-/// A client waits at a server that then loses its peers, gives up, asks another server, and gets the
-/// lock. When the first server finds its peers again, it must not take the lock away.
+/// A client waits at a server that gets partitioned, cancels, and acquires the lock through another
+/// server. When the partition heals, the first server must not release the lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_was_cut_off_takes_no_lock_away() {
     let test = async {
@@ -99,7 +99,7 @@ async fn a_server_that_was_cut_off_takes_no_lock_away() {
         other.wait_for_version(waiter, 1).await;
 
         ways.send_replace(true);
-        // What the others send to the first server now gets lost.
+        // Messages from the others to the first server are now lost.
         while cut.leader().await != 0 || other.leader().await < 2 {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -112,7 +112,7 @@ async fn a_server_that_was_cut_off_takes_no_lock_away() {
         other.wait_for_version(third, 1).await;
 
         ways.send_replace(false);
-        // Asked after the first server's own requests, and so answered after them.
+        // This put is queued behind the first server's own requests, so it completes after them.
         let put = PutRequest { key: "k".into(), ..PutRequest::default() };
         KvClient::new(cut.0.clone()).put(put).await.unwrap();
         assert_ne!(other.version(waiter).await, 0, "the lock is held");
@@ -126,8 +126,8 @@ async fn a_server_that_was_cut_off_takes_no_lock_away() {
     tokio::time::timeout(TEST_TIME_MAX, test).await.unwrap();
 }
 
-/// Calls with one lease share its place. It is there until the last of them has given up, and for as
-/// long as one has the lock.
+/// Calls with the same lease share one queue position. It lasts until the last call is cancelled,
+/// and while one holds the lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_place_is_left_when_nobody_waits_there() {
     let test = async {

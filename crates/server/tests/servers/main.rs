@@ -1,5 +1,4 @@
-//! Real servers in this process, on loopback and on disk: what clients, operators and other servers
-//! see of them.
+//! Tests real in-process servers, on loopback and on disk, as seen by clients, operators and peers.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
@@ -29,15 +28,15 @@ use kvraft_replica::Fatal;
 use kvraft_server::{MemberConfig, Server, ServerConfig};
 use tonic::transport::Channel;
 
-/// Ends a test that hangs, not one that is slow.
+/// Long enough to stop only a hanging test, not a slow one.
 const TEST_TIME_MAX: Duration = Duration::from_secs(300);
 
-/// One server alone, with its data in the folder `data`.
+/// Configures a single server with its data in the subdirectory `data`.
 fn lone_config(directory: &Path) -> ServerConfig {
     ServerConfig::alone(directory.join("data"), free_address(), free_address())
 }
 
-/// The members 1 to `count` of a cluster.
+/// Configures members 1 to `count` of a cluster.
 fn cluster_configs(directory: &Path, count: u64) -> Vec<ServerConfig> {
     let members = (1..=count).map(|id| MemberConfig {
         id: MemberId(id),
@@ -58,7 +57,7 @@ fn cluster_configs(directory: &Path, count: u64) -> Vec<ServerConfig> {
     members.iter().map(configure).collect()
 }
 
-/// Starts a server that has no reason to end by itself.
+/// Starts a server that panics on a fatal error.
 async fn run(config: &ServerConfig) -> Server {
     let on_fatal = Arc::new(|fatal: &Fatal| panic!("{fatal}"));
     Server::start_with(config.clone(), on_fatal).await.unwrap()
@@ -69,7 +68,7 @@ fn channel(config: &ServerConfig) -> Channel {
     Channel::from_shared(url).unwrap().connect_lazy()
 }
 
-/// Asks until there is an answer.
+/// Polls `ask` until it returns a value.
 async fn soon<T>(mut ask: impl AsyncFnMut() -> Option<T>) -> T {
     loop {
         if let Some(answer) = ask().await {

@@ -1,5 +1,5 @@
-//! Real servers on loopback and on disk whose cluster changes under them: members are added, catch
-//! up, vote, move, are removed and end, while a client writes. What was acknowledged stays.
+//! Tests membership changes on real servers while a client writes: members are added, catch up, are
+//! promoted, change address, are removed and exit. No acknowledged write is lost.
 
 use std::{
     collections::BTreeMap,
@@ -33,23 +33,23 @@ use tonic::{Code, Request, Status, transport::Channel};
 
 use super::{TEST_TIME_MAX, channel, cluster_configs, free_address, soon};
 
-/// What passes when members come and go.
+/// Transient errors during membership changes.
 const TRANSIENT: [&str; 2] = [
     "etcdserver: unhealthy cluster",
     "etcdserver: re-configuration failed due to not enough started members",
 ];
 
-/// Servers of one cluster, of whom some run.
+/// The servers of one cluster, running or stopped.
 struct Fleet {
     directory: TempDir,
     configs: BTreeMap<u64, ServerConfig>,
     servers: BTreeMap<u64, Server>,
-    /// Whoever has ended because it was removed.
+    /// Ids of the servers that exited because they were removed.
     removed: Arc<Mutex<Vec<u64>>>,
 }
 
 impl Fleet {
-    /// A cluster of the members 1 to `count`, each told its own client address only.
+    /// Starts members 1 to `count`. Each knows only its own client address.
     async fn start(count: u64) -> Self {
         Self::start_with(count, |config| config).await
     }
@@ -73,7 +73,7 @@ impl Fleet {
         fleet
     }
 
-    /// Starts a server of which there is a configuration.
+    /// Starts an already configured server.
     async fn run(&mut self, id: u64) {
         let removed = Arc::clone(&self.removed);
         let on_fatal = Arc::new(move |fatal: &Fatal| match fatal {
@@ -108,20 +108,20 @@ impl Fleet {
         soon(async || self.servers.iter().find(|(_, it)| it.is_leader()).map(|(id, _)| *id)).await
     }
 
-    /// The members as one of them lists them.
+    /// Returns the member list according to the server `asked`.
     async fn list(&self, asked: u64) -> Vec<Member> {
         let request = MemberListRequest { linearizable: true };
         self.cluster(asked).member_list(request).await.unwrap().into_inner().members
     }
 
-    /// Adds a learner, perhaps to vote as soon as it can, and starts it.
+    /// Adds a learner and starts it. With `promote`, it becomes a voter once it has caught up.
     async fn join(&mut self, asked: u64, promote: bool) -> u64 {
         let id = self.admit(asked, promote).await;
         self.run(id).await;
         id
     }
 
-    /// Adds a learner that does not run yet.
+    /// Adds a learner without starting it.
     async fn admit(&mut self, asked: u64, promote: bool) -> u64 {
         let peer = free_address();
         let added = self.add(asked, peer, promote).await.unwrap();
@@ -153,7 +153,7 @@ impl Fleet {
         self.cluster(asked).member_add(request).await.map(tonic::Response::into_inner)
     }
 
-    /// Waits until a member votes, as the leader sees it.
+    /// Waits until the leader lists a member as a voter.
     async fn until_voter(&self, id: u64) {
         soon(async || {
             let members = self.list(self.leader().await).await;
@@ -162,7 +162,7 @@ impl Fleet {
         .await;
     }
 
-    /// Removes a member and waits until its server has ended.
+    /// Removes a member and waits until its server has exited.
     async fn remove(&mut self, id: u64) {
         soon(async || {
             let asked = self.leader().await;
@@ -172,7 +172,7 @@ impl Fleet {
                     assert!(members.iter().all(|member| member.id != id));
                     Some(())
                 }
-                // The one before this may only just have gone, or have told its name to nobody.
+                // The previous member may have only just left, or not have published its name.
                 Err(status) if TRANSIENT.contains(&status.message()) => None,
                 Err(status) => panic!("{status}"),
             }
@@ -187,10 +187,10 @@ impl Fleet {
     }
 }
 
-/// A client that writes one key after the other, each until it is acknowledged by somebody.
+/// A client that writes keys sequentially, retrying each until a server acknowledges it.
 struct Writer {
     endpoints: Arc<Mutex<Vec<Channel>>>,
-    /// How many keys were acknowledged.
+    /// The number of acknowledged keys.
     count: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
     task: JoinHandle<()>,
@@ -204,13 +204,13 @@ impl Writer {
         Self { endpoints, count, stop, task: tokio::spawn(writing) }
     }
 
-    /// Waits until so many more keys were acknowledged.
+    /// Waits until `more` additional keys are acknowledged.
     async fn go_on(&self, more: u64) {
         let before = self.count.load(Relaxed);
         soon(async || (before + more <= self.count.load(Relaxed)).then_some(())).await;
     }
 
-    /// How many keys were acknowledged.
+    /// Stops the writer and returns the number of acknowledged keys.
     async fn finish(self) -> u64 {
         self.stop.store(true, Relaxed);
         self.task.await.unwrap();
@@ -233,7 +233,7 @@ async fn write(endpoints: Arc<Mutex<Vec<Channel>>>, count: Arc<AtomicU64>, stop:
                 ..PutRequest::default()
             };
             let mut kv = KvClient::new(channel);
-            // Whoever has left may never answer.
+            // A removed server may never respond.
             let done = tokio::time::timeout(Duration::from_secs(1), kv.put(put)).await;
             if matches!(done, Ok(Ok(_))) {
                 break;
@@ -245,7 +245,7 @@ async fn write(endpoints: Arc<Mutex<Vec<Channel>>>, count: Arc<AtomicU64>, stop:
     }
 }
 
-/// Every acknowledged key is read from this server.
+/// Asserts that every acknowledged key is readable from this server.
 async fn assert_kept(channel: Channel, count: u64) {
     let mut kv = KvClient::new(channel);
     for number in 0..count {
@@ -260,8 +260,8 @@ async fn within<T>(test: impl Future<Output = T>) -> T {
     tokio::time::timeout(TEST_TIME_MAX, test).await.expect("the test must end in time")
 }
 
-/// Three servers become five, and then three others, while a client writes; the leaders among those
-/// who go hand over, those who go end, and nothing that was acknowledged is lost.
+/// Three servers grow to five and shrink to three new ones while a client writes. Removed leaders
+/// transfer leadership, removed servers exit, and no acknowledged write is lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_moves_to_other_servers_under_load() {
     within(async {
@@ -269,7 +269,7 @@ async fn a_cluster_moves_to_other_servers_under_load() {
         fleet.leader().await;
         let writer = Writer::start(vec![fleet.channel(1), fleet.channel(2), fleet.channel(3)]);
         for expected in [4, 5] {
-            // Any member can be asked.
+            // Any member accepts the request.
             let asked = fleet.leader().await % 3 + 1;
             let id = fleet.join(asked, true).await;
             assert_eq!(id, expected);
@@ -277,7 +277,7 @@ async fn a_cluster_moves_to_other_servers_under_load() {
             fleet.until_voter(id).await;
             writer.go_on(10).await;
         }
-        // The leader goes first, and so does the next one.
+        // Remove the leader, then its successor.
         for _ in 0..2 {
             let leader = fleet.leader().await;
             fleet.remove(leader).await;
@@ -305,8 +305,8 @@ async fn a_cluster_moves_to_other_servers_under_load() {
     .await;
 }
 
-/// A server that is stopped in the middle of joining goes on where it was, without being told again
-/// whom to join; and what it is called is known to all in the end.
+/// A server stopped while joining resumes without the join settings, and all members eventually
+/// learn its name.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_joiner_is_restarted() {
     within(async {
@@ -339,8 +339,8 @@ async fn a_joiner_is_restarted() {
     .await;
 }
 
-/// A server that has joined and reaches nobody yet does not answer as if there were no keys. It is
-/// alive all the same: a restart would not help it.
+/// A joined server that has not reached any peer must not serve an empty store. It still reports
+/// itself live, because a restart would not help.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_joiner_that_is_cut_off_shows_no_empty_store() {
     within(async {
@@ -350,7 +350,7 @@ async fn a_joiner_that_is_cut_off_shows_no_empty_store() {
         KvClient::new(fleet.channel(1)).put(put).await.unwrap();
         let id = fleet.admit(1, false).await;
         fleet.halt(1).await;
-        // A server with data would answer long before a request's time is up.
+        // A server with data would respond long before the request timeout.
         let config = fleet.configs.get_mut(&id).unwrap();
         config.heartbeat_interval = Duration::from_millis(20);
         config.election_timeout = Duration::from_millis(100);
@@ -377,7 +377,7 @@ async fn a_joiner_that_is_cut_off_shows_no_empty_store() {
     .await;
 }
 
-/// A server that takes long to catch up has its clients ask the others, and says how it is.
+/// A server that is slow to catch up sends clients to other servers, but still reports its status.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_catches_up_sends_clients_to_the_others() {
     within(async {
@@ -385,7 +385,7 @@ async fn a_server_that_catches_up_sends_clients_to_the_others() {
         fleet.leader().await;
         let id = fleet.admit(1, false).await;
         let config = fleet.configs.get_mut(&id).unwrap();
-        // Without room for a read, it does not find out that it lacks nothing.
+        // Without queue space for a read, it cannot discover that it has caught up.
         config.limits.waiting_size = 1;
         config.request_timeout = Some(Duration::from_millis(200));
         fleet.run(id).await;
@@ -401,7 +401,7 @@ async fn a_server_that_catches_up_sends_clients_to_the_others() {
         let refused_watch = WatchClient::new(fleet.channel(id)).watch(requests).await.unwrap_err();
         for refused in [refused_put, refused_watch] {
             assert_eq!(refused.code(), Code::Unavailable);
-            // After other words, etcd's Go client sends no write again.
+            // etcd's Go client retries a write only after this exact message.
             assert_eq!(refused.message(), "there is no connection available");
             assert_eq!(refused.metadata().get(METADATA_OUTCOME).unwrap(), "failed");
         }
@@ -410,7 +410,7 @@ async fn a_server_that_catches_up_sends_clients_to_the_others() {
     .await;
 }
 
-/// A learner answers what any server answers, where etcd's refuse.
+/// Unlike etcd's learners, a learner serves the same requests as any server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_learner_serves_writes_and_reads() {
     within(async {
@@ -428,7 +428,7 @@ async fn a_learner_serves_writes_and_reads() {
     .await;
 }
 
-/// A server that was down when it was removed is told when it comes back, and every time after.
+/// A server that was removed while down learns of its removal on every later start.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_server_is_told_when_it_comes_back() {
     within(async {
@@ -455,8 +455,8 @@ async fn a_removed_server_is_told_when_it_comes_back() {
     .await;
 }
 
-/// Two of three founders were removed, and are started on empty disks as always. They would be a
-/// majority of the first members, and begin another cluster beside the one that goes on.
+/// Two of three founders are removed and restarted on empty disks with their usual settings. As a
+/// majority of the initial members, they could otherwise found a second cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_founders_with_empty_disks_end() {
     within(async {
@@ -465,10 +465,10 @@ async fn removed_founders_with_empty_disks_end() {
             fleet.remove(id).await;
             let config = fleet.configs.get_mut(&id).unwrap();
             std::fs::remove_dir_all(&config.data_dir).unwrap();
-            // Much longer than it takes to be told, also on a slow machine.
+            // Much longer than it takes to learn of the removal, even on a slow machine.
             config.election_timeout = Duration::from_secs(10);
         }
-        // It no longer speaks to them, as it does for a moment after a removal.
+        // Restart server 1, because it keeps contacting removed members for a short time.
         fleet.halt(1).await;
         fleet.run(1).await;
         fleet.leader().await;
@@ -483,15 +483,15 @@ async fn removed_founders_with_empty_disks_end() {
     .await;
 }
 
-/// A server that was down while all others were replaced is found by those who replaced them,
-/// although nobody of whom it knows runs any more.
+/// A server that was down while all others were replaced is contacted by the new members, although
+/// none of the members that it knows still runs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_knows_nobody_any_more_is_found() {
     within(async {
         let mut fleet = Fleet::start(1).await;
         fleet.leader().await;
         let sleeper = fleet.join(1, false).await;
-        // So that it has something to be out of date with.
+        // Ensure that it has a membership that can become stale.
         fleet.list(sleeper).await;
         fleet.halt(sleeper).await;
         let successor = fleet.join(1, true).await;
@@ -510,8 +510,8 @@ async fn a_server_that_knows_nobody_any_more_is_found() {
     .await;
 }
 
-/// A stopped leader hands over: another one leads as soon as it has ended. Otherwise nobody would
-/// for an election timeout, since with leases nobody is elected any sooner.
+/// A stopping leader transfers leadership, so another server leads as soon as it exits. Otherwise
+/// leader leases would delay the election by an election timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopped_leader_hands_over() {
     within(async {
@@ -527,8 +527,8 @@ async fn a_stopped_leader_hands_over() {
         let writer = Writer::start(others);
         writer.go_on(10).await;
         fleet.halt(leader).await;
-        // It has heard from its successor, who says so itself a moment later. A slow machine makes
-        // these attempts longer, not fewer.
+        // The old leader has heard from its successor, which reports itself as leader a moment
+        // later. Count attempts, because a slow machine makes them longer, not fewer.
         let mut attempts = 0..50;
         let next = soon(async || {
             attempts.next().expect("its successor leads already");
@@ -543,7 +543,7 @@ async fn a_stopped_leader_hands_over() {
     .await;
 }
 
-/// Leadership moves to whom it is asked to, and only from where it is.
+/// Leadership moves to the requested member, and only the leader accepts the request.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_is_moved() {
     within(async {
@@ -566,8 +566,8 @@ async fn leadership_is_moved() {
     .await;
 }
 
-/// What etcd refuses is refused with its codes and texts, and a server that has moved is found at
-/// its new address as soon as the cluster knows it.
+/// Invalid membership changes fail with etcd's codes and messages. A moved server is reached at its
+/// new address once the cluster knows it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_are_refused_and_moved_as_in_etcd() {
     within(async {
@@ -603,7 +603,7 @@ async fn members_are_refused_and_moved_as_in_etcd() {
         let remove = MemberRemoveRequest { id: learner.id };
         assert_eq!(cluster.member_remove(remove).await.unwrap().into_inner().members.len(), 3);
 
-        // A voter keeps the id that it is given, since it waits as a learner until it has started.
+        // A new voter keeps its assigned id, because it remains a learner until it has started.
         let peer_ur_ls = vec![format!("http://{address}")];
         let added = cluster.member_add(MemberAddRequest { peer_ur_ls, is_learner: false }).await;
         let voter = added.unwrap().into_inner().member.unwrap();
@@ -614,7 +614,7 @@ async fn members_are_refused_and_moved_as_in_etcd() {
 
         fleet.halt(moving).await;
         let unhealthy = soon(async || {
-            // Until the leader has noticed that a connection has closed.
+            // Retry until the leader has noticed the closed connection.
             let add = fleet.add(leader, free_address(), true).await;
             add.err()
         })

@@ -1,5 +1,5 @@
-//! Who may do what, on real servers: the whole API against a table that etcd 3.7 agrees with, and
-//! what happens when permissions change.
+//! Tests authorization on real servers: the whole API against a table that matches etcd 3.7, and
+//! the effects of permission changes.
 
 use std::{
     path::Path,
@@ -28,12 +28,12 @@ use tonic_prost::ProstCodec;
 
 use super::{TEST_TIME_MAX, cluster_configs, run, soon};
 
-/// Starts a cluster of so many servers.
+/// Starts a cluster of `count` servers.
 async fn start(count: u64) -> (Vec<Server>, TempDir) {
     start_with(count, |_, _| {}).await
 }
 
-/// The same with other settings; the folder is there for their files.
+/// Like `start`, with modified settings. `set` receives a directory for their files.
 async fn start_with(count: u64, set: impl Fn(&mut ServerConfig, &Path)) -> (Vec<Server>, TempDir) {
     let directory = tempfile::tempdir().unwrap();
     let mut servers = Vec::new();
@@ -45,7 +45,7 @@ async fn start_with(count: u64, set: impl Fn(&mut ServerConfig, &Path)) -> (Vec<
     (servers, directory)
 }
 
-/// Calls a method through the gateway. Of a stream, only the first answer is read.
+/// Calls a method through the gateway. For a stream, reads only the first response.
 async fn call(server: &Server, path: &str, body: &Value, token: &str) -> Value {
     let mut stream = TcpStream::connect(server.local_addr()).await.unwrap();
     let body = body.to_string();
@@ -72,7 +72,7 @@ async fn call(server: &Server, path: &str, body: &Value, token: &str) -> Value {
     serde_json::from_str(&text).unwrap()
 }
 
-/// Calls a method over gRPC. The answer is empty, or an error as the gateway would write it.
+/// Calls a method over gRPC. Returns an empty object, or the error in the gateway's format.
 async fn call_grpc(server: &Server, path: &'static str, body: &Value, token: &str) -> Value {
     let (service, name) = path[1..].split_once('/').unwrap();
     let service = DescriptorPool::decode(DESCRIPTORS).unwrap().get_service_by_name(service);
@@ -91,7 +91,7 @@ async fn call_grpc(server: &Server, path: &'static str, body: &Value, token: &st
     }
 }
 
-/// Does something for which the caller must have the right.
+/// Calls a method and asserts that it succeeds.
 async fn done(server: &Server, path: &str, body: Value, token: &str) -> Value {
     let answer = call(server, path, &body, token).await;
     assert_eq!(said(&answer), "ok", "{path} {body}: {answer}");
@@ -103,7 +103,7 @@ async fn login(server: &Server, user: &str) -> String {
     done(server, "auth/authenticate", body, "").await["token"].as_str().unwrap().to_owned()
 }
 
-/// What the table calls this answer.
+/// Returns the permission table's name for this response.
 fn said(answer: &Value) -> String {
     let error = if answer["error"].is_object() { &answer["error"] } else { answer };
     let reason = answer["result"]["cancel_reason"].as_str();
@@ -129,7 +129,7 @@ fn said(answer: &Value) -> String {
     format!("{} {text}", code.unwrap_or_default())
 }
 
-/// Encodes text after an @.
+/// Base64-encodes every string that starts with `@`.
 fn encoded(value: Value) -> Value {
     match value {
         Value::String(text) => match text.strip_prefix('@') {
@@ -144,7 +144,7 @@ fn encoded(value: Value) -> Value {
     }
 }
 
-/// The users and keys that the table speaks of.
+/// Creates the users and keys that the table refers to.
 async fn prepare(server: &Server) {
     let call = async |path, body| drop(done(server, path, encoded(body), "").await);
     for user in ["root", "u", "stranger"] {
@@ -200,7 +200,7 @@ async fn judge_every_call() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    // A probe has no name, and needs none.
+    // Probes need no credentials.
     let mut stream = TcpStream::connect(server.local_addr()).await.unwrap();
     let probe = b"GET /readyz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
     stream.write_all(probe).await.unwrap();
@@ -247,7 +247,7 @@ async fn use_a_token_everywhere() {
         };
         assert_eq!(refused.code(), Code::PermissionDenied);
     }
-    // The roles of others change, and the client hears nothing of it.
+    // Changes to unrelated roles do not affect the client.
     done(&servers[0], "auth/role/add", json!({ "name": "other" }), &root).await;
     let put = PutRequest { key: "a1".into(), ..PutRequest::default() };
     for client in &mut clients {
@@ -269,7 +269,7 @@ async fn use_a_token_everywhere() {
     }
 }
 
-/// A client that has long used one server goes on at another.
+/// A token kept in use at one server stays valid at another.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_token_in_use_lives_at_every_server() {
     tokio::time::timeout(TEST_TIME_MAX, change_servers()).await.unwrap();
@@ -281,7 +281,7 @@ async fn change_servers() {
         start_with(2, |config, _| config.auth_token_ttl = time_to_live).await;
     prepare(&servers[0]).await;
     let range = encoded(json!({ "key": "@a1" }));
-    // On a busy machine, a token may end between two calls, and the next one is tried.
+    // On a busy machine the token may expire between two calls, so retry with a new one.
     loop {
         let user = login(&servers[0], "u").await;
         let given = Instant::now();
@@ -298,7 +298,7 @@ async fn change_servers() {
     }
 }
 
-/// Whoever has stolen a token of `root` can do nothing with it once the password was changed.
+/// A password change invalidates a stolen `root` token.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_json_web_token_ends_with_its_password() {
     tokio::time::timeout(TEST_TIME_MAX, change_a_password()).await.unwrap();
@@ -318,8 +318,7 @@ async fn change_a_password() {
     let server = &servers[0];
     prepare(server).await;
     let stolen = login(server, "root").await;
-    // A client cannot replace the token of a stream, so that it counts there like the user that it
-    // is of.
+    // A client cannot replace a stream's token, so on a stream the token stands for its user.
     let (requests, mut answers) = watch(server, &stolen).await;
     let mut created = async || {
         requests.send(create("a1")).unwrap();
@@ -421,7 +420,7 @@ fn create(key: &str) -> WatchRequest {
     }
 }
 
-/// A stream of watches: what is sent to it, and what it answers.
+/// Opens a watch stream and returns its request sender and its responses.
 async fn watch(
     server: &Server,
     token: &str,
@@ -433,7 +432,7 @@ async fn watch(
     (requests, answers.into_inner())
 }
 
-/// What is left of a cluster serves its users: an operator can look at it, and save it.
+/// A server without quorum still authenticates users, so an operator can inspect it and back it up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_quorum_a_server_knows_its_users() {
     tokio::time::timeout(TEST_TIME_MAX, ask_without_a_quorum()).await.unwrap();
@@ -450,7 +449,7 @@ async fn ask_without_a_quorum() {
     // This server has not seen that token yet.
     let range = encoded(json!({ "key": "@a1", "serializable": true }));
     done(&servers[0], "kv/range", range, &user).await;
-    // As in etcd: it is told of changes once there is a leader.
+    // As in etcd, the watch is created and receives events once there is a leader.
     let url = format!("http://{}", servers[0].local_addr());
     let mut watch = WatchClient::connect(url).await.unwrap();
     let requests = stream::iter([create("a1")]).chain(stream::pending());

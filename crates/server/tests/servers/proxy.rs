@@ -1,4 +1,4 @@
-//! Ways between servers that can be cut.
+//! Proxies between servers for simulating partitions.
 
 use std::net::SocketAddr;
 
@@ -11,10 +11,10 @@ use tokio::{
 
 use super::free_address;
 
-/// Whether the ways are cut.
+/// Whether the links are cut.
 pub(super) type Cut = watch::Sender<bool>;
 
-/// Has the others reach a member by a way that can be cut.
+/// Routes peer traffic to a member through a proxy that can be cut.
 pub(super) async fn make_cuttable(configs: &mut [ServerConfig], at: usize, cut: &Cut) {
     let front = free_address();
     let listener = TcpListener::bind(front).await.unwrap();
@@ -24,7 +24,7 @@ pub(super) async fn make_cuttable(configs: &mut [ServerConfig], at: usize, cut: 
     }
 }
 
-/// Passes connections on until they are cut. A cut one stays open, but what was on its way then
+/// Forwards connections until they are cut. A cut connection stays open, but its in-flight data
 /// never arrives.
 async fn pass_on(listener: TcpListener, target: SocketAddr, cut: Cut) {
     loop {
@@ -37,7 +37,7 @@ async fn pass_on(listener: TcpListener, target: SocketAddr, cut: Cut) {
                 let moved = tokio::select! {
                     biased;
                     () = until(&mut is_cut, true) => {
-                        // Whoever has waited dials anew.
+                        // Close the connection once the link heals, so that the peer reconnects.
                         until(&mut is_cut, false).await;
                         return;
                     }

@@ -1,7 +1,7 @@
-//! Data directories of released versions open, whole.
+//! Tests that data directories of released versions open without data loss.
 //!
-//! `testdata/released/VERSION.tar.gz` holds those of three servers as a SIGKILL left them, and
-//! `hash.json`, what `etcdctl endpoint hashkv` said before.
+//! `testdata/released/VERSION.tar.gz` holds the directories of three servers after a SIGKILL, and
+//! `hash.json`, the prior output of `etcdctl endpoint hashkv`.
 
 use std::{fs::File, net::SocketAddr, path::Path, time::Duration};
 
@@ -21,7 +21,7 @@ async fn format_1_opens_and_goes_on() {
     let directory = tempfile::tempdir().unwrap();
     unpack("47c66c8", directory.path());
     let configs = configs(&directory.path().join("released-1"));
-    // Twice: what this build has written opens again, too.
+    // Run twice, to check that this build can reopen its own writes.
     for life in 0..2 {
         let mut servers = Vec::new();
         for config in &configs {
@@ -39,7 +39,8 @@ async fn format_1_opens_and_goes_on() {
             server.stop().await;
         }
         for config in &configs {
-            // A table that had to be made anew would be lost where the log has been cut.
+            // The table must not need a rebuild, which would lose data if the log had been
+            // truncated.
             let damaged = config.data_dir.join("table.damaged");
             assert!(!damaged.exists(), "{}", damaged.display());
         }
@@ -52,7 +53,7 @@ fn unpack(version: &str, into: &Path) {
     tar::Archive::new(GzDecoder::new(file)).unpack(into).unwrap();
 }
 
-/// The settings that lie beside the data, with other addresses.
+/// Loads the configurations stored with the data and replaces their addresses.
 fn configs(cluster: &Path) -> Vec<ServerConfig> {
     let first = kvraft_ports::free_ports(6).unwrap();
     (1..=3)

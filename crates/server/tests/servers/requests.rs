@@ -1,5 +1,5 @@
-//! Requests as etcd's clients really send them: all that etcd serves is served, and what it refuses
-//! is refused in its words.
+//! Tests requests as etcd's clients actually send them. kvraft serves all that etcd serves, and
+//! rejects the rest with etcd's messages.
 
 mod limits;
 
@@ -34,7 +34,7 @@ use tonic_health::{
 
 use super::{TEST_TIME_MAX, channel, cluster_configs, lone_config, run};
 
-/// Starts one server of a cluster of so many; the others stay away.
+/// Starts only the first server of a cluster of `size`.
 async fn start(size: u64) -> (Server, String, TempDir) {
     let directory = tempfile::tempdir().unwrap();
     let server = run(&cluster_configs(directory.path(), size)[0]).await;
@@ -61,7 +61,8 @@ async fn ask_without_leader() {
     let refused = kv.range(with_leader).await.unwrap_err();
     assert_eq!((refused.code(), refused.message()), (Code::Unavailable, "etcdserver: no leader"));
 
-    // Whoever restarts what is not healthy leaves it alone; whoever sends requests does not.
+    // The liveness check passes, to avoid a restart. The KV service's check fails, to divert
+    // requests.
     let mut health = HealthClient::new(Endpoint::new(url).unwrap().connect().await.unwrap());
     for (service, expected) in
         [("", ServingStatus::Serving), ("etcdserverpb.KV", ServingStatus::NotServing)]
@@ -71,18 +72,18 @@ async fn ask_without_leader() {
         assert_eq!(status, expected as i32, "{service:?}");
     }
 
-    // The library's own client would give up by itself at the same time.
+    // Use a raw request, because the library's client would time out at the same moment.
     let message = b"\0\0\0\0\x06\x0a\x01k\x12\x01v";
     let fields = [("grpc-timeout", "100m")];
     let put = raw_request(1, "/etcdserverpb.KV/Put", "localhost", &fields, message);
     let answer = raw_answer(server.local_addr(), &put, 1).await;
     assert_eq!(answer.kind, HEADERS);
-    // etcd's Go client repeats a write after "deadline exceeded" if it comes before its own.
+    // etcd's Go client retries a write if "deadline exceeded" arrives before its own deadline.
     assert!(answer.payload.windows(UNAVAILABLE.len()).any(|it| it == UNAVAILABLE));
     server.stop().await;
 }
 
-/// Whoever keeps a lease alive needs the time to ask another server.
+/// A client that keeps a lease alive needs time to try another server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn long_without_a_leader_nobody_waits_for_one_anew() {
     tokio::time::timeout(TEST_TIME_MAX, keep_alive_without_leader()).await.unwrap();
@@ -96,7 +97,7 @@ async fn keep_alive_without_leader() {
     let mut kv = KvClient::new(channel(&config));
     let mut leases = LeaseClient::new(channel(&config));
     keep_alive_until_refused(&mut leases).await;
-    // After a standstill of the machine, both may have come: the wanted one is looked at first.
+    // After a machine stall both may be ready, so poll the expected one first.
     tokio::select! {
         biased;
         () = keep_alive_until_refused(&mut leases) => {}
@@ -116,7 +117,7 @@ async fn keep_alive_without_leader() {
     server.stop().await;
 }
 
-/// Has a stream that needs a leader, until the server ends it.
+/// Holds a stream that requires a leader until the server ends it.
 async fn keep_alive_until_refused(leases: &mut LeaseClient<Channel>) {
     let mut requests = Request::new(futures::stream::pending::<LeaseKeepAliveRequest>());
     requests.metadata_mut().insert("hasleader", "true".parse().unwrap());
@@ -124,7 +125,7 @@ async fn keep_alive_until_refused(leases: &mut LeaseClient<Channel>) {
     assert_eq!(answers.message().await.unwrap_err().code(), Code::Unavailable);
 }
 
-/// There may be a leader soon, and clients that are refused give up.
+/// A leader may be elected soon, and rejected clients give up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn long_without_a_leader_a_watch_still_begins() {
     tokio::time::timeout(TEST_TIME_MAX, watch_without_leader()).await.unwrap();
@@ -143,13 +144,13 @@ async fn watch_without_leader() {
     server.stop().await;
 }
 
-/// Whoever sees to a broken cluster wants to know what is there.
+/// An operator who repairs a broken cluster needs to see its leases.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leases_are_listed_without_a_leader() {
     let test = async {
         let directory = tempfile::tempdir().unwrap();
         let mut configs = cluster_configs(directory.path(), 2);
-        // What waits for a leader waits for longer than this test may take.
+        // A request that waited for a leader would outlast the test.
         configs[0].request_timeout = Some(TEST_TIME_MAX * 2);
         let (server, other) = (run(&configs[0]).await, run(&configs[1]).await);
         let mut leases = LeaseClient::new(channel(&configs[0]));
@@ -194,7 +195,7 @@ async fn watch_health() {
     tokio::spawn(server.stop());
     let status = ServingStatus::NotServing as i32;
     assert_eq!(told.message().await.unwrap().unwrap().status, status);
-    // Of a stream that is cut off this would be an error.
+    // An aborted stream would return an error here.
     assert_eq!(told.message().await.unwrap(), None);
 }
 
@@ -218,7 +219,7 @@ async fn keep_alive_without_room() {
     let channel = Endpoint::new(format!("http://{}", server.local_addr())).unwrap().connect_lazy();
     let refused = KvClient::new(channel.clone()).put(put("v")).await.unwrap_err();
     assert_eq!(refused.message(), "etcdserver: too many requests");
-    // What is refused need not come completely, and this never does.
+    // A request can be rejected before its body is complete, and this body never completes.
     for path in ["/etcdserverpb.KV/Put", "/etcdserverpb.Auth/Authenticate"] {
         let mut sent = raw_request(1, path, "localhost", &[], &[]);
         sent.truncate(sent.len() - 9);
@@ -234,14 +235,14 @@ async fn keep_alive_without_room() {
     let mut answer = [0; 12];
     connection.read_exact(&mut answer).await.unwrap();
     assert_eq!(&answer, b"HTTP/1.1 429");
-    // This server has to find out whose token it is.
+    // The restarted server has to look up the token's user.
     let requests = futures::stream::iter([LeaseKeepAliveRequest { id: 7 }]);
     let mut requests = Request::new(requests);
     requests.metadata_mut().insert("token", token.parse().unwrap());
     let answers = LeaseClient::new(channel).lease_keep_alive(requests).await;
     let answer = answers.unwrap().into_inner().message().await.unwrap().unwrap();
     assert_eq!((answer.id, answer.ttl), (7, 6000));
-    // What the server does by itself is not refused, either.
+    // The server's own auto-compaction is not rejected either.
     let mut page = String::new();
     while !page.contains("\netcd_debugging_mvcc_compact_revision 2\n") {
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -263,7 +264,7 @@ async fn writes_wait_while_there_is_too_much_to_do() {
 async fn write_much_at_once() {
     let directory = tempfile::tempdir().unwrap();
     let mut config = lone_config(directory.path());
-    // A leader takes one write at a time.
+    // The leader accepts one write at a time.
     config.limits.uncommitted_size = 1;
     config.request_timeout = Some(TEST_TIME_MAX);
     let server = run(&config).await;
@@ -276,8 +277,8 @@ async fn write_much_at_once() {
     server.stop().await;
 }
 
-/// For keys, a JSON Web Token ends with any change of users. A stream that has begun goes on, since its
-/// client could not show another.
+/// For key access, any user change invalidates a JSON Web Token. A running stream continues,
+/// because its client cannot supply a new token.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_long_range_outlives_its_token() {
     tokio::time::timeout(TEST_TIME_MAX, read_while_users_change()).await.unwrap();
@@ -292,7 +293,7 @@ async fn read_while_users_change() {
     config.auth_token = auth_token.parse().unwrap();
     let server = run(&config).await;
     let url = format!("http://{}", server.local_addr());
-    // Much more than is sent ahead.
+    // Much more than the server sends ahead.
     let mut kv = KvClient::connect(url.clone()).await.unwrap();
     for number in 10..70 {
         let put = PutRequest { key: format!("k{number}").into(), ..put(&"v".repeat(300_000)) };
@@ -399,8 +400,8 @@ async fn compress_everything(channel: Channel) {
     assert!(told.message().await.unwrap().unwrap().created);
 }
 
-/// However a message is cut up, and with its end in a frame of its own, it is one put. What is less
-/// than it says it is none.
+/// A message is one put however it is fragmented, even with the end of stream in its own frame. A
+/// truncated message is not applied.
 async fn put_in_pieces(address: SocketAddr, kv: &mut KvClient<Channel>) {
     let message = b"\0\0\0\0\x08\x0a\x01p\x12\x03abc";
     let range = RangeRequest { key: "p".into(), ..RangeRequest::default() };
@@ -420,7 +421,8 @@ async fn put_in_pieces(address: SocketAddr, kv: &mut KvClient<Channel>) {
     }
 }
 
-/// A proxy gives up a thousand requests at once; the next one on that connection is served.
+/// Cancels a thousand requests at once, as a proxy might. The next request on that connection is
+/// served.
 async fn cancel_many(address: SocketAddr) {
     let mut sent = Vec::new();
     for stream in (1..2001).step_by(2) {
@@ -437,7 +439,8 @@ fn status_request(stream: u32, authority: &str) -> Vec<u8> {
     raw_request(stream, "/etcdserverpb.Maintenance/Status", authority, &[], &[0; 5])
 }
 
-/// A request in frames of HTTP/2, with an authority that the library would not send.
+/// Encodes a request as raw HTTP/2 frames, which allows an authority that the library would not
+/// send.
 fn raw_request(
     stream: u32,
     path: &str,
@@ -473,11 +476,11 @@ async fn read_frame(connection: &mut TcpStream) -> Frame {
     Frame { kind, stream: u32::from_be_bytes(stream), payload }
 }
 
-/// The first frame of the answer to the request on `stream`, or the one that ends the connection.
+/// Returns the first response frame on `stream`, or the frame that ends the connection.
 async fn raw_answer(address: SocketAddr, sent: &[u8], stream: u32) -> Frame {
     let mut connection = TcpStream::connect(address).await.unwrap();
     connection.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
-    // Before it has settings and window of the server, a client may not send much.
+    // Wait for the server's settings and window, without which a client may send little.
     while read_frame(&mut connection).await.kind != WINDOW_UPDATE {}
     connection.write_all(&[b"\0\0\0\x04\x01\0\0\0\0", sent].concat()).await.unwrap();
     loop {
@@ -498,5 +501,5 @@ const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 const CANCEL: u32 = 8;
 
-/// `grpc-status: 14` in Huffman's code (RFC 7541 §5.2).
+/// `grpc-status: 14`, Huffman-coded (RFC 7541 §5.2).
 const UNAVAILABLE: &[u8] = b"\x9a\xca\xc8\xb2\x12\x34\xda\x8f\x82\x0b\x5f";

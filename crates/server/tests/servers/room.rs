@@ -1,4 +1,4 @@
-//! What clients see of a server whose disk is nearly full.
+//! Tests how a server with a nearly full disk responds to clients.
 
 use std::time::{Duration, Instant};
 
@@ -29,8 +29,8 @@ fn is_refused<T: std::fmt::Debug>(result: Result<T, Status>) {
     assert_eq!(status.message(), "etcdserver: mvcc: database space exceeded");
 }
 
-/// A table over its quota refuses puts until something was deleted and compacted; nobody disarms
-/// an alarm.
+/// A table over its quota rejects puts until data is deleted and compacted. No alarm has to be
+/// disarmed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_quota_ends_by_itself() {
     let directory = tempfile::tempdir().unwrap();
@@ -59,7 +59,7 @@ async fn a_quota_ends_by_itself() {
     server.stop().await;
 }
 
-/// A server that wants to keep more free than any disk has: it serves all but what writes a value.
+/// With a reserve larger than any disk, the server rejects only requests that write a value.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_writes_a_value_is_refused_as_by_etcd() {
     let directory = tempfile::tempdir().unwrap();

@@ -1,5 +1,4 @@
-//! Certificates at the ports of a real server: who is let in, who is not, and what a change of the
-//! files does.
+//! Tests TLS on real servers: which certificates are accepted, and how changed files are reloaded.
 
 use std::{
     fs,
@@ -24,10 +23,10 @@ use tokio::{
 
 use super::{TEST_TIME_MAX, cluster_configs, free_address, lone_config, run};
 
-/// How long a client tries that is to be refused.
+/// Timeout for a client that is expected to be rejected.
 const REFUSAL_TIME: Duration = Duration::from_secs(2);
 
-/// A CA with a directory for what it signs.
+/// A CA and the directory for its certificates.
 struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     directory: PathBuf,
@@ -46,7 +45,7 @@ impl Authority {
         Self { issuer, directory }
     }
 
-    /// Signs a certificate for this machine, and says where it is.
+    /// Issues a certificate for 127.0.0.1 and returns the settings that use it.
     fn issue(&self, name: &str, serial: u64, last_year: i32) -> TlsSettings {
         let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
         params.distinguished_name.push(DnType::OrganizationName, "example");
@@ -70,8 +69,7 @@ impl Authority {
         }
     }
 
-    /// Signs that the certificate with this number is not to be believed any more. The new list is
-    /// appended to an older one.
+    /// Writes a CRL that revokes `serial`, appended to an older CRL.
     fn revoke(&self, serial: u64) -> Option<PathBuf> {
         let revoked = RevokedCertParams {
             serial_number: SerialNumber::from(serial),
@@ -96,7 +94,7 @@ impl Authority {
     }
 }
 
-/// When certificates expire here, if they are to be valid.
+/// The expiry year of valid certificates.
 const YEAR_FAR: i32 = 2200;
 
 /// Starts one server with these certificates for clients.
@@ -105,16 +103,16 @@ async fn start_alone(directory: &TempDir, client_tls: TlsSettings) -> (Server, S
     (run(&config).await, config.listen_client)
 }
 
-/// Puts something as a client with these certificates.
+/// Puts a key using these TLS settings.
 async fn put(url: &str, tls: &TlsSettings) {
     try_to_put(url, tls, TEST_TIME_MAX).await.unwrap();
 }
 
-/// What is said to a client that is not served.
+/// Returns the error message that a rejected client receives.
 async fn refusal(url: &str, tls: &TlsSettings) -> String {
     loop {
         let error = try_to_put(url, tls, REFUSAL_TIME).await.unwrap_err().to_string();
-        // Otherwise the machine is busy.
+        // Retry after a timeout, which only means that the machine is busy.
         if !error.contains("no answer in time") {
             return error;
         }
@@ -127,7 +125,7 @@ async fn try_to_put(url: &str, tls: &TlsSettings, patience: Duration) -> Result<
     client.put("k", "v").await.map(drop)
 }
 
-/// Only who shows a certificate of the CA that is neither expired nor revoked is served.
+/// Only clients with an unexpired, unrevoked certificate from the CA are served.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_are_let_in_by_their_certificates() {
     tokio::time::timeout(TEST_TIME_MAX, let_in()).await.unwrap();
@@ -170,7 +168,7 @@ async fn let_in() {
     server.stop().await;
 }
 
-/// The check finds a certificate that nobody believes any more.
+/// The configuration check reports an expired certificate.
 #[test]
 fn an_expired_certificate_is_named() {
     let directory = tempfile::tempdir().unwrap();
@@ -212,7 +210,7 @@ fn check_verifies_own_certificates() {
     }
 }
 
-/// The common name of a client's certificate is the user, unless it comes through the gateway.
+/// The client certificate's common name is the user, except through the gateway.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_certificate_says_who_its_client_is() {
     tokio::time::timeout(TEST_TIME_MAX, log_in_by_certificate()).await.unwrap();
@@ -232,7 +230,7 @@ async fn log_in_by_certificate() {
         let request = format!("{head}Content-Length: {}\r\n\r\n{body}", body.len());
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut answer = Vec::new();
-        // The server need not say goodbye.
+        // The server may close the connection without a TLS shutdown.
         stream.read_to_end(&mut answer).await.ok();
         String::from_utf8(answer).unwrap()
     };
@@ -265,7 +263,7 @@ async fn log_in_by_certificate() {
     server.stop().await;
 }
 
-/// Other certificates, and another CA, count without a restart. Files that make no sense do not.
+/// New certificates and a new CA take effect without a restart. Invalid files are ignored.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificates_are_renewed_while_the_server_runs() {
     tokio::time::timeout(TEST_TIME_MAX, renew()).await.unwrap();
@@ -294,7 +292,7 @@ async fn renew() {
     copy(&renewed.key_file, &files.key_file);
     copy(&renewed.trusted_ca_file, &files.trusted_ca_file);
     put(&url, &later).await;
-    // The file of the old CA holds the new one by now, and so the client believes the server.
+    // The old CA's file now contains the new CA, so the client trusts the server.
     let error = refusal(&url, &earlier).await;
     assert!(error.contains("UnknownCA"), "{error}");
     server.stop().await;
@@ -327,14 +325,14 @@ async fn a_handshake_that_stalls_is_ended() {
     let files = Authority::new(directory.path(), "ours").issue("server", 1, YEAR_FAR);
     let (server, address) = start_alone(&directory, files).await;
     let mut stream = TcpStream::connect(address).await.unwrap();
-    // The head of a handshake record, whose 100 bytes never come.
+    // The header of a handshake record whose 100 bytes never arrive.
     stream.write_all(&[22, 3, 1, 0, 100]).await.unwrap();
     let ended = tokio::time::timeout(3 * HANDSHAKE_MAX, stream.read_to_end(&mut Vec::new())).await;
     assert!(ended.is_ok(), "the connection is still open");
     server.stop().await;
 }
 
-/// So many servers, with certificates for clients and for peers by their names.
+/// Configures `size` servers. `tls` maps a server's name to its client and peer settings.
 fn cluster(
     directory: &TempDir,
     size: u64,
@@ -347,7 +345,7 @@ fn cluster(
     configs
 }
 
-/// Without any file, everything is encrypted, and nobody is checked.
+/// With self-signed certificates, all traffic is encrypted but not authenticated.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_make_certificates_for_themselves() {
     tokio::time::timeout(TEST_TIME_MAX, encrypt()).await.unwrap();
@@ -367,7 +365,7 @@ async fn encrypt() {
     let url = format!("https://{}", servers[0].local_addr());
     let trusting = TlsSettings { skip_verify: true, ..TlsSettings::default() };
     put(&url, &trusting).await;
-    // Some addresses are for those who speak no TLS, and the one for metrics may have it.
+    // Extra client addresses may be plaintext, and the metrics address may use TLS.
     put(&format!("http://{plain}"), &TlsSettings::default()).await;
     let stream = TcpStream::connect(metrics).await.unwrap();
     let connector = Connector::new(&trusting, &[]).unwrap();
@@ -429,7 +427,7 @@ async fn elect() {
     }
 }
 
-/// Who speaks another version of TLS than the server is not served.
+/// A client without a TLS version in common with the server is rejected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn versions_can_be_chosen() {
     tokio::time::timeout(TEST_TIME_MAX, choose_versions()).await.unwrap();

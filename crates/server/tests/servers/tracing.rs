@@ -1,5 +1,5 @@
-//! Three real servers that trace, a tracing server, and a client that traces: what is recorded
-//! keeps every rule, also when servers restart in the middle.
+//! Tests tracing with three real servers, a tracing server and a client. The trace satisfies every
+//! rule, even across server restarts.
 
 use std::{collections::BTreeSet, net::SocketAddr, path::Path, time::Duration};
 
@@ -50,7 +50,7 @@ impl Cluster {
     }
 }
 
-/// A client as the library will be: it records what it asks and hears.
+/// A client that traces its requests and responses as the library would.
 struct Client {
     tracer: Tracer,
     lines: Vec<String>,
@@ -93,7 +93,7 @@ fn read(path: &Path) -> Log {
     Log::read(&std::fs::read(path).unwrap()).unwrap()
 }
 
-/// What three servers do in any run.
+/// Tags that three servers record in every run.
 const TAGS: [&str; 15] = [
     "ServerStart",
     "BecameLeader",
@@ -112,7 +112,7 @@ const TAGS: [&str; 15] = [
     "ForwardSent",
 ];
 
-/// Every rule that applies is kept, and those that must apply do.
+/// Asserts that no rule is violated and that the required rules were evaluated.
 fn rules_are_kept(log: &Log) {
     let judged = rules::judge(log).unwrap();
     let broken: Vec<_> =
@@ -133,7 +133,7 @@ fn rules_are_kept(log: &Log) {
     assert!(must.iter().all(|rule| held.contains(rule)), "{judged:?}");
 }
 
-/// Nobody replicates in a term before the record that says that it leads there.
+/// Asserts that no server replicates in a term before recording that it leads that term.
 fn leaders_are_elected_first(log: &Log) {
     let mut leads = BTreeSet::new();
     for record in &log.records {
@@ -147,7 +147,7 @@ fn leaders_are_elected_first(log: &Log) {
     }
 }
 
-/// The whole way: puts through every server, a leader that stops, and the rules over all of it.
+/// End to end: puts through every server, a leader restart, and all rules checked on the trace.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_servers_record_keeps_every_rule() {
     let test = async {
@@ -164,7 +164,7 @@ async fn what_servers_record_keeps_every_rule() {
         let id = sessions.open(OpenRequest { ttl_ms: 0 }).await.unwrap().into_inner().client_id;
         let mut client = Client { tracer: Tracer::new("client1"), lines: Vec::new(), id, op: 0 };
         for number in 0..9 {
-            // Also through followers, who pass it on.
+            // Also put through followers, which forward the request.
             client.put(&cluster.url(number % 3), &format!("k{number}"), "v").await;
         }
         cluster.restart(leader).await;
@@ -182,7 +182,7 @@ async fn what_servers_record_keeps_every_rule() {
         let log = read(&config.output_file);
         assert_eq!(log.records.len() as u64, count);
         assert_eq!(log.records, read(&config.shiviz_output_file).records);
-        // What the client recorded is in a file of its own.
+        // The client's records are kept separately, so merge them in.
         let text = log.to_json_lines() + &client.lines.join("\n") + "\n";
         let log = Log::read(text.as_bytes()).unwrap();
         assert_eq!(verify(&log), [], "clocks go on over the restart");
@@ -196,8 +196,8 @@ async fn what_servers_record_keeps_every_rule() {
     tokio::time::timeout(TEST_TIME_MAX, test).await.unwrap();
 }
 
-/// A tracing server that is not there, comes, goes and comes again: servers serve all the while,
-/// and nothing that they recorded is missing between.
+/// Servers keep serving while the tracing server is absent, starts, stops and restarts. No record
+/// is lost.
 #[tokio::test(flavor = "multi_thread")]
 async fn servers_never_wait_for_the_tracing_server() {
     let test = async {
@@ -241,7 +241,7 @@ async fn servers_never_wait_for_the_tracing_server() {
         collector.stop().await.unwrap();
         let first = std::fs::read_to_string(directory.path().join("first.log")).unwrap();
         let second = std::fs::read_to_string(directory.path().join("second.log")).unwrap();
-        // What was under way when the first stopped may have come to both.
+        // Records in flight when the first collector stopped may have reached both.
         let mut lines: Vec<&str> = first.lines().chain(second.lines()).collect();
         let mut seen = BTreeSet::new();
         lines.retain(|line| seen.insert(*line));

@@ -1,5 +1,5 @@
-//! Real servers on loopback and on disk: a change of members that was never committed cuts nobody
-//! off, least of all the leader that has to undo it.
+//! Tests on real servers that an uncommitted membership change isolates no server, least of all the
+//! leader that has to undo it.
 
 use std::time::Duration;
 
@@ -16,10 +16,10 @@ use super::{
     run, soon,
 };
 
-/// Long enough to ask a leader for something before it sees that nobody hears it any more.
+/// Long enough to send the leader a request before it detects the partition.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Has this one lead, of those that run.
+/// Transfers leadership to the running server `wanted`.
 async fn have_lead(servers: &[Option<Server>], configs: &[ServerConfig], wanted: usize) {
     soon(async || {
         let leads = |server: &Option<Server>| server.as_ref().is_some_and(Server::is_leader);
@@ -35,7 +35,7 @@ async fn have_lead(servers: &[Option<Server>], configs: &[ServerConfig], wanted:
     .await;
 }
 
-/// The members 1 to 3, the way to each of which can be cut.
+/// Configures members 1 to 3, each behind a proxy that can be cut.
 async fn configure(directory: &TempDir, cut: &Cut) -> Vec<ServerConfig> {
     let mut configs = cluster_configs(directory.path(), 3);
     for at in 0..3 {
@@ -47,15 +47,15 @@ async fn configure(directory: &TempDir, cut: &Cut) -> Vec<ServerConfig> {
     configs
 }
 
-/// Has the first of three, which leads, write that 3 is removed into its own log only: the ways
-/// between servers stay cut.
+/// Makes the first server the leader and has it append the removal of member 3 to its own log only.
+/// The links stay cut.
 async fn remove_in_vain(
     servers: &[Option<Server>],
     configs: &[ServerConfig],
     cut: &Cut,
 ) -> tokio::task::JoinHandle<Result<(), tonic::Status>> {
-    // The first may remove the third only while it reaches the second, as it does once it has taken
-    // over from there.
+    // The first server may remove the third only while it reaches the second. Taking over
+    // leadership from the second ensures that.
     have_lead(servers, configs, 1).await;
     have_lead(servers, configs, 0).await;
     cut.send_replace(true);
@@ -63,13 +63,12 @@ async fn remove_in_vain(
     let removal = tokio::spawn(async move {
         cluster.member_remove(MemberRemoveRequest { id: 3 }).await.map(drop)
     });
-    // It is in the log before anybody could have noticed the cut.
+    // The entry is appended before any server can notice the partition.
     tokio::time::sleep(ELECTION_TIMEOUT / 8).await;
     removal
 }
 
-/// The outcome of a change is reported as unknown as soon as the change was undone, and not only
-/// when its time is up.
+/// An undone change is reported as unknown immediately, not only at its timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_change_that_was_undone_is_not_waited_for() {
     let test = async {
@@ -82,7 +81,7 @@ async fn a_change_that_was_undone_is_not_waited_for() {
             servers.push(Some(run(config).await));
         }
         let removal = remove_in_vain(&servers, &configs, &cut).await;
-        // The others find a way to each other, and elect one of them.
+        // Connect the other two directly, so that they elect a leader.
         for at in [1, 2] {
             servers[at].take().unwrap().stop().await;
         }
@@ -97,7 +96,7 @@ async fn a_change_that_was_undone_is_not_waited_for() {
         soon(async || is_over(&servers[0]).then_some(())).await;
         have_lead(&servers, &configs, 2).await;
         cut.send_replace(false);
-        // The test's time is up long before the request's.
+        // The test would time out long before the request.
         let error = removal.await.unwrap().unwrap_err();
         assert!(error.message().contains("previous leader failure"), "{error}");
         for server in servers.into_iter().flatten() {
@@ -107,8 +106,8 @@ async fn a_change_that_was_undone_is_not_waited_for() {
     tokio::time::timeout(TEST_TIME_MAX, test).await.expect("the cluster goes on");
 }
 
-/// The leader of {1, 2, 3} writes that 3 is removed into its own log only, and ends. 3 leads then;
-/// when 1 is back, 3 is no member as far as 1 can see, and 2 is not there to explain.
+/// The leader of {1, 2, 3} appends the removal of 3 to its own log only, and stops. 3 becomes
+/// leader. When 1 restarts, its configuration excludes 3, and 2 is down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn who_leads_reaches_a_server_that_does_not_know_it_any_more() {
     let test = async {
@@ -126,7 +125,7 @@ async fn who_leads_reaches_a_server_that_does_not_know_it_any_more() {
         have_lead(&servers, &configs, 2).await;
         servers[1].take().unwrap().stop().await;
         servers[0] = Some(run(&configs[0]).await);
-        // Two of three, one of whom knows only better.
+        // The quorum needs both servers, although 1 does not consider 3 a member.
         have_lead(&servers, &configs, 2).await;
         let mut cluster = ClusterClient::new(channel(&configs[0]));
         let list = cluster.member_list(MemberListRequest { linearizable: true }).await.unwrap();

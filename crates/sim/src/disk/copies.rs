@@ -1,22 +1,23 @@
-//! Copies of a disk as it is at the moments that matter most, for the world to try losses of power
-//! on without losing any: where a name has just come, changed or gone, or a file has just become
-//! shorter, and what has to be durable before is, or is not; and before a file of another size is
-//! synced.
+//! Copies of a disk taken at critical moments, so that the simulator can test power loss without
+//! interrupting the run.
+//!
+//! A copy is taken after a file is created, renamed, removed or truncated, when the data that this
+//! depends on must already be durable, and before a file whose size has changed is synced.
 
 use std::sync::{Arc, Mutex};
 
 use super::{DiskState, SimDisk, lock};
 
-/// So many copies, by what they were or will be made at.
+/// Numbers of copies, by trigger.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CopyCounts {
-    /// Changes of names.
+    /// Name changes.
     pub(crate) names: usize,
-    /// Files that became shorter, and syncs of files whose size has changed.
+    /// Truncations, and syncs of files whose size has changed.
     pub(crate) sizes: usize,
 }
 
-/// Copies that were made, and how many may be.
+/// The copies taken so far, and their limit.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Copies {
     kept: Vec<DiskState>,
@@ -25,24 +26,24 @@ pub(super) struct Copies {
 }
 
 impl SimDisk {
-    /// The next moments of each kind leave a copy of the disk each, so many of them.
+    /// Takes a copy at each upcoming trigger, up to `most` of each kind.
     pub(crate) fn keep_copies(&self, most: CopyCounts) {
         lock(&self.state).copies = Copies { most, ..Copies::default() };
     }
 
-    /// The copies that were made, in order, and at what. None is made any more.
+    /// Returns the copies in order, with their counts by trigger, and stops taking copies.
     pub(crate) fn take_copies(&self) -> (Vec<Self>, CopyCounts) {
         let copies = std::mem::take(&mut lock(&self.state).copies);
         (copies.kept.into_iter().map(Self::of).collect(), copies.made)
     }
 
-    /// Another disk, equal to what this one is now, with nothing armed.
+    /// Returns an independent copy of this disk, with no failures armed.
     pub(crate) fn copy(&self) -> Self {
         Self::of(lock(&self.state).copy())
     }
 
-    /// A process that starts now finds the same on another copy of the same disk, byte for byte,
-    /// and nothing that a loss of power may undo on either.
+    /// Whether two copies of one disk are identical byte for byte, with no unsynced state on
+    /// either.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         lock(&self.state).is_same(&lock(&other.state))
     }
@@ -54,7 +55,7 @@ impl SimDisk {
 }
 
 impl DiskState {
-    /// A name has changed, which a loss of power may undo, or not.
+    /// Takes a copy after a name change, which a power loss may undo.
     pub(super) fn copy_at_name(&mut self) {
         if self.copies.made.names < self.copies.most.names {
             self.copies.made.names += 1;
@@ -62,7 +63,7 @@ impl DiskState {
         }
     }
 
-    /// A file became shorter, or is about to be synced at another size.
+    /// Takes a copy after a truncation, or before syncing a file whose size has changed.
     pub(super) fn copy_at_size(&mut self) {
         if self.copies.made.sizes < self.copies.most.sizes {
             self.copies.made.sizes += 1;

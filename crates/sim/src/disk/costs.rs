@@ -1,8 +1,8 @@
-//! What a simulated disk takes time for, and what it counts.
+//! The latency model and operation counters of a simulated disk.
 
 use kvraft_base::Prng;
 
-/// What operations cost in virtual time.
+/// Operation latencies in virtual time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskCosts {
     /// Nanoseconds for any operation.
@@ -14,10 +14,10 @@ pub struct DiskCosts {
 }
 
 impl DiskCosts {
-    /// Everything takes no time.
+    /// Zero latency.
     pub const FREE: Self = Self { operation_ns: 0, kib_ns: 0, sync_ns: 0 };
 
-    /// The costs of one world: from a fast solid-state drive to a slow rotating one.
+    /// Draws the latencies for one run, ranging from a fast SSD to a slow hard disk.
     #[must_use]
     pub fn draw(prng: &mut Prng) -> Self {
         let (sync_low, sync_high) = match prng.below(3) {
@@ -33,7 +33,7 @@ impl DiskCosts {
     }
 }
 
-/// What was done with a disk since it was made; crashes do not reset it.
+/// Operation counters since the disk was created. Crashes do not reset them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskStats {
     /// Reads of file content.
@@ -48,8 +48,8 @@ pub struct DiskStats {
     pub sync_count: u64,
     /// Sectors that syncs made durable.
     pub synced_sectors: u64,
-    /// Operations that change something: what is counted for a crash point.
+    /// Mutating operations, which count towards a crash point.
     pub change_count: u64,
-    /// Losses of power.
+    /// Power losses.
     pub crash_count: u64,
 }

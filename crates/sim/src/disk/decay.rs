@@ -1,12 +1,12 @@
-//! What disks do without a word, or too late: flipped bits, writes that were lost or went
-//! elsewhere, sectors that cannot be read, or are read from elsewhere.
+//! Silent and latent disk faults: bit flips, lost or misdirected writes, unreadable sectors and
+//! misdirected reads.
 //!
-//! All of it happens between two processes, to what is durable: a running process reads what the
-//! system still has in memory, and a disk that is asked later answers something else. Which of it
-//! may happen when, so that the data is still there on other servers, is the world's to say.
+//! These faults affect durable data and are injected between two processes: a running process reads
+//! from the page cache, so only a later read from the disk sees them. The simulator decides which
+//! fault is allowed when, so that other servers still have the data.
 //!
-//! Invariant: damage is remembered, by sector, until the sector is written whole again or its file
-//! is gone.
+//! Invariant: damage is tracked per sector, until the sector is fully overwritten or its file is
+//! gone.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -19,19 +19,21 @@ impl SimDisk {
         self.change(path, |image| image.damage(offset, mask))
     }
 
-    /// The content of one sector was written where another is. False when nothing changed.
+    /// Misdirected write: moves the content of the sector at `from` to the one at `to`. Returns
+    /// false if nothing changed.
     pub fn misdirect(&self, path: &str, from: u64, to: u64) -> bool {
         self.change(path, |image| image.misdirect(sector_of(from), sector_of(to)))
     }
 
-    /// What the last sync of the file wrote at `offset` was never written. False when nothing
+    /// Lost write: undoes what the file's last sync wrote at `offset`. Returns false if nothing
     /// changed.
     pub fn lose_write(&self, path: &str, offset: u64) -> bool {
         self.change(path, |image| image.lose_write(sector_of(offset)))
     }
 
-    /// What is read next at the sector of `at` is what the one of `from` holds then; after that
-    /// everything is as it was. Until then it counts as damage. False when both hold the same.
+    /// Misdirected read: the next read of the sector at `at` returns the content of the sector at
+    /// `from`, once. Until then the file counts as damaged. Returns false if both sectors are
+    /// equal.
     pub fn misread(&self, path: &str, at: u64, from: u64) -> bool {
         let mut state = lock(&self.state);
         let Some(id) = state.names.lookup(path) else { return false };
@@ -41,8 +43,8 @@ impl SimDisk {
             .is_some_and(|file| file.plan_misread(sector_of(at), sector_of(from)))
     }
 
-    /// The sector at `offset` cannot be read any more, until it is written whole or the disk is
-    /// mended. False when there is no such file.
+    /// Makes the sector at `offset` unreadable until it is fully overwritten or the disk is
+    /// repaired. Returns false if there is no such file.
     pub fn break_sector(&self, path: &str, offset: u64) -> bool {
         self.change(path, |image| {
             image.break_sector(sector_of(offset));
@@ -50,15 +52,15 @@ impl SimDisk {
         })
     }
 
-    /// Every sector can be read again.
+    /// Makes all sectors readable again.
     pub fn mend_sectors(&self) {
         lock(&self.state).mend_sectors();
     }
 
-    /// The `read_count`-th read from now will fail, once.
+    /// Makes the `read_count`-th read from now fail, once.
     ///
     /// # Panics
-    /// When `read_count` is 0: the past cannot fail.
+    /// If `read_count` is 0.
     pub fn arm_read_failure(&self, read_count: u64) {
         assert!(0 < read_count, "a read to come fails");
         lock(&self.state).read_failure = Some(read_count);
@@ -70,12 +72,12 @@ impl SimDisk {
         [state.sync_failure, state.write_failure, state.read_failure].map(|count| count.is_some())
     }
 
-    /// Whether a read has failed since this was asked last.
+    /// Whether a read has failed since the last call.
     pub(crate) fn take_read_failure(&self) -> bool {
         std::mem::take(&mut lock(&self.state).has_read_failed)
     }
 
-    /// Where the last sync of a file wrote: offsets of whole sectors.
+    /// Returns the offsets of the sectors that the file's last sync wrote.
     #[must_use]
     pub fn written_last(&self, path: &str) -> Vec<u64> {
         let state = lock(&self.state);
@@ -84,15 +86,14 @@ impl SimDisk {
         sectors.map(|sector| (sector * SECTOR_SIZE_BYTES) as u64).collect()
     }
 
-    /// Everything in the file is durable: nothing waits for a sync, and no failed one has marked
-    /// clean what is not.
+    /// Whether the whole file is durable: it has neither dirty nor falsely clean pages.
     #[must_use]
     pub fn is_synced(&self, path: &str) -> bool {
         let state = lock(&self.state);
         state.image(path).is_some_and(|image| !image.is_dirty() && !image.has_falsely_clean())
     }
 
-    /// Some content of this file is not what was written.
+    /// Whether the file has corrupt content or a pending misdirected read.
     #[must_use]
     pub fn has_damage(&self, path: &str) -> bool {
         let state = lock(&self.state);
@@ -100,18 +101,18 @@ impl SimDisk {
         file.is_some_and(|file| file.image.has_damage() || !file.misreads.is_empty())
     }
 
-    /// Paths of the files in a directory, for the world to look at: it takes no time.
+    /// Lists the paths of the files in a directory, at no cost in virtual time.
     pub(crate) fn peek_files(&self, dir: &str) -> Vec<String> {
         let names = lock(&self.state).names.list(dir);
         names.into_iter().map(|name| format!("{dir}/{name}")).collect()
     }
 
-    /// The size of a file, for the world to look at.
+    /// Returns a file's size, at no cost in virtual time.
     pub(crate) fn peek_size(&self, path: &str) -> Option<u64> {
         lock(&self.state).image(path).map(|image| image.size() as u64)
     }
 
-    /// A byte of a file, for the world to look at.
+    /// Returns one byte of a file, at no cost in virtual time.
     pub(crate) fn peek_byte(&self, path: &str, offset: u64) -> Option<u8> {
         let mut byte = [0];
         let offset = usize::try_from(offset).ok()?;
@@ -154,7 +155,7 @@ impl File {
         self.image.read_at(offset, &mut bytes).then_some(bytes)
     }
 
-    /// Puts what other sectors hold into an answer, where that was to happen.
+    /// Applies pending misdirected reads to `buffer`.
     pub(super) fn misread(&mut self, offset: usize, buffer: &mut [u8]) {
         for (at, from) in self.take_misreads(offset, buffer.len()) {
             let Some(bytes) = self.sector(from) else { continue };
@@ -166,7 +167,7 @@ impl File {
         }
     }
 
-    /// Those of the sectors that these bytes touch; they happen no more.
+    /// Removes and returns the pending misdirected reads that overlap this byte range.
     pub(super) fn take_misreads(&mut self, offset: usize, size: usize) -> BTreeMap<usize, usize> {
         if self.misreads.is_empty() {
             return BTreeMap::new();

@@ -1,4 +1,4 @@
-//! Methods under their former names, for programs that use them.
+//! Deprecated method aliases, kept for compatibility.
 
 use super::{ChangePoint, SimDisk};
 

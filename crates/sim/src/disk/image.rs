@@ -1,14 +1,16 @@
-//! The bytes of one simulated file: what reads see, and what a loss of power may bring back.
+//! The content of one simulated file: the live bytes, and the durable bytes that a power loss may
+//! restore.
 //!
-//! Only the live bytes are kept whole. Of each page with sectors changed since the last sync the
-//! durable content is kept beside them (an undo record), so a sync costs as much as there is to
-//! sync. What nobody has written since is shared with every copy of the file.
+//! Only the live bytes are stored in full. Each page with sectors changed since the last sync also
+//! has an undo record with its durable content, so the cost of a sync is proportional to the dirty
+//! data. Unmodified pages are shared with all copies of the file.
 //!
 //! Invariant: a sector without an undo record has the same durable and live content, both padded
 //! with zeroes to a whole sector.
 //!
-//! What it lacks: contents between two syncs. A sector comes back as it was at the last sync, as it
-//! was written last, or as a prefix of the one before a suffix of the other.
+//! Limitation: intermediate contents between two syncs are not modelled. After a crash, a sector
+//! has its last synced content, its last written content, or a prefix of one followed by a suffix
+//! of the other.
 
 use std::collections::BTreeSet;
 
@@ -24,20 +26,20 @@ use super::{
 /// One file's bytes. Sizes and offsets are in memory, hence `usize`.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Image {
-    /// What reads see.
+    /// The content that reads return.
     live: Pages,
-    /// Size that a loss of power may bring back.
+    /// The size at the last sync, which a power loss may restore.
     durable_size: usize,
     /// Durable content of each sector changed since the last sync.
     undo: UndoRecords,
-    /// What the last sync replaced: what is there if the disk lost that write.
+    /// The content that the last sync replaced, used to simulate a lost write.
     previous: UndoRecords,
-    /// Sectors whose content is not what was written, until they are written whole.
+    /// Corrupt sectors, until they are fully overwritten.
     damaged: BTreeSet<usize>,
-    /// Sectors that cannot be read until they are written whole.
+    /// Unreadable sectors, until they are fully overwritten.
     unreadable: BTreeSet<usize>,
-    /// Durable content of sectors that a failed sync has marked clean: no sync writes them, until
-    /// something in their page is written again. No page is here and in `undo`.
+    /// Durable content of sectors that a failed sync has marked clean. No sync writes them until
+    /// their page is dirtied again. No page is both here and in `undo`.
     falsely_clean: UndoRecords,
 }
 
@@ -78,11 +80,11 @@ impl Image {
             let gone = size.div_ceil(SECTOR_SIZE_BYTES);
             let _cut = (self.damaged.split_off(&gone), self.unreadable.split_off(&gone));
         }
-        // The border sector keeps its head: what is cut of it is remembered as well.
+        // The boundary sector keeps its prefix; its truncated part is in the undo record too.
         self.live.resize(size);
     }
 
-    /// Makes the live content durable; returns how many sectors that was.
+    /// Makes the live content durable and returns the number of sectors written.
     pub(super) fn sync(&mut self) -> usize {
         let dirty_count = self.undo.sector_count();
         if 0 < dirty_count {
@@ -93,18 +95,19 @@ impl Image {
         dirty_count
     }
 
-    /// A sync fails and marks everything clean all the same: reads go on showing what was written,
-    /// the next sync has nothing to do, and a loss of power shows that it never was on the disk.
+    /// Simulates a failed sync that still marks all pages clean: reads return the written data, the
+    /// next sync does nothing, and a power loss discards the data.
     pub(super) fn mark_falsely_clean(&mut self) {
         self.falsely_clean.put(self.undo.take(0, usize::MAX));
     }
 
-    /// There is content that reads show and no sync will make durable.
+    /// Whether reads return content that no sync will make durable.
     pub(super) fn has_falsely_clean(&self) -> bool {
         !self.falsely_clean.is_empty()
     }
 
-    /// A write makes its pages dirty as a whole: the next sync writes all of them.
+    /// Marks falsely clean pages in the range dirty again. A write dirties whole pages, so the next
+    /// sync writes them in full.
     fn redirty(&mut self, from: usize, end: usize) {
         if !self.falsely_clean.is_empty() && from < end {
             let (first, after) = (from / PAGE_SIZE_BYTES, end.div_ceil(PAGE_SIZE_BYTES));
@@ -116,7 +119,7 @@ impl Image {
         !self.undo.is_empty() || self.has_new_size()
     }
 
-    /// Nothing in either waits for a sync, and reads of both show the same.
+    /// Whether both images are fully synced and have the same content.
     pub(super) fn is_same(&self, other: &Self) -> bool {
         let is_settled = |image: &Self| {
             !image.is_dirty() && !image.has_falsely_clean() && !image.has_broken_sectors()
@@ -141,9 +144,9 @@ impl Image {
         true
     }
 
-    /// Puts the content of sector `from` where sector `to` is, live and durable, as if it had been
-    /// written there instead: `from` is what it was before the last sync, if that wrote it. False
-    /// when nothing changed.
+    /// Copies sector `from` to sector `to`, live and durable, as a misdirected write would. If the
+    /// last sync wrote `from`, it reverts to its previous content. Returns false if nothing
+    /// changed.
     pub(super) fn misdirect(&mut self, from: usize, to: usize) -> bool {
         let mut bytes = [0; SECTOR_SIZE_BYTES];
         if !self.live.read_at(from * SECTOR_SIZE_BYTES, &mut bytes) {
@@ -153,7 +156,7 @@ impl Image {
         self.lose_write(from) || has_landed
     }
 
-    /// The last sync did not write this sector, and nobody knows. False when nothing changed.
+    /// Silently undoes the last sync's write of this sector. Returns false if nothing changed.
     pub(super) fn lose_write(&mut self, sector: usize) -> bool {
         let Some(previous) = self.previous.get(sector) else { return false };
         let bytes = previous.try_into().expect("a whole sector");
@@ -177,7 +180,8 @@ impl Image {
         true
     }
 
-    /// What the disk has in a sector is no more what it was, written or not.
+    /// Applies `change` to the durable content of a sector in its page's undo record, whether or
+    /// not the sector is dirty.
     fn change_durable(&mut self, sector: usize, change: impl FnOnce(&mut [u8])) {
         let falsely_clean =
             self.falsely_clean.record_mut(sector).filter(|record| !record.has(sector));
@@ -186,33 +190,33 @@ impl Image {
         }
     }
 
-    /// Content that is not what was written.
+    /// Whether any sector is corrupt.
     pub(super) fn has_damage(&self) -> bool {
         !self.damaged.is_empty()
     }
 
-    /// From now on the sector cannot be read.
+    /// Makes the sector unreadable.
     pub(super) fn break_sector(&mut self, sector: usize) {
         self.unreadable.insert(sector);
     }
 
-    /// Some sectors cannot be read.
+    /// Whether any sector is unreadable.
     pub(super) fn has_broken_sectors(&self) -> bool {
         !self.unreadable.is_empty()
     }
 
-    /// Every sector can be read again.
+    /// Makes all sectors readable again.
     pub(super) fn mend_sectors(&mut self) {
         self.unreadable.clear();
     }
 
-    /// Every sector of these bytes can be read.
+    /// Whether all sectors in this byte range are readable.
     pub(super) fn is_readable(&self, offset: usize, size: usize) -> bool {
         let end = offset.saturating_add(size).div_ceil(SECTOR_SIZE_BYTES);
         self.unreadable.range(offset / SECTOR_SIZE_BYTES..end).next().is_none()
     }
 
-    /// Power is lost: every changed sector meets its fate, and so does the size.
+    /// Simulates a power loss: applies `policy` to each dirty sector and to the size.
     pub(super) fn crash(&mut self, prng: &mut Prng, policy: CrashPolicy) {
         self.show_falsely_clean();
         if !self.is_dirty() {
@@ -230,7 +234,7 @@ impl Image {
         assert!(!self.is_dirty(), "after a crash, live and durable content are one");
     }
 
-    /// What becomes of the changed sectors of one page.
+    /// Keeps, loses or tears each dirty sector of one page.
     fn decide(&mut self, prng: &mut Prng, plan: &mut FilePlan, record: &UndoRecord) {
         let mut is_lost = true;
         let mut lost: [Option<usize>; PAGE_SECTORS] = [None; PAGE_SECTORS];
@@ -254,7 +258,7 @@ impl Image {
         }
     }
 
-    /// Reads show what a sector was, from a byte of it on, as far as the file goes.
+    /// Restores a sector's old content from byte `from` on, up to the end of the file.
     fn bring_back(&mut self, record: &UndoRecord, sector: usize, from: usize) {
         let start = sector * SECTOR_SIZE_BYTES;
         let end = self.size().saturating_sub(start).min(SECTOR_SIZE_BYTES);
@@ -263,7 +267,7 @@ impl Image {
         }
     }
 
-    /// What was never on the disk is not there.
+    /// Reverts falsely clean sectors to their durable content.
     fn show_falsely_clean(&mut self) {
         for record in self.falsely_clean.take(0, usize::MAX) {
             record.sectors().for_each(|sector| self.bring_back(&record, sector, 0));
@@ -280,7 +284,7 @@ impl Image {
             let bits = u8::MAX >> (PAGE_SECTORS - (next - sector)) << (sector % PAGE_SECTORS);
             let added = self.undo.add(page, bits, self.live.page(page));
             if let Some((record, new)) = added.filter(|(record, _)| record.old.is_some()) {
-                // What no sync has made part of the file is zero, whatever reads show there.
+                // Durable content beyond the synced size is zero, whatever reads return there.
                 let beyond = durable_count.clamp(sector, next)..next;
                 let is_new = |sector: &usize| new & (1 << (sector % PAGE_SECTORS)) != 0;
                 beyond.filter(is_new).for_each(|sector| record.clear_old(sector));

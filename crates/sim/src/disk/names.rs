@@ -1,8 +1,9 @@
-//! The names of a simulated disk: what lookups see, what is durable, and the changes between.
+//! The namespace of a simulated disk: live names, durable names, and the pending changes between
+//! them.
 //!
 //! Invariants:
 //! - applying every pending change to the durable names, in order, gives the live names;
-//! - a rename is one change: it is durable as a whole or not at all.
+//! - a rename is atomic: it is durable as a whole or not at all.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,11 +14,11 @@ use kvraft_base::Prng;
 
 use super::{CrashPolicy, policy::NameLoss};
 
-/// Names one file for ever, whatever it is called; as an inode number does.
+/// A file's permanent identity, like an inode number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct FileId(pub(super) u64);
 
-/// A change of names that no sync of its directory has made durable yet.
+/// A name change that no directory sync has made durable yet.
 #[derive(Clone, Debug)]
 enum Change {
     Bind { path: Arc<str>, file: FileId },
@@ -26,7 +27,7 @@ enum Change {
     MakeDir { path: Arc<str> },
 }
 
-/// One side: the names as they are now, or as they are on the disk.
+/// One view of the namespace: live or durable.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Side {
     files: BTreeMap<Arc<str>, FileId>,
@@ -139,12 +140,12 @@ impl Names {
         names
     }
 
-    /// No change waits for a sync, and lookups find the same files.
+    /// Whether both have the same live names and no pending changes.
     pub(super) fn is_same(&self, other: &Self) -> bool {
         self.pending.is_empty() && other.pending.is_empty() && self.live == other.live
     }
 
-    /// Every path of a file.
+    /// The paths of all files.
     pub(super) fn paths(&self) -> impl Iterator<Item = &str> {
         self.live.files.keys().map(|path| &**path)
     }
@@ -164,7 +165,7 @@ impl Names {
         self.pending.retain(|change| change.dir() != dir);
     }
 
-    /// Power is lost: every pending change meets its fate.
+    /// Simulates a power loss: keeps or drops each pending change according to `policy`.
     pub(super) fn crash(&mut self, prng: &mut Prng, policy: CrashPolicy) {
         let pending = std::mem::take(&mut self.pending);
         let count = pending.len();

@@ -1,9 +1,9 @@
-//! What a process does with a simulated disk: each operation is admitted, paid for, and may fail.
+//! The file operations of a simulated disk. Each one is checked, costs virtual time, and may fail.
 //!
 //! Invariants:
-//! - a handle of another cycle is answered before anything is looked at or changed;
-//! - power is lost in the middle of a change, never between two: what the process sees of that one
-//!   is the loss of power.
+//! - a handle of another cycle is rejected before any state is read or changed;
+//! - power is lost during a change, never between two, and that change returns the power-loss
+//!   error.
 
 use std::{
     fmt,
@@ -22,7 +22,7 @@ struct SimFile {
     path: String,
 }
 
-/// Why an operation was refused, before it is dressed with names.
+/// The cause of a failure, before the operation and path are attached.
 type Refused = (DiskErrorKind, &'static str);
 
 const SEVERED: Refused = (DiskErrorKind::Severed, "the machine has lost power");
@@ -31,7 +31,7 @@ const BROKEN: Refused = (DiskErrorKind::Failed, "input/output error");
 const TOO_SHORT: Refused = (DiskErrorKind::Failed, "fewer bytes are there than asked for");
 const FULL: Refused = (DiskErrorKind::Full, "no space left on device");
 
-/// Counts an armed failure down; true when it is this time's.
+/// Decrements an armed failure's countdown and returns whether it fires now.
 fn is_due(left: &mut Option<u64>) -> bool {
     *left = left.map(|left| left - 1);
     left.take_if(|left| *left == 0).is_some()
@@ -43,7 +43,7 @@ impl DiskState {
         DiskError { kind, operation, path: format!("{}/{path}", self.label), detail: detail.into() }
     }
 
-    /// Entry of every operation of a handle: is there power, and what does it cost?
+    /// Starts any operation: checks for power and charges the cost.
     fn admit(&mut self, cycle: u64, bytes: usize) -> Result<(), Refused> {
         if self.is_severed(cycle) {
             return Err(SEVERED);
@@ -62,13 +62,13 @@ impl DiskState {
         self.cost_ns += cost_ns.saturating_mul(self.slowness);
     }
 
-    /// Entry of every operation that changes something: power may be lost in the middle of it.
+    /// Starts a mutating operation, during which power may be lost.
     fn admit_change(&mut self, cycle: u64, point: Option<ChangePoint>) -> Result<(), Refused> {
         self.admit(cycle, 0)?;
         if self.count_change(point) { Err(SEVERED) } else { Ok(()) }
     }
 
-    /// Counts a change; true when power is lost in the middle of it.
+    /// Counts a change and returns whether power is lost during it.
     fn count_change(&mut self, point: Option<ChangePoint>) -> bool {
         self.stats.change_count += 1;
         if self.crash_kind.is_some() && self.crash_kind != point {
@@ -175,7 +175,7 @@ impl DiskState {
         Ok(bytes)
     }
 
-    /// Entry of every read of content: what to read of, and where.
+    /// Starts a read and returns the file and the offset.
     fn admit_read(
         &mut self,
         handle: &SimFile,
@@ -215,8 +215,7 @@ impl DiskState {
         if power_lost { Err(SEVERED) } else { Ok(()) }
     }
 
-    /// How much of a write of `size` bytes is done when power is lost in the middle of it: whole
-    /// sectors.
+    /// Returns how many of `size` bytes are written before the power loss, in whole sectors.
     fn torn_size(&self, offset: usize, size: usize) -> usize {
         let first = offset / SECTOR_SIZE_BYTES;
         let sector_count = (offset + size).div_ceil(SECTOR_SIZE_BYTES) - first;
@@ -369,7 +368,7 @@ impl DiskFile for SimFile {
     }
 
     fn allocate(&self, size: u64) -> Result<(), DiskError> {
-        // This disk counts sizes, written or not.
+        // This disk counts a file's full size as used, whether written or not.
         self.set_len(size)
     }
 

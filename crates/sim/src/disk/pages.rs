@@ -1,16 +1,15 @@
-//! The bytes of a file in pages that copies of it share, until one of them writes.
+//! File content stored in copy-on-write pages.
 //!
-//! A simulated run copies its disks often, to try losses of power on, and almost nothing of a copy
-//! is ever written: so a copy costs a pointer for each page, and what was before a write is kept by
-//! keeping its page.
+//! A run often copies its disks to test power loss, and rarely writes to a copy. A copy therefore
+//! costs one pointer per page, and old content is preserved by keeping its page.
 //!
 //! Invariants:
-//! - there are as many places as the size needs pages;
-//! - a place without a page is all zeroes, and so is what a page has beyond the size.
+//! - `places.len() == size.div_ceil(PAGE_SIZE_BYTES)`;
+//! - an empty slot reads as zeroes, and all bytes beyond the size are zero.
 
 use std::sync::Arc;
 
-/// Unit of what is shared, and of the system's cache: what a write makes dirty and a sync writes.
+/// The unit of sharing and of the page cache: writes dirty, and syncs flush, whole pages.
 pub(super) const PAGE_SIZE_BYTES: usize = 4096;
 
 /// One page's bytes; cheap to clone.
@@ -18,12 +17,12 @@ pub(super) type Page = Arc<[u8; PAGE_SIZE_BYTES]>;
 
 const ZEROES: [u8; PAGE_SIZE_BYTES] = [0; PAGE_SIZE_BYTES];
 
-/// What a file, or a place without a page, has there.
+/// Returns a page's bytes, or zeroes for an empty slot.
 pub(super) fn content(page: Option<&Page>) -> &[u8; PAGE_SIZE_BYTES] {
     page.map_or(&ZEROES, |page| page)
 }
 
-/// The bytes of a place, to be written: a page of its own from now on.
+/// Returns a slot's bytes for writing, copying the page if it is shared.
 pub(super) fn content_mut(place: &mut Option<Page>) -> &mut [u8; PAGE_SIZE_BYTES] {
     Arc::make_mut(place.get_or_insert_with(|| Arc::new(ZEROES)))
 }
@@ -45,14 +44,14 @@ impl Pages {
         self.places.get(number)?.as_ref()
     }
 
-    /// Another page, whole, which has zeroes beyond the size.
+    /// Replaces a whole page. The new page must be zero beyond the file size.
     pub(super) fn set_page(&mut self, number: usize, page: Option<Page>) {
         if let Some(place) = self.places.get_mut(number) {
             *place = page;
         }
     }
 
-    /// Whether both hold the same: at once for pages that they share.
+    /// Whether both have the same content. Shared pages need no comparison.
     pub(super) fn is_same(&self, other: &Self) -> bool {
         self.size == other.size
             && self.places.iter().zip(&other.places).all(|(left, right)| match (left, right) {
@@ -62,7 +61,7 @@ impl Pages {
             })
     }
 
-    /// False, and nothing is read, when there are fewer bytes.
+    /// Returns false, and reads nothing, if the range extends past the end.
     pub(super) fn read_at(&self, offset: usize, buffer: &mut [u8]) -> bool {
         if offset.checked_add(buffer.len()).is_none_or(|end| self.size < end) {
             return false;
@@ -82,7 +81,7 @@ impl Pages {
         true
     }
 
-    /// Reads into a new buffer, of which no byte is set twice.
+    /// Reads into a new buffer without zeroing it first.
     pub(super) fn read_vec(&self, offset: usize, size: usize) -> Option<Vec<u8>> {
         let end = offset.checked_add(size).filter(|end| *end <= self.size)?;
         let mut bytes = Vec::with_capacity(size);
@@ -97,7 +96,7 @@ impl Pages {
         Some(bytes)
     }
 
-    /// Writes, and grows as far as that needs.
+    /// Writes `bytes`, growing the file if necessary.
     pub(super) fn write_at(&mut self, offset: usize, bytes: &[u8]) {
         self.resize(self.size.max(offset + bytes.len()));
         let mut rest = bytes;
@@ -110,7 +109,7 @@ impl Pages {
         }
     }
 
-    /// Cuts the end off, or grows by zeroes.
+    /// Truncates, or extends with zeroes.
     pub(super) fn resize(&mut self, size: usize) {
         if size == self.size {
             return;
@@ -128,12 +127,12 @@ impl Pages {
     }
 }
 
-/// Writes into one place. A page that is written whole, and shared, is not copied before.
+/// Writes into one slot. A shared page that is fully overwritten is not copied first.
 fn write_piece(place: &mut Option<Page>, start: usize, piece: &[u8]) {
     if let Ok(whole) = <&[u8; PAGE_SIZE_BYTES]>::try_from(piece) {
         match place.as_mut().and_then(Arc::get_mut) {
             Some(own) => *own = *whole,
-            // From the slice it is copied once, and not by way of the stack.
+            // Converting from the slice copies once and avoids the stack.
             None => *place = Arc::<[u8]>::from(&whole[..]).try_into().ok(),
         }
     } else {

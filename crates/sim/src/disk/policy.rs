@@ -1,32 +1,32 @@
-//! What a loss of power does to what was not synced: drawn, per crash and per file.
+//! The effect of a power loss on unsynced data, drawn per crash and per file.
 
 use kvraft_base::Prng;
 
 use super::SECTOR_SIZE_BYTES;
 
-/// How a loss of power treats unsynced sectors, sizes and names. Plain data, so a plan can carry
+/// The effect of a power loss on unsynced sectors, sizes and names. Plain data, so a plan can store
 /// it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CrashPolicy {
-    /// What happens to unsynced file content.
+    /// The effect on unsynced file content.
     pub content: ContentLoss,
-    /// What happens to unsynced names.
+    /// The effect on unsynced names.
     pub names: NameLoss,
 }
 
-/// What happens to sectors written but not synced.
+/// The effect of a power loss on written but unsynced sectors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ContentLoss {
-    /// Every one is lost.
+    /// All are lost.
     All,
     /// None is lost.
     None,
-    /// Up to a place drawn per file everything is kept, beyond it everything is lost, and the
-    /// sector there may be torn: what an append usually leaves.
+    /// Sectors before a random position in each file are kept, later ones are lost, and the one at
+    /// that position may be torn. This is the typical result of an append.
     Tail,
-    /// As `Tail`, but the sector there is lost whole.
+    /// Like `Tail`, but the boundary sector is lost entirely.
     Cut,
-    /// Each sector for itself: kept, lost or torn, by these weights.
+    /// Each sector is independently kept, lost or torn, with these weights.
     Each {
         /// Weight of "kept whole".
         kept: u32,
@@ -37,19 +37,19 @@ pub enum ContentLoss {
     },
 }
 
-/// What happens to names created, renamed or removed without a sync of their directory.
+/// The effect of a power loss on files created, renamed or removed without a directory sync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NameLoss {
-    /// Every change of names is undone.
+    /// All name changes are undone.
     All,
-    /// Every change of names is kept.
+    /// All name changes are kept.
     None,
-    /// Changes are kept in order up to a drawn one: a journaling file system.
+    /// A random prefix of the changes is kept, as on a journaling file system.
     Tail,
-    /// Each change for itself: POSIX promises no more.
+    /// Each change is kept or lost independently; POSIX guarantees no more.
     Each,
-    /// The newest change alone is kept: it may rely on one of those that are gone.
-    /// [`CrashPolicy::draw`] never draws it.
+    /// Only the newest change is kept, although it may depend on a lost one. [`CrashPolicy::draw`]
+    /// never draws this.
     AllButLast,
 }
 
@@ -58,14 +58,14 @@ impl CrashPolicy {
     pub const LOSE_ALL: Self = Self { content: ContentLoss::All, names: NameLoss::All };
     /// Everything unsynced happens to be durable.
     pub const KEEP_ALL: Self = Self { content: ContentLoss::None, names: NameLoss::None };
-    /// Each sector and each name for itself, evenly.
+    /// Each sector and each name is treated independently, and is as likely kept as lost.
     pub const EACH: Self =
         Self { content: ContentLoss::Each { kept: 4, lost: 4, torn: 1 }, names: NameLoss::Each };
 
-    /// A policy for one crash. Extremes are as likely as mixtures: bugs live at both.
+    /// Draws a policy for one crash. Extremes are as likely as mixtures, because both expose bugs.
     ///
-    /// No sector is torn: disks write 512 bytes whole or not at all, and the header of the table
-    /// relies on it. [`ContentLoss::Tail`] and a weight of `torn` are for stricter tests.
+    /// No sector is torn: disks write 512 bytes atomically, and the table header relies on that.
+    /// [`ContentLoss::Tail`] and a nonzero `torn` weight are for stricter tests.
     #[must_use]
     pub fn draw(prng: &mut Prng) -> Self {
         let content = match prng.below(4) {
@@ -98,7 +98,7 @@ impl CrashPolicy {
     }
 }
 
-/// What becomes of one sector.
+/// The outcome of a crash for one sector.
 pub(super) enum Fate {
     Kept,
     Lost,
@@ -111,7 +111,7 @@ pub(super) enum Fate {
 /// The treatment of one file in one crash.
 pub(super) struct FilePlan {
     content: ContentLoss,
-    /// With [`ContentLoss::Tail`]: the sector from which on everything is lost.
+    /// With [`ContentLoss::Tail`], the first sector that is not kept.
     cut: usize,
 }
 

@@ -1,4 +1,4 @@
-//! Tests of the simulated disk: single promises by name, then all of them against a plain model.
+//! Tests of the simulated disk: individual guarantees, then property tests against a simple model.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -32,7 +32,7 @@ fn crash(disk: &SimDisk, policy: CrashPolicy) -> SimDisk {
     disk.reboot()
 }
 
-/// The two halves of durability: the content needs a sync, and so does the name.
+/// Durability needs both a file sync and a directory sync.
 #[test]
 fn content_and_name_are_durable_each_by_its_own_sync() {
     let disk = disk();
@@ -48,7 +48,7 @@ fn content_and_name_are_durable_each_by_its_own_sync() {
     assert_eq!(content(&after, "nameless"), None);
 }
 
-/// With luck everything survives; a program must not count on it, nor on the contrary.
+/// Unsynced data may survive a crash. A program cannot rely on either outcome.
 #[test]
 fn keeping_all_loses_nothing() {
     let disk = disk();
@@ -57,7 +57,7 @@ fn keeping_all_loses_nothing() {
     assert_eq!(content(&after, "a").unwrap(), [7; 2000]);
 }
 
-/// Of changes of names that are not synced the newest may survive alone.
+/// The newest unsynced name change may survive without the earlier ones.
 #[test]
 fn newest_name_survives_without_what_it_relied_on() {
     let disk = disk();
@@ -71,7 +71,7 @@ fn newest_name_survives_without_what_it_relied_on() {
     assert_eq!((content(&after, "mark"), content(&after, "old")), (None, None));
 }
 
-/// Copies are made at each kind of moment as often as was asked for, in the order of the moments.
+/// Each trigger takes at most the requested number of copies, in chronological order.
 #[test]
 fn copies_of_names_and_sizes_are_counted_apart() {
     let disk = disk();
@@ -90,8 +90,7 @@ fn copies_of_names_and_sizes_are_counted_apart() {
     assert_eq!(disk.take_copies().1, CopyCounts::default());
 }
 
-/// A read may be answered once with what another sector holds; then the truth is back, and so it is
-/// when the sector has been written meanwhile.
+/// A misdirected read happens only once, and writing the sector cancels it.
 #[test]
 fn a_read_is_answered_from_elsewhere_once() {
     let disk = disk();
@@ -133,7 +132,7 @@ fn rename_is_atomic() {
     assert_eq!(seen.keys().collect::<Vec<_>>(), [b"new", b"old"], "both happen");
 }
 
-/// Open handles go on working when their file is replaced or removed, and see their own file.
+/// Open handles keep referring to their file after it is replaced or removed.
 #[test]
 fn handles_outlive_names() {
     let disk = disk();
@@ -164,7 +163,7 @@ fn removed_file_comes_back() {
     assert_eq!(content(&after, "a").unwrap(), b"alive");
 }
 
-/// A directory is a name too: what is inside an unsynced one goes with it.
+/// A directory that was never synced in its parent is lost with its content.
 #[test]
 fn directories_need_a_sync_of_their_parent() {
     let disk = disk();
@@ -185,7 +184,7 @@ fn directories_need_a_sync_of_their_parent() {
     assert_eq!(after.create("lost/x").unwrap_err().kind, DiskErrorKind::NotFound);
 }
 
-/// Nothing from before a crash, or from a process that has ended, reaches the disk again.
+/// Handles from before a crash or a process exit cannot access the disk.
 #[test]
 fn old_handles_are_severed() {
     let disk = disk();
@@ -220,7 +219,7 @@ fn power_is_lost_in_the_nth_change() {
     assert_eq!(content(&after, "a").unwrap(), b"first");
 }
 
-/// The write in which power is lost may be done in part: some sectors from its beginning.
+/// A write interrupted by a power loss may complete only a prefix of its sectors.
 #[test]
 fn crash_point_tears_a_write_between_sectors() {
     let mut sizes = BTreeMap::new();
@@ -240,7 +239,7 @@ fn crash_point_tears_a_write_between_sectors() {
     assert_eq!(sizes.keys().copied().collect::<Vec<_>>(), [100, 512, 1_024, 1_536, 1_700]);
 }
 
-/// Virtual time is what the parameters say, and is taken once.
+/// Virtual time follows the cost parameters, and `take_cost` resets it.
 #[test]
 fn cost_adds_up() {
     let disk = SimDisk::new("s1", DiskCosts { operation_ns: 10, kib_ns: 1000, sync_ns: 500 });
@@ -265,7 +264,7 @@ fn full_disk_refuses_growth() {
     assert_eq!(content(&disk, "a").unwrap(), [1; 10]);
 }
 
-/// A sync that fails says so, and makes nothing durable.
+/// A failed sync returns an error and makes nothing durable.
 #[test]
 fn failed_sync_makes_nothing_durable() {
     let disk = disk();
@@ -276,8 +275,8 @@ fn failed_sync_makes_nothing_durable() {
     assert_eq!(content(&crash(&disk, CrashPolicy::LOSE_ALL), "a").unwrap(), b"");
 }
 
-/// What a failed sync has marked clean is shown to the next process, whose sync succeeds, and is
-/// lost with the power; unless its page is written again.
+/// The next process reads falsely clean pages and its sync succeeds, but a power loss discards them
+/// unless they were rewritten.
 #[test]
 fn falsely_clean_pages_lie_until_power_is_lost() {
     for is_rewritten in [false, true] {
@@ -319,7 +318,7 @@ fn crash_point_of_a_kind_waits_for_it() {
     assert_eq!(content(&crash(&disk, CrashPolicy::LOSE_ALL), "a").unwrap(), b"one");
 }
 
-/// Files that interrupted steps leave, and handles nobody closed, are found.
+/// Temporary files and open unlinked files are reported.
 #[test]
 fn left_over_files_are_found() {
     let disk = disk();
@@ -401,20 +400,20 @@ fn policy() -> impl Strategy<Value = CrashPolicy> {
     (content, names).prop_map(|(content, names)| CrashPolicy { content, names })
 }
 
-/// A file as a plain model: whole copies of what it is and of what was synced.
+/// A simple model of a file: full copies of its live and synced content.
 #[derive(Clone, Debug, Default)]
 struct Plain {
     live: Vec<u8>,
     synced: Vec<u8>,
 }
 
-/// A disk as a plain model: whole copies of everything, with file numbers for identity.
+/// A simple model of a disk: full copies of everything, with files identified by number.
 #[derive(Debug, Default)]
 struct PlainDisk {
     files: Vec<Plain>,
     live: BTreeMap<String, usize>,
     synced: BTreeMap<String, usize>,
-    /// Every file a name has meant since names were synced.
+    /// Every file that a name has referred to since the last directory sync.
     since: BTreeMap<String, Vec<Option<usize>>>,
 }
 
@@ -491,8 +490,8 @@ impl Plain {
         }
     }
 
-    /// Every byte is the synced one, the last written one, or zero where the sizes differ; an
-    /// undisturbed file is exactly itself.
+    /// Whether every byte is the synced one, the last written one, or zero where the sizes differ.
+    /// A fully synced file must match exactly.
     fn explains(&self, bytes: &[u8]) -> bool {
         if self.live == self.synced {
             return self.live == bytes;
@@ -510,9 +509,9 @@ impl Plain {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(600))]
 
-    /// Whatever a program does and however power is lost, a synced name leads to a file again, and
-    /// each file holds only bytes that were synced in it or written to it last; a fully synced file
-    /// is itself. Then life goes on, and a second crash loses nothing more.
+    /// For any program and crash policy, a synced name still refers to a file, each file holds only
+    /// synced or last-written bytes, and a fully synced file is intact. A second crash loses
+    /// nothing more.
     #[test]
     fn crash_keeps_what_was_synced_and_invents_nothing(
         steps in prop::collection::vec(step(), 0..40),
@@ -567,7 +566,7 @@ proptest! {
     }
 }
 
-/// Does a step on the disk alone, whatever it answers.
+/// Runs a step on the disk only, ignoring the result.
 fn take_blindly(disk: &SimDisk, step: &Step, stamp: u8) {
     let name = |file: usize| ["a", "b", "c"][file];
     match *step {

@@ -1,11 +1,11 @@
-//! What the sectors of a file were before they were changed.
+//! Undo records: the previous content of a file's changed sectors.
 //!
-//! For each page in which something has changed, the page is kept as it was then; a record says
-//! which of its sectors have changed since.
+//! A record keeps a page as it was before its first change, with a bitmap of the sectors changed
+//! since.
 //!
 //! Invariants:
-//! - records are in the order of their pages, one for a page, and none of them without a sector;
-//! - what a record's page has in a sector without a bit is what the file has there.
+//! - records are sorted by page, there is at most one per page, and each has at least one bit set;
+//! - a sector whose bit is clear has the same content in the record and in the file.
 
 use super::{
     SECTOR_SIZE_BYTES,
@@ -17,7 +17,7 @@ pub(super) const PAGE_SECTORS: usize = PAGE_SIZE_BYTES / SECTOR_SIZE_BYTES;
 
 const _: () = assert!(PAGE_SECTORS == u8::BITS as usize, "a byte has a bit for each sector");
 
-/// One page as it was.
+/// The previous content of one page.
 #[derive(Clone, Debug)]
 pub(super) struct UndoRecord {
     pub(super) page: usize,
@@ -34,19 +34,19 @@ impl UndoRecord {
         (0..PAGE_SECTORS).filter(is_set).map(move |bit| page * PAGE_SECTORS + bit)
     }
 
-    /// What one of its sectors was.
+    /// The previous content of one sector.
     pub(super) fn old_sector(&self, sector: usize) -> &[u8] {
         let start = sector % PAGE_SECTORS * SECTOR_SIZE_BYTES;
         &content(self.old.as_ref())[start..start + SECTOR_SIZE_BYTES]
     }
 
-    /// One of its sectors, to be changed.
+    /// The previous content of one sector, mutably.
     pub(super) fn old_sector_mut(&mut self, sector: usize) -> &mut [u8] {
         let start = sector % PAGE_SECTORS * SECTOR_SIZE_BYTES;
         &mut content_mut(&mut self.old)[start..start + SECTOR_SIZE_BYTES]
     }
 
-    /// One of its sectors was all zeroes.
+    /// Zeroes the previous content of one sector.
     pub(super) fn clear_old(&mut self, sector: usize) {
         if self.old_sector(sector) != [0; SECTOR_SIZE_BYTES] {
             self.old_sector_mut(sector).fill(0);
@@ -91,7 +91,7 @@ impl UndoRecords {
         self.records.last().and_then(|record| record.sectors().last())
     }
 
-    /// What a sector was, if it has changed.
+    /// The previous content of a sector, if it has changed.
     pub(super) fn get(&self, sector: usize) -> Option<&[u8]> {
         let place = self.find(sector / PAGE_SECTORS).ok()?;
         let record = &self.records[place];
@@ -104,8 +104,8 @@ impl UndoRecords {
         self.records.get_mut(place)
     }
 
-    /// Some sectors of a page change, which is `present` now; returns the record when one of them
-    /// had not, and these.
+    /// Marks `sectors` of a page as changed; `present` is the page's current content. Returns the
+    /// record and the newly marked sectors, if there are any.
     pub(super) fn add(
         &mut self,
         page: usize,
@@ -122,7 +122,7 @@ impl UndoRecords {
         (new != 0).then_some((record, new))
     }
 
-    /// Forgets all sectors from this one on: the file is zero there.
+    /// Drops all sectors from `from` on, where the file is zero.
     pub(super) fn cut(&mut self, from: usize) {
         let (page, bit) = (from / PAGE_SECTORS, from % PAGE_SECTORS);
         if let Some(record) = self.record_mut(from) {
@@ -132,14 +132,14 @@ impl UndoRecords {
         self.records.retain(|record| record.page <= page && record.sectors != 0);
     }
 
-    /// Takes the records of pages in a range out.
+    /// Removes and returns the records of pages in `first..after`.
     pub(super) fn take(&mut self, first: usize, after: usize) -> Vec<UndoRecord> {
         let place = |page| self.find(page).unwrap_or_else(|place| place);
         let range = place(first)..place(after);
         self.records.drain(range).collect()
     }
 
-    /// Puts records in of pages that have none.
+    /// Inserts records for pages that have none.
     pub(super) fn put(&mut self, records: Vec<UndoRecord>) {
         for record in records {
             let place = self.find(record.page).expect_err("a page has one record");

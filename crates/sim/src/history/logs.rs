@@ -1,33 +1,34 @@
-//! Histories out of clients' logs: lines in any order, written by any program.
+//! Parses histories from client logs, which any program may write and whose lines may be in any
+//! order.
 //!
-//! Why so strict: a judge passes over an answer without its question, so a history with wrong names
-//! would pass for a linearizable one.
+//! Validation is strict because the checkers ignore a response without a request, so a history with
+//! wrong ids would pass as linearizable.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use super::{Answer, History, HistoryError, HistoryEvent, OpName, Outcome, Seen};
 
 impl History {
-    /// Reads what clients have logged, for somebody who judges it: JSON lines as
-    /// [`History::from_jsonl`] takes them, put in the order of their times.
+    /// Parses client logs for checking. Accepts the JSON lines of [`History::from_jsonl`] and sorts
+    /// them by time.
     ///
     /// # Errors
-    /// The first line that is no event, or does not fit the others: an answer without a question
-    /// before it, a second question or answer of one name, a revision that no store has.
+    /// The first line that is not an event or is inconsistent with the others: a response without
+    /// an earlier request, a duplicate request or response, or an impossible revision.
     pub fn from_logs(text: &str) -> Result<Self, HistoryError> {
         Self::from_logs_within(text, Duration::ZERO)
     }
 
-    /// Reads logs of clients whose clocks differ by up to `clock_error`: what is nearer than that
-    /// may have overlapped.
+    /// Parses logs of clients whose clocks differ by up to `clock_error`. Operations closer than
+    /// that may have overlapped.
     ///
     /// # Errors
-    /// As [`History::from_logs`].
+    /// See [`History::from_logs`].
     pub fn from_logs_within(text: &str, clock_error: Duration) -> Result<Self, HistoryError> {
         let (numbers, events): (Vec<usize>, _) = super::text::events(text)?.into_iter().unzip();
         let history = Self { events };
-        // Who knows all places has one clock and wrote down everything in its order. Other clocks
-        // are coarse: operations that touch at one moment may have overlapped.
+        // A writer that knows all positions has one clock and logged events in order. Other clocks
+        // are coarse, so operations that share a timestamp may have overlapped.
         let is_exact = history.has_places() && history.unplaced().is_none();
         let mut lines: Vec<_> = numbers.into_iter().zip(history.events).collect();
         lines.sort_by_key(|(_, event)| {
@@ -44,7 +45,7 @@ impl History {
     }
 }
 
-/// Operations that were asked for, and those that were answered.
+/// The ids of invoked and of completed operations.
 #[derive(Default)]
 struct Names {
     asked: BTreeSet<OpName>,
@@ -79,7 +80,7 @@ impl Names {
 }
 
 impl Seen {
-    /// Only refusals have none.
+    /// Only rejections may lack a revision.
     fn has_revision(&self) -> bool {
         0 < self.revision || matches!(self.answers[..], [Answer::TooOld | Answer::TooNew])
     }

@@ -1,5 +1,4 @@
-//! Histories for tests: clients and one store on which operations take effect one by one, rightly
-//! or with a planted bug.
+//! Generates test histories from clients and a sequential store, optionally with a planted bug.
 
 use bytes::Bytes;
 use kvraft_base::{Instant, Prng};
@@ -11,26 +10,26 @@ use crate::{
     witness::{Place, Role},
 };
 
-/// What is wrong with the sampled store.
+/// The bug planted in the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Bug {
-    /// Nothing.
+    /// No bug.
     None,
-    /// Now and then a read is answered from the state of some operations ago.
+    /// Some reads return the state of a few operations ago.
     StaleRead,
-    /// Now and then a write is acknowledged and forgotten.
+    /// Some writes are acknowledged and then lost.
     LostUpdate,
-    /// Now and then a write that is said to have failed takes effect.
+    /// Some writes are reported as failed but take effect.
     FalseFailure,
 }
 
-/// What a sample is made of.
+/// The parameters of a generated history.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Shape {
     pub(crate) client_count: u64,
     pub(crate) event_count: u64,
     pub(crate) key_count: u64,
-    /// Transactions, ranges and stale reads as well.
+    /// Whether to include transactions, ranges and stale reads.
     pub(crate) is_rich: bool,
     pub(crate) bug: Bug,
 }
@@ -46,7 +45,7 @@ enum Doing {
     Done(Operation, Seen),
 }
 
-/// A history of that shape: a function of the seed.
+/// Generates a history deterministically from `seed`.
 pub(crate) fn sample(shape: Shape, seed: u64) -> History {
     let mut prng = Prng::new(seed);
     let mut world = World {

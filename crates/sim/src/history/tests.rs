@@ -1,4 +1,4 @@
-//! Tests of histories: text both ways, and what each check is given.
+//! Tests of histories: serialization, parsing, and the input of each check.
 
 use std::time::Duration;
 
@@ -67,7 +67,7 @@ fn history_prints_as_documented() {
     assert_eq!(History::from_jsonl(expected).unwrap(), history);
 }
 
-/// Looks at the past and compactions are written and read, refusals too.
+/// Historical reads, compactions and their rejections round-trip.
 #[test]
 fn the_past_reads_back() {
     let mut history = History::new();
@@ -83,7 +83,7 @@ fn the_past_reads_back() {
     assert_eq!(History::from_jsonl(&text).unwrap(), history);
 }
 
-/// What others write may have spaces and escapes.
+/// JSON from other programs may contain spaces and escapes.
 #[test]
 fn foreign_json_is_read() {
     let line = r#" { "op" : 1, "client":2, "at":3, "failed" : "a\u00e9\ud83d\ude00\t\/" } "#;
@@ -92,7 +92,7 @@ fn foreign_json_is_read() {
     assert_eq!(text, "{\"at\":3,\"client\":2,\"op\":1,\"failed\":\"aé😀\\t/\"}\n");
 }
 
-/// Wrong lines are refused with their number.
+/// Invalid lines are rejected with their line number.
 #[test]
 fn errors_name_the_line() {
     let error = |line: &str| History::from_jsonl(&format!("\n{line}")).unwrap_err().to_string();
@@ -106,8 +106,8 @@ fn errors_name_the_line() {
 const PUT: &str = r#"{"at":1,"client":1,"op":1,"invoke":{"put":{"key":"a","value":"1"}}}"#;
 const PUT_DONE: &str = r#"{"at":5,"client":1,"op":1,"ok":{"revision":2,"answers":["put"]}}"#;
 
-/// Logs of several clients, one after the other, are put in order. What touches at one moment may
-/// have overlapped, unless somebody knows all places.
+/// Concatenated client logs are sorted by time. Operations that share a timestamp count as
+/// concurrent, unless all positions are known.
 #[test]
 fn logs_are_put_in_order() {
     let get = r#"{"at":5,"client":2,"op":1,"invoke":{"range":{"key":"a"}}}"#;
@@ -139,7 +139,7 @@ fn clocks_may_differ_by_what_is_said() {
     assert_eq!([0, 19, 20].map(is_violated), [true, true, false]);
 }
 
-/// An answer that fits to no question would not be judged.
+/// Inconsistent logs are rejected, since a response without a request would go unchecked.
 #[test]
 fn logs_that_cannot_be_judged_are_refused() {
     let refused = |last: &str| {
@@ -159,7 +159,7 @@ fn logs_that_cannot_be_judged_are_refused() {
     assert!(error.starts_with("line 2: a store has no revision 0"), "{error}");
 }
 
-/// Each check gets what can contradict it, with honest times.
+/// Each check gets only the operations that can violate it, with correct times.
 #[test]
 fn checks_get_what_they_can_judge() {
     let mut history = History::new();
@@ -207,14 +207,14 @@ fn false_failures_are_dishonest() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Every history reads back as it prints.
+    /// Every history round-trips.
     #[test]
     fn histories_round_trip(seed: u64) {
         let history = sample(Shape::SMALL, seed);
         prop_assert_eq!(History::from_jsonl(&history.to_jsonl()).unwrap(), history);
     }
 
-    /// Every string does, whatever is in it.
+    /// Every string round-trips.
     #[test]
     fn strings_round_trip(text: String) {
         let mut history = History::new();
@@ -229,7 +229,7 @@ proptest! {
     }
 }
 
-/// A damaged history is refused, or judged; it may say anything.
+/// A mutated history is either rejected or checked without a panic, with any verdict.
 #[test]
 fn damaged_histories_are_refused_or_judged() {
     let drawn = (0..20).map(|seed| sample(Shape::SMALL, seed).to_jsonl());

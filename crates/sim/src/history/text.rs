@@ -15,12 +15,12 @@ use serde::{Deserialize, Serialize};
 use super::{Action, Condition, History, HistoryEvent, OpName, Operation, Outcome, Seen};
 use crate::witness::{Place, Role};
 
-/// A line that is no event.
+/// A line that is not a valid event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HistoryError {
-    /// Number of the line, from 1.
+    /// The line number, starting at 1.
     pub line_number: usize,
-    /// What is wrong with it.
+    /// The reason why the line is invalid.
     pub reason: String,
 }
 
@@ -42,10 +42,10 @@ impl History {
         self.events.iter().flat_map(|event| [line(event), "\n".to_owned()]).collect()
     }
 
-    /// Reads JSON lines; empty ones are passed over.
+    /// Parses JSON lines, skipping empty ones.
     ///
     /// # Errors
-    /// The first line that is no event.
+    /// The first line that is not a valid event.
     pub fn from_jsonl(text: &str) -> Result<Self, HistoryError> {
         Ok(Self { events: events(text)?.into_iter().map(|(_, event)| event).collect() })
     }
@@ -121,7 +121,7 @@ impl From<Line> for HistoryEvent {
     }
 }
 
-/// An [`Operation`] as it is written: one action has no name of its own around it.
+/// The serialized form of an [`Operation`]. A single action has no enclosing tag.
 #[derive(Serialize, Deserialize)]
 #[serde(untagged, expecting = "no known operation")]
 enum OperationText {
@@ -181,12 +181,12 @@ impl From<OperationText> for Operation {
     }
 }
 
-/// Whether a transaction's conditions held, where nothing is said of it.
+/// The default for `Seen::succeeded`.
 pub(super) fn yes() -> bool {
     true
 }
 
-/// Bytes as text, or as hexadecimal digits if they are none.
+/// Serializes bytes as text, or as hexadecimal digits if they are not UTF-8.
 pub(super) mod content {
     use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! Operations and what clients saw of them, as people read it.
+//! Human-readable descriptions of operations and responses.
 
 use std::fmt::Write as _;
 
@@ -6,10 +6,10 @@ use bytes::Bytes;
 
 use super::{Action, Answer, Condition, Operand, Operation, Relation, Seen};
 
-/// What begins a read that need not be the newest.
+/// The prefix of a serializable read.
 pub(crate) const STALE: &str = "stale ";
 
-/// An operation, in a line.
+/// Describes an operation in one line.
 pub(crate) fn describe_operation(operation: &Operation) -> String {
     match operation {
         Operation::One(action) => describe_action(action),
@@ -47,7 +47,7 @@ fn span(key: &Bytes, end: Option<&Bytes>) -> String {
     end.map_or_else(|| word(key), |end| format!("{}..{}", word(key), word(end)))
 }
 
-/// Content as people read it.
+/// Escapes bytes for display.
 pub(crate) fn word(bytes: &Bytes) -> String {
     kvraft_base::Escaped(bytes).to_string()
 }
@@ -69,7 +69,7 @@ fn describe_condition(condition: &Condition) -> String {
     format!("{of}({}) {sign} {number}", word(key))
 }
 
-/// What a client saw, in a line.
+/// Describes a response in one line.
 pub(crate) fn describe_seen(seen: &Seen) -> String {
     let answer = |answer: &Answer| match answer {
         Answer::Put => "done".to_owned(),

@@ -1,8 +1,7 @@
-//! What answers contradict without any search: one pass over a history of any length.
+//! Consistency checks on responses that need no search: one pass over a history of any length.
 //!
-//! Why beside the search: that takes a history key by key where it can, and each key by itself looks
-//! right when two leaders count revisions apart. Stale reads fit into no order, so it leaves them
-//! out.
+//! They cover two gaps. The search checks each key separately where it can, so it misses two
+//! leaders that assign conflicting revisions. It also omits stale reads, which fit into no order.
 
 use std::collections::BTreeMap;
 
@@ -13,17 +12,18 @@ use crate::{
     linear::Call,
 };
 
-/// An answered operation and the revision that its client was told.
+/// A completed operation and the revision in its response.
 struct Told<'a> {
     call: &'a Call<StoreOp>,
     revision: i64,
     has_written: bool,
 }
 
-/// All keys share the store's revision: it never falls, and each write has one of its own.
+/// Checks that the revision, which all keys share, never decreases, and that each write has a
+/// unique one.
 ///
 /// # Errors
-/// In words, two answers that no single store gives.
+/// A description of two responses that no single store could return.
 pub(super) fn check_revisions(calls: &[Call<StoreOp>]) -> Result<(), String> {
     let mut told: Vec<Told<'_>> = calls.iter().filter_map(told_of).collect();
     let mut writers = BTreeMap::new();
@@ -57,7 +57,7 @@ pub(super) fn check_revisions(calls: &[Call<StoreOp>]) -> Result<(), String> {
 }
 
 fn told_of(call: &Call<StoreOp>) -> Option<Told<'_>> {
-    // A refusal has no revision.
+    // A rejection has no revision.
     let seen = call.op.seen.as_ref().filter(|seen| 0 < seen.revision)?;
     let is_write = |answer: &Answer| match answer {
         Answer::Put => true,
@@ -68,10 +68,11 @@ fn told_of(call: &Call<StoreOp>) -> Option<Told<'_>> {
     Some(Told { call, revision: seen.revision, has_written })
 }
 
-/// A stale read may show what has been replaced, but nothing that nobody had written yet.
+/// Checks that stale reads return only values that had already been written, even if since
+/// overwritten.
 ///
 /// # Errors
-/// In words, the first that does.
+/// A description of the first read that violates this.
 pub(super) fn check_stale_reads(history: &History) -> Result<(), String> {
     let episodes = history.episodes();
     let mut written: BTreeMap<(&Bytes, &Bytes), u64> = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! Tests of the search: what it must reject and accept, and that it agrees with trying every order.
+//! Tests of the linearizability search: known cases, and agreement with brute force.
 
 use proptest::prelude::*;
 
@@ -18,7 +18,7 @@ struct Register;
 enum RegisterOp {
     Write(u8),
     Read(u8),
-    /// Sets the second if the first is there; saw whether.
+    /// Compare-and-swap: expected value, new value, and whether it succeeded.
     Swap(u8, u8, bool),
 }
 
@@ -64,7 +64,7 @@ fn stale_read_is_rejected() {
     use RegisterOp::{Read, Write};
     assert!(!is_linearizable(&[call(Write(1), 0, 1), call(Read(0), 2, 3)]));
     assert!(is_linearizable(&[call(Write(1), 0, 2), call(Read(0), 1, 3)]));
-    // Once somebody has seen the new value, nobody may see the old one.
+    // Once a read has returned the new value, no later read may return the old one.
     let flicker = [call(Write(1), 0, 9), call(Read(1), 1, 2), call(Read(0), 3, 4)];
     assert!(!is_linearizable(&flicker));
     assert_eq!(
@@ -93,7 +93,7 @@ fn unknown_outcome_is_open_for_ever() {
     assert!(is_linearizable(&[unknown()]) && is_linearizable(&[]));
 }
 
-/// A budget that runs out is no verdict.
+/// An exhausted budget is inconclusive.
 #[test]
 fn exhausted_budget_is_unknown() {
     let mut calls: Vec<_> =
@@ -105,7 +105,7 @@ fn exhausted_budget_is_unknown() {
     );
 }
 
-/// A register whose states take much room.
+/// A register that reports a large state size.
 struct Huge;
 
 impl Model for Huge {
@@ -125,7 +125,7 @@ impl Model for Huge {
     }
 }
 
-/// Memory ends a search, too.
+/// The memory limit also ends a search.
 #[test]
 fn exhausted_memory_is_unknown() {
     let calls: Vec<_> = (0..9).map(|n| call(RegisterOp::Write(n), 0, 100)).collect();
@@ -180,7 +180,7 @@ fn store_verdict(shape: Shape, seed: u64) -> LinearVerdict {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
-    /// The search says what trying everything says; and the order it finds is one.
+    /// The search agrees with brute force, and the order that it returns is valid.
     #[test]
     fn search_agrees_with_brute_force(calls in prop::collection::vec(register_call(), 0..7)) {
         let by_force = is_linearizable_by_force(&calls, &mut Vec::new(), 0);
@@ -198,7 +198,7 @@ proptest! {
     }
 }
 
-/// What a right store did is accepted, whatever clients lost sight of.
+/// Histories of a correct store are accepted, even with unknown outcomes.
 #[test]
 fn right_histories_are_accepted() {
     for seed in 0..200 {
@@ -210,7 +210,7 @@ fn right_histories_are_accepted() {
     assert!(!matches!(verdict, LinearVerdict::Violation { .. }), "{verdict:?}");
 }
 
-/// Each planted bug is seen in most short histories, and none of them is taken for another.
+/// Each planted bug is detected in most short histories.
 #[test]
 fn wrong_histories_are_rejected() {
     for bug in [Bug::StaleRead, Bug::LostUpdate, Bug::FalseFailure] {
@@ -225,7 +225,7 @@ fn key_of(op: &StoreOp) -> bytes::Bytes {
     KeyModel::key_of(&op.operation).cloned().unwrap_or_default()
 }
 
-/// Key by key, longer histories can be searched, and a violation is told with its key.
+/// A per-key search handles longer histories and reports the violating key.
 #[test]
 fn keys_are_searched_by_themselves() {
     let shape = Shape { client_count: 6, event_count: 900, is_rich: false, ..Shape::SMALL };

@@ -1,4 +1,4 @@
-//! Tests of the models: etcd's numbers, and what each must refuse.
+//! Tests of the models: etcd's revisions and versions, and the results that each model must reject.
 
 use bytes::Bytes;
 
@@ -50,7 +50,7 @@ fn store_numbers_are_those_of_etcd() {
     assert_eq!(one(&mut state, range("a", None)), (6, Answer::Range(again)));
 }
 
-/// The past is what it was, until it is compacted; what is to come is refused.
+/// Historical reads return the old state until it is compacted. Future revisions are rejected.
 #[test]
 fn the_past_is_what_it_was() {
     let model = PastModel { keeps: true };
@@ -109,7 +109,7 @@ fn transactions_are_one_step() {
     assert!(!state.holds(&nobody), "an absent key has no value to compare");
 }
 
-/// Runs single-key operations through the key model; says which were explained.
+/// Runs single-key operations through the key model and returns which were accepted.
 fn explained(steps: Vec<(Action, Option<(i64, Answer)>)>) -> Vec<bool> {
     let mut state = KeyModel.initial();
     let mut all = Vec::new();
@@ -131,7 +131,7 @@ fn explained(steps: Vec<(Action, Option<(i64, Answer)>)>) -> Vec<bool> {
     all
 }
 
-/// The key model knows that revisions rise, and finds those of writes that nobody saw return.
+/// The key model requires increasing revisions, and infers those of writes with unknown outcome.
 #[test]
 fn key_model_follows_revisions() {
     let get = || range("a", None);

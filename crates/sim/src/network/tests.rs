@@ -41,7 +41,7 @@ fn open_after(partition: &Partition, count: u64) -> String {
     open_links(&network, count)
 }
 
-/// The shapes, link by link.
+/// Each partition shape blocks exactly the expected links.
 #[test]
 fn partitions_block_what_they_say() {
     assert_eq!(open_after(&Partition::Isolate(MemberId(2)), 3), "1>3 3>1");
@@ -57,8 +57,8 @@ fn partitions_block_what_they_say() {
     );
 }
 
-/// Healing opens links but does not bring back who was disconnected; clients go with a
-/// disconnection and not with a partition.
+/// Healing opens links but does not reconnect endpoints. A disconnection affects clients; a
+/// partition does not.
 #[test]
 fn heal_and_reconnect_are_two_things() {
     let mut network = Network::new(NetworkConfig::CALM);
@@ -73,7 +73,7 @@ fn heal_and_reconnect_are_two_things() {
     assert_eq!(open_links(&network, 3).len(), 6 * 3 + 5);
 }
 
-/// A blocked link carries nothing, one way only.
+/// A blocked link drops all frames, in one direction only.
 #[test]
 fn blocked_links_lose_frames() {
     let mut network = Network::new(NetworkConfig::CALM);
@@ -86,7 +86,7 @@ fn blocked_links_lose_frames() {
     assert_eq!((network.stats().sent_count, network.stats().blocked_count), (3, 1));
 }
 
-/// Loss, duplication and delay have the drawn strengths; younger frames overtake.
+/// Loss, duplication and delay match the configuration, and frames are reordered.
 #[test]
 fn frames_are_lost_doubled_delayed_and_reordered() {
     let mut network = Network::new(WILD);
@@ -109,7 +109,7 @@ fn frames_are_lost_doubled_delayed_and_reordered() {
     assert!(1_000 < overtaken);
 }
 
-/// FIFO links keep order, and clients' frames are neither lost nor doubled.
+/// FIFO links preserve order, and client frames are neither lost nor duplicated.
 #[test]
 fn fifo_links_keep_order() {
     let mut network = Network::new(NetworkConfig { fifo: true, ..WILD });
@@ -177,8 +177,8 @@ fn endpoints_round_trip() {
     }
 }
 
-/// A narrow link takes its time for each frame, lets a few wait, and loses the others; an idle one
-/// takes any.
+/// A throttled link delays each frame, queues a few and drops the rest. An idle link accepts any
+/// frame.
 #[test]
 fn throttled_link_queues_and_then_loses() {
     let config =
@@ -200,8 +200,8 @@ fn throttled_link_queues_and_then_loses() {
     assert_eq!(send(&mut network, 2_000, 2), Some(2_000));
 }
 
-/// What waits for a narrow link need not wait for long once the link is mended, and what comes
-/// after it does not overtake it.
+/// Frames queued on a throttled link arrive soon after it is repaired, and later frames do not
+/// overtake them.
 #[test]
 fn mended_link_is_relieved() {
     let (mut network, mut prng) = (Network::new(NetworkConfig::CALM), Prng::new(1));
@@ -226,7 +226,7 @@ fn mended_link_is_relieved() {
     }
 }
 
-/// A slow link is slow one way, until it is mended.
+/// Lag affects one direction, until it is removed.
 #[test]
 fn lagging_link_is_slow_one_way() {
     let (mut network, mut prng) = (Network::new(NetworkConfig::CALM), Prng::new(1));

@@ -1,5 +1,4 @@
-//! Clients and their operations as text: one line says what a client is like, one line each what it
-//! does.
+//! The text form of clients: one line for a client's settings, and one for each of its operations.
 //!
 //! ```text
 //! client 1 home 2 pinned session 2.000s
@@ -22,16 +21,16 @@ use crate::history::Action;
 
 /// A line about a client.
 pub(super) enum ClientLine {
-    /// What it is like.
+    /// The client's settings.
     Is(ClientPlan),
-    /// What it does: the client's number and the operation.
+    /// The client's number and one operation.
     Does(u64, PlannedOperation),
 }
 
-/// The longest word that is taken for a key or a value, in bytes.
+/// The maximum size of a key or a value.
 const WORD_SIZE_BYTES_MAX: usize = 1024;
 
-/// What a client is like, as one line; only what is not plain is said.
+/// Writes a client's settings on one line, omitting defaults, followed by its operations.
 pub(super) fn write_client(f: &mut impl fmt::Write, client: &ClientPlan) -> fmt::Result {
     let plain = ClientPlan::plain(client.id);
     write!(f, "client {} home {}", client.id, client.home)?;
@@ -96,7 +95,7 @@ fn word(bytes: &Bytes) -> String {
 }
 
 impl Words<'_> {
-    /// What follows the word `client`.
+    /// Parses the rest of a line after the word `client`.
     pub(super) fn client(&mut self) -> Result<ClientLine, String> {
         let id = self.positive("client")?;
         if CLIENT_MAX < id {
@@ -223,7 +222,7 @@ impl Words<'_> {
     }
 }
 
-/// Some step sets this key.
+/// Whether any action puts this key.
 pub(super) fn puts(actions: &[Action], wanted: &Bytes) -> bool {
     actions.iter().any(|action| matches!(action, Action::Put { key, .. } if key == wanted))
 }

@@ -1,7 +1,7 @@
-//! What the clients of a run are like, and what each asks for, as items of a plan.
+//! The clients of a plan: their settings and operations.
 //!
-//! A client does its operations one after another: each begins so long after the one before has
-//! ended. Times are relative since answers take as long as they take.
+//! A client runs its operations sequentially. Each start time is relative to the end of the
+//! previous operation, because response times vary.
 
 use std::time::Duration;
 
@@ -10,79 +10,81 @@ use kvraft_base::MemberId;
 
 use crate::history::Action;
 
-/// One client and everything that it asks for.
+/// One client's settings and operations.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientPlan {
-    /// Its number, from 1 to [`CLIENT_MAX`].
+    /// The client's number, from 1 to [`CLIENT_MAX`].
     pub id: u64,
-    /// Whom it asks first, one of the servers of the beginning.
+    /// The initial server that the client contacts first.
     pub home: MemberId,
-    /// It never asks anybody else.
+    /// Whether the client contacts only its home server.
     pub is_pinned: bool,
-    /// It opens a session that lives for so long without use, and numbers its changes: each is done
-    /// exactly once.
+    /// The idle timeout of the client's session, if any. With a session, writes are numbered and
+    /// execute exactly once.
     pub session: Option<Duration>,
-    /// Longest pause before it asks again.
+    /// The maximum backoff before a retry.
     pub pause_max: Duration,
-    /// How long it waits for one answer.
+    /// The timeout of one attempt.
     pub attempt_timeout: Duration,
-    /// How long an operation takes with all its attempts.
+    /// The timeout of an operation, including all retries.
     pub operation_timeout: Duration,
-    /// What it does, in this order.
+    /// The operations, in order.
     pub operations: Vec<PlannedOperation>,
 }
 
 /// One operation of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlannedOperation {
-    /// How long after the end of the one before.
+    /// The delay after the end of the previous operation.
     pub after: Duration,
-    /// It is done in the second phase only, and only if the client's server must make progress.
+    /// Whether the operation runs only in the second phase, and only if the client's server must
+    /// make progress.
     pub is_reserve: bool,
-    /// What.
+    /// The operation.
     pub intent: Intent,
 }
 
-/// What a client means to do. What depends on answers is settled when its time has come.
+/// A planned request. Parts that depend on earlier responses are resolved when it is sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Intent {
-    /// One step.
+    /// A single action.
     One(Action),
     /// A read that may be stale.
     Stale(Action),
-    /// A put if nobody has written the key since this client saw it last, and a look at it.
+    /// Compare-and-swap: puts the key if it is unchanged since this client last saw it, and reads
+    /// it.
     Swap {
-        /// Which key.
+        /// The key.
         key: Bytes,
-        /// To what it is set.
+        /// The new value.
         value: Bytes,
     },
-    /// Several steps at once.
+    /// Several actions in one transaction.
     Together(Vec<Action>),
-    /// A read at a revision that many before the newest that this client has seen.
+    /// A read at `back` revisions before the newest that this client has seen.
     Past {
         /// The first key.
         key: Bytes,
-        /// Just after the last; `None` for one key.
+        /// The exclusive end of the range; `None` for one key.
         end: Option<Bytes>,
-        /// How many.
+        /// The number of revisions to go back.
         back: u64,
     },
-    /// What was before such a revision is forgotten.
+    /// A compaction at `back` revisions before the newest that this client has seen.
     Compact {
-        /// How many before the newest.
+        /// The number of revisions to go back.
         back: u64,
     },
 }
 
-/// Greatest number of a client, and so the most that there are.
+/// The highest client number, and thus the maximum number of clients.
 pub const CLIENT_MAX: u64 = 64;
 
-/// The shortest pause before a client asks again: a longest one must not be below it.
+/// The minimum backoff before a retry. `pause_max` must be at least this.
 pub const PAUSE_MIN: Duration = Duration::from_millis(20);
 
 impl ClientPlan {
-    /// A client without haste or numbers: what is not said of one in a plan is so.
+    /// A client with default settings and no session. Settings that a plan omits take these values.
     #[must_use]
     pub fn plain(id: u64) -> Self {
         Self {
@@ -99,7 +101,7 @@ impl ClientPlan {
 }
 
 impl PlannedOperation {
-    /// Begins so long after the one before.
+    /// Creates an operation that starts `after` the end of the previous one.
     #[must_use]
     pub fn new(after: Duration, intent: Intent) -> Self {
         Self { after, is_reserve: false, intent }
@@ -113,7 +115,7 @@ impl Intent {
         Self::One(Action::Range { key, end: None })
     }
 
-    /// Its steps, for whoever looks at their keys.
+    /// Returns the actions, for callers that inspect their keys.
     #[must_use]
     pub fn actions(&self) -> Vec<Action> {
         match self {

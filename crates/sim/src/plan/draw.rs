@@ -1,4 +1,4 @@
-//! Drawing faults: when one of a kind comes, whom it meets, how strong it is, what repairs it.
+//! Generates random faults: their times, targets, intensities and repairs.
 
 mod leaders;
 
@@ -20,7 +20,7 @@ use crate::{
 /// A fault and its repair, where it needs one of its own.
 type Broken = (Fault, Option<Fault>);
 
-/// The faults of one kind over a whole run, with the kind's own generator.
+/// Generates all faults of one kind for a run, using that kind's own generator.
 pub(super) fn draw_kind(
     config: &RunConfig,
     prng: &mut Prng,
@@ -40,7 +40,7 @@ pub(super) fn draw_kind(
     if is_decay && config.server_count < 2 {
         return; // Nobody could repair it.
     }
-    // How strong a kind is in a run: how often it comes.
+    // The frequency of a kind varies between runs.
     let rarity = prng.one_of(&[1, 2, 6]);
     let interval = config.fault_interval_mean * (rarity * weight(kind));
     let mut at = config.faults_from;
@@ -89,7 +89,7 @@ pub(super) fn draw_kind(
     }
 }
 
-/// Kinds that concern everybody, or end a process, come more rarely.
+/// The interval multiplier of a kind. Kinds that affect all servers, or end a process, are rarer.
 fn weight(kind: FaultKind) -> u32 {
     match kind {
         FaultKind::Power | FaultKind::Rolling => 8,
@@ -108,7 +108,8 @@ fn weight(kind: FaultKind) -> u32 {
     }
 }
 
-/// How to draw one fault; `None` for kinds that are a property of links rather than an event.
+/// Returns the generator for one fault; `None` for kinds that are link properties rather than
+/// events.
 fn breaker_of(kind: FaultKind) -> Option<fn(&RunConfig, &mut Prng) -> Broken> {
     Some(match kind {
         FaultKind::Crash => |config, prng| break_target(config, prng, Fault::Crash, Fault::Restart),
@@ -161,7 +162,7 @@ fn breaker_of(kind: FaultKind) -> Option<fn(&RunConfig, &mut Prng) -> Broken> {
     })
 }
 
-/// Mostly some server, often the leader.
+/// Picks the leader with probability 2/5, otherwise a random server.
 fn draw_target(config: &RunConfig, prng: &mut Prng) -> Target {
     if prng.chance(2, 5) { Target::Leader } else { Target::Server(draw_server(config, prng)) }
 }
@@ -170,7 +171,8 @@ fn draw_server(config: &RunConfig, prng: &mut Prng) -> MemberId {
     MemberId(prng.between(1, config.server_count + config.newcomer_count))
 }
 
-/// A repair of whatever the target was then: the leader is not the leader any more.
+/// Returns the target of a repair. A fault on the leader is repaired on all servers, since the
+/// leader may have changed.
 fn repair_target(target: Target) -> Target {
     match target {
         Target::Server(_) => target,
@@ -210,7 +212,7 @@ fn break_partition(config: &RunConfig, prng: &mut Prng) -> Broken {
     (Fault::Partition(partition), Some(Fault::Heal))
 }
 
-/// Some of the servers: at least one, and never all unless there is only one.
+/// Picks at least one server, and never all unless there is only one.
 fn draw_side(config: &RunConfig, prng: &mut Prng) -> Vec<MemberId> {
     let mut servers = config.servers();
     let side_count = prng.between(1, (config.server_count - 1).max(1));
@@ -245,8 +247,8 @@ fn break_lag(config: &RunConfig, prng: &mut Prng) -> Broken {
     (Fault::Lag { from, to, mean }, Some(Fault::Lag { from, to, mean: Duration::ZERO }))
 }
 
-/// From a link that is a little too narrow to one that hardly carries heartbeats; what does not fit
-/// waits for long, or is lost at once.
+/// The bandwidth ranges from slightly too low to barely enough for heartbeats. Excess frames queue
+/// for a long time or are dropped at once.
 fn break_throttle(config: &RunConfig, prng: &mut Prng) -> Broken {
     let (from, to) = draw_link(config, prng);
     let rate_bytes_max = prng.one_of(&[5_000, 200_000]);
@@ -272,8 +274,8 @@ fn pause_client(config: &RunConfig, prng: &mut Prng) -> Broken {
     (Fault::ClientPause { client, lasts }, None)
 }
 
-/// A client and some of the servers, both ways, or one: requests get through and answers do not, or
-/// nothing arrives though the answers would.
+/// Cuts a client off from some servers, in both directions or in one: only responses are lost, or
+/// only requests.
 fn draw_client_cut(config: &RunConfig, prng: &mut Prng) -> Vec<(Fault, Fault)> {
     let client = Endpoint::Client(draw_client(config, prng));
     let shape = prng.below(3);
@@ -293,7 +295,8 @@ fn break_power(_config: &RunConfig, _prng: &mut Prng) -> Broken {
     (Fault::Crash(Target::All), Some(Fault::Restart(Target::All)))
 }
 
-/// A second, a minute or an hour, either way; nobody sets it right.
+/// Steps the wall clock by up to a second, a minute or two hours, in either direction. There is no
+/// repair.
 fn break_jump(config: &RunConfig, prng: &mut Prng) -> Broken {
     let most = prng.one_of(&[1_000, 60_000, 7_200_000]);
     let by_ms = i64::try_from(prng.between(1, most)).expect("hours in milliseconds");
@@ -301,7 +304,7 @@ fn break_jump(config: &RunConfig, prng: &mut Prng) -> Broken {
     (Fault::Jump { target: draw_target(config, prng), by_ms }, None)
 }
 
-/// From a bad quartz to a machine that hardly gets time.
+/// The drift ranges from an inaccurate crystal to a starved machine.
 fn break_drift(config: &RunConfig, prng: &mut Prng) -> Broken {
     let (low, high) =
         prng.one_of(&[(999_500, 1_000_500), (800_000, 1_200_000), (250_000, 4_000_000)]);
@@ -339,7 +342,7 @@ fn break_clean(config: &RunConfig, prng: &mut Prng) -> Broken {
 fn break_ambush(config: &RunConfig, prng: &mut Prng) -> Broken {
     let target = draw_target(config, prng);
     let point = prng.one_of(&ChangePoint::ALL);
-    // Files come and go more rarely than they are written.
+    // Name changes are rarer than writes.
     let most = match point {
         ChangePoint::Write | ChangePoint::Sync => 20,
         ChangePoint::SyncDir | ChangePoint::Create | ChangePoint::Rename | ChangePoint::Remove => 2,
@@ -359,15 +362,15 @@ fn break_full(config: &RunConfig, prng: &mut Prng) -> Broken {
     (Fault::Full { target, left_bytes }, Some(Fault::Space(repair_target(target))))
 }
 
-/// From a quarter of what a server wants to keep free to half as much again: some hardly notice.
+/// Leaves between 0.25 and 1.5 times the disk reserve free, so some servers are barely affected.
 fn break_nearly_full(config: &RunConfig, prng: &mut Prng) -> Broken {
     let target = draw_target(config, prng);
     let left_bytes = prng.between(DISK_RESERVE_BYTES / 4, DISK_RESERVE_BYTES * 3 / 2);
     (Fault::Full { target, left_bytes }, Some(Fault::Space(repair_target(target))))
 }
 
-/// Mostly the same server, which then is hit again and again. Whether the others can do without it
-/// is looked at when the time has come.
+/// Prefers one server, which is thus corrupted repeatedly. Whether the others can do without it is
+/// checked when the fault is applied.
 fn break_rot(config: &RunConfig, prng: &mut Prng, decay: Decay) -> Broken {
     let often = MemberId(config.server_count);
     let server = if prng.chance(1, 2) { often } else { draw_server(config, prng) };
@@ -390,7 +393,7 @@ fn break_read(config: &RunConfig, prng: &mut Prng) -> Broken {
     (fault, Some(Fault::GoodSectors(Target::Server(server))))
 }
 
-/// Mostly one change; sometimes several at once, which takes a joint step.
+/// Usually one change; sometimes several at once, which needs joint consensus.
 fn break_members(_config: &RunConfig, prng: &mut Prng) -> Broken {
     let count = prng.one_of(&[1, 1, 1, 2, 3, 4]);
     (Fault::Change((0..count).map(|_| MemberChange::draw(prng)).collect()), None)
@@ -405,7 +408,7 @@ fn break_replace(_config: &RunConfig, prng: &mut Prng) -> Broken {
     (Fault::Replace(MemberChoice::draw(prng)), None)
 }
 
-/// It lies as often as anything else is wrong with it.
+/// False reports are as likely as all other coordinator faults together.
 fn break_coordinator(config: &RunConfig, prng: &mut Prng) -> Broken {
     let most = config.repair_after_max;
     let late = CoordinatorFault::Late(prng.duration(Duration::from_millis(1), most));
@@ -422,8 +425,9 @@ fn break_coordinator(config: &RunConfig, prng: &mut Prng) -> Broken {
     (Fault::Coordinator(fault), Some(Fault::Coordinator(repair)))
 }
 
-/// Two servers more, then one for all who were there first, who leave one by one or some at a time:
-/// three become five and end up as three others. Somebody loses power in every step.
+/// Replaces all initial servers: adds two, removes the initial ones singly or in groups, and adds
+/// one more meanwhile. Three servers thus become five and end as three new ones. A server loses
+/// power in every step.
 fn draw_regrow(config: &RunConfig, prng: &mut Prng, from: Instant) -> Vec<TimedFault> {
     let add = prng.one_of(&[MemberChange::AddVoter, MemberChange::AddLearner { promote: true }]);
     let mut steps = if prng.chance(1, 2) { vec![vec![add]; 2] } else { vec![vec![add; 2]] };
@@ -450,8 +454,8 @@ fn draw_regrow(config: &RunConfig, prng: &mut Prng, from: Instant) -> Vec<TimedF
     faults
 }
 
-/// One server after the other gets the new build; some of them the old one once more for a while,
-/// and often somebody at the end, when that may be too late.
+/// A rolling upgrade. Some servers are temporarily downgraded, and often one is downgraded near the
+/// end, when that may be too late.
 fn draw_upgrade(config: &RunConfig, prng: &mut Prng, from: Instant) -> Vec<TimedFault> {
     let span = config.faults_until.since(from);
     let count = config.server_count + config.newcomer_count;
@@ -482,8 +486,8 @@ fn draw_upgrade(config: &RunConfig, prng: &mut Prng, from: Instant) -> Vec<Timed
     faults
 }
 
-/// The slowest that a link becomes, in the mean.
+/// The maximum mean lag of a link.
 const LAG_MAX: Duration = Duration::from_millis(500);
 
-/// The longest that one operation of a disk takes.
+/// The maximum stall of one disk operation.
 const STALL_MAX: Duration = Duration::from_secs(3);

@@ -1,4 +1,4 @@
-//! Faults as text: the name of one, then whom it meets, how strong it is.
+//! The text form of faults: name, target and parameters.
 
 use std::{fmt, time::Duration};
 
@@ -13,10 +13,10 @@ use crate::{
     network::{Endpoint, Partition},
 };
 
-/// The slowest disk that a plan may ask for, in times as long.
+/// The maximum disk slowdown factor in a plan.
 const FACTOR_MAX: u64 = 1_000_000;
 
-/// The fastest clock that a plan may ask for, in parts per million.
+/// The maximum clock rate in a plan, in parts per million.
 const RATE_PPM_MAX: u64 = 1_000_000_000;
 
 impl fmt::Display for Target {
@@ -80,7 +80,7 @@ impl fmt::Display for CoordinatorFault {
     }
 }
 
-/// What follows a fault's name in a plan.
+/// Formats a fault's parameter for a plan.
 trait Written {
     fn written(&self) -> String;
 }
@@ -126,7 +126,7 @@ macro_rules! faults {
         $({ $($field:ident: $read:ident($($what:expr),*)),* })?;
     )*) => {
         impl Fault {
-            /// The first words of all faults, for whoever has written another one.
+            /// The names of all faults, for error messages about an unknown one.
             pub const NAMES: &str = joined!($($name),*);
 
             pub(super) const FORMS: &[&str] = &[$($(concat!($name, $form)),+),*];

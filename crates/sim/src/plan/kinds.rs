@@ -1,4 +1,4 @@
-//! The kinds of fault by name, sets of them, and profiles.
+//! Named fault kinds, sets of them, and profiles.
 
 use std::{fmt, str::FromStr};
 
@@ -6,7 +6,7 @@ use kvraft_base::Prng;
 
 macro_rules! fault_kinds {
     ($($(#[$doc:meta])* $kind:ident: $name:literal,)*) => {
-        /// A kind of fault: what can be switched on and off by name.
+        /// A kind of fault that can be enabled or disabled by name.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum FaultKind {
             $($(#[$doc])* $kind,)*
@@ -16,7 +16,7 @@ macro_rules! fault_kinds {
             /// Every kind.
             pub const ALL: &[Self] = &[$(Self::$kind,)*];
 
-            /// Its name in plans, options and seeds' streams.
+            /// The name used in plans, options and random streams.
             #[must_use]
             pub fn name(self) -> &'static str {
                 match self {
@@ -32,15 +32,15 @@ fault_kinds! {
     Crash: "crash",
     /// All servers lose power at once.
     Power: "power",
-    /// A process ends, its machine goes on.
+    /// A process exits while its machine stays up.
     Kill: "kill",
-    /// One process after another ends and comes back.
+    /// A rolling restart of all servers.
     Rolling: "rolling",
-    /// Power is lost in the middle of a change of the disk.
+    /// Power is lost during a disk change.
     Fuse: "fuse",
-    /// A process stops executing for a while; its clock goes on.
+    /// A process pauses for a while; its clock keeps running.
     Pause: "pause",
-    /// A machine stops for a while, its clock too.
+    /// A machine and its clock stop for a while.
     Suspend: "suspend",
     /// The wall clock of a server jumps, either way.
     Jump: "jump",
@@ -58,65 +58,65 @@ fault_kinds! {
     Full: "full",
     /// A server is cut off from everything.
     Disconnect: "disconnect",
-    /// Links among servers stop, in any shape.
+    /// The servers are partitioned, in any shape.
     Partition: "partition",
-    /// One directed link stops.
+    /// One directed link is blocked.
     Block: "block",
-    /// One directed link holds everything back.
+    /// One directed link holds back all frames.
     Clog: "clog",
-    /// Frames are lost by chance.
+    /// Frames are lost at random.
     Loss: "loss",
-    /// Frames arrive twice by chance.
+    /// Frames are duplicated at random.
     Duplicate: "duplicate",
     /// Links do not keep the order of frames.
     Reorder: "reorder",
-    /// Bits of frames flip by chance, or a connection ends inside a frame.
+    /// Bits of frames flip at random, or a connection ends inside a frame.
     Corrupt: "corrupt",
     /// Bits of a server's disk flip; its peers repair that.
     Rot: "rot",
     /// Servers are added, removed, promoted and demoted.
     Members: "members",
-    /// The cluster moves to other servers, step by step, with a loss of power in each.
+    /// The cluster migrates to new servers step by step, with a power loss in each step.
     Regrow: "regrow",
-    /// Leadership is handed over, to somebody or to whoever is nearest.
+    /// Leadership is transferred to a given server or to the nearest one.
     Transfer: "transfer",
-    /// A disk is lost with everything on it, and a new server takes its place.
+    /// A disk is lost completely, and a new server replaces its owner.
     Replace: "replace",
-    /// A process is asked to stop, and a leader hands over before it does.
+    /// A graceful shutdown: a leader transfers leadership first.
     Stop: "stop",
     /// A leader on a slow clock is cut off from the other servers, whose clocks are fast, and not
     /// from its clients.
     Usurp: "usurp",
     /// A read fails, once; or a sector cannot be read for a while.
     ReadError: "read-error",
-    /// What was written went elsewhere on the disk.
+    /// A write goes to the wrong location on the disk.
     Misdirect: "misdirect",
-    /// A write that was synced is not there.
+    /// A synced write is lost.
     LostWrite: "lost-write",
-    /// A read is answered from elsewhere on the disk, once.
+    /// A read returns data from the wrong location, once.
     Misread: "misread",
-    /// A sync fails, once, and what it has not written counts as written.
+    /// A sync fails, once, and its unwritten pages are marked clean.
     FalseClean: "false-clean",
     /// Power is lost at a named point: in a sync, a rename, a removal.
     Ambush: "ambush",
     /// One directed link is slower than the others.
     Lag: "lag",
-    /// One directed link carries few bytes a second, and loses what does not fit into its queue.
+    /// One directed link has low bandwidth, and drops frames that overflow its queue.
     Throttle: "throttle",
     /// A client does not reach some of the servers, or they do not reach it.
     ClientCut: "client-cut",
-    /// A client's process ends, and another one takes its place.
+    /// A client process crashes and is replaced.
     ClientCrash: "client-crash",
-    /// A client's process stands still for a while.
+    /// A client process pauses for a while.
     ClientPause: "client-pause",
-    /// There is a coordinator, and it crashes, stands still, is cut off, late, or lies.
+    /// A coordinator runs, and it crashes, pauses, is cut off, is delayed, or sends false reports.
     Coordinator: "coordinator",
-    /// Servers begin with an older build, and one after the other gets the new one.
+    /// Servers start with an older build and are upgraded one by one.
     Upgrade: "upgrade",
-    /// A disk has little more room than its server wants to keep free, or a little less.
+    /// A disk's free space is slightly above or below its server's reserve.
     NearlyFull: "nearly-full",
-    /// A leader's machine stands still, its clock too, until another leader has committed something
-    /// and a client asks the first one.
+    /// A leader's machine and clock stop until another leader has committed an entry and a client
+    /// sends the old leader a request.
     StaleLeader: "stale-leader",
 }
 
@@ -152,7 +152,7 @@ impl FaultKinds {
         FaultKind::ALL.iter().copied().collect()
     }
 
-    /// The set has this kind.
+    /// Whether the set contains this kind.
     #[must_use]
     pub fn has(self, kind: FaultKind) -> bool {
         self.0 & (1 << kind as u32) != 0
@@ -170,13 +170,13 @@ impl FaultKinds {
         Self(self.0 & !(1 << kind as u32))
     }
 
-    /// The kinds in it, in their own order.
+    /// Iterates over the kinds in declaration order.
     pub fn iter(self) -> impl Iterator<Item = FaultKind> {
         FaultKind::ALL.iter().copied().filter(move |kind| self.has(*kind))
     }
 
-    /// A subset: each kind for itself, in with a chance of `num` in `den`. One draw for every kind
-    /// there is, so that a kind that is not in the set disturbs no other.
+    /// Draws a subset, including each kind independently with probability `num / den`. Draws once
+    /// for every existing kind, so that omitting one kind does not affect the others.
     #[must_use]
     pub fn draw(self, prng: &mut Prng, num: u64, den: u64) -> Self {
         let drawn: Self =
@@ -191,18 +191,18 @@ impl FromIterator<FaultKind> for FaultKinds {
     }
 }
 
-/// Which kinds of fault a seed may draw.
+/// A named set of fault kinds that a seed may draw from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Profile {
-    /// None: a good day.
+    /// No faults.
     Quiet,
-    /// Links.
+    /// Network faults.
     Network,
-    /// Disks, and the ends of processes that show what is on them.
+    /// Disk faults, and the crashes that expose what is on the disk.
     Disk,
-    /// Clocks, and processes that stand still.
+    /// Clock faults and process pauses.
     Clock,
-    /// Members that come and go, leaders that hand over, and what hurts meanwhile.
+    /// Membership changes and leadership transfers, with faults that interfere with them.
     Membership,
     /// Every kind.
     #[default]
@@ -214,7 +214,7 @@ impl Profile {
     pub const ALL: &[Self] =
         &[Self::Quiet, Self::Network, Self::Disk, Self::Clock, Self::Membership, Self::Everything];
 
-    /// Its name.
+    /// The profile's name.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -227,7 +227,7 @@ impl Profile {
         }
     }
 
-    /// What a seed may draw from.
+    /// The fault kinds that a seed may draw from.
     #[must_use]
     pub fn kinds(self) -> FaultKinds {
         use FaultKind as K;
@@ -308,20 +308,20 @@ impl FromStr for Profile {
     }
 }
 
-/// What a person says about faults: a profile, and kinds that a seed must or must not have.
+/// The user's fault selection: a profile, and kinds that are forced on or off.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FaultChoice {
-    /// What a seed may draw from.
+    /// The kinds that a seed may draw from.
     pub profile: Profile,
-    /// In every seed.
+    /// Kinds enabled in every seed.
     pub on: FaultKinds,
-    /// In no seed.
+    /// Kinds disabled in every seed.
     pub off: FaultKinds,
 }
 
 impl FaultChoice {
-    /// The kinds of one seed. How many of them is drawn as well: bugs hide both where one fault
-    /// acts alone and where many meet (swarm testing).
+    /// Draws the kinds for one seed. Their number varies too, because some bugs need one fault
+    /// alone and others need many together (swarm testing).
     #[must_use]
     pub fn draw(self, prng: &mut Prng) -> FaultKinds {
         let num = prng.one_of(&[1, 2, 4]);
@@ -329,17 +329,17 @@ impl FaultChoice {
         FaultKinds((drawn.0 | self.on.0) & !self.off.0)
     }
 
-    /// The kinds of one seed and one more, unless it may not be.
+    /// Adds `kind` to `kinds` if the profile includes it and it is not disabled.
     #[must_use]
     pub(crate) fn admit(self, kinds: FaultKinds, kind: FaultKind) -> FaultKinds {
         let may = (self.profile.kinds().0 & FaultKinds::NONE.with(kind).0 & !self.off.0) != 0;
         if may { kinds.with(kind) } else { kinds }
     }
 
-    /// Reads `NAME`, `+NAME` (on) and `-NAME` (off), separated by commas.
+    /// Parses `NAME`, `+NAME` (on) and `-NAME` (off), separated by commas.
     ///
     /// # Errors
-    /// The first name that is none.
+    /// The first unknown name.
     pub fn switch(mut self, text: &str) -> Result<Self, String> {
         for word in text.split(',').filter(|word| !word.is_empty()) {
             if let Some(name) = word.strip_prefix('-') {

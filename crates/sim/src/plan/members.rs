@@ -1,34 +1,34 @@
-//! Changes of the members, as items of a plan.
+//! Membership changes in a plan.
 //!
-//! Who is a member when the time has come is not known when a plan is drawn, so most changes name
-//! their member by a number, modulo the number of candidates.
+//! The membership at the time of a change is unknown when the plan is generated, so most changes
+//! select their member by an index, modulo the number of candidates.
 
 use std::{fmt, str::FromStr};
 
 use kvraft_base::{MemberId, Prng};
 
-/// Which member is meant. It is looked up when the time has come.
+/// Selects a member. Resolved when the change is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MemberChoice {
-    /// This one.
+    /// The member with this id.
     Member(MemberId),
-    /// Whoever leads then.
+    /// The leader at that time.
     Leader,
-    /// The n-th of those it can be about, counted round.
+    /// The n-th candidate, modulo their number.
     Nth(u64),
 }
 
-/// A change of one member. Several that are asked for together are made in one joint step.
+/// A change of one member. Changes requested together are applied in one joint step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberChange {
-    /// A new server with a vote.
+    /// Adds a voter.
     AddVoter,
-    /// A new server without one.
+    /// Adds a learner.
     AddLearner {
-        /// It is to become a voter as soon as it is in step.
+        /// Whether to promote the learner once it has caught up.
         promote: bool,
     },
-    /// A member leaves for ever.
+    /// Removes a member permanently.
     Remove(MemberChoice),
     /// A learner becomes a voter.
     Promote(MemberChoice),
@@ -37,12 +37,13 @@ pub enum MemberChange {
 }
 
 impl MemberChoice {
-    /// The leader often, since that is the hard case.
+    /// Often picks the leader, which is the hard case.
     pub(super) fn draw(prng: &mut Prng) -> Self {
         if prng.chance(1, 3) { Self::Leader } else { Self::Nth(prng.below(NTH_COUNT)) }
     }
 
-    /// Whom of `candidates`, in order of id, it means; `None` if nobody.
+    /// Resolves the choice among `candidates`, which are sorted by id; `None` if no candidate
+    /// matches.
     #[must_use]
     pub fn choose(self, candidates: &[MemberId], leader: Option<MemberId>) -> Option<MemberId> {
         let able = |id: &MemberId| candidates.contains(id);
@@ -59,7 +60,7 @@ impl MemberChoice {
 }
 
 impl MemberChange {
-    /// Growing and shrinking about as often as each other.
+    /// Adds and removes members about equally often.
     pub(super) fn draw(prng: &mut Prng) -> Self {
         match prng.below(12) {
             0..=1 => Self::AddVoter,
@@ -124,5 +125,5 @@ impl FromStr for MemberChange {
     }
 }
 
-/// More than there are members, so that every one of them is as likely.
+/// Far more than the number of members, so that all are about equally likely.
 const NTH_COUNT: u64 = 1_000;

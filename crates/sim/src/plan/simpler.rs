@@ -1,6 +1,7 @@
-//! What the parts of a plan could be instead, to be simpler: fewer, shorter, sooner, plainer.
+//! Simplifications of a plan's parts for shrinking: fewer, shorter, earlier, or closer to the
+//! defaults.
 //!
-//! Invariant: no part becomes itself again by becoming simpler.
+//! Invariant: simplification has no cycles.
 
 use std::time::Duration;
 
@@ -10,14 +11,14 @@ use kvraft_base::Instant;
 use super::{ClientPlan, Fault, Intent, PlannedOperation, RATE_PPM, TimedFault, client_text::puts};
 use crate::{history::Action, network::Partition};
 
-/// The pause that says nothing.
+/// The simplest delay between operations.
 const AFTER_PLAIN: Duration = Duration::from_millis(1);
 
 /// Times are rounded down to multiples of these, coarsest first.
 pub(crate) const GRAINS: [Duration; 3] =
     [Duration::from_millis(100), Duration::from_millis(10), Duration::from_millis(1)];
 
-/// `at` without what is finer than `grain`; `None` if that is nothing.
+/// Rounds `at` down to a multiple of `grain`; `None` if it already is one.
 pub(crate) fn rounded(at: Instant, grain: Duration) -> Option<Instant> {
     let grain = u64::try_from(grain.as_nanos()).unwrap_or(u64::MAX);
     (!at.0.is_multiple_of(grain)).then(|| Instant(at.0 - at.0 % grain))
@@ -28,7 +29,7 @@ fn rounded_duration(time: Duration) -> impl Iterator<Item = Duration> {
     GRAINS.into_iter().filter_map(of).filter(|time| !time.is_zero())
 }
 
-/// Smaller numbers above 0, the smallest first.
+/// Smaller positive numbers, smallest first.
 fn smaller(number: u64) -> impl Iterator<Item = u64> {
     let mut wanted = vec![1, number / 2];
     wanted.dedup();
@@ -112,7 +113,7 @@ impl Fault {
         }
     }
 
-    /// Of what lasts a while, the same for a rounder while.
+    /// For a fault with a duration, the same fault with rounded durations.
     fn shorter(&self) -> Vec<Self> {
         match self {
             Self::Stall { target, lasts } => {
@@ -153,7 +154,7 @@ impl Partition {
 }
 
 impl ClientPlan {
-    /// Plainer clients that do the same.
+    /// Variants with the same operations and more default settings.
     pub(crate) fn simpler(&self) -> Vec<Self> {
         let operations = || self.operations.clone();
         let plain = Self { operations: operations(), home: self.home, ..Self::plain(self.id) };
@@ -172,7 +173,7 @@ impl ClientPlan {
 }
 
 impl PlannedOperation {
-    /// This operation without its pause, and plainer ones.
+    /// Variants with a simpler request or a shorter delay.
     pub(crate) fn simpler(&self) -> Vec<Self> {
         let intents = self.intent.simpler().into_iter();
         let mut all: Vec<Self> = intents.map(|intent| Self { intent, ..self.clone() }).collect();
@@ -205,7 +206,7 @@ impl Intent {
         }
     }
 
-    /// This intent with the key `to` in place of `from`; `None` if that cannot be asked for.
+    /// Replaces the key `from` with `to`; `None` if the result is not a valid request.
     pub(crate) fn moved(&self, from: &Bytes, to: &Bytes) -> Option<Self> {
         let key_of = |key: &Bytes| if key == from { to.clone() } else { key.clone() };
         let moved = |action: &Action| match action {

@@ -1,4 +1,4 @@
-//! Tests of plans: text both ways, drawing, shrinking.
+//! Tests of plans: printing, parsing and generation.
 
 use kvraft_base::{Instant, Prng};
 use proptest::prelude::*;
@@ -89,7 +89,7 @@ client 2 reserve 0.050s together put k0 c2v2 + put k1 c2v3 + get k0
 client 3 home 3
 ";
 
-/// Every client and operation reads back as it prints.
+/// Every client and operation round-trips.
 #[test]
 fn every_operation_round_trips() {
     let plan: Plan = CLIENTS.parse().unwrap();
@@ -98,7 +98,7 @@ fn every_operation_round_trips() {
     assert!(plan.clients()[1].operations[4].is_reserve && plan.clients()[1].is_pinned);
 }
 
-/// Every fault reads back as it prints. Lines are sorted by time; the order of equals stays.
+/// Every fault round-trips. Lines are stably sorted by time.
 #[test]
 fn every_fault_round_trips() {
     let plan: Plan = EVERYTHING.parse().unwrap();
@@ -114,14 +114,14 @@ fn every_fault_round_trips() {
     }
 }
 
-/// People may leave remarks and empty lines.
+/// Comments and empty lines are ignored.
 #[test]
 fn remarks_are_skipped() {
     let plan: Plan = "# two lines\n\n  at 1s heal # now\nat 0.5s crash all".parse().unwrap();
     assert_eq!(plan.to_string(), "at 0.500s crash all\nat 1.000s heal\n");
 }
 
-/// What is wrong is said, with the line.
+/// Errors include the reason and the line.
 #[test]
 fn errors_name_the_line() {
     let error = |text: &str| text.parse::<Plan>().unwrap_err().to_string();
@@ -211,7 +211,7 @@ fn drawn_plans_are_repaired_and_bounded() {
     assert_eq!(draw(&RunConfig { leave_broken: true, ..config }, 1), body);
 }
 
-/// Turning one kind off takes its lines away and moves no other.
+/// Disabling one kind removes its faults and changes no others.
 #[test]
 fn kinds_do_not_disturb_each_other() {
     let config = wild();
@@ -223,7 +223,7 @@ fn kinds_do_not_disturb_each_other() {
     assert!(draw(&RunConfig { leave_broken: true, ..RunConfig::calm(3) }, 3).is_empty());
 }
 
-/// Faults are switched by name, and print as they are read.
+/// Fault kinds are switched by name, and the switches round-trip.
 #[test]
 fn kinds_are_switched_by_name() {
     let choice = FaultChoice::default().switch("+crash,-jump,full").unwrap();

@@ -28,16 +28,16 @@ use super::{
     },
 };
 
-/// No time in a plan is longer: more than any run lasts.
+/// The maximum time in a plan, longer than any run.
 const TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// The largest count, size or factor in a plan.
 pub(super) const NUMBER_MAX: u64 = 1 << 40;
 
-/// A line that is no part of a plan.
+/// An invalid line in a plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlanError {
-    /// Number of the line, from 1.
+    /// The line number, starting at 1.
     pub line_number: usize,
     /// The line.
     pub line: String,
@@ -46,7 +46,7 @@ pub struct PlanError {
 }
 
 impl PlanError {
-    /// Something is wrong with the first statement of `text` that `is_it`.
+    /// Creates an error for the first statement of `text` that matches `is_it`.
     pub(crate) fn at(text: &str, is_it: impl Fn(&str) -> bool, reason: String) -> Self {
         let mut lines = text.lines().enumerate();
         let (at, line) = lines.find(|(_, line)| is_it(statement_of(line))).unwrap_or_default();
@@ -159,10 +159,10 @@ impl FromStr for Plan {
     }
 }
 
-/// Hands every line that says something to `read`, without remarks.
+/// Calls `read` for every non-empty line, with comments stripped.
 ///
 /// # Errors
-/// The first line that `read` refuses.
+/// The first line that `read` rejects.
 pub(crate) fn read_lines(
     text: &str,
     mut read: impl FnMut(&str) -> Result<(), String>,
@@ -188,18 +188,18 @@ fn statement_of(line: &str) -> &str {
     line[..end.unwrap_or(line.len())].trim()
 }
 
-/// What a line of a plan was.
+/// The kind of a parsed line.
 #[derive(Debug)]
 pub(crate) enum PlanLine<'a> {
-    /// What a client is like.
+    /// A client's settings.
     Client(&'a ClientPlan),
     /// What it does.
     Operation(&'a Intent),
-    /// What goes wrong.
+    /// A fault.
     Fault(&'a TimedFault),
 }
 
-/// A plan of which some lines have been read.
+/// An incremental plan parser.
 #[derive(Debug, Default)]
 pub(crate) struct PlanReader {
     clients: BTreeMap<u64, ClientPlan>,
@@ -207,10 +207,10 @@ pub(crate) struct PlanReader {
 }
 
 impl PlanReader {
-    /// Takes one line without remarks.
+    /// Parses one line, from which comments have been stripped.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The reason why the line is invalid.
     pub(crate) fn read(&mut self, statement: &str) -> Result<PlanLine<'_>, String> {
         let mut words = Words(statement.split_whitespace());
         if words.next("line")? != "client" {
@@ -264,7 +264,7 @@ impl FromStr for TimedFault {
     }
 }
 
-/// The words of one line, still to be read.
+/// The remaining words of a line.
 pub(super) struct Words<'a>(pub(super) std::str::SplitWhitespace<'a>);
 
 impl<'a> Words<'a> {

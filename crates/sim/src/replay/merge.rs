@@ -1,7 +1,7 @@
-//! Several servers' replays as one run to be looked at: put in order by their messages.
+//! Merges the replays of several servers into one run for the viewer, in causal order.
 //!
-//! Clocks of different machines differ, so the order of two servers' turns follows from what one
-//! has received of the other; wall clocks decide where nothing else does.
+//! Clocks differ between machines, so turns of different servers are ordered by the messages
+//! between them. Wall clocks only break ties.
 
 #[cfg(test)]
 mod tests;
@@ -22,33 +22,33 @@ use crate::cluster::{EVENT_COUNT_MAX, Recording, RecordingSent};
 /// One server's turns.
 #[derive(Debug)]
 pub struct Viewed {
-    /// Whose they are.
+    /// The server's id.
     pub member: MemberId,
-    /// In order.
+    /// The turns, in order.
     pub turns: Vec<SeenTurn>,
 }
 
-/// A frame that a server has sent: which turn, and which of its outputs.
+/// Identifies a sent frame by turn and output index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct SentAt {
     turn: usize,
     output: usize,
 }
 
-/// A server that runs is never silent for so long, nor so late for its next turn, in milliseconds.
+/// A running server is never silent, or late for its next turn, for this long.
 const SILENCE_MS: u64 = 1_000;
 
-/// For each server and turn, whose frame came from which turn of whom.
+/// Maps a received frame (receiver, turn, frame index) to the sender's turn and output.
 type Sources = BTreeMap<(MemberId, usize, usize), SentAt>;
 
-/// One run of all of them, or the end of it that a page can show. Frames of servers whose recordings
-/// are not there came from nowhere.
+/// Merges the servers' turns into one run, keeping only the end if it exceeds what a page can show.
+/// Frames from servers without a recording have no source.
 #[must_use]
 pub fn merge(servers: &[Viewed], title: &str) -> Run {
     merge_last(servers, title, None)
 }
 
-/// As [`merge`], but no more than the last so many milliseconds.
+/// Like [`merge`], but limited to the last `last_ms` milliseconds.
 #[must_use]
 pub fn merge_last(servers: &[Viewed], title: &str, last_ms: Option<u64>) -> Run {
     let event_count_max = EVENT_COUNT_MAX.saturating_sub(servers.len());
@@ -62,7 +62,7 @@ fn merge_end(servers: &[Viewed], title: &str, last_ms: Option<u64>, event_count_
     let (before, shown) = order.split_at(first);
     let mut merge = Merge::new(servers, &sources);
     merge.origin_ms = shown.iter().map(|(server, turn)| wall_ms(server, *turn)).min().unwrap_or(0);
-    // What servers are at the first moment that is shown follows from what they did before.
+    // Earlier turns determine the servers' state at the first moment shown.
     merge.recording.leave_out(0 < first);
     before.iter().for_each(|(server, turn)| merge.add(server, *turn));
     if 0 < first {
@@ -73,7 +73,7 @@ fn merge_end(servers: &[Viewed], title: &str, last_ms: Option<u64>, event_count_
     merge.recording.finish_replay(title, merge.now, merge.origin_ms)
 }
 
-/// All turns, each after those that it follows from.
+/// Returns all turns in causal order.
 fn order<'a>(servers: &'a [Viewed], sources: &Sources) -> Vec<(&'a Viewed, usize)> {
     let mut done: BTreeMap<MemberId, usize> = servers.iter().map(|it| (it.member, 0)).collect();
     let mut order = Vec::new();
@@ -84,7 +84,7 @@ fn order<'a>(servers: &'a [Viewed], sources: &Sources) -> Vec<(&'a Viewed, usize
     order
 }
 
-/// From which turn on everything is shown. What people look for is mostly at the end.
+/// Returns the first turn to show. The end of a recording is usually the interesting part.
 fn first_shown(order: &[(&Viewed, usize)], last_ms: Option<u64>, event_count_max: usize) -> usize {
     let newest = order.iter().map(|(server, turn)| wall_ms(server, *turn)).max().unwrap_or(0);
     let oldest = last_ms.map_or(0, |last_ms| newest.saturating_sub(last_ms));
@@ -106,7 +106,7 @@ fn event_count_at_most(seen: &SeenTurn) -> usize {
     let received: usize = seen.frames.iter().map(|(_, frame)| messages(frame)).sum();
     let sent: usize = frames_sent(seen).map(|(.., frame)| messages(frame)).sum();
     let told = seen.hops.iter().filter(|output| matches!(output, LaneOutput::Event(_))).count();
-    // Its state may have changed, and the process may have begun or ended.
+    // Plus a possible state change, process start and process end.
     received + sent + told + 3
 }
 
@@ -114,7 +114,7 @@ fn wall_ms(server: &Viewed, turn: usize) -> u64 {
     server.turns[turn].now.wall_ms
 }
 
-/// Records turns, one after the other.
+/// Adds turns to a recording, in order.
 struct Merge<'a> {
     servers: &'a [Viewed],
     sources: &'a Sources,
@@ -146,7 +146,7 @@ impl<'a> Merge<'a> {
 
     fn add(&mut self, server: &Viewed, turn: usize) {
         let seen = &server.turns[turn];
-        // A turn is shown no earlier than what it follows from.
+        // A turn is never shown earlier than its causes.
         let at = Instant(seen.now.wall_ms.saturating_sub(self.origin_ms) * 1_000_000).max(self.now);
         self.now = at;
         self.recording.begin_step();
@@ -190,7 +190,7 @@ impl<'a> Merge<'a> {
         }
     }
 
-    /// Shows everybody who runs after these turns as he is then.
+    /// Emits the initial state of every server that is still running after these turns.
     fn begin_after(&mut self, before: &[(&Viewed, usize)]) {
         for server in self.servers {
             let last = before.iter().rev().find(|(other, _)| other.member == server.member);
@@ -203,16 +203,16 @@ impl<'a> Merge<'a> {
     }
 }
 
-/// Whether a server whose recording ends with this turn has ended, too: it was started again, or
-/// others have gone on without it.
+/// Whether the process really ended where its recording ends: it was restarted later, or the other
+/// servers continued without it.
 fn has_ended(servers: &[Viewed], server: &Viewed, turn: usize) -> bool {
     let newest = servers.iter().filter_map(|server| server.turns.last());
     let newest = newest.map(|turn| turn.now.wall_ms).max().unwrap_or(0);
     turn + 1 < server.turns.len() || server.turns[turn].now.wall_ms + SILENCE_MS < newest
 }
 
-/// Whether a server did nothing before this turn although it had to. Its own clock says so, which
-/// nobody sets.
+/// Whether a server missed its deadline before this turn, and thus was paused. Uses its monotonic
+/// clock, which is never stepped.
 fn stood_still_before(server: &Viewed, turn: usize) -> bool {
     let before = turn.checked_sub(1).map(|before| &server.turns[before]);
     before.zip(server.turns.get(turn)).is_some_and(|(before, seen)| {
@@ -226,8 +226,8 @@ fn turns_of(servers: &[Viewed], member: MemberId) -> &[SeenTurn] {
     server.map_or(&[], |server| &server.turns)
 }
 
-/// The next turn: of those whose frames have all been sent, the earliest by the wall clock. If
-/// there is none, a frame was taken for another, and the earliest of all goes on.
+/// Returns the earliest turn, by wall clock, whose received frames have all been sent. If there is
+/// none, a frame was mismatched, and the earliest of all turns is returned.
 fn next<'a>(
     servers: &'a [Viewed],
     done: &BTreeMap<MemberId, usize>,
@@ -249,7 +249,7 @@ fn next<'a>(
     first.map(|(_, _, _, server, turn)| (server, turn))
 }
 
-/// Frames with their places among the outputs of a turn, and the connections that they took.
+/// Returns the frames that a turn sent, each with its output index and connection.
 fn frames_sent(
     seen: &SeenTurn,
 ) -> impl Iterator<Item = (usize, (MemberId, ConnectionKind), &Bytes)> {
@@ -259,13 +259,13 @@ fn frames_sent(
     })
 }
 
-/// What tells a frame from others, whatever was left out of it.
+/// Identifies a frame, regardless of which parts the recording omitted.
 fn fingerprint(frame: &Bytes) -> (u32, usize) {
     (checksum(Frame::head(frame)), frame.len())
 }
 
-/// Finds for each frame that arrived the one that was sent: of equal ones the first that was not
-/// lost. A connection keeps the order, so what was sent before a frame that has come is lost.
+/// Matches each received frame to a sent one: among equal frames, the first that was not lost.
+/// Connections preserve order, so an unmatched frame sent before a received one was lost.
 fn match_frames(servers: &[Viewed]) -> Sources {
     let mut sent: BTreeMap<_, VecDeque<(SentAt, ConnectionKind)>> = BTreeMap::new();
     for server in servers {
@@ -277,7 +277,7 @@ fn match_frames(servers: &[Viewed]) -> Sources {
         }
     }
     let mut sources = Sources::new();
-    // The frame that came last by each connection.
+    // The last frame received on each connection.
     let mut last: BTreeMap<(MemberId, MemberId, ConnectionKind), SentAt> = BTreeMap::new();
     for server in servers {
         for (turn, seen) in server.turns.iter().enumerate() {

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::{Judged, Shrink, Shrunk, shrink};
 
-/// Numbers that can be left out or made half as large.
+/// Numbers that can be removed or halved.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Numbers(Vec<u32>);
 
@@ -31,7 +31,7 @@ impl Shrink for Numbers {
 
 type Rule = fn(&[u32]) -> bool;
 
-/// Things that a failing list may be about: some hold for more when more is there, some do not.
+/// Failure predicates, some monotonic and some not.
 const RULES: [Rule; 5] = [
     |numbers| numbers.iter().any(|number| 100 < *number),
     |numbers| 300 < numbers.iter().sum::<u32>(),
@@ -40,7 +40,7 @@ const RULES: [Rule; 5] = [
     |numbers| numbers.len() % 3 == 2,
 ];
 
-/// One after another, as a judge without threads does.
+/// A judge that tests candidates sequentially.
 fn in_turn(fails: impl Fn(&[u32]) -> bool) -> impl FnMut(&[Numbers]) -> Judged<Numbers> {
     move |candidates| match candidates.iter().position(|candidate| fails(&candidate.0)) {
         Some(place) => Judged::Fails(place, candidates[place].clone()),
@@ -56,7 +56,7 @@ fn is_minimal(numbers: &Numbers, fails: Rule) -> bool {
 }
 
 proptest! {
-    /// What is left fails, and nothing more can be taken from it, whatever the rule.
+    /// For every predicate, the result fails and is minimal.
     #[test]
     fn what_is_left_is_minimal(
         numbers in proptest::collection::vec(0_u32..200, 0..60),
@@ -70,7 +70,7 @@ proptest! {
         prop_assert!(is_minimal(&smallest, RULES[rule]), "{smallest:?}");
     }
 
-    /// A judge that stops the search at any moment leaves something that fails.
+    /// The result still fails if the judge stops the search at any point.
     #[test]
     fn a_stopped_search_still_fails(
         numbers in proptest::collection::vec(0_u32..200, 0..60),
@@ -93,7 +93,7 @@ proptest! {
         prop_assert!(shrunk.smallest.0.len() <= count);
     }
 
-    /// Two items that matter are found among many with few questions.
+    /// Two relevant items among many are found with few candidates.
     #[test]
     fn few_questions_are_asked(first in 0_usize..1_000, second in 0_usize..1_000) {
         let numbers: Vec<u32> =
@@ -113,7 +113,7 @@ proptest! {
     }
 }
 
-/// Every step is told of, each smaller than the one before.
+/// Every step is reported, and the size never grows.
 #[test]
 fn steps_are_reported() {
     let mut counts = Vec::new();

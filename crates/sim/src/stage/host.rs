@@ -1,4 +1,4 @@
-//! A machine with a server on it, and a client with its operations.
+//! The state of a stage's machines and clients.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -7,7 +7,7 @@ use kvraft_base::Instant;
 use super::{Input, System};
 use crate::{clock::Clock, disk::SimDisk, stage::script::Line};
 
-/// What wall clocks show in the beginning.
+/// The initial wall clock time.
 const WALL_ORIGIN_MS: i64 = 1_700_000_000_000;
 
 /// A machine: its disk and clocks outlive its process.
@@ -15,14 +15,14 @@ pub(super) struct Host<S: System> {
     pub(super) disk: SimDisk,
     pub(super) clock: Clock,
     pub(super) process: Option<S::Server>,
-    /// Grows with every process: what was meant for an earlier one is void.
+    /// Increases with every process start. Events for an earlier incarnation are ignored.
     pub(super) incarnation: u64,
     pub(super) is_paused: bool,
-    /// Until then its disk works on the last step.
+    /// The time at which the last step's disk operations complete.
     pub(super) busy_until: Instant,
-    /// What it has not heard yet because it is paused or busy.
+    /// Inputs queued while the server is paused or busy.
     pub(super) waiting: VecDeque<Input<S>>,
-    /// When it wants to be woken, by its own clock.
+    /// The timer's deadline, on the server's own clock.
     pub(super) wake_at: Option<Instant>,
 }
 
@@ -44,7 +44,7 @@ impl<S: System> Host<S> {
         self.process.is_some()
     }
 
-    /// The process is no more, and nothing that it was about to hear.
+    /// Ends the process and drops its pending inputs.
     pub(super) fn end(&mut self) {
         self.process = None;
         self.is_paused = false;
@@ -52,16 +52,16 @@ impl<S: System> Host<S> {
         self.waiting.clear();
         self.wake_at = None;
         self.disk = self.disk.reboot();
-        // What a dead process spent is nobody's.
+        // Discard the disk time that the dead process used.
         let _: Duration = self.disk.take_cost();
     }
 }
 
-/// A client and what it is to do.
+/// A client and its remaining operations.
 pub(super) struct Player<S: System> {
     pub(super) client: S::Client,
     pub(super) lines: VecDeque<Line<S::Operation>>,
-    /// The call that it has not answered, by number.
+    /// The index of the pending call.
     pub(super) calling: Option<usize>,
     pub(super) wake_at: Option<Instant>,
 }

@@ -1,8 +1,9 @@
-//! The play itself: pop an event, move the clock, let somebody act, deliver what it says, check.
+//! The event loop of a play: pop an event, advance the clock, step a server or client, send its
+//! messages, and check invariants.
 //!
-//! Why the cluster has a loop of its own: its events pass through idle clients, phases and a
-//! recording of every server's state, of which a stage has nothing. The two share what is below the
-//! loop: queue of events, network, disks, plan and trace.
+//! The cluster simulation has its own loop because it also handles idle clients, phases and a
+//! recording of every server's state, none of which a stage has. The two share the event queue,
+//! network, disks, plan and trace.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -28,32 +29,32 @@ use crate::{
     trace::{Trace, digest},
 };
 
-/// How often the caller is asked whether the play may go on.
+/// The number of events between two calls of `may_go_on`.
 pub(super) const EVENTS_BETWEEN_LOOKS: u64 = 1_024;
 
-/// A play that takes more events than this does not end by itself.
+/// A play with more events than this counts as non-terminating.
 const EVENT_COUNT_MAX: u64 = 2_000_000;
 
-/// When everything is mended, every call must be answered within this time.
+/// After all faults are repaired, every call must be answered within this time.
 const ANSWER_MAX: Duration = Duration::from_secs(60);
 
-/// A server that ended itself because of its disk is started again after this time.
+/// The restart delay of a server that exited after a disk error.
 const RESTART_AFTER: Duration = Duration::from_millis(50);
 
 enum Event<S: System> {
     /// A message arrives.
     Arrival { from: Endpoint, to: Endpoint, message: S::Message, sent: Sent },
-    /// A server that was busy may go on.
+    /// A busy server's disk operations complete.
     Free { server: MemberId, incarnation: u64 },
-    /// Somebody may want to be woken.
+    /// A timer may have expired.
     Wake { end: Endpoint },
-    /// A client does its next operation.
+    /// A client starts its next operation.
     Ask { client: u64 },
-    /// Something goes wrong.
+    /// The fault with this index is injected.
     Fault(usize),
-    /// A server that has ended itself comes back.
+    /// A server that exited restarts.
     Restart { server: MemberId },
-    /// Everything is mended.
+    /// All faults are repaired.
     Mend,
 }
 
@@ -66,7 +67,7 @@ struct Stage<'s, S: System> {
     hosts: BTreeMap<MemberId, Host<S>>,
     players: BTreeMap<u64, Player<S>>,
     calls: Vec<Asked<S>>,
-    /// Places of calls and returns in the order of all.
+    /// The next position in the order of all calls and returns.
     moment: u64,
     network: Network,
     net_prng: Prng,
@@ -224,7 +225,7 @@ impl<'s, S: System> Stage<'s, S> {
         self.hosts.get_mut(&id).expect("only ids of the stage are used")
     }
 
-    // What is said.
+    // Messages.
 
     fn send(&mut self, from: Endpoint, to: Endpoint, after: Duration, message: &S::Message) {
         let left_at = self.now + after;
@@ -351,7 +352,7 @@ impl<'s, S: System> Stage<'s, S> {
 
     // Servers.
 
-    /// A server hears what waits for it, one thing after another, and whether its time is over.
+    /// Delivers a server's expired timer and queued inputs, one at a time.
     fn serve_waiting(&mut self, id: MemberId) {
         loop {
             let now = self.now;
@@ -394,7 +395,7 @@ impl<'s, S: System> Stage<'s, S> {
         }
     }
 
-    /// One step of a server: it starts, or hears something.
+    /// Runs one step of a server: it starts, or handles an input.
     fn serve(&mut self, id: MemberId, input: Option<Input<S>>) {
         let now = self.now;
         let host = self.hosts.get_mut(&id).expect("only ids of the stage are used");

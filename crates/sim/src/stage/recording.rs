@@ -1,4 +1,4 @@
-//! A play as the viewer shows it.
+//! Records a play for the viewer.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -11,10 +11,10 @@ use kvraft_trace::run::{
 use super::{Asked, BrokenRule, System};
 use crate::network::Endpoint;
 
-/// The event of sending a message, if plays are recorded and there was room for it.
+/// A message's send event; `None` if the play is not recorded or the recording is full.
 pub(super) type Sent = Option<EventId>;
 
-/// A recording has no more events than this; what comes later is left out.
+/// The maximum size of a recording. Later events are omitted.
 const EVENT_COUNT_MAX: usize = 200_000;
 
 pub(super) struct Recording {
@@ -22,7 +22,7 @@ pub(super) struct Recording {
     world: NodeId,
     nodes: BTreeMap<Endpoint, NodeId>,
     names: BTreeMap<Endpoint, Arc<str>>,
-    /// Operations of each client so far.
+    /// The number of operations per client so far.
     numbers: BTreeMap<u64, u64>,
     left_out: u64,
 }
@@ -53,7 +53,7 @@ impl Recording {
         Some(self.run.add_event(event))
     }
 
-    /// Something happens to somebody, or to the world.
+    /// Records an event on an endpoint, or a global event.
     pub(super) fn on_world(
         &mut self,
         now: Instant,
@@ -121,7 +121,7 @@ impl Recording {
         self.run.operations.push(operation);
     }
 
-    /// The call with this number, from 0, is answered.
+    /// Records the answer to the call with this zero-based index.
     pub(super) fn on_answered(&mut self, now: Instant, call: usize, text: String) {
         let operation = &mut self.run.operations[call];
         (operation.to, operation.outcome) = (Some(now.0), Outcome::Ok);

@@ -1,4 +1,5 @@
-//! A script: the seed, the settings, what clients ask for, what goes wrong. As text, and drawn.
+//! Scripts (seed, settings, client operations and faults), with their text form and random
+//! generation.
 
 use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
 
@@ -19,16 +20,16 @@ use crate::{
 pub struct StageConfig {
     /// Servers, with ids 1 and upwards.
     pub servers: u64,
-    /// Faults happen up to here; then everything is mended.
+    /// The end of the fault phase, when all faults are repaired.
     pub faults_until: Duration,
-    /// Disks take no time; else each has its own costs.
+    /// Whether disks have zero latency. Otherwise each has its own random costs.
     pub free_disks: bool,
-    /// Links.
+    /// The behaviour of the links.
     pub network: NetworkConfig,
 }
 
 impl StageConfig {
-    /// Three servers on a good day: what no line says is so.
+    /// The default settings: three servers on a healthy network.
     #[must_use]
     pub fn plain() -> Self {
         Self {
@@ -51,39 +52,39 @@ settings! {
 /// An operation of a script.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Line<O> {
-    /// Who asks.
+    /// The client's number.
     pub client: u64,
-    /// How long after the end of the client's operation before this one.
+    /// The delay after the end of the client's previous operation.
     pub after: Duration,
-    /// For what.
+    /// The operation.
     pub operation: O,
 }
 
-/// Everything that decides a play.
+/// The complete input of a play.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Script<O> {
-    /// What the lines leave open is drawn from it.
+    /// The seed for all choices that the script leaves open.
     pub seed: u64,
     /// The check that the play is known to fail, or to have failed.
     pub check: Option<String>,
     /// How the stage is set up.
     pub config: StageConfig,
-    /// What clients ask for; those of one client in the order in which it asks.
+    /// The client operations; each client's are in execution order.
     pub lines: Vec<Line<O>>,
-    /// What goes wrong, sorted by time, all of it in the first phase.
+    /// The faults, sorted by time. All are in the first phase.
     pub faults: Vec<TimedFault>,
 }
 
-/// How large a drawn script is.
+/// Options for generating a random script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DrawOptions {
-    /// Servers. `None`: drawn, 3 to 5.
+    /// The number of servers; `None` draws 3 to 5.
     pub servers: Option<u64>,
-    /// Clients, at most.
+    /// The maximum number of clients.
     pub clients_max: u64,
-    /// Operations of a client, at most.
+    /// The maximum number of operations per client.
     pub operations_max: u64,
-    /// Which faults there may be.
+    /// The allowed faults.
     pub faults: FaultChoice,
 }
 
@@ -94,7 +95,8 @@ impl Default for DrawOptions {
     }
 }
 
-/// Kinds of fault that mean nothing here: they are of clusters with members, a leader, known files.
+/// Fault kinds that a stage does not support, because they need members, a leader or a known file
+/// layout.
 const FOREIGN: [FaultKind; 14] = [
     FaultKind::Rot,
     FaultKind::Misdirect,
@@ -113,7 +115,7 @@ const FOREIGN: [FaultKind; 14] = [
 ];
 
 impl<O> Script<O> {
-    /// The script of a seed.
+    /// Generates the script for a seed.
     #[must_use]
     pub fn draw<S: System<Operation = O>>(system: &S, seed: u64, options: DrawOptions) -> Self {
         let root = Prng::new(seed).fork("stage");
@@ -152,7 +154,7 @@ impl<O> Script<O> {
     }
 }
 
-/// Faults that a stage knows nothing of.
+/// Rejects faults that a stage does not support.
 fn refuse(fault: &Fault) -> Result<(), String> {
     let is_foreign = match fault {
         Fault::Rot { .. }
@@ -206,7 +208,8 @@ impl<O: FromStr<Err: fmt::Display>> FromStr for Script<O> {
         let config = StageConfig::plain();
         let mut script =
             Self { seed: 0, check: None, config, lines: Vec::new(), faults: Vec::new() };
-        // Faults must fit into the first phase, which is known when all settings are.
+        // Read the settings first: faults must fall within the first phase, whose length is a
+        // setting.
         read_lines(text, |statement| match statement.split_whitespace().next() {
             Some("seed" | "check" | "set") => script.read_head(statement),
             _ => Ok(()),

@@ -1,5 +1,5 @@
-//! Makes a failing script smaller: fewer operations and faults, fewer servers, plainer settings,
-//! rounder times, as long as the same check fails.
+//! Shrinks a failing script as long as the same check fails: fewer operations, faults and servers,
+//! default settings, and rounder times.
 
 use std::{cell::Cell, time::Duration};
 
@@ -9,13 +9,14 @@ use crate::{
     shrink::{Judged, Shrink, Shrunk, shrink},
 };
 
-/// Settings that are not made plain: each has a way of its own to become smaller.
+/// Settings that are not reset to their defaults, because they shrink in their own way.
 const OWN_WAY: [&str; 2] = ["servers", "first-phase"];
 
-/// The pause that says nothing.
+/// The simplest delay between operations.
 const AFTER_PLAIN: Duration = Duration::from_millis(1);
 
-/// Seeds that are tried beside a script's own: what is left out shifts all that is drawn after it.
+/// The number of seeds tried besides a script's own, because removing an item shifts all later
+/// random draws.
 const SEED_COUNT: u64 = 2;
 
 /// Shrinks a script whose play breaks a rule, in at most `play_count_max` plays; `None` if it

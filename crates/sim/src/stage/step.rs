@@ -1,4 +1,4 @@
-//! What a server or a client may do in a step.
+//! The API available to a server or client during a step.
 
 use std::{fmt, time::Duration};
 
@@ -7,7 +7,7 @@ use kvraft_base::{Instant, MemberId, Prng};
 use super::System;
 use crate::{disk::SimDisk, network::Endpoint};
 
-/// One step of one server or client: what it knows, and what it wants done.
+/// The context of one step of a server or client: its environment and its requested effects.
 pub struct Step<'a, S: System> {
     pub(super) me: Endpoint,
     pub(super) now: Instant,
@@ -18,7 +18,7 @@ pub struct Step<'a, S: System> {
     pub(super) wants: Wants<S>,
 }
 
-/// What a step wants done when it is over.
+/// The effects to apply when a step ends.
 pub(super) struct Wants<S: System> {
     pub(super) sends: Vec<(Endpoint, S::Message)>,
     pub(super) wake_after: Option<Duration>,
@@ -32,19 +32,19 @@ impl<S: System> Wants<S> {
 }
 
 impl<S: System> Step<'_, S> {
-    /// Whose step it is.
+    /// The endpoint that runs this step.
     #[must_use]
     pub fn me(&self) -> Endpoint {
         self.me
     }
 
-    /// Its monotonic clock, which may run at another rate than anybody else's.
+    /// The local monotonic clock, whose rate may differ from other clocks.
     #[must_use]
     pub fn now(&self) -> Instant {
         self.now
     }
 
-    /// Its wall clock, in milliseconds since 1970, which may jump either way.
+    /// The local wall clock in milliseconds since 1970, which may jump in either direction.
     #[must_use]
     pub fn wall_ms(&self) -> u64 {
         self.wall_ms
@@ -56,7 +56,7 @@ impl<S: System> Step<'_, S> {
         self.servers
     }
 
-    /// The only randomness there is.
+    /// The only permitted source of randomness.
     pub fn prng(&mut self) -> &mut Prng {
         self.prng
     }
@@ -70,26 +70,25 @@ impl<S: System> Step<'_, S> {
         self.disk.expect("clients have no disk")
     }
 
-    /// Sends a message when the step is over and its disk is done. Nothing is promised: it may
-    /// arrive never, twice, late, after younger ones.
+    /// Sends a message once the step and its disk operations are complete. The message may be lost,
+    /// duplicated, delayed or reordered.
     pub fn send(&mut self, to: Endpoint, message: S::Message) {
         self.wants.sends.push((to, message));
     }
 
-    /// Sends a message to every server, this one among them if it is one.
+    /// Sends a message to every server, including the sender if it is one.
     pub fn send_to_all(&mut self, message: &S::Message) {
         for id in self.servers {
             self.send(Endpoint::Server(*id), message.clone());
         }
     }
 
-    /// Wants to be woken after this time of its own clock, and at no other time asked for before.
+    /// Sets the timer to expire after this time on the local clock, replacing any earlier timer.
     pub fn wake_after(&mut self, after: Duration) {
         self.wants.wake_after = Some(after);
     }
 
-    /// A client alone: the answer to what it was asked for last. It is not woken any more until it
-    /// asks for that again.
+    /// Completes the client's current operation and cancels its timer. Only for clients.
     pub fn answer(&mut self, answer: S::Answer) {
         self.wants.answer = Some(answer);
     }

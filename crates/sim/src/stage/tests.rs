@@ -5,7 +5,8 @@ use kvraft_base::{Disk, DiskError, MemberId, Prng};
 use super::*;
 use crate::shrink::Shrink;
 
-/// A server counts what it is told on its disk, and says the count; it forgets to sync if told so.
+/// A server that counts requests on disk and replies with the count. It skips the sync unless
+/// `syncs` is set.
 struct Counting {
     syncs: bool,
 }
@@ -13,7 +14,7 @@ struct Counting {
 impl System for Counting {
     type Operation = u64;
     type Answer = u64;
-    /// A number that the client gives, and the count.
+    /// The client's request number, and the count.
     type Message = (u64, u64);
     type Server = u64;
     type Client = u64;
@@ -79,7 +80,7 @@ impl System for Counting {
         }
     }
 
-    /// A client that asks after an answer is told no less.
+    /// A call made after another has returned must not get a lower count.
     fn judge(&self, calls: &[Asked<Self>]) -> Result<(), BrokenRule> {
         let is_wrong = |early: &Asked<Self>, late: &Asked<Self>| {
             early.returned.is_some_and(|told| told < late.called)
@@ -109,7 +110,7 @@ fn script(text: &str) -> Script<u64> {
     text.parse().expect("the script can be read")
 }
 
-/// A script prints to text that reads back as the same script, drawn ones too.
+/// Scripts round-trip through text, including generated ones.
 #[test]
 fn scripts_are_text() {
     assert_eq!(script(SCRIPT).to_string(), SCRIPT);
@@ -119,7 +120,7 @@ fn scripts_are_text() {
     }
 }
 
-/// What cannot be played is said with its line.
+/// Invalid lines are reported with their number and reason.
 #[test]
 fn wrong_lines_are_named() {
     let wrong = [
@@ -153,7 +154,7 @@ fn a_play_is_a_function_of_its_script() {
     }
 }
 
-/// What was not synced is lost with the power, and the smallest script that shows it is found.
+/// A missing sync loses data on power loss, and the failing script shrinks to a minimal one.
 #[test]
 fn a_missing_sync_is_found_and_shrunk() {
     let system = Counting { syncs: false };
@@ -169,7 +170,7 @@ fn a_missing_sync_is_found_and_shrunk() {
     assert_eq!(shrink_script(&Counting { syncs: true }, &failing, 10), None);
 }
 
-/// Who is never answered, what panics and what is broken on the way is said by name.
+/// A violation during a play is reported by its rule's name.
 #[test]
 fn what_goes_wrong_has_a_name() {
     let system = Counting { syncs: true };
@@ -181,7 +182,7 @@ fn what_goes_wrong_has_a_name() {
     assert_eq!(broken(&many).as_deref(), Some("small"));
 }
 
-/// A damaged script is refused, or read as it is written again.
+/// A mutated script is either rejected or round-trips.
 #[test]
 fn damaged_scripts_are_refused_or_read() {
     let counting = Counting { syncs: true };

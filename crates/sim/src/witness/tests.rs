@@ -47,7 +47,7 @@ fn look(order: u64, times: [u64; 2], seen: u64) -> Witnessed<CounterOp> {
     Witnessed { op, called, returned: Some(returned), place }
 }
 
-/// Operations may be given in any order; places sort them.
+/// Operations may be given in any order, since they are sorted by position.
 #[test]
 fn right_order_is_accepted() {
     let all = [look(2, [7, 8], 2), look(0, [0, 9], 0), add(2, [4, 6], 2), add(1, [1, 5], 1)];
@@ -64,14 +64,14 @@ fn stale_read_is_rejected() {
     assert_eq!(check_witness(&Counter, &overlapping), Ok(1));
 }
 
-/// A write that was acknowledged with what another one had already made.
+/// A write returns the same result as an earlier one, so an update was lost.
 #[test]
 fn lost_update_is_rejected() {
     let all = [add(1, [0, 1], 1), add(2, [2, 3], 1)];
     assert_eq!(check_witness(&Counter, &all), Err(WitnessViolation::WrongResult { operation: 1 }));
 }
 
-/// Two operations cannot be the one entry of an index.
+/// Two operations cannot be executed at the same log index.
 #[test]
 fn shared_place_is_rejected() {
     let all = [add(1, [0, 1], 1), add(1, [2, 3], 2), look(1, [4, 5], 2), look(1, [4, 5], 2)];
@@ -95,7 +95,7 @@ fn unseen_write_is_executed_at_its_place() {
     assert!(matches!(early, Err(WitnessViolation::OutOfTime { .. })), "seen before it was asked");
 }
 
-/// Whole histories: right ones pass at any length, wrong ones do not.
+/// Correct histories of any length pass, and buggy ones fail.
 #[test]
 fn histories_are_judged() {
     let check = |bug, event_count, seed| {

@@ -1,13 +1,13 @@
-//! A follower's journal that is written, damaged and opened as the input says.
+//! Writes, corrupts and reopens a follower's journal as a fuzz input directs.
 //!
-//! The input is a list of steps of four bytes: a kind and three numbers. [`FORGE`] has eight more.
-//! Damage stops the follower, and the next step that writes starts it again.
+//! The input is a list of four-byte steps: a kind and three numbers. [`FORGE`] has eight more
+//! bytes. Corruption stops the follower, and the next step that writes restarts it.
 //!
-//! What must hold at every start:
-//! - it is refused only after damage;
-//! - what is recovered can be read;
-//! - unless checksums were forged, what it takes for committed is the leader's, and a second start
-//!   finds the same.
+//! Invariants at every start:
+//! - opening fails only after corruption;
+//! - all recovered entries can be read;
+//! - unless checksums were forged, the entries that count as committed match the leader's, and a
+//!   second start recovers the same state.
 
 use bytes::Bytes;
 use kvraft_base::{
@@ -17,25 +17,26 @@ use kvraft_base::{
 use kvraft_sim::{CrashPolicy, DiskCosts, SimDisk};
 use kvraft_store::{Identity, Needs, Opened, Options, Recovered, dump, format, open};
 
-/// The leader appends, and the follower writes what it lacks: count, size, and a sum of the flags.
+/// The leader appends, and the follower writes the missing entries. Arguments: count, size, flags.
 pub(crate) const APPEND: u8 = 0;
-/// A new leader drops so many entries that are not committed.
+/// A new leader drops the given number of uncommitted entries.
 pub(crate) const ELECT: u8 = 1;
-/// The table gets what is committed, and the journal is released up to the checkpoint before.
+/// Checkpoints the committed entries, and releases the journal up to the previous checkpoint.
 pub(crate) const CHECKPOINT: u8 = 2;
-/// The leader commits so many entries alone, and the follower gets a snapshot.
+/// The leader commits the given number of entries without the follower, which gets a snapshot.
 pub(crate) const SNAPSHOT: u8 = 3;
-/// The power fails: a seed for what is lost.
+/// A power loss. Argument: the seed that selects the lost data.
 pub(crate) const CRASH: u8 = 4;
-/// A bit flips: file, sector, place in it.
+/// Flips a bit. Arguments: file, sector, offset.
 pub(crate) const FLIP: u8 = 5;
-/// A file ends early: file, sector, place in it.
+/// Truncates a file. Arguments: file, sector, offset.
 pub(crate) const CUT: u8 = 6;
-/// A file is gone.
+/// Removes a file.
 pub(crate) const REMOVE: u8 = 7;
-/// A sector is overwritten: file, sector, and the sector whose bytes it gets, or zeroes.
+/// Overwrites a sector with another one, or with zeroes. Arguments: file, target sector, source
+/// sector.
 pub(crate) const COPY: u8 = 8;
-/// Eight bytes are overwritten, and the checksums made right: file, sector, place in it.
+/// Overwrites eight bytes and recomputes the checksums. Arguments: file, sector, offset.
 pub(crate) const FORGE: u8 = 9;
 
 /// Flags of [`APPEND`].
@@ -51,7 +52,7 @@ const WORKS: &str = "the disk works";
 struct World {
     disk: SimDisk,
     follower: Option<Opened>,
-    /// The leader's, from index 1.
+    /// The leader's log, from index 1.
     log: Vec<Entry>,
     term: Term,
     commit: usize,
@@ -59,7 +60,7 @@ struct World {
     is_forged: bool,
 }
 
-/// Says whether the journal could be opened in the end.
+/// Runs the input and returns whether the journal could finally be opened.
 pub(crate) fn read(mut input: &[u8]) -> bool {
     let disk = SimDisk::new("disk", DiskCosts::FREE);
     let (cluster, member) = (ClusterId(1), MemberId(1));
@@ -72,7 +73,7 @@ pub(crate) fn read(mut input: &[u8]) -> bool {
         match kind % (FORGE + 1) {
             ELECT => world.elect(numbers[0]),
             CRASH => world.crash(numbers[0]),
-            // What a forged journal holds is nobody's log, so no leader could go on with it.
+            // A forged journal matches no leader's log, so replication cannot continue.
             APPEND | CHECKPOINT | SNAPSHOT if world.is_forged => break,
             kind @ (APPEND | CHECKPOINT | SNAPSHOT) => {
                 let Some(mut follower) = world.follower.take().or_else(|| world.start()) else {
@@ -227,7 +228,7 @@ impl World {
         Some(opened)
     }
 
-    /// What cannot be started is opened as by those who save what is left.
+    /// Opens the journal. If that fails, also tries the salvage mode that accepts a lost end.
     fn start(&self) -> Option<Opened> {
         let opened = self.open(false);
         if opened.is_none() {
@@ -260,12 +261,12 @@ fn members(count: u8) -> Members {
     Members::new((1..=count).map(|id| MemberId(id.into()))).expect("there are one to three")
 }
 
-/// How many entries of the leader's log lead up to this one.
+/// The number of entries in the leader's log up to and including `index`.
 fn place(index: Index) -> usize {
     usize::try_from(index.0).expect("the log is in memory")
 }
 
-/// All that the journal has.
+/// Reads all entries of the journal.
 fn entries(follower: &Opened) -> Vec<Entry> {
     let (released, last) = (follower.journal.released(), follower.journal.last());
     if released.index == last.index {
@@ -283,12 +284,12 @@ fn commit(follower: &mut Opened, applied: Position) {
     follower.table.commit(&Checkpoint { applied, ops }).expect(WORKS);
 }
 
-/// As far as there is room.
+/// Overwrites bytes, stopping at the end of the slice.
 fn overwrite(bytes: &mut [u8], at: usize, with: &[u8]) {
     bytes.iter_mut().skip(at).zip(with).for_each(|(byte, new)| *byte = *new);
 }
 
-/// Makes the checksums right of the header or the batch that begins there.
+/// Recomputes the checksums of the segment header or batch at `begin`.
 fn seal(bytes: &mut [u8], segment: u64, begin: usize) -> Option<()> {
     let bytes = bytes.get_mut(begin..).filter(|bytes| SECTOR_BYTES <= bytes.len())?;
     if begin == 0 {

@@ -1,7 +1,7 @@
-//! Journals and snapshots that are damaged behind their checksums.
+//! Tests of journals and snapshots that are corrupt despite valid checksums.
 //!
-//! The targets `journals` and `snapshots` in `fuzz/` read their inputs with the modules here, and
-//! begin with these samples.
+//! The fuzz targets `journals` and `snapshots` in `fuzz/` use these modules, with these samples as
+//! their seed corpus.
 
 mod journals;
 mod samples;
@@ -13,7 +13,7 @@ use kvraft_fuzzing::read_mutated;
 
 use crate::journals::{APPEND, FLIP, FORGE, SYNCS};
 
-/// How many of so many damaged copies are taken.
+/// Returns how many of `count` mutated samples are accepted.
 fn taken_count(samples: &[Vec<u8>], count: u64, read: fn(&[u8]) -> bool) -> u64 {
     assert!(samples.iter().all(|sample| read(sample)), "the samples are taken");
     let taken = Cell::new(0);
@@ -33,7 +33,7 @@ fn damaged_snapshots_are_refused_or_served() {
     assert!(10 < count && count < 490, "{count} were served");
 }
 
-/// A header whose sequence or index cannot be counted on from is damaged.
+/// A header whose sequence number or index would overflow counts as corrupt.
 #[test]
 fn numbers_of_a_journal_do_not_overflow() {
     let (segment_index, segment_sequence, batch_sequence) = (57, 65, 16);
@@ -47,7 +47,8 @@ fn numbers_of_a_journal_do_not_overflow() {
     }
 }
 
-/// A state whose revision cannot grow is refused; one whose users' revision cannot is served.
+/// A state whose revision would overflow is rejected. One whose auth revision would overflow is
+/// served.
 #[test]
 fn revisions_of_a_snapshot_do_not_overflow() {
     let with = |before: &[u8], offset: usize, number: [u8; 8]| {
@@ -56,7 +57,7 @@ fn revisions_of_a_snapshot_do_not_overflow() {
         input[at + before.len() + offset..][..8].copy_from_slice(&number);
         snapshots::read(&input)
     };
-    // Behind the key of a row are its size and its version; the users' has a switch, too.
+    // A row's key is followed by its size and version. The auth row also has a flag.
     assert!(!with(b"\x02\x05state", 2, i64::MAX.to_le_bytes()));
     assert!(with(b"\x04\x01s", 3, u64::MAX.to_le_bytes()));
 }

@@ -1,4 +1,4 @@
-//! Inputs that reach far into the readers.
+//! Seed inputs that exercise deep paths of the readers.
 
 use bytes::Bytes;
 use kvraft_base::{
@@ -71,7 +71,7 @@ fn compact(revision: i64) -> Command {
     command(Request::Compact(CompactRequest { revision: Revision(revision), physical: false }))
 }
 
-/// The session is named after the entry that has opened it.
+/// The session's id is the index of the entry that opened it.
 fn in_session(op: u64, command: Command) -> Command {
     let session = SessionOp { client: ClientId(FIRST_INDEX + 2), op: OpId(op), acked: OpId(0) };
     Command { session: Some(session), ..command }
@@ -92,7 +92,7 @@ fn later_commands() -> [Command; 7] {
 }
 
 const COMMAND_COUNT: usize = 12;
-/// Of the configuration, which the commands follow.
+/// The index of the configuration entry, which precedes the commands.
 const FIRST_INDEX: u64 = POSITION.index.0 - COMMAND_COUNT as u64;
 
 fn commands() -> [Command; COMMAND_COUNT] {

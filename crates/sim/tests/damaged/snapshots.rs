@@ -24,19 +24,20 @@ use kvraft_store::{Identity, Options, TableReader, format, open};
 pub(crate) const ROW: u8 = 0;
 /// The rows become a chunk: whether it is the last, and the configuration if it is the first.
 pub(crate) const CHUNK: u8 = 1;
-/// A chunk arrives: which, and bits that say how sender, term, position and number are off.
+/// Delivers a chunk. Arguments: which chunk, and bits that perturb its sender, term, position and
+/// number.
 pub(crate) const SEND: u8 = 2;
-/// A part of a chunk is replaced: which chunk, where, how many bytes, and by what.
+/// Replaces part of a chunk. Arguments: which chunk, offset, length, replacement.
 pub(crate) const REPLACE: u8 = 3;
-/// What has arrived is not wanted any more.
+/// Discards the chunks received so far.
 pub(crate) const DROP: u8 = 4;
 /// A command that is applied after the snapshot.
 pub(crate) const COMMAND: u8 = 5;
 
-/// What the snapshot says to be of.
+/// The position that the snapshot claims.
 pub(crate) const POSITION: Position = Position { term: Term(2), index: Index(100) };
 
-/// Each may begin a new table, which takes long.
+/// Limits deliveries, because each may create a new table, which is slow.
 const ARRIVAL_COUNT_MAX: usize = 12;
 
 #[derive(Default)]
@@ -45,13 +46,13 @@ struct Sender {
     row_count: usize,
     total_count: u64,
     total_sum: u32,
-    /// Without their checksums.
+    /// The chunks, without their checksums.
     chunks: Vec<Vec<u8>>,
     arrivals: Vec<TableIn>,
     commands: Vec<Bytes>,
 }
 
-/// Says whether a state was installed.
+/// Runs the input and returns whether a state was installed.
 pub(crate) fn read(input: &[u8]) -> bool {
     let (mut sender, mut reader) = (Sender::default(), Reader::new(Bytes::copy_from_slice(input)));
     while sender.arrivals.len() < ARRIVAL_COUNT_MAX && sender.step(&mut reader).is_ok() {}

@@ -1,8 +1,8 @@
-//! A flight recorder in memory for one server that is stepped by hand.
+//! An in-memory flight recorder for a manually stepped server.
 //!
 //! Every process is recorded from its first turn to its last, in segments of a few hundred turns.
-//! When it ends, what was recorded is run again, and must come to the same digests, the same states
-//! where segments meet, and the same state in the end.
+//! When it ends, the recording is replayed and must reproduce the digests, the states at segment
+//! boundaries, and the final state.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -19,34 +19,33 @@ use kvraft_sim::replay::{NamedSegment, replay};
 
 const SOFTWARE: &str = "test";
 
-/// Turns of a segment.
+/// Turns per segment.
 const SEGMENT_TURNS: u64 = 400;
 
-/// A second in which something was applied has a hash of the whole state.
+/// The whole state is hashed once per interval in which an entry was applied.
 const HASH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Turns of a block.
+/// Turns per block.
 const BLOCK_TURNS: u64 = 50;
 
-/// See the module.
+/// Records one server process.
 #[derive(Default)]
 pub(crate) struct FlightRecorder {
     member: u64,
-    /// There while turns are recorded.
+    /// `Some` while turns are being recorded.
     written: Option<TurnWriter>,
-    /// The present segment.
+    /// The current segment.
     file: Vec<u8>,
     files: Vec<(Header, Vec<u8>)>,
-    /// Turns of the present segment.
+    /// Turns in the current segment.
     turns: u64,
     /// Turns of all segments.
     turns_all: u64,
-    /// Turns that no segment has, since the last one.
+    /// Unrecorded turns since the last segment.
     missing: Option<u64>,
     borders: u64,
     gaps: u64,
-    /// When the machine's whole state was hashed last, by the present writer, and up to where it
-    /// had applied then.
+    /// The time and applied index of the current writer's last full state hash.
     hashed: (Instant, u64),
     hashes: u64,
 }
@@ -153,7 +152,7 @@ impl FlightRecorder {
         }
     }
 
-    /// The process ends: runs all of it again.
+    /// Replays and verifies the whole recording when the process ends.
     pub(crate) fn finish(mut self, replica: &Replica) {
         let is_whole = self.written.is_some();
         if is_whole {
@@ -176,7 +175,7 @@ impl FlightRecorder {
     }
 }
 
-/// The file is read as it was written.
+/// Parses a file and checks that it matches what was written.
 fn read((header, file): (Header, Vec<u8>)) -> NamedSegment {
     let segment = Segment::read(&Bytes::from(file)).expect("it is a segment");
     assert_eq!(segment.header, header);
@@ -184,13 +183,13 @@ fn read((header, file): (Header, Vec<u8>)) -> NamedSegment {
     NamedSegment { name: format!("segment {}", segment.header.number), segment }
 }
 
-/// Who is given something else comes to other digests.
+/// Checks that different inputs give different digests.
 fn assert_differs(segment: &Segment) {
     let mut replay = Replay::new(segment.image().expect("it is an image"));
     let mut is_moved = false;
     for step in segment.steps() {
         let mut step = step.expect("it is a turn");
-        // A written entry is what every state depends on.
+        // A durable write always affects the state.
         is_moved |= step.turn.node.iter().any(|input| matches!(input, NodeIn::Durable(_)));
         step.turn.node.clear();
         if replay.play(step).difference.is_some() {
@@ -200,7 +199,7 @@ fn assert_differs(segment: &Segment) {
     assert!(!is_moved, "nothing differs");
 }
 
-/// Whoever applies comes to other digests: a number that never moves would agree with everything.
+/// Checks that applying entries changes the digest, since a constant digest would match anything.
 fn assert_digest_moves(segment: &Segment) {
     let mut replay = Replay::new(segment.image().expect("it is an image"));
     let (mut applied, mut digests) = (BTreeSet::new(), BTreeSet::new());

@@ -1,5 +1,5 @@
-//! Servers that take turns. A output to or from a disk takes until the server's next turn, a frame as
-//! long. Each process is recorded, and run again when it ends.
+//! A cluster of servers that are stepped in turn. Disk operations and frames take until the next
+//! turn. Each process is recorded, and replayed when it ends.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -22,7 +22,7 @@ pub(crate) const C: MemberId = MemberId(3);
 pub(crate) const D: MemberId = MemberId(4);
 const CLUSTER: ClusterId = ClusterId(1);
 
-/// What leaves a server for another.
+/// A frame sent between servers.
 pub(crate) struct Sent {
     pub(crate) from: MemberId,
     pub(crate) to: MemberId,
@@ -41,7 +41,8 @@ struct Server {
 }
 
 impl Server {
-    /// Node and machine, once, as in a server's core: what is committed is applied at once.
+    /// Steps the node and the machine once, like a server's core: committed entries are applied
+    /// immediately.
     fn decide(&mut self, now: Now) -> Vec<LaneOutput> {
         let (mut sent, mut answered) = (Vec::new(), Vec::new());
         self.recorder.begin(now, &mut self.replica, (&self.node, &self.machine));
@@ -61,22 +62,23 @@ impl Server {
     }
 }
 
-/// See the module.
+/// The test cluster.
 pub(crate) struct Group {
     servers: BTreeMap<MemberId, Server>,
     pub(crate) disks: BTreeMap<MemberId, SimDisk>,
     pub(crate) now: Instant,
-    /// Frames that it refuses are lost.
+    /// Frame filter. Rejected frames are lost.
     pub(crate) pass: Box<dyn Fn(&Sent) -> bool>,
     /// Every frame that was sent.
     pub(crate) said: Vec<Sent>,
     pub(crate) replies: Vec<(MemberId, Ticket, Outcome)>,
     pub(crate) fatals: Vec<(MemberId, Fatal)>,
-    /// The configurations that the transport of each server was told.
+    /// The configurations that each server's transport received.
     pub(crate) told: Vec<(MemberId, Members)>,
-    /// Whose queue is full: its transport drops frames, and answers those that are owed it.
+    /// The server whose queue is full. Its transport drops frames, and responds to those that need
+    /// a response.
     pub(crate) full: Option<MemberId>,
-    /// Who installs no snapshot before which time: its disk is slow.
+    /// A server with a slow disk, and the time before which it installs no snapshot.
     pub(crate) slow: Option<(MemberId, Instant)>,
     wire: Vec<(MemberId, MemberId, Bytes)>,
     /// The options of processes that start from now on.
@@ -92,12 +94,12 @@ impl Group {
         Self::led_by_a_with(NodeOptions::default())
     }
 
-    /// The same, with so many bytes of snapshots per second.
+    /// Like `led_by_a`, with a snapshot rate limit in bytes per second.
     pub(crate) fn led_by_a_at(snapshot_rate: u64) -> Self {
         Self::led_by_a_with(NodeOptions { snapshot_rate, ..NodeOptions::default() })
     }
 
-    /// The same, with these options of all nodes.
+    /// Like `led_by_a`, with these options for all nodes.
     pub(crate) fn led_by_a_with(node_options: NodeOptions) -> Self {
         let mut group = Self {
             servers: BTreeMap::new(),
@@ -138,7 +140,7 @@ impl Group {
         self.disks.insert(member, disk);
     }
 
-    /// A process begins on what the disk holds.
+    /// Starts a process from the server's disk.
     pub(crate) fn start(&mut self, id: MemberId) {
         let disk = self.disks[&id].reboot();
         let replica = kvraft_replica::open(&disk, self.options(id), self.clock());
@@ -156,14 +158,14 @@ impl Group {
         self.servers.insert(id, server);
     }
 
-    /// A process ends; what was not synced is not lost.
+    /// Ends a process without losing unsynced data.
     pub(crate) fn stop(&mut self, id: MemberId) {
         self.disks[&id].sever();
         let server = self.servers.remove(&id).expect("it runs");
         server.recorder.finish(&server.replica);
     }
 
-    /// Small bounds, so that little makes a server fall behind the journal.
+    /// Uses small limits, so that a server quickly falls behind the journal.
     fn options(&self, id: MemberId) -> OpenOptions {
         let mut raft = Config::new(id);
         raft.window_bytes_max = 4 << 10;
@@ -204,7 +206,7 @@ impl Group {
         self.status(id).role == RoleName::Leader
     }
 
-    /// How A sends to this follower.
+    /// The replication state that A has for this follower.
     pub(crate) fn progress(&self, of: MemberId) -> PeerState {
         let status = self.status(A);
         status.peers.iter().find(|peer| peer.id == of).expect("A follows its progress").state
@@ -250,7 +252,7 @@ impl Group {
         }
     }
 
-    /// Everyone takes so many turns; each takes a tenth of a millisecond.
+    /// Runs `count` rounds of 0.1 ms, in which each server takes one turn.
     pub(crate) fn rounds(&mut self, count: usize) {
         for _ in 0..count {
             for (from, to, frame) in std::mem::take(&mut self.wire) {
@@ -271,7 +273,7 @@ impl Group {
         }
     }
 
-    /// Turns until that much time has passed.
+    /// Runs rounds until `by` has passed.
     pub(crate) fn advance(&mut self, by: Duration) {
         let end = self.now + by;
         while self.now < end {
@@ -279,7 +281,7 @@ impl Group {
         }
     }
 
-    /// A client of this server wants something.
+    /// Submits a client request to this server.
     pub(crate) fn request(&mut self, id: MemberId, request: ClientRequest) -> Ticket {
         self.ticket += 1;
         let ticket = Ticket(self.ticket);
@@ -292,7 +294,7 @@ impl Group {
         self.servers.get_mut(&id).expect("it runs").node.push(input);
     }
 
-    /// A put under one of a few keys, others for other sizes.
+    /// Submits a put to one of a few keys. Each value size has its own keys.
     pub(crate) fn put(&mut self, id: MemberId, value_size: usize) -> Ticket {
         let key = Bytes::from(format!("key {value_size} {}", self.ticket % 64));
         let value = Bytes::from(vec![7; value_size]);
@@ -306,13 +308,13 @@ impl Group {
         self.request(id, ClientRequest::Propose(Command::new(origin, 0, request).encode()))
     }
 
-    /// What this client was answered, if it was.
+    /// The reply to this request, if any.
     pub(crate) fn reply_to(&self, ticket: Ticket) -> Option<&Outcome> {
         let reply = self.replies.iter().find(|(_, of, _)| *of == ticket);
         reply.map(|(_, _, outcome)| outcome)
     }
 
-    /// A client of this server wants other members, and hears that it is so.
+    /// Requests a membership change on this server and waits for it to succeed.
     pub(crate) fn change(&mut self, id: MemberId, changes: Vec<Change>) -> Members {
         let ticket = self.request(id, ClientRequest::ChangeMembers(changes));
         for _ in 0..100 {
@@ -329,7 +331,7 @@ impl Group {
         panic!("the change is never over");
     }
 
-    /// The frames with chunks for this server: their numbers.
+    /// The sequence numbers of the snapshot chunks sent to this server.
     pub(crate) fn chunks(&self, to: MemberId) -> Vec<u64> {
         let seq = |sent: &Sent| match &sent.frame {
             Frame::SnapshotChunk(chunk) if sent.to == to => Some(chunk.seq),
@@ -344,7 +346,7 @@ impl Group {
 }
 
 impl Drop for Group {
-    /// What the last processes did is run again, too.
+    /// Replays the processes that are still running, too.
     fn drop(&mut self) {
         if !std::thread::panicking() {
             for server in std::mem::take(&mut self.servers).into_values() {

@@ -1,6 +1,5 @@
-//! Whole servers, each with its four lanes and a simulated disk, that are stepped by hand: who
-//! joins, who falls behind the journal, who has lost its table, what clients hear, and what is
-//! recorded of all that.
+//! Tests of whole servers, each with four lanes and a simulated disk, that are stepped manually:
+//! joining, falling behind the journal, losing the table, client responses, and recordings.
 
 mod flight_recorder;
 mod group;

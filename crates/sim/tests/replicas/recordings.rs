@@ -1,5 +1,4 @@
-//! A server alone is recorded and run again; the reader of recordings believes nothing that it
-//! should not.
+//! Tests of recording and replaying a single server, and of rejecting invalid recordings.
 
 use bytes::Bytes;
 use kvraft_base::{
@@ -83,7 +82,7 @@ fn propose(ticket: u64, session: Option<SessionOp>, request: Request) -> NodeIn 
     NodeIn::Client { ticket, request: ClientRequest::Propose(command.encode()) }
 }
 
-/// What waits for each lane.
+/// Pending inputs for each lane.
 #[derive(Default)]
 struct Inboxes {
     node: Vec<NodeIn>,
@@ -140,7 +139,7 @@ impl Recorded {
         }
     }
 
-    /// Another segment begins.
+    /// Starts a new segment.
     pub(super) fn cut(&mut self) {
         self.end(Cut::Full);
         self.image = Some((self.look(), Follows::Nothing));
@@ -170,9 +169,9 @@ impl Recorded {
     }
 }
 
-/// A server alone that elects itself and writes one key again and again, while checkpoints take
-/// the old values to the table, where each put reads them. Somebody waits for one of them. A state
-/// is kept in the middle, too.
+/// Records a single server that elects itself and repeatedly writes one key, while checkpoints move
+/// the old values to the table, where each put reads them. One checkpoint is requested explicitly.
+/// A second segment starts halfway.
 pub(super) fn recorded() -> Vec<Vec<u8>> {
     let mut recorded = Recorded::new(member_of([ME]));
     for turn in 1..=120_u64 {
@@ -205,8 +204,8 @@ pub(super) fn run(files: Vec<Vec<u8>>) -> Outcome {
     replay(&segments, "test", |_| {}, |_| {})
 }
 
-/// Rows that puts have read from the table come out of the recording, and where the two segments
-/// meet the whole state is the same.
+/// Rows that puts read from the table are replayed from the recording, and the full state matches
+/// at the segment boundary.
 #[test]
 fn a_recording_runs_again_to_the_same_state() {
     let outcome = run(recorded());
@@ -224,7 +223,7 @@ fn a_recording_begins_anywhere() {
     assert_eq!((outcome.divergence, outcome.turns), (None, 60));
 }
 
-/// What comes after a file that is missing or torn does not go on where the last whole one ends.
+/// A segment after a missing or torn file does not continue from the last complete one.
 #[test]
 fn a_recording_may_have_lost_a_file() {
     let mut recorded = Recorded::new(member_of([ME]));
@@ -247,7 +246,7 @@ fn a_recording_may_have_lost_a_file() {
     }
 }
 
-/// A lane that breaks an assertion is told, with its place.
+/// A failed assertion in a lane is reported as a divergence, with its position.
 #[test]
 fn a_panic_is_a_difference() {
     let mut file = Vec::new();
@@ -263,12 +262,12 @@ fn a_panic_is_a_difference() {
     assert!(divergence.what.contains("the journal resets only on request"), "{divergence:?}");
 }
 
-/// A server that was given something else comes to another digest.
+/// Different inputs give a different digest.
 #[test]
 fn a_turn_that_differs_is_found() {
     let segment = Segment::read(&recorded().remove(0).into()).unwrap();
     let mut replay = Replay::new(segment.image().unwrap());
-    // Up to the first difference: what comes after it answers what was never asked.
+    // Stop at the first difference, since later inputs respond to requests that were never made.
     let differed = segment.steps().any(|step| {
         let mut step = step.unwrap();
         step.turn.now.instant = Instant(step.turn.now.instant.0 / 2);
@@ -277,7 +276,7 @@ fn a_turn_that_differs_is_found() {
     assert!(differed);
 }
 
-/// Cut or damaged anywhere, it is read up to there, or refused with a place in the file.
+/// A file truncated or corrupted at any point is read up to that point, or rejected with an offset.
 #[test]
 fn what_is_cut_or_damaged_is_seen() {
     let file = recorded().pop().unwrap();
@@ -298,8 +297,8 @@ fn what_is_cut_or_damaged_is_seen() {
     }
 }
 
-/// Recordings are given away, and who makes one up can make checksums, too: what is in a block is
-/// refused or read.
+/// Recordings are shared, and a forged one can have valid checksums. Any block content must be
+/// rejected or parsed.
 #[test]
 fn damaged_blocks_are_refused_or_read() {
     let segment = Segment::read(&recorded().remove(0).into()).unwrap();
@@ -311,7 +310,7 @@ fn damaged_blocks_are_refused_or_read() {
     written.node_done(&replica.node, &[]);
     written.end(&mut replica.machine, &[]);
     let samples = [segment.image_bytes(), written.bytes()];
-    // What stands in for payloads is made once.
+    // The placeholder for payloads is allocated once.
     drop(blank::zeroes(1 << 20));
     read_mutated(&samples, 3000, |bytes| {
         drop(Image::decode(bytes));
@@ -323,7 +322,8 @@ fn damaged_blocks_are_refused_or_read() {
     });
 }
 
-/// Of a part of a snapshot only the size is recorded, and a few bytes could ask for any memory.
+/// Only the size of a snapshot chunk is recorded, so without a limit a few bytes could request
+/// unbounded memory.
 #[test]
 fn a_turn_has_no_more_frames_than_could_wait() {
     let bytes = Bytes::from(vec![0; 3 << 20]);
@@ -342,7 +342,7 @@ fn a_turn_has_no_more_frames_than_could_wait() {
     }
 }
 
-/// A server that was killed between two blocks has left a file without an end, which is not torn.
+/// A server killed between two blocks leaves a file that has no end block but is not torn.
 #[test]
 fn a_file_may_lack_its_end() {
     let file = recorded().pop().unwrap();
@@ -354,7 +354,7 @@ fn a_file_may_lack_its_end() {
     assert_eq!(segment.image_bytes(), segment.image().unwrap().encode());
 }
 
-/// What a server says to another is compared, not only how long it is.
+/// Replay compares the content of messages to peers, not only their length.
 #[test]
 fn what_is_said_to_a_peer_is_compared() {
     let peer = MemberId(2);
@@ -371,8 +371,8 @@ fn what_is_said_to_a_peer_is_compared() {
     }
 }
 
-/// What a machine takes in a state is estimated: at least a quarter of it, and less than eight
-/// times.
+/// Checks that the estimated size of the machine in an image is between an eighth of and four times
+/// its real size.
 fn assert_size_is_known(replica: &mut Replica) {
     let mut look =
         |max| Image::of(&mut replica.node, &replica.machine, max).expect("nothing is installed");
@@ -394,7 +394,7 @@ fn the_size_of_many_sessions_is_known() {
     assert_size_is_known(&mut recorded.replica);
 }
 
-/// A session's client has received none of many results, which are in the table.
+/// A session has many unacknowledged results, which are in the table.
 #[test]
 fn the_size_of_many_results_is_known() {
     let mut recorded = Recorded::new(member_of([ME]));
@@ -433,8 +433,8 @@ fn the_size_of_what_waits_to_be_applied_is_known() {
     assert!(3000 < behind, "{behind}");
 }
 
-/// A deletion that is too much for one turn is done in the next ones; a recording of them runs
-/// again to the same state.
+/// A deletion too large for one turn continues in the next ones, and its recording replays to the
+/// same state.
 #[test]
 fn a_large_deletion_takes_several_turns() {
     let mut recorded = Recorded::new(member_of([ME]));
@@ -471,7 +471,8 @@ fn a_large_deletion_takes_several_turns() {
     assert_eq!((outcome.divergence, outcome.turns), (None, 301));
 }
 
-/// What was read back damaged from a journal comes damaged out of a recording, and the rest whole.
+/// A corrupt entry read from the journal is still corrupt in the recording, and the others are
+/// intact.
 #[test]
 fn damage_is_recorded() {
     let peer = MemberId(2);

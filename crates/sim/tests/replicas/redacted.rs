@@ -1,5 +1,5 @@
-//! Nothing that clients have written is in a redacted copy, wherever it may stand, and the copy
-//! runs to the digests that were recorded.
+//! Tests that a redacted copy contains no client data anywhere, and still replays to the recorded
+//! digests.
 
 use bytes::Bytes;
 use kvraft_base::{Entry, EntryKind, Index, MemberId, Position, Term, Ticket};
@@ -52,7 +52,7 @@ fn entries() -> Vec<Entry> {
     vec![
         entry(1, EntryKind::Noop, Bytes::new()),
         entry(2, EntryKind::Command, command(1)),
-        // Damaged, as only somebody with another program can have sent it.
+        // A malformed command, which only a different program could have sent.
         entry(3, EntryKind::Command, VALUE.into()),
         entry(4, EntryKind::Command, command(2)),
     ]
@@ -63,7 +63,7 @@ fn from_leader(body: Body) -> NodeIn {
     NodeIn::Frame { from: LEADER, frame: frame.encode() }
 }
 
-/// A peer that is as new, and knows this server by no other disk.
+/// A greeting from a peer that is also new and knows this server by its current data directory.
 fn greeting(from: MemberId) -> NodeIn {
     let greeting = Greeting {
         directory: from.0,
@@ -76,8 +76,8 @@ fn greeting(from: MemberId) -> NodeIn {
     NodeIn::Frame { from, frame: Frame::Greeting(greeting).encode() }
 }
 
-/// Everything that can carry a value, at a server that waits for a leader, hears of one, and has
-/// entries that are not committed when another segment begins.
+/// Records every input that can carry a value, on a server that waits for a leader, learns of one,
+/// and has uncommitted entries when a new segment starts.
 fn follower() -> Vec<Vec<u8>> {
     let mut recorded = Recorded::new(member_of([ME, LEADER, MemberId(3)]));
     recorded.turn(vec![greeting(LEADER), greeting(MemberId(3))]);
@@ -131,7 +131,8 @@ fn a_redacted_copy_holds_no_value_and_runs_to_the_same_digests() {
     }
 }
 
-/// Of a leader, too; and each segment of the copy can be run without those before it.
+/// A leader's recording can be redacted too, and each segment of the copy replays without the
+/// earlier ones.
 #[test]
 fn a_redacted_copy_begins_anywhere() {
     let mut copies = copies(&recorded(), Redaction::Values);
@@ -142,7 +143,7 @@ fn a_redacted_copy_begins_anywhere() {
     assert_eq!((last.divergence, last.turns), (None, 60));
 }
 
-/// A copy of a copy is the copy.
+/// Redaction is idempotent.
 #[test]
 fn a_copy_is_not_redacted_further() {
     let copied = copies(&follower(), Redaction::KeysAndValues);

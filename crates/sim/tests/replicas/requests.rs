@@ -1,4 +1,4 @@
-//! What clients hear when a server has too much to do, or when the leader they relied on is gone.
+//! Tests of client responses when a server is overloaded or the leader is lost.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use kvraft_replica::{ClientRequest, Failure, NodeIn, NodeOptions, Outcome};
 
 use super::group::{A, B, C, Group};
 
-/// Writes that only wait for a majority are no reason to refuse others: the machine is not behind.
+/// Writes that only wait for a quorum cause no backpressure, because the machine is not behind.
 #[test]
 fn who_waits_for_a_majority_does_not_refuse() {
     let options = NodeOptions { unapplied_count_max: 3, ..NodeOptions::default() };
@@ -21,10 +21,10 @@ fn who_waits_for_a_majority_does_not_refuse() {
     }
 }
 
-/// Longer than an election, and what the next leader takes to commit an entry.
+/// Longer than an election plus the new leader's first commit.
 const NEXT_LEADER_TIME: Duration = Duration::from_secs(10);
 
-/// A client whose put was passed on to a leader that fell is told when the next leader's log lacks it.
+/// A put forwarded to a deposed leader ends as unknown when the next leader's log lacks it.
 #[test]
 fn who_relied_on_an_earlier_leader_is_told() {
     let mut group = Group::led_by_a();
@@ -39,7 +39,7 @@ fn who_relied_on_an_earlier_leader_is_told() {
     assert!(matches!(told, Some(Outcome::Unknown(Failure::LeaderChanged))), "{told:?}");
 }
 
-/// So is a client whose server has lost the connection to the leader.
+/// A forwarded put also ends as unknown when its server loses the connection to the leader.
 #[test]
 fn who_relied_on_a_server_that_is_cut_off_is_told() {
     let mut group = Group::led_by_a();
@@ -53,7 +53,7 @@ fn who_relied_on_a_server_that_is_cut_off_is_told() {
     assert!(matches!(told, Some(Outcome::Unknown(_))), "{told:?}");
 }
 
-/// A put that comes while nobody leads waits, and is made when somebody does.
+/// A put that arrives while there is no leader waits, and is applied once one is elected.
 #[test]
 fn a_put_waits_for_a_leader() {
     let mut group = Group::led_by_a();
@@ -70,8 +70,8 @@ fn a_put_waits_for_a_leader() {
     assert!(matches!(group.reply_to(ticket), Some(Outcome::Done(Ok(_)))));
 }
 
-/// A put that is passed on to a leader whose queue is full had no effect, and its client hears so at
-/// once: the transport answers for the leader.
+/// A put forwarded to a leader with a full queue has no effect and fails immediately, because the
+/// transport responds for the leader.
 #[test]
 fn who_is_passed_on_to_a_full_server_is_told() {
     let mut group = Group::led_by_a();
@@ -86,8 +86,8 @@ fn who_is_passed_on_to_a_full_server_is_told() {
     assert!(matches!(group.reply_to(ticket), Some(Outcome::Done(Ok(_)))));
 }
 
-/// Whoever is asked, reads are answered, by each of the two ways; and leadership is handed over
-/// when a client wants that.
+/// Every server answers linearizable and serializable reads, and leadership is transferred on
+/// request.
 #[test]
 fn every_server_answers_every_kind_of_request() {
     let mut group = Group::led_by_a();

@@ -1,4 +1,4 @@
-//! Who receives a snapshot, how often, and what is left of one that never ends.
+//! Tests of when and how often snapshots are sent, and of cleanup after incomplete ones.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -30,13 +30,13 @@ fn load(group: &mut Group, count: usize) {
     }
 }
 
-/// How often a snapshot began to leave for this server.
+/// The number of snapshot transfers started to this server.
 fn beginnings(group: &Group, to: MemberId) -> usize {
     group.chunks(to).iter().filter(|seq| **seq == 0).count()
 }
 
-/// While the log goes on as fast as it can be checkpointed, a follower behind the journal gets one
-/// snapshot, reads on where that ends, and is in step.
+/// Under a write load as high as checkpoints allow, a follower behind the journal gets one
+/// snapshot, continues from the log after it, and catches up.
 #[test]
 fn one_snapshot_is_enough_under_steady_load() {
     let mut group = Group::led_by_a();
@@ -48,15 +48,16 @@ fn one_snapshot_is_enough_under_steady_load() {
     assert_eq!(group.progress(C), PeerState::Replicate);
     let behind = group.status(A).last.index.0 - group.status(C).last.index.0;
     assert!(behind < 50, "{behind}");
-    // The journal has not stayed behind for good.
+    // The leader has resumed releasing its journal.
     let held = group.status(A).last.index.0 - group.status(A).released.index.0;
     assert!(held < 1000, "{held}");
-    // It stays for C no longer, now that C is in step.
+    // The journal is no longer retained for C, which has caught up.
     group.advance(Duration::from_secs(1));
     c_falls_behind(&mut group);
 }
 
-/// A snapshot begins again only for who lacks its beginning: not for a word on another one.
+/// A transfer restarts only if the follower lacks its beginning, not on a message about another
+/// snapshot.
 #[test]
 fn a_word_on_another_snapshot_begins_none_again() {
     let mut group = Group::led_by_a();
@@ -81,8 +82,8 @@ fn a_word_on_another_snapshot_begins_none_again() {
     assert_eq!(group.progress(C), PeerState::Replicate);
 }
 
-/// Who has missed more than the leader keeps in memory, and less than its journal has, is sent
-/// that.
+/// A follower that is behind the leader's in-memory log, but not behind its journal, catches up
+/// from the journal.
 #[test]
 fn who_is_not_far_behind_is_sent_the_journal() {
     let mut group = Group::led_by_a();
@@ -101,7 +102,7 @@ fn who_is_not_far_behind_is_sent_the_journal() {
     assert_eq!(beginnings(&group, C), 0);
 }
 
-/// While a snapshot is on its way the journal goes up to there, and not beyond.
+/// During a transfer, the journal is released up to the snapshot's position and no further.
 #[test]
 fn the_journal_before_a_snapshot_goes() {
     let mut group = c_has_half_a_snapshot();
@@ -115,13 +116,13 @@ fn the_journal_before_a_snapshot_goes() {
     group.pass = Box::new(|sent| sent.from != C);
     load(&mut group, 1000);
     assert!(begun < group.chunks(C).len(), "it goes on");
-    // Segments go whole: one holds a few of these entries.
+    // Only whole segments are released, and each holds a few of these entries.
     let (released, end) = (group.status(A).released.index.0, position.index.0);
     assert!(before < end - 20 && end - 5 < released && released <= end, "{before} {released}");
 }
 
-/// For a follower that cannot be reached no snapshot is opened: when it is back it gets one of what
-/// there is then, and not of what there was when it fell behind.
+/// No snapshot is opened for an unreachable follower. When it reconnects it gets a current one, not
+/// one from when it fell behind.
 #[test]
 fn who_cannot_be_reached_gets_a_new_snapshot_later() {
     let mut group = Group::led_by_a();
@@ -148,8 +149,8 @@ fn who_cannot_be_reached_gets_a_new_snapshot_later() {
     assert!(group.said.iter().all(is_new), "a snapshot is of what there was when it began");
 }
 
-/// A follower that takes a minute to install what it has received gets nothing else meanwhile, and
-/// reads on from the journal, which has been kept for it.
+/// A follower that takes a minute to install a snapshot gets no other one meanwhile, and then
+/// catches up from the journal, which was retained for it.
 #[test]
 fn a_long_install_is_waited_for() {
     let mut group = Group::led_by_a();
@@ -174,15 +175,15 @@ fn a_long_install_is_waited_for() {
     assert!(behind < 50, "{behind}");
 }
 
-/// What the directory of a joining server is formatted with.
+/// The initial configuration of a joining server's directory.
 fn joining(members: &Members, id: MemberId) -> Members {
     let mut draft = members.draft();
     draft.learners.insert(id, false);
     draft.finish().expect("a configuration with one more learner")
 }
 
-/// A joiner for which the journal begins too late gets a snapshot, whose configuration is one of
-/// before it was added, then the log; it does not take itself for removed, and becomes a voter.
+/// A joining server that is behind the journal gets a snapshot whose configuration predates its
+/// addition, then the log. It does not consider itself removed, and becomes a voter.
 #[test]
 fn a_joiner_begins_with_a_snapshot() {
     let mut group = Group::led_by_a();
@@ -202,12 +203,12 @@ fn a_joiner_begins_with_a_snapshot() {
     assert_eq!(group.status(D).membership.members.to_string(), "(1 2 3 4)");
     assert_eq!(group.status(D).applied, group.status(A).commit);
     assert!(group.fatals.is_empty(), "{:?}", group.fatals);
-    // Before its own addition it was told what its disk was formatted with.
+    // Until its own addition, its transport used the initial configuration from its disk.
     let told: Vec<&Members> =
         group.told.iter().filter(|(id, _)| *id == D).map(|(_, members)| members).collect();
     assert_eq!(told.first(), Some(&&joining(&members, D)));
     assert!(told.iter().all(|members| members.contains(D)), "{told:?}");
-    // It goes on from its own disk.
+    // It restarts from its own disk.
     group.stop(D);
     load(&mut group, 10);
     group.start(D);
@@ -219,7 +220,7 @@ fn is_chunk(sent: &Sent) -> bool {
     matches!(sent.frame, Frame::SnapshotChunk(_))
 }
 
-/// C is behind, and some of a snapshot of a few megabytes has arrived there.
+/// C is behind and has received part of a snapshot of a few megabytes.
 fn c_has_half_a_snapshot() -> Group {
     let mut group = Group::led_by_a_at(2 << 20);
     for _ in 0..64 {
@@ -236,7 +237,7 @@ fn c_has_half_a_snapshot() -> Group {
     panic!("no more than {:?}", group.chunks(C));
 }
 
-/// The rate holds for whoever reads on as fast as it can.
+/// The rate limit holds even if the receiver keeps up.
 #[test]
 fn snapshots_are_paced() {
     let mut group = c_has_half_a_snapshot();
@@ -247,7 +248,7 @@ fn snapshots_are_paced() {
     assert!((7..=11).contains(&left), "{left}");
 }
 
-/// A transfer whose connection is lost for a while goes on with what was not taken.
+/// After a temporary disconnect, a transfer resumes with the unacknowledged chunks.
 #[test]
 fn a_transfer_goes_on_when_the_connection_is_back() {
     let mut group = c_has_half_a_snapshot();
@@ -268,7 +269,7 @@ fn a_transfer_goes_on_when_the_connection_is_back() {
     assert_eq!(group.status(C).applied, group.status(A).commit);
 }
 
-/// A receiver that restarts in the middle has nothing of it on its disk, and begins anew.
+/// A receiver that restarts during a transfer removes the partial snapshot and starts over.
 #[test]
 fn an_interrupted_import_leaves_nothing() {
     let mut group = c_has_half_a_snapshot();
@@ -283,8 +284,7 @@ fn an_interrupted_import_leaves_nothing() {
     assert!(!group.files(C).iter().any(|name| name == "table.new"), "{:?}", group.files(C));
 }
 
-/// When another server leads, its snapshot takes the place of the half-received one, and nothing of
-/// that is left.
+/// A new leader's snapshot replaces a partially received one, which leaves no files behind.
 #[test]
 fn a_newer_snapshot_takes_its_place() {
     let mut group = c_has_half_a_snapshot();
@@ -297,9 +297,9 @@ fn a_newer_snapshot_takes_its_place() {
     assert!(!group.files(C).iter().any(|name| name == "table.new"), "{:?}", group.files(C));
 }
 
-/// A server that has lost its table, and with it the configuration, does not decide by the one that
-/// its disk was formatted with: its journal names the present one, though the entries that did are
-/// gone. It changes no term, and has the state as soon as the leader has sent it.
+/// A server that has lost its table does not fall back to its initial configuration: its journal
+/// records the current one, although the configuration entries are gone. It keeps its term, and
+/// recovers its state from the leader's snapshot.
 #[test]
 fn a_server_without_its_state_knows_who_takes_part() {
     let mut group = Group::led_by_a();

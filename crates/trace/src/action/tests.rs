@@ -1,4 +1,4 @@
-//! Actions stand in logs as KVRaft (Go) writes them.
+//! Tests that actions use the log format of KVRaft (Go).
 
 use super::*;
 
@@ -8,7 +8,7 @@ fn written(action: &Action) -> String {
     format!("{tag} {body}")
 }
 
-/// Names and fields are those of the older traces, with the quirks of their tokens.
+/// Names and fields match older traces, including the token quirks.
 #[test]
 fn bodies_have_the_older_shape() {
     assert_eq!(written(&Action::CoordStart {}), "CoordStart {}");
@@ -47,7 +47,7 @@ fn bodies_have_the_older_shape() {
     );
 }
 
-/// Go writes an empty list as null; new fields may be there or not.
+/// Go writes an empty list as `null`, and new fields are optional.
 #[test]
 fn other_spellings_are_read() {
     let body = r#"{"Term":1,"LeaderId":2,"PrevLogIndex":0,"PrevLogTerm":0,"Entries":null,
@@ -62,7 +62,7 @@ fn other_spellings_are_read() {
     assert_eq!(leader, Some(Action::BecameLeader { server_id: 2, term: None }));
 }
 
-/// What is no action of ours is none, whatever it holds.
+/// Unknown or malformed actions parse as `None`.
 #[test]
 fn strangers_are_none() {
     assert_eq!(Action::from_parts("Unheard", "{}"), None);

@@ -1,4 +1,4 @@
-//! Traces become runs, and runs traces, without losing what caused what.
+//! Tests that conversions between traces and runs preserve causality.
 
 use super::*;
 use crate::{
@@ -46,7 +46,7 @@ fn trace() -> Log {
     Log::from_records(records)
 }
 
-/// Causes, states, operations and fates follow from what was written down.
+/// Causes, states, operations and delivery statuses are derived from the records.
 #[test]
 fn traces_become_runs() {
     let run = run_of_log(&trace(), "a trace").unwrap();
@@ -98,8 +98,8 @@ fn broken_rules_become_violations() {
     assert_eq!(run.violations[0].check.as_ref(), "committed-once");
 }
 
-/// A leader that was killed says nothing of it: it is down from its last record on, once another
-/// leads or it starts again.
+/// A killed leader records no end. It counts as down from its last record on, once another server
+/// leads or it restarts.
 #[test]
 fn a_killed_leader_leads_no_more() {
     let leads = |server_id, term| Action::BecameLeader { server_id, term: Some(term) };
@@ -156,7 +156,7 @@ fn runs_become_traces() {
     assert_eq!(again.check(), Ok(()));
 }
 
-/// Perfetto's JSON is JSON, with an arrow for each message.
+/// The Perfetto export is valid JSON, with an arrow for each message.
 #[test]
 fn perfetto_gets_json() {
     let run = run_of_log(&trace(), "a \"trace\"").unwrap();

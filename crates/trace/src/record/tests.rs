@@ -1,4 +1,4 @@
-//! Traces are read as others have written them, and errors say where they are.
+//! Tests for parsing traces of other programs, and for error positions.
 
 use super::*;
 use crate::tracer::Tracer;
@@ -6,7 +6,7 @@ use crate::tracer::Tracer;
 /// As in `trace_output.log` of KVRaft (Go).
 const LINE: &str = r#"{"TracerIdentity":"server1","TraceID":8421746193027290841,"Tag":"ServerStart","Body":{"ServerId":1},"VectorClock":{"server1":2}}"#;
 
-/// A line comes back byte for byte, its id beyond what JavaScript could hold too.
+/// A line round-trips byte for byte, even with an id that JavaScript cannot represent.
 #[test]
 fn lines_come_back() {
     let record = Record::from_json(LINE, 1).unwrap();
@@ -18,7 +18,7 @@ fn lines_come_back() {
     assert_eq!(Record::from_json(&most, 1).unwrap().to_json(), most);
 }
 
-/// Errors name the line and the column, and the file's last line may end anywhere.
+/// Errors report the line and column. The last line may be truncated.
 #[test]
 fn errors_say_where() {
     let text = format!("{LINE}\n{{\"TracerIdentity\":7}}\n");
@@ -37,7 +37,7 @@ fn errors_say_where() {
     assert_eq!(Log::read(b"").unwrap(), Log::default());
 }
 
-/// Both logs of the same records are read to the same records.
+/// Both log formats parse to the same records.
 #[test]
 fn both_formats_say_the_same() {
     let (mut coord, mut server) = (Tracer::new("coord"), Tracer::new("server1"));
@@ -53,7 +53,7 @@ fn both_formats_say_the_same() {
     assert_eq!((read.records, read.lines), (log.records, vec![3, 5, 7]));
 }
 
-/// Deep, twice named, or of too many nodes: an error each.
+/// Deep nesting, duplicate names and oversized clocks are errors.
 #[test]
 fn rubbish_is_refused() {
     let with = |clock: &str| LINE.replace("{\"server1\":2}", clock);
@@ -66,7 +66,7 @@ fn rubbish_is_refused() {
     assert!(Log::read(format!("{deep}\n").as_bytes()).is_err());
 }
 
-/// More nodes than can be told apart are refused, not counted wrongly.
+/// A trace with more nodes than host ids is rejected, not miscounted.
 #[test]
 fn traces_of_too_many_nodes_are_refused() {
     let line = |number| LINE.replace("server1", &format!("n{number}")) + "\n";

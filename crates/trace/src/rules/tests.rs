@@ -1,4 +1,4 @@
-//! Every rule holds for a right trace, and each is broken by an example.
+//! Tests that every rule holds for a correct trace, and detects a violation.
 
 use kvraft_fuzzing::read_mutated;
 
@@ -11,7 +11,7 @@ use crate::{
     tracer::Tracer,
 };
 
-/// A small world of nodes that record.
+/// A few tracing nodes and their records.
 struct Scene {
     nodes: Vec<Tracer>,
     records: Vec<Record>,
@@ -45,13 +45,13 @@ impl Scene {
         self.records.push(self.nodes[node].receive_token(token));
     }
 
-    /// From one to another, without saying what.
+    /// Passes a token between two nodes, without recording an action.
     fn pass(&mut self, from: usize, to: usize) {
         let token = self.send(from);
         self.receive(to, &token);
     }
 
-    /// A leader sends, a follower takes it and answers.
+    /// Records an `AppendEntries` request and its successful response.
     fn append(&mut self, leader: usize, follower: usize, request: &AppendRequest) {
         self.at(leader, &Action::AppendEntriesRequestSent(request.clone()));
         self.pass(leader, follower);
@@ -69,13 +69,13 @@ impl Scene {
         rule.verdict(&Facts::new(&log).unwrap())
     }
 
-    /// A node is killed: what it records after so many records is lost.
+    /// Simulates a killed node, which loses all but its first `after` records.
     fn lose(&mut self, who: &str, after: u64) {
         self.records.retain(|record| *record.identity != *who || record.own() <= after);
     }
 
-    /// A node is killed, loses what it has recorded since its clock stood like this, and starts
-    /// again: what it had heard is forgotten, and each record is stood in for.
+    /// Simulates a restart that resets the node's clock to `old`, and replaces each of its later
+    /// records with a placeholder.
     fn restart(&mut self, node: usize, old: &VectorClock) {
         let who = self.nodes[node].identity().clone();
         let (tag, body) = Action::RecordsLost { count: 1 }.to_parts();
@@ -89,7 +89,7 @@ impl Scene {
         self.nodes[node] = Tracer::resume(who, clock);
     }
 
-    /// The rule asks for what may be among records that these lack, as many of each.
+    /// Asserts that the verdict is unknown, with these counts of missing records per node.
     #[track_caller]
     fn leaves_open(&self, rule: Rule, missing: &[(&str, u64)]) {
         let log = Log::from_records(self.records.clone());
@@ -101,7 +101,7 @@ impl Scene {
         assert_eq!(found.collect::<Vec<_>>(), missing);
     }
 
-    /// The rule is broken though records are missing: they could not make it good.
+    /// Asserts that the rule is violated, and that missing records cannot explain it.
     #[track_caller]
     fn breaks_all_the_same(&self, rule: Rule) {
         let log = Log::from_records(self.records.clone());
@@ -131,7 +131,7 @@ fn entry(index: u64, term: u64, value: &str) -> Entry {
     Entry { term, command, index }
 }
 
-/// In the given term, by the server of that number, after `prev` (index and term).
+/// Builds a request of `leader` in `term`, whose entries follow `prev` (index and term).
 fn request(term: u64, leader: u64, prev: (u64, u64), entries: &[Entry]) -> AppendRequest {
     AppendRequest {
         term,
@@ -157,7 +157,7 @@ fn put_result(op_id: u64) -> Action {
     Action::PutResultRecvd { op_id, key: "k".into(), client_id: None }
 }
 
-/// A put from its question to its answer, and a get of it.
+/// A correct trace: a put from request to result, and a get of its value.
 fn right() -> Scene {
     let mut scene = Scene::new();
     scene.at(CLIENT, &put(1, "v"));
@@ -174,7 +174,7 @@ fn right() -> Scene {
     scene
 }
 
-/// Nothing is found where nothing is wrong; and where nothing is there, nothing applies.
+/// All rules hold for a correct trace, and none applies to a trace without its actions.
 #[test]
 fn right_traces_keep_every_rule() {
     let log = Log::from_records(right().records);
@@ -237,7 +237,7 @@ fn a_commit_without_a_majority_is_found() {
     let request = request(1, 1, (0, 0), &[entry(1, 1, "v")]);
     scene.append(0, 1, &AppendRequest { leader_commit: 1, ..request.clone() });
     scene.breaks(log::COMMIT_NEEDS_MAJORITY, "knows of 1 of 3 servers");
-    // An answer that has not reached the leader does not count, however early it was given.
+    // An acknowledgement that has not reached the leader does not count, however early it was sent.
     let mut scene = Scene::new();
     scene.at(0, &Action::AppendEntriesRequestSent(request.clone()));
     scene.pass(0, 1);
@@ -248,7 +248,7 @@ fn a_commit_without_a_majority_is_found() {
     scene.breaks(log::COMMIT_NEEDS_MAJORITY, "knows of 1 of 3 servers");
 }
 
-/// Who has started and was never let in is needed for no majority.
+/// A server that started but never became a member does not count toward the majority.
 #[test]
 fn who_is_no_member_does_not_count() {
     let mut scene = Scene::new();
@@ -264,7 +264,7 @@ fn a_result_without_a_commit_is_found() {
     let mut scene = right();
     scene.at(CLIENT, &put(3, "w"));
     scene.pass(CLIENT, 0);
-    // Committed, but not before the client was told.
+    // The put is committed, but only after the response is sent.
     scene.pass(0, CLIENT);
     scene.at(0, &committed(3, "w"));
     scene.at(CLIENT, &put_result(3));
@@ -278,8 +278,8 @@ fn a_put_that_is_committed_twice_is_found() {
     scene.breaks(operations::COMMITTED_ONCE, "operation 1 of client 1 is committed twice");
 }
 
-/// A retry that is answered with the result of the first try has committed nothing; one with
-/// another revision has.
+/// A retry that returns the first attempt's revision is not a second commit. One with a different
+/// revision is.
 #[test]
 fn a_retry_is_told_from_a_second_effect() {
     let commit = |revision| {
@@ -299,7 +299,8 @@ fn read(value: &str) -> Action {
     Action::GetResultRecvd { op_id: 3, key, value, client_id: None }
 }
 
-/// A value without a put may be older than the trace, but nobody can read what he cannot know of.
+/// A value without a put may be older than the trace, but a read cannot see a put outside its
+/// causal past.
 #[test]
 fn a_value_from_nowhere_is_found() {
     let mut scene = right();
@@ -307,7 +308,7 @@ fn a_value_from_nowhere_is_found() {
     scene.leaves_open(operations::READ_OF_A_PUT, &[]);
     scene.at(OTHER_CLIENT, &put(1, "ghost"));
     scene.breaks(operations::READ_OF_A_PUT, "\"ghost\" is read from \"k\"");
-    // A server has heard of it from a client that does not trace.
+    // A server received the put from a client that does not trace.
     let mut scene = right();
     let (client_id, key, value) = (String::new(), "k".to_owned(), "other".to_owned());
     scene.at(0, &Action::PutRecvd { client_id, op_id: 0, key, value });
@@ -316,7 +317,7 @@ fn a_value_from_nowhere_is_found() {
     assert_eq!(scene.verdict(operations::READ_OF_A_PUT), Verdict::Held);
 }
 
-/// The next run of a client has another session, and counts from 1 again.
+/// A restarted client has a new session, and numbers from 1 again.
 #[test]
 fn a_client_may_run_twice() {
     let mut scene = right();
@@ -329,7 +330,7 @@ fn a_client_may_run_twice() {
     scene.breaks(operations::RESULT_AFTER_COMMIT, "client 2 has the result of its operation 1");
 }
 
-/// Two clusters break every rule together, and none alone.
+/// Two correct clusters would violate the rules if checked together.
 #[test]
 fn a_trace_of_two_clusters_is_not_judged() {
     let judged = |clusters: [u64; 2]| {
@@ -345,7 +346,7 @@ fn a_trace_of_two_clusters_is_not_judged() {
     assert_eq!(error, Some(JudgeError::Clusters { line }));
 }
 
-/// The third server answers, and does not trace.
+/// The third server responds, but does not trace.
 #[test]
 fn answers_of_a_server_that_does_not_trace_are_left_open() {
     let mut scene = Scene::new();
@@ -361,7 +362,7 @@ fn answers_of_a_server_that_does_not_trace_are_left_open() {
     scene.leaves_open(log::COMMIT_NEEDS_MAJORITY, &[]);
 }
 
-/// The tracing server was started anew in the middle of a term.
+/// The tracing server was restarted in the middle of a term.
 #[test]
 fn answers_that_are_older_than_the_trace_are_left_open() {
     let mut scene = Scene::new();
@@ -382,7 +383,8 @@ fn a_token_that_was_never_made_is_found() {
     let made_up = Token { sender: "server1".into(), trace_id: 9, clock: Default::default() };
     scene.receive(2, &made_up);
     scene.breaks(terms::TOKEN_WAS_SENT, "server3 receives a token that was never made by server1");
-    // It names a record that is there and made no token, or one that is not.
+    // The token refers either to an existing record that generated no token, or to a missing
+    // record.
     let names = |number| {
         let mut clock = VectorClock::new();
         clock.set(&"server1".into(), number);
@@ -397,13 +399,13 @@ fn a_token_that_was_never_made_is_found() {
     names(999).leaves_open(terms::TOKEN_WAS_SENT, &[("server1", 1)]);
 }
 
-/// How many records of this node come before the first of this kind.
+/// The number of a node's records before its first one with this tag.
 fn count_before(scene: &Scene, who: &str, tag: &str) -> u64 {
     let own = scene.records.iter().filter(|record| *record.identity == *who);
     own.take_while(|record| *record.tag != *tag).count() as u64
 }
 
-/// The leader is killed after it told the client, and what it recorded of that was still its own.
+/// The leader is killed after responding to the client, but before sending its records.
 #[test]
 fn what_a_killed_leader_took_along_is_left_open() {
     let mut scene = right();
@@ -413,7 +415,7 @@ fn what_a_killed_leader_took_along_is_left_open() {
     scene.at(0, &committed(3, "w"));
     scene.pass(0, CLIENT);
     scene.at(CLIENT, &put_result(3));
-    // The commit, and the token that brought the news.
+    // The lost records are the commit and the response's token.
     scene.restart(0, &clock);
     scene.leaves_open(operations::RESULT_AFTER_COMMIT, &[("server1", 2)]);
     scene.lose("server1", clock.get("server1"));
@@ -421,7 +423,7 @@ fn what_a_killed_leader_took_along_is_left_open() {
     scene.leaves_open(terms::TOKEN_WAS_SENT, &[("server1", 1)]);
 }
 
-/// What was lost before a client asked cannot be the answer to it.
+/// Records lost before a request cannot contain its commit.
 #[test]
 fn what_was_lost_before_the_question_excuses_nothing() {
     let mut scene = right();
@@ -433,7 +435,7 @@ fn what_was_lost_before_the_question_excuses_nothing() {
     scene.breaks_all_the_same(operations::RESULT_AFTER_COMMIT);
 }
 
-/// Clients commit nothing, so that what one of them took along is no commit.
+/// Clients do not commit, so their lost records cannot contain a commit.
 #[test]
 fn what_another_client_took_along_excuses_no_result() {
     let mut scene = right();
@@ -447,7 +449,7 @@ fn what_another_client_took_along_excuses_no_result() {
     scene.breaks_all_the_same(operations::RESULT_AFTER_COMMIT);
 }
 
-/// What was lost before a leader began cannot be an answer to what it sends.
+/// Records lost before a leader's election cannot contain responses to its requests.
 #[test]
 fn answers_that_were_lost_before_the_term_excuse_nothing() {
     let mut scene = Scene::new();
@@ -463,7 +465,7 @@ fn answers_that_were_lost_before_the_term_excuse_nothing() {
     scene.breaks_all_the_same(log::COMMIT_NEEDS_MAJORITY);
 }
 
-/// A leader that was told by the last one what is committed, and has forgotten it since.
+/// A leader learned the commit index from its predecessor, and then lost those records.
 #[test]
 fn answers_that_a_killed_leader_had_heard_of_are_left_open() {
     let mut scene = Scene::new();
@@ -478,7 +480,7 @@ fn answers_that_a_killed_leader_had_heard_of_are_left_open() {
     scene.leaves_open(log::COMMIT_NEEDS_MAJORITY, &[("server1", 2)]);
 }
 
-/// A server of which nothing is left answered, too.
+/// A server without any remaining records also acknowledged.
 #[test]
 fn answers_of_a_server_without_records_are_left_open() {
     let mut scene = right();
@@ -486,7 +488,8 @@ fn answers_of_a_server_without_records_are_left_open() {
     let known = scene.records.iter().filter(|record| *record.identity == *"server1");
     let known = known.map(|record| record.clock.get("server2")).max().unwrap();
     scene.leaves_open(log::COMMIT_NEEDS_MAJORITY, &[("server2", known)]);
-    // One more that nothing is left of would be one more server: two of four are too few.
+    // An additional host without records would count as a fourth server, and two of four are no
+    // majority.
     let mut scene = Scene::new();
     scene.at(1, &Action::AppendEntriesResponseSent(AppendResponse::default()));
     let request = request(1, 1, (0, 0), &[entry(1, 1, "v")]);
@@ -506,7 +509,7 @@ fn answers_that_a_killed_follower_took_along_are_left_open() {
         scene
     };
     scene().leaves_open(log::COMMIT_NEEDS_MAJORITY, &[("server2", 2)]);
-    // With that answer, too, it would be two of four.
+    // Even with that acknowledgement, there would be only two of four.
     let mut scene = scene();
     scene.at(CLIENT, &start(4, None));
     scene.breaks_all_the_same(log::COMMIT_NEEDS_MAJORITY);
@@ -525,7 +528,7 @@ fn puts_that_a_killed_client_took_along_are_left_open() {
     scene.leaves_open(operations::READ_OF_A_PUT, &[("client1", 2)]);
 }
 
-/// A server that was killed has forgotten who put what it has on its disk.
+/// A killed server has lost the records of a put that is still on its disk.
 #[test]
 fn puts_that_a_killed_server_had_heard_of_are_left_open() {
     let mut scene = right();
@@ -541,7 +544,7 @@ fn puts_that_a_killed_server_had_heard_of_are_left_open() {
     scene.leaves_open(operations::READ_OF_A_PUT, &[("server1", 2)]);
 }
 
-/// Clocks of other programs may hold anything.
+/// Clocks of other programs may contain arbitrary counts.
 #[test]
 fn missing_records_are_counted_within_bounds() {
     let log = Log::from_records(right().records);
@@ -564,7 +567,7 @@ fn clocks_without_order_are_refused() {
     assert_eq!(judge(&log).unwrap_err(), JudgeError::Clocks { line });
 }
 
-/// Whatever is in a file that somebody calls a trace: it is refused, or judged and shown.
+/// Any input is either rejected, or can be checked and rendered.
 #[test]
 fn damaged_traces_are_refused_or_judged() {
     let mut scene = Scene::new();

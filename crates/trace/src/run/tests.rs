@@ -1,4 +1,4 @@
-//! Runs that are none are told why.
+//! Tests for validating, encoding and decoding runs.
 
 use std::io::{Read as _, Write as _};
 
@@ -21,7 +21,7 @@ pub(crate) fn small() -> Run {
     run
 }
 
-/// A run that holds its invariants passes; each that it breaks is named.
+/// A valid run passes, and each violated invariant has its own error.
 #[test]
 fn broken_invariants_are_named() {
     assert_eq!(small().check(), Ok(()));
@@ -40,7 +40,7 @@ fn broken_invariants_are_named() {
     assert_eq!(change, "a change names no node 9");
 }
 
-/// Every kind of thing that a run can hold.
+/// A run with every kind of content.
 fn full() -> Run {
     let mut run = small();
     (run.seed, run.command) = (Some(u64::MAX), "kvraft sim --seed 42".to_owned());
@@ -95,7 +95,7 @@ fn full() -> Run {
     run
 }
 
-/// A run is the same after it was written and read, also through a page.
+/// A run round-trips through encoding, and through a page.
 #[test]
 fn run_reads_back() {
     for run in [small(), full(), Run::new("nothing", Clock::Logical)] {
@@ -106,7 +106,7 @@ fn run_reads_back() {
     assert_eq!(runs_of("<html>"), Err(RunDecodeError::NoRun));
 }
 
-/// Numbers that a browser cannot hold come back as text.
+/// Numbers that are too large for a browser are decoded as text.
 #[test]
 fn great_numbers_are_text() {
     let mut run = small();
@@ -115,7 +115,7 @@ fn great_numbers_are_text() {
     assert_eq!(read.events[0].fields[1].value, Value::Text(u64::MAX.to_string().into()));
 }
 
-/// Damage anywhere is an error or another run, and never more than that.
+/// Corruption at any byte yields an error or a different run, never a panic.
 #[test]
 fn damage_is_no_panic() {
     use std::io::{Read, Write};
@@ -131,7 +131,7 @@ fn damage_is_no_panic() {
     assert_eq!(Run::decode(b"rubbish"), Err(RunDecodeError::Compression));
 }
 
-/// The page is one file: it names nothing that a browser would have to fetch.
+/// The page is self-contained, and references no external resource.
 #[test]
 fn page_asks_for_nothing() {
     let page = page(&[&full()]);
@@ -141,7 +141,7 @@ fn page_asks_for_nothing() {
     assert_eq!(page.matches("</html>").count(), 1);
 }
 
-/// Damaged before it was compressed, a run is refused, or is another one.
+/// A run that is corrupted before compression is rejected, or decodes to a valid run.
 #[test]
 fn damaged_runs_are_refused_or_read() {
     let unpack = |run: &Run| {

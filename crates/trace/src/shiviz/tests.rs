@@ -1,4 +1,4 @@
-//! What ShiViz is given keeps its rules.
+//! Tests that exports satisfy ShiViz's requirements.
 
 use super::*;
 use crate::tracer::Tracer;
@@ -13,7 +13,7 @@ coord {\"coord\":3, \"server1\":4}
 8421746193027290841 ReceiveTokenTrace {\"Token\":\"p3NlcnZlcjHPdOANis/j1tmBp3NlcnZlcjEE\"}
 ";
 
-/// A log of KVRaft (Go) comes back byte for byte.
+/// A log of KVRaft (Go) round-trips byte for byte.
 #[test]
 fn logs_come_back() {
     let log = Log::read(GOLDEN.as_bytes()).unwrap();
@@ -26,7 +26,7 @@ fn logs_come_back() {
     assert_eq!(write_log(&Log::read(windows_line_ends.as_bytes()).unwrap()), GOLDEN);
 }
 
-/// A line end of an old Mac within a body is a blank, as it is in the other format.
+/// A bare carriage return in a body becomes a space, as in the JSON format.
 #[test]
 fn a_body_is_one_line() {
     let log = Log::read(GOLDEN.replace("{\"Token\":", "{\"Token\":\r").as_bytes()).unwrap();
@@ -43,7 +43,7 @@ fn other_programs_events_are_kept() {
     assert_eq!(write_log(&log), format!("{HEADER}\n\na {{\"a\":1}}\nsent \"x\"\n"));
 }
 
-/// Errors say where.
+/// Errors report their position.
 #[test]
 fn errors_say_where() {
     let error = Log::read(GOLDEN.replace("\"coord\":3", "coord:3").as_bytes()).unwrap_err();
@@ -53,7 +53,7 @@ fn errors_say_where() {
     assert!(Log::read(b"nonsense\nmore\n").unwrap_err().what.contains("its host"));
 }
 
-/// Two nodes that pass tokens to and fro, `count` times each.
+/// Two nodes that pass tokens back and forth, `count` times in total.
 fn talk(count: usize) -> Log {
     let (mut a, mut b) = (Tracer::new("a"), Tracer::new("b"));
     let mut records = Vec::new();
@@ -65,7 +65,7 @@ fn talk(count: usize) -> Log {
     Log::from_records(records)
 }
 
-/// ShiViz's own rules: what it says when they are broken is in its parser.
+/// Asserts the requirements of ShiViz's parser.
 fn shiviz_accepts(text: &str) {
     assert!(text.starts_with(&format!("{HEADER}\n\n")) && !text.contains('\r'));
     let log = Log::read(text.as_bytes()).unwrap();
@@ -75,8 +75,8 @@ fn shiviz_accepts(text: &str) {
     }
 }
 
-/// Windows hold everything once, each by itself as ShiViz wants it: no holes, clocks from 1,
-/// nobody who is not there.
+/// The windows contain each event once. Each is valid on its own: clocks start at 1, have no gaps,
+/// and name only hosts in the window.
 #[test]
 fn windows_keep_shivizs_rules() {
     let log = talk(50);
@@ -105,7 +105,7 @@ fn windows_are_in_causal_order() {
     windows(&log, 3).unwrap().iter().for_each(|window| shiviz_accepts(window));
 }
 
-/// Names with spaces are one word for ShiViz.
+/// Spaces in names are replaced for ShiViz.
 #[test]
 fn names_become_words() {
     let mut tracer = Tracer::new("server one");
@@ -115,7 +115,7 @@ fn names_become_words() {
     assert!(window.contains("server_one {\"server_one\":1}"));
     let mut other = Tracer::new("server_one");
     let log = Log::from_records(vec![tracer.create_trace(1), other.create_trace(1)]);
-    // The first tracer is at 2 by now, which is only a hole.
+    // The first tracer's count is now 2, which is only a gap.
     assert_eq!(windows(&log, 10), Err(WindowError::Names("server_one".into())));
 }
 

@@ -1,4 +1,4 @@
-//! Tokens are read as GoVector writes them, and nothing else is.
+//! Tests that GoVector's tokens are accepted, and malformed ones rejected.
 
 use super::*;
 
@@ -10,8 +10,8 @@ const FIRST: &[u8] = &[
     167, 115, 101, 114, 118, 101, 114, 51, 205, 15, 54,
 ];
 
-/// A token of KVRaft (Go), with its clock in Go's random order, is understood; written again it
-/// is as long, and means the same.
+/// A KVRaft (Go) token, whose clock is in Go's random map order, decodes correctly. Encoding it
+/// again preserves its length and value.
 #[test]
 fn govectors_tokens_are_read_in_any_order() {
     let token = Token::decode(FIRST).unwrap();
@@ -25,7 +25,7 @@ fn govectors_tokens_are_read_in_any_order() {
     assert_eq!(Token::from_base64(&token.to_base64()).unwrap(), token);
 }
 
-/// Every number takes as few bytes as it can, and comes back.
+/// Numbers of every encoded size round-trip.
 #[test]
 fn numbers_of_every_size_come_back() {
     for count in [1, 127, 128, 255, 256, 65_535, 65_536, u64::from(u32::MAX), 1 << 32, u64::MAX] {
@@ -44,7 +44,7 @@ fn clocks_of_many_nodes_come_back() {
     assert_eq!(Token::decode(&token.encode()).unwrap(), token);
 }
 
-/// Whatever is cut off or put in another's place is an error, and never a panic.
+/// Truncated or corrupted tokens cause errors, never panics.
 #[test]
 fn rubbish_is_refused() {
     for size in 0..FIRST.len() {

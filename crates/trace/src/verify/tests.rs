@@ -1,4 +1,4 @@
-//! Every fault of a clock is named.
+//! Tests that every kind of clock problem is reported.
 
 use super::*;
 
@@ -12,7 +12,7 @@ fn problems(lines: &[&str]) -> Vec<String> {
     verify(&log).iter().map(ToString::to_string).collect()
 }
 
-/// A right trace has no fault, in whatever order it was collected.
+/// A correct trace has no problems, in any collection order.
 #[test]
 fn right_clocks_have_no_fault() {
     let lines = [r#"a {"a":1}"#, r#"b {"a":1,"b":1}"#, r#"a {"a":2}"#, r#"a {"a":3,"b":1}"#];
@@ -58,7 +58,7 @@ fn cycles_are_found() {
     assert_eq!(problems(&lines), ["line 3: cycle: this record of a happened before itself"]);
 }
 
-/// A node that knows a record knows what that record knew.
+/// A clock that includes a record must include that record's causal past.
 #[test]
 fn knowledge_that_did_not_travel_is_found() {
     let lines = [r#"c {"c":1}"#, r#"b {"b":1,"c":1}"#, r#"a {"a":1,"b":1}"#];

@@ -8,7 +8,7 @@ fn root(name: &str) -> PathBuf {
     path
 }
 
-/// A directory is continued with the size and id it was made with, and by one owner at a time.
+/// A reopened directory keeps its size and id, and has one owner at a time.
 #[test]
 fn kept_directory_is_continued_by_one_owner() {
     let path = root("kept");
@@ -31,7 +31,7 @@ fn kept_directory_is_continued_by_one_owner() {
     fs::remove_dir_all(&path).unwrap();
 }
 
-/// What someone else has put into a directory is not ours to write into.
+/// A directory with unrelated files must not be written to.
 #[test]
 fn foreign_directory_is_refused() {
     let path = root("foreign");
@@ -42,7 +42,7 @@ fn foreign_directory_is_refused() {
     fs::remove_dir_all(&path).unwrap();
 }
 
-/// A directory is abandoned when its marker says temporary and nobody holds a lock in it.
+/// A directory is abandoned if it is marked temporary and no lock in it is held.
 #[test]
 fn only_unlocked_temporary_directories_are_abandoned() {
     let path = root("abandoned");

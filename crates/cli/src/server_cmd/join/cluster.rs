@@ -1,7 +1,7 @@
-//! The cluster that a server wants to join, and how it is asked.
+//! Requests to the cluster that a server is joining.
 //!
-//! Why two ways: `--join` says where clients are served. etcd's flags say only where servers listen for
-//! each other; what is asked there needs no user, and cannot be of another cluster.
+//! There are two paths, because `--join` gives client addresses, while etcd's flags give only peer
+//! addresses. A request to a peer address needs no user, and cannot reach a different cluster.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -13,15 +13,15 @@ use kvraft_server::ask_members;
 use super::{Setback, selection::select, setback};
 use crate::{member_cmd::without_scheme, user_args::ClientUser};
 
-/// How long one request may take, with its own attempts at all endpoints.
+/// Timeout for one request, including its retries at all endpoints.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(5);
 
 pub(super) struct Cluster {
-    /// Where clients are served, or may be if there are `peers`.
+    /// The client endpoints. Only a guess if `peers` is not empty.
     pub(super) endpoints: Vec<String>,
     pub(super) tls: Option<TlsSettings>,
     pub(super) user: ClientUser,
-    /// Where servers listen for each other, if that is known.
+    /// The peer addresses, if known.
     pub(super) peers: Vec<String>,
     pub(super) peer_tls: TlsSettings,
     /// The joining server's peer addresses, separated by commas.
@@ -29,12 +29,12 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// Where it is, for people.
+    /// The cluster's addresses, for messages.
     pub(super) fn place(&self) -> String {
         if self.peers.is_empty() { self.endpoints.join(",") } else { self.peers.join(",") }
     }
 
-    /// Who belongs to it; and a client of it, if one was needed.
+    /// Returns the member list, and the client if one was needed to fetch it.
     pub(super) async fn list(&self) -> Result<(MemberListResponse, Option<Client>), Setback> {
         if let Some(list) = self.list_of_peers(&self.peers).await? {
             return Ok((list, None));
@@ -43,22 +43,23 @@ impl Cluster {
         let list = client.member_list().await.map_err(setback)?;
         let peers = list.members.iter().flat_map(|member| &member.peer_ur_ls);
         let peers: Vec<_> = peers.map(|url| without_scheme(url).to_owned()).collect();
-        // That some do not answer matters to nobody yet, but an etcd would add this server, too.
+        // Unresponsive peers do not matter yet, but an etcd must be detected: it would also add
+        // this server.
         if let Err(error @ Setback::Lasting(_)) = self.list_of_peers(&peers).await {
             return Err(error);
         }
         Ok((list, Some(client)))
     }
 
-    /// The newest list that one of the peers knows. `None`: there are no peers, or they are of a build
-    /// that does not tell.
+    /// Returns the newest member list among the peers. `None` if there are no peers, or their
+    /// version does not provide the list.
     async fn list_of_peers(&self, peers: &[String]) -> Result<Option<MemberListResponse>, Setback> {
         let answers = join_all(peers.iter().map(|peer| ask_members(peer, &self.peer_tls))).await;
         let (mut told, mut silent) = (Vec::new(), None);
         for (peer, answer) in peers.iter().zip(answers) {
             match answer {
                 Ok(answer) => told.push(answer),
-                // It has no such path.
+                // etcd does not serve this path.
                 Err(why) if why.starts_with("HTTP error: 404") => {
                     return Err(Setback::Lasting(anyhow!(
                         "{peer} is an etcd, whose cluster no kvraft can join: take over its data \
@@ -81,8 +82,8 @@ impl Cluster {
         }
     }
 
-    /// A client of a server that is surely of the cluster with these members. Others may be served at
-    /// the usual port of the same machines.
+    /// Returns a client for a server that is verified to be in the cluster of `list`. Another
+    /// cluster may use the default port on the same machines.
     pub(super) async fn client_of(&self, list: &MemberListResponse) -> Result<Client, Setback> {
         let id = |list: &MemberListResponse| list.header.as_ref().map(|header| header.cluster_id);
         let told = list.members.iter().flat_map(|member| &member.client_ur_ls);
@@ -115,7 +116,7 @@ impl Cluster {
     }
 }
 
-/// Whether an address means, on every machine, that machine.
+/// Whether `address` is local to each machine: localhost, loopback or unspecified.
 pub(crate) fn is_of_this_machine(address: &str) -> bool {
     let is_unix = address.parse::<kvraft_server::UnixUrl>().is_ok();
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
@@ -134,7 +135,7 @@ mod tests {
 
     use super::*;
 
-    /// It knows no greeting, and would add whoever asks.
+    /// etcd lacks the handshake, and would add any server that asks.
     #[tokio::test]
     async fn an_etcd_is_recognized() {
         let etcd = TcpListener::bind("127.0.0.1:0").await.unwrap();

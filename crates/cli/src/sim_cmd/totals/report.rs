@@ -1,4 +1,4 @@
-//! What a person reads when a sweep is over: the verdict, what happened, and what failed.
+//! The text report of a sweep: the verdict, the coverage and the failures.
 
 use std::time::Duration;
 
@@ -7,12 +7,12 @@ use kvraft_sim::Choices;
 use super::{Totals, words::GROUPS};
 use crate::sim_cmd::replay_command;
 
-/// What the sweep was, beside what came of it.
+/// The parameters and duration of a sweep.
 pub(in crate::sim_cmd) struct Asked {
     pub(in crate::sim_cmd) choices: Choices,
-    /// Seeds that it was to run.
+    /// Number of seeds requested.
     pub(in crate::sim_cmd) seeds: u64,
-    /// Somebody did not want to wait for all of them.
+    /// Whether the user interrupted the sweep.
     pub(in crate::sim_cmd) is_interrupted: bool,
     pub(in crate::sim_cmd) took: Duration,
 }
@@ -82,7 +82,7 @@ impl Totals {
         }
     }
 
-    /// What happened, in how many seeds, and a short run that shows it.
+    /// Prints each kind of event with its number of seeds and a short example run.
     fn print_groups(&self, choices: Choices) {
         println!("\nto see what a line tells of: {} --html run.html", open_command(choices));
         for (group, lines) in GROUPS {
@@ -104,7 +104,7 @@ fn seeds_of(count: u64) -> String {
     format!("{count} seed{}", if count == 1 { "" } else { "s" })
 }
 
-/// The command that runs a seed of a sweep again, but for the seed and its number of servers.
+/// The replay command, with placeholders for the seed and the number of servers.
 fn open_command(choices: Choices) -> String {
     let command = replay_command(Choices { servers: Some(0), ..choices }, 0);
     command.replacen("--seed 0 -n 0", "--seed SEED -n SERVERS", 1)

@@ -1,11 +1,11 @@
-//! What a sweep counts, in plain words and in groups: the part of it that a person wants to know.
-//! `--json` has every counter.
+//! The counters that the text report shows, grouped and with descriptions. `--json` has every
+//! counter.
 
 /// One line of the report.
 pub(super) struct Line {
     /// The counter's name.
     pub(super) name: &'static str,
-    /// What it says of a seed.
+    /// The counter's description.
     pub(super) words: &'static str,
 }
 
@@ -13,7 +13,7 @@ const fn line(name: &'static str, words: &'static str) -> Line {
     Line { name, words }
 }
 
-/// Groups in the order in which they are told. Faults are called as plans call them.
+/// The groups in report order. Faults have the same names as in plans.
 pub(super) const GROUPS: [(&str, &[Line]); 4] = [
     (
         "faults",
@@ -76,7 +76,7 @@ pub(super) const GROUPS: [(&str, &[Line]); 4] = [
 mod tests {
     use kvraft_sim::Sometimes;
 
-    /// A counter that was renamed would silently leave the report.
+    /// A renamed counter would silently disappear from the report.
     #[test]
     fn every_line_has_its_counter() {
         let counters = Sometimes::default().rows();

@@ -1,20 +1,20 @@
-//! The run of `kvraft sim --ui` when nobody asks for another: a good day that lasts ten minutes, so
-//! that what is seen to go wrong is what somebody clicked.
+//! The default scenario of `kvraft sim --ui`: ten minutes without faults, so that the only faults
+//! are those that the user injects.
 
 use std::fmt::Write as _;
 
 use kvraft_base::Prng;
 use kvraft_sim::Scenario;
 
-/// As long as a simulated run can be.
+/// The maximum length of a simulated run.
 const SECONDS: u64 = 600;
 
 const CLIENT_COUNT: u64 = 3;
 
-/// Between two operations of a client, in milliseconds.
+/// Range of the pause between a client's operations, in milliseconds.
 const PAUSE_MS: (u64, u64) = (150, 450);
 
-/// Elections take about as long as with real servers, and messages long enough to be seen.
+/// Election times are realistic, and messages are slow enough to be visible.
 const SETTINGS: &str = "set first-phase 600.000s
 set election-timeout 1.000s
 set heartbeat 0.100s
@@ -22,7 +22,7 @@ set network-delay 0.004s
 set network-delay-extra 0.002s
 ";
 
-/// The run of this seed.
+/// Generates the scenario for a seed.
 pub(in crate::sim_cmd) fn scenario(seed: u64, servers: u64) -> Scenario {
     let mut text = format!("seed {seed}\nset servers {servers}\n{SETTINGS}");
     let mut prng = Prng::new(seed);
@@ -51,7 +51,7 @@ fn add(text: &mut String, line: std::fmt::Arguments<'_>) {
 
 #[cfg(test)]
 mod tests {
-    /// Every number of servers, as the command line allows them.
+    /// Covers every server count that the command line allows.
     #[test]
     fn the_run_can_be_made() {
         for servers in 1..=7 {

@@ -1,4 +1,4 @@
-//! The thread that owns a live run, and what it is told.
+//! The thread that owns a live run, and its commands.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
@@ -9,26 +9,26 @@ use tokio::sync::oneshot;
 
 use crate::sim_cmd::plan_files::absent_server;
 
-/// How often a run that goes on looks for commands.
+/// Interval at which a running simulation checks for commands.
 const TURN: Duration = Duration::from_millis(10);
 
-/// Events between two such looks, at most.
+/// Maximum number of events between two such checks.
 const TURN_EVENT_COUNT_MAX: u64 = 2_000;
 
-/// Slowest and fastest: virtual seconds a second.
+/// Minimum and maximum speed, in virtual seconds per second.
 const SPEEDS: (f64, f64) = (0.000_01, 100.0);
 
-/// A live run, wherever it is asked from.
+/// A handle to a live run.
 #[derive(Clone)]
 pub(super) struct Session {
     commands: Sender<Asked>,
 }
 
-/// What comes of a command.
+/// The response to a command.
 pub(super) struct Answer {
-    /// How things stand.
+    /// The current status.
     pub(super) status: Value,
-    /// The run up to now, if it was asked for.
+    /// The encoded run so far, if requested.
     pub(super) run: Option<Vec<u8>>,
 }
 
@@ -38,10 +38,10 @@ enum Asked {
 }
 
 impl Session {
-    /// A run that stands still at its beginning; if `starts_itself`, until somebody looks at it.
+    /// Creates a paused run. If `starts_itself`, it starts with the first command.
     ///
     /// # Errors
-    /// In words, when it cannot be run.
+    /// Returns a message if the scenario cannot be run.
     pub(super) fn start(
         scenario: Scenario,
         replay: String,
@@ -61,14 +61,14 @@ impl Session {
         Ok(Self { commands })
     }
 
-    /// Gives a command. `None`: the run is gone.
+    /// Sends a command. Returns `None` if the run's thread has exited.
     pub(super) async fn ask(&self, command: String) -> Option<Answer> {
         let (answer, told) = oneshot::channel();
         self.commands.send(Asked::Command(command, answer)).ok()?;
         told.await.ok()
     }
 
-    /// The page for the run as it is.
+    /// Renders the page for the run's current state.
     pub(super) async fn page(&self) -> Option<String> {
         let (answer, told) = oneshot::channel();
         self.commands.send(Asked::Page(answer)).ok()?;
@@ -79,11 +79,11 @@ impl Session {
 struct Owner {
     live: Live,
     replay: String,
-    /// Virtual seconds a second.
+    /// Virtual seconds per second.
     speed: f64,
-    /// Since when it runs, and the virtual time then.
+    /// The real and virtual time at which the run was resumed. `None` while paused.
     running: Option<(Instant, Duration)>,
-    /// It begins to run with the next command.
+    /// Whether the next command starts the run.
     starts_itself: bool,
 }
 
@@ -111,7 +111,7 @@ impl Owner {
         }
     }
 
-    /// Runs up to where it should be by now; if that is far, the rest is given up.
+    /// Advances the run to match real time. If it is too far behind, the backlog is dropped.
     fn go_on(&mut self) {
         let Some((since, from)) = self.running else { return };
         let until = from + since.elapsed().mul_f64(self.speed);
@@ -127,7 +127,7 @@ impl Owner {
         self.running = Some((Instant::now(), self.live.now()));
     }
 
-    /// Does what a command says; true: the run is to be shown.
+    /// Executes a command. Returns true if the response should include the run.
     fn obey(&mut self, text: &str) -> Result<bool, String> {
         let command: Value = serde_json::from_str(text).map_err(|error| error.to_string())?;
         let time = || {
@@ -163,7 +163,7 @@ impl Owner {
                     return Err(absent);
                 }
                 self.live.inject(fault)?;
-                // What was clicked is seen at once.
+                // Step once, so that the fault is visible immediately.
                 self.live.step();
                 if self.running.is_some() {
                     self.start();

@@ -1,5 +1,5 @@
-//! Draws leaders that lose touch with their peers and not with their clients: what may they still
-//! answer?
+//! Generates faults that isolate a leader from its peers but not from its clients, to test which
+//! requests it still serves.
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use crate::{
     plan::{Fault, MemberChoice, RATE_PPM, RunConfig, Target},
 };
 
-/// What a lease must stand: the clocks as far apart as they may be, and a leader that those with
-/// the fast ones hear no more.
+/// Stresses the leader lease: clocks drift as far apart as allowed, and the leader is cut off from
+/// the servers with the fast clocks.
 pub(super) fn draw_usurp(
     config: &RunConfig,
     prng: &mut Prng,
@@ -25,7 +25,7 @@ pub(super) fn draw_usurp(
     let (slowest, fastest) = (slowest.max(USURP_PPM.0), fastest.min(USURP_PPM.1));
     let to = Some(MemberChoice::Member(server));
     let cut_at = from + prng.duration(Duration::ZERO, until.since(from));
-    // Longer than most election timeouts: somebody else is to lead meanwhile.
+    // Longer than most election timeouts, so that another leader is elected meanwhile.
     let until = cut_at + prng.duration(Duration::from_millis(500), USURP_LENGTH_MAX);
     let mut faults = vec![
         (from, Fault::Transfer(to)),
@@ -45,8 +45,8 @@ pub(super) fn draw_usurp(
     faults
 }
 
-/// One server hears nothing of the leader for long and would lead instead; when the leader is cut
-/// off, all the others begin anew: what they owe to the leader must outlive that.
+/// One server is cut off from the leader long enough to campaign. When the leader is isolated, all
+/// other servers restart. Their lease promise to the leader must survive the restart.
 fn draw_forgetful(
     config: &RunConfig,
     prng: &mut Prng,
@@ -70,8 +70,8 @@ fn draw_forgetful(
     faults
 }
 
-/// The leader is not heard any more for a while before it is cut off, and what the others had
-/// answered before arrives only then.
+/// The leader's messages are blocked for a while before it is isolated, and the responses to its
+/// earlier messages are delayed until then.
 fn draw_late_answers(
     config: &RunConfig,
     prng: &mut Prng,
@@ -87,16 +87,16 @@ fn draw_late_answers(
         Fault::Clog { from, to, lasts }
     });
     let mut faults: Vec<_> = held.map(|fault| (from, fault)).collect();
-    // What is on its way back is of before.
+    // All responses in flight are to earlier messages.
     faults.push((from + Duration::from_millis(1), Fault::Partition(Partition::Mute(leader))));
     faults
 }
 
-/// How late answers come at most: with most election timeouts, the leader waits for them.
+/// The maximum delay of responses. With most election timeouts, the leader waits that long.
 const LATE_MAX: Duration = Duration::from_millis(400);
 
-/// The longest that a leader is cut off, if nothing else mends it.
+/// The maximum time that a leader is isolated, unless another repair comes first.
 const USURP_LENGTH_MAX: Duration = Duration::from_secs(4);
 
-/// How far clocks are apart at most when a leader is cut off.
+/// The slowest and fastest clock rates while a leader is isolated.
 const USURP_PPM: (u64, u64) = (800_000, 1_200_000);

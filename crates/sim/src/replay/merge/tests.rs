@@ -1,4 +1,4 @@
-//! Frames find those that were sent. Of runs that are too long, the end is shown.
+//! Tests of matching received frames to sent ones, and of showing only the end of long runs.
 
 use kvraft_base::{Members, Position};
 use kvraft_raft::{Membership, RoleName, Status};
@@ -43,7 +43,7 @@ fn server(turn_count: u64) -> Viewed {
     Viewed { member: MemberId(1), turns: (1..=turn_count).map(turn).collect() }
 }
 
-/// It begins with every server as it was then.
+/// A truncated run starts with each server's state at that point.
 #[test]
 fn the_end_of_a_long_run_is_shown() {
     let servers = [server(100)];
@@ -63,7 +63,7 @@ fn the_end_of_a_long_run_is_shown() {
     assert_eq!(terms(Some(5), 1_000), (true, (94..=100).collect()));
 }
 
-/// A server that was late for its turn stood still. One whose wall clock was set did not.
+/// A server that missed its deadline is shown as paused. A wall clock jump alone is not a pause.
 #[test]
 fn a_server_that_stood_still_is_shown_as_paused() {
     let pauses = |late: Duration| {
@@ -82,7 +82,7 @@ fn a_server_that_stood_still_is_shown_as_paused() {
     assert_eq!(pauses(Duration::from_secs(7)), (2, vec![(BandKind::Pause, 7_001_000_000)]));
 }
 
-/// A frame that was lost is not taken for a later one that says the same.
+/// A lost frame is not matched in place of a later identical one.
 #[test]
 fn what_was_overtaken_is_lost() {
     let (mut from, mut to) = (server(3), server(2));
