@@ -8,7 +8,7 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/testutil"
 )
 
-// Ports are claimed in blocks, as in crates/ports: whoever listens on the first port of a
+// Ports are claimed in blocks, as in test-support/ports: whoever listens on the first port of a
 // block has the others. Ports that the system chooses would go to connections, too.
 const (
 	firstPort  = 10_000

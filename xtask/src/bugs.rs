@@ -3,7 +3,7 @@
 //!
 //! Each search runs from several starting seeds drawn at run time, because a find from a
 //! hand-picked seed proves little. The unpatched tree must pass on the same seeds. The search runs
-//! in `crates/hunt`, a thin wrapper around the simulator that builds quickly.
+//! in `test-support/hunt`, a thin wrapper around the simulator that builds quickly.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -12,8 +12,8 @@ use crate::planted::{Scratch, planted};
 use crate::run::output;
 
 /// The plan and its recording.
-const PLAN: &str = "crates/cli/src/sim_cmd/example/two-leaders.plan";
-const RUN: &str = "crates/cli/src/sim_cmd/example/two-leaders.run";
+const PLAN: &str = "crates/cli/src/testing/sim/example/two-leaders.plan";
+const RUN: &str = "crates/cli/src/testing/sim/example/two-leaders.run";
 
 /// The planted bug and the check that detects it.
 const BUG: &str = "majority-of-an-even-number";

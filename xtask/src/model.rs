@@ -1,4 +1,4 @@
-//! Runs `crates/raft-model`, which explores every event order in small clusters, within bounds.
+//! Runs `test-support/raft-model`, which explores every event order in small clusters, within bounds.
 //! Also searches for planted bugs, to show that the checker can find violations.
 
 use std::path::Path;

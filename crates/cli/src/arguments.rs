@@ -14,7 +14,7 @@ use clap::{
     error::{ContextKind, ContextValue, ErrorKind},
 };
 
-use crate::{Arguments, connection::Common};
+use crate::{Arguments, common::connection::Common};
 
 /// Parses the process arguments. Exits on a help request or a usage error.
 pub(crate) fn parse() -> Arguments {

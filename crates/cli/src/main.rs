@@ -6,53 +6,15 @@
 #[macro_use]
 mod output;
 
+mod access;
+mod admin;
 mod arguments;
-mod auth_cmd;
-mod backup_cmd;
-mod backup_file;
-mod bench;
-mod check_cmd;
-mod claims;
-mod cluster;
-mod config_file;
-mod connection;
-mod coord_cmd;
-mod data_dir;
-mod diagnosis;
-mod elect_cmd;
-mod etcd_args;
-mod etcd_cmd;
-mod exit_codes;
-mod export_cmd;
-mod follow_cmd;
-mod json;
-mod kv_commands;
-mod lease_cmd;
-mod lock_cmd;
-mod log_cmd;
-mod member_cmd;
-mod move_leader_cmd;
-mod noop_server;
-mod panics;
-mod progress;
+mod common;
+mod daemons;
+mod data;
+mod keys;
 mod prompt;
-mod recover_cmd;
-mod replay_cmd;
-mod replication_test_cmd;
-mod restore_cmd;
-mod role_cmd;
-mod server_cmd;
-mod signals;
-mod sim_cmd;
-mod status_cmd;
-mod tables;
-mod tls_args;
-mod top_cmd;
-mod trace_cmd;
-mod tracing_server_cmd;
-mod user_args;
-mod user_cmd;
-mod watch_cmd;
+mod testing;
 
 use std::process::ExitCode;
 
@@ -82,47 +44,47 @@ struct Arguments {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    Cluster(cluster::ClusterArgs),
-    Server(Box<server_cmd::ServerArgs>),
-    Etcd(etcd_cmd::EtcdArgs),
-    Put(kv_commands::PutArgs),
-    Get(kv_commands::GetArgs),
-    Del(kv_commands::DelArgs),
-    Txn(kv_commands::TxnArgs),
-    Compact(kv_commands::CompactArgs),
-    Watch(watch_cmd::WatchArgs),
-    Lease(lease_cmd::LeaseArgs),
-    Lock(lock_cmd::LockArgs),
-    Elect(elect_cmd::ElectArgs),
-    Status(status_cmd::StatusArgs),
-    Top(top_cmd::TopArgs),
-    Who(top_cmd::WhoArgs),
-    Member(member_cmd::MemberArgs),
-    MoveLeader(move_leader_cmd::MoveLeaderArgs),
-    Auth(auth_cmd::AuthArgs),
-    User(user_cmd::UserArgs),
-    Role(role_cmd::RoleArgs),
+    Cluster(daemons::cluster::ClusterArgs),
+    Server(Box<daemons::server::ServerArgs>),
+    Etcd(daemons::etcd::EtcdArgs),
+    Put(keys::kv::PutArgs),
+    Get(keys::kv::GetArgs),
+    Del(keys::kv::DelArgs),
+    Txn(keys::kv::TxnArgs),
+    Compact(keys::kv::CompactArgs),
+    Watch(keys::watch::WatchArgs),
+    Lease(keys::lease::LeaseArgs),
+    Lock(keys::lock::LockArgs),
+    Elect(keys::elect::ElectArgs),
+    Status(admin::status::StatusArgs),
+    Top(admin::top::TopArgs),
+    Who(admin::top::WhoArgs),
+    Member(admin::member::MemberArgs),
+    MoveLeader(admin::move_leader::MoveLeaderArgs),
+    Auth(access::auth::AuthArgs),
+    User(access::user::UserArgs),
+    Role(access::role::RoleArgs),
     Client(prompt::ClientArgs),
-    Bench(bench::BenchArgs),
-    ReplicationTest(replication_test_cmd::ReplicationTestArgs),
-    Log(log_cmd::LogArgs),
-    Backup(backup_cmd::BackupArgs),
-    Export(export_cmd::ExportArgs),
+    Bench(testing::bench::BenchArgs),
+    ReplicationTest(testing::replication_test::ReplicationTestArgs),
+    Log(data::log::LogArgs),
+    Backup(data::backup::BackupArgs),
+    Export(data::export::ExportArgs),
     #[command(visible_alias = "import")]
-    Restore(restore_cmd::RestoreArgs),
-    Follow(follow_cmd::FollowArgs),
-    Recover(recover_cmd::RecoverArgs),
-    Replay(replay_cmd::ReplayArgs),
-    Sim(sim_cmd::SimArgs),
-    Check(check_cmd::CheckArgs),
-    Trace(trace_cmd::TraceArgs),
-    Coord(coord_cmd::CoordArgs),
-    TracingServer(tracing_server_cmd::TracingServerArgs),
+    Restore(data::restore::RestoreArgs),
+    Follow(data::follow::FollowArgs),
+    Recover(data::recover::RecoverArgs),
+    Replay(testing::replay::ReplayArgs),
+    Sim(testing::sim::SimArgs),
+    Check(testing::check::CheckArgs),
+    Trace(testing::trace::TraceArgs),
+    Coord(daemons::coord::CoordArgs),
+    TracingServer(daemons::tracing_server::TracingServerArgs),
     Completion(CompletionArgs),
     #[command(hide = true)]
-    UnderLock(lock_cmd::UnderLockArgs),
+    UnderLock(keys::lock::UnderLockArgs),
     #[command(hide = true)]
-    NoopServer(noop_server::NoopServerArgs),
+    NoopServer(testing::noop_server::NoopServerArgs),
 }
 
 /// Print a completion script for a shell
@@ -150,43 +112,43 @@ fn main() -> ExitCode {
 
 fn run(command: Command) -> Result<ExitCode> {
     match command {
-        Command::Cluster(args) => block_on(cluster::run(args)),
-        Command::Server(args) => block_on(server_cmd::run(*args)),
-        Command::Etcd(args) => block_on(etcd_cmd::run(args)),
-        Command::Put(args) => block_on(done(kv_commands::put(args))),
-        Command::Get(args) => block_on(done(kv_commands::get(args))),
-        Command::Del(args) => block_on(done(kv_commands::del(args))),
-        Command::Txn(args) => block_on(done(kv_commands::txn(args))),
-        Command::Compact(args) => block_on(done(kv_commands::compact(args))),
-        Command::Watch(args) => block_on(done(watch_cmd::run(args))),
-        Command::Lease(args) => block_on(done(lease_cmd::run(args))),
-        Command::Lock(args) => block_on(lock_cmd::run(args)),
-        Command::UnderLock(args) => lock_cmd::run_under_lock(&args),
-        Command::Elect(args) => block_on(done(elect_cmd::run(args))),
-        Command::Status(args) => block_on(done(status_cmd::run(args))),
-        Command::Top(args) => block_on(done(top_cmd::top(args))),
-        Command::Who(args) => block_on(done(top_cmd::who(args))),
-        Command::Member(args) => block_on(done(member_cmd::run(args))),
-        Command::MoveLeader(args) => block_on(done(move_leader_cmd::run(args))),
-        Command::Auth(args) => block_on(done(auth_cmd::run(args))),
-        Command::User(args) => block_on(done(user_cmd::run(args))),
-        Command::Role(args) => block_on(done(role_cmd::run(args))),
+        Command::Cluster(args) => block_on(daemons::cluster::run(args)),
+        Command::Server(args) => block_on(daemons::server::run(*args)),
+        Command::Etcd(args) => block_on(daemons::etcd::run(args)),
+        Command::Put(args) => block_on(done(keys::kv::put(args))),
+        Command::Get(args) => block_on(done(keys::kv::get(args))),
+        Command::Del(args) => block_on(done(keys::kv::del(args))),
+        Command::Txn(args) => block_on(done(keys::kv::txn(args))),
+        Command::Compact(args) => block_on(done(keys::kv::compact(args))),
+        Command::Watch(args) => block_on(done(keys::watch::run(args))),
+        Command::Lease(args) => block_on(done(keys::lease::run(args))),
+        Command::Lock(args) => block_on(keys::lock::run(args)),
+        Command::UnderLock(args) => keys::lock::run_under_lock(&args),
+        Command::Elect(args) => block_on(done(keys::elect::run(args))),
+        Command::Status(args) => block_on(done(admin::status::run(args))),
+        Command::Top(args) => block_on(done(admin::top::top(args))),
+        Command::Who(args) => block_on(done(admin::top::who(args))),
+        Command::Member(args) => block_on(done(admin::member::run(args))),
+        Command::MoveLeader(args) => block_on(done(admin::move_leader::run(args))),
+        Command::Auth(args) => block_on(done(access::auth::run(args))),
+        Command::User(args) => block_on(done(access::user::run(args))),
+        Command::Role(args) => block_on(done(access::role::run(args))),
         Command::Client(args) => block_on(done(prompt::run(args))),
-        Command::Bench(args) => block_on(done(bench::run(args))),
-        Command::ReplicationTest(args) => block_on(done(replication_test_cmd::run(args))),
-        Command::Log(args) => log_cmd::run(&args),
-        Command::Backup(args) => block_on(done(backup_cmd::run(args))),
-        Command::Export(args) => done_now(export_cmd::run(&args)),
-        Command::Restore(args) => done_now(restore_cmd::run(args)),
-        Command::Follow(args) => block_on(done(follow_cmd::run(args))),
-        Command::Recover(args) => block_on(recover_cmd::run(args)),
-        Command::Replay(args) => Ok(replay_cmd::run(&args)),
-        Command::Sim(args) => Ok(sim_cmd::main(&args)),
-        Command::Check(args) => check_cmd::run(&args),
-        Command::Trace(args) => trace_cmd::run(&args),
-        Command::Coord(args) => block_on(coord_cmd::run(args)),
-        Command::TracingServer(args) => block_on(tracing_server_cmd::run(args)),
-        Command::NoopServer(args) => block_on(noop_server::run(args)),
+        Command::Bench(args) => block_on(done(testing::bench::run(args))),
+        Command::ReplicationTest(args) => block_on(done(testing::replication_test::run(args))),
+        Command::Log(args) => data::log::run(&args),
+        Command::Backup(args) => block_on(done(data::backup::run(args))),
+        Command::Export(args) => done_now(data::export::run(&args)),
+        Command::Restore(args) => done_now(data::restore::run(args)),
+        Command::Follow(args) => block_on(done(data::follow::run(args))),
+        Command::Recover(args) => block_on(data::recover::run(args)),
+        Command::Replay(args) => Ok(testing::replay::run(&args)),
+        Command::Sim(args) => Ok(testing::sim::main(&args)),
+        Command::Check(args) => testing::check::run(&args),
+        Command::Trace(args) => testing::trace::run(&args),
+        Command::Coord(args) => block_on(daemons::coord::run(args)),
+        Command::TracingServer(args) => block_on(daemons::tracing_server::run(args)),
+        Command::NoopServer(args) => block_on(testing::noop_server::run(args)),
         Command::Completion(args) => completion(&args),
     }
 }

@@ -33,15 +33,17 @@ use self::{
     settings::Settings,
 };
 use crate::{
+    admin::status,
     arguments::brief,
-    connection::{Common, Connection, parse_service},
-    diagnosis::{STATUS_TIME_MAX, ask_endpoints, explain, refused_by_all},
-    kv_commands::{
+    common::{
+        connection::{Common, Connection, parse_service},
+        diagnosis::{STATUS_TIME_MAX, ask_endpoints, explain, refused_by_all},
+    },
+    keys::kv::{
         CompactOptions, DelOptions, GetOptions, PutOptions, Reply, Sections, compact_with,
         del_with, get_with, put_with, txn_with, warn_of_range, words,
     },
     output::{WriteOut, print},
-    status_cmd,
 };
 
 /// Interval between leader checks.
@@ -270,7 +272,7 @@ impl Prompt {
             Command::Status => {
                 let is_for_people = self.is_terminal && self.write_out == WriteOut::Simple;
                 let for_programs = Some(self.write_out).filter(|_| !is_for_people);
-                status_cmd::show(&client, &self.connection, for_programs, false).await?;
+                status::show(&client, &self.connection, for_programs, false).await?;
                 return Ok(true);
             }
             Command::Put(options) => self.patiently(put_with(&client, options)).await?,

@@ -51,7 +51,7 @@ pub(crate) use self::{
     address::{is_of_this_machine, listen_address, strip_http_scheme},
     listen::{ListenAddress, TlsMode, default_client_address},
 };
-use crate::logs::{LogError, parse_filter};
+use crate::observe::logs::{LogError, parse_filter};
 
 /// The complete, resolved configuration of a server.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -11,7 +11,9 @@
 //!
 //! There is no caching, direct IO or asynchronous IO.
 
+pub(crate) mod guard;
 pub(crate) mod page_cache;
+pub(crate) mod volatile;
 
 use std::{
     fs::{self, DirBuilder, File, OpenOptions, TryLockError},
@@ -23,7 +25,9 @@ use std::{
 
 use kvraft_base::{Disk, DiskError, DiskErrorKind, DiskFile, write_zeroes};
 
-use crate::{blocking::off_the_runtime, flight::FLIGHT_DIRECTORY, guard::GUARD_FILE};
+use crate::{
+    disk::guard::GUARD_FILE, os::blocking::off_the_runtime, runtime::flight::FLIGHT_DIRECTORY,
+};
 
 /// The name of the data directory's lock file. It contains the holder's process id.
 pub const LOCK_FILE: &str = "LOCK";

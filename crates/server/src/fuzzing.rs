@@ -3,10 +3,10 @@
 
 /// Parses a token or a peer's token usage frame, as selected by the first byte.
 pub fn read_token(input: &[u8]) {
-    crate::auth::fuzzing::read(input);
+    crate::api::auth::fuzzing::read(input);
 }
 
 /// Parses a gateway request body. The first byte selects the method.
 pub fn read_call(input: &[u8]) {
-    crate::gateway::fuzzing::read(input);
+    crate::api::gateway::fuzzing::read(input);
 }

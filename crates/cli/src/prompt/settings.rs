@@ -9,7 +9,7 @@ use std::{
 use anyhow::Result;
 use serde::{Deserialize, Deserializer, de::Error as _};
 
-use crate::{
+use crate::common::{
     config_file,
     connection::{Connection, parse_duration},
     user_args::ClientUser,

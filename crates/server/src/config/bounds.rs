@@ -12,7 +12,7 @@ use kvraft_store::Options;
 use serde::{Deserialize, Serialize};
 
 use super::{ConfigError, units};
-use crate::request_memory::request_count_max;
+use crate::runtime::request_memory::request_count_max;
 
 /// The table `[limits]` of a configuration file. Sizes are bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

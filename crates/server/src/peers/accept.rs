@@ -32,9 +32,9 @@ use super::{
     web_socket_config, web_socket_config_for, while_moving,
 };
 use crate::{
-    listener::{self, Listener, Port, Refusals},
-    logs::hex,
-    open_files::{open_files_max, strangers_max},
+    net::listener::{self, Listener, Port, Refusals},
+    observe::logs::hex,
+    os::open_files::{open_files_max, strangers_max},
 };
 
 type Socket = WebSocketStream<Stream>;

@@ -34,7 +34,7 @@ use super::{
     problem_log::ProblemLog,
     web_socket_config, while_moving,
 };
-use crate::{listener::connect, logs::hex};
+use crate::{net::listener::connect, observe::logs::hex};
 
 pub(super) type Socket = WebSocketStream<Stream>;
 
@@ -262,7 +262,7 @@ pub(super) async fn exchange_hello(
     let (stream, name) = connect(address).await.map_err(DialError::Connect)?;
     // A path is not a valid host in a URL.
     let host =
-        if matches!(stream, crate::listener::Socket::Left(_)) { address } else { "localhost" };
+        if matches!(stream, crate::net::listener::Socket::Left(_)) { address } else { "localhost" };
     let stream = match tls {
         Some(tls) => tls.connector.connect(&name, stream).await.map_err(DialError::Tls)?,
         None => Stream::open(stream),

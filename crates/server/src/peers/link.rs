@@ -21,7 +21,7 @@ use tokio::{
 };
 
 use super::{Events, PeerCounts, PeerEvent, frame::ConnectionKind, queue::Queue};
-use crate::metrics::Histogram;
+use crate::observe::metrics::Histogram;
 
 /// One peer, shared by the tasks of its connections.
 pub(super) struct Peer {

@@ -58,9 +58,8 @@ use roster::Roster;
 pub use roster::{Introduction, Peers};
 
 use crate::{
-    listener::{Port, tcp},
-    logs::hex,
-    metrics::Histogram,
+    net::listener::{Port, tcp},
+    observe::{logs::hex, metrics::Histogram},
 };
 
 /// The identity, addresses and timeouts of the peer transport.

@@ -11,7 +11,7 @@ use std::{
 use kvraft_base::{MemberId, limits::MEMBER_ADDRESSES_MAX};
 
 use super::{ConnectionKind, dial::DialError};
-use crate::logs::hex;
+use crate::observe::logs::hex;
 
 /// The problems of one outgoing connection.
 pub(super) struct ProblemLog {

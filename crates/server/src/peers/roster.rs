@@ -29,7 +29,7 @@ use super::{
     frame::Hello,
     link::{Peer, Places, Standing},
 };
-use crate::logs::hex;
+use crate::observe::logs::hex;
 
 /// This server's view of the cluster's members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -1,0 +1,6 @@
+//! Commands that inspect and change a running cluster.
+
+pub(crate) mod member;
+pub(crate) mod move_leader;
+pub(crate) mod status;
+pub(crate) mod top;

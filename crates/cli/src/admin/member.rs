@@ -1,0 +1,266 @@
+//! `kvraft member list|add|promote|remove|update`: cluster membership.
+//!
+//! Invariants:
+//! - the output matches etcdctl's, with ids in hexadecimal;
+//! - a member is identified by its id, name or peer address, and ambiguous references are rejected;
+//! - all requests are compatible with a plain etcd server, which ignores the auto-promotion flag;
+//! - a new member does not vote before it has caught up. Until then it would count as a failed
+//!   voter, and the loss of its disk could not be detected.
+
+mod find;
+mod render;
+
+use anyhow::{Context as _, Result};
+use clap::Subcommand;
+use kvraft_client::{
+    Client, Error, NewMember,
+    proto::etcdserverpb::{Member, MemberAddResponse, MemberListResponse, ResponseHeader},
+};
+
+pub(crate) use self::{
+    find::{find, without_scheme},
+    render::MemberReply,
+};
+use crate::{
+    common::{
+        connection::{Common, Connection, parse_member_address, quote},
+        tables::ListOutput,
+    },
+    daemons::server::is_of_this_machine,
+    output::{Output, WriteOut, print},
+};
+
+/// List or change the members of a running cluster
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Examples:
+  kvraft member list
+  kvraft member add d --peer 10.0.0.4:2380               then start it as is printed
+  kvraft member add d --learner --peer 10.0.0.4:2380     receives everything and does not vote
+  kvraft member promote d
+  kvraft member update d --peer 10.0.0.14:2380
+  kvraft member remove 8e9e05c52164694d
+
+`kvraft server --join ENDPOINTS` adds a server and starts it in one step.")]
+pub(crate) struct MemberArgs {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Subcommand, Debug)]
+enum Action {
+    List(ListArgs),
+    Add(AddArgs),
+    /// Promote a learner that has caught up to a voter
+    #[command(after_help = "Example:
+  kvraft member promote d")]
+    Promote(TargetArgs),
+    /// Remove a member permanently: its server exits, and its id is never reused
+    #[command(after_help = "Examples:
+  kvraft member remove d
+  kvraft member remove 8e9e05c52164694d
+  kvraft member remove 10.0.0.4:2380")]
+    Remove(TargetArgs),
+    Update(UpdateArgs),
+}
+
+/// List the members: id, whether started, name, peer and client addresses, and whether a learner
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Examples:
+  kvraft member list
+  kvraft member list -w json")]
+struct ListArgs {
+    #[command(flatten)]
+    output: ListOutput,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+/// Add a member, and print the command that starts it
+///
+/// The member joins as a learner and is promoted automatically once it has caught up. With
+/// --learner, or on etcd servers, it remains a learner until `kvraft member promote`.
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Examples:
+  kvraft member add d --peer 10.0.0.4:2380
+  kvraft member add d --learner --peer d.example:2380 --client d.example:2379")]
+struct AddArgs {
+    /// The new server's human-readable name
+    name: String,
+    /// Its address for other servers
+    #[arg(long, value_name = "HOST:PORT", required = true, value_parser = parse_member_address)]
+    peer: String,
+    /// Its address for clients [default: the peer's host, and the peer port minus one]
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_member_address)]
+    client: Option<String>,
+    /// Keep it a learner, which replicates all data but does not vote
+    #[arg(long)]
+    learner: bool,
+    #[command(flatten)]
+    common: Common,
+}
+
+// The help text is on each subcommand that uses these arguments.
+#[derive(clap::Args, Debug)]
+struct TargetArgs {
+    /// The member's id in hexadecimal, name, or peer address
+    member: String,
+    #[command(flatten)]
+    common: Common,
+}
+
+/// Change the peer addresses of a member
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Example:
+  kvraft member update d --peer 10.0.0.14:2380")]
+struct UpdateArgs {
+    /// The member's id in hexadecimal, name, or current peer address
+    member: String,
+    /// The new peer addresses, separated by commas
+    #[arg(long, value_name = "HOST:PORT", required = true, value_delimiter = ',', value_parser = parse_member_address)]
+    peer: Vec<String>,
+    #[command(flatten)]
+    common: Common,
+}
+
+/// `kvraft member`.
+pub(crate) async fn run(args: MemberArgs) -> Result<()> {
+    match args.action {
+        Action::List(args) => list(args).await,
+        Action::Add(args) => add(args).await,
+        Action::Promote(args) => promote(args).await,
+        Action::Remove(args) => remove(args).await,
+        Action::Update(args) => update(args).await,
+    }
+}
+
+async fn list(args: ListArgs) -> Result<()> {
+    let list = async |client: &Client| Ok(client.member_list().await?);
+    let MemberListResponse { header, members } = args.connection.ask(list).await?;
+    match args.output.for_programs() {
+        Some(write_out) => show(&MemberReply::List { header, members }, write_out),
+        None => print(render::list_table(&members).as_bytes()),
+    }
+}
+
+async fn add(args: AddArgs) -> Result<()> {
+    let kind = if args.learner { NewMember::Learner } else { NewMember::LearnerToPromote };
+    let add = async |client: &Client| {
+        let added = client.member_add([&args.peer], kind).await.map_err(in_doubt);
+        added.with_context(|| format!("adding {} at {}", args.name, args.peer))
+    };
+    let MemberAddResponse { header, member, members } = args.common.connection.ask(add).await?;
+    let start = start_command(&args, &members)?;
+    let member = member.context("the server's answer names no member")?;
+    show(&MemberReply::Added { header, member, members, start }, args.common.output.write_out)
+}
+
+async fn promote(args: TargetArgs) -> Result<()> {
+    let promote = async |client: &Client| {
+        let id = id_of(client, &args.member).await?;
+        let done = client.member_promote(id).await.map_err(in_doubt);
+        Ok((id, done.with_context(|| format!("promoting {}", args.member))?))
+    };
+    let (id, done) = args.common.connection.ask(promote).await?;
+    changed("promoted in", id, done.header, done.members, args.common.output)
+}
+
+async fn remove(args: TargetArgs) -> Result<()> {
+    let remove = async |client: &Client| {
+        let id = id_of(client, &args.member).await?;
+        let done = client.member_remove(id).await.map_err(in_doubt);
+        Ok((id, done.with_context(|| format!("removing {}", args.member))?))
+    };
+    let (id, done) = args.common.connection.ask(remove).await?;
+    changed("removed from", id, done.header, done.members, args.common.output)
+}
+
+async fn update(args: UpdateArgs) -> Result<()> {
+    let update = async |client: &Client| {
+        let id = id_of(client, &args.member).await?;
+        let done = client.member_update(id, &args.peer).await.map_err(in_doubt);
+        Ok((id, done.with_context(|| format!("updating {}", args.member))?))
+    };
+    let (id, done) = args.common.connection.ask(update).await?;
+    changed("updated in", id, done.header, done.members, args.common.output)
+}
+
+fn changed(
+    what: &'static str,
+    id: u64,
+    header: Option<ResponseHeader>,
+    members: Vec<Member>,
+    output: Output,
+) -> Result<()> {
+    show(&MemberReply::Changed { what, id, header, members }, output.write_out)
+}
+
+fn show(reply: &MemberReply, write_out: WriteOut) -> Result<()> {
+    print(&reply.render(write_out)?)
+}
+
+/// Resolves an id, name or peer address to a member id.
+async fn id_of(client: &Client, wanted: &str) -> Result<u64> {
+    let list = client.member_list().await.context("asking who belongs to the cluster")?;
+    Ok(find(&list.members, wanted)?.id)
+}
+
+/// Adds a hint to an error that leaves the outcome of a change unknown.
+fn in_doubt(error: Error) -> anyhow::Error {
+    let certain = error.is_certain();
+    let error = anyhow::Error::new(error);
+    if certain { error } else { error.context("`kvraft member list` shows whether it was made") }
+}
+
+/// The command that starts the member that was added.
+fn start_command(args: &AddArgs, members: &[Member]) -> Result<String> {
+    let (host, port) = args.peer.rsplit_once(':').context("a peer address has a port")?;
+    let client = match &args.client {
+        Some(client) => client.clone(),
+        None => {
+            let port: u16 = port.parse().context("a peer address has a port")?;
+            format!("{host}:{}", port.checked_sub(1).filter(|port| *port != 0).unwrap_or(2379))
+        }
+    };
+    let endpoints = endpoints_to_join(args, members).join(",");
+    let mut words = vec!["server".to_owned(), "--join".to_owned(), endpoints];
+    words.extend(["--name".to_owned(), args.name.clone()]);
+    words.extend(["--data-dir".to_owned(), args.name.clone()]);
+    for (role, address) in [("client", &client), ("peer", &args.peer)] {
+        let listen = listen_address(address);
+        words.extend([format!("--listen-{role}"), listen.clone()]);
+        if listen != *address {
+            words.extend([format!("--advertise-{role}"), address.clone()]);
+        }
+    }
+    if args.learner {
+        words.push("--learner".to_owned());
+    }
+    let words: Vec<String> = words.iter().map(|word| quote(word)).collect();
+    Ok(format!("kvraft {}", words.join(" ")))
+}
+
+/// The endpoints for `--join`: those of this command, or the members' advertised ones if the former
+/// are only reachable locally.
+fn endpoints_to_join(args: &AddArgs, members: &[Member]) -> Vec<String> {
+    let asked = args.common.connection.endpoints();
+    let is_local = |address: &String| is_of_this_machine(without_scheme(address));
+    let is_elsewhere = !is_local(&args.peer) && asked.iter().all(is_local);
+    if !is_elsewhere && !args.common.connection.has_coordinator() {
+        return asked;
+    }
+    let urls = members.iter().filter_map(|member| member.client_ur_ls.first());
+    let urls: Vec<String> =
+        urls.map(|url| url.strip_prefix("http://").unwrap_or(url).to_owned()).collect();
+    if urls.is_empty() { asked } else { urls }
+}
+
+/// The listen address for an advertised address. A host name maps to all interfaces.
+fn listen_address(address: &str) -> String {
+    match (address.parse::<std::net::SocketAddr>(), address.rsplit_once(':')) {
+        (Err(_), Some((_, port))) => format!("0.0.0.0:{port}"),
+        _ => address.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,124 @@
+//! Formats membership responses like etcdctl.
+
+use std::fmt::Write as _;
+
+use anyhow::Result;
+use kvraft_client::proto::etcdserverpb::{Member, ResponseHeader};
+
+use crate::{
+    common::{
+        json::{Json, header, list, object, optional, plain},
+        tables::table,
+    },
+    output::{WriteOut, json_line},
+};
+
+/// The response to a membership command.
+#[derive(Clone, Debug)]
+pub(crate) enum MemberReply {
+    /// The member list.
+    List { header: Option<ResponseHeader>, members: Vec<Member> },
+    /// An added member, and the command that starts it.
+    Added { header: Option<ResponseHeader>, member: Member, members: Vec<Member>, start: String },
+    /// Any other change. `what` is the phrase before "cluster", such as "removed from".
+    Changed { what: &'static str, id: u64, header: Option<ResponseHeader>, members: Vec<Member> },
+    /// The old and the new leader.
+    LeaderMoved { header: Option<ResponseHeader>, from: u64, to: u64 },
+}
+
+/// A caveat for the printed command, since clients cannot see the servers' settings.
+const LIKE_THE_OTHERS: &str = "\
+and, where the other servers' settings differ from the defaults, with the same: above all
+heartbeat-interval, election-timeout, and with lease-reads clock-drift-max, too
+";
+
+impl MemberReply {
+    /// Renders the reply, with a trailing newline.
+    pub(crate) fn render(&self, write_out: WriteOut) -> Result<Vec<u8>> {
+        match write_out {
+            WriteOut::Simple => Ok(self.simple().into_bytes()),
+            WriteOut::Json => self.json(),
+        }
+    }
+
+    fn simple(&self) -> String {
+        let cluster =
+            |header: &Option<ResponseHeader>| header.as_ref().map_or(0, |header| header.cluster_id);
+        match self {
+            Self::List { members, .. } => members.iter().map(line).collect(),
+            Self::Added { header, member, start, .. } => format!(
+                "Member {id:x} added to cluster {:x}\n\nstart it with\n  {start}\n{LIKE_THE_OTHERS}\n\
+                 Until it is started it has no name: `kvraft member remove {id:x}` takes it back.\n",
+                cluster(header),
+                id = member.id
+            ),
+            Self::Changed { what, id, header, .. } => {
+                format!("Member {id:x} {what} cluster {:x}\n", cluster(header))
+            }
+            Self::LeaderMoved { from, to, .. } if from == to => {
+                format!("Member {to:x} leads already\n")
+            }
+            Self::LeaderMoved { from, to, .. } => {
+                format!("Leadership transferred from {from:x} to {to:x}\n")
+            }
+        }
+    }
+
+    fn json(&self) -> Result<Vec<u8>> {
+        let (of, member, members): (_, _, &[Member]) = match self {
+            Self::List { header, members } | Self::Changed { header, members, .. } => {
+                (header, None, members)
+            }
+            Self::Added { header, member, members, .. } => (header, Some(member), members),
+            Self::LeaderMoved { header, .. } => (header, None, &[]),
+        };
+        json_line(&object([
+            ("header", header(*of)),
+            ("member", optional(member, member_json)),
+            ("members", list(members, member_json)),
+        ]))
+    }
+}
+
+/// Formats the members as a human-readable table.
+pub(super) fn list_table(members: &[Member]) -> String {
+    let row = |member: &Member| {
+        let is_started = !member.name.is_empty();
+        [
+            format!("{:x}", member.id),
+            if is_started { "started" } else { "not started" }.to_owned(),
+            member.name.clone(),
+            member.peer_ur_ls.join(", "),
+            member.client_ur_ls.join(", "),
+            if member.is_learner { "learner" } else { "voter" }.to_owned(),
+        ]
+    };
+    table(["id", "status", "name", "peers", "clients", "role"], members.iter().map(row))
+}
+
+/// `8e9e05c52164694d, started, a, http://127.0.0.1:2380, http://127.0.0.1:2379, false`.
+fn line(member: &Member) -> String {
+    let started = if member.name.is_empty() { "unstarted" } else { "started" };
+    let mut line = String::new();
+    // Writing to a String cannot fail.
+    let _ = writeln!(
+        line,
+        "{:x}, {started}, {}, {}, {}, {}",
+        member.id,
+        member.name,
+        member.peer_ur_ls.join(","),
+        member.client_ur_ls.join(","),
+        member.is_learner
+    );
+    line
+}
+
+fn member_json(member: &Member) -> Json {
+    object([
+        ("ID", plain(member.id)),
+        ("name", plain(member.name.as_str())),
+        ("peerURLs", plain(member.peer_ur_ls.as_slice())),
+        ("clientURLs", plain(member.client_ur_ls.as_slice())),
+        ("isLearner", plain(member.is_learner)),
+    ])
+}

@@ -1,0 +1,384 @@
+//! `kvraft top` and `kvraft who`: show which keys and clients cause the load, and who changed a
+//! key.
+//!
+//! Both query all members, because each server only knows its own clients.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    io::IsTerminal as _,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use futures::future::join_all;
+use kvraft_client::{
+    Client, EndpointId, Error, prefix_end,
+    proto::{
+        etcdserverpb::{RangeRequest, RangeResponse},
+        kvraft::v1::{Busy, Change, ChangesRequest, TopResponse},
+    },
+};
+use serde::Serialize;
+use serde_json::{Value, json};
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
+use tonic::Code;
+
+use crate::{
+    common::{
+        connection::{Connection, parse_duration},
+        diagnosis::{self, ask_all},
+        tables::table,
+    },
+    output::{json_line, print},
+};
+
+/// Clears the terminal and moves the cursor to the top left.
+const CLEAR: &str = "\x1b[2J\x1b[H";
+
+/// The output format.
+#[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
+enum Format {
+    /// A human-readable table with a header
+    Table,
+    /// One line of JSON, printed once, with keys in base64
+    Json,
+}
+
+/// Show which keys and clients cause the load
+///
+/// Queries every member. Rates are estimates over the last few seconds, from a sample of one
+/// request in 16. At a terminal they are refreshed until Ctrl-C.
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Examples:
+  kvraft top
+  kvraft top --rows 3 --once")]
+pub(crate) struct TopArgs {
+    /// Number of key prefixes and clients to show
+    #[arg(short = 'n', long, default_value_t = 10)]
+    rows: u32,
+    /// Print once and exit, which is the default without a terminal
+    #[arg(long)]
+    once: bool,
+    /// Refresh interval
+    #[arg(long, value_name = "TIME", default_value = "2s", value_parser = parse_duration)]
+    interval: Duration,
+    /// Output format
+    #[arg(short = 'w', long, value_enum, value_name = "FORMAT", default_value_t = Format::Table)]
+    write_out: Format,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+/// `kvraft top`.
+pub(crate) async fn top(args: TopArgs) -> Result<()> {
+    let client = all_members(&args.connection).await?;
+    let is_live = !args.once && std::io::stdout().is_terminal();
+    // Fetch extra rows: an entry that is busy on two servers may top neither list.
+    let limit = args.rows.saturating_mul(4);
+    loop {
+        let answers = ask(&client, |endpoint| client.top(endpoint, limit)).await?;
+        if args.write_out == Format::Json {
+            return print(&json_line(&load_as_json(&answers, args.rows))?);
+        }
+        let text = describe(&answers, args.rows);
+        if !is_live {
+            return print(text.as_bytes());
+        }
+        print(format!("{CLEAR}{text}").as_bytes())?;
+        tokio::time::sleep(args.interval).await;
+    }
+}
+
+/// Show who changed a key, newest first
+///
+/// Each server keeps its own clients' most recent changes in 4 MiB of memory, until it stops. Keys
+/// deleted with their lease are not recorded, nor are etcd's locks and elections.
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Examples:
+  kvraft who config/limits
+  kvraft who config/ --prefix -n 50")]
+pub(crate) struct WhoArgs {
+    /// The key
+    key: String,
+    /// All keys with this prefix
+    #[arg(long)]
+    prefix: bool,
+    /// Number of changes to show
+    #[arg(short = 'n', long, default_value_t = 10)]
+    rows: u32,
+    /// Output format
+    #[arg(short = 'w', long, value_enum, value_name = "FORMAT", default_value_t = Format::Table)]
+    write_out: Format,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+/// `kvraft who`.
+pub(crate) async fn who(args: WhoArgs) -> Result<()> {
+    let client = all_members(&args.connection).await?;
+    let key = args.key.into_bytes();
+    let range_end = if args.prefix { prefix_end(&key) } else { Default::default() };
+    let key = if key.is_empty() { b"\0".to_vec() } else { key };
+    let wanted = ChangesRequest { key: key.into(), range_end, limit: args.rows };
+    let state = if args.prefix { None } else { look(&client, &wanted.key).await.ok() };
+    let answers = ask(&client, |endpoint| client.changes(endpoint, wanted.clone())).await?;
+    let mut changes: Vec<Change> = answers.into_iter().flat_map(|answer| answer.changes).collect();
+    changes.sort_by_key(|change| Reverse((change.revision, change.time_ms)));
+    changes.truncate(usize::try_from(args.rows)?);
+    if changes.is_empty() {
+        bail!(
+            "no server remembers a change; older ones are forgotten, and those by etcd's locks and \
+             elections are not noted"
+        );
+    }
+    match args.write_out {
+        Format::Json => {
+            let changes: Result<Vec<_>> = changes.iter().map(change_as_json).collect();
+            print(&json_line(&changes?)?)?;
+        }
+        Format::Table => {
+            let header = ["when", "revision", "change", "key", "client", "user"];
+            print(table(header, changes.iter().map(row)).as_bytes())?;
+        }
+    }
+    if let Some(note) = state.and_then(|state| later_change(&state, &changes[0])) {
+        eprintln!("{note}");
+    }
+    Ok(())
+}
+
+/// Reads the key's current metadata, without its value.
+async fn look(client: &Client, key: &Bytes) -> Result<RangeResponse, Error> {
+    let key = key.clone();
+    let range = RangeRequest { key, keys_only: true, serializable: true, ..Default::default() };
+    client.range(range).await
+}
+
+/// Returns a note if the key has changed since the newest recorded change.
+fn later_change(state: &RangeResponse, newest: &Change) -> Option<String> {
+    let revision = state.header.as_ref().map_or(0, |header| header.revision);
+    // This server may not have applied that change yet.
+    if revision < newest.revision {
+        return None;
+    }
+    match state.kvs.first() {
+        None if !newest.is_delete => Some(
+            "The key is gone since: its lease has ended, or no server remembers who deleted it."
+                .to_owned(),
+        ),
+        Some(record) if newest.revision < record.mod_revision => Some(format!(
+            "The key was changed again in revision {}; no server remembers by whom.",
+            record.mod_revision
+        )),
+        _ => None,
+    }
+}
+
+/// Builds a client for all responding members. Prefers the given endpoints, since advertised
+/// addresses may be unreachable from here.
+async fn all_members(connection: &Connection) -> Result<Client> {
+    let asked = ask_all(&connection.client()?, connection, Duration::MAX).await;
+    let (mut known, mut endpoints) = (BTreeSet::new(), Vec::new());
+    for one in asked.iter().filter(|one| one.answer.is_ok()) {
+        // Two endpoints may refer to the same server.
+        if known.insert(one.id()) {
+            endpoints.push(one.endpoint.clone());
+        }
+    }
+    ensure!(!endpoints.is_empty(), "{}", diagnosis::describe(&asked));
+    for one in &asked {
+        if let Err(failure) = &one.answer
+            && !one.endpoint.is_empty()
+        {
+            eprintln!("{}: {}", one.name(), failure.cause);
+        }
+    }
+    connection.client_of(&endpoints)
+}
+
+/// Sends a request to every server, and reports those that fail. Fails if none succeeds. A
+/// rejection is then reported only once.
+async fn ask<T, F>(client: &Client, ask: impl Fn(EndpointId) -> F) -> Result<Vec<T>>
+where
+    F: Future<Output = Result<T, Error>>,
+{
+    let answers = join_all(client.endpoints().map(|(endpoint, name)| {
+        let answer = ask(endpoint);
+        async move { (name, answer.await) }
+    }));
+    let (mut known, mut failures) = (Vec::new(), Vec::new());
+    for (name, answer) in answers.await {
+        match answer {
+            Ok(answer) => known.push(answer),
+            Err(error) => failures.push((name, error)),
+        }
+    }
+    if known.is_empty()
+        && let Some((_, Error::Refused { code, message })) = failures.last()
+    {
+        match code {
+            Code::Unimplemented => bail!("these servers are not kvraft's, and cannot tell this"),
+            Code::PermissionDenied => bail!("only users with the role root may ask for this"),
+            _ => bail!("{message}"),
+        }
+    }
+    for (name, error) in &failures {
+        eprintln!("{name}: {error}");
+    }
+    match failures.pop() {
+        Some((_, error)) if known.is_empty() => Err(error).context("no server has answered"),
+        _ => Ok(known),
+    }
+}
+
+fn describe(answers: &[TopResponse], rows: u32) -> String {
+    let shown = |name: &'static str, rates: Vec<(Bytes, Rate)>| {
+        let header = [name, "reads/s", "writes/s", "KiB/s"];
+        table(header, rates.into_iter().map(|(name, rate)| rate.row(text(&name))))
+    };
+    let folders = shown("keys", rates(answers, rows, |answer| &answer.folders));
+    folders + &shown("client", rates(answers, rows, |answer| &answer.clients))
+}
+
+fn load_as_json(answers: &[TopResponse], rows: u32) -> Value {
+    let folders = rates(answers, rows, |answer| &answer.folders).into_iter();
+    let clients = rates(answers, rows, |answer| &answer.clients).into_iter();
+    let folders =
+        folders.map(|(key, rate)| json!({"key": STANDARD.encode(key), "perSecond": rate}));
+    let clients = clients.map(|(name, rate)| json!({"client": text(&name), "perSecond": rate}));
+    json!({"keys": folders.collect::<Value>(), "clients": clients.collect::<Value>()})
+}
+
+/// Rates per second.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Rate {
+    reads: f64,
+    writes: f64,
+    size_bytes: f64,
+}
+
+impl Rate {
+    fn row(self, name: String) -> [String; 4] {
+        let Self { reads, writes, size_bytes } = self;
+        [name, format!("{reads:.0}"), format!("{writes:.0}"), format!("{:.1}", size_bytes / 1024.0)]
+    }
+}
+
+/// Sums the rates of all servers, busiest first.
+fn rates(
+    answers: &[TopResponse],
+    rows: u32,
+    of: impl Fn(&TopResponse) -> &Vec<Busy>,
+) -> Vec<(Bytes, Rate)> {
+    let mut all = BTreeMap::<Bytes, Rate>::new();
+    for answer in answers {
+        let seconds = Duration::from_millis(answer.period_ms.max(1)).as_secs_f64();
+        for busy in of(answer) {
+            let rate = all.entry(busy.name.clone()).or_default();
+            rate.reads += busy.reads as f64 / seconds;
+            rate.writes += busy.writes as f64 / seconds;
+            rate.size_bytes += busy.size_bytes as f64 / seconds;
+        }
+    }
+    let mut all: Vec<_> = all.into_iter().collect();
+    all.sort_by(|(_, one), (_, other)| {
+        (other.reads + other.writes).total_cmp(&(one.reads + one.writes))
+    });
+    all.truncate(usize::try_from(rows).unwrap_or(usize::MAX));
+    all
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+/// Describes the operation on the key, or on the range that starts at it.
+fn deed(Change { key, range_end, is_delete, .. }: &Change) -> String {
+    match &range_end[..] {
+        _ if !is_delete => "put".to_owned(),
+        b"" => "delete".to_owned(),
+        b"\0" => "delete all from".to_owned(),
+        end if end == prefix_end(key) => "delete prefix".to_owned(),
+        end => format!("delete range up to {}", text(end)),
+    }
+}
+
+fn row(change: &Change) -> [String; 6] {
+    [
+        format!("{} ago", age(change.time_ms)),
+        change.revision.to_string(),
+        deed(change),
+        text(&change.key),
+        change.client.clone(),
+        change.user.clone(),
+    ]
+}
+
+fn change_as_json(change: &Change) -> Result<Value> {
+    let time = OffsetDateTime::from_unix_timestamp_nanos(i128::from(change.time_ms) * 1_000_000)?;
+    Ok(json!({
+        "time": time.format(&Rfc3339)?,
+        "revision": change.revision,
+        "isDelete": change.is_delete,
+        "key": STANDARD.encode(&change.key),
+        "rangeEnd": STANDARD.encode(&change.range_end),
+        "client": change.client,
+        "user": change.user,
+    }))
+}
+
+/// Formats the time since `time_ms` in the largest suitable unit.
+fn age(time_ms: u64) -> String {
+    let then = UNIX_EPOCH + Duration::from_millis(time_ms);
+    let seconds = SystemTime::now().duration_since(then).unwrap_or_default().as_secs();
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..7200 => format!("{} min", seconds / 60),
+        7200..172_800 => format!("{} h", seconds / 3600),
+        _ => format!("{} days", seconds / 86_400),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rates_of_servers_add_up() {
+        let busy = |name: &str, reads, writes| Busy {
+            name: name.as_bytes().to_vec().into(),
+            reads,
+            writes,
+            size_bytes: 0,
+        };
+        let answer = |period_ms, folders| TopResponse { period_ms, folders, clients: Vec::new() };
+        let answers = [
+            answer(1000, vec![busy("a/", 0, 100), busy("b/", 50, 30)]),
+            answer(2000, vec![busy("b/", 100, 0)]),
+        ];
+        let rates = rates(&answers, 2, |answer| &answer.folders);
+        let rates: Vec<_> =
+            rates.iter().map(|(name, rate)| (&name[..], rate.reads, rate.writes)).collect();
+        assert_eq!(rates, [(&b"b/"[..], 100.0, 30.0), (&b"a/"[..], 0.0, 100.0)]);
+    }
+
+    /// After an incident it matters which keys were deleted.
+    #[test]
+    fn the_end_of_a_deleted_range_is_said() {
+        for (end, expected) in [
+            ("", "delete"),
+            ("\0", "delete all from"),
+            ("k0", "delete prefix"),
+            ("l", "delete range up to l"),
+        ] {
+            let range_end = end.as_bytes().to_vec().into();
+            let change =
+                Change { key: "k/".into(), range_end, is_delete: true, ..Change::default() };
+            assert_eq!(deed(&change), expected);
+        }
+    }
+}

@@ -1,0 +1,14 @@
+//! Flags, output formats and process plumbing that several commands share.
+
+pub(crate) mod config_file;
+pub(crate) mod connection;
+pub(crate) mod data_dir;
+pub(crate) mod diagnosis;
+pub(crate) mod exit_codes;
+pub(crate) mod json;
+pub(crate) mod panics;
+pub(crate) mod progress;
+pub(crate) mod signals;
+pub(crate) mod tables;
+pub(crate) mod tls_args;
+pub(crate) mod user_args;

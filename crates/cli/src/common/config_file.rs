@@ -1,0 +1,50 @@
+//! Reads configuration files. Flags take precedence over them.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+use serde::de::DeserializeOwned;
+
+use crate::common::tls_args::ServiceTls;
+
+/// Reads the file at `path`, or returns the defaults if there is no path.
+///
+/// # Errors
+/// Fails if the file is unreadable or invalid. The error names the file and the problem.
+pub(crate) fn read<T: DeserializeOwned + Default>(path: Option<&Path>) -> Result<T> {
+    let Some(path) = path else { return Ok(T::default()) };
+    parse(&read_text(path)?, path)
+}
+
+fn read_text(path: &Path) -> Result<String> {
+    kvraft_server::read_settings(path).with_context(|| format!("cannot read {}", path.display()))
+}
+
+fn parse<T: DeserializeOwned>(text: &str, path: &Path) -> Result<T> {
+    let name = path.display();
+    toml::from_str(text).with_context(|| format!("{name} is no configuration for this program"))
+}
+
+/// Like [`read`], but also returns the file's TLS settings.
+///
+/// # Errors
+/// As [`read`].
+pub(crate) fn read_secure<T: DeserializeOwned + Default>(
+    path: Option<&Path>,
+) -> Result<(T, ServiceTls)> {
+    let Some(path) = path else { return Ok(Default::default()) };
+    // A pipe can be read only once.
+    let text = read_text(path)?;
+    let mut keys: toml::Table = parse(&text, path)?;
+    let named = || format!("{} is no configuration for this program", path.display());
+    let directory = path.parent().unwrap_or_else(|| Path::new(""));
+    let count = keys.len();
+    let tls = ServiceTls::take(&mut keys, directory).with_context(named)?;
+    // Parse the text again if possible, so that errors have line numbers.
+    let settings = if keys.len() == count {
+        parse(&text, path)?
+    } else {
+        keys.try_into().with_context(named)?
+    };
+    Ok((settings, tls))
+}

@@ -1,0 +1,280 @@
+//! Connection flags and value parsers shared by client commands.
+
+use std::{convert::Infallible, future::pending, io::IsTerminal as _, sync::Once, time::Duration};
+
+use anyhow::{Context as _, Result};
+use kvraft_client::{Builder, Client};
+
+use crate::{
+    common::{
+        diagnosis::{Asked, STATUS_TIME_MAX, ask_endpoints, explain},
+        tls_args::ClientTls,
+        user_args::ClientUser,
+    },
+    output::Output,
+};
+
+/// The default endpoint.
+const LOCAL: &str = "127.0.0.1:2379";
+
+/// Delay before a command warns that no server responds.
+const SILENCE_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// Flags of every command that prints a server response.
+#[derive(clap::Args, Debug)]
+pub(crate) struct Common {
+    #[command(flatten)]
+    pub(crate) output: Output,
+    #[command(flatten)]
+    pub(crate) connection: Connection,
+}
+
+/// Endpoints, timeouts and credentials.
+#[derive(clap::Args, Clone, Debug)]
+pub(crate) struct Connection {
+    /// Servers to try in order, as host:port or https://host:port [default: 127.0.0.1:2379]
+    #[arg(
+        long,
+        env = "KVRAFT_ENDPOINTS",
+        value_name = "ADDRESSES",
+        value_delimiter = ',',
+        help_heading = "Connection"
+    )]
+    endpoints: Vec<String>,
+    /// Discover the leader and the other servers through this coordinator instead of --endpoints
+    #[arg(
+        long,
+        env = "KVRAFT_COORD",
+        value_name = "HOST:PORT",
+        value_parser = parse_service,
+        help_heading = "Connection"
+    )]
+    coord: Option<String>,
+    /// Timeout for establishing a connection [default: 1s]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, help_heading = "Connection")]
+    dial_timeout: Option<Duration>,
+    /// Timeout for a command, including retries [default: 5s; at the prompt 1m]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, help_heading = "Connection")]
+    command_timeout: Option<Duration>,
+    #[command(flatten, next_help_heading = "Connection")]
+    tls: ClientTls,
+    #[command(flatten, next_help_heading = "Connection")]
+    pub(crate) user: ClientUser,
+}
+
+impl Connection {
+    pub(crate) fn new(
+        endpoints: Vec<String>,
+        coord: Option<String>,
+        dial_timeout: Option<Duration>,
+        command_timeout: Option<Duration>,
+        user: ClientUser,
+    ) -> Self {
+        let tls = ClientTls::default();
+        Self { endpoints, coord, dial_timeout, command_timeout, tls, user }
+    }
+
+    /// Creates settings for a second cluster that a command accesses.
+    pub(crate) fn beside(endpoints: Vec<String>, tls: ClientTls, user: ClientUser) -> Self {
+        Self { tls, ..Self::new(endpoints, None, None, None, user) }
+    }
+
+    /// Fills unset values from `other`.
+    pub(crate) fn or(self, other: Self) -> Self {
+        let coord = self.coord().map(ToOwned::to_owned);
+        let coord = coord.or_else(|| other.coord.filter(|_| self.endpoints.is_empty()));
+        let endpoints = if self.endpoints.is_empty() { other.endpoints } else { self.endpoints };
+        let dial_timeout = self.dial_timeout.or(other.dial_timeout);
+        let command_timeout = self.command_timeout.or(other.command_timeout);
+        let user = self.user.or(other.user);
+        Self { endpoints, coord, dial_timeout, command_timeout, tls: self.tls, user }
+    }
+
+    /// The endpoints to connect to.
+    pub(crate) fn endpoints(&self) -> Vec<String> {
+        if self.endpoints.is_empty() {
+            tell_of_etcdctl();
+            return vec![LOCAL.to_owned()];
+        }
+        addresses(&self.endpoints)
+    }
+
+    fn builder(&self, command_timeout: Duration) -> Result<Builder> {
+        let time_max = self.command_timeout.unwrap_or(command_timeout);
+        let endpoints = match self.coord() {
+            Some(coord) => endpoints_of(coord, &self.tls, time_max)?,
+            None => self.endpoints(),
+        };
+        Ok(self.timed(time_max)?.endpoints(endpoints))
+    }
+
+    fn timed(&self, time_max: Duration) -> Result<Builder> {
+        let builder = self.settings()?.request_timeout(time_max);
+        Ok(match self.dial_timeout {
+            Some(time) => builder.connect_timeout(time),
+            None => builder,
+        })
+    }
+
+    /// Returns a builder with the endpoint-independent settings: TLS and credentials.
+    pub(crate) fn settings(&self) -> Result<Builder> {
+        self.user.apply(self.tls.apply(Client::builder()))
+    }
+
+    /// Builds a client for one command, compatible with any etcd server.
+    pub(crate) fn client(&self) -> Result<Client> {
+        Ok(self.builder(Duration::from_secs(5))?.build()?)
+    }
+
+    /// Runs `command` with a new client. Adds a diagnosis to the error if the cluster was
+    /// unavailable.
+    pub(crate) async fn ask<T>(
+        &self,
+        command: impl AsyncFnOnce(&Client) -> Result<T>,
+    ) -> Result<T> {
+        let client = self.client()?;
+        let outcome = tokio::select! {
+            outcome = command(&client) => outcome,
+            never = tell_of_silence(&client) => match never {},
+        };
+        match outcome {
+            Ok(done) => Ok(done),
+            Err(error) => Err(explain(error, &client, self).await),
+        }
+    }
+
+    /// Builds a client for other endpoints, with this command's remaining flags.
+    pub(crate) fn client_of(&self, endpoints: &[String]) -> Result<Client> {
+        Ok(self.builder(Duration::from_secs(5))?.endpoints(endpoints).build()?)
+    }
+
+    /// Returns a builder for interactive use, whose timeout outlasts an election. With a
+    /// coordinator, the caller must connect the client, not just build it.
+    pub(crate) fn patient(&self) -> Result<Builder> {
+        let builder = self.timed(self.command_timeout.unwrap_or(Duration::from_secs(60)))?;
+        Ok(match self.coord() {
+            Some(coord) => builder.coordinator(coord),
+            None => builder.endpoints(self.endpoints()),
+        })
+    }
+
+    /// Whether servers are discovered through a coordinator.
+    pub(crate) fn has_coordinator(&self) -> bool {
+        self.coord().is_some()
+    }
+
+    fn coord(&self) -> Option<&str> {
+        let coord = self.coord.as_deref()?;
+        let is_from = |variable, value: &str| std::env::var(variable).is_ok_and(|it| it == value);
+        let names_servers =
+            !self.endpoints.is_empty() && !is_from("KVRAFT_ENDPOINTS", &self.endpoints.join(","));
+        // Flags take precedence over the environment.
+        (!names_servers || !is_from("KVRAFT_COORD", coord)).then_some(coord)
+    }
+}
+
+/// Trims whitespace and drops empty entries, such as one after a trailing comma.
+pub(crate) fn addresses(written: &[String]) -> Vec<String> {
+    let addresses = written.iter().map(|address| address.trim());
+    addresses.filter(|address| !address.is_empty()).map(ToOwned::to_owned).collect()
+}
+
+/// Warns an interactive user that `ETCDCTL_ENDPOINTS` is ignored. Using it could redirect a script
+/// that runs next to an etcd and currently writes to kvraft.
+fn tell_of_etcdctl() {
+    static ONCE: Once = Once::new();
+    let others = std::env::var_os("ETCDCTL_ENDPOINTS").filter(|others| others != LOCAL);
+    if others.is_some() && std::io::stderr().is_terminal() {
+        ONCE.call_once(|| {
+            eprintln!(
+                "asking {LOCAL}, as KVRAFT_ENDPOINTS is not set; ETCDCTL_ENDPOINTS is not used"
+            );
+        });
+    }
+}
+
+/// Warns an interactive user once if no server responds. The command keeps retrying.
+async fn tell_of_silence(client: &Client) -> Infallible {
+    tokio::time::sleep(SILENCE_TIME_MAX).await;
+    if std::io::stderr().is_terminal()
+        && !ask_endpoints(client, STATUS_TIME_MAX).await.iter().any(Asked::is_running)
+    {
+        eprintln!("no server answers yet, still trying");
+    }
+    pending().await
+}
+
+/// Fetches the endpoints from the coordinator, leader first. Waits until there is a leader.
+fn endpoints_of(coord: &str, tls: &ClientTls, time_max: Duration) -> Result<Vec<String>> {
+    let tls = tls.settings().unwrap_or_default();
+    let name = format!("client-{}", std::process::id());
+    let ask = tokio::time::timeout(time_max, kvraft_client::ask_leader_over(&tls, coord, &name));
+    // Blocking is fine: the command has nothing else to do.
+    let wait = || tokio::runtime::Handle::current().block_on(ask);
+    let info = tokio::task::block_in_place(wait)
+        .map_err(|_| anyhow::anyhow!("the coordinator {coord} names no leader in {time_max:?}"))?
+        .with_context(|| format!("cannot ask the coordinator {coord}"))?;
+    Ok(info.endpoints)
+}
+
+/// Parses a nonzero duration such as `1500ms`, `20s` or `5m`. Unlike the server, and like etcdctl,
+/// it requires a unit, because `5` could mean seconds or milliseconds.
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
+    if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Err(format!("{text:?} has no unit: write {text}s or {text}ms"));
+    }
+    let time = kvraft_server::parse_time(text)
+        .map_err(|_| format!("{text:?} is no time: write 500ms, 20s, 5m or 1h"))?;
+    if time.is_zero() { Err("must be greater than zero".to_owned()) } else { Ok(time) }
+}
+
+/// Parses a lease TTL into seconds: a bare number, as in etcdctl, or a duration with a unit.
+pub(crate) fn parse_ttl(text: &str) -> Result<i64, String> {
+    let seconds = match text.parse() {
+        Ok(seconds) => seconds,
+        Err(_) => {
+            let time = parse_duration(text)?;
+            i64::try_from(time.as_millis().div_ceil(1_000)).unwrap_or(i64::MAX)
+        }
+    };
+    if 0 < seconds { Ok(seconds) } else { Err("must be greater than zero".to_owned()) }
+}
+
+/// Parses `host:port`, stripping an optional `http://`.
+pub(crate) fn parse_address(text: &str) -> Result<String, String> {
+    let address = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
+    match address.rsplit_once(':').map(|(host, port)| (host, port.parse::<u16>())) {
+        Some((host, Ok(port))) if !host.is_empty() && port != 0 => Ok(address.to_owned()),
+        _ => Err(format!("{text:?} is not HOST:PORT")),
+    }
+}
+
+/// Parses the address of a coordinator or tracing server. An `https://` prefix selects TLS.
+pub(crate) fn parse_service(text: &str) -> Result<String, String> {
+    match text.strip_prefix("https://") {
+        Some(address) => Ok(format!("https://{}", parse_address(address)?)),
+        None => parse_address(text),
+    }
+}
+
+/// Parses a member's address and strips the scheme. The member's certificates determine whether TLS
+/// is used.
+pub(crate) fn parse_member_address(text: &str) -> Result<String, String> {
+    parse_address(text.strip_prefix("https://").unwrap_or(text))
+}
+
+/// Parses a member's client address. Keeps the scheme, because it is advertised as given.
+pub(crate) fn parse_client_address(text: &str) -> Result<String, String> {
+    let address = parse_member_address(text)?;
+    let scheme = text.split_once("://").map(|(scheme, _)| format!("{scheme}://"));
+    Ok(scheme.unwrap_or_default() + &address)
+}
+
+/// Quotes `text` for a shell, unless it has only safe characters.
+pub(crate) fn quote(text: &str) -> String {
+    let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+:@%,=".contains(c);
+    if !text.is_empty() && text.chars().all(plain) {
+        return text.to_owned();
+    }
+    format!("'{}'", text.replace('\'', r"'\''"))
+}

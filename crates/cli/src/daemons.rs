@@ -1,0 +1,8 @@
+//! Commands that run servers until a signal arrives.
+
+pub(crate) mod cluster;
+pub(crate) mod coord;
+pub(crate) mod etcd;
+pub(crate) mod etcd_args;
+pub(crate) mod server;
+pub(crate) mod tracing_server;

@@ -1,0 +1,337 @@
+//! `kvraft cluster`: runs several servers on this machine, each in its own process.
+//!
+//! Invariants:
+//! - the servers do not outlive this process, however it ends: they stop when the pipe to their
+//!   standard input closes;
+//! - a server that dies is not restarted, but reported along with the command to restart it;
+//! - a removed member is neither restarted nor suggested for restart. With authentication, this
+//!   process cannot see removals, and reports removal as a possible cause of an exit.
+
+mod advice;
+mod child;
+mod directory;
+mod screen;
+mod watchers;
+
+use std::{
+    collections::BTreeSet,
+    net::{Ipv4Addr, SocketAddr, TcpListener},
+    path::PathBuf,
+    process::ExitCode,
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, bail};
+use kvraft_base::{ClusterId, MemberId};
+use kvraft_server::{ConfigFile, MemberConfig, ServerConfig, parse_size_or_off, parse_time};
+use tokio::{sync::watch, task::JoinSet, time::sleep};
+
+pub(crate) use self::directory::new_cluster_id;
+use self::{
+    child::{Ended, Order},
+    directory::{ClusterDirectory, SIZE_DEFAULT, ServerFiles},
+    screen::Screen,
+    watchers::Watchers,
+};
+use crate::common::{connection::parse_service, panics, signals::Stop};
+
+/// Run a whole cluster on this machine, each server in its own process
+///
+/// Data is kept in a temporary directory that is removed at the end, unless --data-dir is given.
+/// Ctrl-C stops all servers cleanly; a second one kills them.
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Examples:
+  kvraft cluster -n 3
+  kvraft cluster -n 5 --data-dir ./data --base-port 3379
+  kvraft cluster -n 3 --heartbeat-interval 3s --election-timeout 30s
+  ETCDCTL_API=3 etcdctl --endpoints 127.0.0.1:2379,127.0.0.1:2381,127.0.0.1:2383 put k v")]
+pub(crate) struct ClusterArgs {
+    /// Number of servers [default: 3, or the initial size of the cluster in the data directory]
+    #[arg(
+        short = 'n',
+        long,
+        alias = "size",
+        value_name = "COUNT",
+        value_parser = clap::value_parser!(u64).range(1..=7)
+    )]
+    servers: Option<u64>,
+    /// Keep data here, and resume from existing data [default: a temporary directory]
+    #[arg(long)]
+    data_dir: Option<PathBuf>,
+    /// Client ports are this, +2, +4, …; peer ports +1, +3, …
+    #[arg(long, default_value_t = 2379)]
+    base_port: u16,
+    /// Log format of the servers
+    #[arg(long, value_enum, default_value_t = LogFormat::Text)]
+    log_format: LogFormat,
+    /// Interval between the leader's heartbeats: 100ms, 3s, or a number of milliseconds [default:
+    /// 100ms]
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    heartbeat_interval: Option<Duration>,
+    /// How long a follower waits for the leader before starting an election [default: 1s]
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    election_timeout: Option<Duration>,
+    /// Send the servers' traces to this tracing server
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_service)]
+    tracing_server: Option<String>,
+    /// Set any other server configuration key, such as limits.retained-entries=1000
+    #[arg(long, value_name = "KEY=VALUE")]
+    set: Vec<String>,
+    /// Log level of the servers: error, warn, info, debug, trace, or a filter
+    #[arg(long, value_name = "FILTER", default_value = "info")]
+    log_level: String,
+    /// Record each server's inputs in a ring buffer of this size, for kvraft replay; or off
+    /// [default: 64MiB]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size_or_off)]
+    flight_recorder: Option<u64>,
+    /// DANGER, for tests: data that was not fsynced is lost when a server is killed
+    #[arg(long)]
+    volatile_disk: bool,
+}
+
+/// The log format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum LogFormat {
+    /// Human-readable text
+    Text,
+    /// One JSON object per line
+    Json,
+}
+
+/// One server of the local cluster.
+#[derive(Clone, Debug)]
+struct Member {
+    number: u64,
+    client: SocketAddr,
+    peer: SocketAddr,
+    files: ServerFiles,
+}
+
+/// Runs until it is interrupted.
+pub(crate) async fn run(args: ClusterArgs) -> Result<ExitCode> {
+    // Install handlers first: an early Ctrl-C must not leave processes behind.
+    let mut stop = Stop::listen();
+    panics::report();
+    let screen = Screen::new(args.log_format == LogFormat::Json);
+    for path in directory::remove_abandoned() {
+        screen.say(&format!("removed {}, left by a cluster that was killed", path.display()));
+    }
+    let mut directory = match &args.data_dir {
+        Some(path) => ClusterDirectory::kept(path, args.servers)?,
+        None => ClusterDirectory::temporary(args.servers.unwrap_or(SIZE_DEFAULT))?,
+    };
+    let members = match members(&directory, args.base_port) {
+        Ok(members) => members,
+        Err(error) => {
+            directory.leave()?;
+            return Err(error);
+        }
+    };
+    let written =
+        members.iter().try_for_each(|member| write_config(member, &members, &directory, &args));
+    let outcome = match written {
+        Ok(()) => serve(&members, &mut directory, screen, &mut stop).await,
+        Err(error) => Err(error),
+    };
+    let root = directory.root().to_path_buf();
+    let temporary = directory.is_temporary();
+    match directory.leave() {
+        Ok(true) if temporary => screen.say(&format!("removed {}", root.display())),
+        Ok(true) => screen.say(&format!("data is kept in {}", root.display())),
+        Ok(false) => {
+            let text = "a server that was started by hand still runs there";
+            screen.say(&format!("{} stays: {text}", root.display()));
+        }
+        Err(error) => screen.say(&format!("{error:#}")),
+    }
+    outcome.map(|()| ExitCode::SUCCESS)
+}
+
+/// Returns the remaining members, after checking that their ports are currently free.
+fn members(directory: &ClusterDirectory, base: u16) -> Result<Vec<Member>> {
+    let numbers = (1..=directory.size()).filter(|number| !directory.is_removed(*number));
+    let member = |number| {
+        let [client, peer] = addresses(base, number)
+            .with_context(|| format!("ports from {base} on are too few: choose --base-port"))?;
+        for (role, address) in [("client", client), ("peer", peer)] {
+            TcpListener::bind(address).map(drop).with_context(|| {
+                format!(
+                    "port {}, the {role} port of server {number}, cannot be used; choose others \
+                     with --base-port",
+                    address.port()
+                )
+            })?;
+        }
+        Ok(Member { number, client, peer, files: directory.server(number)? })
+    };
+    let members = numbers.map(member).collect::<Result<Vec<_>>>()?;
+    if members.is_empty() {
+        bail!("all servers that {} began with were removed", directory.root().display());
+    }
+    Ok(members)
+}
+
+/// The client and peer addresses of server `number`, or `None` if a port is out of range.
+fn addresses(base: u16, number: u64) -> Option<[SocketAddr; 2]> {
+    let offset = u16::try_from(2 * (number - 1)).ok()?;
+    let client = base.checked_add(offset).filter(|port| *port != 0)?;
+    let address = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+    Some([address(client), address(client.checked_add(1)?)])
+}
+
+/// Writes a server's configuration. Called at each start, because ports may have changed.
+fn write_config(
+    member: &Member,
+    all: &[Member],
+    directory: &ClusterDirectory,
+    args: &ClusterArgs,
+) -> Result<()> {
+    let (data, client, peer) = (member.files.data.clone(), member.client, member.peer);
+    let mut config = ServerConfig::alone(data, client, peer);
+    config.member = MemberId(member.number);
+    config.cluster = ClusterId(directory.cluster_id());
+    config.heartbeat_interval = args.heartbeat_interval.unwrap_or(config.heartbeat_interval);
+    config.election_timeout = args.election_timeout.unwrap_or(config.election_timeout);
+    config.volatile_disk = args.volatile_disk;
+    config.flight_recorder = args.flight_recorder.unwrap_or(config.flight_recorder);
+    config.log_format = args.log_format.into();
+    config.log_level = args.log_level.clone();
+    config.members = all
+        .iter()
+        .map(|member| MemberConfig {
+            id: MemberId(member.number),
+            name: format!("server-{}", member.number),
+            peer: member.peer.to_string(),
+            client: member.client.to_string(),
+        })
+        .collect();
+    let mut file = ConfigFile::from(&config);
+    file.tracing_server.clone_from(&args.tracing_server);
+    for set in &args.set {
+        file.set(set).context("--set")?;
+    }
+    let config = file.resolve()?;
+    let path = &member.files.config;
+    let text = format!("# Written by `kvraft cluster`.\n{}", config.to_toml());
+    std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// Starts the servers, monitors them, and finally stops them.
+async fn serve(
+    members: &[Member],
+    directory: &mut ClusterDirectory,
+    screen: Screen,
+    stop: &mut Stop,
+) -> Result<()> {
+    let orders = watch::Sender::new(Order::Run);
+    let mut running = JoinSet::new();
+    let mut pids = Vec::new();
+    for member in members {
+        let (pid, end) =
+            child::start(member.number, &member.files.config, screen, orders.subscribe())?;
+        running.spawn(end);
+        pids.push(pid);
+    }
+    screen.say(&advice::text(members, &pids, directory));
+    if directory.used {
+        screen.say(&format!("continuing from {}", directory.root().display()));
+    }
+    let mut watchers = Watchers::new(members, screen);
+    let watched =
+        watch_members(members, directory, &mut running, &mut watchers, screen, stop).await;
+    watchers.end();
+    end_all(&mut running, &orders, screen, stop).await?;
+    watched
+}
+
+/// Reports servers that exit or restart, until a stop signal arrives.
+async fn watch_members(
+    members: &[Member],
+    directory: &mut ClusterDirectory,
+    running: &mut JoinSet<Ended>,
+    watchers: &mut Watchers,
+    screen: Screen,
+    stop: &mut Stop,
+) -> Result<()> {
+    let mut known: BTreeSet<u64> = members.iter().map(|member| member.number).collect();
+    loop {
+        tokio::select! {
+            name = stop.asked() => {
+                screen.say(&format!("{name}: stopping; once more to kill"));
+                return Ok(());
+            }
+            now = watchers.members() => {
+                for id in known.difference(&now) {
+                    directory.remove(*id)?;
+                    screen.say(&removed(*id, members));
+                }
+                known = now;
+            }
+            Some(Ok(ended)) = running.join_next() => {
+                let member = members.iter().find(|member| member.number == ended.number);
+                let member = member.expect("only members' processes are awaited");
+                if directory.is_removed(member.number) {
+                    screen.say(&format!("server-{} has ended", member.number));
+                    continue;
+                }
+                let unless = if ended.clean { "unless it was removed, " } else { "" };
+                screen.say(&format!(
+                    "server-{} has ended: {}; {unless}start it again with\n  {}",
+                    ended.number,
+                    ended.how,
+                    advice::start_command(&member.files.config)
+                ));
+                if running.is_empty() && !watchers.is_ready() {
+                    bail!("no server could be started");
+                }
+                watchers.expect_back(member.clone());
+            }
+        }
+    }
+}
+
+async fn end_all(
+    running: &mut JoinSet<Ended>,
+    orders: &watch::Sender<Order>,
+    screen: Screen,
+    stop: &mut Stop,
+) -> Result<()> {
+    orders.send_replace(Order::Stop);
+    let mut failed = Vec::new();
+    while !running.is_empty() {
+        tokio::select! {
+            _ = stop.asked() => {
+                screen.say("killing");
+                orders.send_replace(Order::Kill);
+            }
+            () = sleep(STOP_TIME_MAX) => {
+                screen.say("servers take too long to stop: killing");
+                orders.send_replace(Order::Kill);
+            }
+            Some(joined) = running.join_next() => {
+                if let Ok(ended) = joined && !ended.clean {
+                    failed.push(format!("server-{}: {}", ended.number, ended.how));
+                }
+            }
+        }
+    }
+    if failed.is_empty() {
+        return Ok(());
+    }
+    bail!("not stopped cleanly: {}", failed.join(", "))
+}
+
+/// The message for a removed member.
+fn removed(id: u64, members: &[Member]) -> String {
+    match members.iter().find(|member| member.number == id) {
+        Some(member) => format!(
+            "server-{id} was removed from the cluster, and will not be started again; you may \
+             delete {}",
+            member.files.data.display()
+        ),
+        None => format!("member {id:x} was removed from the cluster"),
+    }
+}
+
+/// Shutdown timeout. A server that takes longer to flush is considered stuck.
+const STOP_TIME_MAX: Duration = Duration::from_secs(20);

@@ -1,0 +1,82 @@
+//! Instructions for using a local cluster and injecting failures: addresses and commands to paste.
+
+use std::path::{Path, PathBuf};
+
+use super::{
+    Member, addresses,
+    directory::{Added, ClusterDirectory},
+};
+use crate::common::{connection::quote, tables::table};
+
+/// Returns the complete instructions.
+pub(super) fn text(members: &[Member], pids: &[u32], directory: &ClusterDirectory) -> String {
+    let row = |(member, pid): (&Member, &u32)| {
+        [
+            format!("server-{}", member.number),
+            member.client.to_string(),
+            member.peer.to_string(),
+            pid.to_string(),
+            member.files.data.display().to_string(),
+        ]
+    };
+    let header = ["server", "clients", "peers", "pid", "data directory"];
+    let mut text = table(header, members.iter().zip(pids).map(row));
+    let removed = (1..=directory.size()).filter(|number| directory.is_removed(*number));
+    for number in removed {
+        text.push_str(&format!("server-{number} no longer belongs to the cluster\n"));
+    }
+    text.push_str("\nkill one:          start it again:\n");
+    for (member, pid) in members.iter().zip(pids) {
+        let start = start_command(&member.files.config);
+        text.push_str(&format!("  kill -9 {pid:<8}   {start}\n"));
+    }
+    let endpoints: Vec<String> = members.iter().map(|member| member.client.to_string()).collect();
+    let endpoints = endpoints.join(",");
+    text.push_str(&more_servers(members, &endpoints, directory));
+    text.push_str(&format!(
+        "\nuse it from a second terminal:\n  export KVRAFT_ENDPOINTS={endpoints}\n  {} status\n",
+        program()
+    ));
+    text
+}
+
+/// Commands to restart added servers and to add another.
+fn more_servers(members: &[Member], endpoints: &str, directory: &ClusterDirectory) -> String {
+    let mut text = String::new();
+    let base = members.first().and_then(|first| {
+        let before = u16::try_from(2 * (first.number - 1)).ok()?;
+        first.client.port().checked_sub(before)
+    });
+    for number in directory.size() + 1.. {
+        let added = directory.added(number);
+        let Some([client, peer]) = base.and_then(|base| addresses(base, number)) else { break };
+        let name = format!("server-{number}");
+        let title = match added {
+            Added::Nothing => "add a server".to_owned(),
+            Added::Member => format!("start {name} again, which was added"),
+            Added::Foreign => continue,
+        };
+        let data = directory.root().join(&name).join("data");
+        text.push_str(&format!(
+            "\n{title}:\n  {} server --join {endpoints} --name {name} \\\n    --listen-client \
+             {client} --listen-peer {peer} --data-dir {}\n",
+            program(),
+            quote(&data.display().to_string())
+        ));
+        if added == Added::Nothing {
+            break;
+        }
+    }
+    text
+}
+
+/// The command that starts a server manually.
+pub(super) fn start_command(config: &Path) -> String {
+    format!("{} server --config {}", program(), quote(&config.display().to_string()))
+}
+
+/// The shell-quoted path of this executable.
+fn program() -> String {
+    let program = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("kvraft"));
+    quote(&program.display().to_string())
+}

@@ -1,0 +1,74 @@
+//! Selects the member list of the intended cluster from the answers of the given peers.
+//!
+//! A given address may have been reused by another cluster. That cluster's list then contains few of
+//! the other given addresses.
+
+use kvraft_client::proto::etcdserverpb::MemberListResponse;
+use kvraft_server::Introduction;
+
+use crate::admin::member::without_scheme;
+
+/// The newest list of the cluster that matches `peers` best. `None` while a peer has not answered
+/// and each answer omits both this server and half of the peers. `own` is comma-separated.
+pub(super) fn select(
+    answers: Vec<Introduction>,
+    peers: &[String],
+    own: &str,
+) -> Option<MemberListResponse> {
+    let overlap = |answer: &Introduction| peers.iter().filter(|it| lists(answer, it)).count();
+    let lists_own = |answer: &Introduction| own.split(',').any(|it| lists(answer, it));
+    let cluster = |answer: &Introduction| answer.list.header.map(|header| header.cluster_id);
+    let best = answers.iter().max_by_key(|answer| (overlap(answer), lists_own(answer)))?;
+    let (best_overlap, best_cluster) = (overlap(best), cluster(best));
+    // Without any overlap, the peers are aliases such as a load balancer, and prove nothing.
+    let is_doubtful = best_overlap > 0 && best_overlap * 2 <= peers.len() && !lists_own(best);
+    if is_doubtful && answers.len() < peers.len() {
+        return None;
+    }
+    let is_same = |answer: &Introduction| {
+        cluster(answer) == best_cluster && (best_overlap == 0 || overlap(answer) * 2 > best_overlap)
+    };
+    answers.into_iter().filter(is_same).max_by_key(|answer| answer.index).map(|answer| answer.list)
+}
+
+fn lists(answer: &Introduction, address: &str) -> bool {
+    let mut urls = answer.list.members.iter().flat_map(|member| &member.peer_ur_ls);
+    urls.any(|url| without_scheme(url) == address)
+}
+
+#[cfg(test)]
+mod tests {
+    use kvraft_base::Index;
+    use kvraft_client::proto::etcdserverpb::{Member, ResponseHeader};
+
+    use super::*;
+
+    /// Each letter of `addresses` is one member's address.
+    fn answer(cluster_id: u64, index: u64, addresses: &str) -> Introduction {
+        let member = |it: char| Member { peer_ur_ls: vec![it.to_string()], ..Member::default() };
+        let header = Some(ResponseHeader { cluster_id, ..ResponseHeader::default() });
+        let list = MemberListResponse { header, members: addresses.chars().map(member).collect() };
+        Introduction { index: Index(index), list }
+    }
+
+    #[test]
+    fn a_reused_address_does_not_lead_into_another_cluster() {
+        let peers = ["a", "b"].map(str::to_owned);
+        let (older, newer) = (answer(1, 5, "ab"), answer(1, 6, "abc"));
+        let selected = select(vec![newer.clone(), older.clone()], &peers, "c");
+        assert_eq!(selected, Some(newer.list));
+        for foreign in [answer(2, 99, "axy"), answer(1, 99, "axy")] {
+            assert_eq!(select(vec![foreign.clone()], &peers, "c"), None);
+            assert_eq!(select(vec![older.clone(), foreign], &peers, "c").unwrap(), older.list);
+        }
+    }
+
+    #[test]
+    fn outdated_peers_and_aliases_still_lead_into_the_cluster() {
+        let peers = ["a", "b"].map(str::to_owned);
+        for addresses in ["ac", "xy"] {
+            let only = answer(1, 5, addresses);
+            assert_eq!(select(vec![only.clone()], &peers, "c"), Some(only.list));
+        }
+    }
+}

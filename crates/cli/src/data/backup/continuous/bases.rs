@@ -1,0 +1,260 @@
+//! Saves new bases in the background, and deletes those that are no longer kept.
+
+use std::{
+    fs,
+    time::{Duration, Instant, SystemTime},
+};
+
+use anyhow::{Context as _, Result, ensure};
+use kvraft_base::{Disk as _, DiskFile, Revision};
+use kvraft_client::{Client, Error};
+use kvraft_kv::Metadata;
+use kvraft_replica::backup::{
+    EtcdFile,
+    archive::{Archive, base_name},
+};
+use kvraft_server::RealDisk;
+use tokio::task::JoinSet;
+
+use super::{TICK, is_transient, poll::ACCOUNTS_FILE};
+use crate::data::{
+    backup::{BackupArgs, choose, save_from},
+    backup_file::size_text,
+};
+
+/// The pause after a failure, while an older base still covers the changes.
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// Without a usable base, the backup exits after this many consecutive failures.
+const FAILURE_COUNT_MAX: u32 = 3;
+/// How often a download is checked for progress.
+const STALL_INTERVAL: Duration = Duration::from_secs(10);
+/// A new base is due when the changes reach the size of the last base, and at least this size.
+const CHANGES_SIZE_BYTES_MIN: u64 = 256 << 20;
+/// Disk space that a new base must leave for the changes.
+const RESERVE_SIZE_BYTES: u64 = 64 << 20;
+const UNFINISHED: &str = "base.part";
+
+#[derive(Clone, Debug)]
+pub(super) struct Base {
+    revision: Revision,
+    size_bytes: u64,
+    saved: SystemTime,
+    /// The auth revision and switch. This pair only grows, because disabling raises the revision.
+    auth: (u64, bool),
+}
+
+impl Base {
+    fn read(file: &dyn DiskFile, saved: SystemTime) -> Result<Self> {
+        let etcd = EtcdFile::open(file)?;
+        let auth = (etcd.auth_revision.max(1), etcd.has_auth);
+        Ok(Self { revision: etcd.revision()?, size_bytes: file.size()?, saved, auth })
+    }
+
+    async fn save(client: Client, disk: RealDisk) -> Result<Self> {
+        let saved = Self::try_save(&client, &disk).await;
+        if saved.is_err() {
+            // Frees the disk space for the changes files.
+            drop(disk.remove(UNFINISHED));
+        }
+        saved
+    }
+
+    async fn try_save(client: &Client, disk: &RealDisk) -> Result<Self> {
+        let started = SystemTime::now();
+        let file = disk.create(UNFINISHED)?;
+        let server = download(client, &*file).await?;
+        let disk = disk.clone();
+        let install = move || {
+            file.sync()?;
+            let base = Self::read(&*file, started)?;
+            let name = base_name(base.revision);
+            disk.rename(UNFINISHED, &name)?;
+            disk.sync_dir("")?;
+            let (path, size) = (disk.path().join(name), size_text(base.size_bytes));
+            println!("{}: {size}, saved from {server}", path.display());
+            Ok(base)
+        };
+        tokio::task::spawn_blocking(install).await?
+    }
+}
+
+/// Downloads a snapshot, and returns the server's name.
+///
+/// A healthy server can take minutes to send the first byte, so a timeout would not work. The
+/// download fails when it makes no progress while another server leads.
+pub(super) async fn download(client: &Client, file: &dyn DiskFile) -> Result<String> {
+    let (endpoint, name) = choose(client).await?;
+    let stalled = async {
+        loop {
+            let size = file.size().ok();
+            tokio::time::sleep(STALL_INTERVAL).await;
+            let leader = client.find_leader().await;
+            if leader.is_some_and(|leader| leader != endpoint) && size == file.size().ok() {
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        saved = save_from(client, endpoint, file) => saved.map(|_| name),
+        () = stalled => {
+            let cause = "the snapshot has stalled, and another server leads".to_owned();
+            Err(Error::Unavailable { endpoint: name, cause }.into())
+        }
+    }
+}
+
+pub(super) struct Bases<'a> {
+    args: &'a BackupArgs,
+    client: Client,
+    disk: RealDisk,
+    newest: Option<Base>,
+    /// No change after this revision is missing.
+    unbroken_after: Revision,
+    /// At most one task.
+    saving: JoinSet<Result<Base>>,
+    not_before: Instant,
+    failure_count: u32,
+    /// The size of the changes since the newest base.
+    changes_size_bytes: u64,
+    is_disk_full: bool,
+}
+
+impl<'a> Bases<'a> {
+    /// Also removes the temporary files of a killed backup.
+    pub(super) fn new(args: &'a BackupArgs, client: Client, disk: RealDisk) -> Self {
+        drop((disk.remove(UNFINISHED), disk.remove(ACCOUNTS_FILE)));
+        Self {
+            args,
+            client,
+            disk,
+            newest: None,
+            unbroken_after: Revision(0),
+            saving: JoinSet::new(),
+            not_before: Instant::now(),
+            failure_count: 0,
+            changes_size_bytes: 0,
+            is_disk_full: false,
+        }
+    }
+
+    /// Reads the state of the folder, and deletes expired files.
+    pub(super) fn scan(&mut self) -> Result<()> {
+        let archive = Archive::open(&self.disk)?;
+        let newest = archive.bases().last().copied();
+        if let Some(name) = newest.map(base_name) {
+            let saved = fs::metadata(self.disk.path().join(&name))?.modified()?;
+            self.newest = Some(Base::read(&*self.disk.open(&name)?, saved).context(name)?);
+        }
+        self.unbroken_after = archive.unbroken_after()?;
+        self.changes_size_bytes = archive.size_bytes_after(newest.unwrap_or_default())?;
+        self.remove_expired()
+    }
+
+    pub(super) fn on_changes_written(&mut self, size_bytes: u64) {
+        self.changes_size_bytes += size_bytes;
+    }
+
+    /// Whether the newest changes have no base to be applied to.
+    pub(super) fn is_missing(&self) -> bool {
+        self.newest.as_ref().is_none_or(|base| base.revision < self.unbroken_after)
+    }
+
+    pub(super) fn start_if_due(&mut self, metadata: Option<&Metadata>) -> Result<()> {
+        if !self.saving.is_empty() || Instant::now() < self.not_before {
+            return Ok(());
+        }
+        self.not_before = Instant::now() + TICK;
+        // A base can be restored on its own, so the newest one should have the current users.
+        let auth = metadata.map(Metadata::auth_status).transpose()?;
+        let is_outdated = |base: &Base| {
+            auth.is_some_and(|auth| (auth.revision, auth.enabled) > base.auth)
+                || base.saved.elapsed().unwrap_or_default() >= self.args.base_every
+                || self.changes_size_bytes >= base.size_bytes.max(CHANGES_SIZE_BYTES_MIN)
+        };
+        if self.is_missing() || self.newest.as_ref().is_some_and(is_outdated) {
+            self.remove_expired()?;
+            if self.has_space()? {
+                self.changes_size_bytes = 0;
+                self.saving.spawn(Base::save(self.client.clone(), self.disk.clone()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `None` at once if no base is being saved. Cancel safe.
+    pub(super) async fn join_saving(&mut self) -> Option<Result<Base>> {
+        Some(self.saving.join_next().await?.unwrap_or_else(|error| Err(error.into())))
+    }
+
+    pub(super) fn on_saved(&mut self, saved: Result<Base>) -> Result<()> {
+        let error = match saved {
+            Ok(base) => {
+                (self.newest, self.failure_count) = (Some(base), 0);
+                return self.remove_expired();
+            }
+            Err(error) => error,
+        };
+        self.failure_count += 1;
+        if self.is_missing() && (!is_transient(&error) || self.failure_count >= FAILURE_COUNT_MAX) {
+            return Err(error.context("saving a base, without which nothing can be restored"));
+        }
+        eprintln!("saving a new base failed, and will be retried: {error:#}");
+        self.not_before = Instant::now() + if self.is_missing() { TICK } else { RETRY_INTERVAL };
+        Ok(())
+    }
+
+    /// Checks that another base fits, because a full disk would also stop the changes.
+    fn has_space(&mut self) -> Result<bool> {
+        let needed = self.newest.as_ref().map_or(0, |base| base.size_bytes) + RESERVE_SIZE_BYTES;
+        let has_space = self.disk.free_bytes().unwrap_or(u64::MAX) >= needed;
+        let (folder, needed) = (self.args.file.display(), size_text(needed));
+        ensure!(
+            has_space || !self.is_missing(),
+            "{folder}: {needed} must be free on this disk for a base, without which the changes \
+             cannot be restored"
+        );
+        if !has_space && !self.is_disk_full {
+            eprintln!(
+                "{folder}: not enough disk space for a new base of {needed}; saving only changes. \
+                 To free space, lower --keep"
+            );
+        }
+        self.is_disk_full = !has_space;
+        Ok(has_space)
+    }
+
+    /// Keeps the newest expired base, on which the oldest kept changes build.
+    fn remove_expired(&self) -> Result<()> {
+        let mut archive = Archive::open(&self.disk)?;
+        let is_expired = |base: &&Revision| {
+            let file = fs::metadata(self.disk.path().join(base_name(**base)));
+            let age = file.and_then(|file| file.modified()).map(|saved| saved.elapsed());
+            age.is_ok_and(|age| age.is_ok_and(|age| age >= self.args.keep))
+        };
+        match archive.bases().iter().rfind(is_expired).copied() {
+            Some(needed) => Ok(archive.remove_before(needed)?),
+            None => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_unfinished_base_is_removed() {
+        let folder = tempfile::tempdir().unwrap();
+        let disk = RealDisk::open(folder.path()).unwrap();
+        // This server never responds.
+        let server = TcpListener::bind("127.0.0.1:0").unwrap();
+        let client = Client::builder()
+            .endpoints([server.local_addr().unwrap().to_string()])
+            .request_timeout(Duration::from_millis(50));
+        let error = Base::save(client.build().unwrap(), disk.clone()).await.unwrap_err();
+        assert!(is_transient(&error), "{error:#}");
+        assert!(disk.open(UNFINISHED).is_err());
+    }
+}

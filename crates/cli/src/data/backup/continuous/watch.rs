@@ -1,0 +1,126 @@
+//! The watch of all keys, which moves to another server when its own stops delivering.
+
+use anyhow::{Context as _, Result};
+use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
+use kvraft_base::Revision;
+use kvraft_client::{Client, Error, proto::etcdserverpb::WatchResponse};
+use kvraft_replica::backup::archive::Sequencer;
+
+use super::TICK;
+use crate::common::connection::Connection;
+
+/// Ticks without progress after which the watch moves. The number doubles with each consecutive
+/// move, so that a large revision can still arrive over a slow link.
+const STALL_TICKS_MIN: u32 = 3;
+const STALL_TICKS_MAX: u32 = 384;
+
+type Responses = BoxStream<'static, Result<WatchResponse, Error>>;
+
+pub(super) struct KeyWatch<'a> {
+    connection: &'a Connection,
+    /// Used only for the watch, so its preferred server is the one that is watched.
+    client: Client,
+    responses: Responses,
+    stalled_ticks: u32,
+    stalled_ticks_max: u32,
+}
+
+impl<'a> KeyWatch<'a> {
+    pub(super) fn open(connection: &'a Connection, after: Revision) -> Result<Self> {
+        let client = connection.client()?;
+        let responses = responses(&client, after);
+        Ok(Self {
+            connection,
+            client,
+            responses,
+            stalled_ticks: 0,
+            stalled_ticks_max: STALL_TICKS_MIN,
+        })
+    }
+
+    /// Returns `None` when the next revision has been compacted. Cancel safe.
+    pub(super) async fn next(&mut self) -> Result<Option<WatchResponse>> {
+        let response = self.responses.next().await.context("the watch has ended")?;
+        (self.stalled_ticks, self.stalled_ticks_max) = (0, STALL_TICKS_MIN);
+        match response {
+            Err(Error::Compacted { .. }) => Ok(None),
+            response => response.map(Some).context("watching all keys"),
+        }
+    }
+
+    /// Moves to the next server if this one withholds revisions. Called once per tick.
+    pub(super) fn check_progress(&mut self, sequencer: &Sequencer) {
+        let is_waiting = sequencer.is_watch_behind() && sequencer.accepts_changes();
+        self.stalled_ticks = if is_waiting { self.stalled_ticks + 1 } else { 0 };
+        if self.stalled_ticks <= self.stalled_ticks_max {
+            return;
+        }
+        let stalled = self.client.preferred().to_owned();
+        let mut names: Vec<String> = self.client.endpoints().map(|(_, it)| it.to_owned()).collect();
+        let next = names.iter().position(|name| *name == stalled).map_or(0, |at| at + 1);
+        names.rotate_left(next);
+        match self.connection.client_of(&names) {
+            Ok(client) => self.client = client,
+            Err(error) => eprintln!("cannot switch to another server: {error:#}"),
+        }
+        let (after, seconds) = (sequencer.received(), self.stalled_ticks_max);
+        eprintln!(
+            "the watch has stalled: {stalled} sent nothing after revision {after} for {seconds} s, \
+             although the cluster is ahead; reconnecting to {}",
+            self.client.preferred()
+        );
+        self.responses = responses(&self.client, after);
+        (self.stalled_ticks, self.stalled_ticks_max) = (0, STALL_TICKS_MAX.min(2 * seconds));
+    }
+}
+
+fn responses(client: &Client, after: Revision) -> Responses {
+    let watch = client.watch("\0").range_end("\0").start_revision(after.0 + 1);
+    let open = async move {
+        loop {
+            match watch.clone().open().await {
+                Err(Error::Unavailable { .. }) => tokio::time::sleep(TICK).await,
+                opened => return opened,
+            }
+        }
+    };
+    stream::once(open).try_flatten().boxed()
+}
+
+#[cfg(test)]
+mod tests {
+    use kvraft_base::Index;
+    use kvraft_kv::{Metadata, MetadataContent, MetadataUpdate};
+    use kvraft_replica::backup::archive::ArchiveWriter;
+    use kvraft_server::RealDisk;
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::common::user_args::ClientUser;
+
+    #[tokio::test]
+    async fn silent_watch_moves_to_the_next_server_only_if_the_cluster_is_ahead() {
+        let update = |revision| MetadataUpdate {
+            index: Index(1),
+            revision: Revision(revision),
+            content: MetadataContent::Full(Metadata::default()),
+        };
+        let folder = tempfile::tempdir().unwrap();
+        let disk = RealDisk::open(folder.path()).unwrap();
+        let mut sequencer = ArchiveWriter::start(&disk, None, 7, update(1), 0).unwrap().sequencer();
+        let bind = || TcpListener::bind("127.0.0.1:0");
+        let servers = [bind().await.unwrap(), bind().await.unwrap()];
+        let names = servers.each_ref().map(|server| server.local_addr().unwrap().to_string());
+        let connection = Connection::new(names.to_vec(), None, None, None, ClientUser::default());
+        let mut watch = KeyWatch::open(&connection, Revision(1)).unwrap();
+        let mut tick = |count, sequencer: &Sequencer| {
+            (0..count).for_each(|_| watch.check_progress(sequencer));
+            watch.client.preferred().to_owned()
+        };
+        assert_eq!(tick(STALL_TICKS_MIN + 1, &sequencer), names[0]);
+        sequencer.add_update(update(2), 0).unwrap();
+        assert_eq!(tick(STALL_TICKS_MIN + 1, &sequencer), names[1]);
+        assert_eq!(tick(2 * STALL_TICKS_MIN, &sequencer), names[1], "the second wait is longer");
+        assert_eq!(tick(1, &sequencer), names[0]);
+    }
+}

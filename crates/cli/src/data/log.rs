@@ -1,0 +1,174 @@
+//! `kvraft log DIR`: prints a server's journal, one entry per line, and reports corruption.
+
+use std::{
+    io::{self, BufWriter, Write},
+    path::PathBuf,
+    process::ExitCode,
+};
+
+use anyhow::{Context as _, Result};
+use kvraft_base::{Entry, EntryKind, Index, Position};
+use kvraft_server::RealDisk;
+use kvraft_store::DumpItem;
+
+use crate::{common::data_dir::refuse_folder_above, output::check_written};
+
+/// Print the entries of a server's Raft log, and report damaged parts
+///
+/// Read-only and takes no lock, so it works while the server runs. Exits with 1 if a part is
+/// damaged.
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Examples:
+  kvraft log ./data/server-1/data
+  kvraft log ./data/server-1/data | tail -n 1
+      25. Term=1, Index=25, Entry=Put(k12,val12)")]
+pub(crate) struct LogArgs {
+    /// The server's data directory
+    dir: PathBuf,
+}
+
+/// Runs the command.
+pub(crate) fn run(args: &LogArgs) -> Result<ExitCode> {
+    refuse_folder_above(&args.dir)?;
+    let disk = RealDisk::inspect(&args.dir)?;
+    let mut printer = Printer::new(BufWriter::new(io::stdout().lock()));
+    kvraft_store::dump(&disk, &mut |item| printer.take(&item))
+        .with_context(|| format!("cannot read the log in {}", args.dir.display()))?;
+    printer.finish()
+}
+
+/// Prints journal items until a write fails.
+struct Printer<W> {
+    out: W,
+    /// The last unreadable item. It is corruption if a batch is missing there, and otherwise stale
+    /// data in a recycled file, or a write in progress.
+    unreadable: Option<String>,
+    /// Sequence number of the last batch.
+    batch_last: Option<u64>,
+    /// The log position after the last batch.
+    last: Position,
+    /// Whether the log starts after `last` and no entry was seen yet.
+    is_beginning: bool,
+    damaged_count: u64,
+    failed: Option<io::Error>,
+}
+
+impl<W: Write> Printer<W> {
+    fn new(out: W) -> Self {
+        Self {
+            out,
+            unreadable: None,
+            batch_last: None,
+            last: Position::ZERO,
+            is_beginning: false,
+            damaged_count: 0,
+            failed: None,
+        }
+    }
+
+    fn take(&mut self, item: &DumpItem) {
+        match item {
+            DumpItem::Segment { path, prev, reset, .. } => {
+                let gap = self.batch_last.is_some() && !reset && *prev != self.last;
+                self.end_part(gap, path);
+                if self.batch_last.is_none() || *reset {
+                    (self.last, self.is_beginning) = (*prev, true);
+                }
+            }
+            DumpItem::Batch { path, sequence, truncate_from, prev, .. } => {
+                let expected = self.batch_last.map(|last| last + 1);
+                let gap = expected.is_some_and(|expected| expected != *sequence);
+                let unknown = expected.is_none() && self.unreadable.is_some();
+                self.end_part(gap || unknown, path);
+                self.batch_last = Some(*sequence);
+                if let Some(first) = truncate_from {
+                    self.line(&format!("(entries from index {first} on are replaced)"));
+                    self.last = *prev;
+                }
+            }
+            DumpItem::Entry { entry, .. } => {
+                (self.last, self.is_beginning) = (entry.position(), false);
+                self.line(&describe(entry));
+            }
+            DumpItem::Unreadable { path, offset, size_bytes, detail } => {
+                let text = format!("{path} at offset {offset}, {size_bytes} bytes: {detail}");
+                self.unreadable.get_or_insert(text);
+            }
+            DumpItem::Released { path } => {
+                // The sequence restarts here, which is not a gap.
+                (self.unreadable, self.batch_last) = (None, None);
+                self.line(&format!("(the server has released {path} meanwhile)"));
+            }
+        }
+    }
+
+    /// Reports the unreadable item as damage if there is a gap.
+    fn end_part(&mut self, gap: bool, next: &str) {
+        let unreadable = self.unreadable.take();
+        if gap {
+            self.damaged_count += 1;
+            let text = unreadable.unwrap_or_else(|| format!("batches are missing before {next}"));
+            self.line(&format!("DAMAGED: {text}"));
+        }
+    }
+
+    fn line(&mut self, text: &str) {
+        if self.failed.is_none() {
+            self.failed = writeln!(self.out, "{text}").err();
+        }
+    }
+
+    fn finish(mut self) -> Result<ExitCode> {
+        if self.is_beginning && self.last.index != Index::ZERO {
+            self.line(&line_of(self.last, "(only in the table)"));
+        }
+        check_written(self.failed.map_or_else(|| self.out.flush(), Err))?;
+        if self.damaged_count == 0 {
+            return Ok(ExitCode::SUCCESS);
+        }
+        eprintln!("{} damaged parts", self.damaged_count);
+        Ok(ExitCode::FAILURE)
+    }
+}
+
+fn describe(entry: &Entry) -> String {
+    let text = match entry.kind {
+        EntryKind::Noop => "No-Op".to_owned(),
+        EntryKind::Command => kvraft_kv::describe(&entry.payload),
+        EntryKind::Config => "Config".to_owned(),
+    };
+    line_of(entry.position(), &text)
+}
+
+fn line_of(Position { term, index }: Position, text: &str) -> String {
+    format!("{index}. Term={term}, Index={index}, Entry={text}")
+}
+
+#[cfg(test)]
+mod tests {
+    use kvraft_base::{HardState, Term};
+
+    use super::*;
+
+    /// Users compare last lines, so even an empty log after a snapshot must print its position.
+    #[test]
+    fn the_last_line_tells_where_the_log_ends() {
+        let mut out = Vec::new();
+        let mut printer = Printer::new(&mut out);
+        let segment = |path: &str, prev, reset| DumpItem::Segment {
+            path: path.into(),
+            size_bytes: 0,
+            prev: Position::new(Term(7), Index(prev)),
+            reset,
+            hard_state: HardState::default(),
+            attested: Index(prev),
+        };
+        printer.take(&segment("1.seg", 100, false));
+        printer.take(&DumpItem::Released { path: "2.seg".into() });
+        printer.take(&segment("3.seg", 50_000, true));
+        assert_eq!(printer.finish().unwrap(), ExitCode::SUCCESS);
+        let text = String::from_utf8(out).unwrap();
+        let last = "50000. Term=7, Index=50000, Entry=(only in the table)";
+        assert_eq!(text.lines().last(), Some(last), "{text}");
+    }
+}

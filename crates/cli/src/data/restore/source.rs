@@ -1,0 +1,146 @@
+//! The file that a restore reads, and the checks that it holds all of the source's data.
+
+use std::{
+    fs::{self, File, TryLockError},
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use kvraft_base::{Disk as _, DiskFile};
+use kvraft_replica::backup::{
+    BackupError, Checksum, EtcdFile, missing_in_wal, v2_keys, verify_checksum,
+};
+use kvraft_server::RealDisk;
+
+use crate::{
+    common::data_dir::is_data_directory,
+    data::backup_file::{advance, folder_of, open, progress},
+};
+
+const V2_KEYS_SHOWN: usize = 10;
+const NO_CHECKSUM: &str = "Warning: the file has no checksum, so it is a copy of etcd's database \
+    and not a snapshot. If etcd was running or had been killed, data may be missing.\n";
+const NO_V2_IN_SNAPSHOT: &str = "Warning: this file is from etcd 3.5 or older, and cannot hold \
+    keys of the v2 API. If that etcd ran with --enable-v2, import its data directory instead.\n";
+
+/// Where the data comes from.
+pub(super) struct Source {
+    pub(super) path: PathBuf,
+    pub(super) file: Box<dyn DiskFile>,
+    /// Where etcd's log is, if this is a data directory or the database in one.
+    wal: Option<PathBuf>,
+    /// No etcd starts there meanwhile.
+    _lock: File,
+}
+
+impl Source {
+    pub(super) fn open(given: &Path) -> Result<Self> {
+        let inside = given.join("member/snap/db");
+        let (path, wal) = match given.is_dir() {
+            true => (inside, Some(given.join("member/wal"))),
+            false => (given.to_path_buf(), log_beside(given)),
+        };
+        ensure!(
+            path.is_file() || !given.is_dir() || !is_data_directory(given),
+            "{} is a data directory of kvraft: start a server on it, or save its data with 'kvraft export \
+             FILE --data-dir {0}', and restore that file",
+            given.display()
+        );
+        ensure!(
+            path.is_file(),
+            "{} is neither a backup nor the data directory of an etcd: there is no file {}",
+            given.display(),
+            path.display()
+        );
+        let lock = File::open(&path).with_context(|| path.display().to_string())?;
+        match lock.try_lock_shared() {
+            Err(TryLockError::WouldBlock) => bail!(
+                "an etcd is running on {}: save its data with 'etcdctl snapshot save', and restore \
+                 that file; or stop it first",
+                given.display()
+            ),
+            // Some file systems have no locks.
+            Ok(()) | Err(TryLockError::Error(_)) => {}
+        }
+        Ok(Self { file: open(&path)?, path, wal, _lock: lock })
+    }
+
+    /// Verifies the checksum, and returns a warning if the file legitimately has none.
+    pub(super) fn verify_checksum(&self, file: &EtcdFile<'_>) -> Result<Option<&'static str>> {
+        // In a data directory, the log shows whether the database is complete.
+        if self.wal.is_some() && !file.is_kvraft_backup() {
+            return Ok(None);
+        }
+        let bar = progress("checksum", file.size_bytes());
+        let verified = verify_checksum(&*self.file, &mut advance(&bar));
+        bar.finish_and_clear();
+        match verified {
+            Ok(Checksum::Verified) => Ok(None),
+            Ok(Checksum::RawDatabase) => Ok(Some(NO_CHECKSUM)),
+            Err(error @ (BackupError::WrongChecksum | BackupError::NoChecksum)) => bail!(
+                "{}: {error}. Use another backup, or add --skip-hash-check to restore data that \
+                 may be corrupt",
+                self.path.display()
+            ),
+            Err(error) => Err(error).with_context(|| self.path.display().to_string()),
+        }
+    }
+
+    /// Refuses to drop keys of the v2 API unless `skips` is set. Returns a warning about them.
+    pub(super) fn check_v2(&self, file: &EtcdFile<'_>, skips: bool) -> Result<Option<String>> {
+        let Some(wal) = &self.wal else {
+            return Ok(file.is_of_etcd_with_v2()?.then(|| NO_V2_IN_SNAPSHOT.to_owned()));
+        };
+        let snaps = open_all(folder_of(&self.path), ".snap")?;
+        let segments = if wal.is_dir() { open_all(wal, ".wal")? } else { Vec::new() };
+        let keys = v2_keys(&snaps, &segments)?;
+        if keys.is_empty() {
+            return Ok(None);
+        }
+        let shown: Vec<String> =
+            keys.iter().take(V2_KEYS_SHOWN).map(|key| format!("{key:?}")).collect();
+        let more = if keys.len() > shown.len() { ", ..." } else { "" };
+        let found = format!("keys of the v2 API ({}: {}{more})", keys.len(), shown.join(", "));
+        ensure!(
+            skips,
+            "this etcd has {found}, and kvraft serves only the v3 API. Move their clients and data \
+             to v3 first, or add --skip-v2 to import without these keys"
+        );
+        Ok(Some(format!("Warning: the import left out {found}.\n")))
+    }
+
+    /// An etcd that was killed has requests in its log that its database lacks.
+    pub(super) fn refuse_missing(&self, file: &EtcdFile<'_>) -> Result<()> {
+        let Some(wal) = &self.wal else { return Ok(()) };
+        ensure!(
+            wal.is_dir(),
+            "{} is missing, so the database may be out of date. If it is current, add --skip-wal",
+            wal.display()
+        );
+        let Some(missing) = missing_in_wal(&open_all(wal, ".wal")?, file.consistent_index)? else {
+            return Ok(());
+        };
+        bail!(
+            "the log of this etcd has {} requests, up to index {}, that its database may lack. \
+             Start it, and save its data with 'etcdctl snapshot save', or stop it with SIGTERM. An \
+             etcd 3.4 that was stopped so does not count requests that changed nothing: then, or to \
+             go on without these requests, say --skip-wal",
+            missing.count,
+            missing.last
+        )
+    }
+}
+
+/// The log that belongs to a database, if that is where etcd has it.
+fn log_beside(database: &Path) -> Option<PathBuf> {
+    let database = fs::canonicalize(database).ok()?;
+    let log = database.parent()?.with_file_name("wal");
+    (database.ends_with("snap/db") && log.is_dir()).then_some(log)
+}
+
+/// Opens the files of a folder that have this suffix, sorted by name.
+fn open_all(folder: &Path, suffix: &str) -> Result<Vec<Box<dyn DiskFile>>> {
+    let disk = RealDisk::inspect(folder)?;
+    let names = disk.list("")?;
+    names.iter().filter(|name| name.ends_with(suffix)).map(|name| Ok(disk.open(name)?)).collect()
+}

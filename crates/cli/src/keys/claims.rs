@@ -1,0 +1,89 @@
+//! Code shared by `kvraft lock` and `kvraft elect`, which acquire a name and hold it while they
+//! run.
+//!
+//! Invariant: the name is released immediately on any exit except a kill.
+
+use std::{convert::Infallible, future::pending, time::Duration};
+
+use anyhow::{Result, anyhow, bail};
+use bytes::Bytes;
+use kvraft_client::{Client, Error, Lease};
+
+use crate::{
+    common::signals::Stop,
+    keys::kv::Reply,
+    output::{Output, print},
+};
+
+/// After this wait, the current holder is reported.
+const SILENCE_MAX: Duration = Duration::from_secs(1);
+
+/// Signals do not abort the release for this long, because systemd may send two at once.
+const RELEASE_TIME_MIN: Duration = Duration::from_secs(1);
+
+/// Runs `work` with a new lease. Returns its result, and the result of revoking the lease.
+pub(crate) async fn with_lease<T>(
+    client: &Client,
+    ttl_s: i64,
+    work: impl AsyncFnOnce(&Lease, &mut Stop) -> Result<T>,
+) -> Result<(T, Result<()>)> {
+    let lease = client.lease(Duration::from_secs(ttl_s.unsigned_abs())).await?;
+    // Install handlers only now, so that until here Ctrl-C exits even if no server responds.
+    let mut stop = Stop::listen().and_hangup();
+    let outcome = work(&lease, &mut stop).await;
+    let gives_up = async {
+        tokio::time::sleep(RELEASE_TIME_MIN).await;
+        stop.asked().await
+    };
+    let closed = tokio::select! {
+        closed = lease.close() => closed.map_err(Into::into),
+        asked = gives_up => Err(anyhow!("{asked}")),
+    };
+    Ok((outcome?, closed))
+}
+
+/// Waits until `claim` has won `name`.
+pub(crate) async fn win<T>(
+    client: &Client,
+    lease: &Lease,
+    name: &[u8],
+    claim: impl Future<Output = Result<T, Error>>,
+    stop: &mut Stop,
+) -> Result<T> {
+    let tell = async {
+        tokio::time::sleep(SILENCE_MAX).await;
+        // A lock holder is found like an election leader: it has the oldest key.
+        if let Ok(Some(first)) = client.election(name.to_vec()).leader().await
+            && first.lease != lease.id()
+        {
+            eprintln!("waiting until the key {} is gone", String::from_utf8_lossy(&first.key));
+        }
+        pending::<Infallible>().await
+    };
+    tokio::select! {
+        won = claim => Ok(won?),
+        asked = stop.asked() => bail!("gave up waiting: {asked}"),
+        never = tell => match never {},
+    }
+}
+
+/// Prints the acquired key and holds it until a signal arrives.
+pub(crate) async fn keep(
+    client: &Client,
+    lease: &Lease,
+    key: &Bytes,
+    output: Output,
+    stop: &mut Stop,
+) -> Result<()> {
+    let lost = async {
+        let reply = Reply::key(client, key.clone()).await?;
+        print(&reply.render(output.write_out)?)?;
+        lease.lost().await;
+        let key = String::from_utf8_lossy(key);
+        bail!("{key} was lost: no server answered in time, or its lease was revoked")
+    };
+    tokio::select! {
+        lost = lost => lost,
+        _ = stop.asked() => Ok(()),
+    }
+}

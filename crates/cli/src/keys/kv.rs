@@ -1,0 +1,209 @@
+//! `kvraft put|get|del|txn|compact`: one request each, with etcdctl's output.
+//!
+//! Invariants:
+//! - results go to standard output, and errors to standard error with a non-zero exit code;
+//! - all requests are compatible with a plain etcd server.
+
+mod json;
+mod options;
+mod reply;
+mod simple;
+mod txn_text;
+mod words;
+
+use std::{io::IsTerminal as _, time::Duration};
+
+use anyhow::{Context as _, Result, bail};
+use kvraft_client::{Client, proto::etcdserverpb::TxnRequest};
+use kvraft_input::Limit;
+
+pub(crate) use self::{
+    options::{
+        CompactOptions, DelOptions, GetOptions, PutOptions, Show, Span, WatchOptions, parse_lease,
+    },
+    reply::{MemberStatus, Reply},
+    simple::size,
+    txn_text::Sections,
+    words::{in_quotes, words},
+};
+use crate::{common::connection::Common, output::print};
+
+/// Write a key
+///
+/// Without a value, the value is read from standard input.
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Examples:
+  kvraft put color blue
+  kvraft put color green --prev-kv
+  kvraft put photo < photo.jpg
+  kvraft put -- key -value-with-a-dash")]
+pub(crate) struct PutArgs {
+    #[command(flatten)]
+    options: PutOptions,
+    #[command(flatten)]
+    common: Common,
+}
+
+/// Read a key or a range of keys
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Examples:
+  kvraft get color
+  kvraft get color --print-value-only
+  kvraft get user/ --prefix --keys-only --limit 10
+  kvraft get a f                           all keys from a up to but not including f
+  kvraft get '' --prefix --count-only      how many keys there are
+  kvraft get color --rev 7 -w json         as it was at revision 7")]
+pub(crate) struct GetArgs {
+    #[command(flatten)]
+    options: GetOptions,
+    #[command(flatten)]
+    common: Common,
+}
+
+/// Delete a key or a range of keys, and print the number deleted
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Examples:
+  kvraft del color
+  kvraft del user/ --prefix --prev-kv
+  kvraft del --range a f                   all keys from a up to but not including f")]
+pub(crate) struct DelArgs {
+    #[command(flatten)]
+    options: DelOptions,
+    #[command(flatten)]
+    common: Common,
+}
+
+/// Run a transaction: compare keys, then run one of two lists of operations
+///
+/// Reads three sections from standard input, each ended by an empty line: the comparisons, the
+/// operations to run if all hold, and the operations to run otherwise. A comparison is
+/// TARGET("KEY") OP "VALUE" with TARGET one of value, version, create, mod, lease (or val, ver, c,
+/// m) and OP one of = != < >. An operation is put, get or del with its options.
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Example:
+  kvraft txn <<'END'
+  value(\"color\") = \"blue\"
+
+  put color green
+  get color
+
+  put color blue
+
+  END")]
+pub(crate) struct TxnArgs {
+    /// Prompt for each part, as etcdctl does
+    #[arg(short, long)]
+    interactive: bool,
+    #[command(flatten)]
+    common: Common,
+}
+
+/// Delete the history before a revision
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Example:
+  kvraft compact 1200 --physical")]
+pub(crate) struct CompactArgs {
+    #[command(flatten)]
+    options: CompactOptions,
+    #[command(flatten)]
+    common: Common,
+}
+
+/// `kvraft put`.
+pub(crate) async fn put(args: PutArgs) -> Result<()> {
+    let mut options = args.options;
+    if options.wants_value() {
+        let value = Limit::REQUEST.read_stream(std::io::stdin()).context("reading the value")?;
+        options.set_value(value);
+    }
+    show(args.common, async |client| put_with(client, options).await).await
+}
+
+/// `kvraft get`.
+pub(crate) async fn get(args: GetArgs) -> Result<()> {
+    show(args.common, async |client| get_with(client, args.options).await).await
+}
+
+/// `kvraft del`.
+pub(crate) async fn del(args: DelArgs) -> Result<()> {
+    warn_of_range(&args.options).await;
+    show(args.common, async |client| del_with(client, args.options).await).await
+}
+
+/// `kvraft txn`.
+pub(crate) async fn txn(args: TxnArgs) -> Result<()> {
+    let mut sections = Sections::default();
+    let is_prompting = args.interactive || std::io::stdin().is_terminal();
+    if is_prompting {
+        println!("{}", sections.title());
+    }
+    let mut is_complete = false;
+    let mut size_bytes = 0;
+    let read_line = || Limit::REQUEST.read_line(std::io::stdin().lock());
+    while let Some(line) = read_line().context("reading the transaction")? {
+        size_bytes += line.len() as u64 + 1;
+        Limit::REQUEST.check(size_bytes).context("reading the transaction")?;
+        is_complete = sections.push(&line)?;
+        if is_complete {
+            break;
+        }
+        if is_prompting && sections.is_at_start() {
+            println!("{}", sections.title());
+        }
+    }
+    // An early Ctrl-D aborts the transaction, but a script may omit the last lines.
+    if !is_complete && std::io::stdin().is_terminal() {
+        bail!("the transaction was not finished, so nothing was done");
+    }
+    let request = sections.finish()?;
+    show(args.common, async |client| txn_with(client, request).await).await
+}
+
+/// `kvraft compact`.
+pub(crate) async fn compact(args: CompactArgs) -> Result<()> {
+    show(args.common, async |client| compact_with(client, args.options).await).await
+}
+
+/// Runs a command and prints its reply.
+async fn show(common: Common, command: impl AsyncFnOnce(&Client) -> Result<Reply>) -> Result<()> {
+    let reply = common.connection.ask(command).await?;
+    print(&reply.render(common.output.write_out)?)
+}
+
+/// Writes a key.
+pub(crate) async fn put_with(client: &Client, options: PutOptions) -> Result<Reply> {
+    Ok(Reply::Put(client.put_with(options.request()?).await?))
+}
+
+/// Reads a key or a range.
+pub(crate) async fn get_with(client: &Client, options: GetOptions) -> Result<Reply> {
+    let show = options.show();
+    Ok(Reply::Range(client.range(options.request()?).await?, show))
+}
+
+/// Warns and pauses before a range deletion, like etcdctl. Only at a terminal.
+pub(crate) async fn warn_of_range(options: &DelOptions) {
+    if let Some(warning) = options.warning().filter(|_| std::io::stdin().is_terminal()) {
+        eprintln!("{warning}");
+        tokio::time::sleep(Duration::from_secs(2)).await;
+    }
+}
+
+/// Deletes a key or a range.
+pub(crate) async fn del_with(client: &Client, options: DelOptions) -> Result<Reply> {
+    Ok(Reply::Delete(client.delete_range(options.request()?).await?))
+}
+
+/// Runs a transaction.
+pub(crate) async fn txn_with(client: &Client, request: TxnRequest) -> Result<Reply> {
+    Ok(Reply::Txn(client.txn(request).await?))
+}
+
+/// Compacts the history.
+pub(crate) async fn compact_with(client: &Client, options: CompactOptions) -> Result<Reply> {
+    let response = client.compact(options.revision, options.physical).await?;
+    Ok(Reply::Compact(response, options.revision))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,9 @@
+//! Commands that simulate, check, replay and benchmark.
+
+pub(crate) mod bench;
+pub(crate) mod check;
+pub(crate) mod noop_server;
+pub(crate) mod replay;
+pub(crate) mod replication_test;
+pub(crate) mod sim;
+pub(crate) mod trace;

@@ -1,0 +1,106 @@
+//! `kvraft check`: checks a recorded history for linearizability.
+
+pub(crate) mod explain;
+
+use std::{path::PathBuf, process::ExitCode, time::Duration};
+
+use anyhow::{Context as _, Result, ensure};
+use clap::Args;
+use kvraft_input::Limit;
+use kvraft_sim::{History, Searched, history::OpName, judge};
+
+use crate::common::{connection::parse_duration, exit_codes::EXIT_VIOLATION};
+
+/// The search was inconclusive within its budget.
+const EXIT_UNKNOWN: u8 = 3;
+
+/// Arguments of `kvraft check`.
+#[derive(Debug, Args)]
+#[command(
+    about = "Check whether a recorded history is linearizable",
+    long_about = "Check whether what clients were told can be explained by one store on which \
+        every operation took effect at one moment between its call and its return. The file has \
+        one event a line: docs/guides/simulation.md shows them under Histories.\n\n\
+        Revisions are judged, too: the store must count them as etcd does, it must have been new \
+        when the history begins, and the file must have every write.\n\n\
+        What came first is decided by `at`: if several machines have written it, name the greatest \
+        difference of their clocks.",
+    after_help = "Examples:\n  \
+        kvraft sim --seed 42 --history run.jsonl && kvraft check run.jsonl\n  \
+        cat client-*.jsonl > all.jsonl && kvraft check all.jsonl --clock-error 50ms\n\n\
+        Exit codes: 0 linearizable, 100 not, 3 unknown,\n\
+        1 the file cannot be read, or has no operations."
+)]
+pub(crate) struct CheckArgs {
+    /// The history, as JSON lines
+    history: PathBuf,
+    /// Maximum operations that the search may try, per key if keys can be checked independently
+    #[arg(long, default_value_t = 5_000_000, value_parser = clap::value_parser!(u64).range(1..))]
+    steps_max: u64,
+    /// Maximum skew between the clocks behind `at`, such as 50ms; operations closer than this may
+    /// have overlapped [default: all times come from one clock]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    clock_error: Option<Duration>,
+}
+
+/// Runs the command.
+pub(crate) fn run(args: &CheckArgs) -> Result<ExitCode> {
+    let name = args.history.display();
+    let text =
+        Limit::HISTORY.read_text(&args.history).with_context(|| format!("cannot read {name}"))?;
+    let history = History::from_logs_within(&text, args.clock_error.unwrap_or_default())
+        .with_context(|| format!("{name} is no history"))?;
+    // A test that has recorded nothing must not pass.
+    ensure!(0 < history.operation_count(), "{name} has no operations");
+    let judgement = judge(&history, args.steps_max);
+    println!(
+        "{} operations, {} of them known to have taken effect",
+        judgement.operation_count, judgement.known_count
+    );
+    let explained = judgement.is_violated().then(|| explain::explain(&history)).flatten();
+    if let Some(text) = &explained {
+        println!("VIOLATION: {text}");
+    }
+    if judgement.is_placed {
+        for violation in &judgement.witness {
+            println!("VIOLATION by the recorded order: {violation}");
+        }
+        if judgement.witness.is_empty() {
+            println!("the recorded order explains it");
+        }
+    } else if history.has_places()
+        && let Some(OpName { client, op }) = history.unplaced()
+    {
+        println!(
+            "the recorded order is not used: it has no place for operation {op} of client {client}"
+        );
+    }
+    match (&judgement.searched, &explained) {
+        // The explanation above covers this, without Rust debug output.
+        (Searched::Violation(_), Some(_)) => println!("search: not linearizable"),
+        (searched, _) => println!("search: {searched}"),
+    }
+    let unjudged_count = if judgement.is_placed { 0 } else { judgement.unsearched_count };
+    if 0 < unjudged_count {
+        println!(
+            "nobody judged {unjudged_count} reads of the past and compactions: the history has no \
+             places"
+        );
+    }
+    if judgement.is_violated() && !judgement.is_placed {
+        let clocks = match args.clock_error {
+            Some(error) => format!("no two clocks differ by more than {error:?}"),
+            None => "all times are of one clock; if they are not, see --clock-error".to_owned(),
+        };
+        println!(
+            "note: this holds if the store was new in the beginning, all writes are in the file, and \
+             {clocks}"
+        );
+    }
+    Ok(match judgement.searched {
+        _ if judgement.is_violated() => ExitCode::from(EXIT_VIOLATION),
+        _ if 0 < unjudged_count => ExitCode::from(EXIT_UNKNOWN),
+        Searched::Unknown => ExitCode::from(EXIT_UNKNOWN),
+        Searched::Linearizable | Searched::Violation(_) => ExitCode::SUCCESS,
+    })
+}

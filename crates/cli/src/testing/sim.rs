@@ -1,0 +1,464 @@
+//! `kvraft sim`: one seeded run, or a sweep over many.
+
+mod example;
+mod panics;
+mod plan_files;
+mod shrinking;
+mod stuck;
+mod sweep;
+mod totals;
+mod ui;
+
+use std::{
+    ops::Range,
+    path::PathBuf,
+    process::ExitCode,
+    time::{Duration, Instant},
+};
+
+use clap::Args;
+use kvraft_sim::{
+    Check, Choices, FaultChoice, FaultKind, PlanRun, Profile, Report, Scenario, run_plan,
+};
+use serde_json::{Value, json};
+
+use crate::{common::exit_codes::exit_code, testing::check::explain::explain};
+use plan_files::Origin;
+
+/// No rule was violated, but two runs of a seed differed.
+const EXIT_DIFFERS: u8 = 101;
+
+/// A sweep was interrupted before it found a violation.
+const EXIT_INTERRUPTED: u8 = 130;
+
+/// A usage error, or a file that cannot be read or written.
+const EXIT_USAGE: u8 = 2;
+
+/// Events printed before a violation.
+const LAST_EVENT_COUNT: usize = 60;
+
+/// Arguments of `kvraft sim`.
+#[derive(Debug, Args)]
+#[command(
+    about = "Simulate a cluster under faults, all from one seed",
+    long_about = "Simulate a cluster and its clients in this process: no ports, no files. Servers \
+        crash, stall, disconnect and come back; the network delays, loses, repeats and divides; \
+        every rule is checked on every event. With the same code and options, a seed gives the same run.",
+    after_help = "Examples:\n  \
+        kvraft sim -n 5                    one run of five servers, seed drawn and printed\n  \
+        kvraft sim -n 5 --seed 42          the same run again\n  \
+        kvraft sim --seeds 0..1000 --jobs 2   a sweep; each seed draws its own cluster size\n  \
+        kvraft sim --seeds 0..1000 --profile disk --faults=-power   some faults only\n  \
+        kvraft sim --seed 42 --write-plan run.plan   the run as text, to look at and to edit\n  \
+        kvraft sim --plan run.plan         what that text says\n  \
+        kvraft sim --seed 42 --shrink      the smallest run that breaks the same rule\n  \
+        kvraft sim --ui                    a page with a cluster whose servers you can crash\n  \
+        kvraft sim --example               a page of a failure: two leaders in one term\n\n\
+        During a sweep on a terminal, t and Enter show how it stands, and Ctrl-C ends it with\n\
+        what there is.\n\n\
+        Exit codes: 0 clean, 100 a rule was broken, 101 two runs of one seed differed,\n\
+        130 interrupted and clean until then, 2 wrong arguments or a file that cannot be read or\n\
+        written."
+)]
+pub(crate) struct SimArgs {
+    /// Number of servers, 1 to 7 [default: 3 for one run; derived from each seed in a sweep]
+    #[arg(short = 'n', long, value_parser = clap::value_parser!(u64).range(1..=7))]
+    servers: Option<u64>,
+    /// The seed of one run [default: random, and printed]
+    #[arg(long, conflicts_with = "seeds")]
+    seed: Option<u64>,
+    /// Sweep over these seeds: FIRST..END, END excluded
+    #[arg(long, value_parser = sweep::parse_seeds)]
+    seeds: Option<Range<u64>>,
+    /// Number of threads for a sweep or for shrinking [default: all cores]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=256))]
+    jobs: Option<u64>,
+    /// Number of clients [default: derived from the seed]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=64))]
+    clients: Option<u64>,
+    /// Maximum number of operations per client
+    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=100_000))]
+    ops_max: u64,
+    /// Virtual seconds during which faults are injected [default: derived from the seed]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=600))]
+    seconds: Option<u64>,
+    /// The set of faults that a seed may choose from [default: everything]
+    #[arg(long, value_parser = profiles())]
+    profile: Option<String>,
+    // The help text is generated, to list all faults.
+    #[arg(
+        long,
+        value_name = "NAMES",
+        help = faults_help(),
+        allow_hyphen_values = true,
+        value_parser = parse_faults
+    )]
+    faults: Option<String>,
+    /// Simulate only the I-th of N equal parts of the seeds, as in 1/4
+    #[arg(long, value_name = "I/N", requires = "seeds", value_parser = sweep::parse_shard)]
+    shard: Option<sweep::Shard>,
+    /// Timeout for one seed of a sweep, in seconds of real time; a seed that exceeds it twice fails
+    #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..))]
+    seed_seconds_max: u64,
+    /// Report seeds of a sweep that take longer than this, in seconds of real time
+    #[arg(long, value_name = "SECONDS", default_value_t = 20)]
+    slow_seconds: u64,
+    /// Print the speed of a sweep, as events, operations and virtual time per core-second, and its
+    /// memory usage
+    #[arg(long, requires = "seeds")]
+    stats: bool,
+    /// Print the outcome as one JSON object
+    #[arg(long)]
+    json: bool,
+    /// Write the history of one run to this file, for `kvraft check`
+    #[arg(long, value_name = "FILE", conflicts_with = "seeds")]
+    history: Option<PathBuf>,
+    /// Write an HTML page that shows one run to this file
+    #[arg(long, value_name = "FILE", conflicts_with = "seeds")]
+    html: Option<PathBuf>,
+    /// Write the traces of one run to this directory: trace_output.log and shiviz_output.log, as
+    /// `kvraft tracing-server` does
+    #[arg(long, value_name = "DIR", conflicts_with = "seeds")]
+    trace_dir: Option<PathBuf>,
+    /// Run the plan in this file instead of generating a run
+    #[arg(
+        long,
+        value_name = "FILE",
+        conflicts_with_all = [
+            "seed", "seeds", "servers", "clients", "ops_max", "seconds", "profile", "faults"
+        ]
+    )]
+    plan: Option<PathBuf>,
+    /// Write the plan of one run to this file before it starts: settings, operations and faults
+    #[arg(long, value_name = "FILE", conflicts_with = "seeds")]
+    write_plan: Option<PathBuf>,
+    /// If the run violates a rule, search for the smallest run that violates the same rule, and
+    /// write its plan, events and history to a directory
+    #[arg(long, conflicts_with = "seeds")]
+    shrink: bool,
+    /// Time limit for --shrink, in seconds of real time
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        default_value_t = 60,
+        value_parser = clap::value_parser!(u64).range(1..),
+        requires = "shrink"
+    )]
+    shrink_time: u64,
+    /// Output directory for --shrink [default: shrunk-SEED]
+    #[arg(long, value_name = "DIR", requires = "shrink")]
+    out: Option<PathBuf>,
+    /// Serve a page on localhost that shows the run live, with buttons to pause and step it, and to
+    /// inject and heal faults. Without a profile, faults or a plan, it runs for ten minutes with
+    /// only the faults that you inject
+    #[arg(
+        long,
+        conflicts_with_all = ["seeds", "html", "history", "write_plan", "shrink", "trace", "json"]
+    )]
+    ui: bool,
+    /// Port of that page [default: any free port]
+    #[arg(
+        long,
+        value_name = "PORT",
+        default_value_t = 0,
+        hide_default_value = true,
+        requires = "ui"
+    )]
+    ui_port: u16,
+    /// Write a page that shows a bundled example failure
+    #[arg(long, conflicts_with_all = ["seed", "seeds", "plan", "ui", "shrink", "json", "trace"])]
+    example: bool,
+    /// Stop a sweep after this many seeds have violated a rule
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
+    max_fail: u64,
+    /// Print every event of one run, in columns
+    #[arg(long, conflicts_with = "seeds")]
+    trace: bool,
+}
+
+fn profiles() -> clap::builder::PossibleValuesParser {
+    let names: Vec<_> = Profile::ALL.iter().map(|profile| profile.name()).collect();
+    clap::builder::PossibleValuesParser::new(names)
+}
+
+fn faults_help() -> String {
+    let names: Vec<_> = FaultKind::ALL.iter().map(|kind| kind.name()).collect();
+    let what = "Faults in every seed (NAME) and in none (-NAME), separated by commas";
+    format!("{what}: {}", names.join(", "))
+}
+
+fn parse_faults(text: &str) -> Result<String, String> {
+    FaultChoice::default().switch(text).map(FaultChoice::switches)
+}
+
+impl SimArgs {
+    fn profile(&self) -> &str {
+        self.profile.as_deref().unwrap_or_else(|| Profile::default().name())
+    }
+
+    /// Whether this is a `--ui` run with no plan, faults or size specified.
+    fn is_calm(&self) -> bool {
+        let is_drawn = self.profile.is_some() || self.faults.is_some();
+        let is_sized = self.clients.is_some() || self.seconds.is_some();
+        self.ui && self.plan.is_none() && !is_drawn && !is_sized
+    }
+
+    fn choices(&self, servers: Option<u64>, trace_line_count: usize) -> Choices {
+        let profile = self.profile().parse().expect("only names of profiles are accepted");
+        let faults = FaultChoice { profile, ..FaultChoice::default() };
+        let faults = faults
+            .switch(self.faults.as_deref().unwrap_or_default())
+            .expect("only names of faults are accepted");
+        Choices {
+            servers,
+            clients: self.clients,
+            ops_max: self.ops_max,
+            first_phase: self.seconds.map(Duration::from_secs),
+            faults,
+            trace_line_count,
+        }
+    }
+}
+
+/// Runs the command.
+pub(crate) fn main(args: &SimArgs) -> ExitCode {
+    // A panic inside a run is reported as a violation.
+    panics::keep();
+    match &args.seeds {
+        Some(seeds) => sweep::sweep(args, seeds.clone()),
+        None => one(args),
+    }
+}
+
+/// Builds the scenario for the arguments, and returns it with its origin.
+fn scenario_of(args: &SimArgs) -> Result<(Scenario, Origin), String> {
+    let trace_line_count = if args.trace { usize::MAX } else { LAST_EVENT_COUNT };
+    if let Some(path) = &args.plan {
+        let mut scenario = plan_files::read(path)?;
+        // Without the page, the run itself reports this.
+        for fault in scenario.plan.faults().iter().filter(|_| args.ui) {
+            if let Some(absent) = plan_files::absent_server(&scenario, &fault.fault) {
+                eprintln!("note: \"{fault}\" has no effect: {absent}");
+            }
+        }
+        for beyond in scenario.beyond_assumptions() {
+            eprintln!("note: {beyond}: a rule that breaks then says nothing about kvraft");
+        }
+        scenario.config.trace_line_count = trace_line_count;
+        return Ok((scenario, Origin::File(path.clone())));
+    }
+    if args.is_calm() {
+        let (seed, servers) = (args.seed.unwrap_or(1), args.servers.unwrap_or(3));
+        let command = format!("kvraft sim --seed {seed} -n {servers}");
+        return Ok((ui::calm::scenario(seed, servers), Origin::Drawn(command)));
+    }
+    let seed = args.seed.unwrap_or_else(|| kvraft_server::random_u64() >> 32);
+    let choices = args.choices(args.servers.or(Some(3)), trace_line_count);
+    let origin = Origin::Drawn(replay_command(choices, seed));
+    Ok((Scenario::draw(seed, choices), origin))
+}
+
+fn one(args: &SimArgs) -> ExitCode {
+    match run_one_scenario(args) {
+        Ok(code) => code,
+        Err(error) => {
+            eprintln!("error: {error}");
+            ExitCode::from(EXIT_USAGE)
+        }
+    }
+}
+
+fn run_one_scenario(args: &SimArgs) -> Result<ExitCode, String> {
+    if args.example {
+        return example::write(args.html.as_deref());
+    }
+    let (scenario, origin) = scenario_of(args)?;
+    if args.ui {
+        return ui::serve(scenario, origin.replay(), args.ui_port, args.is_calm());
+    }
+    if let Some(path) = &args.write_plan {
+        plan_files::write(path, &scenario, &origin)?;
+    }
+    if !args.json {
+        println!("seed {}", scenario.seed);
+    }
+    let began = Instant::now();
+    let report = run_as_asked(args, scenario, &origin)?;
+    if let Some(path) = &args.history {
+        std::fs::write(path, report.history.to_jsonl())
+            .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+    }
+    let took = began.elapsed();
+    if args.shrink && report.violation.is_some() {
+        return shrink_one(args, &report, &origin);
+    }
+    if args.json {
+        println!("{}", json_of(args, origin.replay(), &report));
+        return Ok(exit_code(report.violation.is_some()));
+    }
+    if args.trace {
+        print_lines(&report);
+    }
+    print_summary(&report, took);
+    print_violation(&origin.replay(), &report, !args.trace);
+    if args.shrink {
+        println!("nothing to shrink: the run broke no rule");
+    }
+    Ok(exit_code(report.violation.is_some()))
+}
+
+/// Runs the scenario, and writes the requested page and traces.
+fn run_as_asked(args: &SimArgs, scenario: Scenario, origin: &Origin) -> Result<Report, String> {
+    let is_recorded = args.html.is_some() || args.trace_dir.is_some();
+    let PlanRun { report, recording, notes, .. } = run_plan(scenario, is_recorded);
+    if args.plan.is_some() {
+        plan_files::print_notes(&notes, args.trace);
+    }
+    if !is_recorded {
+        return Ok(report);
+    }
+    let recorded = plan_files::titled(recording, origin)?;
+    if let Some(path) = &args.html {
+        plan_files::write_page(path, &recorded)?;
+    }
+    if let Some(folder) = &args.trace_dir {
+        plan_files::write_traces(folder, &recorded)?;
+    }
+    Ok(report)
+}
+
+/// Shrinks a failing run and prints the result.
+fn shrink_one(args: &SimArgs, whole: &Report, origin: &Origin) -> Result<ExitCode, String> {
+    let effort = shrinking::Effort {
+        jobs: jobs(args),
+        time_max: Duration::from_secs(args.shrink_time),
+        is_quiet: args.json,
+    };
+    if !args.json {
+        print_violation(&origin.replay(), whole, false);
+    }
+    let mut found = shrinking::search(whole, &effort).expect("it broke a rule");
+    let folder = args.out.clone();
+    let folder = folder.unwrap_or_else(|| format!("shrunk-{}", whole.scenario.seed).into());
+    shrinking::write_bundle(&folder, whole, &mut found, origin)?;
+    let replay = Origin::File(shrinking::plan_path(&folder)).replay();
+    let plan = &found.report.scenario.plan;
+    if args.json {
+        let mut json = json_of(args, replay, &found.report);
+        json["plan_lines"] = json!(plan.len());
+        json["plan_lines_before"] = json!(whole.scenario.plan.len());
+        json["minimal"] = json!(found.is_minimal);
+        json["shrink_seconds"] = json!(found.took.as_secs_f64());
+        println!("{json}");
+        return Ok(exit_code(true));
+    }
+    println!("\n{} runs tried in {:.1?}; what is left:\n", found.tried_count, found.took);
+    print!("{}", found.report.scenario);
+    print_violation(&replay, &found.report, false);
+    println!("bundle:   {}", folder.display());
+    println!("page:     {}", shrinking::page_path(&folder).display());
+    Ok(exit_code(true))
+}
+
+fn json_of(args: &SimArgs, replay: String, report: &Report) -> Value {
+    json!({
+        "seed": report.scenario.seed,
+        "check": report.violation.as_ref().map(|violation| violation.check.name()),
+        "detail": report.violation.as_ref().map(|violation| violation.detail.clone()),
+        "replay": replay,
+        "profile": args.profile(),
+        "servers": report.scenario.config.servers,
+        "events": report.event_count,
+        "operations": report.operation_count,
+        "virtual_seconds": report.virtual_time.as_secs_f64(),
+        "trace_hash": format!("{:016x}", report.trace_hash),
+    })
+}
+
+fn print_lines(report: &Report) {
+    for line in &report.last_events {
+        println!("{line}");
+    }
+}
+
+fn print_summary(report: &Report, took: Duration) {
+    let config = &report.scenario.config;
+    println!(
+        "{} servers, {} clients, {} faults: {} operations ({} answered, {} failed, {} unknown), \
+         {} entries agreed on, {} leaders, {} events in {:.1} s of virtual time ({:.2} s)",
+        config.servers,
+        report.scenario.plan.clients().len(),
+        report.scenario.plan.faults().len(),
+        report.operation_count,
+        report.sometimes.answered,
+        report.sometimes.failed,
+        report.sometimes.unknown,
+        report.entry_count,
+        report.leader_count,
+        report.event_count,
+        report.virtual_time.as_secs_f64(),
+        took.as_secs_f64(),
+    );
+    let verdict = if report.violation.is_some() { "a rule was broken" } else { "clean" };
+    println!("trace hash {:016x}, {verdict}", report.trace_hash);
+}
+
+fn replay_command(choices: Choices, seed: u64) -> String {
+    let mut command = format!("kvraft sim --seed {seed}");
+    // Always pass `-n`: a sweep derives the size from the seed, but a single run has a fixed
+    // default.
+    let servers =
+        choices.servers.unwrap_or_else(|| kvraft_sim::ClusterConfig::draw(seed, choices).servers);
+    command.push_str(&format!(" -n {servers}"));
+    if let Some(clients) = choices.clients {
+        command.push_str(&format!(" --clients {clients}"));
+    }
+    if choices.ops_max != Choices::default().ops_max {
+        command.push_str(&format!(" --ops-max {}", choices.ops_max));
+    }
+    if let Some(first_phase) = choices.first_phase {
+        command.push_str(&format!(" --seconds {}", first_phase.as_secs()));
+    }
+    if choices.faults.profile != Profile::default() {
+        command.push_str(&format!(" --profile {}", choices.faults.profile.name()));
+    }
+    let switches = choices.faults.switches();
+    if !switches.is_empty() {
+        command.push_str(&format!(" --faults={switches}"));
+    }
+    command
+}
+
+fn print_violation(replay: &str, report: &Report, with_events: bool) {
+    let Some(violation) = &report.violation else {
+        return;
+    };
+    if !report.blamed.is_empty() {
+        // The last events would only show the idle time before the verdict.
+        println!("\nthe operations that show it:");
+        print!("{}", report.history.of(&report.blamed).to_jsonl());
+    } else if with_events && !report.last_events.is_empty() {
+        println!("\nthe last events:");
+        print_lines(report);
+    }
+    println!("\nVIOLATION {violation}");
+    match violation.check {
+        Check::NoPanic => panics::print(),
+        Check::Linearizable | Check::LinearizableSearch | Check::ExactlyOnce => {
+            if let Some(text) = explain(&report.history) {
+                println!("in short: {text}");
+            }
+        }
+        _ => {}
+    }
+    println!("replay:   {replay}");
+    if with_events {
+        println!("          --html run.html shows it as a page, --shrink looks for a smaller run");
+    }
+}
+
+/// Number of threads for a sweep or for shrinking.
+fn jobs(args: &SimArgs) -> usize {
+    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    args.jobs.and_then(|jobs| usize::try_from(jobs).ok()).unwrap_or(cores)
+}

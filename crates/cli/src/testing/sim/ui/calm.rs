@@ -1,0 +1,61 @@
+//! The default scenario of `kvraft sim --ui`: ten minutes without faults, so that the only faults
+//! are those that the user injects.
+
+use std::fmt::Write as _;
+
+use kvraft_base::Prng;
+use kvraft_sim::Scenario;
+
+/// The maximum length of a simulated run.
+const SECONDS: u64 = 600;
+
+const CLIENT_COUNT: u64 = 3;
+
+/// Range of the pause between a client's operations, in milliseconds.
+const PAUSE_MS: (u64, u64) = (150, 450);
+
+/// Election times are realistic, and messages are slow enough to be visible.
+const SETTINGS: &str = "set first-phase 600.000s
+set election-timeout 1.000s
+set heartbeat 0.100s
+set network-delay 0.004s
+set network-delay-extra 0.002s
+";
+
+/// Generates the scenario for a seed.
+pub(in crate::testing::sim) fn scenario(seed: u64, servers: u64) -> Scenario {
+    let mut text = format!("seed {seed}\nset servers {servers}\n{SETTINGS}");
+    let mut prng = Prng::new(seed);
+    for client in 1..=CLIENT_COUNT {
+        let home = 1 + (client - 1) % servers;
+        add(&mut text, format_args!("client {client} home {home}"));
+        let (mut now_ms, mut number) = (0, 0);
+        while now_ms < SECONDS * 1_000 {
+            let pause = prng.between(PAUSE_MS.0, PAUSE_MS.1);
+            (now_ms, number) = (now_ms + pause, number + 1);
+            let key = prng.pick(&["apple", "pear", "plum", "cherry"]).expect("any");
+            let after = format!("client {client} after 0.{pause:03}s");
+            if prng.chance(1, 3) {
+                add(&mut text, format_args!("{after} get {key}"));
+            } else {
+                add(&mut text, format_args!("{after} put {key} c{client}v{number}"));
+            }
+        }
+    }
+    text.parse().expect("a plan of operations and constant settings can be read")
+}
+
+fn add(text: &mut String, line: std::fmt::Arguments<'_>) {
+    writeln!(text, "{line}").expect("text takes everything");
+}
+
+#[cfg(test)]
+mod tests {
+    /// Covers every server count that the command line allows.
+    #[test]
+    fn the_run_can_be_made() {
+        for servers in 1..=7 {
+            assert_eq!(super::scenario(servers, servers).config.servers, servers);
+        }
+    }
+}

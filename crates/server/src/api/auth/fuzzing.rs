@@ -1,0 +1,102 @@
+//! Parses arbitrary bytes as a token or as a peer's token usage frame. Used by tests and by the
+//! `tokens` target in `fuzz/`.
+//!
+//! Some inputs are signed here, because a fuzzer cannot guess a signature and would never get past
+//! the check.
+
+use std::time::Duration;
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use bytes::Bytes;
+use jsonwebtoken::{Algorithm, DecodingKey};
+use kvraft_kv::{AuthStatus, Login, Password, Requester};
+use ring::hmac;
+
+use super::{Jwt, SimpleTokens};
+
+const KEY: &[u8] = b"key";
+const TIME_TO_LIVE: Duration = Duration::from_secs(300);
+const NOW_MS: u64 = 1_000_000;
+/// The revision at which the user's password was set.
+const SINCE: u64 = 5;
+const AUTH_REVISION: u64 = 9;
+
+/// The first byte selects how the rest is parsed.
+pub(crate) fn read(input: &[u8]) {
+    let Some((kind, bytes)) = input.split_first() else { return };
+    match kind % 5 {
+        0 => assert_eq!(read_simple(bytes), None, "it is not signed"),
+        1 => {
+            let token = URL_SAFE_NO_PAD.encode([bytes, signature(bytes).as_ref()].concat());
+            let found = read_simple(token.as_bytes());
+            assert!(found.is_none_or(|found| bytes.ends_with(&found.user)));
+        }
+        2 => assert_eq!(read_jwt(bytes), None, "it is not signed"),
+        3 => drop(read_jwt(signed_jwt(bytes).as_bytes())),
+        _ => read_in_use(bytes),
+    }
+}
+
+fn signature(bytes: &[u8]) -> hmac::Tag {
+    hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, KEY), bytes)
+}
+
+/// The first line is the header, and the rest are the claims.
+fn signed_jwt(text: &[u8]) -> String {
+    let parts = text.splitn(2, |byte| *byte == b'\n').map(|part| URL_SAFE_NO_PAD.encode(part));
+    let signed = Vec::from_iter(parts).join(".");
+    format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature(signed.as_bytes())))
+}
+
+/// A token is cached and shared with peers if and only if it is accepted.
+fn read_simple(text: &[u8]) -> Option<Requester> {
+    let token = SimpleTokens::read(text)?;
+    let login = Login {
+        status: AuthStatus { enabled: true, revision: AUTH_REVISION },
+        token_key: Bytes::from_static(KEY),
+        user: Some((Password::default(), SINCE)),
+    };
+    let tokens = SimpleTokens::new(TIME_TO_LIVE);
+    let found = tokens.admit(&Bytes::copy_from_slice(text), &token, &login, NOW_MS);
+    assert_eq!(tokens.find(text, AUTH_REVISION), found);
+    assert_eq!(tokens.told().len(), usize::from(found.is_some()));
+    found
+}
+
+/// An accepted token belongs to the user that it names.
+fn read_jwt(text: &[u8]) -> Option<Requester> {
+    let jwt = Jwt::of_keys(Algorithm::HS256, None, DecodingKey::from_secret(KEY), TIME_TO_LIVE);
+    let user = Jwt::user(text);
+    jwt.read(text).inspect(|found| assert_eq!(user.as_ref(), Some(&found.user)))
+}
+
+/// Forwarded frames are recognized, and are no larger than the received frame.
+fn read_in_use(frame: &[u8]) {
+    let [first, second] = [TIME_TO_LIVE; 2].map(SimpleTokens::new);
+    first.elsewhere().hear(&Bytes::copy_from_slice(frame));
+    for told in first.told() {
+        assert!(told.len() <= frame.len());
+        assert!(second.elsewhere().hear(&told));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvraft_fuzzing::read_mutated;
+
+    use super::{read, read_jwt, signed_jwt};
+
+    const SAMPLES: [&[u8]; 5] = [
+        include_bytes!("../../../../../fuzz/corpus/tokens/simple"),
+        include_bytes!("../../../../../fuzz/corpus/tokens/simple-to-sign"),
+        include_bytes!("../../../../../fuzz/corpus/tokens/jwt"),
+        include_bytes!("../../../../../fuzz/corpus/tokens/jwt-to-sign"),
+        include_bytes!("../../../../../fuzz/corpus/tokens/in-use"),
+    ];
+
+    #[test]
+    fn damaged_tokens_are_refused_or_read() {
+        assert!(read_jwt(signed_jwt(&SAMPLES[3][1..]).as_bytes()).is_some());
+        read_mutated(&SAMPLES, 5000, read);
+    }
+}

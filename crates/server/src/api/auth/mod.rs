@@ -1,0 +1,207 @@
+//! Client authentication by token or certificate.
+//!
+//! This module verifies passwords, and issues and parses tokens. Only the state machine decides on
+//! permissions.
+//!
+//! Invariants:
+//! - passwords are hashed on blocking threads with limited concurrency, so a burst of logins delays
+//!   only other logins;
+//! - the hashing queue is bounded.
+
+mod caller;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzzing;
+mod in_use;
+mod jwt;
+mod keys;
+mod simple;
+
+use std::{num::NonZero, sync::Arc, thread::available_parallelism};
+
+use bytes::Bytes;
+use tokio::sync::{Semaphore, watch::Receiver};
+
+pub(crate) use self::{
+    caller::{Caller, ClientName},
+    jwt::Jwt,
+    simple::SimpleTokens,
+};
+use crate::{
+    config::{AuthToken, ServerConfig},
+    runtime::edge::ServerEdge,
+};
+
+/// Maximum number of queued logins and password changes. More are rejected.
+const WAITING_COUNT_MAX: usize = 4096;
+
+/// bcrypt ignores bytes beyond this length.
+const PASSWORD_SIZE_BYTES_MAX: usize = 72;
+
+/// The configured token provider.
+pub(crate) enum Tokens {
+    Simple(SimpleTokens),
+    Jwt(Box<Jwt>),
+}
+
+impl Tokens {
+    /// Reads the keys, if there are any. The error names the file.
+    pub(crate) fn new(config: &ServerConfig) -> Result<Self, String> {
+        Ok(match &config.auth_token {
+            AuthToken::Simple => Self::Simple(SimpleTokens::new(config.auth_token_ttl)),
+            AuthToken::Jwt(settings) => Self::Jwt(Jwt::new(settings)?.into()),
+        })
+    }
+}
+
+impl Tokens {
+    /// Handles a new peer connection.
+    pub(crate) fn on_peer(&self) {
+        if let Self::Simple(tokens) = self {
+            tokens.elsewhere().on_peer();
+        }
+    }
+
+    /// Consumes a peer frame if it is about tokens, and returns whether it was.
+    pub(crate) fn hear(&self, frame: &Bytes) -> bool {
+        matches!(self, Self::Simple(tokens) if tokens.elsewhere().hear(frame))
+    }
+
+    /// Broadcasts the tokens in use to the peers until the server stops.
+    pub(crate) async fn tell(self: Arc<Self>, edge: Arc<ServerEdge>, mut stop: Receiver<bool>) {
+        let Self::Simple(tokens) = &*self else { return };
+        let telling = async {
+            loop {
+                tokens.elsewhere().due().await;
+                if let Some(peers) = edge.peers.get() {
+                    in_use::tell(peers, &tokens.told());
+                }
+            }
+        };
+        tokio::select! {
+            _ = stop.wait_for(|stop| *stop) => {}
+            () = telling => {}
+        }
+    }
+
+    /// Returns the user name that the caller claims. It is trustworthy once one of the caller's
+    /// requests has succeeded.
+    pub(crate) fn user(&self, caller: &Caller) -> Bytes {
+        let user = match (caller, self) {
+            (Caller::Nobody | Caller::Server, _) => None,
+            (Caller::Certificate(name), _) => Some(Bytes::copy_from_slice(name.as_bytes())),
+            (Caller::Token(text), Self::Simple(_)) => SimpleTokens::read(text).map(|it| it.user),
+            (Caller::Token(text), Self::Jwt(_)) => Jwt::user(text),
+        };
+        user.unwrap_or_default()
+    }
+}
+
+/// Hashes and verifies passwords.
+pub(crate) struct Passwords {
+    cost: u32,
+    waiting: Arc<Semaphore>,
+    running: Arc<Semaphore>,
+}
+
+/// The reason why hashing failed.
+#[derive(Debug)]
+pub(crate) enum NoHash {
+    /// The hashing queue is full.
+    Busy,
+    /// bcrypt would truncate the password.
+    TooLong,
+}
+
+impl Passwords {
+    /// `cost` is the bcrypt cost. Each increment doubles the login time.
+    pub(crate) fn new(cost: u32) -> Self {
+        // Leave half of the cores for other work.
+        let count = available_parallelism().map_or(1, NonZero::get).div_ceil(2);
+        let places = |count| Arc::new(Semaphore::new(count));
+        Self { cost, waiting: places(WAITING_COUNT_MAX), running: places(count) }
+    }
+
+    /// Hashes a new password.
+    pub(crate) async fn hash(&self, password: String) -> Result<Bytes, NoHash> {
+        // The library's own check also rejects the maximum length, which etcd accepts.
+        if PASSWORD_SIZE_BYTES_MAX < password.len() {
+            return Err(NoHash::TooLong);
+        }
+        let cost = self.cost;
+        let hashed = self.run(move || bcrypt::hash(password, cost)).await?;
+        hashed.map(Bytes::from).map_err(|error| {
+            tracing::warn!("no hash of a password: {error}");
+            NoHash::Busy
+        })
+    }
+
+    /// Whether `hash` is the hash of `password`. An empty hash never matches.
+    pub(crate) async fn matches(&self, password: String, hash: Bytes) -> Result<bool, NoHash> {
+        self.run(move || {
+            let hash = std::str::from_utf8(&hash).unwrap_or_default();
+            !hash.is_empty() && bcrypt::verify(password, hash).unwrap_or(false)
+        })
+        .await
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, NoHash> {
+        let place = Arc::clone(&self.waiting).try_acquire_owned().map_err(|_| NoHash::Busy)?;
+        let turn = Arc::clone(&self.running).acquire_owned().await.map_err(|_| NoHash::Busy)?;
+        // The work continues if the caller is cancelled, so it owns the permits.
+        let work = move || {
+            let done = work();
+            drop((place, turn));
+            done
+        };
+        let done = tokio::task::spawn_blocking(work).await;
+        done.map_err(|_| NoHash::Busy) // The runtime is stopping.
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{sync::mpsc::RecvTimeoutError, time::Duration};
+
+    use tokio::task::unconstrained;
+
+    use super::*;
+
+    /// As in etcd, a password may have 72 bytes, and all of them are significant.
+    #[tokio::test]
+    async fn long_passwords_are_whole_or_refused() {
+        let passwords = Passwords::new(4);
+        let longest = "p".repeat(72);
+        let hash = passwords.hash(longest.clone()).await.unwrap();
+        assert!(passwords.matches(longest.clone(), hash.clone()).await.unwrap());
+        assert!(!passwords.matches("p".repeat(71), hash).await.unwrap());
+        assert!(matches!(passwords.hash(longest + "p").await, Err(NoHash::TooLong)));
+    }
+
+    /// The runtime is single-threaded, so a hash that ran on it would block the test from releasing
+    /// it.
+    #[tokio::test]
+    async fn a_storm_of_logins_blocks_no_other_task_and_is_bounded() {
+        let passwords = Passwords::new(4);
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        let released = Arc::new(std::sync::Mutex::new(released));
+        let login = || {
+            let released = Arc::clone(&released);
+            passwords.run(move || released.lock().unwrap().recv_timeout(Duration::from_secs(60)))
+        };
+        // Unconstrained, or the runtime would stop polling them before each has its queue slot.
+        let mut storm: Vec<_> =
+            (0..WAITING_COUNT_MAX).map(|_| Box::pin(unconstrained(login()))).collect();
+        for login in &mut storm {
+            assert!(futures::poll!(login).is_pending());
+        }
+        assert!(matches!(login().await, Err(NoHash::Busy)));
+        drop(release);
+        for ended in futures::future::join_all(storm).await {
+            assert_eq!(ended.unwrap(), Err(RecvTimeoutError::Disconnected));
+        }
+        assert!(login().await.is_ok(), "logins work again after the storm");
+    }
+}

@@ -1,0 +1,163 @@
+//! One call: JSON in, gRPC within this process, JSON out.
+
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use http_body::Frame;
+use http_body_util::{Full, StreamBody};
+use prost::Message as _;
+use prost_reflect::{DynamicMessage, MethodDescriptor};
+use tonic::{
+    Status,
+    body::Body,
+    codegen::{
+        Service as _,
+        http::{
+            self, HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, Version,
+            header, uri::PathAndQuery,
+        },
+    },
+};
+
+use super::{
+    JSON, http_status,
+    json::{parse, parsed_size},
+    paths::Method,
+    refusal, respond,
+    responses::JsonResponses,
+};
+use crate::{
+    api::{
+        arriving::{keep, receive, take_memory},
+        grpc::{Front, put_prefix},
+        unread::Reservation,
+    },
+    os::blocking::convert,
+    runtime::request_memory::Arrived,
+};
+
+pub(super) async fn call(front: Front, method: &Method, request: Request<Body>) -> Response<Body> {
+    match answer(front, &method.path, &method.descriptor, request).await {
+        Ok(response) => response,
+        Err(status) => refusal(&status),
+    }
+}
+
+async fn answer(
+    mut front: Front,
+    path: &PathAndQuery,
+    method: &MethodDescriptor,
+    request: Request<Body>,
+) -> Result<Response<Body>, Status> {
+    let (head, body) = request.into_parts();
+    let (memory, unread) = (front.request_memory().clone(), front.unread().clone());
+    let mut arrived = Arrived::default();
+    // Base64 and field names make a body larger than its message, which is checked separately.
+    let body = receive(&memory, body, 2 * memory.message_size_bytes_max(), &mut arrived).await?;
+    take_memory(&memory, parsed_size(&body), &mut arrived)?;
+    let messages = convert(body.len(), || encode_messages(&body, method))?;
+    drop(body);
+    let mut request = Request::new(Body::new(Full::new(messages)));
+    *request.method_mut() = http::Method::POST;
+    *request.version_mut() = Version::HTTP_2;
+    *request.uri_mut() = path.clone().into();
+    *request.headers_mut() = metadata(&head.headers);
+    let response = front.call(request).await.unwrap_or_else(|never| match never {});
+    let responses = JsonResponses::new(response, method.clone(), unread);
+    if method.is_server_streaming() {
+        return Ok(keep(arrived, respond_to_stream(responses).await));
+    }
+    let mut responses = responses?;
+    let first = responses.next_chunk().await?;
+    let first = first.ok_or_else(|| Status::internal("kvraft: the call returned no response"))?;
+    let mut response = match responses.is_within_message() {
+        true => chunked(first, Some(responses)),
+        false => respond(StatusCode::OK, JSON, first),
+    };
+    // The chunks carry their own reservations.
+    response.extensions_mut().insert(Reservation::default());
+    Ok(response)
+}
+
+/// Converts a JSON body to the body of a gRPC request.
+fn encode_messages(json: &[u8], method: &MethodDescriptor) -> Result<Bytes, Status> {
+    let mut messages = parse(json, &method.input())?;
+    if !method.is_client_streaming() {
+        // An empty body is an empty message.
+        messages.truncate(1);
+        messages.resize_with(1, || DynamicMessage::new(method.input()));
+    }
+    let mut body = Vec::new();
+    for message in messages {
+        put_prefix(message.encoded_len(), &mut body)?;
+        message.encode(&mut body).expect("a vector grows");
+    }
+    Ok(body.into())
+}
+
+/// One line for each message. As in etcd, the first one decides the status, and nothing is sent
+/// before it.
+async fn respond_to_stream(responses: Result<JsonResponses, Status>) -> Response<Body> {
+    let begun = async {
+        let mut responses = responses?;
+        Ok::<_, Status>((responses.next_chunk().await?, responses))
+    };
+    let mut response = match begun.await {
+        Ok((Some(first), rest)) => chunked(first, Some(rest)),
+        Ok((None, _)) => chunked(Bytes::new(), None),
+        Err(status) => {
+            let mut response = chunked(error_line(&status), None);
+            *response.status_mut() = http_status(status.code());
+            response
+        }
+    };
+    // nginx would keep a watch's events until it has a few kilobytes.
+    response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
+    response
+}
+
+/// A response of unknown length. An error between two messages becomes the last line. An error
+/// within a message aborts the response, so that the client cannot take it for complete.
+fn chunked(first: Bytes, rest: Option<JsonResponses>) -> Response<Body> {
+    let rest = stream::unfold(rest, |responses| async {
+        let mut responses = responses?;
+        let is_within_message = responses.is_within_message();
+        match responses.next_chunk().await {
+            Ok(chunk) => Some((Ok(chunk?), Some(responses))),
+            Err(status) if is_within_message => Some((Err(status), None)),
+            Err(status) => Some((Ok(error_line(&status)), None)),
+        }
+    });
+    let frames = stream::iter([Ok(first)]).chain(rest).map(|chunk| chunk.map(Frame::data));
+    let mut response = Response::new(Body::new(StreamBody::new(frames)));
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(JSON));
+    response
+}
+
+fn error_line(status: &Status) -> Bytes {
+    let (code, http) = (i32::from(status.code()), http_status(status.code()));
+    // The extra fields are those of the gateways before etcd 3.6.
+    let error = serde_json::json!({
+        "code": code,
+        "grpc_code": code,
+        "http_code": http.as_u16(),
+        "http_status": http.canonical_reason().unwrap_or_default(),
+        "message": status.message(),
+    });
+    format!("{{\"error\":{error}}}\n").into()
+}
+
+/// What HTTP's headers say that belongs into the metadata: as with etcd's gateway, whatever begins
+/// with `Grpc-Metadata-`, and a few by themselves.
+fn metadata(headers: &HeaderMap) -> HeaderMap {
+    let mut metadata = HeaderMap::new();
+    for (name, value) in headers {
+        let name = name.as_str();
+        let own = matches!(name, "authorization" | "grpc-timeout").then_some(name);
+        let name = name.strip_prefix("grpc-metadata-").or(own);
+        if let Some(Ok(name)) = name.map(str::parse::<HeaderName>) {
+            metadata.append(name, value.clone());
+        }
+    }
+    metadata.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    metadata
+}

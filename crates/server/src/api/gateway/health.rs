@@ -1,0 +1,160 @@
+//! etcd's health checks: `/health` for older load balancers, and `/livez` and `/readyz` for
+//! Kubernetes.
+
+use std::fmt::Write as _;
+
+use kvraft_kv::AlarmKind;
+use kvraft_proto::etcdserverpb::{RangeRequest, kv_client::KvClient};
+use tonic::{
+    Code, Status,
+    body::Body,
+    codegen::http::{Response, StatusCode},
+};
+
+use super::{JSON, TEXT, respond};
+use crate::api::{auth::Caller, grpc::Front};
+
+/// One check of a probe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Check {
+    /// For `/livez`. Fails only if a restart would help.
+    Alive,
+    SerializableRead,
+    LinearizableRead,
+    NonLearner,
+    /// Fails while a `CORRUPT` alarm is raised. A server that detects damage itself exits.
+    DataCorruption,
+}
+
+impl Check {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Alive | Self::SerializableRead => "serializable_read",
+            Self::LinearizableRead => "linearizable_read",
+            Self::NonLearner => "non_learner",
+            Self::DataCorruption => "data_corruption",
+        }
+    }
+
+    async fn run(self, front: &Front) -> Result<(), String> {
+        let status = front.edge().board.snapshot();
+        let is_corrupt = status.alarms().iter().any(|alarm| alarm.kind == AlarmKind::Corrupt);
+        let raft = status.raft;
+        let check = |serializable| async move {
+            if let Some(cause) = front.edge().board.stall() {
+                return Err(format!("this server is stalled: {cause}"));
+            }
+            read(front, serializable).await.map_err(|status| status.message().to_owned())
+        };
+        match self {
+            // The missing state must come from a peer, so a restart would not help.
+            Self::Alive if raft.state_missing => Ok(()),
+            // A restart would not reduce the load.
+            Self::Alive => match front.read_own_state().await {
+                Err(status) if status.code() != Code::ResourceExhausted => {
+                    Err(status.message().to_owned())
+                }
+                Ok(()) | Err(_) => Ok(()),
+            },
+            Self::SerializableRead => check(true).await,
+            Self::LinearizableRead => check(false).await,
+            Self::NonLearner if raft.membership.members.learner(raft.id).is_some() => {
+                Err("this member is a learner".to_owned())
+            }
+            Self::DataCorruption if is_corrupt => Err("alarm activated: CORRUPT".to_owned()),
+            Self::NonLearner | Self::DataCorruption => Ok(()),
+        }
+    }
+}
+
+/// Returns the checks for a path: all checks of a probe, or one by name.
+pub(super) fn checks(path: &str) -> Option<Vec<Check>> {
+    let path = path.strip_prefix('/')?;
+    let (probe, name) = path.split_once('/').unwrap_or((path, ""));
+    let all: &[_] = match probe {
+        "livez" => &[Check::Alive],
+        "readyz" => &[
+            Check::DataCorruption,
+            Check::SerializableRead,
+            Check::LinearizableRead,
+            Check::NonLearner,
+        ],
+        _ => return None,
+    };
+    let wanted = all.iter().filter(|check| name.is_empty() || check.name() == name);
+    let wanted: Vec<_> = wanted.copied().collect();
+    (!wanted.is_empty()).then_some(wanted)
+}
+
+/// Runs the checks. Lists their results if one fails or `verbose` is set.
+pub(super) async fn probe(front: &Front, checks: &[Check], query: &str) -> Response<Body> {
+    let (mut told, mut failed) = (String::new(), false);
+    for check in checks.iter().filter(|check| !says(query, "exclude", check.name())) {
+        let name = check.name();
+        let line = match check.run(front).await {
+            Ok(()) => writeln!(told, "[+]{name} ok"),
+            Err(reason) => {
+                failed = true;
+                writeln!(told, "[-]{name} failed: {reason}")
+            }
+        };
+        line.expect("text takes every line");
+    }
+    if failed {
+        return respond(StatusCode::SERVICE_UNAVAILABLE, TEXT, told);
+    }
+    let is_verbose = query.split('&').any(|part| part.split('=').next() == Some("verbose"));
+    respond(StatusCode::OK, TEXT, if is_verbose { told + "ok\n" } else { "ok\n".to_owned() })
+}
+
+/// `/health`: an alarm, a stall, no leader, or a failed read. The serializable form serves as a
+/// liveness probe and ignores stalls, since a restart would interrupt a snapshot transfer.
+pub(super) async fn health(front: &Front, query: &str) -> Response<Body> {
+    let serializable = says(query, "serializable", "true");
+    let snapshot = front.edge().board.snapshot();
+    let mut alarms = snapshot.alarms().into_iter().map(|alarm| alarm.kind.name());
+    let reason = if let Some(name) = alarms.find(|name| !says(query, "exclude", name)) {
+        format!("ALARM {name}")
+    } else if let Some(cause) = snapshot.condition.stall.filter(|_| !serializable) {
+        format!("STALLED: {cause}")
+    } else if !serializable && snapshot.raft.leader.is_none() {
+        "RAFT NO LEADER".to_owned()
+    } else {
+        let read = read(front, serializable).await;
+        read.err().map_or(String::new(), |status| format!("RANGE ERROR:{}", status.message()))
+    };
+    let is_healthy = reason.is_empty();
+    front.edge().metrics.count_health(is_healthy);
+    let status = if is_healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    // The value is a string, and clients compare it as one.
+    let body = serde_json::json!({ "health": is_healthy.to_string(), "reason": reason });
+    respond(status, JSON, body.to_string())
+}
+
+async fn read(front: &Front, serializable: bool) -> Result<(), Status> {
+    let key = b"health".as_slice().into();
+    let range = RangeRequest { key, serializable, count_only: true, ..RangeRequest::default() };
+    let mut client = KvClient::new(front.uncounted());
+    Caller::Server.run(client.range(range)).await.map(drop)
+}
+
+/// Whether the query string contains `key=value`.
+fn says(query: &str, key: &str, value: &str) -> bool {
+    query.split('&').any(|part| part.split_once('=') == Some((key, value)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checks_are_found_by_path() {
+        assert_eq!(checks("/livez"), Some(vec![Check::Alive]));
+        assert_eq!(checks("/readyz/non_learner"), Some(vec![Check::NonLearner]));
+        assert_eq!(checks("/readyz").map(|all| all.len()), Some(4));
+        for path in ["", "/", "/readyz/nothing", "/livez/non_learner", "/readyzz"] {
+            assert_eq!(checks(path), None, "{path}");
+        }
+        assert!(says("a&exclude=x&exclude=y", "exclude", "y") && !says("exclude", "exclude", ""));
+    }
+}

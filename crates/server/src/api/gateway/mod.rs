@@ -1,0 +1,230 @@
+//! The plain HTTP endpoints of the client port: etcd's JSON gateway, health checks, `/version` and
+//! `/metrics`.
+//!
+//! They are used by Patroni, APISIX, OpenStack, `curl`, probes and Prometheus.
+//!
+//! Invariants:
+//! - a gateway call becomes an in-process gRPC call, so checks, limits and errors are the same;
+//! - JSON conversion uses the descriptors of the `.proto` files, with no per-message code.
+//!
+//! Not supported: WebSockets; CORS headers, so browsers hide responses from pages of other origins;
+//! stream requests sent after the first response.
+
+mod call;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzzing;
+mod health;
+mod json;
+mod line_breaks;
+mod paths;
+mod responses;
+mod transcoder;
+
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+use http_body_util::Full;
+use kvraft_proto::DESCRIPTORS;
+use kvraft_replica::backup::STORAGE_VERSION;
+use prost_reflect::DescriptorPool;
+use tonic::{
+    Code, Status,
+    body::Body,
+    codegen::http::{
+        HeaderValue, Method, Request, Response, StatusCode, Version, header,
+        uri::{Authority, PathAndQuery},
+    },
+};
+
+use crate::{
+    api::grpc::{ETCD_CLUSTER_VERSION, ETCD_VERSION, Front},
+    observe::metrics,
+};
+
+/// The gateway's settings.
+#[derive(Clone, Debug)]
+pub(crate) struct Settings {
+    /// Whether the JSON gateway is enabled.
+    pub(crate) is_on: bool,
+    /// The host names accepted without TLS. If empty, all are accepted. This prevents DNS rebinding
+    /// attacks by web pages (CVE-2018-5702).
+    pub(crate) hosts: Vec<String>,
+}
+
+impl Settings {
+    fn allow(&self, host: &str) -> bool {
+        self.hosts.is_empty() || self.hosts.iter().any(|known| known == "*" || known == host)
+    }
+}
+
+/// The descriptors of all messages and methods.
+pub(crate) static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
+    DescriptorPool::decode(DESCRIPTORS).expect("the build has made it of valid files")
+});
+
+/// Whether a request is gRPC, by etcd's rule.
+pub(crate) fn is_grpc(request: &Request<Body>) -> bool {
+    let content = request.headers().get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
+    request.version() == Version::HTTP_2
+        && content.is_some_and(|content| content.starts_with(b"application/grpc"))
+}
+
+/// Serves a non-gRPC request.
+pub(crate) async fn answer(front: Front, request: Request<Body>) -> Response<Body> {
+    let settings = front.gateway();
+    let host = host(&request);
+    if !front.client().is_secure() && !settings.allow(host) {
+        let text = format!("kvraft: {host:?} is not in host-whitelist: add it, or use TLS\n");
+        return respond(StatusCode::MISDIRECTED_REQUEST, TEXT, text);
+    }
+    if request.method() == Method::OPTIONS {
+        return probe(front, request).await;
+    }
+    if let Some(location) = without_second_slash(&request) {
+        let mut response = respond(StatusCode::TEMPORARY_REDIRECT, TEXT, "");
+        response.headers_mut().insert(header::LOCATION, location);
+        return response;
+    }
+    let path = request.uri().path().to_owned();
+    if path.starts_with("/v3") && !settings.is_on {
+        return refusal(&Status::not_found("kvraft: enable-grpc-gateway is off"));
+    }
+    if let Some(method) = paths::find(&path) {
+        return match *request.method() {
+            Method::POST => call::call(front, &method, request).await,
+            _ => refusal(&Status::unimplemented("Method Not Allowed")),
+        };
+    }
+    if path.starts_with("/v3/") {
+        return refusal(&Status::not_found("Not Found"));
+    }
+    probe(front, request).await
+}
+
+/// Returns the redirect target for a path that starts with `//`, as caused by an endpoint with a
+/// trailing slash. As in etcd, the request is not served directly, because a proxy may allow only
+/// certain paths.
+fn without_second_slash(request: &Request<Body>) -> Option<HeaderValue> {
+    let target = request.uri().path_and_query().map(PathAndQuery::as_str)?;
+    let path = target.starts_with("//").then(|| target.trim_start_matches('/'))?;
+    HeaderValue::try_from(format!("/{path}")).ok()
+}
+
+/// The request's host name, without the port.
+fn host(request: &Request<Body>) -> &str {
+    let header = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
+    let host = request.uri().authority().map(Authority::as_str).or(header).unwrap_or_default();
+    let is_port = |port: &str| port.bytes().all(|byte| byte.is_ascii_digit());
+    let host =
+        host.rsplit_once(':').filter(|(_, port)| is_port(port)).map_or(host, |(host, _)| host);
+    host.trim_start_matches('[').trim_end_matches(']')
+}
+
+/// Serves the endpoints that expose no keys or values: `/metrics`, `/version` and the health
+/// checks.
+pub(crate) async fn probe(front: Front, request: Request<Body>) -> Response<Body> {
+    let path = request.uri().path();
+    let is_read = [Method::GET, Method::HEAD].contains(request.method());
+    let query = request.uri().query().unwrap_or_default();
+    match path {
+        // HAProxy's default health check. As in etcd, it only shows that the process is serving.
+        _ if request.method() == Method::OPTIONS => Response::new(Body::empty()),
+        "/version" | "/health" | "/livez" | "/readyz" if !is_read => not_allowed(),
+        "/version" => respond(StatusCode::OK, JSON, version()),
+        "/metrics" => respond(StatusCode::OK, METRICS, metrics::page(front.edge())),
+        "/health" => health::health(&front, query).await,
+        _ => match health::checks(path) {
+            Some(checks) => health::probe(&front, &checks, query).await,
+            None => not_found(path),
+        },
+    }
+}
+
+const JSON: &str = "application/json";
+const TEXT: &str = "text/plain; charset=utf-8";
+const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+/// Clients split these versions at the dots and parse each part as a number.
+fn version() -> String {
+    let (server, cluster, storage) = (ETCD_VERSION, ETCD_CLUSTER_VERSION, STORAGE_VERSION);
+    format!(r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}","storage":"{storage}"}}"#)
+}
+
+fn respond(status: StatusCode, content: &'static str, body: impl Into<Bytes>) -> Response<Body> {
+    let mut response = Response::new(Body::new(Full::new(body.into())));
+    *response.status_mut() = status;
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content));
+    response
+}
+
+/// Builds an error response for all etcd client versions: 3.4 reads `error`, and later versions
+/// read `message`.
+fn refusal(status: &Status) -> Response<Body> {
+    let (code, message) = (i32::from(status.code()), status.message());
+    let body = serde_json::json!({ "error": message, "code": code, "message": message });
+    respond(http_status(status.code()), JSON, body.to_string())
+}
+
+fn not_allowed() -> Response<Body> {
+    let mut response = respond(StatusCode::METHOD_NOT_ALLOWED, TEXT, "Method Not Allowed\n");
+    response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
+    response
+}
+
+fn not_found(path: &str) -> Response<Body> {
+    let text = format!(
+        "kvraft: there is no {path} here; this port serves etcd's v3 API over gRPC, and in JSON \
+         under /v3/\n"
+    );
+    respond(StatusCode::NOT_FOUND, TEXT, text)
+}
+
+/// Maps a gRPC code to an HTTP status, as etcd's gateway does.
+fn http_status(code: Code) -> StatusCode {
+    match code {
+        Code::Ok => StatusCode::OK,
+        Code::Cancelled => StatusCode::from_u16(499).unwrap_or(StatusCode::BAD_REQUEST),
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
+            StatusCode::BAD_REQUEST
+        }
+        Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
+        Code::NotFound => StatusCode::NOT_FOUND,
+        Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
+        Code::PermissionDenied => StatusCode::FORBIDDEN,
+        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        Code::Unknown | Code::Internal | Code::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Only the host name is compared, without port or brackets.
+    #[test]
+    fn names_of_this_server_are_compared() {
+        let settings = |hosts: &[&str]| Settings {
+            is_on: true,
+            hosts: hosts.iter().map(|host| (*host).to_owned()).collect(),
+        };
+        let local = settings(&["localhost", "::1"]);
+        for (uri, header, is_allowed) in [
+            ("/health", "localhost:2379", true),
+            ("/health", "localhost", true),
+            ("/health", "[::1]:2379", true),
+            ("/health", "[::1]", true),
+            ("http://localhost:2379/health", "evil.example", true),
+            ("/health", "evil.example:2379", false),
+            ("/health", "localhost.evil.example", false),
+            ("/health", "", false),
+        ] {
+            let request = Request::builder().uri(uri).header(header::HOST, header);
+            let request = request.body(Body::empty()).unwrap();
+            assert_eq!(local.allow(host(&request)), is_allowed, "{uri} {header}");
+            assert!(settings(&[]).allow(host(&request)) && settings(&["*"]).allow(host(&request)));
+        }
+    }
+}

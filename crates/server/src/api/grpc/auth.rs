@@ -1,0 +1,296 @@
+//! The `etcdserverpb.Auth` service: users, roles and login.
+//!
+//! Passwords never leave this layer. Only their hashes are replicated and written to the log.
+
+use bytes::Bytes;
+use kvraft_kv::{
+    Action, Answer, AuthAnswer, AuthQuery, AuthRequest, Password, Permission, PermissionKind,
+    Query, Request, RequestError, Response, VERSION_AUTH,
+};
+use kvraft_proto::{
+    authpb,
+    etcdserverpb::{self as pb, auth_server::Auth},
+};
+use tonic::Status;
+
+use super::{GrpcRequest, GrpcResult, Service, errors};
+use crate::{
+    api::auth::{NoHash, Tokens},
+    runtime::request_memory::Urgency,
+};
+
+type Header = Option<pb::ResponseHeader>;
+
+/// The size of the token signing key, equal to the output size of the signing hash.
+const TOKEN_KEY_SIZE_BYTES: usize = 32;
+
+impl Service {
+    /// Changes users or roles.
+    async fn change_auth(&self, request: AuthRequest) -> Result<Header, Status> {
+        self.wait_for_version(VERSION_AUTH).await?;
+        match self.propose(Request::Auth(request), 0, None).await? {
+            Response::Auth { revision } => Ok(self.header(revision)),
+            other => unreachable!("a change of users is answered by one, not {other:?}"),
+        }
+    }
+
+    async fn ask_auth(&self, query: AuthQuery) -> Result<(Header, AuthAnswer), Status> {
+        match self.query(Query::Auth(query), true).await? {
+            Answer::Auth { revision, answer } => Ok((self.header(revision), answer)),
+            other => unreachable!("users are asked for, not {other:?}"),
+        }
+    }
+
+    async fn ask_names(&self, query: AuthQuery) -> Result<(Header, Vec<String>), Status> {
+        match self.ask_auth(query).await? {
+            (header, AuthAnswer::Names(names)) => Ok((header, names.iter().map(text).collect())),
+            (_, other) => unreachable!("names are asked for, not {other:?}"),
+        }
+    }
+
+    /// Hashes a new password. Checks permission first, because hashing is expensive.
+    async fn hash(&self, password: String) -> Result<Bytes, Status> {
+        self.permit(Action::Admin).await?;
+        self.0.passwords.hash(password).await.map_err(no_hash)
+    }
+}
+
+fn draw_token_key() -> Result<Bytes, Status> {
+    let mut key = [0; TOKEN_KEY_SIZE_BYTES];
+    let filled = ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), &mut key);
+    filled.map_err(|_| Status::internal("kvraft: the system has no random bytes"))?;
+    Ok(Bytes::copy_from_slice(&key))
+}
+
+#[tonic::async_trait]
+impl Auth for Service {
+    async fn auth_enable(
+        &self,
+        _: GrpcRequest<pb::AuthEnableRequest>,
+    ) -> GrpcResult<pb::AuthEnableResponse> {
+        let header = self.change_auth(AuthRequest::Enable { token_key: draw_token_key()? }).await?;
+        Ok(tonic::Response::new(pb::AuthEnableResponse { header }))
+    }
+
+    async fn auth_disable(
+        &self,
+        _: GrpcRequest<pb::AuthDisableRequest>,
+    ) -> GrpcResult<pb::AuthDisableResponse> {
+        let header = self.change_auth(AuthRequest::Disable).await?;
+        Ok(tonic::Response::new(pb::AuthDisableResponse { header }))
+    }
+
+    async fn auth_status(
+        &self,
+        _: GrpcRequest<pb::AuthStatusRequest>,
+    ) -> GrpcResult<pb::AuthStatusResponse> {
+        match self.ask_auth(AuthQuery::Status).await? {
+            (header, AuthAnswer::Status(status)) => {
+                Ok(tonic::Response::new(pb::AuthStatusResponse {
+                    header,
+                    enabled: status.enabled,
+                    auth_revision: status.revision,
+                }))
+            }
+            (_, other) => unreachable!("the status is asked for, not {other:?}"),
+        }
+    }
+
+    async fn authenticate(
+        &self,
+        request: GrpcRequest<pb::AuthenticateRequest>,
+    ) -> GrpcResult<pb::AuthenticateResponse> {
+        let pb::AuthenticateRequest { name, password } = request.into_inner();
+        let mut login =
+            self.login(name.clone().into(), Urgency::Ordinary).await.map_err(errors::no_login)?;
+        if !login.status.enabled {
+            return Err(errors::auth_not_enabled());
+        }
+        if login.token_key.is_empty() {
+            // This is the first login since the cluster was restored from a backup.
+            let enable = AuthRequest::Enable { token_key: draw_token_key()? };
+            Self::as_server(self.change_auth(enable)).await?;
+            login = self
+                .login(name.clone().into(), Urgency::Ordinary)
+                .await
+                .map_err(errors::no_login)?;
+        }
+        let (known, since) = login.user.clone().ok_or_else(errors::auth_failed)?;
+        if known.none {
+            return Err(errors::no_password());
+        }
+        let matches = self.0.passwords.matches(password, known.hash).await;
+        if !matches.map_err(no_hash).map_err(errors::no_login)? {
+            tracing::info!(user = %name, "a client has given a wrong password");
+            return Err(errors::auth_failed());
+        }
+        let now_ms = self.0.driver.wall_ms();
+        // If the password has changed in the meantime, the token is invalid.
+        let token = match &*self.0.tokens {
+            Tokens::Simple(tokens) => tokens.give(name.as_bytes(), since, &login, now_ms),
+            Tokens::Jwt(jwt) => {
+                let token = jwt.issue(&name, login.status.revision, now_ms);
+                token.ok_or_else(errors::cannot_sign)?
+            }
+        };
+        let header = self.header(kvraft_base::Revision(self.published().revision));
+        Ok(tonic::Response::new(pb::AuthenticateResponse { header, token }))
+    }
+
+    async fn user_add(
+        &self,
+        request: GrpcRequest<pb::AuthUserAddRequest>,
+    ) -> GrpcResult<pb::AuthUserAddResponse> {
+        let pb::AuthUserAddRequest { name, password, options, .. } = request.into_inner();
+        let none = options.is_some_and(|options| options.no_password);
+        let hash = if none { Bytes::new() } else { self.hash(password).await? };
+        let password = Password { hash, none };
+        let request = AuthRequest::AddUser { name: name.into(), password };
+        let header = self.change_auth(request).await?;
+        Ok(tonic::Response::new(pb::AuthUserAddResponse { header }))
+    }
+
+    async fn user_get(
+        &self,
+        request: GrpcRequest<pb::AuthUserGetRequest>,
+    ) -> GrpcResult<pb::AuthUserGetResponse> {
+        let name = request.into_inner().name.into();
+        let (header, roles) = self.ask_names(AuthQuery::User { name }).await?;
+        Ok(tonic::Response::new(pb::AuthUserGetResponse { header, roles }))
+    }
+
+    async fn user_list(
+        &self,
+        _: GrpcRequest<pb::AuthUserListRequest>,
+    ) -> GrpcResult<pb::AuthUserListResponse> {
+        let (header, users) = self.ask_names(AuthQuery::Users).await?;
+        Ok(tonic::Response::new(pb::AuthUserListResponse { header, users }))
+    }
+
+    async fn user_delete(
+        &self,
+        request: GrpcRequest<pb::AuthUserDeleteRequest>,
+    ) -> GrpcResult<pb::AuthUserDeleteResponse> {
+        let name = request.into_inner().name.into();
+        let header = self.change_auth(AuthRequest::DeleteUser { name }).await?;
+        Ok(tonic::Response::new(pb::AuthUserDeleteResponse { header }))
+    }
+
+    async fn user_change_password(
+        &self,
+        request: GrpcRequest<pb::AuthUserChangePasswordRequest>,
+    ) -> GrpcResult<pb::AuthUserChangePasswordResponse> {
+        let pb::AuthUserChangePasswordRequest { name, password, .. } = request.into_inner();
+        // As in etcd, an empty password disables password login.
+        let hash = if password.is_empty() { Bytes::new() } else { self.hash(password).await? };
+        let request = AuthRequest::ChangePassword { name: name.into(), hash };
+        let header = self.change_auth(request).await?;
+        Ok(tonic::Response::new(pb::AuthUserChangePasswordResponse { header }))
+    }
+
+    async fn user_grant_role(
+        &self,
+        request: GrpcRequest<pb::AuthUserGrantRoleRequest>,
+    ) -> GrpcResult<pb::AuthUserGrantRoleResponse> {
+        let pb::AuthUserGrantRoleRequest { user, role } = request.into_inner();
+        let request = AuthRequest::GrantRole { user: user.into(), role: role.into() };
+        let header = self.change_auth(request).await?;
+        Ok(tonic::Response::new(pb::AuthUserGrantRoleResponse { header }))
+    }
+
+    async fn user_revoke_role(
+        &self,
+        request: GrpcRequest<pb::AuthUserRevokeRoleRequest>,
+    ) -> GrpcResult<pb::AuthUserRevokeRoleResponse> {
+        let pb::AuthUserRevokeRoleRequest { name, role } = request.into_inner();
+        let request = AuthRequest::RevokeRole { user: name.into(), role: role.into() };
+        let header = self.change_auth(request).await?;
+        Ok(tonic::Response::new(pb::AuthUserRevokeRoleResponse { header }))
+    }
+
+    async fn role_add(
+        &self,
+        request: GrpcRequest<pb::AuthRoleAddRequest>,
+    ) -> GrpcResult<pb::AuthRoleAddResponse> {
+        let name = request.into_inner().name.into();
+        let header = self.change_auth(AuthRequest::AddRole { name }).await?;
+        Ok(tonic::Response::new(pb::AuthRoleAddResponse { header }))
+    }
+
+    async fn role_get(
+        &self,
+        request: GrpcRequest<pb::AuthRoleGetRequest>,
+    ) -> GrpcResult<pb::AuthRoleGetResponse> {
+        let name = request.into_inner().role.into();
+        match self.ask_auth(AuthQuery::Role { name }).await? {
+            (header, AuthAnswer::Permissions(permissions)) => {
+                let perm = permissions.into_iter().map(permission_to_proto).collect();
+                Ok(tonic::Response::new(pb::AuthRoleGetResponse { header, perm }))
+            }
+            (_, other) => unreachable!("permissions are asked for, not {other:?}"),
+        }
+    }
+
+    async fn role_list(
+        &self,
+        _: GrpcRequest<pb::AuthRoleListRequest>,
+    ) -> GrpcResult<pb::AuthRoleListResponse> {
+        let (header, roles) = self.ask_names(AuthQuery::Roles).await?;
+        Ok(tonic::Response::new(pb::AuthRoleListResponse { header, roles }))
+    }
+
+    async fn role_delete(
+        &self,
+        request: GrpcRequest<pb::AuthRoleDeleteRequest>,
+    ) -> GrpcResult<pb::AuthRoleDeleteResponse> {
+        let name = request.into_inner().role.into();
+        let header = self.change_auth(AuthRequest::DeleteRole { name }).await?;
+        Ok(tonic::Response::new(pb::AuthRoleDeleteResponse { header }))
+    }
+
+    async fn role_grant_permission(
+        &self,
+        request: GrpcRequest<pb::AuthRoleGrantPermissionRequest>,
+    ) -> GrpcResult<pb::AuthRoleGrantPermissionResponse> {
+        let pb::AuthRoleGrantPermissionRequest { name, perm } = request.into_inner();
+        let permission = perm.map(permission_from_proto).transpose()?;
+        let request = AuthRequest::GrantPermission { role: name.into(), permission };
+        let header = self.change_auth(request).await?;
+        Ok(tonic::Response::new(pb::AuthRoleGrantPermissionResponse { header }))
+    }
+
+    async fn role_revoke_permission(
+        &self,
+        request: GrpcRequest<pb::AuthRoleRevokePermissionRequest>,
+    ) -> GrpcResult<pb::AuthRoleRevokePermissionResponse> {
+        let pb::AuthRoleRevokePermissionRequest { role, key, range_end } = request.into_inner();
+        let request = AuthRequest::RevokePermission { role: role.into(), key, range_end };
+        let header = self.change_auth(request).await?;
+        Ok(tonic::Response::new(pb::AuthRoleRevokePermissionResponse { header }))
+    }
+}
+
+/// Names are created from strings, so the conversion loses nothing.
+fn text(name: &Bytes) -> String {
+    String::from_utf8_lossy(name).into_owned()
+}
+
+fn permission_to_proto(permission: Permission) -> authpb::Permission {
+    let Permission { kind, key, range_end } = permission;
+    authpb::Permission { perm_type: kind.number(), key, range_end }
+}
+
+/// Rejects an unknown permission type. etcd stores it, but grants nothing for it.
+fn permission_from_proto(permission: authpb::Permission) -> Result<Permission, Status> {
+    let authpb::Permission { perm_type, key, range_end } = permission;
+    let kind = PermissionKind::of_number(perm_type);
+    let kind = kind.ok_or_else(|| errors::refused(RequestError::PermissionNotGiven))?;
+    Ok(Permission { kind, key, range_end })
+}
+
+fn no_hash(why: NoHash) -> Status {
+    match why {
+        NoHash::Busy => errors::failed(kvraft_replica::Failure::Busy),
+        NoHash::TooLong => Status::unknown("bcrypt: password length exceeds 72 bytes"),
+    }
+}

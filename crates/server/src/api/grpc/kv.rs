@@ -1,0 +1,221 @@
+//! The service `etcdserverpb.KV`.
+
+use kvraft_base::{ClientId, OpId};
+use kvraft_kv::{Answer, CompactRequest, Query, Request, Response, SessionOp};
+use kvraft_proto::{
+    METADATA_ACKED, METADATA_CLIENT, METADATA_OP, METADATA_TRACE,
+    etcdserverpb::{self as pb, kv_server::Kv},
+};
+use prost::Message;
+use tonic::{Status, codegen::BoxStream, metadata::MetadataMap};
+
+use super::{
+    GrpcRequest, GrpcResult, Service, convert, errors,
+    large_response::{LargeResponse, with_large},
+};
+use crate::{
+    observe::tracer::{GetSeen, PutSeen},
+    runtime::driver::TableRequest,
+};
+
+#[tonic::async_trait]
+impl Kv for Service {
+    async fn range(&self, request: GrpcRequest<pb::RangeRequest>) -> GrpcResult<pb::RangeResponse> {
+        let (metadata, _, range) = request.into_parts();
+        let seen = self.0.edge.recorder.as_deref().filter(|_| range.range_end.is_empty());
+        let seen = seen.map(|recorder| {
+            // A read needs no session. A client that sends one does so only for tracing.
+            let session = session_of(&metadata).ok().flatten();
+            let seen = GetSeen::new(session, &range.key);
+            (recorder, recorder.on_request(trace_token(&metadata), &seen.received()), seen)
+        });
+        let range = convert::range_request(range);
+        let range = range.map_err(errors::refused)?;
+        range.check().map_err(errors::refused)?;
+        let linearizable = !range.serializable;
+        let query = Query::Range(range);
+        match self.read_keys(query.clone(), linearizable).await? {
+            // A trace needs the value, so a traced read of one key is never streamed.
+            Answer::Range(response) if response.deferred.is_some() && seen.is_none() => {
+                Box::pin(self.large_answer(Answer::Range(response), query, linearizable)).await
+            }
+            Answer::Range(mut response) => {
+                self.load_range(&mut response).await?;
+                let header = self.header(response.revision);
+                let token = seen.and_then(|(recorder, trace, seen)| {
+                    let value = response.kvs.first().map(|kv| kv.value.as_ref());
+                    recorder.on_answer(trace, &seen.answered(value))
+                });
+                let response = convert::range_response(response, header);
+                Ok(with_token(tonic::Response::new(response), token))
+            }
+            other => unreachable!("a range is answered by a range, not {other:?}"),
+        }
+    }
+
+    async fn range_stream(
+        &self,
+        request: GrpcRequest<pb::RangeRequest>,
+    ) -> GrpcResult<BoxStream<pb::RangeStreamResponse>> {
+        self.stream_range(request).map(tonic::Response::new)
+    }
+
+    async fn put(&self, request: GrpcRequest<pb::PutRequest>) -> GrpcResult<pb::PutResponse> {
+        let session = session_of(request.metadata())?;
+        let (metadata, _, put) = request.into_parts();
+        let size_bytes = put.encoded_len();
+        let seen = self.0.edge.recorder.as_deref().map(|recorder| {
+            let seen = PutSeen::new(session, &put.key, &put.value);
+            (recorder, recorder.on_request(trace_token(&metadata), &seen.received()), seen)
+        });
+        let put = Request::Put(convert::put_request(put));
+        let mut response = self.propose(put, size_bytes, session).await?;
+        let large = self.take_large(&mut response).await?;
+        match response {
+            Response::Put(response) => {
+                let header = self.header(response.revision);
+                let token = seen.and_then(|(recorder, trace, seen)| {
+                    recorder.on_answer(trace, &seen.committed(response.revision.0))
+                });
+                let response = convert::put_response(response, header);
+                Ok(with_token(with_large(response, large), token))
+            }
+            other => Err(mismatch(&other)),
+        }
+    }
+
+    async fn delete_range(
+        &self,
+        request: GrpcRequest<pb::DeleteRangeRequest>,
+    ) -> GrpcResult<pb::DeleteRangeResponse> {
+        let session = session_of(request.metadata())?;
+        let delete = request.into_inner();
+        let size_bytes = delete.encoded_len();
+        let delete = Request::DeleteRange(convert::delete_request(delete));
+        let mut response = self.propose(delete, size_bytes, session).await?;
+        let large = self.take_large(&mut response).await?;
+        match response {
+            Response::DeleteRange(response) => {
+                let header = self.header(response.revision);
+                Ok(with_large(convert::delete_response(response, header), large))
+            }
+            other => Err(mismatch(&other)),
+        }
+    }
+
+    async fn txn(&self, request: GrpcRequest<pb::TxnRequest>) -> GrpcResult<pb::TxnResponse> {
+        let session = session_of(request.metadata())?;
+        let txn = request.into_inner();
+        let size_bytes = txn.encoded_len();
+        let txn = convert::txn_request(txn).map_err(errors::refused)?;
+        let (response, large) = if txn.is_readonly() {
+            self.check_limits(size_bytes, |ops_max| txn.check_within(ops_max)).await?;
+            let linearizable = !txn.is_serializable();
+            let query = Query::Txn(txn);
+            match self.read_keys(query.clone(), linearizable).await? {
+                Answer::Txn(response) if response.has_deferred() => {
+                    let answer = Answer::Txn(response);
+                    return Box::pin(self.large_answer(answer, query, linearizable)).await;
+                }
+                Answer::Txn(response) => (response, None),
+                other => unreachable!("a transaction is answered by one, not {other:?}"),
+            }
+        } else {
+            let mut response = self.propose(Request::Txn(txn), size_bytes, session).await?;
+            let large = self.take_large(&mut response).await?;
+            match response {
+                Response::Txn(response) => (response, large),
+                other => return Err(mismatch(&other)),
+            }
+        };
+        let header = self.header(response.revision);
+        Ok(with_large(convert::txn_response(response, header), large))
+    }
+
+    async fn compact(
+        &self,
+        request: GrpcRequest<pb::CompactionRequest>,
+    ) -> GrpcResult<pb::CompactionResponse> {
+        let session = session_of(request.metadata())?;
+        let pb::CompactionRequest { revision, physical } = request.into_inner();
+        let revision = kvraft_base::Revision(revision);
+        let compact = Request::Compact(CompactRequest { revision, physical });
+        match self.propose(compact, 0, session).await? {
+            Response::Compact(response) => {
+                if physical {
+                    let commit = self.published().raft.commit;
+                    self.ask_table(TableRequest::Compacted(commit)).await?;
+                }
+                let header = self.header(response.revision);
+                Ok(tonic::Response::new(pb::CompactionResponse { header }))
+            }
+            other => Err(mismatch(&other)),
+        }
+    }
+}
+
+impl Service {
+    /// Returns the streamed form of a write's response, if it needs one.
+    async fn take_large(&self, response: &mut Response) -> Result<Option<LargeResponse>, Status> {
+        if !response.has_deferred() {
+            return Ok(None);
+        }
+        // Boxed, so that the futures of small requests stay small.
+        Box::pin(self.large_result(response)).await.map(Some)
+    }
+}
+
+/// The client's tracing token, if any.
+fn trace_token(metadata: &MetadataMap) -> Option<&str> {
+    metadata.get(METADATA_TRACE)?.to_str().ok()
+}
+
+/// Attaches a tracing token to the response, if there is one.
+fn with_token<T>(mut response: tonic::Response<T>, token: Option<String>) -> tonic::Response<T> {
+    if let Some(token) = token.and_then(|token| token.parse().ok()) {
+        response.metadata_mut().insert(METADATA_TRACE, token);
+    }
+    response
+}
+
+/// The error for a session that reuses an operation number for another kind of operation, and so
+/// gets a cached result of the wrong type.
+fn mismatch(response: &Response) -> Status {
+    Status::invalid_argument(format!(
+        "kvraft: this operation number was used for another request, whose result is kept: {}",
+        match response {
+            Response::Put(_) => "put",
+            Response::DeleteRange(_) => "delete range",
+            Response::Txn(_) => "txn",
+            Response::Compact(_) => "compaction",
+            Response::SessionOpened { .. } => "open session",
+            Response::SessionClosed { .. } => "close session",
+            Response::LeaseGranted { .. } => "grant lease",
+            Response::LeaseRevoked { .. } => "revoke lease",
+            Response::LeasesTended { .. } => "tend leases",
+            Response::Auth { .. } => "change of users",
+            Response::Set { .. } => "change of limits or alarms",
+            Response::VersionRaised { .. } => "raise version",
+        }
+    ))
+}
+
+/// Parses the request's session from its metadata, if present.
+fn session_of(metadata: &MetadataMap) -> Result<Option<SessionOp>, Status> {
+    let Some(client) = number(metadata, METADATA_CLIENT)? else {
+        return Ok(None);
+    };
+    let Some(op) = number(metadata, METADATA_OP)? else {
+        return Err(errors::bad_metadata(METADATA_OP));
+    };
+    let acked = number(metadata, METADATA_ACKED)?.unwrap_or(0);
+    Ok(Some(SessionOp { client: ClientId(client), op: OpId(op), acked: OpId(acked) }))
+}
+
+fn number(metadata: &MetadataMap, key: &str) -> Result<Option<u64>, Status> {
+    let Some(value) = metadata.get(key) else {
+        return Ok(None);
+    };
+    let parsed = value.to_str().ok().and_then(|text| text.parse().ok());
+    parsed.map(Some).ok_or_else(|| errors::bad_metadata(key))
+}

@@ -1,0 +1,383 @@
+//! Unary responses whose pairs are read from the state machine while the response is sent.
+//!
+//! The encoded size of every deferred pair is known, so gRPC's length prefix can be sent first. A
+//! handler returns such a response as an extension of its ordinary one, and the transport sends it
+//! instead of that message.
+//!
+//! Invariants:
+//! - the bytes are those that encoding the whole message would produce;
+//! - no batch is read before the response has reserved its working memory;
+//! - the next batch is read only when the transport asks for more data.
+
+use std::{collections::VecDeque, convert::Infallible, time::Duration};
+
+use bytes::{Bytes, BytesMut};
+use futures::stream;
+use http_body::Frame;
+use http_body_util::StreamBody;
+use kvraft_kv::{
+    Answer, DeferredPairs, DeleteRangeResponse, KeyValue, PART_SIZE_BYTES, PairBatch, PutResponse,
+    Query, RangeResponse, RequestError, Requester, Response, ResponseOp, TxnResponse,
+};
+use kvraft_proto::etcdserverpb as pb;
+use kvraft_replica::Failure;
+use prost::{
+    Message,
+    encoding::{WireType, encode_key, encode_varint},
+};
+use tokio::time::{Instant, sleep, timeout_at};
+use tonic::{Code, Status, body::Body, codegen::http};
+
+use super::{
+    BUSY_RETRY_INTERVAL, READING_TIME_MAX, Service, convert,
+    direct::put_prefix,
+    errors::{self, Certainty},
+};
+use crate::{api::unread::Reservation, runtime::request_memory::Urgency};
+
+/// Size of the pairs that are read at a time, unless a single pair is larger.
+const BATCH_SIZE_BYTES: usize = 512 << 10;
+
+/// Batches in memory at once: the tail of one and all of the next in the transport, and a new one.
+const BATCH_COUNT: usize = 3;
+
+/// Memory for joining small pairs into frames, and for converting them to JSON.
+const SCRATCH_SIZE_BYTES: usize = 1536 << 10;
+
+/// Larger pairs are sent without a copy.
+const COPIED_SIZE_BYTES_MAX: usize = 32 << 10;
+
+/// How long a response waits for its memory.
+const QUEUE_TIME_MAX: Duration = Duration::from_secs(60);
+
+type Header = Option<pb::ResponseHeader>;
+
+/// An encoded message with gaps for its deferred pairs.
+#[derive(Clone, Default)]
+struct Layout {
+    segments: VecDeque<Segment>,
+    /// Encoded size of the whole message.
+    size_bytes: usize,
+}
+
+#[derive(Clone)]
+enum Segment {
+    Encoded(Bytes),
+    Pairs { field: u32, pairs: Box<DeferredPairs> },
+}
+
+// Each constructor takes the deferred pairs out of the response and leaves the rest. The field
+// numbers are those of rpc.proto.
+impl Layout {
+    fn range(range: &mut RangeResponse, header: Header) -> Self {
+        let mut layout = Self::default();
+        let kvs = range.kvs.iter().cloned().map(convert::key_value).collect();
+        layout.push_message(&pb::RangeResponse { header, kvs, ..Default::default() });
+        layout.push_pairs(2, range.deferred.take());
+        let (more, count) = (range.more, range.count);
+        layout.push_message(&pb::RangeResponse { more, count, ..Default::default() });
+        layout
+    }
+
+    fn put(put: &mut PutResponse, header: Header) -> Self {
+        let (mut layout, deferred) = (Self::default(), put.deferred.take());
+        layout.push_message(&convert::put_response(put.clone(), header));
+        layout.push_pairs(2, deferred);
+        layout
+    }
+
+    fn delete(delete: &mut DeleteRangeResponse, header: Header) -> Self {
+        let (mut layout, deferred) = (Self::default(), delete.deferred.take());
+        layout.push_message(&convert::delete_response(delete.clone(), header));
+        layout.push_pairs(3, deferred);
+        layout
+    }
+
+    fn txn(txn: &mut TxnResponse, header: Header) -> Self {
+        let mut layout = Self::default();
+        let succeeded = txn.succeeded;
+        layout.push_message(&pb::TxnResponse { header, succeeded, responses: Vec::new() });
+        let header = convert::inner_header;
+        for response in &mut txn.responses {
+            let (field, inner) = match response {
+                ResponseOp::Range(it) => (1, Self::range(it, header(it.revision))),
+                ResponseOp::Put(it) => (2, Self::put(it, header(it.revision))),
+                ResponseOp::DeleteRange(it) => (3, Self::delete(it, header(it.revision))),
+                ResponseOp::Txn(it) => (4, Self::txn(it, header(it.revision))),
+            };
+            let mut operation = Self::default();
+            operation.push_nested(field, inner);
+            layout.push_nested(3, operation);
+        }
+        layout
+    }
+
+    fn push_message(&mut self, message: &impl Message) {
+        self.push_bytes(message.encode_to_vec().into());
+    }
+
+    fn push_bytes(&mut self, bytes: Bytes) {
+        self.size_bytes += bytes.len();
+        self.segments.push_back(Segment::Encoded(bytes));
+    }
+
+    fn push_pairs(&mut self, field: u32, pairs: Option<Box<DeferredPairs>>) {
+        if let Some(pairs) = pairs {
+            self.size_bytes += pairs.sizes().encoded;
+            self.segments.push_back(Segment::Pairs { field, pairs });
+        }
+    }
+
+    fn push_nested(&mut self, field: u32, inner: Self) {
+        let mut head = BytesMut::new();
+        put_field_head(field, inner.size_bytes, &mut head);
+        self.push_bytes(head.freeze());
+        self.size_bytes += inner.size_bytes;
+        self.segments.extend(inner.segments);
+    }
+
+    /// Memory that the layout itself uses.
+    fn memory_size(&self) -> usize {
+        let size = |segment: &Segment| match segment {
+            Segment::Encoded(bytes) => size_of::<Segment>() + bytes.len(),
+            Segment::Pairs { pairs, .. } => pairs.sizes().memory,
+        };
+        self.segments.iter().map(size).sum()
+    }
+
+    /// Peak memory while the message is sent.
+    fn working_size(&self) -> usize {
+        let largest = self.segments.iter().map(|segment| match segment {
+            Segment::Encoded(_) => 0,
+            Segment::Pairs { pairs, .. } => pairs.sizes().largest,
+        });
+        let batch_size = largest.fold(BATCH_SIZE_BYTES, usize::max);
+        self.memory_size() + BATCH_COUNT * batch_size + SCRATCH_SIZE_BYTES
+    }
+}
+
+fn put_field_head(field: u32, size_bytes: usize, to: &mut BytesMut) {
+    encode_key(field, WireType::LengthDelimited, to);
+    encode_varint(size_bytes as u64, to);
+}
+
+/// A response that has reserved its memory and is ready to be sent.
+#[derive(Clone)]
+pub(crate) struct LargeResponse {
+    service: Service,
+    segments: VecDeque<Segment>,
+    reservation: Reservation,
+    /// Frames that are sent before `joined` and the remaining segments.
+    ready: VecDeque<Bytes>,
+    /// Small pieces, which are sent as one frame.
+    joined: BytesMut,
+}
+
+impl LargeResponse {
+    fn new(service: &Service, layout: Layout, reservation: Reservation) -> Result<Self, Status> {
+        let mut joined = BytesMut::new();
+        put_prefix(layout.size_bytes, &mut joined)?;
+        let (service, segments) = (service.clone(), layout.segments);
+        Ok(Self { service, segments, reservation, ready: VecDeque::new(), joined })
+    }
+
+    /// Replaces the body of a gRPC response if its handler has attached a large response.
+    pub(crate) fn substitute(mut response: http::Response<Body>) -> http::Response<Body> {
+        match response.extensions_mut().remove::<Self>() {
+            Some(large) => large.into_http(response),
+            None => response,
+        }
+    }
+
+    /// Becomes the body of `head`.
+    pub(crate) fn into_http<T>(self, mut head: http::Response<T>) -> http::Response<Body> {
+        head.extensions_mut().insert(self.reservation.clone());
+        let frames = stream::unfold(Some(self), |large| async {
+            let mut large = large?;
+            let status = match large.next_frame().await {
+                Ok(Some(data)) => {
+                    let frame = Frame::data(large.reservation.attach(data));
+                    return Some((Ok::<_, Infallible>(frame), Some(large)));
+                }
+                Ok(None) => Status::ok(""),
+                Err(status) => status,
+            };
+            let trailers = errors::trailers(&status).unwrap_or_default();
+            Some((Ok(Frame::trailers(trailers)), None))
+        });
+        head.map(|_| Body::new(StreamBody::new(frames)))
+    }
+
+    async fn next_frame(&mut self) -> Result<Option<Bytes>, Status> {
+        while self.ready.is_empty() && self.joined.len() < COPIED_SIZE_BYTES_MAX {
+            match self.segments.pop_front() {
+                Some(Segment::Encoded(bytes)) => self.append(bytes),
+                Some(Segment::Pairs { field, mut pairs }) => {
+                    let Some(batch) = pairs.next_batch(BATCH_SIZE_BYTES) else { continue };
+                    for row in self.service.read_batch(batch).await? {
+                        put_field_head(field, row.len(), &mut self.joined);
+                        self.append(row);
+                    }
+                    self.segments.push_front(Segment::Pairs { field, pairs });
+                }
+                None => break,
+            }
+        }
+        let frame = self.ready.pop_front();
+        let frame = frame.unwrap_or_else(|| std::mem::take(&mut self.joined).freeze());
+        Ok((!frame.is_empty()).then_some(frame))
+    }
+
+    fn append(&mut self, bytes: Bytes) {
+        if bytes.len() <= COPIED_SIZE_BYTES_MAX {
+            self.joined.extend_from_slice(&bytes);
+        } else {
+            let before = std::mem::take(&mut self.joined).freeze();
+            self.ready.extend([before, bytes].into_iter().filter(|frame| !frame.is_empty()));
+        }
+    }
+}
+
+impl Service {
+    /// Prepares the response to a query whose answer has deferred pairs. If memory is short, drops
+    /// the answer, waits, and repeats the query, so that waiting requests hold no memory.
+    pub(super) async fn large_answer<T: Default>(
+        &self,
+        mut answer: Answer,
+        query: Query,
+        linearizable: bool,
+    ) -> Result<tonic::Response<T>, Status> {
+        let (unread, until) = (&self.0.unread, Instant::now() + QUEUE_TIME_MAX);
+        let mut reserved = None;
+        loop {
+            let layout = match &mut answer {
+                Answer::Range(range) => Layout::range(range, self.header(range.revision)),
+                Answer::Txn(txn) => Layout::txn(txn, self.header(txn.revision)),
+                other => unreachable!("{other:?} has no pairs"),
+            };
+            drop(answer);
+            let size = layout.working_size();
+            let reservation = reserved.filter(|reserved| unread.covers(reserved, size));
+            if let Some(reservation) = reservation.or_else(|| unread.try_reserve_streamed(size)) {
+                let large = LargeResponse::new(self, layout, reservation)?;
+                return Ok(with_large(T::default(), Some(large)));
+            }
+            drop(layout);
+            let waiting = self.0.driver.request_memory().hold(query.size_bytes());
+            let _waiting = waiting.ok_or_else(|| errors::failed(Failure::Busy))?;
+            // The range may grow in the meantime.
+            reserved = Some(self.wait_for_memory(size + size / 8, until).await?);
+            answer = self.read_keys(query.clone(), linearizable).await?;
+        }
+    }
+
+    /// Takes the deferred pairs out of the response to a write, and prepares their transmission.
+    pub(super) async fn large_result(
+        &self,
+        response: &mut Response,
+    ) -> Result<LargeResponse, Status> {
+        let header = self.header(response.revision());
+        let layout = match response {
+            Response::Put(put) => Layout::put(put, header),
+            Response::DeleteRange(delete) => Layout::delete(delete, header),
+            Response::Txn(txn) => Layout::txn(txn, header),
+            other => unreachable!("{other:?} has no pairs"),
+        };
+        let (unread, size) = (&self.0.unread, layout.working_size());
+        let reservation = match unread.try_reserve_streamed(size) {
+            Some(reservation) => reservation,
+            None => {
+                // A write cannot be repeated, so its layout is charged while it waits.
+                let held = unread.try_reserve(2 * layout.memory_size());
+                let _held = held.ok_or_else(errors::too_many_unread)?;
+                self.wait_for_memory(size, Instant::now() + QUEUE_TIME_MAX).await?
+            }
+        };
+        LargeResponse::new(self, layout, reservation)
+    }
+
+    async fn wait_for_memory(&self, size: usize, until: Instant) -> Result<Reservation, Status> {
+        let mut stopping = self.0.stopping.clone();
+        tokio::select! {
+            reserved = timeout_at(until, self.0.unread.reserve_streamed(size)) => {
+                reserved.map_err(|_| errors::too_many_unread())
+            }
+            _ = stopping.wait_for(|stop| *stop) => Err(errors::stopped(Certainty::Unknown)),
+        }
+    }
+
+    /// Moves about [`PART_SIZE_BYTES`] of a range's deferred pairs into `kvs`, and at least one.
+    /// Drops the others and sets `more`.
+    pub(super) async fn load_range(&self, range: &mut RangeResponse) -> Result<(), Status> {
+        if let Some(mut pairs) = range.deferred.take() {
+            range.kvs = Box::pin(self.load_pairs(&mut pairs)).await?;
+            range.more |= !pairs.is_empty();
+        }
+        Ok(())
+    }
+
+    /// Loads the deferred pairs of a transaction whose operations each return at most one pair.
+    pub(super) async fn load_txn(&self, txn: &mut TxnResponse) -> Result<(), Status> {
+        for response in &mut txn.responses {
+            match response {
+                ResponseOp::Range(range) => self.load_range(range).await?,
+                ResponseOp::Put(PutResponse { prev_kv, deferred: Some(pairs), .. }) => {
+                    *prev_kv = self.load_pairs(pairs).await?.pop();
+                }
+                ResponseOp::Put(_) | ResponseOp::DeleteRange(_) | ResponseOp::Txn(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    async fn load_pairs(&self, pairs: &mut DeferredPairs) -> Result<Vec<KeyValue>, Status> {
+        let sizes = pairs.sizes();
+        let size = sizes.encoded.min(PART_SIZE_BYTES + sizes.largest);
+        let _reservation = self.0.unread.try_reserve(size).ok_or_else(errors::too_many_unread)?;
+        let (mut kvs, mut left) = (Vec::new(), PART_SIZE_BYTES);
+        while left > 0
+            && let Some(batch) = pairs.next_batch(left)
+        {
+            for row in self.read_batch(batch).await? {
+                left = left.saturating_sub(row.len());
+                kvs.push(KeyValue::decode(row).map_err(|it| Status::internal(it.to_string()))?);
+            }
+        }
+        Ok(kvs)
+    }
+
+    /// Reads encoded pairs. Retries while the request queue is full, since a failure here would
+    /// abort a response that is partly sent.
+    async fn read_batch(&self, batch: PairBatch) -> Result<Vec<Bytes>, Status> {
+        let (by, query) = (Requester::server(), Box::new(Query::Pairs(batch)));
+        let query = Box::new(Query::OnBehalfOf { by, query });
+        let until = Instant::now() + QUEUE_TIME_MAX;
+        loop {
+            let asked = self.ask_machine(Urgency::Ordinary, query.clone(), false, READING_TIME_MAX);
+            let cause = match asked.await {
+                Ok(Ok(Answer::Pairs(rows))) => return Ok(rows),
+                Ok(Ok(other)) => unreachable!("a batch is answered with pairs, not {other:?}"),
+                Ok(Err(RequestError::Compacted)) => {
+                    "its revision was compacted before the client had read it".to_owned()
+                }
+                Ok(Err(refused)) => refused.to_string(),
+                Err(busy) if busy.code() == Code::ResourceExhausted && Instant::now() < until => {
+                    sleep(BUSY_RETRY_INTERVAL).await;
+                    continue;
+                }
+                Err(status) => status.message().to_owned(),
+            };
+            // Never the original status: that could claim that an applied write has failed.
+            return Err(Status::unavailable(format!("kvraft: the response was aborted: {cause}")));
+        }
+    }
+}
+
+/// Builds a handler's response. The transport sends `large`, if any, instead of `message`.
+pub(super) fn with_large<T>(message: T, large: Option<LargeResponse>) -> tonic::Response<T> {
+    let mut response = tonic::Response::new(message);
+    if let Some(large) = large {
+        response.extensions_mut().insert(large);
+    }
+    response
+}

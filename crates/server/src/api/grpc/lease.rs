@@ -1,0 +1,229 @@
+//! The service `etcdserverpb.Lease`.
+
+use std::time::Duration;
+
+use futures::{Stream, StreamExt as _, stream};
+use kvraft_kv::{
+    Action, Answer, LeaseTime, Query, Request, RequestError, Response, VERSION_LEASES,
+};
+use kvraft_proto::etcdserverpb::{self as pb, lease_server::Lease};
+use kvraft_replica::{ClientRequest, Failure, LeaseAsk, Outcome};
+use tokio::time::Instant;
+use tonic::{Status, codegen::BoxStream};
+
+use super::{
+    GrpcRequest, GrpcResult, Service,
+    errors::{self, Certainty},
+    streams::unreadable,
+};
+use crate::runtime::{driver::Overloaded, request_memory::Urgency};
+
+/// Maximum concurrent keep-alives per stream.
+const KEEP_ALIVE_COUNT_MAX: usize = 1000;
+/// Delay before a request to the leader is retried.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+#[tonic::async_trait]
+impl Lease for Service {
+    async fn lease_grant(
+        &self,
+        request: GrpcRequest<pb::LeaseGrantRequest>,
+    ) -> GrpcResult<pb::LeaseGrantResponse> {
+        let pb::LeaseGrantRequest { ttl, id } = request.into_inner();
+        let (lease, ttl, revision) = self.grant_lease(id, ttl).await?;
+        let header = self.header(revision);
+        let error = String::new();
+        Ok(tonic::Response::new(pb::LeaseGrantResponse { header, id: lease, ttl, error }))
+    }
+
+    async fn lease_revoke(
+        &self,
+        request: GrpcRequest<pb::LeaseRevokeRequest>,
+    ) -> GrpcResult<pb::LeaseRevokeResponse> {
+        let lease = request.into_inner().id;
+        self.wait_for_version(VERSION_LEASES).await?;
+        match self.propose(Request::RevokeLease { lease }, 0, None).await? {
+            Response::LeaseRevoked { revision, .. } => {
+                let header = self.header(revision);
+                Ok(tonic::Response::new(pb::LeaseRevokeResponse { header }))
+            }
+            other => unreachable!("revoking answers that it revoked, not {other:?}"),
+        }
+    }
+
+    async fn lease_keep_alive(
+        &self,
+        request: GrpcRequest<tonic::Streaming<pb::LeaseKeepAliveRequest>>,
+    ) -> GrpcResult<BoxStream<pb::LeaseKeepAliveResponse>> {
+        let ending = self.ending(request.metadata()).since_loss();
+        let service = self.clone();
+        let answers = answers(request.into_inner(), move |request| {
+            let service = service.clone();
+            async move { service.keep_alive(request.map_err(unreadable)?.id).await }
+        });
+        Ok(tonic::Response::new(Box::pin(until(answers, ending))))
+    }
+
+    async fn lease_time_to_live(
+        &self,
+        request: GrpcRequest<pb::LeaseTimeToLiveRequest>,
+    ) -> GrpcResult<pb::LeaseTimeToLiveResponse> {
+        let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
+        let time = self.ask_lease(LeaseAsk { lease: id, renew: false }).await?;
+        let mut response = pb::LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
+        if let Some(LeaseTime { ttl_s, left_ms }) = time {
+            response.ttl = i64::try_from(left_ms / 1000).unwrap_or(i64::MAX);
+            response.granted_ttl = ttl_s;
+        }
+        if keys && time.is_some() {
+            match self.query(Query::Lease { lease: id }, true).await? {
+                Answer::Lease(answer) => response.keys = answer.keys,
+                other => unreachable!("a lease is asked for, not {other:?}"),
+            }
+        }
+        response.header = self.header(self.revision());
+        Ok(tonic::Response::new(response))
+    }
+
+    async fn lease_leases(
+        &self,
+        _: GrpcRequest<pb::LeaseLeasesRequest>,
+    ) -> GrpcResult<pb::LeaseLeasesResponse> {
+        // In etcd, each server answers from its local state.
+        let ask = |linearizable| self.query(Query::Leases, linearizable);
+        match self.ask_even_without_leader(ask).await? {
+            Answer::Leases { revision, leases } => {
+                let leases = leases.into_iter().map(|id| pb::LeaseStatus { id }).collect();
+                let header = self.header(revision);
+                Ok(tonic::Response::new(pb::LeaseLeasesResponse { header, leases }))
+            }
+            other => unreachable!("leases are asked for, not {other:?}"),
+        }
+    }
+}
+
+impl Service {
+    /// Grants a lease. If `id` is 0, the server chooses one. Returns the id, TTL and revision.
+    pub(super) async fn grant_lease(
+        &self,
+        id: i64,
+        ttl: i64,
+    ) -> Result<(i64, i64, kvraft_base::Revision), Status> {
+        self.wait_for_version(VERSION_LEASES).await?;
+        // As in etcd, the minimum TTL outlasts an election.
+        let ttl_min = (self.0.election_timeout * 3 / 2).as_millis().div_ceil(1000);
+        let ttl_s = ttl.max(i64::try_from(ttl_min).unwrap_or(i64::MAX));
+        loop {
+            let lease = if id == 0 { draw_id() } else { id };
+            match self.propose(Request::GrantLease { lease, ttl_s }, 0, None).await {
+                Ok(Response::LeaseGranted { revision, lease, ttl_s }) => {
+                    return Ok((lease, ttl_s, revision));
+                }
+                Ok(other) => unreachable!("a grant answers with a lease, not {other:?}"),
+                Err(status)
+                    if id == 0 && status.message() == RequestError::LeaseExists.to_string() => {}
+                Err(status) => return Err(status),
+            }
+        }
+    }
+
+    /// Waits for the cluster to reach `version`, which a new or upgrading cluster does shortly.
+    pub(super) async fn wait_for_version(&self, version: u32) -> Result<(), Status> {
+        let until = Instant::now() + self.0.request_timeout;
+        if self.published().cluster_version < version {
+            // The local state may have a stale cluster version.
+            self.barrier().await?;
+        }
+        while self.published().cluster_version < version {
+            if until <= Instant::now() {
+                return Err(errors::not_capable());
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    fn revision(&self) -> kvraft_base::Revision {
+        kvraft_base::Revision(self.published().revision)
+    }
+
+    async fn keep_alive(&self, id: i64) -> Result<pb::LeaseKeepAliveResponse, Status> {
+        self.0.edge.metrics.calls.on_stream_request("/etcdserverpb.Lease/LeaseKeepAlive");
+        self.permit(Action::KeepAlive { lease: id }).await?;
+        let header = self.header(self.revision());
+        let time = self.ask_lease(LeaseAsk { lease: id, renew: true }).await?;
+        if time.is_some() {
+            self.0.edge.metrics.operations.on_lease_renewed();
+        }
+        Ok(pb::LeaseKeepAliveResponse { header, id, ttl: time.map_or(0, |time| time.ttl_s) })
+    }
+
+    /// Sends the request to the current leader. It is idempotent, so retries are safe.
+    async fn ask_lease(&self, ask: LeaseAsk) -> Result<Option<LeaseTime>, Status> {
+        self.check_member()?;
+        let until = Instant::now() + self.0.request_timeout;
+        loop {
+            let urgency = if ask.renew { Urgency::Urgent } else { Urgency::Ordinary };
+            let pending = self.0.driver.request_of(urgency, 0, |_| ClientRequest::Lease(ask));
+            let outcome = match pending {
+                Ok(pending) => self.wait(pending, Certainty::Failed).await?.outcome,
+                Err(Overloaded) => Outcome::Failed(Failure::Busy),
+            };
+            match outcome {
+                Outcome::Lease(time) => return Ok(time),
+                Outcome::Failed(failure) | Outcome::Unknown(failure) => {
+                    // `NoLeader` is reported only after a full request timeout, so do not retry it.
+                    if failure == Failure::NoLeader || until <= Instant::now() {
+                        return Err(errors::failed(failure));
+                    }
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                }
+                other => unreachable!("a lease was asked for, not {other:?}"),
+            }
+        }
+    }
+}
+
+/// Returns a random lease id. As in etcd, it is positive.
+fn draw_id() -> i64 {
+    (crate::daemons::server::random_u64() >> 1).max(1).cast_signed()
+}
+
+/// Yields responses as they complete, in any order. Each names its lease, and a slow one must not
+/// delay the others.
+fn answers<T, A: Future>(
+    requests: impl Stream<Item = T>,
+    answer: impl FnMut(T) -> A,
+) -> impl Stream<Item = A::Output> {
+    requests.map(answer).buffer_unordered(KEEP_ALIVE_COUNT_MAX)
+}
+
+/// Ends the stream with an error when `ending` is reached.
+fn until<T: Send + 'static>(
+    answers: impl Stream<Item = Result<T, Status>> + Send + 'static,
+    ending: super::streams::Ending,
+) -> impl Stream<Item = Result<T, Status>> + Send + 'static {
+    stream::unfold(Some((Box::pin(answers), ending)), |state| async {
+        let (mut answers, mut ending) = state?;
+        tokio::select! {
+            answer = answers.next() => Some((answer?, Some((answers, ending)))),
+            status = ending.reached() => Some((Err(status), None)),
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::{FutureExt as _, future};
+
+    use super::*;
+
+    /// A client that receives no keep-alive responses gives up all its leases.
+    #[test]
+    fn an_answer_that_takes_long_holds_no_other_back() {
+        let answer =
+            |lease| async move { if lease == 1 { future::pending().await } else { lease } };
+        let answers = answers(stream::iter([1, 2]), answer);
+        assert_eq!(std::pin::pin!(answers).next().now_or_never(), Some(Some(2)));
+    }
+}

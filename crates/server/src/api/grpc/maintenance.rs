@@ -1,0 +1,170 @@
+//! The service `etcdserverpb.Maintenance`, as far as it exists here: `Status`, `Defragment`,
+//! `HashKV`, `Hash`, `Snapshot`, `MoveLeader`, and `Alarm`.
+
+use std::time::Duration;
+
+use kvraft_base::{MemberId, Revision};
+use kvraft_kv::{Answer, Query};
+use kvraft_proto::etcdserverpb::{self as pb, maintenance_server::Maintenance};
+use kvraft_replica::{ClientRequest, Outcome, backup::STORAGE_VERSION};
+use tokio::time::Instant;
+use tonic::{Status, codegen::BoxStream};
+
+use super::{
+    GrpcRequest, GrpcResult, Service,
+    errors::{self, Certainty},
+    membership,
+};
+use crate::runtime::driver::TableRequest;
+
+/// The etcd version whose API is served, and whose test suite is run here. Clients enable features
+/// based on this string, some on its patch number, so it is not this program's version.
+pub(crate) const ETCD_VERSION: &str = "3.7.4";
+
+/// The cluster version, whose patch number is always 0.
+pub(crate) const ETCD_CLUSTER_VERSION: &str = "3.7.0";
+
+/// How long `Status` waits for a newly started server to catch up. It then reports the current
+/// state, because operators use it to diagnose a lost leader.
+const STATUS_WAIT_MAX: Duration = Duration::from_secs(1);
+
+#[tonic::async_trait]
+impl Maintenance for Service {
+    async fn status(&self, _: GrpcRequest<pb::StatusRequest>) -> GrpcResult<pb::StatusResponse> {
+        drop(tokio::time::timeout(STATUS_WAIT_MAX, self.local_reads_open()).await);
+        let snapshot = self.published();
+        let raft = &snapshot.raft;
+        let space = self.board().space();
+        let bytes = |size| i64::try_from(size).unwrap_or(i64::MAX);
+        let mut errors = Vec::new();
+        if raft.leader.is_none() {
+            errors.push("etcdserver: no leader".to_owned());
+        }
+        errors.extend(snapshot.condition.stall.map(|cause| format!("kvraft: stalled: {cause}")));
+        errors.extend(snapshot.alarms().iter().map(ToString::to_string));
+        Ok(tonic::Response::new(pb::StatusResponse {
+            header: self.header(Revision(snapshot.revision)),
+            version: ETCD_VERSION.to_owned(),
+            db_size: bytes(space.size_bytes),
+            leader: raft.leader.unwrap_or_default().0,
+            raft_index: raft.commit.0,
+            raft_term: raft.term.0,
+            raft_applied_index: raft.applied.0,
+            errors,
+            db_size_in_use: bytes(space.in_use_bytes),
+            is_learner: raft.membership.members.learner(self.0.member).is_some(),
+            storage_version: STORAGE_VERSION.to_owned(),
+            db_size_quota: bytes(self.0.edge.metrics.quota),
+            // etcd always sets this field, and clients rely on that.
+            downgrade_info: Some(pb::DowngradeInfo::default()),
+            kvraft_cluster_version: snapshot.cluster_version,
+            kvraft_version: env!("CARGO_PKG_VERSION").to_owned(),
+        }))
+    }
+
+    async fn hash_kv(
+        &self,
+        request: GrpcRequest<pb::HashKvRequest>,
+    ) -> GrpcResult<pb::HashKvResponse> {
+        let revision = Revision(request.into_inner().revision);
+        match self.query(Query::HashKv { revision }, false).await? {
+            Answer::HashKv(response) => Ok(tonic::Response::new(pb::HashKvResponse {
+                header: self.header(response.revision),
+                hash: response.hash,
+                compact_revision: response.compact_revision.0,
+                hash_revision: response.hash_revision.0,
+            })),
+            other => unreachable!("a hash is answered by a hash, not {other:?}"),
+        }
+    }
+
+    async fn hash(&self, _: GrpcRequest<pb::HashRequest>) -> GrpcResult<pb::HashResponse> {
+        match self.query(Query::Hash, false).await? {
+            Answer::Hash { revision, hash } => {
+                let header = self.header(revision);
+                Ok(tonic::Response::new(pb::HashResponse { header, hash }))
+            }
+            other => unreachable!("a hash is answered by a hash, not {other:?}"),
+        }
+    }
+
+    async fn alarm(&self, request: GrpcRequest<pb::AlarmRequest>) -> GrpcResult<pb::AlarmResponse> {
+        self.serve_alarm(request.into_inner()).await.map(tonic::Response::new)
+    }
+
+    /// Responds when this server's table has been rewritten, without a timeout. Only the caller
+    /// waits for it.
+    async fn defragment(
+        &self,
+        _: GrpcRequest<pb::DefragmentRequest>,
+    ) -> GrpcResult<pb::DefragmentResponse> {
+        self.ask_table(TableRequest::Defragmented).await?;
+        Ok(tonic::Response::new(pb::DefragmentResponse { header: None }))
+    }
+
+    async fn snapshot(
+        &self,
+        _: GrpcRequest<pb::SnapshotRequest>,
+    ) -> GrpcResult<BoxStream<pb::SnapshotResponse>> {
+        self.stream_snapshot().await.map(tonic::Response::new)
+    }
+
+    async fn move_leader(
+        &self,
+        request: GrpcRequest<pb::MoveLeaderRequest>,
+    ) -> GrpcResult<pb::MoveLeaderResponse> {
+        // With target 0, the leader chooses its successor. etcd rejects that.
+        let to = Some(MemberId(request.into_inner().target_id)).filter(|to| *to != MemberId::ZERO);
+        let raft = self.published().raft;
+        if raft.leader != Some(self.0.member) {
+            return Err(membership::not_leader());
+        }
+        if let Some(to) = to {
+            self.view(&raft.membership.members).check_successor(to)?;
+        }
+        if to != Some(self.0.member) {
+            self.transfer(to).await?;
+        }
+        Ok(tonic::Response::new(pb::MoveLeaderResponse { header: None }))
+    }
+
+    async fn downgrade(
+        &self,
+        _: GrpcRequest<pb::DowngradeRequest>,
+    ) -> GrpcResult<pb::DowngradeResponse> {
+        Err(errors::not_here("Maintenance.Downgrade"))
+    }
+}
+
+/// Delay before retrying a transfer to a member that is behind or may already be leader.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+impl Service {
+    /// Transfers leadership within the request timeout. Without `to`, the successor is the most
+    /// up-to-date reachable voter.
+    async fn transfer(&self, to: Option<MemberId>) -> Result<(), Status> {
+        let deadline = Instant::now() + self.0.request_timeout;
+        loop {
+            let request = |_| ClientRequest::Transfer { to };
+            let pending = self.0.driver.request(0, request);
+            let pending = pending.map_err(|_| errors::failed(kvraft_replica::Failure::Busy))?;
+            let reply = tokio::time::timeout_at(deadline, pending.reply()).await;
+            let reply = reply.map_err(|_| membership::transfer_too_long())?;
+            let refusal = match reply.ok_or_else(|| errors::stopped(Certainty::Unknown))?.outcome {
+                Outcome::Transferred(Ok(_)) => return Ok(()),
+                Outcome::Transferred(Err(refusal)) => refusal,
+                Outcome::Failed(failure) | Outcome::Unknown(failure) => {
+                    return Err(errors::failed(failure));
+                }
+                other => unreachable!("a transfer is not answered by {other:?}"),
+            };
+            if let Some(end) = membership::not_transferred(to, refusal) {
+                return end;
+            }
+            if deadline <= Instant::now() + RETRY_INTERVAL {
+                return Err(membership::transfer_too_long());
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+}

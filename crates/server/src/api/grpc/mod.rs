@@ -1,0 +1,487 @@
+//! etcd's gRPC API and kvraft's extensions, on top of the driver.
+//!
+//! The lanes deal only in requests, responses and rejections. Status codes, headers, metadata and
+//! timeouts are specific to this protocol.
+//!
+//! Invariants:
+//! - a request without a result reports whether it may have taken effect (see `errors`);
+//! - a request is validated before it causes any work for the cluster;
+//! - a pending request has a timeout, and frees its slot when its client disconnects.
+
+mod activity;
+mod alarms;
+mod auth;
+mod backup;
+mod catching_up;
+mod cluster;
+mod convert;
+mod direct;
+mod election;
+pub(crate) mod errors;
+mod front;
+mod kv;
+mod large_response;
+mod lease;
+mod limits;
+mod lock;
+mod maintenance;
+mod membership;
+mod permission;
+mod queue;
+mod range_stream;
+mod session;
+mod snapshot;
+mod snapshot_files;
+mod streams;
+mod txn_size;
+mod unserved;
+mod watch;
+mod watch_frames;
+mod watch_rights;
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use kvraft_base::{ClusterId, MemberId, Revision, Ticket};
+use kvraft_kv::{
+    Answer, Command, Origin, Query, RangeRequest, Request, RequestError, RequestOp, Requester,
+    Response, SessionOp,
+};
+use kvraft_proto::{
+    etcdserverpb::{
+        self as pb, auth_server::AuthServer, cluster_server::ClusterServer, kv_server::KvServer,
+        lease_server::LeaseServer, maintenance_server::MaintenanceServer,
+    },
+    kvraft::v1::{
+        activity_server::ActivityServer, backup_server::BackupServer, session_server::SessionServer,
+    },
+    v3electionpb::election_server::ElectionServer,
+    v3lockpb::lock_server::LockServer,
+};
+use kvraft_replica::{ClientRequest, Failure, Outcome, Reply, Stall};
+use tokio::{sync::Mutex, time::Instant};
+use tonic::{Status, codec::CompressionEncoding, service::Routes};
+
+pub(crate) use self::{
+    catching_up::CatchingUp,
+    direct::{DirectAnswer, DirectMessage, DirectMethod, put_prefix},
+    front::Front,
+    maintenance::{ETCD_CLUSTER_VERSION, ETCD_VERSION},
+    membership::Schemes,
+    snapshot_files::SnapshotFiles,
+};
+use self::{errors::Certainty, streams::LEADERLESS_TIMEOUTS, watch::WatchServer};
+use crate::{
+    api::{
+        auth::{Passwords, Tokens},
+        gateway,
+        unread::Unread,
+    },
+    config::MemberConfig,
+    runtime::{
+        board::Board,
+        driver::{Driver, Overloaded, Pending, ServerStatus, TableRequest},
+        edge::ServerEdge,
+        request_memory::{MESSAGE_SIZE_BYTES_CEILING, Urgency},
+    },
+};
+
+/// The state shared by all services.
+pub(crate) struct Inner {
+    pub(crate) driver: Arc<Driver>,
+    pub(crate) edge: Arc<ServerEdge>,
+    pub(crate) cluster: ClusterId,
+    pub(crate) member: MemberId,
+    /// Identifies this run of the server. Tickets are valid only within it.
+    pub(crate) incarnation: u64,
+    /// The longest that a client waits.
+    pub(crate) request_timeout: Duration,
+    pub(crate) election_timeout: Duration,
+    pub(crate) catching_up: tokio::sync::watch::Sender<CatchingUp>,
+    /// Whether serializable reads are served: this server has caught up once, or has had no leader
+    /// for a while.
+    pub(crate) serves_local_reads: tokio::sync::watch::Sender<bool>,
+    /// Streams end when the server stops.
+    pub(crate) stopping: tokio::sync::watch::Receiver<bool>,
+    /// The members in this server's configuration, as a fallback for the cluster's information.
+    pub(crate) members: Vec<MemberConfig>,
+    /// The URL schemes of members.
+    pub(crate) schemes: Schemes,
+    pub(crate) gateway: gateway::Settings,
+    pub(crate) unread: Unread,
+    /// Locked while a file is written.
+    pub(crate) snapshot_files: Arc<Mutex<SnapshotFiles>>,
+    pub(crate) passwords: Passwords,
+    pub(crate) tokens: Arc<Tokens>,
+}
+
+/// All services of one server; cheap to copy.
+#[derive(Clone)]
+pub(crate) struct Service(Arc<Inner>);
+
+type GrpcRequest<T> = tonic::Request<T>;
+type GrpcResult<T> = Result<tonic::Response<T>, Status>;
+
+/// Maximum size of a lease message, which holds only a few numbers. Lease streams are numerous and
+/// long-lived, and each keeps a buffer for its largest decompressed message.
+const LEASE_MESSAGE_SIZE_BYTES_MAX: usize = 4 << 10;
+
+/// Timeout for a long read once its read index is known. etcd has no such limit.
+const READING_TIME_MAX: Duration = Duration::from_secs(600);
+
+/// The delay before a write that was rejected as busy is retried. Each retry adds this amount.
+const BUSY_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A range over more keys is treated as a long read.
+const KEY_COUNT_QUICK: i64 = 1000;
+
+/// All services, ready to be served.
+pub(crate) fn routes(service: &Service) -> Routes {
+    let service = Arc::new(service.clone());
+    // The current limit is enforced earlier, while a request arrives.
+    let (limit, gzip) = (MESSAGE_SIZE_BYTES_CEILING, CompressionEncoding::Gzip);
+    macro_rules! serve {
+        ($server:ident) => {
+            $server::from_arc(Arc::clone(&service))
+                .max_decoding_message_size(limit)
+                .accept_compressed(gzip)
+        };
+    }
+    let leases = serve!(LeaseServer).max_decoding_message_size(LEASE_MESSAGE_SIZE_BYTES_MAX);
+    let routes = Routes::new(serve!(KvServer))
+        .add_service(leases)
+        .add_service(serve!(LockServer))
+        .add_service(serve!(ElectionServer))
+        .add_service(serve!(AuthServer))
+        .add_service(serve!(ClusterServer))
+        .add_service(serve!(MaintenanceServer))
+        .add_service(serve!(SessionServer))
+        .add_service(serve!(ActivityServer))
+        .add_service(serve!(BackupServer))
+        .add_service(WatchServer(Service::clone(&service)));
+    unserved::refuse_by_name(routes)
+}
+
+impl Service {
+    pub(crate) fn new(inner: Inner) -> Self {
+        Self(Arc::new(inner))
+    }
+
+    /// The core's last published status.
+    fn published(&self) -> ServerStatus {
+        self.board().snapshot()
+    }
+
+    fn board(&self) -> &Board {
+        &self.0.edge.board
+    }
+
+    /// Waits until this server's table has completed `request`.
+    async fn ask_table(&self, request: TableRequest) -> Result<(), Status> {
+        // A server that only lags behind can still be backed up and defragmented.
+        let blocks_table = |stall| !matches!(stall, Stall::DiskFull | Stall::Snapshot);
+        let outcome = tokio::select! {
+            outcome = self.0.driver.ask_table(request) => outcome,
+            cause = self.board().stepping_aside(blocks_table) => return Err(errors::stalled(cause)),
+        };
+        match outcome {
+            Some(Ok(())) => Ok(()),
+            Some(Err(error)) => Err(errors::no_room_to_defragment(&error)),
+            None => Err(errors::stopped(Certainty::Unknown)),
+        }
+    }
+
+    #[expect(clippy::unnecessary_wraps, reason = "the messages' field is optional")]
+    fn header(&self, revision: Revision) -> Option<pb::ResponseHeader> {
+        Some(pb::ResponseHeader {
+            cluster_id: self.0.cluster.0,
+            member_id: self.0.member.0,
+            revision: revision.0,
+            raft_term: self.board().term(),
+        })
+    }
+
+    /// Rejects all requests on a removed server.
+    fn check_member(&self) -> Result<(), Status> {
+        match self.board().is_removed() {
+            true => Err(errors::stopped(Certainty::Failed)),
+            false => Ok(()),
+        }
+    }
+
+    /// Proposes a command and waits until it is applied. `size_bytes` is the request's encoded
+    /// size.
+    async fn propose(
+        &self,
+        request: Request,
+        size_bytes: usize,
+        session: Option<SessionOp>,
+    ) -> Result<Response, Status> {
+        self.check_limits(size_bytes, |ops_max| request.check(ops_max)).await?;
+        let by = self.identity(Urgency::Ordinary).await?;
+        if by.user.is_empty() {
+            let done = self.propose_once(by, request, size_bytes, session).await?;
+            return done.map_err(errors::refused);
+        }
+        let ask = |by| self.propose_once(by, request.clone(), size_bytes, session);
+        self.ask_as(by, Urgency::Ordinary, ask).await
+    }
+
+    async fn propose_once(
+        &self,
+        by: Requester,
+        request: Request,
+        size_bytes: usize,
+        session: Option<SessionOp>,
+    ) -> Result<Result<Response, RequestError>, Status> {
+        self.check_member()?;
+        let proposal = self.0.edge.metrics.proposal();
+        let (member, incarnation) = (self.0.member, self.0.incarnation);
+        let origin = Origin { member, incarnation, ticket: Ticket::ZERO };
+        let mut command = Command { session, ..Command::new(origin, 0, request).by(by) };
+        match self.send(&mut command, size_bytes).await? {
+            Outcome::Done(result) => {
+                proposal.done();
+                Ok(result)
+            }
+            Outcome::Failed(failure) => {
+                // Not counted as a failed proposal, because etcd rejects it before proposing.
+                if failure == Failure::NoRoom {
+                    proposal.done();
+                }
+                Err(errors::failed(failure))
+            }
+            Outcome::Unknown(_) => Err(errors::lost()),
+            Outcome::Answered(_)
+            | Outcome::Changed(_)
+            | Outcome::Lease(_)
+            | Outcome::Transferred(_) => {
+                unreachable!("a command is answered by the state machine")
+            }
+        }
+    }
+
+    /// Submits a command, and retries while the cluster is busy, because etcd's clients do not
+    /// retry a rejected write.
+    async fn send(&self, command: &mut Command, size_bytes: usize) -> Result<Outcome, Status> {
+        let until = Instant::now() + self.0.request_timeout;
+        let memory = self.0.driver.request_memory();
+        let turn = memory.turn(size_bytes, until).await;
+        let _turn = turn.map_err(|_| errors::timed_out(Certainty::Failed))?;
+        let mut pause = BUSY_RETRY_INTERVAL;
+        loop {
+            command.time_ms = self.0.driver.wall_ms();
+            let pending = self.0.driver.request(size_bytes, |ticket| {
+                command.origin.ticket = ticket;
+                ClientRequest::Propose(command.encode())
+            });
+            let outcome = match pending {
+                Ok(pending) => wait(pending, Certainty::Unknown, until).await?.outcome,
+                Err(Overloaded) => Outcome::Failed(Failure::Busy),
+            };
+            let is_busy = matches!(outcome, Outcome::Failed(Failure::Busy));
+            if !is_busy || until <= Instant::now() + pause {
+                return Ok(outcome);
+            }
+            // The rejected attempt released its memory, so reserve it again.
+            let Some(_held) = memory.hold(size_bytes) else { return Ok(outcome) };
+            tokio::time::sleep(pause).await;
+            pause += BUSY_RETRY_INTERVAL;
+        }
+    }
+
+    /// Queries this server's state machine.
+    async fn query(&self, query: Query, linearizable: bool) -> Result<Answer, Status> {
+        self.query_as(None, Box::new(query), linearizable).await
+    }
+
+    /// Queries this server's state machine as `known`, or else as the current caller.
+    async fn query_as(
+        &self,
+        known: Option<Requester>,
+        query: Box<Query>,
+        linearizable: bool,
+    ) -> Result<Answer, Status> {
+        let urgency = urgency_of(&query);
+        let by = match known {
+            Some(by) => by,
+            None => self.identity(urgency).await?,
+        };
+        if by.user.is_empty() {
+            let answer = self.query_once(query, linearizable).await?;
+            return answer.map_err(errors::refused);
+        }
+        let ask = |by| {
+            let query = Query::OnBehalfOf { by, query: query.clone() };
+            self.query_once(Box::new(query), linearizable)
+        };
+        self.ask_as(by, urgency, ask).await
+    }
+
+    async fn query_once(
+        &self,
+        query: Box<Query>,
+        linearizable: bool,
+    ) -> Result<Result<Answer, RequestError>, Status> {
+        self.check_member()?;
+        let urgency = urgency_of(&query);
+        if !is_long(&query) {
+            return self.ask_machine(urgency, query, linearizable, self.0.request_timeout).await;
+        }
+        if linearizable {
+            // Confirm leadership within the normal timeout. The local state is then recent enough.
+            let quick = Box::new(cheapest_query());
+            self.ask_machine(urgency, quick, true, self.0.request_timeout).await?.ok();
+        }
+        self.ask_machine(urgency, query, false, READING_TIME_MAX).await
+    }
+
+    async fn ask_machine(
+        &self,
+        urgency: Urgency,
+        query: Box<Query>,
+        linearizable: bool,
+        time_max: Duration,
+    ) -> Result<Result<Answer, RequestError>, Status> {
+        let size_bytes = query.size_bytes();
+        let request = |_| ClientRequest::Query { query, linearizable };
+        let pending = self.0.driver.request_of(urgency, size_bytes, request);
+        let pending = pending.map_err(|_| errors::failed(Failure::Busy))?;
+        match wait(pending, Certainty::Failed, Instant::now() + time_max).await?.outcome {
+            Outcome::Answered(result) => Ok(result),
+            // A query has no effect, so an unknown outcome is simply a failure.
+            Outcome::Failed(failure) | Outcome::Unknown(failure) => Err(errors::failed(failure)),
+            Outcome::Done(_)
+            | Outcome::Changed(_)
+            | Outcome::Lease(_)
+            | Outcome::Transferred(_) => {
+                unreachable!("a query is not answered like a command")
+            }
+        }
+    }
+
+    /// Waits until this server has applied everything that was acknowledged before.
+    async fn barrier(&self) -> Result<(), Status> {
+        self.read_state(true).await
+    }
+
+    /// Reads keys. Serializable reads wait until they are enabled.
+    fn read_keys(
+        &self,
+        query: Query,
+        linearizable: bool,
+    ) -> impl Future<Output = Result<Answer, Status>> {
+        self.read_keys_as(None, Box::new(query), linearizable)
+    }
+
+    async fn read_keys_as(
+        &self,
+        known: Option<Requester>,
+        query: Box<Query>,
+        linearizable: bool,
+    ) -> Result<Answer, Status> {
+        if !linearizable {
+            self.local_reads_open().await?;
+        }
+        let is_range = matches!(*query, Query::Range(_) | Query::RangePage(_));
+        let began = Instant::now();
+        let answer = self.query_as(known, query, linearizable).await;
+        if is_range {
+            self.0.edge.metrics.on_range(began.elapsed(), answer.is_ok());
+        }
+        answer
+    }
+
+    /// Enables serializable reads once this server is up to date. During log replay after a crash,
+    /// they would return older state than before.
+    ///
+    /// They are also enabled after three election timeouts without a leader, unless the server has
+    /// just joined and its store is still empty.
+    pub(crate) async fn open_local_reads(self) {
+        let mut stopping = self.0.stopping.clone();
+        let time_max = self.0.election_timeout * LEADERLESS_TIMEOUTS;
+        let mut catching_up = self.catching_up();
+        tokio::select! {
+            _ = catching_up.wait_for(|it| *it == CatchingUp::Done) => {}
+            () = self.alone_with_state(time_max) => {}
+            _ = stopping.wait_for(|stop| *stop) => {}
+        }
+        self.0.serves_local_reads.send_replace(true);
+    }
+
+    /// Waits until there has been no leader for `time_max`, and this server has state to read.
+    async fn alone_with_state(&self, time_max: Duration) {
+        loop {
+            self.leaderless(time_max).await;
+            if !self.board().awaits_first_state() {
+                return;
+            }
+        }
+    }
+
+    /// Waits until serializable reads are enabled.
+    async fn local_reads_open(&self) -> Result<(), Status> {
+        if *self.0.serves_local_reads.borrow() {
+            return Ok(());
+        }
+        let mut open = self.0.serves_local_reads.subscribe();
+        let open = tokio::time::timeout(self.0.request_timeout, open.wait_for(|open| *open));
+        open.await.map(drop).map_err(|_| errors::timed_out(Certainty::Failed))
+    }
+
+    /// Performs a minimal read, which fails if this server has no usable state.
+    async fn read_state(&self, linearizable: bool) -> Result<(), Status> {
+        Self::as_server(self.query(cheapest_query(), linearizable)).await.map(drop)
+    }
+
+    async fn wait(&self, pending: Pending<'_>, certainty: Certainty) -> Result<Reply, Status> {
+        wait(pending, certainty, Instant::now() + self.0.request_timeout).await
+    }
+}
+
+async fn wait(pending: Pending<'_>, certainty: Certainty, until: Instant) -> Result<Reply, Status> {
+    match tokio::time::timeout_at(until, pending.reply()).await {
+        Ok(Some(reply)) => Ok(reply),
+        Ok(None) => Err(errors::stopped(certainty)),
+        Err(_) => Err(errors::timed_out(certainty)),
+    }
+}
+
+/// A minimal query, for checking whether and when a server responds.
+fn cheapest_query() -> Query {
+    let key = Bytes::from_static(b"\0");
+    Query::Range(RangeRequest { key, count_only: true, ..RangeRequest::default() })
+}
+
+/// Whether a query may read an unbounded number of records.
+fn is_long(query: &Query) -> bool {
+    match query {
+        Query::Pairs(_) | Query::HashKv { .. } | Query::Hash => true,
+        Query::Range(range) | Query::RangePage(range) => is_long_range(range),
+        Query::Txn(txn) => {
+            txn.success.iter().chain(&txn.failure).any(
+                |operation| matches!(operation, RequestOp::Range(range) if is_long_range(range)),
+            )
+        }
+        Query::OnBehalfOf { query, .. } => is_long(query),
+        Query::Lease { .. }
+        | Query::Leases
+        | Query::Metadata { .. }
+        | Query::Auth(_)
+        | Query::CheckAccess(_) => false,
+    }
+}
+
+fn is_long_range(range: &RangeRequest) -> bool {
+    let is_limited = (1..=KEY_COUNT_QUICK).contains(&range.limit);
+    !range.range_end.is_empty() && !is_limited
+}
+
+/// Access checks are urgent, because keep-alives and watches wait for them.
+fn urgency_of(query: &Query) -> Urgency {
+    match query {
+        Query::CheckAccess(_) => Urgency::Urgent,
+        Query::OnBehalfOf { query, .. } => urgency_of(query),
+        _ => Urgency::Ordinary,
+    }
+}

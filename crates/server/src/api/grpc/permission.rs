@@ -1,0 +1,223 @@
+//! Authentication and authorization for all services.
+//!
+//! The state machine decides on permissions. Requests that reach it carry the caller's identity.
+//! For the others, such as membership changes, it is queried here first.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use kvraft_kv::{
+    Action, Answer, AuthAnswer, AuthQuery, AuthStatus, Login, Query, RequestError, Requester,
+};
+use tonic::Status;
+
+use super::{Service, errors};
+use crate::{
+    api::auth::{Caller, SimpleTokens, Tokens},
+    runtime::request_memory::Urgency,
+};
+
+/// The user of a trusted certificate without a common name. As in etcd, it is authenticated but has
+/// no permissions. No real user has this name, because it is not valid UTF-8.
+const NAMELESS_CERTIFICATE: &[u8] = b"\xff(no common name)";
+
+/// Maximum number of attempts when users or roles change during a request.
+const ATTEMPT_COUNT_MAX: u32 = 5;
+
+/// How long a request waits for a leader before it is served from local state. etcdctl abandons a
+/// login after two seconds.
+const LEADERLESS_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// Returns the permission required to call a method. New methods of the operator services require
+/// `root` by default.
+pub(super) fn needed(path: &str) -> Option<Action> {
+    match path {
+        "/etcdserverpb.Maintenance/Status"
+        | "/etcdserverpb.Maintenance/Alarm"
+        | "/etcdserverpb.Cluster/MemberList"
+        | "/etcdserverpb.Lease/LeaseTimeToLive" => Some(Action::Any),
+        _ if path.starts_with("/etcdserverpb.Maintenance/")
+            || path.starts_with("/etcdserverpb.Cluster/")
+            || path.starts_with("/kvraft.v1.Activity/") =>
+        {
+            Some(Action::Admin)
+        }
+        _ => None,
+    }
+}
+
+impl Service {
+    /// Whether authentication is enabled, and the auth revision.
+    pub(super) fn auth_status(&self) -> AuthStatus {
+        self.board().auth_status()
+    }
+
+    /// Authenticates the current caller. The result is anonymous while authentication is disabled.
+    pub(super) async fn identity(&self, urgency: Urgency) -> Result<Requester, Status> {
+        let status = self.auth_status();
+        if !status.enabled {
+            return Ok(Requester::default());
+        }
+        match Caller::current() {
+            Caller::Nobody => Ok(Requester::default()),
+            Caller::Server => Ok(Requester::server()),
+            Caller::Certificate(name) => Ok(Requester {
+                user: match &*name {
+                    "" => Bytes::from_static(NAMELESS_CERTIFICATE),
+                    name => Bytes::copy_from_slice(name.as_bytes()),
+                },
+                auth_revision: status.revision,
+            }),
+            Caller::Token(token) => {
+                let found = self.read_token(&token, status, urgency).await?;
+                found.ok_or_else(errors::invalid_token)
+            }
+        }
+    }
+
+    /// Revalidates the caller while a response is still being sent. A changed password ends the
+    /// response, but an expired token does not, so this must never authorize a new request.
+    pub(super) async fn still(&self, known: Requester) -> Result<Requester, Status> {
+        let Caller::Token(_) = Caller::current() else {
+            return self.identity(Urgency::Urgent).await;
+        };
+        let status = self.auth_status();
+        if !status.enabled {
+            return Ok(Requester::default());
+        }
+        let known = self.check_age(known, status, Urgency::Urgent).await?;
+        let Requester { user, .. } = known.ok_or_else(errors::invalid_token)?;
+        Ok(Requester { user, auth_revision: status.revision })
+    }
+
+    async fn read_token(
+        &self,
+        text: &Bytes,
+        status: AuthStatus,
+        urgency: Urgency,
+    ) -> Result<Option<Requester>, Status> {
+        let tokens = match &*self.0.tokens {
+            Tokens::Simple(tokens) => tokens,
+            Tokens::Jwt(jwt) => {
+                let Some(identity) = jwt.read(text) else { return Ok(None) };
+                return self.check_age(identity, status, urgency).await;
+            }
+        };
+        if let Some(identity) = tokens.find(text, status.revision) {
+            return Ok(Some(identity));
+        }
+        let Some(token) = SimpleTokens::read(text) else { return Ok(None) };
+        // Boxed, because few requests need this future, and it would enlarge all of them.
+        let login = Box::pin(self.login(token.user.clone(), urgency)).await?;
+        Ok(tokens.admit(text, &token, &login, self.0.driver.wall_ms()))
+    }
+
+    /// Accepts a JSON Web Token with an old revision unless the password has changed since. The
+    /// revision matters only for access to keys, so `root` can make several changes with one token.
+    async fn check_age(
+        &self,
+        identity: Requester,
+        status: AuthStatus,
+        urgency: Urgency,
+    ) -> Result<Option<Requester>, Status> {
+        if status.revision <= identity.auth_revision {
+            return Ok(Some(identity));
+        }
+        let login = Box::pin(self.login(identity.user.clone(), urgency)).await?;
+        let is_users = login.user.is_some_and(|(_, since)| since <= identity.auth_revision);
+        Ok(Some(identity).filter(|_| is_users))
+    }
+
+    /// Reads a user's credentials. The read is linearizable, because the user may just have been
+    /// added through another server.
+    ///
+    /// Without a quorum, the local state is used, as for all permissions. Otherwise this server's
+    /// data could not be backed up.
+    pub(super) async fn login(&self, name: Bytes, urgency: Urgency) -> Result<Login, Status> {
+        self.check_member()?;
+        let query = Box::new(Query::Auth(AuthQuery::Login { name }));
+        let query = Box::new(Query::OnBehalfOf { by: Requester::server(), query });
+        let ask = |linearizable| {
+            self.ask_machine(urgency, query.clone(), linearizable, self.0.request_timeout)
+        };
+        match self.ask_even_without_leader(ask).await? {
+            Ok(Answer::Auth { answer: AuthAnswer::Login(login), .. }) => Ok(login),
+            Ok(other) => unreachable!("a login is asked for, not {other:?}"),
+            Err(refused) => Err(errors::refused(refused)),
+        }
+    }
+
+    /// Performs a linearizable read with `ask(true)`. If there is no leader, falls back to a local
+    /// read with `ask(false)`.
+    pub(super) async fn ask_even_without_leader<T, F>(
+        &self,
+        ask: impl Fn(bool) -> F,
+    ) -> Result<T, Status>
+    where
+        F: Future<Output = Result<T, Status>>,
+    {
+        // A server that has just joined has no state.
+        let has_state = 0 < self.published().raft.applied.0;
+        tokio::select! {
+            biased;
+            answer = ask(true) => answer,
+            () = self.leaderless(LEADERLESS_TIME_MAX), if has_state => ask(false).await,
+        }
+    }
+
+    /// Waits until no leader has been known for `time_max`.
+    pub(super) async fn leaderless(&self, time_max: Duration) {
+        let mut led = self.board().led();
+        loop {
+            drop(led.wait_for(|led| !led).await);
+            let found = tokio::time::timeout(time_max, led.wait_for(|led| *led));
+            if found.await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Checks the caller's permission against the local state.
+    pub(super) async fn permit(&self, action: Action) -> Result<(), Status> {
+        match self.auth_status().enabled {
+            true => self.query(Query::CheckAccess(action), false).await.map(drop),
+            false => Ok(()),
+        }
+    }
+
+    /// Runs `ask` as `by`, and retries with a fresh identity if users or roles have changed since
+    /// authentication.
+    pub(super) async fn ask_as<T, F>(
+        &self,
+        mut by: Requester,
+        urgency: Urgency,
+        ask: impl Fn(Requester) -> F,
+    ) -> Result<T, Status>
+    where
+        F: Future<Output = Result<Result<T, RequestError>, Status>>,
+    {
+        let mut attempt_count = 1;
+        loop {
+            match ask(by.clone()).await? {
+                Err(RequestError::AuthRevisionOld) if attempt_count < ATTEMPT_COUNT_MAX => {
+                    let now = self.identity(urgency).await?;
+                    if now == by {
+                        // The token has a fixed revision, so a retry would not help.
+                        return Err(errors::refused(RequestError::AuthRevisionOld));
+                    }
+                    by = now;
+                    attempt_count += 1;
+                }
+                outcome => return outcome.map_err(errors::refused),
+            }
+        }
+    }
+
+    /// Runs `work` with this server's own identity.
+    pub(super) fn as_server<F: Future + Send>(work: F) -> impl Future<Output = F::Output> + Send
+    where
+        F::Output: Send,
+    {
+        Caller::Server.run(work)
+    }
+}

@@ -1,0 +1,300 @@
+//! A queue of keys under one prefix, on which locks and elections are built.
+//!
+//! The layout matches etcd's client libraries, so both can share a queue: each lease has the key
+//! `prefix/lease`, and the key that was created first wins.
+//!
+//! Invariant: a key is deleted only by its holder, by the end of its lease, or by the last call
+//! that waited with it, provided that no call reported it as the winner.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use kvraft_base::Revision;
+use kvraft_kv::{
+    Answer, Compare, CompareTarget, DeleteRangeRequest, KeyValue, PutRequest, Query, RangeRequest,
+    Request, RequestOp, Response, ResponseOp, SortOrder, SortTarget, TxnRequest, TxnResponse,
+    WatchRequest,
+};
+use tonic::{Code, Status};
+
+use super::{Service, errors};
+use crate::api::auth::Caller;
+
+/// The server operations that a queue needs. It is a trait so that tests can delay or drop
+/// responses.
+pub(super) trait Store: Clone + Send + Sync + 'static {
+    fn commit(&self, txn: TxnRequest) -> impl Future<Output = Result<TxnResponse, Status>> + Send;
+
+    /// Reads one key-value pair linearizably. Also returns the store's revision.
+    fn read(
+        &self,
+        range: RangeRequest,
+    ) -> impl Future<Output = Result<(Revision, Option<KeyValue>), Status>> + Send;
+
+    /// Waits until a key that existed at `revision` is deleted. May return early, so the caller
+    /// must check again.
+    fn wait_for_delete(
+        &self,
+        key: Bytes,
+        revision: Revision,
+    ) -> impl Future<Output = Result<(), Status>> + Send;
+
+    /// Waits before a retry. Returns false if the caller should stop retrying.
+    fn rest(&self) -> impl Future<Output = bool> + Send;
+}
+
+/// Delay between attempts to leave the queue.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// An entry in a queue: a key with a lease. All calls with the same name and lease share it.
+///
+/// Each call writes the key when it starts, so the last writer is the latest call, and an earlier
+/// call's cleanup does not delete the key.
+pub(super) struct QueueEntry<S: Store> {
+    store: S,
+    prefix: Bytes,
+    pub(super) key: Bytes,
+    pub(super) lease: i64,
+    /// The key's create revision.
+    pub(super) created: Revision,
+    /// The revision at which this call wrote the key.
+    written: Revision,
+    /// Whether the key was first in the queue at that revision.
+    is_first: bool,
+    /// Whether dropping this value removes the key from the queue.
+    is_temporary: bool,
+}
+
+/// Joins the queue and waits to be first. Returns the entry and the revision at which it was first,
+/// or `None` if the lease ended and the key was deleted.
+pub(super) async fn wait_for_turn<S: Store>(
+    store: &S,
+    name: &Bytes,
+    lease: i64,
+    value: Bytes,
+) -> Result<Option<(QueueEntry<S>, Revision)>, Status> {
+    // Use a separate task, so that the entry is still dropped and cleaned up if the client
+    // disconnects.
+    let entering = enter(store.clone(), name.clone(), lease, value);
+    let entered = tokio::spawn(Caller::current().run(entering)).await;
+    let mut place = entered.map_err(|_| errors::stopped(errors::Certainty::Unknown))??;
+    place.is_temporary = !place.is_first;
+    let won_at = if place.is_first { Some(place.written) } else { place.wait().await? };
+    place.is_temporary = false;
+    Ok(won_at.map(|won_at| (place, won_at)))
+}
+
+async fn enter<S: Store>(
+    store: S,
+    name: Bytes,
+    lease: i64,
+    value: Bytes,
+) -> Result<QueueEntry<S>, Status> {
+    let prefix = Bytes::from([name.as_ref(), b"/"].concat());
+    let key = Bytes::from([prefix.as_ref(), format!("{lease:x}").as_bytes()].concat());
+    let put = PutRequest { key: key.clone(), value, lease, prev_kv: true, ..Default::default() };
+    let success = vec![RequestOp::Put(put), RequestOp::Range(first_of(&prefix))];
+    let done = store.commit(TxnRequest { success, ..TxnRequest::default() }).await?;
+    let Ok([ResponseOp::Put(put), ResponseOp::Range(first)]) = <[_; 2]>::try_from(done.responses)
+    else {
+        unreachable!("a put and a range are answered by a put and a range");
+    };
+    let written = done.revision;
+    let created = put.prev_kv.as_ref().map_or(written, |kv| kv.create_revision);
+    let is_first = first.kvs.first().is_some_and(|first| first.key == key);
+    // An existing key may belong to another call that is waiting or has won.
+    let is_temporary = put.prev_kv.is_none();
+    Ok(QueueEntry { store, prefix, key, lease, created, written, is_first, is_temporary })
+}
+
+impl<S: Store> QueueEntry<S> {
+    /// Waits until the entry is first. Returns a revision at which its key still existed.
+    async fn wait(&self) -> Result<Option<Revision>, Status> {
+        let Self { store, key, created, .. } = self;
+        loop {
+            let range = RangeRequest {
+                sort_order: SortOrder::Descend,
+                max_create_revision: Revision(created.0 - 1),
+                ..first_of(&self.prefix)
+            };
+            let (revision, Some(before)) = store.read(range).await? else { break };
+            store.wait_for_delete(before.key, revision).await?;
+        }
+        let (revision, found) = store.read(get(key)).await?;
+        match found.filter(|found| found.create_revision == *created) {
+            None => Ok(None),
+            Some(found) if found.mod_revision == self.written => Ok(Some(revision)),
+            // A later call with this lease is also waiting. Rewrite the key so that it cannot
+            // delete it.
+            Some(_) => rewrite(store, key, *created, self.lease, None).await,
+        }
+    }
+}
+
+impl<S: Store> Drop for QueueEntry<S> {
+    fn drop(&mut self) {
+        if !self.is_temporary {
+            return;
+        }
+        let store = self.store.clone();
+        let is_last_writer = compare(&self.key, CompareTarget::Mod(self.written));
+        // Retry, because after an error the key may remain and block the queue until its lease
+        // ends. If another call has taken over the key, that call cleans it up.
+        let leaving = async move {
+            while let Err(status) = delete_if(&store, is_last_writer.clone()).await
+                && matches!(status.code(), Code::Unavailable | Code::ResourceExhausted)
+                && store.rest().await
+            {}
+        };
+        tokio::spawn(Caller::Server.run(leaving));
+    }
+}
+
+/// Deletes a key, regardless of its holder.
+pub(super) async fn unlock(store: &impl Store, key: &Bytes) -> Result<Revision, Status> {
+    match store.read(get(key)).await? {
+        // Delete only this generation of the key: by the time the delete is applied, the client may
+        // hold the lock again.
+        (_, Some(held)) => leave(store, key, held.create_revision).await,
+        (revision, None) => Ok(revision),
+    }
+}
+
+/// Deletes an entry's key, unless it has been recreated.
+pub(super) async fn leave(
+    store: &impl Store,
+    key: &Bytes,
+    created: Revision,
+) -> Result<Revision, Status> {
+    delete_if(store, compare(key, CompareTarget::Create(created))).await
+}
+
+/// Deletes the compared key if the comparison holds.
+async fn delete_if(store: &impl Store, holds: Compare) -> Result<Revision, Status> {
+    let delete = DeleteRangeRequest { key: holds.key.clone(), ..DeleteRangeRequest::default() };
+    let (compare, success) = (vec![holds], vec![RequestOp::DeleteRange(delete)]);
+    let done = store.commit(TxnRequest { compare, success, ..TxnRequest::default() }).await?;
+    Ok(done.revision)
+}
+
+/// Rewrites an entry's key. Without a value or lease, the existing one is kept. Returns `None` if
+/// the entry no longer exists.
+pub(super) async fn rewrite(
+    store: &impl Store,
+    key: &Bytes,
+    created: Revision,
+    lease: i64,
+    value: Option<Bytes>,
+) -> Result<Option<Revision>, Status> {
+    let compare = vec![compare(key, CompareTarget::Create(created))];
+    let (key, ignore_value, ignore_lease) = (key.clone(), value.is_none(), lease == 0);
+    let value = value.unwrap_or_default();
+    let put = PutRequest { key, value, lease, ignore_value, ignore_lease, prev_kv: false };
+    let success = vec![RequestOp::Put(put)];
+    let done = store.commit(TxnRequest { compare, success, ..TxnRequest::default() }).await?;
+    Ok(done.succeeded.then_some(done.revision))
+}
+
+impl Store for Service {
+    async fn commit(&self, txn: TxnRequest) -> Result<TxnResponse, Status> {
+        let done = self.propose(Request::Txn(txn), 0, None).await;
+        match done.map_err(|status| as_by_client(&status))? {
+            Response::Txn(mut done) => self.load_txn(&mut done).await.map(|()| done),
+            other => unreachable!("a transaction is answered by one, not {other:?}"),
+        }
+    }
+
+    async fn read(&self, range: RangeRequest) -> Result<(Revision, Option<KeyValue>), Status> {
+        let answer = self.query(Query::Range(range), true).await;
+        match answer.map_err(|status| as_by_client(&status))? {
+            Answer::Range(mut range) => {
+                self.load_range(&mut range).await?;
+                Ok((range.revision, range.kvs.pop()))
+            }
+            other => unreachable!("a range is answered by a range, not {other:?}"),
+        }
+    }
+
+    async fn wait_for_delete(&self, key: Bytes, revision: Revision) -> Result<(), Status> {
+        let mut watch = self.0.driver.watch();
+        let request = WatchRequest {
+            key,
+            start_revision: revision.0 + 1,
+            no_put: true,
+            ..Default::default()
+        };
+        watch.create(request, revision.0);
+        let mut stopping = self.0.stopping.clone();
+        loop {
+            let response = tokio::select! {
+                response = watch.next() => response.ok(),
+                _ = stopping.wait_for(|stop| *stop) => None,
+                status = self.stalled() => return Err(status),
+            };
+            let response = response.ok_or_else(|| errors::stopped(errors::Certainty::Unknown))?;
+            if !response.events.is_empty() || response.canceled {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn rest(&self) -> bool {
+        let mut stopping = self.0.stopping.clone();
+        let stopped = tokio::time::timeout(RETRY_INTERVAL, stopping.wait_for(|stop| *stop)).await;
+        stopped.is_err() && self.check_member().is_ok()
+    }
+}
+
+impl Service {
+    /// Returns `lease`, or grants a new lease if it is 0.
+    pub(super) async fn given_or_new_lease(&self, lease: i64) -> Result<i64, Status> {
+        if lease != 0 {
+            return Ok(lease);
+        }
+        let granted = self.grant_lease(0, LEASE_TTL_S).await;
+        granted.map(|(lease, ..)| lease).map_err(|status| as_by_client(&status))
+    }
+}
+
+/// The TTL of the lease for a session that supplies none, as in etcd.
+const LEASE_TTL_S: i64 = 60;
+
+/// A range request for the first entry under `prefix`.
+pub(super) fn first_of(prefix: &Bytes) -> RangeRequest {
+    RangeRequest {
+        key: prefix.clone(),
+        range_end: prefix_end(prefix),
+        limit: 1,
+        sort_order: SortOrder::Ascend,
+        sort_target: SortTarget::Create,
+        ..RangeRequest::default()
+    }
+}
+
+/// A prefix ends with a slash, and so has a successor of the same length.
+pub(super) fn prefix_end(prefix: &Bytes) -> Bytes {
+    let (_, start) = prefix.split_last().expect("a prefix ends with a slash");
+    Bytes::from([start, b"0"].concat())
+}
+
+fn get(key: &Bytes) -> RangeRequest {
+    RangeRequest { key: key.clone(), ..RangeRequest::default() }
+}
+
+fn compare(key: &Bytes, target: CompareTarget) -> Compare {
+    Compare { key: key.clone(), target, ..Compare::default() }
+}
+
+/// etcd implements this call through its own client, which drops the codes of rejections. This does
+/// the same.
+fn as_by_client(status: &Status) -> Status {
+    match status.code() {
+        Code::NotFound | Code::InvalidArgument | Code::PermissionDenied | Code::Unauthenticated => {
+            Status::unknown(status.message())
+        }
+        _ => status.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests;

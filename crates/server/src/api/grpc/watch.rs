@@ -1,0 +1,309 @@
+//! The `etcdserverpb.Watch` service.
+//!
+//! It does not use the generated code, so that events can be encoded once for all watchers of the
+//! same keys and sent unchanged.
+
+use std::{convert::Infallible, pin::Pin, task::Poll};
+
+use bytes::Bytes;
+use futures::stream;
+use http_body::Frame;
+use http_body_util::StreamBody;
+use kvraft_kv::{WatchRequest, WatchResponse};
+use kvraft_proto::etcdserverpb::{
+    self as pb, watch_create_request::FilterType, watch_request::RequestUnion,
+};
+use tonic::{
+    Code, Status, Streaming,
+    body::Body,
+    codec::CompressionEncoding,
+    codegen::{
+        BoxFuture, Service as HttpService,
+        http::{self, HeaderMap, HeaderValue, header},
+    },
+    metadata::MetadataMap,
+    server::NamedService,
+};
+use tonic_prost::ProstDecoder;
+
+use super::{
+    Service, errors, streams::unreadable, watch_frames::WatchFrames, watch_rights::WatchRights,
+};
+use crate::{
+    observe::metrics::WatchStreamCount,
+    runtime::watch::{StreamEnd, WatchStream},
+};
+
+/// With this many unread responses, the client's requests are no longer read.
+const UNREAD_COUNT_MAX: usize = 10_000;
+
+/// Maximum decompressed size of a compressed request. The stream keeps a buffer of that size.
+const UNPACKED_SIZE_BYTES_MAX: usize = 64 << 10;
+
+/// A response, the ids of other watchers on the stream that receive the same response, and its
+/// encoded events.
+pub(super) type WatchMessage = (pb::WatchResponse, Vec<i64>, Bytes);
+
+/// The service for tonic's router.
+#[derive(Clone)]
+pub(super) struct WatchServer(pub(super) Service);
+
+impl NamedService for WatchServer {
+    const NAME: &'static str = "etcdserverpb.Watch";
+}
+
+impl HttpService<http::Request<Body>> for WatchServer {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<Self::Response, Infallible>;
+
+    fn poll_ready(&mut self, _: &mut std::task::Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let Self(service) = self.clone();
+        Box::pin(async { Ok(watch(service, request).unwrap_or_else(Status::into_http)) })
+    }
+}
+
+fn watch(service: Service, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
+    service.check_member()?;
+    let (head, body) = request.into_parts();
+    let encoding = encoding(&head.headers)?;
+    let size_bytes_max = Some(match encoding {
+        None => service.0.driver.request_memory().message_size_bytes_max(),
+        Some(_) => UNPACKED_SIZE_BYTES_MAX,
+    });
+    let decoder = ProstDecoder::default();
+    let requests = Streaming::new_request(decoder, body, encoding, size_bytes_max);
+    let mut ending = service.ending(&MetadataMap::from_headers(head.headers));
+    let ending = Box::pin(async move { ending.reached().await });
+    let watch = service.0.driver.watch();
+    let count = service.0.edge.metrics.watch_stream();
+    let rights = WatchRights::new(service.auth_status());
+    let frames = WatchFrames::new(watch.large_events());
+    let client =
+        Client { service, requests: Some(requests), watch, rights, count, unchecked: None };
+    // Boxed, since it is moved for every frame.
+    let state = Box::new(FrameSource { client, ending, frames });
+    let frames = stream::unfold(Some(state), |state| async {
+        let mut state = state?;
+        match state.next().await {
+            Ok(bytes) => Some((Ok::<_, Status>(Frame::data(bytes)), Some(state))),
+            Err(status) => Some((errors::trailers(&status).map(Frame::trailers), None)),
+        }
+    });
+    let mut response = http::Response::new(Body::new(StreamBody::new(frames)));
+    let content_type = HeaderValue::from_static("application/grpc");
+    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
+    Ok(response)
+}
+
+/// Parses the compression of the client's messages.
+fn encoding(headers: &HeaderMap) -> Result<Option<CompressionEncoding>, Status> {
+    match headers.get("grpc-encoding").map(HeaderValue::as_bytes) {
+        None | Some(b"identity") => Ok(None),
+        Some(b"gzip") => Ok(Some(CompressionEncoding::Gzip)),
+        Some(other) => {
+            let other = String::from_utf8_lossy(other);
+            let refusal = format!("messages compressed with `{other}` cannot be read, only `gzip`");
+            let mut refusal = Status::unimplemented(refusal);
+            let accepted = "gzip,identity".parse().expect("it is plain text");
+            refusal.metadata_mut().insert("grpc-accept-encoding", accepted);
+            Err(refusal)
+        }
+    }
+}
+
+/// Produces the frames of a client's stream until it ends.
+struct FrameSource {
+    client: Client,
+    /// Resolves when the stream must end. Created once, because it is polled after every frame.
+    ending: Pin<Box<dyn Future<Output = Status> + Send>>,
+    frames: WatchFrames,
+}
+
+impl FrameSource {
+    /// Returns the next frame. An error ends the stream.
+    async fn next(&mut self) -> Result<Bytes, Status> {
+        let Self { client, ending, frames } = self;
+        loop {
+            if let Some(frame) = frames.take().map_err(ended)? {
+                return Ok(frame);
+            }
+            let told = tokio::select! {
+                told = client.next() => told?,
+                status = &mut *ending => return Err(status),
+            };
+            frames.add(told)?;
+            while frames.has_room()
+                && let Some(told) = client.next_ready()
+            {
+                frames.add(told)?;
+            }
+        }
+    }
+}
+
+/// A stream of requests and responses.
+struct Client {
+    service: Service,
+    /// `None` once the client has closed its side.
+    requests: Option<Streaming<pb::WatchRequest>>,
+    watch: WatchStream,
+    rights: WatchRights,
+    count: WatchStreamCount,
+    /// A response that needs a permission check, because users or roles changed before it arrived.
+    unchecked: Option<WatchResponse>,
+}
+
+impl Client {
+    /// Returns a message that is ready without waiting. This is the fast path under load.
+    fn next_ready(&mut self) -> Option<WatchMessage> {
+        let response = self.watch.next_ready()?;
+        if !self.rights.is_up_to_date(&self.service) {
+            self.unchecked = Some(response);
+            return None;
+        }
+        self.message_of(response)
+    }
+
+    /// Handles requests until there is a message to send.
+    async fn next(&mut self) -> Result<WatchMessage, Status> {
+        loop {
+            if let Some(response) = self.unchecked.take()
+                && let Some(told) = self.checked_message(response).await?
+            {
+                return Ok(told);
+            }
+            let is_read = self.watch.waiting_count() < UNREAD_COUNT_MAX;
+            let requests = self.requests.as_mut().filter(|_| is_read);
+            let request = async {
+                match requests {
+                    Some(requests) => requests.message().await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                response = self.watch.next() => {
+                    let response = response.map_err(ended)?;
+                    if let Some(told) = self.checked_message(response).await? {
+                        return Ok(told);
+                    }
+                }
+                request = request => match request.map_err(unreadable)? {
+                    Some(request) => self.take(request).await.map_err(passing)?,
+                    None => self.requests = None,
+                },
+            }
+        }
+    }
+
+    /// Converts a response after checking it against the client's current permissions.
+    async fn checked_message(
+        &mut self,
+        response: WatchResponse,
+    ) -> Result<Option<WatchMessage>, Status> {
+        if !self.rights.is_up_to_date(&self.service) {
+            let lost = self.rights.renew(&self.service).await.map_err(passing)?;
+            lost.into_iter().for_each(|watch_id| self.watch.cancel(watch_id));
+        }
+        Ok(self.message_of(response))
+    }
+
+    /// Handles one request.
+    async fn take(&mut self, request: pb::WatchRequest) -> Result<(), Status> {
+        self.service.0.edge.metrics.calls.on_stream_request("/etcdserverpb.Watch/Watch");
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(create)) => {
+                let mut request = watch_request(create);
+                // Wait to catch up: stale permissions could reject a watcher permanently, and
+                // clients treat this server's revision as already seen.
+                self.service.ready(0).await?;
+                self.rights.admit(&self.service, &mut request).await?;
+                if request.start_revision == 0 {
+                    // "From now on" must not start at a stale revision.
+                    self.service.caught_up().await?;
+                }
+                self.watch.create(request, self.service.published().revision);
+            }
+            Some(RequestUnion::CancelRequest(cancel)) => self.watch.cancel(cancel.watch_id),
+            Some(RequestUnion::ProgressRequest(_)) => {
+                self.watch.ask_progress(self.service.published().revision);
+            }
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// Converts a response, or returns `None` if the client may not see it.
+    fn message_of(&mut self, mut response: WatchResponse) -> Option<WatchMessage> {
+        let cancel_reason = self.rights.on_response(&mut response)?;
+        self.count.on_response(response.created, response.canceled);
+        let message = pb::WatchResponse {
+            header: self.service.header(kvraft_base::Revision(response.revision)),
+            watch_id: response.watch_id,
+            created: response.created,
+            canceled: response.canceled,
+            compact_revision: response.compact_revision,
+            cancel_reason,
+            fragment: response.fragment,
+            events: Vec::new(),
+        };
+        Some((message, response.also, response.events))
+    }
+}
+
+fn ended(end: StreamEnd) -> Status {
+    match end {
+        StreamEnd::ServerStopped => errors::stopped(errors::Certainty::Failed),
+        StreamEnd::Evicted => Status::unavailable(
+            "kvraft: watch stream closed because the client stopped reading; resume the watch",
+        ),
+    }
+}
+
+/// Converts a transient error so that clients reopen the stream. etcd's clients give up after "no
+/// leader", and after "too many requests" unless its code is `Unavailable`.
+fn passing(status: Status) -> Status {
+    match status.code() {
+        Code::ResourceExhausted => Status::unavailable(status.message()),
+        Code::Unavailable if status.message() == errors::NO_LEADER => errors::no_leader_now(),
+        _ => status,
+    }
+}
+
+fn watch_request(request: pb::WatchCreateRequest) -> WatchRequest {
+    let filters = |filter| request.filters.contains(&i32::from(filter));
+    WatchRequest {
+        no_put: filters(FilterType::Noput),
+        no_delete: filters(FilterType::Nodelete),
+        // Copied, because a slice would keep the whole receive buffer in memory.
+        key: Bytes::copy_from_slice(&request.key),
+        range_end: Bytes::copy_from_slice(&request.range_end),
+        start_revision: request.start_revision,
+        watch_id: request.watch_id,
+        prev_kv: request.prev_kv,
+        progress_notify: request.progress_notify,
+        fragment: request.fragment,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvraft_replica::Failure;
+
+    use super::*;
+
+    /// etcd's Go client cancels all watches of a stream after "no leader", and after non-retryable
+    /// codes.
+    #[test]
+    fn a_stream_ends_so_that_its_client_opens_it_again() {
+        for failure in [Failure::NoLeader, Failure::LeaderChanged, Failure::Busy, Failure::NoRoom] {
+            let status = passing(errors::failed(failure));
+            assert_eq!(status.code(), Code::Unavailable);
+            assert_ne!(status.message(), "etcdserver: no leader");
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! Encodes watch responses as HTTP/2 frames.
+//!
+//! The gRPC library's encoder would copy all events for each client.
+
+use std::{collections::VecDeque, iter};
+
+use bytes::{Bytes, BytesMut};
+use kvraft_kv::WatchOptions;
+use kvraft_proto::etcdserverpb::WatchResponse;
+use prost::Message as _;
+use tonic::Status;
+
+use super::{direct::put_prefix, watch::WatchMessage};
+use crate::runtime::watch::{LargeEvents, StreamEnd};
+
+/// The default HTTP/2 frame size. Ready responses are batched until they fill a frame. Events that
+/// fill one alone are sent without copying.
+const FRAME_SIZE_BYTES: usize = 16 << 10;
+
+/// Maximum size of a response without its events.
+const HEAD_SIZE_BYTES: usize = 64;
+
+/// Responses on their way, in order.
+pub(super) struct WatchFrames {
+    /// Complete frames, which are sent first.
+    ready: VecDeque<Bytes>,
+    /// Encoded responses, to which more can be added.
+    written: BytesMut,
+    /// The events of a large response, which leave after `ready`.
+    large: LargeEvents,
+    is_sending_large: bool,
+}
+
+impl WatchFrames {
+    pub(super) fn new(large: LargeEvents) -> Self {
+        Self { ready: VecDeque::new(), written: BytesMut::new(), large, is_sending_large: false }
+    }
+
+    /// Whether another response can be added.
+    pub(super) fn has_room(&self) -> bool {
+        self.ready.is_empty() && self.written.len() < FRAME_SIZE_BYTES
+    }
+
+    pub(super) fn add(&mut self, told: WatchMessage) -> Result<(), Status> {
+        let (mut message, also, events) = told;
+        let is_shared = FRAME_SIZE_BYTES <= events.len();
+        // `WatchStream` returns a large response separately for each of its watchers.
+        let is_large = events.len() >= WatchOptions::LARGE_SIZE_BYTES && also.is_empty();
+        let copied_size = if is_shared { 0 } else { events.len() };
+        self.written.reserve((1 + also.len()) * (HEAD_SIZE_BYTES + copied_size));
+        // All watchers share the header. Protobuf merges separately encoded parts.
+        let header = WatchResponse { header: message.header.take(), ..Default::default() };
+        let header = header.encode_to_vec();
+        for watch_id in iter::once(message.watch_id).chain(also) {
+            message.watch_id = watch_id;
+            let size = header.len() + message.encoded_len() + events.len();
+            put_prefix(size, &mut self.written)?;
+            self.written.extend_from_slice(&header);
+            message.encode(&mut self.written).expect("it grows");
+            // Events are the message's last field.
+            if is_large {
+                self.ready.push_back(std::mem::take(&mut self.written).freeze());
+                self.large.start(events.clone());
+                self.is_sending_large = true;
+            } else if is_shared {
+                self.ready.extend([std::mem::take(&mut self.written).freeze(), events.clone()]);
+            } else {
+                self.written.extend_from_slice(&events);
+            }
+        }
+        Ok(())
+    }
+
+    /// The next frame; `None` when everything is taken.
+    pub(super) fn take(&mut self) -> Result<Option<Bytes>, StreamEnd> {
+        if let Some(frame) = self.ready.pop_front() {
+            return Ok(Some(frame));
+        }
+        if self.is_sending_large {
+            let chunk = self.large.next_chunk()?;
+            self.is_sending_large = chunk.is_some();
+            return Ok(chunk);
+        }
+        // An idle stream keeps no buffer.
+        let frame = std::mem::take(&mut self.written).freeze();
+        Ok((!frame.is_empty()).then_some(frame))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvraft_proto::etcdserverpb::ResponseHeader;
+
+    use super::*;
+
+    /// Any mix of small and large events decodes to the responses that were added.
+    #[test]
+    fn frames_are_the_messages_in_order() {
+        let sizes = [10, FRAME_SIZE_BYTES, 0, 3 * FRAME_SIZE_BYTES, FRAME_SIZE_BYTES - 1, 7];
+        let (mut frames, mut sent) = (new_frames(), Vec::new());
+        let mut told = sizes.iter().zip(1..).peekable();
+        while told.peek().is_some() {
+            while frames.has_room()
+                && let Some((size, revision)) = told.next()
+            {
+                // A length-delimited field with the unknown number 15.
+                let events = [&[0x7a][..], &varint(*size), &vec![7; *size]].concat();
+                let header = Some(ResponseHeader { revision, ..Default::default() });
+                let message = WatchResponse { header, watch_id: revision, ..Default::default() };
+                frames.add((message, vec![0, i64::MAX], events.into())).unwrap();
+            }
+            while let Some(frame) = frames.take().unwrap() {
+                sent.extend_from_slice(&frame);
+            }
+        }
+        let mut rest = sent.as_slice();
+        for revision in 1..=6 {
+            for watch_id in [revision, 0, i64::MAX] {
+                let (prefix, after) = rest.split_at(5);
+                let size = u32::from_be_bytes(prefix[1..].try_into().unwrap()) as usize;
+                let message = WatchResponse::decode(&after[..size]).unwrap();
+                assert_eq!((prefix[0], message.watch_id), (0, watch_id));
+                assert_eq!(message.header.unwrap().revision, revision);
+                rest = &after[size..];
+            }
+        }
+        assert!(rest.is_empty());
+    }
+
+    #[test]
+    fn large_events_leave_in_chunks_after_their_header() {
+        let events = Bytes::from(vec![7; 2 * WatchOptions::LARGE_SIZE_BYTES + 1]);
+        let mut frames = new_frames();
+        frames.add((WatchResponse::default(), Vec::new(), events.clone())).unwrap();
+        assert!(!frames.has_room());
+        let sent: Vec<_> = iter::from_fn(|| frames.take().unwrap()).collect();
+        assert_eq!(sent.len(), 4);
+        assert_eq!(sent[1..].concat(), events);
+    }
+
+    fn new_frames() -> WatchFrames {
+        let (watchers, ..) = crate::runtime::watch::watchers(WatchOptions::default());
+        WatchFrames::new(watchers.open().large_events())
+    }
+
+    fn varint(value: usize) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        prost::encoding::encode_varint(value as u64, &mut bytes);
+        bytes
+    }
+}

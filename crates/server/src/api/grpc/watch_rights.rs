@@ -1,0 +1,209 @@
+//! Enforces the permissions of one watch stream, including changes while it is open.
+//!
+//! Every event is checked here before it is sent. The core publishes a change to users or roles
+//! before any later event, so no event bypasses the check.
+//!
+//! Limitation: streams opened while authentication was disabled end when it is enabled, and clients
+//! reopen them.
+
+use std::collections::{HashMap, HashSet, VecDeque};
+
+use bytes::Bytes;
+use kvraft_kv::{Action, Answer, AuthStatus, Query, Requester, WatchRequest, WatchResponse};
+use tonic::{Code, Status};
+
+use super::{Service, errors};
+use crate::runtime::request_memory::Urgency;
+
+/// First key and exclusive end.
+type Span = (Bytes, Bytes);
+
+/// A requested watcher: its key range, or the reason for its rejection.
+type Asked = Result<Span, String>;
+
+/// An invalid start revision, which makes the creation fail.
+const NEVER: i64 = -1;
+
+pub(super) struct WatchRights {
+    /// The auth status against which the watchers were checked.
+    status: AuthStatus,
+    /// The client's identity and the auth revision at which it was verified.
+    client: Requester,
+    /// Watchers that are requested but not yet created, in order.
+    creating: VecDeque<Asked>,
+    watched: HashMap<i64, Span>,
+    /// Watchers that lost permission and whose cancellation is not sent yet. They receive no more
+    /// events.
+    denied: HashSet<i64>,
+}
+
+impl WatchRights {
+    pub(super) fn new(status: AuthStatus) -> Self {
+        Self {
+            status,
+            client: Requester::default(),
+            creating: VecDeque::new(),
+            watched: HashMap::new(),
+            denied: HashSet::new(),
+        }
+    }
+
+    /// Checks a requested watcher, and fails if the check is not possible now. A rejection is
+    /// queued behind all earlier responses, because clients rely on that order.
+    pub(super) async fn admit(
+        &mut self,
+        service: &Service,
+        request: &mut WatchRequest,
+    ) -> Result<(), Status> {
+        let status = service.auth_status();
+        if !status.enabled {
+            // Watchers created now must be recreated once authentication is enabled.
+            self.status = status;
+            return Ok(());
+        }
+        let key =
+            if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key.clone() };
+        let span = (key, request.range_end.clone());
+        if request.start_revision < 0 {
+            // The negative revision is rejected regardless of the user.
+            self.creating.push_back(Ok(span));
+            return Ok(());
+        }
+        let asked = match self.judge(service, span).await {
+            Ok(span) => Ok(span),
+            Err(status) => Err(refusal(&status).ok_or(status)?),
+        };
+        if asked.is_err() {
+            request.start_revision = NEVER;
+        }
+        self.creating.push_back(asked);
+        Ok(())
+    }
+
+    async fn judge(&mut self, service: &Service, span: Span) -> Result<Span, Status> {
+        // Every new watcher needs a token that is valid now.
+        let client = service.identity(Urgency::Urgent).await?;
+        let mut by = client.clone();
+        if !self.client.user.is_empty() {
+            // The client cannot replace a stream's token, so later changes to users and roles do
+            // not outdate it. The user's current permissions apply.
+            by.auth_revision = u64::MAX;
+        }
+        if service.watchable(by, vec![span.clone()]).await? != [true] {
+            return Err(errors::permission_denied());
+        }
+        self.client = client;
+        Ok(span)
+    }
+
+    /// Whether the auth status is unchanged since the last check.
+    pub(super) fn is_up_to_date(&self, service: &Service) -> bool {
+        self.status == service.auth_status()
+    }
+
+    /// Rechecks all watchers, and returns those to cancel.
+    pub(super) async fn renew(&mut self, service: &Service) -> Result<Vec<i64>, Status> {
+        let status = service.auth_status();
+        if !status.enabled {
+            self.status = status;
+            self.watched.clear();
+            return Ok(Vec::new());
+        }
+        if !self.status.enabled {
+            return Err(errors::auth_turned_on());
+        }
+        if self.creating.is_empty() {
+            // Otherwise the watchers being created are checked with the next response.
+            self.status = status;
+        }
+        let (ids, spans): (Vec<_>, Vec<_>) =
+            self.watched.iter().map(|(id, span)| (*id, span.clone())).unzip();
+        if ids.is_empty() {
+            return Ok(ids);
+        }
+        // The client is already authenticated, so only the user's current permissions matter.
+        let by = Requester { user: self.client.user.clone(), auth_revision: u64::MAX };
+        let watchable = match service.watchable(by, spans).await {
+            Ok(watchable) => watchable,
+            // The user was deleted.
+            Err(status) if status.code() == Code::PermissionDenied => vec![false; ids.len()],
+            Err(status) => return Err(status),
+        };
+        let lost = ids.into_iter().zip(watchable).filter(|(_, is_allowed)| !is_allowed);
+        let lost: Vec<_> = lost.map(|(id, _)| id).collect();
+        self.denied.extend(&lost);
+        Ok(lost)
+    }
+
+    /// Updates the watcher's state from a response, and removes denied watchers from its
+    /// recipients.
+    ///
+    /// Returns the cancel reason to send, which reports a missing permission if that ended the
+    /// watcher. Returns `None` if the client must not see the response.
+    pub(super) fn on_response(&mut self, response: &mut WatchResponse) -> Option<String> {
+        let id = response.watch_id;
+        if response.created {
+            match self.creating.pop_front() {
+                Some(Err(reason)) => return Some(reason),
+                Some(Ok(span)) if !response.canceled => drop(self.watched.insert(id, span)),
+                Some(Ok(_)) | None => {}
+            }
+        }
+        if response.canceled {
+            self.watched.remove(&id);
+            return match self.denied.remove(&id) {
+                true => refusal(&errors::permission_denied()),
+                false => Some(response.cancel_reason.to_owned()),
+            };
+        }
+        response.also.retain(|id| !self.denied.contains(id));
+        if self.denied.contains(&id) {
+            response.watch_id = response.also.pop()?;
+        }
+        Some(String::new())
+    }
+}
+
+impl Service {
+    async fn watchable(&self, by: Requester, spans: Vec<Span>) -> Result<Vec<bool>, Status> {
+        let ask = |by| {
+            let query = Box::new(Query::CheckAccess(Action::Watch(spans.clone())));
+            self.query_once(Box::new(Query::OnBehalfOf { by, query }), false)
+        };
+        match self.ask_as(by, Urgency::Urgent, ask).await? {
+            Answer::Allowed { watchable, .. } => Ok(watchable),
+            other => unreachable!("a permission is asked for, not {other:?}"),
+        }
+    }
+}
+
+/// Formats a watcher's rejection as etcd does. Returns `None` for a transient error. The stream
+/// then ends and the client reopens it, whereas a rejected watcher is never retried.
+pub(super) fn refusal(status: &Status) -> Option<String> {
+    let code = match status.code() {
+        Code::InvalidArgument => "InvalidArgument",
+        Code::PermissionDenied => "PermissionDenied",
+        Code::Unauthenticated => "Unauthenticated",
+        _ => return None,
+    };
+    Some(format!("rpc error: code = {code} desc = {}", status.message()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Watchers that share a response may have different permissions.
+    #[test]
+    fn only_who_may_watch_is_told() {
+        let mut rights = WatchRights::new(AuthStatus { enabled: true, revision: 1 });
+        rights.denied.extend([1, 3]);
+        let mut told = |watch_id, also| {
+            let mut response = WatchResponse { watch_id, also, ..WatchResponse::default() };
+            rights.on_response(&mut response).map(|_| (response.watch_id, response.also))
+        };
+        assert_eq!(told(2, vec![1, 4, 3]), Some((2, vec![4])));
+        assert_eq!(told(1, vec![2, 3, 4]), Some((4, vec![2])));
+        assert_eq!(told(1, vec![3]), None);
+    }
+}

@@ -1,0 +1,153 @@
+//! The ports for clients, probes and Prometheus.
+//!
+//! Invariant: the metrics port serves only the monitoring endpoints, since it may not use TLS.
+
+use std::{net::SocketAddr, sync::Arc};
+
+use futures::{StreamExt as _, stream};
+use kvraft_tls::Acceptor;
+use tokio::{sync::watch, task::JoinHandle};
+use tonic::codec::CompressionEncoding;
+use tonic_health::{ServingStatus, server::HealthReporter};
+
+use crate::{
+    api::{
+        auth::{Passwords, Tokens},
+        connections, gateway,
+        grpc::{self, CatchingUp},
+        unread::Unread,
+    },
+    config::{ListenAddress, ServerConfig, TlsMode},
+    daemons::server::StartError,
+    net::listener::{self, ClientGate, ConnectionPermits, Port},
+    runtime::{driver::Driver, edge::ServerEdge},
+};
+
+/// The bound ports and the token keys, acquired before anything else starts.
+pub(crate) struct Ports {
+    client_address: SocketAddr,
+    clients: Vec<(Port, TlsMode)>,
+    metrics: Vec<(Port, TlsMode)>,
+    tokens: Arc<Tokens>,
+}
+
+impl Ports {
+    pub(crate) fn take(config: &ServerConfig) -> Result<Self, StartError> {
+        let mut client_address = config.listen_client;
+        let mut clients = Vec::new();
+        for (address, mode) in config.client_listeners() {
+            let port = Port::bind("clients", &address)?;
+            if address == ListenAddress::Tcp(client_address) {
+                client_address.set_port(port.number().unwrap_or_default());
+            }
+            clients.push((port, mode));
+        }
+        let metrics = config.metrics_listeners().into_iter();
+        let metrics = metrics.map(|(address, mode)| Ok((Port::bind("metrics", &address)?, mode)));
+        let metrics = metrics.collect::<Result<_, StartError>>()?;
+        let tokens = Arc::new(Tokens::new(config).map_err(StartError::Tokens)?);
+        Ok(Self { client_address, clients, metrics, tokens })
+    }
+
+    /// The token provider, which also handles peers' token usage frames.
+    pub(crate) fn tokens(&self) -> Arc<Tokens> {
+        Arc::clone(&self.tokens)
+    }
+
+    /// The first client address, with the port that the OS has assigned.
+    pub(crate) fn client_address(&self) -> SocketAddr {
+        self.client_address
+    }
+
+    /// Serves until the server stops.
+    pub(crate) fn serve(
+        self,
+        config: &ServerConfig,
+        incarnation: u64,
+        tls: Option<Acceptor>,
+        driver: &Arc<Driver>,
+        edge: &Arc<ServerEdge>,
+        stopping: &watch::Sender<bool>,
+    ) -> JoinHandle<()> {
+        let (reporter, health) = tonic_health::server::health_reporter();
+        tokio::spawn(self.tokens().tell(Arc::clone(edge), stopping.subscribe()));
+        let service = grpc::Service::new(grpc::Inner {
+            driver: Arc::clone(driver),
+            edge: Arc::clone(edge),
+            cluster: config.cluster,
+            member: config.member,
+            incarnation,
+            request_timeout: config.request_time_max(),
+            election_timeout: config.election_timeout,
+            catching_up: watch::Sender::new(CatchingUp::Begun),
+            serves_local_reads: watch::Sender::new(false),
+            stopping: stopping.subscribe(),
+            members: config.members.clone(),
+            schemes: grpc::Schemes::new(config.peer_tls.is_server_secure(), tls.is_some()),
+            gateway: gateway::Settings {
+                is_on: config.enable_grpc_gateway,
+                hosts: config.host_whitelist.clone(),
+            },
+            unread: Unread::new(config.limits.unread_size_max()),
+            snapshot_files: Arc::default(),
+            passwords: Passwords::new(config.bcrypt_cost),
+            tokens: self.tokens,
+        });
+        let catching_up = service.catching_up();
+        tokio::spawn(report_health(reporter, edge.board.led(), catching_up, stopping.subscribe()));
+        tokio::spawn(service.clone().catch_up());
+        tokio::spawn(service.clone().open_local_reads());
+        let health = health.accept_compressed(CompressionEncoding::Gzip);
+        let routes = grpc::routes(&service).add_service(health);
+        let front = grpc::Front::new(routes, service);
+        let permits = ConnectionPermits::new();
+        let gate = tls.map(|tls| Arc::new(ClientGate::new(tls, config.client_cert_auth)));
+        let probe_permits = ConnectionPermits::of_probes();
+        for (port, mode) in self.metrics {
+            let connections = listener::clients(port, mode, gate.clone(), &probe_permits);
+            tokio::spawn(connections::serve_probes(
+                connections,
+                front.clone(),
+                stopping.subscribe(),
+            ));
+        }
+        let accept = |(port, mode)| listener::clients(port, mode, gate.clone(), &permits).boxed();
+        let clients = stream::select_all(self.clients.into_iter().map(accept));
+        tokio::spawn(connections::serve(clients, front, stopping.subscribe()))
+    }
+}
+
+/// Maintains the gRPC health status. The server as a whole is healthy while it runs, since a
+/// restart would not restore a leader. The service `etcdserverpb.KV` reports readiness: a leader is
+/// known, and this server has caught up.
+async fn report_health(
+    mut reporter: HealthReporter,
+    mut led: watch::Receiver<bool>,
+    mut catching_up: watch::Receiver<CatchingUp>,
+    mut stopping: watch::Receiver<bool>,
+) {
+    // The empty name is the server as a whole.
+    reporter.set_service_status("", ServingStatus::Serving).await;
+    let mut was_ready = false;
+    loop {
+        let has_caught_up = *catching_up.borrow_and_update() == CatchingUp::Done;
+        let ready = *led.borrow_and_update() && has_caught_up;
+        if ready && !was_ready {
+            // Programs that launch etcd wait for this exact message.
+            tracing::info!("ready to serve client requests");
+            was_ready = true;
+        }
+        let status = if ready { ServingStatus::Serving } else { ServingStatus::NotServing };
+        reporter.set_service_status("etcdserverpb.KV", status).await;
+        tokio::select! {
+            changed = led.changed() => if changed.is_err() { return },
+            changed = catching_up.changed() => if changed.is_err() { return },
+            _ = stopping.wait_for(|stop| *stop) => break,
+        }
+    }
+    for service in ["", "etcdserverpb.KV"] {
+        reporter.set_service_status(service, ServingStatus::NotServing).await;
+        // End the health watch streams, or shutdown would wait for them.
+        reporter.clear_service_status(service).await;
+    }
+}

@@ -1,0 +1,9 @@
+//! The long-running programs: the server, the coordinator and the tracing server.
+
+pub(crate) mod certificate_expiry;
+pub(crate) mod collector;
+pub(crate) mod coord;
+pub(crate) mod founder;
+pub(crate) mod peer_events;
+pub(crate) mod security_check;
+pub(crate) mod server;

@@ -1,0 +1,190 @@
+//! The tracing server's state for each node.
+
+use std::{collections::BTreeMap, io, sync::Arc};
+
+use kvraft_trace::{
+    action::Action,
+    clock::{CLOCK_NODES_MAX, Identity, VectorClock},
+    record::Record,
+    tracer::Tracer,
+};
+
+use super::rubbish;
+use crate::observe::tracer::wire::REPLACED;
+
+/// Records for the files, in order.
+pub(super) type Batch = Vec<Record>;
+
+/// All nodes that have ever connected.
+#[derive(Debug, Default)]
+pub(super) struct Nodes {
+    nodes: BTreeMap<Identity, Node>,
+    session_last: u64,
+}
+
+#[derive(Debug, Default)]
+struct Node {
+    /// The clock of the node's last record.
+    clock: VectorClock,
+    /// The number of its latest connection, the only one that may send records.
+    session: u64,
+    /// The number of its connections that are open, or that were closed by server shutdown.
+    connection_count: usize,
+    /// Its highest record number seen in another node's clock.
+    known_by_others: u64,
+    /// The remaining budget for placeholder records on this connection, in bytes.
+    room: u64,
+}
+
+/// Maximum number of placeholders for one gap. A killed node cannot have buffered more records.
+const FILLED_MAX: u64 = 100_000;
+
+/// Approximate memory budget for placeholders per connection: enough for `FILLED_MAX` records whose
+/// clocks have 32 nodes. Without it, a node could cause unbounded allocation by skipping numbers.
+const FILLED_SIZE_BYTES_MAX: u64 = 128 << 20;
+/// Estimated size of a record, and of each entry in its clock.
+const RECORD_SIZE_BYTES: u64 = 256;
+const COUNT_SIZE_BYTES: u64 = 24;
+
+impl Nodes {
+    /// Registers a connection. Returns its number and the clock from which the node resumes.
+    pub(super) fn welcome(&mut self, identity: &str) -> io::Result<(u64, VectorClock)> {
+        if CLOCK_NODES_MAX <= self.nodes.len() && !self.nodes.contains_key(identity) {
+            return Err(rubbish("too many nodes have come already"));
+        }
+        self.session_last += 1;
+        let node = self.nodes.entry(identity.into()).or_default();
+        node.session = self.session_last;
+        node.connection_count += 1;
+        node.room = FILLED_SIZE_BYTES_MAX;
+        let mut clock = node.clock.clone();
+        let own = clock.get(identity);
+        // Trust other nodes' clocks only up to the number of records that a killed node could have
+        // buffered.
+        let known = node.known_by_others.max(own);
+        let bound = if own == 0 { known } else { own.saturating_add(FILLED_MAX) };
+        clock.set(&identity.into(), known.min(bound));
+        Ok((self.session_last, clock))
+    }
+
+    /// Records that a connection of this node ended before server shutdown.
+    pub(super) fn left(&mut self, identity: &str) {
+        if let Some(node) = self.nodes.get_mut(identity) {
+            node.connection_count = node.connection_count.saturating_sub(1);
+        }
+    }
+
+    /// Returns placeholders for the last records of killed nodes that did not reconnect, as far as
+    /// other nodes reference them. ShiViz rejects a file without them. A connected node keeps its
+    /// records for the next tracing server.
+    pub(super) fn last_lost(&mut self) -> Batch {
+        let mut batch = Vec::new();
+        for (identity, node) in &mut self.nodes {
+            let (last, known) = (node.clock.get(identity), node.known_by_others);
+            if node.connection_count == 0 && last != 0 && last < known && known < u64::MAX {
+                node.fill(identity, known + 1, &mut batch);
+            }
+        }
+        batch
+    }
+
+    /// Accepts records from a node. Returns the new ones, with placeholders for lost records, and
+    /// the highest accepted number.
+    pub(super) fn take(
+        &mut self,
+        identity: &str,
+        session: u64,
+        records: Vec<Record>,
+    ) -> io::Result<(Batch, u64)> {
+        let node = self.nodes.get_mut(identity).expect("it has been welcomed");
+        if node.session != session {
+            return Err(rubbish(REPLACED));
+        }
+        let mut batch = Vec::with_capacity(records.len());
+        for record in records {
+            if *record.identity != *identity {
+                return Err(rubbish("a node speaks for itself only"));
+            }
+            let (own, last) = (record.own(), node.clock.get(identity));
+            if own == 0 || own == u64::MAX {
+                return Err(rubbish("a record has no number"));
+            }
+            if own <= last {
+                continue;
+            }
+            if last != 0 {
+                node.fill(identity, own, &mut batch);
+            }
+            node.clock = record.clock.clone();
+            batch.push(record);
+        }
+        let own = node.clock.get(identity);
+        self.learn(&batch);
+        Ok((batch, own))
+    }
+
+    /// Updates `known_by_others` from the clocks of these records.
+    fn learn(&mut self, batch: &[Record]) {
+        for (identity, count) in batch.iter().flat_map(|record| record.clock.iter()) {
+            if let Some(node) = self.nodes.get_mut(identity) {
+                node.known_by_others = node.known_by_others.max(count);
+            }
+        }
+    }
+}
+
+impl Node {
+    /// Adds placeholders for the records between the last one and `next`.
+    fn fill(&mut self, identity: &str, next: u64, batch: &mut Batch) {
+        let missing = next - self.clock.get(identity) - 1;
+        let size_bytes = RECORD_SIZE_BYTES + COUNT_SIZE_BYTES * self.clock.len() as u64;
+        let room = self.room.checked_sub(missing.saturating_mul(size_bytes));
+        let Some(room) = room.filter(|_| missing <= FILLED_MAX) else {
+            // Leave a gap, which the verifier reports.
+            return;
+        };
+        self.room = room;
+        let mut tracer = Tracer::resume(Arc::from(identity), self.clock.clone());
+        for _ in 0..missing {
+            batch.push(tracer.record(0, &Action::RecordsLost { count: 1 }));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A node that repeatedly skips numbers cannot make the server store much more than it sends.
+    #[test]
+    fn what_stands_in_for_lost_records_is_bounded() {
+        let others = (1..CLOCK_NODES_MAX).map(|n| (format!("n{n}").into(), 1));
+        let others: VectorClock = others.collect();
+        let record = |own: u64| {
+            let mut clock = others.clone();
+            clock.set(&"a".into(), own - 1);
+            Tracer::resume("a", clock).record(1, &Action::NoOpRequest {})
+        };
+        let mut nodes = Nodes::default();
+        let (session, _) = nodes.welcome("a").unwrap();
+        let sent = (0..200).map(|n| record(1 + 1000 * n)).collect();
+        let (batch, own) = nodes.take("a", session, sent).unwrap();
+        assert_eq!((batch.len(), own), (200 + 5 * 999, 199_001));
+    }
+
+    /// Other nodes reference a killed node's lost records. A connected node may still send them.
+    #[test]
+    fn the_end_of_a_killed_node_is_stood_in_for() {
+        let mut nodes = Nodes::default();
+        let (first, _) = nodes.welcome("a").unwrap();
+        let (second, _) = nodes.welcome("b").unwrap();
+        let (mut a, mut b) = (Tracer::new("a"), Tracer::new("b"));
+        nodes.take("a", first, vec![a.create_trace(1)]).unwrap();
+        let (token, _) = a.generate_token(1);
+        nodes.take("b", second, vec![b.receive_token(&token)]).unwrap();
+        assert_eq!(nodes.last_lost(), []);
+        nodes.left("a");
+        let lost = nodes.last_lost();
+        assert_eq!(lost.iter().map(|it| (&*it.identity, it.own())).collect::<Vec<_>>(), [("a", 2)]);
+    }
+}

@@ -1,0 +1,414 @@
+//! The IO layer of [`kvraft_coord::Coordinator`]: listeners for servers and clients, connections,
+//! and a clock.
+//!
+//! Invariants:
+//! - one task runs the coordinator, and connections only relay lines;
+//! - a connection that sends invalid data or does not read is closed, without affecting the others.
+//!
+//! Limitations: clients and servers are not authenticated unless certificates are required, so the
+//! coordinator listens on loopback by default. A founding server trusts its initial member list as
+//! it would its own configuration.
+
+mod member;
+mod said;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::SocketAddr,
+    time::{Duration, Instant as StdInstant},
+};
+
+use kvraft_base::Instant;
+use kvraft_coord::{
+    Coordinator, Input, LINE_SIZE_BYTES_MAX, LinkId, Output, Settings, ToCoordinator, decode,
+    encode,
+};
+use kvraft_recorder::lines::{LineReader, with_token, write_line};
+use kvraft_tls::TlsSettings;
+use serde::{Deserialize, Serialize};
+use tokio::{
+    io::split,
+    net::TcpListener,
+    sync::{mpsc, watch},
+    task::JoinSet,
+    time::MissedTickBehavior,
+};
+
+pub use self::member::{CoordError, Joined, join_coordinator, join_coordinator_over};
+pub(crate) use self::member::{Following, follow_coordinator};
+use self::said::Teller;
+use crate::{
+    config::listen_address,
+    net::listener::{Gate, Listener, Port, Socket, tcp},
+    observe::tracer::{Recorder, Recording},
+};
+
+/// The configuration of a coordinator.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
+pub struct CoordConfig {
+    /// The number of servers in the cluster, from 1 to 7.
+    pub num_servers: usize,
+    /// The number of consecutive missed reports after which a server is considered dead. At least
+    /// 1.
+    pub lost_msgs_thresh: u32,
+    /// How often a report is expected, in milliseconds: the servers' `heartbeat-interval`.
+    pub report_interval_ms: u64,
+    /// The listen address for servers.
+    #[serde(deserialize_with = "listen_address")]
+    pub listen_servers: SocketAddr,
+    /// The listen address for clients.
+    #[serde(deserialize_with = "listen_address")]
+    pub listen_clients: SocketAddr,
+    /// The tracing server's address, as `host:port`. Without it, tracing is disabled.
+    pub tracing_server: Option<String>,
+    /// Its name in traces.
+    pub tracing_identity: String,
+    /// For tests: the interval in milliseconds at which every server receives a leader failure
+    /// hint, whether or not it is true.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lie_interval_ms: Option<u64>,
+}
+
+impl Default for CoordConfig {
+    fn default() -> Self {
+        Self {
+            num_servers: 3,
+            lost_msgs_thresh: 3,
+            report_interval_ms: 100,
+            listen_servers: SocketAddr::from(([127, 0, 0, 1], 23_002)),
+            listen_clients: SocketAddr::from(([127, 0, 0, 1], 23_009)),
+            tracing_server: None,
+            tracing_identity: "coord".to_owned(),
+            lie_interval_ms: None,
+        }
+    }
+}
+
+impl CoordConfig {
+    /// Validates the settings.
+    ///
+    /// # Errors
+    /// A message that names the key.
+    pub fn validate(&self) -> Result<(), String> {
+        let most = kvraft_base::limits::VOTERS_MAX;
+        if self.num_servers == 0 || most < self.num_servers {
+            return Err(format!("num-servers = {}: from 1 to {most}", self.num_servers));
+        }
+        if self.lost_msgs_thresh == 0 {
+            return Err("lost-msgs-thresh = 0: at least 1".to_owned());
+        }
+        if !(1..=60_000).contains(&self.report_interval_ms) {
+            let given = self.report_interval_ms;
+            return Err(format!("report-interval-ms = {given}: from 1 to 60000"));
+        }
+        if self.lie_interval_ms == Some(0) {
+            return Err("lie-interval-ms = 0: at least 1".to_owned());
+        }
+        Ok(())
+    }
+}
+
+/// A running coordinator.
+#[derive(Debug)]
+pub struct CoordServer {
+    servers: SocketAddr,
+    clients: SocketAddr,
+    stopping: watch::Sender<bool>,
+    tasks: JoinSet<()>,
+    recording: Option<Recording>,
+}
+
+/// Maximum number of connections, for servers and for clients each.
+const CONNECTIONS_MAX: usize = 4096;
+
+/// Maximum number of lines queued for a connection. A slower reader is disconnected.
+const LINES_MAX: usize = 64;
+
+/// Maximum number of queued inputs. Beyond this, connections wait.
+const INPUTS_MAX: usize = 1024;
+
+/// An input to the coordinator task.
+enum In {
+    Opened(LinkId, mpsc::Sender<String>),
+    /// A message and its tracing token.
+    Message(LinkId, ToCoordinator, Option<String>),
+    Closed(LinkId),
+    Tick,
+}
+
+/// The side of the protocol that a listener serves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Role {
+    Servers,
+    Clients,
+}
+
+impl CoordServer {
+    /// Starts the coordinator on the current runtime. `tell` prints human-readable progress.
+    ///
+    /// # Errors
+    /// The address and the OS error, if an address is in use or is not local.
+    pub async fn start(config: CoordConfig, token: String, tell: fn(&str)) -> io::Result<Self> {
+        Self::start_over(TlsSettings::default(), config, token, tell).await
+    }
+
+    /// Starts the coordinator, with TLS if `tls` has a certificate. The same certificate is
+    /// presented to the tracing server.
+    ///
+    /// # Errors
+    /// As [`CoordServer::start`], and [`TlsError`](kvraft_tls::TlsError).
+    pub async fn start_over(
+        tls: TlsSettings,
+        config: CoordConfig,
+        token: String,
+        tell: fn(&str),
+    ) -> io::Result<Self> {
+        let gate = Gate::new(&tls).map_err(io::Error::other)?;
+        let (servers, servers_at) = listen(config.listen_servers)?;
+        let (clients, clients_at) = listen(config.listen_clients)?;
+        let stopping = watch::Sender::new(false);
+        let recorder = config.tracing_server.as_ref().map(|_| {
+            Recorder::of_coordinator(
+                &config.tracing_identity,
+                crate::daemons::server::random_u64() >> 1,
+            )
+        });
+        let traced = recorder.as_deref().zip(config.tracing_server);
+        let recording = traced.map(|(recorder, address)| Recording::start(recorder, address, tls));
+        let settings = Settings {
+            num_servers: config.num_servers,
+            lost_msgs_thresh: config.lost_msgs_thresh,
+            report_interval: Duration::from_millis(config.report_interval_ms),
+            token,
+        };
+        let (to_decide, inputs) = mpsc::channel(INPUTS_MAX);
+        let mut tasks = JoinSet::new();
+        for (listener, role) in [(servers, Role::Servers), (clients, Role::Clients)] {
+            let gate = gate.clone();
+            tasks.spawn(accept(listener, gate, role, to_decide.clone(), stopping.subscribe()));
+        }
+        let lie_interval = config.lie_interval_ms.map(Duration::from_millis);
+        let task = CoordTask {
+            coordinator: Coordinator::new(settings.clone()),
+            links: BTreeMap::new(),
+            tracing_clients: BTreeSet::new(),
+            teller: Teller { recorder, tell },
+            lie_interval,
+        };
+        tasks.spawn(task.run(inputs, settings.report_interval / 4, stopping.subscribe()));
+        let (servers, clients) = (servers_at, clients_at);
+        Ok(Self { servers, clients, stopping, tasks, recording })
+    }
+
+    /// The bound listen address for servers.
+    #[must_use]
+    pub fn servers_address(&self) -> SocketAddr {
+        self.servers
+    }
+
+    /// The bound listen address for clients.
+    #[must_use]
+    pub fn clients_address(&self) -> SocketAddr {
+        self.clients
+    }
+
+    /// Closes all connections, and flushes records to the tracing server if it is reachable.
+    pub async fn stop(mut self) {
+        self.stopping.send_replace(true);
+        while self.tasks.join_next().await.is_some() {}
+        if let Some(recording) = self.recording {
+            recording.stop().await;
+        }
+    }
+}
+
+fn listen(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
+    let failed = |error: io::Error| {
+        io::Error::new(error.kind(), format!("cannot listen on {address}: {error}"))
+    };
+    tcp::bind(address).map_err(failed)
+}
+
+/// The task that runs the coordinator.
+struct CoordTask {
+    coordinator: Coordinator,
+    links: BTreeMap<LinkId, mpsc::Sender<String>>,
+    /// Clients that have sent a tracing token. Only they receive one.
+    tracing_clients: BTreeSet<LinkId>,
+    teller: Teller,
+    lie_interval: Option<Duration>,
+}
+
+impl CoordTask {
+    async fn run(
+        mut self,
+        mut inputs: mpsc::Receiver<In>,
+        tick: Duration,
+        mut stop: watch::Receiver<bool>,
+    ) {
+        let began = StdInstant::now();
+        let mut ticks = tokio::time::interval(tick.max(Duration::from_millis(1)));
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut lies =
+            tokio::time::interval(self.lie_interval.unwrap_or(Duration::from_secs(3600)));
+        let mut out = Vec::new();
+        loop {
+            let input = tokio::select! {
+                input = inputs.recv() => input,
+                _ = ticks.tick() => Some(In::Tick),
+                _ = lies.tick(), if self.lie_interval.is_some() => {
+                    self.lie();
+                    continue;
+                }
+                _ = stop.wait_for(|stop| *stop) => return,
+            };
+            let input = match input {
+                None => return,
+                Some(In::Opened(link, lines)) => {
+                    self.links.insert(link, lines);
+                    continue;
+                }
+                Some(In::Message(link, message, token)) => {
+                    self.take_token(link, &message, token);
+                    Input::Message(link, message)
+                }
+                Some(In::Closed(link)) => {
+                    self.links.remove(&link);
+                    self.tracing_clients.remove(&link);
+                    Input::Closed(link)
+                }
+                Some(In::Tick) => Input::Tick,
+            };
+            let elapsed = u64::try_from(began.elapsed().as_nanos()).unwrap_or(u64::MAX);
+            self.coordinator.step(Instant(elapsed), input, &mut out);
+            out.drain(..).for_each(|output| self.carry_out(output));
+        }
+    }
+
+    fn take_token(&mut self, link: LinkId, message: &ToCoordinator, token: Option<String>) {
+        let Some(token) = token else { return };
+        self.teller.take_token(&token);
+        if let ToCoordinator::GetLeader { .. } = message {
+            self.tracing_clients.insert(link);
+        }
+    }
+
+    fn carry_out(&mut self, output: Output) {
+        match output {
+            Output::Server(link, message) => {
+                let token = self.teller.token_of(&message);
+                self.send(link, with_token(token, &encode(&message)));
+            }
+            Output::Client(link, message) => {
+                let wants_token = self.tracing_clients.contains(&link);
+                let token = if wants_token { self.teller.token() } else { None };
+                self.send(link, with_token(token, &encode(&message)));
+            }
+            Output::Close(link) => drop(self.links.remove(&link)),
+            Output::Event(event) => self.teller.on_event(&event),
+        }
+    }
+
+    fn send(&mut self, link: LinkId, line: String) {
+        let Some(lines) = self.links.get(&link) else { return };
+        if lines.try_send(line).is_err() {
+            self.links.remove(&link);
+        }
+    }
+
+    /// Sends every server a hint that the leader, server 1, is dead.
+    fn lie(&mut self) {
+        let hint = encode(&kvraft_coord::ToServer::LeaderLost { leader: 1 });
+        let links: Vec<LinkId> =
+            self.links.keys().copied().filter(|link| is_server(*link)).collect();
+        links.into_iter().for_each(|link| self.send(link, hint.clone()));
+    }
+}
+
+/// Even numbers are given to servers, odd ones to clients.
+fn is_server(link: LinkId) -> bool {
+    link.0.is_multiple_of(2)
+}
+
+async fn accept(
+    listener: TcpListener,
+    gate: Gate,
+    role: Role,
+    inputs: mpsc::Sender<In>,
+    mut stop: watch::Receiver<bool>,
+) {
+    let mut listener = Listener::new(
+        vec![Port::Tcp(listener)],
+        match role {
+            Role::Servers => "servers",
+            Role::Clients => "clients",
+        },
+    );
+    let mut connections = JoinSet::new();
+    // The parity must match `is_server`.
+    let mut number = u64::from(role == Role::Clients);
+    loop {
+        let (stream, from) = tokio::select! {
+            accepted = listener.accept() => accepted,
+            _ = stop.wait_for(|stop| *stop) => return,
+        };
+        while connections.try_join_next().is_some() {}
+        if CONNECTIONS_MAX <= connections.len() {
+            tracing::warn!(%from, "too many connections: refused");
+            continue;
+        }
+        number += 2;
+        let (link, inputs, gate) = (LinkId(number), inputs.clone(), gate.clone());
+        connections.spawn(async move {
+            if let Err(error) = converse(stream, &gate, role, link, &inputs).await {
+                tracing::info!(%from, "a connection ended: {error}");
+            }
+            // The coordinator task outlives connections, except at shutdown.
+            drop(inputs.send(In::Closed(link)).await);
+        });
+    }
+}
+
+/// Relays the lines of one connection in both directions, until either side closes it.
+async fn converse(
+    stream: Socket,
+    gate: &Gate,
+    role: Role,
+    link: LinkId,
+    inputs: &mpsc::Sender<In>,
+) -> io::Result<()> {
+    let (reader, mut writer) = split(gate.let_in(stream).await?);
+    let (to_write, mut lines) = mpsc::channel(LINES_MAX);
+    let closed = |_| io::Error::other("the coordinator stops");
+    inputs.send(In::Opened(link, to_write)).await.map_err(closed)?;
+    let write = async {
+        while let Some(line) = lines.recv().await {
+            write_line(&mut writer, &line).await?;
+        }
+        Ok(())
+    };
+    let read = async {
+        let mut reader = LineReader::new(reader, LINE_SIZE_BYTES_MAX);
+        while let Some(message) = reader.read(decode::<ToCoordinator>).await? {
+            let fits = match &message.content {
+                ToCoordinator::GetLeader { .. } => role == Role::Clients,
+                _ => role == Role::Servers,
+            };
+            if !fits {
+                return Err(io::Error::other("not what is spoken at this address"));
+            }
+            let input = In::Message(link, message.content, message.token);
+            inputs.send(input).await.map_err(closed)?;
+        }
+        Ok(())
+    };
+    tokio::select! {
+        ended = write => ended,
+        ended = read => ended,
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,95 @@
+//! Dispatches events and frames from other servers.
+
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use kvraft_base::MemberId;
+use kvraft_replica::{Fatal, Frame, PeerIdentity};
+use kvraft_store::Identity;
+
+use crate::{
+    api::auth::Tokens,
+    observe::tracer,
+    peers::{ConnectionKind, PeerEvent, PeerListener},
+    runtime::{driver::Driver, edge::ServerEdge},
+};
+
+/// The recipients of peer events.
+pub(crate) struct PeerEvents {
+    pub(crate) driver: Arc<Driver>,
+    pub(crate) tokens: Arc<Tokens>,
+    pub(crate) edge: Weak<ServerEdge>,
+    pub(crate) identity: Identity,
+}
+
+impl PeerListener for PeerEvents {
+    fn take(&self, event: PeerEvent) -> bool {
+        match event {
+            PeerEvent::Connected { peer } => {
+                self.driver.on_connection(peer, true);
+                self.tokens.on_peer();
+            }
+            PeerEvent::Disconnected { peer } => self.driver.on_connection(peer, false),
+            PeerEvent::Superseded { peer, .. } => {
+                if let Some(edge) = self.edge.upgrade() {
+                    edge.on_fatal(Fatal::Superseded { peer });
+                }
+            }
+            PeerEvent::Removed { peer, index } => {
+                if let Some(edge) = self.edge.upgrade() {
+                    edge.on_told_removed(peer, index);
+                }
+            }
+            PeerEvent::Frame { payload, .. } if self.tokens.hear(&payload) => {}
+            PeerEvent::Frame { peer, lane: kind, payload } => {
+                return self.take_frame(peer, kind, payload);
+            }
+        }
+        true
+    }
+
+    fn delivered(&self) {
+        self.driver.on_delivered();
+    }
+
+    fn identity(&self) -> Option<PeerIdentity> {
+        self.edge.upgrade().map(|edge| edge.peer_identity(&self.identity))
+    }
+
+    fn is_new_founder(&self) -> bool {
+        self.edge.upgrade().is_some_and(|edge| edge.board.is_new_founder())
+    }
+}
+
+impl PeerEvents {
+    pub(crate) fn new(
+        driver: &Arc<Driver>,
+        tokens: Arc<Tokens>,
+        edge: &Arc<ServerEdge>,
+        identity: Identity,
+    ) -> Self {
+        // The edge owns the transport, which owns this.
+        Self { driver: Arc::clone(driver), tokens, edge: Arc::downgrade(edge), identity }
+    }
+
+    fn take_frame(&self, peer: MemberId, kind: ConnectionKind, payload: Bytes) -> bool {
+        let (token, payload) = tracer::unwrap(payload);
+        if let Some(edge) = self.edge.upgrade()
+            && let Some(recorder) = &edge.recorder
+        {
+            recorder.on_frame_received(peer, token, &payload);
+        }
+        // A bulk frame that does not fit is offered again, so it is not rejected yet.
+        let refusable = kind == ConnectionKind::Control && Frame::is_forward(&payload);
+        let forward = refusable.then(|| payload.clone());
+        let taken = self.driver.on_frame(peer, payload);
+        if !taken
+            && let Some(answer) = forward.and_then(|it| Frame::answer_to_dropped(&it))
+            && let Some(edge) = self.edge.upgrade()
+        {
+            // If this frame is dropped too, the peer waits for its timeout.
+            let _ = edge.send_to_peer(peer, ConnectionKind::Control, answer);
+        }
+        taken
+    }
+}

@@ -1,0 +1,157 @@
+//! Finds security settings that have no effect, and own certificates that others would reject.
+//!
+//! `--check-config` fails for a certificate problem. A starting server only logs it, as it may still
+//! be reachable under another name, and the files can be replaced without a restart.
+
+use std::{net::SocketAddr, time::Duration};
+
+use kvraft_tls::{
+    Purpose, Reason, TlsError, TlsSettings, TlsVersion, own_certificate_problems,
+    revocation_warnings,
+};
+
+use crate::{
+    config::{AuthToken, ServerConfig},
+    daemons::server::StartError,
+};
+
+const AUTH_TOKEN_TTL_DEFAULT: Duration = Duration::from_secs(300);
+
+/// Logs all warnings, and returns the first problem with an own certificate.
+pub(crate) fn check(config: &ServerConfig) -> Result<(), StartError> {
+    let lists = [&config.client_tls, &config.peer_tls].map(revocation_warnings);
+    for warning in ineffective_settings(config).iter().chain(lists.iter().flatten()) {
+        tracing::warn!("{warning}");
+    }
+    for (role, tls) in [("clients", &config.client_tls), ("peers", &config.peer_tls)] {
+        tls.check_expiry(Duration::ZERO).map_err(|error| StartError::Tls { role, error })?;
+    }
+    let mut errors = certificate_errors(config).into_iter();
+    let first = errors.next();
+    errors.for_each(|error| tracing::error!("{error}"));
+    first.map_or(Ok(()), Err)
+}
+
+/// Logs the findings at start. The daily expiry check covers the revocation lists.
+pub(crate) fn log_findings(config: &ServerConfig) {
+    let errors = certificate_errors(config).into_iter().map(|error| error.to_string());
+    for finding in ineffective_settings(config).into_iter().chain(errors) {
+        tracing::warn!("{finding}");
+    }
+}
+
+fn certificate_errors(config: &ServerConfig) -> Vec<StartError> {
+    let own = config.own_info();
+    let (server, both) = (&[Purpose::Server][..], &[Purpose::Server, Purpose::Client][..]);
+    // Clients may trust another CA than the one that signs their own certificates, and the
+    // allow-list of a server need not name that server.
+    let mut errors = Vec::new();
+    for (role, tls, purposes, addresses, harmless) in [
+        ("clients", &config.client_tls, server, &own.client_addresses, Reason::UnknownCa),
+        ("peers", &config.peer_tls, both, &own.peer_addresses, Reason::CommonName),
+    ] {
+        let Some(path) = &tls.cert_file else { continue };
+        let addresses: Vec<_> = addresses.iter().filter_map(|it| tls_address(it)).collect();
+        let problems =
+            own_certificate_problems(tls, purposes, &addresses).unwrap_or_else(|error| {
+                errors.push(StartError::Tls { role, error });
+                Vec::new()
+            });
+        for problem in problems {
+            if problem.reason == harmless {
+                let path = path.display();
+                tracing::info!(
+                    "{path}: {role} with this server's settings would reject it: {problem}"
+                );
+            } else {
+                let error = TlsError::Content { path: path.clone(), why: problem.to_string() };
+                errors.push(StartError::Tls { role, error });
+            }
+        }
+    }
+    errors
+}
+
+/// The `host:port` of an advertised address, if a certificate must be valid for it.
+fn tls_address(advertised: &str) -> Option<&str> {
+    let address = advertised.strip_prefix("https://").unwrap_or(advertised);
+    let is_wildcard = address.parse().is_ok_and(|it: SocketAddr| it.ip().is_unspecified());
+    (!address.contains("://") && !is_wildcard).then_some(address)
+}
+
+fn ineffective_settings(config: &ServerConfig) -> Vec<String> {
+    let (client, peer) = (&config.client_tls, &config.peer_tls);
+    let mut warnings = Vec::new();
+    if client.trusted_ca_file.is_some() {
+        let tcp = config.listen_client_plain.iter().map(ToString::to_string);
+        let unix = config.listen_client_unix.iter().filter(|url| !url.has_tls());
+        warnings.extend(tcp.chain(unix.map(ToString::to_string)).map(|address| {
+            format!(
+                "trusted-ca-file and client-cert-auth have no effect on plain-text connections to \
+                 {address}: clients need no certificate there. Remove that address, or enable \
+                 authentication"
+            )
+        }));
+    }
+    let TlsSettings { cipher_suites, min_version, max_version, .. } = client;
+    let has_tls = client.is_server_secure() || peer.is_server_secure();
+    let is_tls12_suite = |name: &String| name.contains("_WITH_");
+    let conditional = [
+        (
+            config.client_cert_auth && client.trusted_ca_file.is_none(),
+            "client-cert-auth has no effect without trusted-ca-file",
+        ),
+        (
+            !has_tls && (!cipher_suites.is_empty() || min_version.or(*max_version).is_some()),
+            "cipher-suites, tls-min-version and tls-max-version have no effect: all connections \
+             use plain text. Set cert-file and peer-cert-file",
+        ),
+        (
+            *min_version == Some(TlsVersion::Tls13)
+                && !cipher_suites.is_empty()
+                && cipher_suites.iter().all(is_tls12_suite),
+            "cipher-suites has no effect: it lists only TLS 1.2 suites, and tls-min-version is \
+             TLS1.3",
+        ),
+        (
+            matches!(config.auth_token, AuthToken::Jwt(_))
+                && config.auth_token_ttl != AUTH_TOKEN_TTL_DEFAULT,
+            "auth-token-ttl has no effect on JSON Web Tokens: set ttl= in auth-token",
+        ),
+    ];
+    warnings.extend(conditional.iter().filter(|it| it.0).map(|it| it.1.to_owned()));
+    warnings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::ConfigFile;
+
+    const REQUIRED: &str = "member = 1\ndata-dir = 'd'\nlisten-client = '127.0.0.1:2'\n\
+                            listen-peer = '127.0.0.1:3'\n";
+
+    #[test]
+    fn settings_without_effect_cause_a_warning() {
+        let tls = "cert-file = 'c'\nkey-file = 'k'\n";
+        let old_suite = "cipher-suites = ['TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256']\n";
+        let plain = "listen-client-plain = ['127.0.0.1:1']\n";
+        let unix = "listen-client-unix = ['unix://plain.sock', 'unixs://tls.sock']\n";
+        let jwt = "auth-token = 'jwt,sign-method=HS256,priv-key=k'\n";
+        for (settings, expected) in [
+            (String::new(), None),
+            (format!("{tls}{old_suite}{plain}{jwt}"), None),
+            (format!("{tls}{plain}trusted-ca-file = 'ca'"), Some("connections to 127.0.0.1:1")),
+            (format!("{tls}{unix}trusted-ca-file = 'ca'"), Some("plain.sock")),
+            (old_suite.to_owned(), Some("all connections use plain text")),
+            ("tls-min-version = 'TLS1.3'".to_owned(), Some("all connections use plain text")),
+            (format!("{tls}{old_suite}tls-min-version = 'TLS1.3'"), Some("only TLS 1.2 suites")),
+            (format!("{jwt}auth-token-ttl = '10s'"), Some("set ttl= in auth-token")),
+        ] {
+            let file = ConfigFile::parse(&format!("{REQUIRED}{settings}")).unwrap();
+            let warnings = ineffective_settings(&file.resolve().unwrap());
+            assert_eq!(warnings.len(), usize::from(expected.is_some()), "{settings}");
+            assert!(warnings.concat().contains(expected.unwrap_or_default()), "{warnings:?}");
+        }
+    }
+}

@@ -1,0 +1,517 @@
+//! A running server: disk, lanes, peers and gRPC, started and stopped together.
+//!
+//! Invariants:
+//! - if [`Server::start`] fails, it leaves no lock, port or thread behind;
+//! - when [`Server::stop`] returns, all accepted writes are on disk and the lock is released.
+//!
+//! Settings cannot be changed at runtime.
+
+use std::{
+    io,
+    net::SocketAddr,
+    path::Path,
+    sync::Arc,
+    time::{Duration, Instant as StdInstant, SystemTime, UNIX_EPOCH},
+};
+
+use kvraft_base::{Disk, DiskError, DiskErrorKind, Instant};
+use kvraft_coord::Hello;
+use kvraft_kv::{Versions, WatchOptions};
+use kvraft_replica::{
+    BACKUP_PATH, ClientRequest, Fatal, NodeOptions, Now, OpenOptions, Outcome, Replica,
+    ReplicaError, SNAPSHOT_CHUNK_BYTES,
+};
+use kvraft_store::{Identity, OpenError};
+use kvraft_tls::{Acceptor, TlsError};
+use tokio::{sync::watch, task::JoinHandle};
+
+use crate::{
+    api::{auth::Tokens, serving::Ports},
+    config::{ConfigError, ServerConfig, describe_listen},
+    daemons::{
+        certificate_expiry::warn_of_expiry,
+        coord::{Following, follow_coordinator},
+        peer_events::PeerEvents,
+    },
+    disk::RealDisk,
+    disk::{guard::keep_etcd_out, volatile::VolatileDisk},
+    net::{late_address, listener::Port},
+    observe::{
+        logs::hex,
+        tracer::{Recorder, Recording},
+    },
+    os::output::flush_output,
+    peers::{LeaseTerms, PeerConfig, PeerError, PeerNet, PeerTls},
+    runtime::{
+        announce::announce,
+        board::Board,
+        compactor::Compactor,
+        driver::Driver,
+        edge::{FatalHandler, ServerEdge},
+        flight::{self, FLIGHT_DIRECTORY, Flight, FlightConfig},
+    },
+};
+
+/// Timeout for draining in-flight requests at shutdown.
+const DRAIN_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// Timeout for the leadership transfer at shutdown, which usually takes milliseconds.
+const HAND_OVER_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// How long a removed server still waits for the results of pending requests.
+const REMOVED_GRACE: Duration = Duration::from_millis(100);
+
+/// The reason why a server could not start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// The address is in use or is not local.
+    #[error("cannot listen for {role} on {address}: {error}")]
+    Listen {
+        /// Clients, peers or metrics.
+        role: &'static str,
+        /// The configured address.
+        address: SocketAddr,
+        /// The OS error.
+        error: io::Error,
+    },
+    /// The configuration is invalid.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    /// The data directory cannot be used.
+    #[error(transparent)]
+    Disk(#[from] DiskError),
+    /// The data directory cannot be initialized.
+    #[error(transparent)]
+    Format(#[from] OpenError),
+    /// The data directory is corrupt, or belongs to another server.
+    #[error(transparent)]
+    Replica(#[from] ReplicaError),
+    /// The token keys cannot be used.
+    #[error("auth-token: {0}")]
+    Tokens(String),
+    /// A certificate, a key or a revocation list cannot be used.
+    #[error("TLS for {role}: {error}")]
+    Tls {
+        /// Clients, peers or metrics.
+        role: &'static str,
+        /// The file and the problem.
+        error: TlsError,
+    },
+    /// The peer transport cannot start.
+    #[error(transparent)]
+    Peers(#[from] PeerError),
+    /// The OS could not create a thread.
+    #[error("cannot start a thread: {0}")]
+    Thread(io::Error),
+}
+
+/// A running server.
+pub struct Server {
+    client_address: SocketAddr,
+    driver: Arc<Driver>,
+    edge: Arc<ServerEdge>,
+    /// The timeout for the leadership transfer: one election timeout, since a new election would
+    /// not be faster, capped so that it does not delay shutdown for long.
+    hand_over_time_max: Duration,
+    stopping: watch::Sender<bool>,
+    serving: JoinHandle<()>,
+    /// The task that sends trace records, if tracing is enabled.
+    recording: Option<Recording>,
+}
+
+impl Server {
+    /// Starts a server that ends the process if its disk or state can no longer be trusted.
+    ///
+    /// # Errors
+    /// [`StartError`].
+    pub async fn start(config: ServerConfig) -> Result<Self, StartError> {
+        let end = |fatal: &Fatal| {
+            flush_output();
+            std::process::exit(exit_code(fatal));
+        };
+        Self::start_with(config, Arc::new(end)).await
+    }
+
+    /// Starts a server with a custom fatal error handler, for tests. The handler is called from a
+    /// lane's thread.
+    ///
+    /// # Errors
+    /// [`StartError`].
+    pub async fn start_with(
+        config: ServerConfig,
+        on_fatal: FatalHandler,
+    ) -> Result<Self, StartError> {
+        config.validate()?;
+        let tls = start_tls(&config)?;
+        late_address::wait_for(config.listen_addresses().map(|address| address.ip())).await;
+        let ports = Ports::take(&config)?;
+        let peers = Port::bind_peers(&config)?;
+        let incarnation = draw_incarnation();
+        let opening = config.clone();
+        let replica = tokio::task::spawn_blocking(move || open(&opening, incarnation));
+        let replica = replica.await.expect("opening does not panic: damage is an error")?;
+        for note in &replica.notes {
+            tracing::warn!("recovery: {note}");
+        }
+        let recorder = config.tracing_server.is_some().then(|| {
+            let trace_id = random_u64() >> 1;
+            Recorder::new(&config.tracing_identity(), config.cluster, config.member, trace_id)
+        });
+        let edge = Arc::new(ServerEdge::new(&config, recorder, on_fatal));
+        let identity = replica.identity.clone();
+        let driver = start_driver(replica, &config, incarnation, &edge)?;
+        let events = PeerEvents::new(&driver, ports.tokens(), &edge, identity);
+        if let Err(error) = start_peers(&config, incarnation, peers, tls.peers, events, &edge) {
+            driver.stop();
+            return Err(error);
+        }
+        let client_address = ports.client_address();
+        let stopping = watch::Sender::new(false);
+        let serving = ports.serve(&config, incarnation, tls.clients, &driver, &edge, &stopping);
+        tracing::info!(
+            member = %hex(config.member),
+            cluster = format_args!("{:x}", config.cluster),
+            clients = %describe_listen(client_address, &config.listen_client_unix),
+            peers = %describe_listen(config.listen_peer, &config.listen_peer_unix),
+            data = %config.data_dir.display(),
+            version = env!("CARGO_PKG_VERSION"),
+            "serving"
+        );
+        tokio::spawn(warn_of_expiry(config.clone(), stopping.subscribe()));
+        tokio::spawn(announce(
+            Arc::clone(&driver),
+            Arc::clone(&edge.board),
+            config.member,
+            config.own_info(),
+            client_address,
+            stopping.subscribe(),
+        ));
+        tokio::spawn(abandon_when_removed(
+            Arc::clone(&driver),
+            Arc::clone(&edge.board),
+            stopping.subscribe(),
+        ));
+        if let Some(it) = Compactor::new(&config, incarnation, &driver, &edge.board) {
+            tokio::spawn(it.run(stopping.subscribe()));
+        }
+        if let Some(address) = &config.coord {
+            let following = following(&config, address, &driver, &edge);
+            tokio::spawn(follow_coordinator(following, stopping.subscribe()));
+        }
+        let traced = edge.recorder.as_deref().zip(config.tracing_server.clone());
+        let recording = traced
+            .map(|(recorder, address)| Recording::start(recorder, address, config.outward_tls()));
+        let hand_over_time_max = config.election_timeout.min(HAND_OVER_TIME_MAX);
+        Ok(Self { client_address, driver, edge, hand_over_time_max, stopping, serving, recording })
+    }
+
+    /// The main client address, with the bound port; [`LISTEN_OFF`](crate::LISTEN_OFF) if it is off.
+    #[must_use]
+    pub fn local_addr(&self) -> SocketAddr {
+        self.client_address
+    }
+
+    /// Whether this server considers itself the leader.
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        self.edge.board.snapshot().raft.role == kvraft_raft::RoleName::Leader
+    }
+
+    pub(crate) fn edge(&self) -> &ServerEdge {
+        &self.edge
+    }
+
+    /// Stops the server. Transfers leadership, stops accepting requests, briefly drains those in
+    /// flight, then stops the peer transport and the lanes.
+    pub async fn stop(self) {
+        tracing::info!("stopping");
+        self.hand_over().await;
+        self.stopping.send_replace(true);
+        let abort = self.serving.abort_handle();
+        if tokio::time::timeout(DRAIN_TIME_MAX, self.serving).await.is_err() {
+            tracing::warn!("requests were still under way and are cut off");
+            abort.abort();
+        }
+        if let Some(peers) = self.edge.peers.get() {
+            peers.shutdown().await;
+        }
+        let driver = Arc::clone(&self.driver);
+        let stopped = tokio::task::spawn_blocking(move || driver.stop()).await;
+        stopped.expect("stopping joins threads and does nothing else");
+        if let Some(recording) = self.recording {
+            recording.stop().await;
+        }
+        tracing::info!("stopped");
+    }
+}
+
+/// Builds the state for this server's link to its coordinator.
+fn following(
+    config: &ServerConfig,
+    address: &str,
+    driver: &Arc<Driver>,
+    edge: &ServerEdge,
+) -> Following {
+    let (peer, client) = config.own_addresses();
+    Following {
+        address: address.to_owned(),
+        tls: config.outward_tls(),
+        hello: Hello {
+            name: config.name.clone(),
+            peer,
+            client,
+            member: Some(config.member.0),
+            cluster: Some(config.cluster.0),
+            report_interval_ms: u64::try_from(config.heartbeat_interval.as_millis())
+                .unwrap_or(u64::MAX),
+        },
+        report_interval: config.heartbeat_interval,
+        driver: Arc::clone(driver),
+        board: Arc::clone(&edge.board),
+        recorder: edge.recorder.clone(),
+    }
+}
+
+/// Fails pending requests soon after this server is removed, so that clients can try another. A
+/// removed server receives no more entries, so it would never learn their outcomes.
+async fn abandon_when_removed(
+    driver: Arc<Driver>,
+    board: Arc<Board>,
+    mut stopping: watch::Receiver<bool>,
+) {
+    tokio::select! {
+        _ = stopping.wait_for(|stop| *stop) => return,
+        () = board.removed() => {}
+    }
+    // Entries before the removal are still applied.
+    tokio::time::sleep(REMOVED_GRACE).await;
+    driver.abandon();
+}
+
+/// The process's exit code. As in etcd, a removed server exits with 0, so that a supervisor that
+/// restarts on failure leaves it stopped.
+fn exit_code(fatal: &Fatal) -> i32 {
+    match fatal {
+        Fatal::Removed { .. } => 0,
+        _ => 1,
+    }
+}
+
+impl Server {
+    /// Transfers leadership, so that the cluster does not wait for an election timeout. Best
+    /// effort.
+    async fn hand_over(&self) {
+        if !self.is_leader() {
+            return;
+        }
+        let transfer = self.driver.ask(|_| ClientRequest::Transfer { to: None });
+        match tokio::time::timeout(self.hand_over_time_max, transfer).await {
+            Ok(Some(Outcome::Transferred(Ok(leader)))) => {
+                tracing::info!(leader = %hex(leader), "leads now");
+            }
+            Ok(Some(Outcome::Transferred(Err(refusal)))) => {
+                tracing::info!("stops as leader: {refusal}");
+            }
+            Ok(_) | Err(_) => tracing::info!("stops as leader: nobody has taken over in time"),
+        }
+    }
+}
+
+/// Reads the identity in a data directory without locking it. Returns `None` if the directory is
+/// not initialized.
+///
+/// # Errors
+/// [`StartError::Disk`] or [`StartError::Format`] if the directory is unreadable, corrupt or from a
+/// later version, or if a restore into it is unfinished.
+pub fn read_identity(data_dir: &Path) -> Result<Option<Identity>, StartError> {
+    let disk = match RealDisk::inspect(data_dir) {
+        Err(error) if error.kind == DiskErrorKind::NotFound => return Ok(None),
+        opened => opened?,
+    };
+    match kvraft_store::is_formatted(&disk)? {
+        true => Ok(Some(kvraft_store::read_identity(&disk)?)),
+        false => {
+            kvraft_store::refuse_unfinished(&disk)?;
+            Ok(None)
+        }
+    }
+}
+
+/// Opens the data directory, initializes it if necessary, and runs recovery.
+fn open(config: &ServerConfig, incarnation: u64) -> Result<Replica, StartError> {
+    let disk: Box<dyn Disk> = if config.volatile_disk {
+        tracing::warn!("VOLATILE DISK: what is not synced is lost when this process is killed");
+        Box::new(VolatileDisk::open(&config.data_dir)?)
+    } else {
+        Box::new(RealDisk::open(&config.data_dir)?)
+    };
+    match disk.remove(BACKUP_PATH) {
+        Err(error) if error.kind != DiskErrorKind::NotFound => return Err(error.into()),
+        Ok(()) | Err(_) => {}
+    }
+    if !kvraft_store::is_formatted(disk.as_ref())? {
+        tracing::info!(data = %config.data_dir.display(), "a new data directory");
+        let identity = Identity {
+            cluster: config.cluster,
+            member: config.member,
+            members: config.first_members()?,
+            directory: random_u64() | 1,
+        };
+        kvraft_store::format(disk.as_ref(), &identity)?;
+    }
+    keep_etcd_out(&config.data_dir);
+    let options = OpenOptions {
+        raft: config.raft(),
+        store: config.limits.store(),
+        node: NodeOptions {
+            // A parked request has had no effect. It must fail before the request timeout, which
+            // could only report an unknown outcome.
+            parked_time_max: config.request_time_max() * 7 / 8,
+            clock_drift_ppm_max: config.clock_drift_max,
+            lone_founder_waits: config.accepts_remote_peers(),
+            ..config.limits.node()
+        },
+        machine: config.limits.machine(),
+        snapshot_chunk_bytes: SNAPSHOT_CHUNK_BYTES,
+        versions: Versions::OF_BUILD,
+        cluster: config.cluster,
+        incarnation,
+        seed: random_u64(),
+    };
+    let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let wall_ms = u64::try_from(wall.as_millis()).unwrap_or(u64::MAX);
+    // The lanes' clock starts when the driver does.
+    Ok(kvraft_replica::open(disk.as_ref(), options, Now { instant: Instant::ZERO, wall_ms })?)
+}
+
+/// Starts the lanes, and returns once they have published their status.
+fn start_driver(
+    replica: Replica,
+    config: &ServerConfig,
+    incarnation: u64,
+    edge: &Arc<ServerEdge>,
+) -> Result<Arc<Driver>, StartError> {
+    let board = Arc::clone(&edge.board);
+    let first_ticket = 1 + (incarnation >> 3);
+    let edge = Arc::clone(edge);
+    let waiting = config.limits.waiting_size_max();
+    let flight = start_flight(config, incarnation);
+    let watch = WatchOptions {
+        progress_interval: config.limits.watch_progress_notify_interval,
+        ..WatchOptions::default()
+    };
+    let driver =
+        Driver::start(replica, StdInstant::now(), waiting, watch, first_ticket, flight, edge)
+            .map_err(StartError::Thread)?;
+    board.wait_for_first();
+    // The first turn reports the membership again, but may not run for a while.
+    let first = board.snapshot().raft.membership;
+    board.set_first_members(&first);
+    Ok(Arc::new(driver))
+}
+
+/// Starts the flight recorder. The server also runs if this fails.
+fn start_flight(config: &ServerConfig, incarnation: u64) -> Option<Flight> {
+    let directory = config.data_dir.join(FLIGHT_DIRECTORY);
+    // Do this even if recording is disabled, because old recordings remain.
+    if let Err(error) = flight::make_private(&directory) {
+        let directory = directory.display();
+        tracing::warn!(
+            "{directory} has secrets in it, and others may be able to read them: {error}"
+        );
+    }
+    if config.flight_recorder == 0 {
+        return None;
+    }
+    let (size_bytes, cluster) = (config.flight_recorder, config.cluster);
+    let member = config.member;
+    let started =
+        Flight::start(FlightConfig { directory, size_bytes, cluster, member, incarnation });
+    match started {
+        Ok(flight) => Some(flight),
+        Err(error) => {
+            tracing::warn!("flight recorder: {error}; nothing is recorded");
+            None
+        }
+    }
+}
+
+/// The TLS configuration of the two ports. `None` for a port without a certificate.
+struct Tls {
+    clients: Option<Acceptor>,
+    peers: Option<Arc<PeerTls>>,
+}
+
+/// Reads the certificates and keys of a configuration, and verifies the server's own certificates
+/// against the trusted CAs and the advertised hosts. Logs security settings that have no effect.
+///
+/// # Errors
+/// [`StartError::Tls`], which names the file.
+pub fn check_tls(config: &ServerConfig) -> Result<(), StartError> {
+    start_tls(config)?;
+    crate::daemons::security_check::check(config)
+}
+
+/// Loads the token signing keys as at startup.
+///
+/// # Errors
+/// [`StartError::Tokens`], which names the file.
+pub fn check_tokens(config: &ServerConfig) -> Result<(), StartError> {
+    Tokens::new(config).map(drop).map_err(StartError::Tokens)
+}
+
+fn start_tls(config: &ServerConfig) -> Result<Tls, StartError> {
+    let failed = |role| move |error| StartError::Tls { role, error };
+    let accept = || Acceptor::new(&config.client_tls, &["h2", "http/1.1"]);
+    let clients =
+        config.client_tls.is_server_secure().then(accept).transpose().map_err(failed("clients"))?;
+    let peers =
+        config.peer_tls.is_server_secure().then(|| PeerTls::new(&config.peer_tls)).transpose();
+    Ok(Tls { clients, peers: peers.map_err(failed("peers"))?.map(Arc::new) })
+}
+
+fn start_peers(
+    config: &ServerConfig,
+    incarnation: u64,
+    ports: Vec<Port>,
+    tls: Option<Arc<PeerTls>>,
+    events: PeerEvents,
+    edge: &Arc<ServerEdge>,
+) -> Result<(), StartError> {
+    let mut peers = PeerConfig::new(
+        config.cluster,
+        config.member,
+        incarnation,
+        config.listen_peer,
+        edge.peers_of(&edge.board.members().borrow()),
+        config.heartbeat_interval,
+    );
+    peers.tls = tls;
+    // Somewhat longer than Raft keeps notifying a removed member.
+    peers.linger = peers.linger.max(config.election_timeout * 3);
+    peers.lease = config.lease_reads.then_some(LeaseTerms {
+        election_timeout: config.election_timeout,
+        drift_ppm_max: config.clock_drift_max,
+    });
+    let net = PeerNet::start_with_ports(ports, peers, events)?;
+    edge.peers.set(net).expect("the transport is started once");
+    // Apply any configuration that arrived before the transport was set.
+    edge.tell_peers();
+    Ok(())
+}
+
+/// Generates this run's incarnation. It exceeds all earlier ones if the clock is correct, and its
+/// random bits make it unique even if not.
+fn draw_incarnation() -> u64 {
+    const DRAWN_BITS: u64 = (1 << 10) - 1;
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = u64::try_from(now.as_nanos()).unwrap_or(u64::MAX);
+    now & !DRAWN_BITS | random_u64() & DRAWN_BITS
+}
+
+/// A random number from the operating system.
+#[must_use]
+pub fn random_u64() -> u64 {
+    let bytes = ring::rand::generate(&ring::rand::SystemRandom::new());
+    u64::from_le_bytes(bytes.expect("the operating system has random numbers").expose())
+}

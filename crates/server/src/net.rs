@@ -1,0 +1,4 @@
+//! Listening sockets, shared by the client, peer and service ports.
+
+pub(crate) mod late_address;
+pub(crate) mod listener;

@@ -1,0 +1,6 @@
+//! Logs, metrics, traces and activity tracking.
+
+pub(crate) mod activity;
+pub(crate) mod logs;
+pub(crate) mod metrics;
+pub(crate) mod tracer;

@@ -1,0 +1,45 @@
+//! Counts the messages in a gRPC stream.
+
+use crate::api::arriving::{PREFIX_SIZE, declared_size};
+
+/// Finds message boundaries in the data frames of one direction of a stream.
+#[derive(Default)]
+pub(super) struct MessageCounter {
+    prefix: [u8; PREFIX_SIZE],
+    prefix_len: usize,
+    /// Bytes of the current message that have not passed yet.
+    remaining: usize,
+}
+
+impl MessageCounter {
+    /// Returns the number of messages whose prefix ends in `data`.
+    pub(super) fn count(&mut self, mut data: &[u8]) -> u64 {
+        let mut count = 0;
+        loop {
+            let skipped = self.remaining.min(data.len());
+            self.remaining -= skipped;
+            let Some((byte, rest)) = data[skipped..].split_first() else { return count };
+            (self.prefix[self.prefix_len], data) = (*byte, rest);
+            self.prefix_len += 1;
+            if self.prefix_len == PREFIX_SIZE {
+                (self.prefix_len, self.remaining) = (0, declared_size(&self.prefix));
+                count += 1;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn count_does_not_depend_on_frame_boundaries() {
+        let stream = [&[0, 0, 0, 0, 3, 7, 7, 7][..], &[0; PREFIX_SIZE]].concat().repeat(10);
+        for frame_size in 1..=stream.len() {
+            let mut counter = MessageCounter::default();
+            let count: u64 = stream.chunks(frame_size).map(|frame| counter.count(frame)).sum();
+            assert_eq!(count, 20, "{frame_size}");
+        }
+    }
+}

@@ -1,0 +1,10 @@
+//! The threads, channels and clock that run a replica, and the flight recorder.
+
+pub(crate) mod announce;
+pub(crate) mod board;
+pub(crate) mod compactor;
+pub(crate) mod driver;
+pub(crate) mod edge;
+pub(crate) mod flight;
+pub(crate) mod request_memory;
+pub(crate) mod watch;

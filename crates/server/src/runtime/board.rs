@@ -1,0 +1,282 @@
+//! The status that the core thread publishes for the edge.
+//!
+//! Invariant: any value read here may be stale. Decisions based on it must also be correct for a
+//! stale value.
+
+use std::sync::{
+    Condvar, Mutex, PoisonError,
+    atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+};
+
+use kvraft_base::{Index, Position};
+use kvraft_kv::{AuthStatus, RequestLimits};
+use kvraft_raft::{Membership, RoleName};
+use kvraft_replica::Stall;
+use kvraft_store::{Directories, Space};
+use tokio::{sync::watch, time::Instant};
+
+use crate::runtime::driver::{Condition, ServerStatus};
+
+/// The newest published state.
+#[derive(Default)]
+pub(crate) struct Board {
+    snapshot: Mutex<Option<ServerStatus>>,
+    first: Condvar,
+    /// Changes only while `snapshot` is locked.
+    publish_count: AtomicU64,
+    /// A copy of the snapshot's condition, for tasks that wait for a change.
+    condition: watch::Sender<Condition>,
+    /// Stored separately, because every response header needs it.
+    term: AtomicU64,
+    /// Whether authentication is enabled (the lowest bit), and the auth revision.
+    auth: AtomicU64,
+    /// Copies of the request limits, which every write reads.
+    request_size_bytes_max: AtomicUsize,
+    txn_ops_max: AtomicUsize,
+    /// Whether a leader is known. Health checks depend on this.
+    led: watch::Sender<bool>,
+    /// The time at which the leader was lost, or the start time. `None` while a leader is known.
+    leaderless_since: Mutex<Option<Instant>>,
+    /// Whether a leader has been known since the server started.
+    has_been_led: AtomicBool,
+    members: watch::Sender<KnownMembers>,
+    /// Whether this server was removed from the cluster, and so cannot serve requests.
+    removed: AtomicBool,
+    /// The table's space usage.
+    space: Mutex<Space>,
+    /// The founding id and the directories of the peers that were met.
+    lineage: Mutex<(u64, Directories)>,
+}
+
+/// This server's view of the cluster membership.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct KnownMembers {
+    /// The configuration in force, which may still be undone.
+    in_force: Option<Membership>,
+    /// The latest configuration known to be committed.
+    committed: Option<Membership>,
+    /// The latest committed, non-joint configuration. Former members that are not in it are
+    /// permanently removed.
+    settled: Option<Membership>,
+}
+
+impl KnownMembers {
+    /// The configuration in force; it may yet be undone.
+    pub(crate) fn in_force(&self) -> &Membership {
+        self.in_force.as_ref().expect(MEMBERS_ARE_KNOWN)
+    }
+
+    /// The latest committed configuration, or the initial one until a committed one is known.
+    pub(crate) fn committed(&self) -> &Membership {
+        self.committed.as_ref().expect(MEMBERS_ARE_KNOWN)
+    }
+
+    /// The latest committed configuration with no change in progress. Members missing from it can
+    /// be treated as removed. `None` until one is known.
+    pub(crate) fn settled(&self) -> Option<&Membership> {
+        self.settled.as_ref()
+    }
+
+    fn enter(&mut self, membership: &Membership) {
+        if membership.committed || self.committed.is_none() {
+            self.committed = Some(membership.clone());
+        }
+        // The initial configuration has not gone through consensus.
+        if !membership.is_pending() && Index::ZERO < membership.index {
+            self.settled = Some(membership.clone());
+        }
+        self.in_force = Some(membership.clone());
+    }
+}
+
+const MEMBERS_ARE_KNOWN: &str = "members are told before anything is served";
+
+impl Board {
+    /// Stores the table's space usage.
+    pub(crate) fn set_space(&self, space: Space) {
+        *self.space.lock().unwrap_or_else(PoisonError::into_inner) = space;
+    }
+
+    /// The table's space usage.
+    pub(crate) fn space(&self) -> Space {
+        *self.space.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Stores the result of [`Node::lineage`](kvraft_replica::Node::lineage).
+    pub(crate) fn set_lineage(&self, (founding, directories): (u64, &Directories)) {
+        let mut known = self.lineage.lock().unwrap_or_else(PoisonError::into_inner);
+        if (known.0, &known.1) != (founding, directories) {
+            *known = (founding, directories.clone());
+        }
+    }
+
+    pub(crate) fn lineage(&self) -> (u64, Directories) {
+        self.lineage.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Replaces the published status.
+    pub(crate) fn publish(&self, snapshot: ServerStatus) {
+        self.term.store(snapshot.raft.term.0, Ordering::Relaxed);
+        self.request_size_bytes_max.store(snapshot.limits.size_bytes_max, Ordering::Release);
+        self.txn_ops_max.store(snapshot.limits.txn_ops_max, Ordering::Release);
+        let led = snapshot.raft.leader.is_some();
+        self.has_been_led.fetch_or(led, Ordering::Relaxed);
+        let mut since = self.leaderless_since.lock().unwrap_or_else(PoisonError::into_inner);
+        *since = if led { None } else { since.or_else(|| Some(Instant::now())) };
+        drop(since);
+        self.led.send_if_modified(|known| std::mem::replace(known, led) != led);
+        let mut published = self.snapshot.lock().unwrap_or_else(PoisonError::into_inner);
+        self.publish_count.fetch_add(1, Ordering::Relaxed);
+        if published.as_ref().is_none_or(|before| before.condition != snapshot.condition) {
+            self.set_condition(snapshot.condition);
+        }
+        let before = published.replace(snapshot);
+        drop(published);
+        // Notify only once, because it costs a system call and turns are frequent.
+        if before.is_none() {
+            self.first.notify_all();
+        }
+    }
+
+    pub(crate) fn publish_count(&self) -> u64 {
+        self.publish_count.load(Ordering::Relaxed)
+    }
+
+    /// Reports a blocked core, unless it has published again since `publish_count`.
+    pub(crate) fn mark_core_blocked(&self, publish_count: u64) {
+        let mut published = self.snapshot.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(status) = published.as_mut() else { return };
+        if self.publish_count() != publish_count {
+            return;
+        }
+        // A blocked core sends no heartbeats, so any other voters have elected a new leader.
+        (status.raft.role, status.raft.leader) = (RoleName::Follower, None);
+        status.condition.stall = Some(Stall::Core);
+        status.condition.is_stepping_aside = true;
+        self.set_condition(status.condition);
+    }
+
+    fn set_condition(&self, condition: Condition) {
+        let before = *self.condition.borrow();
+        if before != condition {
+            self.condition.send_replace(condition);
+            condition.log_change(before);
+        }
+    }
+
+    pub(crate) fn stall(&self) -> Option<Stall> {
+        self.condition.borrow().stall
+    }
+
+    /// Returns as soon as this server steps aside for a cause that `is_relevant` accepts.
+    pub(crate) async fn stepping_aside(&self, is_relevant: impl Fn(Stall) -> bool) -> Stall {
+        let cause =
+            |it: &Condition| it.stall.filter(|stall| it.is_stepping_aside && is_relevant(*stall));
+        let mut condition = self.condition.subscribe();
+        let found = condition.wait_for(|it| cause(it).is_some()).await;
+        found.ok().and_then(|it| cause(&it)).expect("the board outlives this call")
+    }
+
+    /// The newest published state.
+    pub(crate) fn snapshot(&self) -> ServerStatus {
+        let snapshot = self.snapshot.lock().unwrap_or_else(PoisonError::into_inner);
+        snapshot.clone().expect("the core publishes before anything is served")
+    }
+
+    /// Blocks until the first status is published, which is the core's first action.
+    pub(crate) fn wait_for_first(&self) {
+        let guard = self.snapshot.lock().unwrap_or_else(PoisonError::into_inner);
+        let published = self.first.wait_while(guard, |snapshot| snapshot.is_none());
+        drop(published.unwrap_or_else(PoisonError::into_inner));
+    }
+
+    /// Stores a change to users or roles. Called before any later response or event is sent.
+    pub(crate) fn set_auth_status(&self, status: AuthStatus) {
+        self.auth.store(status.revision << 1 | u64::from(status.enabled), Ordering::Release);
+    }
+
+    /// Whether authentication is enabled, and the auth revision. This server's responses and events
+    /// are never newer than this status.
+    pub(crate) fn auth_status(&self) -> AuthStatus {
+        let auth = self.auth.load(Ordering::Acquire);
+        AuthStatus { enabled: auth & 1 == 1, revision: auth >> 1 }
+    }
+
+    /// Returns the request limits of the cluster.
+    pub(crate) fn request_limits(&self) -> RequestLimits {
+        RequestLimits {
+            size_bytes_max: self.request_size_bytes_max.load(Ordering::Acquire),
+            txn_ops_max: self.txn_ops_max.load(Ordering::Acquire),
+        }
+    }
+
+    pub(crate) fn term(&self) -> u64 {
+        self.term.load(Ordering::Relaxed)
+    }
+
+    /// Stores the latest configuration. `removed` means that this server is permanently removed.
+    pub(crate) fn set_members(&self, membership: &Membership, removed: bool) {
+        self.removed.fetch_or(removed, Ordering::Relaxed);
+        self.members.send_modify(|known| known.enter(membership));
+    }
+
+    /// Whether this server was removed from the cluster.
+    pub(crate) fn is_removed(&self) -> bool {
+        self.removed.load(Ordering::Relaxed)
+    }
+
+    /// Waits until this server is removed from the cluster.
+    pub(crate) async fn removed(&self) {
+        // An error means that the board was dropped, in which case there are no waiters.
+        drop(self.members().wait_for(|_| self.is_removed()).await);
+    }
+
+    /// Stores the initial configuration, unless a newer one is already set.
+    pub(crate) fn set_first_members(&self, membership: &Membership) {
+        self.members.send_if_modified(|known| {
+            let first = known.in_force.is_none();
+            if first {
+                known.enter(membership);
+            }
+            first
+        });
+    }
+
+    /// Subscribes to the configuration in force and the latest committed one.
+    pub(crate) fn members(&self) -> watch::Receiver<KnownMembers> {
+        self.members.subscribe()
+    }
+
+    /// Whether a leader is known.
+    pub(crate) fn is_led(&self) -> bool {
+        *self.led.borrow()
+    }
+
+    /// The time since which no leader has been known. `None` while one is known.
+    pub(crate) fn leaderless_since(&self) -> Option<Instant> {
+        *self.leaderless_since.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether a leader has been known since the server started.
+    pub(crate) fn has_been_led(&self) -> bool {
+        self.has_been_led.load(Ordering::Relaxed)
+    }
+
+    /// Whether this server joined a cluster and has not received its state yet. Joining servers
+    /// start as learners, and founding members as voters.
+    pub(crate) fn awaits_first_state(&self) -> bool {
+        let raft = self.snapshot().raft;
+        raft.applied == Index::ZERO && raft.membership.members.learner(raft.id).is_some()
+    }
+
+    /// Whether this server is a founding member with an empty log.
+    pub(crate) fn is_new_founder(&self) -> bool {
+        let raft = self.snapshot().raft;
+        raft.last == Position::ZERO && raft.membership.members.is_voter(raft.id)
+    }
+
+    /// Subscribes to whether a leader is known.
+    pub(crate) fn led(&self) -> watch::Receiver<bool> {
+        self.led.subscribe()
+    }
+}

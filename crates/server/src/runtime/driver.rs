@@ -1,0 +1,429 @@
+//! Runs a replica's lanes with threads, channels and the real clock.
+//!
+//! Node and Machine are stepped together, because a handoff between threads costs more than either
+//! spends on a put. They run on their own thread, or on the thread that delivers an input; see
+//! [`inbox`]. The journal and the table each have a thread. Short-lived threads prefetch records
+//! from disk; see [`read_ahead`]. Replies cross to the async edge once per batch.
+//!
+//! Invariants:
+//! - one thread at a time steps a lane;
+//! - completions from the journal and table are never dropped. Client requests beyond a limit are
+//!   rejected. Peer frames beyond a limit are dropped, which Raft tolerates;
+//! - the first [`LaneOutput::Fatal`] ends the process through `on_fatal`; nothing is retried.
+
+mod condition;
+mod core;
+mod disk_lanes;
+mod inbox;
+mod limits_observer;
+mod quota_warning;
+mod read_ahead;
+mod upkeep_pace;
+mod watchdog;
+
+use std::{
+    collections::{HashMap, VecDeque},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU64, AtomicUsize, Ordering},
+        mpsc::{Receiver, Sender, channel},
+    },
+    thread::JoinHandle,
+    time::{Instant as StdInstant, SystemTime, UNIX_EPOCH},
+};
+
+use bytes::Bytes;
+use kvraft_base::{Damage, DiskError, Instant, MemberId, Ticket, limits};
+use kvraft_kv::{Alarm, AlarmKind, RequestLimits, WatchOptions};
+use kvraft_raft::Status;
+use kvraft_replica::{
+    BackupSource, ClientRequest, JournalLane, MachineIn, NodeIn, Now, OperationCounts, Outcome,
+    Replica, Reply, Stall, TableLane,
+};
+use tokio::sync::{
+    mpsc::{UnboundedReceiver, unbounded_channel},
+    oneshot,
+};
+
+pub(crate) use self::{condition::Condition, disk_lanes::TableRequest};
+use self::{
+    core::Core,
+    disk_lanes::{JournalMsg, TableMsg, run_journal, run_table},
+    inbox::CoreInbox,
+    limits_observer::LimitsObserver,
+    read_ahead::ParallelReads,
+};
+use crate::{
+    observe::metrics::{Metrics, ReadTimer, TurnObserver},
+    runtime::{
+        edge::ServerEdge,
+        flight::Flight,
+        request_memory::{Admitted, RequestMemory, Urgency},
+        watch::{WatchStream, Watchers, watchers},
+    },
+};
+
+/// The status that the core publishes after each turn.
+#[derive(Clone, Debug)]
+pub(crate) struct ServerStatus {
+    pub(crate) raft: Status,
+    pub(crate) revision: i64,
+    /// The revision of the last compaction.
+    pub(crate) compacted: i64,
+    pub(crate) key_count: u64,
+    pub(crate) operation_counts: OperationCounts,
+    /// The cluster version in the applied state.
+    pub(crate) cluster_version: u32,
+    /// Members that are out of space. While there are any, requests that write a value are
+    /// rejected.
+    pub(crate) refusing_growth: Vec<MemberId>,
+    pub(crate) condition: Condition,
+    /// Alarms raised through the API.
+    pub(crate) raised_alarms: Vec<Alarm>,
+    /// The request limits of the cluster.
+    pub(crate) limits: RequestLimits,
+    /// The request limits in this member's configuration.
+    pub(crate) configured_limits: RequestLimits,
+}
+
+impl ServerStatus {
+    /// Returns all alarms in order: those raised through the API, and those of full disks.
+    pub(crate) fn alarms(&self) -> Vec<Alarm> {
+        let of_disk = |member: &MemberId| Alarm { member: *member, kind: AlarmKind::NoSpace };
+        let mut alarms: Vec<_> = self.refusing_growth.iter().map(of_disk).collect();
+        alarms.extend(&self.raised_alarms);
+        alarms.sort();
+        alarms.dedup();
+        alarms
+    }
+}
+
+/// The monotonic clock and the wall clock.
+#[derive(Clone, Copy, Debug)]
+struct Clock {
+    origin: StdInstant,
+}
+
+impl Clock {
+    fn now(self) -> Now {
+        Now { instant: self.instant(), wall_ms: self.wall_ms() }
+    }
+
+    fn instant(self) -> Instant {
+        Instant(u64::try_from(self.origin.elapsed().as_nanos()).unwrap_or(u64::MAX))
+    }
+
+    fn wall_ms(self) -> u64 {
+        let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        u64::try_from(wall.as_millis()).unwrap_or(u64::MAX)
+    }
+}
+
+/// An input to the core.
+enum CoreIn {
+    /// A client request and the waiter for its outcome.
+    Request(Ticket, ClientRequest, Waiter),
+    /// The client has stopped waiting.
+    Cancel(Ticket),
+    Node(NodeIn),
+    Machine(MachineIn),
+    /// Drops all waiters without a reply.
+    Abandon,
+}
+
+/// The reply channel of a request, and its memory reservation.
+struct Waiter {
+    reply: oneshot::Sender<Reply>,
+    _admission: Admitted,
+}
+
+impl Waiter {
+    fn answer((waiter, reply): (Self, Reply)) {
+        // A dropped receiver cancels its own ticket.
+        drop(waiter.reply.send(reply));
+    }
+}
+
+/// The replies of one turn, with their waiters.
+type Answers = Vec<(Waiter, Reply)>;
+
+/// The edge's handle to the lanes. It is cheap to share and never blocks.
+pub(crate) struct Driver {
+    core: Arc<CoreInbox>,
+    table: Sender<TableMsg>,
+    ticket_next: AtomicU64,
+    request_memory: RequestMemory,
+    /// Total size in bytes of the peer frames queued for the core.
+    peer_frames_size: Arc<AtomicUsize>,
+    threads: Mutex<Vec<JoinHandle<()>>>,
+    clock: Clock,
+    watchers: Watchers,
+    metrics: Arc<Metrics>,
+}
+
+/// A request was rejected because too many are pending.
+#[derive(Debug)]
+pub(crate) struct Overloaded;
+
+/// A pending request. Dropping it cancels the request, so clients that give up leak nothing.
+pub(crate) struct Pending<'a> {
+    driver: &'a Driver,
+    ticket: Ticket,
+    receiver: Option<oneshot::Receiver<Reply>>,
+    /// Set for a linearizable read.
+    read_timer: Option<ReadTimer<'a>>,
+}
+
+impl Pending<'_> {
+    /// Waits for the reply. Returns `None` if the server is stopping.
+    pub(crate) async fn reply(mut self) -> Option<Reply> {
+        let receiver = self.receiver.take()?;
+        let reply = receiver.await.ok();
+        if let Some(timer) = self.read_timer.take() {
+            timer.finish(!matches!(reply, Some(Reply { outcome: Outcome::Answered(_), .. })));
+        }
+        self.ticket = Ticket::ZERO; // Answered: nothing to cancel.
+        reply
+    }
+}
+
+impl Drop for Pending<'_> {
+    fn drop(&mut self) {
+        if self.ticket == Ticket::ZERO {
+            return;
+        }
+        // The memory stays reserved until the core processes the cancellation.
+        self.driver.core.send(CoreIn::Cancel(self.ticket));
+    }
+}
+
+impl Driver {
+    /// Starts the replica's threads, and a task on the current runtime.
+    ///
+    /// `first_ticket` must differ between incarnations, so that a late reply to an earlier one
+    /// matches no request. `waiting_size_max` limits the memory of pending requests, in bytes.
+    pub(crate) fn start(
+        replica: Replica,
+        origin: StdInstant,
+        waiting_size_max: usize,
+        watch_options: WatchOptions,
+        first_ticket: u64,
+        flight: Option<Flight>,
+        edge: Arc<ServerEdge>,
+    ) -> std::io::Result<Self> {
+        assert!(0 < first_ticket && first_ticket < 1 << 62, "tickets have room to grow");
+        let clock = Clock { origin };
+        let (journal_tx, journal_rx) = channel();
+        let (table_tx, table_rx) = channel();
+        let (answers, answered) = unbounded_channel();
+        tokio::spawn(hand_out(answered));
+        let (watchers, watch, watch_task) = watchers(watch_options);
+        let peer_frames_size = Arc::new(AtomicUsize::new(0));
+        let request_memory = RequestMemory::new(waiting_size_max);
+        let core_timeout = Stall::core_timeout(replica.node.raft().election_timeout());
+        let (alive, watchdog) = watchdog::start(Arc::clone(&edge.board), core_timeout)?;
+        let mut core = Core {
+            turns: TurnObserver::new(
+                Arc::clone(&edge.metrics),
+                replica.machine.kv().applied().index,
+            ),
+            limits: LimitsObserver::new(request_memory.clone(), replica.node.configured_limits()),
+            node: replica.node,
+            machine: replica.machine,
+            node_inbox: Vec::new(),
+            machine_inbox: Vec::new(),
+            outputs: Vec::new(),
+            answering: Vec::new(),
+            waiters: HashMap::new(),
+            crowded_at: Instant::ZERO,
+            answers,
+            arrived: VecDeque::new(),
+            journal: journal_tx,
+            table: table_tx.clone(),
+            watch,
+            peer_frames_size: Arc::clone(&peer_frames_size),
+            edge: Arc::clone(&edge),
+            flight,
+            clock,
+            auth: None,
+            _alive: alive,
+        };
+        core.machine.set_read_ahead(Box::new(ParallelReads));
+        core.begin();
+        let core = Arc::new(CoreInbox::new(core, clock));
+        tokio::spawn(Arc::clone(&core).step_for_readers());
+        let ask_core = Arc::clone(&core);
+        tokio::spawn(watch_task.run(
+            Arc::clone(&edge.metrics.watch),
+            move || clock.instant(),
+            move |wanted| ask_core.put_and_step(CoreIn::Machine(MachineIn::Changes(wanted))),
+        ));
+        edge.board.set_space(replica.table.space());
+        let (journal, table) = ((replica.journal, journal_rx), (replica.table, table_rx));
+        let metrics = Arc::clone(&edge.metrics);
+        let mut threads = spawn_lanes(&core, journal, table, edge, clock)?;
+        threads.push(watchdog);
+        Ok(Self {
+            core,
+            table: table_tx,
+            ticket_next: AtomicU64::new(first_ticket),
+            request_memory,
+            peer_frames_size,
+            threads: Mutex::new(threads),
+            clock,
+            watchers,
+            metrics,
+        })
+    }
+
+    /// The wall clock, in milliseconds since 1970.
+    pub(crate) fn wall_ms(&self) -> u64 {
+        self.clock.wall_ms()
+    }
+
+    /// The memory budget for requests.
+    pub(crate) fn request_memory(&self) -> &RequestMemory {
+        &self.request_memory
+    }
+
+    /// Admits a request of approximately `size_bytes`. `make` receives the ticket, because commands
+    /// contain it.
+    pub(crate) fn request(
+        &self,
+        size_bytes: usize,
+        make: impl FnOnce(Ticket) -> ClientRequest,
+    ) -> Result<Pending<'_>, Overloaded> {
+        self.request_of(Urgency::Ordinary, size_bytes, make)
+    }
+
+    /// Admits a request with the given urgency.
+    pub(crate) fn request_of(
+        &self,
+        urgency: Urgency,
+        size_bytes: usize,
+        make: impl FnOnce(Ticket) -> ClientRequest,
+    ) -> Result<Pending<'_>, Overloaded> {
+        let admission = self.request_memory.admit(size_bytes, urgency).ok_or(Overloaded)?;
+        let ticket = Ticket(self.ticket_next.fetch_add(1, Ordering::Relaxed));
+        let (reply, receiver) = oneshot::channel();
+        // If the core has stopped, the waiter is dropped here, which notifies the receiver.
+        let waiter = Waiter { reply, _admission: admission };
+        let request = make(ticket);
+        let is_timed = matches!(request, ClientRequest::Query { linearizable: true, .. });
+        let read_timer = is_timed.then(|| self.metrics.operations.time_read());
+        let is_read = matches!(request, ClientRequest::Query { .. });
+        let input = CoreIn::Request(ticket, request, waiter);
+        if is_read {
+            self.core.put_read(input);
+        } else {
+            self.core.put_and_step(input);
+        }
+        Ok(Pending { driver: self, ticket, receiver: Some(receiver), read_timer })
+    }
+
+    /// Submits a small internal request and waits for its outcome. Returns `None` if it was not
+    /// admitted, or if the server is stopping.
+    pub(crate) async fn ask(&self, make: impl FnOnce(Ticket) -> ClientRequest) -> Option<Outcome> {
+        let pending = self.request_of(Urgency::Urgent, 0, make).ok()?;
+        Some(pending.reply().await?.outcome)
+    }
+
+    /// Opens a watch stream.
+    pub(crate) fn watch(&self) -> WatchStream {
+        self.watchers.open()
+    }
+
+    /// Waits until the table has completed `request`. Returns `None` if the server is stopping.
+    pub(crate) async fn ask_table(&self, request: TableRequest) -> Option<Result<(), DiskError>> {
+        // Wait instead of rejecting, because the originating request may already have taken effect.
+        let _admission = self.request_memory.wait().await?;
+        let (waiter, outcome) = oneshot::channel();
+        drop(self.table.send(TableMsg::Request(request, waiter)));
+        outcome.await.ok()
+    }
+
+    /// Starts a backup of the current table. Returns `None` if the server is stopping.
+    pub(crate) async fn begin_backup(&self) -> Option<Result<BackupSource, Damage>> {
+        let (waiter, begun) = oneshot::channel();
+        drop(self.table.send(TableMsg::Backup(waiter)));
+        begun.await.ok()
+    }
+
+    /// Queues a peer frame for the next [`Driver::on_delivered`]. Returns false if the inbox is
+    /// full.
+    pub(crate) fn on_frame(&self, from: MemberId, frame: Bytes) -> bool {
+        let size = limits::peer_frame_cost(frame.len());
+        let before = self.peer_frames_size.fetch_add(size, Ordering::Relaxed);
+        let most = limits::PEER_INBOX_SIZE_BYTES_MAX;
+        let room = limits::peer_frame_finds_room(frame.len(), before, most);
+        if room {
+            self.core.put(CoreIn::Node(NodeIn::Frame { from, frame }));
+        } else {
+            self.peer_frames_size.fetch_sub(size, Ordering::Relaxed);
+        }
+        room
+    }
+
+    /// Processes the queued frames. The caller must not hold any lock.
+    pub(crate) fn on_delivered(&self) {
+        self.core.step();
+    }
+
+    /// A peer's connection came up or went down.
+    pub(crate) fn on_connection(&self, peer: MemberId, up: bool) {
+        let input = if up { NodeIn::Connected(peer) } else { NodeIn::Disconnected(peer) };
+        self.core.send(CoreIn::Node(input));
+    }
+
+    /// Handles an external hint that the leader is dead.
+    pub(crate) fn on_leader_suspected(&self) {
+        self.core.send(CoreIn::Node(NodeIn::LeaderSuspected));
+    }
+
+    /// Fails all pending requests because the server is stopping. Their outcomes are unknown.
+    pub(crate) fn abandon(&self) {
+        self.core.send(CoreIn::Abandon);
+    }
+
+    /// Stops the threads once accepted writes are complete, and joins them.
+    pub(crate) fn stop(&self) {
+        self.core.stop();
+        let mut threads = self.threads.lock().unwrap_or_else(PoisonError::into_inner);
+        for thread in threads.drain(..) {
+            // A thread that panicked has already ended the process through the panic hook.
+            drop(thread.join());
+        }
+    }
+}
+
+/// Delivers replies on a runtime thread, where waking a task is cheap.
+async fn hand_out(mut answers: UnboundedReceiver<Answers>) {
+    while let Some(batch) = answers.recv().await {
+        batch.into_iter().for_each(Waiter::answer);
+    }
+}
+
+/// Starts the threads of the core, the journal and the table.
+fn spawn_lanes(
+    core: &Arc<CoreInbox>,
+    (journal, journal_inputs): (JournalLane, Receiver<JournalMsg>),
+    (table, table_inputs): (TableLane, Receiver<TableMsg>),
+    edge: Arc<ServerEdge>,
+    clock: Clock,
+) -> std::io::Result<Vec<JoinHandle<()>>> {
+    let [run_core, journal_core, table_core] = [(); 3].map(|()| Arc::clone(core));
+    let (journal_edge, table_edge) = (Arc::clone(&edge), edge);
+    Ok(vec![
+        spawn("kvraft-core", move || run_core.run())?,
+        spawn("kvraft-journal", move || {
+            run_journal(journal, &journal_inputs, &journal_core, &journal_edge, clock);
+        })?,
+        spawn("kvraft-table", move || {
+            run_table(table, &table_inputs, &table_core, &table_edge, clock);
+        })?,
+    ])
+}
+
+fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> std::io::Result<JoinHandle<()>> {
+    std::thread::Builder::new().name(name.to_owned()).spawn(body)
+}

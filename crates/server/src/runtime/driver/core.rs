@@ -1,0 +1,254 @@
+//! The core: Node and Machine, stepped together in turns.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+        mpsc::Sender,
+    },
+};
+
+use kvraft_base::{Instant, Ticket, limits};
+use kvraft_kv::{AuthStatus, WatchIn};
+use kvraft_raft::Event;
+use kvraft_replica::{Frame, LaneOutput, MachineIn, MachineLane, Node, NodeIn};
+use tokio::sync::mpsc::UnboundedSender;
+
+use super::{
+    Answers, Clock, Condition, CoreIn, ServerStatus, Waiter,
+    disk_lanes::{JournalMsg, TableMsg},
+    limits_observer::LimitsObserver,
+};
+use crate::{
+    observe::metrics::{ApplyStep, TurnObserver},
+    runtime::{edge::ServerEdge, flight::Flight, watch},
+};
+
+/// Maximum inputs per turn, so that a flood cannot starve deadlines.
+const TURN_INPUT_COUNT_MAX: usize = 4096;
+
+/// Node, Machine, and their output channels.
+pub(super) struct Core {
+    pub(super) node: Node,
+    pub(super) machine: MachineLane,
+    pub(super) node_inbox: Vec<NodeIn>,
+    pub(super) machine_inbox: Vec<MachineIn>,
+    pub(super) outputs: Vec<LaneOutput>,
+    /// Replies of this turn.
+    pub(super) answering: Answers,
+    pub(super) waiters: HashMap<Ticket, Waiter>,
+    /// The last time that several clients were waiting at once, on this or another server.
+    pub(super) crowded_at: Instant,
+    pub(super) answers: UnboundedSender<Answers>,
+    /// Inputs taken from the inbox but not yet processed.
+    pub(super) arrived: VecDeque<CoreIn>,
+    pub(super) journal: Sender<JournalMsg>,
+    pub(super) table: Sender<TableMsg>,
+    pub(super) watch: UnboundedSender<watch::Message>,
+    pub(super) peer_frames_size: Arc<AtomicUsize>,
+    pub(super) edge: Arc<ServerEdge>,
+    /// The flight recorder, if enabled.
+    pub(super) flight: Option<Flight>,
+    pub(super) clock: Clock,
+    /// The auth status last published to the edge.
+    pub(super) auth: Option<AuthStatus>,
+    /// Dropping it ends the watchdog.
+    pub(super) _alive: Sender<()>,
+    pub(super) limits: LimitsObserver,
+    pub(super) turns: TurnObserver,
+}
+
+impl Core {
+    /// Publishes the initial status before the first turn.
+    pub(super) fn begin(&mut self) {
+        self.tell_auth();
+        self.publish();
+    }
+
+    /// Stops the other lanes after their queued inputs.
+    pub(super) fn finish(mut self) {
+        drop(self.journal.send(JournalMsg::Stop));
+        drop(self.table.send(TableMsg::Stop));
+        if let Some(flight) = self.flight.take() {
+            flight.finish();
+        }
+        // Dropping the waiters signals to pending requests that the server has stopped.
+    }
+
+    /// Takes all queued inputs, once the previous batch is processed.
+    pub(super) fn take(&mut self, inputs: &mut VecDeque<CoreIn>) {
+        if self.arrived.is_empty() {
+            self.arrived.shrink_to(TURN_INPUT_COUNT_MAX);
+            std::mem::swap(&mut self.arrived, inputs);
+        }
+    }
+
+    /// Whether there is work without new input.
+    pub(super) fn has_work(&self) -> bool {
+        !(self.arrived.is_empty() && self.node_inbox.is_empty() && self.machine_inbox.is_empty())
+    }
+
+    /// The time at which a turn is due without new input.
+    pub(super) fn deadline(&self) -> Instant {
+        self.node.deadline().min(self.machine.deadline())
+    }
+
+    fn sort(&mut self, input: CoreIn) {
+        match input {
+            CoreIn::Request(ticket, request, waiter) => {
+                self.waiters.insert(ticket, waiter);
+                self.node_inbox.push(NodeIn::Client { ticket, request });
+            }
+            CoreIn::Cancel(ticket) => {
+                self.waiters.remove(&ticket);
+                self.node_inbox.push(NodeIn::Cancel(ticket));
+            }
+            CoreIn::Node(input) => {
+                if let NodeIn::Frame { frame, .. } = &input {
+                    let size = limits::peer_frame_cost(frame.len());
+                    self.peer_frames_size.fetch_sub(size, Ordering::Relaxed);
+                }
+                self.node_inbox.push(input);
+            }
+            CoreIn::Machine(input) => self.machine_inbox.push(input),
+            // Dropping the waiters notifies their receivers.
+            CoreIn::Abandon => self.waiters.clear(),
+        }
+    }
+
+    /// Steps both lanes once. Their messages to each other are processed in the next turn, with new
+    /// inputs and a fresh clock reading.
+    pub(super) fn turn(&mut self) {
+        let now = self.clock.now();
+        for _ in 0..self.arrived.len().min(TURN_INPUT_COUNT_MAX) {
+            if let Some(input) = self.arrived.pop_front() {
+                self.sort(input);
+            }
+        }
+        if let Some(flight) = &mut self.flight {
+            let node = (&mut self.node, self.node_inbox.as_slice());
+            flight.begin(now, node, (&mut self.machine, &self.machine_inbox));
+        }
+        self.turns.on_begin(now.instant, &self.node_inbox);
+        self.node.step(now, &mut self.node_inbox, &mut self.outputs);
+        if let Some(flight) = &mut self.flight {
+            flight.node_done(&self.node, &self.outputs);
+        }
+        self.route();
+        if 1 < self.waiters.len() || self.machine_inbox.iter().any(is_of_several) {
+            self.crowded_at = now.instant;
+        }
+        let machine_began = self.clock.instant();
+        self.machine.step(now, &mut self.machine_inbox, &mut self.outputs);
+        self.observe_machine(machine_began);
+        if let Some(flight) = &mut self.flight {
+            flight.end(&mut self.machine, &self.outputs);
+        }
+        self.tell_auth();
+        self.route();
+        self.publish();
+        self.answer();
+    }
+
+    fn observe_machine(&mut self, began: Instant) {
+        let kv = self.machine.kv();
+        self.turns.on_applied(ApplyStep {
+            duration: self.clock.instant().since(began),
+            applied: kv.applied().index,
+            is_applying: kv.is_applying(),
+        });
+    }
+
+    fn route(&mut self) {
+        self.turns.on_outputs(&self.outputs, || self.node.status());
+        tell_of_leadership_first(&mut self.outputs);
+        for output in self.outputs.drain(..) {
+            match output {
+                LaneOutput::Node(input) => self.node_inbox.push(input),
+                LaneOutput::Machine(input) => self.machine_inbox.push(input),
+                LaneOutput::Journal(input) => drop(self.journal.send(JournalMsg::In(input))),
+                LaneOutput::Table(input) => drop(self.table.send(TableMsg::In(input))),
+                LaneOutput::Peer { to, kind, frame } => {
+                    let kept = Frame::is_forward(&frame).then(|| frame.clone());
+                    let sent = self.edge.send_to_peer(to, kind, frame);
+                    if let (Err(reason), Some(frame)) = (sent, kept) {
+                        self.node_inbox.push(NodeIn::Undelivered { to, frame, reason });
+                    }
+                }
+                LaneOutput::Reply(reply) => {
+                    // A missing waiter means that the request was cancelled.
+                    if let Some(waiter) = self.waiters.remove(&reply.ticket) {
+                        self.answering.push((waiter, reply));
+                    }
+                }
+                // A closed channel means that the runtime is gone, and with it all streams.
+                LaneOutput::Watch(changes) => {
+                    drop(self.watch.send(watch::Message::In(WatchIn::Changes(changes))));
+                }
+                LaneOutput::Event(event) => self.edge.on_event(&event),
+                LaneOutput::Members(membership) => self.edge.on_members(&membership),
+                LaneOutput::Fatal(fatal) => self.edge.on_fatal(fatal),
+            }
+        }
+    }
+
+    /// Sends all replies of a turn to the edge in one batch.
+    fn answer(&mut self) {
+        if self.answering.len() == 1 {
+            self.answering.drain(..).for_each(Waiter::answer);
+        } else if !self.answering.is_empty() {
+            // A closed channel means that the runtime is gone, and with it all waiters.
+            drop(self.answers.send(std::mem::take(&mut self.answering)));
+        }
+    }
+
+    fn tell_auth(&mut self) {
+        let status = self.machine.kv().auth_status();
+        if self.auth != Some(status) {
+            self.auth = Some(status);
+            self.edge.board.set_auth_status(status);
+        }
+    }
+
+    fn publish(&mut self) {
+        let kv = self.machine.kv();
+        self.limits.observe(kv);
+        let raft = self.node.status();
+        let followers = (raft.leader == Some(raft.id)).then_some(raft.peers.len());
+        self.turns.on_end(followers, self.machine.operation_counts().lease_revokes);
+        self.edge.board.set_lineage(self.node.lineage());
+        self.edge.on_status(ServerStatus {
+            raft,
+            revision: kv.revision().0,
+            compacted: kv.compacted().0,
+            key_count: kv.stats().key_count,
+            operation_counts: self.machine.operation_counts(),
+            cluster_version: kv.cluster_version(),
+            refusing_growth: self.node.members_refusing_growth(),
+            condition: Condition {
+                stall: self.node.stall(),
+                is_stepping_aside: self.node.is_stepping_aside(),
+                is_disk_low: self.node.is_disk_low(),
+            },
+            raised_alarms: kv.alarms().collect(),
+            limits: self.limits.enforced(kv),
+            configured_limits: self.node.configured_limits(),
+        });
+    }
+}
+
+/// Moves `BecameLeader` before the new leader's first messages. They come from the same turn, but a
+/// trace must show the election first.
+fn tell_of_leadership_first(outputs: &mut [LaneOutput]) {
+    let is_elected =
+        |output: &LaneOutput| matches!(output, LaneOutput::Event(Event::BecameLeader { .. }));
+    if let Some(at) = outputs.iter().position(is_elected) {
+        outputs[..=at].sort_by_key(|output| !matches!(output, LaneOutput::Event(_)));
+    }
+}
+
+/// Whether several entries were committed together, which indicates concurrent clients.
+fn is_of_several(input: &MachineIn) -> bool {
+    matches!(input, MachineIn::Committed(entries) if 1 < entries.len())
+}

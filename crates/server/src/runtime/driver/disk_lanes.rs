@@ -1,0 +1,221 @@
+//! The journal and table threads, which block on disk IO.
+
+mod upkeep_timer;
+
+use std::{
+    sync::mpsc::{Receiver, RecvTimeoutError},
+    time::{Duration, Instant as StdInstant},
+};
+
+use kvraft_base::{Damage, DiskError, Index};
+use kvraft_replica::{
+    BackupSource, JournalIn, JournalLane, LaneOutput, MachineIn, TableIn, TableLane,
+};
+use tokio::sync::oneshot;
+
+use self::upkeep_timer::UpkeepTimer;
+use super::{
+    Clock, CoreIn, ServerStatus, inbox::CoreInbox, quota_warning::QuotaWarning,
+    upkeep_pace::UpkeepPace,
+};
+use crate::runtime::edge::ServerEdge;
+
+/// How often the table checks whether responses still pin compacted records.
+const PIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+pub(super) enum JournalMsg {
+    In(JournalIn),
+    Stop,
+}
+
+pub(super) enum TableMsg {
+    In(TableIn),
+    Request(TableRequest, TableWaiter),
+    Backup(oneshot::Sender<Result<BackupSource, Damage>>),
+    Stop,
+}
+
+/// A table operation that the edge can wait for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum TableRequest {
+    /// Completes when everything up to this index is checkpointed.
+    Checkpointed(Index),
+    /// Completes when everything up to this index is checkpointed, and the revisions compacted by
+    /// then are removed.
+    Compacted(Index),
+    /// Completes when the table has been rewritten.
+    Defragmented,
+}
+
+impl TableRequest {
+    /// Whether it waits for rows to be removed or copied.
+    fn needs_upkeep(self) -> bool {
+        matches!(self, Self::Compacted(_) | Self::Defragmented)
+    }
+
+    /// Whether the machine must produce a checkpoint first.
+    fn needs_checkpoint(self, lane: &TableLane) -> bool {
+        match self {
+            Self::Checkpointed(index) | Self::Compacted(index) => lane.checkpointed() < index,
+            Self::Defragmented => false,
+        }
+    }
+}
+
+/// Receives the result of a `TableRequest`.
+pub(super) type TableWaiter = oneshot::Sender<Result<(), DiskError>>;
+
+pub(super) fn run_journal(
+    mut lane: JournalLane,
+    inputs: &Receiver<JournalMsg>,
+    core: &CoreInbox,
+    edge: &ServerEdge,
+    clock: Clock,
+) {
+    let (mut inbox, mut outputs) = (Vec::new(), Vec::new());
+    let mut running = true;
+    while running {
+        let Ok(first) = inputs.recv() else {
+            return;
+        };
+        for message in std::iter::once(first).chain(inputs.try_iter()) {
+            match message {
+                JournalMsg::In(input) => inbox.push(input),
+                JournalMsg::Stop => running = false,
+            }
+        }
+        let only_writes = inbox.iter().all(|input| matches!(input, JournalIn::Write(_)));
+        let began = StdInstant::now();
+        lane.step(clock.now(), &mut inbox, &mut outputs);
+        if only_writes {
+            edge.metrics.on_journal_synced(began.elapsed());
+        }
+        route_outputs(&mut outputs, core, edge);
+    }
+}
+
+pub(super) fn run_table(
+    mut lane: TableLane,
+    inputs: &Receiver<TableMsg>,
+    core: &CoreInbox,
+    edge: &ServerEdge,
+    clock: Clock,
+) {
+    let (mut inbox, mut outputs, mut waiting) = (Vec::new(), Vec::new(), Vec::new());
+    let mut quota_warning = QuotaWarning::new(edge.metrics.quota);
+    let (mut pace, mut timer) = (UpkeepPace::default(), UpkeepTimer::default());
+    // When the next slice of upkeep is due, if there is one.
+    let mut slice_due: Option<StdInstant> = None;
+    loop {
+        // Once a slice is due, at most one message goes before it, so a flood cannot starve it.
+        let message = match slice_due {
+            None if lane.has_compacted_records() => inputs.recv_timeout(PIN_POLL_INTERVAL),
+            None => inputs.recv().map_err(RecvTimeoutError::from),
+            Some(due) => inputs.recv_timeout(due.saturating_duration_since(StdInstant::now())),
+        };
+        let is_asked = matches!(message, Ok(TableMsg::Request(..)));
+        match message {
+            Ok(TableMsg::In(input)) => inbox.push(input),
+            Ok(TableMsg::Request(request, waiter)) => {
+                inbox.extend(
+                    matches!(request, TableRequest::Defragmented).then_some(TableIn::Defragment),
+                );
+                waiting.push((request, waiter));
+            }
+            // A disconnected client no longer needs the backup.
+            Ok(TableMsg::Backup(waiter)) => drop(waiter.send(lane.begin_backup())),
+            Err(RecvTimeoutError::Timeout) => {}
+            Ok(TableMsg::Stop) | Err(RecvTimeoutError::Disconnected) => return,
+        }
+        let (began, before) = (StdInstant::now(), lane.checkpointed());
+        inbox.extend(slice_due.take_if(|due| *due <= began).map(|_| TableIn::GoOn));
+        timer.before_step(&inbox, &edge.metrics.operations);
+        lane.step(clock.now(), &mut inbox, &mut outputs);
+        timer.after_step(&lane, &edge.metrics.operations);
+        if before < lane.checkpointed() {
+            edge.metrics.on_checkpoint(began.elapsed());
+        }
+        let is_go_on = |output: &mut LaneOutput| matches!(output, LaneOutput::Table(TableIn::GoOn));
+        let goes_on = 0 < outputs.extract_if(.., is_go_on).count();
+        route_outputs(&mut outputs, core, edge);
+        if let Some(defect) = lane.take_rejection() {
+            tracing::error!(
+                %defect,
+                "rejected an invalid snapshot and kept the table; if this repeats, move leadership \
+                 to another member and replace the sender"
+            );
+        }
+        let space = lane.space();
+        edge.board.set_space(space);
+        quota_warning.observe(space.in_use_bytes);
+        waiting = still_waiting(waiting, &lane);
+        if goes_on {
+            let status = edge.board.snapshot();
+            let is_urgent = is_upkeep_urgent(&lane, &waiting, &quota_warning, &status);
+            let rest = pace.rest(began, began.elapsed(), status.operation_counts, is_urgent);
+            lane.set_gentle(rest.is_some());
+            slice_due = Some(StdInstant::now() + rest.unwrap_or_default());
+        }
+        // One checkpoint may hold only a part of what is not checkpointed yet.
+        let may_need = is_asked || before < lane.checkpointed();
+        if may_need && waiting.iter().any(|(request, _)| request.needs_checkpoint(&lane)) {
+            core.send(CoreIn::Machine(MachineIn::Checkpoint));
+        }
+    }
+}
+
+/// Whether the upkeep must run at full speed, although clients will notice.
+fn is_upkeep_urgent(
+    lane: &TableLane,
+    waiting: &[(TableRequest, TableWaiter)],
+    quota_warning: &QuotaWarning,
+    status: &ServerStatus,
+) -> bool {
+    let is_awaited = waiting.iter().any(|(request, _)| request.needs_upkeep());
+    let needs_room = quota_warning.is_raised() || !status.refusing_growth.is_empty();
+    is_awaited || needs_room || lane.is_upkeep_urgent()
+}
+
+/// Completes finished or failed requests, drops cancelled ones, and returns the rest.
+fn still_waiting(
+    waiting: Vec<(TableRequest, TableWaiter)>,
+    lane: &TableLane,
+) -> Vec<(TableRequest, TableWaiter)> {
+    let mut left = Vec::new();
+    for (request, waiter) in waiting {
+        let outcome = match request {
+            TableRequest::Checkpointed(index) => (index <= lane.checkpointed()).then_some(Ok(())),
+            TableRequest::Compacted(index) => lane.is_compacted(index).then_some(Ok(())),
+            TableRequest::Defragmented => {
+                lane.defragmented().map(|outcome| outcome.map_err(Clone::clone))
+            }
+        };
+        match outcome {
+            Some(outcome) => drop(waiter.send(outcome)),
+            None if waiter.is_closed() => {}
+            None => left.push((request, waiter)),
+        }
+    }
+    left
+}
+
+/// Routes the outputs of the journal or table, which address only the node and the machine.
+fn route_outputs(outputs: &mut Vec<LaneOutput>, core: &CoreInbox, edge: &ServerEdge) {
+    for output in outputs.drain(..) {
+        match output {
+            LaneOutput::Node(input) => core.put(CoreIn::Node(input)),
+            LaneOutput::Machine(input) => core.put(CoreIn::Machine(input)),
+            LaneOutput::Fatal(fatal) => edge.on_fatal(fatal),
+            LaneOutput::Event(event) => edge.on_event(&event),
+            LaneOutput::Journal(_)
+            | LaneOutput::Table(_)
+            | LaneOutput::Peer { .. }
+            | LaneOutput::Reply(_)
+            | LaneOutput::Watch(_)
+            | LaneOutput::Members(_) => {
+                unreachable!("disk lanes answer the node and the machine only")
+            }
+        }
+    }
+    core.step();
+}

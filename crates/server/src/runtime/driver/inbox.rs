@@ -1,0 +1,212 @@
+//! The core's input queue, and the choice of the thread that steps it.
+//!
+//! The core has its own thread, but waking it costs more than a turn for a single client. So a
+//! thread that delivers an input to an idle core runs the turn itself. With several clients the
+//! core thread is better, because the inputs that arrive while it wakes share a turn, a sync and
+//! messages.
+//!
+//! Invariants:
+//! - the thread that steps the core takes it out of the inbox, so access is exclusive;
+//! - the thread that puts it back wakes the core thread if work remains, or if a deadline precedes
+//!   that thread's wake-up time.
+
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use kvraft_base::Instant;
+use tokio::sync::Notify;
+
+use super::{Clock, CoreIn, core::Core};
+
+/// Maximum sleep time. Bounds the delay in noticing a stop.
+const SLEEP_MAX: Duration = Duration::from_secs(1);
+
+/// How long concurrent clients are expected after they were last seen.
+const CROWD_TIME: Duration = Duration::from_millis(10);
+
+/// Maximum number of turns that a thread other than the core thread runs before it returns.
+const CALLER_TURN_COUNT_MAX: usize = 2;
+
+/// The core's inbox, which also holds the core while it is idle.
+pub(super) struct CoreInbox {
+    state: Mutex<State>,
+    filled: Condvar,
+    has_read: Notify,
+    clock: Clock,
+}
+
+struct State {
+    inputs: VecDeque<CoreIn>,
+    /// `None` while a thread steps it, and after the driver has stopped.
+    core: Option<Box<Core>>,
+    /// The core thread's wake-up time, if it is sleeping.
+    sleeps_until: Option<Instant>,
+    stops: bool,
+}
+
+impl CoreInbox {
+    pub(super) fn new(core: Core, clock: Clock) -> Self {
+        let state = State {
+            inputs: VecDeque::new(),
+            core: Some(Box::new(core)),
+            sleeps_until: None,
+            stops: false,
+        };
+        Self { state: Mutex::new(state), filled: Condvar::new(), has_read: Notify::new(), clock }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Queues an input for the core thread.
+    pub(super) fn send(&self, input: CoreIn) {
+        let mut state = self.state();
+        state.put(input);
+        self.wake(state);
+    }
+
+    /// Queues an input for the next [`CoreInbox::step`], which must follow.
+    pub(super) fn put(&self, input: CoreIn) {
+        self.state().put(input);
+    }
+
+    /// Runs the next turn on this thread if the core is idle, or else leaves it to the core thread.
+    /// The caller must not hold any lock that [`ServerEdge`](crate::runtime::edge::ServerEdge) needs.
+    pub(super) fn step(&self) {
+        self.visit(self.state());
+    }
+
+    /// Combines `put` and `step`.
+    pub(super) fn put_and_step(&self, input: CoreIn) {
+        let mut state = self.state();
+        state.put(input);
+        self.visit(state);
+    }
+
+    /// Like [`CoreInbox::put_and_step`], for an input that may block in a table read. The caller's
+    /// task serves a connection and must stay able to end its streams, so another task makes the
+    /// turn. The runtime normally runs that task next on the same thread.
+    pub(super) fn put_read(&self, input: CoreIn) {
+        let mut state = self.state();
+        state.put(input);
+        if state.core.as_ref().is_none_or(|core| self.is_crowded(core)) {
+            return self.wake(state);
+        }
+        drop(state);
+        self.has_read.notify_one();
+    }
+
+    /// The task that makes the turns for [`CoreInbox::put_read`].
+    pub(super) async fn step_for_readers(self: Arc<Self>) {
+        loop {
+            self.has_read.notified().await;
+            let state = self.state();
+            if state.stops {
+                return;
+            }
+            self.visit(state);
+        }
+    }
+
+    fn is_crowded(&self, core: &Core) -> bool {
+        self.clock.instant().since(core.crowded_at) < CROWD_TIME
+    }
+
+    fn visit<'a>(&'a self, mut state: MutexGuard<'a, State>) {
+        // If another thread is stepping the core, it will see the new inputs.
+        let Some(core) = state.core.as_ref().filter(|_| !state.inputs.is_empty()) else {
+            return;
+        };
+        if !self.is_crowded(core) {
+            state = self.turns(state, CALLER_TURN_COUNT_MAX);
+        }
+        if state.sleeps_until.is_some_and(|until| state.due() < until) {
+            self.wake(state);
+        }
+    }
+
+    fn wake(&self, mut state: MutexGuard<'_, State>) {
+        if state.core.is_some() && state.sleeps_until.take().is_some() {
+            // Unlock first, or the core thread would wake only to wait for the lock.
+            drop(state);
+            self.filled.notify_one();
+        }
+    }
+
+    /// Runs up to `count_max` turns while there is work.
+    fn turns<'a>(
+        &'a self,
+        mut state: MutexGuard<'a, State>,
+        count_max: usize,
+    ) -> MutexGuard<'a, State> {
+        let Some(mut core) = state.core.take() else { return state };
+        for _ in 0..count_max {
+            core.take(&mut state.inputs);
+            drop(state);
+            core.turn();
+            state = self.state();
+            if state.stops || (state.inputs.is_empty() && !core.has_work()) {
+                break;
+            }
+        }
+        state.core = Some(core);
+        state
+    }
+
+    /// The main loop of the core thread.
+    pub(super) fn run(&self) {
+        let mut state = self.state();
+        loop {
+            if state.stops
+                && let Some(core) = state.core.take()
+            {
+                // Dropping these inputs signals to their waiters that the server has stopped.
+                let unseen = std::mem::take(&mut state.inputs);
+                drop(state);
+                drop(unseen);
+                return core.finish();
+            }
+            let (now, due) = (self.clock.instant(), state.due());
+            if due <= now {
+                state = self.turns(state, usize::MAX);
+                continue;
+            }
+            let sleep = due.since(now).min(SLEEP_MAX);
+            state.sleeps_until = Some(now + sleep);
+            let waited = self.filled.wait_timeout(state, sleep);
+            state = waited.unwrap_or_else(PoisonError::into_inner).0;
+            state.sleeps_until = None;
+        }
+    }
+
+    /// Stops the core thread. Unprocessed inputs are dropped.
+    pub(super) fn stop(&self) {
+        self.state().stops = true;
+        self.has_read.notify_one();
+        self.filled.notify_one();
+    }
+}
+
+impl State {
+    fn put(&mut self, input: CoreIn) {
+        if !self.stops {
+            self.inputs.push_back(input);
+        }
+    }
+
+    /// The time at which the core thread next has work. If another thread is stepping the core,
+    /// that thread wakes it afterwards.
+    fn due(&self) -> Instant {
+        match &self.core {
+            None => Instant::NEVER,
+            Some(core) if self.inputs.is_empty() && !self.stops && !core.has_work() => {
+                core.deadline()
+            }
+            Some(_) => Instant::ZERO,
+        }
+    }
+}

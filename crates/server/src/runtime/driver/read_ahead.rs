@@ -1,0 +1,114 @@
+//! Prefetches one turn's records on several threads when reads miss the page cache.
+//!
+//! There is no thread pool. Starting a thread costs less than a few disk reads, and no thread
+//! outlives the turn, so none keeps a closed or replaced table open.
+
+use std::{panic::resume_unwind, thread};
+
+use bytes::Bytes;
+use kvraft_base::{Damage, Records as _, TableId};
+use kvraft_replica::ReadAhead;
+use kvraft_store::TableView;
+
+use crate::{disk::page_cache, os::blocking::off_the_runtime};
+
+/// Bounds the concurrent disk reads. The calling thread counts as one.
+const THREAD_COUNT_MAX: usize = 16;
+
+/// Fewer records are not worth a thread.
+const RECORDS_PER_THREAD_MIN: usize = 4;
+
+#[derive(Debug)]
+pub(super) struct ParallelReads;
+
+impl ReadAhead for ParallelReads {
+    fn is_wanted(&mut self) -> bool {
+        page_cache::take_miss()
+    }
+
+    fn fetch(&mut self, table: &TableView, mut keys: Vec<Bytes>) -> Result<(), Damage> {
+        // Neighbours share a page, so they go to the same thread.
+        keys.sort_unstable();
+        keys.dedup();
+        let keys_per_thread = keys.len().div_ceil(THREAD_COUNT_MAX).max(RECORDS_PER_THREAD_MIN);
+        // With work for only one thread, prefetching gains nothing.
+        if keys.len() <= keys_per_thread {
+            return Ok(());
+        }
+        off_the_runtime(|| read_in_parallel(table, &keys, keys_per_thread))
+    }
+}
+
+fn read_in_parallel(
+    table: &TableView,
+    keys: &[Bytes],
+    keys_per_thread: usize,
+) -> Result<(), Damage> {
+    let (own, others) = keys.split_at(keys_per_thread);
+    thread::scope(|scope| {
+        let spawn = |share| {
+            let builder = thread::Builder::new().name("kvraft-read".into());
+            // If no thread can be started, the machine reads that share on demand.
+            builder.spawn_scoped(scope, move || read(table, share)).ok()
+        };
+        let threads: Vec<_> = others.chunks(keys_per_thread).filter_map(spawn).collect();
+        // Misses are tracked per thread: this one must read too, or prefetching stops.
+        read(table, own)?;
+        threads
+            .into_iter()
+            .try_for_each(|it| it.join().unwrap_or_else(|panic| resume_unwind(panic)))
+    })
+}
+
+fn read(table: &TableView, keys: &[Bytes]) -> Result<(), Damage> {
+    keys.iter().try_for_each(|key| table.read(TableId::Records, key).map(drop))
+}
+
+#[cfg(test)]
+mod tests {
+    use kvraft_base::{
+        Checkpoint, ClusterId, Disk as _, Index, META_APPLIED, MemberId, Members, Position,
+        TableOp, Term, Writer,
+    };
+    use kvraft_store::{Identity, Options, Table, format, open};
+
+    use super::*;
+    use crate::disk::RealDisk;
+
+    fn key(number: u32) -> Bytes {
+        Bytes::copy_from_slice(&number.to_be_bytes())
+    }
+
+    /// Makes a table of 1,000 records, a few in each page.
+    fn fill(disk: &RealDisk) {
+        let members = Members::new([MemberId(1)]).unwrap();
+        let identity =
+            Identity { cluster: ClusterId(1), member: MemberId(1), members, directory: 1 };
+        format(disk, &identity).unwrap();
+        let (applied, mut position) = (Position::new(Term(1), Index(1)), Writer::new());
+        applied.encode(&mut position);
+        let put = |table, key, value| TableOp::Put { table, key, value };
+        let record = |number| put(TableId::Records, key(number), vec![7; 1_000].into());
+        let mut ops: Vec<_> = (0..1_000).map(record).collect();
+        ops.push(put(TableId::Meta, META_APPLIED.into(), position.finish()));
+        let mut table = open(disk, &Options::default(), None).unwrap().table;
+        table.commit(&Checkpoint { applied, ops }).unwrap();
+    }
+
+    #[test]
+    fn fetched_records_no_longer_need_the_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let disk = RealDisk::open(directory.path()).unwrap();
+        fill(&disk);
+        let view = Table::open(&disk, &Options::default()).unwrap().reader().view().unwrap();
+        let mut keys: Vec<_> = (0..500).step_by(5).map(key).collect();
+        ParallelReads.fetch(&view, keys.clone()).unwrap();
+        disk.open("table").unwrap().set_len(0).unwrap();
+        for key in &keys {
+            assert_eq!(view.read(TableId::Records, key).unwrap().unwrap(), [7; 1_000][..]);
+        }
+        // The greatest key goes to another thread, whose error must come back.
+        keys.push(key(750));
+        assert!(ParallelReads.fetch(&view, keys).is_err());
+    }
+}

@@ -1,0 +1,40 @@
+//! Detects a core that does not return from a turn.
+//!
+//! The core publishes its status at least once a second. The watchdog has its own thread, since a
+//! turn may also block a thread of the async runtime.
+
+use std::{
+    io,
+    sync::{
+        Arc,
+        mpsc::{Receiver, RecvTimeoutError, Sender, channel},
+    },
+    thread::JoinHandle,
+    time::Duration,
+};
+
+use crate::runtime::board::Board;
+
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Starts the thread, which runs until the returned sender is dropped.
+pub(super) fn start(
+    board: Arc<Board>,
+    timeout: Duration,
+) -> io::Result<(Sender<()>, JoinHandle<()>)> {
+    let (alive, core_alive) = channel();
+    Ok((alive, super::spawn("kvraft-watchdog", move || run(&board, timeout, &core_alive))?))
+}
+
+fn run(board: &Board, timeout: Duration, core_alive: &Receiver<()>) {
+    let (mut last_count, mut silence) = (board.publish_count(), Duration::ZERO);
+    while core_alive.recv_timeout(SAMPLE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+        let count = board.publish_count();
+        // Samples are counted instead of time, so that a paused process is not a blocked core.
+        silence = if count == last_count { silence + SAMPLE_INTERVAL } else { Duration::ZERO };
+        last_count = count;
+        if silence >= timeout {
+            board.mark_core_blocked(count);
+        }
+    }
+}

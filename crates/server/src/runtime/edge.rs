@@ -1,0 +1,357 @@
+//! Routes the lanes' outputs to the transport, logs, board and metrics.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, OnceLock, PoisonError},
+};
+
+use bytes::Bytes;
+use kvraft_base::{ClusterId, Index, MemberId, MemberInfo, MemberRole, Position};
+use kvraft_proto::etcdserverpb as pb;
+use kvraft_raft::{Event, Membership};
+use kvraft_replica::{ConnectionKind, Fatal, NotSent, PeerIdentity};
+use kvraft_store::Identity;
+
+use crate::{
+    config::ServerConfig,
+    observe::{logs::hex, metrics::Metrics, tracer::Recorder},
+    peers::{Introduction, PeerNet, Peers, SendError},
+    runtime::{
+        board::{Board, KnownMembers},
+        driver::ServerStatus,
+        flight::flush_flight_recorders,
+    },
+};
+
+/// Called once on a fatal error. Ends the process, or notifies a test.
+pub type FatalHandler = Arc<dyn Fn(&Fatal) + Send + Sync>;
+
+/// The edge of one server.
+pub(crate) struct ServerEdge {
+    pub(crate) board: Arc<Board>,
+    /// Set once the transport is running. The transport needs the driver, which needs the edge.
+    /// Frames sent in between are dropped, as any frame may be.
+    pub(crate) peers: OnceLock<PeerNet>,
+    pub(crate) on_fatal: FatalHandler,
+    /// The trace recorder, if tracing is enabled.
+    pub(crate) recorder: Option<Arc<Recorder>>,
+    pub(crate) metrics: Arc<Metrics>,
+    me: MemberId,
+    cluster: ClusterId,
+    /// Where the configuration says that members listen for peers, this one included.
+    configured: BTreeMap<MemberId, Vec<String>>,
+    /// Where members listen for peers, by name: who has joined has another id than the one that
+    /// follows from its name.
+    configured_names: BTreeMap<String, Vec<String>>,
+    /// The members last logged as out of space.
+    refusing_growth: Mutex<Vec<MemberId>>,
+    /// Serializes updates to the transport, so that the latest configuration is applied last.
+    telling: Mutex<()>,
+}
+
+impl ServerEdge {
+    pub(crate) fn new(
+        config: &ServerConfig,
+        recorder: Option<Arc<Recorder>>,
+        on_fatal: FatalHandler,
+    ) -> Self {
+        let configured = config.members.iter().map(|it| (it.id, it.info().peer_addresses));
+        let mut configured: BTreeMap<_, _> = configured.collect();
+        let own = config.own_info().peer_addresses;
+        if !own.is_empty() {
+            configured.insert(config.member, own);
+        }
+        let others = config.members.iter().filter(|it| it.id != config.member);
+        let named = others.filter(|it| !it.name.is_empty());
+        Self {
+            board: Arc::default(),
+            peers: OnceLock::new(),
+            on_fatal,
+            recorder,
+            metrics: Arc::new(Metrics::new(config)),
+            me: config.member,
+            cluster: config.cluster,
+            configured,
+            configured_names: named.map(|it| (it.name.clone(), it.info().peer_addresses)).collect(),
+            refusing_growth: Mutex::default(),
+            telling: Mutex::default(),
+        }
+    }
+
+    /// Returns the peers to dial and their addresses: first those from the membership, then the
+    /// configured ones.
+    ///
+    /// During a change, both old and new members are included. It is not yet known which will
+    /// remain, and the eventual leader must be able to reach this server.
+    pub(crate) fn peers_of(&self, known: &KnownMembers) -> Peers {
+        let settled = known.settled();
+        let memberships = [Some(known.in_force()), settled];
+        let mut addresses = BTreeMap::<MemberId, Vec<String>>::from([(self.me, Vec::new())]);
+        let mut names = BTreeMap::new();
+        for members in memberships.into_iter().flatten().map(|membership| &membership.members) {
+            for id in members.ids() {
+                let known = addresses.entry(id).or_default();
+                let Some(MemberInfo { name, peer_addresses, .. }) = members.info(id) else {
+                    continue;
+                };
+                names.entry(id).or_insert(name);
+                add_new(known, peer_addresses);
+            }
+        }
+        for (id, known) in &mut addresses {
+            let by_name = names.get(id).and_then(|name| self.configured_names.get(*name));
+            add_new(known, self.configured.get(id).into_iter().chain(by_name).flatten());
+        }
+        Peers {
+            addresses,
+            settled: settled.map(|membership| membership.index),
+            id_max: settled.map_or(MemberId::ZERO, |membership| membership.members.id_max()),
+            introduction: self.introduction(known.committed()),
+        }
+    }
+
+    /// This server's evidence of its cluster, for handshakes. `stored` is its directory's identity.
+    pub(crate) fn peer_identity(&self, stored: &Identity) -> PeerIdentity {
+        let known = self.board.members().borrow().clone();
+        let is_empty = self.board.snapshot().raft.last == Position::ZERO;
+        let (founding, directories) = self.board.lineage();
+        let members = &known.in_force().members;
+        let mut identity = PeerIdentity::new(stored, members, is_empty, (founding, &directories));
+        for (id, addresses) in self.peers_of(&known).addresses {
+            identity.add_addresses(id, addresses);
+        }
+        identity
+    }
+
+    /// Builds the member list for a joining server that knows only peer addresses.
+    fn introduction(&self, membership: &Membership) -> Introduction {
+        let members = &membership.members;
+        let member = |id| {
+            let info = members.info(id).cloned().unwrap_or_default();
+            pb::Member {
+                id: id.0,
+                name: info.name,
+                peer_ur_ls: info.peer_addresses,
+                client_ur_ls: info.client_addresses,
+                is_learner: members.role(id) == Some(MemberRole::Learner),
+            }
+        };
+        let header = pb::ResponseHeader { cluster_id: self.cluster.0, ..Default::default() };
+        let members = members.ids().into_iter().map(member).collect();
+        Introduction {
+            index: membership.index,
+            list: pb::MemberListResponse { header: Some(header), members },
+        }
+    }
+
+    /// Passes the latest configuration to the transport.
+    pub(crate) fn tell_peers(&self) {
+        let telling = self.telling.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(peers) = self.peers.get() {
+            let known = self.board.members().borrow().clone();
+            peers.set_peers(self.peers_of(&known));
+        }
+        drop(telling);
+    }
+
+    /// Handles a peer's claim that the configuration at `index` excludes this server. The peer may
+    /// belong to another cluster that has the same name and was given one of this cluster's
+    /// addresses.
+    pub(crate) fn on_told_removed(&self, peer: MemberId, index: Index) {
+        let led = self.board.snapshot().raft.leader.is_some();
+        if led || is_member(self.board.members().borrow().settled(), self.me, index) {
+            tracing::error!(
+                peer = %hex(peer),
+                %index,
+                "says that this server was removed, but the cluster here has it: ignored. If a \
+                 majority of the disks was lost, and the cluster began anew, only one of the two \
+                 can go on: stop the servers whose data is not wanted"
+            );
+        } else if self.board.is_new_founder() {
+            self.on_fatal(Fatal::FounderRemoved { member: self.me, peer, index });
+        } else {
+            self.on_fatal(Fatal::Removed { index });
+        }
+    }
+
+    /// Logs when a member runs out of space, and when it recovers.
+    fn log_room(&self, refusing_growth: &[MemberId]) {
+        let mut logged = self.refusing_growth.lock().unwrap_or_else(PoisonError::into_inner);
+        if *logged == refusing_growth {
+            return;
+        }
+        for id in refusing_growth.iter().filter(|id| !logged.contains(id)) {
+            tracing::warn!(
+                member = %hex(id),
+                "its disk is nearly full, or its table over the quota: values are refused until \
+                 there is room; delete keys and compact, remove other files, or give it more"
+            );
+        }
+        for id in logged.iter().filter(|id| !refusing_growth.contains(id)) {
+            tracing::info!(member = %hex(id), "it has room again");
+        }
+        *logged = refusing_growth.to_vec();
+    }
+
+    /// Whether `id` is this server or a connected peer.
+    pub(crate) fn reaches(&self, id: MemberId) -> bool {
+        let connected = |peers: &PeerNet| peers.counts().get(&id).is_some_and(|it| it.connected);
+        id == self.me || self.peers.get().is_some_and(connected)
+    }
+
+    /// Passes a frame to the transport without blocking. The frame may be dropped; only an
+    /// immediate drop returns an error.
+    pub(crate) fn send_to_peer(
+        &self,
+        to: MemberId,
+        kind: ConnectionKind,
+        frame: Bytes,
+    ) -> Result<(), NotSent> {
+        let frame = match &self.recorder {
+            Some(recorder) => recorder.on_frame_sent(to, frame),
+            None => frame,
+        };
+        // The transport drops and counts frames that it cannot send. The lanes tolerate losses.
+        let peers = self.peers.get().ok_or(NotSent::Closed)?;
+        peers.send(to, kind, frame).map_err(|error| match error {
+            SendError::Closed | SendError::Stranger => NotSent::Closed,
+            SendError::Full | SendError::TooLarge => NotSent::Full,
+        })
+    }
+
+    /// Logs and traces an event.
+    pub(crate) fn on_event(&self, event: &Event) {
+        log_event(event);
+        if let Some(recorder) = &self.recorder {
+            recorder.on_event(event);
+        }
+    }
+
+    /// Handles a configuration that came into force or was committed. First called in the first
+    /// turn.
+    pub(crate) fn on_members(&self, membership: &Membership) {
+        let Membership { index, members, committed } = membership;
+        tracing::info!(%index, committed, "members are {:x}", members.as_ref());
+        let removed = !membership.is_pending() && members.has_removed(self.me);
+        if let Some(recorder) = &self.recorder {
+            recorder.on_members(membership);
+        }
+        self.board.set_members(membership, removed);
+        self.tell_peers();
+    }
+
+    /// Ends the process.
+    pub(crate) fn on_fatal(&self, fatal: Fatal) {
+        match &fatal {
+            Fatal::Removed { .. } => tracing::warn!(
+                "{fatal}, and ends. Its id never comes back, and its data directory may be deleted: \
+                 to add this server again, start it on an empty one with --join, or with \
+                 --initial-cluster-state=existing if it has etcd's flags"
+            ),
+            _ => tracing::error!("this server cannot go on: {fatal}"),
+        }
+        flush_flight_recorders();
+        (self.on_fatal)(&fatal);
+    }
+
+    /// Called after each turn of the core.
+    pub(crate) fn on_status(&self, status: ServerStatus) {
+        self.log_room(&status.refusing_growth);
+        self.metrics.on_leader(status.raft.leader);
+        self.board.publish(status);
+    }
+}
+
+/// Appends the addresses that are not in `known` yet.
+fn add_new<'a>(known: &mut Vec<String>, more: impl IntoIterator<Item = &'a String>) {
+    for address in more {
+        if !known.contains(address) {
+            known.push(address.clone());
+        }
+    }
+}
+
+/// Whether `me` is known to be a member at `index` or later. Ids are never reused, so it cannot
+/// have been removed earlier.
+fn is_member(settled: Option<&Membership>, me: MemberId, index: Index) -> bool {
+    settled.is_some_and(|known| index <= known.index && known.members.contains(me))
+}
+
+/// Logs leadership changes at info level, signs of damage as warnings, and details at debug level.
+fn log_event(event: &Event) {
+    match event {
+        Event::BecameLeader { term } => tracing::info!(%term, "became leader"),
+        Event::BecameFollower { term, leader: Some(leader) } => {
+            tracing::info!(%term, leader = %hex(leader), "follows");
+        }
+        Event::BecameFollower { term, leader: None } => {
+            tracing::info!(%term, "follows nobody yet");
+        }
+        Event::BecameCandidate { term } => tracing::info!(%term, "campaigns"),
+        Event::QuorumLost { term } => tracing::warn!(%term, "lost touch with the majority"),
+        Event::SnapshotNeeded { peer, next } => {
+            tracing::info!(peer = %hex(peer), %next, "a follower needs a snapshot");
+        }
+        Event::SnapshotInstalled { position } => {
+            tracing::info!(%position, "installed a snapshot");
+        }
+        Event::LogTruncated { first, .. } => {
+            tracing::info!(%first, "the end of the log was overwritten by the leader");
+        }
+        Event::FollowerRegressed { peer, matched, last } => {
+            tracing::warn!(
+                peer = %hex(peer), %matched, %last, "a follower has lost what it had confirmed"
+            );
+        }
+        Event::LogRepaired { durable } => {
+            tracing::info!(%durable, "the log is repaired: votes again");
+        }
+        Event::BecamePreCandidate { term } => {
+            tracing::debug!(%term, "asks whether it would be elected");
+        }
+        Event::VoteGranted { term, candidate } => {
+            tracing::debug!(%term, candidate = %hex(candidate), "votes");
+        }
+        Event::CommitAdvanced { commit } => tracing::debug!(%commit, "committed"),
+        Event::LearnerPromoted { id } => {
+            tracing::info!(member = %hex(id), "a learner is in step: makes it a voter");
+        }
+        Event::DiskHangs { term } => {
+            tracing::warn!(%term, "the disk hangs: gives leadership away");
+        }
+        Event::Dismissed { term } => tracing::info!(%term, "has no vote, and leads no more"),
+        Event::TransferBegun { to } => tracing::info!(to = %hex(to), "hands leadership over"),
+        Event::TransferDone { to } => tracing::info!(to = %hex(to), "has handed leadership over"),
+        Event::TransferFailed { to } => {
+            tracing::warn!(to = %hex(to), "could not hand leadership over");
+        }
+        Event::Admitted => tracing::info!("takes part: nobody knows this member by another disk"),
+        Event::AdmissionAwaited { silent } => tracing::warn!(
+            "the data directory is new, and this server takes no part before members {} have said \
+             that they do not know it by another one: start them, and look whether the right \
+             volume is mounted here",
+            silent.iter().map(hex).collect::<Vec<_>>().join(", ")
+        ),
+        Event::StrangerMet { peer, is_other_state } => log_stranger(*peer, *is_other_state),
+        // `on_members` logs configuration changes.
+        Event::ConflictFound { .. }
+        | Event::MembersChanged { .. }
+        | Event::MembersCommitted { .. }
+        | Event::AppendLost { .. }
+        | Event::Ignored { .. } => tracing::debug!("{event:?}"),
+    }
+}
+
+fn log_stranger(peer: MemberId, is_other_state: bool) {
+    let why = if is_other_state {
+        "its data began at another time than the data here. A majority of the disks was lost, and \
+         the cluster began anew; only one of the two can go on. Stop the servers whose data is not \
+         wanted, and let them join with empty directories"
+    } else {
+        "one of the two knows the other by another data directory"
+    };
+    tracing::error!(peer = %hex(peer), "is not listened to: {why}");
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,257 @@
+//! The files of a recording: numbered segments, evicted oldest first.
+//!
+//! Invariant: only the owner can read them. They contain values, password hashes, and the token
+//! signing key.
+
+use std::{
+    collections::VecDeque,
+    fs::{self, DirBuilder, File, OpenOptions, Permissions},
+    io::{self, Write as _},
+    os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _},
+    path::{Path, PathBuf},
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+use kvraft_replica::flight::{
+    Cut, Follows, Header, Image, end_block, header_bytes, image_block, seal_block,
+};
+
+use super::FlightConfig;
+use crate::disk::give_to_owner;
+
+/// The number of full segments that fit in the ring.
+const SEGMENT_COUNT: u64 = 4;
+
+/// The file name extension.
+const FILE_ENDING: &str = "flight";
+
+pub(super) struct Ring {
+    config: FlightConfig,
+    /// The numbers and sizes of the closed files, oldest first.
+    kept: VecDeque<(u64, u64)>,
+    file: Option<File>,
+    number: u64,
+    /// The size of the current file, and of its part before the first turn.
+    size_bytes: u64,
+    head_bytes: u64,
+}
+
+impl Ring {
+    /// Opens the ring, including files from earlier runs.
+    pub(super) fn open(config: FlightConfig) -> io::Result<Self> {
+        if !config.directory.exists() {
+            DirBuilder::new().recursive(true).mode(0o700).create(&config.directory)?;
+            give_to_owner(&config.directory);
+        }
+        let kept: VecDeque<_> = flight_files(&config.directory)?
+            .into_iter()
+            .map(|(number, path)| Ok((number, fs::metadata(path)?.len())))
+            .collect::<io::Result<_>>()?;
+        let number = kept.back().map_or(0, |(number, _)| *number);
+        Ok(Self { config, kept, file: None, number, size_bytes: 0, head_bytes: 0 })
+    }
+
+    fn segment_size_bytes(&self) -> u64 {
+        self.config.size_bytes / SEGMENT_COUNT
+    }
+
+    /// Whether a new segment should start. Even with a large state image, turns get at least half a
+    /// segment.
+    pub(super) fn is_full(&self) -> bool {
+        let turns = self.size_bytes - self.head_bytes;
+        let full = self.segment_size_bytes();
+        self.file.is_some() && full <= self.size_bytes && full / 2 <= turns
+    }
+
+    /// Begins the next file. Returns false without a file if the image leaves no room for turns.
+    pub(super) fn begin(&mut self, image: &Image, follows: Follows) -> io::Result<bool> {
+        if self.file.take().is_some() {
+            self.kept.push_back((self.number, self.size_bytes));
+        }
+        let image = image_block(image);
+        if image.len() as u64 > self.config.size_bytes - self.segment_size_bytes() {
+            return Ok(false);
+        }
+        self.number += 1;
+        self.size_bytes = 0;
+        self.make_room(self.segment_size_bytes())?;
+        let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let header = header_bytes(&Header {
+            software: env!("CARGO_PKG_VERSION").to_owned(),
+            cluster: self.config.cluster,
+            member: self.config.member,
+            incarnation: self.config.incarnation,
+            number: self.number,
+            wall_ms: u64::try_from(wall.as_millis()).unwrap_or(u64::MAX),
+            follows,
+            is_redacted: false,
+        });
+        let mut file = create(&path_of(&self.config.directory, self.number))?;
+        file.write_all(&header)?;
+        self.file = Some(file);
+        self.size_bytes = header.len() as u64;
+        self.put(&image)?;
+        self.head_bytes = self.size_bytes;
+        Ok(true)
+    }
+
+    /// Adds a block of turns.
+    pub(super) fn append(&mut self, block: &[u8]) -> io::Result<()> {
+        self.put(block)
+    }
+
+    /// Closes the current file.
+    pub(super) fn end(&mut self, cut: Cut) -> io::Result<()> {
+        self.put(&end_block(cut))?;
+        if self.file.take().is_some() {
+            self.kept.push_back((self.number, self.size_bytes));
+        }
+        Ok(())
+    }
+
+    /// Stops recording and deletes most of the files.
+    pub(super) fn give_up(&mut self) -> io::Result<()> {
+        if self.file.take().is_some() {
+            self.kept.push_back((self.number, self.size_bytes));
+        }
+        self.shrink()
+    }
+
+    /// Keeps the newest files that fit into a quarter of the ring, and the last one in any case.
+    pub(super) fn shrink(&mut self) -> io::Result<()> {
+        let mut kept: u64 = self.kept.iter().map(|(_, size)| *size).sum();
+        while self.segment_size_bytes() < kept && 1 < self.kept.len() {
+            let Some((number, size)) = self.kept.pop_front() else { break };
+            fs::remove_file(path_of(&self.config.directory, number))?;
+            kept -= size;
+        }
+        Ok(())
+    }
+
+    fn put(&mut self, block: &[u8]) -> io::Result<()> {
+        let Some(file) = &mut self.file else { return Ok(()) };
+        let head = seal_block(self.size_bytes, block);
+        file.write_all(&head)?;
+        file.write_all(block)?;
+        self.size_bytes += (head.len() + block.len()) as u64;
+        self.make_room(0)
+    }
+
+    /// Removes the oldest files until `size_bytes` more fit.
+    fn make_room(&mut self, size_bytes: u64) -> io::Result<()> {
+        let kept: u64 = self.kept.iter().map(|(_, size)| *size).sum();
+        let mut all = kept + self.size_bytes + size_bytes;
+        while self.config.size_bytes < all {
+            let Some((number, size)) = self.kept.pop_front() else {
+                let why = "the state of this server alone is larger than the whole ring";
+                return Err(io::Error::other(why));
+            };
+            fs::remove_file(path_of(&self.config.directory, number))?;
+            all -= size;
+        }
+        Ok(())
+    }
+}
+
+fn create(path: &Path) -> io::Result<File> {
+    let mut options = OpenOptions::new();
+    let file = options.write(true).create(true).truncate(true).mode(0o600).open(path)?;
+    give_to_owner(path);
+    Ok(file)
+}
+
+/// Removes group and other permissions from an existing recording.
+pub(crate) fn make_private(directory: &Path) -> io::Result<()> {
+    if !directory.exists() {
+        return Ok(());
+    }
+    let close = |path: &Path, mode| match fs::metadata(path)?.permissions().mode() & 0o077 {
+        0 => Ok(()),
+        _ => fs::set_permissions(path, Permissions::from_mode(mode)),
+    };
+    close(directory, 0o700)?;
+    flight_files(directory)?.iter().try_for_each(|(_, path)| close(path, 0o600))
+}
+
+fn path_of(directory: &Path, number: u64) -> PathBuf {
+    directory.join(flight_file_name(number))
+}
+
+/// Returns the file name of segment `number`.
+#[must_use]
+pub fn flight_file_name(number: u64) -> String {
+    format!("{number:012}.{FILE_ENDING}")
+}
+
+/// Returns the numbers and paths of a recording's files, oldest first.
+///
+/// # Errors
+/// Any OS error from reading the directory.
+pub fn flight_files(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        let path = entry?.path();
+        let is_ours = path.extension().is_some_and(|ending| ending == FILE_ENDING);
+        let number = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok());
+        if let Some(number) = number.filter(|_| is_ours) {
+            found.push((number, path));
+        }
+    }
+    found.sort();
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use kvraft_base::{ClusterId, MemberId};
+
+    use super::*;
+    use crate::runtime::flight::{Item, Sink, write};
+
+    /// Neither new nor existing files are readable by other users.
+    #[test]
+    fn recordings_are_private() {
+        let parent = tempfile::tempdir().unwrap();
+        let directory = parent.path().join("flight");
+        let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
+        let (cluster, member) = (ClusterId(1), MemberId(1));
+        let config = FlightConfig {
+            directory: directory.clone(),
+            size_bytes: 4000,
+            cluster,
+            member,
+            incarnation: 1,
+        };
+        make_private(&directory).unwrap();
+        drop(Ring::open(config).unwrap());
+        let file = path_of(&directory, 1);
+        drop(create(&file).unwrap());
+        assert_eq!((mode(&directory), mode(&file)), (0o700, 0o600));
+        fs::set_permissions(&directory, Permissions::from_mode(0o755)).unwrap();
+        fs::set_permissions(&file, Permissions::from_mode(0o644)).unwrap();
+        make_private(&directory).unwrap();
+        assert_eq!((mode(&directory), mode(&file)), (0o700, 0o600));
+    }
+
+    /// If the disk fills up suddenly, the recorder frees most of its space.
+    #[test]
+    fn a_full_disk_gets_its_room_back() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path();
+        for number in 1..=4 {
+            fs::write(path_of(path, number), vec![0; 1000]).unwrap();
+        }
+        let (cluster, member) = (ClusterId(1), MemberId(1));
+        let directory = path.to_owned();
+        let config = FlightConfig { directory, size_bytes: 4000, cluster, member, incarnation: 1 };
+        let mut ring = Ring::open(config).unwrap();
+        // The fourth file is being written when the disk fills up.
+        (ring.number, ring.size_bytes) = ring.kept.pop_back().unwrap();
+        ring.file = Some(File::options().write(true).open("/dev/full").unwrap());
+        let sink = Sink::default();
+        sink.push(Item::Records(vec![0; 100]));
+        write(&sink, ring);
+        let left: Vec<u64> = flight_files(path).unwrap().into_iter().map(|file| file.0).collect();
+        assert_eq!(left, [4]);
+    }
+}

@@ -1,0 +1,310 @@
+//! Runs the watchers of this server: a task that hears of changes from the core, and tells streams.
+//!
+//! Invariant: [`Watching`] bounds the queued responses. A large response counts until its last chunk
+//! has been copied out, and stays in the stream's [`Queue`] until then, so an eviction frees it.
+
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::HashMap,
+    future::poll_fn,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+    task::{Context, Poll, Waker, ready},
+};
+
+use bytes::Bytes;
+use kvraft_base::{Instant, Revision};
+use kvraft_kv::{
+    ChangesWanted, WatchIn, WatchOptions, WatchOut, WatchRequest, WatchResponse, Watching,
+};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+
+use crate::{
+    observe::metrics::{PendingEvents, WatchCounts},
+    os::blocking::{convert, off_the_runtime},
+};
+
+/// Maximum inputs per turn.
+const TURN_INPUT_COUNT_MAX: usize = 4096;
+/// Consumed bytes are reported once they reach this amount, a fraction of the queue limit.
+const TAKEN_SIZE_BYTES: usize = 64 << 10;
+/// A response for many watchers is sent in parts of this size, so that the client's requests are
+/// handled in between.
+const PART_SIZE_BYTES: usize = 32 << 10;
+
+type Queued = (WatchResponse, PendingEvents);
+
+/// An input to the task.
+pub(crate) enum Message {
+    /// A stream begins.
+    Open(u64, UnboundedSender<Queued>, SharedQueue),
+    In(WatchIn),
+}
+
+/// The edge's handle to the task.
+pub(crate) struct Watchers {
+    inbox: UnboundedSender<Message>,
+    stream_next: AtomicU64,
+}
+
+/// The task, before it runs.
+pub(crate) struct WatchTask {
+    inbox: UnboundedReceiver<Message>,
+    watching: Watching,
+    streams: HashMap<u64, (UnboundedSender<Queued>, SharedQueue)>,
+}
+
+/// Creates the handles and the task.
+pub(crate) fn watchers(options: WatchOptions) -> (Watchers, UnboundedSender<Message>, WatchTask) {
+    let (sender, inbox) = unbounded_channel();
+    let watchers = Watchers { inbox: sender.clone(), stream_next: AtomicU64::new(0) };
+    let watching = Watching::new(options);
+    (watchers, sender, WatchTask { inbox, watching, streams: HashMap::new() })
+}
+
+impl WatchTask {
+    /// Runs until the server stops. `ask` requests changes from the core.
+    pub(crate) async fn run(
+        mut self,
+        counts: Arc<WatchCounts>,
+        now: impl Fn() -> Instant + Send,
+        ask: impl Fn(ChangesWanted) + Send,
+    ) {
+        let (mut inputs, mut outputs) = (Vec::new(), Vec::new());
+        loop {
+            let sleep = tokio::time::sleep(self.watching.deadline().since(now()));
+            tokio::select! {
+                message = self.inbox.recv() => match message {
+                    Some(message) => self.take(message, &mut inputs),
+                    None => return,
+                },
+                () = sleep => {}
+            }
+            while inputs.len() < TURN_INPUT_COUNT_MAX
+                && let Ok(message) = self.inbox.try_recv()
+            {
+                self.take(message, &mut inputs);
+            }
+            // Encoding a large revision must not delay the heartbeats on this thread.
+            let is_partial = self.watching.has_partial_revision();
+            let size_bytes = inputs.iter().map(changes_size_bytes).sum();
+            let step = || self.watching.step(now(), &mut inputs, &mut outputs);
+            if is_partial {
+                off_the_runtime(step)
+            } else {
+                convert(size_bytes, step)
+            }
+            counts.set_slow_watchers(self.watching.behind_count());
+            for output in outputs.drain(..) {
+                match output {
+                    WatchOut::Ask(wanted) => ask(wanted),
+                    // A missing stream has closed, and its watchers are about to be removed.
+                    WatchOut::Tell { stream, response } => {
+                        let pending = counts.enqueue(&response);
+                        drop(self.streams.get(&stream).map(|it| it.0.send((response, pending))));
+                    }
+                    WatchOut::Evict(stream) => self.evict(stream),
+                }
+            }
+        }
+    }
+
+    fn evict(&mut self, stream: u64) {
+        let Some((_sender, queue)) = self.streams.remove(&stream) else { return };
+        tracing::warn!(
+            stream,
+            "closed a watch stream whose client stopped reading; other watchers need its memory"
+        );
+        *queue.lock() = None;
+    }
+
+    fn take(&mut self, message: Message, inputs: &mut Vec<WatchIn>) {
+        match message {
+            Message::Open(stream, sender, queue) => {
+                self.streams.insert(stream, (sender, queue));
+            }
+            Message::In(input) => {
+                if let WatchIn::Close(stream) = &input {
+                    self.streams.remove(stream);
+                }
+                inputs.push(input);
+            }
+        }
+    }
+}
+
+fn changes_size_bytes(input: &WatchIn) -> usize {
+    let WatchIn::Changes(changes) = input else { return 0 };
+    let changes = changes.found.iter().flat_map(|page| &page.changes);
+    changes.map(|change| change.kv.len() + change.prev_kv.as_ref().map_or(0, Bytes::len)).sum()
+}
+
+impl Watchers {
+    /// Opens a stream with no watchers.
+    pub(crate) fn open(&self) -> WatchStream {
+        let id = self.stream_next.fetch_add(1, Ordering::Relaxed);
+        let (sender, responses) = unbounded_channel();
+        let inbox = self.inbox.clone();
+        let queue = Queue { responses, begun: None, sending: Bytes::new() };
+        let queue = SharedQueue(Arc::new(Mutex::new(Some(queue))));
+        let stream = WatchStream { id, inbox, queue: queue.clone(), taken: 0, is_large: false };
+        stream.send(Message::Open(id, sender, queue));
+        stream
+    }
+}
+
+/// The reason why a stream has no more responses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StreamEnd {
+    ServerStopped,
+    /// The client stopped reading while other streams waited for memory.
+    Evicted,
+}
+
+/// The unsent responses of one stream.
+struct Queue {
+    responses: UnboundedReceiver<Queued>,
+    /// The current response, until it has been returned for each of its watchers.
+    begun: Option<WatchResponse>,
+    /// The unsent events of a large response.
+    sending: Bytes,
+}
+
+/// A stream's [`Queue`], or `None` after an eviction. The task must be able to drop it, because the
+/// transport does not poll a stream whose client has stopped reading.
+#[derive(Clone)]
+pub(crate) struct SharedQueue(Arc<Mutex<Option<Queue>>>);
+
+impl SharedQueue {
+    fn lock(&self) -> MutexGuard<'_, Option<Queue>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Sends the events of a large response in chunks.
+pub(crate) struct LargeEvents {
+    stream: u64,
+    inbox: UnboundedSender<Message>,
+    queue: SharedQueue,
+}
+
+impl LargeEvents {
+    pub(crate) fn start(&self, events: Bytes) {
+        if let Some(queue) = self.queue.lock().as_mut() {
+            queue.sending = events;
+        }
+    }
+
+    /// Returns a copy of the next chunk; a slice would keep the whole buffer in memory.
+    pub(crate) fn next_chunk(&self) -> Result<Option<Bytes>, StreamEnd> {
+        let mut queue = self.queue.lock();
+        let sending = &mut queue.as_mut().ok_or(StreamEnd::Evicted)?.sending;
+        if sending.is_empty() {
+            return Ok(None);
+        }
+        let chunk = sending.split_to(sending.len().min(WatchOptions::LARGE_SIZE_BYTES));
+        if sending.is_empty() {
+            *sending = Bytes::new();
+        } else {
+            let progress = WatchIn::Taken { stream: self.stream, size_bytes: 0 };
+            drop(self.inbox.send(Message::In(progress)));
+        }
+        Ok(Some(Bytes::copy_from_slice(&chunk)))
+    }
+}
+
+/// One client's stream.
+pub(crate) struct WatchStream {
+    id: u64,
+    inbox: UnboundedSender<Message>,
+    queue: SharedQueue,
+    /// The size of the dequeued responses that have not been reported to the task.
+    taken: usize,
+    /// Whether the last dequeued response is large, and is reported only after it has been sent.
+    is_large: bool,
+}
+
+impl WatchStream {
+    fn send(&self, message: Message) {
+        // A closed channel means that the server is stopping; the stream ends then, too.
+        drop(self.inbox.send(message));
+    }
+
+    pub(crate) fn create(&self, request: WatchRequest, revision: i64) {
+        let revision = Revision(revision);
+        self.send(Message::In(WatchIn::Create { stream: self.id, request, revision }));
+    }
+
+    pub(crate) fn cancel(&self, watch_id: i64) {
+        self.send(Message::In(WatchIn::Cancel { stream: self.id, watch_id }));
+    }
+
+    pub(crate) fn ask_progress(&self, revision: i64) {
+        let revision = Revision(revision);
+        self.send(Message::In(WatchIn::Progress { stream: self.id, revision }));
+    }
+
+    pub(crate) fn large_events(&self) -> LargeEvents {
+        LargeEvents { stream: self.id, inbox: self.inbox.clone(), queue: self.queue.clone() }
+    }
+
+    /// The number of responses that the client has not consumed.
+    pub(crate) fn waiting_count(&self) -> usize {
+        self.queue.lock().as_ref().map_or(0, |queue| queue.responses.len())
+    }
+
+    /// Waits for the next response. The caller must have sent any previous large one. Cancel safe.
+    pub(crate) async fn next(&mut self) -> Result<WatchResponse, StreamEnd> {
+        poll_fn(|context| self.poll_next(context)).await
+    }
+
+    /// Returns the next response if it has arrived.
+    pub(crate) fn next_ready(&mut self) -> Option<WatchResponse> {
+        match self.poll_next(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(response) => response.ok(),
+            Poll::Pending => None,
+        }
+    }
+
+    fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Result<WatchResponse, StreamEnd>> {
+        let Self { id, inbox, queue, taken, is_large } = self;
+        let report = |taken: &mut usize| {
+            let size_bytes = std::mem::take(taken);
+            drop(inbox.send(Message::In(WatchIn::Taken { stream: *id, size_bytes })));
+        };
+        let mut queue = queue.lock();
+        let queue = queue.as_mut().ok_or(StreamEnd::Evicted)?;
+        let mut response = match queue.begun.take() {
+            Some(response) => response,
+            None => {
+                if std::mem::take(is_large) {
+                    report(taken);
+                }
+                let response = ready!(queue.responses.poll_recv(context));
+                let (response, pending) = response.ok_or(StreamEnd::ServerStopped)?;
+                pending.mark_sent();
+                *taken += response.size_bytes();
+                *is_large = response.events.len() >= WatchOptions::LARGE_SIZE_BYTES;
+                if !*is_large && (*taken >= TAKEN_SIZE_BYTES || queue.responses.is_empty()) {
+                    report(taken);
+                }
+                response
+            }
+        };
+        let Some(part) = response.split_off(PART_SIZE_BYTES) else {
+            return Poll::Ready(Ok(response));
+        };
+        queue.begun = Some(response);
+        Poll::Ready(Ok(part))
+    }
+}
+
+impl Drop for WatchStream {
+    fn drop(&mut self) {
+        self.send(Message::In(WatchIn::Close(self.id)));
+    }
+}
