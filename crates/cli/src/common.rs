@@ -2,7 +2,6 @@
 
 pub(crate) mod config_file;
 pub(crate) mod connection;
-pub(crate) mod data_dir;
 pub(crate) mod diagnosis;
 pub(crate) mod exit_codes;
 pub(crate) mod json;
@@ -12,3 +11,5 @@ pub(crate) mod signals;
 pub(crate) mod tables;
 pub(crate) mod tls_args;
 pub(crate) mod user_args;
+
+pub(crate) use kvraft_bootstrap::data_dir;

@@ -26,7 +26,6 @@ use kvraft_base::{ClusterId, MemberId};
 use kvraft_server::{ConfigFile, MemberConfig, ServerConfig, parse_size_or_off, parse_time};
 use tokio::{sync::watch, task::JoinSet, time::sleep};
 
-pub(crate) use self::directory::new_cluster_id;
 use self::{
     child::{Ended, Order},
     directory::{ClusterDirectory, SIZE_DEFAULT, ServerFiles},
@@ -34,6 +33,7 @@ use self::{
     watchers::Watchers,
 };
 use crate::common::{connection::parse_service, panics, signals::Stop};
+pub(crate) use kvraft_bootstrap::new_cluster_id;
 
 /// Run a whole cluster on this machine, each server in its own process
 ///

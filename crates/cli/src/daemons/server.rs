@@ -18,11 +18,13 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use kvraft_base::{MemberId, id_text};
 use kvraft_server::{
-    ConfigError, ConfigFile, Founder, LogFormat, MemberEntry, ServerConfig, StartError, UnixUrl,
+    ConfigError, ConfigFile, Founder, LogFormat, MemberEntry, ServerConfig, StartError,
     join_coordinator_over, parse_listen_address, parse_size_or_off, parse_time, stderr,
 };
 use sd_notify::NotifyState;
 use tokio::io::AsyncReadExt as _;
+
+pub(crate) use kvraft_bootstrap::{group_members as named, parse_id, parse_member};
 
 pub(crate) use self::join::is_of_this_machine;
 use crate::{
@@ -453,57 +455,6 @@ async fn be_gathered(config: &mut ServerConfig, wanted: Option<MemberId>) -> Res
     Ok(config.validate()?)
 }
 
-/// `ID=HOST:PORT` or `NAME=HOST:PORT`.
-pub(crate) fn parse_member(text: &str) -> Result<MemberEntry, String> {
-    let (who, peer) = text.split_once('=').ok_or("expected ID=HOST:PORT or NAME=HOST:PORT")?;
-    let (id, name) = match who.parse::<i64>() {
-        Ok(_) => (Some(parse_id(who)?), String::new()),
-        Err(_) if who.is_empty() => return Err("a member needs an id or a name".to_owned()),
-        Err(_) => (None, who.to_owned()),
-    };
-    if let Ok(url) = peer.parse::<UnixUrl>() {
-        return Ok(MemberEntry { id, name, peer: url.into(), client: String::new() });
-    }
-    let schemeless = ["http://", "https://"].iter().find_map(|scheme| peer.strip_prefix(scheme));
-    let peer = schemeless.unwrap_or(peer);
-    let port = peer.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
-    if !matches!(port, Some(Ok(_))) {
-        return Err(format!("{peer:?} is not HOST:PORT"));
-    }
-    Ok(MemberEntry { id, name, peer: peer.to_owned(), client: String::new() })
-}
-
-/// Treats numeric members such as `1` and `2` as names rather than ids if `own_name` is numeric.
-pub(crate) fn named(members: &[MemberEntry], own_name: Option<&str>) -> Vec<MemberEntry> {
-    let mut members = members.to_vec();
-    if own_name.is_some_and(|name| name.parse::<i64>().is_ok()) {
-        for member in members.iter_mut().filter(|member| member.name.is_empty()) {
-            member.name = member.id.take().map(|id| id.to_string()).unwrap_or_default();
-        }
-    }
-    // As in etcd, a name that is repeated has several addresses.
-    let mut merged: Vec<MemberEntry> = Vec::new();
-    for member in members {
-        match merged.iter_mut().find(|it| !it.name.is_empty() && it.name == member.name) {
-            Some(first) => first.peer = format!("{},{}", first.peer, member.peer),
-            None => merged.push(member),
-        }
-    }
-    merged
-}
-
-/// Parses an id in `1..2^63`, the range of the file format. A `0x` prefix selects hexadecimal, in
-/// which commands print ids.
-pub(crate) fn parse_id(text: &str) -> Result<u64, String> {
-    let id = match text.strip_prefix("0x") {
-        Some(digits) => i64::from_str_radix(digits, 16),
-        None => text.parse::<i64>(),
-    };
-    let id = id.ok().and_then(|id| u64::try_from(id).ok());
-    id.filter(|id| *id != 0)
-        .ok_or_else(|| "an id is a number from 1 up, or 0x and digits".to_owned())
-}
-
 impl From<crate::daemons::cluster::LogFormat> for LogFormat {
     fn from(format: crate::daemons::cluster::LogFormat) -> Self {
         match format {
@@ -530,23 +481,6 @@ mod tests {
     struct Line {
         #[command(flatten)]
         args: ServerArgs,
-    }
-
-    /// Numbers are ids, unless this server has one as its name.
-    #[test]
-    fn members_may_be_called_by_numbers() {
-        let members = ["1=a:1", "2=b:1"].map(|member| parse_member(member).unwrap());
-        let of = |name| named(&members, name).into_iter().map(|it| (it.id, it.name));
-        let id = |id, name: &str| (id, name.to_owned());
-        assert!(of(Some("a")).chain(of(None)).all(|(id, name)| id.is_some() && name.is_empty()));
-        assert!(of(Some("1")).eq([id(None, "1"), id(None, "2")]));
-    }
-
-    #[test]
-    fn repeated_name_is_one_member_with_several_addresses() {
-        let members = ["a=a:1", "b=b:1", "a=unix:/s"].map(|member| parse_member(member).unwrap());
-        let peers = named(&members, None).into_iter().map(|member| member.peer);
-        assert!(peers.eq(["a:1,unix:///s", "b:1"]));
     }
 
     #[test]

@@ -17,6 +17,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail};
+use kvraft_bootstrap::new_cluster_id;
 use kvraft_store::Identity;
 use serde::{Deserialize, Serialize};
 
@@ -278,11 +279,6 @@ fn write_marker(root: &Path, marker: &Marker) -> Result<()> {
     let text = toml::to_string(marker).context("a marker is plain numbers")?;
     let text = format!("# Made by `kvraft cluster`.\n{text}");
     fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))
-}
-
-/// Returns a random id that is nonzero and fits TOML's signed integers.
-pub(crate) fn new_cluster_id() -> u64 {
-    (kvraft_server::random_u64() >> 1).max(1)
 }
 
 #[cfg(test)]

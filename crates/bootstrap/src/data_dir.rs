@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 const DEPTH_MAX: u32 = 2;
 
 /// Fails unless `folder` is a data directory. The error lists any data directories below it.
-pub(crate) fn refuse_other_folder(folder: &Path) -> Result<()> {
+pub fn refuse_other_folder(folder: &Path) -> Result<()> {
     refuse_folder_above(folder)?;
     let identity = kvraft_server::read_identity(folder)
         .with_context(|| format!("data directory {}", folder.display()))?;
@@ -25,12 +25,12 @@ pub(crate) fn refuse_other_folder(folder: &Path) -> Result<()> {
 }
 
 /// Fails if `folder` is not a data directory but contains some, and lists them.
-pub(crate) fn refuse_folder_above(folder: &Path) -> Result<()> {
+pub fn refuse_folder_above(folder: &Path) -> Result<()> {
     if is_data_directory(folder) {
         return Ok(());
     }
     let mut found = Vec::new();
-    look(folder, DEPTH_MAX, &mut found);
+    search(folder, DEPTH_MAX, &mut found);
     found.sort();
     let names: Vec<String> = found.iter().map(|path| path.display().to_string()).collect();
     match &names[..] {
@@ -44,19 +44,20 @@ pub(crate) fn refuse_folder_above(folder: &Path) -> Result<()> {
     }
 }
 
-fn look(folder: &Path, depth: u32, found: &mut Vec<PathBuf>) {
+fn search(folder: &Path, depth: u32, found: &mut Vec<PathBuf>) {
     let Ok(entries) = std::fs::read_dir(folder) else { return };
     for path in entries.flatten().map(|entry| entry.path()).filter(|path| path.is_dir()) {
         if is_data_directory(&path) {
             found.push(path);
-        } else if 1 < depth {
-            look(&path, depth - 1, found);
+        } else if depth > 1 {
+            search(&path, depth - 1, found);
         }
     }
 }
 
-pub(crate) fn is_data_directory(folder: &Path) -> bool {
-    // A corrupt data directory also counts. Opening it reports the error.
+/// Whether `folder` is a data directory, even a corrupt one. Opening it reports the corruption.
+#[must_use]
+pub fn is_data_directory(folder: &Path) -> bool {
     !matches!(kvraft_server::read_identity(folder), Ok(None))
 }
 
@@ -66,11 +67,10 @@ mod tests {
 
     /// Without data directories below it, a later check gives a better error.
     #[test]
-    fn an_empty_folder_is_not_explained() {
-        let folder = std::env::temp_dir().join(format!("kvraft-above-{}", std::process::id()));
-        std::fs::create_dir_all(folder.join("server-1/data")).unwrap();
-        assert!(refuse_folder_above(&folder).is_ok());
-        assert!(refuse_folder_above(&folder.join("missing")).is_ok());
-        std::fs::remove_dir_all(&folder).unwrap();
+    fn folder_without_data_directories_is_accepted() {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(folder.path().join("server-1/data")).unwrap();
+        assert!(refuse_folder_above(folder.path()).is_ok());
+        assert!(refuse_folder_above(&folder.path().join("missing")).is_ok());
     }
 }

@@ -1,0 +1,86 @@
+//! Ids and member lists, as written in `--initial-cluster`.
+
+use kvraft_server::{MemberEntry, UnixUrl};
+
+/// Parses `ID=HOST:PORT` or `NAME=HOST:PORT`.
+///
+/// # Errors
+/// A message that shows the expected syntax.
+pub fn parse_member(text: &str) -> Result<MemberEntry, String> {
+    let (key, peer) = text.split_once('=').ok_or("expected ID=HOST:PORT or NAME=HOST:PORT")?;
+    let (id, name) = match key.parse::<i64>() {
+        Ok(_) => (Some(parse_id(key)?), String::new()),
+        Err(_) if key.is_empty() => return Err("a member needs an id or a name".to_owned()),
+        Err(_) => (None, key.to_owned()),
+    };
+    if let Ok(url) = peer.parse::<UnixUrl>() {
+        return Ok(MemberEntry { id, name, peer: url.into(), client: String::new() });
+    }
+    let schemeless = ["http://", "https://"].iter().find_map(|scheme| peer.strip_prefix(scheme));
+    let peer = schemeless.unwrap_or(peer);
+    let port = peer.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
+    if !matches!(port, Some(Ok(_))) {
+        return Err(format!("{peer:?} is not HOST:PORT"));
+    }
+    Ok(MemberEntry { id, name, peer: peer.to_owned(), client: String::new() })
+}
+
+/// Merges entries with the same name into one member with several addresses, as etcd does. If
+/// `own_name` is numeric, members such as `1` and `2` are treated as names rather than ids.
+#[must_use]
+pub fn group_members(members: &[MemberEntry], own_name: Option<&str>) -> Vec<MemberEntry> {
+    let has_numeric_names = own_name.is_some_and(|name| name.parse::<i64>().is_ok());
+    let mut merged: Vec<MemberEntry> = Vec::new();
+    for mut member in members.iter().cloned() {
+        if has_numeric_names && member.name.is_empty() {
+            member.name = member.id.take().map(|id| id.to_string()).unwrap_or_default();
+        }
+        match merged.iter_mut().find(|it| !it.name.is_empty() && it.name == member.name) {
+            Some(first) => first.peer = format!("{},{}", first.peer, member.peer),
+            None => merged.push(member),
+        }
+    }
+    merged
+}
+
+/// Parses an id in `1..2^63`, the range of the file format. A `0x` prefix selects hexadecimal, in
+/// which commands print ids.
+///
+/// # Errors
+/// A message that shows the expected syntax.
+pub fn parse_id(text: &str) -> Result<u64, String> {
+    let id = match text.strip_prefix("0x") {
+        Some(digits) => i64::from_str_radix(digits, 16),
+        None => text.parse::<i64>(),
+    };
+    let id = id.ok().and_then(|id| u64::try_from(id).ok());
+    id.filter(|id| *id != 0)
+        .ok_or_else(|| "an id is a number from 1 up, or 0x and digits".to_owned())
+}
+
+/// Returns a random id that is nonzero and fits TOML's signed integers.
+#[must_use]
+pub fn new_cluster_id() -> u64 {
+    (kvraft_server::random_u64() >> 1).max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_are_ids_unless_own_name_is_numeric() {
+        let members = ["1=a:1", "2=b:1"].map(|member| parse_member(member).unwrap());
+        let of = |name| group_members(&members, name).into_iter().map(|it| (it.id, it.name));
+        let id = |id, name: &str| (id, name.to_owned());
+        assert!(of(Some("a")).chain(of(None)).all(|(id, name)| id.is_some() && name.is_empty()));
+        assert!(of(Some("1")).eq([id(None, "1"), id(None, "2")]));
+    }
+
+    #[test]
+    fn repeated_name_is_one_member_with_several_addresses() {
+        let members = ["a=a:1", "b=b:1", "a=unix:/s"].map(|member| parse_member(member).unwrap());
+        let peers = group_members(&members, None).into_iter().map(|member| member.peer);
+        assert!(peers.eq(["a:1,unix:///s", "b:1"]));
+    }
+}
