@@ -13,6 +13,7 @@ mod file;
 mod ids;
 mod join;
 mod listen;
+mod log_filter;
 mod problems;
 mod retention;
 mod text;
@@ -20,12 +21,7 @@ mod tls;
 mod units;
 mod unix_url;
 
-use std::{
-    collections::BTreeMap,
-    net::SocketAddr,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration};
 
 use kvraft_base::{ClusterId, MemberId, MemberInfo, Members, MembersDraft, MembersError, id_text};
 use kvraft_raft::LeaseReads;
@@ -33,7 +29,6 @@ use kvraft_tls::TlsSettings;
 use kvraft_trace::clock::{IDENTITY_SIZE_BYTES_MAX, is_identity};
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::ids::{normalized_id, unsalted_cluster_id};
 pub use self::{
     address::{AddressError, parse_listen_address},
     auth_token::{AuthToken, AuthTokenError, JwtSettings},
@@ -42,6 +37,7 @@ pub use self::{
     ids::IdSalt,
     join::JoinInfo,
     listen::{LISTEN_OFF, describe_listen},
+    log_filter::LogError,
     retention::{Retention, RetentionError},
     text::read_settings,
     units::{UnitError, parse_size, parse_size_or_off, parse_time},
@@ -49,9 +45,11 @@ pub use self::{
 };
 pub(crate) use self::{
     address::{is_of_this_machine, listen_address, strip_http_scheme},
+    bounds::{REQUEST_OVERHEAD_BYTES, URGENT_SIZE_BYTES_MAX},
+    ids::{normalized_id, unsalted_cluster_id},
     listen::{ListenAddress, TlsMode, default_client_address},
+    log_filter::parse_filter,
 };
-use crate::observe::logs::{LogError, parse_filter};
 
 /// The complete, resolved configuration of a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -340,19 +338,6 @@ pub enum ConfigError {
 }
 
 impl ServerConfig {
-    /// Reads and checks a file.
-    ///
-    /// # Errors
-    /// [`ConfigError`], which names the file and the line.
-    pub fn from_toml(path: &Path) -> Result<Self, ConfigError> {
-        let mut file = ConfigFile::read(path)?;
-        // An unreadable directory is reported later, when the server starts.
-        if let Ok(Some(identity)) = crate::read_identity(&file.data_dir) {
-            IdSalt::of_directory(&file, &identity).apply(&mut file);
-        }
-        file.resolve()
-    }
-
     /// Returns the equivalent TOML file, with every key and id explicit.
     #[must_use]
     pub fn to_toml(&self) -> String {
@@ -373,7 +358,7 @@ impl ServerConfig {
              members = [{{ id = 1, peer = \"{listen_peer}\" }}]"
         );
         let file = ConfigFile::parse(&text).expect("it has all keys that a file needs");
-        Self { data_dir, ..file.resolve().expect("the defaults fit together") }
+        Self { data_dir, ..file.resolve_with(None).expect("the defaults fit together") }
     }
 
     /// Checks that the settings are valid and consistent.

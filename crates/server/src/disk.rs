@@ -12,6 +12,7 @@
 //! There is no caching, direct IO or asynchronous IO.
 
 pub(crate) mod guard;
+pub(crate) mod identity;
 pub(crate) mod page_cache;
 pub(crate) mod volatile;
 

@@ -24,7 +24,7 @@ mod runtime;
 pub use api::connections::CLIENT_STREAMS_MAX;
 pub use config::{
     AddressError, AuthToken, AuthTokenError, ConfigError, ConfigFile, IdSalt, JoinInfo,
-    JwtSettings, LISTEN_OFF, Limits, LogFormat, MemberConfig, MemberEntry, MetricsDetail,
+    JwtSettings, LISTEN_OFF, Limits, LogError, LogFormat, MemberConfig, MemberEntry, MetricsDetail,
     Retention, RetentionError, ServerConfig, UnitError, UnixUrl, derived_id, describe_listen,
     parse_listen_address, parse_size, parse_size_or_off, parse_time, read_settings,
 };
@@ -39,7 +39,7 @@ pub use disk::{LOCK_FILE, RealDisk, create_file};
 /// Certificates and keys of a port.
 pub use kvraft_tls::{TlsError, TlsSettings};
 pub use net::listener::{check_ports, check_socket_paths};
-pub use observe::logs::{LOG_COLOUR_VARIABLE, LogError, start_logs};
+pub use observe::logs::{LOG_COLOUR_VARIABLE, start_logs};
 pub use os::memory::use_small_pages;
 pub use os::open_files::raise_open_files_limit;
 pub use os::output::{Output, flush_output, stderr, stdout};

@@ -12,7 +12,6 @@ use kvraft_store::Options;
 use serde::{Deserialize, Serialize};
 
 use super::{ConfigError, units};
-use crate::runtime::request_memory::request_count_max;
 
 /// The table `[limits]` of a configuration file. Sizes are bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -245,6 +244,11 @@ impl Limits {
     }
 }
 
+/// Maximum number of admitted requests for a budget of `size_bytes_max`.
+fn request_count_max(size_bytes_max: usize) -> usize {
+    size_bytes_max.saturating_add(URGENT_SIZE_BYTES_MAX) / REQUEST_OVERHEAD_BYTES
+}
+
 fn limit(key: &'static str, number: u64, why: &'static str) -> ConfigError {
     ConfigError::Limit { key, number, why }
 }
@@ -253,6 +257,12 @@ fn limit(key: &'static str, number: u64, why: &'static str) -> ConfigError {
 fn size(number: u64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }
+
+/// The overhead of a pending request: its task, stream and map entries.
+pub(crate) const REQUEST_OVERHEAD_BYTES: usize = 2048;
+
+/// The reserve for urgent requests.
+pub(crate) const URGENT_SIZE_BYTES_MAX: usize = 4 << 20;
 
 /// Room for 32,768 small requests, or 40 of maximum size.
 const WAITING_SIZE_DEFAULT: u64 = 64 << 20;

@@ -9,20 +9,19 @@ use unicode_normalization::UnicodeNormalization as _;
 use super::{ConfigFile, derived_id};
 
 /// Normalizes the token and names to NFC, unless the data directory uses another form.
-pub(super) fn composed(file: ConfigFile) -> ConfigFile {
+pub(super) fn normalize(file: ConfigFile, identity: Option<&Identity>) -> ConfigFile {
     let names = file.members.iter().map(|member| &member.name);
     if names.chain(&file.name).chain(&file.cluster_token).all(|text| text.is_ascii()) {
         return file;
     }
-    let composed = spelled(&file, |text| text.nfc().collect());
-    let decomposed = spelled(&file, |text| text.nfd().collect());
-    let identity = crate::read_identity(&file.data_dir).ok().flatten();
-    let is_kept = |file: &ConfigFile| identity.as_ref().is_some_and(|of| is_of(of, file));
+    let composed = map_names(&file, |text| text.nfc().collect());
+    let decomposed = map_names(&file, |text| text.nfd().collect());
+    let is_kept = |file: &ConfigFile| identity.is_some_and(|of| has_derived_ids(of, file));
     let mut spellings = [composed.clone(), file, decomposed].into_iter();
     spellings.find(is_kept).unwrap_or(composed)
 }
 
-fn spelled(file: &ConfigFile, spell: impl Fn(&str) -> String) -> ConfigFile {
+fn map_names(file: &ConfigFile, spell: impl Fn(&str) -> String) -> ConfigFile {
     let mut file = file.clone();
     let names = file.members.iter_mut().map(|member| &mut member.name);
     for text in names.chain(&mut file.name).chain(&mut file.cluster_token) {
@@ -32,7 +31,7 @@ fn spelled(file: &ConfigFile, spell: impl Fn(&str) -> String) -> ConfigFile {
 }
 
 /// Whether `identity` has the ids that are derived from `file`.
-fn is_of(identity: &Identity, file: &ConfigFile) -> bool {
+fn has_derived_ids(identity: &Identity, file: &ConfigFile) -> bool {
     let Some(token) = &file.cluster_token else { return false };
     let id = |given: Option<u64>, name: &str| given.unwrap_or_else(|| derived_id(token, name));
     let mut members = file.members.iter().map(|member| id(member.id, &member.name));

@@ -13,6 +13,7 @@ use std::{
 };
 
 use kvraft_base::{ClusterId, MemberId};
+use kvraft_store::Identity;
 use serde::{Deserialize, Serialize};
 use strsim::levenshtein;
 
@@ -20,7 +21,7 @@ use super::{
     AuthToken, ConfigError, Limits, LogFormat, MemberConfig, MetricsDetail, Retention,
     ServerConfig, UnixUrl,
     address::{address_or_off, listen_address_option, listen_addresses},
-    composed::composed,
+    composed::normalize,
     problems,
     text::read_settings,
     tls, units,
@@ -308,12 +309,12 @@ impl ConfigFile {
         Ok(())
     }
 
-    /// Fills in the defaults and validates the result.
-    ///
-    /// # Errors
-    /// [`ConfigError`], which names the key.
-    pub fn resolve(self) -> Result<ServerConfig, ConfigError> {
-        composed(self).fill_in()
+    /// Fills in the defaults and validates the result. `stored` is the data directory's identity.
+    pub(crate) fn resolve_with(
+        self,
+        stored: Option<&Identity>,
+    ) -> Result<ServerConfig, ConfigError> {
+        normalize(self, stored).fill_in()
     }
 
     fn fill_in(mut self) -> Result<ServerConfig, ConfigError> {

@@ -115,7 +115,7 @@ mod tests {
     use kvraft_base::MemberId;
 
     use super::*;
-    use crate::ServerConfig;
+    use crate::config::ServerConfig;
 
     fn file(settings: &str, members: &[(&str, &str)]) -> ConfigFile {
         let entry = |(name, peer): &(&str, &str)| format!("{{ name = '{name}', peer = '{peer}' }}");

@@ -221,7 +221,7 @@ pub(crate) fn default_client_address(peer_addresses: &[String], port: u16) -> St
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ConfigFile;
+    use crate::config::ConfigFile;
 
     fn config(settings: &[&str]) -> Result<ServerConfig, ConfigError> {
         let at = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));

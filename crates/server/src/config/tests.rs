@@ -2,16 +2,14 @@
 
 use std::{fs, time::Duration};
 
-use kvraft_base::{ClusterId, MemberId, Members, limits};
+use kvraft_base::{MemberId, limits};
 use kvraft_fuzzing::read_mutated;
 use kvraft_proto::etcdserverpb as pb;
-use kvraft_store::Identity;
 use kvraft_tls::{TlsSettings, TlsVersion};
 
 use super::{
     ConfigError, ConfigFile, JoinInfo, Limits, LogFormat, MemberConfig, ServerConfig, derived_id,
 };
-use crate::RealDisk;
 
 const SMALLEST: &str = r#"
 member = 2
@@ -128,33 +126,6 @@ fn ids_are_made_of_token_and_names() {
     let mut untold = file("b", "prod");
     untold.cluster_token = None;
     assert!(untold.resolve().unwrap_err().to_string().contains("no cluster-token"));
-}
-
-/// All Unicode normalization forms of a text give the same ids, but an existing data directory
-/// keeps the ids of its form.
-#[test]
-fn the_same_text_makes_the_same_ids() {
-    let (short, long) = ("gr\u{fc}n", "gru\u{308}n");
-    let directory = tempfile::tempdir().unwrap();
-    let resolve = |text: &str| {
-        let data_dir = directory.path().display();
-        let file = format!(
-            "name = \"{text}\"\ncluster-token = \"{text}\"\ndata-dir = \"{data_dir}\"\n\
-             listen-client = \"localhost:1\"\nlisten-peer = \"127.0.0.1:2\"\n\
-             members = [{{ name = \"{text}\", peer = \"x:1\" }}]"
-        );
-        let config = ConfigFile::parse(&file).unwrap().resolve().unwrap();
-        (config.cluster, config.member)
-    };
-    let ids = |text| (ClusterId(derived_id(text, "")), MemberId(derived_id(text, text)));
-    assert_eq!((resolve(short), resolve(long)), (ids(short), ids(short)));
-
-    let (cluster, member) = ids(long);
-    let members = Members::new([member]).unwrap();
-    let identity = Identity { cluster, member, members, directory: 1 };
-    let disk = RealDisk::open(directory.path()).unwrap();
-    kvraft_store::format(&disk, &identity).unwrap();
-    assert_eq!((resolve(short), resolve(long)), (ids(long), ids(long)));
 }
 
 /// The original result of `derived_id("prod", "b")`.
@@ -354,6 +325,6 @@ fn damaged_settings_are_refused_or_read() {
         if let Ok(file) = read(&text) {
             assert_eq!(ConfigFile::parse(&file.to_toml()).unwrap(), file);
         }
-        drop((crate::parse_time(&text), crate::parse_size(&text)));
+        drop((super::parse_time(&text), super::parse_size(&text)));
     });
 }

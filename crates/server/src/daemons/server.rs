@@ -324,17 +324,7 @@ impl Server {
 /// [`StartError::Disk`] or [`StartError::Format`] if the directory is unreadable, corrupt or from a
 /// later version, or if a restore into it is unfinished.
 pub fn read_identity(data_dir: &Path) -> Result<Option<Identity>, StartError> {
-    let disk = match RealDisk::inspect(data_dir) {
-        Err(error) if error.kind == DiskErrorKind::NotFound => return Ok(None),
-        opened => opened?,
-    };
-    match kvraft_store::is_formatted(&disk)? {
-        true => Ok(Some(kvraft_store::read_identity(&disk)?)),
-        false => {
-            kvraft_store::refuse_unfinished(&disk)?;
-            Ok(None)
-        }
-    }
+    crate::disk::identity::read(data_dir)
 }
 
 /// Opens the data directory, initializes it if necessary, and runs recovery.

@@ -16,11 +16,7 @@ use tokio::{
     time::{Instant, error::Elapsed, timeout_at},
 };
 
-/// The overhead of a pending request: its task, stream and map entries.
-const REQUEST_OVERHEAD_BYTES: usize = 2048;
-
-/// The reserve for urgent requests.
-const URGENT_SIZE_BYTES_MAX: usize = 4 << 20;
+use crate::config::{REQUEST_OVERHEAD_BYTES, URGENT_SIZE_BYTES_MAX};
 
 /// The baseline memory of an open call. Smaller requests are not charged while they are received.
 const SMALL_SIZE_BYTES: usize = 4 << 10;
@@ -176,11 +172,6 @@ impl Arrived {
     pub(crate) fn is_large(&self) -> bool {
         self.memory.is_some()
     }
-}
-
-/// Maximum number of admitted requests for a budget of `size_bytes_max`.
-pub(crate) fn request_count_max(size_bytes_max: usize) -> usize {
-    size_bytes_max.saturating_add(URGENT_SIZE_BYTES_MAX) / REQUEST_OVERHEAD_BYTES
 }
 
 fn cost(size_bytes: usize) -> u32 {
