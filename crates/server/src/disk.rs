@@ -26,12 +26,13 @@ use std::{
 
 use kvraft_base::{Disk, DiskError, DiskErrorKind, DiskFile, write_zeroes};
 
-use crate::{
-    disk::guard::GUARD_FILE, os::blocking::off_the_runtime, runtime::flight::FLIGHT_DIRECTORY,
-};
+use crate::{disk::guard::GUARD_FILE, os::blocking::off_the_runtime};
 
 /// The name of the data directory's lock file. It contains the holder's process id.
 pub const LOCK_FILE: &str = "LOCK";
+
+/// The name of the flight recorder's folder in the data directory.
+pub const FLIGHT_DIRECTORY: &str = "flight";
 
 /// Name of the directory in which the volatile disk hides files whose names are not durable yet.
 pub(crate) const HIDING_PLACE: &str = ".volatile";

@@ -33,12 +33,13 @@ pub use daemons::coord::{
     CoordConfig, CoordError, CoordServer, Joined, join_coordinator, join_coordinator_over,
 };
 pub use daemons::founder::Founder;
-pub use daemons::server::{Server, StartError, check_tls, check_tokens, random_u64, read_identity};
+pub use daemons::server::{
+    Server, check_ports, check_socket_paths, check_tls, check_tokens, random_u64, read_identity,
+};
 pub use disk::volatile::VolatileDisk;
-pub use disk::{LOCK_FILE, RealDisk, create_file};
+pub use disk::{FLIGHT_DIRECTORY, LOCK_FILE, RealDisk, create_file};
 /// Certificates and keys of a port.
 pub use kvraft_tls::{TlsError, TlsSettings};
-pub use net::listener::{check_ports, check_socket_paths};
 pub use observe::logs::{LOG_COLOUR_VARIABLE, start_logs};
 pub use os::memory::use_small_pages;
 pub use os::open_files::raise_open_files_limit;
@@ -48,9 +49,8 @@ pub use peers::{
     PeerNet, PeerTls, Peers, SendError, ask_members, probe_peer,
 };
 pub use runtime::edge::FatalHandler;
-pub use runtime::flight::{
-    FLIGHT_DIRECTORY, flight_file_name, flight_files, flush_flight_recorders,
-};
+pub use runtime::flight::{flight_file_name, flight_files, flush_flight_recorders};
+pub use runtime::start_error::StartError;
 
 /// The former name of [`ConnectionKind`].
 #[deprecated(note = "it is called `ConnectionKind` now")]

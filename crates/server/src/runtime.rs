@@ -7,4 +7,5 @@ pub(crate) mod driver;
 pub(crate) mod edge;
 pub(crate) mod flight;
 pub(crate) mod request_memory;
+pub(crate) mod start_error;
 pub(crate) mod watch;

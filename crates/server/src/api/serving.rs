@@ -12,15 +12,15 @@ use tonic_health::{ServingStatus, server::HealthReporter};
 
 use crate::{
     api::{
+        accept::{self, ClientGate, ConnectionPermits},
         auth::{Passwords, Tokens},
         connections, gateway,
         grpc::{self, CatchingUp},
         unread::Unread,
     },
     config::{ListenAddress, ServerConfig, TlsMode},
-    daemons::server::StartError,
-    net::listener::{self, ClientGate, ConnectionPermits, Port},
-    runtime::{driver::Driver, edge::ServerEdge},
+    net::listener::Port,
+    runtime::{driver::Driver, edge::ServerEdge, start_error::StartError},
 };
 
 /// The bound ports and the token keys, acquired before anything else starts.
@@ -104,14 +104,14 @@ impl Ports {
         let gate = tls.map(|tls| Arc::new(ClientGate::new(tls, config.client_cert_auth)));
         let probe_permits = ConnectionPermits::of_probes();
         for (port, mode) in self.metrics {
-            let connections = listener::clients(port, mode, gate.clone(), &probe_permits);
+            let connections = accept::clients(port, mode, gate.clone(), &probe_permits);
             tokio::spawn(connections::serve_probes(
                 connections,
                 front.clone(),
                 stopping.subscribe(),
             ));
         }
-        let accept = |(port, mode)| listener::clients(port, mode, gate.clone(), &permits).boxed();
+        let accept = |(port, mode)| accept::clients(port, mode, gate.clone(), &permits).boxed();
         let clients = stream::select_all(self.clients.into_iter().map(accept));
         tokio::spawn(connections::serve(clients, front, stopping.subscribe()))
     }

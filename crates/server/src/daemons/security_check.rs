@@ -12,7 +12,7 @@ use kvraft_tls::{
 
 use crate::{
     config::{AuthToken, ServerConfig},
-    daemons::server::StartError,
+    runtime::start_error::StartError,
 };
 
 const AUTH_TOKEN_TTL_DEFAULT: Duration = Duration::from_secs(300);

@@ -7,48 +7,50 @@
 //! Settings cannot be changed at runtime.
 
 use std::{
-    io,
     net::SocketAddr,
     path::Path,
     sync::Arc,
     time::{Duration, Instant as StdInstant, SystemTime, UNIX_EPOCH},
 };
 
-use kvraft_base::{Disk, DiskError, DiskErrorKind, Instant};
+use kvraft_base::{Disk, DiskErrorKind, Instant};
 use kvraft_coord::Hello;
 use kvraft_kv::{Versions, WatchOptions};
 use kvraft_replica::{
     BACKUP_PATH, ClientRequest, Fatal, NodeOptions, Now, OpenOptions, Outcome, Replica,
-    ReplicaError, SNAPSHOT_CHUNK_BYTES,
+    SNAPSHOT_CHUNK_BYTES,
 };
-use kvraft_store::{Identity, OpenError};
-use kvraft_tls::{Acceptor, TlsError};
+use kvraft_store::Identity;
+use kvraft_tls::Acceptor;
 use tokio::{sync::watch, task::JoinHandle};
 
 use crate::{
     api::{auth::Tokens, serving::Ports},
-    config::{ConfigError, ServerConfig, describe_listen},
+    config::{ServerConfig, describe_listen},
     daemons::{
         certificate_expiry::warn_of_expiry,
         coord::{Following, follow_coordinator},
         peer_events::PeerEvents,
     },
-    disk::RealDisk,
-    disk::{guard::keep_etcd_out, volatile::VolatileDisk},
-    net::{late_address, listener::Port},
+    disk::{FLIGHT_DIRECTORY, RealDisk, guard::keep_etcd_out, volatile::VolatileDisk},
+    net::{
+        late_address,
+        listener::{Port, check_socket_path},
+    },
     observe::{
         logs::hex,
         tracer::{Recorder, Recording},
     },
     os::output::flush_output,
-    peers::{LeaseTerms, PeerConfig, PeerError, PeerNet, PeerTls},
+    peers::{LeaseTerms, PeerConfig, PeerNet, PeerTls},
     runtime::{
         announce::announce,
         board::Board,
         compactor::Compactor,
         driver::Driver,
         edge::{FatalHandler, ServerEdge},
-        flight::{self, FLIGHT_DIRECTORY, Flight, FlightConfig},
+        flight::{self, Flight, FlightConfig},
+        start_error::StartError,
     },
 };
 
@@ -60,50 +62,6 @@ const HAND_OVER_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// How long a removed server still waits for the results of pending requests.
 const REMOVED_GRACE: Duration = Duration::from_millis(100);
-
-/// The reason why a server could not start.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// The address is in use or is not local.
-    #[error("cannot listen for {role} on {address}: {error}")]
-    Listen {
-        /// Clients, peers or metrics.
-        role: &'static str,
-        /// The configured address.
-        address: SocketAddr,
-        /// The OS error.
-        error: io::Error,
-    },
-    /// The configuration is invalid.
-    #[error(transparent)]
-    Config(#[from] ConfigError),
-    /// The data directory cannot be used.
-    #[error(transparent)]
-    Disk(#[from] DiskError),
-    /// The data directory cannot be initialized.
-    #[error(transparent)]
-    Format(#[from] OpenError),
-    /// The data directory is corrupt, or belongs to another server.
-    #[error(transparent)]
-    Replica(#[from] ReplicaError),
-    /// The token keys cannot be used.
-    #[error("auth-token: {0}")]
-    Tokens(String),
-    /// A certificate, a key or a revocation list cannot be used.
-    #[error("TLS for {role}: {error}")]
-    Tls {
-        /// Clients, peers or metrics.
-        role: &'static str,
-        /// The file and the problem.
-        error: TlsError,
-    },
-    /// The peer transport cannot start.
-    #[error(transparent)]
-    Peers(#[from] PeerError),
-    /// The OS could not create a thread.
-    #[error("cannot start a thread: {0}")]
-    Thread(io::Error),
-}
 
 /// A running server.
 pub struct Server {
@@ -440,6 +398,27 @@ struct Tls {
 pub fn check_tls(config: &ServerConfig) -> Result<(), StartError> {
     start_tls(config)?;
     crate::daemons::security_check::check(config)
+}
+
+/// Checks that the configured Unix sockets can be created. Changes nothing, and succeeds while a
+/// server listens on them.
+///
+/// # Errors
+/// [`StartError::Config`], which names the socket.
+pub fn check_socket_paths(config: &ServerConfig) -> Result<(), StartError> {
+    let urls = [&config.listen_client_unix, &config.listen_peer_unix, &config.listen_metrics_unix];
+    Ok(urls.into_iter().flatten().try_for_each(check_socket_path)?)
+}
+
+/// Binds all addresses for clients and peers, and releases them. Needs a tokio runtime.
+///
+/// # Errors
+/// The error that [`Server::start`] would return.
+pub fn check_ports(config: &ServerConfig) -> Result<(), StartError> {
+    let _peers = Port::bind_peers(config)?;
+    let clients = config.client_listeners();
+    let clients = clients.iter().map(|(address, _)| Port::bind("clients", address));
+    Ok(clients.collect::<Result<Vec<_>, _>>().map(drop)?)
 }
 
 /// Loads the token signing keys as at startup.

@@ -41,7 +41,7 @@ mod tests {
     use kvraft_base::Disk as _;
 
     use super::*;
-    use crate::RealDisk;
+    use crate::disk::RealDisk;
 
     /// The store does not see the file, and an existing etcd directory is preserved.
     #[test]

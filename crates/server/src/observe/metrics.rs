@@ -12,11 +12,9 @@ mod client_versions;
 mod histogram;
 mod messages;
 mod operations;
-mod own;
-mod page;
 mod peers;
 mod process;
-mod text;
+mod registry;
 mod turns;
 mod watch;
 
@@ -24,13 +22,15 @@ use std::{
     path::PathBuf,
     sync::{
         Arc,
-        atomic::{AtomicI64, AtomicU64, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     time::{Duration, SystemTime},
 };
 
 use kvraft_base::MemberId;
+use kvraft_raft::Status;
 use kvraft_store::Space;
+use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::io::{InspectReader, InspectWriter};
 
@@ -38,7 +38,7 @@ pub(crate) use self::{
     calls::Call,
     histogram::Histogram,
     operations::{Operations, ReadTimer},
-    page::page,
+    registry::{Labels, Registry},
     turns::{ApplyStep, TurnObserver},
     watch::{PendingEvents, WatchCounts},
 };
@@ -50,6 +50,8 @@ use crate::{
 
 /// The metrics of one server since it started.
 pub(crate) struct Metrics {
+    /// The metrics that are updated as events happen. The others are computed per scrape.
+    registry: Registry,
     pub(crate) calls: Calls,
     pub(crate) activity: Activity,
     pub(crate) operations: Operations,
@@ -57,66 +59,95 @@ pub(crate) struct Metrics {
     pub(crate) watch: Arc<WatchCounts>,
     peers: PeerMetrics,
     heartbeat_interval: Duration,
-    began: SystemTime,
+    started_at: SystemTime,
     /// Its file system's free space limits the table's size.
     data_dir: PathBuf,
     /// The table's quota. 0 means unlimited.
     pub(crate) quota: u64,
     /// The leader's id, or 0.
     leader: AtomicU64,
-    leader_changes: AtomicU64,
-    proposals_pending: AtomicI64,
-    proposals_failed: AtomicU64,
+    leader_changes: Counter,
+    proposals_pending: Gauge,
+    proposals_failed: Counter,
     journal_syncs: Histogram,
     checkpoints: Histogram,
     /// Latencies of failed ranges, then of successful ones.
     ranges: [Histogram; 2],
-    watch_streams: AtomicI64,
-    watchers: AtomicI64,
-    health: [AtomicU64; 2],
-    received_size_bytes: AtomicU64,
-    sent_size_bytes: AtomicU64,
+    watch_streams: Gauge,
+    watchers: Gauge,
+    /// Failed health checks, then successful ones.
+    health: [Counter; 2],
+    received_size_bytes: Counter,
+    sent_size_bytes: Counter,
 }
 
 impl Metrics {
     pub(crate) fn new(config: &ServerConfig) -> Self {
-        // As etcd: up to 8 seconds.
+        let mut r = Registry::default();
+        // etcd's buckets: up to 8 seconds for the disk, and up to 52 seconds for ranges.
         let disk = || Histogram::doubling(Duration::from_millis(1), 14);
+        let ranges = [(); 2].map(|()| Histogram::doubling(Duration::from_micros(100), 20));
+        let labels = [false, true].map(|success| vec![("success", success.to_string())]);
+        let series = labels.into_iter().zip(ranges.clone());
+        r.family("etcd_server_range_duration_seconds", "Latency of range requests", series);
         Self {
             activity: Activity::new(),
-            calls: Calls::new(config.metrics == MetricsDetail::Extensive),
-            operations: Operations::new(),
-            turns: TurnCounts::default(),
-            watch: Arc::default(),
+            calls: Calls::new(&mut r, config.metrics == MetricsDetail::Extensive),
+            operations: Operations::new(&mut r),
+            turns: TurnCounts::new(&mut r),
+            watch: Arc::new(WatchCounts::new(&mut r)),
             peers: PeerMetrics::default(),
             heartbeat_interval: config.heartbeat_interval,
-            began: SystemTime::now(),
+            started_at: SystemTime::now(),
             data_dir: config.data_dir.clone(),
             quota: config.limits.quota,
             leader: AtomicU64::new(0),
-            leader_changes: AtomicU64::new(0),
-            proposals_pending: AtomicI64::new(0),
-            proposals_failed: AtomicU64::new(0),
-            journal_syncs: disk(),
-            checkpoints: disk(),
-            // As etcd: up to 52 seconds.
-            ranges: [(); 2].map(|()| Histogram::doubling(Duration::from_micros(100), 20)),
-            watch_streams: AtomicI64::new(0),
-            watchers: AtomicI64::new(0),
-            health: Default::default(),
-            received_size_bytes: AtomicU64::new(0),
-            sent_size_bytes: AtomicU64::new(0),
+            leader_changes: r.create("etcd_server_leader_changes_seen_total", "Leader changes"),
+            proposals_pending: r.create("etcd_server_proposals_pending", "Proposals in flight"),
+            proposals_failed: r.create("etcd_server_proposals_failed_total", "Failed proposals"),
+            journal_syncs: r.add(
+                "etcd_disk_wal_fsync_duration_seconds",
+                "Latency of journal writes, including the sync",
+                disk(),
+            ),
+            checkpoints: r.add(
+                "etcd_disk_backend_commit_duration_seconds",
+                "Latency of table checkpoints",
+                disk(),
+            ),
+            ranges,
+            watch_streams: r.create("etcd_debugging_mvcc_watch_stream_total", "Open watch streams"),
+            watchers: r.create("etcd_debugging_mvcc_watcher_total", "Active watchers"),
+            health: [
+                r.create("etcd_server_health_failures", "Failed health checks"),
+                r.create("etcd_server_health_success", "Successful health checks"),
+            ],
+            received_size_bytes: r.create(
+                "etcd_network_client_grpc_received_bytes_total",
+                "Bytes received from clients",
+            ),
+            sent_size_bytes: r
+                .create("etcd_network_client_grpc_sent_bytes_total", "Bytes sent to clients"),
+            registry: r,
         }
     }
 
+    /// Encodes all metrics, including those that the caller has computed for this scrape.
+    pub(crate) fn encode(&self, mut scrape: Registry, raft: &Status) -> String {
+        self.calls.versions.collect(&mut scrape);
+        self.peers.collect(&mut scrape, raft);
+        process::collect(&mut scrape, self.started_at);
+        self.registry.encode() + &scrape.encode()
+    }
+
     /// The free space on the data directory's disk.
-    fn free_size_bytes(&self) -> u64 {
+    pub(crate) fn free_size_bytes(&self) -> u64 {
         crate::disk::free_bytes(&self.data_dir).unwrap_or(0)
     }
 
     /// The maximum size of the table's file, which etcd's alerts compare with its current size. The
     /// quota covers only bytes in use, and free pages are reused before the file grows.
-    fn size_bytes_max(&self, space: Space) -> u64 {
+    pub(crate) fn size_bytes_max(&self, space: Space) -> u64 {
         match self.quota {
             0 => space.size_bytes.saturating_add(self.free_size_bytes()),
             quota => quota.saturating_add(space.free_bytes()),
@@ -129,38 +160,38 @@ impl Metrics {
         let leader = leader.map_or(0, |leader| leader.0);
         if self.leader.load(Ordering::Relaxed) != leader {
             self.leader.store(leader, Ordering::Relaxed);
-            self.leader_changes.fetch_add(u64::from(leader != 0), Ordering::Relaxed);
+            self.leader_changes.inc_by(u64::from(leader != 0));
         }
     }
 
     /// Records the latency of a journal write and sync.
     pub(crate) fn on_journal_synced(&self, took: Duration) {
-        self.journal_syncs.count(took);
+        self.journal_syncs.observe(took);
     }
 
     /// Records the latency of a checkpoint.
     pub(crate) fn on_checkpoint(&self, took: Duration) {
-        self.checkpoints.count(took);
+        self.checkpoints.observe(took);
     }
 
     /// Records the latency of a successful or failed range request.
     pub(crate) fn on_range(&self, took: Duration, is_done: bool) {
-        self.ranges[usize::from(is_done)].count(took);
+        self.ranges[usize::from(is_done)].observe(took);
     }
 
     pub(crate) fn count_health(&self, is_healthy: bool) {
-        self.health[usize::from(is_healthy)].fetch_add(1, Ordering::Relaxed);
+        self.health[usize::from(is_healthy)].inc();
     }
 
     /// Counts a proposal as pending until the guard is dropped.
     pub(crate) fn proposal(&self) -> Proposal<'_> {
-        self.proposals_pending.fetch_add(1, Ordering::Relaxed);
+        self.proposals_pending.inc();
         Proposal { metrics: self, is_done: false }
     }
 
     /// Counts a watch stream until the guard is dropped.
     pub(crate) fn watch_stream(self: &Arc<Self>) -> WatchStreamCount {
-        self.watch_streams.fetch_add(1, Ordering::Relaxed);
+        self.watch_streams.inc();
         WatchStreamCount { metrics: Arc::clone(self), watchers: 0 }
     }
 
@@ -171,12 +202,17 @@ impl Metrics {
     ) -> impl AsyncRead + AsyncWrite + use<S> {
         let (receiving, sending) = (Arc::clone(self), Arc::clone(self));
         let connection = InspectReader::new(connection, move |bytes| {
-            receiving.received_size_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+            receiving.received_size_bytes.inc_by(bytes.len() as u64);
         });
         InspectWriter::new(connection, move |bytes| {
-            sending.sent_size_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+            sending.sent_size_bytes.inc_by(bytes.len() as u64);
         })
     }
+}
+
+/// Builds labels whose values are member ids, in hexadecimal.
+pub(crate) fn id_labels<const N: usize>(labels: [(&'static str, MemberId); N]) -> Labels {
+    labels.map(|(name, id)| (name, format!("{:x}", id.0))).into()
 }
 
 /// The guard of a pending proposal.
@@ -194,9 +230,9 @@ impl Proposal<'_> {
 
 impl Drop for Proposal<'_> {
     fn drop(&mut self) {
-        self.metrics.proposals_pending.fetch_sub(1, Ordering::Relaxed);
+        self.metrics.proposals_pending.dec();
         if !self.is_done {
-            self.metrics.proposals_failed.fetch_add(1, Ordering::Relaxed);
+            self.metrics.proposals_failed.inc();
         }
     }
 }
@@ -214,15 +250,15 @@ impl WatchStreamCount {
         let change = i64::from(created) - i64::from(canceled);
         if change != 0 {
             self.watchers += change;
-            self.metrics.watchers.fetch_add(change, Ordering::Relaxed);
+            self.metrics.watchers.inc_by(change);
         }
     }
 }
 
 impl Drop for WatchStreamCount {
     fn drop(&mut self) {
-        self.metrics.watchers.fetch_sub(self.watchers, Ordering::Relaxed);
-        self.metrics.watch_streams.fetch_sub(1, Ordering::Relaxed);
+        self.metrics.watchers.dec_by(self.watchers);
+        self.metrics.watch_streams.dec();
     }
 }
 
@@ -237,7 +273,7 @@ mod tests {
 
     /// etcd's alerts fire when a cluster is unstable, and when puts are about to be rejected.
     #[test]
-    fn alerts_fire_when_they_should() {
+    fn size_limit_and_leader_changes_match_etcd() {
         let address = ([127, 0, 0, 1], 0).into();
         let mut config = ServerConfig::alone(PathBuf::new(), address, address);
         config.limits.quota = 100;
@@ -249,6 +285,6 @@ mod tests {
         for leader in [None, Some(1), Some(1), None, Some(1), Some(2)] {
             metrics.on_leader(leader.map(MemberId));
         }
-        assert_eq!(metrics.leader_changes.load(Ordering::Relaxed), 3);
+        assert_eq!(metrics.leader_changes.get(), 3);
     }
 }

@@ -32,7 +32,7 @@ use super::{
     web_socket_config, web_socket_config_for, while_moving,
 };
 use crate::{
-    net::listener::{self, Listener, Port, Refusals},
+    net::listener::{self, Listener, Port, RejectionLog},
     observe::logs::hex,
     os::open_files::{open_files_max, strangers_max},
 };
@@ -83,7 +83,7 @@ enum AcceptError {
 pub(super) async fn accept(net: Arc<Net>, ports: Vec<Port>) {
     let mut listener = Listener::new(ports, "peers");
     let strangers = Arc::new(Semaphore::new(strangers_max(open_files_max())));
-    let refusals = Arc::new(Refusals::new("peer"));
+    let refusals = Arc::new(RejectionLog::new("peer"));
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
@@ -100,12 +100,12 @@ pub(super) async fn accept(net: Arc<Net>, ports: Vec<Port>) {
                     drop(permit);
                     match greeted.unwrap_or(Err(AcceptError::Slow(HANDSHAKE_MAX))) {
                         Ok(greeted) => serve(&net, greeted).await,
-                        Err(AcceptError::Tls(error)) => refusals.tell(address, &error),
+                        Err(AcceptError::Tls(error)) => refusals.log_handshake_error(address, &error),
                         Err(error @ AcceptError::Asked) => tracing::debug!(%address, "{error}"),
                         Err(AcceptError::Socket(error)) if has_left(&error) => {
                             tracing::debug!(%address, "a peer has left before its greeting");
                         }
-                        Err(error) => refusals.complain(address, &error),
+                        Err(error) => refusals.log(address, &error),
                     }
                 });
             }

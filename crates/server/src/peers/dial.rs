@@ -309,7 +309,7 @@ async fn write_frames(
                     let answered = unanswered.take();
                     arrived = answered.map_or(arrived, |(_, written)| written);
                     if kind == ConnectionKind::Control {
-                        answered.inspect(|(sent, _)| peer.round_trips.count(sent.elapsed()));
+                        answered.inspect(|(sent, _)| peer.round_trips.observe(sent.elapsed()));
                         peer.outgoing_alive(grace);
                     }
                     Ok(())

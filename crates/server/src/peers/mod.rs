@@ -497,10 +497,9 @@ impl PeerNet {
         self.net.refused_caller.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
-    /// Visits the round-trip histogram of each peer.
-    pub(crate) fn each_round_trip(&self, mut look: impl FnMut(MemberId, &Histogram)) {
-        let peers = self.net.roster().peers.clone();
-        peers.iter().for_each(|(id, peer)| look(*id, &peer.round_trips));
+    /// The round-trip time histogram of each peer.
+    pub(crate) fn round_trips(&self) -> Vec<(MemberId, Histogram)> {
+        self.net.roster().peers.iter().map(|(id, peer)| (*id, peer.round_trips.clone())).collect()
     }
 
     /// Closes the listener and every connection, and waits until that is done.

@@ -1,7 +1,7 @@
 //! Logs why a peer cannot be reached, once for each address and reason.
 //!
 //! Servers of a cluster never start at the same instant, so a peer that is not listening yet causes
-//! no warning during a grace period. Refusals and lost connections always do.
+//! no warning during a grace period. Rejections and lost connections always do.
 
 use std::{
     collections::BTreeMap,

@@ -36,9 +36,9 @@ use tonic::{
     },
 };
 
-use crate::{
-    api::grpc::{ETCD_CLUSTER_VERSION, ETCD_VERSION, Front},
-    observe::metrics,
+use crate::api::{
+    grpc::{ETCD_CLUSTER_VERSION, ETCD_VERSION, Front},
+    metrics,
 };
 
 /// The gateway's settings.

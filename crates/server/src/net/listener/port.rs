@@ -13,10 +13,14 @@ use super::{
     tcp,
     unix::{UnixPort, check_path},
 };
-use crate::{
-    config::{ConfigError, ListenAddress, ServerConfig, UnixUrl},
-    daemons::server::StartError,
-};
+use crate::config::{ListenAddress, ServerConfig, UnixUrl};
+
+/// A failure to create a listening socket.
+#[derive(Debug)]
+pub(crate) enum BindError {
+    Tcp { role: &'static str, address: SocketAddr, error: io::Error },
+    Unix(UnixUrl, io::Error),
+}
 
 /// A connection before any TLS handshake.
 pub(crate) type Socket = Either<TcpStream, UnixStream>;
@@ -46,20 +50,20 @@ pub(crate) enum Port {
 
 impl Port {
     /// Binds `address`. `role` is the kind of traffic, for error messages.
-    pub(crate) fn bind(role: &'static str, address: &ListenAddress) -> Result<Self, StartError> {
+    pub(crate) fn bind(role: &'static str, address: &ListenAddress) -> Result<Self, BindError> {
         match address {
             &ListenAddress::Tcp(address) => match tcp::bind(address) {
                 Ok((listener, _)) => Ok(Self::Tcp(listener)),
-                Err(error) => Err(StartError::Listen { role, address, error }),
+                Err(error) => Err(BindError::Tcp { role, address, error }),
             },
-            ListenAddress::Unix(url) => {
-                UnixPort::bind(url.path()).map(Self::Unix).map_err(|error| unusable(url, &error))
-            }
+            ListenAddress::Unix(url) => UnixPort::bind(url.path())
+                .map(Self::Unix)
+                .map_err(|error| BindError::Unix(url.clone(), error)),
         }
     }
 
     /// Binds all addresses for peers.
-    pub(crate) fn bind_peers(config: &ServerConfig) -> Result<Vec<Self>, StartError> {
+    pub(crate) fn bind_peers(config: &ServerConfig) -> Result<Vec<Self>, BindError> {
         config.peer_listeners().iter().map(|(address, _)| Self::bind("peers", address)).collect()
     }
 
@@ -103,30 +107,7 @@ pub(crate) async fn connect(address: &str) -> io::Result<(Socket, String)> {
     Ok((Either::Left(stream), address.to_owned()))
 }
 
-/// Checks that the configured Unix sockets can be created. Changes nothing, and succeeds while a
-/// server listens on them.
-///
-/// # Errors
-/// [`StartError::Config`], which names the socket.
-pub fn check_socket_paths(config: &ServerConfig) -> Result<(), StartError> {
-    let urls = [&config.listen_client_unix, &config.listen_peer_unix, &config.listen_metrics_unix];
-    let check = |url: &UnixUrl| check_path(url.path()).map_err(|error| unusable(url, &error));
-    urls.into_iter().flatten().try_for_each(|url| check(url).map(drop))
-}
-
-/// Binds all addresses for clients and peers, and releases them. Needs a tokio runtime.
-///
-/// # Errors
-/// The error that [`Server::start`](crate::Server::start) would return.
-pub fn check_ports(config: &ServerConfig) -> Result<(), StartError> {
-    let _peers = Port::bind_peers(config)?;
-    let clients = config.client_listeners();
-    let clients = clients.iter().map(|(address, _)| Port::bind("clients", address));
-    clients.collect::<Result<Vec<_>, _>>().map(drop)
-}
-
-/// `StartError::Listen` can only hold a TCP address.
-fn unusable(url: &UnixUrl, error: &io::Error) -> StartError {
-    let why = format!("cannot listen on this socket: {error}");
-    ConfigError::Set { given: url.to_string(), why, hint: String::new() }.into()
+/// Checks that a Unix socket can be created at `url`.
+pub(crate) fn check_socket_path(url: &UnixUrl) -> Result<(), BindError> {
+    check_path(url.path()).map(drop).map_err(|error| BindError::Unix(url.clone(), error))
 }

@@ -3,14 +3,12 @@
 //! Invariant: clients choose the version strings, so only a few short ones are tracked. All others
 //! count as unknown.
 
-use std::sync::{
-    OnceLock,
-    atomic::{AtomicU64, Ordering},
-};
+use std::sync::OnceLock;
 
+use prometheus_client::metrics::counter::Counter;
 use tonic::codegen::http::{HeaderMap, HeaderName};
 
-use super::text::Text;
+use super::Registry;
 
 static VERSION: HeaderName = HeaderName::from_static("client-api-version");
 
@@ -19,58 +17,42 @@ const UNKNOWN: &str = "unknown";
 const VERSION_COUNT_MAX: usize = 16;
 const VERSION_SIZE_BYTES_MAX: usize = 16;
 
-/// The calls of clients of one version.
-struct Version {
-    name: String,
-    unary: AtomicU64,
-    streams: AtomicU64,
-}
-
-impl Version {
-    fn new(name: &str) -> Self {
-        Self { name: name.to_owned(), unary: AtomicU64::new(0), streams: AtomicU64::new(0) }
-    }
-}
+/// The streaming calls, then the unary calls, of one client version.
+type Counts = [Counter; 2];
 
 /// The per-version call counts of one server.
+#[derive(Default)]
 pub(super) struct ClientVersions {
-    unknown: Version,
+    unknown: Counts,
     /// Filled from the front.
-    known: [OnceLock<Version>; VERSION_COUNT_MAX],
+    known: [OnceLock<(String, Counts)>; VERSION_COUNT_MAX],
 }
 
 impl ClientVersions {
-    pub(super) fn new() -> Self {
-        Self { unknown: Version::new(UNKNOWN), known: Default::default() }
-    }
-
     pub(super) fn count(&self, headers: &HeaderMap, is_unary: bool) {
         let version = headers.get(&VERSION).and_then(|name| self.find(name.to_str().ok()?));
-        let version = version.unwrap_or(&self.unknown);
-        let calls = if is_unary { &version.unary } else { &version.streams };
-        calls.fetch_add(1, Ordering::Relaxed);
+        version.unwrap_or(&self.unknown)[usize::from(is_unary)].inc();
     }
 
     /// Returns `None` if `name` is not a valid version, or if all slots are taken.
-    fn find(&self, name: &str) -> Option<&Version> {
+    fn find(&self, name: &str) -> Option<&Counts> {
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b".-+".contains(&byte);
         let is_version = (1..=VERSION_SIZE_BYTES_MAX).contains(&name.len())
             && name.bytes().all(is_plain)
             && name != UNKNOWN;
-        let mut known = self.known.iter().map(|place| place.get_or_init(|| Version::new(name)));
-        is_version.then(|| known.find(|version| version.name == name))?
+        let claim = || (name.to_owned(), Counts::default());
+        let mut known = self.known.iter().map(|slot| slot.get_or_init(claim));
+        is_version.then(|| known.find(|(known, _)| known == name))?.map(|(_, counts)| counts)
     }
 
-    pub(super) fn write(&self, text: &mut Text) {
-        let name = "etcd_server_client_requests_total";
-        text.head(name, "counter", "The total number of client requests per client version.");
-        let known = self.known.iter().filter_map(OnceLock::get);
-        for version in known.chain([&self.unknown]) {
-            for (kind, calls) in [("stream", &version.streams), ("unary", &version.unary)] {
-                let labels = [("client_api_version", version.name.as_str()), ("type", kind)];
-                text.sample(name, &labels, calls.load(Ordering::Relaxed));
-            }
-        }
+    pub(super) fn collect(&self, scrape: &mut Registry) {
+        let known = self.known.iter().filter_map(OnceLock::get).map(|it| (it.0.as_str(), &it.1));
+        let series = known.chain([(UNKNOWN, &self.unknown)]).flat_map(|(name, counts)| {
+            let labels =
+                |kind: &str| vec![("client_api_version", name.into()), ("type", kind.into())];
+            ["stream", "unary"].map(labels).into_iter().zip(counts.clone())
+        });
+        scrape.family("etcd_server_client_requests_total", "Requests by client version", series);
     }
 }
 
@@ -79,8 +61,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_cannot_fill_the_page() {
-        let versions = ClientVersions::new();
+    fn number_of_tracked_versions_is_bounded() {
+        let versions = ClientVersions::default();
         let of = |name: &str| HeaderMap::from_iter([(VERSION.clone(), name.parse().unwrap())]);
         versions.count(&of("3.7"), true);
         versions.count(&of("3.7"), false);
@@ -91,9 +73,9 @@ mod tests {
         for number in 0..100 {
             versions.count(&of(&format!("4.{number}")), true);
         }
-        let mut text = Text::default();
-        versions.write(&mut text);
-        let page = text.finish();
+        let mut scrape = Registry::default();
+        versions.collect(&mut scrape);
+        let page = scrape.encode();
         let samples = |version: &str, unary: u64, streams: u64| {
             let name =
                 format!("etcd_server_client_requests_total{{client_api_version=\"{version}\"");

@@ -1,72 +1,76 @@
-//! A latency histogram.
+//! A lock-free latency histogram. The one in `prometheus-client` takes a lock per observation.
 
-use std::{
-    sync::atomic::{AtomicU64, Ordering},
-    time::Duration,
+use std::{fmt, sync::Arc, time::Duration};
+
+use prometheus_client::{
+    encoding::{EncodeMetric, MetricEncoder, NoLabelSet},
+    metrics::{MetricType, TypedMetric, counter::Counter},
 };
 
-/// Counts durations in buckets.
-#[derive(Debug)]
+/// Counts durations in buckets. Clones share the counts.
+#[derive(Clone, Debug)]
 pub(crate) struct Histogram {
-    /// The ascending upper bounds of all buckets except the last, which is unbounded.
-    bounds: Box<[Duration]>,
-    buckets: Box<[AtomicU64]>,
-    sum_ns: AtomicU64,
+    /// Buckets with their inclusive upper bounds, ascending. The last bound is `Duration::MAX`.
+    buckets: Arc<[(Duration, Counter)]>,
+    sum_ns: Counter,
+    /// The unit in which bounds and the sum are reported.
+    pub(super) unit: Duration,
 }
 
 impl Histogram {
     /// Creates a bucket for each bound, plus an unbounded one.
     pub(crate) fn new(bounds: impl IntoIterator<Item = Duration>) -> Self {
-        let bounds: Box<[Duration]> = bounds.into_iter().collect();
-        let buckets = (0..=bounds.len()).map(|_| AtomicU64::new(0)).collect();
-        Self { bounds, buckets, sum_ns: AtomicU64::new(0) }
+        let bounds = bounds.into_iter().chain([Duration::MAX]);
+        let buckets = bounds.map(|bound| (bound, Counter::default())).collect();
+        Self { buckets, sum_ns: Counter::default(), unit: Duration::from_secs(1) }
     }
 
     /// Creates `count` bounds, each twice the previous one.
-    pub(crate) fn doubling(first: Duration, count: usize) -> Self {
-        let next = |bound: &Duration| Some(*bound * 2);
-        Self::new(std::iter::successors(Some(first), next).take(count))
+    pub(crate) fn doubling(first: Duration, count: u32) -> Self {
+        Self::new((0..count).map(|exponent| first * (1 << exponent)))
     }
 
-    pub(crate) fn count(&self, took: Duration) {
-        let place = self.bounds().position(|bound| took <= bound);
-        let place = place.unwrap_or(self.buckets.len() - 1);
-        self.buckets[place].fetch_add(1, Ordering::Relaxed);
-        let ns = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
-        self.sum_ns.fetch_add(ns, Ordering::Relaxed);
+    pub(crate) fn observe(&self, took: Duration) {
+        self.buckets[self.buckets.partition_point(|(bound, _)| *bound < took)].1.inc();
+        self.sum_ns.inc_by(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
     }
+}
 
-    /// The finite upper bounds.
-    pub(super) fn bounds(&self) -> impl Iterator<Item = Duration> {
-        self.bounds.iter().copied()
-    }
+impl TypedMetric for Histogram {
+    const TYPE: MetricType = MetricType::Histogram;
+}
 
-    /// The cumulative count for each bound, followed by the total.
-    pub(super) fn totals(&self) -> Vec<u64> {
-        let counts = self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed));
-        let add = |sum: &mut u64, count| {
-            *sum += count;
-            Some(*sum)
+impl EncodeMetric for Histogram {
+    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
+        let scale = |time: Duration| match time {
+            Duration::MAX => f64::INFINITY,
+            _ => time.div_duration_f64(self.unit),
         };
-        counts.scan(0, add).collect()
+        let buckets: Vec<_> = self.buckets.iter().map(|(le, n)| (scale(*le), n.get())).collect();
+        let count = buckets.iter().map(|(_, count)| count).sum();
+        let sum = scale(Duration::from_nanos(self.sum_ns.get()));
+        encoder.encode_histogram::<NoLabelSet>(sum, count, &buckets, None)
     }
 
-    pub(super) fn sum(&self) -> Duration {
-        Duration::from_nanos(self.sum_ns.load(Ordering::Relaxed))
+    fn metric_type(&self) -> MetricType {
+        Self::TYPE
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{super::Registry, *};
 
     #[test]
-    fn a_bound_belongs_to_its_bucket() {
-        let histogram = Histogram::doubling(Duration::from_millis(1), 3);
+    fn upper_bounds_are_inclusive() {
+        let mut registry = Registry::default();
+        let histogram = registry.add("h", "", Histogram::doubling(Duration::from_millis(1), 3));
         for ms in [0, 1, 2, 3, 4, 5, 1000] {
-            histogram.count(Duration::from_millis(ms));
+            histogram.observe(Duration::from_millis(ms));
         }
-        assert_eq!(histogram.totals(), [2, 3, 5, 7]);
-        assert_eq!(histogram.sum(), Duration::from_millis(1015));
+        let buckets = [("0.001", 2), ("0.002", 3), ("0.004", 5), ("+Inf", 7)];
+        let buckets = buckets.map(|(le, count)| format!("h_bucket{{le=\"{le}\"}} {count}\n"));
+        let page = registry.encode();
+        assert!(page.ends_with(&(buckets.concat() + "h_sum 1.015\nh_count 7\n")), "{page}");
     }
 }

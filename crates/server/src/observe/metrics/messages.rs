@@ -1,6 +1,7 @@
 //! Counts the messages in a gRPC stream.
 
-use crate::api::arriving::{PREFIX_SIZE, declared_size};
+/// A compression flag, then the big-endian message size.
+const PREFIX_SIZE: usize = 5;
 
 /// Finds message boundaries in the data frames of one direction of a stream.
 #[derive(Default)]
@@ -22,7 +23,8 @@ impl MessageCounter {
             (self.prefix[self.prefix_len], data) = (*byte, rest);
             self.prefix_len += 1;
             if self.prefix_len == PREFIX_SIZE {
-                (self.prefix_len, self.remaining) = (0, declared_size(&self.prefix));
+                let [_, size @ ..] = self.prefix;
+                (self.prefix_len, self.remaining) = (0, u32::from_be_bytes(size) as usize);
                 count += 1;
             }
         }

@@ -1,16 +1,14 @@
 //! Metrics of snapshot transfers and lost connections, per peer.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use kvraft_base::{Index, Instant, MemberId};
 use kvraft_raft::{Event, Status};
 use kvraft_replica::{LaneOutput, NodeIn, TableIn};
+use parking_lot::Mutex;
+use prometheus_client::metrics::{counter::ConstCounter, gauge::ConstGauge};
 
-use super::{Histogram, text::Text};
+use super::{Histogram, Labels, Registry, id_labels};
 
 /// Snapshot transfers with one peer in one direction.
 struct Transfers {
@@ -33,7 +31,7 @@ impl Transfers {
     fn succeed(&mut self, now: Instant) {
         if let Some(began) = self.began.take() {
             self.successes += 1;
-            self.durations.count(now.since(began));
+            self.durations.observe(now.since(began));
         }
     }
 
@@ -79,14 +77,10 @@ impl State {
 pub(super) struct PeerMetrics(Mutex<State>);
 
 impl PeerMetrics {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn on_input(&self, input: &NodeIn) {
         match input {
-            NodeIn::Disconnected(id) => self.state().peer(*id).disconnects += 1,
-            NodeIn::InstallRefused(_) => self.state().end_import(None),
+            NodeIn::Disconnected(id) => self.0.lock().peer(*id).disconnects += 1,
+            NodeIn::InstallRefused(_) => self.0.lock().end_import(None),
             _ => {}
         }
     }
@@ -94,14 +88,14 @@ impl PeerMetrics {
     pub(super) fn on_output(&self, output: &LaneOutput, now: Instant, status: impl Fn() -> Status) {
         match output {
             LaneOutput::Table(TableIn::Export { to, .. }) => {
-                self.state().peer(*to).sent.began = Some(now);
+                self.0.lock().peer(*to).sent.began = Some(now);
             }
             LaneOutput::Table(TableIn::ExportTaken { to, position, .. }) => {
-                self.state().peer(*to).sent_index = Some(position.index);
+                self.0.lock().peer(*to).sent_index = Some(position.index);
             }
             LaneOutput::Table(TableIn::ExportClose { to }) => {
                 let matched = status().peers.iter().find(|it| it.id == *to).map(|it| it.matched);
-                let mut state = self.state();
+                let mut state = self.0.lock();
                 let peer = state.peer(*to);
                 match peer.sent_index.take().zip(matched) {
                     Some((index, matched)) if matched >= index => peer.sent.succeed(now),
@@ -109,72 +103,57 @@ impl PeerMetrics {
                 }
             }
             LaneOutput::Table(TableIn::Import { from, .. }) => {
-                let mut state = self.state();
+                let mut state = self.0.lock();
                 if state.peer(*from).received.began.is_none() {
                     // It replaces a transfer from an earlier leader, if there is one.
                     state.end_import(None);
                     state.peer(*from).received.began = Some(now);
                 }
             }
-            LaneOutput::Table(TableIn::ImportDrop) => self.state().end_import(None),
-            LaneOutput::Table(TableIn::Install { .. }) => self.state().is_installing = true,
+            LaneOutput::Table(TableIn::ImportDrop) => self.0.lock().end_import(None),
+            LaneOutput::Table(TableIn::Install { .. }) => self.0.lock().is_installing = true,
             LaneOutput::Event(Event::SnapshotInstalled { .. }) => {
-                self.state().end_import(Some(now))
+                self.0.lock().end_import(Some(now))
             }
             _ => {}
         }
     }
 
-    /// Writes samples for every other member, and forgets former members.
-    pub(super) fn write(&self, text: &mut Text, raft: &Status) {
-        let mut state = self.state();
+    /// Adds series for every other member, and drops those of former members.
+    pub(super) fn collect(&self, scrape: &mut Registry, raft: &Status) {
+        let mut state = self.0.lock();
         let mut ids = raft.membership.members.ids();
         ids.remove(&raft.id);
         state.peers.retain(|id, _| ids.contains(id));
         ids.iter().for_each(|id| _ = state.peer(*id));
-        let peers = || state.peers.iter().map(|(id, peer)| (format!("{:x}", id.0), peer));
 
-        let help = "1 while this member installs a snapshot from the leader.";
-        let is_installing = u8::from(state.is_installing);
-        text.gauge("etcd_server_snapshot_apply_in_progress_total", help, is_installing);
-        let (name, me) = ("etcd_network_disconnected_peers_total", format!("{:x}", raft.id.0));
-        text.head(name, "counter", "Times that the connection to a peer was lost.");
-        for (id, peer) in peers() {
-            text.sample(name, &[("Local", &me), ("Remote", &id)], peer.disconnects);
-        }
-        let sent: Vec<_> = peers().map(|(id, peer)| (id, &peer.sent)).collect();
-        write_transfers(text, ("send", "To", "Outgoing"), &sent);
-        let received: Vec<_> = peers().map(|(id, peer)| (id, &peer.received)).collect();
-        write_transfers(text, ("receive", "From", "Incoming"), &received);
+        let help = "1 while this member installs a snapshot from the leader";
+        scrape.flag("etcd_server_snapshot_apply_in_progress_total", help, state.is_installing);
+        let disconnects = state.peers.iter().map(|(id, peer)| {
+            (id_labels([("Local", raft.id), ("Remote", *id)]), ConstCounter::new(peer.disconnects))
+        });
+        scrape.family("etcd_network_disconnected_peers_total", "Lost connections", disconnects);
+        let sent = state.peers.iter().map(|(id, it)| (id_labels([("To", *id)]), &it.sent));
+        collect_transfers(scrape, "send", "Outgoing", &sent);
+        let taken = state.peers.iter().map(|(id, it)| (id_labels([("From", *id)]), &it.received));
+        collect_transfers(scrape, "receive", "Incoming", &taken);
     }
 }
 
-type Column = fn(&Transfers) -> u64;
-
-fn write_transfers(
-    text: &mut Text,
-    (verb, label, direction): (&str, &str, &str),
-    peers: &[(String, &Transfers)],
+fn collect_transfers<'a>(
+    scrape: &mut Registry,
+    verb: &str,
+    direction: &str,
+    peers: &(impl Iterator<Item = (Labels, &'a Transfers)> + Clone),
 ) {
-    let columns: [(&str, &str, &str, Column); 3] = [
-        ("success", "counter", "that were installed", |it| it.successes),
-        ("failures", "counter", "that were abandoned", |it| it.failures),
-        ("inflights_total", "gauge", "in progress", |it| it.began.is_some().into()),
-    ];
-    for (suffix, kind, help, value) in columns {
-        let name = format!("etcd_network_snapshot_{verb}_{suffix}");
-        text.head(&name, kind, &format!("{direction} snapshots {help}."));
-        for (id, transfers) in peers {
-            text.sample(&name, &[(label, id)], value(transfers));
-        }
-    }
-    let name = format!("etcd_network_snapshot_{verb}_total_duration_seconds");
-    text.head(
-        &name,
-        "histogram",
-        &format!("{direction} snapshots: time until they were installed."),
-    );
-    for (id, transfers) in peers {
-        text.histogram(&name, &[(label, id)], &transfers.durations);
-    }
+    let name = |suffix| format!("etcd_network_snapshot_{verb}_{suffix}");
+    let help = |text| format!("{direction} snapshots{text}");
+    let series = peers.clone().map(|(at, it)| (at, ConstCounter::new(it.successes)));
+    scrape.family(&name("success"), &help(" that were installed"), series);
+    let series = peers.clone().map(|(at, it)| (at, ConstCounter::new(it.failures)));
+    scrape.family(&name("failures"), &help(" that were abandoned"), series);
+    let series = peers.clone().map(|(at, it)| (at, ConstGauge::new(u64::from(it.began.is_some()))));
+    scrape.family(&name("inflights_total"), &help(" in progress"), series);
+    let series = peers.clone().map(|(at, it)| (at, it.durations.clone()));
+    scrape.family(&name("total_duration_seconds"), &help(": time until installed"), series);
 }

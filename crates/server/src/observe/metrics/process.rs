@@ -5,41 +5,42 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use super::text::Text;
+use prometheus_client::metrics::counter::ConstCounter;
+
+use super::Registry;
 use crate::os::open_files::open_files_max;
 
 /// The clock tick rate of `/proc/self/stat`, which is the same on all supported systems.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-pub(super) fn write(text: &mut Text, began: SystemTime) {
-    let began = began.duration_since(UNIX_EPOCH).unwrap_or_default();
-    let help = "Start time of the process since unix epoch in seconds.";
-    text.gauge("process_start_time_seconds", help, began.as_secs_f64());
-    let (limit, used) = (open_files_max(), open_files());
-    text.gauge("process_max_fds", "Maximum number of open file descriptors.", limit);
-    text.gauge("os_fd_limit", "The file descriptor limit.", limit);
-    if let Some(used) = used {
-        text.gauge("process_open_fds", "Number of open file descriptors.", used);
-        text.gauge("os_fd_used", "The number of used file descriptors.", used);
+pub(super) fn collect(scrape: &mut Registry, started_at: SystemTime) {
+    let started_at = started_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+    scrape.gauge("process_start_time_seconds", "Start time since the Unix epoch", started_at);
+    // Counting is slow with many connections, so it is done once.
+    let open_count = open_files();
+    for (limit, used) in [("os_fd_limit", "os_fd_used"), ("process_max_fds", "process_open_fds")] {
+        scrape.gauge(limit, "Limit on open file descriptors", open_files_max() as u64);
+        if let Some(count) = open_count {
+            scrape.gauge(used, "Open file descriptors", count);
+        }
     }
-    if let Some(seconds) = processor_time() {
-        let help = "Total user and system CPU time spent in seconds.";
-        text.counter("process_cpu_seconds_total", help, seconds);
+    if let Some(seconds) = processor_time().map(ConstCounter::new) {
+        scrape.register("process_cpu_seconds_total", "User and system CPU time", seconds);
     }
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     for (key, name, help) in [
-        ("VmRSS:", "process_resident_memory_bytes", "Resident memory size in bytes."),
-        ("VmSize:", "process_virtual_memory_bytes", "Virtual memory size in bytes."),
+        ("VmRSS:", "process_resident_memory_bytes", "Resident memory of the process"),
+        ("VmSize:", "process_virtual_memory_bytes", "Virtual memory of the process"),
     ] {
         if let Some(size) = size_of(&status, key) {
-            text.gauge(name, help, size);
+            scrape.gauge(name, help, size);
         }
     }
 }
 
 /// Counts open descriptors, except the one used for counting.
-fn open_files() -> Option<usize> {
-    Some(fs::read_dir("/proc/self/fd").ok()?.count().saturating_sub(1))
+fn open_files() -> Option<u64> {
+    Some(fs::read_dir("/proc/self/fd").ok()?.count().saturating_sub(1) as u64)
 }
 
 fn processor_time() -> Option<f64> {

@@ -1,62 +1,52 @@
 //! Metrics derived from the inputs, outputs and timing of the core's turns.
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, atomic::AtomicU64},
     time::Duration,
 };
 
 use kvraft_base::{Entry, Index, Instant};
 use kvraft_raft::Status;
 use kvraft_replica::{JournalIn, LaneOutput, NodeIn};
+use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 
-use super::{Metrics, text::Text};
+use super::{Metrics, Registry};
 
 /// etcd's default `--warning-apply-duration`.
 const SLOW_APPLY_DURATION: Duration = Duration::from_millis(100);
 
 /// The counters that a [`TurnObserver`] updates.
-#[derive(Default)]
 pub(super) struct TurnCounts {
-    slow_applies: AtomicU64,
-    late_heartbeats: AtomicU64,
-    journal_size_bytes: AtomicU64,
-    ended_leases: AtomicU64,
-    expired_leases: AtomicU64,
+    slow_applies: Counter,
+    late_heartbeats: Counter,
+    /// A gauge, as in etcd.
+    journal_size_bytes: Gauge<u64, AtomicU64>,
+    ended_leases: Counter,
+    expired_leases: Counter,
 }
 
 impl TurnCounts {
-    pub(super) fn write(&self, text: &mut Text) {
-        for (name, help, count) in [
-            (
+    pub(super) fn new(r: &mut Registry) -> Self {
+        Self {
+            slow_applies: r.create(
                 "etcd_server_slow_apply_total",
-                "Entries, or batches of entries, that took more than 100 ms to apply.",
-                &self.slow_applies,
+                "Entries, or batches of entries, that took more than 100 ms to apply",
             ),
-            (
+            late_heartbeats: r.create(
                 "etcd_server_heartbeat_send_failures_total",
-                "Heartbeats, per follower, that this leader sent more than one interval late.",
-                &self.late_heartbeats,
+                "Heartbeats, per follower, that this leader sent more than one interval late",
             ),
-            (
-                "etcd_debugging_lease_revoked_total",
-                "Leases that were revoked or have expired.",
-                &self.ended_leases,
+            journal_size_bytes: r.create(
+                "etcd_disk_wal_write_bytes_total",
+                "Bytes of log entries written to the journal",
             ),
-            (
+            ended_leases: r
+                .create("etcd_debugging_lease_revoked_total", "Leases revoked or expired"),
+            expired_leases: r.create(
                 "etcd_debugging_server_lease_expired_total",
-                "Leases that expired while this member was the leader.",
-                &self.expired_leases,
+                "Leases that expired while this member was the leader",
             ),
-        ] {
-            text.counter(name, help, count.load(Ordering::Relaxed));
         }
-        // A gauge in etcd, too.
-        let help = "Bytes of log entries written to the journal.";
-        let size_bytes = self.journal_size_bytes.load(Ordering::Relaxed);
-        text.gauge("etcd_disk_wal_write_bytes_total", help, size_bytes);
     }
 }
 
@@ -99,7 +89,7 @@ impl TurnObserver {
         // A leader takes a turn for every heartbeat, so a longer gap means that one was late.
         let (last, followers) = self.last_turn;
         if now.since(last) > self.metrics.heartbeat_interval * 2 {
-            add(&self.metrics.turns.late_heartbeats, followers as u64);
+            self.metrics.turns.late_heartbeats.inc_by(followers as u64);
         }
         self.last_turn.0 = now;
         inputs.iter().for_each(|input| self.metrics.peers.on_input(input));
@@ -111,7 +101,7 @@ impl TurnObserver {
             match output {
                 LaneOutput::Journal(JournalIn::Write(write)) => {
                     let size_bytes: usize = write.entries.iter().map(Entry::size_bytes).sum();
-                    add(&self.metrics.turns.journal_size_bytes, size_bytes as u64);
+                    self.metrics.turns.journal_size_bytes.inc_by(size_bytes as u64);
                 }
                 LaneOutput::Node(NodeIn::Leases { all: false, leases }) => {
                     self.ended_leases += leases.iter().filter(|it| it.1.is_none()).count() as u64;
@@ -127,7 +117,7 @@ impl TurnObserver {
             self.apply_time += step.duration;
         }
         if has_applied && std::mem::take(&mut self.apply_time) > SLOW_APPLY_DURATION {
-            add(&self.metrics.turns.slow_applies, 1);
+            self.metrics.turns.slow_applies.inc();
         }
     }
 
@@ -137,16 +127,12 @@ impl TurnObserver {
         let ended = std::mem::take(&mut self.ended_leases);
         let revoked = revoked_leases - std::mem::replace(&mut self.revoked_leases, revoked_leases);
         if ended > 0 {
-            add(&self.metrics.turns.ended_leases, ended);
+            self.metrics.turns.ended_leases.inc_by(ended);
             if followers.is_some() {
-                add(&self.metrics.turns.expired_leases, ended.saturating_sub(revoked));
+                self.metrics.turns.expired_leases.inc_by(ended.saturating_sub(revoked));
             }
         }
     }
-}
-
-fn add(counter: &AtomicU64, count: u64) {
-    counter.fetch_add(count, Ordering::Relaxed);
 }
 
 #[cfg(test)]
@@ -167,7 +153,7 @@ mod tests {
         {
             let (duration, applied) = (Duration::from_millis(ms), Index(applied));
             observer.on_applied(ApplyStep { duration, applied, is_applying });
-            assert_eq!(metrics.turns.slow_applies.load(Ordering::Relaxed), expected);
+            assert_eq!(metrics.turns.slow_applies.get(), expected);
         }
     }
 
@@ -180,7 +166,7 @@ mod tests {
         {
             observer.on_begin(at(ms), &[]);
             observer.on_end(followers, 0);
-            assert_eq!(metrics.turns.late_heartbeats.load(Ordering::Relaxed), expected);
+            assert_eq!(metrics.turns.late_heartbeats.get(), expected);
         }
     }
 }

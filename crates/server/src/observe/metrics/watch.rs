@@ -1,43 +1,45 @@
 //! Metrics of watch events, and of watchers that are behind.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
-};
+use std::sync::{Arc, atomic::AtomicU64};
 
 use kvraft_kv::WatchResponse;
+use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use prost::encoding::{decode_key, decode_length_delimiter};
 
-use super::text::Text;
+use super::Registry;
 
 /// Updated by the watch task and by the streams.
 #[derive(Default)]
 pub(crate) struct WatchCounts {
-    slow_watchers: AtomicU64,
-    pending_events: AtomicU64,
-    sent_events: AtomicU64,
+    slow_watchers: Gauge<u64, AtomicU64>,
+    pending_events: Gauge<u64, AtomicU64>,
+    sent_events: Counter,
 }
 
 impl WatchCounts {
+    pub(super) fn new(r: &mut Registry) -> Self {
+        Self {
+            slow_watchers: r.create(
+                "etcd_debugging_mvcc_slow_watcher_total",
+                "Watchers that are catching up from history",
+            ),
+            pending_events: r.create(
+                "etcd_debugging_mvcc_pending_events_total",
+                "Watch events queued for clients",
+            ),
+            sent_events: r.create("etcd_debugging_mvcc_events_total", "Watch events sent"),
+        }
+    }
+
     pub(crate) fn set_slow_watchers(&self, count: usize) {
-        self.slow_watchers.store(count as u64, Ordering::Relaxed);
+        self.slow_watchers.set(count as u64);
     }
 
     /// Counts the events of a queued response, once per watcher, until the result is dropped.
     pub(crate) fn enqueue(self: &Arc<Self>, response: &WatchResponse) -> PendingEvents {
         let count = event_count(&response.events) * (1 + response.also.len() as u64);
-        self.pending_events.fetch_add(count, Ordering::Relaxed);
+        self.pending_events.inc_by(count);
         PendingEvents { counts: Arc::clone(self), count }
-    }
-
-    pub(super) fn write(&self, text: &mut Text) {
-        let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
-        let help = "Watchers that are catching up from history.";
-        text.gauge("etcd_debugging_mvcc_slow_watcher_total", help, load(&self.slow_watchers));
-        let help = "Watch events that are queued for clients.";
-        text.gauge("etcd_debugging_mvcc_pending_events_total", help, load(&self.pending_events));
-        let help = "Watch events sent to clients.";
-        text.counter("etcd_debugging_mvcc_events_total", help, load(&self.sent_events));
     }
 }
 
@@ -49,13 +51,13 @@ pub(crate) struct PendingEvents {
 
 impl PendingEvents {
     pub(crate) fn mark_sent(self) {
-        self.counts.sent_events.fetch_add(self.count, Ordering::Relaxed);
+        self.counts.sent_events.inc_by(self.count);
     }
 }
 
 impl Drop for PendingEvents {
     fn drop(&mut self) {
-        self.counts.pending_events.fetch_sub(self.count, Ordering::Relaxed);
+        self.counts.pending_events.dec_by(self.count);
     }
 }
 

@@ -1,0 +1,195 @@
+//! Accepts client connections and enforces the connection limits.
+//!
+//! Invariants:
+//! - clients never use up the descriptors that the server needs for its own files;
+//! - a handshake never delays other connections.
+
+use std::{io, pin::Pin, sync::Arc, time::Duration};
+
+use kvraft_tls::{Acceptor, Stream};
+use socket2::{SockRef, TcpKeepalive};
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, BufReader},
+    net::{TcpStream, UnixStream},
+    sync::Semaphore,
+};
+use tokio_io_timeout::TimeoutWriter;
+
+use crate::{
+    api::{auth::ClientName, authority::Lenient},
+    config::TlsMode,
+    net::listener::{Listener, LogThrottle, Port, RejectionLog, Remote, Socket},
+    os::open_files::{PROBES_MAX, clients_max, open_files_max},
+};
+
+/// TCP keepalive as in etcd. Three unanswered probes end the connection.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
+const KEEP_ALIVE_RETRIES: u32 = 3;
+
+/// A suspended client's kernel still answers keepalive probes, while its
+/// responses occupy memory that all clients share.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// How long a new connection may stay silent, as in gRPC for Go.
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The first byte of every TLS connection: the record type `handshake` (RFC 8446 §5.1).
+const TLS_HANDSHAKE: u8 = 22;
+
+/// A connection limit, shared by all ports that hold a clone.
+#[derive(Clone)]
+pub(crate) struct ConnectionPermits {
+    free: Arc<Semaphore>,
+    /// The log message for when the limit is reached.
+    limit: Arc<str>,
+}
+
+impl ConnectionPermits {
+    pub(crate) fn new() -> Self {
+        let open_files_max = open_files_max();
+        let count_max = clients_max(open_files_max);
+        let others = open_files_max - count_max;
+        let limit = format!(
+            "too many client connections, closed new ones: {count_max} are open, and the other \
+             {others} open files are reserved for the server (ulimit -n)"
+        );
+        Self::of(count_max, limit)
+    }
+
+    /// A separate limit for monitoring connections, so that clients cannot exhaust it.
+    pub(crate) fn of_probes() -> Self {
+        let limit = format!(
+            "too many connections to the addresses for metrics, closed new ones: {PROBES_MAX} are \
+             served at a time"
+        );
+        Self::of(PROBES_MAX, limit)
+    }
+
+    fn of(count_max: usize, limit: String) -> Self {
+        let free = Semaphore::new(count_max.min(Semaphore::MAX_PERMITS));
+        Self { free: Arc::new(free), limit: limit.into() }
+    }
+}
+
+/// Client connections, up to the limit. Further ones are closed at once, so that the client can try
+/// another server.
+pub(crate) fn clients(
+    port: Port,
+    mode: TlsMode,
+    gate: Option<Arc<ClientGate>>,
+    permits: &ConnectionPermits,
+) -> impl futures::Stream<Item = Lenient<Stream>> + use<> {
+    let ConnectionPermits { free: permits, limit } = permits.clone();
+    let listener = Listener::new(vec![port], "clients");
+    let gate = gate.filter(|_| mode != TlsMode::Off);
+    futures::stream::unfold((listener, LogThrottle::default()), move |(mut listener, mut full)| {
+        let (permits, gate, limit) = (Arc::clone(&permits), gate.clone(), Arc::clone(&limit));
+        async move {
+            loop {
+                let (stream, address) = listener.accept().await;
+                if let Ok(permit) = permits.clone().try_acquire_owned() {
+                    let name = ClientName::at(address);
+                    let stream = match stream {
+                        Socket::Left(stream) => {
+                            // An error means that the connection is closed; reading shows it.
+                            drop(set_options(&stream, WRITE_TIMEOUT));
+                            handshake(gate, mode, stream, address, name.clone())
+                        }
+                        Socket::Right(stream) => {
+                            let stream = with_write_timeout(stream, WRITE_TIMEOUT);
+                            handshake(gate, mode, stream, address, name.clone())
+                        }
+                    };
+                    let stream = Lenient::new(stream, FIRST_BYTE_TIMEOUT, permit).named(name);
+                    return Some((stream, (listener, full)));
+                }
+                if let Some(count) = full.add() {
+                    tracing::warn!(count, "{limit}");
+                }
+            }
+        }
+    })
+}
+
+/// Accepts client connections with TLS.
+pub(crate) struct ClientGate {
+    tls: Acceptor,
+    /// Whether a certificate's common name is the user.
+    names_user: bool,
+    rejections: RejectionLog,
+}
+
+impl ClientGate {
+    pub(crate) fn new(tls: Acceptor, names_user: bool) -> Self {
+        Self { tls, names_user, rejections: RejectionLog::new("client") }
+    }
+}
+
+/// The handshake runs on the connection's first read, which happens in the connection's own task.
+fn handshake(
+    gate: Option<Arc<ClientGate>>,
+    mode: TlsMode,
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    address: Remote,
+    client: ClientName,
+) -> Stream {
+    let Some(gate) = gate else { return Stream::open(stream) };
+    Stream::opening(async move {
+        // Reads that are larger than the buffer bypass it.
+        let mut stream = BufReader::with_capacity(1, stream);
+        if mode == TlsMode::Optional && stream.fill_buf().await? != [TLS_HANDSHAKE] {
+            return Ok(Stream::open(stream));
+        }
+        let accepted = gate.tls.accept_named(stream).await;
+        let (stream, name) =
+            accepted.inspect_err(|error| gate.rejections.log_handshake_error(address, error))?;
+        client.set_secure();
+        name.filter(|_| gate.names_user).into_iter().for_each(|name| client.set(name));
+        Ok(stream)
+    })
+}
+
+fn set_options(stream: &TcpStream, write_timeout: Duration) -> io::Result<()> {
+    let probes = TcpKeepalive::new().with_time(KEEP_ALIVE_INTERVAL);
+    let probes = probes.with_interval(KEEP_ALIVE_INTERVAL).with_retries(KEEP_ALIVE_RETRIES);
+    let socket = SockRef::from(stream);
+    #[cfg(target_os = "linux")]
+    socket.set_tcp_user_timeout(Some(write_timeout))?;
+    socket.set_tcp_keepalive(&probes)
+}
+
+/// Unix sockets have no equivalent of the TCP user timeout.
+fn with_write_timeout(
+    stream: UnixStream,
+    timeout: Duration,
+) -> Pin<Box<TimeoutWriter<UnixStream>>> {
+    let mut stream = TimeoutWriter::new(stream);
+    stream.set_timeout(Some(timeout));
+    Box::pin(stream)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{io::AsyncWriteExt as _, net::TcpListener};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn unix_client_that_stops_reading_is_disconnected() {
+        let (stream, _client) = UnixStream::pair().unwrap();
+        let mut stream = with_write_timeout(stream, Duration::from_millis(100));
+        let writing = async { while stream.write_all(&[0; 1 << 16]).await.is_ok() {} };
+        tokio::time::timeout(Duration::from_secs(60), writing).await.unwrap();
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn tcp_client_that_stops_reading_is_disconnected() {
+        let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+        let _client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (mut stream, _) = listener.accept().await.unwrap();
+        set_options(&stream, Duration::from_millis(100)).unwrap();
+        let writing = async { while stream.write_all(&[0; 1 << 16]).await.is_ok() {} };
+        tokio::time::timeout(Duration::from_secs(60), writing).await.unwrap();
+    }
+}

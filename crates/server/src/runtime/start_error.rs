@@ -1,0 +1,67 @@
+//! The errors of a server's startup.
+
+use std::{io, net::SocketAddr};
+
+use kvraft_base::DiskError;
+use kvraft_replica::ReplicaError;
+use kvraft_store::OpenError;
+use kvraft_tls::TlsError;
+
+use crate::{config::ConfigError, net::listener::BindError, peers::PeerError};
+
+/// The reason why a server could not start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// The address is in use or is not local.
+    #[error("cannot listen for {role} on {address}: {error}")]
+    Listen {
+        /// Clients, peers or metrics.
+        role: &'static str,
+        /// The configured address.
+        address: SocketAddr,
+        /// The OS error.
+        error: io::Error,
+    },
+    /// The configuration is invalid.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    /// The data directory cannot be used.
+    #[error(transparent)]
+    Disk(#[from] DiskError),
+    /// The data directory cannot be initialized.
+    #[error(transparent)]
+    Format(#[from] OpenError),
+    /// The data directory is corrupt, or belongs to another server.
+    #[error(transparent)]
+    Replica(#[from] ReplicaError),
+    /// The token keys cannot be used.
+    #[error("auth-token: {0}")]
+    Tokens(String),
+    /// A certificate, a key or a revocation list cannot be used.
+    #[error("TLS for {role}: {error}")]
+    Tls {
+        /// Clients, peers or metrics.
+        role: &'static str,
+        /// The file and the problem.
+        error: TlsError,
+    },
+    /// The peer transport cannot start.
+    #[error(transparent)]
+    Peers(#[from] PeerError),
+    /// The OS could not create a thread.
+    #[error("cannot start a thread: {0}")]
+    Thread(io::Error),
+}
+
+impl From<BindError> for StartError {
+    fn from(error: BindError) -> Self {
+        match error {
+            BindError::Tcp { role, address, error } => Self::Listen { role, address, error },
+            // `Listen` can only hold a TCP address.
+            BindError::Unix(url, error) => {
+                let why = format!("cannot listen on this socket: {error}");
+                ConfigError::Set { given: url.to_string(), why, hint: String::new() }.into()
+            }
+        }
+    }
+}
