@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use kvraft_backup::{EtcdFile, NewCluster, RestoreOptions, restore, verify};
 use kvraft_base::{DecodeError, Disk, MemberId, Members, Reader};
 use kvraft_bolt::BoltWriter;
-use kvraft_replica::backup::{EtcdFile, NewCluster, RestoreOptions, restore, verify};
-use kvraft_sim::{DiskCosts, SimDisk};
+use kvraft_simdisk::{DiskCosts, SimDisk};
 use libfuzzer_sys::fuzz_target;
 
 const BUCKETS: [&str; 6] = ["auth", "authRoles", "authUsers", "key", "lease", "meta"];

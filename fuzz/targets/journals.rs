@@ -3,7 +3,7 @@
 
 #![no_main]
 
-#[path = "../../crates/sim/tests/damaged/journals.rs"]
+#[path = "../../crates/replica/tests/replica/damaged/journals.rs"]
 mod journals;
 
 use kvraft_fuzzing::read_bounded;

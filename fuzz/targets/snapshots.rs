@@ -2,7 +2,7 @@
 
 #![no_main]
 
-#[path = "../../crates/sim/tests/damaged/snapshots.rs"]
+#[path = "../../crates/replica/tests/replica/damaged/snapshots.rs"]
 mod snapshots;
 
 use kvraft_fuzzing::read_bounded;

@@ -9,17 +9,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use cargo_metadata::{DependencyKind, MetadataCommand};
 
 /// The core crates and the workspace crates that each may depend on. Other crates are unrestricted.
-const CORES: [(&str, &[&str]); 10] = [
+const CORES: [(&str, &[&str]); 13] = [
     ("base", &[]),
     ("bolt", &["base"]),
+    ("simdisk", &["base"]),
+    ("history", &["base"]),
     ("raft", &["base"]),
     ("kv", &["base"]),
     ("store", &["base"]),
     ("session", &["base"]),
     ("trace", &["base"]),
     ("coord", &["base"]),
-    ("replica", &["base", "bolt", "raft", "kv", "store"]),
-    ("sim", &["base", "bolt", "raft", "kv", "store", "replica", "session", "trace", "coord"]),
+    ("backup", &["base", "bolt", "kv", "store"]),
+    ("replica", &["base", "raft", "kv", "store"]),
+    (
+        "sim",
+        &[
+            "base", "bolt", "raft", "kv", "store", "replica", "session", "trace", "coord",
+            "simdisk", "history", "backup",
+        ],
+    ),
 ];
 
 /// Libraries that bring a clock, a socket, a thread or randomness of their own.

@@ -31,10 +31,8 @@
 //! There is no online repair. A server that finds its table damaged exits, and rebuilds the table
 //! at its next start.
 
-pub mod backup;
 mod fatal;
 pub mod flight;
-mod force_new_cluster;
 mod forwards;
 mod frame;
 mod journal_lane;
@@ -53,7 +51,6 @@ mod table_lane;
 mod table_reads;
 
 pub use fatal::Fatal;
-pub use force_new_cluster::{RecoverError, Survey, force_new_cluster, survey};
 pub use frame::{Attempt, ForwardRefusal, Frame, Greeting, Health, LeaseAsk, Round, SnapshotChunk};
 pub use journal_lane::JournalLane;
 pub use lane_output::{

@@ -1,14 +1,12 @@
 //! The deterministic simulator: network, disk, clocks, processes, workload and checks.
 //!
 //! The building blocks are independent of consensus:
-//! - `disk`: a disk that loses power;
+//! - [`SimDisk`]: a disk that loses power;
 //! - `network`: directed links that fail;
 //! - `heap`: a total order of events;
 //! - `plan`: a run's faults as data;
 //! - `trace`: a run's fingerprint;
-//! - `history`: client requests and responses;
-//! - `linear` and `witness`: linearizability checks against simple `models`, by search or by the
-//!   order that the servers report;
+//! - [`history`]: client requests and responses, and their linearizability checks;
 //! - `shrink`: minimizes failing runs.
 //!
 //! `cluster` runs the production lanes on top of them.
@@ -19,12 +17,7 @@
 
 mod clock;
 mod cluster;
-mod disk;
 mod heap;
-pub mod history;
-mod judge;
-mod linear;
-mod models;
 mod network;
 mod plan;
 pub mod replay;
@@ -32,7 +25,8 @@ mod settings;
 mod shrink;
 pub mod stage;
 mod trace;
-mod witness;
+
+use kvraft_simdisk as disk;
 
 // Re-exported so that systems on a stage need to depend only on this crate.
 pub use kvraft_base::{Disk, DiskError, DiskErrorKind, DiskFile, Instant, MemberId, Prng};
@@ -42,15 +36,16 @@ pub use cluster::{
     Check, Choices, ClusterConfig, Ending, Live, PlanRun, Report, Scenario, Sometimes, Trial,
     Violation, first_difference, record_scenario, run, run_bounded, run_plan, run_scenario,
 };
-pub use disk::{
-    ChangePoint, ContentLoss, CrashPolicy, DiskCosts, DiskStats, DiskTrouble, NameLoss,
+pub use heap::EventHeap;
+pub use kvraft_history::{
+    self as history, Call, History, Judgement, KeyModel, KeyState, LinearVerdict, Model, PastModel,
+    PastState, Place, Role, Searched, StoreModel, StoreState, WitnessViolation, Witnessed,
+    check_linear, check_linear_by_key, check_witness, judge, search,
+};
+pub use kvraft_simdisk::{
+    ChangePoint, ContentLoss, CopyCounts, CrashPolicy, DiskCosts, DiskStats, DiskTrouble, NameLoss,
     SECTOR_SIZE_BYTES, SimDisk,
 };
-pub use heap::EventHeap;
-pub use history::History;
-pub use judge::{Judgement, Searched, judge, search};
-pub use linear::{Call, LinearVerdict, Model, check_linear, check_linear_by_key};
-pub use models::{KeyModel, KeyState, PastModel, PastState, StoreModel, StoreState};
 pub use network::{Endpoint, EndpointError, Network, NetworkConfig, NetworkStats, Partition};
 pub use plan::{
     Build, CLIENT_MAX, ClientPlan, CoordinatorFault, DRIFT_PPM_MAX, Decay, Fault, FaultChoice,
@@ -59,7 +54,6 @@ pub use plan::{
 };
 pub use shrink::{Judged, Shrink, ShrinkStep, Shrunk, shrink};
 pub use trace::{Trace, TraceHash, TraceLine, digest};
-pub use witness::{Place, Role, WitnessViolation, Witnessed, check_witness};
 
 /// The former name of [`MemberChange`].
 #[deprecated(note = "it is called `MemberChange` now")]

@@ -26,11 +26,9 @@ mod text;
 use std::time::Duration;
 
 use kvraft_base::{Instant, MemberId, Prng};
+use kvraft_simdisk::{ChangePoint, SimDisk};
 
-use crate::{
-    disk::{ChangePoint, SimDisk},
-    network::{Endpoint, Partition},
-};
+use crate::network::{Endpoint, Partition};
 
 pub use clients::{CLIENT_MAX, ClientPlan, Intent, PAUSE_MIN, PlannedOperation};
 pub use kinds::{FaultChoice, FaultKind, FaultKinds, Profile};

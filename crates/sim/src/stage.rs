@@ -34,12 +34,10 @@ mod tests;
 use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
 
 use kvraft_base::{DiskError, MemberId, Prng};
+use kvraft_history::{Call, LinearVerdict, Model, check_linear};
 use kvraft_trace::run::Run;
 
-use crate::{
-    linear::{Call, LinearVerdict, Model, check_linear},
-    network::Endpoint,
-};
+use crate::network::Endpoint;
 
 pub use script::{DrawOptions, Line, Script, StageConfig};
 pub use smaller::shrink_script;

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
+use kvraft_backup::{export, sha256};
 use kvraft_base::DiskErrorKind;
-use kvraft_replica::backup::{export, sha256};
 use kvraft_server::RealDisk;
 
 use crate::{

@@ -19,9 +19,9 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::future::join_all;
+use kvraft_backup::{Survey, force_new_cluster, survey};
 use kvraft_base::{ClusterId, MemberId};
 use kvraft_client::Client;
-use kvraft_replica::{Survey, force_new_cluster, survey};
 use kvraft_server::{RealDisk, probe_peer};
 use kvraft_store::Options;
 

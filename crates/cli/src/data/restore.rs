@@ -11,8 +11,8 @@ mod target;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
+use kvraft_backup::{EtcdFile, NewCluster, RestoreOptions, Restored, restore, verify};
 use kvraft_base::{Members, id_text};
-use kvraft_replica::backup::{EtcdFile, NewCluster, RestoreOptions, Restored, restore, verify};
 use kvraft_server::{ConfigFile, IdSalt, MemberEntry, ServerConfig};
 
 use self::{moment::Moment, source::Source, target::Target};

@@ -7,6 +7,7 @@ use std::{
     process::{Command, Stdio},
 };
 
+use kvraft_backup::archive::Archive;
 use kvraft_base::{Prng, Revision};
 use kvraft_client::{
     Client,
@@ -16,7 +17,6 @@ use kvraft_client::{
         mvccpb::KeyValue,
     },
 };
-use kvraft_replica::backup::archive::Archive;
 use kvraft_server::RealDisk;
 
 use crate::nodes::{KVRAFT, Node, Running, found, nodes, run, text};

@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
+use kvraft_backup::{EtcdFile, NewCluster, RestoreOptions, restore, verify};
 use kvraft_base::{Disk as _, MemberId, Members};
 use kvraft_proto::etcdserverpb::{
     HashKvRequest, PutRequest, SnapshotRequest, kv_client::KvClient,
     maintenance_client::MaintenanceClient,
 };
-use kvraft_replica::backup::{EtcdFile, NewCluster, RestoreOptions, restore, verify};
 use kvraft_server::{RealDisk, Server, ServerConfig};
 use sha2::{Digest as _, Sha256};
 use tonic::{Code, transport::Channel};

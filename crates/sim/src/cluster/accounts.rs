@@ -13,9 +13,8 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use kvraft_history::{Action, Operation};
 use kvraft_kv::{AuthRequest, PermissionKind, RequestError, Requester};
-
-use crate::history::{Action, Operation};
 
 /// The name of the superuser and of its role.
 const ROOT: &[u8] = b"root";

@@ -8,11 +8,10 @@
 //!
 //! Not covered: damaged disks, and the streams over which a running server sends its backup.
 
+use kvraft_backup::{BackupError, EtcdFile, NewCluster, RestoreOptions, export, restore, verify};
 use kvraft_base::{Damage, Disk, MemberId, Position, Prng, Records, Revision};
 use kvraft_kv::{Answer, AuthAnswer, AuthQuery, Kv, Query, Requester, Versions};
-use kvraft_replica::backup::{
-    BackupError, EtcdFile, NewCluster, RestoreOptions, export, restore, verify,
-};
+use kvraft_simdisk::{DiskCosts, SimDisk};
 use kvraft_store::Options;
 
 use super::{
@@ -21,7 +20,6 @@ use super::{
     violation::Check,
     world::World,
 };
-use crate::disk::{DiskCosts, SimDisk};
 
 /// The maximum number of backups per run. Each costs as much as several recoveries.
 const BACKUP_COUNT_MAX: u64 = 3;

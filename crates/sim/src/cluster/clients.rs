@@ -13,6 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use kvraft_base::{ClientId, Index, Instant, MemberId, Prng, Ticket};
+use kvraft_history::{Action, History, OpName, Outcome, Place, Role, Seen};
 use kvraft_kv::{RequestError, Response};
 use kvraft_replica::{Failure as ReplicaFailure, Outcome as ReplicaOutcome, Reply};
 use kvraft_session::{
@@ -21,11 +22,7 @@ use kvraft_session::{
 };
 
 use super::workload::{Memory, WorkloadRequest, seen_of_answer, seen_of_refused, seen_of_response};
-use crate::{
-    history::{Action, History, OpName, Outcome, Seen},
-    plan::{ClientPlan, Intent, PAUSE_MIN, PlannedOperation},
-    witness::{Place, Role},
-};
+use crate::plan::{ClientPlan, Intent, PAUSE_MIN, PlannedOperation};
 
 /// A server's identifier for an attempt: member, incarnation and ticket.
 pub(crate) type OriginKey = (MemberId, u64, Ticket);

@@ -9,11 +9,11 @@ use kvraft_base::{ClusterId, MemberId, Prng};
 use kvraft_kv::Versions;
 use kvraft_raft::{Config, LeaseReads};
 use kvraft_replica::{MachineOptions, NodeOptions, OpenOptions, SNAPSHOT_CHUNK_BYTES};
+use kvraft_simdisk::DiskCosts;
 use kvraft_store::Options;
 
 use super::workload::Workload;
 use crate::{
-    disk::DiskCosts,
     network::NetworkConfig,
     plan::{DISK_RESERVE_BYTES, DRIFT_PPM_MAX, FaultChoice, FaultKind, FaultKinds, RATE_PPM},
 };

@@ -11,6 +11,7 @@
 //! Not covered: damaged disks that are not yet repaired, because their losses are unpredictable.
 
 use kvraft_base::{MemberId, Position, Prng};
+use kvraft_simdisk::{ContentLoss, CopyCounts, CrashPolicy, NameLoss, SimDisk};
 use kvraft_store::Note;
 
 use super::{
@@ -20,7 +21,6 @@ use super::{
     violation::{Check, Violation},
     world::{CLUSTER, World},
 };
-use crate::disk::{ContentLoss, CopyCounts, CrashPolicy, NameLoss, SimDisk};
 
 /// The maximum number of copies of each kind per turn.
 const TURN_COPIES_MAX: usize = 6;

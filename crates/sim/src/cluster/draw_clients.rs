@@ -7,12 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvraft_base::{MemberId, Prng};
+use kvraft_history::Action;
 
 use super::{config::Draft, leased_keys, leases::LOCK_COUNT, workload::Workload};
-use crate::{
-    history::Action,
-    plan::{ClientPlan, FaultKind, Intent, PlannedOperation},
-};
+use crate::plan::{ClientPlan, FaultKind, Intent, PlannedOperation};
 
 /// Sorts before every key of the workload.
 const FIRST_KEY: &[u8] = b"k";

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvraft_base::MemberId;
+use kvraft_history::{Action, HistoryEvent, OpName, Outcome, words::describe_operation};
 
 use super::{
     clients::Client,
@@ -17,10 +18,7 @@ use super::{
     violation::{Check, Violation},
     world::{Event, World},
 };
-use crate::{
-    history::{Action, HistoryEvent, OpName, Outcome, words::describe_operation},
-    plan::{ClientPlan, Intent, Plan, PlannedOperation},
-};
+use crate::plan::{ClientPlan, Intent, Plan, PlannedOperation};
 
 /// The number of attempts. All but one may be lost in a row: on a lossy network, up to one in three
 /// forwarded requests is lost.

@@ -7,13 +7,11 @@
 
 use bytes::Bytes;
 use kvraft_base::Index;
+use kvraft_history::{Action, Answer, OpName, Operation, Outcome, Seen};
 use kvraft_kv::Request;
 
 use super::{config::ClusterConfig, leases::LOCK_COUNT, world::World};
-use crate::{
-    history::{Action, Answer, OpName, Operation, Outcome, Seen},
-    plan::Intent,
-};
+use crate::plan::Intent;
 
 /// The key prefix before a lock's number.
 const PREFIX: &[u8] = b"lock-";

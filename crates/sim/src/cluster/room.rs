@@ -9,6 +9,7 @@
 //! Not covered: how soon rejections must start. A table may exceed its quota until a checkpoint.
 
 use kvraft_base::MemberId;
+use kvraft_history::{Action, OpName, Operation};
 use kvraft_kv::{Response, Stats};
 use kvraft_replica::{Failure, Outcome};
 
@@ -17,7 +18,6 @@ use super::{
     violation::{Check, Violation},
     world::World,
 };
-use crate::history::{Action, OpName, Operation};
 
 /// The maximum overhead of a row beyond its record.
 const ROW_EXTRA_BYTES_MAX: u64 = 200;

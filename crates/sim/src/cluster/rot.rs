@@ -14,15 +14,13 @@ use std::{collections::BTreeSet, ops::Range};
 
 use kvraft_base::{Disk, MemberId, Prng};
 use kvraft_replica::Fatal;
+use kvraft_simdisk::{SECTOR_SIZE_BYTES, SimDisk};
 use kvraft_store::{DumpItem, Note, TableError, dump};
 
 use super::{
     config::ClusterConfig, server::Lifecycle, servers::Servers, sometimes::Sometimes, world::World,
 };
-use crate::{
-    disk::{SECTOR_SIZE_BYTES, SimDisk},
-    plan::{Decay, Part},
-};
+use crate::plan::{Decay, Part};
 
 const SECTOR: u64 = SECTOR_SIZE_BYTES as u64;
 

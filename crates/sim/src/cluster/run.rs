@@ -6,6 +6,7 @@ use std::{
 };
 
 use kvraft_base::{Index, Instant, MemberId, Members, Revision};
+use kvraft_history::{History, HistoryEvent, OpName, Role, Searched, StoreState, search};
 use kvraft_kv::{Answer, Query, RangeRequest, Requester};
 use kvraft_trace::run::Run;
 
@@ -21,12 +22,6 @@ use super::{
     violation::{Check, Violation},
     workload::shown,
     world::{Event, World},
-};
-use crate::{
-    history::{History, HistoryEvent, OpName},
-    judge::{Searched, search},
-    models::StoreState,
-    witness::Role,
 };
 
 /// The length of the history prefix that is searched.

@@ -64,10 +64,8 @@ impl Index<&MemberId> for Servers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        disk::{DiskCosts, SimDisk},
-        plan::Build,
-    };
+    use crate::plan::Build;
+    use kvraft_simdisk::{DiskCosts, SimDisk};
 
     /// Lookups are correct for ids with gaps, inserted in any order.
     #[test]

@@ -5,6 +5,7 @@ use std::{cell::Cell, collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use kvraft_base::{Instant, MemberId};
+use kvraft_history::Action;
 
 use super::{
     config::ClusterConfig,
@@ -13,7 +14,6 @@ use super::{
     violation::Check,
 };
 use crate::{
-    history::Action,
     plan::{ClientPlan, GRAINS, Plan, TimedFault, rounded},
     shrink::Shrink,
 };

@@ -3,10 +3,10 @@
 
 use std::ops::AddAssign;
 
+use kvraft_history::{History, HistoryEvent, Outcome};
 use kvraft_raft::Event;
 
 use super::checks::CheckCounts;
-use crate::history::{History, HistoryEvent, Outcome};
 
 macro_rules! sometimes {
     ($($(#[$doc:meta])* $field:ident: $name:literal,)*) => {

@@ -11,6 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kvraft_base::{ClientId, EntryKind, Index, Instant, OpId, Term};
+use kvraft_history::{
+    History, HistoryEvent, OpName, Operation, PastModel, Place, Role, Searched, StoreState,
+    WitnessViolation, Witnessed, check_witness, in_words, words::describe_operation,
+};
 use kvraft_kv::{Command, Request, Requester, SessionOp};
 use kvraft_replica::{Outcome as ReplicaOutcome, Reply};
 
@@ -19,12 +23,6 @@ use super::{
     checks::Agreed,
     clients::{Opened, OriginKey},
     violation::{Check, Violation},
-};
-use crate::{
-    history::{History, HistoryEvent, OpName, Operation, words::describe_operation},
-    judge::{Searched, in_words},
-    models::{PastModel, StoreState},
-    witness::{Place, Role, WitnessViolation, Witnessed, check_witness},
 };
 
 /// An attempt that reached a server.

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kvraft_base::{Damage, Prng, Revision};
+use kvraft_history::{Action, Answer, Condition, Operand, Operation, Relation, Seen, Shown};
 use kvraft_kv::{
     Answer as KvAnswer, CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest,
     INLINE_SIZE_BYTES_MAX, KeyValue, PutRequest, Query, RangeRequest, RangeResponse, Request,
@@ -15,10 +16,7 @@ use kvraft_kv::{
 use kvraft_replica::MachineLane;
 
 use super::config::ClusterConfig;
-use crate::{
-    history::{Action, Answer, Condition, Operand, Operation, Relation, Seen, Shown},
-    plan::Intent,
-};
+use crate::plan::Intent;
 
 /// A client's request to a server.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -11,13 +11,13 @@ use std::{fmt, time::Duration};
 
 use bytes::Bytes;
 use kvraft_base::MemberId;
+use kvraft_history::Action;
 
 use super::{
     ClientPlan, Intent, PlannedOperation,
     clients::{CLIENT_MAX, PAUSE_MIN},
     text::{Words, seconds},
 };
-use crate::history::Action;
 
 /// A line about a client.
 pub(super) enum ClientLine {

@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvraft_base::MemberId;
-
-use crate::history::Action;
+use kvraft_history::Action;
 
 /// One client's settings and operations.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,6 +5,7 @@ mod leaders;
 use std::time::Duration;
 
 use kvraft_base::{Instant, MemberId, Prng};
+use kvraft_simdisk::ChangePoint;
 
 use super::{
     Build, CoordinatorFault, DISK_RESERVE_BYTES, Decay, Fault, FaultKind, MemberChange,
@@ -12,10 +13,7 @@ use super::{
 };
 use leaders::draw_usurp;
 
-use crate::{
-    disk::ChangePoint,
-    network::{Endpoint, Partition},
-};
+use crate::network::{Endpoint, Partition};
 
 /// A fault and its repair, where it needs one of its own.
 type Broken = (Fault, Option<Fault>);

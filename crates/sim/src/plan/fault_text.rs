@@ -3,15 +3,13 @@
 use std::{fmt, time::Duration};
 
 use kvraft_base::MemberId;
+use kvraft_simdisk::ChangePoint;
 
 use super::{
     Build, CoordinatorFault, Decay, Fault, MemberChange, MemberChoice, Part, Target,
     text::{NUMBER_MAX, Words, parse_time, seconds},
 };
-use crate::{
-    disk::ChangePoint,
-    network::{Endpoint, Partition},
-};
+use crate::network::{Endpoint, Partition};
 
 /// The maximum disk slowdown factor in a plan.
 const FACTOR_MAX: u64 = 1_000_000;

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvraft_base::Instant;
+use kvraft_history::Action;
 
 use super::{ClientPlan, Fault, Intent, PlannedOperation, RATE_PPM, TimedFault, client_text::puts};
-use crate::{history::Action, network::Partition};
+use crate::network::Partition;
 
 /// The simplest delay between operations.
 const AFTER_PLAIN: Duration = Duration::from_millis(1);

@@ -3,9 +3,10 @@
 use std::{collections::VecDeque, time::Duration};
 
 use kvraft_base::Instant;
+use kvraft_simdisk::SimDisk;
 
 use super::{Input, System};
-use crate::{clock::Clock, disk::SimDisk, stage::script::Line};
+use crate::{clock::Clock, stage::script::Line};
 
 /// The initial wall clock time.
 const WALL_ORIGIN_MS: i64 = 1_700_000_000_000;

@@ -12,6 +12,8 @@ use std::{
 };
 
 use kvraft_base::{Instant, MemberId, Prng};
+use kvraft_history::Call;
+use kvraft_simdisk::{CrashPolicy, DiskCosts, SimDisk};
 
 use super::{
     Asked, BrokenRule, Input, Report, Script, Step, System,
@@ -20,9 +22,7 @@ use super::{
     step::Wants,
 };
 use crate::{
-    disk::{CrashPolicy, DiskCosts, SimDisk},
     heap::EventHeap,
-    linear::Call,
     network::{Endpoint, Network, Partition},
     plan::{Fault, RATE_PPM, Target, TimedFault},
     text_of_panic,

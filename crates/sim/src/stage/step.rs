@@ -3,9 +3,10 @@
 use std::{fmt, time::Duration};
 
 use kvraft_base::{Instant, MemberId, Prng};
+use kvraft_simdisk::SimDisk;
 
 use super::System;
-use crate::{disk::SimDisk, network::Endpoint};
+use crate::network::Endpoint;
 
 /// The context of one step of a server or client: its environment and its requested effects.
 pub struct Step<'a, S: System> {

@@ -6,6 +6,7 @@ mod crash;
 mod damage;
 mod directory;
 mod disk;
+mod false_clean;
 mod install;
 mod journal;
 mod members;

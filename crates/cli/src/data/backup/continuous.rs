@@ -14,6 +14,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use futures::StreamExt as _;
+use kvraft_backup::{
+    BackupError,
+    archive::{ArchiveError, ArchiveWriter, Place, Sequencer},
+};
 use kvraft_base::{Index, Revision};
 use kvraft_client::{
     Client, Error,
@@ -23,10 +27,6 @@ use kvraft_client::{
     },
 };
 use kvraft_kv::{KeyValue, Metadata};
-use kvraft_replica::backup::{
-    BackupError,
-    archive::{ArchiveError, ArchiveWriter, Place, Sequencer},
-};
 use kvraft_server::RealDisk;
 use tokio::{task::JoinSet, time::MissedTickBehavior};
 use tonic::Code;

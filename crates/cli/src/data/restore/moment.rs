@@ -3,11 +3,11 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use kvraft_base::Revision;
-use kvraft_replica::backup::{
+use kvraft_backup::{
     BackupError,
     archive::{Accuracy, Archive, ArchiveError, Chosen, ChosenAt, Mark, TimeError},
 };
+use kvraft_base::Revision;
 use kvraft_server::RealDisk;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 

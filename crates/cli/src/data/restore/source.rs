@@ -6,10 +6,8 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
+use kvraft_backup::{BackupError, Checksum, EtcdFile, missing_in_wal, v2_keys, verify_checksum};
 use kvraft_base::{Disk as _, DiskFile};
-use kvraft_replica::backup::{
-    BackupError, Checksum, EtcdFile, missing_in_wal, v2_keys, verify_checksum,
-};
 use kvraft_server::RealDisk;
 
 use crate::{

@@ -24,8 +24,8 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 use http_body_util::Full;
+use kvraft_backup::STORAGE_VERSION;
 use kvraft_proto::DESCRIPTORS;
-use kvraft_replica::backup::STORAGE_VERSION;
 use prost_reflect::DescriptorPool;
 use tonic::{
     Code, Status,

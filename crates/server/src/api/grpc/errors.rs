@@ -4,11 +4,12 @@
 //! effect ("failed") or may have had one ("unknown"). Clients that understand it can safely retry
 //! the first kind. Others ignore it.
 
+use kvraft_backup::BackupError;
 use kvraft_base::DiskError;
 use kvraft_kv::RequestError;
 use kvraft_proto::METADATA_OUTCOME;
 use kvraft_raft::Refusal;
-use kvraft_replica::{Failure, Stall, backup::BackupError};
+use kvraft_replica::{Failure, Stall};
 use tonic::{Code, Status, codegen::http::HeaderMap, metadata::MetadataValue};
 
 pub(crate) const NO_LEADER: &str = "etcdserver: no leader";

@@ -3,10 +3,11 @@
 
 use std::time::Duration;
 
+use kvraft_backup::STORAGE_VERSION;
 use kvraft_base::{MemberId, Revision};
 use kvraft_kv::{Answer, Query};
 use kvraft_proto::etcdserverpb::{self as pb, maintenance_server::Maintenance};
-use kvraft_replica::{ClientRequest, Outcome, backup::STORAGE_VERSION};
+use kvraft_replica::{ClientRequest, Outcome};
 use tokio::time::Instant;
 use tonic::{Status, codegen::BoxStream};
 

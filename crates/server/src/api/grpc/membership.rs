@@ -5,10 +5,10 @@
 //! server that the quorum depends on. Like etcd's, they use the local server's current view, and
 //! guarantee nothing about later states.
 
+use kvraft_backup::member_url;
 use kvraft_base::{MemberId, MemberRole, Members, MembersError, limits, majority};
 use kvraft_proto::etcdserverpb as pb;
 use kvraft_raft::{ChangeError, Refusal, TransferError};
-use kvraft_replica::backup::member_url;
 use tonic::Status;
 
 use crate::config::MemberConfig;

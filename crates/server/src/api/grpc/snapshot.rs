@@ -13,12 +13,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream};
+use kvraft_backup::{BackupError, BackupMembers, STORAGE_VERSION, write_backup};
 use kvraft_base::Index;
 use kvraft_proto::etcdserverpb as pb;
-use kvraft_replica::{
-    BackupSource,
-    backup::{BackupError, BackupMembers, STORAGE_VERSION, write_backup},
-};
+use kvraft_replica::BackupSource;
 use sha2::{Digest as _, Sha256};
 use tokio::{
     sync::{OwnedMutexGuard, oneshot, watch},

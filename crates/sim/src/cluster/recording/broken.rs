@@ -2,6 +2,7 @@
 //! operations that the final verdict blames.
 
 use kvraft_base::Instant;
+use kvraft_history::{HistoryEvent, OpName};
 use kvraft_trace::run::{EventId, NodeId, Violation as Broken};
 
 use super::Recording;
@@ -10,7 +11,6 @@ use crate::{
         violation::{Check, Violation},
         world::World,
     },
-    history::{HistoryEvent, OpName},
     network::Endpoint,
 };
 

@@ -2,16 +2,15 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use kvraft_history::{
+    Action, Condition, HistoryEvent, OpName, Operation, Outcome, Place,
+    words::{STALE, describe_operation, describe_seen, word},
+};
 use kvraft_trace::run::{NodeId, Operation as Shown, Outcome as ShownOutcome, Point};
 
 use crate::{
     cluster::{verdict, workload::WorkloadRequest, world::World},
-    history::{
-        Action, Condition, HistoryEvent, OpName, Operation, Outcome,
-        words::{STALE, describe_operation, describe_seen, word},
-    },
     network::Endpoint,
-    witness::Place,
 };
 
 /// The operations of a run, in invocation order.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use kvraft_base::{MemberId, Prng};
 use kvraft_replica::{OpenOptions, ReplicaError};
+use kvraft_simdisk::CrashPolicy;
 use kvraft_store::OpenError;
 
 use super::{CLUSTER, Event, NOTICE_MAX, RESTART_MIN, World};
@@ -17,7 +18,6 @@ use crate::{
         server::{LaneId, Lifecycle, Waiter},
         violation::Check,
     },
-    disk::CrashPolicy,
     network::Endpoint,
 };
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use kvraft_base::{Instant, MemberId, Ticket};
+use kvraft_history::OpName;
 use kvraft_kv::{Answer, Command, Origin, Query, RangeResponse, Requester, ResponseOp};
 use kvraft_replica::{ClientRequest, Failure, NodeIn, Outcome, Reply};
 
@@ -17,7 +18,6 @@ use crate::{
         violation::Check,
         workload::{self, WorkloadRequest},
     },
-    history::OpName,
     network::Endpoint,
 };
 

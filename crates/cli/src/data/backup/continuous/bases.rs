@@ -6,13 +6,13 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use kvraft_base::{Disk as _, DiskFile, Revision};
-use kvraft_client::{Client, Error};
-use kvraft_kv::Metadata;
-use kvraft_replica::backup::{
+use kvraft_backup::{
     EtcdFile,
     archive::{Archive, base_name},
 };
+use kvraft_base::{Disk as _, DiskFile, Revision};
+use kvraft_client::{Client, Error};
+use kvraft_kv::Metadata;
 use kvraft_server::RealDisk;
 use tokio::task::JoinSet;
 

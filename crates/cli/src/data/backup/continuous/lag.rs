@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kvraft_replica::backup::archive::{ArchiveWriter, Mark};
+use kvraft_backup::archive::{ArchiveWriter, Mark};
 
 use super::wall_ms;
 

@@ -7,10 +7,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Context as _, Result};
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use kvraft_backup::EtcdFile;
 use kvraft_base::{Disk as _, Index, Revision};
 use kvraft_client::{Client, Error};
 use kvraft_kv::{Accounts, AuthStatus, Metadata, MetadataContent, MetadataUpdate};
-use kvraft_replica::backup::EtcdFile;
 use kvraft_server::RealDisk;
 use tokio::time::{Instant, sleep_until};
 use tonic::Code;

@@ -2,9 +2,9 @@
 
 use anyhow::{Context as _, Result};
 use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
+use kvraft_backup::archive::Sequencer;
 use kvraft_base::Revision;
 use kvraft_client::{Client, Error, proto::etcdserverpb::WatchResponse};
-use kvraft_replica::backup::archive::Sequencer;
 
 use super::TICK;
 use crate::common::connection::Connection;
@@ -89,9 +89,9 @@ fn responses(client: &Client, after: Revision) -> Responses {
 
 #[cfg(test)]
 mod tests {
+    use kvraft_backup::archive::ArchiveWriter;
     use kvraft_base::Index;
     use kvraft_kv::{Metadata, MetadataContent, MetadataUpdate};
-    use kvraft_replica::backup::archive::ArchiveWriter;
     use kvraft_server::RealDisk;
     use tokio::net::TcpListener;
 

@@ -1,0 +1,306 @@
+//! Selects one state of a folder of backups: a base, the key changes after it, and the metadata.
+
+use std::collections::BTreeMap;
+
+use kvraft_base::Revision;
+use kvraft_kv::{Accounts, Metadata, record_key};
+
+use super::{
+    Archive, ArchiveError, Broken, BrokenKind, Mark, Place, Row, TimeError, base_name,
+    frame::Frames, item::Item, log_name, marks::MARK_INTERVAL_MS_MAX, timeline::Timeline,
+};
+use crate::{AUTH, BackupError, Take, row_error};
+
+/// For a lease that has keys, and that ended before the backup could read its TTL.
+const UNKNOWN_LEASE_TTL_S: i64 = 60;
+
+/// A state to restore with [`with_changes`](super::super::EtcdFile::with_changes).
+#[derive(Debug)]
+pub struct Chosen<'a> {
+    archive: &'a Archive,
+    pub(crate) base: Revision,
+    revision: Revision,
+    /// The torn end of a legacy file.
+    broken: Option<Broken>,
+    accuracy: Accuracy,
+    pub(crate) accepts_approximate_auth: bool,
+    /// Accounts, and the TTL of each lease. `None`: those of the base apply.
+    pub(crate) metadata: Option<(Accounts, BTreeMap<i64, i64>)>,
+    /// TTLs of leases that are restored only if a key is attached to them.
+    other_ttls: BTreeMap<i64, i64>,
+}
+
+/// How well the backup knows the metadata of a state. Keys are always exact.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Accuracy {
+    /// Users, roles and leases are exact.
+    Exact,
+    /// The backup did not observe the metadata changes between two revisions. A lease is restored
+    /// if it has keys or existed at both.
+    Gap {
+        /// The last exact revision before the gap.
+        from: Revision,
+        /// The first exact revision after it.
+        until: Revision,
+        /// Whether users, roles or the authentication switch changed in between.
+        has_auth_changed: bool,
+    },
+    /// The changes are in the legacy format. Users, roles and leases without keys are those of the
+    /// base.
+    Legacy,
+}
+
+/// The result of [`Archive::choose_at`].
+#[derive(Debug)]
+pub struct ChosenAt<'a> {
+    /// The state.
+    pub chosen: Chosen<'a>,
+    /// The last mark up to the requested time.
+    pub mark: Mark,
+    /// Whether the backup ends before the requested time.
+    pub is_after_end: bool,
+}
+
+/// How far the changes after a base reach.
+struct Walked {
+    reached: Revision,
+    broken: Option<Broken>,
+    /// The revision at which changes resume, if some are missing.
+    beyond_gap: Option<Revision>,
+}
+
+impl Archive {
+    /// Selects the last state with a revision, or the newest state.
+    ///
+    /// # Errors
+    /// [`ArchiveError`], also within [`BackupError`].
+    pub fn choose(&self, wanted: Option<Revision>) -> Result<Chosen<'_>, BackupError> {
+        let mut chosen = self.choose_keys(wanted)?;
+        match self.timeline_at(chosen.revision, None)? {
+            // A base is exact even within a gap.
+            Some(timeline) if chosen.revision > chosen.base || !is_within_gap(&timeline) => {
+                chosen.set_metadata(&timeline)?;
+            }
+            _ if chosen.revision > chosen.base => chosen.accuracy = Accuracy::Legacy,
+            _ => {}
+        }
+        Ok(chosen)
+    }
+
+    /// Selects the last state that was observed up to a time, in milliseconds since 1970.
+    ///
+    /// # Errors
+    /// [`ArchiveError`], also within [`BackupError`].
+    pub fn choose_at(&self, wall_ms: u64) -> Result<ChosenAt<'_>, BackupError> {
+        let (mark, is_after_end) = self.find_mark(wall_ms)?;
+        if is_after_end {
+            // Fails if the end of the backup is missing.
+            let newest = self.choose(None)?;
+            if mark.metadata_version.is_none() {
+                return Ok(ChosenAt { chosen: newest, mark, is_after_end });
+            }
+            if newest.revision > mark.revision && wall_ms - mark.wall_ms > MARK_INTERVAL_MS_MAX {
+                let error = TimeError::NotRunning { before: mark, after: None };
+                return Err(ArchiveError::from(error).into());
+            }
+        }
+        let mut chosen = self.choose_keys(Some(mark.revision))?;
+        if mark.metadata_version.is_some() {
+            let timeline = self.timeline_at(mark.revision, mark.metadata_version)?;
+            chosen.set_metadata(&timeline.ok_or(ArchiveError::NoMetadata(mark.revision))?)?;
+        } else {
+            chosen.accuracy = Accuracy::Legacy;
+        }
+        Ok(ChosenAt { chosen, mark, is_after_end })
+    }
+
+    fn choose_keys(&self, wanted: Option<Revision>) -> Result<Chosen<'_>, BackupError> {
+        let first = *self.bases.first().ok_or(ArchiveError::Empty)?;
+        let last = wanted.unwrap_or(Revision(i64::MAX));
+        let later = self.bases.partition_point(|base| *base <= last);
+        let too_early = ArchiveError::TooEarly { wanted: last, first };
+        let base = self.bases[later.checked_sub(1).ok_or(too_early)?];
+        // An older state than the newest is restored only on request.
+        if wanted.is_none() && self.logs.is_empty() {
+            return Err(ArchiveError::NoChanges(base).into());
+        }
+        let mut other_ttls = BTreeMap::new();
+        let Walked { reached, broken, beyond_gap } =
+            self.walk(base, last, &mut other_ttls, &mut |_, _| Ok(()))?;
+        if let Some(wanted) = wanted.or(beyond_gap).filter(|wanted| reached < *wanted) {
+            let next = self.bases.get(later).copied();
+            return Err(ArchiveError::Missing { wanted, base, reached, broken, next }.into());
+        }
+        let mut broken = broken.filter(|_| wanted.is_none());
+        if let Some(broken) = broken.take_if(|broken| broken.kind != BrokenKind::TornOrTruncated) {
+            return Err(ArchiveError::Damaged { broken, reached }.into());
+        }
+        Ok(Chosen {
+            archive: self,
+            base,
+            revision: reached,
+            broken,
+            accuracy: Accuracy::Exact,
+            accepts_approximate_auth: false,
+            metadata: None,
+            other_ttls,
+        })
+    }
+
+    /// Passes the key changes after `base` to `take`, up to `last` or as far as they reach.
+    fn walk(
+        &self,
+        base: Revision,
+        last: Revision,
+        ttls: &mut BTreeMap<i64, i64>,
+        take: &mut Take<'_>,
+    ) -> Result<Walked, BackupError> {
+        let mut walked = Walked { reached: base, broken: None, beyond_gap: None };
+        for log in &self.logs[self.first_log(base)..] {
+            let file = log_name(*log);
+            let mut frames = Frames::open(&*self.disk, &file)?;
+            for item in frames.by_ref().flatten() {
+                let reached = walked.reached;
+                match item {
+                    Item::Change { revision, rows }
+                        if reached.0.checked_add(1) == Some(revision.0) =>
+                    {
+                        if reached == last {
+                            return Ok(walked);
+                        }
+                        copy_rows(revision, &rows, take)?;
+                        walked = Walked { reached: revision, broken: None, beyond_gap: None };
+                    }
+                    Item::Change { revision, .. } | Item::Begin(Place { revision, .. })
+                        if reached < revision =>
+                    {
+                        return Ok(Walked { beyond_gap: Some(revision), ..walked });
+                    }
+                    // The end of the previous file held no revision.
+                    Item::Begin(place) if place.revision == reached => walked.broken = None,
+                    Item::LegacyLease { id, ttl_s } if ttl_s > 0 => drop(ttls.insert(id, ttl_s)),
+                    _ => {}
+                }
+            }
+            let has_successor = frames.header().is_some_and(|header| header.has_successor);
+            let is_last = self.logs.last() == Some(log);
+            let missing = Broken { file, at: frames.at(), kind: BrokenKind::SuccessorMissing };
+            let missing = Some(missing).filter(|_| has_successor && is_last);
+            walked.broken = frames.broken().or(missing).or(walked.broken);
+        }
+        Ok(walked)
+    }
+
+    /// Replays metadata up to a version within a revision, or else to the end of that revision.
+    fn timeline_at(
+        &self,
+        revision: Revision,
+        version: Option<u64>,
+    ) -> Result<Option<Timeline>, ArchiveError> {
+        let is_match = |timeline: &Timeline| {
+            let is_version = version.is_none_or(|version| version == timeline.version);
+            timeline.revision == revision && timeline.metadata.is_some() && is_version
+        };
+        let mut found = None;
+        // Starts in the file with the revision's key changes, which may precede a file named
+        // after that revision.
+        let logs = &self.logs[self.first_log(Revision(revision.0.saturating_sub(1)))..];
+        for log in logs.iter().take_while(|log| **log <= revision) {
+            let mut timeline = Timeline::default();
+            for item in Frames::open(&*self.disk, &log_name(*log))?.flatten() {
+                if matches!(item, Item::Change { revision: next, .. } if next > revision) {
+                    break;
+                }
+                timeline.apply(&item);
+                if version.is_some() && is_match(&timeline) {
+                    return Ok(Some(timeline));
+                }
+            }
+            found = Some(timeline).filter(is_match).or(found);
+        }
+        Ok(found)
+    }
+}
+
+fn is_within_gap(timeline: &Timeline) -> bool {
+    timeline.gap.as_ref().is_some_and(|gap| timeline.revision > gap.from)
+}
+
+/// Passes the changes of one revision on as rows of etcd's bucket.
+fn copy_rows(revision: Revision, rows: &[Row], take: &mut Take<'_>) -> Result<(), BackupError> {
+    (0..)
+        .zip(rows)
+        .try_for_each(|(sub, row)| take(&record_key(revision, sub, row.is_tombstone), &row.bytes))
+}
+
+impl Chosen<'_> {
+    fn set_metadata(&mut self, timeline: &Timeline) -> Result<(), BackupError> {
+        let split = |timeline: &Timeline| {
+            let none = Metadata::default();
+            let metadata = timeline.metadata.as_ref().unwrap_or(&none);
+            let accounts = metadata.accounts().map_err(row_error(AUTH, b""))?;
+            Ok::<_, BackupError>((accounts, metadata.leases().clone()))
+        };
+        let (mut accounts, mut leases) = split(timeline)?;
+        if let Some(gap) = timeline.gap.as_ref().filter(|_| is_within_gap(timeline)) {
+            let (later_accounts, later_leases) = split(&timeline.after_gap())?;
+            let has_auth_changed = accounts.status != later_accounts.status;
+            self.accuracy = Accuracy::Gap { from: gap.from, until: gap.until, has_auth_changed };
+            // Fail closed: authentication is on if it was on at either end.
+            if later_accounts.status.enabled || !accounts.status.enabled {
+                accounts = later_accounts;
+            }
+            self.other_ttls.extend(leases.iter().chain(&later_leases));
+            leases.retain(|id, _| later_leases.contains_key(id));
+        }
+        self.metadata = Some((accounts, leases));
+        Ok(())
+    }
+
+    /// Allows a restore within a gap in which users or roles changed. It gets those from the end of
+    /// the gap, or from its start if only these have authentication on.
+    pub fn accept_approximate_auth(&mut self) {
+        self.accepts_approximate_auth = true;
+    }
+
+    /// The file name of the base.
+    #[must_use]
+    pub fn base(&self) -> String {
+        base_name(self.base)
+    }
+
+    /// The selected revision.
+    #[must_use]
+    pub fn revision(&self) -> Revision {
+        self.revision
+    }
+
+    /// How well users, roles and leases are known.
+    #[must_use]
+    pub fn accuracy(&self) -> Accuracy {
+        self.accuracy
+    }
+
+    /// The incomplete frame at the end of a legacy backup, if the newest state was requested.
+    #[must_use]
+    pub fn broken(&self) -> Option<&Broken> {
+        self.broken.as_ref()
+    }
+
+    /// The TTL of a lease that a key names and that the metadata lacks.
+    pub(crate) fn ttl_of_attached(&self, lease: i64) -> i64 {
+        self.other_ttls.get(&lease).copied().unwrap_or(UNKNOWN_LEASE_TTL_S)
+    }
+
+    /// Passes the records after the base to `take`.
+    pub(crate) fn records(&self, take: &mut Take<'_>) -> Result<(), BackupError> {
+        let (base, wanted) = (self.base, self.revision);
+        let Walked { reached, broken, .. } =
+            self.archive.walk(base, wanted, &mut BTreeMap::new(), take)?;
+        // The files may have changed since the state was selected.
+        if reached != wanted {
+            return Err(ArchiveError::Missing { wanted, base, reached, broken, next: None }.into());
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,256 @@
+//! Appends to a folder of backups.
+//!
+//! Invariant: a batch survives any crash once [`ArchiveWriter::append`] has returned.
+
+use kvraft_base::{Disk, DiskFile, Index, Revision};
+use kvraft_kv::{Metadata, MetadataContent, MetadataUpdate};
+
+use super::{
+    Archive, ArchiveError, Batch, Broken, BrokenKind, Mark, Place, Sequencer, base_name,
+    frame::{Frames, HEADER_SIZE_BYTES, Header, encode},
+    item::Item,
+    log_name,
+    timeline::Timeline,
+};
+use crate::{BackupError, EtcdFile};
+
+/// A new file starts when this much was appended to the current one.
+const FILE_SIZE_BYTES_MAX: u64 = 64 << 20;
+/// A new file has this name until its first frame is durable.
+const UNFINISHED: &str = "changes.part";
+
+/// The write end of a folder of backups.
+#[derive(Debug)]
+pub struct ArchiveWriter {
+    disk: Box<dyn Disk>,
+    log: LogFile,
+    place: Place,
+    mark: Mark,
+    timeline: Timeline,
+    file_size_bytes_max: u64,
+    repaired: Option<Broken>,
+}
+
+/// The newest changes file.
+#[derive(Debug)]
+struct LogFile {
+    file: Box<dyn DiskFile>,
+    /// The revision in its name.
+    after: Revision,
+    /// The end of its first frame, which holds the metadata snapshot.
+    start_bytes: u64,
+    size_bytes: u64,
+    is_legacy: bool,
+}
+
+impl LogFile {
+    fn create(
+        disk: &dyn Disk,
+        place: &Place,
+        mark: Mark,
+        timeline: &Timeline,
+    ) -> Result<Self, ArchiveError> {
+        let name = log_name(place.revision);
+        if disk.list("")?.contains(&name) {
+            return Err(ArchiveError::Exists(name));
+        }
+        let mut items = vec![Item::Begin(place.clone()), Item::Mark(mark)];
+        items.extend(timeline.items());
+        let frame = encode(&items, HEADER_SIZE_BYTES);
+        let size_bytes = HEADER_SIZE_BYTES + frame.len() as u64;
+        let file = disk.create(UNFINISHED)?;
+        Header { durable_size_bytes: size_bytes, has_successor: false }.write(&*file)?;
+        file.write_at(HEADER_SIZE_BYTES, &frame)?;
+        file.sync()?;
+        disk.rename(UNFINISHED, &name)?;
+        disk.sync_dir("")?;
+        // Reopened so that errors show the final name.
+        let file = disk.open(&name)?;
+        Ok(Self {
+            file,
+            after: place.revision,
+            start_bytes: size_bytes,
+            size_bytes,
+            is_legacy: false,
+        })
+    }
+
+    /// The file must be durable up to its size.
+    fn write_header(&self, has_successor: bool) -> Result<(), ArchiveError> {
+        if !self.is_legacy {
+            Header { durable_size_bytes: self.size_bytes, has_successor }.write(&*self.file)?;
+        }
+        Ok(())
+    }
+}
+
+impl ArchiveWriter {
+    /// Starts a new run of changes at the response to a poll from index 0. Either the folder has no
+    /// changes yet, or the cluster has compacted the revisions after them.
+    ///
+    /// # Errors
+    /// [`ArchiveError::OtherCluster`] when the folder is ahead of the cluster, and disk failures.
+    pub fn start(
+        disk: &dyn Disk,
+        previous: Option<Self>,
+        cluster: u64,
+        update: MetadataUpdate,
+        wall_ms: u64,
+    ) -> Result<Self, ArchiveError> {
+        let MetadataUpdate { index: cursor, revision, content } = update;
+        let MetadataContent::Full(metadata) = content else {
+            return Err(ArchiveError::IncompleteMetadata);
+        };
+        let is_other = |it: &Self| it.place.cluster != cluster || it.place.revision >= revision;
+        if previous.as_ref().is_some_and(is_other)
+            || Archive::open(disk)?.bases.last().is_some_and(|base| *base > revision)
+        {
+            return Err(ArchiveError::OtherCluster);
+        }
+        let version = previous.as_ref().map_or(0, |it| it.timeline.version.wrapping_add(1));
+        let timeline = Timeline { revision, metadata: Some(metadata), version, cursor, gap: None };
+        let place = Place { cluster, revision, newest: None };
+        let mark = Mark { revision, wall_ms, metadata_version: Some(version) };
+        let log = LogFile::create(disk, &place, mark, &timeline)?;
+        let mut file_size_bytes_max = FILE_SIZE_BYTES_MAX;
+        if let Some(previous) = previous {
+            previous.seal()?;
+            file_size_bytes_max = previous.file_size_bytes_max;
+        }
+        let disk = disk.handle();
+        Ok(Self { disk, log, place, mark, timeline, file_size_bytes_max, repaired: None })
+    }
+
+    /// Continues after the last valid frame of a folder. Returns `None` if it has no changes.
+    ///
+    /// # Errors
+    /// [`ArchiveError::Damaged`], an unreadable base, and disk failures.
+    pub fn resume(disk: &dyn Disk) -> Result<Option<Self>, BackupError> {
+        // A killed process may have left names that are not durable.
+        disk.sync_dir("")?;
+        while let Some(after) = Archive::open(disk)?.logs.pop() {
+            if let Some(mut writer) = Self::reopen(disk, after)? {
+                if writer.timeline.metadata.is_none() {
+                    writer.upgrade()?;
+                }
+                return Ok(Some(writer));
+            }
+            disk.remove(&log_name(after))?;
+            disk.sync_dir("")?;
+        }
+        Ok(None)
+    }
+
+    /// Returns `None` if the file ends within its first frame.
+    fn reopen(disk: &dyn Disk, after: Revision) -> Result<Option<Self>, ArchiveError> {
+        let name = log_name(after);
+        let mut frames = Frames::open(disk, &name)?;
+        let (mut place, mut mark, mut timeline) = (None, None, Timeline::default());
+        let first = frames.next().unwrap_or_default();
+        let start_bytes = frames.at();
+        for item in first.into_iter().chain(frames.by_ref().flatten()) {
+            timeline.apply(&item);
+            match (item, &mut place) {
+                (Item::Begin(begin), _) => place = Some(begin),
+                (Item::Change { revision, mut rows }, Some(place)) => {
+                    (place.revision, place.newest) = (revision, rows.pop());
+                }
+                (Item::Mark(newest), _) => mark = Some(newest),
+                _ => {}
+            }
+        }
+        let mut repaired = frames.broken();
+        if let Some(broken) = repaired.take_if(|broken| broken.kind == BrokenKind::Damaged) {
+            let reached = place.map_or(after, |place| place.revision);
+            return Err(ArchiveError::Damaged { broken, reached });
+        }
+        let (Some(place), Some(mark)) = (place, mark) else { return Ok(None) };
+        let (size_bytes, is_legacy) = (frames.at(), frames.header().is_none());
+        let log = LogFile { file: disk.open(&name)?, after, start_bytes, size_bytes, is_legacy };
+        log.file.set_len(size_bytes)?;
+        log.file.sync()?;
+        log.write_header(false)?;
+        log.file.sync()?;
+        let (disk, file_size_bytes_max) = (disk.handle(), FILE_SIZE_BYTES_MAX);
+        Ok(Some(Self { disk, log, place, mark, timeline, file_size_bytes_max, repaired }))
+    }
+
+    /// A legacy file has no metadata. The newest base is the best approximation, and the first poll
+    /// records everything since then as a gap.
+    fn upgrade(&mut self) -> Result<(), BackupError> {
+        let metadata = match Archive::open(&*self.disk)?.bases.last() {
+            Some(base) => EtcdFile::open(&*self.disk.open(&base_name(*base))?)?.metadata()?,
+            None => Metadata::default(),
+        };
+        self.append(Batch(vec![Item::Snapshot { version: 0, cursor: Index::ZERO, metadata }]))?;
+        Ok(())
+    }
+
+    /// Sets the size at which a new file starts. For tests.
+    #[must_use]
+    pub fn with_file_size(mut self, size_bytes: u64) -> Self {
+        self.file_size_bytes_max = size_bytes;
+        self
+    }
+
+    /// The end of the durable changes.
+    #[must_use]
+    pub fn place(&self) -> &Place {
+        &self.place
+    }
+
+    /// The newest durable mark.
+    #[must_use]
+    pub fn mark(&self) -> Mark {
+        self.mark
+    }
+
+    /// The truncation that [`Self::resume`] found, if any.
+    #[must_use]
+    pub fn repaired(&self) -> Option<&Broken> {
+        self.repaired.as_ref()
+    }
+
+    /// Creates the source of the next batches.
+    #[must_use]
+    pub fn sequencer(&self) -> Sequencer {
+        Sequencer::new(&self.timeline, self.mark)
+    }
+
+    /// Makes a batch durable with one sync, and returns its size in bytes.
+    ///
+    /// # Errors
+    /// When the disk fails. The writer must not be used afterwards.
+    pub fn append(&mut self, Batch(items): Batch) -> Result<u64, ArchiveError> {
+        let frame = encode(&items, self.log.size_bytes);
+        self.log.file.write_at(self.log.size_bytes, &frame)?;
+        self.log.file.sync()?;
+        self.log.size_bytes += frame.len() as u64;
+        // The next sync covers the header; until then it is a valid lower bound.
+        self.log.write_header(false)?;
+        for item in items {
+            self.timeline.apply(&item);
+            match item {
+                Item::Change { revision, mut rows } => {
+                    (self.place.revision, self.place.newest) = (revision, rows.pop());
+                }
+                Item::Mark(mark) => self.mark = mark,
+                _ => {}
+            }
+        }
+        let is_full = self.log.size_bytes - self.log.start_bytes >= self.file_size_bytes_max;
+        // Without a new revision, the next file would have the name of this one.
+        if (is_full || self.log.is_legacy) && self.place.revision > self.log.after {
+            let next = LogFile::create(&*self.disk, &self.place, self.mark, &self.timeline)?;
+            self.seal()?;
+            self.log = next;
+        }
+        Ok(frame.len() as u64)
+    }
+
+    /// Records that a later file exists, so that a restore detects its loss.
+    fn seal(&self) -> Result<(), ArchiveError> {
+        self.log.write_header(true)?;
+        Ok(self.log.file.sync()?)
+    }
+}

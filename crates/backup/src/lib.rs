@@ -1,0 +1,182 @@
+//! Backups: writes the state as an etcd backend file, and restores a data directory from one.
+//!
+//! With this format, etcd's tools can save, check and restore backups, and the same code migrates
+//! data between etcd and kvraft in both directions.
+//!
+//! Records are byte-identical in both systems, so the copy has the same `HashKV` as the original.
+//!
+//! | bucket | contents |
+//! |---|---|
+//! | `key` | the records |
+//! | `lease` | leases |
+//! | `meta` | applied position, compaction, configuration, storage version |
+//! | `members`, `members_removed`, `cluster` | members and cluster version; ignored by a restore |
+//! | `auth`, `authRoles`, `authUsers` | users, roles, and whether authentication is enabled |
+//! | `alarm` | empty |
+//!
+//! Sessions are not included, because they end with their cluster.
+//!
+//! [`force_new_cluster()`] recovers from permanent loss of quorum without a backup.
+
+mod accounts;
+pub mod archive;
+mod checksum;
+mod force_new_cluster;
+mod protobuf;
+mod restore;
+mod stopped;
+mod v2;
+mod verify;
+mod wal;
+mod write;
+
+pub use checksum::{Checksum, sha256, verify_checksum};
+pub use force_new_cluster::{RecoverError, Survey, force_new_cluster, survey};
+pub use restore::{EtcdFile, NewCluster, RestoreOptions, Restored, restore};
+pub use stopped::{Exported, export};
+pub use v2::v2_keys;
+pub use verify::verify;
+pub use wal::{Missing, missing_in_wal};
+pub use write::{BackupMembers, member_url, write_backup};
+
+use kvraft_base::{Damage, DecodeError, DiskError, DiskErrorKind};
+use kvraft_bolt::BoltError;
+use kvraft_kv::StateError;
+use kvraft_store::{OpenError, TableError};
+
+use archive::ArchiveError;
+
+/// The storage version of etcd 3.6's backend. Later versions can read it, and 3.5 ignores the
+/// field.
+pub const STORAGE_VERSION: &str = "3.6.0";
+
+const KEY: &str = "key";
+const LEASE: &str = "lease";
+const META: &str = "meta";
+const AUTH: &str = "auth";
+const AUTH_USERS: &str = "authUsers";
+const AUTH_ROLES: &str = "authRoles";
+
+const CONSISTENT_INDEX: &[u8] = b"consistent_index";
+const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
+const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
+
+/// The reason why a backup or restore failed.
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    /// The file cannot be read.
+    #[error(transparent)]
+    File(#[from] BoltError),
+    /// The file is readable, but a row is invalid.
+    #[error("bucket {bucket}, key {key}: {error}")]
+    Row {
+        /// The row's bucket.
+        bucket: &'static str,
+        /// The row's key.
+        key: String,
+        /// The decoding error.
+        error: DecodeError,
+    },
+    /// The file's content does not match its checksum.
+    #[error("the file is damaged: its checksum is wrong")]
+    WrongChecksum,
+    /// The file was written with a checksum, which is gone.
+    #[error("the file is truncated or damaged: the checksum at its end is missing")]
+    NoChecksum,
+    /// The file is a database, but not etcd's.
+    #[error("the file has no bucket {0}: it is no database of etcd 3")]
+    NoBucket(&'static str),
+    /// Authentication is enabled without a root user, so it could never be disabled and users could
+    /// never be changed.
+    #[error(
+        "authentication is on in the file, and it has no user root with the role root: it is damaged"
+    )]
+    NoRoot,
+    /// A record exceeds the maximum request size.
+    #[error("key {key} has a value of {size} bytes at revision {revision}; at most {most} fit")]
+    TooLarge {
+        /// The key.
+        key: String,
+        /// The revision.
+        revision: i64,
+        /// The record's size in bytes.
+        size: usize,
+        /// The limit.
+        most: usize,
+    },
+    /// The restored records differ from those in the file.
+    #[error("the copy differs from the file: checksum {found:08x} instead of {expected:08x}")]
+    Differs {
+        /// The checksum of the file's records.
+        expected: u32,
+        /// The checksum of the restored records.
+        found: u32,
+    },
+    /// The backup archive is unusable for this operation.
+    #[error(transparent)]
+    Archive(#[from] ArchiveError),
+    /// The requested revision bump is too large.
+    #[error("revision {revision} cannot be raised by {by}")]
+    NoRoom {
+        /// The newest revision in the file.
+        revision: i64,
+        /// The requested increment.
+        by: u64,
+    },
+    /// The caller cancelled the operation.
+    #[error("it was given up")]
+    GivenUp,
+    /// The state is damaged or unsupported.
+    #[error(transparent)]
+    State(#[from] StateError),
+    /// The data directory cannot be created.
+    #[error(transparent)]
+    Directory(#[from] OpenError),
+    /// The data directory exists, but its state cannot be recovered.
+    #[error(transparent)]
+    Recover(#[from] RecoverError),
+}
+
+impl BackupError {
+    /// Whether the only cause of the error is a full disk.
+    #[must_use]
+    pub fn is_want_of_room(&self) -> bool {
+        match self {
+            Self::Directory(OpenError::Disk(error))
+            | Self::State(StateError::Damage(Damage::Disk(error))) => {
+                error.kind == DiskErrorKind::Full
+            }
+            _ => false,
+        }
+    }
+}
+
+impl From<Damage> for BackupError {
+    fn from(damage: Damage) -> Self {
+        Self::State(damage.into())
+    }
+}
+
+impl From<DiskError> for BackupError {
+    fn from(error: DiskError) -> Self {
+        Self::Directory(error.into())
+    }
+}
+
+impl From<TableError> for BackupError {
+    fn from(error: TableError) -> Self {
+        Self::Directory(error.into())
+    }
+}
+
+/// A callback that receives the rows of a bucket in order.
+type Take<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), BackupError> + 'a;
+
+/// Adds the bucket and key to a row's decoding error.
+fn row_error(bucket: &'static str, key: &[u8]) -> impl FnOnce(DecodeError) -> BackupError {
+    move |error| BackupError::Row { bucket, key: key.escape_ascii().to_string(), error }
+}
+
+/// A callback that receives the number of bytes copied since its last call. It returns false to
+/// cancel.
+pub type Progress<'a> = dyn FnMut(u64) -> bool + 'a;

@@ -1,0 +1,140 @@
+//! Backup of a stopped server's data directory.
+//!
+//! The table may lag behind the log. The remaining entries are applied in memory only, so the
+//! directory is not modified.
+//!
+//! Invariant: the backup includes every entry in the log, as with [`crate::force_new_cluster()`],
+//! because one server alone cannot determine which entries were acknowledged.
+
+use std::{collections::BTreeMap, ops::ControlFlow};
+
+use bytes::Bytes;
+use kvraft_base::{
+    Damage, Disk, DiskFile, Position, Records, Revision, RowVisitor, TableId, TableOp,
+};
+use kvraft_kv::{Answer, HashKvResponse, Kv, Query, Requester, Versions};
+use kvraft_store::{Note, Options, TableView};
+
+use super::{BackupError, BackupMembers, Progress, write_backup};
+use crate::force_new_cluster::{open, survey_opened};
+
+/// A summary of a stopped server's backup.
+#[derive(Clone, Debug)]
+pub struct Exported {
+    /// The number of bytes written.
+    pub size_bytes: u64,
+    /// The backup's revision and hash.
+    pub hash: HashKvResponse,
+    /// The last entry included.
+    pub last: Position,
+    /// The number of trailing entries that this server does not know to be committed.
+    pub uncommitted: u64,
+    /// Whether the backup includes everything that this server acknowledged.
+    pub is_whole: bool,
+    /// Table damage that the server detected while running. Rows may be missing.
+    pub table_damage: Option<String>,
+}
+
+/// Writes the state of a data directory into an empty file, without syncing it.
+///
+/// # Errors
+/// [`BackupError`].
+///
+/// # Panics
+/// If the state machine's response does not match the query.
+pub fn export(
+    disk: &dyn Disk,
+    schemes: (&'static str, &'static str),
+    file: &dyn DiskFile,
+    progress: &mut Progress<'_>,
+) -> Result<Exported, BackupError> {
+    // Persistent damage is still detected on read. After a transient read error the table may be
+    // intact.
+    let options = Options { accepts_damaged_table: true, ..Options::default() };
+    let opened = open(disk, &options)?;
+    let table = opened.table.reader().view()?;
+    let mut kv = Kv::load(&table, Versions::OF_BUILD)?;
+    for entry in &opened.recovered.tail {
+        kv.apply(&table, entry)?;
+    }
+    let query = Box::new(Query::HashKv { revision: Revision(0) });
+    let answer = kv.query(&table, &Query::OnBehalfOf { by: Requester::server(), query })?;
+    let Ok(Answer::HashKv(hash)) = answer else { unreachable!("asked for the newest hash") };
+    let mut changes = BTreeMap::new();
+    for op in kv.pending_checkpoint(usize::MAX).map_or_else(Vec::new, |all| all.checkpoint().ops) {
+        match op {
+            TableOp::Put { table, key, value } => changes.insert((table, key), Some(value)),
+            TableOp::Delete { table, key } => changes.insert((table, key), None),
+        };
+    }
+    let members = BackupMembers {
+        members: opened.identity.members.clone(),
+        peer_scheme: schemes.0,
+        client_scheme: schemes.1,
+    };
+    let size_bytes = write_backup(&Changed { table, changes }, &members, file, progress)?;
+    let last = opened.recovered.last;
+    let commit = opened.recovered.hard_state.commit;
+    let member = opened.identity.member;
+    let members = kv.members().unwrap_or(&opened.identity.members);
+    // With a single voter, every durable entry is committed.
+    let is_alone = members.is_quorum(|voter| voter == member);
+    let uncommitted = if is_alone { 0 } else { last.index.0.saturating_sub(commit.0) };
+    let is_whole = survey_opened(&opened)?.is_whole();
+    let is_of_table = |note: &&Note| matches!(note, Note::Damaged { path, .. } if path == "table");
+    let table_damage = opened.recovered.notes.iter().find(is_of_table).map(Note::to_string);
+    Ok(Exported { size_bytes, hash, last, uncommitted, is_whole, table_damage })
+}
+
+/// A table with in-memory changes on top.
+struct Changed {
+    table: TableView,
+    /// `None` marks a deleted row.
+    changes: BTreeMap<(TableId, Bytes), Option<Bytes>>,
+}
+
+impl Records for Changed {
+    fn read(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, Damage> {
+        match self.changes.get(&(table, Bytes::copy_from_slice(key))) {
+            Some(changed) => Ok(changed.clone()),
+            None => self.table.read(table, key),
+        }
+    }
+
+    fn scan(
+        &self,
+        table: TableId,
+        first: &[u8],
+        end: Option<&[u8]>,
+        visit: &mut RowVisitor<'_>,
+    ) -> Result<(), Damage> {
+        let changes = self.changes.range((table, Bytes::copy_from_slice(first))..);
+        let is_in = |key: &Bytes| end.is_none_or(|end| key.as_ref() < end);
+        let changes = changes.take_while(|((of, key), _)| *of == table && is_in(key));
+        let mut changes = changes.map(|((_, key), value)| (key, value)).peekable();
+        let mut flow = ControlFlow::Continue(());
+        self.table.scan(table, first, end, &mut |key, value| {
+            while let Some((changed, new)) = changes.next_if(|(changed, _)| changed.as_ref() <= key)
+            {
+                if let Some(new) = new {
+                    flow = visit(changed, new);
+                    flow?;
+                }
+                if changed == key {
+                    return ControlFlow::Continue(());
+                }
+            }
+            flow = visit(key, value);
+            flow
+        })?;
+        for (key, value) in changes {
+            if flow.is_break() {
+                break;
+            }
+            if let Some(value) = value {
+                flow = visit(key, value);
+            }
+        }
+        Ok(())
+    }
+}

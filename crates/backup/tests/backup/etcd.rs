@@ -1,0 +1,452 @@
+//! Tests that data moved between etcd and kvraft keeps etcd's hash.
+
+use std::{collections::BTreeMap, io::Read as _, ops::ControlFlow, time::Duration};
+
+use bytes::Bytes;
+use kvraft_backup::{
+    BackupError, Checksum, EtcdFile, Missing, NewCluster, RestoreOptions, Restored, export,
+    missing_in_wal, restore, sha256, verify, verify_checksum,
+};
+use kvraft_base::{
+    ClusterId, Disk, DiskFile, Entry, EntryKind, HardState, Index, Instant, MemberId, Members,
+    Prng, Revision, Term, Write, WriteId,
+};
+use kvraft_bolt::{Bolt, BoltWriter};
+use kvraft_fuzzing::mutated;
+use kvraft_kv::{Command, KeyValue, Origin, PutRequest, Request, Versions};
+use kvraft_raft::RoleName;
+use kvraft_replica::{
+    LaneOutput, MachineOptions, NodeOptions, Now, OpenOptions, Replica, SNAPSHOT_CHUNK_BYTES,
+};
+use kvraft_simdisk::{CrashPolicy, DiskCosts, SimDisk};
+use kvraft_store::{Identity, OpenError, Options};
+
+const ME: MemberId = MemberId(1);
+/// The sample's hash according to `etcdctl endpoint hashkv` on etcd 3.7.
+const ETCDS_HASH: u32 = 3_779_582_133;
+
+fn new_disk() -> SimDisk {
+    SimDisk::new("disk", DiskCosts::FREE)
+}
+
+fn file_of(bytes: &[u8]) -> Box<dyn DiskFile> {
+    let file = new_disk().create("file").expect("the disk works");
+    file.write_at(0, bytes).expect("the disk works");
+    file
+}
+
+fn unpack(packed: &[u8]) -> Box<dyn DiskFile> {
+    let mut bytes = Vec::new();
+    flate2::read::GzDecoder::new(packed).read_to_end(&mut bytes).expect("the sample is whole");
+    file_of(&bytes)
+}
+
+fn sample() -> Box<dyn DiskFile> {
+    unpack(include_bytes!("../../../../testdata/etcd-3.7/snapshot.db.gz"))
+}
+
+fn new_cluster() -> NewCluster {
+    let members = Members::new([ME]).expect("one member");
+    NewCluster { token: "test".into(), member: ME, members, directory: 1 }
+}
+
+fn restore_to(
+    disk: &SimDisk,
+    file: &dyn DiskFile,
+    options: RestoreOptions,
+) -> Result<Restored, BackupError> {
+    restore(disk, &EtcdFile::open(file)?, &new_cluster(), options, &mut |_| true)
+}
+
+/// Starts the server, and lets its lanes work for ten virtual seconds.
+fn run(disk: &dyn Disk, restored: &Restored) -> Replica {
+    let options = OpenOptions {
+        raft: kvraft_raft::Config::new(ME),
+        store: Options::default(),
+        node: NodeOptions::default(),
+        machine: MachineOptions::default(),
+        snapshot_chunk_bytes: SNAPSHOT_CHUNK_BYTES,
+        versions: Versions::OF_BUILD,
+        cluster: restored.cluster,
+        incarnation: 1,
+        seed: 1,
+    };
+    let mut replica = kvraft_replica::open(disk, options, Now::default()).expect("it starts");
+    let mut outputs = Vec::new();
+    for ms in 0..10_000 {
+        let now = Now { instant: Instant::ZERO + Duration::from_millis(ms), wall_ms: ms };
+        let (mut nodes, mut journals, mut machines) = (Vec::new(), Vec::new(), Vec::new());
+        for output in std::mem::take(&mut outputs) {
+            match output {
+                LaneOutput::Node(input) => nodes.push(input),
+                LaneOutput::Journal(input) => journals.push(input),
+                LaneOutput::Machine(input) => machines.push(input),
+                LaneOutput::Fatal(fatal) => panic!("{fatal}"),
+                _ => {}
+            }
+        }
+        replica.node.step(now, &mut nodes, &mut outputs);
+        replica.journal.step(now, &mut journals, &mut outputs);
+        replica.machine.step(now, &mut machines, &mut outputs);
+    }
+    replica
+}
+
+/// A server restored from an etcd snapshot becomes leader and has etcd's hash.
+#[test]
+fn the_data_of_an_etcd_has_its_hash() {
+    let (disk, file) = (new_disk(), sample());
+    let restored = restore_to(&disk, &*file, RestoreOptions::default()).expect("it is restored");
+    assert_eq!((restored.revision, restored.compacted), (Revision(17), Revision(8)));
+    assert_eq!((restored.record_count, restored.lease_count), (825, 2));
+    assert_eq!((restored.user_count, restored.role_count), (2, 1));
+    assert_eq!(verify(&disk, &restored).expect("it is the same").hash, ETCDS_HASH);
+    let replica = run(&disk, &restored);
+    assert_eq!(replica.node.raft().status().role, RoleName::Leader);
+    let kv = replica.machine.kv();
+    assert_eq!((kv.revision(), kv.leases().count()), (Revision(17), 2));
+}
+
+/// Exporting restored data gives a file with the same data.
+#[test]
+fn a_backup_is_restored_as_it_was() {
+    let (first, second, file) = (new_disk(), new_disk(), new_disk().create("copy").expect("works"));
+    let restored = restore_to(&first, &*sample(), RestoreOptions::default()).expect("restored");
+    let done = export(&first, ("http", "http"), &*file, &mut |_| true).expect("it is written");
+    assert_eq!((done.hash.hash, done.uncommitted), (ETCDS_HASH, 0));
+    let again = restore_to(&second, &*file, RestoreOptions::default()).expect("restored");
+    assert_eq!(again, restored, "the cluster's id is made of what is in it");
+    assert_eq!(verify(&second, &again).expect("it is the same").hash, ETCDS_HASH);
+    // Users and roles have etcd's bytes, too.
+    let sample = sample();
+    let (etcds, ours) = (Bolt::open(&*sample).expect("read"), Bolt::open(&*file).expect("read"));
+    for name in ["authUsers", "authRoles", "auth", "lease"] {
+        let rows = |bolt: &Bolt<'_>| {
+            let mut rows = Vec::new();
+            let bucket = bolt.bucket(name).expect("it is there");
+            let scanned = bolt.scan(bucket, &mut |key, row| {
+                rows.push((key.to_vec(), row.to_vec()));
+                ControlFlow::Continue(())
+            });
+            scanned.expect("the disk works");
+            // etcd writes this key only if authentication has been enabled.
+            rows.retain(|(key, _)| key != b"authEnabled");
+            rows
+        };
+        assert_eq!(rows(&ours), rows(&etcds), "{name}");
+    }
+}
+
+/// With authentication on, a restore and an export still read everything.
+#[test]
+fn authentication_stays_on() {
+    let (disk, file) = (new_disk(), new_disk().create("file").expect("the disk works"));
+    let mut writer = BoltWriter::new(&*file);
+    writer.bucket("auth").expect("the disk works");
+    writer.put(b"authEnabled", &[1]).expect("the disk works");
+    writer.bucket("authUsers").expect("the disk works");
+    // A name, a password and a role.
+    writer.put(b"root", b"\x0a\x04root\x12\x04hash\x1a\x04root").expect("the disk works");
+    writer.bucket("key").expect("the disk works");
+    writer.finish().expect("the disk works");
+    let restored = restore_to(&disk, &*file, RestoreOptions::default()).expect("restored");
+    verify(&disk, &restored).expect("it is the same");
+    assert!(run(&disk, &restored).machine.kv().auth_status().enabled);
+    let copy = new_disk().create("copy").expect("the disk works");
+    export(&disk, ("http", "http"), &*copy, &mut |_| true).expect("it is written");
+    assert!(EtcdFile::open(&*copy).expect("it can be read").has_auth);
+}
+
+/// Revisions that clients have seen are not reused, and all history counts as compacted.
+#[test]
+fn watchers_are_told_of_a_restore() {
+    for mark_compacted in [true, false] {
+        let disk = new_disk();
+        let options = RestoreOptions { bump_revision: 1000, mark_compacted };
+        let restored = restore_to(&disk, &*sample(), options).expect("restored");
+        assert_eq!((restored.revision, restored.compacted), (Revision(1017), Revision(1017)));
+        verify(&disk, &restored).expect("it is the same");
+        let replica = run(&disk, &restored);
+        assert_eq!(replica.machine.kv().compacted(), Revision(1017));
+    }
+    let options = RestoreOptions { bump_revision: u64::MAX, mark_compacted: true };
+    let error = restore_to(&new_disk(), &*sample(), options).expect_err("there is no such number");
+    assert!(matches!(error, BackupError::NoRoom { .. }), "{error}");
+}
+
+/// A crash leaves either a complete directory or one on which no server starts.
+#[test]
+fn a_crash_leaves_all_or_nothing() {
+    let mut prng = Prng::new(3);
+    let mut refused = 0;
+    for change in 1.. {
+        let disk = new_disk();
+        disk.set_crash_point(change);
+        let done = restore_to(&disk, &*sample(), RestoreOptions::default());
+        let power_lost = disk.has_lost_power();
+        disk.clear_crash_point();
+        let policy = CrashPolicy::draw(&mut prng);
+        disk.crash(&mut prng, policy);
+        let disk = disk.reboot();
+        if kvraft_store::is_formatted(&disk).expect("the disk works") {
+            let whole = restore_to(&new_disk(), &*sample(), RestoreOptions::default());
+            let hash = verify(&disk, &whole.expect("restored")).expect("it is whole");
+            assert_eq!(hash.hash, ETCDS_HASH, "change {change}");
+        } else {
+            assert!(done.is_err(), "what was done stays done");
+            // A server started here must not initialize an empty store.
+            let has_begun = disk.list("").expect("the disk works").contains(&"table.new".into());
+            let NewCluster { member, members, directory, .. } = new_cluster();
+            let empty = Identity { cluster: ClusterId(7), member, members, directory };
+            let formatted = kvraft_store::format(&disk, &empty);
+            assert!(formatted.is_err() || !has_begun, "change {change}");
+            refused += u32::from(matches!(formatted, Err(OpenError::Unfinished { .. })));
+        }
+        if !power_lost {
+            break;
+        }
+    }
+    assert!(10 < refused, "{refused} were refused");
+}
+
+/// The backup of a stopped server includes log entries that its table does not have yet.
+#[test]
+fn the_log_is_in_a_backup_of_a_stopped_server() {
+    let disk = new_disk();
+    let members = Members::new([ME, MemberId(2)]).expect("two members");
+    let identity = Identity { cluster: ClusterId(7), member: ME, members, directory: 1 };
+    kvraft_store::format(&disk, &identity).expect("the disk is new");
+    let mut opened = kvraft_store::open(&disk, &Options::default(), None).expect("it opens");
+    let put = |index: u64| {
+        let key = Bytes::from(format!("k{index}"));
+        let request = Request::Put(PutRequest { key, ..PutRequest::default() });
+        let payload = Command::new(Origin::default(), 1, request).encode();
+        Entry::new(Term(1), Index(index), EntryKind::Command, payload)
+    };
+    let hard_state = HardState { term: Term(1), vote: None, commit: Index(7) };
+    let entries = (1..=9).map(put).collect();
+    let write = Write { id: WriteId(1), hard_state, truncate_from: None, entries };
+    opened.journal.append(&write).expect("the disk works");
+    opened.journal.sync().expect("the disk works");
+    drop(opened);
+    let file = new_disk().create("copy").expect("the disk works");
+    let done = export(&disk, ("http", "http"), &*file, &mut |_| true).expect("it is written");
+    assert_eq!((done.hash.revision, done.uncommitted), (Revision(10), 2));
+    let restored = restore_to(&new_disk(), &*file, RestoreOptions::default()).expect("restored");
+    assert_eq!((restored.revision, restored.record_count), (Revision(10), 9));
+}
+
+/// etcd keeps a key whose lease is gone. So does a restored server, whose keys need a lease.
+#[test]
+fn a_key_without_its_lease_stays() {
+    let (disk, file) = (new_disk(), new_disk().create("file").expect("the disk works"));
+    let mut writer = BoltWriter::new(&*file);
+    writer.bucket("key").expect("the disk works");
+    for (revision, key, lease) in [(2, "a", 7), (3, "b", 8), (4, "b", 0)] {
+        let row_key = [&i64::to_be_bytes(revision)[..], b"_", &[0; 8]].concat();
+        let (create_revision, mod_revision) = (Revision(revision.min(3)), Revision(revision));
+        let (key, value) = (Bytes::from(key), Bytes::new());
+        let version = revision - create_revision.0 + 1;
+        let row = KeyValue { key, create_revision, mod_revision, version, value, lease }.encode();
+        writer.put(&row_key, &row).expect("the disk works");
+    }
+    writer.finish().expect("the disk works");
+    let restored = restore_to(&disk, &*file, RestoreOptions::default()).expect("restored");
+    assert_eq!((restored.lease_count, restored.lost_lease_count), (1, 1));
+    verify(&disk, &restored).expect("it can be loaded");
+}
+
+/// An etcd that was killed has more in its log than in its database.
+#[test]
+fn requests_that_only_the_log_has_are_found() {
+    let log = || vec![unpack(include_bytes!("../../../../testdata/etcd-3.7/log.wal.gz"))];
+    let file = sample();
+    let whole = EtcdFile::open(&*file).expect("the sample can be read").consistent_index;
+    assert_eq!(missing_in_wal(&log(), whole).expect("the disk works"), None);
+    let missing = missing_in_wal(&log(), whole - 5).expect("the disk works");
+    assert_eq!(missing, Some(Missing { count: 5, last: whole }));
+    let garbage = file_of(&[0xff; 5000]);
+    assert_eq!(missing_in_wal(&[garbage], 0).expect("the disk works"), None);
+}
+
+type Buckets = BTreeMap<&'static str, BTreeMap<Vec<u8>, Vec<u8>>>;
+
+/// The sample without most of its keys.
+fn small_sample() -> Buckets {
+    let file = sample();
+    let bolt = Bolt::open(&*file).expect("the sample can be read");
+    let names = ["auth", "authRoles", "authUsers", "key", "lease", "meta"];
+    let mut buckets = Buckets::new();
+    for name in names {
+        let rows = buckets.entry(name).or_default();
+        let scanned = bolt.scan(bolt.bucket(name).expect("it is there"), &mut |key, row| {
+            rows.insert(key.to_vec(), row.to_vec());
+            if rows.len() < 20 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        });
+        scanned.expect("the sample can be read");
+    }
+    buckets
+}
+
+fn write_buckets(buckets: &Buckets) -> Box<dyn DiskFile> {
+    let file = new_disk().create("file").expect("the disk works");
+    let mut writer = BoltWriter::new(&*file);
+    for (name, rows) in buckets {
+        writer.bucket(name).expect("the disk works");
+        rows.iter().for_each(|(key, row)| writer.put(key, row).expect("the disk works"));
+    }
+    writer.finish().expect("the disk works");
+    file
+}
+
+/// A restore that would enable authentication without a root user is rejected.
+#[test]
+fn authentication_needs_root() {
+    let mut buckets = small_sample();
+    buckets.get_mut("auth").expect("it is there").insert(b"authEnabled".to_vec(), vec![1]);
+    let root = b"\x0a\x04root\x1a\x04root".to_vec();
+    for (user, is_enough) in [("root", true), ("ruth", false)] {
+        let users = [(user.as_bytes().to_vec(), root.clone())].into();
+        buckets.insert("authUsers", users);
+        let file = write_buckets(&buckets);
+        let restored = restore_to(&new_disk(), &*file, RestoreOptions::default());
+        let is_refused = matches!(restored, Err(BackupError::NoRoot));
+        assert!(restored.is_ok() == is_enough && is_refused != is_enough, "{user}: {restored:?}");
+    }
+}
+
+/// `etcdutl snapshot restore --bump-revision` leaves an empty row at the revision that it has raised.
+#[test]
+fn an_etcd_whose_revision_was_raised_is_restored() {
+    let mut buckets = small_sample();
+    for revision in [1_000, 2_000_i64] {
+        let key = [&revision.to_be_bytes()[..], b"_", &[0; 8]].concat();
+        buckets.get_mut("key").expect("it is there").insert(key, Vec::new());
+    }
+    let (disk, file) = (new_disk(), write_buckets(&buckets));
+    let restored = restore_to(&disk, &*file, RestoreOptions::default()).expect("restored");
+    assert_eq!(restored.revision, Revision(2_000));
+    verify(&disk, &restored).expect("it is the same");
+    assert_eq!(run(&disk, &restored).machine.kv().revision(), Revision(2_000));
+}
+
+/// Different leases give a different cluster id, since the servers would serve different data. A
+/// lease without keys affects no revision.
+#[test]
+fn other_leases_make_another_cluster() {
+    let mut buckets = small_sample();
+    let cluster = |buckets: &Buckets| {
+        let restored = restore_to(&new_disk(), &*write_buckets(buckets), RestoreOptions::default());
+        restored.expect("restored").cluster
+    };
+    let before = cluster(&buckets);
+    assert_eq!(cluster(&buckets), before);
+    // A lease id and a TTL.
+    let (key, row) = (99_i64.to_be_bytes().to_vec(), vec![8, 99, 16, 60]);
+    buckets.get_mut("lease").expect("it is there").insert(key, row);
+    assert_ne!(cluster(&buckets), before);
+}
+
+/// A file in which one change is both a put and a deletion is rejected.
+#[test]
+fn a_revision_stands_once() {
+    let mut buckets = small_sample();
+    let records = buckets.get_mut("key").expect("it is there");
+    let (key, _) = records.first_key_value().expect("some");
+    records.insert([key, &b"t"[..]].concat(), b"\x0a\x01b".to_vec());
+    let restored = restore_to(&new_disk(), &*write_buckets(&buckets), RestoreOptions::default());
+    assert!(matches!(restored, Err(BackupError::Row { .. })), "{restored:?}");
+}
+
+/// A readable database with arbitrary rows is either rejected, or restored to a state that can be
+/// served.
+#[test]
+fn damaged_rows_are_refused_or_restored() {
+    let whole = small_sample();
+    let mut restored_count = 0;
+    for seed in 0..200 {
+        let (mut prng, mut buckets) = (Prng::new(seed), whole.clone());
+        let names: Vec<_> = whole.keys().copied().collect();
+        let rows = buckets.get_mut(prng.pick(&names).expect("some")).expect("it is there");
+        let keys: Vec<_> = rows.keys().cloned().collect();
+        let key = prng.pick(&keys).expect("no bucket is empty");
+        let row = rows.remove(key).expect("it is there");
+        let key = if prng.chance(1, 4) { mutated(key, &mut prng) } else { key.clone() };
+        rows.insert(key, mutated(&row, &mut prng));
+        rows.remove(&b""[..]);
+        let (disk, file) = (new_disk(), write_buckets(&buckets));
+        if let Ok(restored) = restore_to(&disk, &*file, RestoreOptions::default()) {
+            verify(&disk, &restored).expect("what was restored can be served");
+            restored_count += 1;
+        }
+    }
+    assert!(20 < restored_count && restored_count < 180, "{restored_count} were restored");
+}
+
+/// An etcd WAL may be truncated or corrupt at any position.
+#[test]
+fn damaged_logs_are_read_as_far_as_they_go() {
+    let log = unpack(include_bytes!("../../../../testdata/etcd-3.7/log.wal.gz"));
+    let log = log.read_vec(0, 20_000).expect("the sample is longer");
+    for seed in 0..1000 {
+        let damaged = file_of(&mutated(&log, &mut Prng::new(seed)));
+        missing_in_wal(&[damaged], 0).expect("the disk works");
+    }
+}
+
+fn bytes_of(file: &dyn DiskFile) -> Vec<u8> {
+    let size = file.size().expect("the disk works");
+    file.read_vec(0, usize::try_from(size).expect("it is small")).expect("the disk works")
+}
+
+#[test]
+fn checksum_is_verified_wherever_the_file_ends() {
+    let own = write_buckets(&small_sample());
+    let size = own.size().expect("the disk works");
+    let sum = sha256(&*own, size, &mut |_| true).expect("the disk works");
+    own.write_at(size, &sum).expect("the disk works");
+    for (whole, is_etcds) in [(bytes_of(&*own), false), (bytes_of(&*sample()), true)] {
+        let check = |bytes: &[u8], size: usize| {
+            let mut bytes = bytes.to_vec();
+            bytes.resize(size, 0);
+            verify_checksum(&*file_of(&bytes), &mut |_| true)
+        };
+        let (size, pages) = (whole.len(), whole.len().next_multiple_of(4096));
+        let mut damaged = whole.clone();
+        // Unused space in a meta page, which only the checksum covers.
+        damaged[1000] ^= 1;
+        for padded in [size, size + 1, size.next_multiple_of(512), pages, pages + 8192] {
+            assert_eq!(check(&whole, padded).expect("it is intact"), Checksum::Verified);
+            assert!(matches!(check(&damaged, padded), Err(BackupError::WrongChecksum)), "{padded}");
+        }
+        for cut in [1, 31, 33] {
+            assert!(check(&whole, size - cut).is_err(), "{cut}");
+        }
+        for raw_size in [size - 32, pages] {
+            match check(&whole[..size - 32], raw_size) {
+                Ok(kind) => assert!(is_etcds && kind == Checksum::RawDatabase),
+                Err(error) => assert!(!is_etcds && matches!(error, BackupError::NoChecksum)),
+            }
+        }
+    }
+}
+
+/// etcd would apply its field `RemainingTTL` to every later keep-alive.
+#[test]
+fn remaining_lease_time_is_kept_but_hidden_from_etcd() {
+    let mut buckets = small_sample();
+    // Lease 99 has 5 of 60 seconds left.
+    let key = 99_i64.to_be_bytes();
+    buckets.insert("lease", [(key.to_vec(), vec![8, 99, 16, 60, 24, 5])].into());
+    buckets.insert("key", BTreeMap::new());
+    let mut file = write_buckets(&buckets);
+    for _ in 0..2 {
+        let disk = new_disk();
+        restore_to(&disk, &*file, RestoreOptions::default()).expect("restored");
+        file = new_disk().create("copy").expect("the disk works");
+        export(&disk, ("http", "http"), &*file, &mut |_| true).expect("it is written");
+        let bolt = Bolt::open(&*file).expect("it can be read");
+        let row = bolt.last(bolt.bucket("lease").expect("it is there")).expect("it can be read");
+        assert_eq!(row, Some((key.to_vec(), vec![8, 99, 16, 60, 0xc0, 0x3e, 5])));
+    }
+}

@@ -1,0 +1,6 @@
+//! Tests of single lanes and of whole replicas, stepped manually.
+
+mod damaged;
+mod nodes;
+mod replicas;
+mod table_lane;

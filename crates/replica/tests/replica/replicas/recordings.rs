@@ -1,0 +1,491 @@
+//! Tests of recording and replaying a single server, and of rejecting invalid recordings.
+
+use bytes::Bytes;
+use kvraft_base::{
+    ClientId, ClusterId, Disk as _, Entry, EntryKind, Index, Instant, MemberId, Members, OpId,
+    Position, Term, Ticket, blank,
+};
+use kvraft_fuzzing::read_mutated;
+use kvraft_kv::{
+    Command, DeleteRangeRequest, Origin, PutRequest, Request, RequestOp, SessionOp, TxnRequest,
+};
+use kvraft_raft::Config;
+use kvraft_replica::{
+    ClientRequest, Frame, JournalIn, LaneOutput, MachineIn, MachineOptions, NodeIn, NodeOptions,
+    Now, OpenOptions, Replica, SNAPSHOT_CHUNK_BYTES, SnapshotChunk, TableIn,
+    flight::{
+        Cut, Follows, Header, Image, Replay, Segment, TurnWriter, end_block, header_bytes,
+        image_block, records_block, seal_block,
+    },
+};
+use kvraft_sim::replay::{NamedSegment, Outcome, replay};
+use kvraft_simdisk::{DiskCosts, SimDisk};
+use kvraft_store::{Identity, Options};
+
+pub(super) const ME: MemberId = MemberId(1);
+pub(super) const DIRECTORY: u64 = 1;
+
+fn header() -> Header {
+    Header {
+        software: "test".into(),
+        cluster: ClusterId(7),
+        member: MemberId(1),
+        incarnation: 9,
+        number: 3,
+        wall_ms: 1,
+        follows: Follows::Start,
+        is_redacted: false,
+    }
+}
+
+fn add(file: &mut Vec<u8>, block: &[u8]) {
+    let head = seal_block(file.len() as u64, block);
+    file.extend_from_slice(&head);
+    file.extend_from_slice(block);
+}
+
+/// A server that has just been opened, with an empty disk.
+pub(super) fn member_of(members: impl IntoIterator<Item = MemberId>) -> Replica {
+    let disk = SimDisk::new("s1", DiskCosts::FREE);
+    let members = Members::new(members).expect("these are a cluster");
+    let identity = Identity { cluster: ClusterId(7), member: ME, members, directory: DIRECTORY };
+    kvraft_store::format(&disk, &identity).expect("the disk is new");
+    let options = OpenOptions {
+        raft: Config::new(ME),
+        store: Options::default(),
+        node: NodeOptions::default(),
+        machine: MachineOptions::default(),
+        versions: kvraft_kv::Versions::OF_BUILD,
+        cluster: ClusterId(7),
+        incarnation: 9,
+        seed: 1,
+        snapshot_chunk_bytes: SNAPSHOT_CHUNK_BYTES,
+    };
+    kvraft_replica::open(disk.handle().as_ref(), options, Now::default()).expect("it is sound")
+}
+
+fn put_of(key: &'static str) -> PutRequest {
+    PutRequest { key: Bytes::from_static(key.as_bytes()), ..PutRequest::default() }
+}
+
+fn put(ticket: u64) -> NodeIn {
+    let value = format!("value {ticket}").into();
+    propose(ticket, None, Request::Put(PutRequest { value, prev_kv: true, ..put_of("key") }))
+}
+
+fn propose(ticket: u64, session: Option<SessionOp>, request: Request) -> NodeIn {
+    let ticket = Ticket(ticket);
+    let command = Command::new(Origin { member: ME, incarnation: 9, ticket }, 1, request);
+    let command = Command { session, ..command };
+    NodeIn::Client { ticket, request: ClientRequest::Propose(command.encode()) }
+}
+
+/// Pending inputs for each lane.
+#[derive(Default)]
+struct Inboxes {
+    node: Vec<NodeIn>,
+    machine: Vec<MachineIn>,
+    journal: Vec<JournalIn>,
+    table: Vec<TableIn>,
+}
+
+impl Inboxes {
+    fn route(&mut self, outputs: &mut Vec<LaneOutput>) {
+        for output in outputs.drain(..) {
+            match output {
+                LaneOutput::Node(input) => self.node.push(input),
+                LaneOutput::Machine(input) => self.machine.push(input),
+                LaneOutput::Journal(input) => self.journal.push(input),
+                LaneOutput::Table(input) => self.table.push(input),
+                _ => {}
+            }
+        }
+    }
+}
+
+/// A server, and the recording that is made of it.
+pub(super) struct Recorded {
+    pub(super) replica: Replica,
+    written: TurnWriter,
+    inboxes: Inboxes,
+    outputs: Vec<LaneOutput>,
+    turns: u64,
+    image: Option<(Image, Follows)>,
+    files: Vec<Vec<u8>>,
+}
+
+impl Recorded {
+    pub(super) fn new(mut replica: Replica) -> Self {
+        let written = TurnWriter::new(&mut replica.machine);
+        let (inboxes, outputs) = (Inboxes::default(), Vec::new());
+        let mut recorded =
+            Self { replica, written, inboxes, outputs, turns: 0, image: None, files: Vec::new() };
+        recorded.image = Some((recorded.look(), Follows::Start));
+        recorded
+    }
+
+    fn look(&mut self) -> Image {
+        Image::of(&mut self.replica.node, &self.replica.machine, u64::MAX)
+            .expect("nothing is being installed")
+    }
+
+    fn end(&mut self, cut: Cut) {
+        if let Some((image, follows)) = self.image.take() {
+            let number = self.files.len() as u64;
+            self.files.push(file(number, &image, follows, &self.written, cut));
+            self.written.clear();
+        }
+    }
+
+    /// Starts a new segment.
+    pub(super) fn cut(&mut self) {
+        self.end(Cut::Full);
+        self.image = Some((self.look(), Follows::Nothing));
+    }
+
+    pub(super) fn finish(mut self) -> Vec<Vec<u8>> {
+        self.end(Cut::Stopped);
+        self.files
+    }
+
+    /// A turn of every lane, a tenth of a second after the last.
+    pub(super) fn turn(&mut self, inputs: Vec<NodeIn>) {
+        let Self { replica, written, inboxes, outputs, turns, .. } = self;
+        *turns += 1;
+        let now = Now { instant: Instant(*turns * 100_000_000), wall_ms: *turns };
+        inboxes.node.extend(inputs);
+        assert!(written.turn(now, &inboxes.node, &inboxes.machine));
+        replica.node.step(now, &mut inboxes.node, outputs);
+        written.node_done(&replica.node, outputs);
+        inboxes.route(outputs);
+        replica.machine.step(now, &mut inboxes.machine, outputs);
+        written.end(&mut replica.machine, outputs);
+        inboxes.route(outputs);
+        replica.journal.step(now, &mut inboxes.journal, outputs);
+        replica.table.step(now, &mut inboxes.table, outputs);
+        inboxes.route(outputs);
+    }
+}
+
+/// Records a single server that elects itself and repeatedly writes one key, while checkpoints move
+/// the old values to the table, where each put reads them. One checkpoint is requested explicitly.
+/// A second segment starts halfway.
+pub(super) fn recorded() -> Vec<Vec<u8>> {
+    let mut recorded = Recorded::new(member_of([ME]));
+    for turn in 1..=120_u64 {
+        if turn == 61 {
+            recorded.cut();
+        }
+        if turn == 25 {
+            recorded.inboxes.machine.push(MachineIn::Checkpoint);
+        }
+        recorded.turn(if turn % 30 == 20 { vec![put(turn)] } else { Vec::new() });
+    }
+    assert_eq!(recorded.replica.machine.kv().revision().0, 5, "all four puts were made");
+    recorded.finish()
+}
+
+fn file(number: u64, image: &Image, follows: Follows, written: &TurnWriter, cut: Cut) -> Vec<u8> {
+    let mut file = header_bytes(&Header { number, follows, ..header() }).to_vec();
+    add(&mut file, &image_block(image));
+    add(&mut file, &records_block(written.bytes()));
+    add(&mut file, &end_block(cut));
+    file
+}
+
+pub(super) fn run(files: Vec<Vec<u8>>) -> Outcome {
+    let named = |file: Vec<u8>| NamedSegment {
+        name: "file".into(),
+        segment: Segment::read(&file.into()).expect("it is a segment"),
+    };
+    let segments: Vec<_> = files.into_iter().map(named).collect();
+    replay(&segments, "test", |_| {}, |_| {})
+}
+
+/// Rows that puts read from the table are replayed from the recording, and the full state matches
+/// at the segment boundary.
+#[test]
+fn a_recording_runs_again_to_the_same_state() {
+    let outcome = run(recorded());
+    assert_eq!(outcome.divergence, None);
+    assert_eq!((outcome.turns, outcome.borders), (120, 1));
+    assert!(240 < outcome.compared, "states are hashed, too: {}", outcome.compared);
+    assert!(outcome.state.is_some());
+    assert_eq!(outcome.notes, Vec::<String>::new());
+}
+
+/// The second segment can be run without the first.
+#[test]
+fn a_recording_begins_anywhere() {
+    let outcome = run(recorded().split_off(1));
+    assert_eq!((outcome.divergence, outcome.turns), (None, 60));
+}
+
+/// A segment after a missing or torn file does not continue from the last complete one.
+#[test]
+fn a_recording_may_have_lost_a_file() {
+    let mut recorded = Recorded::new(member_of([ME]));
+    for turn in 1..=120_u64 {
+        if matches!(turn, 41 | 81) {
+            recorded.cut();
+        }
+        recorded.turn(if turn % 30 == 20 { vec![put(turn)] } else { Vec::new() });
+    }
+    let files = recorded.finish();
+    let without = vec![files[0].clone(), files[2].clone()];
+    let mut torn = files;
+    let size = torn[1].len() - 30;
+    torn[1].truncate(size);
+    for files in [without, torn] {
+        let outcome = run(files);
+        assert_eq!((outcome.divergence, outcome.turns), (None, 80));
+        let is_told = |note: &String| note.ends_with("what it goes on from is not there");
+        assert!(outcome.notes.iter().any(is_told), "{:?}", outcome.notes);
+    }
+}
+
+/// A failed assertion in a lane is reported as a divergence, with its position.
+#[test]
+fn a_panic_is_a_difference() {
+    let mut file = Vec::new();
+    let mut replica = member_of([ME]);
+    let image = Image::of(&mut replica.node, &replica.machine, u64::MAX).unwrap();
+    let mut written = TurnWriter::new(&mut replica.machine);
+    let lie = NodeIn::ResetDone(Position::ZERO);
+    assert!(written.turn(Now::default(), &[lie], &[]));
+    written.node_done(&replica.node, &[]);
+    written.end(&mut replica.machine, &[]);
+    file.push(self::file(1, &image, Follows::Start, &written, Cut::Stopped));
+    let divergence = run(file).divergence.unwrap();
+    assert!(divergence.what.contains("the journal resets only on request"), "{divergence:?}");
+}
+
+/// Different inputs give a different digest.
+#[test]
+fn a_turn_that_differs_is_found() {
+    let segment = Segment::read(&recorded().remove(0).into()).unwrap();
+    let mut replay = Replay::new(segment.image().unwrap());
+    // Stop at the first difference, since later inputs respond to requests that were never made.
+    let differed = segment.steps().any(|step| {
+        let mut step = step.unwrap();
+        step.turn.now.instant = Instant(step.turn.now.instant.0 / 2);
+        replay.play(step).difference.is_some()
+    });
+    assert!(differed);
+}
+
+/// A file truncated or corrupted at any point is read up to that point, or rejected with an offset.
+#[test]
+fn what_is_cut_or_damaged_is_seen() {
+    let file = recorded().pop().unwrap();
+    for size in (0..file.len()).step_by(13) {
+        let cut = Bytes::copy_from_slice(&file[..size]);
+        if let Ok(segment) = Segment::read(&cut) {
+            assert!(segment.steps().all(|step| step.is_ok()));
+            assert_ne!(segment.cut, Some(Cut::Stopped));
+        }
+    }
+    for at in (0..file.len()).step_by(11) {
+        let mut damaged = file.clone();
+        damaged[at] ^= 0x20;
+        if let Ok(segment) = Segment::read(&damaged.into()) {
+            let torn = segment.torn.as_ref().map(|torn| torn.offset <= at as u64);
+            assert_eq!(torn, Some(true), "the flip at {at} was not seen");
+        }
+    }
+}
+
+/// Recordings are shared, and a forged one can have valid checksums. Any block content must be
+/// rejected or parsed.
+#[test]
+fn damaged_blocks_are_refused_or_read() {
+    let segment = Segment::read(&recorded().remove(0).into()).unwrap();
+    let mut replica = member_of([ME]);
+    let mut written = TurnWriter::new(&mut replica.machine);
+    let entries = Some(vec![Entry::new(Term(1), Index(1), EntryKind::Command, "x".into())]);
+    let inputs = [NodeIn::Fetched { id: 1, entries }, put(1), NodeIn::Connected(MemberId(2))];
+    assert!(written.turn(Now::default(), &inputs, &[]));
+    written.node_done(&replica.node, &[]);
+    written.end(&mut replica.machine, &[]);
+    let samples = [segment.image_bytes(), written.bytes()];
+    // The placeholder for payloads is allocated once.
+    drop(blank::zeroes(1 << 20));
+    read_mutated(&samples, 3000, |bytes| {
+        drop(Image::decode(bytes));
+        let mut file = header_bytes(&header()).to_vec();
+        add(&mut file, &[1]);
+        add(&mut file, &records_block(bytes));
+        let segment = Segment::read(&file.into()).unwrap();
+        segment.steps().for_each(drop);
+    });
+}
+
+/// Only the size of a snapshot chunk is recorded, so without a limit a few bytes could request
+/// unbounded memory.
+#[test]
+fn a_turn_has_no_more_frames_than_could_wait() {
+    let bytes = Bytes::from(vec![0; 3 << 20]);
+    let (term, position) = (Term(1), Position::new(Term(1), Index(9)));
+    let frame = Frame::SnapshotChunk(SnapshotChunk { term, position, seq: 0, bytes }).encode();
+    let mut replica = member_of([ME]);
+    for (count, is_read) in [(20, true), (50, false)] {
+        let mut written = TurnWriter::new(&mut replica.machine);
+        let input = |_| NodeIn::Frame { from: MemberId(2), frame: frame.clone() };
+        assert!(written.turn(Now::default(), &(0..count).map(input).collect::<Vec<_>>(), &[]));
+        let mut file = header_bytes(&header()).to_vec();
+        add(&mut file, &[1]);
+        add(&mut file, &records_block(written.bytes()));
+        let step = Segment::read(&file.into()).unwrap().steps().next().unwrap();
+        assert_eq!(step.is_ok(), is_read, "{count} frames");
+    }
+}
+
+/// A server killed between two blocks leaves a file that has no end block but is not torn.
+#[test]
+fn a_file_may_lack_its_end() {
+    let file = recorded().pop().unwrap();
+    let end = end_block(Cut::Stopped);
+    let size = file.len() - end.len() - seal_block(0, &end).len();
+    let segment = Segment::read(&Bytes::copy_from_slice(&file[..size])).unwrap();
+    assert!(segment.torn.is_none() && segment.cut.is_none(), "{:?}", segment.torn);
+    assert_eq!(segment.steps().filter(Result::is_ok).count(), 60);
+    assert_eq!(segment.image_bytes(), segment.image().unwrap().encode());
+}
+
+/// Replay compares the content of messages to peers, not only their length.
+#[test]
+fn what_is_said_to_a_peer_is_compared() {
+    let peer = MemberId(2);
+    let mut recorded = Recorded::new(member_of([ME, peer]));
+    let position = Position::ZERO;
+    recorded.turn(vec![NodeIn::ImportTaken { from: peer, position, seq: 1 }]);
+    let segment = Segment::read(&recorded.finish().remove(0).into()).unwrap();
+    for said in [1, 2] {
+        let mut replay = Replay::new(segment.image().unwrap());
+        let mut step = segment.steps().next().unwrap().unwrap();
+        step.turn.node = vec![NodeIn::ImportTaken { from: peer, position, seq: said }];
+        let difference = replay.play(step).difference;
+        assert_eq!(difference.is_some(), said != 1, "{difference:?}");
+    }
+}
+
+/// Checks that the estimated size of the machine in an image is between an eighth of and four times
+/// its real size.
+fn assert_size_is_known(replica: &mut Replica) {
+    let mut look =
+        |max| Image::of(&mut replica.node, &replica.machine, max).expect("nothing is installed");
+    let size = (look(u64::MAX).encode().len() - look(0).encode().len()) as u64;
+    assert!(look(4 * size).has_machine() && !look(size / 8).has_machine(), "{size}");
+}
+
+/// Sessions that have done nothing.
+#[test]
+fn the_size_of_many_sessions_is_known() {
+    let mut recorded = Recorded::new(member_of([ME]));
+    for turn in 1..=400_u64 {
+        let is_asked = (100..300).contains(&turn);
+        let open = Request::OpenSession { ttl_ms: 1 << 40 };
+        recorded.turn(if is_asked { vec![propose(turn, None, open)] } else { Vec::new() });
+    }
+    let stats = recorded.replica.machine.kv().stats();
+    assert_eq!((stats.session_count, stats.overlay_size_bytes), (200, 0));
+    assert_size_is_known(&mut recorded.replica);
+}
+
+/// A session has many unacknowledged results, which are in the table.
+#[test]
+fn the_size_of_many_results_is_known() {
+    let mut recorded = Recorded::new(member_of([ME]));
+    for turn in 1..=700_u64 {
+        let session = SessionOp { client: ClientId(3), op: OpId(turn), acked: OpId(0) };
+        let delete = DeleteRangeRequest { key: "none".into(), ..DeleteRangeRequest::default() };
+        recorded.turn(match turn {
+            100 => vec![propose(turn, None, Request::OpenSession { ttl_ms: 1 << 40 })],
+            110..510 => vec![propose(turn, Some(session), Request::DeleteRange(delete))],
+            _ => Vec::new(),
+        });
+    }
+    let stats = recorded.replica.machine.kv().stats();
+    assert_eq!((stats.result_count, stats.overlay_size_bytes), (400, 0), "{stats:?}");
+    assert_size_is_known(&mut recorded.replica);
+}
+
+/// More is committed at once than is applied in a turn.
+#[test]
+fn the_size_of_what_waits_to_be_applied_is_known() {
+    let mut recorded = Recorded::new(member_of([ME]));
+    (0..100).for_each(|_| recorded.turn(Vec::new()));
+    let value = || vec![7; 300].into();
+    let put = || Request::Put(PutRequest { value: value(), ..put_of("key") });
+    recorded.turn((1..=5000).map(|n| propose(n, None, put())).collect());
+    let mut behind = 0;
+    for _ in 0..20 {
+        let status = recorded.replica.node.status();
+        let applied = recorded.replica.machine.kv().applied().index;
+        if applied < status.commit {
+            behind = behind.max(status.commit.0 - applied.0);
+            assert_size_is_known(&mut recorded.replica);
+        }
+        recorded.turn(Vec::new());
+    }
+    assert!(3000 < behind, "{behind}");
+}
+
+/// A deletion too large for one turn continues in the next ones, and its recording replays to the
+/// same state.
+#[test]
+fn a_large_deletion_takes_several_turns() {
+    let mut recorded = Recorded::new(member_of([ME]));
+    (0..100).for_each(|_| recorded.turn(Vec::new()));
+    for block in 0..100_u64 {
+        let puts = (0..100).map(|n| {
+            let key = format!("k{}", 100 * block + n).into();
+            RequestOp::Put(PutRequest { key, ..PutRequest::default() })
+        });
+        let txn = TxnRequest { success: puts.collect(), ..TxnRequest::default() };
+        recorded.turn(vec![propose(1 + block, None, Request::Txn(txn))]);
+    }
+    (0..50).for_each(|_| recorded.turn(Vec::new()));
+    let (key, range_end) = ("k".into(), "l".into());
+    let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
+    let before = recorded.replica.machine.kv().applied().index;
+    recorded.turn(vec![propose(200, None, Request::DeleteRange(delete))]);
+    let mut half_count = 0;
+    for _ in 0..50 {
+        let machine = &recorded.replica.machine;
+        if machine.kv().is_applying() {
+            half_count += 1;
+            assert_eq!(machine.deadline(), Instant::ZERO, "it wants to go on");
+            assert_eq!(
+                (machine.kv().applied().index, machine.kv().stats().key_count),
+                (before, 10_000)
+            );
+        }
+        recorded.turn(Vec::new());
+    }
+    assert!((2..10).contains(&half_count), "{half_count} turns were not enough");
+    assert_eq!(recorded.replica.machine.kv().stats().key_count, 0);
+    let outcome = run(recorded.finish());
+    assert_eq!((outcome.divergence, outcome.turns), (None, 301));
+}
+
+/// A corrupt entry read from the journal is still corrupt in the recording, and the others are
+/// intact.
+#[test]
+fn damage_is_recorded() {
+    let peer = MemberId(2);
+    let mut recorded = Recorded::new(member_of([ME, peer]));
+    let entry = |index| {
+        let payload = Bytes::from_static(b"what nobody reads");
+        Entry::new(Term(1), Index(index), EntryKind::Command, payload)
+    };
+    let damaged = Entry { checksum: !entry(2).checksum, ..entry(2) };
+    recorded.turn(vec![NodeIn::Fetched { id: 1, entries: Some(vec![entry(1), damaged]) }]);
+    let segment = Segment::read(&recorded.finish().remove(0).into()).unwrap();
+    let mut inputs = segment.steps().next().unwrap().unwrap().turn.node;
+    let Some(NodeIn::Fetched { entries: Some(entries), .. }) = inputs.pop() else {
+        panic!("it was recorded");
+    };
+    let intact: Vec<bool> = entries.iter().map(Entry::is_intact).collect();
+    assert_eq!(intact, [true, false]);
+}

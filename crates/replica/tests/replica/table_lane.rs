@@ -1,0 +1,499 @@
+//! Tests of snapshot transfer between two servers' tables, on simulated disks.
+
+use std::{collections::VecDeque, time::Duration};
+
+use bytes::Bytes;
+use kvraft_base::{
+    ClusterId, Disk, DiskErrorKind, Entry, EntryKind, Index, Instant, MemberId, Members, Position,
+    Term,
+};
+use kvraft_kv::{
+    Command, CompactRequest, DeleteRangeRequest, Kv, Origin, PutRequest, Request, RequestOp,
+    TxnRequest, Versions,
+};
+use kvraft_replica::{
+    LaneOutput, MachineIn, NodeIn, Now, SNAPSHOT_CHUNK_BYTES, SnapshotChunk, TableIn, TableLane,
+};
+use kvraft_simdisk::{DiskCosts, SimDisk};
+use kvraft_store::{Identity, Options, Table};
+
+const A: MemberId = MemberId(1);
+const B: MemberId = MemberId(2);
+const C: MemberId = MemberId(3);
+const CLUSTER: ClusterId = ClusterId(1);
+/// No chunk is sent.
+const NONE: [u64; 0] = [];
+
+fn position(index: u64) -> Position {
+    Position::new(Term(1), Index(index))
+}
+
+fn lane(member: MemberId) -> TableLane {
+    lane_on(&SimDisk::new("disk", DiskCosts::FREE), member)
+}
+
+fn lane_on(disk: &SimDisk, member: MemberId) -> TableLane {
+    let (disk, options) = (disk.handle(), Options::default());
+    let table = table_on(disk.as_ref(), member);
+    TableLane::new(disk, options, SNAPSHOT_CHUNK_BYTES, Versions::OF_BUILD, table)
+}
+
+/// A new table on a disk that is not formatted.
+fn table_on(disk: &dyn Disk, member: MemberId) -> Table {
+    let members = Members::new([A, B, C]).expect("three members are a cluster");
+    let identity = Identity { cluster: CLUSTER, member, members, directory: 1 };
+    kvraft_store::format(disk, &identity).expect("the disk is new");
+    let opened = kvraft_store::open(disk, &Options::default(), Some((CLUSTER, member)));
+    opened.expect("the disk is formatted").table
+}
+
+fn step(lane: &mut TableLane, input: TableIn) -> Vec<NodeIn> {
+    let mut outputs = Vec::new();
+    lane.step(Now::default(), &mut vec![input], &mut outputs);
+    let node = |output| match output {
+        LaneOutput::Node(input) => Some(input),
+        LaneOutput::Fatal(fatal) => panic!("{fatal}"),
+        _ => None,
+    };
+    outputs.into_iter().filter_map(node).collect()
+}
+
+/// The first parts of a snapshot of a megabyte that contains the log up to `index`.
+fn parts(from: MemberId, index: u64) -> Vec<SnapshotChunk> {
+    export(&mut lane(from), from, index)
+}
+
+/// A state with ten records, applied up to `index`.
+fn filled(index: u64) -> Kv {
+    let put = |at: u8| {
+        let (key, value) = (Bytes::from(vec![at; 8]), Bytes::from(vec![at; 100_000]));
+        RequestOp::Put(PutRequest { key, value, ..PutRequest::default() })
+    };
+    let txn = TxnRequest { success: (1..=10).map(put).collect(), ..TxnRequest::default() };
+    let mut kv = Kv::new();
+    apply(&mut kv, Some(Request::Txn(txn)));
+    (1..index).for_each(|_| apply(&mut kv, None));
+    kv
+}
+
+fn apply(kv: &mut Kv, request: Option<Request>) {
+    let empty = table_on(&SimDisk::new("empty", DiskCosts::FREE), A).reader();
+    let (kind, payload) = match request {
+        Some(request) => (EntryKind::Command, Command::new(Origin::default(), 0, request).encode()),
+        None => (EntryKind::Noop, Bytes::new()),
+    };
+    let index = kv.applied().index.next();
+    kv.apply(&empty, &Entry::new(Term(1), index, kind, payload)).expect("no record is read");
+}
+
+fn commit(kv: &Kv) -> TableIn {
+    TableIn::Commit(kv.pending_checkpoint(usize::MAX).expect("nothing was settled"))
+}
+
+fn export(lane: &mut TableLane, from: MemberId, index: u64) -> Vec<SnapshotChunk> {
+    step(lane, commit(&filled(index)));
+    chunks(step(lane, TableIn::Export { to: C, term: Term(from.0) }))
+}
+
+/// All chunks of such a snapshot, which is more than may be in flight.
+fn all_parts(from: MemberId, index: u64) -> Vec<SnapshotChunk> {
+    let mut sender = lane(from);
+    let mut parts = export(&mut sender, from, index);
+    let mut taken = 0;
+    while taken < parts.len() {
+        let seq = parts[taken].seq;
+        parts.extend(chunks(say_taken(&mut sender, index, seq)));
+        taken += 1;
+    }
+    parts
+}
+
+fn say_taken(sender: &mut TableLane, index: u64, seq: u64) -> Vec<NodeIn> {
+    step(sender, TableIn::ExportTaken { to: C, position: position(index), seq })
+}
+
+fn numbers(said: Vec<NodeIn>) -> Vec<u64> {
+    chunks(said).iter().map(|chunk| chunk.seq).collect()
+}
+
+fn chunks(said: Vec<NodeIn>) -> Vec<SnapshotChunk> {
+    let chunk = |input| match input {
+        NodeIn::SnapshotChunk { chunk, .. } => Some(chunk),
+        _ => None,
+    };
+    said.into_iter().filter_map(chunk).collect()
+}
+
+fn import(lane: &mut TableLane, from: MemberId, chunk: &SnapshotChunk) -> Vec<NodeIn> {
+    step(lane, TableIn::Import { from, chunk: chunk.clone() })
+}
+
+fn is_taken(said: &[NodeIn], number: u64) -> bool {
+    matches!(said, [NodeIn::ImportTaken { seq, .. }] if *seq == number)
+}
+
+/// A restarted receiver immediately reports that it lacks the beginning of the incoming snapshot.
+#[test]
+fn a_lost_beginning_is_said() {
+    let parts = parts(A, 9);
+    assert!(2 < parts.len());
+    let mut receiver = lane(C);
+    assert!(is_taken(&import(&mut receiver, A, &parts[0]), 0));
+    assert!(is_taken(&import(&mut receiver, A, &parts[1]), 1));
+    let mut restarted = lane(C);
+    let said = import(&mut restarted, A, &parts[2]);
+    assert!(
+        matches!(&said[..], [NodeIn::ImportUnknown { from: A, position: p }] if *p == position(9)),
+        "{said:?}"
+    );
+}
+
+/// A dropped import is removed from disk and starts over, even if it had superseded another.
+#[test]
+fn what_was_dropped_begins_anew() {
+    let (old, new) = (parts(A, 9), parts(B, 12));
+    let disk = SimDisk::new("disk", DiskCosts::FREE);
+    let mut receiver = lane_on(&disk, C);
+    assert!(is_taken(&import(&mut receiver, A, &old[0]), 0));
+    assert!(is_taken(&import(&mut receiver, B, &new[0]), 0));
+    assert!(is_taken(&import(&mut receiver, B, &new[1]), 1));
+    assert!(disk.open("table.new").is_ok());
+    assert!(step(&mut receiver, TableIn::ImportDrop).is_empty());
+    assert!(disk.open("table.new").is_err());
+    let said = import(&mut receiver, B, &new[2]);
+    assert!(matches!(said[..], [NodeIn::ImportUnknown { .. }]), "{said:?}");
+    assert!(is_taken(&import(&mut receiver, B, &new[0]), 0));
+}
+
+/// A follower that received all chunks may have lost them, or its last message may have been lost.
+/// The last chunk is resent so that it reports which.
+#[test]
+fn who_has_taken_everything_is_asked_all_the_same() {
+    let mut sender = lane(A);
+    let mut last = export(&mut sender, A, 9).pop().expect("a snapshot has parts");
+    loop {
+        let taken = TableIn::ExportTaken { to: C, position: position(9), seq: last.seq };
+        let Some(next) = chunks(step(&mut sender, taken)).pop() else { break };
+        last = next;
+    }
+    let again = chunks(step(&mut sender, TableIn::ExportResend { to: C }));
+    assert_eq!(again.iter().map(|chunk| chunk.seq).collect::<Vec<_>>(), [last.seq]);
+    let said = import(&mut lane(C), A, &again[0]);
+    assert!(matches!(said[..], [NodeIn::ImportUnknown { .. }]), "{said:?}");
+}
+
+/// Reordered chunks are all accepted once their predecessors have arrived.
+#[test]
+fn chunks_in_reversed_order_are_all_taken() {
+    let parts = all_parts(A, 9);
+    let mut receiver = lane(C);
+    assert!(is_taken(&import(&mut receiver, A, &parts[0]), 0));
+    let mut said = Vec::new();
+    for window in parts[1..].chunks(4) {
+        let (first, early) = window.split_first().expect("a window has chunks");
+        for chunk in early.iter().rev() {
+            assert!(is_taken(&import(&mut receiver, A, chunk), first.seq - 1));
+        }
+        said = import(&mut receiver, A, first);
+        let last = window.last().expect("a window has chunks").seq;
+        assert!(is_taken(&said[..1], last), "{said:?}");
+    }
+    assert!(matches!(said[..], [_, NodeIn::ImportReady { from: A, .. }]), "{said:?}");
+}
+
+/// The last acknowledgement is repeated only when there is a gap after it.
+#[test]
+fn a_gap_is_told_by_saying_again_what_was_taken_last() {
+    let parts = parts(A, 9);
+    let mut receiver = lane(C);
+    assert!(is_taken(&import(&mut receiver, A, &parts[0]), 0));
+    assert!(is_taken(&import(&mut receiver, A, &parts[2]), 0));
+    assert!(is_taken(&import(&mut receiver, A, &parts[2]), 0));
+    assert!(is_taken(&import(&mut receiver, A, &parts[1]), 2));
+    assert!(is_taken(&import(&mut receiver, A, &parts[1]), 1));
+}
+
+/// The receiver's buffer is bounded, whatever it is sent.
+#[test]
+fn a_chunk_far_ahead_is_not_kept() {
+    let parts = all_parts(A, 9);
+    let mut receiver = lane(C);
+    assert!(is_taken(&import(&mut receiver, A, &parts[0]), 0));
+    assert!(is_taken(&import(&mut receiver, A, &parts[5]), 0));
+    let endless = SnapshotChunk { seq: u64::MAX, ..parts[5].clone() };
+    assert!(is_taken(&import(&mut receiver, A, &endless), 0));
+    for chunk in &parts[1..=5] {
+        assert!(is_taken(&import(&mut receiver, A, chunk), chunk.seq));
+    }
+}
+
+/// A corrupt early chunk is detected when its turn comes, and the import starts over.
+#[test]
+fn a_damaged_early_chunk_is_thrown_away_with_the_rest() {
+    let parts = parts(A, 9);
+    let mut receiver = lane(C);
+    assert!(is_taken(&import(&mut receiver, A, &parts[0]), 0));
+    let damaged = SnapshotChunk { seq: 2, ..parts[3].clone() };
+    assert!(is_taken(&import(&mut receiver, A, &damaged), 0));
+    assert!(import(&mut receiver, A, &parts[1]).is_empty());
+    assert!(is_taken(&import(&mut receiver, A, &parts[0]), 0));
+    assert!(is_taken(&import(&mut receiver, A, &parts[1]), 1));
+}
+
+/// The first missing chunk is resent immediately, but duplicate acknowledgements cause no
+/// retransmission storm.
+#[test]
+fn what_is_missing_is_repeated_once() {
+    let mut sender = lane(A);
+    assert_eq!(export(&mut sender, A, 9).len(), 4);
+    assert_eq!(numbers(say_taken(&mut sender, 9, 0)), [4]);
+    assert_eq!(numbers(say_taken(&mut sender, 9, 0)), [1]);
+    assert_eq!(numbers(say_taken(&mut sender, 9, 0)), NONE);
+    assert_eq!(numbers(say_taken(&mut sender, 9, 2)), [5, 6]);
+    assert_eq!(numbers(say_taken(&mut sender, 9, 1)), NONE, "it is old");
+    assert_eq!(numbers(say_taken(&mut sender, 9, 2)), [3]);
+    assert_eq!(numbers(step(&mut sender, TableIn::ExportResend { to: C })), [3, 4, 5, 6]);
+}
+
+/// Acknowledgements never trigger a resend of the last chunk, because no later chunk can reveal a
+/// gap.
+#[test]
+fn the_last_chunk_is_repeated_only_when_it_is_overdue() {
+    let mut sender = lane(A);
+    let mut last = export(&mut sender, A, 9).len() as u64 - 1;
+    while let Some(seq) = numbers(say_taken(&mut sender, 9, last - 1)).pop() {
+        last = seq;
+    }
+    assert_eq!(numbers(say_taken(&mut sender, 9, last - 1)), NONE);
+    assert_eq!(numbers(step(&mut sender, TableIn::ExportResend { to: C })), [last]);
+    for seq in [last, last, u64::MAX, u64::MAX] {
+        assert_eq!(numbers(say_taken(&mut sender, 9, seq)), NONE);
+    }
+}
+
+/// One duplicate acknowledgement causes one retransmission, not one in every later window.
+#[test]
+fn a_needless_repeat_brings_no_other() {
+    let (mut sender, mut receiver) = (lane(A), lane(C));
+    let mut under_way = export(&mut sender, A, 9);
+    let mut sent: Vec<u64> = under_way.iter().map(|chunk| chunk.seq).collect();
+    let mut doubled = false;
+    while !under_way.is_empty() {
+        let mut answers = Vec::new();
+        for chunk in under_way.drain(..) {
+            for said in import(&mut receiver, A, &chunk) {
+                answers.extend(match said {
+                    NodeIn::ImportTaken { seq, .. } => Some(seq),
+                    _ => None,
+                });
+            }
+        }
+        if !doubled {
+            answers.extend(answers.last().copied());
+            doubled = true;
+        }
+        for seq in answers {
+            under_way.extend(chunks(say_taken(&mut sender, 9, seq)));
+        }
+        sent.extend(under_way.iter().map(|chunk| chunk.seq));
+    }
+    let count = sent.len();
+    sent.sort_unstable();
+    sent.dedup();
+    assert!(8 < sent.len(), "there is time for another");
+    assert_eq!(count - sent.len(), 1);
+}
+
+/// Steps the lane until it stops sending itself messages, and returns all other outputs.
+fn run(lane: &mut TableLane, mut inbox: Vec<TableIn>) -> Vec<LaneOutput> {
+    let mut said = Vec::new();
+    while !inbox.is_empty() {
+        let mut outputs = Vec::new();
+        lane.step(Now::default(), &mut inbox, &mut outputs);
+        for output in outputs {
+            match output {
+                LaneOutput::Table(input) => inbox.push(input),
+                LaneOutput::Fatal(fatal) => panic!("{fatal}"),
+                other => said.push(other),
+            }
+        }
+    }
+    said
+}
+
+/// Counts the notifications to the machine that the table was rewritten.
+fn moves(said: &[LaneOutput]) -> usize {
+    said.iter().filter(|output| matches!(output, LaneOutput::Machine(MachineIn::Moved(_)))).count()
+}
+
+/// Removes all records that [`export`] has written.
+fn removal(index: u64) -> Vec<TableIn> {
+    let mut kv = filled(index - 2);
+    let (key, range_end) = (Bytes::from_static(&[0]), Bytes::from_static(&[0]));
+    let all = DeleteRangeRequest { key, range_end, ..DeleteRangeRequest::default() };
+    apply(&mut kv, Some(Request::DeleteRange(all)));
+    let compact = CompactRequest { revision: kv.revision(), physical: false };
+    apply(&mut kv, Some(Request::Compact(compact)));
+    let removed = kv.take_removed().into_iter().map(TableIn::Remove);
+    removed.chain([commit(&kv)]).collect()
+}
+
+/// Defragmentation reclaims the space of removed records. A snapshot transfer in progress
+/// continues, and later checkpoints go to the new table.
+#[test]
+fn a_table_is_written_anew_while_it_is_sent() {
+    let disk = SimDisk::new("disk", DiskCosts::FREE);
+    let mut sender = lane_on(&disk, A);
+    let first = export(&mut sender, A, 9);
+    assert_eq!(moves(&run(&mut sender, removal(10))), 0, "it is too small for that");
+    let before = sender.space();
+    assert_eq!(moves(&run(&mut sender, vec![TableIn::Defragment])), 1);
+    assert_eq!(sender.defragmented(), Some(Ok(())));
+    assert!(sender.space().size_bytes * 4 < before.size_bytes, "{before:?} {:?}", sender.space());
+    assert_eq!(moves(&run(&mut sender, vec![TableIn::Defragment])), 0, "nothing has changed");
+
+    let mut receiver = lane(C);
+    let mut parts = VecDeque::from(first);
+    let mut said = Vec::new();
+    while let Some(part) = parts.pop_front() {
+        said = import(&mut receiver, A, &part);
+        parts.extend(chunks(say_taken(&mut sender, 9, part.seq)));
+    }
+    assert!(matches!(said[..], [_, NodeIn::ImportReady { from: A, .. }]), "{said:?}");
+    assert_eq!(moves(&run(&mut sender, removal(11))), 0);
+    drop(sender);
+    let opened = Table::open(&disk, &Options::default()).expect("the table is whole");
+    assert_eq!(opened.applied(), position(11));
+}
+
+/// Gentle upkeep reaches the same result in more slices.
+#[test]
+fn gentle_upkeep_removes_the_same_in_more_slices() {
+    let remove = |is_gentle| {
+        let mut lane = lane(A);
+        export(&mut lane, A, 8);
+        lane.set_gentle(is_gentle);
+        let said = run(&mut lane, removal(10));
+        assert!(lane.is_compacted(Index(10)));
+        let commits = said.iter().filter(|output| matches!(output, LaneOutput::Machine(_)));
+        (commits.count(), lane.space().in_use_bytes)
+    };
+    let ((full_count, full_left), (gentle_count, gentle_left)) = (remove(false), remove(true));
+    assert_eq!(gentle_left, full_left);
+    assert!(full_count + 4 <= gentle_count, "{full_count} and {gentle_count} commits");
+}
+
+/// Otherwise regular compactions could starve defragmentation.
+#[test]
+fn upkeep_that_fell_behind_is_urgent_until_it_has_caught_up() {
+    let mut lane = lane(A);
+    lane.set_gentle(true);
+    for (index, is_urgent) in [(10, false), (11, true)] {
+        lane.step(Now::default(), &mut removal(index), &mut Vec::new());
+        assert_eq!(lane.is_upkeep_urgent(), is_urgent);
+    }
+    while !lane.is_compacted(Index(11)) {
+        assert!(lane.is_upkeep_urgent());
+        step(&mut lane, TableIn::GoOn);
+    }
+    assert!(!lane.is_upkeep_urgent());
+}
+
+#[test]
+fn a_copy_makes_upkeep_urgent_when_a_compaction_holds_it_up() {
+    let mut lane = lane(A);
+    export(&mut lane, A, 8);
+    lane.set_gentle(true);
+    step(&mut lane, TableIn::Defragment);
+    step(&mut lane, TableIn::GoOn);
+    assert_eq!((lane.defragmented(), lane.is_upkeep_urgent()), (None, false));
+    lane.step(Now::default(), &mut removal(10), &mut Vec::new());
+    assert!(lane.is_upkeep_urgent());
+}
+
+/// Removing records frees space within the table's file, and the node is notified.
+#[test]
+fn room_within_the_table_is_told() {
+    let disk = SimDisk::new("disk", DiskCosts::FREE);
+    let options = Options { reserve_size_bytes: 500_000, ..Options::default() };
+    let table = table_on(&disk, A);
+    let (handle, versions) = (disk.handle(), Versions::OF_BUILD);
+    let mut lane = TableLane::new(handle, options, SNAPSHOT_CHUNK_BYTES, versions, table);
+    let told = |said: Vec<LaneOutput>| {
+        let told = said.into_iter().filter_map(|output| match output {
+            LaneOutput::Node(NodeIn::TableRoom(has_room)) => Some(has_room),
+            _ => None,
+        });
+        told.collect::<Vec<_>>()
+    };
+    assert!(told(run(&mut lane, vec![commit(&filled(9))])).is_empty());
+    assert_eq!(told(run(&mut lane, removal(11))), [true]);
+    assert!(told(run(&mut lane, removal(12))).is_empty(), "it was told");
+}
+
+/// An incoming snapshot occupies the only temporary file name, so a requested defragmentation waits
+/// until it is gone.
+#[test]
+fn a_table_is_not_written_anew_while_another_arrives() {
+    let mut receiver = lane(C);
+    run(&mut receiver, removal(5));
+    let parts = parts(A, 9);
+    let mut outputs = Vec::new();
+    receiver.step(Now::default(), &mut vec![TableIn::Defragment], &mut outputs);
+    assert!(matches!(outputs[..], [LaneOutput::Table(TableIn::GoOn)]), "{outputs:?}");
+    assert!(is_taken(&import(&mut receiver, A, &parts[0]), 0));
+    assert_eq!(moves(&run(&mut receiver, vec![TableIn::GoOn])), 0);
+    assert!(is_taken(&import(&mut receiver, A, &parts[1]), 1));
+    assert_eq!(receiver.defragmented(), None);
+    assert_eq!(moves(&run(&mut receiver, vec![TableIn::ImportDrop])), 1);
+    assert_eq!(receiver.defragmented(), Some(Ok(())));
+}
+
+/// Without space for a second table, the first stays in use and the defragmentation returns an
+/// error.
+#[test]
+fn a_full_disk_leaves_the_table_as_it_is() {
+    let disk = SimDisk::new("disk", DiskCosts::FREE);
+    let mut lane = lane_on(&disk, A);
+    export(&mut lane, A, 9);
+    assert!(!lane.is_upkeep_urgent());
+    disk.set_capacity(Some(disk.size_bytes() + 100_000));
+    assert!(lane.is_upkeep_urgent());
+    assert_eq!(moves(&run(&mut lane, vec![TableIn::Defragment])), 0);
+    let refused = lane.defragmented().expect("it is over").expect_err("there was no room");
+    assert_eq!(refused.kind, DiskErrorKind::Full);
+    assert!(disk.open("table.new").is_err(), "what was begun is gone");
+    disk.set_capacity(None);
+    run(&mut lane, removal(10));
+    assert_eq!(moves(&run(&mut lane, vec![TableIn::Defragment])), 1);
+    assert_eq!(lane.defragmented(), Some(Ok(())));
+}
+
+/// A snapshot that ran out of space is ignored for a while. If the sender were notified, it would
+/// restart immediately and fill the disk again, in a loop.
+#[test]
+fn a_snapshot_without_room_is_not_received_again_at_once() {
+    let disk = SimDisk::new("disk", DiskCosts::FREE);
+    let mut receiver = lane_on(&disk, C);
+    let parts = parts(A, 9);
+    let has_left = |bytes: u64| disk.set_capacity(Some(disk.size_bytes() + bytes));
+    has_left(40 << 20);
+    assert!(is_taken(&import(&mut receiver, A, &parts[0]), 0));
+    has_left(20 << 20);
+    assert!(import(&mut receiver, A, &parts[1]).is_empty());
+    assert!(disk.open("table.new").is_err(), "its room is given back");
+    has_left(41 << 20);
+    for part in [&parts[2], &parts[0], &parts[1]] {
+        assert!(import(&mut receiver, A, part).is_empty(), "there is no more room than before");
+    }
+    // Time passes, or the disk is enlarged.
+    let mut later = Vec::new();
+    let now = Now { instant: Instant::ZERO + Duration::from_secs(300), wall_ms: 0 };
+    let again = TableIn::Import { from: A, chunk: parts[0].clone() };
+    receiver.step(now, &mut vec![again], &mut later);
+    assert!(matches!(later[..], [LaneOutput::Node(NodeIn::ImportTaken { .. })]), "{later:?}");
+    has_left(20 << 20);
+    assert!(import(&mut receiver, A, &parts[1]).is_empty());
+    has_left(400 << 20);
+    assert!(is_taken(&import(&mut receiver, A, &parts[0]), 0));
+}

@@ -1,0 +1,99 @@
+//! Copies of a disk taken at critical moments, so that the simulator can test power loss without
+//! interrupting the run.
+//!
+//! A copy is taken after a file is created, renamed, removed or truncated, when the data that this
+//! depends on must already be durable, and before a file whose size has changed is synced.
+
+use std::sync::{Arc, Mutex};
+
+use super::{DiskState, SimDisk, lock};
+
+/// Numbers of copies, by trigger.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CopyCounts {
+    /// Name changes.
+    pub names: usize,
+    /// Truncations, and syncs of files whose size has changed.
+    pub sizes: usize,
+}
+
+/// The copies taken so far, and their limit.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Copies {
+    kept: Vec<DiskState>,
+    made: CopyCounts,
+    most: CopyCounts,
+}
+
+impl SimDisk {
+    /// Takes a copy at each upcoming trigger, up to `most` of each kind.
+    pub fn keep_copies(&self, most: CopyCounts) {
+        lock(&self.state).copies = Copies { most, ..Copies::default() };
+    }
+
+    /// Returns the copies in order, with their counts by trigger, and stops taking copies.
+    pub fn take_copies(&self) -> (Vec<Self>, CopyCounts) {
+        let copies = std::mem::take(&mut lock(&self.state).copies);
+        (copies.kept.into_iter().map(Self::of).collect(), copies.made)
+    }
+
+    /// Returns an independent copy of this disk, with no failures armed.
+    pub fn copy(&self) -> Self {
+        Self::of(lock(&self.state).copy())
+    }
+
+    /// Whether two copies of one disk are identical byte for byte, with no unsynced state on
+    /// either.
+    pub fn is_same(&self, other: &Self) -> bool {
+        lock(&self.state).is_same(&lock(&other.state))
+    }
+
+    fn of(state: DiskState) -> Self {
+        let cycle = state.cycle;
+        Self { state: Arc::new(Mutex::new(state)), cycle }
+    }
+}
+
+impl DiskState {
+    /// Takes a copy after a name change, which a power loss may undo.
+    pub(super) fn copy_at_name(&mut self) {
+        if self.copies.made.names < self.copies.most.names {
+            self.copies.made.names += 1;
+            self.keep_copy();
+        }
+    }
+
+    /// Takes a copy after a truncation, or before syncing a file whose size has changed.
+    pub(super) fn copy_at_size(&mut self) {
+        if self.copies.made.sizes < self.copies.most.sizes {
+            self.copies.made.sizes += 1;
+            self.keep_copy();
+        }
+    }
+
+    fn keep_copy(&mut self) {
+        let copy = self.copy();
+        self.copies.kept.push(copy);
+    }
+
+    fn is_same(&self, other: &Self) -> bool {
+        let both = self.files.iter().zip(&other.files);
+        let mut both = both.map(|((left_id, left), (right_id, right))| {
+            let is_shared = Arc::ptr_eq(&left.image, &right.image) && !left.image.is_dirty();
+            left_id == right_id && (is_shared || left.image.is_same(&right.image))
+        });
+        self.names.is_same(&other.names)
+            && self.files.len() == other.files.len()
+            && both.all(|is_same| is_same)
+    }
+
+    fn copy(&mut self) -> Self {
+        let copies = std::mem::take(&mut self.copies);
+        let mut copy = self.clone();
+        self.copies = copies;
+        (copy.crash_countdown, copy.capacity_bytes) = (None, None);
+        (copy.sync_failure, copy.write_failure, copy.read_failure) = (None, None, None);
+        copy.mend_sectors();
+        copy
+    }
+}
