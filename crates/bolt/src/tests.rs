@@ -1,71 +1,26 @@
 //! Tests with intact and damaged files, written by this crate and by etcd.
 
-use std::{
-    collections::BTreeMap,
-    io::Read as _,
-    ops::ControlFlow,
-    sync::{Mutex, MutexGuard},
-};
+use std::{collections::BTreeMap, io::Read as _, ops::ControlFlow};
 
-use kvraft_base::{DiskError, DiskErrorKind, DiskFile, Prng};
+use kvraft_base::{DiskFile, Prng};
+use kvraft_simdisk::SimDisk;
 use proptest::prelude::*;
 
 use crate::{Bolt, BoltError, BoltWriter};
 
-/// A file in memory.
-#[derive(Debug, Default)]
-struct Memory(Mutex<Vec<u8>>);
-
-impl Memory {
-    fn bytes(&self) -> MutexGuard<'_, Vec<u8>> {
-        self.0.lock().unwrap()
-    }
+fn file_of(bytes: &[u8]) -> Box<dyn DiskFile> {
+    SimDisk::default().set_contents("file", bytes)
 }
 
-impl DiskFile for Memory {
-    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), DiskError> {
-        let begin = usize::try_from(offset).unwrap();
-        let bytes = self.bytes();
-        let Some(found) = bytes.get(begin..begin + buffer.len()) else {
-            return Err(DiskError {
-                kind: DiskErrorKind::Failed,
-                operation: "read",
-                path: "memory".into(),
-                detail: "the file ends before".into(),
-            });
-        };
-        buffer.copy_from_slice(found);
-        Ok(())
-    }
-
-    fn write_at(&self, offset: u64, written: &[u8]) -> Result<(), DiskError> {
-        let begin = usize::try_from(offset).unwrap();
-        let mut bytes = self.bytes();
-        let size = bytes.len().max(begin + written.len());
-        bytes.resize(size, 0);
-        bytes[begin..begin + written.len()].copy_from_slice(written);
-        Ok(())
-    }
-
-    fn size(&self) -> Result<u64, DiskError> {
-        Ok(self.bytes().len() as u64)
-    }
-
-    fn set_len(&self, size: u64) -> Result<(), DiskError> {
-        self.bytes().resize(usize::try_from(size).unwrap(), 0);
-        Ok(())
-    }
-
-    fn sync(&self) -> Result<(), DiskError> {
-        Ok(())
-    }
+fn contents(file: &dyn DiskFile) -> Vec<u8> {
+    file.read_vec(0, usize::try_from(file.size().unwrap()).unwrap()).unwrap()
 }
 
 type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
-fn write(buckets: &BTreeMap<String, Rows>) -> Memory {
-    let file = Memory::default();
-    let mut writer = BoltWriter::new(&file);
+fn write(buckets: &BTreeMap<String, Rows>) -> Box<dyn DiskFile> {
+    let file = file_of(&[]);
+    let mut writer = BoltWriter::new(&*file);
     for (name, rows) in buckets {
         writer.bucket(name).unwrap();
         for (key, value) in rows {
@@ -86,11 +41,11 @@ fn rows(bolt: &Bolt<'_>, name: &str) -> Result<Rows, BoltError> {
     Ok(rows)
 }
 
-fn sample() -> Memory {
+fn sample() -> Box<dyn DiskFile> {
     let packed = include_bytes!("../../../testdata/etcd-3.7/snapshot.db.gz");
     let mut bytes = Vec::new();
     flate2::read::GzDecoder::new(&packed[..]).read_to_end(&mut bytes).unwrap();
-    Memory(Mutex::new(bytes))
+    file_of(&bytes)
 }
 
 proptest! {
@@ -112,7 +67,7 @@ proptest! {
         }
         buckets.insert("empty".into(), Rows::new());
         let file = write(&buckets);
-        let bolt = Bolt::open(&file).unwrap();
+        let bolt = Bolt::open(&*file).unwrap();
         prop_assert_eq!(bolt.size_bytes(), file.size().unwrap());
         for (name, expected) in &buckets {
             prop_assert_eq!(&rows(&bolt, name).unwrap(), expected);
@@ -129,14 +84,14 @@ fn long_keys_make_a_deep_tree() {
     let key = |number: u32| [vec![b'k'; 1500], number.to_be_bytes().to_vec()].concat();
     let all: Rows = (0..500).map(|number| (key(number), vec![1; 1500])).collect();
     let file = write(&[("deep".to_owned(), all.clone())].into());
-    assert_eq!(rows(&Bolt::open(&file).unwrap(), "deep").unwrap(), all);
+    assert_eq!(rows(&Bolt::open(&*file).unwrap(), "deep").unwrap(), all);
 }
 
 /// All buckets of a real etcd snapshot are readable, and the SHA-256 follows the database.
 #[test]
 fn a_file_of_etcd_is_read() {
     let file = sample();
-    let bolt = Bolt::open(&file).unwrap();
+    let bolt = Bolt::open(&*file).unwrap();
     assert_eq!(file.size().unwrap(), bolt.size_bytes() + 32);
     let counts = ["key", "lease", "members", "authUsers", "authRoles", "alarm"]
         .map(|name| rows(&bolt, name).unwrap().len());
@@ -146,7 +101,7 @@ fn a_file_of_etcd_is_read() {
 }
 
 /// Reads the main buckets and counts their rows. Damage results in an error.
-fn read_all(file: &Memory) -> Result<usize, BoltError> {
+fn read_all(file: &dyn DiskFile) -> Result<usize, BoltError> {
     let bolt = Bolt::open(file)?;
     let mut count = 0;
     for name in ["key", "lease", "members", "authUsers", "meta", "cluster"] {
@@ -163,8 +118,8 @@ fn read_all(file: &Memory) -> Result<usize, BoltError> {
 /// With any corruption, reading terminates with an error or a bounded number of rows.
 #[test]
 fn damage_ends_in_an_error() {
-    let whole = sample().bytes().clone();
-    let count = read_all(&sample()).unwrap();
+    let whole = contents(&*sample());
+    let count = read_all(&*sample()).unwrap();
     let mut draw = Prng::new(1);
     let mut below = |limit: usize| usize::try_from(draw.next_u64() % limit as u64).unwrap();
     let (mut refused, mut read) = (0, 0);
@@ -175,7 +130,7 @@ fn damage_ends_in_an_error() {
             let page = below(bytes.len() / 4096);
             bytes[4096 * page + below(256)] = u8::try_from(below(256)).unwrap();
         }
-        match read_all(&Memory(Mutex::new(bytes))) {
+        match read_all(&*file_of(&bytes)) {
             Ok(found) => {
                 assert!(found <= 2 * count);
                 read += 1;
@@ -192,14 +147,14 @@ fn damage_ends_in_an_error() {
 /// Truncated files and files of another format are reported as such.
 #[test]
 fn incomplete_and_foreign_files_are_refused() {
-    let whole = sample().bytes().clone();
+    let whole = contents(&*sample());
     for size in [0, 10, 4095, 8192, whole.len() / 2] {
-        let error = read_all(&Memory(Mutex::new(whole[..size].to_vec()))).unwrap_err();
+        let error = read_all(&*file_of(&whole[..size])).unwrap_err();
         let is_named = matches!(error, BoltError::Foreign { .. } | BoltError::Short { .. });
         assert!(is_named, "{size} bytes: {error}");
     }
-    let text = Memory(Mutex::new(b"no database at all. ".repeat(1000)));
-    assert!(matches!(read_all(&text), Err(BoltError::Foreign { .. })));
+    let text = file_of(&b"no database at all. ".repeat(1000));
+    assert!(matches!(read_all(&*text), Err(BoltError::Foreign { .. })));
 }
 
 /// If one meta page is damaged, the other is used.
@@ -208,8 +163,10 @@ fn either_meta_page_is_enough() {
     let all: Rows = [(b"key".to_vec(), b"value".to_vec())].into();
     for page in [0, 1] {
         let file = write(&[("one".to_owned(), all.clone())].into());
-        file.bytes()[4096 * page + 30] ^= 1;
-        assert_eq!(rows(&Bolt::open(&file).unwrap(), "one").unwrap(), all);
+        let mut bytes = contents(&*file);
+        bytes[4096 * page + 30] ^= 1;
+        let file = file_of(&bytes);
+        assert_eq!(rows(&Bolt::open(&*file).unwrap(), "one").unwrap(), all);
     }
 }
 
@@ -218,9 +175,11 @@ fn either_meta_page_is_enough() {
 fn a_loop_ends() {
     let all: Rows = (0..2000_u32).map(|key| (key.to_be_bytes().to_vec(), vec![0; 50])).collect();
     let file = write(&[("many".to_owned(), all)].into());
-    let branch = (2..).find(|page| file.bytes()[4096 * page + 8] == 1).unwrap();
+    let mut bytes = contents(&*file);
+    let branch = (2..).find(|page| bytes[4096 * page + 8] == 1).unwrap();
     let own = u64::try_from(branch).unwrap().to_le_bytes();
-    file.bytes()[4096 * branch + 16 + 8..][..8].copy_from_slice(&own);
-    let bolt = Bolt::open(&file).unwrap();
+    bytes[4096 * branch + 16 + 8..][..8].copy_from_slice(&own);
+    let file = file_of(&bytes);
+    let bolt = Bolt::open(&*file).unwrap();
     assert!(matches!(rows(&bolt, "many"), Err(BoltError::Damaged { .. })));
 }

@@ -91,7 +91,7 @@ impl DiskState {
         let copies = std::mem::take(&mut self.copies);
         let mut copy = self.clone();
         self.copies = copies;
-        (copy.crash_countdown, copy.capacity_bytes) = (None, None);
+        (copy.crash_countdown, copy.operation_countdown, copy.capacity_bytes) = (None, None, None);
         (copy.sync_failure, copy.write_failure, copy.read_failure) = (None, None, None);
         copy.mend_sectors();
         copy

@@ -133,7 +133,7 @@ impl DiskState {
         broken.for_each(|file| Arc::make_mut(&mut file.image).mend_sectors());
     }
 
-    fn image(&self, path: &str) -> Option<&Image> {
+    pub(super) fn image(&self, path: &str) -> Option<&Image> {
         let file = self.files.get(&self.names.lookup(path)?)?;
         Some(&*file.image)
     }

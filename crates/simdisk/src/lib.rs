@@ -21,6 +21,7 @@
 mod copies;
 mod costs;
 mod decay;
+mod files;
 mod former_names;
 mod image;
 mod names;
@@ -121,6 +122,8 @@ struct DiskState {
     powered: bool,
     /// Changes left until power is lost, including the interrupted one.
     crash_countdown: Option<u64>,
+    /// Operations of any kind left until power is lost, including the failing one.
+    operation_countdown: Option<u64>,
     /// Syncs left until one fails, including the failing one.
     sync_failure: Option<u64>,
     /// Whether the failing sync marks unwritten pages as clean.
@@ -172,6 +175,7 @@ impl SimDisk {
             cycle: 0,
             powered: true,
             crash_countdown: None,
+            operation_countdown: None,
             sync_failure: None,
             marks_clean: false,
             crash_kind: None,
@@ -232,9 +236,16 @@ impl SimDisk {
         (state.crash_countdown, state.crash_kind) = (Some(change_count), Some(point));
     }
 
+    /// Lets `operation_count` more operations succeed and then cuts the power. Unlike
+    /// [`SimDisk::set_crash_point`], it counts reads too, and the failing operation has no effect.
+    pub fn lose_power_after(&self, operation_count: u64) {
+        lock(&self.state).operation_countdown = Some(operation_count.saturating_add(1));
+    }
+
     /// Cancels a crash point that has not been reached.
     pub fn clear_crash_point(&self) {
-        lock(&self.state).crash_countdown = None;
+        let mut state = lock(&self.state);
+        (state.crash_countdown, state.operation_countdown) = (None, None);
     }
 
     /// A crash point was reached, and no crash has followed yet.
@@ -373,7 +384,7 @@ impl DiskState {
     fn end_cycle(&mut self) {
         self.cycle += 1;
         self.powered = true;
-        (self.crash_countdown, self.crash_kind) = (None, None);
+        (self.crash_countdown, self.crash_kind, self.operation_countdown) = (None, None, None);
         (self.sync_failure, self.write_failure, self.read_failure) = (None, None, None);
         self.has_failed = false;
         for file in self.files.values_mut() {
@@ -400,6 +411,13 @@ impl DiskState {
     /// Returns a file's content for modification.
     fn image_mut(&mut self, id: FileId) -> &mut Image {
         Arc::make_mut(&mut self.file(id).image)
+    }
+}
+
+impl Default for SimDisk {
+    /// An empty disk without latency.
+    fn default() -> Self {
+        Self::new("disk", DiskCosts::FREE)
     }
 }
 

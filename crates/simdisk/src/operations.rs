@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! - a handle of another cycle is rejected before any state is read or changed;
-//! - power is lost during a change, never between two, and that change returns the power-loss
-//!   error.
+//! - power is lost during an operation, never between two, and that operation returns the
+//!   power-loss error.
 
 use std::{
     fmt,
@@ -46,6 +46,10 @@ impl DiskState {
     /// Starts any operation: checks for power and charges the cost.
     fn admit(&mut self, cycle: u64, bytes: usize) -> Result<(), Refused> {
         if self.is_severed(cycle) {
+            return Err(SEVERED);
+        }
+        if is_due(&mut self.operation_countdown) {
+            self.powered = false;
             return Err(SEVERED);
         }
         let kib_cost = (bytes as u64).saturating_mul(self.costs.kib_ns) / 1024;

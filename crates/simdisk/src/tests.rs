@@ -581,3 +581,14 @@ fn take_blindly(disk: &SimDisk, step: &Step, stamp: u8) {
         }
     }
 }
+
+#[test]
+fn power_loss_after_a_count_includes_reads_and_has_no_effect() {
+    let disk = SimDisk::default();
+    let file = disk.set_contents("a", b"old");
+    disk.lose_power_after(1);
+    assert_eq!(file.size().unwrap(), 3);
+    assert_eq!(file.write_at(0, b"new").unwrap_err().kind, DiskErrorKind::Severed);
+    assert!(disk.has_lost_power());
+    assert_eq!(disk.contents("a"), b"old");
+}

@@ -3,6 +3,9 @@
 //!
 //! Checksum groups are small in these tests, so a table of a few hundred blocks has many of them,
 //! and grows and shrinks across their boundaries.
+//!
+//! The file is not a `SimDisk` file, because these tests need a crash state that `SimDisk` does not
+//! model: a sector that was written several times between two syncs may keep any of those writes.
 
 use std::{
     collections::BTreeMap,

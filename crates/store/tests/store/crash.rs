@@ -1,10 +1,11 @@
 //! Cuts the power at every disk operation of a workload, and again during recovery.
 
 use kvraft_base::Prng;
+use kvraft_simdisk::SimDisk;
 use kvraft_store::open;
 
 use crate::{
-    disk::{Loss, TestDisk},
+    disk::{DiskExt, Loss},
     world::{Model, OPTIONS, check_and_use, cut_anywhere, formatted, identity, run, snapshot},
 };
 
@@ -17,21 +18,21 @@ fn losses(at: u64) -> [Loss; 5] {
 #[test]
 fn every_operation_may_be_the_last() {
     let chunks = snapshot();
-    let formatted = formatted().crash(Loss::All);
+    let formatted = formatted().after_crash(Loss::All);
     let mut at = 0;
     loop {
-        let disk = formatted.fork();
-        disk.set_fuse(Some(at));
+        let disk = formatted.copy();
+        disk.lose_power_after(at);
         let mut model = Model::new();
         let result = run(&disk, &chunks, &mut model);
-        assert!(result.is_ok() || disk.is_dead(), "fails only with the disk: {result:?}");
+        assert!(result.is_ok() || disk.has_lost_power(), "fails only with the disk: {result:?}");
         for loss in losses(at) {
             let context = format!("operation {at}, {loss:?}");
             let mut model = model.clone();
-            let next = check_and_use(&disk.crash(loss), &mut model, &context);
+            let next = check_and_use(&disk.after_crash(loss), &mut model, &context);
             check_and_use(&next, &mut model, &format!("{context}, used once more"));
         }
-        if !disk.is_dead() {
+        if !disk.has_lost_power() {
             break;
         }
         at += 1;
@@ -43,18 +44,18 @@ fn every_operation_may_be_the_last() {
 #[test]
 fn what_recovery_believed_stays() {
     let chunks = snapshot();
-    let formatted = formatted().crash(Loss::All);
+    let formatted = formatted().after_crash(Loss::All);
     for at in 0..450 {
-        let disk = formatted.fork();
-        disk.set_fuse(Some(at));
+        let disk = formatted.copy();
+        disk.lose_power_after(at);
         let mut model = Model::new();
         let _failed = run(&disk, &chunks, &mut model).is_err();
-        let alive = revive(&disk);
+        let alive = disk.after_restart();
         let context = format!("operation {at}");
         let opened = open(&alive, &OPTIONS, None).unwrap();
         model.check(&opened, &context);
         for loss in losses(at) {
-            let again = open(&alive.crash(loss), &OPTIONS, None).unwrap();
+            let again = open(&alive.after_crash(loss), &OPTIONS, None).unwrap();
             model.clone().check(&again, &format!("{context}, {loss:?}"));
         }
         drop(opened);
@@ -67,23 +68,23 @@ fn what_recovery_believed_stays() {
 #[test]
 fn recovery_may_be_cut_short() {
     let chunks = snapshot();
-    let formatted = formatted().crash(Loss::All);
+    let formatted = formatted().after_crash(Loss::All);
     let mut prng = Prng::new(11);
     for at in (0..450).step_by(5) {
-        let disk = formatted.fork();
-        disk.set_fuse(Some(at));
+        let disk = formatted.copy();
+        disk.lose_power_after(at);
         let mut model = Model::new();
         let _failed = run(&disk, &chunks, &mut model).is_err();
-        let crashed = disk.crash(Loss::Torn(at));
+        let crashed = disk.after_crash(Loss::Torn(at));
         let mut cut = 0;
         loop {
-            let disk = crashed.fork();
-            disk.set_fuse(Some(cut));
+            let disk = crashed.copy();
+            disk.lose_power_after(cut);
             let done = open(&disk, &OPTIONS, None).is_ok();
             let context = format!("operation {at}, recovery cut at {cut}");
             let loss = Loss::Torn(prng.next_u64());
-            check_and_use(&disk.crash(loss), &mut model.clone(), &context);
-            if done && !disk.is_dead() {
+            check_and_use(&disk.after_crash(loss), &mut model.clone(), &context);
+            if done && !disk.has_lost_power() {
                 break;
             }
             cut += 1 + prng.below(6);
@@ -94,10 +95,10 @@ fn recovery_may_be_cut_short() {
 /// An interrupted format is not mistaken for a member's directory, and can be repeated.
 #[test]
 fn format_may_be_cut_short() {
-    let format = |disk: &TestDisk| kvraft_store::format(disk, &identity());
-    for (at, disk, done) in cut_anywhere(&TestDisk::new(), |disk| format(disk).is_ok()) {
+    let format = |disk: &SimDisk| kvraft_store::format(disk, &identity());
+    for (at, disk, done) in cut_anywhere(&SimDisk::default(), |disk| format(disk).is_ok()) {
         for loss in losses(at) {
-            let disk = disk.crash(loss);
+            let disk = disk.after_crash(loss);
             if !kvraft_store::is_formatted(&disk).unwrap() {
                 assert!(!done, "operation {at}: a finished format was lost");
                 format(&disk).unwrap();
@@ -105,11 +106,4 @@ fn format_may_be_cut_short() {
             check_and_use(&disk, &mut Model::new(), &format!("format cut at {at}, {loss:?}"));
         }
     }
-}
-
-/// Returns a working copy of the disk for a restarted process, with no data lost.
-fn revive(disk: &TestDisk) -> TestDisk {
-    let alive = disk.fork();
-    alive.revive();
-    alive
 }

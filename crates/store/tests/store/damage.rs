@@ -2,10 +2,11 @@
 
 use kvraft_base::{Entry, HardState, Index, Prng, Records, TableId};
 use kvraft_fuzzing::{mutated, read_bounded};
+use kvraft_simdisk::SimDisk;
 use kvraft_store::{Note, OpenError, Opened, Table, open};
 
 use crate::{
-    disk::{Loss, TestDisk},
+    disk::{DiskExt, Loss},
     world::{
         OPTIONS, Rows, append_all, applied_row, checkpoint, entry, formatted, hard_state,
         open_with_flipped_bytes, opened, release, rows, write,
@@ -14,7 +15,7 @@ use crate::{
 
 /// Builds a journal of five segments. The second turn truncates, and the last has no entries. Each
 /// turn commits all earlier entries that it does not truncate.
-fn small_journal() -> (TestDisk, Vec<Entry>, Vec<HardState>) {
+fn small_journal() -> (SimDisk, Vec<Entry>, Vec<HardState>) {
     let disk = formatted();
     let mut at = opened(&disk);
     let mut log: Vec<Entry> = Vec::new();
@@ -99,7 +100,7 @@ fn damage_of_what_the_table_has_costs_nothing() {
             release(&mut at.journal, Index(upto)).unwrap();
         }
         drop(at);
-        let at = opened(&disk.crash(Loss::All));
+        let at = opened(&disk.after_crash(Loss::All));
         assert_eq!((at.recovered.last, at.recovered.attested), (last, attested), "{context}");
         assert_eq!(at.recovered.tail, tail, "{context}");
     });
@@ -125,7 +126,7 @@ fn a_damaged_log_is_repaired_by_appending() {
         at.journal.append(&write(states[9], None, vec![entry.clone()])).unwrap();
         at.journal.sync().unwrap();
         drop(at);
-        disk = disk.crash(Loss::All);
+        disk = disk.after_crash(Loss::All);
     }
     let at = opened(&disk);
     assert_eq!(log_of(&at), log);
@@ -145,7 +146,7 @@ fn what_a_missing_batch_may_have_replaced_is_dropped() {
     at.journal.append(&write(state, None, log[..3].to_vec())).unwrap();
     at.journal.sync().unwrap();
     drop(at);
-    let at = opened(&disk.crash(Loss::All));
+    let at = opened(&disk.after_crash(Loss::All));
     assert_eq!(at.recovered.last, log[2].position());
     assert_eq!(at.recovered.attested, Index(log.len() as u64));
 }
@@ -181,7 +182,7 @@ fn a_truncation_forgives_nothing_while_a_part_is_missing() {
     at.journal.sync().unwrap();
     assert_eq!(at.journal.attested(), Index(4));
     drop(at);
-    let at = opened(&disk.crash(Loss::All));
+    let at = opened(&disk.after_crash(Loss::All));
     assert_eq!((at.recovered.last.index, at.recovered.attested), (Index(2), Index(4)));
 }
 
@@ -256,7 +257,7 @@ fn flipped_bytes_of_the_table_are_seen() {
     let header = 0..512;
     let (mut same, mut seen) = (0, 0);
     for offset in header.chain((512..size).step_by(509)) {
-        let disk = disk.fork();
+        let disk = disk.copy();
         disk.flip("table", offset, 1 << (offset % 8));
         match read_all(&disk) {
             Ok(found) => {
@@ -269,7 +270,7 @@ fn flipped_bytes_of_the_table_are_seen() {
     assert!(300 < seen && 0 < same, "{seen} seen, {same} without effect");
 }
 
-fn read_all(disk: &TestDisk) -> Result<Rows, Box<dyn std::error::Error>> {
+fn read_all(disk: &SimDisk) -> Result<Rows, Box<dyn std::error::Error>> {
     let table = Table::open(disk, &OPTIONS)?;
     if table.applied().index != Index(120) {
         return Ok(Vec::new());
@@ -288,8 +289,8 @@ fn a_mangled_table_file_is_named() {
     let disk = formatted();
     let whole = disk.contents("table");
     for size in [0, 100, 4096, whole.len() - 1, whole.len() - 4096] {
-        let disk = disk.fork();
-        disk.set_contents("table", whole[..size].to_vec());
+        let disk = disk.copy();
+        disk.set_contents("table", &whole[..size]);
         let error = open(&disk, &OPTIONS, None).unwrap_err();
         assert!(error.to_string().contains("table"), "{size}: {error}");
     }
@@ -320,8 +321,8 @@ fn damaged_files_are_refused_or_read() {
         let mut prng = Prng::new(seed);
         let path = prng.pick(&paths).unwrap();
         let contents = mutated(&disk.contents(path), &mut prng);
-        let disk = disk.fork();
-        disk.set_contents(path, contents.clone());
+        let disk = disk.copy();
+        disk.set_contents(path, &contents);
         let read = |_: &[u8]| opened_count += u64::from(open(&disk, &OPTIONS, None).is_ok());
         read_bounded(&contents, read);
     }

@@ -1,10 +1,11 @@
 //! Directory ownership, and rejection of invalid directories.
 
 use kvraft_base::{ClusterId, Index, MemberId, Members, checksum, checksum_seeded};
+use kvraft_simdisk::SimDisk;
 use kvraft_store::{Identity, Note, OpenError, format, is_formatted, open, reformat};
 
 use crate::{
-    disk::{Loss, TestDisk},
+    disk::{DiskExt, Loss},
     world::{
         OPTIONS, append_all, checkpoint, configuration, cut_anywhere, entry, formatted, hard_state,
         identity, opened, write,
@@ -27,11 +28,11 @@ fn a_foreign_directory_is_refused() {
 /// A segment of another member is rejected, and the error names the file.
 #[test]
 fn a_foreign_segment_is_refused() {
-    let other = TestDisk::new();
+    let other = SimDisk::default();
     format(&other, &Identity { member: MemberId(2), ..identity() }).unwrap();
     let disk = formatted();
     let path = "journal/0000000000000001.seg";
-    disk.set_contents(path, other.contents(path));
+    disk.set_contents(path, &other.contents(path));
     let error = open(&disk, &OPTIONS, None).unwrap_err();
     assert!(matches!(&error, OpenError::Foreign { path: named, .. } if named == path), "{error}");
 }
@@ -45,7 +46,7 @@ fn newer_formats_are_refused() {
     let body = bytes.len() - 4;
     let sum = checksum(&bytes[..body]).to_le_bytes();
     bytes[body..].copy_from_slice(&sum);
-    disk.set_contents("identity", bytes);
+    disk.set_contents("identity", &bytes);
     let error = open(&disk, &OPTIONS, None).unwrap_err();
     let newer = OpenError::Newer { path: "identity".into(), needed: 9, supported: 1 };
     assert_eq!(error, newer);
@@ -56,7 +57,7 @@ fn newer_formats_are_refused() {
     bytes[12] = 9;
     let sum = checksum_seeded(1, &bytes[..508]).to_le_bytes();
     bytes[508..512].copy_from_slice(&sum);
-    disk.set_contents(path, bytes);
+    disk.set_contents(path, &bytes);
     let error = open(&disk, &OPTIONS, None).unwrap_err();
     assert_eq!(error, OpenError::Newer { path: path.into(), needed: 9, supported: 1 });
 }
@@ -67,12 +68,12 @@ fn a_damaged_identity_is_named() {
     let whole = formatted();
     let size = whole.contents("identity").len();
     for at in 0..size {
-        let disk = whole.fork();
+        let disk = whole.copy();
         disk.flip("identity", at, 16);
         let error = open(&disk, &OPTIONS, None).unwrap_err();
         assert!(matches!(error, OpenError::IdentityLost { .. }), "byte {at}: {error}");
-        let disk = whole.fork();
-        disk.set_contents("identity", whole.contents("identity")[..at].to_vec());
+        let disk = whole.copy();
+        disk.set_contents("identity", &whole.contents("identity")[..at]);
         let error = open(&disk, &OPTIONS, None).unwrap_err();
         assert!(error.to_string().contains("identity"), "cut at {at}: {error}");
     }
@@ -82,7 +83,7 @@ fn a_damaged_identity_is_named() {
 /// identity file.
 #[test]
 fn formatting_refuses_what_is_used() {
-    let empty = TestDisk::new();
+    let empty = SimDisk::default();
     assert!(!is_formatted(&empty).unwrap());
     let error = open(&empty, &OPTIONS, None).unwrap_err();
     assert!(matches!(error, OpenError::NotFormatted { .. }), "{error}");
@@ -109,8 +110,8 @@ fn formatting_refuses_what_is_used() {
 
 /// Builds a journal that begins after the table's position. If given, `members` is the
 /// configuration at entry 19.
-fn with_a_gap(founders: &[u64], members: Option<&[u64]>, commit: u64) -> TestDisk {
-    let disk = TestDisk::new();
+fn with_a_gap(founders: &[u64], members: Option<&[u64]>, commit: u64) -> SimDisk {
+    let disk = SimDisk::default();
     let of = |ids: &[u64]| Members::new(ids.iter().copied().map(MemberId)).unwrap();
     format(&disk, &Identity { members: of(founders), ..identity() }).unwrap();
     let mut at = opened(&disk);
@@ -171,7 +172,7 @@ fn reformat_survives_a_crash_at_any_point() {
     drop(opened(&unused));
     for (at, disk, is_done) in cut_anywhere(&unused, |disk| reformat(disk, &other).is_ok()) {
         for loss in [Loss::All, Loss::Nothing, Loss::Torn(at)] {
-            let disk = disk.crash(loss);
+            let disk = disk.after_crash(loss);
             if !is_formatted(&disk).unwrap() {
                 assert!(!is_done, "operation {at}");
                 format(&disk, &other).unwrap();

@@ -4,10 +4,11 @@
 use bytes::Bytes;
 use kvraft_base::{Entry, HardState, Index, Position, Prng, checksum_seeded};
 use kvraft_fuzzing::{mutated, read_bounded};
+use kvraft_simdisk::SimDisk;
 use kvraft_store::{Import, Note, OpenError, Opened, Table, open};
 
 use crate::{
-    disk::{Loss, TestDisk},
+    disk::{DiskExt, Loss},
     world::{
         OPTIONS, SNAPSHOT, append_all, checkpoint, cut_anywhere, entry, formatted, hard_state,
         identity, open_with_flipped_bytes, opened, snapshot, write,
@@ -20,7 +21,7 @@ fn voted() -> HardState {
 }
 
 /// A log up to 20, a table up to 10, and a vote.
-fn before_install() -> TestDisk {
+fn before_install() -> SimDisk {
     let disk = formatted();
     let mut at = opened(&disk);
     let log: Vec<Entry> = (1..=20).map(|index| entry(1, index, 300)).collect();
@@ -31,12 +32,12 @@ fn before_install() -> TestDisk {
     at.journal.sync().unwrap();
     at.table.commit(&checkpoint(&log[..10])).unwrap();
     drop(at);
-    disk.crash(Loss::All)
+    disk.after_crash(Loss::All)
 }
 
 type Failed = Box<dyn std::error::Error>;
 
-fn install(disk: &TestDisk, chunks: &[Bytes]) -> Result<(), Failed> {
+fn install(disk: &SimDisk, chunks: &[Bytes]) -> Result<(), Failed> {
     let mut at = open(disk, &OPTIONS, None)?;
     let mut import = Import::begin(disk, SNAPSHOT)?;
     for chunk in chunks {
@@ -45,7 +46,7 @@ fn install(disk: &TestDisk, chunks: &[Bytes]) -> Result<(), Failed> {
     import.install()?;
     at.table = Table::open(disk, &OPTIONS)?;
     at.journal.reset(SNAPSHOT, voted(), None)?;
-    assert!(!disk.is_dead(), "what fails is told");
+    assert!(!disk.has_lost_power(), "what fails is told");
     Ok(())
 }
 
@@ -55,7 +56,7 @@ fn losses(at: u64) -> Vec<Loss> {
 }
 
 /// Asserts that the install was atomic. Returns whether the snapshot is installed.
-fn check(disk: &TestDisk, context: &str) -> bool {
+fn check(disk: &SimDisk, context: &str) -> bool {
     let at = open(disk, &OPTIONS, None).unwrap_or_else(|error| panic!("{context}: {error}"));
     let found = &at.recovered;
     let installed = found.applied == SNAPSHOT;
@@ -83,14 +84,18 @@ fn an_install_may_be_cut_anywhere() {
     for (at, disk, done) in cut_anywhere(&before, |disk| install(disk, &chunks).is_ok()) {
         for loss in losses(at) {
             let context = format!("operation {at}, {loss:?}");
-            let crashed = disk.crash(loss);
-            let rolled = open(&crashed.fork(), &OPTIONS, None).unwrap().recovered.notes;
+            let crashed = disk.after_crash(loss);
+            let rolled = open(&crashed.copy(), &OPTIONS, None).unwrap().recovered.notes;
             forward += u64::from(
                 rolled.iter().any(|note| matches!(note, Note::InstallRolledForward { .. })),
             );
             let installed = check(&crashed, &context);
             assert!(installed || !done, "{context}: a finished install is gone");
-            assert_eq!(check(&crashed.crash(loss), &context), installed, "{context}, once more");
+            assert_eq!(
+                check(&crashed.after_crash(loss), &context),
+                installed,
+                "{context}, once more"
+            );
             *(if installed { &mut new } else { &mut old }) += 1;
         }
     }
@@ -103,24 +108,24 @@ fn completing_an_install_may_be_cut_anywhere() {
     let (before, chunks) = (before_install(), snapshot());
     let total = (0..)
         .find(|at| {
-            let disk = before.fork();
-            disk.set_fuse(Some(*at));
+            let disk = before.copy();
+            disk.lose_power_after(*at);
             install(&disk, &chunks).is_ok()
         })
         .expect("an install ends");
     // These operations include the renames, the journal reset and the removal of the marker.
     for at in total - 30..total {
-        let disk = before.fork();
-        disk.set_fuse(Some(at));
+        let disk = before.copy();
+        disk.lose_power_after(at);
         install(&disk, &chunks).unwrap_err();
         for loss in [Loss::All, Loss::Nothing, Loss::Torn(at)] {
-            let crashed = disk.crash(loss);
-            let expected = check(&crashed.fork(), "whole");
-            let complete = |disk: &TestDisk| open(disk, &OPTIONS, None).is_ok();
+            let crashed = disk.after_crash(loss);
+            let expected = check(&crashed.copy(), "whole");
+            let complete = |disk: &SimDisk| open(disk, &OPTIONS, None).is_ok();
             for (cut, again, _) in cut_anywhere(&crashed, complete) {
                 for loss in [Loss::All, Loss::Nothing, Loss::Torn(cut)] {
                     let context = format!("operation {at}, recovery cut at {cut}, {loss:?}");
-                    assert_eq!(check(&again.crash(loss), &context), expected, "{context}");
+                    assert_eq!(check(&again.after_crash(loss), &context), expected, "{context}");
                 }
             }
         }
@@ -128,7 +133,7 @@ fn completing_an_install_may_be_cut_anywhere() {
 }
 
 /// Builds a log of 20 entries in several segments, all of them checkpointed.
-fn settled() -> (TestDisk, Vec<Entry>) {
+fn settled() -> (SimDisk, Vec<Entry>) {
     let disk = formatted();
     let mut at = opened(&disk);
     let log: Vec<Entry> = (1..=20).map(|index| entry(1, index, 600)).collect();
@@ -145,7 +150,7 @@ fn a_journal_that_lost_its_end_is_refused() {
     let (disk, _) = settled();
     let segments = disk.segments();
     for kept in 1..segments.len() {
-        let disk = disk.fork();
+        let disk = disk.copy();
         for path in &segments[kept..] {
             kvraft_base::Disk::remove(&disk, path).unwrap();
         }
@@ -160,22 +165,11 @@ fn a_journal_that_lost_its_end_is_refused() {
 #[test]
 fn an_old_mark_completes_nothing() {
     let (disk, _) = settled();
-    let chunks = snapshot();
-    let marked = before_install();
-    let total = (0..)
-        .find(|at| {
-            let disk = marked.fork();
-            disk.set_fuse(Some(*at));
-            drop(install(&disk, &chunks));
-            disk.revive();
-            disk.paths().contains(&"install".into())
-        })
-        .expect("an install writes its mark");
-    marked.set_fuse(Some(total));
-    drop(install(&marked, &chunks));
-    marked.revive();
-    kvraft_base::Disk::create(&disk, "install").unwrap();
-    disk.set_contents("install", marked.contents("install"));
+    let (before, chunks) = (before_install(), snapshot());
+    let (_, marked, _) = cut_anywhere(&before, |disk| install(disk, &chunks).is_ok())
+        .find(|(_, disk, _)| disk.paths().contains(&"install".into()))
+        .expect("an install writes its marker");
+    disk.set_contents("install", &marked.contents("install"));
     let kept = disk.segments()[0].clone();
     for path in disk.segments().into_iter().filter(|path| *path != kept) {
         kvraft_base::Disk::remove(&disk, &path).unwrap();
@@ -224,7 +218,7 @@ fn a_cut_journal_owes_what_came_later() {
         disk.flip(&disk.segments()[6], offset, 1);
     }
     let end = log[19].position();
-    for disk in [disk.fork(), disk.crash(Loss::All)] {
+    for disk in [disk.copy(), disk.after_crash(Loss::All)] {
         let at = opened(&disk);
         assert_eq!(debt(&at), (end, end, Index(25)));
         assert!(at.recovered.notes.contains(&Note::JournalCut { applied: end }));

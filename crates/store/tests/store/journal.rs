@@ -1,10 +1,11 @@
 //! The journal without faults: reading back, truncation, rotation, release, reset, poison.
 
 use kvraft_base::{Entry, HardState, Index, MemberId, Position, Term};
+use kvraft_simdisk::SimDisk;
 use kvraft_store::{DumpItem, Needs, Note, OpenError, Options, dump, open};
 
 use crate::{
-    disk::{Loss, TestDisk},
+    disk::{DiskExt, Loss},
     world::{OPTIONS, append_all, checkpoint, entry, formatted, hard_state, opened, write},
 };
 
@@ -13,7 +14,7 @@ fn position(term: u64, index: u64) -> Position {
 }
 
 /// A journal with entries 1..=count of term 1, one batch and one sync each.
-fn filled(disk: &TestDisk, count: u64) -> kvraft_store::Opened {
+fn filled(disk: &SimDisk, count: u64) -> kvraft_store::Opened {
     let mut at = opened(disk);
     for index in 1..=count {
         let write = write(hard_state(1, 1, index - 1), None, vec![entry(1, index, 300)]);
@@ -56,7 +57,7 @@ fn truncation_cuts_within_a_batch() {
     at.journal.append(&write(hard_state(2, 2, 0), Some(4), second.clone())).unwrap();
     at.journal.sync().unwrap();
     drop(at);
-    let at = opened(&disk.crash(Loss::All));
+    let at = opened(&disk.after_crash(Loss::All));
     assert_eq!(at.recovered.last, position(2, 5));
     assert_eq!(at.recovered.tail[3..], second);
     assert_eq!(at.recovered.hard_state.vote, Some(MemberId(2)));
@@ -77,8 +78,8 @@ fn a_growing_segment_may_end_anywhere() {
     let whole = disk.contents(path);
     assert!(before + 1000 < whole.len());
     for size in (before..before + 600).chain(whole.len() - 600..=whole.len()) {
-        let disk = disk.fork();
-        disk.set_contents(path, whole[..size].to_vec());
+        let disk = disk.copy();
+        disk.set_contents(path, &whole[..size]);
         let mut at = opened(&disk);
         let last = if size < whole.len() { Position::ZERO } else { position(1, 1) };
         assert_eq!(at.recovered.last, last, "{size} bytes");
@@ -98,14 +99,14 @@ fn a_segment_that_was_cut_is_refused() {
     let path = "journal/0000000000000001.seg";
     let whole = disk.contents(path);
     for size in (0..whole.len()).step_by(100) {
-        let disk = disk.fork();
-        disk.set_contents(path, whole[..size].to_vec());
+        let disk = disk.copy();
+        disk.set_contents(path, &whole[..size]);
         let error = open(&disk, &OPTIONS, None).map(drop).unwrap_err();
         assert!(matches!(error, OpenError::HardStateLost { .. }), "{size}: {error}");
     }
     // Truncate in the middle of the second batch, and between two batches.
     for (size, last) in [(1500, 1), (1536, 2)] {
-        disk.set_contents(path, whole[..size].to_vec());
+        disk.set_contents(path, &whole[..size]);
         let opened = open(&disk, &Options { accepts_lost_end: true, ..OPTIONS }, None).unwrap();
         assert_eq!(opened.recovered.last, position(1, last));
         assert!(matches!(opened.recovered.notes[0], Note::EndLost { .. }));
@@ -151,7 +152,7 @@ fn released_segments_are_used_again() {
         at.journal.sync().unwrap();
     }
     drop(at);
-    let disk = disk.crash(Loss::All);
+    let disk = disk.after_crash(Loss::All);
     let mut unreadable = 0;
     dump(&disk, &mut |item| {
         unreadable += u64::from(matches!(item, DumpItem::Unreadable { .. }));
@@ -193,7 +194,7 @@ fn reset_remembers_what_was_acknowledged() {
         at.table.commit(&checkpoint(&[entry(snapshot.term.0, snapshot.index.0, 1)])).unwrap();
         at.journal.reset(snapshot, hard_state(3, 0, 0), None).unwrap();
         drop(at);
-        let at = opened(&disk.crash(Loss::All));
+        let at = opened(&disk.after_crash(Loss::All));
         assert_eq!((at.recovered.released, at.recovered.last), (snapshot, snapshot));
         assert_eq!(at.recovered.attested, Index(attested), "{snapshot}");
         assert_eq!(at.recovered.hard_state, hard_state(3, 0, 0));
@@ -206,9 +207,8 @@ fn failure_poisons_the_journal() {
     let disk = formatted();
     let mut at = filled(&disk, 3);
     at.journal.append(&write(hard_state(1, 1, 0), None, vec![entry(1, 4, 1)])).unwrap();
-    disk.set_fuse(Some(0));
+    disk.arm_sync_failure(1, false);
     let first = at.journal.sync().unwrap_err();
-    disk.revive();
     assert!(first.path.ends_with(".seg"), "{first}");
     let later = at.journal.sync().unwrap_err();
     assert!(later.to_string().contains("refused after an earlier failure"), "{later}");
@@ -287,14 +287,14 @@ fn cut_batches_stay_cut() {
     let path = "journal/0000000000000001.seg";
     let mut bytes = disk.contents(path);
     bytes[1024..1536].fill(0);
-    disk.set_contents(path, bytes);
+    disk.set_contents(path, &bytes);
     let mut again = opened(&disk);
     assert_eq!(again.recovered.last, position(1, 1));
     assert!(matches!(again.recovered.notes[..], [Note::TornTail { offset: 1536, .. }]));
     let other = write(hard_state(2, 2, 0), None, vec![entry(2, 2, 300)]);
     again.journal.append(&other).unwrap();
     again.journal.sync().unwrap();
-    let third = open(&disk.crash(Loss::All), &OPTIONS, None).unwrap();
+    let third = open(&disk.after_crash(Loss::All), &OPTIONS, None).unwrap();
     assert_eq!(third.recovered.last, position(2, 2));
     assert_eq!(third.recovered.notes, []);
 }
@@ -328,6 +328,6 @@ fn what_is_merely_useful_is_bounded_in_bytes() {
     assert!(Index(92) < released.index && released.index <= Index(96), "{released}");
     assert!(!disk.paths().iter().any(|path| path.ends_with(".old")));
     drop(at);
-    let at = opened(&disk.crash(Loss::All));
+    let at = opened(&disk.after_crash(Loss::All));
     assert_eq!((at.recovered.released, at.recovered.last), (released, position(1, 100)));
 }

@@ -6,10 +6,11 @@ use std::collections::BTreeMap;
 use kvraft_base::{
     Entry, Index, MemberId, MemberInfo, Members, MembersDraft, Position, Prng, Term,
 };
+use kvraft_simdisk::SimDisk;
 use kvraft_store::{Identity, Opened, format};
 
 use crate::{
-    disk::{Loss, TestDisk},
+    disk::{DiskExt, Loss},
     world::{configuration, entry, formatted, hard_state, identity, opened, write},
 };
 
@@ -85,7 +86,7 @@ fn the_journal_knows_who_took_part_where_it_begins() {
             step(&mut at, &mut model, &mut prng);
             if prng.chance(1, 6) {
                 drop(at);
-                disk = disk.crash(Loss::All);
+                disk = disk.after_crash(Loss::All);
                 at = opened(&disk);
             }
             let base = at.journal.released().index;
@@ -101,7 +102,7 @@ fn the_journal_knows_who_took_part_where_it_begins() {
 /// configuration is unknown until the log or a snapshot provides one.
 #[test]
 fn who_joins_does_not_know() {
-    let disk = TestDisk::new();
+    let disk = SimDisk::default();
     let draft = MembersDraft {
         learners: BTreeMap::from([(MemberId(4), true)]),
         id_max: MemberId(4),
@@ -134,6 +135,6 @@ fn a_large_configuration_fits_into_a_header() {
     let snapshot = Position::new(Term(1), Index(9));
     at.journal.reset(snapshot, hard_state(1, 0, 9), Some(members)).unwrap();
     drop(at);
-    let at = opened(&disk.crash(Loss::All));
+    let at = opened(&disk.after_crash(Loss::All));
     assert_eq!(at.recovered.members_at_base, Some(voters));
 }

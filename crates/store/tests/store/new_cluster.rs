@@ -3,12 +3,13 @@
 use kvraft_base::{
     ClusterId, Disk as _, Entry, EntryKind, HardState, Index, MemberId, Members, Position, Term,
 };
+use kvraft_simdisk::SimDisk;
 use kvraft_store::{
     Identity, Note, OpenError, Opened, Options, form_new_cluster, open, read_identity,
 };
 
 use crate::{
-    disk::{Loss, TestDisk},
+    disk::{DiskExt, Loss},
     world::{
         OPTIONS, append_all, checkpoint, cut_anywhere, entry, formatted, hard_state, identity,
         opened, rows, write,
@@ -19,7 +20,7 @@ const OLD: ClusterId = ClusterId(77);
 const NEW: ClusterId = ClusterId(78);
 
 /// Builds a log of 40 entries in many small segments, and a table up to entry 20.
-fn used() -> TestDisk {
+fn used() -> SimDisk {
     let disk = formatted();
     let mut at = opened(&disk);
     let log: Vec<Entry> = (1..=40).map(|index| entry(3, index, 300)).collect();
@@ -27,7 +28,7 @@ fn used() -> TestDisk {
     at.table.commit(&checkpoint(&log[..20])).unwrap();
     crate::world::release(&mut at.journal, Index(5)).unwrap();
     drop(at);
-    disk.crash(Loss::All)
+    disk.after_crash(Loss::All)
 }
 
 fn alone() -> Identity {
@@ -45,15 +46,15 @@ fn new_log(opened: &Opened) -> (HardState, Vec<Entry>) {
     (HardState { term, vote: Some(MemberId(1)), commit }, entries)
 }
 
-fn made_new(disk: &TestDisk) -> Result<(), OpenError> {
+fn made_new(disk: &SimDisk) -> Result<(), OpenError> {
     let at = open(disk, &OPTIONS, Some((OLD, MemberId(1))))?;
     let (hard_state, entries) = new_log(&at);
     form_new_cluster(disk, at, &alone(), hard_state, &entries)
 }
 
 /// Asserts that the directory is entirely old or entirely new. Returns whether it is new.
-fn check(disk: &TestDisk, whole: &TestDisk, context: &str) -> bool {
-    let expected = opened(&whole.fork());
+fn check(disk: &SimDisk, whole: &SimDisk, context: &str) -> bool {
+    let expected = opened(&whole.copy());
     // `read_identity` must agree with the identity that `open` recovers.
     let whose = read_identity(disk).unwrap_or_else(|error| panic!("{context}: {error}"));
     let at = open(disk, &OPTIONS, Some((whose.cluster, whose.member)));
@@ -79,9 +80,9 @@ fn check(disk: &TestDisk, whole: &TestDisk, context: &str) -> bool {
 #[test]
 fn a_directory_becomes_another_clusters() {
     let whole = used();
-    let disk = whole.fork();
+    let disk = whole.copy();
     made_new(&disk).unwrap();
-    let disk = disk.crash(Loss::All);
+    let disk = disk.after_crash(Loss::All);
     let error = open(&disk, &OPTIONS, Some((OLD, MemberId(1)))).unwrap_err();
     assert!(matches!(error, OpenError::Foreign { cluster: NEW, .. }), "{error}");
     assert!(check(&disk, &whole, "a new cluster"));
@@ -91,7 +92,7 @@ fn a_directory_becomes_another_clusters() {
     at.journal.append(&write(at.recovered.hard_state, None, vec![next.clone()])).unwrap();
     at.journal.sync().unwrap();
     drop(at);
-    let at = opened(&disk.crash(Loss::All));
+    let at = opened(&disk.after_crash(Loss::All));
     assert_eq!(at.recovered.tail.last(), Some(&next));
     assert_eq!(at.recovered.last, Position::new(Term(6), Index(42)));
 }
@@ -106,13 +107,13 @@ fn every_operation_may_be_the_last() {
         let losses = [Loss::All, Loss::Nothing, Loss::Torn(2 * at), Loss::Torn(2 * at + 1)];
         for loss in losses {
             let context = format!("operation {at}, {loss:?}");
-            let crashed = disk.crash(loss);
+            let crashed = disk.after_crash(loss);
             let is_new = check(&crashed, &whole, &context);
             assert!(is_new || !done, "{context}: what was done is there");
             *if is_new { &mut new_count } else { &mut old_count } += 1;
             if !is_new {
                 made_new(&crashed).unwrap();
-                assert!(check(&crashed.crash(Loss::All), &whole, &context));
+                assert!(check(&crashed.after_crash(Loss::All), &whole, &context));
             }
         }
     }
@@ -120,8 +121,8 @@ fn every_operation_may_be_the_last() {
 }
 
 /// Returns a copy of `whole` in which `lose` has destroyed part of the journal.
-fn without(whole: &TestDisk, lose: impl Fn(&TestDisk, &[String])) -> TestDisk {
-    let disk = whole.fork();
+fn without(whole: &SimDisk, lose: impl Fn(&SimDisk, &[String])) -> SimDisk {
+    let disk = whole.copy();
     lose(&disk, &disk.segments());
     disk
 }
@@ -136,23 +137,22 @@ fn a_table_goes_on_without_its_journal() {
     at.table.commit(&checkpoint(&rest)).unwrap();
     let expected = rows(&at.table.reader());
     drop(at);
-    let remove = |disk: &TestDisk, paths: &[String]| {
+    let remove = |disk: &SimDisk, paths: &[String]| {
         paths.iter().for_each(|path| disk.remove(path).unwrap());
     };
-    let bare = TestDisk::new();
+    let bare = SimDisk::default();
     for path in whole.paths().iter().filter(|path| !path.starts_with("journal")) {
-        bare.create(path).unwrap();
-        bare.set_contents(path, whole.contents(path));
+        bare.set_contents(path, &whole.contents(path));
     }
     let cases = [
-        without(&whole, |disk, all| disk.set_contents(all.last().unwrap(), vec![0; 300])),
+        without(&whole, |disk, all| drop(disk.set_contents(all.last().unwrap(), &[0; 300]))),
         without(&whole, |disk, all| {
             let newest = all.last().unwrap();
-            disk.set_contents(newest, disk.contents(newest)[..600].to_vec());
+            disk.set_contents(newest, &disk.contents(newest)[..600]);
         }),
         without(&whole, |disk, all| {
             let newest = all.last().unwrap();
-            disk.set_contents(newest, vec![0xff; disk.contents(newest).len()]);
+            disk.set_contents(newest, &vec![0xff; disk.contents(newest).len()]);
         }),
         without(&whole, |disk, all| remove(disk, &all[all.len() - 1..])),
         without(&whole, |disk, all| remove(disk, &all[1..])),
@@ -173,7 +173,7 @@ fn a_table_goes_on_without_its_journal() {
         let at = open(disk, &accepting, None).unwrap();
         let (hard_state, entries) = new_log(&at);
         form_new_cluster(disk, at, &alone(), hard_state, &entries).unwrap();
-        let disk = disk.crash(Loss::All);
+        let disk = disk.after_crash(Loss::All);
         let mut at = opened(&disk);
         assert_eq!((&at.identity, at.recovered.last.index), (&alone(), Index(41)), "case {number}");
         assert_eq!(rows(&at.table.reader()), expected, "case {number}");
@@ -190,18 +190,14 @@ fn a_table_goes_on_without_its_journal() {
 #[test]
 fn ending_it_may_be_cut_short() {
     let whole = used();
-    let marked = (0..).find_map(|at| {
-        let disk = whole.fork();
-        disk.set_fuse(Some(at));
-        let _cut = made_new(&disk).is_err();
-        let crashed = disk.crash(Loss::All);
-        crashed.paths().iter().any(|path| path == "refound").then_some(crashed)
-    });
-    let marked = marked.unwrap();
+    let marked = cut_anywhere(&whole, |disk| made_new(disk).is_ok())
+        .map(|(_, disk, _)| disk.after_crash(Loss::All))
+        .find(|disk| disk.paths().contains(&"refound".into()))
+        .unwrap();
     for (at, disk, _) in cut_anywhere(&marked, |disk| open(disk, &OPTIONS, None).is_ok()) {
         for loss in [Loss::All, Loss::Nothing, Loss::Torn(at)] {
             let context = format!("operation {at}, {loss:?}");
-            assert!(check(&disk.crash(loss), &whole, &context), "{context}");
+            assert!(check(&disk.after_crash(loss), &whole, &context), "{context}");
         }
     }
     let at = opened(&marked);
@@ -220,7 +216,7 @@ fn the_new_log_attests_itself() {
     let [segment] = &segments[..] else { panic!("{segments:?}") };
     let size = whole.contents(segment).len();
     for offset in (512..size - 512).step_by(509) {
-        let disk = whole.fork();
+        let disk = whole.copy();
         disk.flip(segment, offset, 1);
         let at = opened(&disk);
         let recovered = &at.recovered;

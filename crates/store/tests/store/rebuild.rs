@@ -2,10 +2,11 @@
 //! are kept.
 
 use kvraft_base::{Damage, Disk, Entry, Index, MemberId, Members, Position};
+use kvraft_simdisk::SimDisk;
 use kvraft_store::{Identity, Note, OpenError, Options, format, open, rebuild};
 
 use crate::{
-    disk::{Loss, TestDisk},
+    disk::{DiskExt, Loss},
     world::{
         OPTIONS, append_all, checkpoint, configuration, cut_anywhere, entry, formatted, hard_state,
         identity, opened, rows,
@@ -13,13 +14,13 @@ use crate::{
 };
 
 /// Builds a directory for `members` with a log of 30 entries and a table up to entry 20.
-fn used(members: &[u64], released: u64) -> (TestDisk, Vec<Entry>) {
+fn used(members: &[u64], released: u64) -> (SimDisk, Vec<Entry>) {
     used_by(members, None, released)
 }
 
 /// Like `used`, but entry 20 changes the members to `later`, if given.
-fn used_by(members: &[u64], later: Option<&[u64]>, released: u64) -> (TestDisk, Vec<Entry>) {
-    let disk = TestDisk::new();
+fn used_by(members: &[u64], later: Option<&[u64]>, released: u64) -> (SimDisk, Vec<Entry>) {
+    let disk = SimDisk::default();
     let of = |ids: &[u64]| Members::new(ids.iter().copied().map(MemberId)).unwrap();
     format(&disk, &Identity { members: of(members), ..identity() }).unwrap();
     let mut at = opened(&disk);
@@ -32,11 +33,11 @@ fn used_by(members: &[u64], later: Option<&[u64]>, released: u64) -> (TestDisk, 
     at.table.commit(&checkpoint(&log[10..20])).unwrap();
     crate::world::release(&mut at.journal, Index(released)).unwrap();
     drop(at);
-    (disk.crash(Loss::All), log)
+    (disk.after_crash(Loss::All), log)
 }
 
 /// Opens and reads everything, as a server does when it starts.
-fn open_and_read(disk: &TestDisk) -> Result<kvraft_store::Opened, Damage> {
+fn open_and_read(disk: &SimDisk) -> Result<kvraft_store::Opened, Damage> {
     let lost = |error: OpenError| error.table_damage().cloned().expect("only the table is damaged");
     let at = open(disk, &OPTIONS, None).map_err(lost)?;
     let visit = &mut |_: &[u8], _: &[u8]| std::ops::ControlFlow::Continue(());
@@ -50,11 +51,11 @@ fn open_and_read(disk: &TestDisk) -> Result<kvraft_store::Opened, Damage> {
 #[test]
 fn a_damaged_table_is_set_aside() {
     let (whole, log) = used(&[1, 2, 3], 0);
-    let expected = rows(&opened(&whole.fork()).table.reader());
+    let expected = rows(&opened(&whole.copy()).table.reader());
     let size = whole.contents("table").len();
     let (mut same, mut rebuilt) = (0, 0);
     for offset in (0..512).step_by(3).chain((512..size).step_by(509)) {
-        let disk = whole.fork();
+        let disk = whole.copy();
         disk.flip("table", offset, 1 << (offset % 8));
         let damage = match open_and_read(&disk) {
             Ok(at) => {
@@ -66,7 +67,7 @@ fn a_damaged_table_is_set_aside() {
         };
         let notes = rebuild(&disk, &OPTIONS, &damage).unwrap();
         assert!(matches!(&notes[..], [Note::TableSetAside { .. }]), "offset {offset}: {notes:?}");
-        let at = opened(&disk.crash(Loss::All));
+        let at = opened(&disk.after_crash(Loss::All));
         assert_eq!(at.recovered.hard_state, hard_state(4, 2, 20), "offset {offset}");
         assert_eq!(at.recovered.applied, Position::ZERO, "offset {offset}");
         assert_eq!(at.recovered.tail, log, "offset {offset}");
@@ -85,14 +86,14 @@ fn what_is_found_in_use_is_remembered() {
     let gone = Damage::Lost { what: "revision 7".into(), detail: "not in the table".into() };
     at.table.reader().mark_damaged(&gone);
     drop(at);
-    let disk = disk.crash(Loss::All);
+    let disk = disk.after_crash(Loss::All);
     let error = open(&disk, &OPTIONS, None).map(drop).unwrap_err();
     assert!(error.to_string().contains("revision 7"), "{error}");
     let accepting = Options { accepts_damaged_table: true, ..OPTIONS };
     let notes = open(&disk, &accepting, None).unwrap().recovered.notes;
     assert!(matches!(&notes[..], [Note::Damaged { .. }]), "{notes:?}");
     rebuild(&disk, &OPTIONS, error.table_damage().unwrap()).unwrap();
-    let at = opened(&disk.crash(Loss::All));
+    let at = opened(&disk.after_crash(Loss::All));
     assert_eq!(at.recovered.applied, Position::ZERO);
     assert_eq!(at.recovered.notes, []);
 }
@@ -110,7 +111,7 @@ fn an_empty_table_is_not_trusted_twice() {
         drop(at);
         disk.flip("table", offset, 1);
         rebuild(&disk, &OPTIONS, &gone).unwrap();
-        let mut at = opened(&disk.fork());
+        let mut at = opened(&disk.copy());
         at.table.commit(&checkpoint(&log[..10])).unwrap();
     }
 }
@@ -120,12 +121,11 @@ fn an_empty_table_is_not_trusted_twice() {
 fn a_failing_disk_is_no_damage() {
     let (disk, _) = used(&[1, 2, 3], 0);
     let mut at = opened(&disk);
-    disk.set_fuse(Some(0));
+    disk.arm_write_failure(1);
     at.table.commit(&checkpoint(&[entry(1, 21, 5)])).unwrap_err();
-    disk.revive();
     drop(at);
     assert!(!disk.paths().contains(&"table.rebuild".into()));
-    assert_eq!(opened(&disk.crash(Loss::All)).recovered.applied.index, Index(20));
+    assert_eq!(opened(&disk.after_crash(Loss::All)).recovered.applied.index, Index(20));
 }
 
 /// A missing table counts as damaged, so an operator can request a rebuild by removing it.
@@ -217,11 +217,11 @@ fn a_rebuild_may_be_cut_anywhere() {
     let (whole, log) = used(&[1, 2, 3], 0);
     whole.flip("table", 40, 1);
     let damaged = whole.contents("table");
-    let damage = open_and_read(&whole.fork()).map(drop).unwrap_err();
+    let damage = open_and_read(&whole.copy()).map(drop).unwrap_err();
     for (at, disk, done) in cut_anywhere(&whole, |disk| rebuild(disk, &OPTIONS, &damage).is_ok()) {
         for loss in [Loss::All, Loss::Nothing, Loss::Torn(2 * at), Loss::Torn(2 * at + 1)] {
             let context = format!("operation {at}, {loss:?}");
-            let disk = disk.crash(loss);
+            let disk = disk.after_crash(loss);
             let mut rebuilds = 0;
             let opened = loop {
                 match open_and_read(&disk) {
@@ -254,8 +254,8 @@ fn a_snapshot_below_the_log_needs_no_reset() {
     disk.flip("table", 40, 1);
     let damage = open_and_read(&disk).map(drop).unwrap_err();
     rebuild(&disk, &OPTIONS, &damage).unwrap();
-    let state_missing = disk.crash(Loss::All);
-    let install = |disk: &TestDisk| -> Result<(), Box<dyn std::error::Error>> {
+    let state_missing = disk.after_crash(Loss::All);
+    let install = |disk: &SimDisk| -> Result<(), Box<dyn std::error::Error>> {
         let opened = open(disk, &OPTIONS, None)?;
         let mut import = kvraft_store::Import::begin(disk, at)?;
         for chunk in &chunks {
@@ -266,7 +266,7 @@ fn a_snapshot_below_the_log_needs_no_reset() {
     };
     for (cut, disk, done) in cut_anywhere(&state_missing, |disk| install(disk).is_ok()) {
         for loss in [Loss::All, Loss::Nothing, Loss::Torn(cut)] {
-            let opened = opened(&disk.crash(loss));
+            let opened = opened(&disk.after_crash(loss));
             let applied = opened.recovered.applied;
             assert!(applied == at || (applied == Position::ZERO && !done), "cut at {cut}");
             assert_eq!(opened.recovered.last, log[29].position(), "cut at {cut}");

@@ -2,10 +2,11 @@
 
 use bytes::Bytes;
 use kvraft_base::{Checkpoint, Entry, Position, TableId, TableOp};
+use kvraft_simdisk::SimDisk;
 use kvraft_store::{Opened, Rewrite, Table, open};
 
 use crate::{
-    disk::{Loss, TestDisk},
+    disk::{DiskExt, Loss},
     world::{
         OPTIONS, Rows, applied_row, checkpoint, entry, formatted, hard_state, opened, rows, write,
     },
@@ -15,7 +16,7 @@ use crate::{
 const SLICE_BYTES: usize = 1000;
 
 /// Builds a directory with `count` log entries, the first half of which is checkpointed.
-fn filled(count: u64, size: usize) -> TestDisk {
+fn filled(count: u64, size: usize) -> SimDisk {
     let disk = formatted();
     let mut at = opened(&disk);
     let entries: Vec<Entry> = (1..=count).map(|index| entry(1, index, size)).collect();
@@ -23,7 +24,7 @@ fn filled(count: u64, size: usize) -> TestDisk {
     at.journal.sync().unwrap();
     at.table.commit(&checkpoint(&entries[..entries.len() / 2])).unwrap();
     drop(at);
-    disk.crash(Loss::Nothing)
+    disk.after_crash(Loss::Nothing)
 }
 
 /// A checkpoint that adds rows, updates the first one, and removes every tenth.
@@ -65,7 +66,7 @@ fn commit(at: &mut Opened, upto: u64, states: &mut States) -> Result<Checkpoint,
 }
 
 /// Rewrites the table during three checkpoints, and commits one more afterwards.
-fn run(disk: &TestDisk, states: &mut States) -> Result<(), Failed> {
+fn run(disk: &SimDisk, states: &mut States) -> Result<(), Failed> {
     let mut at = open(disk, &OPTIONS, None)?;
     let mut rewrite = Rewrite::begin(disk)?;
     for upto in [42, 47, 51] {
@@ -83,24 +84,24 @@ fn run(disk: &TestDisk, states: &mut States) -> Result<(), Failed> {
 #[test]
 fn every_operation_may_be_the_last() {
     let filled = filled(80, 100);
-    let before = opened(&filled.fork()).table;
+    let before = opened(&filled.copy()).table;
     let before = (before.applied(), rows(&before.reader()));
     let mut at = 0;
     loop {
-        let disk = filled.fork();
-        disk.set_fuse(Some(at));
+        let disk = filled.copy();
+        disk.lose_power_after(at);
         let mut states = vec![before.clone()];
         let result = run(&disk, &mut states);
-        assert!(result.is_ok() || disk.is_dead(), "fails only with the disk: {result:?}");
+        assert!(result.is_ok() || disk.has_lost_power(), "fails only with the disk: {result:?}");
         for loss in [Loss::All, Loss::Nothing, Loss::Torn(2 * at), Loss::Torn(2 * at + 1)] {
-            let disk = disk.crash(loss);
+            let disk = disk.after_crash(loss);
             let mut opened = opened(&disk);
             let found = (opened.table.applied(), rows(&opened.table.reader()));
             assert!(states.contains(&found), "operation {at}, {loss:?}: {}", found.0);
             assert!(!disk.paths().contains(&"table.new".into()), "operation {at}, {loss:?}");
             commit(&mut opened, 60, &mut vec![found]).unwrap();
         }
-        if !disk.is_dead() {
+        if !disk.has_lost_power() {
             break;
         }
         at += 1;
@@ -134,7 +135,7 @@ fn the_room_of_what_was_removed_comes_back() {
     assert_eq!((rows(&view), rows(&reader)), (rows(&at.table.reader()), rows(&view)));
     drop((view, reader));
     drop(at.table);
-    let again = Table::open(&disk.crash(Loss::All), &OPTIONS).unwrap();
+    let again = Table::open(&disk.after_crash(Loss::All), &OPTIONS).unwrap();
     assert_eq!(again.space().in_use_bytes, kept.in_use_bytes, "it is kept with the rows");
 }
 
@@ -181,15 +182,15 @@ fn small_checkpoints_fill_their_pages() {
 #[test]
 fn a_large_checkpoint_is_whole_or_not_there() {
     let filled = filled(2000, 100);
-    let before = opened(&filled.fork()).table;
+    let before = opened(&filled.copy()).table;
     let before = (before.applied(), rows(&before.reader()));
     for last in 0.. {
-        let disk = filled.fork();
+        let disk = filled.copy();
         let mut at = opened(&disk);
-        disk.set_fuse(Some(last));
+        disk.lose_power_after(last);
         let mut states = vec![before.clone()];
         let result = commit(&mut at, 2000, &mut states);
-        let table = opened(&disk.crash(Loss::Torn(last))).table;
+        let table = opened(&disk.after_crash(Loss::Torn(last))).table;
         assert!(states.contains(&(table.applied(), rows(&table.reader()))), "operation {last}");
         if result.is_ok() {
             return assert!(5 < last, "the checkpoint has only {last} operations");

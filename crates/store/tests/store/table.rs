@@ -7,10 +7,11 @@ use kvraft_base::{
     Checkpoint, Damage, Entry, Index, META_MEMBERS, MemberId, Members, Position, Records, TableId,
     TableOp, Term,
 };
+use kvraft_simdisk::SimDisk;
 use kvraft_store::{Import, ImportError, Table, TableError};
 
 use crate::{
-    disk::{Loss, TestDisk},
+    disk::{DiskExt, Loss},
     world::{OPTIONS, applied_row, checkpoint, entry, formatted, opened, rows},
 };
 
@@ -19,7 +20,7 @@ fn position(term: u64, index: u64) -> Position {
 }
 
 /// Builds a table with rows in every redb table, a deletion and a configuration.
-fn filled(disk: &TestDisk) -> Table {
+fn filled(disk: &SimDisk) -> Table {
     let mut table = Table::open(disk, &OPTIONS).unwrap();
     let entries: Vec<Entry> = (1..=50).map(|index| entry(1, index, 100)).collect();
     table.commit(&checkpoint(&entries)).unwrap();
@@ -52,7 +53,7 @@ fn a_commit_is_durable_and_whole() {
     let disk = formatted();
     let table = filled(&disk);
     let reader = table.reader();
-    let again = Table::open(&disk.crash(Loss::All), &OPTIONS).unwrap();
+    let again = Table::open(&disk.after_crash(Loss::All), &OPTIONS).unwrap();
     for (table, reader) in [(&table, &reader), (&again, &again.reader())] {
         assert_eq!(table.applied(), position(2, 60));
         assert_eq!(table.members().unwrap(), Members::new([MemberId(1), MemberId(2)]));
@@ -110,7 +111,7 @@ fn snapshots_carry_everything() {
         }
         assert_eq!(import.members(), export.members());
         import.install().unwrap();
-        let installed = opened(&disk.crash(Loss::All));
+        let installed = opened(&disk.after_crash(Loss::All));
         assert_eq!(installed.recovered.applied, at);
         assert_eq!(installed.recovered.members, *export.members().unwrap());
         let found = rows(&installed.table.reader());
@@ -168,7 +169,7 @@ fn a_severed_disk_is_survived() {
     let mut table = filled(&disk);
     let reader = table.reader();
     let export = table.export().unwrap();
-    disk.set_fuse(Some(0));
+    disk.lose_power_after(0);
     let error = table.commit(&checkpoint(&[entry(3, 70, 5)])).unwrap_err();
     assert!(matches!(error, TableError::Damage(Damage::Disk(_))), "{error}");
     let error = table.commit(&checkpoint(&[entry(3, 70, 5)])).unwrap_err();
@@ -176,7 +177,7 @@ fn a_severed_disk_is_survived() {
     assert!(table.export().is_err());
     drop((table, export));
     drop(reader);
-    let again = Table::open(&disk.crash(Loss::Nothing), &OPTIONS).unwrap();
+    let again = Table::open(&disk.after_crash(Loss::Nothing), &OPTIONS).unwrap();
     assert_eq!(again.applied(), position(2, 60));
 }
 
@@ -190,7 +191,7 @@ fn large_values_are_kept() {
         table.commit(&checkpoint(&entries)).unwrap();
     }
     drop(table);
-    let table = Table::open(&disk.crash(Loss::All), &OPTIONS).unwrap();
+    let table = Table::open(&disk.after_crash(Loss::All), &OPTIONS).unwrap();
     let rows = rows(&table.reader());
     assert_eq!(rows.len(), 12);
     assert!(rows.iter().all(|(_, value)| value.len() == 1_500_000));

@@ -5,9 +5,10 @@ use kvraft_base::{
     Checkpoint, ClusterId, Disk, Entry, EntryKind, HardState, Index, META_APPLIED, MemberId,
     Members, Position, Prng, Records, TableId, TableOp, Term, Write, WriteId, Writer,
 };
+use kvraft_simdisk::SimDisk;
 use kvraft_store::{Identity, Import, OpenError, Opened, Options, Table, format, open};
 
-use crate::disk::TestDisk;
+use crate::disk::{DiskExt, Loss};
 
 pub(crate) const OPTIONS: Options = Options {
     segment_size_bytes: 4096,
@@ -26,13 +27,13 @@ pub(crate) fn identity() -> Identity {
     Identity { cluster: ClusterId(77), member: MemberId(1), members, directory: 5 }
 }
 
-pub(crate) fn formatted() -> TestDisk {
-    let disk = TestDisk::new();
+pub(crate) fn formatted() -> SimDisk {
+    let disk = SimDisk::default();
     format(&disk, &identity()).unwrap();
     disk
 }
 
-pub(crate) fn opened(disk: &TestDisk) -> Opened {
+pub(crate) fn opened(disk: &SimDisk) -> Opened {
     open(disk, &OPTIONS, None).unwrap()
 }
 
@@ -70,18 +71,18 @@ pub(crate) fn append_all(
 /// Runs `act` on copies of `disk`, cutting the power at each operation in turn. Yields the
 /// operation number, the disk, and whether `act` completed.
 pub(crate) fn cut_anywhere(
-    disk: &TestDisk,
-    act: impl Fn(&TestDisk) -> bool,
-) -> impl Iterator<Item = (u64, TestDisk, bool)> {
+    disk: &SimDisk,
+    act: impl Fn(&SimDisk) -> bool,
+) -> impl Iterator<Item = (u64, SimDisk, bool)> {
     let mut is_over = false;
     (0..).map_while(move |at| {
         if is_over {
             return None;
         }
-        let disk = disk.fork();
-        disk.set_fuse(Some(at));
+        let disk = disk.copy();
+        disk.lose_power_after(at);
         let done = act(&disk);
-        is_over = done && !disk.is_dead();
+        is_over = done && !disk.has_lost_power();
         Some((at, disk, done))
     })
 }
@@ -220,7 +221,7 @@ impl Model {
 type Failed = Box<dyn std::error::Error>;
 
 /// Runs the deterministic workload. If the disk fails, stops and leaves the model at that point.
-pub(crate) fn run(disk: &TestDisk, snapshot: &[Bytes], model: &mut Model) -> Result<(), Failed> {
+pub(crate) fn run(disk: &SimDisk, snapshot: &[Bytes], model: &mut Model) -> Result<(), Failed> {
     let mut at = open(disk, &OPTIONS, None)?;
     let mut prng = Prng::new(5);
     let mut settled = Index::ZERO;
@@ -290,7 +291,7 @@ fn settle(at: &mut Opened, model: &mut Model) -> Result<Index, Failed> {
 pub(crate) const SNAPSHOT: Position = Position { term: Term(9), index: Index(1000) };
 
 fn install(
-    disk: &TestDisk,
+    disk: &SimDisk,
     at: &mut Opened,
     chunks: &[Bytes],
     model: &mut Model,
@@ -337,7 +338,7 @@ pub(crate) fn snapshot() -> Vec<Bytes> {
 }
 
 /// Checks that a directory opens to a state that the model allows, and that a new entry persists.
-pub(crate) fn check_and_use(disk: &TestDisk, model: &mut Model, context: &str) -> TestDisk {
+pub(crate) fn check_and_use(disk: &SimDisk, model: &mut Model, context: &str) -> SimDisk {
     let mut at = open(disk as &dyn Disk, &OPTIONS, None)
         .unwrap_or_else(|error| panic!("{context}: cannot be opened: {error}"));
     model.check(&at, context);
@@ -350,22 +351,22 @@ pub(crate) fn check_and_use(disk: &TestDisk, model: &mut Model, context: &str) -
     at.journal.append(&write).unwrap();
     at.journal.sync().unwrap();
     model.settle_writes();
-    disk.crash(crate::disk::Loss::All)
+    disk.after_crash(Loss::All)
 }
 
 /// Opens copies of a disk, each with one flipped byte in the journal. Every header byte is tried.
 /// The rest, which a single checksum covers, is sampled at `stride`. Returns the number of copies
 /// rejected because the hard state is lost.
 pub(crate) fn open_with_flipped_bytes(
-    disk: &TestDisk,
+    disk: &SimDisk,
     stride: usize,
-    mut look: impl FnMut(&TestDisk, Opened, &str),
+    mut look: impl FnMut(&SimDisk, Opened, &str),
 ) -> u64 {
     let mut refused = 0;
     for path in disk.segments() {
         let size = disk.contents(&path).len();
         for offset in (0..size).filter(|offset| offset % 512 < 100 || offset % stride == 0) {
-            let disk = disk.fork();
+            let disk = disk.copy();
             disk.flip(&path, offset, 1 << (offset % 8));
             let context = format!("{path} at {offset}");
             match open(&disk, &OPTIONS, None) {

@@ -1,6 +1,10 @@
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::{
+    fmt,
+    sync::{Arc, OnceLock, Weak, mpsc},
+};
 
-use kvraft_base::{DiskError, DiskFile};
+use kvraft_base::{Disk, DiskError, DiskFile};
+use kvraft_simdisk::SimDisk;
 use redb::StorageBackend;
 
 use super::{
@@ -8,68 +12,29 @@ use super::{
     logical_len, physical_len,
 };
 
-/// An in-memory file with a log of its writes and syncs. If a table is attached, its block 1 is
-/// read during each modification.
-#[derive(Debug, Default)]
-struct Memory(Mutex<Vec<u8>>, Mutex<Vec<Change>>, OnceLock<Weak<Blocks>>);
-
-impl Memory {
-    fn read_meanwhile(&self) {
-        if let Some(blocks) = self.2.get() {
-            let blocks = blocks.upgrade().unwrap();
-            assert!(blocks.state.try_lock().is_ok(), "a reader would wait for the disk");
-            assert_eq!(read(&Backend(blocks), 1), Ok(1));
-        }
-    }
-}
+/// A simulated file that reports each modification before it is made.
+struct Observed<F>(Box<dyn DiskFile>, F);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Change {
     Write(u64),
+    SetLen,
     Sync,
 }
 
-impl DiskFile for Memory {
-    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), DiskError> {
-        let start = usize::try_from(offset).unwrap();
-        buffer.copy_from_slice(&self.0.lock().unwrap()[start..start + buffer.len()]);
-        Ok(())
-    }
-
-    fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
-        self.read_meanwhile();
-        let start = usize::try_from(offset).unwrap();
-        self.0.lock().unwrap()[start..start + bytes.len()].copy_from_slice(bytes);
-        self.1.lock().unwrap().push(Change::Write(offset));
-        Ok(())
-    }
-
-    fn size(&self) -> Result<u64, DiskError> {
-        Ok(self.0.lock().unwrap().len() as u64)
-    }
-
-    fn set_len(&self, size: u64) -> Result<(), DiskError> {
-        self.read_meanwhile();
-        self.0.lock().unwrap().resize(usize::try_from(size).unwrap(), 0);
-        Ok(())
-    }
-
-    fn sync(&self) -> Result<(), DiskError> {
-        self.read_meanwhile();
-        self.1.lock().unwrap().push(Change::Sync);
-        Ok(())
+impl<F> fmt::Debug for Observed<F> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
     }
 }
 
-#[derive(Debug)]
-struct Shared(Arc<Memory>);
-
-impl DiskFile for Shared {
+impl<F: Fn(Change) + Send + Sync> DiskFile for Observed<F> {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), DiskError> {
         self.0.read_at(offset, buffer)
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
+        self.1(Change::Write(offset));
         self.0.write_at(offset, bytes)
     }
 
@@ -78,40 +43,63 @@ impl DiskFile for Shared {
     }
 
     fn set_len(&self, size: u64) -> Result<(), DiskError> {
+        self.1(Change::SetLen);
         self.0.set_len(size)
     }
 
     fn sync(&self) -> Result<(), DiskError> {
+        self.1(Change::Sync);
         self.0.sync()
     }
+}
+
+fn open(file: Box<dyn DiskFile>) -> Result<Backend, String> {
+    let blocks = Blocks::open(file, "table").map_err(|damage| damage.to_string())?;
+    Ok(Backend(Arc::new(blocks)))
+}
+
+fn opened(bytes: &[u8]) -> Result<Backend, String> {
+    open(SimDisk::default().set_contents("table", bytes))
+}
+
+fn reopened(disk: &SimDisk) -> Result<Backend, String> {
+    open(disk.open("table").unwrap())
+}
+
+/// Commits as redb does: a block, a sync, the header, a sync.
+fn commit(table: &Backend, block: u8) {
+    table.write(u64::from(block) * BLOCK_SIZE, &[block; 4096]).unwrap();
+    table.sync_data().unwrap();
+    table.write(0, &[block; 320]).unwrap();
+    table.sync_data().unwrap();
 }
 
 /// Reads run on the thread that sends heartbeats, and a sync may take seconds.
 #[test]
 fn reads_do_not_wait_for_the_disk() {
-    let memory = Arc::new(Memory::default());
-    let file = Box::new(Shared(Arc::clone(&memory)));
-    let table = Backend(Arc::new(Blocks::open(file, "table").unwrap()));
-    let commit = |block: u8| {
-        table.write(u64::from(block) * BLOCK_SIZE, &[block; 4096]).unwrap();
-        table.sync_data().unwrap();
-        table.write(0, &[block; 320]).unwrap();
-        table.sync_data().unwrap();
+    let attached = Arc::new(OnceLock::<Weak<Blocks>>::new());
+    let observed = Arc::clone(&attached);
+    let read_meanwhile = move |_: Change| {
+        if let Some(blocks) = observed.get().and_then(Weak::upgrade) {
+            assert!(blocks.state.try_lock().is_ok(), "a reader would wait for the disk");
+            assert_eq!(read(&Backend(blocks), 1), Ok(1));
+        }
     };
+    let file = SimDisk::default().create("table").unwrap();
+    let table = open(Box::new(Observed(file, read_meanwhile))).unwrap();
     table.set_len(8 * BLOCK_SIZE).unwrap();
-    commit(1);
-    memory.2.set(Arc::downgrade(&table.0)).unwrap();
-    commit(2);
+    commit(&table, 1);
+    attached.set(Arc::downgrade(&table.0)).unwrap();
+    commit(&table, 2);
     table.set_len(16 * BLOCK_SIZE).unwrap();
-    commit(9);
+    commit(&table, 9);
     table.set_len(4 * BLOCK_SIZE).unwrap();
 }
 
 /// After shrinking and regrowing the file, truncated blocks read as zeroes without an error.
 #[test]
 fn blocks_cut_off_come_back_empty() {
-    let blocks = Blocks::open(Box::new(Memory::default()), "table").unwrap();
-    let backend = Backend(Arc::new(blocks));
+    let backend = opened(&[]).unwrap();
     let mut block = [7; 4096];
     backend.set_len(8 * BLOCK_SIZE).unwrap();
     backend.write(2 * BLOCK_SIZE, &[5; 4096]).unwrap();
@@ -129,45 +117,32 @@ fn blocks_cut_off_come_back_empty() {
 /// An externally truncated file is rejected, but an intentionally shrunk one is accepted.
 #[test]
 fn a_lost_end_is_found_out() {
-    let memory = Arc::new(Memory::default());
-    let backend = || {
-        let file: Box<dyn DiskFile> = Box::new(Shared(Arc::clone(&memory)));
-        Blocks::open(file, "table").map(|blocks| Backend(Arc::new(blocks)))
-    };
-    let table = backend().unwrap();
+    let disk = SimDisk::default();
+    let file = disk.create("table").unwrap();
+    let table = reopened(&disk).unwrap();
     table.set_len(8 * BLOCK_SIZE).unwrap();
     table.write(0, &[1; 320]).unwrap();
-    assert!(backend().is_ok());
+    assert!(reopened(&disk).is_ok());
     table.sync_data().unwrap();
     table.write(0, &[2; 320]).unwrap();
-    let whole = memory.size().unwrap();
-    memory.set_len(whole - 1).unwrap();
-    let text = backend().unwrap_err().to_string();
+    let whole = file.size().unwrap();
+    file.set_len(whole - 1).unwrap();
+    let text = reopened(&disk).unwrap_err();
     assert!(text.contains("shorter than the 32768 bytes it had"), "{text}");
-    memory.set_len(whole).unwrap();
+    file.set_len(whole).unwrap();
     table.set_len(4 * BLOCK_SIZE).unwrap();
-    assert_eq!(backend().unwrap().len().unwrap(), 4 * BLOCK_SIZE);
+    assert_eq!(reopened(&disk).unwrap().len().unwrap(), 4 * BLOCK_SIZE);
 }
 
 /// The file's contents after each of three redb-style commits, each of which writes its own block.
 fn three_commits() -> [Vec<u8>; 3] {
-    let memory = Arc::new(Memory::default());
-    let table =
-        Backend(Arc::new(Blocks::open(Box::new(Shared(Arc::clone(&memory))), "table").unwrap()));
+    let disk = SimDisk::default();
+    let table = open(disk.create("table").unwrap()).unwrap();
     table.set_len(8 * BLOCK_SIZE).unwrap();
-    [1, 2, 3].map(|block: u8| {
-        table.write(u64::from(block) * BLOCK_SIZE, &[block; 4096]).unwrap();
-        table.sync_data().unwrap();
-        table.write(0, &[block; 320]).unwrap();
-        table.sync_data().unwrap();
-        memory.0.lock().unwrap().clone()
+    [1, 2, 3].map(|block| {
+        commit(&table, block);
+        disk.contents("table")
     })
-}
-
-fn opened(bytes: Vec<u8>) -> Result<Backend, String> {
-    let memory = Memory(Mutex::new(bytes), Mutex::default(), OnceLock::new());
-    let blocks = Blocks::open(Box::new(memory), "table").map_err(|damage| damage.to_string())?;
-    Ok(Backend(Arc::new(blocks)))
 }
 
 fn read(table: &Backend, block: u64) -> Result<u8, String> {
@@ -180,10 +155,10 @@ fn read(table: &Backend, block: u64) -> Result<u8, String> {
 #[test]
 fn a_block_that_was_lost_with_its_checksum_is_found_out() {
     let [_, second, third] = three_commits();
-    assert_eq!(read(&opened(third.clone()).unwrap(), 3), Ok(3));
+    assert_eq!(read(&opened(&third).unwrap(), 3), Ok(3));
     // Lose everything that the third commit wrote, except the header.
     let lost = [&third[..SECTOR_BYTES], &second[SECTOR_BYTES..]].concat();
-    let text = opened(lost).unwrap_err();
+    let text = opened(&lost).unwrap_err();
     assert!(text.contains("a write was lost"), "{text}");
 }
 
@@ -193,11 +168,11 @@ fn a_block_that_was_lost_with_its_checksum_is_found_out() {
 fn a_lost_header_leaves_the_commit_before_or_none() {
     let [first, second, third] = three_commits();
     let before = [&second[..SECTOR_BYTES], &third[SECTOR_BYTES..]].concat();
-    let table = opened(before).unwrap();
+    let table = opened(&before).unwrap();
     assert_eq!((read(&table, 1), read(&table, 2)), (Ok(1), Ok(2)));
     assert!(read(&table, 3).is_err(), "nothing refers to it");
     let stale = [&first[..SECTOR_BYTES], &third[SECTOR_BYTES..]].concat();
-    let text = opened(stale).unwrap_err();
+    let text = opened(&stale).unwrap_err();
     assert!(text.contains("a write was lost"), "{text}");
 }
 
@@ -205,18 +180,14 @@ fn a_lost_header_leaves_the_commit_before_or_none() {
 #[test]
 fn a_commit_that_was_cut_short_leaves_nothing() {
     let [_, second, third] = three_commits();
-    let memory = Arc::new(Memory::default());
-    *memory.0.lock().unwrap() = [&second[..SECTOR_BYTES], &third[SECTOR_BYTES..]].concat();
-    let open = || {
-        let file = Box::new(Shared(Arc::clone(&memory)));
-        Backend(Arc::new(Blocks::open(file, "table").unwrap()))
-    };
+    let disk = SimDisk::default();
+    disk.set_contents("table", &[&second[..SECTOR_BYTES], &third[SECTOR_BYTES..]].concat());
     for round in 5..8_u8 {
-        let table = open();
+        let table = reopened(&disk).unwrap();
         table.write(u64::from(round) * BLOCK_SIZE, &[round; 4096]).unwrap();
         table.sync_data().unwrap();
         table.write(0, &[round; 320]).unwrap();
-        let table = open();
+        let table = reopened(&disk).unwrap();
         assert_eq!(read(&table, round.into()), Ok(round));
         assert_eq!((read(&table, 1), read(&table, 2)), (Ok(1), Ok(2)));
     }
@@ -227,12 +198,13 @@ fn a_commit_that_was_cut_short_leaves_nothing() {
 #[test]
 fn a_header_that_was_found_is_made_durable_first() {
     let [_, _, third] = three_commits();
-    let memory = Arc::new(Memory(Mutex::new(third), Mutex::default(), OnceLock::new()));
-    let file = Box::new(Shared(Arc::clone(&memory)));
-    let table = Backend(Arc::new(Blocks::open(file, "table").unwrap()));
+    let (sender, changes) = mpsc::channel();
+    let file = SimDisk::default().set_contents("table", &third);
+    let log = move |change: Change| _ = sender.send(change);
+    let table = open(Box::new(Observed(file, log))).unwrap();
     table.write(5 * BLOCK_SIZE, &[5; 4096]).unwrap();
     table.sync_data().unwrap();
-    let changes = memory.1.lock().unwrap().clone();
+    let changes: Vec<Change> = changes.try_iter().filter(|it| *it != Change::SetLen).collect();
     let [_, Change::Write(0), Change::Sync, Change::Write(sums), Change::Sync] = changes[..] else {
         panic!("the block, the header alone, then the checksums: {changes:?}")
     };
@@ -247,7 +219,7 @@ fn another_format_is_refused() {
     let sector: &mut [u8; SECTOR_BYTES] = (&mut table[..SECTOR_BYTES]).try_into().unwrap();
     let sum = header_sum(sector).to_le_bytes();
     sector[SECTOR_BYTES - 4..].copy_from_slice(&sum);
-    let text = opened(table).unwrap_err();
+    let text = opened(&table).unwrap_err();
     assert!(text.contains("table: has format 1, and this build reads 2"), "{text}");
 }
 
@@ -255,16 +227,16 @@ fn another_format_is_refused() {
 /// the header.
 #[test]
 fn a_growth_that_was_not_synced_is_not_demanded() {
-    let memory = Arc::new(Memory::default());
-    let open = || Blocks::open(Box::new(Shared(Arc::clone(&memory))), "table");
-    let table = Backend(Arc::new(open().unwrap()));
+    let disk = SimDisk::default();
+    let file = disk.create("table").unwrap();
+    let table = reopened(&disk).unwrap();
     table.set_len(4 * BLOCK_SIZE).unwrap();
     table.sync_data().unwrap();
-    let before = memory.size().unwrap();
+    let before = file.size().unwrap();
     table.set_len(8 * BLOCK_SIZE).unwrap();
     table.write(0, &[1; 320]).unwrap();
-    memory.set_len(before).unwrap();
-    assert!(open().is_ok());
+    file.set_len(before).unwrap();
+    assert!(reopened(&disk).is_ok());
 }
 
 /// The logical length is derived from the file size, including at group boundaries. An interrupted
