@@ -9,7 +9,7 @@
 //! - [`history`]: client requests and responses, and their linearizability checks;
 //! - `shrink`: minimizes failing runs.
 //!
-//! `cluster` runs the production lanes on top of them.
+//! `cluster` runs the production lanes on top of them, and [`sweep`] runs many seeds in parallel.
 //!
 //! Invariant: a run is a function of its seed and its plan.
 
@@ -24,6 +24,7 @@ pub mod replay;
 mod settings;
 mod shrink;
 pub mod stage;
+pub mod sweep;
 mod trace;
 
 use kvraft_simdisk as disk;

@@ -8,18 +8,20 @@
 //! - only the named check counts; other failures are reported separately;
 //! - it exits at its deadline regardless of the bug, as long as the lanes return.
 
-mod search;
-
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
-use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::{
+    path::{Path, PathBuf},
+    process::ExitCode,
+    str::FromStr,
+    sync::atomic::{AtomicU64, Ordering},
+    time::{Duration, Instant},
+};
 
 use clap::Parser;
-use kvraft_sim::{Scenario, page, record_scenario};
+use kvraft_sim::{
+    Check, Choices, Report, Scenario, Sometimes, page, record_scenario,
+    sweep::{Executor, Minimized, Sweep, SweepOptions, Totals, minimize},
+};
 use serde_json::{Value, json};
-
-use search::{Found, Hunt, Wanted, shrunk};
 
 /// Looks for one broken rule from a seed on.
 #[derive(Parser)]
@@ -37,7 +39,7 @@ struct Arguments {
     /// The check that must fail, by its name; `any`; `deterministic`: each seed runs twice and must
     /// be the same; or `happens:WHAT`: something that a sweep counts never happens in all seeds
     #[arg(long, default_value = "any")]
-    check: Wanted,
+    check: Goal,
     /// Seconds for the search
     #[arg(long, default_value_t = 60)]
     seconds: u64,
@@ -53,6 +55,85 @@ struct Arguments {
     /// Say on stderr how far it has come
     #[arg(long)]
     progress: bool,
+}
+
+/// The condition to search for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Goal {
+    /// This check fails.
+    Fails(Check),
+    /// Some check fails.
+    FailsAny,
+    /// Two runs of one seed differ.
+    Differs,
+    /// The coverage counter with this name stays at zero.
+    Never(&'static str),
+}
+
+impl FromStr for Goal {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match (text, text.strip_prefix("happens:")) {
+            ("any", _) => Ok(Self::FailsAny),
+            ("deterministic", _) => Ok(Self::Differs),
+            (_, Some(counter)) => {
+                let rows = Sometimes::default().rows();
+                let known = rows.into_iter().find(|(name, _)| *name == counter);
+                let unknown = || format!("unknown coverage counter: {counter}");
+                known.map(|(name, _)| Self::Never(name)).ok_or_else(unknown)
+            }
+            (name, None) => Ok(Self::Fails(name.parse()?)),
+        }
+    }
+}
+
+impl Goal {
+    fn is_met_by(self, check: Check) -> bool {
+        self == Self::FailsAny || self == Self::Fails(check)
+    }
+
+    /// Returns whether a finished sweep meets the goal, and a description of the evidence.
+    fn evaluate(self, totals: &Totals) -> (bool, String) {
+        if let Self::Never(counter) = self {
+            let row = totals.sometimes.rows().into_iter().find(|(name, _)| *name == counter);
+            let count = row.map_or(0, |(_, count)| count);
+            return (count == 0, format!("{counter}: {count} times in {} seeds", totals.seeds));
+        }
+        let violation = totals.failures.first().and_then(|report| report.violation.as_ref());
+        match (violation, totals.differing.first()) {
+            (Some(violation), _) => (true, violation.to_string()),
+            (None, Some((seed, _))) => (true, format!("two runs of seed {seed} differ")),
+            (None, None) => (false, String::new()),
+        }
+    }
+}
+
+/// Worker threads that are cancelled after a time limit.
+struct Threads {
+    count: usize,
+    started: Instant,
+    seconds_max: u64,
+}
+
+impl Executor for Threads {
+    fn run_workers(&self, work: &(dyn Fn() + Sync)) {
+        std::thread::scope(|scope| (0..self.count.max(1)).for_each(|_| drop(scope.spawn(work))));
+    }
+
+    fn elapsed(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    fn is_cancelled(&self) -> bool {
+        self.elapsed().as_secs() >= self.seconds_max
+    }
+}
+
+impl Arguments {
+    fn threads(&self, seconds_max: u64) -> Threads {
+        Threads { count: self.jobs, started: Instant::now(), seconds_max }
+    }
 }
 
 fn main() -> ExitCode {
@@ -75,37 +156,52 @@ fn hunt(arguments: &Arguments) -> Result<Value, String> {
     if let (Some(plan), Some(folder)) = (&arguments.plan, &arguments.out) {
         return replay(plan, folder);
     }
-    let began = Instant::now();
-    let hunt = Hunt {
-        wanted: &arguments.check,
-        from: arguments.from,
-        seeds: arguments.seeds,
-        until: began + Duration::from_secs(arguments.seconds),
-        jobs: arguments.jobs.max(1),
-        is_loud: arguments.progress,
+    let goal = arguments.check;
+    let options = SweepOptions {
+        first_seed: arguments.from,
+        seed_step: 1,
+        seed_count: arguments.seeds,
+        choices: Choices::default(),
+        timeout: Duration::MAX,
+        repeat_one_in: (goal == Goal::Differs).then_some(1),
+        is_failure: &|check| goal.is_met_by(check),
+        failure_count_max: 1,
     };
-    let found = hunt.run();
-    let seconds = began.elapsed().as_secs_f64();
-    let shrunk = shrink(arguments, &found);
-    let smallest = shrunk.as_ref().map(|(smallest, _)| smallest);
-    let whole = found.report.as_ref().map(|report| &report.scenario);
+    let (threads, run_count) = (arguments.threads(arguments.seconds), AtomicU64::new(0));
+    let sweep = Sweep::new(options, &threads);
+    sweep.run(&|_| {
+        let count = run_count.fetch_add(1, Ordering::Relaxed) + 1;
+        if arguments.progress && count.is_power_of_two() {
+            eprintln!("  {count} runs");
+        }
+    });
+    let (totals, seconds) = (sweep.totals(), threads.elapsed().as_secs_f64());
+    let (is_found, detail) = goal.evaluate(&totals);
+    if arguments.progress && is_found {
+        eprintln!("  {} in run {}", detail.lines().next().unwrap_or(""), totals.seeds);
+    }
+    let found = totals.failures.first();
+    let shrunk = found.and_then(|report| shrink(arguments, report));
+    let smallest = shrunk.as_ref().map(|shrunk| &shrunk.scenario);
+    let whole = found.map(|report| &report.scenario);
     if let (Some(folder), Some(run)) = (&arguments.out, smallest.or(whole)) {
         write(folder, run)?;
     }
-    let others: BTreeMap<&str, u64> = found.others.iter().map(|(k, v)| (k.as_str(), *v)).collect();
+    let mut others = totals.violations.clone();
+    others.retain(|name, _| !name.parse().is_ok_and(|check| goal.is_met_by(check)));
     Ok(json!({
-        "seeds": found.seed_count,
+        "seeds": totals.seeds,
         "seconds": seconds,
-        "found": found.report.as_ref().map(|report| report.scenario.seed),
-        "is_found": found.is_found,
-        "detail": found.detail,
+        "found": whole.map(|scenario| scenario.seed),
+        "is_found": is_found,
+        "detail": detail,
         "others": others,
-        "trace_hash": format!("{:016x}", found.trace_hash),
-        "shrunk": shrunk.map(|(smallest, is_minimal)| json!({
-            "operations": smallest.plan.operation_count(),
-            "faults": smallest.plan.faults().len(),
+        "trace_hash": format!("{:016x}", totals.trace_hash),
+        "shrunk": shrunk.map(|Minimized { scenario, is_minimal, .. }| json!({
+            "operations": scenario.plan.operation_count(),
+            "faults": scenario.plan.faults().len(),
             "is_minimal": is_minimal,
-            "plan": smallest.to_string(),
+            "plan": scenario.to_string(),
         })),
     }))
 }
@@ -119,12 +215,18 @@ fn replay(plan: &Path, folder: &Path) -> Result<Value, String> {
     Ok(json!({ "check": check }))
 }
 
-/// Shrinks the failing run, if there is one and shrinking is enabled. Also returns whether the
-/// result is minimal.
-fn shrink(arguments: &Arguments, found: &Found) -> Option<(Scenario, bool)> {
-    let report = found.report.as_ref().filter(|_| 0 < arguments.shrink_seconds)?;
-    let until = Instant::now() + Duration::from_secs(arguments.shrink_seconds);
-    shrunk(report, until, arguments.progress)
+/// Shrinks a failing run, unless shrinking is disabled.
+fn shrink(arguments: &Arguments, report: &Report) -> Option<Minimized> {
+    if arguments.shrink_seconds == 0 {
+        return None;
+    }
+    let mut printed = None;
+    minimize(report, &arguments.threads(arguments.shrink_seconds), |Scenario { plan, .. }, _| {
+        let left = (plan.operation_count(), plan.faults().len());
+        if arguments.progress && printed.replace(left) != Some(left) {
+            eprintln!("  {} operations and {} faults are left", left.0, left.1);
+        }
+    })
 }
 
 /// Writes a run, and the page that shows it. Returns the check that it fails.

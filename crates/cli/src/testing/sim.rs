@@ -1,12 +1,13 @@
 //! `kvraft sim`: one seeded run, or a sweep over many.
 
+mod counters;
 mod example;
 mod panics;
 mod plan_files;
+mod report;
 mod shrinking;
-mod stuck;
 mod sweep;
-mod totals;
+mod threads;
 mod ui;
 
 use std::{
@@ -24,6 +25,7 @@ use serde_json::{Value, json};
 
 use crate::{common::exit_codes::exit_code, testing::check::explain::explain};
 use plan_files::Origin;
+use threads::Threads;
 
 /// No rule was violated, but two runs of a seed differed.
 const EXIT_DIFFERS: u8 = 101;
@@ -223,7 +225,7 @@ impl SimArgs {
 /// Runs the command.
 pub(crate) fn main(args: &SimArgs) -> ExitCode {
     // A panic inside a run is reported as a violation.
-    panics::keep();
+    panics::install_hook();
     match &args.seeds {
         Some(seeds) => sweep::sweep(args, seeds.clone()),
         None => one(args),
@@ -285,8 +287,7 @@ fn run_one_scenario(args: &SimArgs) -> Result<ExitCode, String> {
     let began = Instant::now();
     let report = run_as_asked(args, scenario, &origin)?;
     if let Some(path) = &args.history {
-        std::fs::write(path, report.history.to_jsonl())
-            .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+        plan_files::write_text(path, &report.history.to_jsonl())?;
     }
     let took = began.elapsed();
     if args.shrink && report.violation.is_some() {
@@ -329,15 +330,12 @@ fn run_as_asked(args: &SimArgs, scenario: Scenario, origin: &Origin) -> Result<R
 
 /// Shrinks a failing run and prints the result.
 fn shrink_one(args: &SimArgs, whole: &Report, origin: &Origin) -> Result<ExitCode, String> {
-    let effort = shrinking::Effort {
-        jobs: jobs(args),
-        time_max: Duration::from_secs(args.shrink_time),
-        is_quiet: args.json,
-    };
+    let time_limit = Duration::from_secs(args.shrink_time);
+    let threads = Threads::new(args.jobs, time_limit);
     if !args.json {
         print_violation(&origin.replay(), whole, false);
     }
-    let mut found = shrinking::search(whole, &effort).expect("it broke a rule");
+    let mut found = shrinking::search(whole, &threads, args.json).expect("the run has a violation");
     let folder = args.out.clone();
     let folder = folder.unwrap_or_else(|| format!("shrunk-{}", whole.scenario.seed).into());
     shrinking::write_bundle(&folder, whole, &mut found, origin)?;
@@ -455,10 +453,4 @@ fn print_violation(replay: &str, report: &Report, with_events: bool) {
     if with_events {
         println!("          --html run.html shows it as a page, --shrink looks for a smaller run");
     }
-}
-
-/// Number of threads for a sweep or for shrinking.
-fn jobs(args: &SimArgs) -> usize {
-    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    args.jobs.and_then(|jobs| usize::try_from(jobs).ok()).unwrap_or(cores)
 }

@@ -7,34 +7,35 @@ use std::{
     cell::RefCell,
 };
 
-struct Kept {
-    place: String,
+struct Panic {
+    location: String,
     backtrace: Backtrace,
 }
 
 thread_local! {
-    static LAST: RefCell<Option<Kept>> = const { RefCell::new(None) };
+    static LAST: RefCell<Option<Panic>> = const { RefCell::new(None) };
 }
 
 /// Installs a hook that records panics instead of printing them.
-pub(super) fn keep() {
+pub(super) fn install_hook() {
     std::panic::set_hook(Box::new(|panic| {
-        let place = panic.location().map_or_else(|| "nobody knows".to_owned(), ToString::to_string);
-        let kept = Kept { place, backtrace: Backtrace::capture() };
-        LAST.with_borrow_mut(|last| *last = Some(kept));
+        let location =
+            panic.location().map_or_else(|| "nobody knows".to_owned(), ToString::to_string);
+        let last_panic = Panic { location, backtrace: Backtrace::capture() };
+        LAST.with_borrow_mut(|last| *last = Some(last_panic));
     }));
 }
 
 /// File, line and column of the last panic of this thread.
-pub(super) fn place() -> Option<String> {
-    LAST.with_borrow(|last| last.as_ref().map(|kept| kept.place.clone()))
+pub(super) fn location() -> Option<String> {
+    LAST.with_borrow(|last| last.as_ref().map(|last_panic| last_panic.location.clone()))
 }
 
 /// Prints the location of this thread's last panic, with a backtrace if the environment enables it.
 pub(super) fn print() {
     LAST.with_borrow(|last| {
-        let Some(Kept { place, backtrace }) = last else { return };
-        println!("panic at: {place}");
+        let Some(Panic { location, backtrace }) = last else { return };
+        println!("panic at: {location}");
         match backtrace.status() {
             BacktraceStatus::Captured => println!("{backtrace}"),
             _ => println!("          RUST_BACKTRACE=1 shows how it came there"),
@@ -45,12 +46,12 @@ pub(super) fn print() {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_panic_is_kept_with_its_place() {
+    fn panic_location_is_recorded() {
         let before = std::panic::take_hook();
-        super::keep();
+        super::install_hook();
         let result = std::panic::catch_unwind(|| panic!("found"));
         std::panic::set_hook(before);
         assert!(result.is_err());
-        assert!(super::place().is_some_and(|place| place.contains("panics.rs:")));
+        assert!(super::location().is_some_and(|location| location.contains("panics.rs:")));
     }
 }

@@ -1,10 +1,7 @@
 //! Files of one run: the input of `--plan`, and the outputs of `--write-plan`, `--html` and
 //! `--trace-dir`.
 
-use std::{
-    fmt::Write as _,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use kvraft_input::Limit;
 use kvraft_sim::{Fault, Scenario};
@@ -101,15 +98,8 @@ fn servers_of(fault: &str) -> Vec<u64> {
 /// # Errors
 /// Returns a message if the file cannot be written.
 pub(super) fn write(path: &Path, scenario: &Scenario, origin: &Origin) -> Result<(), String> {
-    let mut text = String::new();
-    let Ok(()) = write!(
-        text,
-        "# A simulated run: kvraft sim --plan {}\n# From: {}\n{scenario}",
-        path.display(),
-        origin.replay(),
-    ) else {
-        unreachable!("text takes everything");
-    };
+    let (name, replay) = (path.display(), origin.replay());
+    let text = format!("# A simulated run: kvraft sim --plan {name}\n# From: {replay}\n{scenario}");
     write_text(path, &text)
 }
 
@@ -153,7 +143,7 @@ pub(super) fn write_traces(folder: &Path, recorded: &Run) -> Result<(), String> 
 ///
 /// # Errors
 /// Returns a message with the path and the cause.
-fn write_text(path: &Path, text: &str) -> Result<(), String> {
+pub(super) fn write_text(path: &Path, text: &str) -> Result<(), String> {
     std::fs::write(path, text).map_err(|error| format!("cannot write {}: {error}", path.display()))
 }
 

@@ -3,34 +3,32 @@
 //! Ctrl-C ends the sweep with the results so far. Unfinished runs are discarded.
 
 use std::{
-    cell::Cell,
-    collections::BTreeMap,
     io::IsTerminal,
     ops::Range,
     process::ExitCode,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-        mpsc::{Receiver, RecvTimeoutError},
+        Arc,
+        atomic::{AtomicBool, Ordering},
+        mpsc::{Sender, channel},
     },
     thread,
     time::{Duration, Instant},
 };
 
 use indicatif::ProgressBar;
-use kvraft_sim::{Check, Choices, Report, first_difference, run_bounded};
+use kvraft_sim::{
+    Check, Choices, run_bounded,
+    sweep::{Executor, SeedResult, Sweep, SweepOptions, Totals, Verdict},
+};
 
 use super::{
-    EXIT_DIFFERS, EXIT_INTERRUPTED, LAST_EVENT_COUNT, SimArgs, jobs, panics, print_violation,
-    replay_command,
-    stuck::{LOOK_PAUSE, Stuck},
-    totals::{Asked, One, Totals},
+    EXIT_DIFFERS, EXIT_INTERRUPTED, LAST_EVENT_COUNT, SimArgs, panics, print_violation,
+    replay_command, report::Summary, threads::Threads,
 };
-use crate::common::{
-    exit_codes::{EXIT_VIOLATION, exit_code},
-    progress,
-    signals::Stop,
-};
+use crate::common::{exit_codes::EXIT_VIOLATION, progress, signals::Stop};
+
+/// Interval between checks for stuck seeds.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// One in this many seeds runs twice, to check determinism.
 const REPEATED_ONE_IN: u64 = 20;
@@ -66,283 +64,165 @@ pub(super) fn parse_seeds(text: &str) -> Result<Range<u64>, String> {
     }
 }
 
-/// The shared state of a running sweep.
-struct Sweep<'a> {
-    args: &'a SimArgs,
-    choices: Choices,
-    began: Instant,
-    totals: Mutex<Totals>,
-    /// The seeds that are currently running.
-    running: Mutex<BTreeMap<u64, Running>>,
-    bar: ProgressBar,
-    /// Total number of seeds to run.
-    seed_count: u64,
-    is_interrupted: Arc<AtomicBool>,
+/// A request to the thread that monitors a sweep.
+enum Request {
+    PrintStatus,
+    Stop,
 }
 
-/// A running seed.
-struct Running {
-    since: Instant,
-    /// Number of cancellation checks so far.
-    asked_count: Arc<AtomicU64>,
-}
-
-/// Runs the seeds.
+/// Runs the seeds, prints the results and returns the exit code.
 pub(super) fn sweep(args: &SimArgs, seeds: Range<u64>) -> ExitCode {
-    let jobs = jobs(args);
     let Shard { index, count } = args.shard.unwrap_or(Shard { index: 1, count: 1 });
-    let first = seeds.start + (index - 1);
-    let seed_count = seeds.end.saturating_sub(first).div_ceil(count);
-    let sweep = Sweep {
-        args,
+    let first_seed = seeds.start.saturating_add(index - 1);
+    let options = SweepOptions {
+        first_seed,
+        seed_step: count,
+        seed_count: seeds.end.saturating_sub(first_seed).div_ceil(count),
         choices: args.choices(args.servers, 0),
-        began: Instant::now(),
-        totals: Mutex::default(),
-        running: Mutex::default(),
-        bar: progress::bar(seed_count, "{bar:40} {pos}/{len} seeds, {per_sec}, {eta} left"),
-        seed_count,
-        is_interrupted: interruption(),
+        timeout: Duration::from_secs(args.seed_seconds_max),
+        repeat_one_in: Some(REPEATED_ONE_IN),
+        is_failure: &|_| true,
+        failure_count_max: args.max_fail,
     };
-    let next = AtomicU64::new(first);
-    let (is_enough, is_over) = (AtomicBool::new(false), AtomicBool::new(false));
+    let threads = Threads::new(args.jobs, Duration::MAX);
+    handle_interrupts(Arc::clone(&threads.is_interrupted));
+    let sweep = Sweep::new(options, &threads);
+    let bar =
+        progress::bar(options.seed_count, "{bar:40} {pos}/{len} seeds, {per_sec}, {eta} left");
+    let (sender, requests) = channel();
+    if !args.json && std::io::stdin().is_terminal() && std::io::stderr().is_terminal() {
+        read_status_requests(sender.clone());
+    }
     thread::scope(|scope| {
-        let watch = scope.spawn(|| sweep.watch(&is_over));
-        let work = || {
-            while !is_enough.load(Ordering::Relaxed) && !sweep.is_interrupted() {
-                let seed = next.fetch_add(count, Ordering::Relaxed);
-                if seeds.end <= seed {
-                    break;
-                }
-                if args.max_fail <= sweep.run_seed(seed) {
-                    is_enough.store(true, Ordering::Relaxed);
+        let (sweep, threads, bar) = (&sweep, &threads, &bar);
+        scope.spawn(move || {
+            loop {
+                match requests.recv_timeout(POLL_INTERVAL) {
+                    Ok(Request::PrintStatus) => bar.suspend(|| print_status(sweep, threads)),
+                    Ok(Request::Stop) => break,
+                    Err(_) => {
+                        let timeout =
+                            if threads.is_cancelled() { STOP_TIME_MAX } else { options.timeout };
+                        if let Some(seed) = sweep.poll_stuck(POLL_INTERVAL, timeout) {
+                            bar.suspend(|| exit_stuck(args, seed, timeout));
+                        }
+                    }
                 }
             }
-        };
-        let workers: Vec<_> = (0..jobs).map(|_| scope.spawn(work)).collect();
-        for worker in workers {
-            worker.join().expect("a run that panics is a finding, not a panic here");
-        }
-        is_over.store(true, Ordering::Relaxed);
-        watch.thread().unpark();
+        });
+        // The monitor must stop even if a worker panics, or the scope would never end.
+        let workers = scope.spawn(|| sweep.run(&|result| print_result(args, bar, result)));
+        let joined = workers.join();
+        sender.send(Request::Stop).expect("the monitor is running");
+        joined.expect("a panic inside a run is reported as a violation");
     });
-    sweep.bar.finish_and_clear();
-    sweep.tell(jobs)
+    bar.finish_and_clear();
+
+    let totals = sweep.totals();
+    let summary = Summary { args, options, totals: &totals, threads: &threads };
+    if args.json {
+        println!("{}", summary.json());
+    } else {
+        summary.print();
+        print_shortest_failure(&totals, options);
+    }
+    ExitCode::from(match totals.verdict() {
+        Verdict::Clean if threads.is_cancelled() => EXIT_INTERRUPTED,
+        Verdict::Clean => 0,
+        Verdict::Nondeterministic => EXIT_DIFFERS,
+        Verdict::Violated => EXIT_VIOLATION,
+    })
 }
 
-impl Sweep<'_> {
-    fn totals(&self) -> MutexGuard<'_, Totals> {
-        self.totals.lock().unwrap_or_else(PoisonError::into_inner)
+fn print_result(args: &SimArgs, bar: &ProgressBar, result: &SeedResult) {
+    bar.inc(1);
+    if args.json {
+        return;
     }
-
-    fn running(&self) -> MutexGuard<'_, BTreeMap<u64, Running>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    let seed = result.report.scenario.seed;
+    if let Some(violation) = &result.report.violation {
+        let location = panics::location().filter(|_| violation.check == Check::NoPanic);
+        let location = location.map_or_else(String::new, |location| format!(", at {location}"));
+        bar.suspend(|| println!("FAIL seed {seed}: {violation}{location}"));
+    } else if result.elapsed > Duration::from_secs(args.slow_seconds) {
+        bar.suspend(|| println!("SLOW seed {seed}: {:.1?}", result.elapsed));
     }
+}
 
-    fn is_interrupted(&self) -> bool {
-        self.is_interrupted.load(Ordering::Relaxed)
+fn print_status(sweep: &Sweep<'_>, threads: &Threads) {
+    let totals = sweep.totals();
+    let seconds = threads.elapsed().as_secs_f64().max(1e-9);
+    eprintln!(
+        "{} seeds in {seconds:.0} s, {:.1} per second; {} failed",
+        totals.seeds,
+        totals.seeds as f64 / seconds,
+        totals.failure_count(),
+    );
+    let uncovered = totals.uncovered();
+    if !uncovered.is_empty() {
+        eprintln!("not covered yet: {}", uncovered.join(", "));
     }
-
-    /// Prints the status on request, and aborts the sweep if a seed hangs.
-    fn watch(&self, is_over: &AtomicBool) {
-        let is_terminal = std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
-        let questions = (!self.args.json && is_terminal).then(questions);
-        let mut stuck = Stuck::default();
-        while !is_over.load(Ordering::Relaxed) {
-            if is_asked(questions.as_ref()) {
-                self.bar.suspend(|| self.print_status());
-                continue;
-            }
-            let count = |running: &Running| running.asked_count.load(Ordering::Relaxed);
-            let asked = self.running().iter().map(|(seed, it)| (*seed, count(it))).collect();
-            let time_max = match self.is_interrupted() {
-                true => STOP_TIME_MAX,
-                false => self.seed_time_max(),
-            };
-            if let Some(seed) = stuck.look(asked, time_max) {
-                self.give_up(seed, time_max);
-            }
-        }
+    for (seed, elapsed) in sweep.running_seeds() {
+        eprintln!("seed {seed} has been running for {elapsed:.1?}");
     }
+}
 
-    /// Reports a hung seed and exits the process, because a thread cannot be killed.
-    fn give_up(&self, seed: u64, after: Duration) -> ! {
-        let replay = replay_command(self.choices, seed);
-        let text = format!(
-            "FAIL seed {seed}: run-ends: one step of a server has not ended for {after:?}\n\
-             replay:   {replay}"
-        );
-        self.bar.suspend(|| if self.args.json { eprintln!("{text}") } else { println!("{text}") });
-        std::process::exit(EXIT_VIOLATION.into());
+/// Reports a hung seed and exits the process, because a thread cannot be killed.
+fn exit_stuck(args: &SimArgs, seed: u64, timeout: Duration) {
+    let replay = replay_command(args.choices(args.servers, 0), seed);
+    let text = format!(
+        "FAIL seed {seed}: run-ends: one step of a server has not ended for {timeout:?}\n\
+         replay:   {replay}"
+    );
+    if args.json {
+        eprintln!("{text}")
+    } else {
+        println!("{text}")
     }
+    std::process::exit(EXIT_VIOLATION.into());
+}
 
-    fn seed_time_max(&self) -> Duration {
-        Duration::from_secs(self.args.seed_seconds_max)
+/// Reruns the shortest failing seed to print its last events, which sweeps do not keep.
+fn print_shortest_failure(totals: &Totals, options: SweepOptions<'_>) {
+    let Some(shortest) = totals.failures.iter().min_by_key(|report| report.event_count) else {
+        return;
+    };
+    let seed = shortest.scenario.seed;
+    let choices = Choices { trace_line_count: LAST_EVENT_COUNT, ..options.choices };
+    let (started, timeout) = (Instant::now(), options.timeout);
+    let report = run_bounded(seed, choices, &|| started.elapsed() < timeout);
+    println!("\nseed {seed}, the shortest of those that failed:");
+    if report.violation.is_none() {
+        println!("the rerun was clean: the first run exceeded the timeout of {timeout:?}");
     }
+    print_violation(&replay_command(choices, seed), &report, true);
+}
 
-    /// Runs a seed with a timeout. Returns its report, its duration, and whether it timed out.
-    fn run_in_time(&self, seed: u64, asked_count: &AtomicU64) -> (Report, Duration, bool) {
-        let (began, is_late) = (Instant::now(), Cell::new(false));
-        let may_go_on = || {
-            asked_count.fetch_add(1, Ordering::Relaxed);
-            is_late.set(self.seed_time_max() <= began.elapsed());
-            !is_late.get() && !self.is_interrupted()
-        };
-        let report = run_bounded(seed, self.choices, &may_go_on);
-        (report, began.elapsed(), is_late.get())
-    }
-
-    fn run_one(&self, seed: u64, asked_count: &AtomicU64) -> One {
-        let choices = self.choices;
-        let (mut report, mut took, is_late) = self.run_in_time(seed, asked_count);
-        if is_late {
-            // Retry once: the process may have been suspended, or the machine busy.
-            (report, took, _) = self.run_in_time(seed, asked_count);
-        }
-        // Choose by seed rather than every nth, which a shard could miss entirely.
-        let is_drawn = kvraft_base::Prng::new(seed).fork("repeated").chance(1, REPEATED_ONE_IN);
-        let is_repeated = is_drawn && report.violation.is_none();
-        let again = || {
-            let may_go_on = || {
-                asked_count.fetch_add(1, Ordering::Relaxed);
-                !self.is_interrupted()
-            };
-            run_bounded(seed, choices, &may_go_on).trace_hash
-        };
-        let is_equal = !is_repeated || again() == report.trace_hash || self.is_interrupted();
-        let difference = (!is_equal).then(|| {
-            // These runs make no cancellation checks, and would look stuck.
-            self.running().remove(&seed);
-            let found = first_difference(seed, choices);
-            found.unwrap_or_else(|| "a third and a fourth run were equal again".to_owned())
+/// Sets the flag at the first Ctrl-C. The second exits immediately.
+fn handle_interrupts(is_interrupted: Arc<AtomicBool>) {
+    // Without a runtime, Ctrl-C keeps its default action.
+    let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
+        return;
+    };
+    thread::spawn(move || {
+        runtime.block_on(async {
+            let mut stop = Stop::listen();
+            stop.asked().await;
+            is_interrupted.store(true, Ordering::Relaxed);
+            stop.asked().await;
+            std::process::exit(EXIT_INTERRUPTED.into());
         });
-        One { report, took, is_repeated, difference }
-    }
-
-    /// Runs one seed, and returns the number of failures so far.
-    fn run_seed(&self, seed: u64) -> u64 {
-        let asked_count = Arc::<AtomicU64>::default();
-        let running = Running { since: Instant::now(), asked_count: Arc::clone(&asked_count) };
-        self.running().insert(seed, running);
-        let one = self.run_one(seed, &asked_count);
-        self.running().remove(&seed);
-        if self.is_interrupted() {
-            return 0;
-        }
-        if !self.args.json {
-            if let Some(violation) = &one.report.violation {
-                let place = panics::place().filter(|_| violation.check == Check::NoPanic);
-                let place = place.map_or_else(String::new, |place| format!(", at {place}"));
-                self.bar.suspend(|| println!("FAIL seed {seed}: {violation}{place}"));
-            } else if Duration::from_secs(self.args.slow_seconds) < one.took {
-                self.bar.suspend(|| println!("SLOW seed {seed}: {:.1?}", one.took));
-            }
-        }
-        let mut totals = self.totals();
-        totals.add(one);
-        self.bar.set_position(totals.seeds);
-        totals.failure_count()
-    }
-
-    fn print_status(&self) {
-        let totals = self.totals();
-        let took = self.began.elapsed().as_secs_f64().max(1e-9);
-        eprintln!(
-            "{} seeds in {took:.0} s, {:.1} a second; {} failed",
-            totals.seeds,
-            totals.seeds as f64 / took,
-            totals.failure_count(),
-        );
-        let never = totals.never();
-        if !never.is_empty() {
-            eprintln!("not yet happened: {}", never.join(", "));
-        }
-        for (seed, running) in self.running().iter() {
-            eprintln!("seed {seed} runs for {:.1?}", running.since.elapsed());
-        }
-    }
-
-    /// Reruns the shortest failing seed to print its last events, which sweeps do not keep.
-    fn print_shortest_failure(&self, totals: &Totals) {
-        let Some(shortest) = totals.failures.iter().min_by_key(|report| report.event_count) else {
-            return;
-        };
-        let seed = shortest.scenario.seed;
-        let choices = Choices { trace_line_count: LAST_EVENT_COUNT, ..self.choices };
-        let (began, limit) = (Instant::now(), self.seed_time_max());
-        let report = run_bounded(seed, choices, &|| began.elapsed() < limit);
-        println!("\nseed {seed}, the shortest of those that failed:");
-        if report.violation.is_none() {
-            println!("it was clean this time: before, it took more than {limit:?} of real time");
-        }
-        print_violation(&replay_command(choices, seed), &report, true);
-    }
-
-    /// Prints the results and returns the exit code.
-    fn tell(&self, jobs: usize) -> ExitCode {
-        let took = self.began.elapsed();
-        let totals = self.totals();
-        if self.args.json {
-            println!("{}", totals.json(self.args, self.choices, took, jobs));
-        } else {
-            let (choices, seeds) = (self.choices, self.seed_count);
-            let is_interrupted = self.is_interrupted();
-            totals.print(&Asked { choices, seeds, is_interrupted, took });
-            if self.args.stats {
-                totals.print_speed(jobs);
-            }
-            self.print_shortest_failure(&totals);
-        }
-        match (totals.failures.is_empty(), totals.failure_count()) {
-            (true, 0) if self.is_interrupted() => ExitCode::from(EXIT_INTERRUPTED),
-            (true, 1..) => ExitCode::from(EXIT_DIFFERS),
-            (is_clean, _) => exit_code(!is_clean),
-        }
-    }
+    });
 }
 
-/// Returns a flag that the first Ctrl-C sets. The second exits immediately.
-fn interruption() -> Arc<AtomicBool> {
-    let is_interrupted = Arc::new(AtomicBool::new(false));
-    let told = Arc::clone(&is_interrupted);
-    // Without this thread, Ctrl-C keeps its default action.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    if let Ok(runtime) = runtime {
-        thread::spawn(move || {
-            runtime.block_on(async {
-                let mut stop = Stop::listen();
-                stop.asked().await;
-                told.store(true, Ordering::Relaxed);
-                stop.asked().await;
-                std::process::exit(EXIT_INTERRUPTED.into());
-            });
-        });
-    }
-    is_interrupted
-}
-
-/// Waits for the next poll. Returns true early if the user requests the status.
-fn is_asked(questions: Option<&Receiver<()>>) -> bool {
-    match questions.map(|questions| questions.recv_timeout(LOOK_PAUSE)) {
-        Some(Ok(())) => true,
-        Some(Err(RecvTimeoutError::Timeout)) => false,
-        // There is no terminal, or it was closed.
-        Some(Err(RecvTimeoutError::Disconnected)) | None => {
-            thread::park_timeout(LOOK_PAUSE);
-            false
-        }
-    }
-}
-
-/// Sends a message for each input line `t`. The thread runs until the process exits, because a
+/// Requests the status for each input line `t`. The thread runs until the process exits, because a
 /// terminal read cannot be cancelled.
-fn questions() -> Receiver<()> {
-    let (asks, asked) = std::sync::mpsc::channel();
+fn read_status_requests(sender: Sender<Request>) {
     thread::spawn(move || {
         for line in std::io::stdin().lines().map_while(Result::ok) {
-            if line.trim() == "t" && asks.send(()).is_err() {
+            if line.trim() == "t" && sender.send(Request::PrintStatus).is_err() {
                 return;
             }
         }
     });
-    asked
 }

@@ -1,0 +1,76 @@
+//! The counters that the text report shows, grouped and with descriptions. `--json` has every
+//! counter.
+
+/// The groups in report order, with the name and description of each counter. Faults have the same
+/// names as in plans.
+pub(super) const GROUPS: [(&str, &[(&str, &str)]); 4] = [
+    (
+        "faults",
+        &[
+            ("crash", "a server crashed: its power was lost"),
+            ("kill", "a server was killed"),
+            ("pause", "a server was paused"),
+            ("partition", "the network was partitioned"),
+            ("server disconnected", "a server was disconnected from everybody"),
+            ("link clogged", "a link was clogged"),
+            ("frame damaged", "a message was corrupted on its way"),
+            ("clock drifted", "a clock drifted"),
+            ("wall clock jumped", "a wall clock jumped"),
+        ],
+    ),
+    (
+        "elections",
+        &[
+            ("leader elected", "a leader was elected"),
+            ("quorum lost", "a leader heard no majority, and stepped down"),
+            ("transfer done", "a leader handed over to another server"),
+            ("log truncated", "entries that were not committed were overwritten"),
+            ("snapshot installed", "a follower caught up by a snapshot"),
+            ("members changed", "members were added or removed"),
+            ("server upgraded", "a server was upgraded"),
+        ],
+    ),
+    (
+        "disks",
+        &[
+            ("disk filled", "a disk was full"),
+            ("disk slowed", "a disk was slow"),
+            ("stop after a disk failure", "a disk failed, and its server stopped"),
+            ("crash inside a write", "power was lost in the middle of a write"),
+            ("synced write lost", "a disk lost what it had synced"),
+            ("journal rotted", "bits of a log flipped"),
+            ("damage healed", "a damaged disk was repaired from other servers"),
+            ("disk lost for ever", "a disk was lost with everything on it"),
+        ],
+    ),
+    (
+        "clients",
+        &[
+            ("operation answered", "an operation was answered"),
+            ("operation repeated", "an operation was sent again"),
+            ("duplicate in the log", "an operation came twice, and was done once"),
+            ("operation unknown", "a client never learnt whether its operation was done"),
+            ("request refused as busy", "a busy server refused a request"),
+            ("client crashed", "a client crashed"),
+            ("client cut off from a server", "a client was cut off from a server"),
+            ("session expired", "a session expired"),
+            ("change heard by a watcher", "a watcher heard of a change"),
+            ("lock acquired", "a client took a lock"),
+            ("lease ended", "a lease ended"),
+        ],
+    ),
+];
+
+#[cfg(test)]
+mod tests {
+    use kvraft_sim::Sometimes;
+
+    /// A renamed counter would silently disappear from the report.
+    #[test]
+    fn every_line_has_its_counter() {
+        let counters = Sometimes::default().rows();
+        for (name, _) in super::GROUPS.iter().flat_map(|(_, lines)| *lines) {
+            assert!(counters.iter().any(|(known, _)| known == name), "{name}");
+        }
+    }
+}

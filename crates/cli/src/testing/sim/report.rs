@@ -1,0 +1,181 @@
+//! The final report of a sweep, as text or JSON.
+
+use std::collections::BTreeMap;
+
+use kvraft_sim::{
+    Choices,
+    sweep::{Executor, FaultTotals, SweepOptions, Totals, Verdict},
+};
+use serde_json::{Value, json};
+
+use super::{SimArgs, counters::GROUPS, json_of, replay_command, threads::Threads};
+
+/// A finished sweep.
+pub(super) struct Summary<'a> {
+    pub(super) args: &'a SimArgs,
+    pub(super) options: SweepOptions<'a>,
+    pub(super) totals: &'a Totals,
+    pub(super) threads: &'a Threads,
+}
+
+impl Summary<'_> {
+    pub(super) fn json(&self) -> Value {
+        let totals = self.totals;
+        let failures = totals.failures.iter();
+        let failures = failures.map(|run| json_of(self.args, self.replay(run.scenario.seed), run));
+        let differing =
+            totals.differing.iter().map(|(seed, text)| json!({"seed": seed, "first": text}));
+        let faults = totals
+            .faults
+            .iter()
+            .map(|(name, fault)| (name, json!({"seeds": fault.seeds, "broken": fault.violations})));
+        let mut value = json!({
+            "seeds": totals.seeds,
+            "operations": totals.operations,
+            "events": totals.events,
+            "virtual_seconds": totals.virtual_time.as_secs_f64(),
+            "seconds": self.threads.elapsed().as_secs_f64(),
+            "trace_hash": format!("{:016x}", totals.trace_hash),
+            "searched": totals.searched,
+            "search_unknown": totals.search_unknown,
+            "repeated": totals.repeated,
+            "differing": differing.collect::<Vec<_>>(),
+            "sometimes": totals.sometimes.rows().into_iter().collect::<BTreeMap<_, _>>(),
+            "never": totals.uncovered(),
+            "broken": totals.violations,
+            "faults": faults.collect::<BTreeMap<_, _>>(),
+            "failures": failures.collect::<Vec<_>>(),
+        });
+        if self.args.stats {
+            value["stats"] = json!({
+                "events_per_core_second": self.per_core_second(totals.events),
+                "operations_per_core_second": self.per_core_second(totals.operations),
+                "times_real_time_median": totals.median_speed().as_secs_f64(),
+                "bytes_per_job": self.peak_bytes_per_job(),
+            });
+        }
+        value
+    }
+
+    pub(super) fn print(&self) {
+        let totals = self.totals;
+        if self.threads.is_cancelled() {
+            println!("interrupted after {} of {} seeds", totals.seeds, self.options.seed_count);
+        }
+        let (failed, seeds) = (totals.failures.len(), seeds_of(totals.seeds));
+        match totals.verdict() {
+            Verdict::Clean => println!("clean: no rule was broken in {seeds}"),
+            Verdict::Nondeterministic => {
+                println!("NOT DETERMINISTIC: no rule was broken, but a second run differed");
+            }
+            Verdict::Violated => println!("BROKEN: {failed} of {seeds} broke a rule"),
+        }
+        self.print_failures();
+        self.print_counts();
+        self.print_coverage();
+        println!("\ntrace hash of all seeds: {:016x}", totals.trace_hash);
+        if self.args.stats {
+            self.print_speed();
+        }
+    }
+
+    fn print_failures(&self) {
+        let totals = self.totals;
+        for report in &totals.failures {
+            let check = report.violation.as_ref().map_or("", |violation| violation.check.name());
+            println!("  {check:<28} {}", self.replay(report.scenario.seed));
+        }
+        for (seed, text) in &totals.differing {
+            println!("  seed {seed}; the first event that differs:\n{text}");
+        }
+        if totals.failures.is_empty() {
+            return;
+        }
+        println!("\nfaults in their plans, and how many seeds with that fault broke a rule:");
+        for (fault, FaultTotals { seeds, violations, .. }) in &totals.faults {
+            if *violations > 0 {
+                println!("  {fault:<28} {violations} of {seeds}");
+            }
+        }
+    }
+
+    fn print_counts(&self) {
+        let Totals { operations, events, repeated, searched, search_unknown, .. } = *self.totals;
+        println!(
+            "\n{operations} operations and {events} events in {:.0} s of virtual time, simulated \
+             in {:.1} s",
+            self.totals.virtual_time.as_secs_f64(),
+            self.threads.elapsed().as_secs_f64(),
+        );
+        if repeated > 0 && self.totals.differing.is_empty() {
+            println!("{} ran twice, and were the same again", seeds_of(repeated));
+        }
+        if searched > 0 {
+            let decided = searched - search_unknown;
+            println!("{decided} histories were also searched for a linear order of operations");
+        }
+        if search_unknown > 0 {
+            println!(
+                "{search_unknown} more are too long for that search; other checks have judged them"
+            );
+        }
+    }
+
+    /// Prints each kind of event with its number of seeds and a short example run.
+    fn print_coverage(&self) {
+        let totals = self.totals;
+        let command = replay_command(Choices { servers: Some(0), ..self.options.choices }, 0);
+        let command = command.replacen("--seed 0 -n 0", "--seed SEED -n SERVERS", 1);
+        println!("\nto see what a line tells of: {command} --html run.html");
+        for (group, lines) in GROUPS {
+            let covered =
+                |(name, text): &(&str, &'static str)| Some((*text, totals.coverage.get(*name)?));
+            let mut lines = lines.iter().filter_map(covered).peekable();
+            if lines.peek().is_some() {
+                println!("\n{group}");
+            }
+            for (text, coverage) in lines {
+                let share = format!("in {} of {}", coverage.seeds, seeds_of(totals.seeds));
+                let (seed, servers) = coverage.example();
+                println!("  {text:<53} {share:<22} --seed {seed} -n {servers}");
+            }
+        }
+        let uncovered = totals.uncovered();
+        if !uncovered.is_empty() {
+            println!("\ndid not happen, and so was not tested: {}", uncovered.join(", "));
+        }
+    }
+
+    fn print_speed(&self) {
+        println!(
+            "for each second of a core: {:.0} events, {:.0} checked operations",
+            self.per_core_second(self.totals.events),
+            self.per_core_second(self.totals.operations),
+        );
+        let median = self.totals.median_speed().as_secs_f64();
+        println!("virtual time is {median:.0} times real time in the median seed");
+        if let Some(bytes) = self.peak_bytes_per_job() {
+            println!("at most {} MB of memory for each job", bytes / 1_000_000);
+        }
+    }
+
+    fn replay(&self, seed: u64) -> String {
+        replay_command(self.options.choices, seed)
+    }
+
+    fn per_core_second(&self, count: u64) -> f64 {
+        count as f64 / self.totals.real_time.as_secs_f64().max(1e-9)
+    }
+
+    /// The peak resident memory of this process divided by the number of threads, if available.
+    fn peak_bytes_per_job(&self) -> Option<u64> {
+        let status = std::fs::read_to_string("/proc/self/status").ok()?;
+        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
+        let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
+        Some(kib * 1_024 / self.threads.count)
+    }
+}
+
+fn seeds_of(count: u64) -> String {
+    format!("{count} seed{}", if count == 1 { "" } else { "s" })
+}

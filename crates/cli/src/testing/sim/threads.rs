@@ -1,0 +1,47 @@
+//! The threads and the clock that sweeps and shrinking run on.
+
+use std::{
+    num::NonZero,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use kvraft_sim::sweep::Executor;
+
+pub(super) struct Threads {
+    pub(super) count: u64,
+    pub(super) is_interrupted: Arc<AtomicBool>,
+    started: Instant,
+    time_limit: Duration,
+}
+
+impl Threads {
+    /// Starts the clock. `count` defaults to the number of cores.
+    pub(super) fn new(count: Option<u64>, time_limit: Duration) -> Self {
+        let cores = || thread::available_parallelism().map_or(1, NonZero::get) as u64;
+        let count = count.unwrap_or_else(cores);
+        Self { count, is_interrupted: Arc::default(), started: Instant::now(), time_limit }
+    }
+}
+
+impl Executor for Threads {
+    fn run_workers(&self, work: &(dyn Fn() + Sync)) {
+        thread::scope(|scope| (0..self.count).for_each(|_| drop(scope.spawn(work))));
+    }
+
+    fn elapsed(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    fn is_cancelled(&self) -> bool {
+        self.is_interrupted.load(Ordering::Relaxed) || self.elapsed() > self.time_limit
+    }
+
+    fn panic_location(&self) -> Option<String> {
+        super::panics::location()
+    }
+}

@@ -1,0 +1,73 @@
+use std::sync::atomic::AtomicBool;
+
+use super::{minimize::first_failing, *};
+use crate::Judged;
+
+/// One worker, and a clock that stands still.
+#[derive(Default)]
+struct Sequential(AtomicBool);
+
+impl Executor for Sequential {
+    fn run_workers(&self, work: &(dyn Fn() + Sync)) {
+        work();
+    }
+
+    fn elapsed(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    fn is_cancelled(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+fn options() -> SweepOptions<'static> {
+    SweepOptions {
+        first_seed: 1,
+        seed_step: 3,
+        seed_count: 3,
+        choices: Choices { servers: Some(1), ops_max: 2, ..Choices::default() },
+        timeout: Duration::MAX,
+        repeat_one_in: Some(1),
+        is_failure: &|_| true,
+        failure_count_max: 1,
+    }
+}
+
+#[test]
+fn cancellation_keeps_the_completed_seeds() {
+    let (executor, seeds) = (Sequential::default(), Mutex::new(Vec::new()));
+    let sweep = Sweep::new(options(), &executor);
+    sweep.run(&|result| {
+        lock(&seeds).push(result.report.scenario.seed);
+        executor.0.store(result.report.scenario.seed == 4, Ordering::Relaxed);
+    });
+    assert_eq!(*lock(&seeds), [1, 4]);
+    let totals = sweep.totals();
+    assert_eq!((totals.seeds, totals.repeated, totals.verdict()), (2, 2, Verdict::Clean));
+}
+
+#[test]
+fn seed_is_stuck_after_the_timeout_without_a_cancellation_check() {
+    let executor = Sequential::default();
+    let sweep = Sweep::new(options(), &executor);
+    let start = |seed: u64| {
+        lock(&sweep.running).insert(seed, Running { started: Duration::ZERO, idle_polls: 0 });
+    };
+    start(8);
+    let polls = [(); 4].map(|()| {
+        start(7);
+        sweep.poll_stuck(Duration::from_secs(1), Duration::from_secs(3))
+    });
+    assert_eq!(polls, [None, None, None, Some(8)]);
+}
+
+#[test]
+fn candidates_are_tried_until_one_fails_or_the_executor_is_cancelled() {
+    let executor = Sequential::default();
+    let first_even = |all: &[u64]| first_failing(all, &executor, &|n| (n & 1 == 0).then_some(*n));
+    assert_eq!(first_even(&[1, 2, 4]), (Judged::Fails(1, 2), 2));
+    assert_eq!(first_even(&[1, 3]), (Judged::NoneFails, 2));
+    executor.0.store(true, Ordering::Relaxed);
+    assert_eq!(first_even(&[2]), (Judged::Stop, 0));
+}
