@@ -11,13 +11,13 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use kvraft_base::{Index, MemberId, Position, Term, Ticket};
-use kvraft_raft::Membership;
+use kvraft_raft::{Membership, Refusal};
 use serde::{Deserialize, Serialize};
 
-use crate::frame::{Attempt, Frame};
-
-/// The first ticket for forwarded requests. The edge's own tickets count from 1.
-pub(crate) const REMOTE_TICKET_FIRST: u64 = 1 << 63;
+use crate::{
+    frame::{Attempt, Frame},
+    ticket::Proposer,
+};
 
 /// The origin of a forwarded request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,7 +50,7 @@ impl Forwards {
     pub(crate) fn new() -> Self {
         Self {
             proposed: BTreeMap::new(),
-            ticket_next: Ticket(REMOTE_TICKET_FIRST),
+            ticket_next: Proposer::Forwarded(0).ticket(),
             appended: VecDeque::new(),
             changing: Vec::new(),
         }
@@ -64,20 +64,19 @@ impl Forwards {
         ticket
     }
 
-    /// Records that Raft appended the request. Returns false if the ticket is not a forwarded
-    /// request.
-    pub(crate) fn on_appended(&mut self, ticket: Ticket, position: Position) -> bool {
-        match self.proposed.remove(&ticket) {
-            Some((Kind::Command, remote)) => self.appended.push_back((position, remote)),
-            Some((Kind::Change, remote)) => self.changing.push((position, remote)),
-            None => return false,
+    /// Records Raft's result for a request. Returns the origin and the reason if it was rejected.
+    pub(crate) fn on_proposed(
+        &mut self,
+        ticket: Ticket,
+        result: Result<Position, Refusal>,
+    ) -> Option<(Remote, Refusal)> {
+        let (kind, remote) = self.proposed.remove(&ticket)?;
+        match (result, kind) {
+            (Ok(position), Kind::Command) => self.appended.push_back((position, remote)),
+            (Ok(position), Kind::Change) => self.changing.push((position, remote)),
+            (Err(refusal), _) => return Some((remote, refusal)),
         }
-        true
-    }
-
-    /// Removes a request that Raft rejected, and returns its origin.
-    pub(crate) fn take_refused(&mut self, ticket: Ticket) -> Option<Remote> {
-        self.proposed.remove(&ticket).map(|(_, remote)| remote)
+        None
     }
 
     /// Drops the commands up to `index`. The forwarding servers learn the results when they apply

@@ -6,7 +6,7 @@ use kvraft_base::{
 };
 use kvraft_kv::{
     Answer, ChangesFound, ChangesWanted, Kv, LeaseTime, PendingCheckpoint, Query, Removed,
-    RequestError, RequestLimits, Response,
+    RequestError, RequestLimits, Response, WatchOut, WatchResponse,
 };
 use kvraft_raft::{Change, Fetch, Membership, Refusal};
 use kvraft_store::{Directories, Needs, TableReader};
@@ -83,6 +83,15 @@ pub enum LaneOutput {
     Reply(Reply),
     /// To the watch lane.
     Watch(ChangesFound),
+    /// To a client's watch stream.
+    WatchResponse {
+        /// The stream.
+        stream: u64,
+        /// The response.
+        response: WatchResponse,
+    },
+    /// This stalled watch stream must end and drop its queued responses.
+    WatchEvicted(u64),
     /// An event for logs and traces.
     Event(kvraft_raft::Event),
     /// The effective configuration changed or is now known to be committed. First emitted in the
@@ -91,6 +100,16 @@ pub enum LaneOutput {
     Members(Membership),
     /// This server must stop.
     Fatal(Fatal),
+}
+
+impl From<WatchOut> for LaneOutput {
+    fn from(output: WatchOut) -> Self {
+        match output {
+            WatchOut::Ask(wanted) => Self::Machine(MachineIn::Changes(wanted)),
+            WatchOut::Tell { stream, response } => Self::WatchResponse { stream, response },
+            WatchOut::Evict(stream) => Self::WatchEvicted(stream),
+        }
+    }
 }
 
 /// A client's request.

@@ -1,9 +1,9 @@
 //! The deterministic core of one server: its lanes and the messages between them.
 //!
 //! Production and the simulator run this same code. A lane is a plain value with one entry point
-//! (`step` over an inbox) and one output (a list of [`LaneOutput`]s). The owner of the lanes routes
-//! outputs between them. The real edge uses threads and channels. The simulator uses an event heap
-//! in which each output takes virtual time.
+//! (`step` over an inbox) and one output (a list of [`LaneOutput`]s). [`route`] passes each
+//! output to a [`Host`]. The production host uses threads and channels. The simulator uses an event
+//! heap in which each output takes virtual time.
 //!
 //! ```text
 //!  clients ─► Node (raft + tickets) ─► peers
@@ -46,9 +46,11 @@ mod outgoing;
 mod peer_identity;
 mod pending;
 mod rewriting;
+mod router;
 mod snapshots;
 mod table_lane;
 mod table_reads;
+mod ticket;
 
 pub use fatal::Fatal;
 pub use frame::{Attempt, ForwardRefusal, Frame, Greeting, Health, LeaseAsk, Round, SnapshotChunk};
@@ -62,4 +64,6 @@ pub use node::{Node, NodeOptions, Stall};
 pub use open::{OpenOptions, Replica, ReplicaError, open};
 pub use operation_counts::OperationCounts;
 pub use peer_identity::{Contact, Mismatch, PeerIdentity, Verdict};
+pub use router::{Host, Inboxes, LaneId, LaneIn, route};
 pub use table_lane::{BACKUP_PATH, BackupSource, SNAPSHOT_CHUNK_BYTES, TableLane};
+pub use ticket::first_client_ticket;

@@ -18,18 +18,19 @@ use crate::{
     outgoing::{send, send_messages},
     pending::{ParkedRequest, PendingRequests},
     snapshots::{OutgoingSnapshots, Pace},
+    ticket::Proposer,
 };
 
 use disk_space::DiskSpace;
 use greetings::Greetings;
 use health::ClusterHealth;
-use leases::{LEASE_TICKET, LeaseTimers};
-use limits::{LIMITS_TICKET, LimitReports};
+use leases::LeaseTimers;
+use limits::LimitReports;
 use members::MembershipState;
 use serde::{Deserialize, Serialize};
 pub use stall::Stall;
 use stall::StallDetector;
-use version::{VERSION_TICKET, VersionRounds};
+use version::VersionRounds;
 
 mod clients;
 mod disk_space;
@@ -463,19 +464,22 @@ impl Node {
         out: &mut Vec<LaneOutput>,
     ) {
         for (ticket, result) in proposed.drain(..) {
-            match result {
-                Err(_) if ticket == VERSION_TICKET => self.version_rounds.on_refused(),
-                result if ticket == LIMITS_TICKET => self.on_limits_proposed(result.ok()),
-                result if ticket == LEASE_TICKET => {
-                    let at = result.ok().map(|position| position.index);
-                    self.on_lease_entry(now, at);
+            match (Proposer::of(ticket), result) {
+                (Proposer::Client(_), Ok(position)) => self.pending.on_appended(ticket, position),
+                (Proposer::Client(_), Err(refusal)) => {
+                    self.on_propose_refused(ticket, refusal, out)
                 }
-                Ok(position) => {
-                    if !self.forwards.on_appended(ticket, position) {
-                        self.pending.on_appended(ticket, position);
+                (Proposer::Forwarded(_), result) => {
+                    if let Some((remote, refusal)) = self.forwards.on_proposed(ticket, result) {
+                        clients::refuse_forward(remote, clients::refusal_for_peer(refusal), out);
                     }
                 }
-                Err(refusal) => self.on_propose_refused(ticket, refusal, out),
+                (Proposer::Limits, result) => self.on_limits_proposed(result.ok()),
+                (Proposer::Leases, result) => {
+                    self.on_lease_entry(now, result.ok().map(|at| at.index))
+                }
+                (Proposer::Version, Err(_)) => self.version_rounds.on_refused(),
+                (Proposer::Version | Proposer::LeaseConfirmation(_) | Proposer::StepDown, _) => {}
             }
         }
     }
@@ -487,7 +491,8 @@ impl Node {
         out: &mut Vec<LaneOutput>,
     ) {
         for (ticket, result) in reads.drain(..) {
-            if self.on_leases_confirmed(now, ticket, result.as_ref().ok().copied(), out) {
+            if let Proposer::LeaseConfirmation(_) = Proposer::of(ticket) {
+                self.on_leases_confirmed(now, ticket, result.ok(), out);
                 continue;
             }
             let Some((arrived, query)) = self.pending.take_read(ticket) else {

@@ -1,15 +1,18 @@
 //! Opens a server's lanes from its disk. Production and the simulator share this recovery code.
 
-use kvraft_base::{ClusterId, Damage, Disk, DiskError, DiskErrorKind, HardState, Position};
-use kvraft_kv::{StateError, Unsupported, Versions};
+use kvraft_base::{
+    ClusterId, Damage, Disk, DiskError, DiskErrorKind, HardState, Instant, Position,
+};
+use kvraft_kv::{StateError, Unsupported, Versions, WatchOptions, Watching};
 use kvraft_raft::{Config, Raft, Start, StartError};
 use kvraft_store::{Identity, Note, OpenError, Opened, Options, ReservedDisk, Room, TableError};
 
 use crate::{
     journal_lane::JournalLane,
-    lane_output::Now,
+    lane_output::{LaneOutput, Now},
     machine::{MachineLane, MachineOptions},
     node::{Node, NodeOptions},
+    router::{Inboxes, LaneId},
     table_lane::TableLane,
 };
 
@@ -24,6 +27,8 @@ pub struct OpenOptions {
     pub node: NodeOptions,
     /// Size limits and intervals of the machine.
     pub machine: MachineOptions,
+    /// Size limits and intervals for watchers.
+    pub watch: WatchOptions,
     /// Bytes of rows per snapshot chunk. A chunk holds at least one row.
     pub snapshot_chunk_bytes: usize,
     /// The cluster versions that this server supports. The simulator sets those of other builds.
@@ -103,7 +108,8 @@ impl From<StateError> for ReplicaError {
     }
 }
 
-/// The lanes of one server, except [`Watching`](kvraft_kv::Watching), which the owner creates.
+/// The five lanes of one server. Production moves them to their threads; the simulator and the
+/// tests step them in place.
 #[derive(Debug)]
 pub struct Replica {
     /// Runs consensus and tracks pending client requests.
@@ -114,10 +120,42 @@ pub struct Replica {
     pub machine: MachineLane,
     /// Writes checkpoints to the table.
     pub table: TableLane,
+    /// Sends events to watchers.
+    pub watch: Watching,
+    /// The inputs for the next [`Replica::step`] of each lane.
+    pub inboxes: Inboxes,
     /// The identity stored in the data directory.
     pub identity: Identity,
     /// The actions that recovery took.
     pub notes: Vec<Note>,
+}
+
+impl Replica {
+    /// Steps one lane with all its pending input.
+    pub fn step(&mut self, lane: LaneId, now: Now, out: &mut Vec<LaneOutput>) {
+        match lane {
+            LaneId::Node => self.node.step(now, &mut self.inboxes.node, out),
+            LaneId::Journal => self.journal.step(now, &mut self.inboxes.journal, out),
+            LaneId::Machine => self.machine.step(now, &mut self.inboxes.machine, out),
+            LaneId::Table => self.table.step(now, &mut self.inboxes.table, out),
+            LaneId::Watch => {
+                let mut outputs = Vec::new();
+                self.watch.step(now.instant, &mut self.inboxes.watch, &mut outputs);
+                out.extend(outputs.into_iter().map(LaneOutput::from));
+            }
+        }
+    }
+
+    /// The time at which a lane must be stepped even without input.
+    #[must_use]
+    pub fn deadline(&self, lane: LaneId) -> Instant {
+        match lane {
+            LaneId::Node => self.node.deadline(),
+            LaneId::Machine => self.machine.deadline(),
+            LaneId::Watch => self.watch.deadline(),
+            LaneId::Journal | LaneId::Table => Instant::NEVER,
+        }
+    }
 }
 
 /// Recovers a server from a formatted disk. A damaged table is set aside and rebuilt from the
@@ -172,7 +210,8 @@ pub fn open(disk: &dyn Disk, options: OpenOptions, now: Now) -> Result<Replica, 
         opened.table,
     );
     node.learn_table(table.is_over_quota(), table.has_room());
-    Ok(Replica { node, journal, machine, table, identity: opened.identity, notes })
+    let (watch, inboxes) = (Watching::new(options.watch), Inboxes::default());
+    Ok(Replica { node, journal, machine, table, watch, inboxes, identity: opened.identity, notes })
 }
 
 /// Opens the store and the machine. If the table is damaged, discards it and retries.

@@ -66,6 +66,7 @@ fn run(disk: &dyn Disk, restored: &Restored) -> Replica {
         node: NodeOptions::default(),
         machine: MachineOptions::default(),
         snapshot_chunk_bytes: SNAPSHOT_CHUNK_BYTES,
+        watch: kvraft_kv::WatchOptions::default(),
         versions: Versions::OF_BUILD,
         cluster: restored.cluster,
         incarnation: 1,

@@ -72,6 +72,7 @@ fn try_start(disk: &dyn Disk, cluster: ClusterId) -> Result<Replica, ReplicaErro
         node: NodeOptions::default(),
         machine: MachineOptions::default(),
         snapshot_chunk_bytes: SNAPSHOT_CHUNK_BYTES,
+        watch: kvraft_kv::WatchOptions::default(),
         versions: Versions::OF_BUILD,
         cluster,
         incarnation: 1,

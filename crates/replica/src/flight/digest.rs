@@ -119,7 +119,11 @@ fn add_output(digest: &mut Digest, output: &LaneOutput) {
         LaneOutput::Fatal(_) => digest.add(14),
         LaneOutput::Journal(JournalIn::Remember(met)) => digest.add_all(&[15, met.len() as u64]),
         // These go to the other lane, whose inputs are recorded, to watchers, or to the operator.
-        LaneOutput::Node(_) | LaneOutput::Watch(_) | LaneOutput::Event(_) => {}
+        LaneOutput::Node(_)
+        | LaneOutput::Watch(_)
+        | LaneOutput::WatchResponse { .. }
+        | LaneOutput::WatchEvicted(_)
+        | LaneOutput::Event(_) => {}
     }
 }
 

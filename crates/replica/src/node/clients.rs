@@ -14,13 +14,14 @@ use kvraft_raft::{CHANGES_MAX, Change, ChangeError, Input, Membership, Refusal};
 
 use super::Node;
 use crate::{
-    forwards::{Kind, REMOTE_TICKET_FIRST, Remote},
+    forwards::{Kind, Remote},
     frame::{Attempt, ForwardRefusal, Frame},
     lane_output::{
         ClientRequest, ConnectionKind, Failure, LaneOutput, MachineIn, NotSent, Now, Outcome,
     },
     outgoing::send,
     pending::{ForwardedTo, LeaderRequest, OriginalRequest, ParkedRequest, reply},
+    ticket::Proposer,
 };
 
 /// The retry interval for parked requests while no leader is known.
@@ -38,7 +39,7 @@ impl Node {
         request: ClientRequest,
         out: &mut Vec<LaneOutput>,
     ) {
-        assert!(ticket.0 < REMOTE_TICKET_FIRST, "the edge's tickets stay below the remote ones");
+        assert_eq!(Proposer::of(ticket), Proposer::Client(ticket), "the ticket is reserved");
         if self.options.waiting_count_max <= self.waiting_count() {
             reply(ticket, Outcome::Failed(Failure::Busy), out);
             return;
@@ -147,10 +148,6 @@ impl Node {
         refusal: Refusal,
         out: &mut Vec<LaneOutput>,
     ) {
-        if let Some(remote) = self.forwards.take_refused(ticket) {
-            refuse_forward(remote, refusal_for_peer(refusal), out);
-            return;
-        }
         let Some(original) = self.pending.take_proposed(ticket) else {
             return; // Cancelled in the meantime.
         };
@@ -408,7 +405,7 @@ impl Node {
 }
 
 /// Converts Raft's rejection into the reason sent to the forwarding peer.
-fn refusal_for_peer(refusal: Refusal) -> ForwardRefusal {
+pub(super) fn refusal_for_peer(refusal: Refusal) -> ForwardRefusal {
     match refusal {
         Refusal::NotLeader { leader } => ForwardRefusal::NotLeader { leader },
         Refusal::LeaderChanged | Refusal::Transferring { .. } => {

@@ -11,7 +11,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use kvraft_base::{Instant, MemberId, Ticket};
+use kvraft_base::{Instant, MemberId};
 use kvraft_raft::Input;
 use serde::{Deserialize, Serialize};
 
@@ -23,10 +23,8 @@ use crate::{
     frame::{Frame, Health},
     lane_output::{ConnectionKind, LaneOutput},
     outgoing::send,
+    ticket::Proposer,
 };
-
-/// Ticket of a degraded leader's own transfer. Outside the range of client and peer tickets.
-const TRANSFER_TICKET: Ticket = Ticket(u64::MAX - 3);
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -167,6 +165,7 @@ impl Node {
         let Some(target) = candidates.min_by_key(was_tried) else { return };
         let retry_at = now + self.raft.election_timeout() * TRANSFER_RETRY_ELECTION_TIMEOUTS;
         self.health.last_transfer = Some((target, retry_at));
-        self.raft.step(now, Input::Transfer { ticket: TRANSFER_TICKET, to: Some(target) });
+        self.raft
+            .step(now, Input::Transfer { ticket: Proposer::StepDown.ticket(), to: Some(target) });
     }
 }

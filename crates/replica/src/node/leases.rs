@@ -35,13 +35,8 @@ use crate::{
     lane_output::{ConnectionKind, LaneOutput, Now, Outcome},
     outgoing::send,
     pending::{LeaderRequest, OriginalRequest, reply},
+    ticket::Proposer,
 };
-
-/// Ticket for the leader's own lease proposals. Outside the range of client and peer tickets.
-pub(super) const LEASE_TICKET: Ticket = Ticket(u64::MAX - 1);
-/// The first ticket for confirming leadership for keep-alives. The range ends below
-/// [`LEASE_TICKET`].
-const CONFIRM_TICKET_FIRST: u64 = 3 << 62;
 
 /// A lease's remaining time is logged only if it exceeds this.
 const LEFT_MIN: Duration = Duration::from_secs(1);
@@ -102,7 +97,7 @@ pub(super) struct LeaseTimers {
     /// The earliest time for the next proposal.
     retry_at: Instant,
     applied: Index,
-    ticket_next: u64,
+    ticket_next: Ticket,
 }
 
 impl LeaseTimers {
@@ -120,7 +115,7 @@ impl LeaseTimers {
             entered: None,
             retry_at: Instant::ZERO,
             applied: Index::ZERO,
-            ticket_next: CONFIRM_TICKET_FIRST,
+            ticket_next: Proposer::LeaseConfirmation(0).ticket(),
         }
     }
 
@@ -395,19 +390,15 @@ impl Node {
         }
     }
 
-    /// Handles the result of a leadership confirmation. Returns false if the ticket is not for
-    /// lease requests.
+    /// Handles the result of a leadership confirmation.
     pub(super) fn on_leases_confirmed(
         &mut self,
         now: Now,
         ticket: Ticket,
         at: Option<Index>,
         out: &mut Vec<LaneOutput>,
-    ) -> bool {
-        if ticket.0 < CONFIRM_TICKET_FIRST {
-            return false;
-        }
-        let Some(asked) = self.lease_timers.confirming.remove(&ticket) else { return true };
+    ) {
+        let Some(asked) = self.lease_timers.confirming.remove(&ticket) else { return };
         match at {
             Some(at) if at <= self.lease_timers.applied => {
                 self.answer_leases(now.instant, asked, out)
@@ -426,7 +417,6 @@ impl Node {
             }
             None => self.give_back(asked, out),
         }
-        true
     }
 
     /// Requeues local lease requests for the next leader, and rejects forwarded ones.
@@ -467,8 +457,8 @@ impl Node {
         }
         let it = &mut self.lease_timers;
         if !it.asked.is_empty() {
-            let ticket = Ticket(it.ticket_next);
-            it.ticket_next += 1;
+            let ticket = it.ticket_next;
+            it.ticket_next = ticket.next();
             it.confirming.insert(ticket, std::mem::take(&mut it.asked));
             self.raft.step(now.instant, Input::Read { ticket });
         }
@@ -478,7 +468,7 @@ impl Node {
         }
         for request in it.next_entries(now.instant) {
             let payload = Command::new(Origin::default(), now.wall_ms, request).encode();
-            let (ticket, kind) = (LEASE_TICKET, EntryKind::Command);
+            let (ticket, kind) = (Proposer::Leases.ticket(), EntryKind::Command);
             self.raft.step(now.instant, Input::Propose { ticket, kind, payload });
         }
     }

@@ -14,7 +14,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use kvraft_base::{EntryKind, Index, Instant, MemberId, Position, Term, Ticket};
+use kvraft_base::{EntryKind, Index, Instant, MemberId, Position, Term};
 use kvraft_kv::{Command, Origin, Request, RequestLimits, VERSION_LIMITS};
 use kvraft_raft::Input;
 use serde::{Deserialize, Serialize};
@@ -24,10 +24,8 @@ use crate::{
     frame::Frame,
     lane_output::{ConnectionKind, LaneOutput, Now},
     outgoing::send,
+    ticket::Proposer,
 };
-
-/// Ticket of the leader's own proposals of limits. Outside the range of client and peer tickets.
-pub(super) const LIMITS_TICKET: Ticket = Ticket(u64::MAX - 2);
 
 /// Interval between reports, and between retries of a rejected proposal. It needs no deadline of
 /// its own, since heartbeats cause turns.
@@ -111,7 +109,8 @@ impl Node {
         let Some(limits) = self.limits_to_propose() else { return };
         self.limit_reports.retry_at = now.instant + RETRY_INTERVAL;
         let command = Command::new(Origin::default(), now.wall_ms, Request::SetLimits(limits));
-        let (ticket, kind, payload) = (LIMITS_TICKET, EntryKind::Command, command.encode());
+        let (ticket, kind, payload) =
+            (Proposer::Limits.ticket(), EntryKind::Command, command.encode());
         self.raft.step(now.instant, Input::Propose { ticket, kind, payload });
     }
 

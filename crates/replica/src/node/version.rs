@@ -27,7 +27,7 @@ use std::{
     time::Duration,
 };
 
-use kvraft_base::{EntryKind, Instant, MemberId, Term, Ticket};
+use kvraft_base::{EntryKind, Instant, MemberId, Term};
 use kvraft_kv::{Command, Origin, Request, Versions};
 use kvraft_raft::Input;
 use serde::{Deserialize, Serialize};
@@ -37,10 +37,8 @@ use crate::{
     frame::{Frame, Round},
     lane_output::{ConnectionKind, LaneOutput, Now},
     outgoing::send,
+    ticket::Proposer,
 };
-
-/// Ticket for the leader's own version proposals. Outside the range of client and peer tickets.
-pub(super) const VERSION_TICKET: Ticket = Ticket(u64::MAX);
 
 /// The number of times per round that unresponsive members are queried.
 const ASKS_OF_A_ROUND: u32 = 10;
@@ -159,7 +157,7 @@ impl Node {
             self.version_rounds.proposed = Some(version);
             let request = Request::RaiseVersion { version };
             let command = Command::new(Origin::default(), now.wall_ms, request);
-            let (ticket, kind) = (VERSION_TICKET, EntryKind::Command);
+            let (ticket, kind) = (Proposer::Version.ticket(), EntryKind::Command);
             let payload = command.encode();
             self.raft.step(now.instant, Input::Propose { ticket, kind, payload });
         }

@@ -10,7 +10,7 @@ use std::{
     net::SocketAddr,
     path::Path,
     sync::Arc,
-    time::{Duration, Instant as StdInstant, SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use kvraft_base::{Disk, DiskErrorKind, Instant};
@@ -320,6 +320,10 @@ fn open(config: &ServerConfig, incarnation: u64) -> Result<Replica, StartError> 
             ..config.limits.node()
         },
         machine: config.limits.machine(),
+        watch: WatchOptions {
+            progress_interval: config.limits.watch_progress_notify_interval,
+            ..WatchOptions::default()
+        },
         snapshot_chunk_bytes: SNAPSHOT_CHUNK_BYTES,
         versions: Versions::OF_BUILD,
         cluster: config.cluster,
@@ -340,18 +344,11 @@ fn start_driver(
     edge: &Arc<ServerEdge>,
 ) -> Result<Arc<Driver>, StartError> {
     let board = Arc::clone(&edge.board);
-    let first_ticket = 1 + (incarnation >> 3);
     let edge = Arc::clone(edge);
     let waiting = config.limits.waiting_size_max();
     let flight = start_flight(config, incarnation);
-    let watch = WatchOptions {
-        progress_interval: config.limits.watch_progress_notify_interval,
-        ..WatchOptions::default()
-    };
     let driver =
-        Driver::start(replica, StdInstant::now(), waiting, watch, first_ticket, flight, edge)
-            .map_err(StartError::Thread)?;
-    board.wait_for_first();
+        Driver::start(replica, waiting, incarnation, flight, edge).map_err(StartError::Thread)?;
     // The first turn reports the membership again, but may not run for a while.
     let first = board.snapshot().raft.membership;
     board.set_first_members(&first);

@@ -3,16 +3,14 @@
 //! Invariant: any value read here may be stale. Decisions based on it must also be correct for a
 //! stale value.
 
-use std::sync::{
-    Condvar, Mutex, PoisonError,
-    atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
-};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use kvraft_base::{Index, Position};
 use kvraft_kv::{AuthStatus, RequestLimits};
 use kvraft_raft::{Membership, RoleName};
 use kvraft_replica::Stall;
 use kvraft_store::{Directories, Space};
+use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
 
 use crate::runtime::driver::{Condition, ServerStatus};
@@ -21,7 +19,6 @@ use crate::runtime::driver::{Condition, ServerStatus};
 #[derive(Default)]
 pub(crate) struct Board {
     snapshot: Mutex<Option<ServerStatus>>,
-    first: Condvar,
     /// Changes only while `snapshot` is locked.
     publish_count: AtomicU64,
     /// A copy of the snapshot's condition, for tasks that wait for a change.
@@ -94,24 +91,24 @@ const MEMBERS_ARE_KNOWN: &str = "members are told before anything is served";
 impl Board {
     /// Stores the table's space usage.
     pub(crate) fn set_space(&self, space: Space) {
-        *self.space.lock().unwrap_or_else(PoisonError::into_inner) = space;
+        *self.space.lock() = space;
     }
 
     /// The table's space usage.
     pub(crate) fn space(&self) -> Space {
-        *self.space.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.space.lock()
     }
 
     /// Stores the result of [`Node::lineage`](kvraft_replica::Node::lineage).
     pub(crate) fn set_lineage(&self, (founding, directories): (u64, &Directories)) {
-        let mut known = self.lineage.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.lineage.lock();
         if (known.0, &known.1) != (founding, directories) {
             *known = (founding, directories.clone());
         }
     }
 
     pub(crate) fn lineage(&self) -> (u64, Directories) {
-        self.lineage.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.lineage.lock().clone()
     }
 
     /// Replaces the published status.
@@ -121,21 +118,16 @@ impl Board {
         self.txn_ops_max.store(snapshot.limits.txn_ops_max, Ordering::Release);
         let led = snapshot.raft.leader.is_some();
         self.has_been_led.fetch_or(led, Ordering::Relaxed);
-        let mut since = self.leaderless_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut since = self.leaderless_since.lock();
         *since = if led { None } else { since.or_else(|| Some(Instant::now())) };
         drop(since);
         self.led.send_if_modified(|known| std::mem::replace(known, led) != led);
-        let mut published = self.snapshot.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut published = self.snapshot.lock();
         self.publish_count.fetch_add(1, Ordering::Relaxed);
         if published.as_ref().is_none_or(|before| before.condition != snapshot.condition) {
             self.set_condition(snapshot.condition);
         }
-        let before = published.replace(snapshot);
-        drop(published);
-        // Notify only once, because it costs a system call and turns are frequent.
-        if before.is_none() {
-            self.first.notify_all();
-        }
+        *published = Some(snapshot);
     }
 
     pub(crate) fn publish_count(&self) -> u64 {
@@ -144,7 +136,7 @@ impl Board {
 
     /// Reports a blocked core, unless it has published again since `publish_count`.
     pub(crate) fn mark_core_blocked(&self, publish_count: u64) {
-        let mut published = self.snapshot.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut published = self.snapshot.lock();
         let Some(status) = published.as_mut() else { return };
         if self.publish_count() != publish_count {
             return;
@@ -179,15 +171,7 @@ impl Board {
 
     /// The newest published state.
     pub(crate) fn snapshot(&self) -> ServerStatus {
-        let snapshot = self.snapshot.lock().unwrap_or_else(PoisonError::into_inner);
-        snapshot.clone().expect("the core publishes before anything is served")
-    }
-
-    /// Blocks until the first status is published, which is the core's first action.
-    pub(crate) fn wait_for_first(&self) {
-        let guard = self.snapshot.lock().unwrap_or_else(PoisonError::into_inner);
-        let published = self.first.wait_while(guard, |snapshot| snapshot.is_none());
-        drop(published.unwrap_or_else(PoisonError::into_inner));
+        self.snapshot.lock().clone().expect("the core publishes before anything is served")
     }
 
     /// Stores a change to users or roles. Called before any later response or event is sent.
@@ -254,7 +238,7 @@ impl Board {
 
     /// The time since which no leader has been known. `None` while one is known.
     pub(crate) fn leaderless_since(&self) -> Option<Instant> {
-        *self.leaderless_since.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.leaderless_since.lock()
     }
 
     /// Whether a leader has been known since the server started.

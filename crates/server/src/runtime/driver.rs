@@ -9,7 +9,8 @@
 //! - one thread at a time steps a lane;
 //! - completions from the journal and table are never dropped. Client requests beyond a limit are
 //!   rejected. Peer frames beyond a limit are dropped, which Raft tolerates;
-//! - the first [`LaneOutput::Fatal`] ends the process through `on_fatal`; nothing is retried.
+//! - the first [`Fatal`](kvraft_replica::Fatal) error ends the process through `on_fatal`;
+//!   nothing is retried.
 
 mod condition;
 mod core;
@@ -24,9 +25,9 @@ mod watchdog;
 use std::{
     collections::{HashMap, VecDeque},
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, AtomicUsize, Ordering},
-        mpsc::{Receiver, Sender, channel},
+        mpsc::{Sender, channel},
     },
     thread::JoinHandle,
     time::{Instant as StdInstant, SystemTime, UNIX_EPOCH},
@@ -34,12 +35,13 @@ use std::{
 
 use bytes::Bytes;
 use kvraft_base::{Damage, DiskError, Instant, MemberId, Ticket, limits};
-use kvraft_kv::{Alarm, AlarmKind, RequestLimits, WatchOptions};
+use kvraft_kv::{Alarm, AlarmKind, RequestLimits};
 use kvraft_raft::Status;
 use kvraft_replica::{
-    BackupSource, ClientRequest, JournalLane, MachineIn, NodeIn, Now, OperationCounts, Outcome,
-    Replica, Reply, Stall, TableLane,
+    BackupSource, ClientRequest, LaneIn, NodeIn, Now, OperationCounts, Outcome, Replica, Reply,
+    Stall, first_client_ticket,
 };
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::{
     mpsc::{UnboundedReceiver, unbounded_channel},
     oneshot,
@@ -48,7 +50,7 @@ use tokio::sync::{
 pub(crate) use self::{condition::Condition, disk_lanes::TableRequest};
 use self::{
     core::Core,
-    disk_lanes::{JournalMsg, TableMsg, run_journal, run_table},
+    disk_lanes::{DiskLaneHost, TableMsg, run_journal, run_table},
     inbox::CoreInbox,
     limits_observer::LimitsObserver,
     read_ahead::ParallelReads,
@@ -125,8 +127,7 @@ enum CoreIn {
     Request(Ticket, ClientRequest, Waiter),
     /// The client has stopped waiting.
     Cancel(Ticket),
-    Node(NodeIn),
-    Machine(MachineIn),
+    Lane(LaneIn),
     /// Drops all waiters without a reply.
     Abandon,
 }
@@ -168,8 +169,9 @@ pub(crate) struct Overloaded;
 /// A pending request. Dropping it cancels the request, so clients that give up leak nothing.
 pub(crate) struct Pending<'a> {
     driver: &'a Driver,
-    ticket: Ticket,
-    receiver: Option<oneshot::Receiver<Reply>>,
+    /// `None` once the request is answered.
+    ticket: Option<Ticket>,
+    receiver: oneshot::Receiver<Reply>,
     /// Set for a linearizable read.
     read_timer: Option<ReadTimer<'a>>,
 }
@@ -177,47 +179,41 @@ pub(crate) struct Pending<'a> {
 impl Pending<'_> {
     /// Waits for the reply. Returns `None` if the server is stopping.
     pub(crate) async fn reply(mut self) -> Option<Reply> {
-        let receiver = self.receiver.take()?;
-        let reply = receiver.await.ok();
+        let reply = (&mut self.receiver).await.ok();
         if let Some(timer) = self.read_timer.take() {
             timer.finish(!matches!(reply, Some(Reply { outcome: Outcome::Answered(_), .. })));
         }
-        self.ticket = Ticket::ZERO; // Answered: nothing to cancel.
+        self.ticket = None;
         reply
     }
 }
 
 impl Drop for Pending<'_> {
     fn drop(&mut self) {
-        if self.ticket == Ticket::ZERO {
-            return;
+        if let Some(ticket) = self.ticket {
+            // The memory stays reserved until the core processes the cancellation.
+            self.driver.core.send(CoreIn::Cancel(ticket));
         }
-        // The memory stays reserved until the core processes the cancellation.
-        self.driver.core.send(CoreIn::Cancel(self.ticket));
     }
 }
 
 impl Driver {
     /// Starts the replica's threads, and a task on the current runtime.
     ///
-    /// `first_ticket` must differ between incarnations, so that a late reply to an earlier one
-    /// matches no request. `waiting_size_max` limits the memory of pending requests, in bytes.
+    /// `waiting_size_max` limits the memory of pending requests, in bytes.
     pub(crate) fn start(
         replica: Replica,
-        origin: StdInstant,
         waiting_size_max: usize,
-        watch_options: WatchOptions,
-        first_ticket: u64,
+        incarnation: u64,
         flight: Option<Flight>,
         edge: Arc<ServerEdge>,
     ) -> std::io::Result<Self> {
-        assert!(0 < first_ticket && first_ticket < 1 << 62, "tickets have room to grow");
-        let clock = Clock { origin };
+        let clock = Clock { origin: StdInstant::now() };
         let (journal_tx, journal_rx) = channel();
         let (table_tx, table_rx) = channel();
         let (answers, answered) = unbounded_channel();
-        tokio::spawn(hand_out(answered));
-        let (watchers, watch, watch_task) = watchers(watch_options);
+        tokio::spawn(send_replies(answered));
+        let (watchers, watch, watch_task) = watchers(replica.watch);
         let peer_frames_size = Arc::new(AtomicUsize::new(0));
         let request_memory = RequestMemory::new(waiting_size_max);
         let core_timeout = Stall::core_timeout(replica.node.raft().election_timeout());
@@ -252,21 +248,27 @@ impl Driver {
         core.begin();
         let core = Arc::new(CoreInbox::new(core, clock));
         tokio::spawn(Arc::clone(&core).step_for_readers());
-        let ask_core = Arc::clone(&core);
+        let [watch_core, run_core] = [(); 2].map(|()| Arc::clone(&core));
+        let deliver = move |input| watch_core.put_and_step(CoreIn::Lane(input));
         tokio::spawn(watch_task.run(
             Arc::clone(&edge.metrics.watch),
             move || clock.instant(),
-            move |wanted| ask_core.put_and_step(CoreIn::Machine(MachineIn::Changes(wanted))),
+            deliver,
         ));
         edge.board.set_space(replica.table.space());
-        let (journal, table) = ((replica.journal, journal_rx), (replica.table, table_rx));
         let metrics = Arc::clone(&edge.metrics);
-        let mut threads = spawn_lanes(&core, journal, table, edge, clock)?;
-        threads.push(watchdog);
+        let host = DiskLaneHost { core: Arc::clone(&core), edge, clock };
+        let table_host = host.clone();
+        let threads = vec![
+            spawn("kvraft-core", move || run_core.run())?,
+            spawn("kvraft-journal", move || run_journal(replica.journal, &journal_rx, &host))?,
+            spawn("kvraft-table", move || run_table(replica.table, &table_rx, &table_host))?,
+            watchdog,
+        ];
         Ok(Self {
             core,
             table: table_tx,
-            ticket_next: AtomicU64::new(first_ticket),
+            ticket_next: AtomicU64::new(first_client_ticket(incarnation).0),
             request_memory,
             peer_frames_size,
             threads: Mutex::new(threads),
@@ -318,7 +320,7 @@ impl Driver {
         } else {
             self.core.put_and_step(input);
         }
-        Ok(Pending { driver: self, ticket, receiver: Some(receiver), read_timer })
+        Ok(Pending { driver: self, ticket: Some(ticket), receiver, read_timer })
     }
 
     /// Submits a small internal request and waits for its outcome. Returns `None` if it was not
@@ -357,7 +359,7 @@ impl Driver {
         let most = limits::PEER_INBOX_SIZE_BYTES_MAX;
         let room = limits::peer_frame_finds_room(frame.len(), before, most);
         if room {
-            self.core.put(CoreIn::Node(NodeIn::Frame { from, frame }));
+            self.core.put(CoreIn::Lane(LaneIn::Node(NodeIn::Frame { from, frame })));
         } else {
             self.peer_frames_size.fetch_sub(size, Ordering::Relaxed);
         }
@@ -372,12 +374,12 @@ impl Driver {
     /// A peer's connection came up or went down.
     pub(crate) fn on_connection(&self, peer: MemberId, up: bool) {
         let input = if up { NodeIn::Connected(peer) } else { NodeIn::Disconnected(peer) };
-        self.core.send(CoreIn::Node(input));
+        self.core.send(CoreIn::Lane(LaneIn::Node(input)));
     }
 
     /// Handles an external hint that the leader is dead.
     pub(crate) fn on_leader_suspected(&self) {
-        self.core.send(CoreIn::Node(NodeIn::LeaderSuspected));
+        self.core.send(CoreIn::Lane(LaneIn::Node(NodeIn::LeaderSuspected)));
     }
 
     /// Fails all pending requests because the server is stopping. Their outcomes are unknown.
@@ -388,8 +390,7 @@ impl Driver {
     /// Stops the threads once accepted writes are complete, and joins them.
     pub(crate) fn stop(&self) {
         self.core.stop();
-        let mut threads = self.threads.lock().unwrap_or_else(PoisonError::into_inner);
-        for thread in threads.drain(..) {
+        for thread in self.threads.lock().drain(..) {
             // A thread that panicked has already ended the process through the panic hook.
             drop(thread.join());
         }
@@ -397,31 +398,10 @@ impl Driver {
 }
 
 /// Delivers replies on a runtime thread, where waking a task is cheap.
-async fn hand_out(mut answers: UnboundedReceiver<Answers>) {
+async fn send_replies(mut answers: UnboundedReceiver<Answers>) {
     while let Some(batch) = answers.recv().await {
         batch.into_iter().for_each(Waiter::answer);
     }
-}
-
-/// Starts the threads of the core, the journal and the table.
-fn spawn_lanes(
-    core: &Arc<CoreInbox>,
-    (journal, journal_inputs): (JournalLane, Receiver<JournalMsg>),
-    (table, table_inputs): (TableLane, Receiver<TableMsg>),
-    edge: Arc<ServerEdge>,
-    clock: Clock,
-) -> std::io::Result<Vec<JoinHandle<()>>> {
-    let [run_core, journal_core, table_core] = [(); 3].map(|()| Arc::clone(core));
-    let (journal_edge, table_edge) = (Arc::clone(&edge), edge);
-    Ok(vec![
-        spawn("kvraft-core", move || run_core.run())?,
-        spawn("kvraft-journal", move || {
-            run_journal(journal, &journal_inputs, &journal_core, &journal_edge, clock);
-        })?,
-        spawn("kvraft-table", move || {
-            run_table(table, &table_inputs, &table_core, &table_edge, clock);
-        })?,
-    ])
 }
 
 fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> std::io::Result<JoinHandle<()>> {

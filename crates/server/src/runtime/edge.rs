@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
 };
 
 use bytes::Bytes;
@@ -11,6 +11,7 @@ use kvraft_proto::etcdserverpb as pb;
 use kvraft_raft::{Event, Membership};
 use kvraft_replica::{ConnectionKind, Fatal, NotSent, PeerIdentity};
 use kvraft_store::Identity;
+use parking_lot::Mutex;
 
 use crate::{
     config::ServerConfig,
@@ -146,7 +147,7 @@ impl ServerEdge {
 
     /// Passes the latest configuration to the transport.
     pub(crate) fn tell_peers(&self) {
-        let telling = self.telling.lock().unwrap_or_else(PoisonError::into_inner);
+        let telling = self.telling.lock();
         if let Some(peers) = self.peers.get() {
             let known = self.board.members().borrow().clone();
             peers.set_peers(self.peers_of(&known));
@@ -176,7 +177,7 @@ impl ServerEdge {
 
     /// Logs when a member runs out of space, and when it recovers.
     fn log_room(&self, refusing_growth: &[MemberId]) {
-        let mut logged = self.refusing_growth.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = self.refusing_growth.lock();
         if *logged == refusing_growth {
             return;
         }

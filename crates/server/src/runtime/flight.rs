@@ -21,7 +21,7 @@ use std::{
     collections::VecDeque,
     path::PathBuf,
     sync::{
-        Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak,
+        Arc, Weak,
         atomic::{AtomicBool, Ordering},
     },
     thread::JoinHandle,
@@ -33,6 +33,7 @@ use kvraft_replica::{
     LaneOutput, MachineIn, MachineLane, Node, NodeIn, Now,
     flight::{Cut, Follows, Image, KIND_RECORDS, TurnWriter},
 };
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use ring::Ring;
 pub(crate) use ring::make_private;
@@ -91,8 +92,8 @@ struct State {
     /// The buffer holds more than heartbeats.
     is_urgent: bool,
     /// A flush is waiting for the buffer to drain.
-    hurries: bool,
-    stops: bool,
+    is_flushing: bool,
+    is_stopping: bool,
     is_writing: bool,
 }
 
@@ -116,7 +117,7 @@ static SINKS: Mutex<Vec<Weak<Sink>>> = Mutex::new(Vec::new());
 /// Writes out all buffered recordings, with a timeout of one second. Call this before ending the
 /// process.
 pub fn flush_flight_recorders() {
-    let sinks = SINKS.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let sinks = SINKS.lock().clone();
     sinks.iter().filter_map(Weak::upgrade).for_each(|sink| sink.flush());
 }
 
@@ -133,7 +134,7 @@ pub(crate) struct Flight {
     retry_at: kvraft_base::Instant,
     retry_delay: Duration,
     /// Recording is paused because the disk is nearly full.
-    is_starved: bool,
+    is_disk_scarce: bool,
     /// The current turn did more than answer heartbeats.
     is_urgent: bool,
 }
@@ -148,8 +149,8 @@ impl Flight {
         let writer = std::thread::Builder::new()
             .name("kvraft-flight".to_owned())
             .spawn(move || write(&shared, ring))?;
-        let mut sinks = SINKS.lock().unwrap_or_else(PoisonError::into_inner);
-        sinks.retain(|sink| 0 < sink.strong_count());
+        let mut sinks = SINKS.lock();
+        sinks.retain(|sink| sink.strong_count() > 0);
         sinks.push(Arc::downgrade(&sink));
         Ok(Self {
             sink,
@@ -159,7 +160,7 @@ impl Flight {
             next: Follows::Start,
             retry_at: kvraft_base::Instant::ZERO,
             retry_delay: Duration::ZERO,
-            is_starved: false,
+            is_disk_scarce: false,
             is_urgent: false,
         })
     }
@@ -174,7 +175,7 @@ impl Flight {
         if self.sink.has_failed.load(Ordering::Relaxed) {
             return self.pause(machine, None);
         }
-        if self.starve(node.is_disk_scarce(), machine) {
+        if self.pause_if_scarce(node.is_disk_scarce(), machine) {
             return self.miss_turn();
         }
         if self.sink.has_skipped_image.load(Ordering::Relaxed) {
@@ -208,12 +209,12 @@ impl Flight {
     }
 
     /// Pauses recording and frees space while the disk is nearly full. Returns `is_scarce`.
-    fn starve(&mut self, is_scarce: bool, machine: &mut MachineLane) -> bool {
-        if is_scarce && !self.is_starved {
+    fn pause_if_scarce(&mut self, is_scarce: bool, machine: &mut MachineLane) -> bool {
+        if is_scarce && !self.is_disk_scarce {
             self.pause(machine, Some(Cut::Lost));
             self.sink.push(Item::Shrink);
         }
-        self.is_starved = is_scarce;
+        self.is_disk_scarce = is_scarce;
         is_scarce
     }
 
@@ -292,7 +293,7 @@ impl Flight {
     }
 
     fn stop(&mut self) {
-        self.sink.state().stops = true;
+        self.sink.state.lock().is_stopping = true;
         self.sink.filled.notify_one();
         if let Some(writer) = self.writer.take() {
             // A panic in the writer would have ended the process.
@@ -314,17 +315,13 @@ impl Drop for Flight {
 }
 
 impl Sink {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn has_room(&self) -> bool {
-        self.state().size_bytes < BUFFER_SIZE_BYTES_MAX / 2
+        self.state.lock().size_bytes < BUFFER_SIZE_BYTES_MAX / 2
     }
 
     /// Queues a small or rare item, without a size check.
     fn push(&self, item: Item) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.items.push_back(item);
         self.wake(&mut state);
     }
@@ -338,7 +335,7 @@ impl Sink {
 
     /// Returns false if the buffer is full.
     fn push_records(&self, bytes: &[u8], is_urgent: bool) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if BUFFER_SIZE_BYTES_MAX < state.size_bytes + bytes.len() {
             return false;
         }
@@ -360,69 +357,55 @@ impl Sink {
 
     fn flush(&self) {
         let until = Instant::now() + FLUSH_TIME_MAX;
-        let mut state = self.state();
+        let mut state = self.state.lock();
         while (!state.items.is_empty() || state.is_writing)
             && !self.has_failed.load(Ordering::Relaxed)
         {
-            state.hurries = true;
+            state.is_flushing = true;
             self.filled.notify_one();
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            if self.drained.wait_until(&mut state, until).timed_out() {
                 return;
             }
-            let waited = self.drained.wait_timeout(state, left);
-            state = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
     }
 
     /// Returns the next items to write, or `None` after a stop. Under load, the writer polls every
     /// few milliseconds and needs no wake-up.
     fn take(&self) -> Option<VecDeque<Item>> {
-        let mut state = self.gather(self.state());
+        let mut state = self.state.lock();
+        self.gather(&mut state);
         let until = Instant::now() + QUIET_TIME_MAX;
-        while !(state.is_urgent || state.hurries || state.stops) {
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                break;
-            }
+        while !(state.is_urgent || state.is_flushing || state.is_stopping) && Instant::now() < until
+        {
             state.is_idle = true;
-            let waited = self.filled.wait_timeout(state, left);
-            state = self.gather(waited.unwrap_or_else(PoisonError::into_inner).0);
+            self.filled.wait_until(&mut state, until);
+            self.gather(&mut state);
         }
-        if state.stops && state.items.is_empty() {
+        if state.is_stopping && state.items.is_empty() {
             return None;
         }
         state.is_idle = false;
         state.is_urgent = false;
-        state.hurries = false;
+        state.is_flushing = false;
         state.is_writing = true;
         state.size_bytes = 0;
         Some(std::mem::take(&mut state.items))
     }
 
     /// Waits briefly for more data, unless a flush or a stop is pending.
-    fn gather<'a>(&self, mut state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
-        let until = Instant::now() + GATHER_TIME;
-        while !state.hurries && !state.stops {
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                break;
-            }
-            let waited = self.filled.wait_timeout(state, left);
-            state = waited.unwrap_or_else(PoisonError::into_inner).0;
-        }
-        state
+    fn gather(&self, state: &mut MutexGuard<'_, State>) {
+        self.filled.wait_while_for(state, |it| !it.is_flushing && !it.is_stopping, GATHER_TIME);
     }
 
     /// Keeps a written block's allocation for reuse.
-    fn give_back(&self, mut block: Vec<u8>) {
+    fn recycle(&self, mut block: Vec<u8>) {
         block.clear();
         block.shrink_to(SPARE_SIZE_BYTES_MAX);
-        self.state().spare = block;
+        self.state.lock().spare = block;
     }
 
     fn written(&self, failed: bool) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.is_writing = false;
         if failed {
             state.items.clear();
@@ -441,7 +424,7 @@ fn write(sink: &Sink, mut ring: Ring) {
             }),
             Item::Records(block) => {
                 let appended = ring.append(&block);
-                sink.give_back(block);
+                sink.recycle(block);
                 appended
             }
             Item::Cut(cut) => ring.end(cut),
@@ -469,11 +452,11 @@ mod tests {
 
     /// A follower only forwards client writes, and these pile up when its leader hangs.
     #[test]
-    fn only_a_little_waits_to_be_written() {
+    fn large_backlog_wakes_the_writer() {
         let sink = Sink::default();
         assert!(sink.push_records(b"heartbeat", false));
-        assert!(!sink.state().is_urgent);
+        assert!(!sink.state.lock().is_urgent);
         assert!(sink.push_records(&[0; BUFFER_SIZE_BYTES_MAX / 8], false));
-        assert!(sink.state().is_urgent);
+        assert!(sink.state.lock().is_urgent);
     }
 }

@@ -1,4 +1,4 @@
-//! Runs the watchers of this server: a task that hears of changes from the core, and tells streams.
+//! Runs the watchers of this server: a task that receives changes and sends them to streams.
 //!
 //! Invariant: [`Watching`] bounds the queued responses. A large response counts until its last chunk
 //! has been copied out, and stays in the stream's [`Queue`] until then, so an eviction frees it.
@@ -10,7 +10,7 @@ use std::{
     collections::HashMap,
     future::poll_fn,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     task::{Context, Poll, Waker, ready},
@@ -18,9 +18,9 @@ use std::{
 
 use bytes::Bytes;
 use kvraft_base::{Instant, Revision};
-use kvraft_kv::{
-    ChangesWanted, WatchIn, WatchOptions, WatchOut, WatchRequest, WatchResponse, Watching,
-};
+use kvraft_kv::{WatchIn, WatchOptions, WatchRequest, WatchResponse, Watching};
+use kvraft_replica::{Host, LaneIn, route};
+use parking_lot::Mutex;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use crate::{
@@ -55,31 +55,37 @@ pub(crate) struct Watchers {
 pub(crate) struct WatchTask {
     inbox: UnboundedReceiver<Message>,
     watching: Watching,
-    streams: HashMap<u64, (UnboundedSender<Queued>, SharedQueue)>,
+}
+
+/// The host of the watch lane.
+struct Streams<D> {
+    open: HashMap<u64, (UnboundedSender<Queued>, SharedQueue)>,
+    counts: Arc<WatchCounts>,
+    deliver: D,
 }
 
 /// Creates the handles and the task.
-pub(crate) fn watchers(options: WatchOptions) -> (Watchers, UnboundedSender<Message>, WatchTask) {
+pub(crate) fn watchers(watching: Watching) -> (Watchers, UnboundedSender<Message>, WatchTask) {
     let (sender, inbox) = unbounded_channel();
     let watchers = Watchers { inbox: sender.clone(), stream_next: AtomicU64::new(0) };
-    let watching = Watching::new(options);
-    (watchers, sender, WatchTask { inbox, watching, streams: HashMap::new() })
+    (watchers, sender, WatchTask { inbox, watching })
 }
 
 impl WatchTask {
-    /// Runs until the server stops. `ask` requests changes from the core.
+    /// Runs until the server stops. `deliver` passes an input to the core.
     pub(crate) async fn run(
         mut self,
         counts: Arc<WatchCounts>,
         now: impl Fn() -> Instant + Send,
-        ask: impl Fn(ChangesWanted) + Send,
+        deliver: impl Fn(LaneIn) + Send,
     ) {
+        let mut streams = Streams { open: HashMap::new(), counts, deliver };
         let (mut inputs, mut outputs) = (Vec::new(), Vec::new());
         loop {
             let sleep = tokio::time::sleep(self.watching.deadline().since(now()));
             tokio::select! {
                 message = self.inbox.recv() => match message {
-                    Some(message) => self.take(message, &mut inputs),
+                    Some(message) => streams.accept(message, &mut inputs),
                     None => return,
                 },
                 () = sleep => {}
@@ -87,7 +93,7 @@ impl WatchTask {
             while inputs.len() < TURN_INPUT_COUNT_MAX
                 && let Ok(message) = self.inbox.try_recv()
             {
-                self.take(message, &mut inputs);
+                streams.accept(message, &mut inputs);
             }
             // Encoding a large revision must not delay the heartbeats on this thread.
             let is_partial = self.watching.has_partial_revision();
@@ -98,38 +104,42 @@ impl WatchTask {
             } else {
                 convert(size_bytes, step)
             }
-            counts.set_slow_watchers(self.watching.behind_count());
-            for output in outputs.drain(..) {
-                match output {
-                    WatchOut::Ask(wanted) => ask(wanted),
-                    // A missing stream has closed, and its watchers are about to be removed.
-                    WatchOut::Tell { stream, response } => {
-                        let pending = counts.enqueue(&response);
-                        drop(self.streams.get(&stream).map(|it| it.0.send((response, pending))));
-                    }
-                    WatchOut::Evict(stream) => self.evict(stream),
-                }
-            }
+            streams.counts.set_slow_watchers(self.watching.behind_count());
+            outputs.drain(..).for_each(|output| route(output.into(), &mut streams));
         }
     }
+}
 
-    fn evict(&mut self, stream: u64) {
-        let Some((_sender, queue)) = self.streams.remove(&stream) else { return };
+impl<D: Fn(LaneIn)> Host for Streams<D> {
+    fn deliver(&mut self, input: LaneIn) {
+        (self.deliver)(input);
+    }
+
+    fn on_watch_response(&mut self, stream: u64, response: WatchResponse) {
+        let pending = self.counts.enqueue(&response);
+        // A missing stream has closed, and its watchers are about to be removed.
+        drop(self.open.get(&stream).map(|(sender, _)| sender.send((response, pending))));
+    }
+
+    fn on_watch_evicted(&mut self, stream: u64) {
+        let Some((_sender, queue)) = self.open.remove(&stream) else { return };
         tracing::warn!(
             stream,
             "closed a watch stream whose client stopped reading; other watchers need its memory"
         );
         *queue.lock() = None;
     }
+}
 
-    fn take(&mut self, message: Message, inputs: &mut Vec<WatchIn>) {
+impl<D> Streams<D> {
+    fn accept(&mut self, message: Message, inputs: &mut Vec<WatchIn>) {
         match message {
             Message::Open(stream, sender, queue) => {
-                self.streams.insert(stream, (sender, queue));
+                self.open.insert(stream, (sender, queue));
             }
             Message::In(input) => {
                 if let WatchIn::Close(stream) = &input {
-                    self.streams.remove(stream);
+                    self.open.remove(stream);
                 }
                 inputs.push(input);
             }
@@ -150,7 +160,7 @@ impl Watchers {
         let (sender, responses) = unbounded_channel();
         let inbox = self.inbox.clone();
         let queue = Queue { responses, begun: None, sending: Bytes::new() };
-        let queue = SharedQueue(Arc::new(Mutex::new(Some(queue))));
+        let queue = Arc::new(Mutex::new(Some(queue)));
         let stream = WatchStream { id, inbox, queue: queue.clone(), taken: 0, is_large: false };
         stream.send(Message::Open(id, sender, queue));
         stream
@@ -166,7 +176,7 @@ pub(crate) enum StreamEnd {
 }
 
 /// The unsent responses of one stream.
-struct Queue {
+pub(crate) struct Queue {
     responses: UnboundedReceiver<Queued>,
     /// The current response, until it has been returned for each of its watchers.
     begun: Option<WatchResponse>,
@@ -176,14 +186,7 @@ struct Queue {
 
 /// A stream's [`Queue`], or `None` after an eviction. The task must be able to drop it, because the
 /// transport does not poll a stream whose client has stopped reading.
-#[derive(Clone)]
-pub(crate) struct SharedQueue(Arc<Mutex<Option<Queue>>>);
-
-impl SharedQueue {
-    fn lock(&self) -> MutexGuard<'_, Option<Queue>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
+type SharedQueue = Arc<Mutex<Option<Queue>>>;
 
 /// Sends the events of a large response in chunks.
 pub(crate) struct LargeEvents {

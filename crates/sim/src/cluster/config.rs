@@ -367,6 +367,17 @@ impl ClusterConfig {
         OpenOptions {
             raft,
             store,
+            watch: kvraft_kv::WatchOptions {
+                // Only a few responses fit, so that slow watchers fall behind.
+                stream_size_bytes_max: 500,
+                streams_size_bytes_max: 1_000,
+                large_size_bytes: 100,
+                large_buffers_size_bytes_max: 200,
+                stall_timeout: Duration::from_millis(300),
+                // One response is enough to trigger batching.
+                gathering_time: Duration::from_millis(5),
+                ..Default::default()
+            },
             node: NodeOptions {
                 retain_count: self.retain_count,
                 reserve_size_bytes: self.disk_reserve,

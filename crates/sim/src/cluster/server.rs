@@ -2,8 +2,8 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Deref,
     sync::Arc,
-    time::Duration,
 };
 
 use bytes::Bytes;
@@ -11,11 +11,11 @@ use kvraft_base::{
     Disk, Entry, EntryKind, HardState, Index, Instant, MemberId, Members, Position, Term, Ticket,
     Write, WriteId,
 };
-use kvraft_kv::{Versions, WatchIn, WatchOptions, WatchOut, WatchResponse, Watching};
+use kvraft_kv::Versions;
 use kvraft_replica::{
-    JournalIn, JournalLane, LaneOutput, MachineIn, MachineLane, Node, NodeIn, Now, OpenOptions,
-    Replica, ReplicaError, TableIn, TableLane,
+    JournalIn, JournalLane, LaneOutput, NodeIn, Now, OpenOptions, Replica, ReplicaError,
 };
+pub(crate) use kvraft_replica::{LaneId, LaneIn};
 use kvraft_store::{Identity, Note};
 
 use super::{operator::OperatorRequest, world::Backlog};
@@ -24,73 +24,16 @@ use crate::{clock::Clock, disk::SimDisk, history::OpName, plan::Build};
 /// The wall-clock time at the start of a run. The value is arbitrary but fixed.
 const WALL_ORIGIN_MS: i64 = 1_700_000_000_000;
 
-/// The lanes of a server, as actors.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum LaneId {
-    Node,
-    Journal,
-    Machine,
-    Table,
-    Watch,
-}
+const LANE_COUNT: usize = LaneId::ALL.len();
 
-const LANE_COUNT: usize = 5;
-
-impl LaneId {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Node => "node",
-            Self::Journal => "journal",
-            Self::Machine => "machine",
-            Self::Table => "table",
-            Self::Watch => "watch",
-        }
-    }
-}
-
-/// Input of any lane.
-#[derive(Debug)]
-pub(crate) enum LaneIn {
-    Node(NodeIn),
-    Journal(JournalIn),
-    Machine(MachineIn),
-    Table(TableIn),
-    Watch(WatchIn),
-}
-
-impl LaneIn {
-    pub(crate) fn lane(&self) -> LaneId {
-        match self {
-            Self::Node(_) => LaneId::Node,
-            Self::Journal(_) => LaneId::Journal,
-            Self::Machine(_) => LaneId::Machine,
-            Self::Table(_) => LaneId::Table,
-            Self::Watch(_) => LaneId::Watch,
-        }
-    }
-}
-
-/// The lanes of a running server, with their inboxes.
+/// The lanes of a running server, with their simulated scheduling.
 #[derive(Debug)]
 pub(crate) struct Lanes {
-    pub(crate) node: Node,
-    journal: JournalLane,
-    pub(crate) machine: MachineLane,
-    table: TableLane,
-    node_inbox: Vec<NodeIn>,
-    journal_inbox: Vec<JournalIn>,
-    machine_inbox: Vec<MachineIn>,
-    table_inbox: Vec<TableIn>,
-    watching: Watching,
-    watch_inbox: Vec<WatchIn>,
+    pub(crate) replica: Replica,
     /// Input buffered in connections while the process was paused.
     pub(crate) backlog: Backlog,
     /// The term in which it was leader when it resumed, if another server led a later term.
     pub(crate) stale_term: Option<Term>,
-    /// Watch responses waiting to be sent to their streams.
-    pub(crate) told: Vec<(u64, WatchResponse)>,
-    /// Watch streams that were evicted in this turn.
-    pub(crate) evicted: Vec<u64>,
     /// Lanes whose last step is still taking virtual time. Inputs accumulate meanwhile, which
     /// models group commit.
     pub(crate) busy: [bool; LANE_COUNT],
@@ -238,30 +181,9 @@ impl Server {
         self.newest_known = self.newest_known.max(options.versions.newest);
         let (replica, found) = Self::open(&self.disk, options, now)?;
         self.lanes = Some(Lanes {
-            node: replica.node,
-            journal: replica.journal,
-            machine: replica.machine,
-            table: replica.table,
-            node_inbox: Vec::new(),
-            journal_inbox: Vec::new(),
-            machine_inbox: Vec::new(),
-            table_inbox: Vec::new(),
-            watching: Watching::new(WatchOptions {
-                // Only a few responses fit, so that slow watchers fall behind.
-                stream_size_bytes_max: 500,
-                streams_size_bytes_max: 1_000,
-                large_size_bytes: 100,
-                large_buffers_size_bytes_max: 200,
-                stall_timeout: Duration::from_millis(300),
-                // One response is enough to trigger batching.
-                gathering_time: Duration::from_millis(5),
-                ..WatchOptions::default()
-            }),
-            watch_inbox: Vec::new(),
+            replica,
             backlog: Backlog::default(),
             stale_term: None,
-            told: Vec::new(),
-            evicted: Vec::new(),
             busy: [false; LANE_COUNT],
             wake_at: [None; LANE_COUNT],
         });
@@ -358,86 +280,42 @@ fn found(replica: &Replica) -> Found {
     }
 }
 
+impl Deref for Lanes {
+    type Target = Replica;
+
+    fn deref(&self) -> &Replica {
+        &self.replica
+    }
+}
+
 impl Lanes {
-    pub(crate) fn push(&mut self, input: LaneIn) {
-        match input {
-            LaneIn::Node(input) => self.node_inbox.push(input),
-            LaneIn::Journal(input) => self.journal_inbox.push(input),
-            LaneIn::Machine(input) => self.machine_inbox.push(input),
-            LaneIn::Table(input) => self.table_inbox.push(input),
-            LaneIn::Watch(input) => self.watch_inbox.push(input),
-        }
-    }
-
     pub(crate) fn has_input(&self, lane: LaneId) -> bool {
-        match lane {
-            LaneId::Node => !self.node_inbox.is_empty(),
-            LaneId::Journal => !self.journal_inbox.is_empty(),
-            LaneId::Machine => !self.machine_inbox.is_empty(),
-            LaneId::Table => !self.table_inbox.is_empty(),
-            LaneId::Watch => !self.watch_inbox.is_empty(),
-        }
-    }
-
-    pub(crate) fn deadline(&self, lane: LaneId) -> Instant {
-        match lane {
-            LaneId::Node => self.node.deadline(),
-            LaneId::Machine => self.machine.deadline(),
-            LaneId::Watch => self.watching.deadline(),
-            LaneId::Journal | LaneId::Table => Instant::NEVER,
-        }
+        self.inboxes.has_input(lane)
     }
 
     /// Steps one lane with all its pending input.
     pub(crate) fn step(&mut self, lane: LaneId, now: Now, outputs: &mut Vec<LaneOutput>) -> Synced {
         let mut synced = Synced { writes: Vec::new(), reset: None };
-        match lane {
-            LaneId::Node => self.node.step(now, &mut self.node_inbox, outputs),
-            LaneId::Machine => self.machine.step(now, &mut self.machine_inbox, outputs),
-            LaneId::Table => self.table.step(now, &mut self.table_inbox, outputs),
-            LaneId::Watch => self.step_watching(now, outputs),
-            LaneId::Journal => {
-                let asked: Vec<Write> = self.journal_inbox.iter().filter_map(write_of).collect();
-                self.journal.step(now, &mut self.journal_inbox, outputs);
-                for output in outputs.iter() {
-                    if let LaneOutput::Node(NodeIn::Durable(id)) = output {
-                        let durable = asked.iter().filter(|write| write.id <= *id);
-                        synced.writes = durable.cloned().collect();
-                    }
-                    if let LaneOutput::Node(NodeIn::ResetDone(position)) = output {
-                        synced.reset = Some(*position);
-                    }
-                }
+        if lane != LaneId::Journal {
+            self.replica.step(lane, now, outputs);
+            return synced;
+        }
+        let requested: Vec<Write> = self.inboxes.journal.iter().filter_map(write_of).collect();
+        self.replica.step(lane, now, outputs);
+        for output in outputs.iter() {
+            if let LaneOutput::Node(NodeIn::Durable(id)) = output {
+                synced.writes = requested.iter().filter(|write| write.id <= *id).cloned().collect();
+            }
+            if let LaneOutput::Node(NodeIn::ResetDone(position)) = output {
+                synced.reset = Some(*position);
             }
         }
         synced
     }
 }
 
-impl Lanes {
-    fn step_watching(&mut self, now: Now, outputs: &mut Vec<LaneOutput>) {
-        let mut told = Vec::new();
-        self.watching.step(now.instant, &mut self.watch_inbox, &mut told);
-        for message in told {
-            match message {
-                WatchOut::Ask(wanted) => {
-                    outputs.push(LaneOutput::Machine(MachineIn::Changes(wanted)))
-                }
-                WatchOut::Tell { stream, response } => self.told.push((stream, response)),
-                WatchOut::Evict(stream) => self.evicted.push(stream),
-            }
-        }
-    }
-}
-
 fn write_of(input: &JournalIn) -> Option<Write> {
-    match input {
-        JournalIn::Write(write) => Some(write.clone()),
-        JournalIn::Release { .. }
-        | JournalIn::Reset { .. }
-        | JournalIn::Fetch(_)
-        | JournalIn::Remember(_) => None,
-    }
+    if let JournalIn::Write(write) = input { Some(write.clone()) } else { None }
 }
 
 /// The members of a simulated cluster: 1 to `count`.

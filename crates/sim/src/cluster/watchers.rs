@@ -322,23 +322,21 @@ impl World {
         }
     }
 
-    /// Sends the watch responses of a server's last turn, and ends the streams that it evicted.
-    pub(crate) fn flush_watch_streams(&mut self, server: MemberId) {
-        let Some(lanes) = self.server(server).lanes.as_mut() else { return };
-        let evicted = std::mem::take(&mut lanes.evicted);
-        for (stream, response) in std::mem::take(&mut lanes.told) {
-            self.tell_watcher(server, stream, response);
-        }
-        for stream in evicted {
-            self.sometimes.watches_evicted += 1;
-            if let Some(watcher) = self.watchers.listener(stream) {
-                self.watchers.all[watcher].lose_connection();
-            }
+    /// Disconnects the watcher of a stream that its server has evicted.
+    pub(crate) fn on_watch_evicted(&mut self, stream: u64) {
+        self.sometimes.watches_evicted += 1;
+        if let Some(watcher) = self.watchers.listener(stream) {
+            self.watchers.all[watcher].lose_connection();
         }
     }
 
-    /// A server tells a stream something.
-    fn tell_watcher(&mut self, server: MemberId, stream: u64, response: WatchResponse) {
+    /// Sends a server's response to the watcher of a stream.
+    pub(crate) fn send_to_watcher(
+        &mut self,
+        server: MemberId,
+        stream: u64,
+        response: WatchResponse,
+    ) {
         let Some(watcher) = self.watchers.listener(stream) else { return };
         let node = Some(Endpoint::Server(server));
         let digest = stream ^ response.revision.cast_unsigned() << 20;

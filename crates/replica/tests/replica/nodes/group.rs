@@ -234,7 +234,7 @@ impl Group {
                 inbox.push(NodeIn::Released(Position::new(term, index)));
             }
             LaneOutput::Table(input) => self.table.push(input),
-            LaneOutput::Journal(_) | LaneOutput::Machine(_) | LaneOutput::Watch(_) => {}
+            _ => {}
         }
     }
 

@@ -179,6 +179,7 @@ impl Group {
             node: NodeOptions { retain_count: 0, ..self.node_options },
             machine,
             snapshot_chunk_bytes: SNAPSHOT_CHUNK_BYTES,
+            watch: kvraft_kv::WatchOptions::default(),
             versions: self.versions,
             cluster: CLUSTER,
             incarnation: self.now.0,
@@ -248,7 +249,7 @@ impl Group {
                 self.stop(id);
             }
             LaneOutput::Members(membership) => self.told.push((id, (*membership.members).clone())),
-            LaneOutput::Event(_) | LaneOutput::Watch(_) => {}
+            _ => {}
         }
     }
 

@@ -60,6 +60,7 @@ pub(super) fn member_of(members: impl IntoIterator<Item = MemberId>) -> Replica 
         incarnation: 9,
         seed: 1,
         snapshot_chunk_bytes: SNAPSHOT_CHUNK_BYTES,
+        watch: kvraft_kv::WatchOptions::default(),
     };
     kvraft_replica::open(disk.handle().as_ref(), options, Now::default()).expect("it is sound")
 }

@@ -151,6 +151,7 @@ impl World {
             node: NodeOptions { retain_count: 0, ..NodeOptions::default() },
             machine: MachineOptions { checkpoint_size_bytes: 8 << 10, ..Default::default() },
             snapshot_chunk_bytes: SNAPSHOT_CHUNK_BYTES,
+            watch: kvraft_kv::WatchOptions::default(),
             versions: Versions::OF_BUILD,
             cluster,
             incarnation: self.now.0,

@@ -139,7 +139,8 @@ mod tests {
     }
 
     fn new_frames() -> WatchFrames {
-        let (watchers, ..) = crate::runtime::watch::watchers(WatchOptions::default());
+        let watching = kvraft_kv::Watching::new(WatchOptions::default());
+        let (watchers, ..) = crate::runtime::watch::watchers(watching);
         WatchFrames::new(watchers.open().large_events())
     }
 

@@ -9,10 +9,14 @@ use std::{
     },
 };
 
-use kvraft_base::{Instant, Ticket, limits};
-use kvraft_kv::{AuthStatus, WatchIn};
-use kvraft_raft::Event;
-use kvraft_replica::{Frame, LaneOutput, MachineIn, MachineLane, Node, NodeIn};
+use bytes::Bytes;
+use kvraft_base::{Instant, MemberId, Ticket, limits};
+use kvraft_kv::AuthStatus;
+use kvraft_raft::{Event, Membership};
+use kvraft_replica::{
+    ConnectionKind, Fatal, Host, LaneIn, LaneOutput, MachineIn, MachineLane, Node, NodeIn, NotSent,
+    Reply, route,
+};
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::{
@@ -62,7 +66,7 @@ pub(super) struct Core {
 impl Core {
     /// Publishes the initial status before the first turn.
     pub(super) fn begin(&mut self) {
-        self.tell_auth();
+        self.publish_auth();
         self.publish();
     }
 
@@ -94,7 +98,7 @@ impl Core {
         self.node.deadline().min(self.machine.deadline())
     }
 
-    fn sort(&mut self, input: CoreIn) {
+    fn accept(&mut self, input: CoreIn) {
         match input {
             CoreIn::Request(ticket, request, waiter) => {
                 self.waiters.insert(ticket, waiter);
@@ -104,14 +108,13 @@ impl Core {
                 self.waiters.remove(&ticket);
                 self.node_inbox.push(NodeIn::Cancel(ticket));
             }
-            CoreIn::Node(input) => {
-                if let NodeIn::Frame { frame, .. } = &input {
+            CoreIn::Lane(input) => {
+                if let LaneIn::Node(NodeIn::Frame { frame, .. }) = &input {
                     let size = limits::peer_frame_cost(frame.len());
                     self.peer_frames_size.fetch_sub(size, Ordering::Relaxed);
                 }
-                self.node_inbox.push(input);
+                self.deliver(input);
             }
-            CoreIn::Machine(input) => self.machine_inbox.push(input),
             // Dropping the waiters notifies their receivers.
             CoreIn::Abandon => self.waiters.clear(),
         }
@@ -123,7 +126,7 @@ impl Core {
         let now = self.clock.now();
         for _ in 0..self.arrived.len().min(TURN_INPUT_COUNT_MAX) {
             if let Some(input) = self.arrived.pop_front() {
-                self.sort(input);
+                self.accept(input);
             }
         }
         if let Some(flight) = &mut self.flight {
@@ -136,7 +139,7 @@ impl Core {
             flight.node_done(&self.node, &self.outputs);
         }
         self.route();
-        if 1 < self.waiters.len() || self.machine_inbox.iter().any(is_of_several) {
+        if self.waiters.len() > 1 || self.machine_inbox.iter().any(commits_several) {
             self.crowded_at = now.instant;
         }
         let machine_began = self.clock.instant();
@@ -145,7 +148,7 @@ impl Core {
         if let Some(flight) = &mut self.flight {
             flight.end(&mut self.machine, &self.outputs);
         }
-        self.tell_auth();
+        self.publish_auth();
         self.route();
         self.publish();
         self.answer();
@@ -162,35 +165,10 @@ impl Core {
 
     fn route(&mut self) {
         self.turns.on_outputs(&self.outputs, || self.node.status());
-        tell_of_leadership_first(&mut self.outputs);
-        for output in self.outputs.drain(..) {
-            match output {
-                LaneOutput::Node(input) => self.node_inbox.push(input),
-                LaneOutput::Machine(input) => self.machine_inbox.push(input),
-                LaneOutput::Journal(input) => drop(self.journal.send(JournalMsg::In(input))),
-                LaneOutput::Table(input) => drop(self.table.send(TableMsg::In(input))),
-                LaneOutput::Peer { to, kind, frame } => {
-                    let kept = Frame::is_forward(&frame).then(|| frame.clone());
-                    let sent = self.edge.send_to_peer(to, kind, frame);
-                    if let (Err(reason), Some(frame)) = (sent, kept) {
-                        self.node_inbox.push(NodeIn::Undelivered { to, frame, reason });
-                    }
-                }
-                LaneOutput::Reply(reply) => {
-                    // A missing waiter means that the request was cancelled.
-                    if let Some(waiter) = self.waiters.remove(&reply.ticket) {
-                        self.answering.push((waiter, reply));
-                    }
-                }
-                // A closed channel means that the runtime is gone, and with it all streams.
-                LaneOutput::Watch(changes) => {
-                    drop(self.watch.send(watch::Message::In(WatchIn::Changes(changes))));
-                }
-                LaneOutput::Event(event) => self.edge.on_event(&event),
-                LaneOutput::Members(membership) => self.edge.on_members(&membership),
-                LaneOutput::Fatal(fatal) => self.edge.on_fatal(fatal),
-            }
-        }
+        move_election_first(&mut self.outputs);
+        let mut outputs = std::mem::take(&mut self.outputs);
+        outputs.drain(..).for_each(|output| route(output, self));
+        self.outputs = outputs;
     }
 
     /// Sends all replies of a turn to the edge in one batch.
@@ -203,7 +181,7 @@ impl Core {
         }
     }
 
-    fn tell_auth(&mut self) {
+    fn publish_auth(&mut self) {
         let status = self.machine.kv().auth_status();
         if self.auth != Some(status) {
             self.auth = Some(status);
@@ -238,9 +216,45 @@ impl Core {
     }
 }
 
+impl Host for Core {
+    /// A closed channel means that the server is stopping.
+    fn deliver(&mut self, input: LaneIn) {
+        match input {
+            LaneIn::Node(input) => self.node_inbox.push(input),
+            LaneIn::Machine(input) => self.machine_inbox.push(input),
+            LaneIn::Journal(input) => drop(self.journal.send(JournalMsg::In(input))),
+            LaneIn::Table(input) => drop(self.table.send(TableMsg::In(input))),
+            LaneIn::Watch(input) => drop(self.watch.send(watch::Message::In(input))),
+        }
+    }
+
+    fn send(&mut self, to: MemberId, kind: ConnectionKind, frame: Bytes) -> Result<(), NotSent> {
+        self.edge.send_to_peer(to, kind, frame)
+    }
+
+    fn on_reply(&mut self, reply: Reply) {
+        // A missing waiter means that the request was cancelled.
+        if let Some(waiter) = self.waiters.remove(&reply.ticket) {
+            self.answering.push((waiter, reply));
+        }
+    }
+
+    fn on_event(&mut self, event: Event) {
+        self.edge.on_event(&event);
+    }
+
+    fn on_members(&mut self, membership: Membership) {
+        self.edge.on_members(&membership);
+    }
+
+    fn on_fatal(&mut self, fatal: Fatal) {
+        self.edge.on_fatal(fatal);
+    }
+}
+
 /// Moves `BecameLeader` before the new leader's first messages. They come from the same turn, but a
 /// trace must show the election first.
-fn tell_of_leadership_first(outputs: &mut [LaneOutput]) {
+fn move_election_first(outputs: &mut [LaneOutput]) {
     let is_elected =
         |output: &LaneOutput| matches!(output, LaneOutput::Event(Event::BecameLeader { .. }));
     if let Some(at) = outputs.iter().position(is_elected) {
@@ -249,6 +263,6 @@ fn tell_of_leadership_first(outputs: &mut [LaneOutput]) {
 }
 
 /// Whether several entries were committed together, which indicates concurrent clients.
-fn is_of_several(input: &MachineIn) -> bool {
-    matches!(input, MachineIn::Committed(entries) if 1 < entries.len())
+fn commits_several(input: &MachineIn) -> bool {
+    matches!(input, MachineIn::Committed(entries) if entries.len() > 1)
 }

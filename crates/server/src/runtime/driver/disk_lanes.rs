@@ -3,13 +3,18 @@
 mod upkeep_timer;
 
 use std::{
-    sync::mpsc::{Receiver, RecvTimeoutError},
+    sync::{
+        Arc,
+        mpsc::{Receiver, RecvTimeoutError},
+    },
     time::{Duration, Instant as StdInstant},
 };
 
 use kvraft_base::{Damage, DiskError, Index};
+use kvraft_raft::Event;
 use kvraft_replica::{
-    BackupSource, JournalIn, JournalLane, LaneOutput, MachineIn, TableIn, TableLane,
+    BackupSource, Fatal, Host, JournalIn, JournalLane, LaneIn, LaneOutput, MachineIn, TableIn,
+    TableLane, route,
 };
 use tokio::sync::oneshot;
 
@@ -68,10 +73,9 @@ pub(super) type TableWaiter = oneshot::Sender<Result<(), DiskError>>;
 pub(super) fn run_journal(
     mut lane: JournalLane,
     inputs: &Receiver<JournalMsg>,
-    core: &CoreInbox,
-    edge: &ServerEdge,
-    clock: Clock,
+    host: &DiskLaneHost,
 ) {
+    let DiskLaneHost { edge, clock, .. } = host;
     let (mut inbox, mut outputs) = (Vec::new(), Vec::new());
     let mut running = true;
     while running {
@@ -90,17 +94,12 @@ pub(super) fn run_journal(
         if only_writes {
             edge.metrics.on_journal_synced(began.elapsed());
         }
-        route_outputs(&mut outputs, core, edge);
+        host.route(&mut outputs);
     }
 }
 
-pub(super) fn run_table(
-    mut lane: TableLane,
-    inputs: &Receiver<TableMsg>,
-    core: &CoreInbox,
-    edge: &ServerEdge,
-    clock: Clock,
-) {
+pub(super) fn run_table(mut lane: TableLane, inputs: &Receiver<TableMsg>, host: &DiskLaneHost) {
+    let DiskLaneHost { edge, clock, .. } = host;
     let (mut inbox, mut outputs, mut waiting) = (Vec::new(), Vec::new(), Vec::new());
     let mut quota_warning = QuotaWarning::new(edge.metrics.quota);
     let (mut pace, mut timer) = (UpkeepPace::default(), UpkeepTimer::default());
@@ -137,7 +136,7 @@ pub(super) fn run_table(
         }
         let is_go_on = |output: &mut LaneOutput| matches!(output, LaneOutput::Table(TableIn::GoOn));
         let goes_on = 0 < outputs.extract_if(.., is_go_on).count();
-        route_outputs(&mut outputs, core, edge);
+        host.route(&mut outputs);
         if let Some(defect) = lane.take_rejection() {
             tracing::error!(
                 %defect,
@@ -159,7 +158,7 @@ pub(super) fn run_table(
         // One checkpoint may hold only a part of what is not checkpointed yet.
         let may_need = is_asked || before < lane.checkpointed();
         if may_need && waiting.iter().any(|(request, _)| request.needs_checkpoint(&lane)) {
-            core.send(CoreIn::Machine(MachineIn::Checkpoint));
+            host.core.send(CoreIn::Lane(LaneIn::Machine(MachineIn::Checkpoint)));
         }
     }
 }
@@ -199,23 +198,31 @@ fn still_waiting(
     left
 }
 
-/// Routes the outputs of the journal or table, which address only the node and the machine.
-fn route_outputs(outputs: &mut Vec<LaneOutput>, core: &CoreInbox, edge: &ServerEdge) {
-    for output in outputs.drain(..) {
-        match output {
-            LaneOutput::Node(input) => core.put(CoreIn::Node(input)),
-            LaneOutput::Machine(input) => core.put(CoreIn::Machine(input)),
-            LaneOutput::Fatal(fatal) => edge.on_fatal(fatal),
-            LaneOutput::Event(event) => edge.on_event(&event),
-            LaneOutput::Journal(_)
-            | LaneOutput::Table(_)
-            | LaneOutput::Peer { .. }
-            | LaneOutput::Reply(_)
-            | LaneOutput::Watch(_)
-            | LaneOutput::Members(_) => {
-                unreachable!("disk lanes answer the node and the machine only")
-            }
-        }
+/// The host of the journal and the table, which address neither peers nor clients.
+#[derive(Clone)]
+pub(super) struct DiskLaneHost {
+    pub(super) core: Arc<CoreInbox>,
+    pub(super) edge: Arc<ServerEdge>,
+    pub(super) clock: Clock,
+}
+
+impl DiskLaneHost {
+    fn route(&self, outputs: &mut Vec<LaneOutput>) {
+        outputs.drain(..).for_each(|output| route(output, &mut &*self));
+        self.core.step();
     }
-    core.step();
+}
+
+impl Host for &DiskLaneHost {
+    fn deliver(&mut self, input: LaneIn) {
+        self.core.put(CoreIn::Lane(input));
+    }
+
+    fn on_event(&mut self, event: Event) {
+        self.edge.on_event(&event);
+    }
+
+    fn on_fatal(&mut self, fatal: Fatal) {
+        self.edge.on_fatal(fatal);
+    }
 }

@@ -10,16 +10,12 @@
 //! - the thread that puts it back wakes the core thread if work remains, or if a deadline precedes
 //!   that thread's wake-up time.
 
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use kvraft_base::Instant;
 use tokio::sync::Notify;
 
-use super::{Clock, CoreIn, core::Core};
+use super::{Clock, Condvar, Core, CoreIn, Mutex, MutexGuard};
 
 /// Maximum sleep time. Bounds the delay in noticing a stop.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
@@ -44,7 +40,7 @@ struct State {
     core: Option<Box<Core>>,
     /// The core thread's wake-up time, if it is sleeping.
     sleeps_until: Option<Instant>,
-    stops: bool,
+    is_stopping: bool,
 }
 
 impl CoreInbox {
@@ -53,45 +49,41 @@ impl CoreInbox {
             inputs: VecDeque::new(),
             core: Some(Box::new(core)),
             sleeps_until: None,
-            stops: false,
+            is_stopping: false,
         };
         Self { state: Mutex::new(state), filled: Condvar::new(), has_read: Notify::new(), clock }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Queues an input for the core thread.
     pub(super) fn send(&self, input: CoreIn) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.put(input);
         self.wake(state);
     }
 
     /// Queues an input for the next [`CoreInbox::step`], which must follow.
     pub(super) fn put(&self, input: CoreIn) {
-        self.state().put(input);
+        self.state.lock().put(input);
     }
 
     /// Runs the next turn on this thread if the core is idle, or else leaves it to the core thread.
     /// The caller must not hold any lock that [`ServerEdge`](crate::runtime::edge::ServerEdge) needs.
     pub(super) fn step(&self) {
-        self.visit(self.state());
+        self.step_if_idle(self.state.lock());
     }
 
     /// Combines `put` and `step`.
     pub(super) fn put_and_step(&self, input: CoreIn) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.put(input);
-        self.visit(state);
+        self.step_if_idle(state);
     }
 
     /// Like [`CoreInbox::put_and_step`], for an input that may block in a table read. The caller's
     /// task serves a connection and must stay able to end its streams, so another task makes the
     /// turn. The runtime normally runs that task next on the same thread.
     pub(super) fn put_read(&self, input: CoreIn) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.put(input);
         if state.core.as_ref().is_none_or(|core| self.is_crowded(core)) {
             return self.wake(state);
@@ -104,11 +96,11 @@ impl CoreInbox {
     pub(super) async fn step_for_readers(self: Arc<Self>) {
         loop {
             self.has_read.notified().await;
-            let state = self.state();
-            if state.stops {
+            let state = self.state.lock();
+            if state.is_stopping {
                 return;
             }
-            self.visit(state);
+            self.step_if_idle(state);
         }
     }
 
@@ -116,13 +108,13 @@ impl CoreInbox {
         self.clock.instant().since(core.crowded_at) < CROWD_TIME
     }
 
-    fn visit<'a>(&'a self, mut state: MutexGuard<'a, State>) {
+    fn step_if_idle<'a>(&'a self, mut state: MutexGuard<'a, State>) {
         // If another thread is stepping the core, it will see the new inputs.
         let Some(core) = state.core.as_ref().filter(|_| !state.inputs.is_empty()) else {
             return;
         };
         if !self.is_crowded(core) {
-            state = self.turns(state, CALLER_TURN_COUNT_MAX);
+            state = self.run_turns(state, CALLER_TURN_COUNT_MAX);
         }
         if state.sleeps_until.is_some_and(|until| state.due() < until) {
             self.wake(state);
@@ -138,7 +130,7 @@ impl CoreInbox {
     }
 
     /// Runs up to `count_max` turns while there is work.
-    fn turns<'a>(
+    fn run_turns<'a>(
         &'a self,
         mut state: MutexGuard<'a, State>,
         count_max: usize,
@@ -148,8 +140,8 @@ impl CoreInbox {
             core.take(&mut state.inputs);
             drop(state);
             core.turn();
-            state = self.state();
-            if state.stops || (state.inputs.is_empty() && !core.has_work()) {
+            state = self.state.lock();
+            if state.is_stopping || (state.inputs.is_empty() && !core.has_work()) {
                 break;
             }
         }
@@ -159,33 +151,32 @@ impl CoreInbox {
 
     /// The main loop of the core thread.
     pub(super) fn run(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         loop {
-            if state.stops
+            if state.is_stopping
                 && let Some(core) = state.core.take()
             {
                 // Dropping these inputs signals to their waiters that the server has stopped.
-                let unseen = std::mem::take(&mut state.inputs);
+                let unprocessed = std::mem::take(&mut state.inputs);
                 drop(state);
-                drop(unseen);
+                drop(unprocessed);
                 return core.finish();
             }
             let (now, due) = (self.clock.instant(), state.due());
             if due <= now {
-                state = self.turns(state, usize::MAX);
+                state = self.run_turns(state, usize::MAX);
                 continue;
             }
             let sleep = due.since(now).min(SLEEP_MAX);
             state.sleeps_until = Some(now + sleep);
-            let waited = self.filled.wait_timeout(state, sleep);
-            state = waited.unwrap_or_else(PoisonError::into_inner).0;
+            self.filled.wait_for(&mut state, sleep);
             state.sleeps_until = None;
         }
     }
 
     /// Stops the core thread. Unprocessed inputs are dropped.
     pub(super) fn stop(&self) {
-        self.state().stops = true;
+        self.state.lock().is_stopping = true;
         self.has_read.notify_one();
         self.filled.notify_one();
     }
@@ -193,7 +184,7 @@ impl CoreInbox {
 
 impl State {
     fn put(&mut self, input: CoreIn) {
-        if !self.stops {
+        if !self.is_stopping {
             self.inputs.push_back(input);
         }
     }
@@ -203,7 +194,7 @@ impl State {
     fn due(&self) -> Instant {
         match &self.core {
             None => Instant::NEVER,
-            Some(core) if self.inputs.is_empty() && !self.stops && !core.has_work() => {
+            Some(core) if self.inputs.is_empty() && !self.is_stopping && !core.has_work() => {
                 core.deadline()
             }
             Some(_) => Instant::ZERO,

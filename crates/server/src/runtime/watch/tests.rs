@@ -3,6 +3,7 @@
 use std::{sync::Weak, time::Duration};
 
 use kvraft_kv::{ChangePage, ChangesFound, Cursor, Feed, KeyChange};
+use kvraft_replica::MachineIn;
 
 use super::*;
 
@@ -15,13 +16,15 @@ fn start() -> Watchers {
         stall_timeout: Duration::from_millis(10),
         ..WatchOptions::default()
     };
-    let (watchers, inbox, task) = watchers(options);
+    let (watchers, inbox, task) = watchers(Watching::new(options));
     let started = std::time::Instant::now();
     tokio::spawn(task.run(
         Arc::default(),
         move || Instant::ZERO + started.elapsed(),
-        move |wanted| {
-            if wanted.feed == Feed::CatchUp {
+        move |input| {
+            if let LaneIn::Machine(MachineIn::Changes(wanted)) = input
+                && wanted.feed == Feed::CatchUp
+            {
                 let (key, kv) = ("k".into(), vec![7; VALUE_SIZE_BYTES].into());
                 let change = KeyChange { revision: 2, key, is_delete: false, kv, prev_kv: None };
                 let found = Ok(ChangePage { changes: vec![change], next: Cursor::at(3) });

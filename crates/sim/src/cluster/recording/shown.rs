@@ -197,21 +197,7 @@ fn role(role: RoleName) -> Role {
 pub(super) fn write_of(output: &LaneOutput) -> Option<&Write> {
     match output {
         LaneOutput::Journal(JournalIn::Write(write)) => Some(write),
-        LaneOutput::Journal(
-            JournalIn::Release { .. }
-            | JournalIn::Reset { .. }
-            | JournalIn::Fetch(_)
-            | JournalIn::Remember(_),
-        )
-        | LaneOutput::Node(_)
-        | LaneOutput::Machine(_)
-        | LaneOutput::Table(_)
-        | LaneOutput::Peer { .. }
-        | LaneOutput::Reply(_)
-        | LaneOutput::Watch(_)
-        | LaneOutput::Event(_)
-        | LaneOutput::Members(_)
-        | LaneOutput::Fatal(_) => None,
+        _ => None,
     }
 }
 

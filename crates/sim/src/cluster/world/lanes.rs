@@ -10,10 +10,14 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use kvraft_base::{Damage, Index, Instant, MemberId, Term};
-use kvraft_kv::WatchIn;
-use kvraft_raft::{Event as RaftEvent, RoleName};
-use kvraft_replica::{ClientRequest, Fatal, JournalIn, LaneOutput, MachineIn, NodeIn, Now};
+use kvraft_kv::WatchResponse;
+use kvraft_raft::{Event as RaftEvent, Membership, RoleName};
+use kvraft_replica::{
+    ClientRequest, ConnectionKind, Fatal, Host, JournalIn, LaneOutput, MachineIn, NodeIn, NotSent,
+    Now, Reply, route,
+};
 
 use super::{Event, LANE_DELAY, RESTART_MIN, World};
 use crate::{
@@ -53,7 +57,7 @@ impl World {
             _ => {}
         }
         if let Some(lanes) = self.server(id).lanes.as_mut() {
-            lanes.push(input);
+            lanes.replica.inboxes.deliver(input);
         }
     }
 
@@ -142,11 +146,10 @@ impl World {
         for output in outputs.drain(..) {
             // Discard the remaining outputs of a process that has exited.
             if self.servers[&id].incarnation == incarnation && self.servers[&id].is_up() {
-                self.on_output(id, cost, output);
+                route(output, &mut StepHost { world: self, id, delay: cost + LANE_DELAY });
             }
         }
         self.outputs = outputs;
-        self.flush_watch_streams(id);
         if cost != Duration::ZERO && self.servers[&id].is_up() {
             let incarnation = self.servers[&id].incarnation;
             if let Some(lanes) = self.server(id).lanes.as_mut() {
@@ -246,36 +249,6 @@ impl World {
         self.heap.push(at, Event::Wake { server: id, incarnation, lane });
     }
 
-    fn on_output(&mut self, id: MemberId, cost: Duration, output: LaneOutput) {
-        let delay = cost + LANE_DELAY;
-        match output {
-            LaneOutput::Node(input) => self.deliver_to(id, delay, LaneIn::Node(input)),
-            LaneOutput::Journal(input) => self.deliver_to(id, delay, LaneIn::Journal(input)),
-            LaneOutput::Machine(input) => {
-                if let MachineIn::Committed(entries) = &input {
-                    let lanes = self.servers[&id].lanes.as_ref();
-                    let term =
-                        lanes.map_or(Term::ZERO, |lanes| lanes.node.raft().hard_state().term);
-                    let (before, _) = self.checks.agreed_members();
-                    self.checks.on_committed(id, term, entries);
-                    self.on_members_agreed(before);
-                    self.check_raises();
-                }
-                self.sometimes.tables_rewritten += u64::from(matches!(input, MachineIn::Moved(_)));
-                self.deliver_to(id, delay, LaneIn::Machine(input));
-            }
-            LaneOutput::Table(input) => self.deliver_to(id, delay, LaneIn::Table(input)),
-            LaneOutput::Peer { to, kind, frame } => self.send_frame(id, to, kind, frame),
-            LaneOutput::Reply(reply) => self.send_reply(id, reply),
-            LaneOutput::Watch(changes) => {
-                self.deliver_to(id, delay, LaneIn::Watch(WatchIn::Changes(changes)));
-            }
-            LaneOutput::Event(event) => self.on_event(id, &event),
-            LaneOutput::Members(membership) => self.on_members(id, &membership),
-            LaneOutput::Fatal(fatal) => self.on_fatal(id, &fatal),
-        }
-    }
-
     pub(crate) fn deliver_to(&mut self, server: MemberId, delay: Duration, input: LaneIn) {
         let incarnation = self.servers[&server].incarnation;
         self.after(delay, Event::Deliver { server, incarnation, input });
@@ -321,6 +294,60 @@ impl World {
             let last = (status.term == *term).then_some(status.last);
             self.checks.on_leader(id, *term, last);
         }
+    }
+}
+
+/// The host of one server's step. Messages to its other lanes take virtual time.
+struct StepHost<'a> {
+    world: &'a mut World,
+    id: MemberId,
+    delay: Duration,
+}
+
+impl Host for StepHost<'_> {
+    fn deliver(&mut self, input: LaneIn) {
+        let (world, id) = (&mut *self.world, self.id);
+        if let LaneIn::Machine(MachineIn::Committed(entries)) = &input {
+            let lanes = world.servers[&id].lanes.as_ref();
+            let term = lanes.map_or(Term::ZERO, |lanes| lanes.node.raft().hard_state().term);
+            let (before, _) = world.checks.agreed_members();
+            world.checks.on_committed(id, term, entries);
+            world.on_members_agreed(before);
+            world.check_raises();
+        }
+        let is_rewritten = matches!(input, LaneIn::Machine(MachineIn::Moved(_)));
+        world.sometimes.tables_rewritten += u64::from(is_rewritten);
+        world.deliver_to(id, self.delay, input);
+    }
+
+    /// The simulated network loses frames silently.
+    fn send(&mut self, to: MemberId, kind: ConnectionKind, frame: Bytes) -> Result<(), NotSent> {
+        self.world.send_frame(self.id, to, kind, frame);
+        Ok(())
+    }
+
+    fn on_reply(&mut self, reply: Reply) {
+        self.world.send_reply(self.id, reply);
+    }
+
+    fn on_watch_response(&mut self, stream: u64, response: WatchResponse) {
+        self.world.send_to_watcher(self.id, stream, response);
+    }
+
+    fn on_watch_evicted(&mut self, stream: u64) {
+        self.world.on_watch_evicted(stream);
+    }
+
+    fn on_event(&mut self, event: RaftEvent) {
+        self.world.on_event(self.id, &event);
+    }
+
+    fn on_members(&mut self, membership: Membership) {
+        self.world.on_members(self.id, &membership);
+    }
+
+    fn on_fatal(&mut self, fatal: Fatal) {
+        self.world.on_fatal(self.id, &fatal);
     }
 }
 
