@@ -27,8 +27,6 @@ pub mod stage;
 pub mod sweep;
 mod trace;
 
-use kvraft_simdisk as disk;
-
 // Re-exported so that systems on a stage need to depend only on this crate.
 pub use kvraft_base::{Disk, DiskError, DiskErrorKind, DiskFile, Instant, MemberId, Prng};
 pub use kvraft_trace::run::{Run, page};

@@ -39,9 +39,6 @@ use ring::Ring;
 pub(crate) use ring::make_private;
 pub use ring::{flight_file_name, flight_files};
 
-/// Name of the folder in the data directory.
-pub const FLIGHT_DIRECTORY: &str = "flight";
-
 /// Maximum size of the write buffer.
 const BUFFER_SIZE_BYTES_MAX: usize = 8 << 20;
 

@@ -16,10 +16,11 @@ use kvraft_replica::{
     JournalIn, JournalLane, LaneOutput, NodeIn, Now, OpenOptions, Replica, ReplicaError,
 };
 pub(crate) use kvraft_replica::{LaneId, LaneIn};
+use kvraft_simdisk::SimDisk;
 use kvraft_store::{Identity, Note};
 
 use super::{operator::OperatorRequest, world::Backlog};
-use crate::{clock::Clock, disk::SimDisk, history::OpName, plan::Build};
+use crate::{clock::Clock, history::OpName, plan::Build};
 
 /// The wall-clock time at the start of a run. The value is arbitrary but fixed.
 const WALL_ORIGIN_MS: i64 = 1_700_000_000_000;
