@@ -153,7 +153,7 @@ struct Server {
     link: Option<LinkId>,
     hello: Hello,
     report: Report,
-    heard: Instant,
+    last_contact: Instant,
     is_alive: bool,
     /// Whether it has not reported since it connected.
     is_new: bool,
@@ -198,7 +198,7 @@ impl Coordinator {
             Input::Closed(link) => self.on_closed(now, link),
             Input::Tick => {}
         }
-        self.look_at_health(now, out);
+        self.check_health(now, out);
     }
 
     /// The live servers, in order of id.
@@ -208,13 +208,13 @@ impl Coordinator {
 
     fn on_join(&mut self, now: Instant, link: LinkId, hello: Hello, out: &mut Vec<Output>) {
         match (hello.member, hello.cluster) {
-            (Some(id), Some(cluster)) => self.on_return(now, link, id, cluster, hello, out),
-            _ => self.on_new(now, link, hello, out),
+            (Some(id), Some(cluster)) => self.on_rejoin(now, link, id, cluster, hello, out),
+            _ => self.on_first_join(now, link, hello, out),
         }
     }
 
     /// Handles the join of a server with data. Its stored identity is trusted.
-    fn on_return(
+    fn on_rejoin(
         &mut self,
         now: Instant,
         link: LinkId,
@@ -226,16 +226,16 @@ impl Coordinator {
         out.push(Output::Event(Event::ServerJoining(id)));
         match self.cluster {
             Some(Cluster::Known(known)) if known != cluster => {
-                return refuse(link, "it belongs to another cluster than the others", out);
+                return refuse(link, "the server belongs to a different cluster", out);
             }
             _ => self.cluster = Some(Cluster::Known(cluster)),
         }
         for (gathered, _) in std::mem::take(&mut self.gathering).into_values() {
-            refuse(gathered, "it has no data, and a cluster that has data is known here", out);
+            refuse(gathered, "the server has no data, but the cluster already exists", out);
         }
         let most = self.settings.num_servers.max(SERVERS_KNOWN_MAX);
         if most <= self.servers.len() && !self.servers.contains_key(&id) {
-            return refuse(link, "too many servers have come", out);
+            return refuse(link, "the coordinator has reached its limit of servers", out);
         }
         let before = self.servers.get(&id);
         if before.is_some_and(|server| server.has_failed) {
@@ -252,7 +252,7 @@ impl Coordinator {
 
     /// Handles the join of a server without data. Once the cluster exists, it is rejected: it may
     /// have lost its data after voting.
-    fn on_new(&mut self, now: Instant, link: LinkId, hello: Hello, out: &mut Vec<Output>) {
+    fn on_first_join(&mut self, now: Instant, link: LinkId, hello: Hello, out: &mut Vec<Output>) {
         if self.cluster.is_some() {
             let count = self.settings.num_servers;
             let why = format!(
@@ -264,7 +264,8 @@ impl Coordinator {
         }
         // No ids have been announced yet, so a restarted server may replace its earlier entry.
         self.gathering.retain(|_, (_, known)| known.peer != hello.peer);
-        let id = hello.member.filter(|id| self.may_have(*id)).unwrap_or_else(|| self.free_id());
+        let id =
+            hello.member.filter(|id| self.is_id_available(*id)).unwrap_or_else(|| self.free_id());
         if let Some(other) = self.gathering.insert(id, (link, hello)) {
             // The displaced server did not request this id.
             self.gathering.insert(self.free_id(), other);
@@ -276,7 +277,7 @@ impl Coordinator {
     }
 
     /// Whether a requested id is valid and no earlier server has requested it.
-    fn may_have(&self, id: u64) -> bool {
+    fn is_id_available(&self, id: u64) -> bool {
         let holder = self.gathering.get(&id);
         (1..=ID_MAX).contains(&id) && holder.is_none_or(|(_, other)| other.member != Some(id))
     }
@@ -308,7 +309,7 @@ impl Coordinator {
         };
         let id = *id;
         let (term, leads) = (report.term, report.leads);
-        (server.report, server.heard) = (report, now);
+        (server.report, server.last_contact) = (report, now);
         if std::mem::take(&mut server.has_failed) {
             out.push(Output::Event(Event::ServerRecovered(id)));
         }
@@ -333,7 +334,7 @@ impl Coordinator {
         self.have_all_joined = true;
         out.push(Output::Event(Event::AllServersJoined));
         if let Some((_, leader)) = self.leader {
-            self.tell_all(leader, out);
+            self.notify_clients(leader, out);
         }
     }
 
@@ -352,14 +353,14 @@ impl Coordinator {
             return;
         }
         out.push(Output::Event(Event::NewLeader(id)));
-        self.tell_all(id, out);
+        self.notify_clients(id, out);
     }
 
-    fn tell_all(&self, leader: u64, out: &mut Vec<Output>) {
+    fn notify_clients(&self, leader: u64, out: &mut Vec<Output>) {
         for (link, client) in &self.clients {
             let client = client.clone();
             out.push(Output::Event(Event::LeaderTold { client, server: leader }));
-            out.push(self.tell(*link, leader));
+            out.push(self.leader_message(*link, leader));
         }
     }
 
@@ -367,7 +368,7 @@ impl Coordinator {
     /// change, and when all servers have joined.
     fn on_client(&mut self, link: LinkId, client: String, out: &mut Vec<Output>) {
         if CLIENTS_MAX <= self.clients.len() && !self.clients.contains_key(&link) {
-            let why = "too many clients have asked already";
+            let why = "the coordinator has reached its limit of clients";
             out.push(Output::Client(link, ToClient::Refused(why.to_owned())));
             return out.push(Output::Close(link));
         }
@@ -375,11 +376,11 @@ impl Coordinator {
         self.clients.insert(link, client.clone());
         if let Some((_, id)) = self.leader {
             out.push(Output::Event(Event::LeaderTold { client, server: id }));
-            out.push(self.tell(link, id));
+            out.push(self.leader_message(link, id));
         }
     }
 
-    fn tell(&self, link: LinkId, leader: u64) -> Output {
+    fn leader_message(&self, link: LinkId, leader: u64) -> Output {
         let address = |id| self.servers.get(&id).map(|server: &Server| server.hello.client.clone());
         let client = address(leader).unwrap_or_default();
         let others = self.servers.keys().filter(|id| **id != leader);
@@ -397,7 +398,7 @@ impl Coordinator {
         for server in self.servers.values_mut().filter(|server| server.link == Some(link)) {
             server.link = None;
             // The server may reconnect immediately.
-            server.heard = server.heard.max(now);
+            server.last_contact = server.last_contact.max(now);
         }
     }
 }
@@ -407,7 +408,7 @@ impl Server {
     fn new(link: LinkId, hello: Hello, now: Instant) -> Self {
         let (link, report) = (Some(link), Report::default());
         let (is_alive, is_new, has_joined, has_failed) = (false, true, false, false);
-        Self { link, hello, report, heard: now, is_alive, is_new, has_joined, has_failed }
+        Self { link, hello, report, last_contact: now, is_alive, is_new, has_joined, has_failed }
     }
 }
 

@@ -26,7 +26,7 @@ impl Numbering {
     }
 
     pub(crate) fn end(&mut self, op: OpId) {
-        assert!(op <= self.last, "only a number that was given out can end");
+        assert!(op <= self.last, "only an issued number can end");
         self.pending.remove(&op);
     }
 

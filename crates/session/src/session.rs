@@ -91,9 +91,9 @@ pub struct Operation {
     /// The start time of the current or next attempt.
     attempt_at: Instant,
     /// The number of attempts that timed out.
-    silence_count: u32,
+    timeout_count: u32,
     /// Set once an attempt may have taken effect; never reset.
-    maybe_done: bool,
+    may_have_executed: bool,
 }
 
 impl Operation {
@@ -228,9 +228,8 @@ impl Session {
         self.begin_with(now, kind, kind == Kind::Mutation)
     }
 
-    /// Begins an operation that is numbered even if it is a read, for clients that call all their
-    /// operations by number; without an open session it has none. What sessions do not cover has
-    /// none either.
+    /// Begins an operation that is numbered even if it is a read. It gets no number if no session
+    /// is open or its kind is [`Kind::Once`].
     pub fn begin_numbered(&mut self, now: Instant, kind: Kind) -> Operation {
         self.begin_with(now, kind, kind != Kind::Once)
     }
@@ -245,8 +244,8 @@ impl Session {
             deadline,
             failure_count: 0,
             attempt_at: now,
-            silence_count: 0,
-            maybe_done: false,
+            timeout_count: 0,
+            may_have_executed: false,
         }
     }
 
@@ -261,8 +260,8 @@ impl Session {
     #[must_use]
     pub fn attempt(&self, now: Instant, operation: &Operation) -> Option<Attempt> {
         assert!(
-            !operation.maybe_done || operation.is_repeatable(),
-            "a mutation without a number is never sent again after an unknown fate"
+            !operation.may_have_executed || operation.is_repeatable(),
+            "an unnumbered mutation is never retried after an unknown outcome"
         );
         let session_op = match operation.number {
             None => None,
@@ -274,7 +273,7 @@ impl Session {
         // An operation that cannot be retried gains nothing from an early timeout.
         let deadline = if operation.is_repeatable() {
             // A timeout may be due to a large response or a slow link, so allow more time.
-            let doublings = operation.silence_count.min(DOUBLINGS_MAX);
+            let doublings = operation.timeout_count.min(DOUBLINGS_MAX);
             let time_max = self.retry.attempt_timeout.saturating_mul(1 << doublings);
             operation.deadline.min(now + time_max)
         } else {
@@ -300,9 +299,9 @@ impl Session {
         let next = match failure {
             Failure::NotSent => self.retry(now, operation, endpoint),
             Failure::Unknown if operation.is_repeatable() => {
-                let is_silence = self.retry.attempt_timeout <= now.since(operation.attempt_at);
-                operation.silence_count += u32::from(is_silence);
-                operation.maybe_done |= operation.kind != Kind::Repeatable;
+                let is_timeout = self.retry.attempt_timeout <= now.since(operation.attempt_at);
+                operation.timeout_count += u32::from(is_timeout);
+                operation.may_have_executed |= operation.kind != Kind::Repeatable;
                 self.retry(now, operation, endpoint)
             }
             Failure::Unknown => {
@@ -312,7 +311,7 @@ impl Session {
             // For a numbered operation, a rejection is its final outcome, even after earlier
             // attempts.
             Failure::Refused => Next::End(Ending::Refused),
-            Failure::Denied if !operation.maybe_done => Next::End(Ending::Refused),
+            Failure::Denied if !operation.may_have_executed => Next::End(Ending::Refused),
             Failure::Denied | Failure::ResultLost => Next::End(Ending::Unknown),
             Failure::SessionLost => Next::End(self.lose_session(operation)),
         };
@@ -341,7 +340,7 @@ impl Session {
         if at < operation.deadline {
             return Next::Retry { at };
         }
-        Next::End(if operation.maybe_done || operation.kind == Kind::Repeatable {
+        Next::End(if operation.may_have_executed || operation.kind == Kind::Repeatable {
             Ending::Unknown
         } else {
             Ending::NotDone
@@ -352,7 +351,7 @@ impl Session {
         if self.client() == operation.number.map(|(client, _)| client) {
             self.detach();
         }
-        if operation.maybe_done { Ending::Unknown } else { Ending::SessionLost }
+        if operation.may_have_executed { Ending::Unknown } else { Ending::SessionLost }
     }
 
     fn end(&mut self, operation: &Operation) {

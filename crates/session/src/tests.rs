@@ -1,4 +1,4 @@
-//! Scenarios of a client's life, each told from its first attempt to its end.
+//! Tests of retries, numbering and routing.
 
 use std::time::Duration;
 
@@ -31,21 +31,21 @@ fn attempt(session: &Session, operation: &Operation) -> Attempt {
     session.attempt(START, operation).unwrap()
 }
 
-/// Without a session nobody can tell a resent put from a second one, so the first doubt ends it.
+/// Without a session, a server cannot distinguish a retry from a second put.
 #[test]
-fn unnumbered_mutation_is_not_resent_after_unknown_fate() {
+fn unnumbered_mutation_is_not_retried_after_unknown_outcome() {
     let mut session = roaming();
     let mut put = session.begin(START, Kind::Mutation);
     let first = attempt(&session, &put);
     assert_eq!(first.session_op, None);
     let next = session.fail(START, &mut put, first.endpoint, Failure::Unknown);
     assert_eq!(next, Next::End(Ending::Unknown));
-    assert_eq!(session.preferred(), EndpointId(1), "the next operation asks someone else");
+    assert_eq!(session.preferred(), EndpointId(1), "the next operation uses another server");
 }
 
-/// What sessions do not cover has no number, even with a session, and ends with the first doubt.
+/// A `Kind::Once` operation has no number even in a session, so an unknown outcome ends it.
 #[test]
-fn what_sessions_do_not_cover_is_not_resent() {
+fn once_operation_is_not_retried_after_unknown_outcome() {
     let mut session = with_session();
     let mut change = session.begin(START, Kind::Once);
     assert_eq!((change.number(), session.pending_count()), (None, 0));
@@ -58,7 +58,7 @@ fn what_sessions_do_not_cover_is_not_resent() {
     assert_eq!(next, Next::End(Ending::Unknown));
 }
 
-/// What was certainly not sent may be sent elsewhere, even without a session.
+/// A request that was never sent is safe to retry, even without a session.
 #[test]
 fn unnumbered_mutation_moves_on_when_it_was_not_sent() {
     let mut session = roaming();
@@ -74,7 +74,7 @@ fn unnumbered_mutation_moves_on_when_it_was_not_sent() {
     session.succeed(put);
 }
 
-/// With a session the number makes the doubt harmless: same number, other server.
+/// The number lets the next server detect the duplicate.
 #[test]
 fn numbered_mutation_is_resent_under_the_same_number() {
     let mut session = with_session();
@@ -133,9 +133,8 @@ fn read_is_repeated_until_its_deadline() {
     }
 }
 
-/// What has waited for its turn has as much time as anything else.
 #[test]
-fn waiting_for_a_turn_costs_no_time() {
+fn queueing_does_not_count_against_the_timeout() {
     let mut session = with_session();
     let mut put = session.begin(START, Kind::Mutation);
     let late = put.deadline();
@@ -143,13 +142,13 @@ fn waiting_for_a_turn_costs_no_time() {
     assert_eq!(put.deadline().since(late), late.since(START));
 }
 
-/// An answer that needs more time than an attempt has comes in the end.
+/// A response that takes longer than the first attempt's timeout can still arrive in a later one.
 #[test]
-fn attempts_become_longer_while_nobody_answers() {
+fn attempt_timeout_doubles_after_each_timeout() {
     let mut session = with_session();
     let mut read = session.begin(START, Kind::Repeatable);
     let first = attempt(&session, &read);
-    // A connection that breaks is no silence.
+    // A broken connection is not a timeout.
     let next = session.fail(START, &mut read, first.endpoint, Failure::Unknown);
     assert_eq!(next, Next::Retry { at: START });
     let second = attempt(&session, &read);
@@ -157,12 +156,12 @@ fn attempts_become_longer_while_nobody_answers() {
     let next = session.fail(second.deadline, &mut read, second.endpoint, Failure::Unknown);
     assert_eq!(next, Next::Retry { at: second.deadline });
     let third = session.attempt(second.deadline, &read).unwrap();
-    assert_eq!(third.deadline, read.deadline(), "it has 3 s and not 2");
+    assert_eq!(third.deadline, read.deadline(), "the attempt gets the remaining 3 s, not 2 s");
 }
 
-/// A deadline says "not done" only if no attempt ever came into doubt.
+/// A timed-out operation ends as `NotDone` only if no attempt had an unknown outcome.
 #[test]
-fn one_doubtful_attempt_keeps_the_outcome_unknown() {
+fn one_unknown_attempt_keeps_the_outcome_unknown() {
     for (first, expected) in
         [(Failure::NotSent, Ending::NotDone), (Failure::Unknown, Ending::Unknown)]
     {
@@ -175,14 +174,14 @@ fn one_doubtful_attempt_keeps_the_outcome_unknown() {
     }
 }
 
-/// A lost session ends a doubtful operation as unknown, and a clean one as "begin anew".
+/// An operation ends as `Unknown` if it may have been executed, and as `SessionLost` otherwise.
 #[test]
-fn lost_session_is_honest() {
+fn lost_session_reports_whether_an_operation_may_have_executed() {
     let mut session = with_session();
-    let mut doubtful = session.begin(START, Kind::Mutation);
+    let mut in_doubt = session.begin(START, Kind::Mutation);
     let mut clean = session.begin(START, Kind::Mutation);
-    let _ = session.fail(START, &mut doubtful, EndpointId(0), Failure::Unknown);
-    let next = session.fail(START, &mut doubtful, EndpointId(1), Failure::SessionLost);
+    let _ = session.fail(START, &mut in_doubt, EndpointId(0), Failure::Unknown);
+    let next = session.fail(START, &mut in_doubt, EndpointId(1), Failure::SessionLost);
     assert_eq!(next, Next::End(Ending::Unknown));
     assert_eq!(session.client(), None);
     assert_eq!(session.attempt(START, &clean), None, "its session is gone");
@@ -191,7 +190,7 @@ fn lost_session_is_honest() {
     assert_eq!(next, Next::End(Ending::SessionLost));
     assert_eq!(session.client(), Some(ClientId(8)), "the new session is untouched");
     let again = session.begin(START, Kind::Mutation);
-    assert_eq!(again.number(), Some((ClientId(8), OpId(1))), "numbers begin anew");
+    assert_eq!(again.number(), Some((ClientId(8), OpId(1))), "numbering restarts");
     session.succeed(again);
 }
 
@@ -215,7 +214,7 @@ fn pinned_client_stays_with_its_server() {
     session.succeed(put);
 }
 
-/// A hint moves a roaming client; a hint from outside the list moves nobody.
+/// Hints outside the endpoint list are ignored.
 #[test]
 fn roaming_client_takes_hints() {
     let mut session = roaming();
@@ -224,7 +223,7 @@ fn roaming_client_takes_hints() {
     session.prefer(EndpointId(3));
     assert_eq!(session.preferred(), EndpointId(2));
     session.avoid(EndpointId(1));
-    assert_eq!(session.preferred(), EndpointId(2), "it had been left before");
+    assert_eq!(session.preferred(), EndpointId(2), "endpoint 1 is not the current one");
     session.avoid(EndpointId(2));
     assert_eq!(session.preferred(), EndpointId(0));
 }
@@ -240,7 +239,7 @@ fn concurrent_failures_leave_a_server_once() {
     assert_eq!(session.preferred(), EndpointId(1));
 }
 
-/// A refusal is final and costs the server nothing of its standing.
+/// A rejection is final, and the client keeps using that server.
 #[test]
 fn refusal_ends_at_once() {
     let mut session = with_session();
@@ -250,8 +249,7 @@ fn refusal_ends_at_once() {
     assert_eq!((session.preferred(), session.pending_count()), (EndpointId(0), 0));
 }
 
-/// Who may not ask any more does not learn what has become of a change: that it was refused now says
-/// nothing of the attempt before.
+/// An earlier attempt may have been executed before the permission was revoked.
 #[test]
 fn a_denial_does_not_settle_an_earlier_attempt() {
     let mut session = with_session();
@@ -265,8 +263,7 @@ fn a_denial_does_not_settle_an_earlier_attempt() {
     assert_eq!(next, Next::End(Ending::Unknown));
 }
 
-/// Reads can have numbers, too, and are still repeated whatever became of them; what sessions do not
-/// cover has none.
+/// A numbered read is still retried after an unknown outcome. `Kind::Once` is never numbered.
 #[test]
 fn reads_can_be_numbered() {
     let mut session = with_session();
@@ -286,7 +283,7 @@ fn reads_can_be_numbered() {
     session.succeed(once);
 }
 
-/// Only what is known to precede the log counts as not sent; the rest is doubt.
+/// Only errors that are known to precede the log count as `NotSent`.
 #[test]
 fn answers_are_classified() {
     let cases = [
@@ -320,9 +317,8 @@ fn answers_are_classified() {
     }
 }
 
-/// A configuration that cannot work is refused by name.
 #[test]
-fn unworkable_configurations_are_refused() {
+fn invalid_configurations_are_rejected() {
     let refused = |change: fn(&mut Config)| {
         let mut config = config(Mode::Roaming);
         change(&mut config);

@@ -8,19 +8,19 @@ use super::{Coordinator, Event, Inquiry, LinkId, Output, Settings, entry};
 use crate::message::{Report, ToServer};
 
 /// The time for which a disconnected server may reconnect before it is considered dead.
-const CLOSED_PATIENCE: Duration = Duration::from_millis(20);
+const RECONNECT_GRACE: Duration = Duration::from_millis(20);
 
 impl Coordinator {
-    pub(super) fn look_at_health(&mut self, now: Instant, out: &mut Vec<Output>) {
+    pub(super) fn check_health(&mut self, now: Instant, out: &mut Vec<Output>) {
         let Settings { report_interval, lost_msgs_thresh, .. } = self.settings;
         let mut has_one_failed = false;
         for (id, server) in &mut self.servers {
             // Servers report at their heartbeat interval, which may be longer than the configured
             // one.
-            let said = Duration::from_millis(server.hello.report_interval_ms);
-            let patience = report_interval.max(said).saturating_mul(lost_msgs_thresh);
-            let wait = if server.link.is_some() { patience } else { CLOSED_PATIENCE.min(patience) };
-            if server.is_alive && wait < now.since(server.heard) {
+            let requested_interval = Duration::from_millis(server.hello.report_interval_ms);
+            let timeout = report_interval.max(requested_interval).saturating_mul(lost_msgs_thresh);
+            let wait = if server.link.is_some() { timeout } else { RECONNECT_GRACE.min(timeout) };
+            if server.is_alive && wait < now.since(server.last_contact) {
                 (server.is_alive, server.has_failed) = (false, true);
                 self.is_view_stale = true;
                 has_one_failed = true;
@@ -67,7 +67,7 @@ impl Coordinator {
             return;
         }
         let voters = self.voters();
-        let candidates = self.within_reach().filter(|(id, ..)| voters.contains(id));
+        let candidates = self.connected_servers().filter(|(id, ..)| voters.contains(id));
         // The lowest id wins a tie.
         let best = candidates.max_by_key(|(id, _, report)| (report.last, std::cmp::Reverse(*id)));
         let Some((server, link, report)) = best else { return };
@@ -87,20 +87,20 @@ impl Coordinator {
     fn is_inquiring(&mut self, now: Instant, about: (u64, u64), out: &mut Vec<Output>) -> bool {
         if self.inquiry.as_ref().is_none_or(|inquiry| inquiry.about != about) {
             let mut awaited = BTreeSet::new();
-            for (id, link, _) in self.within_reach() {
+            for (id, link, _) in self.connected_servers() {
                 awaited.insert(id);
                 out.push(Output::Event(Event::LogStateAsked(id)));
                 out.push(Output::Server(link, ToServer::GetLogState {}));
             }
             self.inquiry = Some(Inquiry { about, asked_at: now, awaited });
         }
-        let inquiry = self.inquiry.as_ref().expect("it has just begun, or before");
-        let patience = self.settings.report_interval / 4;
-        !inquiry.awaited.is_empty() && now.since(inquiry.asked_at) < patience
+        let inquiry = self.inquiry.as_ref().expect("an inquiry was started above or earlier");
+        let timeout = self.settings.report_interval / 4;
+        !inquiry.awaited.is_empty() && now.since(inquiry.asked_at) < timeout
     }
 
     /// The live, connected servers with their last reports.
-    fn within_reach(&self) -> impl Iterator<Item = (u64, LinkId, &Report)> {
+    fn connected_servers(&self) -> impl Iterator<Item = (u64, LinkId, &Report)> {
         let living = self.servers.iter().filter(|(_, server)| server.is_alive);
         living.filter_map(|(id, server)| Some((*id, server.link?, &server.report)))
     }

@@ -1,4 +1,4 @@
-//! Joining, health, views, hints, clients, and what strangers send.
+//! Tests of joining, failure detection, election hints, clients and invalid input.
 
 use kvraft_fuzzing::read_mutated;
 
@@ -10,7 +10,7 @@ const INTERVAL: Duration = Duration::from_millis(100);
 struct Harness {
     coordinator: Coordinator,
     now: Instant,
-    /// Who votes, as reports say.
+    /// The voters that each report lists.
     voters: Vec<u64>,
 }
 
@@ -62,7 +62,7 @@ impl Harness {
         self.step(Input::Message(LinkId(link), ToCoordinator::LogState(report)))
     }
 
-    fn pass(&mut self, by: Duration) -> Vec<Output> {
+    fn advance(&mut self, by: Duration) -> Vec<Output> {
         self.now = self.now + by;
         self.step(Input::Tick)
     }
@@ -86,9 +86,9 @@ fn hints(out: &[Output]) -> Vec<LinkId> {
         .collect()
 }
 
-/// Nobody is told anything before all have come; then all are told the same.
+/// No server gets a response until all have connected. Then all get the same membership.
 #[test]
-fn servers_are_told_when_all_have_come() {
+fn cluster_forms_when_all_servers_have_connected() {
     let mut harness = Harness::new(3);
     for link in 1..=2 {
         let out = harness.join(link, hello(link * 10));
@@ -106,7 +106,7 @@ fn servers_are_told_when_all_have_come() {
     assert_eq!(welcomes.iter().map(|it| it.1.member).collect::<Vec<_>>(), [1, 2, 3]);
     assert!(welcomes.iter().all(|(_, it)| it.members == welcomes[0].1.members && it.token == "t"));
     assert_eq!(welcomes[0].1.members[2].peer, "127.0.0.1:30");
-    assert!(harness.coordinator.view().is_empty(), "nobody has reported yet");
+    assert!(harness.coordinator.view().is_empty(), "no server has reported yet");
     let out = harness.report(2, 1, true, (1, 1));
     assert_eq!(
         events(&out),
@@ -130,8 +130,7 @@ fn servers_can_ask_for_their_ids() {
     assert_eq!(ids.collect::<Vec<_>>(), [(1, 2), (2, 1), (3, 3), (4, 4)]);
 }
 
-/// A server that was told who it is comes back with its data; all have joined when all have
-/// reported, and that is told once.
+/// Each server reconnects with its assigned id. `AllServersJoined` is emitted only once.
 #[test]
 fn all_have_joined_when_all_have_reported() {
     let mut harness = Harness::new(2);
@@ -150,20 +149,19 @@ fn all_have_joined_when_all_have_reported() {
     assert_eq!(events(&harness.report(4, 1, false, (1, 1))), Vec::<&Event>::new());
 }
 
-/// A server that reports rarely is not taken for dead between two reports.
 #[test]
-fn a_server_says_how_often_it_reports() {
+fn failure_timeout_follows_the_servers_report_interval() {
     let mut harness = Harness::new(1);
     let slow = Hello { report_interval_ms: 3_000, ..hello(10) };
     drop(harness.join(1, slow));
     harness.report(1, 1, true, (1, 1));
-    assert_eq!(events(&harness.pass(Duration::from_secs(9))), Vec::<&Event>::new());
-    assert!(events(&harness.pass(INTERVAL)).contains(&&Event::ServerFailed(1)));
+    assert_eq!(events(&harness.advance(Duration::from_secs(9))), Vec::<&Event>::new());
+    assert!(events(&harness.advance(INTERVAL)).contains(&&Event::ServerFailed(1)));
 }
 
-/// One more is refused with words, and so is one that has lost its data.
+/// This includes a member that has lost its data.
 #[test]
-fn one_too_many_is_refused() {
+fn empty_server_is_rejected_after_the_cluster_has_formed() {
     let mut harness = Harness::with_leader();
     for port in [40, 10] {
         let out = harness.join(4, hello(port));
@@ -176,9 +174,9 @@ fn one_too_many_is_refused() {
     }
 }
 
-/// A server that dies before all have joined gives up its place; one that joins twice has one.
+/// Before the cluster forms, a disconnected server frees its slot, and a repeated join reuses one.
 #[test]
-fn places_are_free_until_all_have_come() {
+fn slots_are_reusable_until_the_cluster_forms() {
     let mut harness = Harness::new(2);
     harness.join(1, hello(10));
     harness.step(Input::Closed(LinkId(1)));
@@ -190,9 +188,9 @@ fn places_are_free_until_all_have_come() {
     assert_eq!(out.iter().filter(is_welcome).count(), 2);
 }
 
-/// A coordinator that starts again knows its servers by their data, and gathers no second cluster.
+/// A restarted coordinator learns the cluster from servers with data, and forms no second one.
 #[test]
-fn servers_with_data_are_believed() {
+fn stored_identities_are_trusted() {
     let mut harness = Harness::new(3);
     harness.join(1, hello(10));
     let known = |id, port| Hello { member: Some(id), cluster: Some(7), ..hello(port) };
@@ -205,17 +203,16 @@ fn servers_with_data_are_believed() {
     assert!(matches!(out.last(), Some(Output::Close(LinkId(5)))), "{out:?}");
 }
 
-/// A leader that falls silent: after three missing reports the view is without it, and the server
-/// with the longest log is told, again and again, until somebody leads.
+/// The leader counts as failed after three missed reports. Hints repeat until a new leader reports.
 #[test]
-fn the_longest_log_is_told_of_a_silent_leader() {
+fn longest_log_gets_the_hint_after_a_leader_failure() {
     let mut harness = Harness::with_leader();
     for _ in 0..3 {
         harness.now = harness.now + INTERVAL;
         assert_eq!(hints(&harness.report(2, 1, false, (1, 5))), []);
         assert_eq!(hints(&harness.report(3, 1, false, (1, 6))), []);
     }
-    let out = harness.pass(Duration::from_millis(1));
+    let out = harness.advance(Duration::from_millis(1));
     assert_eq!(
         events(&out),
         [
@@ -225,7 +222,7 @@ fn the_longest_log_is_told_of_a_silent_leader() {
             &Event::LogStateAsked(3),
         ]
     );
-    assert_eq!(hints(&harness.log_state(2, 1, (1, 8))), [], "the other may have more");
+    assert_eq!(hints(&harness.log_state(2, 1, (1, 8))), [], "server 3 may have a longer log");
     let out = harness.log_state(3, 1, (1, 9));
     assert!(
         matches!(events(&out)[..], [Event::Hinted { server: 3, failed: 1, term: 1, peers }]
@@ -233,58 +230,56 @@ fn the_longest_log_is_told_of_a_silent_leader() {
         "{out:?}"
     );
     assert_eq!(hints(&out), [LinkId(3)]);
-    assert_eq!(hints(&harness.pass(Duration::from_millis(1))), [], "not at once again");
-    assert_eq!(hints(&harness.pass(INTERVAL)), [LinkId(3)]);
+    assert_eq!(hints(&harness.advance(Duration::from_millis(1))), [], "hints are rate-limited");
+    assert_eq!(hints(&harness.advance(INTERVAL)), [LinkId(3)]);
     let out = harness.report(3, 2, true, (2, 7));
     assert_eq!(events(&out), [&Event::NewLeader(3)]);
     harness.report(2, 2, false, (2, 7));
-    assert_eq!(hints(&harness.pass(INTERVAL)), []);
+    assert_eq!(hints(&harness.advance(INTERVAL)), []);
     let out = harness.report(1, 1, true, (1, 6));
     assert_eq!(
         events(&out),
         [&Event::ServerRecovered(1), &Event::ClusterView(vec![1, 2, 3])],
-        "what leads in an older term does not lead"
+        "a leader of an older term is ignored"
     );
 }
 
-/// A closed connection is worth more than missing reports, unless it comes back at once.
+/// A closed connection indicates failure sooner than missed reports do.
 #[test]
 fn closed_connections_are_noticed_early() {
     let mut harness = Harness::with_leader();
     harness.step(Input::Closed(LinkId(1)));
-    let out = harness.pass(Duration::from_millis(21));
+    let out = harness.advance(Duration::from_millis(21));
     assert!(events(&out).contains(&&Event::ServerFailed(1)), "{out:?}");
-    assert_eq!(hints(&out), [], "they are asked first");
-    let out = harness.pass(Duration::from_millis(25));
-    assert_eq!(hints(&out), [LinkId(2)], "of equals the lowest id, and nobody is waited for long");
+    assert_eq!(hints(&out), [], "the log states are requested first");
+    let out = harness.advance(Duration::from_millis(25));
+    assert_eq!(hints(&out), [LinkId(2)], "the inquiry times out; the lowest id wins a tie");
 }
 
-/// All go at once, as when somebody stops them all: one view of nobody, and nobody is told.
+/// As when an operator stops the whole cluster.
 #[test]
-fn all_may_go_at_once() {
+fn simultaneous_failure_of_all_servers_causes_no_hint() {
     let mut harness = Harness::with_leader();
     (1..=3).for_each(|link| drop(harness.step(Input::Closed(LinkId(link)))));
-    let out = harness.pass(Duration::from_millis(21));
+    let out = harness.advance(Duration::from_millis(21));
     let failed = [1, 2, 3].map(Event::ServerFailed);
     let rest = [Event::ClusterView(Vec::new()), Event::QuorumUnavailable];
     assert_eq!(events(&out), failed.iter().chain(&rest).collect::<Vec<_>>());
     assert_eq!(out.len(), 5, "{out:?}");
-    assert_eq!(harness.pass(INTERVAL), []);
+    assert_eq!(harness.advance(INTERVAL), []);
 }
 
-/// Where no majority lives nobody is told to campaign.
 #[test]
-fn without_a_quorum_nobody_is_told() {
+fn no_hint_is_sent_without_a_quorum() {
     let mut harness = Harness::with_leader();
     harness.step(Input::Closed(LinkId(1)));
     harness.step(Input::Closed(LinkId(2)));
-    let out = harness.pass(Duration::from_millis(21));
+    let out = harness.advance(Duration::from_millis(21));
     assert!(events(&out).contains(&&Event::QuorumUnavailable), "{out:?}");
     assert_eq!(hints(&out), []);
 }
 
-/// Of four servers that have come, one was removed and one is a learner: two votes elect a leader, and
-/// only a voter is told to campaign.
+/// Server 3 was removed and server 5 is a learner. Neither counts for the quorum or gets a hint.
 #[test]
 fn only_voters_count() {
     let mut harness = Harness::with_leader();
@@ -295,47 +290,45 @@ fn only_voters_count() {
     }
     harness.step(Input::Closed(LinkId(3)));
     harness.step(Input::Closed(LinkId(1)));
-    let out = harness.pass(Duration::from_millis(21));
+    let out = harness.advance(Duration::from_millis(21));
     assert!(!events(&out).contains(&&Event::QuorumUnavailable), "{out:?}");
-    assert_eq!(hints(&harness.pass(Duration::from_millis(25))), [LinkId(4)]);
+    assert_eq!(hints(&harness.advance(Duration::from_millis(25))), [LinkId(4)]);
     harness.step(Input::Closed(LinkId(2)));
-    let out = harness.pass(Duration::from_millis(21));
+    let out = harness.advance(Duration::from_millis(21));
     assert!(events(&out).contains(&&Event::QuorumUnavailable), "{out:?}");
 }
 
-/// Clients wait for the first leader, and are told of every other one.
 #[test]
-fn clients_are_told_who_leads() {
+fn clients_are_notified_of_each_new_leader() {
     let mut harness = Harness::new(3);
     let ask = ToCoordinator::GetLeader { client: "client1".into() };
     let out = harness.step(Input::Message(LinkId(9), ask));
     assert_eq!(events(&out), [&Event::LeaderAsked("client1".into())]);
     (1..=3).for_each(|link| drop(harness.join(link, hello(link * 10))));
-    let told = |out: &[Output]| {
+    let notified = |out: &[Output]| {
         out.iter().find_map(|output| match output {
             Output::Client(LinkId(9), ToClient::Leader(info)) => Some(info.clone()),
             _ => None,
         })
     };
-    let info = told(&harness.report(2, 1, true, (1, 1))).unwrap();
+    let info = notified(&harness.report(2, 1, true, (1, 1))).unwrap();
     assert_eq!((info.server, info.client.as_str()), (2, "127.0.0.1:21"));
     assert_eq!(info.endpoints, ["127.0.0.1:21", "127.0.0.1:11", "127.0.0.1:31"]);
-    assert_eq!(told(&harness.report(2, 1, true, (1, 2))), None, "no news");
-    assert_eq!(told(&harness.report(3, 2, true, (2, 3))).unwrap().server, 3);
+    assert_eq!(notified(&harness.report(2, 1, true, (1, 2))), None, "the leader is unchanged");
+    assert_eq!(notified(&harness.report(3, 2, true, (2, 3))).unwrap().server, 3);
     harness.step(Input::Closed(LinkId(9)));
-    assert_eq!(told(&harness.report(1, 3, true, (3, 4))), None);
+    assert_eq!(notified(&harness.report(1, 3, true, (3, 4))), None);
 }
 
-/// A report without a join ends the connection, and nothing else.
 #[test]
-fn strangers_are_shown_the_door() {
+fn report_without_a_join_closes_the_connection() {
     let mut harness = Harness::with_leader();
     let out = harness.report(9, 99, true, (99, 99));
     assert_eq!(out, [Output::Close(LinkId(9))]);
     assert_eq!(harness.coordinator.leader.map(|(_, id)| id), Some(1));
 }
 
-/// Damaged lines are refused, or mean something to a coordinator that goes on.
+/// A mutated line is either rejected or handled without a panic.
 #[test]
 fn damaged_lines_are_refused_or_answered() {
     let last = LogEnd { term: 3, index: 17 };
@@ -353,10 +346,10 @@ fn damaged_lines_are_refused_or_answered() {
         for link in [1, 9] {
             let mut harness = Harness::with_leader();
             harness.step(Input::Message(LinkId(link), message.clone()));
-            harness.pass(INTERVAL * 10);
+            harness.advance(INTERVAL * 10);
             harness.step(Input::Message(LinkId(link), message.clone()));
             harness.step(Input::Closed(LinkId(1)));
-            harness.pass(INTERVAL * 10);
+            harness.advance(INTERVAL * 10);
         }
     });
 }

@@ -1,8 +1,7 @@
-//! Lines as people write them, and lines that are none.
+//! Tests of the line encoding.
 
 use super::*;
 
-/// What a person types is understood.
 #[test]
 fn lines_are_json() {
     let line = "{\"get-leader\":{\"client\":\"me\"}}\n";
@@ -11,9 +10,8 @@ fn lines_are_json() {
     assert_eq!(encode(&message), line);
 }
 
-/// Rubbish is an error in words.
 #[test]
-fn rubbish_is_refused() {
+fn invalid_lines_are_rejected() {
     for line in ["", "{}", "null", "{\"join\":7}", "[[[[", "{\"report\":{\"term\":-1}}", "\u{0}"] {
         assert!(decode::<ToCoordinator>(line).is_err(), "{line:?}");
     }
