@@ -2,18 +2,11 @@
 
 use kvraft_sim::{Choices, run};
 
-fn assert_clean(seed: u64, choices: Choices) {
-    let choices = Choices { trace_line_count: 40, ..choices };
-    run(seed, choices).assert_clean();
-}
-
 /// Clusters of one to seven servers pass all checks under random faults.
 #[test]
 fn seeds_of_every_size_are_clean() {
     for servers in 1..=7 {
-        for seed in 0..20 {
-            assert_clean(seed, Choices { servers: Some(servers), ..Choices::default() });
-        }
+        crate::run_clean(20, |_| Choices { servers: Some(servers), ..Choices::default() });
     }
 }
 

@@ -8,3 +8,39 @@ mod room;
 mod rot;
 mod scenarios;
 mod upgrade;
+
+use std::{fs, path::Path};
+
+use kvraft_sim::{Choices, Sometimes, run};
+
+/// Runs the seeds below `count`, asserts that each is clean, and sums their coverage counters.
+fn run_clean(count: u64, choices_of: impl Fn(u64) -> Choices) -> Sometimes {
+    let mut seen = Sometimes::default();
+    for seed in 0..count {
+        let report = run(seed, Choices { trace_line_count: 40, ..choices_of(seed) });
+        report.assert_clean();
+        seen += report.sometimes;
+    }
+    seen
+}
+
+/// Returns the path and the text of each plan in a folder of `testdata`.
+fn plans_in(folder: &str) -> Vec<(String, String)> {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../testdata").join(folder);
+    let mut plans = Vec::new();
+    for file in fs::read_dir(folder).expect("the folder exists") {
+        let path = file.expect("the folder is readable").path();
+        assert!(path.extension().is_some_and(|it| it == "plan"), "{}", path.display());
+        let text = fs::read_to_string(&path).expect("the plan is readable");
+        plans.push((path.display().to_string(), text));
+    }
+    plans.sort();
+    plans
+}
+
+/// Returns the value of `key` in a plan's header.
+fn head<'a>(text: &'a str, key: &str) -> Option<&'a str> {
+    let comments = text.lines().map_while(|line| line.strip_prefix('#'));
+    let mut values = comments.filter_map(|line| line.trim().strip_prefix(key)?.strip_prefix(':'));
+    values.next().map(str::trim).filter(|value| !value.is_empty())
+}

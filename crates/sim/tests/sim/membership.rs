@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use kvraft_sim::{
-    Choices, ClusterConfig, FaultChoice, NetworkConfig, Plan, Profile, Scenario, Sometimes, run,
-    run_scenario,
+    Choices, ClusterConfig, FaultChoice, NetworkConfig, Plan, Profile, Scenario, run_scenario,
 };
 
 /// Three servers become five and then three new ones, under load and with a power loss in every
@@ -37,13 +36,8 @@ fn cluster_moves_to_other_servers() {
 /// Every kind of membership event occurs, and all invariants hold.
 #[test]
 fn everything_about_members_happens() {
-    let mut seen = Sometimes::default();
-    for seed in 0..60 {
-        let faults = FaultChoice { profile: Profile::Membership, ..FaultChoice::default() };
-        let report = run(seed, Choices { faults, trace_line_count: 40, ..Choices::default() });
-        report.assert_clean();
-        seen += report.sometimes;
-    }
+    let faults = FaultChoice { profile: Profile::Membership, ..FaultChoice::default() };
+    let seen = crate::run_clean(60, |_| Choices { faults, ..Choices::default() });
     let happened = [
         ("members changed", seen.members_changed),
         ("joint configuration", seen.joint_entered),

@@ -3,19 +3,12 @@
 //! A plan's header comments describe it: `found:` the bug, `check:` the check that detected it,
 //! `fails before:` the commit that fixed it, or the part of it to revert.
 
-use std::{fs, path::Path};
-
 use kvraft_sim::{Check, Scenario, run_scenario};
+
+use crate::{head, plans_in};
 
 /// The required header keys.
 const KEYS: [&str; 3] = ["found", "check", "fails before"];
-
-/// Returns the value of `key` in a plan's header.
-fn head<'a>(text: &'a str, key: &str) -> Option<&'a str> {
-    let remarks = text.lines().map_while(|line| line.strip_prefix('#'));
-    let mut values = remarks.filter_map(|line| line.trim().strip_prefix(key)?.strip_prefix(':'));
-    values.next().map(str::trim).filter(|value| !value.is_empty())
-}
 
 /// Validates and runs a regression plan, and describes any failure.
 fn fault_of(text: &str) -> Result<(), String> {
@@ -36,15 +29,9 @@ fn fault_of(text: &str) -> Result<(), String> {
 /// Every plan in the folder runs clean.
 #[test]
 fn bugs_that_were_found_stay_mended() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../testdata/regress");
-    let files = fs::read_dir(&folder).expect("the folder is there");
-    let mut paths: Vec<_> = files.map(|file| file.expect("it can be read").path()).collect();
-    paths.sort();
-    assert!(!paths.is_empty(), "the folder holds plans");
-    for path in paths {
-        let name = path.display();
-        assert_eq!(path.extension().and_then(|it| it.to_str()), Some("plan"), "{name}");
-        let text = fs::read_to_string(&path).expect("it can be read");
+    let plans = plans_in("regress");
+    assert!(!plans.is_empty(), "the folder holds plans");
+    for (name, text) in plans {
         assert_eq!(fault_of(&text), Ok(()), "{name}");
     }
 }

@@ -1,18 +1,7 @@
 //! Tests of full and nearly full disks and tables: growth is rejected, everything else continues,
 //! and no server exits.
 
-use kvraft_sim::{
-    Choices, FaultChoice, FaultKind, FaultKinds, Profile, Report, Scenario, Sometimes, run,
-    run_scenario,
-};
-
-/// Asserts that all invariants hold and that no server exited because of its disk.
-fn judge(report: &Report) -> Sometimes {
-    report.assert_clean();
-    let seen = report.sometimes;
-    assert_eq!(seen.disk_failures, 0, "servers that ended");
-    seen
-}
+use kvraft_sim::{Choices, FaultChoice, FaultKind, FaultKinds, Profile, Scenario, run_scenario};
 
 /// The plans' headers describe what is rejected on a nearly full disk, and what still works on a
 /// full one.
@@ -26,7 +15,9 @@ fn puts_wait_for_room_and_all_else_goes_on() {
     for text in plans {
         let scenario: Scenario = text.parse().expect("the plan can be read");
         let report = run_scenario(scenario, &|| true);
-        let seen = judge(&report);
+        report.assert_clean();
+        let seen = report.sometimes;
+        assert_eq!(seen.disk_failures, 0, "a server exited");
         assert!(0 < seen.no_room, "nothing was refused");
         assert_eq!(seen.answered, report.operation_count, "answered in the end");
     }
@@ -37,10 +28,7 @@ fn puts_wait_for_room_and_all_else_goes_on() {
 fn a_disk_that_is_nearly_full_ends_no_server() {
     let on = FaultKinds::NONE.with(FaultKind::NearlyFull);
     let faults = FaultChoice { profile: Profile::Quiet, on, ..FaultChoice::default() };
-    let mut refused = 0;
-    for seed in 0..40 {
-        let report = run(seed, Choices { faults, trace_line_count: 40, ..Choices::default() });
-        refused += judge(&report).no_room;
-    }
-    assert!(0 < refused, "nothing was refused");
+    let seen = crate::run_clean(40, |_| Choices { faults, ..Choices::default() });
+    assert_eq!(seen.disk_failures, 0, "a server exited");
+    assert!(seen.no_room > 0, "nothing was refused");
 }

@@ -1,20 +1,14 @@
 //! Seeds in which one server's disk rots: table and journal are repaired, and nothing is lost.
 
-use kvraft_sim::{Choices, FaultChoice, Sometimes, run};
+use kvraft_sim::{Choices, FaultChoice};
 
 /// A table with a flipped bit is discarded and rebuilt from the journal or a snapshot. A journal is
 /// repaired from peers. All servers converge.
 #[test]
 fn rotten_disks_are_repaired() {
-    let mut seen = Sometimes::default();
-    for seed in 0..120 {
-        let faults = FaultChoice::default().switch("rot,crash").expect("kinds of fault");
-        let servers = Some(2 + seed % 4);
-        let choices = Choices { servers, faults, trace_line_count: 40, ..Choices::default() };
-        let outcome = run(seed, choices);
-        outcome.assert_clean();
-        seen += outcome.sometimes;
-    }
+    let faults = FaultChoice::default().switch("rot,crash").expect("kinds of fault");
+    let choices = |seed| Choices { servers: Some(2 + seed % 4), faults, ..Choices::default() };
+    let seen = crate::run_clean(120, choices);
     let rows = seen.rows();
     let happened = [
         seen.table_rotted,

@@ -5,16 +5,9 @@
 //! - `leaders:` the number of elections won, if it matters;
 //! - `members:` the final number of servers, if it matters.
 
-use std::{fs, path::Path};
-
 use kvraft_sim::{Report, Scenario, run_scenario};
 
-/// Returns the value of `key` in a plan's header.
-fn head<'a>(text: &'a str, key: &str) -> Option<&'a str> {
-    let remarks = text.lines().map_while(|line| line.strip_prefix('#'));
-    let mut values = remarks.filter_map(|line| line.trim().strip_prefix(key)?.strip_prefix(':'));
-    values.next().map(str::trim)
-}
+use crate::{head, plans_in};
 
 /// `3` is exactly three, `2..` at least two, `1..1` exactly one.
 fn is_within(count: u64, range: &str) -> bool {
@@ -60,15 +53,10 @@ fn judge(text: &str, report: &Report) -> Result<(), String> {
 /// Every plan in the folder meets its header's expectations.
 #[test]
 fn scenarios_of_the_older_system() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../testdata/scenarios");
-    let files = fs::read_dir(&folder).expect("the folder is there");
-    let mut paths: Vec<_> = files.map(|file| file.expect("it can be read").path()).collect();
-    paths.sort();
-    assert!(9 <= paths.len(), "the folder holds plans");
+    let plans = plans_in("scenarios");
+    assert!(plans.len() >= 9, "the folder holds plans");
     let mut failed = Vec::new();
-    for path in paths {
-        let text = fs::read_to_string(&path).expect("it can be read");
-        let name = path.file_name().expect("a file").to_string_lossy().into_owned();
+    for (name, text) in plans {
         let scenario: Scenario = text.parse().unwrap_or_else(|error| panic!("{name}: {error}"));
         if let Err(why) = judge(&text, &run_scenario(scenario, &|| true)) {
             failed.push(format!("{name}: {why}"));

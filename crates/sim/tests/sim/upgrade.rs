@@ -2,8 +2,7 @@
 //! and never before. After that, the old build is rejected without data loss.
 
 use kvraft_sim::{
-    Choices, FaultChoice, FaultKind, FaultKinds, Profile, Report, Scenario, Sometimes, run,
-    run_scenario,
+    Choices, FaultChoice, FaultKind, FaultKinds, Profile, Report, Scenario, run_scenario,
 };
 
 const CLIENTS: &str = "\
@@ -100,15 +99,12 @@ set segment-bytes 4096
 /// Combined with all other faults, every upgrade event occurs and all invariants hold.
 #[test]
 fn everything_about_builds_happens() {
-    let mut seen = Sometimes::default();
     let on: FaultKinds = [FaultKind::Upgrade].into_iter().collect();
-    for seed in 0..60 {
+    let seen = crate::run_clean(60, |seed| {
         let profile = if seed % 2 == 0 { Profile::Membership } else { Profile::Everything };
         let faults = FaultChoice { profile, on, ..FaultChoice::default() };
-        let report = run(seed, Choices { faults, trace_line_count: 40, ..Choices::default() });
-        report.assert_clean();
-        seen += report.sometimes;
-    }
+        Choices { faults, ..Choices::default() }
+    });
     let happened = [
         ("raised", seen.versions_raised),
         ("raised by an upgrade", seen.raised_by_upgrade),

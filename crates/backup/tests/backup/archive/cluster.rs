@@ -17,14 +17,10 @@ use kvraft_kv::{
     MetadataUpdate, Origin, Password, PutRequest, Query, RangeRequest, Removing, Request,
     Requester, Versions, WorkBudget,
 };
-use kvraft_simdisk::{DiskCosts, SimDisk};
+use kvraft_simdisk::SimDisk;
 use kvraft_store::Options;
 
 const CLUSTER: u64 = 7;
-
-pub(crate) fn new_disk() -> SimDisk {
-    SimDisk::new("disk", DiskCosts::FREE)
-}
 
 pub(crate) fn put(key: &str, lease: i64) -> Request {
     let key = Bytes::from(key.to_owned());
@@ -249,7 +245,7 @@ impl Backup {
 
 /// Restores into a new data directory, and loads that as a server does.
 pub(crate) fn restore_state(folder: &SimDisk, chosen: &Chosen<'_>) -> Result<State, BackupError> {
-    let (disk, base) = (new_disk(), folder.open(&chosen.base())?);
+    let (disk, base) = (SimDisk::default(), folder.open(&chosen.base())?);
     let file = EtcdFile::open(&*base)?.with_changes(chosen)?;
     let new =
         NewCluster { token: "test".into(), member: MemberId(1), members: alone(), directory: 1 };

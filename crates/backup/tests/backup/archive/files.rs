@@ -8,11 +8,11 @@ use kvraft_base::{Disk, Prng, Revision, Writer, checksum_seeded};
 use kvraft_kv::{CompactRequest, Request};
 use kvraft_simdisk::SimDisk;
 
-use super::cluster::{Backup, Cluster, State, enable_auth, new_disk, put, restore_state};
+use super::cluster::{Backup, Cluster, State, enable_auth, put, restore_state};
 
 /// A backup with a base at revision 1, and changes up to revision 40 in several files.
 fn sample() -> (Cluster, SimDisk, Backup) {
-    let (mut cluster, folder) = (Cluster::new(), new_disk());
+    let (mut cluster, folder) = (Cluster::new(), SimDisk::default());
     let mut backup = Backup::open(&mut cluster, &folder).unwrap();
     cluster.save_base(&folder).unwrap();
     for _ in 2..=40 {
@@ -188,7 +188,7 @@ fn renamed_base_is_refused() {
 /// lease.
 #[test]
 fn legacy_folder_is_restored_and_continued() {
-    let (mut cluster, folder) = (Cluster::new(), new_disk());
+    let (mut cluster, folder) = (Cluster::new(), SimDisk::default());
     cluster.save_base(&folder).unwrap();
     let mut body = Writer::new();
     body.u8(0).u32(1).u64(7).i64(1).bool(false).u8(1).i64(1).u64(0);

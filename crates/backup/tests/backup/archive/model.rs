@@ -15,7 +15,7 @@ use kvraft_kv::{
 };
 use kvraft_simdisk::{CrashPolicy, SimDisk};
 
-use super::cluster::{Backup, Cluster, State, enable_auth, new_disk, restore_state};
+use super::cluster::{Backup, Cluster, State, enable_auth, restore_state};
 
 const SEED_COUNT: u64 = 24;
 const STEP_COUNT: u32 = 600;
@@ -40,7 +40,7 @@ fn restored_states_match_the_model() {
     let mut coverage = Coverage::new();
     for seed in 0..SEED_COUNT {
         println!("seed {seed}");
-        let (prng, mut cluster, folder) = (Prng::new(seed), Cluster::new(), new_disk());
+        let (prng, mut cluster, folder) = (Prng::new(seed), Cluster::new(), SimDisk::default());
         if seed.is_multiple_of(2) {
             enable_auth(&mut cluster);
         }
