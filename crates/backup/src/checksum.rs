@@ -51,7 +51,7 @@ pub fn verify_checksum(
 /// Computes the SHA-256 of the first `size` bytes of a file.
 ///
 /// # Errors
-/// [`BackupError::GivenUp`], and disk failures.
+/// [`BackupError::Cancelled`], and disk failures.
 pub fn sha256(
     file: &dyn DiskFile,
     size: u64,
@@ -63,7 +63,7 @@ pub fn sha256(
         sum.update(file.read_vec(at, to_usize(part))?);
         at += part;
         if !progress(part) {
-            return Err(BackupError::GivenUp);
+            return Err(BackupError::Cancelled);
         }
     }
     Ok(sum.finalize().into())

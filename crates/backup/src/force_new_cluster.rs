@@ -69,9 +69,9 @@ pub enum RecoverError {
     Open(#[from] OpenError),
     /// The state that precedes the log is missing.
     #[error(
-        "the table ends at {applied}, but the journal begins after {released}: what is between is \
-         not in this directory; take another server's. If none is left, and there is a file \
-         table.damaged, copy the directory, rename that file to table in the copy, and try \
+        "the table ends at {applied}, but the journal begins after {released}: the entries in \
+         between are not in this directory; take another server's. If none is left, and there is \
+         a file table.damaged, copy the directory, rename that file to table in the copy, and try \
          'kvraft export' there"
     )]
     StateMissing {
@@ -89,7 +89,7 @@ pub enum RecoverError {
         error: DecodeError,
     },
     /// A configuration with only this server is invalid.
-    #[error("a configuration of member {member:x} alone: {error}")]
+    #[error("invalid configuration with only member {member:x}: {error}")]
     Members {
         /// This server.
         member: MemberId,
@@ -97,7 +97,7 @@ pub enum RecoverError {
         error: MembersError,
     },
     /// The term or index is far higher than any real cluster reaches.
-    #[error("the log ends at {last} in term {term}: nothing can follow")]
+    #[error("the log ends at {last} in term {term}, which exceeds Raft's limit")]
     NoRoom {
         /// Newest term.
         term: Term,
@@ -127,8 +127,8 @@ pub fn force_new_cluster(
 ) -> Result<Survey, RecoverError> {
     let opened = open(disk, options)?;
     let found = survey_opened(&opened)?;
-    let (hard_state, entries) = alone_from(&opened, &found)?;
-    let members = members_alone(&found)?;
+    let (hard_state, entries) = single_member_log(&opened, &found)?;
+    let members = single_member_config(&found)?;
     let directory = opened.identity.directory;
     let identity = Identity { cluster, member: found.member, members: members.clone(), directory };
     let last = entries.last().map_or(found.last, Entry::position);
@@ -169,13 +169,16 @@ pub(crate) fn survey_opened(opened: &Opened) -> Result<Survey, RecoverError> {
 }
 
 /// Returns the new hard state and the log after the table, with the new configuration appended.
-fn alone_from(opened: &Opened, found: &Survey) -> Result<(HardState, Vec<Entry>), RecoverError> {
+fn single_member_log(
+    opened: &Opened,
+    found: &Survey,
+) -> Result<(HardState, Vec<Entry>), RecoverError> {
     let last = found.last;
     if NUMBER_MAX <= found.term.0 || NUMBER_MAX <= last.index.0 {
         return Err(RecoverError::NoRoom { term: found.term, last });
     }
     let term = found.term.next();
-    let payload = members_alone(found)?.encode();
+    let payload = single_member_config(found)?.encode();
     let mut entries = opened.recovered.tail.clone();
     entries.push(Entry::new(term, last.index.next(), EntryKind::Config, payload));
     // Lost committed entries can no longer be fetched from any peer.
@@ -183,7 +186,7 @@ fn alone_from(opened: &Opened, found: &Survey) -> Result<(HardState, Vec<Entry>)
     Ok((HardState { term, vote: Some(found.member), commit }, entries))
 }
 
-fn members_alone(found: &Survey) -> Result<Members, RecoverError> {
+fn single_member_config(found: &Survey) -> Result<Members, RecoverError> {
     let info = found.members.info(found.member).cloned();
     let infos = info.map(|info: MemberInfo| (found.member, info)).into_iter().collect();
     let draft = MembersDraft {

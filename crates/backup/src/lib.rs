@@ -84,16 +84,18 @@ pub enum BackupError {
     #[error("the file is truncated or damaged: the checksum at its end is missing")]
     NoChecksum,
     /// The file is a database, but not etcd's.
-    #[error("the file has no bucket {0}: it is no database of etcd 3")]
+    #[error("the file has no bucket {0}: it is not an etcd v3 database")]
     NoBucket(&'static str),
     /// Authentication is enabled without a root user, so it could never be disabled and users could
     /// never be changed.
     #[error(
-        "authentication is on in the file, and it has no user root with the role root: it is damaged"
+        "the file is damaged: authentication is enabled, but user root with role root is missing"
     )]
     NoRoot,
     /// A record exceeds the maximum request size.
-    #[error("key {key} has a value of {size} bytes at revision {revision}; at most {most} fit")]
+    #[error(
+        "key {key} has a value of {size} bytes at revision {revision}; the limit is {most} bytes"
+    )]
     TooLarge {
         /// The key.
         key: String,
@@ -124,8 +126,8 @@ pub enum BackupError {
         by: u64,
     },
     /// The caller cancelled the operation.
-    #[error("it was given up")]
-    GivenUp,
+    #[error("the operation was cancelled")]
+    Cancelled,
     /// The state is damaged or unsupported.
     #[error(transparent)]
     State(#[from] StateError),
@@ -170,7 +172,7 @@ impl From<TableError> for BackupError {
 }
 
 /// A callback that receives the rows of a bucket in order.
-type Take<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), BackupError> + 'a;
+type RowSink<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), BackupError> + 'a;
 
 /// Adds the bucket and key to a row's decoding error.
 fn row_error(bucket: &'static str, key: &[u8]) -> impl FnOnce(DecodeError) -> BackupError {

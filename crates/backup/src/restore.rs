@@ -23,8 +23,8 @@ use kvraft_kv::{
 use kvraft_store::{Filling, Identity};
 
 use super::{
-    AUTH, BackupError, CONSISTENT_INDEX, FINISHED_COMPACTION, KEY, LEASE, META, Progress,
-    SCHEDULED_COMPACTION, Take,
+    AUTH, BackupError, CONSISTENT_INDEX, FINISHED_COMPACTION, KEY, LEASE, META, Progress, RowSink,
+    SCHEDULED_COMPACTION,
     accounts::{AUTH_ENABLED, AUTH_REVISION, read_accounts, require_root},
     archive::{Accuracy, ArchiveError, Chosen},
     protobuf::{Field, fields},
@@ -143,7 +143,7 @@ impl<'f> EtcdFile<'f> {
     }
 
     /// Passes each row of a bucket to `take`, and stops at the first error.
-    pub(super) fn rows(&self, bucket: &str, take: &mut Take<'_>) -> Result<(), BackupError> {
+    pub(super) fn rows(&self, bucket: &str, take: &mut RowSink<'_>) -> Result<(), BackupError> {
         let mut outcome = Ok(());
         if let Some(found) = self.bolt.bucket(bucket) {
             self.bolt.scan(found, &mut |key, row| {
@@ -234,7 +234,7 @@ pub fn restore(
     options: RestoreOptions,
     progress: &mut Progress<'_>,
 ) -> Result<Restored, BackupError> {
-    let mut copy = Copying {
+    let mut copy = RestoreState {
         filling: Filling::begin(disk)?,
         leases: BTreeSet::new(),
         without_lease: BTreeMap::new(),
@@ -246,7 +246,7 @@ pub fn restore(
     let accounts = copy.metadata(file)?;
     let mut take = |key: &[u8], row: &[u8]| match progress((key.len() + row.len()) as u64) {
         true => copy.record(key, row),
-        false => Err(BackupError::GivenUp),
+        false => Err(BackupError::Cancelled),
     };
     file.rows(KEY, &mut take)?;
     file.changes.map_or(Ok(()), |changes| changes.records(&mut take))?;
@@ -256,7 +256,7 @@ pub fn restore(
     let bumped = i64::try_from(by).ok().and_then(|by| revision.checked_add(by));
     let bumped = bumped.filter(|bumped| *bumped < i64::MAX / 2);
     let revision = Revision(bumped.ok_or(BackupError::NoRoom { revision, by })?);
-    let begins_anew = options.mark_compacted || 0 < by;
+    let begins_anew = options.mark_compacted || by > 0;
     let compacted = if begins_anew { revision } else { file.compacted };
     let values = Values { applied: POSITION, revision, compacted };
     let (user_count, role_count) = (accounts.users.len(), accounts.roles.len());
@@ -300,7 +300,7 @@ fn cluster_id(new: &NewCluster, values: Values, sums: [u32; 3]) -> ClusterId {
 }
 
 /// The state of copying rows from the file into the table.
-struct Copying {
+struct RestoreState {
     filling: Filling,
     leases: BTreeSet<i64>,
     /// Keys whose newest record so far references a missing lease.
@@ -336,7 +336,7 @@ fn full_time(ttl_s: i64) -> LeaseTime {
     LeaseTime::full(ttl_s.clamp(1, LEASE_TTL_S_MAX))
 }
 
-impl Copying {
+impl RestoreState {
     /// Adds the leases, and returns the accounts.
     fn metadata(&mut self, file: &EtcdFile<'_>) -> Result<Accounts, BackupError> {
         let accounts = match file.changes.and_then(|changes| changes.metadata.as_ref()) {

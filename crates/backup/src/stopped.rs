@@ -59,7 +59,7 @@ pub fn export(
     }
     let query = Box::new(Query::HashKv { revision: Revision(0) });
     let answer = kv.query(&table, &Query::OnBehalfOf { by: Requester::server(), query })?;
-    let Ok(Answer::HashKv(hash)) = answer else { unreachable!("asked for the newest hash") };
+    let Ok(Answer::HashKv(hash)) = answer else { unreachable!("the query was for a hash") };
     let mut changes = BTreeMap::new();
     for op in kv.pending_checkpoint(usize::MAX).map_or_else(Vec::new, |all| all.checkpoint().ops) {
         match op {

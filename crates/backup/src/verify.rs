@@ -22,7 +22,8 @@ pub fn verify(disk: &dyn Disk, restored: &Restored) -> Result<HashKvResponse, Ba
     let kv = Kv::load(&reader, Versions::OF_BUILD)?;
     let ask = |query| {
         let query = Query::OnBehalfOf { by: Requester::server(), query: Box::new(query) };
-        kv.query(&reader, &query).map(|answer| answer.expect("the newest hash is there"))
+        kv.query(&reader, &query)
+            .map(|answer| answer.expect("the newest revision is not compacted"))
     };
     // The state's own hash is unsuitable here, because the file may still contain compacted
     // records.
@@ -36,6 +37,6 @@ pub fn verify(disk: &dyn Disk, restored: &Restored) -> Result<HashKvResponse, Ba
     }
     match ask(Query::HashKv { revision: Revision(0) })? {
         Answer::HashKv(response) => Ok(response),
-        other => unreachable!("asked for a hash, not {other:?}"),
+        other => unreachable!("expected a hash, got {other:?}"),
     }
 }

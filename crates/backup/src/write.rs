@@ -8,8 +8,8 @@ use kvraft_kv::{LeaseTime, Values, read_lease_row};
 use serde::Serialize;
 
 use super::{
-    BackupError, CONSISTENT_INDEX, FINISHED_COMPACTION, KEY, LEASE, META, Progress,
-    SCHEDULED_COMPACTION, STORAGE_VERSION, Take, accounts::write_accounts, protobuf::put_number,
+    BackupError, CONSISTENT_INDEX, FINISHED_COMPACTION, KEY, LEASE, META, Progress, RowSink,
+    SCHEDULED_COMPACTION, STORAGE_VERSION, accounts::write_accounts, protobuf::put_number,
     row_error,
 };
 
@@ -35,7 +35,7 @@ pub fn write_backup(
     progress: &mut Progress<'_>,
 ) -> Result<u64, BackupError> {
     let values = Values::read(records)?;
-    let in_force = match records.read(TableId::Meta, META_MEMBERS)? {
+    let effective = match records.read(TableId::Meta, META_MEMBERS)? {
         Some(row) => Members::decode(row).map_err(row_error(META, b"members"))?,
         None => members.members.clone(),
     };
@@ -52,9 +52,9 @@ pub fn write_backup(
         let (lease, time) = read_lease_row(key, row).map_err(row_error(LEASE, key))?;
         Ok(writer.put(key, &encode_lease(lease, time))?)
     })?;
-    write_members(&mut writer, members, &in_force)?;
+    write_members(&mut writer, members, &effective)?;
     writer.bucket("members_removed")?;
-    write_meta(&mut writer, values, &in_force)?;
+    write_meta(&mut writer, values, &effective)?;
     Ok(writer.finish()?)
 }
 
@@ -63,13 +63,13 @@ fn copy(
     records: &dyn Records,
     table: TableId,
     progress: &mut Progress<'_>,
-    take: &mut Take<'_>,
+    take: &mut RowSink<'_>,
 ) -> Result<(), BackupError> {
     let mut outcome = Ok(());
     let scanned: Result<(), Damage> = records.scan(table, &[], None, &mut |key, value| {
         outcome = match progress((key.len() + value.len()) as u64) {
             true => take(key, value),
-            false => Err(BackupError::GivenUp),
+            false => Err(BackupError::Cancelled),
         };
         if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
@@ -110,7 +110,7 @@ pub fn member_url(scheme: &str, address: &str) -> String {
     if address.contains("://") { address.to_owned() } else { format!("{scheme}://{address}") }
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde wants a reference")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 fn is_false(value: &bool) -> bool {
     !value
 }
@@ -118,18 +118,18 @@ fn is_false(value: &bool) -> bool {
 fn write_members(
     writer: &mut BoltWriter<'_>,
     about: &BackupMembers,
-    in_force: &Members,
+    effective: &Members,
 ) -> Result<(), DiskError> {
     let urls = |scheme: &str, addresses: &[String]| {
         addresses.iter().map(|address| member_url(scheme, address)).collect()
     };
     let mut rows: Vec<(String, Vec<u8>)> = Vec::new();
-    for id in in_force.ids() {
-        let info = in_force.info(id).cloned().unwrap_or_default();
+    for id in effective.ids() {
+        let info = effective.info(id).cloned().unwrap_or_default();
         let member = Member {
             id: id.0,
             peer_urls: urls(about.peer_scheme, &info.peer_addresses),
-            is_learner: in_force.learner(id).is_some(),
+            is_learner: effective.learner(id).is_some(),
             name: &info.name,
             client_urls: urls(about.client_scheme, &info.client_addresses),
         };
@@ -151,18 +151,18 @@ struct Configuration {
 fn write_meta(
     writer: &mut BoltWriter<'_>,
     values: Values,
-    in_force: &Members,
+    effective: &Members,
 ) -> Result<(), DiskError> {
     let ids = |ids: &mut dyn Iterator<Item = MemberId>| ids.map(|id| id.0).collect();
     let configuration = Configuration {
-        voters: ids(&mut in_force.voters().iter().copied()),
-        learners: ids(&mut in_force.learners().iter().map(|learner| learner.id)),
+        voters: ids(&mut effective.voters().iter().copied()),
+        learners: ids(&mut effective.learners().iter().map(|learner| learner.id)),
         auto_leave: false,
     };
     writer.bucket(META)?;
     writer.put(b"confState", &json(&configuration))?;
     writer.put(CONSISTENT_INDEX, &values.applied.index.0.to_be_bytes())?;
-    if 0 < values.compacted.0 {
+    if values.compacted.0 > 0 {
         // A revision, the separator, and the sub-revision.
         let row = [&values.compacted.0.to_be_bytes()[..], b"_", &[0; 8]].concat();
         writer.put(FINISHED_COMPACTION, &row)?;
@@ -173,5 +173,5 @@ fn write_meta(
 }
 
 fn json(value: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(value).expect("texts and numbers have a form in JSON")
+    serde_json::to_vec(value).expect("strings and numbers serialize to JSON")
 }

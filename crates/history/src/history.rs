@@ -8,10 +8,7 @@
 //!
 //! Not covered: watches, leases, and previous values of writes.
 
-#![expect(
-    clippy::disallowed_types,
-    reason = "what serde derives for flattened fields names floats"
-)]
+#![expect(clippy::disallowed_types, reason = "serde's code for flattened fields uses floats")]
 
 mod logs;
 #[cfg(test)]

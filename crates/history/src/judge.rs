@@ -65,7 +65,7 @@ impl fmt::Display for Searched {
         match self {
             Self::Linearizable => f.write_str("linearizable"),
             Self::Violation(detail) => write!(f, "not linearizable: {detail}"),
-            Self::Unknown => f.write_str("unknown: the budget of the search ran out"),
+            Self::Unknown => f.write_str("unknown: the search budget is exhausted"),
         }
     }
 }
@@ -93,18 +93,21 @@ fn contradictions(history: &History) -> Vec<String> {
         dishonest.iter().map(|name| format!("{name} contradicts its own outcome")).collect();
     let witnessed = history.witnessed();
     if let Err(violation) = check_witness(&PastModel::of(&witnessed), &witnessed) {
-        all.push(in_words(violation, &witnessed));
+        all.push(describe_violation(violation, &witnessed));
     }
     all
 }
 
 /// Describes a violation with operation ids, since slice indexes mean nothing to the reader.
-pub fn in_words(violation: WitnessViolation, all: &[Witnessed<StoreOp>]) -> String {
+pub fn describe_violation(violation: WitnessViolation, all: &[Witnessed<StoreOp>]) -> String {
     let name = |number: usize| all[number].op.name;
     match violation {
         WitnessViolation::WrongResult { operation } => {
-            let what = answered(&all[operation].op);
-            format!("{} did not see what it should have at its place: {what}", name(operation))
+            let what = describe_call(&all[operation].op);
+            format!(
+                "{} returned a wrong result for its position in the order: {what}",
+                name(operation)
+            )
         }
         WitnessViolation::OutOfTime { ordered_first, ordered_second } => format!(
             "{} had returned before {} was called, but is ordered after it",
@@ -112,7 +115,7 @@ pub fn in_words(violation: WitnessViolation, all: &[Witnessed<StoreOp>]) -> Stri
             name(ordered_first)
         ),
         WitnessViolation::SharedPlace { first, second } => {
-            format!("{} and {} were executed at the same place", name(first), name(second))
+            format!("{} and {} were executed at the same position", name(first), name(second))
         }
     }
 }
@@ -133,18 +136,22 @@ pub fn search(history: &History, step_count_max: u64) -> Searched {
     calls.retain(|call| is_searched(&call.op));
     let is_by_key = calls.iter().all(|call| KeyModel::key_of(&call.op.operation).is_some());
     if !is_by_key {
-        return told(&calls, "the store", check_linear(&StoreModel, &calls, step_count_max));
+        return describe_verdict(
+            &calls,
+            "the store",
+            check_linear(&StoreModel, &calls, step_count_max),
+        );
     }
     let key_of = |op: &StoreOp| {
         KeyModel::key_of(&op.operation).cloned().expect("every operation is on one key")
     };
     match check_linear_by_key(&KeyModel, &calls, step_count_max, key_of) {
         Ok(()) => Searched::Linearizable,
-        Err((key, verdict)) => told(&calls, &format!("key {}", text_of(&key)), verdict),
+        Err((key, verdict)) => describe_verdict(&calls, &format!("key {}", text_of(&key)), verdict),
     }
 }
 
-fn told(calls: &[Call<StoreOp>], of: &str, verdict: LinearVerdict) -> Searched {
+fn describe_verdict(calls: &[Call<StoreOp>], of: &str, verdict: LinearVerdict) -> Searched {
     match verdict {
         LinearVerdict::Linearizable { .. } => Searched::Linearizable,
         LinearVerdict::Unknown { .. } => Searched::Unknown,
@@ -152,17 +159,17 @@ fn told(calls: &[Call<StoreOp>], of: &str, verdict: LinearVerdict) -> Searched {
             let op = &calls[stuck].op;
             let explained: BTreeSet<_> = longest.iter().collect();
             Searched::Violation(format!(
-                "{of}: after {} operations in order, {} fits nowhere: {}",
+                "{of}: after {} operations in order, {} cannot be linearized: {}",
                 explained.len(),
                 op.name,
-                answered(op),
+                describe_call(op),
             ))
         }
     }
 }
 
 /// An operation and what its client saw: `get a: a=1 at revision 2`.
-fn answered(op: &StoreOp) -> String {
+fn describe_call(op: &StoreOp) -> String {
     let seen = op.seen.as_ref().map_or_else(|| "no answer".to_owned(), describe_seen);
     format!("{}: {seen}", describe_operation(&op.operation))
 }
@@ -183,7 +190,7 @@ mod tests {
 
     /// Correct histories pass both checks, and at least one check detects each planted bug.
     #[test]
-    fn judges_see_what_is_wrong() {
+    fn each_planted_bug_is_detected() {
         let caught = |bug: Bug| {
             let shape = Shape { event_count: 150, bug, ..Shape::SMALL };
             (0..40).filter(|seed| judge(&sample(shape, *seed), BUDGET).is_violated()).count()
@@ -196,7 +203,7 @@ mod tests {
 
     /// A history without positions is checked by the search alone.
     #[test]
-    fn places_are_not_needed() {
+    fn history_without_positions_is_searched() {
         let text: String = sample(Shape { bug: Bug::LostUpdate, ..Shape::SMALL }, 4)
             .to_jsonl()
             .lines()
@@ -210,7 +217,7 @@ mod tests {
 
     /// Positions are ignored unless all operations have one.
     #[test]
-    fn places_of_writes_alone_are_not_used() {
+    fn incomplete_positions_are_ignored() {
         let text = sample(Shape::SMALL, 4).to_jsonl();
         let text: Vec<_> = text.lines().filter(|line| !line.contains("looked")).collect();
         let judgement = judge(&History::from_jsonl(&text.join("\n")).unwrap(), BUDGET);
@@ -238,29 +245,29 @@ mod tests {
         let both = format!("{first} and operation 1 of client 2 both wrote revision 2");
         assert_eq!(judged(2, 2), found(&both));
         let fell =
-            format!("operation 1 of client 2 was told revision 2, after {first} had been told 3");
+            format!("operation 1 of client 2 received revision 2, after {first} had received 3");
         assert_eq!(judged(3, 2), found(&fell));
         let late =
-            format!("{last} was told revision 3, after operation 1 of client 2 had been told 4");
+            format!("{last} received revision 3, after operation 1 of client 2 had received 4");
         assert_eq!(judged(2, 4), found(&late));
     }
 
     /// A violation names the operation and its response in readable form.
     #[test]
-    fn an_answer_that_fits_nowhere_is_shown() {
+    fn violation_names_the_operation_and_its_response() {
         let text = r#"{"at":1,"client":1,"op":1,"invoke":{"put":{"key":"a","value":"1"}}}
             {"at":2,"client":1,"op":1,"ok":{"revision":2,"answers":["put"]}}
             {"at":3,"client":2,"op":1,"invoke":{"range":{"key":"a"}}}
             {"at":4,"client":2,"op":1,"ok":{"revision":2,"answers":[{"range":[]}]}}"#;
         let found = search(&History::from_jsonl(text).unwrap(), BUDGET);
-        let expected = "key a: after 1 operations in order, operation 1 of client 2 fits nowhere: \
-                        get a: nothing at revision 2";
+        let expected = "key a: after 1 operations in order, operation 1 of client 2 cannot be \
+                        linearized: get a: nothing at revision 2";
         assert_eq!(found, Searched::Violation(expected.to_owned()));
     }
 
     /// A stale read may return an old value, but not one that was never written.
     #[test]
-    fn stale_reads_show_what_was_written() {
+    fn stale_read_must_return_a_written_value() {
         let judged = |value: &str| {
             let shown =
                 format!(r#"{{"key":"a","value":"{value}","create":2,"mod":2,"version":1}}"#);
@@ -275,7 +282,7 @@ mod tests {
         assert_eq!(judged("1"), Searched::Linearizable);
         for value in ["2", "3"] {
             let text = format!(
-                "operation 1 of client 2, a stale read, saw a={value}, which nobody had written"
+                "operation 1 of client 2, a stale read, saw a={value}, which no client had written"
             );
             assert_eq!(judged(value), Searched::Violation(text));
         }

@@ -15,7 +15,7 @@ mod models;
 mod witness;
 
 pub use history::*;
-pub use judge::{Judgement, Searched, in_words, judge, search};
+pub use judge::{Judgement, Searched, describe_violation, judge, search};
 pub use linear::{Call, LinearVerdict, Model, check_linear, check_linear_by_key};
 pub use models::{KeyModel, KeyState, PastModel, PastState, StoreModel, StoreState};
 pub use witness::{Place, Role, WitnessViolation, Witnessed, check_witness};

@@ -94,7 +94,7 @@ pub fn check_linear<M: Model>(
     let mut search = Search::new(model, calls);
     let mut step_count = 0;
     let mut at = search.list.first();
-    while 0 < search.returns_left {
+    while search.returns_left > 0 {
         match search.list.events[at] {
             Event::Call(call) => {
                 step_count += 1;
@@ -107,14 +107,14 @@ pub fn check_linear<M: Model>(
                 at = if search.place(call) { search.list.first() } else { search.list.next[at] };
             }
             Event::Return(call) => {
-                search.note_stuck(call);
+                search.record_dead_end(call);
                 let Some(unplaced) = search.unplace() else {
                     let Search { longest, stuck, .. } = search;
                     return LinearVerdict::Violation { longest, stuck };
                 };
                 at = search.list.next[search.list.call_at[unplaced]];
             }
-            Event::End => unreachable!("a return left to place is met before the end"),
+            Event::End => unreachable!("an unplaced return precedes the end"),
         }
     }
     LinearVerdict::Linearizable { order: search.placed.into_iter().map(|(call, _)| call).collect() }
@@ -306,7 +306,7 @@ impl<'a, M: Model> Search<'a, M> {
         Some(call)
     }
 
-    fn note_stuck(&mut self, call: usize) {
+    fn record_dead_end(&mut self, call: usize) {
         if self.longest.is_empty() || self.longest.len() < self.placed.len() {
             self.longest = self.placed.iter().map(|(call, _)| *call).collect();
             self.stuck = call;

@@ -171,7 +171,9 @@ impl Model for PastModel {
 
     fn apply(&self, state: &mut PastState, op: &StoreOp) -> bool {
         let answered = match &op.operation {
-            Operation::Past { key, end, revision } => state.look_back(key, end.as_ref(), *revision),
+            Operation::Past { key, end, revision } => {
+                state.read_at_revision(key, end.as_ref(), *revision)
+            }
             Operation::Compact { revision } => state.compact(*revision),
             operation => {
                 let before = state.store.revision;
@@ -187,15 +189,15 @@ impl Model for PastModel {
 }
 
 impl PastState {
-    fn look_back(&self, key: &Bytes, end: Option<&Bytes>, revision: i64) -> Seen {
+    fn read_at_revision(&self, key: &Bytes, end: Option<&Bytes>, revision: i64) -> Seen {
         let now = self.store.revision;
         if now < revision {
             return Seen::refused(Answer::TooNew);
         }
-        if 0 < revision && revision < self.compacted {
+        if revision > 0 && revision < self.compacted {
             return Seen::refused(Answer::TooOld);
         }
-        let wanted = if 0 < revision { revision } else { now };
+        let wanted = if revision > 0 { revision } else { now };
         let then = self.past.range(..=wanted).next_back();
         let shown = then.map_or_else(Vec::new, |(_, keys)| span(keys, key, end));
         Seen { revision: now, succeeded: true, answers: vec![Answer::Range(shown)] }
@@ -267,7 +269,10 @@ impl Model for KeyModel {
     /// # Panics
     /// If the operation is not on a single key.
     fn apply(&self, state: &mut KeyState, op: &StoreOp) -> bool {
-        assert!(Self::key_of(&op.operation).is_some(), "the model knows operations on one key");
+        assert!(
+            Self::key_of(&op.operation).is_some(),
+            "the model supports only single-key operations"
+        );
         let Operation::One(action) = &op.operation else { return false };
         match action {
             Action::Put { value, .. } => state.put(value, op.seen.as_ref()),

@@ -76,7 +76,10 @@ impl fmt::Display for WitnessViolation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::WrongResult { operation } => {
-                write!(f, "operation {operation} did not see what it should have at its place")
+                write!(
+                    f,
+                    "operation {operation} returned a wrong result for its position in the order"
+                )
             }
             Self::OutOfTime { ordered_first, ordered_second } => write!(
                 f,
@@ -84,7 +87,7 @@ impl fmt::Display for WitnessViolation {
                  but is ordered after it"
             ),
             Self::SharedPlace { first, second } => {
-                write!(f, "operations {first} and {second} were executed at the same place")
+                write!(f, "operations {first} and {second} were executed at the same position")
             }
         }
     }

@@ -22,13 +22,13 @@ pub struct CopyCounts {
 pub(super) struct Copies {
     kept: Vec<DiskState>,
     made: CopyCounts,
-    most: CopyCounts,
+    limit: CopyCounts,
 }
 
 impl SimDisk {
-    /// Takes a copy at each upcoming trigger, up to `most` of each kind.
-    pub fn keep_copies(&self, most: CopyCounts) {
-        lock(&self.state).copies = Copies { most, ..Copies::default() };
+    /// Takes a copy at each upcoming trigger, up to `limit` of each kind.
+    pub fn keep_copies(&self, limit: CopyCounts) {
+        lock(&self.state).copies = Copies { limit, ..Copies::default() };
     }
 
     /// Returns the copies in order, with their counts by trigger, and stops taking copies.
@@ -57,7 +57,7 @@ impl SimDisk {
 impl DiskState {
     /// Takes a copy after a name change, which a power loss may undo.
     pub(super) fn copy_at_name(&mut self) {
-        if self.copies.made.names < self.copies.most.names {
+        if self.copies.made.names < self.copies.limit.names {
             self.copies.made.names += 1;
             self.keep_copy();
         }
@@ -65,7 +65,7 @@ impl DiskState {
 
     /// Takes a copy after a truncation, or before syncing a file whose size has changed.
     pub(super) fn copy_at_size(&mut self) {
-        if self.copies.made.sizes < self.copies.most.sizes {
+        if self.copies.made.sizes < self.copies.limit.sizes {
             self.copies.made.sizes += 1;
             self.keep_copy();
         }

@@ -19,7 +19,7 @@ use kvraft_base::Prng;
 use super::{
     CrashPolicy, SECTOR_SIZE_BYTES,
     pages::{PAGE_SIZE_BYTES, Pages},
-    policy::{Fate, FilePlan},
+    policy::{FilePlan, SectorOutcome},
     undo::{PAGE_SECTORS, UndoRecord, UndoRecords},
 };
 
@@ -65,14 +65,14 @@ impl Image {
         self.damaged.retain(|sector| !whole.contains(sector));
         self.unreadable.retain(|sector| !whole.contains(sector));
         self.redirty(offset, end);
-        self.remember(offset, end);
+        self.record_undo(offset, end);
         self.live.write_at(offset, bytes);
     }
 
     pub(super) fn set_len(&mut self, size: usize) {
         if size < self.size() {
             self.redirty(size, self.size());
-            self.remember(size, self.size().min(self.durable_size));
+            self.record_undo(size, self.size().min(self.durable_size));
             // Beyond both sizes the live content is zero again, as the durable one always was.
             let clean = size.max(self.durable_size).div_ceil(SECTOR_SIZE_BYTES);
             self.undo.cut(clean);
@@ -87,7 +87,7 @@ impl Image {
     /// Makes the live content durable and returns the number of sectors written.
     pub(super) fn sync(&mut self) -> usize {
         let dirty_count = self.undo.sector_count();
-        if 0 < dirty_count {
+        if dirty_count > 0 {
             std::mem::swap(&mut self.previous, &mut self.undo);
             self.undo.clear();
         }
@@ -218,7 +218,7 @@ impl Image {
 
     /// Simulates a power loss: applies `policy` to each dirty sector and to the size.
     pub(super) fn crash(&mut self, prng: &mut Prng, policy: CrashPolicy) {
-        self.show_falsely_clean();
+        self.revert_falsely_clean();
         if !self.is_dirty() {
             return;
         }
@@ -227,22 +227,22 @@ impl Image {
         let size = plan.size(prng, self.durable_size, self.size());
         self.live.resize(self.size().max(self.durable_size));
         for record in undo.records() {
-            self.decide(prng, &mut plan, record);
+            self.crash_page(prng, &mut plan, record);
         }
         self.live.resize(size);
         self.durable_size = size;
-        assert!(!self.is_dirty(), "after a crash, live and durable content are one");
+        assert!(!self.is_dirty(), "after a crash, live and durable content are equal");
     }
 
     /// Keeps, loses or tears each dirty sector of one page.
-    fn decide(&mut self, prng: &mut Prng, plan: &mut FilePlan, record: &UndoRecord) {
+    fn crash_page(&mut self, prng: &mut Prng, plan: &mut FilePlan, record: &UndoRecord) {
         let mut is_lost = true;
         let mut lost: [Option<usize>; PAGE_SECTORS] = [None; PAGE_SECTORS];
         for sector in record.sectors() {
-            let from = match plan.fate(prng, sector) {
-                Fate::Kept => None,
-                Fate::Lost => Some(0),
-                Fate::Split { kept } => Some(kept),
+            let from = match plan.outcome(prng, sector) {
+                SectorOutcome::Kept => None,
+                SectorOutcome::Lost => Some(0),
+                SectorOutcome::Split { kept } => Some(kept),
             };
             is_lost &= from == Some(0);
             lost[sector % PAGE_SECTORS] = from;
@@ -253,13 +253,13 @@ impl Image {
         }
         for sector in record.sectors() {
             if let Some(from) = lost[sector % PAGE_SECTORS] {
-                self.bring_back(record, sector, from);
+                self.restore_sector(record, sector, from);
             }
         }
     }
 
     /// Restores a sector's old content from byte `from` on, up to the end of the file.
-    fn bring_back(&mut self, record: &UndoRecord, sector: usize, from: usize) {
+    fn restore_sector(&mut self, record: &UndoRecord, sector: usize, from: usize) {
         let start = sector * SECTOR_SIZE_BYTES;
         let end = self.size().saturating_sub(start).min(SECTOR_SIZE_BYTES);
         if from < end {
@@ -268,14 +268,14 @@ impl Image {
     }
 
     /// Reverts falsely clean sectors to their durable content.
-    fn show_falsely_clean(&mut self) {
+    fn revert_falsely_clean(&mut self) {
         for record in self.falsely_clean.take(0, usize::MAX) {
-            record.sectors().for_each(|sector| self.bring_back(&record, sector, 0));
+            record.sectors().for_each(|sector| self.restore_sector(&record, sector, 0));
         }
     }
 
     /// Records the durable content of the sectors that `from..end` touches, where not yet done.
-    fn remember(&mut self, from: usize, end: usize) {
+    fn record_undo(&mut self, from: usize, end: usize) {
         let (mut sector, after) = (from / SECTOR_SIZE_BYTES, end.div_ceil(SECTOR_SIZE_BYTES));
         let durable_count = self.durable_size.div_ceil(SECTOR_SIZE_BYTES);
         while sector < after {

@@ -219,7 +219,7 @@ impl SimDisk {
     /// # Panics
     /// If `change_count` is 0.
     pub fn set_crash_point(&self, change_count: u64) {
-        assert!(0 < change_count, "power is lost in a change to come");
+        assert!(change_count > 0, "the count starts at 1");
         let mut state = lock(&self.state);
         (state.crash_countdown, state.crash_kind) = (Some(change_count), None);
     }
@@ -231,7 +231,7 @@ impl SimDisk {
     /// # Panics
     /// If `change_count` is 0.
     pub fn set_crash_point_at(&self, point: ChangePoint, change_count: u64) {
-        assert!(0 < change_count, "power is lost in a change to come");
+        assert!(change_count > 0, "the count starts at 1");
         let mut state = lock(&self.state);
         (state.crash_countdown, state.crash_kind) = (Some(change_count), Some(point));
     }
@@ -261,14 +261,14 @@ impl SimDisk {
     /// # Panics
     /// If `sync_count` is 0.
     pub fn arm_sync_failure(&self, sync_count: u64, marks_clean: bool) {
-        assert!(0 < sync_count, "a sync to come fails");
+        assert!(sync_count > 0, "the count starts at 1");
         let mut state = lock(&self.state);
         (state.sync_failure, state.marks_clean) = (Some(sync_count), marks_clean);
     }
 
     /// Lists leftovers that no running server needs: temporary files of interrupted operations,
     /// spare segments beyond the first, and open but unlinked files.
-    pub fn left_over(&self) -> Vec<String> {
+    pub fn leftover_files(&self) -> Vec<String> {
         let state = lock(&self.state);
         let endings = [".new", ".rebuild", ".refound"];
         let is_left = |path: &&str| endings.iter().any(|ending| path.ends_with(ending));
@@ -277,9 +277,9 @@ impl SimDisk {
         let is_spare = |path: &&str| path.ends_with(".old");
         left.extend(state.names.paths().filter(is_spare).skip(1).map(str::to_owned));
         let named = state.names.live_files();
-        let nameless = |(id, file): &(&FileId, &File)| 0 < file.open_count && !named.contains(id);
+        let nameless = |(id, file): &(&FileId, &File)| file.open_count > 0 && !named.contains(id);
         let count = state.files.iter().filter(nameless).count();
-        left.extend((0 < count).then(|| format!("{count} open files without a name")));
+        left.extend((count > 0).then(|| format!("{count} open files without a name")));
         left
     }
 
@@ -294,7 +294,7 @@ impl SimDisk {
     /// # Panics
     /// If `write_count` is 0.
     pub fn arm_write_failure(&self, write_count: u64) {
-        assert!(0 < write_count, "a write to come fails");
+        assert!(write_count > 0, "the count starts at 1");
         lock(&self.state).write_failure = Some(write_count);
     }
 
@@ -397,7 +397,7 @@ impl DiskState {
     /// Drops files that no name, pending name change or handle refers to.
     fn reap(&mut self) {
         let reachable = self.names.reachable();
-        self.files.retain(|id, file| 0 < file.open_count || reachable.contains(id));
+        self.files.retain(|id, file| file.open_count > 0 || reachable.contains(id));
     }
 
     fn size_bytes(&self) -> u64 {

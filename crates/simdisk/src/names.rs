@@ -29,7 +29,7 @@ enum Change {
 
 /// One view of the namespace: live or durable.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Side {
+struct Namespace {
     files: BTreeMap<Arc<str>, FileId>,
     dirs: BTreeSet<Arc<str>>,
 }
@@ -37,8 +37,8 @@ struct Side {
 /// All names of a disk.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Names {
-    live: Side,
-    durable: Side,
+    live: Namespace,
+    durable: Namespace,
     pending: Vec<Change>,
 }
 
@@ -48,7 +48,7 @@ fn dir_of(path: &str) -> &str {
 }
 
 impl Change {
-    fn apply(&self, side: &mut Side) {
+    fn apply(&self, side: &mut Namespace) {
         match self {
             Self::Bind { path, file } => {
                 side.files.insert(path.clone(), *file);
@@ -180,7 +180,7 @@ impl Names {
                 change.apply(&mut self.durable);
             }
         }
-        let Side { files, dirs } = &mut self.durable;
+        let Namespace { files, dirs } = &mut self.durable;
         files.retain(|path, _| dir_of(path).is_empty() || dirs.contains(dir_of(path)));
         self.live = self.durable.clone();
     }

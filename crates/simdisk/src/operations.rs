@@ -23,13 +23,13 @@ struct SimFile {
 }
 
 /// The cause of a failure, before the operation and path are attached.
-type Refused = (DiskErrorKind, &'static str);
+type Failure = (DiskErrorKind, &'static str);
 
-const SEVERED: Refused = (DiskErrorKind::Severed, "the machine has lost power");
-const NOT_FOUND: Refused = (DiskErrorKind::NotFound, "no such file or directory");
-const BROKEN: Refused = (DiskErrorKind::Failed, "input/output error");
-const TOO_SHORT: Refused = (DiskErrorKind::Failed, "fewer bytes are there than asked for");
-const FULL: Refused = (DiskErrorKind::Full, "no space left on device");
+const SEVERED: Failure = (DiskErrorKind::Severed, "the machine has lost power");
+const NOT_FOUND: Failure = (DiskErrorKind::NotFound, "no such file or directory");
+const IO_ERROR: Failure = (DiskErrorKind::Failed, "input/output error");
+const TOO_SHORT: Failure = (DiskErrorKind::Failed, "fewer bytes are there than asked for");
+const FULL: Failure = (DiskErrorKind::Full, "no space left on device");
 
 /// Decrements an armed failure's countdown and returns whether it fires now.
 fn is_due(left: &mut Option<u64>) -> bool {
@@ -38,13 +38,13 @@ fn is_due(left: &mut Option<u64>) -> bool {
 }
 
 impl DiskState {
-    fn error(&self, operation: &'static str, path: &str, refused: Refused) -> DiskError {
-        let (kind, detail) = refused;
+    fn error(&self, operation: &'static str, path: &str, failure: Failure) -> DiskError {
+        let (kind, detail) = failure;
         DiskError { kind, operation, path: format!("{}/{path}", self.label), detail: detail.into() }
     }
 
     /// Starts any operation: checks for power and charges the cost.
-    fn admit(&mut self, cycle: u64, bytes: usize) -> Result<(), Refused> {
+    fn admit(&mut self, cycle: u64, bytes: usize) -> Result<(), Failure> {
         if self.is_severed(cycle) {
             return Err(SEVERED);
         }
@@ -67,7 +67,7 @@ impl DiskState {
     }
 
     /// Starts a mutating operation, during which power may be lost.
-    fn admit_change(&mut self, cycle: u64, point: Option<ChangePoint>) -> Result<(), Refused> {
+    fn admit_change(&mut self, cycle: u64, point: Option<ChangePoint>) -> Result<(), Failure> {
         self.admit(cycle, 0)?;
         if self.count_change(point) { Err(SEVERED) } else { Ok(()) }
     }
@@ -86,22 +86,22 @@ impl DiskState {
         !self.powered
     }
 
-    fn admit_sync(&mut self, cycle: u64, point: ChangePoint) -> Result<(), Refused> {
+    fn admit_sync(&mut self, cycle: u64, point: ChangePoint) -> Result<(), Failure> {
         self.admit_change(cycle, Some(point))?;
         self.charge(self.costs.sync_ns);
         self.stats.sync_count += 1;
         if is_due(&mut self.sync_failure) {
             self.has_failed = true;
-            return Err(BROKEN);
+            return Err(IO_ERROR);
         }
         Ok(())
     }
 
     /// Refuses growth of a file from `size` to `end` beyond the capacity.
-    fn admit_growth(&mut self, size: usize, end: usize) -> Result<(), Refused> {
+    fn admit_growth(&mut self, size: usize, end: usize) -> Result<(), Failure> {
         let growth = end.saturating_sub(size) as u64;
         match self.capacity_bytes {
-            Some(capacity) if 0 < growth && capacity < self.size_bytes() + growth => {
+            Some(capacity) if growth > 0 && capacity < self.size_bytes() + growth => {
                 self.has_failed = true;
                 Err(FULL)
             }
@@ -109,14 +109,14 @@ impl DiskState {
         }
     }
 
-    fn open(&mut self, cycle: u64, path: &str) -> Result<FileId, Refused> {
+    fn open(&mut self, cycle: u64, path: &str) -> Result<FileId, Failure> {
         self.admit(cycle, 0)?;
         let id = self.names.lookup(path).ok_or(NOT_FOUND)?;
         self.file(id).open_count += 1;
         Ok(id)
     }
 
-    fn create(&mut self, cycle: u64, path: &str) -> Result<FileId, Refused> {
+    fn create(&mut self, cycle: u64, path: &str) -> Result<FileId, Failure> {
         self.admit_change(cycle, Some(ChangePoint::Create))?;
         if !self.names.has_dir_of(path) {
             return Err(NOT_FOUND);
@@ -136,7 +136,7 @@ impl DiskState {
         Ok(id)
     }
 
-    fn rename(&mut self, cycle: u64, source: &str, target: &str) -> Result<(), Refused> {
+    fn rename(&mut self, cycle: u64, source: &str, target: &str) -> Result<(), Failure> {
         self.admit_change(cycle, Some(ChangePoint::Rename))?;
         let id = self.names.lookup(source).ok_or(NOT_FOUND)?;
         if !self.names.has_dir_of(target) {
@@ -147,7 +147,7 @@ impl DiskState {
         Ok(())
     }
 
-    fn remove(&mut self, cycle: u64, path: &str) -> Result<(), Refused> {
+    fn remove(&mut self, cycle: u64, path: &str) -> Result<(), Failure> {
         self.admit_change(cycle, Some(ChangePoint::Remove))?;
         let id = self.names.lookup(path).ok_or(NOT_FOUND)?;
         self.names.unbind(path, id);
@@ -155,7 +155,7 @@ impl DiskState {
         Ok(())
     }
 
-    fn sync_dir(&mut self, cycle: u64, dir: &str) -> Result<(), Refused> {
+    fn sync_dir(&mut self, cycle: u64, dir: &str) -> Result<(), Failure> {
         self.admit_sync(cycle, ChangePoint::SyncDir)?;
         if !self.names.has_dir(dir) {
             return Err(NOT_FOUND);
@@ -165,14 +165,14 @@ impl DiskState {
         Ok(())
     }
 
-    fn read(&mut self, handle: &SimFile, offset: u64, buffer: &mut [u8]) -> Result<(), Refused> {
+    fn read(&mut self, handle: &SimFile, offset: u64, buffer: &mut [u8]) -> Result<(), Failure> {
         let (file, offset) = self.admit_read(handle, offset, buffer.len())?;
         file.image.read_at(offset, buffer).then_some(()).ok_or(TOO_SHORT)?;
         file.misread(offset, buffer);
         Ok(())
     }
 
-    fn read_vec(&mut self, handle: &SimFile, offset: u64, size: usize) -> Result<Vec<u8>, Refused> {
+    fn read_vec(&mut self, handle: &SimFile, offset: u64, size: usize) -> Result<Vec<u8>, Failure> {
         let (file, offset) = self.admit_read(handle, offset, size)?;
         let mut bytes = file.image.read_vec(offset, size).ok_or(TOO_SHORT)?;
         file.misread(offset, &mut bytes);
@@ -185,7 +185,7 @@ impl DiskState {
         handle: &SimFile,
         offset: u64,
         size: usize,
-    ) -> Result<(&mut File, usize), Refused> {
+    ) -> Result<(&mut File, usize), Failure> {
         self.admit(handle.cycle, size)?;
         self.stats.read_count += 1;
         self.stats.read_bytes += size as u64;
@@ -194,12 +194,12 @@ impl DiskState {
         if fails_once || !self.file(handle.file).image.is_readable(offset, size) {
             self.has_failed = true;
             self.has_read_failed = true;
-            return Err(BROKEN);
+            return Err(IO_ERROR);
         }
         Ok((self.file(handle.file), offset))
     }
 
-    fn write(&mut self, handle: &SimFile, offset: u64, bytes: &[u8]) -> Result<(), Refused> {
+    fn write(&mut self, handle: &SimFile, offset: u64, bytes: &[u8]) -> Result<(), Failure> {
         let too_far = (DiskErrorKind::Failed, "offset out of range");
         let offset = usize::try_from(offset).map_err(|_| too_far)?;
         let end = offset.checked_add(bytes.len()).ok_or(too_far)?;
@@ -208,7 +208,7 @@ impl DiskState {
         self.admit_growth(size, end)?;
         if is_due(&mut self.write_failure) {
             self.has_failed = true;
-            return Err(BROKEN);
+            return Err(IO_ERROR);
         }
         let power_lost = self.count_change(Some(ChangePoint::Write));
         let count = if power_lost { self.torn_size(offset, bytes.len()) } else { bytes.len() };
@@ -224,11 +224,11 @@ impl DiskState {
         let first = offset / SECTOR_SIZE_BYTES;
         let sector_count = (offset + size).div_ceil(SECTOR_SIZE_BYTES) - first;
         let drawn = Prng::new(self.stats.change_count).below(sector_count as u64 + 1);
-        let done = usize::try_from(drawn).expect("a part of a count is a count");
+        let done = usize::try_from(drawn).expect("bounded by sector_count");
         ((first + done) * SECTOR_SIZE_BYTES).clamp(offset, offset + size) - offset
     }
 
-    fn set_len(&mut self, handle: &SimFile, size: u64) -> Result<(), Refused> {
+    fn set_len(&mut self, handle: &SimFile, size: u64) -> Result<(), Failure> {
         self.admit_change(handle.cycle, None)?;
         let size = usize::try_from(size).map_err(|_| FULL)?;
         let present = self.file(handle.file).image.size();
@@ -241,7 +241,7 @@ impl DiskState {
         Ok(())
     }
 
-    fn sync(&mut self, handle: &SimFile) -> Result<(), Refused> {
+    fn sync(&mut self, handle: &SimFile) -> Result<(), Failure> {
         let admitted = self.admit_sync(handle.cycle, ChangePoint::Sync);
         if handle.cycle != self.cycle {
             return admitted;
@@ -251,7 +251,7 @@ impl DiskState {
             self.copy_at_size();
         }
         let file = self.file(handle.file);
-        assert!(!file.sync_failed, "a sync is never tried again after one has failed");
+        assert!(!file.sync_failed, "a failed sync must not be retried");
         if admitted.is_ok() {
             let sectors = self.image_mut(handle.file).sync() as u64;
             self.stats.synced_sectors += sectors;
@@ -273,14 +273,14 @@ impl Disk for SimDisk {
     fn open(&self, path: &str) -> Result<Box<dyn DiskFile>, DiskError> {
         let mut state = lock(&self.state);
         let opened = state.open(self.cycle, path);
-        let file = opened.map_err(|refused| state.error("open", path, refused))?;
+        let file = opened.map_err(|failure| state.error("open", path, failure))?;
         Ok(Box::new(self.file_handle(file, path)))
     }
 
     fn create(&self, path: &str) -> Result<Box<dyn DiskFile>, DiskError> {
         let mut state = lock(&self.state);
         let created = state.create(self.cycle, path);
-        let file = created.map_err(|refused| state.error("create", path, refused))?;
+        let file = created.map_err(|failure| state.error("create", path, failure))?;
         Ok(Box::new(self.file_handle(file, path)))
     }
 
@@ -325,10 +325,10 @@ impl SimDisk {
         &self,
         operation: &'static str,
         path: &str,
-        action: impl FnOnce(&mut DiskState) -> Result<T, Refused>,
+        action: impl FnOnce(&mut DiskState) -> Result<T, Failure>,
     ) -> Result<T, DiskError> {
         let mut state = lock(&self.state);
-        action(&mut state).map_err(|refused| state.error(operation, path, refused))
+        action(&mut state).map_err(|failure| state.error(operation, path, failure))
     }
 
     fn file_handle(&self, file: FileId, path: &str) -> SimFile {
@@ -340,10 +340,10 @@ impl SimFile {
     fn act<T>(
         &self,
         operation: &'static str,
-        action: impl FnOnce(&mut DiskState) -> Result<T, Refused>,
+        action: impl FnOnce(&mut DiskState) -> Result<T, Failure>,
     ) -> Result<T, DiskError> {
         let mut state = lock(&self.state);
-        action(&mut state).map_err(|refused| state.error(operation, &self.path, refused))
+        action(&mut state).map_err(|failure| state.error(operation, &self.path, failure))
     }
 }
 

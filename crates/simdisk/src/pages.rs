@@ -117,7 +117,7 @@ impl Pages {
         self.places.resize(size.div_ceil(PAGE_SIZE_BYTES), None);
         let border = size % PAGE_SIZE_BYTES;
         if size < self.size
-            && 0 < border
+            && border > 0
             && let Some(last) = self.places.last_mut()
             && content(last.as_ref())[border..] != ZEROES[border..]
         {

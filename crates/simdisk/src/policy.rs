@@ -99,7 +99,7 @@ impl CrashPolicy {
 }
 
 /// The outcome of a crash for one sector.
-pub(super) enum Fate {
+pub(super) enum SectorOutcome {
     Kept,
     Lost,
     /// The first `kept` bytes are new, the rest is old.
@@ -116,22 +116,23 @@ pub(super) struct FilePlan {
 }
 
 impl FilePlan {
-    pub(super) fn fate(&mut self, prng: &mut Prng, sector: usize) -> Fate {
-        let split =
-            |prng: &mut Prng| Fate::Split { kept: to_size(prng.below(SECTOR_SIZE_BYTES as u64)) };
+    pub(super) fn outcome(&mut self, prng: &mut Prng, sector: usize) -> SectorOutcome {
+        let split = |prng: &mut Prng| SectorOutcome::Split {
+            kept: to_size(prng.below(SECTOR_SIZE_BYTES as u64)),
+        };
         match self.content {
-            ContentLoss::All => Fate::Lost,
-            ContentLoss::None => Fate::Kept,
-            ContentLoss::Tail | ContentLoss::Cut if sector < self.cut => Fate::Kept,
+            ContentLoss::All => SectorOutcome::Lost,
+            ContentLoss::None => SectorOutcome::Kept,
+            ContentLoss::Tail | ContentLoss::Cut if sector < self.cut => SectorOutcome::Kept,
             ContentLoss::Tail if sector == self.cut => split(prng),
-            ContentLoss::Tail | ContentLoss::Cut => Fate::Lost,
+            ContentLoss::Tail | ContentLoss::Cut => SectorOutcome::Lost,
             ContentLoss::Each { kept, lost, torn } => {
                 let (kept, lost, torn) = (u64::from(kept), u64::from(lost), u64::from(torn));
                 let drawn = prng.below((kept + lost + torn).max(1));
                 if drawn < kept {
-                    Fate::Kept
+                    SectorOutcome::Kept
                 } else if drawn < kept + lost || torn == 0 {
-                    Fate::Lost
+                    SectorOutcome::Lost
                 } else {
                     split(prng)
                 }

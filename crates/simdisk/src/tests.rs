@@ -34,7 +34,7 @@ fn crash(disk: &SimDisk, policy: CrashPolicy) -> SimDisk {
 
 /// Durability needs both a file sync and a directory sync.
 #[test]
-fn content_and_name_are_durable_each_by_its_own_sync() {
+fn content_and_name_need_separate_syncs() {
     let disk = disk();
     let both = put(&disk, "both", b"synced");
     both.sync().unwrap();
@@ -59,7 +59,7 @@ fn keeping_all_loses_nothing() {
 
 /// The newest unsynced name change may survive without the earlier ones.
 #[test]
-fn newest_name_survives_without_what_it_relied_on() {
+fn newest_name_change_can_survive_alone() {
     let disk = disk();
     put(&disk, "old", b"old").sync().unwrap();
     disk.sync_dir("").unwrap();
@@ -73,7 +73,7 @@ fn newest_name_survives_without_what_it_relied_on() {
 
 /// Each trigger takes at most the requested number of copies, in chronological order.
 #[test]
-fn copies_of_names_and_sizes_are_counted_apart() {
+fn name_and_size_copies_have_separate_limits() {
     let disk = disk();
     disk.keep_copies(CopyCounts { names: 2, sizes: 1 });
     let file = put(&disk, "a", b"a");
@@ -92,7 +92,7 @@ fn copies_of_names_and_sizes_are_counted_apart() {
 
 /// A misdirected read happens only once, and writing the sector cancels it.
 #[test]
-fn a_read_is_answered_from_elsewhere_once() {
+fn misdirected_read_happens_once() {
     let disk = disk();
     let file = put(&disk, "a", &[[1; 512], [2; 512], [1; 512]].concat());
     file.sync().unwrap();
@@ -153,7 +153,7 @@ fn handles_outlive_names() {
 
 /// A removal that was not synced is undone, and the file comes back as it was synced.
 #[test]
-fn removed_file_comes_back() {
+fn unsynced_removal_is_undone_by_a_crash() {
     let disk = disk();
     put(&disk, "a", b"alive").sync().unwrap();
     disk.sync_dir("").unwrap();
@@ -241,7 +241,7 @@ fn crash_point_tears_a_write_between_sectors() {
 
 /// Virtual time follows the cost parameters, and `take_cost` resets it.
 #[test]
-fn cost_adds_up() {
+fn costs_accumulate() {
     let disk = SimDisk::new("s1", DiskCosts { operation_ns: 10, kib_ns: 1000, sync_ns: 500 });
     let file = put(&disk, "a", &[0; 2048]);
     file.sync().unwrap();
@@ -278,7 +278,7 @@ fn failed_sync_makes_nothing_durable() {
 /// The next process reads falsely clean pages and its sync succeeds, but a power loss discards them
 /// unless they were rewritten.
 #[test]
-fn falsely_clean_pages_lie_until_power_is_lost() {
+fn falsely_clean_pages_are_readable_until_power_loss() {
     for is_rewritten in [false, true] {
         let disk = disk();
         let file = put(&disk, "a", &[1; 600]);
@@ -307,7 +307,7 @@ fn falsely_clean_pages_lie_until_power_is_lost() {
 
 /// A crash point of one kind counts changes of that kind only.
 #[test]
-fn crash_point_of_a_kind_waits_for_it() {
+fn crash_point_counts_only_its_kind_of_change() {
     let disk = disk();
     disk.set_crash_point_at(ChangePoint::Sync, 2);
     let file = put(&disk, "a", b"one");
@@ -320,23 +320,23 @@ fn crash_point_of_a_kind_waits_for_it() {
 
 /// Temporary files and open unlinked files are reported.
 #[test]
-fn left_over_files_are_found() {
+fn leftover_files_are_listed() {
     let disk = disk();
     let open = put(&disk, "a", b"1");
-    assert_eq!(disk.left_over(), Vec::<String>::new());
+    assert_eq!(disk.leftover_files(), Vec::<String>::new());
     disk.remove("a").unwrap();
     put(&disk, "table.new", b"2").sync().unwrap();
-    assert_eq!(disk.left_over(), ["table.new", "1 open files without a name"]);
+    assert_eq!(disk.leftover_files(), ["table.new", "1 open files without a name"]);
     drop(open);
     for spare in ["1.old", "2.old"] {
         put(&disk, spare, b"3").sync().unwrap();
     }
-    assert_eq!(disk.left_over(), ["table.new", "2.old"], "one is kept for use");
+    assert_eq!(disk.leftover_files(), ["table.new", "2.old"], "one is kept for use");
 }
 
 /// Bit rot is durable.
 #[test]
-fn damage_stays() {
+fn corruption_is_durable() {
     let disk = disk();
     put(&disk, "a", &[0; 4]).sync().unwrap();
     disk.sync_dir("").unwrap();
@@ -474,7 +474,7 @@ impl Plain {
         match *step {
             Step::Write { offset, size, .. } => {
                 open.write_at(offset as u64, &vec![stamp; size]).unwrap();
-                if 0 < size {
+                if size > 0 {
                     self.live.resize(self.live.len().max(offset + size), 0);
                     self.live[offset..offset + size].fill(stamp);
                 }
@@ -513,7 +513,7 @@ proptest! {
     /// synced or last-written bytes, and a fully synced file is intact. A second crash loses
     /// nothing more.
     #[test]
-    fn crash_keeps_what_was_synced_and_invents_nothing(
+    fn crash_keeps_synced_data_and_adds_no_unwritten_data(
         steps in prop::collection::vec(step(), 0..40),
         policy in policy(),
         seed: u64,
@@ -555,7 +555,7 @@ proptest! {
         let run = || {
             let disk = disk();
             for (at, step) in steps.iter().enumerate() {
-                take_blindly(&disk, step, u8::try_from(at + 1).unwrap());
+                apply_unchecked(&disk, step, u8::try_from(at + 1).unwrap());
             }
             disk.crash(&mut Prng::new(seed), policy);
             let after = disk.reboot();
@@ -567,7 +567,7 @@ proptest! {
 }
 
 /// Runs a step on the disk only, ignoring the result.
-fn take_blindly(disk: &SimDisk, step: &Step, stamp: u8) {
+fn apply_unchecked(disk: &SimDisk, step: &Step, stamp: u8) {
     let name = |file: usize| ["a", "b", "c"][file];
     match *step {
         Step::Create { file } => drop(disk.create(name(file))),

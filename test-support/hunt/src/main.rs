@@ -23,36 +23,36 @@ use kvraft_sim::{
 };
 use serde_json::{Value, json};
 
-/// Looks for one broken rule from a seed on.
+/// Searches consecutive seeds for a violation of one check.
 #[derive(Parser)]
 #[command(name = "hunt")]
 struct Arguments {
-    /// Instead of a search, the run of this file, whose page is written into the folder of --out
+    /// Run this plan instead of searching, and write its page to the --out directory
     #[arg(long, value_name = "FILE", requires = "out")]
     plan: Option<PathBuf>,
     /// The first seed
     #[arg(long, default_value_t = 0)]
     from: u64,
-    /// How many seeds at most
+    /// Maximum number of seeds
     #[arg(long, default_value_t = u64::MAX, hide_default_value = true)]
     seeds: u64,
-    /// The check that must fail, by its name; `any`; `deterministic`: each seed runs twice and must
-    /// be the same; or `happens:WHAT`: something that a sweep counts never happens in all seeds
+    /// The name of the check that must fail; `any`; `deterministic`: two runs of a seed must
+    /// differ; or `happens:COUNTER`: this coverage counter must stay at zero
     #[arg(long, default_value = "any")]
     check: Goal,
-    /// Seconds for the search
+    /// Time limit for the search, in seconds
     #[arg(long, default_value_t = 60)]
     seconds: u64,
-    /// Seconds to make what was found smaller: 0 leaves it
+    /// Time limit for shrinking the failing run, in seconds; 0 disables shrinking
     #[arg(long, default_value_t = 0)]
     shrink_seconds: u64,
-    /// Threads
+    /// Number of threads
     #[arg(long, default_value_t = 2)]
     jobs: usize,
-    /// Write what was found into this folder: `run.plan`, and `run.html`, which shows it
+    /// Write the failing run to this directory, as `run.plan` and `run.html`
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
-    /// Say on stderr how far it has come
+    /// Print progress to stderr
     #[arg(long)]
     progress: bool,
 }

@@ -9,7 +9,7 @@ use super::{
     Archive, ArchiveError, Broken, BrokenKind, Mark, Place, Row, TimeError, base_name,
     frame::Frames, item::Item, log_name, marks::MARK_INTERVAL_MS_MAX, timeline::Timeline,
 };
-use crate::{AUTH, BackupError, Take, row_error};
+use crate::{AUTH, BackupError, RowSink, row_error};
 
 /// For a lease that has keys, and that ended before the backup could read its TTL.
 const UNKNOWN_LEASE_TTL_S: i64 = 60;
@@ -62,7 +62,7 @@ pub struct ChosenAt<'a> {
 }
 
 /// How far the changes after a base reach.
-struct Walked {
+struct ScanResult {
     reached: Revision,
     broken: Option<Broken>,
     /// The revision at which changes resume, if some are missing.
@@ -125,7 +125,7 @@ impl Archive {
             return Err(ArchiveError::NoChanges(base).into());
         }
         let mut other_ttls = BTreeMap::new();
-        let Walked { reached, broken, beyond_gap } =
+        let ScanResult { reached, broken, beyond_gap } =
             self.walk(base, last, &mut other_ttls, &mut |_, _| Ok(()))?;
         if let Some(wanted) = wanted.or(beyond_gap).filter(|wanted| reached < *wanted) {
             let next = self.bases.get(later).copied();
@@ -153,9 +153,9 @@ impl Archive {
         base: Revision,
         last: Revision,
         ttls: &mut BTreeMap<i64, i64>,
-        take: &mut Take<'_>,
-    ) -> Result<Walked, BackupError> {
-        let mut walked = Walked { reached: base, broken: None, beyond_gap: None };
+        take: &mut RowSink<'_>,
+    ) -> Result<ScanResult, BackupError> {
+        let mut walked = ScanResult { reached: base, broken: None, beyond_gap: None };
         for log in &self.logs[self.first_log(base)..] {
             let file = log_name(*log);
             let mut frames = Frames::open(&*self.disk, &file)?;
@@ -169,12 +169,12 @@ impl Archive {
                             return Ok(walked);
                         }
                         copy_rows(revision, &rows, take)?;
-                        walked = Walked { reached: revision, broken: None, beyond_gap: None };
+                        walked = ScanResult { reached: revision, broken: None, beyond_gap: None };
                     }
                     Item::Change { revision, .. } | Item::Begin(Place { revision, .. })
                         if reached < revision =>
                     {
-                        return Ok(Walked { beyond_gap: Some(revision), ..walked });
+                        return Ok(ScanResult { beyond_gap: Some(revision), ..walked });
                     }
                     // The end of the previous file held no revision.
                     Item::Begin(place) if place.revision == reached => walked.broken = None,
@@ -227,7 +227,7 @@ fn is_within_gap(timeline: &Timeline) -> bool {
 }
 
 /// Passes the changes of one revision on as rows of etcd's bucket.
-fn copy_rows(revision: Revision, rows: &[Row], take: &mut Take<'_>) -> Result<(), BackupError> {
+fn copy_rows(revision: Revision, rows: &[Row], take: &mut RowSink<'_>) -> Result<(), BackupError> {
     (0..)
         .zip(rows)
         .try_for_each(|(sub, row)| take(&record_key(revision, sub, row.is_tombstone), &row.bytes))
@@ -293,9 +293,9 @@ impl Chosen<'_> {
     }
 
     /// Passes the records after the base to `take`.
-    pub(crate) fn records(&self, take: &mut Take<'_>) -> Result<(), BackupError> {
+    pub(crate) fn records(&self, take: &mut RowSink<'_>) -> Result<(), BackupError> {
         let (base, wanted) = (self.base, self.revision);
-        let Walked { reached, broken, .. } =
+        let ScanResult { reached, broken, .. } =
             self.archive.walk(base, wanted, &mut BTreeMap::new(), take)?;
         // The files may have changed since the state was selected.
         if reached != wanted {

@@ -185,7 +185,7 @@ mod tests {
 
     /// Checksums do not protect against a file that was crafted.
     #[test]
-    fn damaged_items_are_refused_or_read() {
+    fn mutated_items_do_not_panic() {
         let (revision, cursor) = (Revision(17), Index(30));
         let row = Row { is_tombstone: false, bytes: Bytes::from_static(b"\n\x01k") };
         let edits = vec![MetadataEdit::Lease { id: 5, ttl_s: Some(60) }];

@@ -113,7 +113,7 @@ pub enum ArchiveError {
     },
     /// The changes end before the requested revision.
     #[error(
-        "revision {wanted} is not in the backup{}. What can be restored: revisions {base} to \
+        "revision {wanted} is not in the backup{}. Restorable revisions: {base} to \
          {reached}{}",
         broken.as_ref().map(|broken| format!(": {broken}")).unwrap_or_default(),
         next.map(|next| format!(", and those from {next} on")).unwrap_or_default()
@@ -168,14 +168,14 @@ pub enum ArchiveError {
     /// The cluster's history does not continue that of the folder.
     #[error(
         "the folder has the backup of another cluster, or of this one before it was restored: \
-         take another folder"
+         use another folder"
     )]
     OtherCluster,
     /// A server violated the protocol.
     #[error("the server sent metadata changes instead of the whole metadata")]
     IncompleteMetadata,
     /// A file with this name already exists.
-    #[error("{0} is there already")]
+    #[error("{0} already exists")]
     Exists(String),
     /// A disk operation failed.
     #[error(transparent)]

@@ -95,7 +95,7 @@ fn run(disk: &dyn Disk, restored: &Restored) -> Replica {
 
 /// A server restored from an etcd snapshot becomes leader and has etcd's hash.
 #[test]
-fn the_data_of_an_etcd_has_its_hash() {
+fn restored_etcd_snapshot_has_the_same_hash() {
     let (disk, file) = (new_disk(), sample());
     let restored = restore_to(&disk, &*file, RestoreOptions::default()).expect("it is restored");
     assert_eq!((restored.revision, restored.compacted), (Revision(17), Revision(8)));
@@ -110,7 +110,7 @@ fn the_data_of_an_etcd_has_its_hash() {
 
 /// Exporting restored data gives a file with the same data.
 #[test]
-fn a_backup_is_restored_as_it_was() {
+fn export_and_restore_round_trip() {
     let (first, second, file) = (new_disk(), new_disk(), new_disk().create("copy").expect("works"));
     let restored = restore_to(&first, &*sample(), RestoreOptions::default()).expect("restored");
     let done = export(&first, ("http", "http"), &*file, &mut |_| true).expect("it is written");
@@ -160,7 +160,7 @@ fn authentication_stays_on() {
 
 /// Revisions that clients have seen are not reused, and all history counts as compacted.
 #[test]
-fn watchers_are_told_of_a_restore() {
+fn revision_bump_marks_history_as_compacted() {
     for mark_compacted in [true, false] {
         let disk = new_disk();
         let options = RestoreOptions { bump_revision: 1000, mark_compacted };
@@ -177,7 +177,7 @@ fn watchers_are_told_of_a_restore() {
 
 /// A crash leaves either a complete directory or one on which no server starts.
 #[test]
-fn a_crash_leaves_all_or_nothing() {
+fn restore_is_atomic_under_power_loss() {
     let mut prng = Prng::new(3);
     let mut refused = 0;
     for change in 1.. {
@@ -212,7 +212,7 @@ fn a_crash_leaves_all_or_nothing() {
 
 /// The backup of a stopped server includes log entries that its table does not have yet.
 #[test]
-fn the_log_is_in_a_backup_of_a_stopped_server() {
+fn export_includes_unapplied_log_entries() {
     let disk = new_disk();
     let members = Members::new([ME, MemberId(2)]).expect("two members");
     let identity = Identity { cluster: ClusterId(7), member: ME, members, directory: 1 };
@@ -239,7 +239,7 @@ fn the_log_is_in_a_backup_of_a_stopped_server() {
 
 /// etcd keeps a key whose lease is gone. So does a restored server, whose keys need a lease.
 #[test]
-fn a_key_without_its_lease_stays() {
+fn key_with_a_missing_lease_is_kept() {
     let (disk, file) = (new_disk(), new_disk().create("file").expect("the disk works"));
     let mut writer = BoltWriter::new(&*file);
     writer.bucket("key").expect("the disk works");
@@ -259,7 +259,7 @@ fn a_key_without_its_lease_stays() {
 
 /// An etcd that was killed has more in its log than in its database.
 #[test]
-fn requests_that_only_the_log_has_are_found() {
+fn requests_only_in_the_wal_are_detected() {
     let log = || vec![unpack(include_bytes!("../../../../testdata/etcd-3.7/log.wal.gz"))];
     let file = sample();
     let whole = EtcdFile::open(&*file).expect("the sample can be read").consistent_index;
@@ -318,7 +318,7 @@ fn authentication_needs_root() {
 
 /// `etcdutl snapshot restore --bump-revision` leaves an empty row at the revision that it has raised.
 #[test]
-fn an_etcd_whose_revision_was_raised_is_restored() {
+fn snapshot_with_a_bumped_revision_is_restored() {
     let mut buckets = small_sample();
     for revision in [1_000, 2_000_i64] {
         let key = [&revision.to_be_bytes()[..], b"_", &[0; 8]].concat();
@@ -334,7 +334,7 @@ fn an_etcd_whose_revision_was_raised_is_restored() {
 /// Different leases give a different cluster id, since the servers would serve different data. A
 /// lease without keys affects no revision.
 #[test]
-fn other_leases_make_another_cluster() {
+fn different_leases_give_a_different_cluster_id() {
     let mut buckets = small_sample();
     let cluster = |buckets: &Buckets| {
         let restored = restore_to(&new_disk(), &*write_buckets(buckets), RestoreOptions::default());
@@ -350,7 +350,7 @@ fn other_leases_make_another_cluster() {
 
 /// A file in which one change is both a put and a deletion is rejected.
 #[test]
-fn a_revision_stands_once() {
+fn duplicate_revision_is_rejected() {
     let mut buckets = small_sample();
     let records = buckets.get_mut("key").expect("it is there");
     let (key, _) = records.first_key_value().expect("some");
@@ -362,7 +362,7 @@ fn a_revision_stands_once() {
 /// A readable database with arbitrary rows is either rejected, or restored to a state that can be
 /// served.
 #[test]
-fn damaged_rows_are_refused_or_restored() {
+fn mutated_rows_are_rejected_or_servable() {
     let whole = small_sample();
     let mut restored_count = 0;
     for seed in 0..200 {
@@ -386,7 +386,7 @@ fn damaged_rows_are_refused_or_restored() {
 
 /// An etcd WAL may be truncated or corrupt at any position.
 #[test]
-fn damaged_logs_are_read_as_far_as_they_go() {
+fn corrupt_wal_is_read_up_to_the_damage() {
     let log = unpack(include_bytes!("../../../../testdata/etcd-3.7/log.wal.gz"));
     let log = log.read_vec(0, 20_000).expect("the sample is longer");
     for seed in 0..1000 {

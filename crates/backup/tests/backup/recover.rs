@@ -108,7 +108,7 @@ fn look(disk: &SimDisk) -> Survey {
 
 /// The survivor becomes the sole leader, its whole log is committed, and no member id is reused.
 #[test]
-fn a_survivor_leads_alone() {
+fn survivor_becomes_the_sole_leader() {
     let disk = survivor();
     let before = look(&disk);
     assert!(!before.is_alone() && before.is_whole());
@@ -133,7 +133,7 @@ fn a_survivor_leads_alone() {
 
 /// A crash leaves either the old or the new cluster, and a retry completes the operation.
 #[test]
-fn a_crash_leaves_the_one_or_the_other() {
+fn conversion_is_atomic_under_power_loss() {
     let mut prng = Prng::new(17);
     let before = look(&survivor());
     for change in 1.. {
@@ -162,7 +162,7 @@ fn a_crash_leaves_the_one_or_the_other() {
 
 /// Lost entries are detected, and the server still leads with the truncated log.
 #[test]
-fn what_is_left_after_damage_goes_on() {
+fn survivor_with_lost_entries_still_leads() {
     let disk = survivor();
     let mut opened = kvraft_store::open(&disk, &Options::default(), None).expect("it opens");
     let hard_state = HardState { term: Term(4), vote: Some(MemberId(1)), commit: Index(10) };
@@ -183,7 +183,7 @@ fn what_is_left_after_damage_goes_on() {
 /// A server whose journal was truncated may have lost a vote and acknowledged entries. Inspecting
 /// or exporting it does not make it startable again; only forcing a new cluster does.
 #[test]
-fn a_lost_end_is_not_forgotten() {
+fn truncated_journal_stays_unstartable_after_inspection() {
     let disk = survivor();
     // Truncate in the middle of the only batch, which a start that missed the loss would discard.
     let segment = disk.open("journal/0000000000000001.seg").expect("it is there");
@@ -207,7 +207,7 @@ fn a_lost_end_is_not_forgotten() {
 /// Corruption seen once may have been a transient read error. The data can be exported, but cannot
 /// seed a new cluster.
 #[test]
-fn a_table_that_was_damaged_can_be_saved() {
+fn table_marked_as_damaged_can_be_exported() {
     let disk = survivor();
     let opened = kvraft_store::open(&disk, &Options::default(), None).expect("it opens");
     let gone = Damage::Lost { what: "revision 7".into(), detail: "not in the table".into() };
@@ -221,7 +221,7 @@ fn a_table_that_was_damaged_can_be_saved() {
 
 /// An unreadable file prevents the start, and the error suggests a fix.
 #[test]
-fn an_unreadable_file_is_told_with_advice() {
+fn unreadable_file_error_suggests_a_fix() {
     for (path, advice) in
         [("table", "move it away"), ("journal/0000000000000001.seg", "as a new member")]
     {

@@ -44,22 +44,23 @@ const LAST_EVENT_COUNT: usize = 60;
 #[command(
     about = "Simulate a cluster under faults, all from one seed",
     long_about = "Simulate a cluster and its clients in this process: no ports, no files. Servers \
-        crash, stall, disconnect and come back; the network delays, loses, repeats and divides; \
-        every rule is checked on every event. With the same code and options, a seed gives the same run.",
+        crash, stall, disconnect and restart; the network partitions, and delays, drops and \
+        duplicates messages; every rule is checked on every event. With the same code and \
+        options, a seed gives the same run.",
     after_help = "Examples:\n  \
         kvraft sim -n 5                    one run of five servers, seed drawn and printed\n  \
         kvraft sim -n 5 --seed 42          the same run again\n  \
         kvraft sim --seeds 0..1000 --jobs 2   a sweep; each seed draws its own cluster size\n  \
         kvraft sim --seeds 0..1000 --profile disk --faults=-power   some faults only\n  \
-        kvraft sim --seed 42 --write-plan run.plan   the run as text, to look at and to edit\n  \
-        kvraft sim --plan run.plan         what that text says\n  \
+        kvraft sim --seed 42 --write-plan run.plan   write the run as editable text\n  \
+        kvraft sim --plan run.plan         run that plan\n  \
         kvraft sim --seed 42 --shrink      the smallest run that breaks the same rule\n  \
-        kvraft sim --ui                    a page with a cluster whose servers you can crash\n  \
+        kvraft sim --ui                    a live page on which you inject faults\n  \
         kvraft sim --example               a page of a failure: two leaders in one term\n\n\
-        During a sweep on a terminal, t and Enter show how it stands, and Ctrl-C ends it with\n\
-        what there is.\n\n\
+        During a sweep on a terminal, t and Enter print its status, and Ctrl-C stops it and\n\
+        prints the results so far.\n\n\
         Exit codes: 0 clean, 100 a rule was broken, 101 two runs of one seed differed,\n\
-        130 interrupted and clean until then, 2 wrong arguments or a file that cannot be read or\n\
+        130 interrupted without a violation, 2 invalid arguments or a file that cannot be read or\n\
         written."
 )]
 pub(crate) struct SimArgs {
@@ -206,11 +207,11 @@ impl SimArgs {
     }
 
     fn choices(&self, servers: Option<u64>, trace_line_count: usize) -> Choices {
-        let profile = self.profile().parse().expect("only names of profiles are accepted");
+        let profile = self.profile().parse().expect("clap validated the profile");
         let faults = FaultChoice { profile, ..FaultChoice::default() };
         let faults = faults
             .switch(self.faults.as_deref().unwrap_or_default())
-            .expect("only names of faults are accepted");
+            .expect("clap validated the faults");
         Choices {
             servers,
             clients: self.clients,
@@ -244,7 +245,7 @@ fn scenario_of(args: &SimArgs) -> Result<(Scenario, Origin), String> {
             }
         }
         for beyond in scenario.beyond_assumptions() {
-            eprintln!("note: {beyond}: a rule that breaks then says nothing about kvraft");
+            eprintln!("note: {beyond}: a violation in this run does not indicate a bug");
         }
         scenario.config.trace_line_count = trace_line_count;
         return Ok((scenario, Origin::File(path.clone())));
@@ -285,7 +286,7 @@ fn run_one_scenario(args: &SimArgs) -> Result<ExitCode, String> {
         println!("seed {}", scenario.seed);
     }
     let began = Instant::now();
-    let report = run_as_asked(args, scenario, &origin)?;
+    let report = run_and_write_outputs(args, scenario, &origin)?;
     if let Some(path) = &args.history {
         plan_files::write_text(path, &report.history.to_jsonl())?;
     }
@@ -309,7 +310,11 @@ fn run_one_scenario(args: &SimArgs) -> Result<ExitCode, String> {
 }
 
 /// Runs the scenario, and writes the requested page and traces.
-fn run_as_asked(args: &SimArgs, scenario: Scenario, origin: &Origin) -> Result<Report, String> {
+fn run_and_write_outputs(
+    args: &SimArgs,
+    scenario: Scenario,
+    origin: &Origin,
+) -> Result<Report, String> {
     let is_recorded = args.html.is_some() || args.trace_dir.is_some();
     let PlanRun { report, recording, notes, .. } = run_plan(scenario, is_recorded);
     if args.plan.is_some() {
@@ -318,7 +323,7 @@ fn run_as_asked(args: &SimArgs, scenario: Scenario, origin: &Origin) -> Result<R
     if !is_recorded {
         return Ok(report);
     }
-    let recorded = plan_files::titled(recording, origin)?;
+    let recorded = plan_files::labelled(recording, origin)?;
     if let Some(path) = &args.html {
         plan_files::write_page(path, &recorded)?;
     }

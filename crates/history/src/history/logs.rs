@@ -48,26 +48,26 @@ impl History {
 /// The ids of invoked and of completed operations.
 #[derive(Default)]
 struct Names {
-    asked: BTreeSet<OpName>,
-    answered: BTreeSet<OpName>,
+    invoked: BTreeSet<OpName>,
+    completed: BTreeSet<OpName>,
 }
 
 impl Names {
     fn take(&mut self, event: &HistoryEvent) -> Result<(), String> {
         match event {
-            HistoryEvent::Invoked { name, .. } if !self.asked.insert(*name) => {
-                Err(format!("{name} is asked for a second time: each needs its own `op`"))
+            HistoryEvent::Invoked { name, .. } if !self.invoked.insert(*name) => {
+                Err(format!("{name} is invoked twice: each operation needs its own `op`"))
             }
-            HistoryEvent::Completed { name, .. } if !self.asked.contains(name) => Err(format!(
-                "{name} is answered, but not asked for before: an answer has `client` and `op` of \
-                 its question, and no earlier `at`"
+            HistoryEvent::Completed { name, .. } if !self.invoked.contains(name) => Err(format!(
+                "{name} has a response but no earlier request: a response needs the `client` and \
+                 `op` of its request, and an `at` that is not earlier"
             )),
-            HistoryEvent::Completed { name, .. } if !self.answered.insert(*name) => {
-                Err(format!("{name} is answered a second time"))
+            HistoryEvent::Completed { name, .. } if !self.completed.insert(*name) => {
+                Err(format!("{name} has two responses"))
             }
             HistoryEvent::Completed { outcome: Outcome::Ok(seen), .. } if !seen.has_revision() => {
                 Err(format!(
-                    "a store has no revision {}: histories are judged by etcd's revisions, which \
+                    "invalid revision {}: histories are checked against etcd's revisions, which \
                      begin at 1 with an empty store",
                     seen.revision
                 ))
@@ -82,6 +82,6 @@ impl Names {
 impl Seen {
     /// Only rejections may lack a revision.
     fn has_revision(&self) -> bool {
-        0 < self.revision || matches!(self.answers[..], [Answer::TooOld | Answer::TooNew])
+        self.revision > 0 || matches!(self.answers[..], [Answer::TooOld | Answer::TooNew])
     }
 }

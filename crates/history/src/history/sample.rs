@@ -39,7 +39,7 @@ impl Shape {
         Self { client_count: 3, event_count: 60, key_count: 2, is_rich: true, bug: Bug::None };
 }
 
-enum Doing {
+enum PendingOperation {
     Nothing,
     Called(Operation),
     Done(Operation, Seen),
@@ -55,24 +55,26 @@ pub(crate) fn sample(shape: Shape, seed: u64) -> History {
         history: History::new(),
         unique: 0,
     };
-    let mut clients: Vec<(u64, Doing)> = Vec::new();
-    clients.resize_with(usize::try_from(shape.client_count).unwrap(), || (0, Doing::Nothing));
+    let mut clients: Vec<(u64, PendingOperation)> = Vec::new();
+    clients.resize_with(usize::try_from(shape.client_count).unwrap(), || {
+        (0, PendingOperation::Nothing)
+    });
     for number in 0..shape.event_count {
         let at = Instant(number * 1_000);
         let client = prng.below(shape.client_count);
         let (op, doing) = &mut clients[usize::try_from(client).unwrap()];
-        *doing = match std::mem::replace(doing, Doing::Nothing) {
-            Doing::Nothing => {
+        *doing = match std::mem::replace(doing, PendingOperation::Nothing) {
+            PendingOperation::Nothing => {
                 *op += 1;
                 let operation = world.draw_operation(shape, &mut prng);
                 world.history.invoke(at, OpName { client, op: *op }, operation.clone());
-                Doing::Called(operation)
+                PendingOperation::Called(operation)
             }
-            Doing::Called(operation) => {
+            PendingOperation::Called(operation) => {
                 let name = OpName { client, op: *op };
                 world.take_effect(at, name, operation, shape.bug, &mut prng)
             }
-            Doing::Done(operation, seen) => {
+            PendingOperation::Done(operation, seen) => {
                 let name = OpName { client, op: *op };
                 let is_failure_false = shape.bug == Bug::FalseFailure && operation.may_write();
                 let outcome = if prng.chance(1, 12) {
@@ -83,7 +85,7 @@ pub(crate) fn sample(shape: Shape, seed: u64) -> History {
                     Outcome::Ok(seen)
                 };
                 world.history.complete(at, name, outcome);
-                Doing::Nothing
+                PendingOperation::Nothing
             }
         };
     }
@@ -130,13 +132,13 @@ impl World {
         operation: Operation,
         bug: Bug,
         prng: &mut Prng,
-    ) -> Doing {
+    ) -> PendingOperation {
         if prng.chance(1, 10) {
             let is_known = prng.chance(1, 2);
             let words = "timed out".to_owned();
             let outcome = if is_known { Outcome::Failed(words) } else { Outcome::Unknown(words) };
             self.history.complete(at, name, outcome);
-            return Doing::Nothing;
+            return PendingOperation::Nothing;
         }
         let may_write = operation.may_write();
         if bug == Bug::StaleRead && !may_write && prng.chance(1, 2) {
@@ -145,7 +147,7 @@ impl World {
             let seen = old.clone().execute(&operation);
             let order = self.index.saturating_sub(back as u64);
             self.history.place(at, name, Place { order, role: Role::Looked });
-            return Doing::Done(operation, seen);
+            return PendingOperation::Done(operation, seen);
         }
         let before = self.state.clone();
         let seen = self.state.execute(&operation);
@@ -158,6 +160,6 @@ impl World {
         }
         let role = if may_write { Role::Executed } else { Role::Looked };
         self.history.place(at, name, Place { order: self.index, role });
-        Doing::Done(operation, seen)
+        PendingOperation::Done(operation, seen)
     }
 }

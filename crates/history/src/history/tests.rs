@@ -69,7 +69,7 @@ fn history_prints_as_documented() {
 
 /// Historical reads, compactions and their rejections round-trip.
 #[test]
-fn the_past_reads_back() {
+fn historical_operations_round_trip() {
     let mut history = History::new();
     let past = Operation::Past { key: Bytes::from("a"), end: Some(Bytes::from("b")), revision: 3 };
     history.invoke(Instant(1), name(1, 1), past);
@@ -109,7 +109,7 @@ const PUT_DONE: &str = r#"{"at":5,"client":1,"op":1,"ok":{"revision":2,"answers"
 /// Concatenated client logs are sorted by time. Operations that share a timestamp count as
 /// concurrent, unless all positions are known.
 #[test]
-fn logs_are_put_in_order() {
+fn concatenated_logs_are_sorted_by_time() {
     let get = r#"{"at":5,"client":2,"op":1,"invoke":{"range":{"key":"a"}}}"#;
     let places = |at| {
         let history = History::from_logs(&[PUT_DONE, get, PUT, at].join("\n")).unwrap();
@@ -127,7 +127,7 @@ fn logs_are_put_in_order() {
 
 /// The clock of the second client is behind: its read seems to end before the write began.
 #[test]
-fn clocks_may_differ_by_what_is_said() {
+fn clock_skew_is_tolerated_up_to_the_given_bound() {
     let text = r#"{"at":100,"client":1,"op":1,"invoke":{"put":{"key":"a","value":"1"}}}
 {"at":110,"client":1,"op":1,"ok":{"revision":2,"answers":["put"]}}
 {"at":70,"client":2,"op":1,"invoke":{"range":{"key":"a"}}}
@@ -141,27 +141,27 @@ fn clocks_may_differ_by_what_is_said() {
 
 /// Inconsistent logs are rejected, since a response without a request would go unchecked.
 #[test]
-fn logs_that_cannot_be_judged_are_refused() {
+fn inconsistent_logs_are_rejected() {
     let refused = |last: &str| {
         let text = [PUT, PUT_DONE, last].join("\n");
         History::from_logs(&text).unwrap_err().to_string()
     };
     let other = PUT_DONE.replace(r#""op":1"#, r#""op":2"#);
     for (last, reason) in [
-        (&*other, "line 3: operation 2 of client 1 is answered, but not asked for before"),
-        (PUT, "line 3: operation 1 of client 1 is asked for a second time"),
-        (PUT_DONE, "line 3: operation 1 of client 1 is answered a second time"),
+        (&*other, "line 3: operation 2 of client 1 has a response but no earlier request"),
+        (PUT, "line 3: operation 1 of client 1 is invoked twice"),
+        (PUT_DONE, "line 3: operation 1 of client 1 has two responses"),
     ] {
         assert!(refused(last).starts_with(reason), "{}", refused(last));
     }
     let without = format!("{PUT}\n{}", PUT_DONE.replace(r#"n":2"#, r#"n":0"#));
     let error = History::from_logs(&without).unwrap_err().to_string();
-    assert!(error.starts_with("line 2: a store has no revision 0"), "{error}");
+    assert!(error.starts_with("line 2: invalid revision 0"), "{error}");
 }
 
 /// Each check gets only the operations that can violate it, with correct times.
 #[test]
-fn checks_get_what_they_can_judge() {
+fn each_check_gets_only_relevant_operations() {
     let mut history = History::new();
     let mut all = [
         ("ok write", Operation::One(put("a", "1")), Some(seen(2, vec![Answer::Put]))),
@@ -195,7 +195,7 @@ fn checks_get_what_they_can_judge() {
 
 /// "Failed" must mean that it never takes effect.
 #[test]
-fn false_failures_are_dishonest() {
+fn executed_operation_reported_as_failed_is_detected() {
     let caught = (0..50).filter(|seed| {
         let shape = Shape { bug: Bug::FalseFailure, ..Shape::SMALL };
         !sample(shape, *seed).dishonest().is_empty()
@@ -224,14 +224,14 @@ proptest! {
 
     /// No text makes the reader panic.
     #[test]
-    fn any_text_is_read_or_refused(text in "[\\[\\]{}:,\"\\\\u0-9a-e -]{0,40}|.*") {
+    fn arbitrary_text_does_not_panic(text in "[\\[\\]{}:,\"\\\\u0-9a-e -]{0,40}|.*") {
         let _read = History::from_jsonl(&text);
     }
 }
 
 /// A mutated history is either rejected or checked without a panic, with any verdict.
 #[test]
-fn damaged_histories_are_refused_or_judged() {
+fn mutated_histories_do_not_panic() {
     let drawn = (0..20).map(|seed| sample(Shape::SMALL, seed).to_jsonl());
     read_mutated(&drawn.collect::<Vec<_>>(), 1500, |bytes| {
         if let Ok(history) = History::from_jsonl(&String::from_utf8_lossy(bytes)) {

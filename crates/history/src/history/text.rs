@@ -37,7 +37,7 @@ impl History {
     #[must_use]
     pub fn to_jsonl(&self) -> String {
         let line = |event: &HistoryEvent| {
-            serde_json::to_string(&Line::from(event.clone())).expect("every event has a text")
+            serde_json::to_string(&Line::from(event.clone())).expect("every event serializes")
         };
         self.events.iter().flat_map(|event| [line(event), "\n".to_owned()]).collect()
     }
@@ -71,12 +71,12 @@ struct Line {
     client: u64,
     op: u64,
     #[serde(flatten)]
-    what: What,
+    what: EventText,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum What {
+enum EventText {
     Invoke(OperationText),
     Ok(Seen),
     Failed(String),
@@ -89,16 +89,16 @@ impl From<HistoryEvent> for Line {
     fn from(event: HistoryEvent) -> Self {
         let (at, name, what) = match event {
             HistoryEvent::Invoked { at, name, operation } => {
-                (at, name, What::Invoke(operation.into()))
+                (at, name, EventText::Invoke(operation.into()))
             }
             HistoryEvent::Completed { at, name, outcome } => match outcome {
-                Outcome::Ok(seen) => (at, name, What::Ok(seen)),
-                Outcome::Failed(words) => (at, name, What::Failed(words)),
-                Outcome::Unknown(words) => (at, name, What::Unknown(words)),
+                Outcome::Ok(seen) => (at, name, EventText::Ok(seen)),
+                Outcome::Failed(words) => (at, name, EventText::Failed(words)),
+                Outcome::Unknown(words) => (at, name, EventText::Unknown(words)),
             },
             HistoryEvent::Placed { at, name, place } => match place.role {
-                Role::Executed => (at, name, What::Executed(place.order)),
-                Role::Looked => (at, name, What::Looked(place.order)),
+                Role::Executed => (at, name, EventText::Executed(place.order)),
+                Role::Looked => (at, name, EventText::Looked(place.order)),
             },
         };
         Self { at: at.0, client: name.client, op: name.op, what }
@@ -111,19 +111,19 @@ impl From<Line> for HistoryEvent {
         let completed = |outcome| Self::Completed { at, name, outcome };
         let placed = |role, order| Self::Placed { at, name, place: Place { order, role } };
         match line.what {
-            What::Invoke(operation) => Self::Invoked { at, name, operation: operation.into() },
-            What::Ok(seen) => completed(Outcome::Ok(seen)),
-            What::Failed(words) => completed(Outcome::Failed(words)),
-            What::Unknown(words) => completed(Outcome::Unknown(words)),
-            What::Executed(order) => placed(Role::Executed, order),
-            What::Looked(order) => placed(Role::Looked, order),
+            EventText::Invoke(operation) => Self::Invoked { at, name, operation: operation.into() },
+            EventText::Ok(seen) => completed(Outcome::Ok(seen)),
+            EventText::Failed(words) => completed(Outcome::Failed(words)),
+            EventText::Unknown(words) => completed(Outcome::Unknown(words)),
+            EventText::Executed(order) => placed(Role::Executed, order),
+            EventText::Looked(order) => placed(Role::Looked, order),
         }
     }
 }
 
 /// The serialized form of an [`Operation`]. A single action has no enclosing tag.
 #[derive(Serialize, Deserialize)]
-#[serde(untagged, expecting = "no known operation")]
+#[serde(untagged, expecting = "unknown operation")]
 enum OperationText {
     Serializable { serializable: Action },
     Past { past: Span, revision: i64 },
@@ -195,23 +195,23 @@ pub(super) mod content {
 
     #[derive(Serialize, Deserialize)]
     #[serde(untagged, expecting = "neither text nor hexadecimal digits")]
-    enum Written<'a> {
+    enum EncodedBytes<'a> {
         Text(Cow<'a, str>),
         Hex { hex: String },
     }
 
     pub(crate) fn serialize<S: Serializer>(bytes: &Bytes, to: S) -> Result<S::Ok, S::Error> {
         let written = std::str::from_utf8(bytes).map_or_else(
-            |_| Written::Hex { hex: bytes.iter().map(|byte| format!("{byte:02x}")).collect() },
-            |text| Written::Text(text.into()),
+            |_| EncodedBytes::Hex { hex: bytes.iter().map(|byte| format!("{byte:02x}")).collect() },
+            |text| EncodedBytes::Text(text.into()),
         );
         written.serialize(to)
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
-        let hex = match Written::deserialize(from)? {
-            Written::Text(text) => return Ok(text.into_owned().into()),
-            Written::Hex { hex } => hex,
+        let hex = match EncodedBytes::deserialize(from)? {
+            EncodedBytes::Text(text) => return Ok(text.into_owned().into()),
+            EncodedBytes::Hex { hex } => hex,
         };
         let digit = |byte: &u8| char::from(*byte).to_digit(16);
         let byte = |pair: &[u8]| match pair {

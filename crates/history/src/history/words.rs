@@ -75,8 +75,8 @@ pub fn describe_seen(seen: &Seen) -> String {
         Answer::Put => "done".to_owned(),
         Answer::Deleted(count) => format!("{count} deleted"),
         Answer::Compacted => "compacted".to_owned(),
-        Answer::TooOld => "refused: compacted before".to_owned(),
-        Answer::TooNew => "refused: still to come".to_owned(),
+        Answer::TooOld => "rejected: revision is compacted".to_owned(),
+        Answer::TooNew => "rejected: future revision".to_owned(),
         Answer::Range(shown) if shown.is_empty() => "nothing".to_owned(),
         Answer::Range(shown) => {
             let pairs = shown.iter().map(|one| format!("{}={}", word(&one.key), word(&one.value)));

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// A completed operation and the revision in its response.
-struct Told<'a> {
+struct Response<'a> {
     call: &'a Call<StoreOp>,
     revision: i64,
     has_written: bool,
@@ -25,21 +25,21 @@ struct Told<'a> {
 /// # Errors
 /// A description of two responses that no single store could return.
 pub(super) fn check_revisions(calls: &[Call<StoreOp>]) -> Result<(), String> {
-    let mut told: Vec<Told<'_>> = calls.iter().filter_map(told_of).collect();
+    let mut responses: Vec<Response<'_>> = calls.iter().filter_map(response_of).collect();
     let mut writers = BTreeMap::new();
-    for Told { call, revision, .. } in told.iter().filter(|told| told.has_written) {
+    for Response { call, revision, .. } in responses.iter().filter(|it| it.has_written) {
         if let Some(first) = writers.insert(*revision, call.op.name) {
             let second = call.op.name;
             return Err(format!("{first} and {second} both wrote revision {revision}"));
         }
     }
     let mut ended: Vec<_> =
-        told.iter().map(|it| (it.call.returned, it.call.op.name, it.revision)).collect();
+        responses.iter().map(|it| (it.call.returned, it.call.op.name, it.revision)).collect();
     ended.sort_unstable();
     let mut ended = ended.into_iter().peekable();
-    told.sort_by_key(|told| told.call.called);
+    responses.sort_by_key(|it| it.call.called);
     let mut newest: Option<(OpName, i64)> = None;
-    for Told { call, revision, has_written } in &told {
+    for Response { call, revision, has_written } in &responses {
         while let Some((_, name, seen)) = ended.next_if(|(at, ..)| *at < Some(call.called)) {
             if newest.is_none_or(|(_, newest)| newest < seen) {
                 newest = Some((name, seen));
@@ -49,23 +49,23 @@ pub(super) fn check_revisions(calls: &[Call<StoreOp>]) -> Result<(), String> {
         if *revision < seen || (*has_written && *revision == seen) {
             let later = call.op.name;
             return Err(format!(
-                "{later} was told revision {revision}, after {before} had been told {seen}"
+                "{later} received revision {revision}, after {before} had received {seen}"
             ));
         }
     }
     Ok(())
 }
 
-fn told_of(call: &Call<StoreOp>) -> Option<Told<'_>> {
+fn response_of(call: &Call<StoreOp>) -> Option<Response<'_>> {
     // A rejection has no revision.
-    let seen = call.op.seen.as_ref().filter(|seen| 0 < seen.revision)?;
+    let seen = call.op.seen.as_ref().filter(|seen| seen.revision > 0)?;
     let is_write = |answer: &Answer| match answer {
         Answer::Put => true,
-        Answer::Deleted(count) => 0 < *count,
+        Answer::Deleted(count) => *count > 0,
         Answer::Range(_) | Answer::Compacted | Answer::TooOld | Answer::TooNew => false,
     };
     let has_written = seen.answers.iter().any(is_write);
-    Some(Told { call, revision: seen.revision, has_written })
+    Some(Response { call, revision: seen.revision, has_written })
 }
 
 /// Checks that stale reads return only values that had already been written, even if since
@@ -102,7 +102,7 @@ pub(super) fn check_stale_reads(history: &History) -> Result<(), String> {
             let (key, value) = (key.escape_ascii(), value.escape_ascii());
             let name = episode.name;
             return Err(format!(
-                "{name}, a stale read, saw {key}={value}, which nobody had written"
+                "{name}, a stale read, saw {key}={value}, which no client had written"
             ));
         }
     }

@@ -83,7 +83,7 @@ fn lost_update_is_rejected() {
 
 /// A write of unknown outcome may take effect late, or never, but not before its call.
 #[test]
-fn unknown_outcome_is_open_for_ever() {
+fn unknown_write_may_take_effect_at_any_later_time() {
     use RegisterOp::{Read, Write};
     let unknown = || call(Write(1), 2, None);
     assert!(is_linearizable(&[unknown(), call(Read(0), 3, 4), call(Read(1), 8, 9)]));
@@ -133,7 +133,7 @@ fn exhausted_memory_is_unknown() {
 }
 
 /// Tries every order of every subset that contains all returned calls.
-fn is_linearizable_by_force(
+fn is_linearizable_by_brute_force(
     calls: &[Call<RegisterOp>],
     placed: &mut Vec<usize>,
     state: u8,
@@ -151,7 +151,7 @@ fn is_linearizable_by_force(
             continue;
         }
         placed.push(at);
-        let found = is_linearizable_by_force(calls, placed, next);
+        let found = is_linearizable_by_brute_force(calls, placed, next);
         placed.pop();
         if found {
             return true;
@@ -183,7 +183,7 @@ proptest! {
     /// The search agrees with brute force, and the order that it returns is valid.
     #[test]
     fn search_agrees_with_brute_force(calls in prop::collection::vec(register_call(), 0..7)) {
-        let by_force = is_linearizable_by_force(&calls, &mut Vec::new(), 0);
+        let by_force = is_linearizable_by_brute_force(&calls, &mut Vec::new(), 0);
         prop_assert_eq!(is_linearizable(&calls), by_force);
         if let LinearVerdict::Linearizable { order } = check_linear(&Register, &calls, 1_000_000) {
             let mut state = 0;
@@ -200,7 +200,7 @@ proptest! {
 
 /// Histories of a correct store are accepted, even with unknown outcomes.
 #[test]
-fn right_histories_are_accepted() {
+fn correct_histories_are_accepted() {
     for seed in 0..200 {
         let verdict = store_verdict(Shape::SMALL, seed);
         assert!(matches!(verdict, LinearVerdict::Linearizable { .. }), "seed {seed}: {verdict:?}");
@@ -212,7 +212,7 @@ fn right_histories_are_accepted() {
 
 /// Each planted bug is detected in most short histories.
 #[test]
-fn wrong_histories_are_rejected() {
+fn buggy_histories_are_rejected() {
     for bug in [Bug::StaleRead, Bug::LostUpdate, Bug::FalseFailure] {
         let shape = Shape { event_count: 120, bug, ..Shape::SMALL };
         let verdicts = (0..60).map(|seed| store_verdict(shape, seed));
@@ -227,7 +227,7 @@ fn key_of(op: &StoreOp) -> bytes::Bytes {
 
 /// A per-key search handles longer histories and reports the violating key.
 #[test]
-fn keys_are_searched_by_themselves() {
+fn per_key_search_reports_the_violating_key() {
     let shape = Shape { client_count: 6, event_count: 900, is_rich: false, ..Shape::SMALL };
     let check = |bug, seed| {
         let calls = sample(Shape { bug, ..shape }, seed).calls();

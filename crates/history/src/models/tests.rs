@@ -34,7 +34,7 @@ fn one(state: &mut StoreState, action: Action) -> (i64, Answer) {
 
 /// Revisions, versions and creation revisions are etcd's.
 #[test]
-fn store_numbers_are_those_of_etcd() {
+fn revisions_and_versions_match_etcd() {
     let mut state = StoreModel.initial();
     assert_eq!(one(&mut state, range("a", None)), (1, Answer::Range(vec![])));
     assert_eq!(one(&mut state, put("a", "1")), (2, Answer::Put));
@@ -52,7 +52,7 @@ fn store_numbers_are_those_of_etcd() {
 
 /// Historical reads return the old state until it is compacted. Future revisions are rejected.
 #[test]
-fn the_past_is_what_it_was() {
+fn historical_reads_work_until_compaction() {
     let model = PastModel { keeps: true };
     let mut state = model.initial();
     let name = OpName { client: 1, op: 1 };
@@ -77,7 +77,7 @@ fn the_past_is_what_it_was() {
 
 /// A transaction's writes share one revision; its reads see the writes before them.
 #[test]
-fn transactions_are_one_step() {
+fn transactions_are_atomic() {
     let mut state = StoreModel.initial();
     let condition = |relation, operand| Condition { key: Bytes::from("a"), relation, operand };
     let absent = condition(Relation::Equal, Operand::Create(0));

@@ -49,7 +49,7 @@ fn look(order: u64, times: [u64; 2], seen: u64) -> Witnessed<CounterOp> {
 
 /// Operations may be given in any order, since they are sorted by position.
 #[test]
-fn right_order_is_accepted() {
+fn correct_order_is_accepted() {
     let all = [look(2, [7, 8], 2), look(0, [0, 9], 0), add(2, [4, 6], 2), add(1, [1, 5], 1)];
     assert_eq!(check_witness(&Counter, &all), Ok(2));
 }
@@ -73,7 +73,7 @@ fn lost_update_is_rejected() {
 
 /// Two operations cannot be executed at the same log index.
 #[test]
-fn shared_place_is_rejected() {
+fn shared_position_is_rejected() {
     let all = [add(1, [0, 1], 1), add(1, [2, 3], 2), look(1, [4, 5], 2), look(1, [4, 5], 2)];
     assert_eq!(
         check_witness(&Counter, &all),
@@ -83,7 +83,7 @@ fn shared_place_is_rejected() {
 
 /// An operation whose client gave up still counts where it took effect, at any later time.
 #[test]
-fn unseen_write_is_executed_at_its_place() {
+fn write_without_response_takes_effect_at_its_position() {
     let unseen = |called| Witnessed {
         op: CounterOp::Add(None),
         called,
@@ -97,7 +97,7 @@ fn unseen_write_is_executed_at_its_place() {
 
 /// Correct histories of any length pass, and buggy ones fail.
 #[test]
-fn histories_are_judged() {
+fn long_histories_pass_unless_buggy() {
     let check = |bug, event_count, seed| {
         let shape = Shape { client_count: 8, event_count, bug, ..Shape::SMALL };
         check_witness(&StoreModel, &sample(shape, seed).witnessed())

@@ -91,7 +91,7 @@ impl World {
             // The recipient is gone. The old table is released when the transfer is abandoned.
             return None;
         }
-        let left = server.disk.left_over();
+        let left = server.disk.leftover_files();
         (!left.is_empty()).then(|| format!("server {id} still has {}", left.join(", ")))
     }
 }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use kvraft_base::{ClientId, EntryKind, Index, Instant, OpId, Term};
 use kvraft_history::{
     History, HistoryEvent, OpName, Operation, PastModel, Place, Role, Searched, StoreState,
-    WitnessViolation, Witnessed, check_witness, in_words, words::describe_operation,
+    WitnessViolation, Witnessed, check_witness, describe_violation, words::describe_operation,
 };
 use kvraft_kv::{Command, Request, Requester, SessionOp};
 use kvraft_replica::{Outcome as ReplicaOutcome, Reply};
@@ -452,7 +452,7 @@ fn check_order(replayed: &Replayed, evidence: &Evidence) -> Result<StoreState, B
                 (Check::Linearizable, vec![first, second])
             }
         };
-        let mut detail = in_words(violation, &witnessed);
+        let mut detail = describe_violation(violation, &witnessed);
         let mut names = Vec::new();
         for number in numbers {
             let Witnessed { op, place, .. } = &witnessed[number];

@@ -43,7 +43,7 @@ fn contradiction(call: &Call<StoreOp>, writes: &[Write<'_>]) -> Option<String> {
     let read = format!("client {client} read {}", said(key, seen));
     let gave = |write: &&Write<'_>| write.value == seen;
     if seen.is_some() && !of_key().any(|write| gave(&write)) {
-        return Some(format!("{read}, which nobody had written"));
+        return Some(format!("{read}, which no client had written"));
     }
     // Every write that could explain the read finished before `newer` began, or began after the
     // read.
@@ -124,7 +124,7 @@ mod tests {
         let shown =
             |value| format!(r#"{{"key":"a","value":"{value}","create":2,"mod":2,"version":1}}"#);
         assert_eq!(explained(&read(&shown("1"))), None);
-        let expected = "client 2 read a=7, which nobody had written";
+        let expected = "client 2 read a=7, which no client had written";
         assert_eq!(explained(&read(&shown("7"))).as_deref(), Some(expected));
     }
 

@@ -11,9 +11,9 @@ pub(super) const GROUPS: [(&str, &[(&str, &str)]); 4] = [
             ("kill", "a server was killed"),
             ("pause", "a server was paused"),
             ("partition", "the network was partitioned"),
-            ("server disconnected", "a server was disconnected from everybody"),
+            ("server disconnected", "a server was disconnected from all others"),
             ("link clogged", "a link was clogged"),
-            ("frame damaged", "a message was corrupted on its way"),
+            ("frame damaged", "a message was corrupted in transit"),
             ("clock drifted", "a clock drifted"),
             ("wall clock jumped", "a wall clock jumped"),
         ],
@@ -22,8 +22,8 @@ pub(super) const GROUPS: [(&str, &[(&str, &str)]); 4] = [
         "elections",
         &[
             ("leader elected", "a leader was elected"),
-            ("quorum lost", "a leader heard no majority, and stepped down"),
-            ("transfer done", "a leader handed over to another server"),
+            ("quorum lost", "a leader lost its quorum and stepped down"),
+            ("transfer done", "leadership was transferred"),
             ("log truncated", "entries that were not committed were overwritten"),
             ("snapshot installed", "a follower caught up by a snapshot"),
             ("members changed", "members were added or removed"),
@@ -47,14 +47,14 @@ pub(super) const GROUPS: [(&str, &[(&str, &str)]); 4] = [
         "clients",
         &[
             ("operation answered", "an operation was answered"),
-            ("operation repeated", "an operation was sent again"),
-            ("duplicate in the log", "an operation came twice, and was done once"),
-            ("operation unknown", "a client never learnt whether its operation was done"),
+            ("operation repeated", "an operation was retried"),
+            ("duplicate in the log", "a duplicate operation was applied once"),
+            ("operation unknown", "an operation's outcome stayed unknown"),
             ("request refused as busy", "a busy server refused a request"),
             ("client crashed", "a client crashed"),
             ("client cut off from a server", "a client was cut off from a server"),
             ("session expired", "a session expired"),
-            ("change heard by a watcher", "a watcher heard of a change"),
+            ("change heard by a watcher", "a watcher received a change"),
             ("lock acquired", "a client took a lock"),
             ("lease ended", "a lease ended"),
         ],
@@ -67,7 +67,7 @@ mod tests {
 
     /// A renamed counter would silently disappear from the report.
     #[test]
-    fn every_line_has_its_counter() {
+    fn every_reported_counter_exists() {
         let counters = Sometimes::default().rows();
         for (name, _) in super::GROUPS.iter().flat_map(|(_, lines)| *lines) {
             assert!(counters.iter().any(|(known, _)| known == name), "{name}");

@@ -23,7 +23,7 @@ pub(super) fn write(path: Option<&Path>) -> Result<ExitCode, String> {
     let run = Run::decode(RUN).map_err(|error| format!("the example cannot be read: {error}"))?;
     plan_files::write_page(path, &run)?;
     println!("Two servers lead in one term: each half of the cluster has a leader of its own.");
-    println!("The cluster has a planted bug: it takes two of four servers for a majority.");
+    println!("The cluster has a planted bug: it counts two of four servers as a majority.");
     println!("written {}: open it with a browser", path.display());
     Ok(ExitCode::SUCCESS)
 }

@@ -19,8 +19,7 @@ thread_local! {
 /// Installs a hook that records panics instead of printing them.
 pub(super) fn install_hook() {
     std::panic::set_hook(Box::new(|panic| {
-        let location =
-            panic.location().map_or_else(|| "nobody knows".to_owned(), ToString::to_string);
+        let location = panic.location().map_or_else(|| "unknown".to_owned(), ToString::to_string);
         let last_panic = Panic { location, backtrace: Backtrace::capture() };
         LAST.with_borrow_mut(|last| *last = Some(last_panic));
     }));
@@ -38,7 +37,7 @@ pub(super) fn print() {
         println!("panic at: {location}");
         match backtrace.status() {
             BacktraceStatus::Captured => println!("{backtrace}"),
-            _ => println!("          RUST_BACKTRACE=1 shows how it came there"),
+            _ => println!("          RUST_BACKTRACE=1 prints a backtrace"),
         }
     });
 }

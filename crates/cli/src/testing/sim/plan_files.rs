@@ -109,7 +109,7 @@ pub(super) fn write(path: &Path, scenario: &Scenario, origin: &Origin) -> Result
 ///
 /// # Errors
 /// Returns a message if nothing was recorded.
-pub(super) fn titled(recorded: Option<Run>, origin: &Origin) -> Result<Run, String> {
+pub(super) fn labelled(recorded: Option<Run>, origin: &Origin) -> Result<Run, String> {
     let mut recorded = recorded.ok_or("the cluster could not be set up: nothing to show")?;
     if let Origin::File(path) = origin {
         recorded.title = path.display().to_string();
@@ -154,18 +154,18 @@ mod tests {
     use super::absent_server;
 
     #[test]
-    fn servers_that_do_not_exist_are_named() {
-        let said = |text: &str| {
+    fn fault_on_a_nonexistent_server_is_reported() {
+        let message_for = |text: &str| {
             let plan = format!("set servers 3\nat 1.000s {text}\n");
             let scenario: Scenario = plan.parse().expect("the faults of this test can be read");
             absent_server(&scenario, &scenario.plan.faults()[0].fault)
         };
         let absent = Some("there is no server 9, only servers 1 to 3".to_owned());
         for fault in ["crash 9", "partition split 1,9", "block s1 s9", "rot 9 table 1"] {
-            assert_eq!(said(fault), absent, "{fault}");
+            assert_eq!(message_for(fault), absent, "{fault}");
         }
         for fault in ["crash 3", "crash leader", "block c9 s1", "client-pause 9 1.000s", "heal"] {
-            assert_eq!(said(fault), None, "{fault}");
+            assert_eq!(message_for(fault), None, "{fault}");
         }
     }
 }

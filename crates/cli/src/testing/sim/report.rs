@@ -108,7 +108,7 @@ impl Summary<'_> {
             self.threads.elapsed().as_secs_f64(),
         );
         if repeated > 0 && self.totals.differing.is_empty() {
-            println!("{} ran twice, and were the same again", seeds_of(repeated));
+            println!("{} ran twice with identical traces", seeds_of(repeated));
         }
         if searched > 0 {
             let decided = searched - search_unknown;
@@ -116,7 +116,7 @@ impl Summary<'_> {
         }
         if search_unknown > 0 {
             println!(
-                "{search_unknown} more are too long for that search; other checks have judged them"
+                "{search_unknown} more are too long for that search; the other checks cover them"
             );
         }
     }
@@ -126,7 +126,7 @@ impl Summary<'_> {
         let totals = self.totals;
         let command = replay_command(Choices { servers: Some(0), ..self.options.choices }, 0);
         let command = command.replacen("--seed 0 -n 0", "--seed SEED -n SERVERS", 1);
-        println!("\nto see what a line tells of: {command} --html run.html");
+        println!("\nto view the example run of a line: {command} --html run.html");
         for (group, lines) in GROUPS {
             let covered =
                 |(name, text): &(&str, &'static str)| Some((*text, totals.coverage.get(*name)?));
@@ -142,13 +142,13 @@ impl Summary<'_> {
         }
         let uncovered = totals.uncovered();
         if !uncovered.is_empty() {
-            println!("\ndid not happen, and so was not tested: {}", uncovered.join(", "));
+            println!("\nnot covered: {}", uncovered.join(", "));
         }
     }
 
     fn print_speed(&self) {
         println!(
-            "for each second of a core: {:.0} events, {:.0} checked operations",
+            "per core-second: {:.0} events, {:.0} checked operations",
             self.per_core_second(self.totals.events),
             self.per_core_second(self.totals.operations),
         );

@@ -76,7 +76,7 @@ pub(super) fn write_bundle(
     plan_files::write(&folder.join("whole.plan"), &whole.scenario, origin)?;
     write("history.jsonl", found.report.history.to_jsonl())?;
     write("about.txt", about(folder, whole, found, origin))?;
-    let recorded = plan_files::titled(found.recorded.take(), &Origin::File(plan_path(folder)))?;
+    let recorded = plan_files::labelled(found.recorded.take(), &Origin::File(plan_path(folder)))?;
     write("events.txt", kvraft_trace::text::write(&recorded))?;
     plan_files::write_page(&page_path(folder), &recorded)
 }
@@ -95,9 +95,9 @@ fn about(folder: &Path, whole: &Report, found: &Found, origin: &Origin) -> Strin
     let violation =
         found.report.violation.as_ref().map_or_else(|| "none".to_owned(), ToString::to_string);
     let shrunk = if found.is_minimal {
-        "nothing more can be taken from it in one step"
+        "minimal: no single step reduces it further"
     } else {
-        "the time was over before everything was tried"
+        "not minimal: the time limit was reached"
     };
     let lines = [
         ("violation", violation),

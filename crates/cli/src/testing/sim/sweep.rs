@@ -171,7 +171,7 @@ fn print_status(sweep: &Sweep<'_>, threads: &Threads) {
 fn exit_stuck(args: &SimArgs, seed: u64, timeout: Duration) {
     let replay = replay_command(args.choices(args.servers, 0), seed);
     let text = format!(
-        "FAIL seed {seed}: run-ends: one step of a server has not ended for {timeout:?}\n\
+        "FAIL seed {seed}: run-ends: one step of a server has been running for {timeout:?}\n\
          replay:   {replay}"
     );
     if args.json {

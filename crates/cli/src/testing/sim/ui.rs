@@ -80,7 +80,7 @@ pub(super) fn serve(
 
 /// Whether `Host` and `Origin` match this server. Rejects foreign pages, including by DNS
 /// rebinding.
-fn is_own(headers: &HeaderMap, port: u16) -> bool {
+fn is_local_origin(headers: &HeaderMap, port: u16) -> bool {
     let names = [format!("127.0.0.1:{port}"), format!("localhost:{port}")];
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let is_ours = |host: &str| names.iter().any(|name| name == host);
@@ -90,7 +90,7 @@ fn is_own(headers: &HeaderMap, port: u16) -> bool {
 }
 
 async fn show_page(State(server): State<Server>, headers: HeaderMap) -> Response {
-    if !is_own(&headers, server.port) {
+    if !is_local_origin(&headers, server.port) {
         return StatusCode::FORBIDDEN.into_response();
     }
     match server.session.page().await {
@@ -102,7 +102,7 @@ async fn show_page(State(server): State<Server>, headers: HeaderMap) -> Response
 /// Performs the WebSocket opening handshake (RFC 6455, 4.2).
 async fn connect(State(server): State<Server>, mut request: Request) -> Response {
     let headers = request.headers();
-    if !is_own(headers, server.port) || !headers.contains_key(header::ORIGIN) {
+    if !is_local_origin(headers, server.port) || !headers.contains_key(header::ORIGIN) {
         return StatusCode::FORBIDDEN.into_response();
     }
     let Some(key) = headers.get(header::SEC_WEBSOCKET_KEY).cloned() else {
@@ -116,7 +116,7 @@ async fn connect(State(server): State<Server>, mut request: Request) -> Response
             .max_frame_size(Some(COMMAND_SIZE_BYTES_MAX));
         let stream = TokioIo::new(upgraded);
         let socket = WebSocketStream::from_raw_socket(stream, Role::Server, Some(config)).await;
-        converse(socket, &server.session).await;
+        handle_commands(socket, &server.session).await;
     });
     let answer = Response::builder()
         .status(StatusCode::SWITCHING_PROTOCOLS)
@@ -128,7 +128,7 @@ async fn connect(State(server): State<Server>, mut request: Request) -> Response
 }
 
 /// Handles commands sequentially until the page disconnects.
-async fn converse<S>(mut socket: WebSocketStream<S>, session: &Session)
+async fn handle_commands<S>(mut socket: WebSocketStream<S>, session: &Session)
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin,
 {

@@ -122,7 +122,7 @@ impl Service {
                     metrics.operations.on_backup_written(began.elapsed());
                     Ok(files.add(file, size_bytes, applied))
                 }
-                Err(BackupError::GivenUp) => Err(stopped()),
+                Err(BackupError::Cancelled) => Err(stopped()),
                 Err(error) => Err(errors::no_backup(&error)),
             };
             drop(client.send(file));

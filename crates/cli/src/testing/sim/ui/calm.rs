@@ -42,18 +42,18 @@ pub(in crate::testing::sim) fn scenario(seed: u64, servers: u64) -> Scenario {
             }
         }
     }
-    text.parse().expect("a plan of operations and constant settings can be read")
+    text.parse().expect("the generated plan is valid")
 }
 
 fn add(text: &mut String, line: std::fmt::Arguments<'_>) {
-    writeln!(text, "{line}").expect("text takes everything");
+    writeln!(text, "{line}").expect("writing to a String cannot fail");
 }
 
 #[cfg(test)]
 mod tests {
     /// Covers every server count that the command line allows.
     #[test]
-    fn the_run_can_be_made() {
+    fn default_scenario_is_valid() {
         for servers in 1..=7 {
             assert_eq!(super::scenario(servers, servers).config.servers, servers);
         }

@@ -21,7 +21,7 @@ const SPEEDS: (f64, f64) = (0.000_01, 100.0);
 /// A handle to a live run.
 #[derive(Clone)]
 pub(super) struct Session {
-    commands: Sender<Asked>,
+    commands: Sender<Request>,
 }
 
 /// The response to a command.
@@ -32,51 +32,51 @@ pub(super) struct Answer {
     pub(super) run: Option<Vec<u8>>,
 }
 
-enum Asked {
+enum Request {
     Command(String, oneshot::Sender<Answer>),
     Page(oneshot::Sender<String>),
 }
 
 impl Session {
-    /// Creates a paused run. If `starts_itself`, it starts with the first command.
+    /// Creates a paused run. If `auto_start`, it starts with the first command.
     ///
     /// # Errors
     /// Returns a message if the scenario cannot be run.
     pub(super) fn start(
         scenario: Scenario,
         replay: String,
-        starts_itself: bool,
+        auto_start: bool,
     ) -> Result<Self, String> {
-        let (commands, asked) = channel();
+        let (commands, requests) = channel();
         let (ready, is_ready) = channel();
         // The run never leaves the thread that made it.
         std::thread::spawn(move || match Live::new(scenario) {
             Ok(live) => {
-                let _told = ready.send(Ok(()));
-                Owner { live, replay, speed: 1.0, running: None, starts_itself }.work(&asked);
+                let _sent = ready.send(Ok(()));
+                Runner { live, replay, speed: 1.0, running: None, auto_start }.work(&requests);
             }
             Err(error) => drop(ready.send(Err(error))),
         });
-        is_ready.recv().map_err(|_| "the run did not begin".to_owned())??;
+        is_ready.recv().map_err(|_| "the simulation thread failed to start".to_owned())??;
         Ok(Self { commands })
     }
 
     /// Sends a command. Returns `None` if the run's thread has exited.
     pub(super) async fn ask(&self, command: String) -> Option<Answer> {
-        let (answer, told) = oneshot::channel();
-        self.commands.send(Asked::Command(command, answer)).ok()?;
-        told.await.ok()
+        let (answer, response) = oneshot::channel();
+        self.commands.send(Request::Command(command, answer)).ok()?;
+        response.await.ok()
     }
 
     /// Renders the page for the run's current state.
     pub(super) async fn page(&self) -> Option<String> {
-        let (answer, told) = oneshot::channel();
-        self.commands.send(Asked::Page(answer)).ok()?;
-        told.await.ok()
+        let (answer, response) = oneshot::channel();
+        self.commands.send(Request::Page(answer)).ok()?;
+        response.await.ok()
     }
 }
 
-struct Owner {
+struct Runner {
     live: Live,
     replay: String,
     /// Virtual seconds per second.
@@ -84,35 +84,35 @@ struct Owner {
     /// The real and virtual time at which the run was resumed. `None` while paused.
     running: Option<(Instant, Duration)>,
     /// Whether the next command starts the run.
-    starts_itself: bool,
+    auto_start: bool,
 }
 
-impl Owner {
-    fn work(mut self, asked: &Receiver<Asked>) {
+impl Runner {
+    fn work(mut self, requests: &Receiver<Request>) {
         loop {
             let next = if self.running.is_some() {
-                asked.recv_timeout(TURN)
+                requests.recv_timeout(TURN)
             } else {
-                asked.recv().map_err(|_| RecvTimeoutError::Disconnected)
+                requests.recv().map_err(|_| RecvTimeoutError::Disconnected)
             };
             match next {
-                Ok(Asked::Command(text, answer)) => {
-                    let result = self.obey(&text);
+                Ok(Request::Command(text, answer)) => {
+                    let result = self.execute(&text);
                     // The page may be closed by now.
-                    let _heard = answer.send(self.answer(result));
+                    let _sent = answer.send(self.answer(result));
                 }
-                Ok(Asked::Page(answer)) => {
-                    let _heard = answer.send(kvraft_trace::run::live_page(&self.recorded()));
+                Ok(Request::Page(answer)) => {
+                    let _sent = answer.send(kvraft_trace::run::live_page(&self.recorded()));
                 }
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
-            self.go_on();
+            self.advance();
         }
     }
 
     /// Advances the run to match real time. If it is too far behind, the backlog is dropped.
-    fn go_on(&mut self) {
+    fn advance(&mut self) {
         let Some((since, from)) = self.running else { return };
         let until = from + since.elapsed().mul_f64(self.speed);
         if !self.live.run_until(until, TURN_EVENT_COUNT_MAX) {
@@ -128,13 +128,13 @@ impl Owner {
     }
 
     /// Executes a command. Returns true if the response should include the run.
-    fn obey(&mut self, text: &str) -> Result<bool, String> {
+    fn execute(&mut self, text: &str) -> Result<bool, String> {
         let command: Value = serde_json::from_str(text).map_err(|error| error.to_string())?;
         let time = || {
-            let nanos = command["at"].as_u64().ok_or("a command has no time")?;
+            let nanos = command["at"].as_u64().ok_or("the command needs a time in `at`")?;
             Ok::<_, String>(Duration::from_nanos(nanos))
         };
-        if std::mem::take(&mut self.starts_itself) {
+        if std::mem::take(&mut self.auto_start) {
             self.start();
         }
         match command["do"].as_str().unwrap_or_default() {
@@ -142,7 +142,7 @@ impl Owner {
             "run" => self.start(),
             "pause" => self.running = None,
             "speed" => {
-                let speed = command["speed"].as_f64().ok_or("a speed is a number")?;
+                let speed = command["speed"].as_f64().ok_or("`speed` must be a number")?;
                 self.speed = speed.clamp(SPEEDS.0, SPEEDS.1);
                 if self.running.is_some() {
                     self.start();
@@ -154,10 +154,10 @@ impl Owner {
             }
             "until" => {
                 self.running = None;
-                let _there = self.live.run_until(time()?, u64::MAX);
+                let _reached = self.live.run_until(time()?, u64::MAX);
             }
             "fault" => {
-                let text = command["text"].as_str().ok_or("a fault has a text")?;
+                let text = command["text"].as_str().ok_or("the command needs a fault in `text`")?;
                 let fault = text.parse::<Fault>()?;
                 if let Some(absent) = absent_server(&self.live.scenario(), &fault) {
                     return Err(absent);
@@ -174,7 +174,7 @@ impl Owner {
                 self.live.go_back(time()?)?;
             }
             "plan" => return Ok(false),
-            other => return Err(format!("no such command: {other}")),
+            other => return Err(format!("unknown command: {other}")),
         }
         Ok(true)
     }
@@ -187,7 +187,7 @@ impl Owner {
         let ending = self.live.ending().map(|ending| match ending {
             Ending::Clean => "the run is over, and no rule was broken".to_owned(),
             Ending::Broken(violation) => violation.to_string(),
-            Ending::Long => "the run is as long as can be shown".to_owned(),
+            Ending::Long => "the run has reached the maximum length for display".to_owned(),
         });
         let status = json!({
             "now": u64::try_from(self.live.now().as_nanos()).unwrap_or(u64::MAX),
