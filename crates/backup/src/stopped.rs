@@ -9,13 +9,11 @@
 use std::{collections::BTreeMap, ops::ControlFlow};
 
 use bytes::Bytes;
-use kvraft_base::{
-    Damage, Disk, DiskFile, Position, Records, Revision, RowVisitor, TableId, TableOp,
-};
-use kvraft_kv::{Answer, HashKvResponse, Kv, Query, Requester, Versions};
+use kvraft_base::{Damage, Disk, DiskFile, Position, Records, RowVisitor, TableId, TableOp};
+use kvraft_kv::{HashKvResponse, Kv, Versions};
 use kvraft_store::{Note, Options, TableView};
 
-use super::{BackupError, BackupMembers, Progress, write_backup};
+use super::{BackupError, BackupMembers, Progress, verify::newest_hash, write_backup};
 use crate::force_new_cluster::{open, survey_opened};
 
 /// A summary of a stopped server's backup.
@@ -57,9 +55,7 @@ pub fn export(
     for entry in &opened.recovered.tail {
         kv.apply(&table, entry)?;
     }
-    let query = Box::new(Query::HashKv { revision: Revision(0) });
-    let answer = kv.query(&table, &Query::OnBehalfOf { by: Requester::server(), query })?;
-    let Ok(Answer::HashKv(hash)) = answer else { unreachable!("the query was for a hash") };
+    let hash = newest_hash(&kv, &table)?;
     let mut changes = BTreeMap::new();
     for op in kv.pending_checkpoint(usize::MAX).map_or_else(Vec::new, |all| all.checkpoint().ops) {
         match op {

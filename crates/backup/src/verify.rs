@@ -20,11 +20,6 @@ pub fn verify(disk: &dyn Disk, restored: &Restored) -> Result<HashKvResponse, Ba
     let opened = kvraft_store::open(disk, &Options::default(), None)?;
     let reader = opened.table.reader();
     let kv = Kv::load(&reader, Versions::OF_BUILD)?;
-    let ask = |query| {
-        let query = Query::OnBehalfOf { by: Requester::server(), query: Box::new(query) };
-        kv.query(&reader, &query)
-            .map(|answer| answer.expect("the newest revision is not compacted"))
-    };
     // The state's own hash is unsuitable here, because the file may still contain compacted
     // records.
     let mut found = checksum(KEY.as_bytes());
@@ -35,8 +30,14 @@ pub fn verify(disk: &dyn Disk, restored: &Restored) -> Result<HashKvResponse, Ba
     if found != restored.sum {
         return Err(BackupError::Differs { expected: restored.sum, found });
     }
-    match ask(Query::HashKv { revision: Revision(0) })? {
-        Answer::HashKv(response) => Ok(response),
+    newest_hash(&kv, &reader)
+}
+
+/// Returns the `HashKV` of the newest revision.
+pub(super) fn newest_hash(kv: &Kv, records: &dyn Records) -> Result<HashKvResponse, BackupError> {
+    let query = Box::new(Query::HashKv { revision: Revision(0) });
+    match kv.query(records, &Query::OnBehalfOf { by: Requester::server(), query })? {
+        Ok(Answer::HashKv(hash)) => Ok(hash),
         other => unreachable!("expected a hash, got {other:?}"),
     }
 }

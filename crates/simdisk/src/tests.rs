@@ -15,10 +15,7 @@ fn disk() -> SimDisk {
 }
 
 fn content(disk: &SimDisk, path: &str) -> Option<Vec<u8>> {
-    let file = disk.open(path).ok()?;
-    let mut bytes = vec![0; usize::try_from(file.size().unwrap()).unwrap()];
-    file.read_at(0, &mut bytes).unwrap();
-    Some(bytes)
+    disk.open(path).ok().map(|_| disk.contents(path))
 }
 
 fn put(disk: &SimDisk, path: &str, bytes: &[u8]) -> Box<dyn DiskFile> {
@@ -553,9 +550,9 @@ proptest! {
         seed: u64,
     ) {
         let run = || {
-            let disk = disk();
+            let (disk, mut plain) = (disk(), PlainDisk::default());
             for (at, step) in steps.iter().enumerate() {
-                apply_unchecked(&disk, step, u8::try_from(at + 1).unwrap());
+                plain.take(&disk, step, u8::try_from(at + 1).unwrap());
             }
             disk.crash(&mut Prng::new(seed), policy);
             let after = disk.reboot();
@@ -563,22 +560,6 @@ proptest! {
             names.iter().map(|name| (name.clone(), content(&after, name))).collect::<Vec<_>>()
         };
         prop_assert_eq!(run(), run());
-    }
-}
-
-/// Runs a step on the disk only, ignoring the result.
-fn apply_unchecked(disk: &SimDisk, step: &Step, stamp: u8) {
-    let name = |file: usize| ["a", "b", "c"][file];
-    match *step {
-        Step::Create { file } => drop(disk.create(name(file))),
-        Step::Rename { source, target } => drop(disk.rename(name(source), name(target))),
-        Step::Remove { file } => drop(disk.remove(name(file))),
-        Step::SyncDir => drop(disk.sync_dir("")),
-        Step::Write { file, .. } | Step::SetLen { file, .. } | Step::Sync { file } => {
-            if let Ok(open) = disk.open(name(file)) {
-                Plain::default().take(&*open, step, stamp);
-            }
-        }
     }
 }
 

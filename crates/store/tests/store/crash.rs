@@ -5,13 +5,9 @@ use kvraft_simdisk::SimDisk;
 use kvraft_store::open;
 
 use crate::{
-    disk::{DiskExt, Loss},
+    disk::{DiskExt, Loss, losses},
     world::{Model, OPTIONS, check_and_use, cut_anywhere, formatted, identity, run, snapshot},
 };
-
-fn losses(at: u64) -> [Loss; 5] {
-    [Loss::All, Loss::Nothing, Loss::Torn(3 * at), Loss::Torn(3 * at + 1), Loss::Torn(3 * at + 2)]
-}
 
 /// For any failing operation and any loss of unsynced data: all synced data survives, no unwritten
 /// data appears, and the directory remains usable.
@@ -26,7 +22,7 @@ fn every_operation_may_be_the_last() {
         let mut model = Model::new();
         let result = run(&disk, &chunks, &mut model);
         assert!(result.is_ok() || disk.has_lost_power(), "fails only with the disk: {result:?}");
-        for loss in losses(at) {
+        for loss in losses(at, 3) {
             let context = format!("operation {at}, {loss:?}");
             let mut model = model.clone();
             let next = check_and_use(&disk.after_crash(loss), &mut model, &context);
@@ -54,7 +50,7 @@ fn what_recovery_believed_stays() {
         let context = format!("operation {at}");
         let opened = open(&alive, &OPTIONS, None).unwrap();
         model.check(&opened, &context);
-        for loss in losses(at) {
+        for loss in losses(at, 3) {
             let again = open(&alive.after_crash(loss), &OPTIONS, None).unwrap();
             model.clone().check(&again, &format!("{context}, {loss:?}"));
         }
@@ -97,7 +93,7 @@ fn recovery_may_be_cut_short() {
 fn format_may_be_cut_short() {
     let format = |disk: &SimDisk| kvraft_store::format(disk, &identity());
     for (at, disk, done) in cut_anywhere(&SimDisk::default(), |disk| format(disk).is_ok()) {
-        for loss in losses(at) {
+        for loss in losses(at, 3) {
             let disk = disk.after_crash(loss);
             if !kvraft_store::is_formatted(&disk).unwrap() {
                 assert!(!done, "operation {at}: a finished format was lost");

@@ -5,7 +5,7 @@ use kvraft_simdisk::SimDisk;
 use kvraft_store::{Identity, Note, OpenError, format, is_formatted, open, reformat};
 
 use crate::{
-    disk::{DiskExt, Loss},
+    disk::{DiskExt, losses},
     world::{
         OPTIONS, append_all, checkpoint, configuration, cut_anywhere, entry, formatted, hard_state,
         identity, opened, write,
@@ -171,7 +171,7 @@ fn reformat_survives_a_crash_at_any_point() {
     let unused = formatted();
     drop(opened(&unused));
     for (at, disk, is_done) in cut_anywhere(&unused, |disk| reformat(disk, &other).is_ok()) {
-        for loss in [Loss::All, Loss::Nothing, Loss::Torn(at)] {
+        for loss in losses(at, 1) {
             let disk = disk.after_crash(loss);
             if !is_formatted(&disk).unwrap() {
                 assert!(!is_done, "operation {at}");

@@ -12,6 +12,12 @@ pub(crate) enum Loss {
     Torn(u64),
 }
 
+/// Returns both extremes, and `torn_count` random losses whose seeds are unique to `at`.
+pub(crate) fn losses(at: u64, torn_count: u64) -> impl Iterator<Item = Loss> {
+    let torn = (0..torn_count).map(move |draw| Loss::Torn(torn_count * at + draw));
+    [Loss::All, Loss::Nothing].into_iter().chain(torn)
+}
+
 pub(crate) trait DiskExt {
     /// Returns a copy of the disk after a power loss.
     fn after_crash(&self, loss: Loss) -> SimDisk;

@@ -8,7 +8,7 @@ use kvraft_simdisk::SimDisk;
 use kvraft_store::{Import, Note, OpenError, Opened, Table, open};
 
 use crate::{
-    disk::{DiskExt, Loss},
+    disk::{DiskExt, Loss, losses},
     world::{
         OPTIONS, SNAPSHOT, append_all, checkpoint, cut_anywhere, entry, formatted, hard_state,
         identity, open_with_flipped_bytes, opened, snapshot, write,
@@ -46,13 +46,8 @@ fn install(disk: &SimDisk, chunks: &[Bytes]) -> Result<(), Failed> {
     import.install()?;
     at.table = Table::open(disk, &OPTIONS)?;
     at.journal.reset(SNAPSHOT, voted(), None)?;
-    assert!(!disk.has_lost_power(), "what fails is told");
+    assert!(!disk.has_lost_power(), "a disk error was swallowed");
     Ok(())
-}
-
-fn losses(at: u64) -> Vec<Loss> {
-    let torn = (0..12).map(|draw| Loss::Torn(12 * at + draw));
-    [Loss::All, Loss::Nothing].into_iter().chain(torn).collect()
 }
 
 /// Asserts that the install was atomic. Returns whether the snapshot is installed.
@@ -82,7 +77,7 @@ fn an_install_may_be_cut_anywhere() {
     let (before, chunks) = (before_install(), snapshot());
     let (mut old, mut new, mut forward) = (0, 0, 0);
     for (at, disk, done) in cut_anywhere(&before, |disk| install(disk, &chunks).is_ok()) {
-        for loss in losses(at) {
+        for loss in losses(at, 12) {
             let context = format!("operation {at}, {loss:?}");
             let crashed = disk.after_crash(loss);
             let rolled = open(&crashed.copy(), &OPTIONS, None).unwrap().recovered.notes;
@@ -118,12 +113,12 @@ fn completing_an_install_may_be_cut_anywhere() {
         let disk = before.copy();
         disk.lose_power_after(at);
         install(&disk, &chunks).unwrap_err();
-        for loss in [Loss::All, Loss::Nothing, Loss::Torn(at)] {
+        for loss in losses(at, 1) {
             let crashed = disk.after_crash(loss);
             let expected = check(&crashed.copy(), "whole");
             let complete = |disk: &SimDisk| open(disk, &OPTIONS, None).is_ok();
             for (cut, again, _) in cut_anywhere(&crashed, complete) {
-                for loss in [Loss::All, Loss::Nothing, Loss::Torn(cut)] {
+                for loss in losses(cut, 1) {
                     let context = format!("operation {at}, recovery cut at {cut}, {loss:?}");
                     assert_eq!(check(&again.after_crash(loss), &context), expected, "{context}");
                 }

@@ -9,7 +9,7 @@ use kvraft_store::{
 };
 
 use crate::{
-    disk::{DiskExt, Loss},
+    disk::{DiskExt, Loss, losses},
     world::{
         OPTIONS, append_all, checkpoint, cut_anywhere, entry, formatted, hard_state, identity,
         opened, rows, write,
@@ -104,8 +104,7 @@ fn every_operation_may_be_the_last() {
     let whole = used();
     let (mut old_count, mut new_count) = (0, 0);
     for (at, disk, done) in cut_anywhere(&whole, |disk| made_new(disk).is_ok()) {
-        let losses = [Loss::All, Loss::Nothing, Loss::Torn(2 * at), Loss::Torn(2 * at + 1)];
-        for loss in losses {
+        for loss in losses(at, 2) {
             let context = format!("operation {at}, {loss:?}");
             let crashed = disk.after_crash(loss);
             let is_new = check(&crashed, &whole, &context);
@@ -195,7 +194,7 @@ fn ending_it_may_be_cut_short() {
         .find(|disk| disk.paths().contains(&"refound".into()))
         .unwrap();
     for (at, disk, _) in cut_anywhere(&marked, |disk| open(disk, &OPTIONS, None).is_ok()) {
-        for loss in [Loss::All, Loss::Nothing, Loss::Torn(at)] {
+        for loss in losses(at, 1) {
             let context = format!("operation {at}, {loss:?}");
             assert!(check(&disk.after_crash(loss), &whole, &context), "{context}");
         }

@@ -6,7 +6,7 @@ use kvraft_simdisk::SimDisk;
 use kvraft_store::{Identity, Note, OpenError, Options, format, open, rebuild};
 
 use crate::{
-    disk::{DiskExt, Loss},
+    disk::{DiskExt, Loss, losses},
     world::{
         OPTIONS, append_all, checkpoint, configuration, cut_anywhere, entry, formatted, hard_state,
         identity, opened, rows,
@@ -219,7 +219,7 @@ fn a_rebuild_may_be_cut_anywhere() {
     let damaged = whole.contents("table");
     let damage = open_and_read(&whole.copy()).map(drop).unwrap_err();
     for (at, disk, done) in cut_anywhere(&whole, |disk| rebuild(disk, &OPTIONS, &damage).is_ok()) {
-        for loss in [Loss::All, Loss::Nothing, Loss::Torn(2 * at), Loss::Torn(2 * at + 1)] {
+        for loss in losses(at, 2) {
             let context = format!("operation {at}, {loss:?}");
             let disk = disk.after_crash(loss);
             let mut rebuilds = 0;
@@ -265,7 +265,7 @@ fn a_snapshot_below_the_log_needs_no_reset() {
         Ok(import.install_keeping_log()?)
     };
     for (cut, disk, done) in cut_anywhere(&state_missing, |disk| install(disk).is_ok()) {
-        for loss in [Loss::All, Loss::Nothing, Loss::Torn(cut)] {
+        for loss in losses(cut, 1) {
             let opened = opened(&disk.after_crash(loss));
             let applied = opened.recovered.applied;
             assert!(applied == at || (applied == Position::ZERO && !done), "cut at {cut}");

@@ -6,7 +6,7 @@ use kvraft_simdisk::SimDisk;
 use kvraft_store::{Opened, Rewrite, Table, open};
 
 use crate::{
-    disk::{DiskExt, Loss},
+    disk::{DiskExt, Loss, losses},
     world::{
         OPTIONS, Rows, applied_row, checkpoint, entry, formatted, hard_state, opened, rows, write,
     },
@@ -93,7 +93,7 @@ fn every_operation_may_be_the_last() {
         let mut states = vec![before.clone()];
         let result = run(&disk, &mut states);
         assert!(result.is_ok() || disk.has_lost_power(), "fails only with the disk: {result:?}");
-        for loss in [Loss::All, Loss::Nothing, Loss::Torn(2 * at), Loss::Torn(2 * at + 1)] {
+        for loss in losses(at, 2) {
             let disk = disk.after_crash(loss);
             let mut opened = opened(&disk);
             let found = (opened.table.applied(), rows(&opened.table.reader()));
