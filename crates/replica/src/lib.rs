@@ -45,6 +45,7 @@ mod operation_counts;
 mod outgoing;
 mod peer_identity;
 mod pending;
+pub mod policy;
 mod rewriting;
 mod router;
 mod snapshots;

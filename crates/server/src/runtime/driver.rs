@@ -19,7 +19,6 @@ mod inbox;
 mod limits_observer;
 mod quota_warning;
 mod read_ahead;
-mod upkeep_pace;
 mod watchdog;
 
 use std::{
@@ -281,6 +280,15 @@ impl Driver {
     /// The wall clock, in milliseconds since 1970.
     pub(crate) fn wall_ms(&self) -> u64 {
         self.clock.wall_ms()
+    }
+
+    /// The lanes' monotonic time.
+    pub(crate) fn now(&self) -> Instant {
+        self.clock.instant()
+    }
+
+    pub(crate) async fn sleep_until(&self, at: Instant) {
+        tokio::time::sleep(at.since(self.now())).await;
     }
 
     /// The memory budget for requests.

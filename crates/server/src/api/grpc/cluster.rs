@@ -2,20 +2,20 @@
 //!
 //! Any member accepts requests, and the leader decides. If a change cannot start yet, because
 //! another is in progress or the leader is new, it is retried until the request times out.
-//!
-//! A voter is added as a learner with automatic promotion. If it counted immediately, it would be
-//! an unresponsive voter until it starts, and indistinguishable from one that lost its disk.
 
-use std::time::Duration;
-
-use kvraft_base::{MemberId, MemberInfo, Members, Revision};
+use kvraft_base::{MemberId, Members, Revision};
 use kvraft_kv::Action;
 use kvraft_proto::{
     METADATA_PROMOTE,
     etcdserverpb::{self as pb, cluster_server::Cluster},
 };
-use kvraft_raft::{Change, InfoUpdate, Membership, Refusal};
-use kvraft_replica::{ClientRequest, Outcome};
+use kvraft_raft::{Change, Membership, Refusal};
+use kvraft_replica::{
+    ClientRequest, Outcome,
+    policy::{
+        MemberRejection, MemberRequest, MemberView, first_version_delay, is_in_effect, retry_delay,
+    },
+};
 use tokio::time::Instant;
 use tonic::{Status, metadata::MetadataMap};
 
@@ -24,12 +24,6 @@ use super::{
     errors::{self, Certainty},
     membership::{self, View, peer_addresses},
 };
-
-/// Delay between attempts, unless the membership changes first.
-const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Longer than one round of version requests, after which absent founders are left out.
-const FIRST_VERSION_WAIT_MAX: Duration = Duration::from_secs(3);
 
 #[tonic::async_trait]
 impl Cluster for Service {
@@ -56,21 +50,15 @@ impl Cluster for Service {
                 "kvraft: {METADATA_PROMOTE} is for learners: a voter has nothing to wait for"
             )));
         }
-        let info =
-            MemberInfo { peer_addresses: peer_addresses(&peer_ur_ls)?, ..Default::default() };
-        self.wait_for_first_version().await;
-        let plan = |view: &View<'_>| {
-            view.check_addresses(MemberId::ZERO, &info.peer_addresses)?;
-            view.check_add(is_learner)?;
-            let (id, info) = (view.members.next_id(), info.clone());
-            // The new member becomes a voter once it has started and caught up.
-            let waits = !is_learner && view.has_room_to_wait();
-            Ok(match is_learner || waits {
-                true => Change::AddLearner { id, info, promote: promote || waits },
-                false => Change::AddVoter { id, info },
-            })
+        let request = match (peer_addresses(&peer_ur_ls)?, is_learner) {
+            (addresses, true) => MemberRequest::AddLearner(addresses, promote),
+            (addresses, false) => MemberRequest::AddVoter(addresses),
         };
-        let (change, members) = self.change_members(plan).await?;
+        let (began, version) = (Instant::now(), || self.published().cluster_version);
+        while let Some(delay) = first_version_delay(version(), began.elapsed()) {
+            tokio::time::sleep(delay).await;
+        }
+        let (change, members) = self.change_members(request).await?;
         let view = self.view(&members);
         // Report the requested role: a learner may already be promoted, and a voter may still be a
         // learner.
@@ -90,8 +78,7 @@ impl Cluster for Service {
         request: GrpcRequest<pb::MemberRemoveRequest>,
     ) -> GrpcResult<pb::MemberRemoveResponse> {
         let id = MemberId(request.into_inner().id);
-        let plan = |view: &View<'_>| view.check_remove(id).map(|()| Change::Remove { id });
-        let (_, members) = self.change_members(plan).await?;
+        let (_, members) = self.change_members(MemberRequest::Remove(id)).await?;
         let (header, members) = (self.cluster_header(), self.view(&members).list());
         Ok(tonic::Response::new(pb::MemberRemoveResponse { header, members }))
     }
@@ -101,15 +88,8 @@ impl Cluster for Service {
         request: GrpcRequest<pb::MemberUpdateRequest>,
     ) -> GrpcResult<pb::MemberUpdateResponse> {
         let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
-        let (id, addresses) = (MemberId(id), peer_addresses(&peer_ur_ls)?);
-        let plan = |view: &View<'_>| {
-            view.check_member(id)?;
-            view.check_addresses(id, &addresses)?;
-            let peer_addresses = Some(addresses.clone());
-            let info = InfoUpdate { peer_addresses, ..InfoUpdate::default() };
-            Ok(Change::Update { id, info })
-        };
-        let (_, members) = self.change_members(plan).await?;
+        let request = MemberRequest::Update(MemberId(id), peer_addresses(&peer_ur_ls)?);
+        let (_, members) = self.change_members(request).await?;
         let (header, members) = (self.cluster_header(), self.view(&members).list());
         Ok(tonic::Response::new(pb::MemberUpdateResponse { header, members }))
     }
@@ -119,31 +99,20 @@ impl Cluster for Service {
         request: GrpcRequest<pb::MemberPromoteRequest>,
     ) -> GrpcResult<pb::MemberPromoteResponse> {
         let id = MemberId(request.into_inner().id);
-        let plan = |view: &View<'_>| view.check_promote(id).map(|()| Change::Promote { id });
-        let (_, members) = self.change_members(plan).await?;
+        let (_, members) = self.change_members(MemberRequest::Promote(id)).await?;
         let (header, members) = (self.cluster_header(), self.view(&members).list());
         Ok(tonic::Response::new(pb::MemberPromoteResponse { header, members }))
     }
 }
 
 impl Service {
-    /// Gives a new cluster time to raise its version. A member that is added before that would
-    /// hold the version at 1, without leases and users, until it starts.
-    async fn wait_for_first_version(&self) {
-        let until = Instant::now() + FIRST_VERSION_WAIT_MAX;
-        while self.published().cluster_version <= 1 && Instant::now() < until {
-            tokio::time::sleep(RETRY_INTERVAL).await;
-        }
-    }
-
     /// As in etcd, this service's header has no revision.
     fn cluster_header(&self) -> Option<pb::ResponseHeader> {
         self.header(Revision(0))
     }
 
-    /// Returns a view that treats all members as reachable.
-    pub(super) fn view<'a>(&'a self, members: &'a Members) -> View<'a> {
-        View { members, configured: &self.0.members, reaches: &|_| true, schemes: self.0.schemes }
+    fn view<'a>(&'a self, members: &'a Members) -> View<'a> {
+        View { members, configured: &self.0.members, schemes: self.0.schemes }
     }
 
     /// The members of the latest committed configuration.
@@ -164,22 +133,15 @@ impl Service {
         waited.map(drop).map_err(|_| errors::stopped(Certainty::Failed))
     }
 
-    /// Submits the change that `plan` returns for the configuration in force. Returns the change
+    /// Submits the change that `request` amounts to in the configuration in force. Returns the change
     /// and the resulting configuration.
-    async fn change_members(
-        &self,
-        plan: impl Fn(&View<'_>) -> Result<Change, Status>,
-    ) -> Result<(Change, Members), Status> {
+    async fn change_members(&self, request: MemberRequest) -> Result<(Change, Members), Status> {
         let deadline = Instant::now() + self.0.request_timeout;
         let mut known = self.board().members();
         loop {
             let membership = known.borrow_and_update().in_force().clone();
-            let reaches = |id| self.0.edge.reaches(id);
-            let planned = plan(&View { reaches: &reaches, ..self.view(&membership.members) });
-            let reason = match planned {
-                // A rejection is final only if its configuration is committed.
-                Err(status) if membership.committed => return Err(status),
-                Err(status) => status,
+            let rejection = match self.plan_change(&membership.members, request.clone()) {
+                Err(rejection) => rejection,
                 Ok(change) => match self.ask_for(&change, deadline).await? {
                     Ok(membership) => {
                         // The next member list from this server must show the change.
@@ -187,18 +149,24 @@ impl Service {
                         drop(tokio::time::timeout(self.0.election_timeout, seen).await);
                         return Ok((change, (*membership.members).clone()));
                     }
-                    Err(refusal) => match membership::refused(refusal) {
-                        Some(status) => return Err(status),
-                        None => errors::not_yet(refusal),
-                    },
+                    Err(refusal) => MemberRejection::Leader(refusal),
                 },
             };
-            if deadline <= Instant::now() + RETRY_INTERVAL {
-                return Err(reason);
-            }
+            let is_transient = rejection.is_transient(membership.committed);
+            let delay = retry_delay(deadline - Instant::now()).filter(|_| is_transient);
+            let delay = delay.ok_or_else(|| membership::rejected(rejection))?;
             // A timeout just starts the next attempt.
-            let _ = tokio::time::timeout(RETRY_INTERVAL, known.changed()).await;
+            let _ = tokio::time::timeout(delay, known.changed()).await;
         }
+    }
+
+    fn plan_change(
+        &self,
+        members: &Members,
+        request: MemberRequest,
+    ) -> Result<Change, MemberRejection> {
+        let (info, reaches) = (&|id| self.view(members).info(id), &|id| self.0.edge.reaches(id));
+        MemberView { members, info, reaches, peer_scheme: self.0.schemes.peer }.plan(request)
     }
 
     /// Submits a change once.
@@ -238,7 +206,7 @@ impl Service {
         loop {
             let membership = known.borrow_and_update().committed().clone();
             if !membership.is_pending() {
-                if is_done(change, &membership.members) {
+                if is_in_effect(change, &membership.members) {
                     return Ok(membership);
                 }
                 if read == Some(true) {
@@ -254,27 +222,6 @@ impl Service {
                 },
             }
         }
-    }
-}
-
-/// Whether `members` reflects the change, through this request or an equivalent one.
-fn is_done(change: &Change, members: &Members) -> bool {
-    let at = |id, addresses: &[String]| {
-        members.info(id).is_some_and(|known| known.peer_addresses == addresses)
-    };
-    match change {
-        Change::AddVoter { id, info } => members.is_voter(*id) && at(*id, &info.peer_addresses),
-        Change::AddLearner { id, info, .. } => {
-            members.contains(*id) && at(*id, &info.peer_addresses)
-        }
-        Change::Remove { id } => !members.contains(*id),
-        Change::Promote { id } => members.is_voter(*id),
-        Change::Demote { id } => members.learner(*id).is_some(),
-        Change::Update { id, info } => members.info(*id).is_some_and(|known| {
-            let mut updated = known.clone();
-            info.apply(&mut updated);
-            updated == *known
-        }),
     }
 }
 

@@ -1,8 +1,7 @@
 //! Checks requests against the cluster's request limits before they are proposed.
 
-use std::time::Duration;
-
 use kvraft_kv::{RequestError, RequestLimits};
+use kvraft_replica::policy::{LimitCheck, check_limits};
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -11,14 +10,8 @@ use super::{
     errors::{self, Certainty},
 };
 
-/// Interval at which a request that waits for higher limits is checked again.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
-
 impl Service {
     /// Validates a request of `size_bytes`. `check` receives the limit on operations.
-    ///
-    /// This member's configured limits take effect only once they are committed, shortly after it
-    /// starts. Until then, a request that needs them waits.
     pub(super) async fn check_limits(
         &self,
         size_bytes: usize,
@@ -31,20 +24,22 @@ impl Service {
         if check(self.board().request_limits()).is_ok() {
             return Ok(());
         }
-        let expected = self.board().request_limits().max_each(self.published().configured_limits);
-        check(expected).map_err(errors::refused)?;
         let until = Instant::now() + self.0.request_timeout;
-        while let Err(error) = check(self.board().request_limits()) {
-            if Instant::now() >= until {
-                // With a leader, the cause is a member of an older release, which keeps the
-                // cluster at a version with fixed limits.
-                return Err(match self.board().is_led() {
-                    true => errors::refused(error),
-                    false => errors::timed_out(Certainty::Failed),
-                });
+        loop {
+            let (in_force, configured) =
+                (self.board().request_limits(), self.published().configured_limits);
+            match check_limits(
+                check,
+                in_force,
+                configured,
+                until - Instant::now(),
+                self.board().is_led(),
+            ) {
+                None => return Ok(()),
+                Some(LimitCheck::Wait(delay)) => tokio::time::sleep(delay).await,
+                Some(LimitCheck::Reject(error)) => return Err(errors::refused(error)),
+                Some(LimitCheck::TimedOut) => return Err(errors::timed_out(Certainty::Failed)),
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Ok(())
     }
 }

@@ -7,7 +7,10 @@ use kvraft_backup::STORAGE_VERSION;
 use kvraft_base::{MemberId, Revision};
 use kvraft_kv::{Answer, Query};
 use kvraft_proto::etcdserverpb::{self as pb, maintenance_server::Maintenance};
-use kvraft_replica::{ClientRequest, Outcome};
+use kvraft_replica::{
+    ClientRequest, Outcome,
+    policy::{TransferStep, retry_delay},
+};
 use tokio::time::Instant;
 use tonic::{Status, codegen::BoxStream};
 
@@ -120,8 +123,8 @@ impl Maintenance for Service {
         if raft.leader != Some(self.0.member) {
             return Err(membership::not_leader());
         }
-        if let Some(to) = to {
-            self.view(&raft.membership.members).check_successor(to)?;
+        if to.is_some_and(|to| !raft.membership.members.voters().contains(&to)) {
+            return Err(membership::bad_transferee());
         }
         if to != Some(self.0.member) {
             self.transfer(to).await?;
@@ -136,9 +139,6 @@ impl Maintenance for Service {
         Err(errors::not_here("Maintenance.Downgrade"))
     }
 }
-
-/// Delay before retrying a transfer to a member that is behind or may already be leader.
-const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Service {
     /// Transfers leadership within the request timeout. Without `to`, the successor is the most
@@ -159,13 +159,12 @@ impl Service {
                 }
                 other => unreachable!("a transfer is not answered by {other:?}"),
             };
-            if let Some(end) = membership::not_transferred(to, refusal) {
-                return end;
-            }
-            if deadline <= Instant::now() + RETRY_INTERVAL {
-                return Err(membership::transfer_too_long());
-            }
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            let delay = match TransferStep::after(to, refusal) {
+                TransferStep::Done => return Ok(()),
+                TransferStep::Fail => return Err(membership::not_transferred(refusal)),
+                TransferStep::Retry => retry_delay(deadline - Instant::now()),
+            };
+            tokio::time::sleep(delay.ok_or_else(membership::transfer_too_long)?).await;
         }
     }
 }

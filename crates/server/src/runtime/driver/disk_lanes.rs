@@ -14,15 +14,12 @@ use kvraft_base::{Damage, DiskError, Index};
 use kvraft_raft::Event;
 use kvraft_replica::{
     BackupSource, Fatal, Host, JournalIn, JournalLane, LaneIn, LaneOutput, MachineIn, TableIn,
-    TableLane, route,
+    TableLane, policy::UpkeepPace, route,
 };
 use tokio::sync::oneshot;
 
 use self::upkeep_timer::UpkeepTimer;
-use super::{
-    Clock, CoreIn, ServerStatus, inbox::CoreInbox, quota_warning::QuotaWarning,
-    upkeep_pace::UpkeepPace,
-};
+use super::{Clock, CoreIn, inbox::CoreInbox, quota_warning::QuotaWarning};
 use crate::runtime::edge::ServerEdge;
 
 /// How often the table checks whether responses still pin compacted records.
@@ -150,9 +147,11 @@ pub(super) fn run_table(mut lane: TableLane, inputs: &Receiver<TableMsg>, host: 
         waiting = still_waiting(waiting, &lane);
         if goes_on {
             let status = edge.board.snapshot();
-            let is_urgent = is_upkeep_urgent(&lane, &waiting, &quota_warning, &status);
-            let rest = pace.rest(began, began.elapsed(), status.operation_counts, is_urgent);
-            lane.set_gentle(rest.is_some());
+            let is_needed = waiting.iter().any(|(request, _)| request.needs_upkeep())
+                || quota_warning.is_raised()
+                || !status.refusing_growth.is_empty();
+            let (took, counts) = (began.elapsed(), status.operation_counts);
+            let rest = pace.next_slice(&mut lane, clock.instant(), took, counts, is_needed);
             slice_due = Some(StdInstant::now() + rest.unwrap_or_default());
         }
         // One checkpoint may hold only a part of what is not checkpointed yet.
@@ -161,18 +160,6 @@ pub(super) fn run_table(mut lane: TableLane, inputs: &Receiver<TableMsg>, host: 
             host.core.send(CoreIn::Lane(LaneIn::Machine(MachineIn::Checkpoint)));
         }
     }
-}
-
-/// Whether the upkeep must run at full speed, although clients will notice.
-fn is_upkeep_urgent(
-    lane: &TableLane,
-    waiting: &[(TableRequest, TableWaiter)],
-    quota_warning: &QuotaWarning,
-    status: &ServerStatus,
-) -> bool {
-    let is_awaited = waiting.iter().any(|(request, _)| request.needs_upkeep());
-    let needs_room = quota_warning.is_raised() || !status.refusing_growth.is_empty();
-    is_awaited || needs_room || lane.is_upkeep_urgent()
 }
 
 /// Completes finished or failed requests, drops cancelled ones, and returns the rest.

@@ -3,9 +3,11 @@
 //! Removing compacted revisions and rewriting the table compete with requests for CPU and for the
 //! disk. At full speed, they multiply the 99th percentile of puts.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use kvraft_replica::OperationCounts;
+use kvraft_base::Instant;
+
+use crate::{OperationCounts, TableLane};
 
 /// Clients count as active for this long after an operation.
 const ACTIVE_FOR: Duration = Duration::from_secs(1);
@@ -14,8 +16,9 @@ const REST_FACTOR: u32 = 9;
 /// A slow disk must not stretch the upkeep without limit.
 const REST_MAX: Duration = Duration::from_millis(100);
 
-#[derive(Default)]
-pub(super) struct UpkeepPace {
+/// Decides on the size of upkeep slices, and on the rests between them.
+#[derive(Debug, Default)]
+pub struct UpkeepPace {
     counts: OperationCounts,
     /// When the counts were last seen to change. They are read only during upkeep, so its first
     /// second is slow even if the last operation is older.
@@ -23,8 +26,24 @@ pub(super) struct UpkeepPace {
 }
 
 impl UpkeepPace {
+    /// Sets the size of the lane's next slice, and returns the delay before it. The last step of
+    /// the lane lasted `took`. `is_needed` means that a client waits for the upkeep, or that a
+    /// member is short of space.
+    pub fn next_slice(
+        &mut self,
+        lane: &mut TableLane,
+        now: Instant,
+        took: Duration,
+        counts: OperationCounts,
+        is_needed: bool,
+    ) -> Option<Duration> {
+        let rest = self.rest(now, took, counts, is_needed || lane.is_upkeep_urgent());
+        lane.set_gentle(rest.is_some());
+        rest
+    }
+
     /// How long to rest after a slice that lasted `took`; `None` means full speed.
-    pub(super) fn rest(
+    fn rest(
         &mut self,
         now: Instant,
         took: Duration,
@@ -45,7 +64,7 @@ mod tests {
 
     #[test]
     fn upkeep_rests_only_while_clients_are_active_and_nothing_is_urgent() {
-        let (mut pace, start, ms) = (UpkeepPace::default(), Instant::now(), Duration::from_millis);
+        let (mut pace, start, ms) = (UpkeepPace::default(), Instant::ZERO, Duration::from_millis);
         for (at_ms, puts, ranges, is_urgent, took_ms, rest_ms) in [
             (0, 0, 0, false, 2, None),
             (10, 1, 0, false, 2, Some(18)),
