@@ -17,6 +17,7 @@ mod draw;
 mod fault_text;
 mod kinds;
 mod members;
+mod policy;
 mod simpler;
 mod syntax;
 #[cfg(test)]
@@ -33,6 +34,7 @@ use crate::network::{Endpoint, Partition};
 pub use clients::{CLIENT_MAX, ClientPlan, Intent, PAUSE_MIN, PlannedOperation};
 pub use kinds::{FaultChoice, FaultKind, FaultKinds, Profile};
 pub use members::{MemberChange, MemberChoice};
+pub(crate) use policy::Policy;
 pub(crate) use simpler::{GRAINS, rounded};
 pub use text::PlanError;
 pub(crate) use text::{PlanLine, PlanReader, header_error, parse_time, read_lines, seconds};
@@ -430,6 +432,7 @@ pub struct RunConfig {
 pub struct Plan {
     clients: Vec<ClientPlan>,
     faults: Vec<TimedFault>,
+    pub(crate) policies: Vec<Policy>,
 }
 
 impl RunConfig {
@@ -477,7 +480,7 @@ impl Plan {
     pub fn new(mut clients: Vec<ClientPlan>, mut faults: Vec<TimedFault>) -> Self {
         clients.sort_by_key(|client| client.id);
         faults.sort_by_key(|timed| timed.at);
-        Self { clients, faults }
+        Self { clients, faults, policies: Vec::new() }
     }
 
     /// Generates a run's faults from `config` and the state of `prng`, without advancing `prng`.
@@ -520,7 +523,11 @@ impl Plan {
     /// Replaces the faults, keeping the clients.
     #[must_use]
     pub fn with_faults(self, faults: Vec<TimedFault>) -> Self {
-        Self::new(self.clients, faults)
+        Self::new(self.clients, faults).with_policies(self.policies)
+    }
+
+    pub(crate) fn with_policies(self, policies: Vec<Policy>) -> Self {
+        Self { policies, ..self }
     }
 
     /// Number of operations of all clients.

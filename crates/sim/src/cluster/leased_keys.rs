@@ -17,7 +17,7 @@ use crate::plan::Intent;
 const PREFIX: &[u8] = b"lock-";
 
 /// The client id of the cluster itself in a history. Real clients start at 1.
-const CLUSTER_CLIENT: u64 = 0;
+pub(crate) const CLUSTER_CLIENT: u64 = 0;
 
 /// The leases that one entry ended.
 #[derive(Debug)]

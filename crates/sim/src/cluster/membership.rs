@@ -71,9 +71,9 @@ impl World {
     }
 
     /// Handles a newly committed configuration. The clients' endpoint lists eventually follow it.
-    pub(crate) fn on_members_agreed(&mut self, before: Index) {
+    pub(crate) fn on_members_agreed(&mut self, before: Index, previous: &Members) {
         let (index, members) = self.checks.agreed_members();
-        if index == before {
+        if index == before || self.is_announcement(previous, &members) {
             return;
         }
         self.trace.record(self.now, None, "members", index.0, || format!("{members} at {index}"));
@@ -125,6 +125,9 @@ impl World {
     /// Handles an appended configuration. New members are set up shortly afterwards, unless that
     /// was done before the request.
     pub(crate) fn on_config_step(&mut self, step: &ConfigStep) {
+        if self.is_announcement(&step.before, &step.next) {
+            return self.check_announcement(step);
+        }
         if let Err(violation) = self.operators.change_requests.on_step(step) {
             self.checks.fail(violation.check, violation.detail);
         }

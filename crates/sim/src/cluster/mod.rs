@@ -21,6 +21,7 @@ mod mistakes;
 mod operator;
 mod phase;
 mod plan_notes;
+mod policies;
 mod quorums;
 mod recording;
 mod room;

@@ -318,7 +318,9 @@ impl World {
         if !self.network.is_open(from, Endpoint::Server(id)) {
             return;
         }
-        if !self.servers[&id].is_up() {
+        let is_rejected =
+            matches!(&command, OperatorCommand::Change(it) if self.rejects_changes(id, it));
+        if is_rejected || !self.servers[&id].is_up() {
             let result = AttemptResult::NotConnected;
             self.after(NOTICE_MAX, Event::OperatorResponse { request, result });
             return;

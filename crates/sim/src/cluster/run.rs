@@ -236,6 +236,7 @@ impl World {
         self.check_syncing();
         self.find_healed();
         self.try_backup();
+        self.step_policies();
         self.after(TICK, Event::Tick);
     }
 
@@ -260,6 +261,7 @@ impl World {
             && members.ids().iter().all(|id| is_lost(id) || has_all(id))
             && self.is_raised()
             && self.watchers.have_heard(self.states.revision())
+            && self.are_policies_idle()
     }
 
     /// Whether the server and its disk are permanently lost.

@@ -20,7 +20,11 @@ use kvraft_simdisk::SimDisk;
 use kvraft_store::{Identity, Note};
 
 use super::{operator::OperatorRequest, world::Backlog};
-use crate::{clock::Clock, history::OpName, plan::Build};
+use crate::{
+    clock::Clock,
+    history::OpName,
+    plan::{Build, Policy},
+};
 
 /// The wall-clock time at the start of a run. The value is arbitrary but fixed.
 const WALL_ORIGIN_MS: i64 = 1_700_000_000_000;
@@ -52,6 +56,8 @@ pub(crate) enum Waiter {
     Holder(usize, u64),
     /// The administrator, which ignores responses.
     Administrator,
+    /// A policy of the process itself.
+    Policy(Policy),
     /// The process itself, which transfers leadership before it stops.
     Stop,
 }

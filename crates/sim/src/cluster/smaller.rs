@@ -87,6 +87,11 @@ impl Shrink for Scenario {
         let mut all = self.with_fewer_servers();
         all.extend(self.with_fewer_clients());
         all.extend(self.with_plainer_settings());
+        for (at, policy) in self.plan.policies.iter().enumerate() {
+            let mut without = self.clone();
+            without.plan.policies.remove(at);
+            all.push((policy.to_string(), without));
+        }
         all.extend(self.with_fewer_keys());
         all.extend(self.with_rounder_times());
         all.extend(self.with_simpler_clients());
@@ -104,7 +109,8 @@ type Simpler = Vec<(String, Scenario)>;
 
 impl Scenario {
     fn with_plan(&self, clients: Vec<ClientPlan>, faults: Vec<TimedFault>) -> Self {
-        Self { plan: Plan::new(clients, faults), ..self.clone() }
+        let plan = Plan::new(clients, faults).with_policies(self.plan.policies.clone());
+        Self { plan, ..self.clone() }
     }
 
     fn with_config(&self, config: ClusterConfig) -> Self {

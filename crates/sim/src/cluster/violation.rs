@@ -93,7 +93,8 @@ checks! {
     /// At the end of a run, no server has pending requests or leftover files.
     NothingLeaks: "nothing-leaks",
     /// A watcher receives every matching event once, in order and in whole revisions. A progress
-    /// notification follows all events that it covers.
+    /// notification follows all events that it covers. Auto-compaction keeps the events of its
+    /// retention.
     WatchIsComplete: "watch-is-complete",
     /// A lease never ends before the time promised to its holder, even if the leader changes.
     LeaseLivesItsTime: "lease-lives-its-time",

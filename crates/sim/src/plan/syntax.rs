@@ -53,7 +53,7 @@ impl super::Plan {
     #[must_use]
     pub fn forms() -> Vec<&'static str> {
         let lines = [FAULT_FORM, CLIENT_FORM, OPERATION_FORM];
-        [HEADER_FORMS, &lines, OPERATION_FORMS, Fault::FORMS].concat()
+        [HEADER_FORMS, super::policy::FORMS, &lines, OPERATION_FORMS, Fault::FORMS].concat()
     }
 }
 

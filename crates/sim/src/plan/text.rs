@@ -20,7 +20,7 @@ use std::{
 use kvraft_base::{Instant, MemberId};
 
 use super::{
-    ClientPlan, Fault, Intent, Plan, TimedFault,
+    ClientPlan, Fault, Intent, Plan, Policy, TimedFault,
     client_text::{ClientLine, write_client},
     syntax::{
         CLIENT_FORM, FAULT_FORM, HEADER_FORMS, OPERATION_FORM, OPERATION_FORMS, matching,
@@ -141,9 +141,10 @@ impl fmt::Display for TimedFault {
     }
 }
 
-/// One line for each client, operation and fault.
+/// One line for each policy, client, operation and fault.
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.policies.iter().try_for_each(|policy| writeln!(f, "{policy}"))?;
         self.clients.iter().try_for_each(|client| write_client(f, client))?;
         self.faults.iter().try_for_each(|timed| writeln!(f, "{timed}"))
     }
@@ -197,6 +198,8 @@ pub(crate) enum PlanLine<'a> {
     Operation(&'a Intent),
     /// A fault.
     Fault(&'a TimedFault),
+    /// A policy.
+    Policy,
 }
 
 /// An incremental plan parser.
@@ -204,6 +207,7 @@ pub(crate) enum PlanLine<'a> {
 pub(crate) struct PlanReader {
     clients: BTreeMap<u64, ClientPlan>,
     faults: Vec<TimedFault>,
+    policies: Vec<Policy>,
 }
 
 impl PlanReader {
@@ -213,7 +217,12 @@ impl PlanReader {
     /// The reason why the line is invalid.
     pub(crate) fn read(&mut self, statement: &str) -> Result<PlanLine<'_>, String> {
         let mut words = Words(statement.split_whitespace());
-        if words.next("line")? != "client" {
+        let first = words.next("line")?;
+        if first == "policy" {
+            self.policies.push(statement.parse()?);
+            return Ok(PlanLine::Policy);
+        }
+        if first != "client" {
             self.faults.push(statement.parse()?);
             return Ok(PlanLine::Fault(self.faults.last().expect("pushed above")));
         }
@@ -234,7 +243,7 @@ impl PlanReader {
     }
 
     pub(crate) fn finish(self) -> Plan {
-        Plan::new(self.clients.into_values().collect(), self.faults)
+        Plan::new(self.clients.into_values().collect(), self.faults).with_policies(self.policies)
     }
 }
 

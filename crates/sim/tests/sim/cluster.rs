@@ -1,6 +1,6 @@
 //! Seeds of the simulated cluster that every test run executes.
 
-use kvraft_sim::{Choices, run};
+use kvraft_sim::{Choices, Scenario, run, run_scenario};
 
 /// Clusters of one to seven servers pass all checks under random faults.
 #[test]
@@ -25,4 +25,21 @@ fn one_seed_gives_one_run() {
     });
     assert_eq!(alone, beside);
     assert!(alone.windows(2).all(|pair| pair[0] != pair[1]), "seeds differ");
+}
+/// Every policy makes a decision in some drawn run, and that run passes all checks.
+#[test]
+fn sweeps_exercise_every_policy() {
+    for name in
+        ["announce", "catch-up", "pace-upkeep", "check-members", "retain-time", "retain-revisions"]
+    {
+        let choices = Choices { trace_line_count: usize::MAX, ..Choices::default() };
+        let scenarios = (0..400).map(|seed| Scenario::draw(seed, choices));
+        let mut enabled = scenarios.filter(|it| it.to_string().contains(&format!("policy {name}")));
+        let decides = |scenario| {
+            let report = run_scenario(scenario, &|| true);
+            assert_eq!(report.violation, None, "seed {}", report.scenario.seed);
+            report.last_events.iter().any(|line| line.split_whitespace().nth(3) == Some(name))
+        };
+        assert!(enabled.any(decides), "{name} never makes a decision");
+    }
 }

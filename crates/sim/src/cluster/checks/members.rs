@@ -14,7 +14,9 @@ use kvraft_base::{Entry, EntryKind, Index, MemberId, Members, Position, Term, Wr
 use kvraft_raft::{RoleName, Status};
 
 use super::{Checks, Held, steps::check_step};
-use crate::cluster::{change_requests::ConfigStep, shadow_log::ShadowLog, violation::Check};
+use crate::cluster::{
+    change_requests::ConfigStep, policies::has_same_roles, shadow_log::ShadowLog, violation::Check,
+};
 
 /// An index past the end of every log.
 const INDEX_END: Index = Index(u64::MAX);
@@ -203,7 +205,7 @@ impl Checks {
         }
         self.counts.configurations += 1;
         // The journal of a server that lacks its state may lack some names and addresses.
-        let same = if status.state_missing { takes_part_alike } else { Members::eq };
+        let same = if status.state_missing { has_same_roles } else { Members::eq };
         if !same(&status.membership.members, members) {
             let detail = format!(
                 "server {} counts by {}, its log has {members} at {index}",
@@ -265,10 +267,4 @@ impl Checks {
             self.fail(Check::RemovedNeverLeads, detail);
         }
     }
-}
-
-/// Whether both configurations have the same voters, outgoing voters and learners.
-fn takes_part_alike(a: &Members, b: &Members) -> bool {
-    (a.voters(), a.voters_outgoing(), a.learners())
-        == (b.voters(), b.voters_outgoing(), b.learners())
 }

@@ -16,7 +16,7 @@ use kvraft_kv::WatchResponse;
 use kvraft_raft::{Event as RaftEvent, Membership, RoleName};
 use kvraft_replica::{
     ClientRequest, ConnectionKind, Fatal, Host, JournalIn, LaneOutput, MachineIn, NodeIn, NotSent,
-    Now, Reply, route,
+    Now, Reply, TableIn, route,
 };
 
 use super::{Event, LANE_DELAY, RESTART_MIN, World};
@@ -310,14 +310,18 @@ impl Host for StepHost<'_> {
         if let LaneIn::Machine(MachineIn::Committed(entries)) = &input {
             let lanes = world.servers[&id].lanes.as_ref();
             let term = lanes.map_or(Term::ZERO, |lanes| lanes.node.raft().hard_state().term);
-            let (before, _) = world.checks.agreed_members();
+            let (before, members) = world.checks.agreed_members();
             world.checks.on_committed(id, term, entries);
-            world.on_members_agreed(before);
+            world.on_members_agreed(before, &members);
             world.check_raises();
         }
         let is_rewritten = matches!(input, LaneIn::Machine(MachineIn::Moved(_)));
         world.sometimes.tables_rewritten += u64::from(is_rewritten);
-        world.deliver_to(id, self.delay, input);
+        let rest = match input {
+            LaneIn::Table(TableIn::GoOn) => world.pace_upkeep(id, self.delay - LANE_DELAY),
+            _ => Duration::ZERO,
+        };
+        world.deliver_to(id, self.delay + rest, input);
     }
 
     /// The simulated network loses frames silently.

@@ -89,6 +89,7 @@ impl World {
         self.trace
             .record(self.now, node, "start", incarnation, || format!("{:?}", started.is_ok()));
         self.record_start(id);
+        self.start_policies(id);
         let rotted = self.disks.is_unhealed(id);
         match started {
             Ok(found) if lifecycle == Lifecycle::DataLost => {
@@ -238,7 +239,7 @@ impl World {
                     self.after(delay, Event::OperatorResponse { request, result });
                 }
                 // These waiters rely on their own timers.
-                Waiter::Holder(..) | Waiter::Administrator | Waiter::Stop => {}
+                Waiter::Holder(..) | Waiter::Administrator | Waiter::Policy(_) | Waiter::Stop => {}
             }
         }
     }

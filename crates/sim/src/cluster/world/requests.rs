@@ -5,7 +5,7 @@ use std::time::Duration;
 use kvraft_base::{Instant, MemberId, Ticket};
 use kvraft_history::OpName;
 use kvraft_kv::{Answer, Command, Origin, Query, RangeResponse, Requester, ResponseOp};
-use kvraft_replica::{ClientRequest, Failure, NodeIn, Outcome, Reply};
+use kvraft_replica::{ClientRequest, Failure, NodeIn, Outcome, Reply, policy::Admission};
 
 use super::{Event, LANE_DELAY, NOTICE_MAX, World};
 use crate::{
@@ -13,6 +13,7 @@ use crate::{
         clients::{Attempt, AttemptResult, Step, answer_of},
         config::ClusterConfig,
         leased_keys,
+        phase::TICK,
         server::{LaneIn, Waiter},
         verdict::{Evidence, Sent},
         violation::Check,
@@ -43,8 +44,13 @@ impl World {
     pub(super) fn on_request(&mut self, attempt: Attempt) {
         let Attempt { client, number, name, server: id, .. } = attempt;
         let is_open = self.network.is_open(Endpoint::Client(client), Endpoint::Server(id));
+        let admission = if is_open { self.admit(id) } else { Admission::Reject };
+        let is_awaited = self.clients.get(&client).is_some_and(|client| client.waits_for(number));
+        if is_awaited && matches!(admission, Admission::Wait(_)) {
+            return self.after(TICK, Event::Request(attempt));
+        }
+        let is_lost = admission != Admission::Serve || !self.servers[&id].is_up();
         if let Some(recording) = &mut self.recording {
-            let is_lost = !is_open || !self.servers[&id].is_up();
             recording.on_request_arrived(self.now, &attempt, is_lost);
         }
         if !is_open {
@@ -53,7 +59,7 @@ impl World {
         let now = self.now;
         let server = self.server(id);
         let wall_ms = server.clock.wall_ms(now);
-        if !server.is_up() {
+        if is_lost {
             let result = AttemptResult::NotConnected;
             self.after(NOTICE_MAX, Event::Response { client, attempt: number, result });
             return;
@@ -70,7 +76,7 @@ impl World {
         self.evidence.sent.insert((id, incarnation, ticket), Sent { name, by, failed: false });
         self.deliver_to(id, LANE_DELAY, LaneIn::Node(NodeIn::Client { ticket, request }));
         self.wake_if_replaced(id);
-        if !self.clients.get(&client).is_some_and(|client| client.waits_for(number)) {
+        if !is_awaited {
             // The stream's close overtook the request.
             self.give_up_at_edge(id, incarnation, ticket);
         }
@@ -102,9 +108,12 @@ impl World {
             }
             Waiter::Operator(request) => self.answer_operator(id, request, reply),
             Waiter::Holder(holder, number) => self.answer_holder(id, (holder, number), &reply),
-            Waiter::Administrator => {
+            Waiter::Administrator | Waiter::Policy(_) => {
                 if let Outcome::Unknown(_) = reply.outcome {
                     self.server(id).released.insert(reply.ticket);
+                }
+                if let Waiter::Policy(policy) = waiter {
+                    self.on_policy_reply(id, policy, &reply);
                 }
             }
             Waiter::Stop => self.after(LANE_DELAY, Event::Stop { server: id, incarnation }),

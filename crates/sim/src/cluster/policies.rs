@@ -1,0 +1,306 @@
+//! Drives the policies of [`kvraft_replica::policy`] that the plan enables, and checks them.
+//!
+//! Each decision that has an effect appears in the trace under its policy's name.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use kvraft_base::{Index, Instant, MemberId, MemberInfo, Members, Revision, Ticket};
+use kvraft_history::{OpName, Operation};
+use kvraft_kv::{Command, CompactRequest, Origin, Query, RangeRequest, Request, Requester};
+use kvraft_raft::{Change, RoleName};
+use kvraft_replica::{
+    ClientRequest, NodeIn, Outcome, Reply,
+    policy::{
+        Admission, Announcer, CatchingUp, Compactor, MemberRequest, MemberView, Retention,
+        UpkeepPace,
+    },
+};
+
+use super::{
+    change_requests::ConfigStep,
+    leased_keys::CLUSTER_CLIENT,
+    phase::TICK,
+    server::{LaneIn, Waiter},
+    verdict::Sent,
+    violation::Check,
+    world::{LANE_DELAY, World},
+};
+use crate::{network::Endpoint, plan::Policy};
+
+/// Compactions are numbered from here in a history. Lease ends use their log index.
+const COMPACTION_OP_FIRST: u64 = 1 << 32;
+
+/// The policies' state in one process.
+#[derive(Debug)]
+pub(crate) struct Policies {
+    announcer: Announcer,
+    progress: CatchingUp,
+    pace: UpkeepPace,
+    compactor: Option<(Retention, Compactor)>,
+    /// The end of the committed log when the process started.
+    committed_at_start: Index,
+    /// The local time at which the cluster was first seen at each revision.
+    reached: BTreeMap<i64, Instant>,
+}
+
+/// A server's configured name and address. The port changes with each restart.
+fn own_info(id: MemberId, incarnation: u64) -> MemberInfo {
+    let client_addresses = vec![format!("s{id}:{}", 2379 + incarnation % 2)];
+    MemberInfo { name: format!("server {id}"), client_addresses, ..MemberInfo::default() }
+}
+
+/// Whether two configurations differ at most in names and addresses.
+pub(crate) fn has_same_roles(a: &Members, b: &Members) -> bool {
+    (a.voters(), a.voters_outgoing(), a.learners())
+        == (b.voters(), b.voters_outgoing(), b.learners())
+}
+
+impl World {
+    fn has_policy(&self, policy: Policy) -> bool {
+        self.plan.policies.contains(&policy)
+    }
+
+    /// Whether an announcement explains the step from one configuration to the next.
+    pub(crate) fn is_announcement(&self, before: &Members, next: &Members) -> bool {
+        self.has_policy(Policy::Announce) && has_same_roles(before, next)
+    }
+
+    fn is_pending(&self, id: MemberId, policy: Policy) -> bool {
+        self.servers[&id].tickets.values().any(|waiter| *waiter == Waiter::Policy(policy))
+    }
+
+    fn local_time(&self, id: MemberId) -> Instant {
+        self.servers[&id].clock.monotonic(self.now)
+    }
+
+    fn policies_of(&mut self, id: MemberId) -> &mut Policies {
+        self.policies.get_mut(&id).expect("a started server has policies")
+    }
+
+    fn record_decision(&mut self, id: MemberId, policy: Policy, detail: impl FnOnce() -> String) {
+        self.trace.record(self.now, Some(Endpoint::Server(id)), policy.name(), id.0, detail);
+    }
+
+    /// Resets the policies for a new process.
+    pub(crate) fn start_policies(&mut self, id: MemberId) {
+        let Some(lanes) = &self.servers[&id].lanes else { return };
+        let (now, revision) = (self.local_time(id), lanes.machine.kv().revision());
+        let compactor = self.plan.policies.iter().rev().find_map(|policy| match *policy {
+            Policy::Compact(it) => Some((it, Compactor::new(it, TICK * 2, now, revision))),
+            _ => None,
+        });
+        let is_gated = self.has_policy(Policy::CatchUp);
+        let policies = Policies {
+            announcer: Announcer::new(id, |_| false),
+            progress: if is_gated { CatchingUp::Begun } else { CatchingUp::Done },
+            pace: UpkeepPace::default(),
+            compactor,
+            committed_at_start: Index(self.checks.agreed().len() as u64),
+            reached: [(revision.0, now)].into(),
+        };
+        self.policies.insert(id, policies);
+    }
+
+    /// Runs the background tasks of all running servers.
+    pub(crate) fn step_policies(&mut self) {
+        for id in self.server_ids() {
+            let server = &self.servers[&id];
+            let Some(lanes) = server.lanes.as_ref().filter(|_| !server.paused) else { continue };
+            let (status, now) = (lanes.node.raft().own_status(), self.local_time(id));
+            if status.leader.is_some() {
+                let request_timeout = self.config.request_time_max();
+                self.policies_of(id).progress.on_leader_known(now, request_timeout);
+                if let Some((change, _)) = self.announcement(id).filter(|(_, at)| *at <= now) {
+                    self.submit(id, Policy::Announce, |_| {
+                        ClientRequest::ChangeMembers(vec![change])
+                    });
+                }
+            }
+            if self.policies[&id].progress != CatchingUp::Done {
+                let query =
+                    Box::new(Query::Range(RangeRequest { key: "\0".into(), ..Default::default() }));
+                let query = Box::new(Query::OnBehalfOf { by: Requester::server(), query });
+                self.submit(id, Policy::CatchUp, |_| ClientRequest::Query {
+                    query,
+                    linearizable: true,
+                });
+            }
+            // Without new entries after the fault phase, the cluster can become idle.
+            let may_compact = status.role == RoleName::Leader && !self.second_phase.has_begun();
+            self.step_compactor(id, may_compact);
+        }
+    }
+
+    /// Submits a policy's request, unless its previous one is pending.
+    fn submit(&mut self, id: MemberId, policy: Policy, make: impl FnOnce(Ticket) -> ClientRequest) {
+        if self.is_pending(id, policy) {
+            return;
+        }
+        let server = self.server(id);
+        let (incarnation, ticket) = (server.incarnation, server.ticket(Waiter::Policy(policy)));
+        let request = make(ticket);
+        self.deliver_to(id, LANE_DELAY, LaneIn::Node(NodeIn::Client { ticket, request }));
+        self.give_up_at_edge(id, incarnation, ticket);
+    }
+
+    pub(crate) fn on_policy_reply(&mut self, id: MemberId, policy: Policy, reply: &Reply) {
+        let now = self.local_time(id);
+        match (policy, &reply.outcome) {
+            (Policy::CatchUp, Outcome::Answered(Ok(_))) => {
+                self.policies_of(id).progress = CatchingUp::Done
+            }
+            (Policy::Announce, outcome) => {
+                let is_committed = matches!(outcome, Outcome::Changed(Ok(_)));
+                self.policies_of(id).announcer.on_outcome(now, is_committed);
+                self.record_decision(id, policy, || format!("{outcome:?}"));
+            }
+            _ => {}
+        }
+    }
+
+    /// Whether all members have caught up and announced themselves.
+    pub(crate) fn are_policies_idle(&self) -> bool {
+        self.members_in_use().into_iter().all(|id| {
+            let mut waiters = self.servers[&id].tickets.values();
+            !waiters.any(|waiter| matches!(waiter, Waiter::Policy(_)))
+                && self.policies.get(&id).is_none_or(|it| it.progress == CatchingUp::Done)
+                && self.announcement(id).is_none()
+        })
+    }
+
+    fn announcement(&self, id: MemberId) -> Option<(Change, Instant)> {
+        let server = &self.servers[&id];
+        let lanes = server.lanes.as_ref().filter(|_| self.has_policy(Policy::Announce))?;
+        let members = lanes.node.raft().own_status().membership.members;
+        self.policies[&id].announcer.next(&members, &own_info(id, server.incarnation))
+    }
+
+    /// Checks that every member keeps its client address or gets its own.
+    pub(crate) fn check_announcement(
+        &mut self,
+        ConfigStep { before, next, position }: &ConfigStep,
+    ) {
+        for id in next.ids() {
+            let clients =
+                |info: Option<&MemberInfo>| info.cloned().unwrap_or_default().client_addresses;
+            let allowed =
+                [before.info(id), Some(&own_info(id, 0)), Some(&own_info(id, 1))].map(clients);
+            if !allowed.contains(&clients(next.info(id))) {
+                let detail =
+                    format!("member {id} is announced as {:?} at {position}", next.info(id));
+                self.checks.fail(Check::ChangeIsAskedFor, detail);
+            }
+        }
+    }
+
+    /// Steps the compactor, and checks its target against the revisions of the replayed log.
+    fn step_compactor(&mut self, id: MemberId, is_leader: bool) {
+        let (now, newest, server) =
+            (self.local_time(id), self.states.revision(), &self.servers[&id]);
+        let (Some(lanes), Some(it)) = (&server.lanes, self.policies.get_mut(&id)) else { return };
+        let Some((retention, compactor)) = &mut it.compactor else { return };
+        it.reached.entry(newest).or_insert(now);
+        let (kv, retention) = (lanes.machine.kv(), *retention);
+        let Some(revision) = compactor.step(now, is_leader, kv.revision(), kv.compacted()) else {
+            return;
+        };
+        let is_expired = match retention {
+            Retention::Time(time) => {
+                it.reached.range(revision.0..).any(|(_, at)| *at + time <= now)
+            }
+            Retention::Revisions(count) => revision.0.saturating_add_unsigned(count) <= newest,
+        };
+        if !is_expired {
+            let detail =
+                format!("server {id} compacts to {} of {newest}, within {retention:?}", revision.0);
+            self.checks.fail(Check::WatchIsComplete, detail);
+        }
+        self.compact(id, Policy::Compact(retention), revision);
+    }
+
+    /// Proposes a compaction. The history shows it as an operation of the cluster, whose outcome
+    /// follows from the log.
+    fn compact(&mut self, id: MemberId, policy: Policy, revision: Revision) {
+        let server = &self.servers[&id];
+        let (incarnation, wall_ms) = (server.incarnation, server.clock.wall_ms(self.now));
+        let mut key = None;
+        self.submit(id, policy, |ticket| {
+            key = Some((id, incarnation, ticket));
+            let request = Request::Compact(CompactRequest { revision, physical: false });
+            let command =
+                Command::new(Origin { member: id, incarnation, ticket }, wall_ms, request);
+            ClientRequest::Propose(command.by(Requester::server()).encode())
+        });
+        let Some(key) = key else { return };
+        let history = &mut self.evidence.history;
+        let op = COMPACTION_OP_FIRST + history.events().len() as u64;
+        let name = OpName { client: CLUSTER_CLIENT, op };
+        history.invoke(self.now, name, Operation::Compact { revision: revision.0 });
+        history.complete(
+            self.now,
+            name,
+            kvraft_history::Outcome::Unknown("auto-compaction".into()),
+        );
+        self.evidence.sent.insert(key, Sent { name, by: Requester::server(), failed: false });
+        self.record_decision(id, policy, || format!("compacts to {}", revision.0));
+    }
+
+    /// Decides on a client's request, and checks that a follower serves it only after applying all
+    /// entries that were committed before its start.
+    pub(crate) fn admit(&mut self, id: MemberId) -> Admission {
+        let server = &self.servers[&id];
+        let is_gated = self.has_policy(Policy::CatchUp) && !server.paused;
+        let Some(lanes) = server.lanes.as_ref().filter(|_| is_gated) else {
+            return Admission::Serve;
+        };
+        let follows = lanes.node.raft().own_status().leader.is_some_and(|leader| leader != id);
+        let Policies { progress, committed_at_start, .. } = self.policies[&id];
+        let admission = progress.admit(self.local_time(id), || follows);
+        let applied = lanes.machine.kv().applied().index;
+        if admission != Admission::Serve {
+            self.record_decision(id, Policy::CatchUp, || format!("{admission:?}"));
+        } else if follows && applied < committed_at_start {
+            let detail = format!("server {id} serves at {applied}, before {committed_at_start}");
+            self.checks.fail(Check::Linearizable, detail);
+        }
+        admission
+    }
+
+    /// Returns the rest before the table's next slice of upkeep, after a step that lasted `took`.
+    pub(crate) fn pace_upkeep(&mut self, id: MemberId, took: Duration) -> Duration {
+        let (now, is_paced) = (self.local_time(id), self.has_policy(Policy::PaceUpkeep));
+        let lanes = self.servers.get_mut(&id).and_then(|server| server.lanes.as_mut());
+        let (Some(lanes), Some(it), true) = (lanes, self.policies.get_mut(&id), is_paced) else {
+            return Duration::ZERO;
+        };
+        let counts = lanes.machine.operation_counts();
+        let needs_room = !lanes.node.members_refusing_growth().is_empty();
+        let rest = it.pace.next_slice(&mut lanes.replica.table, now, took, counts, needs_room);
+        if let Some(rest) = rest {
+            self.record_decision(id, Policy::PaceUpkeep, || format!("rests for {rest:?}"));
+        }
+        rest.unwrap_or_default()
+    }
+
+    /// Whether a server rejects an operator's changes before they reach the leader. Only the
+    /// changes that etcd's API can express are checked.
+    pub(crate) fn rejects_changes(&mut self, id: MemberId, changes: &[Change]) -> bool {
+        let request = match changes {
+            _ if !self.has_policy(Policy::CheckMembers) => return false,
+            [Change::AddVoter { .. }] => MemberRequest::AddVoter(Vec::new()),
+            [Change::AddLearner { promote, .. }] => MemberRequest::AddLearner(Vec::new(), *promote),
+            [Change::Remove { id }] => MemberRequest::Remove(*id),
+            [Change::Promote { id }] => MemberRequest::Promote(*id),
+            _ => return false,
+        };
+        let Some(lanes) = &self.servers[&id].lanes else { return false };
+        let members = &lanes.node.raft().own_status().membership.members;
+        let has_started = |id| self.servers.contains_key(&id);
+        let info = &|id| if has_started(id) { own_info(id, 0) } else { MemberInfo::default() };
+        let reaches = &|peer| peer == id || self.is_settled_link(id, peer, Duration::ZERO);
+        let view = MemberView { members, info, reaches, peer_scheme: "http" };
+        let Err(rejection) = view.plan(request) else { return false };
+        self.record_decision(id, Policy::CheckMembers, || format!("{rejection:?}"));
+        true
+    }
+}

@@ -1,0 +1,77 @@
+//! The server policies that a plan enables. All are off unless the plan lists them.
+
+use std::{fmt, str::FromStr, time::Duration};
+
+use kvraft_base::Prng;
+use kvraft_replica::policy::Retention;
+
+use super::{parse_time, seconds, syntax::with_expected};
+
+pub(super) const FORMS: &[&str] = &[
+    "policy announce|catch-up|pace-upkeep|check-members",
+    "policy retain-time TIME",
+    "policy retain-revisions N",
+];
+
+/// A decision of [`kvraft_replica::policy`] that every server makes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Policy {
+    Announce,
+    CatchUp,
+    PaceUpkeep,
+    CheckMembers,
+    Compact(Retention),
+}
+
+impl Policy {
+    const SWITCHES: [Self; 4] =
+        [Self::Announce, Self::CatchUp, Self::PaceUpkeep, Self::CheckMembers];
+
+    /// Enables each policy in one of four runs.
+    pub(crate) fn draw(seed: u64) -> Vec<Self> {
+        let mut prng = Prng::new(seed).fork("policies");
+        let time = Retention::Time(Duration::from_millis(prng.one_of(&[200, 1_000])));
+        let revisions = Retention::Revisions(prng.one_of(&[1, 10]));
+        let compact = Self::Compact(prng.one_of(&[time, revisions]));
+        Self::SWITCHES.into_iter().chain([compact]).filter(|_| prng.chance(1, 4)).collect()
+    }
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Announce => "announce",
+            Self::CatchUp => "catch-up",
+            Self::PaceUpkeep => "pace-upkeep",
+            Self::CheckMembers => "check-members",
+            Self::Compact(Retention::Time(_)) => "retain-time",
+            Self::Compact(Retention::Revisions(_)) => "retain-revisions",
+        }
+    }
+}
+
+impl fmt::Display for Policy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "policy {}", self.name())?;
+        match self {
+            Self::Compact(Retention::Time(time)) => write!(f, " {}", seconds(*time)),
+            Self::Compact(Retention::Revisions(count)) => write!(f, " {count}"),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl FromStr for Policy {
+    type Err = String;
+
+    fn from_str(line: &str) -> Result<Self, String> {
+        let time = |ns| Retention::Time(Duration::from_nanos(ns));
+        let policy = match line.split_whitespace().collect::<Vec<_>>()[..] {
+            [_, "retain-time", word] => Some(Self::Compact(time(parse_time(word)?))),
+            [_, "retain-revisions", word] => {
+                word.parse().ok().map(Retention::Revisions).map(Self::Compact)
+            }
+            [_, name] => Self::SWITCHES.into_iter().find(|it| it.name() == name),
+            _ => None,
+        };
+        policy.ok_or_else(|| with_expected("invalid policy", "", FORMS))
+    }
+}
