@@ -1,22 +1,18 @@
-//! `--advertise-peer` and `--advertise-client`.
+//! The addresses that a server advertises to peers and clients.
+
+use std::net::IpAddr;
 
 use kvraft_server::{LISTEN_OFF, MemberConfig, ServerConfig, UnixUrl};
 
-use crate::common::connection::{parse_client_address, parse_member_address};
-
-/// Parses `HOST:PORT,…`, and drops `http://` and `https://`.
-pub(super) fn parse_peers(text: &str) -> Result<String, String> {
-    parse_list(text, parse_member_address)
-}
-
-/// Parses `HOST:PORT,…`, and keeps the schemes.
-pub(super) fn parse_clients(text: &str) -> Result<String, String> {
-    parse_list(text, parse_client_address)
-}
-
-fn parse_list(text: &str, parse: fn(&str) -> Result<String, String>) -> Result<String, String> {
-    let parse = |it: &str| it.parse::<UnixUrl>().map(String::from).or_else(|_| parse(it.trim()));
-    Ok(text.split(',').map(parse).collect::<Result<Vec<_>, _>>()?.join(","))
+/// Whether `address` is local to each machine: localhost, loopback or unspecified.
+#[must_use]
+pub fn is_local_address(address: &str) -> bool {
+    let is_unix = address.parse::<UnixUrl>().is_ok();
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    let address = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
+    is_unix
+        || host == "localhost"
+        || address.is_ok_and(|it| it.is_loopback() || it.is_unspecified())
 }
 
 /// Writes the advertised addresses into this server's entry of the member list.

@@ -1,4 +1,4 @@
-//! Runs the server with etcd's name, flags, environment variables and configuration file.
+//! Translates etcd's flags, environment variables and configuration file.
 //!
 //! Existing manifests and unit files can run `kvraft etcd …`, or a link named `etcd`. Each setting
 //! is translated to a flag of `kvraft server`.
@@ -15,9 +15,8 @@ use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use anyhow::{Result, bail};
 use kvraft_base::limits::{REQUEST_SIZE_BYTES_CEILING, TXN_OPS_CEILING};
-use kvraft_server::UnixUrl;
+use kvraft_server::{TlsSettings, UnixUrl};
 use kvraft_store::Identity;
-use kvraft_tls::TlsSettings;
 
 use self::{
     flags::{Fate, SETTINGS, fate, is_known, is_switch, switch},
@@ -35,11 +34,13 @@ const OURS: [&str; 2] = ["check-config", "print-config"];
 
 /// The flags for `kvraft server`, and notes for the operator.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Translated {
-    pub(crate) flags: Vec<String>,
-    pub(crate) notes: Vec<String>,
+pub struct Translated {
+    /// The arguments of `kvraft server`.
+    pub flags: Vec<String>,
+    /// Warnings about settings that are ignored or adjusted.
+    pub notes: Vec<String>,
     /// Settings that prevent a start. They are missing from `flags`.
-    pub(crate) problems: Vec<String>,
+    pub problems: Vec<String>,
 }
 
 /// A value and its source for messages: a flag, a variable, or a key of the file.
@@ -57,7 +58,7 @@ type Settings = BTreeMap<String, Given>;
 ///
 /// # Errors
 /// If the command line or the file cannot be parsed.
-pub(crate) fn translate(
+pub fn translate(
     arguments: impl IntoIterator<Item = String>,
     environment: impl IntoIterator<Item = (String, String)>,
 ) -> Result<Translated> {

@@ -1,19 +1,16 @@
 //! Chooses the ids of an initial member, and runs the server under them.
 
-use std::future::pending;
+use std::{future::pending, pin::pin};
 
-use anyhow::{Result, bail};
 use kvraft_server::{ConfigFile, Founder, IdSalt, Server, ServerConfig};
 use kvraft_store::Identity;
-use sd_notify::NotifyState;
 
-use super::{Origin, ServerArgs, in_data_dir, stdin_closed, tell_systemd};
-use crate::common::signals::Stop;
+use crate::{Bootstrap, Error, Flags, Origin, join};
 
 /// The salt of the ids that the settings leave out. `stored` is the data directory's identity.
 pub(super) fn salt(
     file: &ConfigFile,
-    args: &ServerArgs,
+    flags: &Flags,
     origin: &Origin,
     stored: Option<&Identity>,
 ) -> IdSalt {
@@ -22,7 +19,7 @@ pub(super) fn salt(
         (Origin::Settings, None) => {
             let mut file = file.clone();
             // A lone server is listed where it listens, often 0.0.0.0 on every machine.
-            if let ([own], Some(advertised)) = (&mut file.members[..], &args.advertise_peer) {
+            if let ([own], Some(advertised)) = (&mut file.members[..], &flags.advertise_peer) {
                 own.peer.clone_from(advertised);
             }
             IdSalt::of_new_cluster(&file)
@@ -31,28 +28,55 @@ pub(super) fn salt(
     }
 }
 
-/// Runs the server until it is stopped. A `founder` that discovers its cluster under other ids
-/// restarts once with those.
-pub(super) async fn serve(
-    mut config: ServerConfig,
-    mut founder: Option<Founder>,
-    mut stop: Stop,
-    stops_with_stdin: bool,
-) -> Result<()> {
-    let data_dir = config.data_dir.clone();
-    let failed = |error| in_data_dir(error, &data_dir);
-    if let Some(founder) = &founder {
-        founder.prepare(&mut config).await.map_err(failed)?;
+impl Bootstrap {
+    /// Checks the data directory, and obtains the ids and the membership of a new server from its
+    /// cluster or coordinator. [`Self::start`] does this unless it has been done. It is safe to
+    /// cancel and to retry.
+    pub async fn join(&mut self) -> Result<(), Error> {
+        self.check_data_dir()?;
+        match self.origin {
+            Origin::Cluster => join::join(&mut self.config, &self.file, &self.login).await?,
+            Origin::Coordinator(wanted) => join::register(&mut self.config, wanted).await?,
+            Origin::Data | Origin::Settings => return Ok(()),
+        }
+        self.origin = Origin::Settings;
+        Ok(())
     }
-    loop {
-        let server = tokio::select! {
-            started = Server::start(config.clone()) => started.map_err(failed)?,
-            // Nothing has been acknowledged yet, so the disk is as after a crash.
-            _ = stop.asked() => bail!("stopped while starting"),
-        };
-        tell_systemd(NotifyState::Ready);
+
+    /// Joins the cluster if necessary, and starts the server with [`Server::start`]. If this is
+    /// cancelled, the data directory is left as after a crash.
+    pub async fn start(mut self) -> Result<Running, Error> {
+        self.join().await?;
+        let Self { mut config, founder, .. } = self;
+        if let Some(founder) = &founder {
+            let prepared = founder.prepare(&mut config).await;
+            prepared.map_err(|error| Error::in_data_dir(error, &config.data_dir))?;
+        }
+        Ok(Running { server: start_server(&config).await?, config, founder })
+    }
+}
+
+/// A started server. Call [`Running::run_until`] right away, so that a founder can find its cluster.
+pub struct Running {
+    server: Server,
+    config: ServerConfig,
+    founder: Option<Founder>,
+}
+
+impl Running {
+    /// The server.
+    #[must_use]
+    pub fn server(&self) -> &Server {
+        &self.server
+    }
+
+    /// Serves until `shutdown` completes, and then stops cleanly. A founder that discovers its
+    /// cluster under other ids restarts once with those, and fails if that restart fails.
+    pub async fn run_until(self, shutdown: impl Future<Output = ()>) -> Result<(), Error> {
+        let Self { mut server, mut config, founder } = self;
+        let mut shutdown = pin!(shutdown);
         let discovery = async {
-            if let Some(founder) = founder.take()
+            if let Some(founder) = &founder
                 && let Some(cluster) = founder.find_cluster(&server, &config).await
             {
                 return (founder, cluster);
@@ -61,14 +85,23 @@ pub(super) async fn serve(
         };
         let discovered = tokio::select! {
             discovered = discovery => Some(discovered),
-            _ = stop.asked() => None,
-            () = stdin_closed(), if stops_with_stdin => None,
+            () = &mut shutdown => None,
         };
-        if discovered.is_none() {
-            tell_systemd(NotifyState::Stopping);
+        if let Some((founder, cluster)) = discovered {
+            server.stop().await;
+            let adopted = founder.adopt(&mut config, cluster);
+            adopted.map_err(|error| Error::in_data_dir(error, &config.data_dir))?;
+            server = tokio::select! {
+                started = start_server(&config) => started?,
+                () = &mut shutdown => return Ok(()),
+            };
+            shutdown.await;
         }
         server.stop().await;
-        let Some((founder, cluster)) = discovered else { return Ok(()) };
-        founder.adopt(&mut config, cluster).map_err(failed)?;
+        Ok(())
     }
+}
+
+async fn start_server(config: &ServerConfig) -> Result<Server, Error> {
+    Server::start(config.clone()).await.map_err(|error| Error::in_data_dir(error, &config.data_dir))
 }

@@ -1,4 +1,4 @@
-//! `kvraft server --join`: makes a new server a member of a running cluster before it starts.
+//! Makes a new server a member of a running cluster before it starts.
 //!
 //! The server gets its identity from the cluster. It looks for its peer address in the member list,
 //! where `member add` or an earlier attempt may have put it, and otherwise adds itself. An
@@ -16,25 +16,18 @@ mod selection;
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Result, anyhow, bail};
 use kvraft_base::{ClusterId, MemberId};
 use kvraft_client::{
     Error, NewMember, TlsSettings,
+    diagnosis::{USER_NAME_EMPTY, connection_hint, without_scheme},
     proto::etcdserverpb::{Member, ResponseHeader},
 };
-use kvraft_server::{JoinInfo, ServerConfig};
+use kvraft_server::{ConfigFile, JoinInfo, ServerConfig, join_coordinator_over};
 use tokio::net::TcpStream;
 
 use self::cluster::Cluster;
-pub(crate) use self::cluster::is_of_this_machine;
-use super::{RunningCluster, ServerArgs};
-use crate::{
-    admin::member::without_scheme,
-    common::{
-        diagnosis::{WANTS_USER, advice},
-        user_args::ClientUser,
-    },
-};
+use crate::is_local_address;
 
 /// Overall timeout for joining.
 const JOIN_TIME_MAX: Duration = Duration::from_secs(60);
@@ -50,57 +43,78 @@ struct Membership {
 }
 
 /// The failure of a join attempt.
-enum Setback {
+enum Failure {
     /// A transient error, worth retrying.
-    Passing(anyhow::Error),
+    Transient(anyhow::Error),
     /// A permanent error.
-    Lasting(anyhow::Error),
+    Permanent(anyhow::Error),
 }
 
 /// TLS settings and credentials for the cluster's client API.
-pub(super) struct Login {
-    tls: Option<TlsSettings>,
-    user: ClientUser,
+#[derive(Clone, Default)]
+pub struct Login {
+    /// By default, these are derived from the server's own settings for clients.
+    pub tls: Option<TlsSettings>,
+    /// The name and password of a user who may add members, if authentication is enabled.
+    pub user: Option<(String, String)>,
 }
 
-impl Login {
-    pub(super) fn new(args: &ServerArgs) -> Self {
-        Self { tls: args.join_tls.settings(), user: args.join_user.clone() }
+/// Waits until all servers have registered with the coordinator, and adopts the membership.
+pub(super) async fn register(
+    config: &mut ServerConfig,
+    wanted: Option<MemberId>,
+) -> Result<(), crate::Error> {
+    let address = config.coord.as_deref().ok_or(kvraft_server::ConfigError::Coord)?;
+    let own = config.members.iter().find(|member| member.id == config.member);
+    let (peer, client) = config.own_addresses();
+    let name = own.map_or(&config.name, |own| &own.name);
+    let tls = config.outward_tls();
+    let joined = join_coordinator_over(&tls, address, wanted, name, &peer, &client).await?;
+    if let Some(wanted) = wanted.filter(|wanted| *wanted != joined.member) {
+        let id = joined.member;
+        tracing::warn!(
+            "member id {wanted} is taken, so this server is member {id}; set `member` to {id} or \
+             remove it before the next start"
+        );
     }
+    (config.member, config.cluster) = (joined.member, joined.cluster);
+    config.members = joined.members;
+    Ok(config.validate()?)
 }
 
-/// Joins a server without data to the cluster, and updates `config` with its ids.
+/// Joins a server without data to the cluster that `file` names, and updates the ids in `config`.
 pub(super) async fn join(
     config: &mut ServerConfig,
-    RunningCluster { endpoints, peers, as_learner }: RunningCluster,
-    login: Login,
-) -> Result<()> {
+    file: &ConfigFile,
+    login: &Login,
+) -> Result<(), crate::Error> {
     let info = config.own_info();
     let peer = info.peer_addresses.join(",");
     if peer.is_empty() {
-        bail!(
-            "nobody can reach peers at {}: say where with --advertise-peer HOST:PORT",
+        return Err(crate::Error::Settings(anyhow!(
+            "peers cannot connect to {}: set --advertise-peer HOST:PORT",
             config.listen_peer
-        );
+        )));
     }
     // Check the ports first, so that a server that cannot start is not added as a member.
     kvraft_server::check_ports(config)?;
     let own_tls = Some(&config.client_tls).filter(|tls| tls.is_server_secure());
     let own_tls = own_tls.map(|tls| as_client(tls, &config.peer_tls));
     let cluster = Cluster {
-        endpoints,
-        tls: login.tls.or(own_tls),
-        user: login.user,
-        peers,
+        endpoints: file.join.clone(),
+        login: Login { tls: login.tls.clone().or(own_tls), user: login.user.clone() },
+        peers: file.join_peers.clone(),
         peer_tls: config.peer_tls.clone(),
         own_peer: peer.clone(),
     };
-    let kind = if as_learner { NewMember::Learner } else { NewMember::LearnerToPromote };
-    let own = Own { name: info.name, peer, kind };
-    let membership = obtain_membership(&cluster, &own)
-        .await
-        .with_context(|| format!("joining the cluster at {} as {}", cluster.place(), own.peer))?;
-    say(&format!("joining cluster {:x} as member {:x}", membership.cluster, membership.member));
+    let kind = if file.learner { NewMember::Learner } else { NewMember::LearnerToPromote };
+    let own = Joiner { name: info.name, peer, kind };
+    let membership = obtain_membership(&cluster, &own).await?;
+    tracing::info!(
+        cluster = format_args!("{:x}", membership.cluster),
+        member = format_args!("{:x}", membership.member),
+        "joining the cluster"
+    );
     config.cluster = ClusterId(membership.cluster);
     // Move the advertised addresses from the placeholder id to the assigned one.
     let id = MemberId(membership.member);
@@ -118,13 +132,8 @@ fn as_client(own: &TlsSettings, peer: &TlsSettings) -> TlsSettings {
     TlsSettings { skip_verify: own.self_signed, trusted_ca_file, ..own.clone() }
 }
 
-/// Reports progress.
-fn say(text: &str) {
-    kvraft_server::stderr().line(text);
-}
-
 /// The server that is joining.
-struct Own {
+struct Joiner {
     name: String,
     /// Its peer addresses, separated by commas.
     peer: String,
@@ -132,30 +141,32 @@ struct Own {
 }
 
 /// Retries until this server is a member or the timeout expires.
-async fn obtain_membership(cluster: &Cluster, own: &Own) -> Result<Membership> {
+async fn obtain_membership(cluster: &Cluster, own: &Joiner) -> Result<Membership, crate::Error> {
     let start = Instant::now();
+    let context = || format!("joining the cluster at {} as {}", cluster.addresses(), own.peer);
     loop {
         let error = match attempt(cluster, own).await {
             Ok(membership) => return Ok(membership),
-            Err(Setback::Lasting(error)) => return Err(error),
-            Err(Setback::Passing(error)) => error,
+            Err(Failure::Permanent(error)) => {
+                return Err(crate::Error::JoinRejected(error.context(context())));
+            }
+            Err(Failure::Transient(error)) => error,
         };
         let Some(left) = JOIN_TIME_MAX.checked_sub(start.elapsed()) else {
-            return Err(error.context(format!("gave up after {} s", JOIN_TIME_MAX.as_secs())));
+            let error = error.context(format!("timed out after {} s", JOIN_TIME_MAX.as_secs()));
+            return Err(crate::Error::JoinTimedOut(error.context(context())));
         };
         let error = format!("{error:#}");
-        say(&format!("joining: {error}; trying again for {} s", left.as_secs()));
-        if let Some(advice) = advice(&error) {
-            say(advice);
-        }
+        let (hint, seconds_left) = (connection_hint(&error), left.as_secs());
+        tracing::warn!(%error, hint, seconds_left, "cannot join the cluster yet; retrying");
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-async fn attempt(cluster: &Cluster, own: &Own) -> Result<Membership, Setback> {
+async fn attempt(cluster: &Cluster, own: &Joiner) -> Result<Membership, Failure> {
     let (list, client) = cluster.list().await?;
-    refuse_hidden(&list.members, own).await.map_err(Setback::Lasting)?;
-    let found = find_own(&list.members, own).map_err(Setback::Lasting)?;
+    check_voters_reachable(&list.members, own).await.map_err(Failure::Permanent)?;
+    let found = find_own(&list.members, own).map_err(Failure::Permanent)?;
     if let Some(Found::Learner(member)) = found {
         return membership(list.header, member, list.members);
     }
@@ -164,29 +175,25 @@ async fn attempt(cluster: &Cluster, own: &Own) -> Result<Membership, Setback> {
         None => cluster.client_of(&list).await?,
     };
     if let Some(Found::Voter(member)) = found {
-        say(&format!("joining: a new member takes the place of voter {member:x}"));
+        tracing::info!(voter = format_args!("{member:x}"), "replacing an unstarted voter");
         // If the response is lost, the next attempt sees the outcome in the member list.
-        client.member_remove(member).await.map_err(setback)?;
+        client.member_remove(member).await.map_err(classify)?;
     }
-    let added = match client.member_add(own.peer.split(','), own.kind).await {
-        Ok(added) => added,
-        // The member may have been added anyway. The next attempt checks the list.
-        Err(error @ Error::Unknown { .. }) => return Err(Setback::Passing(error.into())),
-        Err(error) => return Err(setback(error)),
-    };
+    // If the outcome is unknown, the next attempt likewise checks the list.
+    let added = client.member_add(own.peer.split(','), own.kind).await.map_err(classify)?;
     let member = added.member.map_or(0, |member| member.id);
     membership(added.header, member, added.members)
 }
 
 /// Rejects a cluster in which a voter advertises only local addresses. This server would receive
 /// the log, but could never respond.
-async fn refuse_hidden(members: &[Member], own: &Own) -> Result<()> {
-    if own.peer.split(',').all(is_of_this_machine) {
+async fn check_voters_reachable(members: &[Member], own: &Joiner) -> Result<()> {
+    if own.peer.split(',').all(is_local_address) {
         return Ok(());
     }
     for voter in members.iter().filter(|member| !member.is_learner) {
         let addresses: Vec<_> = voter.peer_ur_ls.iter().map(|url| without_scheme(url)).collect();
-        if !addresses.iter().all(|address| is_of_this_machine(address)) {
+        if !addresses.iter().all(|address| is_local_address(address)) {
             continue;
         }
         let Some(address) = addresses.first() else { continue };
@@ -207,10 +214,10 @@ fn membership(
     header: Option<ResponseHeader>,
     member: u64,
     members: Vec<Member>,
-) -> Result<Membership, Setback> {
+) -> Result<Membership, Failure> {
     match header.map(|header| header.cluster_id) {
         Some(cluster) if cluster != 0 && member != 0 => Ok(Membership { cluster, member, members }),
-        _ => Err(Setback::Lasting(anyhow::anyhow!("the answer names no cluster or no member"))),
+        _ => Err(Failure::Permanent(anyhow!("the answer names no cluster or no member"))),
     }
 }
 
@@ -223,10 +230,10 @@ enum Found {
 }
 
 /// Finds this server's entry in the list. Fails if the server must not start at its address.
-fn find_own(members: &[Member], own: &Own) -> Result<Option<Found>> {
+fn find_own(members: &[Member], own: &Joiner) -> Result<Option<Found>> {
     let is_own = |url: &String| own.peer.split(',').any(|peer| peer == without_scheme(url));
-    let is_at_home = |member: &&Member| member.peer_ur_ls.iter().any(is_own);
-    let Some(found) = members.iter().find(is_at_home) else {
+    let has_own_address = |member: &&Member| member.peer_ur_ls.iter().any(is_own);
+    let Some(found) = members.iter().find(has_own_address) else {
         let namesake = |member: &&Member| !own.name.is_empty() && member.name == own.name;
         if let Some(other) = members.iter().find(namesake) {
             let peers = other.peer_ur_ls.join(",");
@@ -252,26 +259,25 @@ fn find_own(members: &[Member], own: &Own) -> Result<Option<Found>> {
 }
 
 /// Classifies an error as transient or permanent.
-fn setback(error: Error) -> Setback {
-    if matches!(&error, Error::Refused { message, .. } if message == WANTS_USER) {
+fn classify(error: Error) -> Failure {
+    if matches!(&error, Error::Refused { message, .. } if message == USER_NAME_EMPTY) {
         let hint = "authentication is on: say with --user, or KVRAFT_USER and KVRAFT_PASSWORD, who \
                     adds this server";
-        return Setback::Lasting(anyhow::Error::new(error).context(hint));
+        return Failure::Permanent(anyhow::Error::new(error).context(hint));
     }
-    let passes = match &error {
+    let is_transient = match &error {
         Error::Refused { code, message } => {
             // A membership change is in progress, or the address was just added.
             *code != tonic::Code::Unimplemented
-                && PASSING_REFUSALS.iter().any(|text| message.contains(text))
+                && TRANSIENT_REJECTIONS.iter().any(|text| message.contains(text))
         }
         Error::Unavailable { .. } | Error::Unknown { .. } | Error::SessionLost { .. } => true,
-        // Treat all other errors as permanent.
         _ => false,
     };
-    if passes { Setback::Passing(error.into()) } else { Setback::Lasting(error.into()) }
+    if is_transient { Failure::Transient(error.into()) } else { Failure::Permanent(error.into()) }
 }
 
-const PASSING_REFUSALS: [&str; 4] =
+const TRANSIENT_REJECTIONS: [&str; 4] =
     ["unhealthy cluster", "Peer URLs already exists", "not enough started members", "under way"];
 
 #[cfg(test)]
@@ -307,8 +313,8 @@ mod tests {
         }
     }
 
-    fn own(name: &str, peer: &str) -> Own {
-        Own { name: name.to_owned(), peer: peer.to_owned(), kind: NewMember::LearnerToPromote }
+    fn own(name: &str, peer: &str) -> Joiner {
+        Joiner { name: name.to_owned(), peer: peer.to_owned(), kind: NewMember::LearnerToPromote }
     }
 
     fn member(id: u64, name: &str, peer: &str) -> Member {
@@ -320,7 +326,7 @@ mod tests {
     #[tokio::test]
     async fn a_voter_that_hides_is_named() {
         let refusal = async |voter: &str, peer: &str| {
-            let refused = refuse_hidden(&[member(26, "a", voter)], &own("b", peer)).await;
+            let refused = check_voters_reachable(&[member(26, "a", voter)], &own("b", peer)).await;
             refused.err().map(|error| error.to_string())
         };
         let error = refusal("0.0.0.0:1", "b:2380").await.unwrap();

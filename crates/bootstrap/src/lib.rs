@@ -1,8 +1,37 @@
-//! Starts a server: resolves its identity, and founds or joins a cluster.
+//! Starts a server as `kvraft server` does: resolves its identity, and founds or joins a cluster.
+//!
+//! ```text
+//! let settings = ConfigFile::parse(
+//!     "name = 'b'
+//!      data-dir = 'b'
+//!      listen-client = '10.0.0.2:2379'
+//!      listen-peer = '10.0.0.2:2380'
+//!      join = ['10.0.0.1:2379']",
+//! )?;
+//! let running = Bootstrap::new(settings)?.start().await?;
+//! running.run_until(shutdown).await?;
+//! ```
+//!
+//! The same settings restart the server later. Progress is logged with `tracing`.
+//!
+//! Invariant: a formatted data directory is authoritative. It supplies the server's identity, and
+//! any configured identity must match it.
 
 #![warn(missing_docs)]
 
+mod advertise;
 pub mod data_dir;
+mod error;
+pub mod etcd_args;
+mod founding;
+mod identity;
+mod join;
 mod members;
+mod settings;
 
+pub use advertise::is_local_address;
+pub use error::Error;
+pub use founding::Running;
+pub use join::Login;
 pub use members::{group_members, new_cluster_id, parse_id, parse_member};
+pub use settings::{Bootstrap, Flags, Origin};

@@ -11,7 +11,7 @@ use std::{
 use clap::{
     Arg, Args as _, Command, CommandFactory as _, FromArgMatches as _,
     builder::Resettable,
-    error::{ContextKind, ContextValue, ErrorKind},
+    error::{ContextKind, ContextValue},
 };
 
 use crate::{Arguments, common::connection::Common};
@@ -138,32 +138,6 @@ fn find(flags: &Command, word: &OsStr) -> Option<bool> {
         }
     };
     Some(flag.get_action().takes_values() && !has_value_within)
-}
-
-/// Condenses a clap error to one line that includes the usage. Used for lines read at the prompt or
-/// from standard input.
-pub(crate) fn brief(error: &clap::Error) -> String {
-    let text = error.to_string();
-    let says = |line: &&str| !line.is_empty() && !line.starts_with("For more information");
-    let mut parts = text.lines().map(str::trim).filter(says);
-    let first = parts.next().unwrap_or_default();
-    let mut said = first.strip_prefix("error: ").unwrap_or(first).to_owned();
-    let mut usage = None;
-    for part in parts {
-        if let Some(words) = part.strip_prefix("Usage: ") {
-            usage = Some(words);
-            break;
-        }
-        let is_list = said.ends_with(':');
-        said.push_str(if is_list { " " } else { "; " });
-        said.push_str(part);
-    }
-    match usage {
-        Some(usage) if error.kind() != ErrorKind::InvalidSubcommand => {
-            format!("{said}; write: {usage}")
-        }
-        _ => said,
-    }
 }
 
 #[cfg(test)]

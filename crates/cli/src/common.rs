@@ -10,6 +10,7 @@ pub(crate) mod progress;
 pub(crate) mod signals;
 pub(crate) mod tables;
 pub(crate) mod tls_args;
+pub(crate) mod usage;
 pub(crate) mod user_args;
 
 pub(crate) use kvraft_bootstrap::data_dir;

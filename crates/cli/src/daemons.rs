@@ -3,6 +3,6 @@
 pub(crate) mod cluster;
 pub(crate) mod coord;
 pub(crate) mod etcd;
-pub(crate) mod etcd_args;
 pub(crate) mod server;
 pub(crate) mod tracing_server;
+mod tuning;

@@ -133,7 +133,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Auth(args) => block_on(done(access::auth::run(args))),
         Command::User(args) => block_on(done(access::user::run(args))),
         Command::Role(args) => block_on(done(access::role::run(args))),
-        Command::Client(args) => block_on(done(prompt::run(args))),
+        Command::Client(args) => block_on(done(prompt::run(args, Arguments::command()))),
         Command::Bench(args) => block_on(done(testing::bench::run(args))),
         Command::ReplicationTest(args) => block_on(done(testing::replication_test::run(args))),
         Command::Log(args) => data::log::run(&args),

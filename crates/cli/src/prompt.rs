@@ -19,7 +19,7 @@ use std::{
 
 use anyhow::{Result, bail};
 use clap::{
-    CommandFactory as _, Parser,
+    Parser,
     error::{ContextKind, ContextValue},
 };
 use futures::StreamExt as _;
@@ -34,10 +34,10 @@ use self::{
 };
 use crate::{
     admin::status,
-    arguments::brief,
     common::{
-        connection::{Common, Connection, parse_service},
+        connection::{Common, Connection, TRACING_NAME, parse_service},
         diagnosis::{STATUS_TIME_MAX, ask_endpoints, explain, refused_by_all},
+        usage::brief,
     },
     keys::kv::{
         CompactOptions, DelOptions, GetOptions, PutOptions, Reply, Sections, compact_with,
@@ -133,14 +133,15 @@ struct Prompt {
     connection: Connection,
     write_out: WriteOut,
     editor: Editor,
+    program: clap::Command,
     is_terminal: bool,
     failed_count: u64,
     /// Present in pipelined mode.
     pipelined: Option<Pipelined>,
 }
 
-/// Reads and executes lines until the end of input.
-pub(crate) async fn run(args: ClientArgs) -> Result<()> {
+/// Reads and executes lines until the end of input. `program` has the commands of `kvraft`.
+pub(crate) async fn run(args: ClientArgs, program: clap::Command) -> Result<()> {
     let is_terminal = std::io::stdin().is_terminal();
     let history = is_terminal
         .then(|| args.history.or_else(|| Some(std::env::home_dir()?.join(".kvraft_history"))))
@@ -172,8 +173,16 @@ pub(crate) async fn run(args: ClientArgs) -> Result<()> {
     let watching =
         is_terminal.then(|| tokio::spawn(watch(client.clone(), leader, editor.printer())));
     let write_out = args.common.output.write_out;
-    let mut prompt =
-        Prompt { client, connection, write_out, editor, is_terminal, failed_count: 0, pipelined };
+    let mut prompt = Prompt {
+        client,
+        connection,
+        write_out,
+        editor,
+        program,
+        is_terminal,
+        failed_count: 0,
+        pipelined,
+    };
     let outcome = prompt.talk().await;
     if let Some(pipelined) = prompt.pipelined.take() {
         prompt.failed_count += pipelined.end().await;
@@ -190,9 +199,6 @@ pub(crate) async fn run(args: ClientArgs) -> Result<()> {
     }
     Ok(())
 }
-
-/// The default client name in traces. Other programs search for it.
-pub(crate) const TRACING_NAME: &str = "client1";
 
 /// Builds the client. Without a coordinator it only waits if `waits_for_all`, since the prompt is
 /// useful even without a leader.
@@ -254,7 +260,7 @@ impl Prompt {
                 print(error.to_string().as_bytes())?;
                 return Ok(true);
             }
-            Err(error) => bail!("{}", refusal(&error)),
+            Err(error) => bail!("{}", refusal(&error, &self.program)),
         };
         let Some(command) = self.start(command).await? else { return Ok(true) };
         let client = self.client.clone();
@@ -410,11 +416,11 @@ fn session_text(client: &Client) -> String {
 }
 
 /// Formats a parse error, with a suggestion.
-fn refusal(error: &clap::Error) -> String {
+fn refusal(error: &clap::Error, program: &clap::Command) -> String {
     let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) else {
         return brief(error);
     };
-    if crate::Arguments::command().find_subcommand(word).is_some() {
+    if program.find_subcommand(word).is_some() {
         return format!("{word} is no command of this prompt: run `kvraft {word}` in a shell");
     }
     let near = match error.get(ContextKind::SuggestedSubcommand) {

@@ -53,6 +53,7 @@ mod call;
 mod claim;
 mod client;
 mod coordinator;
+pub mod diagnosis;
 mod dialer;
 mod election;
 mod error;

@@ -7,7 +7,7 @@ use super::{
     Given, Translation,
     values::{Url, urls},
 };
-use crate::daemons::server::is_of_this_machine;
+use crate::is_local_address;
 
 const CLIENT_TLS: [&str; 2] = ["cert-file", "auto-tls"];
 const PEER_TLS: [&str; 2] = ["peer-cert-file", "peer-auto-tls"];
@@ -148,7 +148,7 @@ fn parse_listen_urls(given: &Given, [cert, auto]: [&str; 2], has_tls: bool) -> R
 
 /// Tools that use only one address of a member take the first, so it should work from anywhere.
 fn sort_by_preference(all: &mut [Url]) {
-    all.sort_by_key(|url| (url.is_unix, !url.has_tls, is_of_this_machine(&url.address)));
+    all.sort_by_key(|url| (url.is_unix, !url.has_tls, is_local_address(&url.address)));
 }
 
 fn tcp(all: &[Url], has_tls: bool) -> Vec<String> {

@@ -3,24 +3,25 @@
 //! There are two paths, because `--join` gives client addresses, while etcd's flags give only peer
 //! addresses. A request to a peer address needs no user, and cannot reach a different cluster.
 
-use std::{net::IpAddr, time::Duration};
+use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Result, anyhow};
 use futures::future::join_all;
-use kvraft_client::{Client, TlsSettings, proto::etcdserverpb::MemberListResponse};
+use kvraft_client::{
+    Client, TlsSettings, diagnosis::without_scheme, proto::etcdserverpb::MemberListResponse,
+};
 use kvraft_server::ask_members;
 
-use super::{Setback, selection::select, setback};
-use crate::{admin::member::without_scheme, common::user_args::ClientUser};
+use super::{Failure, Login, classify, selection::select};
 
 /// Timeout for one request, including its retries at all endpoints.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(5);
 
+#[derive(Default)]
 pub(super) struct Cluster {
     /// The client endpoints. Only a guess if `peers` is not empty.
     pub(super) endpoints: Vec<String>,
-    pub(super) tls: Option<TlsSettings>,
-    pub(super) user: ClientUser,
+    pub(super) login: Login,
     /// The peer addresses, if known.
     pub(super) peers: Vec<String>,
     pub(super) peer_tls: TlsSettings,
@@ -30,22 +31,22 @@ pub(super) struct Cluster {
 
 impl Cluster {
     /// The cluster's addresses, for messages.
-    pub(super) fn place(&self) -> String {
+    pub(super) fn addresses(&self) -> String {
         if self.peers.is_empty() { self.endpoints.join(",") } else { self.peers.join(",") }
     }
 
     /// Returns the member list, and the client if one was needed to fetch it.
-    pub(super) async fn list(&self) -> Result<(MemberListResponse, Option<Client>), Setback> {
+    pub(super) async fn list(&self) -> Result<(MemberListResponse, Option<Client>), Failure> {
         if let Some(list) = self.list_of_peers(&self.peers).await? {
             return Ok((list, None));
         }
         let client = self.client(&self.endpoints)?;
-        let list = client.member_list().await.map_err(setback)?;
+        let list = client.member_list().await.map_err(classify)?;
         let peers = list.members.iter().flat_map(|member| &member.peer_ur_ls);
         let peers: Vec<_> = peers.map(|url| without_scheme(url).to_owned()).collect();
         // Unresponsive peers do not matter yet, but an etcd must be detected: it would also add
         // this server.
-        if let Err(error @ Setback::Lasting(_)) = self.list_of_peers(&peers).await {
+        if let Err(error @ Failure::Permanent(_)) = self.list_of_peers(&peers).await {
             return Err(error);
         }
         Ok((list, Some(client)))
@@ -53,28 +54,28 @@ impl Cluster {
 
     /// Returns the newest member list among the peers. `None` if there are no peers, or their
     /// version does not provide the list.
-    async fn list_of_peers(&self, peers: &[String]) -> Result<Option<MemberListResponse>, Setback> {
+    async fn list_of_peers(&self, peers: &[String]) -> Result<Option<MemberListResponse>, Failure> {
         let answers = join_all(peers.iter().map(|peer| ask_members(peer, &self.peer_tls))).await;
-        let (mut told, mut silent) = (Vec::new(), None);
+        let (mut responses, mut last_error) = (Vec::new(), None);
         for (peer, answer) in peers.iter().zip(answers) {
             match answer {
-                Ok(answer) => told.push(answer),
+                Ok(answer) => responses.push(answer),
                 // etcd does not serve this path.
                 Err(why) if why.starts_with("HTTP error: 404") => {
-                    return Err(Setback::Lasting(anyhow!(
+                    return Err(Failure::Permanent(anyhow!(
                         "{peer} is an etcd, whose cluster no kvraft can join: take over its data \
                          with `kvraft import` or `kvraft follow`"
                     )));
                 }
-                Err(why) => silent = Some(anyhow!("{peer}: {why}")),
+                Err(why) => last_error = Some(anyhow!("{peer}: {why}")),
             }
         }
-        match silent {
-            Some(error) if told.is_empty() => Err(Setback::Passing(error)),
-            _ if told.iter().all(Option::is_none) => Ok(None),
-            _ => match select(told.into_iter().flatten().collect(), peers, &self.own_peer) {
+        match last_error {
+            Some(error) if responses.is_empty() => Err(Failure::Transient(error)),
+            _ if responses.iter().all(Option::is_none) => Ok(None),
+            _ => match select(responses.into_iter().flatten().collect(), peers, &self.own_peer) {
                 Some(list) => Ok(Some(list)),
-                None => Err(Setback::Passing(anyhow!(
+                None => Err(Failure::Transient(anyhow!(
                     "the peers that answer list neither this server nor most of the given peers, \
                      so they may belong to another cluster: check the list of members"
                 ))),
@@ -84,18 +85,18 @@ impl Cluster {
 
     /// Returns a client for a server that is verified to be in the cluster of `list`. Another
     /// cluster may use the default port on the same machines.
-    pub(super) async fn client_of(&self, list: &MemberListResponse) -> Result<Client, Setback> {
+    pub(super) async fn client_of(&self, list: &MemberListResponse) -> Result<Client, Failure> {
         let id = |list: &MemberListResponse| list.header.as_ref().map(|header| header.cluster_id);
-        let told = list.members.iter().flat_map(|member| &member.client_ur_ls);
-        let mut problem = Setback::Passing(anyhow!("nobody says where clients are served"));
-        for endpoint in told.chain(&self.endpoints) {
+        let advertised = list.members.iter().flat_map(|member| &member.client_ur_ls);
+        let mut problem = Failure::Transient(anyhow!("nobody says where clients are served"));
+        for endpoint in advertised.chain(&self.endpoints) {
             let client = self.client([endpoint])?;
             problem = match client.member_list().await {
                 Ok(found) if id(&found) == id(list) => return Ok(client),
-                Ok(_) => Setback::Passing(anyhow!("{endpoint} serves another cluster")),
-                Err(error) => setback(error),
+                Ok(_) => Failure::Transient(anyhow!("{endpoint} serves another cluster")),
+                Err(error) => classify(error),
             };
-            if matches!(problem, Setback::Lasting(_)) {
+            if matches!(problem, Failure::Permanent(_)) {
                 break;
             }
         }
@@ -105,25 +106,16 @@ impl Cluster {
     fn client<'a>(
         &self,
         endpoints: impl IntoIterator<Item = &'a String>,
-    ) -> Result<Client, Setback> {
-        let client = Client::builder().endpoints(endpoints).request_timeout(REQUEST_TIME_MAX);
-        let client = match &self.tls {
-            Some(tls) => client.tls(tls.clone()),
-            None => client,
-        };
-        let client = self.user.apply(client).and_then(|client| client.build().context("--join"));
-        client.map_err(Setback::Lasting)
+    ) -> Result<Client, Failure> {
+        let mut builder = Client::builder().endpoints(endpoints).request_timeout(REQUEST_TIME_MAX);
+        if let Some(tls) = &self.login.tls {
+            builder = builder.tls(tls.clone());
+        }
+        if let Some((name, password)) = &self.login.user {
+            builder = builder.user(name, password);
+        }
+        builder.build().map_err(|error| Failure::Permanent(anyhow!(error).context("--join")))
     }
-}
-
-/// Whether `address` is local to each machine: localhost, loopback or unspecified.
-pub(crate) fn is_of_this_machine(address: &str) -> bool {
-    let is_unix = address.parse::<kvraft_server::UnixUrl>().is_ok();
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    let address = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
-    is_unix
-        || host == "localhost"
-        || address.is_ok_and(|it| it.is_loopback() || it.is_unspecified())
 }
 
 #[cfg(test)]
@@ -145,16 +137,9 @@ mod tests {
             assert_ne!(stream.read(&mut [0; 1024]).await.unwrap(), 0);
             stream.write_all(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n").await.unwrap();
         };
-        let cluster = Cluster {
-            endpoints: Vec::new(),
-            tls: None,
-            user: ClientUser::default(),
-            peers,
-            peer_tls: TlsSettings::default(),
-            own_peer: String::new(),
-        };
+        let cluster = Cluster { peers, ..Cluster::default() };
         let (list, ()) = tokio::join!(cluster.list(), answer);
-        let Err(Setback::Lasting(error)) = list else { panic!("it was taken for a kvraft") };
+        let Err(Failure::Permanent(error)) = list else { panic!("it was taken for a kvraft") };
         assert!(error.to_string().contains("is an etcd"), "{error}");
     }
 }

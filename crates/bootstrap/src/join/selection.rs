@@ -3,10 +3,8 @@
 //! A given address may have been reused by another cluster. That cluster's list then contains few of
 //! the other given addresses.
 
-use kvraft_client::proto::etcdserverpb::MemberListResponse;
+use kvraft_client::{diagnosis::without_scheme, proto::etcdserverpb::MemberListResponse};
 use kvraft_server::Introduction;
-
-use crate::admin::member::without_scheme;
 
 /// The newest list of the cluster that matches `peers` best. `None` while a peer has not answered
 /// and each answer omits both this server and half of the peers. `own` is comma-separated.

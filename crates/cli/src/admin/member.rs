@@ -12,22 +12,20 @@ mod render;
 
 use anyhow::{Context as _, Result};
 use clap::Subcommand;
+use kvraft_bootstrap::is_local_address;
 use kvraft_client::{
     Client, Error, NewMember,
+    diagnosis::without_scheme,
     proto::etcdserverpb::{Member, MemberAddResponse, MemberListResponse, ResponseHeader},
 };
 
-pub(crate) use self::{
-    find::{find, without_scheme},
-    render::MemberReply,
-};
+pub(crate) use self::{find::find, render::MemberReply};
 use crate::{
     common::{
         connection::{Common, Connection, parse_member_address, quote},
         tables::ListOutput,
     },
-    daemons::server::is_of_this_machine,
-    output::{Output, WriteOut, print},
+    output::{WriteOut, print},
 };
 
 /// List or change the members of a running cluster
@@ -113,13 +111,11 @@ struct TargetArgs {
 #[command(after_help = "Example:
   kvraft member update d --peer 10.0.0.14:2380")]
 struct UpdateArgs {
-    /// The member's id in hexadecimal, name, or current peer address
-    member: String,
     /// The new peer addresses, separated by commas
     #[arg(long, value_name = "HOST:PORT", required = true, value_delimiter = ',', value_parser = parse_member_address)]
     peer: Vec<String>,
     #[command(flatten)]
-    common: Common,
+    target: TargetArgs,
 }
 
 /// `kvraft member`.
@@ -127,9 +123,24 @@ pub(crate) async fn run(args: MemberArgs) -> Result<()> {
     match args.action {
         Action::List(args) => list(args).await,
         Action::Add(args) => add(args).await,
-        Action::Promote(args) => promote(args).await,
-        Action::Remove(args) => remove(args).await,
-        Action::Update(args) => update(args).await,
+        Action::Promote(target) => {
+            let promote = async |client: &Client, id| {
+                client.member_promote(id).await.map(|done| (done.header, done.members))
+            };
+            change(&target, ["promoting", "promoted in"], promote).await
+        }
+        Action::Remove(target) => {
+            let remove = async |client: &Client, id| {
+                client.member_remove(id).await.map(|done| (done.header, done.members))
+            };
+            change(&target, ["removing", "removed from"], remove).await
+        }
+        Action::Update(UpdateArgs { peer, target }) => {
+            let update = async |client: &Client, id| {
+                client.member_update(id, &peer).await.map(|done| (done.header, done.members))
+            };
+            change(&target, ["updating", "updated in"], update).await
+        }
     }
 }
 
@@ -154,54 +165,24 @@ async fn add(args: AddArgs) -> Result<()> {
     show(&MemberReply::Added { header, member, members, start }, args.common.output.write_out)
 }
 
-async fn promote(args: TargetArgs) -> Result<()> {
-    let promote = async |client: &Client| {
-        let id = id_of(client, &args.member).await?;
-        let done = client.member_promote(id).await.map_err(in_doubt);
-        Ok((id, done.with_context(|| format!("promoting {}", args.member))?))
-    };
-    let (id, done) = args.common.connection.ask(promote).await?;
-    changed("promoted in", id, done.header, done.members, args.common.output)
-}
-
-async fn remove(args: TargetArgs) -> Result<()> {
-    let remove = async |client: &Client| {
-        let id = id_of(client, &args.member).await?;
-        let done = client.member_remove(id).await.map_err(in_doubt);
-        Ok((id, done.with_context(|| format!("removing {}", args.member))?))
-    };
-    let (id, done) = args.common.connection.ask(remove).await?;
-    changed("removed from", id, done.header, done.members, args.common.output)
-}
-
-async fn update(args: UpdateArgs) -> Result<()> {
-    let update = async |client: &Client| {
-        let id = id_of(client, &args.member).await?;
-        let done = client.member_update(id, &args.peer).await.map_err(in_doubt);
-        Ok((id, done.with_context(|| format!("updating {}", args.member))?))
-    };
-    let (id, done) = args.common.connection.ask(update).await?;
-    changed("updated in", id, done.header, done.members, args.common.output)
-}
-
-fn changed(
-    what: &'static str,
-    id: u64,
-    header: Option<ResponseHeader>,
-    members: Vec<Member>,
-    output: Output,
+/// Looks up the member, sends `request` with its id, and prints the result.
+async fn change(
+    TargetArgs { member, common }: &TargetArgs,
+    [action, what]: [&'static str; 2],
+    request: impl AsyncFnOnce(&Client, u64) -> Result<(Option<ResponseHeader>, Vec<Member>), Error>,
 ) -> Result<()> {
-    show(&MemberReply::Changed { what, id, header, members }, output.write_out)
+    let change = async |client: &Client| {
+        let list = client.member_list().await.context("listing the members")?;
+        let id = find(&list.members, member)?.id;
+        let changed = request(client, id).await.map_err(in_doubt);
+        let (header, members) = changed.with_context(|| format!("{action} {member}"))?;
+        Ok(MemberReply::Changed { what, id, header, members })
+    };
+    show(&common.connection.ask(change).await?, common.output.write_out)
 }
 
 fn show(reply: &MemberReply, write_out: WriteOut) -> Result<()> {
     print(&reply.render(write_out)?)
-}
-
-/// Resolves an id, name or peer address to a member id.
-async fn id_of(client: &Client, wanted: &str) -> Result<u64> {
-    let list = client.member_list().await.context("asking who belongs to the cluster")?;
-    Ok(find(&list.members, wanted)?.id)
 }
 
 /// Adds a hint to an error that leaves the outcome of a change unknown.
@@ -243,7 +224,7 @@ fn start_command(args: &AddArgs, members: &[Member]) -> Result<String> {
 /// are only reachable locally.
 fn endpoints_to_join(args: &AddArgs, members: &[Member]) -> Vec<String> {
     let asked = args.common.connection.endpoints();
-    let is_local = |address: &String| is_of_this_machine(without_scheme(address));
+    let is_local = |address: &String| is_local_address(without_scheme(address));
     let is_elsewhere = !is_local(&args.peer) && asked.iter().all(is_local);
     if !is_elsewhere && !args.common.connection.has_coordinator() {
         return asked;

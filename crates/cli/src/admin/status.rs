@@ -5,10 +5,9 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use kvraft_client::Client;
+use kvraft_client::{Client, diagnosis::without_scheme};
 
 use crate::{
-    admin::member::without_scheme,
     common::{
         connection::Connection,
         diagnosis::{Asked, ask_all, ask_endpoints, describe, leader},

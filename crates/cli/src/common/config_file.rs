@@ -7,6 +7,16 @@ use serde::de::DeserializeOwned;
 
 use crate::common::tls_args::ServiceTls;
 
+/// Overwrites the listed fields of `$settings` with those of `$flags` that are `Some`.
+macro_rules! overlay {
+    ($settings:ident, $flags:ident; $($field:ident),+) => {
+        $(if let Some(value) = &$flags.$field {
+            $settings.$field = Clone::clone(value).into();
+        })+
+    };
+}
+pub(crate) use overlay;
+
 /// Reads the file at `path`, or returns the defaults if there is no path.
 ///
 /// # Errors
@@ -21,14 +31,14 @@ fn read_text(path: &Path) -> Result<String> {
 }
 
 fn parse<T: DeserializeOwned>(text: &str, path: &Path) -> Result<T> {
-    let name = path.display();
-    toml::from_str(text).with_context(|| format!("{name} is no configuration for this program"))
+    toml::from_str(text).with_context(|| invalid(path))
+}
+
+fn invalid(path: &Path) -> String {
+    format!("invalid configuration file {}", path.display())
 }
 
 /// Like [`read`], but also returns the file's TLS settings.
-///
-/// # Errors
-/// As [`read`].
 pub(crate) fn read_secure<T: DeserializeOwned + Default>(
     path: Option<&Path>,
 ) -> Result<(T, ServiceTls)> {
@@ -36,15 +46,14 @@ pub(crate) fn read_secure<T: DeserializeOwned + Default>(
     // A pipe can be read only once.
     let text = read_text(path)?;
     let mut keys: toml::Table = parse(&text, path)?;
-    let named = || format!("{} is no configuration for this program", path.display());
     let directory = path.parent().unwrap_or_else(|| Path::new(""));
     let count = keys.len();
-    let tls = ServiceTls::take(&mut keys, directory).with_context(named)?;
+    let tls = ServiceTls::take(&mut keys, directory).with_context(|| invalid(path))?;
     // Parse the text again if possible, so that errors have line numbers.
     let settings = if keys.len() == count {
         parse(&text, path)?
     } else {
-        keys.try_into().with_context(named)?
+        keys.try_into().with_context(|| invalid(path))?
     };
     Ok((settings, tls))
 }

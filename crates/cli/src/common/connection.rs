@@ -17,6 +17,9 @@ use crate::{
 /// The default endpoint.
 const LOCAL: &str = "127.0.0.1:2379";
 
+/// The default client name in traces. Other programs search for it.
+pub(crate) const TRACING_NAME: &str = "client1";
+
 /// Delay before a command warns that no server responds.
 const SILENCE_TIME_MAX: Duration = Duration::from_secs(1);
 

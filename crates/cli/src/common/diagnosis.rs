@@ -8,12 +8,14 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use futures::future::join_all;
+pub(crate) use kvraft_client::diagnosis::connection_hint as advice;
 use kvraft_client::{
     Client, Error,
+    diagnosis::{USER_NAME_EMPTY, connection_hint, without_scheme},
     proto::etcdserverpb::{Member, StatusResponse},
 };
 
-use crate::{admin::member::without_scheme, common::connection::Connection};
+use crate::common::connection::Connection;
 
 /// Timeout for a status request.
 pub(crate) const STATUS_TIME_MAX: Duration = Duration::from_secs(2);
@@ -77,8 +79,6 @@ impl Asked {
     }
 }
 
-/// The server's error for an unauthenticated request.
-pub(crate) const WANTS_USER: &str = "etcdserver: user name is empty";
 const SAY_WHO: &str = "Say who you are, with --user NAME or KVRAFT_USER.";
 
 /// Adds a diagnosis to an unavailability error, if the servers' status gives one, and a hint to an
@@ -92,7 +92,7 @@ pub(crate) async fn explain(
         Some(Error::Unavailable { .. }) => false,
         Some(Error::Unknown { .. }) => true,
         Some(Error::Refused { message, .. })
-            if message == WANTS_USER && !connection.user.is_given() =>
+            if message == USER_NAME_EMPTY && !connection.user.is_given() =>
         {
             return anyhow!("{error:#}\n{SAY_WHO}");
         }
@@ -199,24 +199,8 @@ pub(crate) fn refused_by_all(asked: &[Asked]) -> Option<String> {
     let failures: Option<Vec<&NoStatus>> =
         asked.iter().map(|one| one.answer.as_ref().err()).collect();
     let NoStatus { cause, .. } = failures?.into_iter().find(|failure| failure.is_refusal)?;
-    let advice = if cause == WANTS_USER { format!("\n{SAY_WHO}") } else { String::new() };
+    let advice = if cause == USER_NAME_EMPTY { format!("\n{SAY_WHO}") } else { String::new() };
     Some(format!("The servers answer, but do not say who leads: {cause}.{advice}"))
-}
-
-/// Suggests a fix if `cause` shows that the server is reachable but the connection failed.
-pub(crate) fn advice(cause: &str) -> Option<&'static str> {
-    if cause.contains("is signed by the unknown authority") {
-        return Some("Name the CA that signed the server's certificate, with --cacert.");
-    }
-    if cause.contains(" expired on ") {
-        return Some("Replace the file of that certificate at the server: no restart is needed.");
-    }
-    let cause = cause.to_lowercase();
-    let is_closed = |text: &&str| cause.contains(*text);
-    ["connection closed", "connection reset", "broken pipe"].iter().any(is_closed).then_some(
-        "Something ends the connection: is this the port for clients, and does it need https:// \
-         before the address?",
-    )
 }
 
 /// Explains why there is no leader and how to fix it. Printed below the error.
@@ -233,7 +217,7 @@ pub(crate) fn describe(asked: &[Asked]) -> String {
     }
     let silent = silent.join(", ");
     if running.is_empty() {
-        let advice = advice(&silent).unwrap_or(
+        let advice = connection_hint(&silent).unwrap_or(
             "Is the cluster running, and at these addresses? --endpoints and KVRAFT_ENDPOINTS say \
              where it is.",
         );
@@ -265,7 +249,7 @@ pub(crate) fn describe(asked: &[Asked]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{Asked, NoStatus, StatusResponse, WANTS_USER, describe};
+    use super::{Asked, NoStatus, StatusResponse, USER_NAME_EMPTY, describe};
 
     fn asked(name: &str, answers: bool) -> Asked {
         let answer = if answers { Ok(StatusResponse::default()) } else { Err("refused".into()) };
@@ -293,7 +277,7 @@ mod tests {
         let text = describe(&[asked("a:1", true)]);
         assert!(text.contains("a:1 answers") && text.contains("kvraft recover"), "{text}");
         let mut stranger = asked("a:1", false);
-        stranger.answer = Err(NoStatus { cause: WANTS_USER.to_owned(), is_refusal: true });
+        stranger.answer = Err(NoStatus { cause: USER_NAME_EMPTY.to_owned(), is_refusal: true });
         let text = describe(&[stranger, asked("b:1", false)]);
         for part in ["The servers answer, but", "No answer: b:1 (refused)", "--user NAME"] {
             assert!(text.contains(part), "{part}: {text}");

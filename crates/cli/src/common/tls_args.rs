@@ -6,6 +6,8 @@ use clap::builder::BoolishValueParser;
 use kvraft_client::{Builder, TlsSettings};
 use kvraft_server::ConfigFile;
 
+use super::config_file::overlay;
+
 /// A client's TLS flags, as in etcdctl.
 #[derive(clap::Args, Clone, Debug, Default)]
 pub(crate) struct ClientTls {
@@ -135,13 +137,13 @@ pub(crate) struct ServerTls {
     peer_crl_file: Option<PathBuf>,
     /// Common names allowed in the certificates of other servers [default: any]
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
-    peer_cert_allowed_cn: Vec<String>,
+    peer_cert_allowed_cn: Option<Vec<String>>,
     /// As in etcd: without --peer-cert-file, use TLS with other servers, and trust any certificate
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     peer_auto_tls: Option<bool>,
     /// Allow only these cipher suites, for clients and servers [default: all secure ones]
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
-    cipher_suites: Vec<String>,
+    cipher_suites: Option<Vec<String>>,
     /// Minimum TLS version [default: TLS1.2]
     #[arg(long, value_name = "VERSION")]
     tls_min_version: Option<String>,
@@ -152,41 +154,10 @@ pub(crate) struct ServerTls {
 
 impl ServerTls {
     /// Overrides the file's settings with the given flags.
-    pub(crate) fn overlay(&self, file: &mut ConfigFile) {
-        for (given, key) in [
-            (&self.cert_file, &mut file.cert_file),
-            (&self.key_file, &mut file.key_file),
-            (&self.trusted_ca_file, &mut file.trusted_ca_file),
-            (&self.client_crl_file, &mut file.client_crl_file),
-            (&self.peer_cert_file, &mut file.peer_cert_file),
-            (&self.peer_key_file, &mut file.peer_key_file),
-            (&self.peer_trusted_ca_file, &mut file.peer_trusted_ca_file),
-            (&self.peer_crl_file, &mut file.peer_crl_file),
-        ] {
-            if given.is_some() {
-                key.clone_from(given);
-            }
-        }
-        file.client_cert_auth = self.client_cert_auth.unwrap_or(file.client_cert_auth);
-        file.peer_client_cert_auth =
-            self.peer_client_cert_auth.unwrap_or(file.peer_client_cert_auth);
-        file.auto_tls = self.auto_tls.unwrap_or(file.auto_tls);
-        file.peer_auto_tls = self.peer_auto_tls.unwrap_or(file.peer_auto_tls);
-        for (given, key) in [
-            (&self.peer_cert_allowed_cn, &mut file.peer_cert_allowed_cn),
-            (&self.cipher_suites, &mut file.cipher_suites),
-        ] {
-            if !given.is_empty() {
-                key.clone_from(given);
-            }
-        }
-        for (given, key) in [
-            (&self.tls_min_version, &mut file.tls_min_version),
-            (&self.tls_max_version, &mut file.tls_max_version),
-        ] {
-            if given.is_some() {
-                key.clone_from(given);
-            }
-        }
+    pub(crate) fn apply(&self, file: &mut ConfigFile) {
+        overlay!(file, self; cert_file, key_file, trusted_ca_file, client_crl_file);
+        overlay!(file, self; peer_cert_file, peer_key_file, peer_trusted_ca_file, peer_crl_file);
+        overlay!(file, self; client_cert_auth, peer_client_cert_auth, auto_tls, peer_auto_tls);
+        overlay!(file, self; peer_cert_allowed_cn, cipher_suites, tls_min_version, tls_max_version);
     }
 }

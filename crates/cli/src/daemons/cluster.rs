@@ -23,7 +23,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail};
 use kvraft_base::{ClusterId, MemberId};
-use kvraft_server::{ConfigFile, MemberConfig, ServerConfig, parse_size_or_off, parse_time};
+use kvraft_server::{ConfigFile, LogFormat, MemberConfig, ServerConfig};
 use tokio::{sync::watch, task::JoinSet, time::sleep};
 
 use self::{
@@ -32,7 +32,8 @@ use self::{
     screen::Screen,
     watchers::Watchers,
 };
-use crate::common::{connection::parse_service, panics, signals::Stop};
+use super::tuning::Tuning;
+use crate::common::{panics, signals::Stop};
 pub(crate) use kvraft_bootstrap::new_cluster_id;
 
 /// Run a whole cluster on this machine, each server in its own process
@@ -61,41 +62,8 @@ pub(crate) struct ClusterArgs {
     /// Client ports are this, +2, +4, …; peer ports +1, +3, …
     #[arg(long, default_value_t = 2379)]
     base_port: u16,
-    /// Log format of the servers
-    #[arg(long, value_enum, default_value_t = LogFormat::Text)]
-    log_format: LogFormat,
-    /// Interval between the leader's heartbeats: 100ms, 3s, or a number of milliseconds [default:
-    /// 100ms]
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
-    heartbeat_interval: Option<Duration>,
-    /// How long a follower waits for the leader before starting an election [default: 1s]
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
-    election_timeout: Option<Duration>,
-    /// Send the servers' traces to this tracing server
-    #[arg(long, value_name = "HOST:PORT", value_parser = parse_service)]
-    tracing_server: Option<String>,
-    /// Set any other server configuration key, such as limits.retained-entries=1000
-    #[arg(long, value_name = "KEY=VALUE")]
-    set: Vec<String>,
-    /// Log level of the servers: error, warn, info, debug, trace, or a filter
-    #[arg(long, value_name = "FILTER", default_value = "info")]
-    log_level: String,
-    /// Record each server's inputs in a ring buffer of this size, for kvraft replay; or off
-    /// [default: 64MiB]
-    #[arg(long, value_name = "SIZE", value_parser = parse_size_or_off)]
-    flight_recorder: Option<u64>,
-    /// DANGER, for tests: data that was not fsynced is lost when a server is killed
-    #[arg(long)]
-    volatile_disk: bool,
-}
-
-/// The log format.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum LogFormat {
-    /// Human-readable text
-    Text,
-    /// One JSON object per line
-    Json,
+    #[command(flatten)]
+    tuning: Tuning,
 }
 
 /// One server of the local cluster.
@@ -112,7 +80,7 @@ pub(crate) async fn run(args: ClusterArgs) -> Result<ExitCode> {
     // Install handlers first: an early Ctrl-C must not leave processes behind.
     let mut stop = Stop::listen();
     panics::report();
-    let screen = Screen::new(args.log_format == LogFormat::Json);
+    let screen = Screen::new(args.tuning.log_format == Some(LogFormat::Json));
     for path in directory::remove_abandoned() {
         screen.say(&format!("removed {}, left by a cluster that was killed", path.display()));
     }
@@ -190,12 +158,6 @@ fn write_config(
     let mut config = ServerConfig::alone(data, client, peer);
     config.member = MemberId(member.number);
     config.cluster = ClusterId(directory.cluster_id());
-    config.heartbeat_interval = args.heartbeat_interval.unwrap_or(config.heartbeat_interval);
-    config.election_timeout = args.election_timeout.unwrap_or(config.election_timeout);
-    config.volatile_disk = args.volatile_disk;
-    config.flight_recorder = args.flight_recorder.unwrap_or(config.flight_recorder);
-    config.log_format = args.log_format.into();
-    config.log_level = args.log_level.clone();
     config.members = all
         .iter()
         .map(|member| MemberConfig {
@@ -206,10 +168,7 @@ fn write_config(
         })
         .collect();
     let mut file = ConfigFile::from(&config);
-    file.tracing_server.clone_from(&args.tracing_server);
-    for set in &args.set {
-        file.set(set).context("--set")?;
-    }
+    args.tuning.apply(&mut file)?;
     let config = file.resolve()?;
     let path = &member.files.config;
     let text = format!("# Written by `kvraft cluster`.\n{}", config.to_toml());
@@ -239,7 +198,7 @@ async fn serve(
     let mut watchers = Watchers::new(members, screen);
     let watched =
         watch_members(members, directory, &mut running, &mut watchers, screen, stop).await;
-    watchers.end();
+    drop(watchers);
     end_all(&mut running, &orders, screen, stop).await?;
     watched
 }

@@ -13,7 +13,11 @@ use kvraft_client::TlsSettings;
 use kvraft_server::{CoordConfig, CoordServer, LogFormat, parse_listen_address};
 
 use crate::common::{
-    config_file, connection::parse_service, panics, signals::Stop, tls_args::ServiceTls,
+    config_file::{self, overlay},
+    connection::parse_service,
+    panics,
+    signals::Stop,
+    tls_args::ServiceTls,
 };
 
 /// Run a coordinator, which forms a cluster and speeds up elections
@@ -68,28 +72,24 @@ pub(crate) async fn run(args: CoordArgs) -> Result<ExitCode> {
     let mut stop = Stop::listen();
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let token = format!("{}-{}", since.as_nanos(), std::process::id());
-    let coordinator = CoordServer::start_over(tls, config, token, tell).await?;
+    let coordinator = CoordServer::start_over(tls, config, token, print_line).await?;
     let (servers, clients) = (coordinator.servers_address(), coordinator.clients_address());
-    tell(&format!("coordinator for servers on {servers}, for clients on {clients}"));
+    print_line(&format!("coordinator for servers on {servers}, for clients on {clients}"));
     stop.asked().await;
     coordinator.stop().await;
     Ok(ExitCode::SUCCESS)
 }
 
 /// Prints a line without blocking, even if standard output is not read.
-fn tell(line: &str) {
+fn print_line(line: &str) {
     kvraft_server::stdout().line(line);
 }
 
 /// Merges the flags and the configuration file. Flags take precedence.
 fn resolve(args: CoordArgs) -> Result<(CoordConfig, TlsSettings)> {
     let (mut config, tls) = config_file::read_secure::<CoordConfig>(args.config.as_deref())?;
-    config.num_servers = args.num_servers.unwrap_or(config.num_servers);
-    config.lost_msgs_thresh = args.lost_msgs_thresh.unwrap_or(config.lost_msgs_thresh);
-    config.listen_servers = args.listen_servers.unwrap_or(config.listen_servers);
-    config.listen_clients = args.listen_clients.unwrap_or(config.listen_clients);
-    config.tracing_server = args.tracing_server.or(config.tracing_server);
-    config.lie_interval_ms = args.lie_interval_ms.or(config.lie_interval_ms);
+    overlay!(config, args; num_servers, lost_msgs_thresh, listen_servers, listen_clients);
+    overlay!(config, args; tracing_server, lie_interval_ms);
     config.validate().map_err(|error| anyhow!(error))?;
     Ok((config, args.tls.or(tls)))
 }

@@ -4,12 +4,10 @@ use std::process::ExitCode;
 
 use anyhow::{Result, anyhow, bail};
 use clap::Parser as _;
+use kvraft_bootstrap::etcd_args;
 
-use crate::{
-    Arguments, Command,
-    daemons::{etcd_args, server},
-    output,
-};
+use super::server::{self, ServerArgs};
+use crate::output;
 
 /// Run a server with etcd's own flags, ETCD_ variables or configuration file
 #[derive(clap::Args, Debug)]
@@ -51,22 +49,20 @@ pub(crate) async fn run(args: EtcdArgs) -> Result<ExitCode> {
     match parse(translated.flags) {
         Ok(args) if problems.is_empty() => return server::run(args).await,
         // The remaining settings may have problems of their own.
-        Ok(args) => problems.extend(server::check(args).err().map(|it| format!("{it:#}"))),
+        Ok(args) => {
+            let checked = server::resolve(&args).and_then(|server| Ok(server.check_files()?));
+            problems.extend(checked.err().map(|error| format!("{error:#}")));
+        }
         Err(error) => problems.push(error.to_string()),
     }
     bail!("{}", problems.join("\n"))
 }
 
-fn parse(flags: Vec<String>) -> Result<server::ServerArgs> {
-    let words = ["kvraft", "server"].map(str::to_owned).into_iter().chain(flags);
-    let arguments = Arguments::try_parse_from(words).map_err(|error| {
+fn parse(flags: Vec<String>) -> Result<ServerArgs> {
+    ServerArgs::try_parse_from(["server".to_owned()].into_iter().chain(flags)).map_err(|error| {
         // The other lines show the usage of `kvraft server`, and the user has typed etcd's flags.
         let text = error.to_string();
         let reason = text.lines().next().unwrap_or_default();
         anyhow!("{}", reason.trim_start_matches("error: "))
-    })?;
-    match arguments.command {
-        Command::Server(args) => Ok(*args),
-        _ => unreachable!("the second word names the command"),
-    }
+    })
 }

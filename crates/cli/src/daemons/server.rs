@@ -1,36 +1,28 @@
 //! `kvraft server`: runs one server in this process until a signal arrives.
-//!
-//! Invariant: a formatted data directory is authoritative. It supplies the server's identity, and
-//! any configured identity must match it.
-
-mod advertise;
-mod founding;
-mod identity;
-mod join;
 
 use std::{
     net::{Ipv4Addr, SocketAddr, TcpListener},
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::ExitCode,
     time::Duration,
 };
 
-use anyhow::{Context as _, Result, bail, ensure};
-use kvraft_base::{MemberId, id_text};
+use anyhow::{Context as _, Result, bail};
+use kvraft_base::id_text;
+use kvraft_bootstrap::{Bootstrap, Flags, Login, Origin, group_members};
+pub(crate) use kvraft_bootstrap::{group_members as named, parse_id, parse_member};
 use kvraft_server::{
-    ConfigError, ConfigFile, Founder, LogFormat, MemberEntry, ServerConfig, StartError,
-    join_coordinator_over, parse_listen_address, parse_size_or_off, parse_time, stderr,
+    ConfigFile, MemberEntry, ServerConfig, UnixUrl, describe_listen, parse_listen_address,
+    parse_time, stderr,
 };
 use sd_notify::NotifyState;
 use tokio::io::AsyncReadExt as _;
 
-pub(crate) use kvraft_bootstrap::{group_members as named, parse_id, parse_member};
-
-pub(crate) use self::join::is_of_this_machine;
+use super::tuning::Tuning;
 use crate::{
     common::{
-        connection::parse_service,
-        data_dir::refuse_folder_above,
+        config_file::overlay,
+        connection::{parse_client_address, parse_member_address, parse_service},
         panics,
         signals::Stop,
         tls_args::{ClientTls, ServerTls},
@@ -39,11 +31,14 @@ use crate::{
     output,
 };
 
+/// Maximum number of port pairs to try.
+const PORT_PAIRS_MAX: u16 = 64;
+
 /// Run one server
 ///
 /// By flags, or by a file in TOML that holds the same; flags win over the file. Every key of the
 /// file is described in docs/reference/configuration.md, and --print-config shows them all.
-#[derive(clap::Args, Debug)]
+#[derive(clap::Parser, Debug)]
 #[command(after_help = "Examples:
   kvraft server --config server.toml
   kvraft server --data-dir ./data
@@ -115,44 +110,20 @@ pub(crate) struct ServerArgs {
     #[arg(long, requires = "join")]
     learner: bool,
     /// Where other servers reach this one, when that is not where it listens
-    #[arg(long, value_name = "HOST:PORT,…", value_parser = advertise::parse_peers)]
+    #[arg(long, value_name = "HOST:PORT,…", value_parser = |text: &str| parse_list(text, parse_member_address))]
     advertise_peer: Option<String>,
     /// Where clients reach this one, when that is not where it listens; with https:// or http://, when
     /// they need another than this server speaks
-    #[arg(long, value_name = "HOST:PORT,…", value_parser = advertise::parse_clients)]
+    #[arg(long, value_name = "HOST:PORT,…", value_parser = |text: &str| parse_list(text, parse_client_address))]
     advertise_client: Option<String>,
-    /// Interval between the leader's heartbeats: 100ms, 3s, or a number of milliseconds [default:
-    /// 100ms]
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
-    heartbeat_interval: Option<Duration>,
-    /// How long a follower waits for the leader before starting an election [default: 1s]
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
-    election_timeout: Option<Duration>,
     /// Timeout for a request [default: 5s plus two election timeouts]
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     request_timeout: Option<Duration>,
-    /// Send this server's traces to this tracing server
-    #[arg(long, value_name = "HOST:PORT", value_parser = parse_service)]
-    tracing_server: Option<String>,
     /// This server's name in traces: one word [default: server followed by its id]
     #[arg(long, value_name = "NAME")]
     tracing_identity: Option<String>,
-    /// Set any other key of the configuration file, such as limits.retained-entries=1000
-    #[arg(long, value_name = "KEY=VALUE")]
-    set: Vec<String>,
-    /// Log format: text or json
-    #[arg(long, value_enum)]
-    log_format: Option<crate::daemons::cluster::LogFormat>,
-    /// Log level: error, warn, info, debug, trace, or a filter
-    #[arg(long, value_name = "FILTER")]
-    log_level: Option<String>,
-    /// Record the server's inputs in a ring buffer of this size, for kvraft replay; or off
-    /// [default: 64MiB]
-    #[arg(long, value_name = "SIZE", value_parser = parse_size_or_off)]
-    flight_recorder: Option<u64>,
-    /// DANGER, for tests: data that was not fsynced is lost when this process is killed
-    #[arg(long)]
-    volatile_disk: bool,
+    #[command(flatten)]
+    tuning: Tuning,
     /// Stop cleanly when standard input closes; for use by a parent process
     #[arg(long, hide = true)]
     stop_on_stdin_close: bool,
@@ -173,222 +144,117 @@ pub(crate) struct ServerArgs {
 
 /// Runs until a signal arrives. Exits with 0 after a clean stop.
 pub(crate) async fn run(mut args: ServerArgs) -> Result<ExitCode> {
-    let place = settle_down(&mut args)?;
-    let stdin_ends = args.stop_on_stdin_close;
-    let (print, checks_only) = (args.print_config, args.check_config);
-    let is_asked_to_join = !args.join.is_empty();
-    let login = join::Login::new(&args);
-    let file = overlay(&args)?;
-    let founder = Founder::new(&file);
-    let (mut config, origin) = resolve_file(file, args)?;
-    let founder = founder.filter(|_| matches!(origin, Origin::Settings | Origin::Data));
-    let is_new = origin != Origin::Data;
-    if print {
-        output::print(to_toml(&config, origin)?.as_bytes())?;
+    let reserved_ports = pick_free_ports(&mut args)?;
+    let mut bootstrap = resolve(&args)?;
+    if args.print_config {
+        output::print(bootstrap.to_toml()?.as_bytes())?;
         return Ok(ExitCode::SUCCESS);
     }
+    let config = bootstrap.config();
     kvraft_server::start_logs(config.log_format, &config.log_level)?;
-    if is_new {
-        refuse_folder_above(&config.data_dir)?;
-    }
-    if checks_only {
-        kvraft_server::check_socket_paths(&config)?;
-        let is_told = matches!(origin, Origin::Cluster(_) | Origin::Coordinator { .. });
-        output::print(identity::check(&config, is_told)?.as_bytes())?;
+    if args.check_config {
+        output::print(check(&bootstrap)?.as_bytes())?;
         return Ok(ExitCode::SUCCESS);
     }
-    identity::refuse_other(&config)?;
+    if bootstrap.check_data_dir()? && !args.join.is_empty() {
+        let (directory, member) = (config.data_dir.display(), describe_member(config));
+        stderr().line(&format!("--join is ignored: {directory} already belongs to {member}"));
+    }
+    if *bootstrap.origin() == Origin::Cluster {
+        let user = args.join_user.login()?.map(|(name, password)| (name, password.0));
+        bootstrap.login = Login { tls: args.join_tls.settings(), user };
+    }
     panics::end_process();
     kvraft_server::raise_open_files_limit();
     kvraft_server::use_small_pages();
     let mut stop = Stop::listen();
-    match origin {
-        Origin::Cluster(cluster) => tokio::select! {
-            joined = join::join(&mut config, cluster, login) => joined?,
-            _ = stop.asked() => bail!("stopped while joining"),
-        },
-        Origin::Coordinator { wanted } => tokio::select! {
-            joined = be_gathered(&mut config, wanted) => joined?,
-            _ = stop.asked() => bail!("stopped while waiting for the other servers"),
-        },
-        Origin::Data if is_asked_to_join => {
-            let (member, cluster) = (id_text(config.member.0), id_text(config.cluster.0));
-            let directory = config.data_dir.display();
-            stderr().line(&format!(
-                "{directory} is of member {member} of cluster {cluster}: --join is ignored"
-            ));
+    let start = async {
+        bootstrap.join().await?;
+        drop(reserved_ports);
+        bootstrap.start().await
+    };
+    let running = tokio::select! {
+        running = start => running?,
+        _ = stop.asked() => bail!("stopped while starting"),
+    };
+    notify_systemd(NotifyState::Ready);
+    let shutdown = async {
+        tokio::select! {
+            _ = stop.asked() => {}
+            () = stdin_closed(), if args.stop_on_stdin_close => {}
         }
-        Origin::Data | Origin::Settings => {}
-    }
-    drop(place);
-    founding::serve(config, founder, stop, stdin_ends).await?;
+        notify_systemd(NotifyState::Stopping);
+    };
+    running.run_until(shutdown).await?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Checks the settings and the files that they name, but not the data directory.
-pub(crate) fn check(args: ServerArgs) -> Result<()> {
-    let (config, _) = resolve(args)?;
-    kvraft_server::check_socket_paths(&config)?;
-    kvraft_server::check_tls(&config)?;
-    Ok(kvraft_server::check_tokens(&config)?)
+/// Describes the server that would start, or fails if it could not start.
+fn check(bootstrap: &Bootstrap) -> Result<String> {
+    bootstrap.check_files()?;
+    let state = if bootstrap.check_data_dir()? { "has data" } else { "is new" };
+    let config = bootstrap.config();
+    let member = match bootstrap.origin() {
+        Origin::Data | Origin::Settings => describe_member(config),
+        _ => "a new member, whose id the cluster will choose".to_owned(),
+    };
+    Ok(format!(
+        "the configuration is valid: {member}, clients at {}, peers at {}; data directory {} {state}\n",
+        describe_listen(config.listen_client, &config.listen_client_unix),
+        describe_listen(config.listen_peer, &config.listen_peer_unix),
+        config.data_dir.display()
+    ))
+}
+
+fn describe_member(config: &ServerConfig) -> String {
+    format!("member {} of cluster {}", id_text(config.member.0), id_text(config.cluster.0))
 }
 
 /// Notifies systemd, if it started this process. A server is ready once it serves, even without a
 /// quorum. Otherwise systemd would stop the first server while it waits for the others.
-fn tell_systemd(state: NotifyState<'_>) {
+fn notify_systemd(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
-        stderr().line(&format!("cannot tell systemd how this server is doing: {error}"));
+        stderr().line(&format!("cannot notify systemd: {error}"));
     }
 }
 
-/// Adds the data directory to errors that only name a file in it.
-fn in_data_dir(error: StartError, path: &Path) -> anyhow::Error {
-    match error {
-        StartError::Disk(_) | StartError::Format(_) | StartError::Replica(_) => {
-            anyhow::Error::new(error).context(format!("data directory {}", path.display()))
-        }
-        other => other.into(),
-    }
-}
-
-/// The source of a server's initial membership.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Origin {
-    /// The existing data directory.
-    Data,
-    /// The configuration of a new server.
-    Settings,
-    /// The running cluster that a new server joins.
-    Cluster(RunningCluster),
-    /// The coordinator of a new server.
-    Coordinator {
-        /// The requested member id.
-        wanted: Option<MemberId>,
-    },
-}
-
-/// The cluster to join, from the settings `join`, `join-peers` and `learner`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct RunningCluster {
-    endpoints: Vec<String>,
-    peers: Vec<String>,
-    as_learner: bool,
-}
-
-/// Formats the configuration as TOML. Omits ids that the joined cluster will assign.
-fn to_toml(config: &ServerConfig, origin: Origin) -> Result<String> {
-    let mut file = ConfigFile::from(config);
-    if let Origin::Cluster(cluster) = origin {
-        (file.join, file.join_peers) = (cluster.endpoints, cluster.peers);
-        (file.learner, file.cluster) = (cluster.as_learner, None);
-        let guess = file.member.take();
-        if let Some(own) = file.members.iter_mut().find(|member| member.id == guess) {
-            ensure!(!own.name.is_empty(), "--print-config needs --name for a server that joins");
-            (own.id, file.name) = (None, Some(own.name.clone()));
-        }
-    }
-    Ok(file.to_toml())
-}
-
-fn resolve(args: ServerArgs) -> Result<(ServerConfig, Origin)> {
-    resolve_file(overlay(&args)?, args)
-}
-
-/// Completes the settings from the data directory, and validates them.
-fn resolve_file(mut file: ConfigFile, args: ServerArgs) -> Result<(ServerConfig, Origin)> {
-    let data_dir = file.data_dir.clone();
-    // An unreadable directory does not count as new. Startup reports the error.
-    let identity = kvraft_server::read_identity(&data_dir);
-    let origin = match &identity {
-        Ok(None) if !file.join.is_empty() => Origin::Cluster(RunningCluster {
-            endpoints: file.join.clone(),
-            peers: file.join_peers.clone(),
-            as_learner: file.learner,
-        }),
-        Ok(None) if identity::is_gathered(&file, &args) => {
-            // Without a file, an id that no flag has set is only a default.
-            let wanted = args.member.or_else(|| file.member.filter(|_| args.config.is_some()));
-            Origin::Coordinator { wanted: wanted.map(MemberId) }
-        }
-        Ok(None) => Origin::Settings,
-        _ => Origin::Data,
-    };
-    let stored = identity.as_ref().ok().and_then(Option::as_ref);
-    identity::complete(&mut file, &args, stored);
-    founding::salt(&file, &args, &origin, stored).apply(&mut file);
-    let path = args.config.as_deref();
-    let needs_members = origin == Origin::Settings && file.members.is_empty();
-    let missing = needs_members.then(|| missing_members(&file, path));
-    let mut config = match (file.resolve(), &missing) {
-        (Err(ConfigError::WhoAmI | ConfigError::NoSuchName { .. }), Some(missing)) => {
-            bail!("{missing}")
-        }
-        (config, _) => config.map_err(|it| identity::explain(it, path, &data_dir, identity))?,
-    };
-    advertise::apply(&mut config, args.advertise_peer, args.advertise_client);
-    if let Some(missing) = missing.filter(|_| config.members.is_empty() && !args.print_config) {
-        bail!("{missing}");
-    }
-    config.validate()?;
-    Ok((config, origin))
-}
-
-/// The error for a new server without `members`. It must not default to a cluster of one: the file
-/// of a member that has joined looks the same, and its volume may be missing.
-fn missing_members(file: &ConfigFile, path: Option<&Path>) -> String {
-    let path = path.map(|path| format!("{}: ", path.display())).unwrap_or_default();
-    let (id, peer, data_dir) =
-        (file.member.unwrap_or(1), file.listen_peer, file.data_dir.display());
-    let member = if file.member.is_none() { "    member = 1\n" } else { "" };
-    format!(
-        "{path}`members` is missing, and a new server needs it. For a cluster of one, add:\n\
-         {member}    members = [{{ id = {id}, peer = \"{peer}\" }}]\n\
-         To join a running cluster, set `join` instead. If this server has run before, note that \
-         data directory {data_dir} is empty: is a volume not mounted?"
-    )
-}
-
-/// Applies the flags to the configuration file, or else to the defaults.
-fn overlay(args: &ServerArgs) -> Result<ConfigFile> {
+/// Applies the flags to the configuration file, or else to the defaults, and resolves the result.
+pub(super) fn resolve(args: &ServerArgs) -> Result<Bootstrap> {
     let mut file = match &args.config {
         Some(path) => ConfigFile::read(path)?,
-        None => alone(args),
+        None => default_settings(args),
     };
-    file.member = args.member.or(file.member);
-    file.name = args.name.clone().or(file.name);
+    overlay!(file, args; member, name, data_dir, listen_client, listen_peer);
+    overlay!(file, args; request_timeout, coord, tracing_identity);
     file.cluster = args.cluster_id.or(file.cluster);
     file.cluster_token = args.initial_cluster_token.clone().or(file.cluster_token);
-    file.data_dir = args.data_dir.clone().unwrap_or(file.data_dir);
-    file.listen_client = args.listen_client.unwrap_or(file.listen_client);
-    file.listen_peer = args.listen_peer.unwrap_or(file.listen_peer);
-    file.heartbeat_interval = args.heartbeat_interval.unwrap_or(file.heartbeat_interval);
-    file.election_timeout = args.election_timeout.unwrap_or(file.election_timeout);
-    file.request_timeout = args.request_timeout.or(file.request_timeout);
-    file.log_format = args.log_format.map_or(file.log_format, Into::into);
-    file.log_level = args.log_level.clone().unwrap_or(file.log_level);
-    file.coord = args.coord.clone().or(file.coord);
     if !args.join.is_empty() {
         (file.join, file.join_peers) = (args.join.clone(), args.join_peers.clone());
     }
     file.learner |= args.learner;
-    file.tracing_server = args.tracing_server.clone().or(file.tracing_server);
-    file.tracing_identity = args.tracing_identity.clone().or(file.tracing_identity);
-    file.flight_recorder = args.flight_recorder.unwrap_or(file.flight_recorder);
-    file.volatile_disk |= args.volatile_disk;
-    args.tls.overlay(&mut file);
+    args.tls.apply(&mut file);
     if !args.initial_cluster.is_empty() {
         file.join.clear();
-        let is_named = args.member.is_none();
-        file.members = named(&args.initial_cluster, args.name.as_deref().filter(|_| is_named));
+        let own_name = args.name.as_deref().filter(|_| args.member.is_none());
+        file.members = group_members(&args.initial_cluster, own_name);
     }
-    let errors = args.set.iter().filter_map(|set| file.set(set).err());
-    let errors: Vec<_> = errors.map(|error| format!("--set: {error}")).collect();
-    ensure!(errors.is_empty(), "{}", errors.join("\n"));
-    Ok(file)
+    args.tuning.apply(&mut file)?;
+    let flags = Flags {
+        uses_defaults: args.config.is_none(),
+        config_path: args.config.clone(),
+        member: args.member,
+        has_cluster: args.cluster_id.is_some() || args.initial_cluster_token.is_some(),
+        has_members: !args.initial_cluster.is_empty(),
+        has_coord: args.coord.is_some(),
+        advertise_peer: args.advertise_peer.clone(),
+        advertise_client: args.advertise_client.clone(),
+        is_print_only: args.print_config,
+    };
+    Ok(Bootstrap::with_flags(file, &flags)?)
 }
 
 /// The defaults: a single server on etcd's ports.
-fn alone(args: &ServerArgs) -> ConfigFile {
+fn default_settings(args: &ServerArgs) -> ConfigFile {
     let address = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     let peer = args.listen_peer.unwrap_or_else(|| address(2380));
     let config = ServerConfig::alone("kvraft-data".into(), address(2379), peer);
@@ -406,125 +272,39 @@ fn alone(args: &ServerArgs) -> ConfigFile {
 /// Picks defaults for a server that only has a coordinator address: the first two free ports from
 /// etcd's up, and a data directory named after them, so that a restart finds its data. The returned
 /// listeners reserve the ports against other starting servers until this one binds them.
-fn settle_down(args: &mut ServerArgs) -> Result<Vec<TcpListener>> {
-    let mut place = Vec::new();
+fn pick_free_ports(args: &mut ServerArgs) -> Result<Vec<TcpListener>> {
+    let mut reserved = Vec::new();
     if args.coord.is_none() || args.config.is_some() || !args.join.is_empty() {
-        return Ok(place);
+        return Ok(reserved);
     }
     if args.listen_client.is_none() && args.listen_peer.is_none() {
         let address = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-        let take = |port| Some(vec![bind(address(port))?, bind(address(port + 1))?]);
-        let mut ports = (0..PLACES_MAX).map(|place| 2379 + 2 * place);
-        let found = ports.find_map(|port| Some((port, take(port)?)));
-        let (port, taken) = found.context("no free ports from 2379 up: give --listen-client")?;
-        place = taken;
+        let bind = |port| TcpListener::bind(address(port)).ok();
+        let mut ports = (0..PORT_PAIRS_MAX).map(|pair| 2379 + 2 * pair);
+        let found = ports.find_map(|port| Some((port, vec![bind(port)?, bind(port + 1)?])));
+        let (port, taken) = found.context("no free ports from 2379 up: set --listen-client")?;
+        reserved = taken;
         (args.listen_client, args.listen_peer) = (Some(address(port)), Some(address(port + 1)));
     }
     if args.data_dir.is_none() {
         let port = args.listen_client.map_or(2379, |address| address.port());
         args.data_dir = Some(format!("kvraft-data-{port}").into());
     }
-    Ok(place)
+    Ok(reserved)
 }
 
-fn bind(address: SocketAddr) -> Option<TcpListener> {
-    TcpListener::bind(address).ok()
-}
-
-/// Maximum number of port pairs to try.
-const PLACES_MAX: u16 = 64;
-
-/// Waits until all servers have registered with the coordinator, and adopts the resulting
-/// membership.
-async fn be_gathered(config: &mut ServerConfig, wanted: Option<MemberId>) -> Result<()> {
-    let address = config.coord.clone().context("a server that is gathered has a coordinator")?;
-    let own = config.members.iter().find(|member| member.id == config.member);
-    let (peer, client) = config.own_addresses();
-    let name = own.map_or(&config.name, |own| &own.name);
-    let tls = config.outward_tls();
-    let joined = join_coordinator_over(&tls, &address, wanted, name, &peer, &client).await?;
-    if let Some(wanted) = wanted.filter(|wanted| *wanted != joined.member) {
-        let id = joined.member;
-        stderr().line(&format!(
-            "another server has the id {wanted}, so this one is member {id}: before it starts again, \
-             set its member to {id} or leave that out"
-        ));
-    }
-    (config.member, config.cluster) = (joined.member, joined.cluster);
-    config.members = joined.members;
-    Ok(config.validate()?)
-}
-
-impl From<crate::daemons::cluster::LogFormat> for LogFormat {
-    fn from(format: crate::daemons::cluster::LogFormat) -> Self {
-        match format {
-            crate::daemons::cluster::LogFormat::Text => Self::Text,
-            crate::daemons::cluster::LogFormat::Json => Self::Json,
-        }
-    }
+/// Parses addresses that are separated by commas. `parse` is used for all but Unix sockets.
+fn parse_list(text: &str, parse: fn(&str) -> Result<String, String>) -> Result<String, String> {
+    let parse = |it: &str| it.parse::<UnixUrl>().map(String::from).or_else(|_| parse(it.trim()));
+    Ok(text.split(',').map(parse).collect::<Result<Vec<_>, _>>()?.join(","))
 }
 
 async fn stdin_closed() {
     let mut stdin = tokio::io::stdin();
     let mut buffer = [0; 64];
     // Discard all input. An error counts as end of file.
-    while matches!(stdin.read(&mut buffer).await, Ok(size) if 0 < size) {}
+    while matches!(stdin.read(&mut buffer).await, Ok(size) if size > 0) {}
 }
 
 #[cfg(test)]
-mod tests {
-    use clap::Parser as _;
-
-    use super::*;
-
-    #[derive(clap::Parser, Debug)]
-    struct Line {
-        #[command(flatten)]
-        args: ServerArgs,
-    }
-
-    #[test]
-    fn file_without_members_is_rejected_with_lines_that_fix_it() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("server.toml");
-        let read = |text: &str| {
-            std::fs::write(&path, text).unwrap();
-            resolve(Line::parse_from(["server", "--config", path.to_str().unwrap()]).args)
-        };
-        let required = "data-dir = 'd'\nlisten-client = '127.0.0.1:1'\nlisten-peer = '127.0.0.1:2'";
-        for more in ["", "name = 'a'", "member = 2", "name = 'a'\ncluster-token = 't'"] {
-            let error = read(&format!("{required}\n{more}")).unwrap_err().to_string();
-            assert!(error.contains("`members` is missing"), "{error}");
-            let fix: Vec<_> = error.lines().filter(|line| line.starts_with(' ')).collect();
-            let (config, _) = read(&format!("{required}\n{more}\n{}", fix.join("\n"))).unwrap();
-            config.first_members().unwrap();
-        }
-    }
-
-    /// The scheme is kept if it differs from the server's own.
-    #[test]
-    fn clients_are_told_what_is_advertised() {
-        for (given, told) in
-            [("a:1", "a:1"), ("http://a:1", "a:1"), ("https://a:1/", "https://a:1")]
-        {
-            let line = ["server", "--data-dir", "/none/data", "--advertise-client", given];
-            let (config, _) = resolve(Line::parse_from(line).args).unwrap();
-            assert_eq!(config.members[0].client, told);
-            assert_eq!(config.own_addresses().1, "a:1");
-        }
-    }
-
-    /// Servers that start together pick different ports and directories.
-    #[test]
-    fn servers_find_places_of_their_own() {
-        let line = || Line::parse_from(["server", "--coord", "127.0.0.1:23002"]).args;
-        let (mut one, mut other) = (line(), line());
-        let place = settle_down(&mut one).unwrap();
-        let _other_place = settle_down(&mut other).unwrap();
-        assert_eq!(place.len(), 2);
-        assert_ne!(one.listen_client, other.listen_client);
-        assert_ne!(one.data_dir, other.data_dir);
-        let port = one.listen_client.unwrap().port();
-        assert_eq!(one.data_dir, Some(format!("kvraft-data-{port}").into()));
-    }
-}
+mod tests;

@@ -3,10 +3,14 @@
 use std::{net::SocketAddr, path::PathBuf, process::ExitCode};
 
 use anyhow::Result;
-use kvraft_client::TlsSettings;
 use kvraft_server::{Collector, CollectorConfig, LogFormat, parse_listen_address, stdout};
 
-use crate::common::{config_file, panics, signals::Stop, tls_args::ServiceTls};
+use crate::common::{
+    config_file::{self, overlay},
+    panics,
+    signals::Stop,
+    tls_args::ServiceTls,
+};
 
 /// Collect the traces of servers and clients in two files
 ///
@@ -39,12 +43,13 @@ pub(crate) struct TracingServerArgs {
 
 /// Runs until a signal arrives. Exits with 0 after a clean stop.
 pub(crate) async fn run(args: TracingServerArgs) -> Result<ExitCode> {
-    let (config, tls) = resolve(args)?;
+    let (mut config, tls) = config_file::read_secure::<CollectorConfig>(args.config.as_deref())?;
+    overlay!(config, args; listen, output_file, shiviz_output_file);
     kvraft_server::start_logs(LogFormat::Text, "info")?;
     panics::report();
     kvraft_server::raise_open_files_limit();
     let mut stop = Stop::listen();
-    let mut collector = Collector::start_over(&tls, config.clone()).await?;
+    let mut collector = Collector::start_over(&args.tls.or(tls), config.clone()).await?;
     stdout().line(&format!("tracing server on {}", collector.local_address()));
     tokio::select! {
         failed = collector.failed() => failed?,
@@ -54,13 +59,4 @@ pub(crate) async fn run(args: TracingServerArgs) -> Result<ExitCode> {
     let (json, shiviz) = (config.output_file.display(), config.shiviz_output_file.display());
     stdout().line(&format!("{count} records in {json} and {shiviz}"));
     Ok(ExitCode::SUCCESS)
-}
-
-/// Merges the flags and the configuration file. Flags take precedence.
-fn resolve(args: TracingServerArgs) -> Result<(CollectorConfig, TlsSettings)> {
-    let (mut config, tls) = config_file::read_secure::<CollectorConfig>(args.config.as_deref())?;
-    config.listen = args.listen.unwrap_or(config.listen);
-    config.output_file = args.output_file.unwrap_or(config.output_file);
-    config.shiviz_output_file = args.shiviz_output_file.unwrap_or(config.shiviz_output_file);
-    Ok((config, args.tls.or(tls)))
 }

@@ -23,10 +23,10 @@ use kvraft_input::Limit;
 use tokio::task::{JoinSet, spawn_blocking};
 
 use crate::{
-    arguments::brief,
     common::{
         connection::{Common, Connection},
         diagnosis::{STATUS_TIME_MAX, ask_all, ask_endpoints, describe, leader, refused_by_all},
+        usage::brief,
     },
     keys::kv::{Reply, WatchOptions, in_quotes, words},
     output::{WriteOut, print},

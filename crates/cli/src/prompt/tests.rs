@@ -23,7 +23,9 @@ fn tab_completes_commands_and_options() {
 /// An invalid line gets a one-line error with a suggestion.
 #[test]
 fn wrong_lines_are_explained_briefly() {
-    let refusal = |line: &str| refusal(&Command::try_parse_from(line.split(' ')).unwrap_err());
+    let program = clap::Command::new("kvraft").subcommand(clap::Command::new("watch"));
+    let refusal =
+        |line: &str| refusal(&Command::try_parse_from(line.split(' ')).unwrap_err(), &program);
     assert_eq!(refusal("fetch k"), "there is no command \"fetch\": help lists the commands");
     assert_eq!(
         refusal("watch k"),
@@ -32,7 +34,7 @@ fn wrong_lines_are_explained_briefly() {
     assert_eq!(
         refusal("get"),
         "the following required arguments were not provided: <KEY>; \
-         write: get <KEY> [RANGE_END]"
+         usage: get <KEY> [RANGE_END]"
     );
     assert_eq!(
         refusal("get k --limit x"),

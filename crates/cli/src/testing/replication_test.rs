@@ -11,9 +11,8 @@ use kvraft_client::{Client, OpId, Outcome, Pipeline, Results};
 use kvraft_server::LogFormat;
 
 use crate::{
-    common::connection::{Connection, parse_service},
+    common::connection::{Connection, TRACING_NAME, parse_service},
     output::print,
-    prompt::TRACING_NAME,
 };
 
 /// Check that a running cluster stores keys and returns them

@@ -1,7 +1,7 @@
 //! Looks up a member by id, name or address.
 
 use anyhow::{Result, bail};
-use kvraft_client::proto::etcdserverpb::Member;
+use kvraft_client::{diagnosis::without_scheme, proto::etcdserverpb::Member};
 
 /// Finds the member with this hexadecimal id, name or peer address.
 ///
@@ -36,12 +36,4 @@ fn names<'a>(members: impl Iterator<Item = &'a Member>) -> String {
         (name, _) => format!("{:x} ({name})", member.id),
     };
     members.map(name).collect::<Vec<_>>().join(", ")
-}
-
-/// `host:port` of `http://host:port`. The URL of a Unix socket is kept whole.
-pub(crate) fn without_scheme(url: &str) -> &str {
-    url.split_once("://")
-        .filter(|(scheme, _)| !scheme.starts_with("unix"))
-        .map_or(url, |(_, rest)| rest)
-        .trim_end_matches('/')
 }

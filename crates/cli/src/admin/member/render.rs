@@ -1,7 +1,5 @@
 //! Formats membership responses like etcdctl.
 
-use std::fmt::Write as _;
-
 use anyhow::Result;
 use kvraft_client::proto::etcdserverpb::{Member, ResponseHeader};
 
@@ -99,18 +97,14 @@ pub(super) fn list_table(members: &[Member]) -> String {
 /// `8e9e05c52164694d, started, a, http://127.0.0.1:2380, http://127.0.0.1:2379, false`.
 fn line(member: &Member) -> String {
     let started = if member.name.is_empty() { "unstarted" } else { "started" };
-    let mut line = String::new();
-    // Writing to a String cannot fail.
-    let _ = writeln!(
-        line,
-        "{:x}, {started}, {}, {}, {}, {}",
+    format!(
+        "{:x}, {started}, {}, {}, {}, {}\n",
         member.id,
         member.name,
         member.peer_ur_ls.join(","),
         member.client_ur_ls.join(","),
         member.is_learner
-    );
-    line
+    )
 }
 
 fn member_json(member: &Member) -> Json {

@@ -15,7 +15,7 @@ use kvraft_client::{Client, EndpointId, Error};
 use tokio::{
     net::TcpStream,
     sync::watch,
-    task::JoinHandle,
+    task::JoinSet,
     time::{sleep, timeout},
 };
 
@@ -28,14 +28,14 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
 /// should be known by then.
 const MEMBERS_INTERVAL: Duration = Duration::from_millis(400);
 
-/// The monitoring tasks.
+/// The monitoring tasks, which end when this is dropped.
 #[derive(Debug)]
 pub(super) struct Watchers {
     screen: Screen,
     ready: Arc<AtomicBool>,
     /// The most recently reported member ids.
     members: watch::Receiver<BTreeSet<u64>>,
-    tasks: Vec<JoinHandle<()>>,
+    tasks: JoinSet<()>,
 }
 
 impl Watchers {
@@ -46,10 +46,10 @@ impl Watchers {
         let builder = Client::builder().endpoints(endpoints).request_timeout(ANSWER_TIME_MAX);
         let first = members.iter().map(|member| member.number).collect();
         let (told, members) = watch::channel(first);
-        let mut tasks = Vec::new();
+        let mut tasks = JoinSet::new();
         if let Ok(client) = builder.build() {
-            tasks.push(tokio::spawn(follow_members(client.clone(), told)));
-            tasks.push(tokio::spawn(tell_first_leader(client, Arc::clone(&ready), screen)));
+            tasks.spawn(follow_members(client.clone(), told));
+            tasks.spawn(tell_first_leader(client, Arc::clone(&ready), screen));
         }
         Self { screen, ready, members, tasks }
     }
@@ -70,13 +70,7 @@ impl Watchers {
 
     /// Starts watching for a manual restart of this server.
     pub(super) fn expect_back(&mut self, member: Member) {
-        self.tasks.push(tokio::spawn(tell_returns(member, self.screen)));
-    }
-
-    pub(super) fn end(self) {
-        for task in self.tasks {
-            task.abort();
-        }
+        self.tasks.spawn(tell_returns(member, self.screen));
     }
 }
 

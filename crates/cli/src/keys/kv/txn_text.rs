@@ -15,7 +15,7 @@ use super::{
     options::{DelOptions, GetOptions, PutOptions},
     words::{quoted, words},
 };
-use crate::arguments::brief;
+use crate::common::usage::brief;
 
 /// A partially parsed transaction.
 #[derive(Clone, Debug, Default)]

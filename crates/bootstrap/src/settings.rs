@@ -1,0 +1,192 @@
+//! Resolves and checks the settings of a server, and determines the source of its membership.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::anyhow;
+use kvraft_base::{MemberId, id_text};
+use kvraft_server::{ConfigError, ConfigFile, Founder, ServerConfig};
+
+use crate::{Error, Login, advertise, data_dir::refuse_folder_above, founding, identity};
+
+/// The origin of the settings, for a program with a command line. Ids from the data directory
+/// replace defaults and placeholders, but never a flag. The default means "as if from a file".
+#[derive(Clone, Debug, Default)]
+pub struct Flags {
+    /// Whether the flags were applied to the defaults of a single server, instead of a file.
+    pub uses_defaults: bool,
+    /// The configuration file, for messages.
+    pub config_path: Option<PathBuf>,
+    /// The member id, if a flag sets it.
+    pub member: Option<u64>,
+    /// Whether a flag sets the cluster id or token.
+    pub has_cluster: bool,
+    /// Whether a flag sets the member list.
+    pub has_members: bool,
+    /// Whether a flag sets the coordinator.
+    pub has_coord: bool,
+    /// Advertised peer addresses, separated by commas. They replace those in the member list.
+    pub advertise_peer: Option<String>,
+    /// Advertised client addresses, likewise.
+    pub advertise_client: Option<String>,
+    /// Whether the configuration is only printed, so that the member list may be missing.
+    pub is_print_only: bool,
+}
+
+/// The source of a server's initial membership.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Origin {
+    /// The existing data directory.
+    Data,
+    /// The configuration of a new server.
+    Settings,
+    /// The running cluster that a new server joins.
+    Cluster,
+    /// The coordinator of a new server, with the member id to request.
+    Coordinator(Option<MemberId>),
+}
+
+/// A server whose settings are resolved, and which has not started yet.
+pub struct Bootstrap {
+    pub(crate) config: ServerConfig,
+    pub(crate) origin: Origin,
+    /// The settings as given. `config` lacks `join`, `join-peers` and `learner`.
+    pub(crate) file: ConfigFile,
+    pub(crate) founder: Option<Founder>,
+    /// Credentials for joining a cluster.
+    pub login: Login,
+}
+
+impl Bootstrap {
+    /// Completes the settings from the data directory, and validates them.
+    ///
+    /// # Errors
+    /// [`Error::Settings`], or [`Error::DataDir`] if ids are needed from an unreadable directory.
+    pub fn new(file: ConfigFile) -> Result<Self, Error> {
+        Self::with_flags(file, &Flags::default())
+    }
+
+    /// As [`Self::new`], for settings to which command-line flags have been applied.
+    pub fn with_flags(file: ConfigFile, flags: &Flags) -> Result<Self, Error> {
+        // An unreadable directory does not count as new. Startup reports the error.
+        let identity = kvraft_server::read_identity(&file.data_dir);
+        let origin = match &identity {
+            Ok(None) if !file.join.is_empty() => Origin::Cluster,
+            Ok(None) if identity::uses_coordinator(&file, flags) => {
+                // Without a file, an id that no flag has set is only a default.
+                let wanted = flags.member.or_else(|| file.member.filter(|_| !flags.uses_defaults));
+                Origin::Coordinator(wanted.map(MemberId))
+            }
+            Ok(None) => Origin::Settings,
+            _ => Origin::Data,
+        };
+        let stored = identity.as_ref().ok().and_then(Option::as_ref);
+        let mut completed = file.clone();
+        identity::complete(&mut completed, flags, stored);
+        founding::salt(&completed, flags, &origin, stored).apply(&mut completed);
+        let path = flags.config_path.as_deref();
+        let needs_members = origin == Origin::Settings && completed.members.is_empty();
+        let missing = needs_members.then(|| missing_members(&completed, path));
+        let mut config = match completed.resolve() {
+            Ok(config) => config,
+            Err(error) => {
+                let missing = missing.filter(|_| is_identity_unknown(&error));
+                let explain = || identity::explain(error, path, &file.data_dir, identity);
+                return Err(missing.unwrap_or_else(explain));
+            }
+        };
+        advertise::apply(&mut config, flags.advertise_peer.clone(), flags.advertise_client.clone());
+        if let Some(error) = missing.filter(|_| config.members.is_empty() && !flags.is_print_only) {
+            return Err(error);
+        }
+        config.validate()?;
+        let is_founder = matches!(origin, Origin::Settings | Origin::Data);
+        let founder = Founder::new(&file).filter(|_| is_founder);
+        Ok(Self { config, origin, file, founder, login: Login::default() })
+    }
+
+    /// The configuration. Its ids are placeholders until a cluster or coordinator assigns them.
+    #[must_use]
+    pub fn config(&self) -> &ServerConfig {
+        &self.config
+    }
+
+    /// The source of the initial membership.
+    #[must_use]
+    pub fn origin(&self) -> &Origin {
+        &self.origin
+    }
+
+    /// Formats the configuration as TOML. Omits ids that the joined cluster will assign, and fails
+    /// if no name identifies the server instead.
+    pub fn to_toml(&self) -> Result<String, Error> {
+        let mut file = ConfigFile::from(&self.config);
+        if self.origin == Origin::Cluster {
+            (file.join, file.join_peers) = (self.file.join.clone(), self.file.join_peers.clone());
+            (file.learner, file.cluster) = (self.file.learner, None);
+            let placeholder = file.member.take();
+            if let Some(own) = file.members.iter_mut().find(|member| member.id == placeholder) {
+                if own.name.is_empty() {
+                    let error = anyhow!("--print-config needs --name for a server that joins");
+                    return Err(Error::Settings(error));
+                }
+                (own.id, file.name) = (None, Some(own.name.clone()));
+            }
+        }
+        Ok(file.to_toml())
+    }
+
+    /// Checks the sockets, certificates and keys that the settings name.
+    pub fn check_files(&self) -> Result<(), Error> {
+        kvraft_server::check_socket_paths(&self.config)?;
+        kvraft_server::check_tls(&self.config)?;
+        Ok(kvraft_server::check_tokens(&self.config)?)
+    }
+
+    /// Checks that the data directory has the configured ids, or that it can be initialized.
+    /// Returns whether it has data.
+    pub fn check_data_dir(&self) -> Result<bool, Error> {
+        let ServerConfig { member, cluster, data_dir, .. } = &self.config;
+        let stored = kvraft_server::read_identity(data_dir);
+        let Some(stored) = stored.map_err(|error| Error::in_data_dir(error, data_dir))? else {
+            refuse_folder_above(data_dir).map_err(Error::Settings)?;
+            if self.origin == Origin::Settings {
+                self.config.first_members()?;
+            }
+            return Ok(false);
+        };
+        if (stored.member, stored.cluster) == (*member, *cluster) {
+            return Ok(true);
+        }
+        Err(Error::IdentityMismatch(format!(
+            "data directory {} belongs to member {} of cluster {}, but the settings specify member \
+             {} of cluster {}. If the directory is correct, use its stored ids and members: leave \
+             out member, cluster, cluster-token and members, or the flags --member, --cluster-id, \
+             --initial-cluster-token and --initial-cluster",
+            data_dir.display(),
+            id_text(stored.member.0),
+            id_text(stored.cluster.0),
+            id_text(member.0),
+            id_text(cluster.0)
+        )))
+    }
+}
+
+/// Whether the settings fail to identify this server.
+pub(crate) fn is_identity_unknown(error: &ConfigError) -> bool {
+    matches!(error, ConfigError::WhoAmI | ConfigError::NoSuchName { .. })
+}
+
+/// The error for a new server without `members`. It must not default to a cluster of one: the file
+/// of a member that has joined looks the same, and its volume may be missing.
+fn missing_members(file: &ConfigFile, path: Option<&Path>) -> Error {
+    let path = path.map(|path| format!("{}: ", path.display())).unwrap_or_default();
+    let (id, peer, data_dir) =
+        (file.member.unwrap_or(1), file.listen_peer, file.data_dir.display());
+    let member = if file.member.is_none() { "    member = 1\n" } else { "" };
+    Error::Settings(anyhow!(
+        "{path}`members` is missing, and a new server needs it. For a cluster of one, add:\n\
+         {member}    members = [{{ id = {id}, peer = \"{peer}\" }}]\n\
+         To join a running cluster, set `join` instead. If this server has run before, note that \
+         data directory {data_dir} is empty: is a volume not mounted?"
+    ))
+}

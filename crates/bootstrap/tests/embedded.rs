@@ -1,0 +1,57 @@
+//! Runs a cluster in this process, as an embedding program does.
+
+#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+
+use std::{path::Path, time::Duration};
+
+use kvraft_bootstrap::{Bootstrap, Error, Origin};
+use kvraft_client::Client;
+use kvraft_ports::free_address;
+use kvraft_server::{ConfigFile, ServerConfig};
+
+const TEST_TIME_MAX: Duration = Duration::from_secs(300);
+
+async fn join_and_restart(directory: &Path) {
+    let first = ServerConfig::alone(directory.join("a"), free_address(), free_address());
+    let founder = Bootstrap::new(ConfigFile::from(&first)).unwrap().start().await.unwrap();
+    let (client, peer) = (free_address(), free_address());
+    let mut settings = ConfigFile::parse(&format!(
+        "name = 'b'\ndata-dir = {:?}\nlisten-client = '{client}'\nlisten-peer = '{peer}'\n\
+         join = ['{}']",
+        directory.join("b"),
+        founder.server().local_addr()
+    ))
+    .unwrap();
+    let start = |settings: &ConfigFile| Bootstrap::new(settings.clone()).unwrap().start();
+    let joined = start(&settings).await.unwrap();
+
+    let client = Client::builder().endpoints([client.to_string()]);
+    let client = client.request_timeout(TEST_TIME_MAX).build().unwrap();
+    while !client.member_list().await.is_ok_and(|list| {
+        list.members.iter().any(|member| member.name == "b" && !member.is_learner)
+    }) {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    client.put("key", "value").await.unwrap();
+    joined.run_until(async {}).await.unwrap();
+
+    assert_eq!(Bootstrap::new(settings.clone()).unwrap().origin(), &Origin::Data);
+    let restarted = start(&settings).await.unwrap();
+    assert_eq!(client.get("key").await.unwrap().unwrap().value, "value");
+    let (data_dir, listen_client, listen_peer) =
+        (directory.join("c"), free_address(), free_address());
+    let namesake = ConfigFile { data_dir, listen_client, listen_peer, ..settings.clone() };
+    assert!(matches!(start(&namesake).await, Err(Error::JoinRejected(_))));
+    restarted.run_until(async {}).await.unwrap();
+
+    (settings.join, settings.cluster) = (Vec::new(), Some(77));
+    assert!(matches!(start(&settings).await, Err(Error::IdentityMismatch(_))));
+    founder.run_until(async {}).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn server_joins_becomes_a_voter_and_restarts_with_the_same_settings() {
+    let directory = tempfile::tempdir().unwrap();
+    let test = join_and_restart(directory.path());
+    tokio::time::timeout(TEST_TIME_MAX, test).await.unwrap();
+}

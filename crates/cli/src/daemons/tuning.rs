@@ -1,0 +1,58 @@
+//! Flags that `kvraft server` and `kvraft cluster` share.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use kvraft_server::{ConfigFile, LogFormat, parse_size_or_off, parse_time};
+
+use crate::common::{config_file::overlay, connection::parse_service};
+
+/// Timing, logging and diagnostics.
+#[derive(clap::Args, Debug)]
+pub(super) struct Tuning {
+    /// Interval between the leader's heartbeats: 100ms, 3s, or a number of milliseconds [default:
+    /// 100ms]
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    heartbeat_interval: Option<Duration>,
+    /// How long a follower waits for the leader before starting an election [default: 1s]
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    election_timeout: Option<Duration>,
+    /// Send traces to this tracing server
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_service)]
+    tracing_server: Option<String>,
+    /// Set any other key of the configuration file, such as limits.retained-entries=1000
+    #[arg(long, value_name = "KEY=VALUE")]
+    set: Vec<String>,
+    /// Log format [default: text]
+    #[arg(long, value_parser = log_format_parser())]
+    pub(super) log_format: Option<LogFormat>,
+    /// Log level: error, warn, info, debug, trace, or a filter [default: info]
+    #[arg(long, value_name = "FILTER")]
+    log_level: Option<String>,
+    /// Record each server's inputs in a ring buffer of this size, for kvraft replay; or off
+    /// [default: 64MiB]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size_or_off)]
+    flight_recorder: Option<u64>,
+    /// DANGER, for tests: data that was not fsynced is lost when a server is killed
+    #[arg(long)]
+    volatile_disk: bool,
+}
+
+impl Tuning {
+    /// Applies the flags to `file`. Call this last, so that `--set` overrides all other flags.
+    pub(super) fn apply(&self, file: &mut ConfigFile) -> Result<()> {
+        overlay!(file, self; heartbeat_interval, election_timeout);
+        overlay!(file, self; tracing_server, log_format, log_level, flight_recorder);
+        file.volatile_disk |= self.volatile_disk;
+        let errors = self.set.iter().filter_map(|set| file.set(set).err());
+        let errors: Vec<_> = errors.map(|error| format!("--set: {error}")).collect();
+        ensure!(errors.is_empty(), "{}", errors.join("\n"));
+        Ok(())
+    }
+}
+
+fn log_format_parser() -> impl TypedValueParser<Value = LogFormat> {
+    PossibleValuesParser::new(["text", "json"])
+        .map(|name| if name == "json" { LogFormat::Json } else { LogFormat::Text })
+}
