@@ -22,7 +22,7 @@ use crate::{
     client::{Client, Inner},
     error::Error,
     login::{Pass, Token},
-    traced::{Told, Traced},
+    traced::{TraceContext, Traced},
     transport::classify,
 };
 
@@ -64,7 +64,7 @@ pub(crate) struct PendingOperation {
     /// Whether an earlier attempt has an unknown outcome.
     is_in_doubt: bool,
     /// The trace context, if the operation is traced.
-    told: Option<Told>,
+    told: Option<TraceContext>,
     /// `None` until it has a session, if it needs one.
     operation: Option<Operation>,
 }
@@ -90,7 +90,7 @@ impl Client {
         &self,
         kind: Kind,
         numbered: bool,
-        told: Option<Told>,
+        told: Option<TraceContext>,
     ) -> PendingOperation {
         let told = told.filter(|_| self.inner.traced.is_some());
         let numbered = numbered || told.is_some();
@@ -320,7 +320,7 @@ impl Inner {
         token: Option<&Token>,
         message: Q,
         rpc: &F,
-        traced: Option<(&Traced, &Told)>,
+        traced: Option<(&Traced, &TraceContext)>,
     ) -> Result<R, Failed>
     where
         F: Fn(Channel, Request<Q>) -> Fut,

@@ -1,7 +1,7 @@
 //! The client and its operations.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -23,6 +23,7 @@ use kvraft_proto::{
     mvccpb::KeyValue,
 };
 use kvraft_session::{EndpointId, Kind, Session};
+use parking_lot::{Mutex, MutexGuard};
 use tonic::transport::Channel;
 
 use crate::{
@@ -30,7 +31,7 @@ use crate::{
     call::{PendingOperation, rpc},
     error::Error,
     login::{Login, User},
-    traced::{Told, Traced},
+    traced::{TraceContext, Traced},
     transport::Server,
 };
 
@@ -65,8 +66,7 @@ pub(crate) struct Inner {
 
 impl Inner {
     pub(crate) fn session(&self) -> MutexGuard<'_, Session> {
-        // Poisoning is harmless: every method of the session leaves it consistent.
-        self.session.lock().unwrap_or_else(PoisonError::into_inner)
+        self.session.lock()
     }
 
     pub(crate) fn server(&self, endpoint: EndpointId) -> &Server {
@@ -126,7 +126,7 @@ impl Client {
     }
 
     pub(crate) fn begin_put(&self, request: &PutRequest, numbered: bool) -> PendingOperation {
-        let told = Told::put(&request.key, &request.value);
+        let told = TraceContext::put(&request.key, &request.value);
         self.begin_traced(Kind::Mutation, numbered, Some(told))
     }
 
@@ -160,7 +160,7 @@ impl Client {
     }
 
     pub(crate) fn begin_range(&self, request: &RangeRequest, numbered: bool) -> PendingOperation {
-        let told = request.range_end.is_empty().then(|| Told::get(&request.key));
+        let told = request.range_end.is_empty().then(|| TraceContext::get(&request.key));
         self.begin_traced(Kind::Repeatable, numbered, told)
     }
 

@@ -5,13 +5,14 @@ use std::{
     io::{self, ErrorKind},
     path::Path,
     pin::Pin,
-    sync::{Arc, Mutex, PoisonError, Weak},
+    sync::{Arc, Weak},
     task::{Context, Poll},
     time::Duration,
 };
 
 use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
 use kvraft_tls::{Connector, Stream};
+use parking_lot::Mutex;
 use tokio::{
     net::UnixStream,
     time::{Instant, timeout},
@@ -103,7 +104,7 @@ impl Dialer {
     }
 
     fn remembered(&self, now: Instant) -> Option<io::Error> {
-        let last_failure = self.last_failure.lock().unwrap_or_else(PoisonError::into_inner);
+        let last_failure = self.last_failure.lock();
         let (until, cause) = last_failure.as_ref()?;
         (now < *until).then(|| io::Error::other(cause.clone()))
     }
@@ -113,7 +114,7 @@ impl Dialer {
     fn remember(&self, began: Instant, error: &io::Error) {
         let until = Instant::now() + began.elapsed().min(MEMORY_TIME_MAX);
         let failure = Some((until, root_cause(error).to_string()));
-        *self.last_failure.lock().unwrap_or_else(PoisonError::into_inner) = failure;
+        *self.last_failure.lock() = failure;
     }
 }
 

@@ -5,11 +5,7 @@
 //! - a call refreshes its token at most once, and fails if the new token is rejected too;
 //! - no output contains a password or a token.
 
-use std::{
-    fmt,
-    sync::{Arc, Mutex, PoisonError},
-    time::Instant,
-};
+use std::{fmt, sync::Arc, time::Instant};
 
 use futures::{
     FutureExt as _,
@@ -19,6 +15,7 @@ use kvraft_proto::etcdserverpb::{
     AuthenticateRequest, AuthenticateResponse, auth_client::AuthClient,
 };
 use kvraft_session::{Failure, Kind};
+use parking_lot::Mutex;
 use tonic::{
     Code, Request,
     metadata::{Ascii, MetadataValue},
@@ -94,14 +91,14 @@ impl Login {
 
     /// The newest token, if there is one.
     fn at_hand(&self) -> Option<Token> {
-        let newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let newest = self.newest.lock();
         newest.1.as_ref()?.peek()?.clone().ok()
     }
 
     /// Returns the latest login, or starts a new one if that login failed or its token was
     /// rejected. `refused` is the number of the rejected token, or 0.
     fn ask(&self, client: &Client, refused: u64) -> Asked {
-        let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut newest = self.newest.lock();
         if let (number, Some(asked)) = &*newest
             && refused < *number
             && !matches!(asked.peek(), Some(Err(_)))
@@ -153,7 +150,7 @@ impl Client {
     /// Logs in again, even if the latest token is valid. Returns `false` if no token is needed.
     pub(crate) async fn log_in_again(&self) -> Result<bool, Error> {
         let Some(login) = &self.inner.login else { return Ok(false) };
-        let newest = login.newest.lock().unwrap_or_else(PoisonError::into_inner).0;
+        let newest = login.newest.lock().0;
         Ok(login.ask(self, newest).await?.value.is_some())
     }
 

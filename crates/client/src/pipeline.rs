@@ -18,7 +18,6 @@ mod turns;
 use std::{
     num::NonZeroUsize,
     pin::Pin,
-    sync::{Mutex, PoisonError},
     task::{Context, Poll},
 };
 
@@ -33,6 +32,7 @@ use kvraft_proto::{
     mvccpb::KeyValue,
 };
 use kvraft_session::Kind;
+use parking_lot::Mutex;
 use tokio::{sync::mpsc, task::JoinSet};
 
 use self::turns::{Turns, keys_of};
@@ -204,7 +204,7 @@ impl Pipeline {
 
     /// Waits for all in-flight operations. Unread results remain available afterwards.
     pub async fn stop(self) {
-        let running = self.running.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let running = self.running.into_inner();
         drop(self.results);
         running.tasks.join_all().await;
     }
@@ -220,7 +220,7 @@ impl Pipeline {
         F: Future<Output = Result<Outcome, Error>> + Send + 'static,
     {
         let room = self.results.clone().reserve_owned().await.map_err(|_| Closed)?;
-        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running = self.running.lock();
         while running.tasks.try_join_next().is_some() {}
         running.last = running.last.next();
         let op = running.last;

@@ -4,7 +4,7 @@ use std::{
     collections::VecDeque,
     io::{Read as _, Write as _},
     net::{Ipv4Addr, SocketAddr},
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::Duration,
 };
 
@@ -13,6 +13,7 @@ use kvraft_proto::{
     etcdserverpb::{kv_server::*, *},
     kvraft::v1::{CloseRequest, CloseResponse, OpenRequest, OpenResponse, session_server::*},
 };
+use parking_lot::Mutex;
 use tokio::{runtime::Runtime, sync::oneshot, task::JoinHandle};
 use tonic::{
     Code, Request, Response, Status,
@@ -103,7 +104,7 @@ impl Fake {
     }
 
     fn puts(&self) -> Vec<[Option<String>; 3]> {
-        self.0.lock().unwrap().puts.clone()
+        self.0.lock().puts.clone()
     }
 
     /// Waits for the first request.
@@ -116,12 +117,12 @@ impl Fake {
     fn note(&self, metadata: &MetadataMap) -> Act {
         let text = |key| metadata.get(key).map(|value| value.to_str().unwrap().to_owned());
         let stamp = ["kvraft-client", "kvraft-op", "kvraft-acked"].map(text);
-        self.0.lock().unwrap().puts.push(stamp);
+        self.0.lock().puts.push(stamp);
         self.next_act()
     }
 
     fn next_act(&self) -> Act {
-        self.0.lock().unwrap().acts.pop_front().unwrap_or(Act::Answer)
+        self.0.lock().acts.pop_front().unwrap_or(Act::Answer)
     }
 }
 
@@ -143,7 +144,7 @@ impl Kv for Fake {
 #[tonic::async_trait]
 impl Session for Fake {
     async fn open(&self, _: Request<OpenRequest>) -> Result<Response<OpenResponse>, Status> {
-        let mut script = self.0.lock().unwrap();
+        let mut script = self.0.lock();
         script.session_count += 1;
         let client_id = 6 + script.session_count;
         Ok(Response::new(OpenResponse { header: None, client_id }))
@@ -209,7 +210,7 @@ async fn put_of_unknown_fate_is_resent_under_its_number() {
     client.put("k", "v").await.unwrap();
     client.put("k", "w").await.unwrap();
     assert_eq!(fake.puts(), [stamp(7, 1, 0), stamp(7, 1, 0), stamp(7, 2, 1)]);
-    assert_eq!(fake.0.lock().unwrap().session_count, 1);
+    assert_eq!(fake.0.lock().session_count, 1);
     client.close().await.unwrap();
     assert_eq!(client.session(), None);
 }
@@ -418,7 +419,7 @@ async fn expired_session_is_closed() {
     let client = exactly_once(&[&address]);
     client.put("k", "v").await.unwrap();
     client.close().await.unwrap();
-    assert_eq!((client.session(), fake.0.lock().unwrap().session_count), (None, 1));
+    assert_eq!((client.session(), fake.0.lock().session_count), (None, 1));
 }
 
 /// The request timeout includes waiting for other tasks that are opening a session.

@@ -11,15 +11,16 @@
 use std::{
     collections::hash_map::RandomState,
     hash::{BuildHasher as _, Hasher as _},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
 };
 
 use kvraft_base::{ClientId, OpId};
 use kvraft_proto::METADATA_TRACE;
-use kvraft_recorder::{Outbox, send_records, text};
+use kvraft_recorder::{Outbox, Sender, text};
 use kvraft_tls::TlsSettings;
-use kvraft_trace::{action::Action, token::Token};
-use tokio::{runtime::Handle, sync::watch, task::JoinHandle};
+use kvraft_trace::action::Action;
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tonic::metadata::MetadataMap;
 
 /// A client's tracer.
@@ -30,13 +31,12 @@ pub(crate) struct Traced {
     outbox: Arc<Outbox>,
     /// The trace for actions that are not part of an operation.
     trace: u64,
-    stopping: watch::Sender<bool>,
-    sending: Mutex<Option<JoinHandle<()>>>,
+    sender: Mutex<Option<Sender>>,
 }
 
 /// The trace context of an operation.
 #[derive(Clone, Debug)]
-pub(crate) struct Told {
+pub(crate) struct TraceContext {
     key: String,
     /// The value of a put; `None` for a get.
     value: Option<String>,
@@ -45,11 +45,11 @@ pub(crate) struct Told {
 }
 
 /// Returns a random trace id below 2^63.
-fn draw_trace() -> u64 {
+fn random_trace_id() -> u64 {
     RandomState::new().build_hasher().finish() >> 1
 }
 
-impl Told {
+impl TraceContext {
     pub(crate) fn put(key: &[u8], value: &[u8]) -> Self {
         Self { key: text(key), value: Some(text(value)), trace: 0 }
     }
@@ -68,40 +68,39 @@ impl Traced {
         runtime: &Handle,
     ) -> Self {
         let outbox = Arc::new(Outbox::new(identity));
-        let trace = draw_trace();
-        let (stopping, stop) = watch::channel(false);
-        let sending = runtime.spawn(send_records(Arc::clone(&outbox), address, tls, stop));
+        let trace = random_trace_id();
+        let sender = Sender::start(Arc::clone(&outbox), address, tls, runtime);
         outbox.with(|buffer| buffer.create_trace(trace));
         let identity = identity.to_owned();
-        let sending = Mutex::new(Some(sending));
-        let traced = Self { identity, outbox, trace, stopping, sending };
+        let sender = Mutex::new(Some(sender));
+        let traced = Self { identity, outbox, trace, sender };
         traced.record(&Action::KvslibStart { client_id: traced.identity.clone() });
         traced
     }
 
     /// Records an action that is not part of an operation.
     fn record(&self, action: &Action) {
-        self.outbox.with(|buffer| buffer.record(self.trace, action));
+        self.outbox.record(self.trace, action);
     }
 
     /// Records the start of an operation, before its first attempt.
-    pub(crate) fn on_asked(&self, told: &mut Told, number: (ClientId, OpId)) {
+    pub(crate) fn on_asked(&self, context: &mut TraceContext, number: (ClientId, OpId)) {
         let (client_id, op_id) = (number.0.0.to_string(), number.1.0);
-        let key = told.key.clone();
-        let action = match told.value.clone() {
+        let key = context.key.clone();
+        let action = match context.value.clone() {
             Some(value) => Action::Put { client_id, op_id, key, value },
             None => Action::Get { client_id, op_id, key },
         };
-        told.trace = draw_trace();
+        context.trace = random_trace_id();
         self.outbox.with(|buffer| {
-            buffer.create_trace(told.trace);
-            buffer.record(told.trace, &action);
+            buffer.create_trace(context.trace);
+            buffer.record(context.trace, &action);
         });
     }
 
     /// Adds a token to an outgoing request, if the clock is known.
-    pub(crate) fn on_sent(&self, told: &Told, metadata: &mut MetadataMap) {
-        if let Some(token) = self.token_of(told.trace).and_then(|token| token.parse().ok()) {
+    pub(crate) fn on_sent(&self, context: &TraceContext, metadata: &mut MetadataMap) {
+        if let Some(token) = self.outbox.token(context.trace).and_then(|token| token.parse().ok()) {
             metadata.insert(METADATA_TRACE, token);
         }
     }
@@ -118,30 +117,29 @@ impl Traced {
 
     /// Generates a base64 token for an outgoing message, if the clock is known.
     pub(crate) fn token(&self) -> Option<String> {
-        self.token_of(self.trace)
-    }
-
-    fn token_of(&self, trace: u64) -> Option<String> {
-        self.outbox.with(|buffer| buffer.token(trace)).map(|token| token.to_base64())
+        self.outbox.token(self.trace)
     }
 
     /// Receives a message's base64 token. An invalid token is ignored.
     pub(crate) fn take_token(&self, token: Option<&str>) {
-        if let Some(token) = token.and_then(|token| Token::from_base64(token).ok()) {
-            self.outbox.with(|buffer| buffer.receive(&token));
-        }
+        self.outbox.receive(token);
     }
 
     /// Records an operation's result. `value` is the value that was read, if any.
-    pub(crate) fn on_result(&self, told: &Told, number: (ClientId, OpId), value: Option<&[u8]>) {
+    pub(crate) fn on_result(
+        &self,
+        context: &TraceContext,
+        number: (ClientId, OpId),
+        value: Option<&[u8]>,
+    ) {
         let (client_id, op_id) = (Some(number.0.0.to_string()), number.1.0);
-        let key = told.key.clone();
+        let key = context.key.clone();
         let value = value.map(text).unwrap_or_default();
-        let action = match &told.value {
+        let action = match &context.value {
             Some(_) => Action::PutResultRecvd { op_id, key, client_id },
             None => Action::GetResultRecvd { op_id, key, value, client_id },
         };
-        self.outbox.with(|buffer| buffer.record(told.trace, &action));
+        self.outbox.record(context.trace, &action);
     }
 
     /// Records a leader query.
@@ -169,12 +167,10 @@ impl Traced {
 
     /// Stops tracing, and flushes the records for at most one second.
     pub(crate) async fn stop(&self) {
-        let sending = self.sending.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let sender = self.sender.lock().take();
         // The client is already closed.
-        let Some(sending) = sending else { return };
+        let Some(sender) = sender else { return };
         self.record(&Action::KvslibStop { client_id: self.identity.clone() });
-        self.stopping.send_replace(true);
-        // The task has its own timeout.
-        drop(sending.await);
+        sender.stop().await;
     }
 }

@@ -3,13 +3,14 @@
 use std::{
     error::Error as _,
     path::Path,
-    sync::{Arc, Mutex, PoisonError, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
 use kvraft_proto::METADATA_OUTCOME;
 use kvraft_session::Failure;
 use kvraft_tls::Connector;
+use parking_lot::Mutex;
 use tokio::runtime::{self, Handle};
 use tonic::{
     Code, ConnectError, Status,
@@ -80,7 +81,7 @@ impl Server {
     /// Returns the channel, which reconnects automatically. The first call needs a tokio runtime.
     pub(crate) fn channel(&self) -> Channel {
         let runtime = Handle::try_current().ok().map(|runtime| runtime.id());
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = self.channels.lock();
         channels.retain(|known| 0 < known.life.strong_count());
         let is_ours = |known: &&RuntimeChannel| runtime.is_none_or(|id| id == known.runtime);
         if let Some(known) = channels.iter().find(is_ours) {

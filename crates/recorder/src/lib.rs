@@ -22,7 +22,7 @@ mod sender;
 pub mod wire;
 
 pub use outbox::{BUFFER_SIZE_BYTES_MAX, Buffer, Outbox};
-pub use sender::send_records;
+pub use sender::Sender;
 
 /// Formats a key or value for display. Long ones are truncated and marked as such.
 #[must_use]

@@ -14,6 +14,8 @@ use tokio::{
     net::TcpStream,
 };
 
+use crate::wire::invalid_data;
+
 /// Timeout for establishing a connection.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
 
@@ -55,14 +57,14 @@ pub struct LineReader {
     from: BufReader<ReadHalf<Stream>>,
     size_bytes_max: usize,
     /// A partial line left by a cancelled read.
-    begun: Vec<u8>,
+    partial: Vec<u8>,
 }
 
 impl LineReader {
     /// Creates a reader for lines of at most `size_bytes_max` bytes.
     #[must_use]
     pub fn new(from: ReadHalf<Stream>, size_bytes_max: usize) -> Self {
-        Self { from: BufReader::new(from), size_bytes_max, begun: Vec::new() }
+        Self { from: BufReader::new(from), size_bytes_max, partial: Vec::new() }
     }
 
     /// Reads the next message and parses it with `decode`. Returns `None` once the remote end has
@@ -74,23 +76,22 @@ impl LineReader {
         &mut self,
         decode: impl Fn(&str) -> Result<T, String>,
     ) -> io::Result<Option<Line<T>>> {
-        let room = self.size_bytes_max.saturating_sub(self.begun.len());
+        let room = self.size_bytes_max.saturating_sub(self.partial.len());
         let room = u64::try_from(room).unwrap_or(u64::MAX);
-        (&mut self.from).take(room).read_until(b'\n', &mut self.begun).await?;
-        let bytes = std::mem::take(&mut self.begun);
+        (&mut self.from).take(room).read_until(b'\n', &mut self.partial).await?;
+        let bytes = std::mem::take(&mut self.partial);
         if bytes.is_empty() {
             return Ok(None);
         }
-        let bad = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
         if bytes.last() != Some(&b'\n') {
-            return Err(bad("a line without an end".to_owned()));
+            return Err(invalid_data("line is too long or truncated"));
         }
-        let line = String::from_utf8(bytes).map_err(|error| bad(error.to_string()))?;
+        let line = String::from_utf8(bytes).map_err(|error| invalid_data(&error.to_string()))?;
         let (token, text) = match line.strip_prefix('@').and_then(|rest| rest.split_once(' ')) {
             Some((token, text)) => (Some(token.to_owned()), text),
             None => (None, line.as_str()),
         };
-        Ok(Some(Line { content: decode(text).map_err(bad)?, token }))
+        Ok(Some(Line { content: decode(text).map_err(|error| invalid_data(&error))?, token }))
     }
 }
 
@@ -118,7 +119,7 @@ mod tests {
 
     use super::*;
 
-    #[expect(clippy::unnecessary_wraps, reason = "what a reader asks for")]
+    #[expect(clippy::unnecessary_wraps, reason = "the signature of a decoder")]
     fn text(line: &str) -> Result<String, String> {
         Ok(line.trim_end().to_owned())
     }
@@ -132,7 +133,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reader_that_stopped_waiting_has_lost_nothing() {
+    async fn cancelled_read_keeps_the_partial_line() {
         let (mut reader, mut writer) = pair().await;
         write_line(&mut writer, "@a b").await.unwrap();
         let soon = Duration::from_millis(50);
@@ -143,7 +144,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_line_in_two_parts_is_no_longer_than_its_bound() {
+    async fn size_limit_applies_across_cancelled_reads() {
         let (mut reader, mut writer) = pair().await;
         write_line(&mut writer, "0123456789").await.unwrap();
         let soon = Duration::from_millis(50);

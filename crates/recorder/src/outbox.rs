@@ -1,13 +1,11 @@
 //! A node's vector clock, and the buffer of records for the tracing server.
 
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::VecDeque, sync::Arc};
 
 use kvraft_trace::{
     action::Action, clock::VectorClock, record::Record, token::Token, tracer::Tracer,
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
 /// The tracing state of a node. Cheap to share.
@@ -69,16 +67,33 @@ impl Outbox {
         drop(self.started.subscribe().wait_for(|is_started| *is_started).await);
     }
 
-    /// Runs `what` on the buffer under one lock, then wakes the sender.
-    pub fn with<T>(&self, what: impl FnOnce(&mut Buffer) -> T) -> T {
-        let done = what(&mut self.buffer());
+    /// Runs `update` on the buffer under one lock, then wakes the sender.
+    pub fn with<T>(&self, update: impl FnOnce(&mut Buffer) -> T) -> T {
+        let result = update(&mut self.buffer());
         self.filled.notify_one();
-        done
+        result
+    }
+
+    /// Records one action.
+    pub fn record(&self, trace: u64, action: &Action) {
+        self.with(|buffer| buffer.record(trace, action));
+    }
+
+    /// As [`Buffer::token`], in base64.
+    pub fn token(&self, trace: u64) -> Option<String> {
+        Some(self.with(|buffer| buffer.token(trace))?.to_base64())
+    }
+
+    /// Records the receipt of a base64 token. Ignores an invalid token.
+    pub fn receive(&self, token: Option<&str>) {
+        if let Some(Ok(token)) = token.map(Token::from_base64) {
+            self.with(|buffer| buffer.receive(&token));
+        }
     }
 
     /// Locks the buffer of pending records.
     pub fn buffer(&self) -> MutexGuard<'_, Buffer> {
-        self.buffer.lock().unwrap_or_else(PoisonError::into_inner)
+        self.buffer.lock()
     }
 }
 
@@ -114,7 +129,7 @@ impl Buffer {
         if !self.is_started {
             self.known_by_others = self.known_by_others.max(own);
         }
-        if BUFFER_SIZE_BYTES_MAX <= self.waiting_size_bytes {
+        if self.waiting_size_bytes >= BUFFER_SIZE_BYTES_MAX {
             // Merge the clock even though the record is dropped, to preserve causality.
             self.tracer.merge(&token.clock);
         }
@@ -161,16 +176,15 @@ impl Buffer {
     }
 
     /// Drops the records up to number `own`, which the tracing server has acknowledged.
-    pub fn taken(&mut self, own: u64) {
-        while self.waiting.front().is_some_and(|record| record.own() <= own) {
-            let record = self.waiting.pop_front().expect("there is a first one");
+    pub fn acknowledge(&mut self, own: u64) {
+        while let Some(record) = self.waiting.pop_front_if(|record| record.own() <= own) {
             self.waiting_size_bytes -= size_bytes(&record);
         }
     }
 
     /// Creates and buffers a record, unless the buffer is full.
     fn put(&mut self, make: impl FnOnce(&mut Tracer) -> Record) {
-        if BUFFER_SIZE_BYTES_MAX <= self.waiting_size_bytes {
+        if self.waiting_size_bytes >= BUFFER_SIZE_BYTES_MAX {
             self.lost_count += 1;
             return;
         }

@@ -2,14 +2,16 @@
 //!
 //! Invariant: a failure is logged and retried, and never blocks the node.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{convert::Infallible, io, sync::Arc, time::Duration};
 
 use kvraft_tls::{Stream, TlsSettings};
 use tokio::{
     io::{ReadHalf, WriteHalf, split},
-    sync::watch,
+    runtime::Handle,
+    task::JoinHandle,
     time::{Instant, timeout},
 };
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
     lines,
@@ -21,65 +23,93 @@ use crate::{
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Timeout for connecting and completing the handshake.
-const HANDSHAKE_MAX: Duration = Duration::from_secs(2);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for the acknowledgement of a batch, after which the connection is considered dead.
-const TAKEN_MAX: Duration = Duration::from_secs(10);
+const ACK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Time limit for flushing the remaining records at shutdown.
-const FAREWELL_MAX: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Minimum interval between warnings about dropped records.
-const LOSS_INTERVAL: Duration = Duration::from_secs(10);
+const DROP_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Approximate size of a batch in bytes. A single line can exceed it.
 const BATCH_SIZE_BYTES: usize = 256 << 10;
 
-/// Sends records to the tracing server at `address`, a `host:port`, over TLS if it begins with
-/// `https://`. Runs until `stopping` is set, then flushes for up to a second. Returns early if
-/// another process takes over this node's name.
-pub async fn send_records(
+/// The task that sends records. Dropping it stops the task, after a last flush in the background.
+#[derive(Debug)]
+pub struct Sender {
+    stop: DropGuard,
+    task: JoinHandle<()>,
+}
+
+impl Sender {
+    /// Sends records to the tracing server at `address`, a `host:port`, over TLS if it begins with
+    /// `https://`. The task ends early if another process takes over this node's name.
+    #[must_use]
+    pub fn start(outbox: Arc<Outbox>, address: String, tls: TlsSettings, runtime: &Handle) -> Self {
+        let stop = CancellationToken::new();
+        let task = runtime.spawn(send_records(outbox, address, tls, stop.clone()));
+        Self { stop: stop.drop_guard(), task }
+    }
+
+    /// Whether the task has ended.
+    #[must_use]
+    pub fn is_finished(&self) -> bool {
+        self.task.is_finished()
+    }
+
+    /// Flushes the remaining records for up to a second, and waits until the task has ended.
+    pub async fn stop(self) {
+        drop(self.stop);
+        drop(self.task.await);
+    }
+}
+
+async fn send_records(
     outbox: Arc<Outbox>,
     address: String,
     tls: TlsSettings,
-    mut stopping: watch::Receiver<bool>,
+    stop: CancellationToken,
 ) {
-    let mut losses = Losses { told: 0, next: Instant::now() };
-    let mut was_refused = false;
+    let mut drops = DropLog { logged: 0, next: Instant::now() };
+    if stop.run_until_cancelled(reconnect_loop(&outbox, &address, &tls, &mut drops)).await.is_some()
+    {
+        // If two processes alternated under one name, their record numbers would collide and both
+        // would lose records.
+        tracing::warn!(%address, "tracing stopped: another process uses the same tracing identity");
+        return;
+    }
+    let flushed = timeout(FLUSH_TIMEOUT, flush_and_close(&outbox, &address, &tls)).await;
+    let count = outbox.buffer().waiting.len();
+    if !matches!(flushed, Ok(Ok(()))) && count > 0 {
+        tracing::warn!(count, "trace records did not reach the tracing server before shutdown");
+    }
+    drops.next = Instant::now();
+    drops.log(&outbox);
+}
+
+/// Sends records and reconnects. Returns only if another process takes over this node's name.
+async fn reconnect_loop(outbox: &Outbox, address: &str, tls: &TlsSettings, drops: &mut DropLog) {
+    let mut is_logged = false;
     loop {
-        let connected = connect(&outbox, &address, &tls);
-        let stopped = stopping.wait_for(|stop| *stop);
-        let ended = tokio::select! {
-            ended = async {
-                let link = connected.await?;
-                was_refused = false;
-                carry(&outbox, link, &mut losses).await
-            } => ended,
-            _ = stopped => break,
+        let Err(error) = match connect(outbox, address, tls).await {
+            Ok(link) => {
+                is_logged = false;
+                send_until_error(outbox, link, drops).await
+            }
+            Err(error) => Err(error),
         };
-        let Err(error) = ended;
         if error.to_string() == REPLACED {
-            // If two processes alternated under one name, their record numbers would collide and
-            // both would lose records.
-            tracing::warn!(%address, "{error}: nothing more is traced here");
             return;
         }
-        if !std::mem::replace(&mut was_refused, true) {
-            tracing::warn!(%address, "no tracing server: {error}; tries again and again");
+        if !std::mem::replace(&mut is_logged, true) {
+            tracing::warn!(%address, %error, "cannot reach the tracing server; retrying");
         }
-        losses.tell(&outbox);
-        tokio::select! {
-            () = tokio::time::sleep(RETRY_INTERVAL) => {}
-            _ = stopping.wait_for(|stop| *stop) => break,
-        }
+        drops.log(outbox);
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
-    let farewell = timeout(FAREWELL_MAX, say_farewell(&outbox, &address, &tls)).await;
-    let left = outbox.buffer().waiting.len();
-    if !matches!(farewell, Ok(Ok(()))) && 0 < left {
-        tracing::warn!(left, "records did not reach the tracing server");
-    }
-    losses.next = Instant::now();
-    losses.tell(&outbox);
 }
 
 /// A connection that has completed the handshake.
@@ -88,10 +118,8 @@ struct Link {
     writer: Writer<WriteHalf<Stream>>,
 }
 
-enum Never {}
-
 async fn connect(outbox: &Outbox, address: &str, tls: &TlsSettings) -> io::Result<Link> {
-    let greeted = async {
+    let handshake = async {
         let (reader, writer) = split(lines::connect(address, tls).await?);
         let (mut reader, mut writer) = (Reader::new(reader), Writer::new(writer));
         let identity = outbox.buffer().tracer.identity().to_string();
@@ -99,21 +127,25 @@ async fn connect(outbox: &Outbox, address: &str, tls: &TlsSettings) -> io::Resul
         match reader.read().await? {
             Some(Frame::Welcome(clock)) => {
                 outbox.start(&clock);
-                tracing::info!(%address, "traces");
+                tracing::info!(%address, "connected to the tracing server");
                 Ok(Link { reader, writer })
             }
             Some(Frame::Refused(why)) => Err(io::Error::other(why)),
-            _ => Err(io::Error::other("it does not speak the tracing protocol")),
+            _ => Err(io::Error::other("the remote end is not a tracing server")),
         }
     };
-    timeout(HANDSHAKE_MAX, greeted).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    timeout(HANDSHAKE_TIMEOUT, handshake).await?
 }
 
 /// Sends records in batches until the connection fails.
-async fn carry(outbox: &Outbox, mut link: Link, losses: &mut Losses) -> io::Result<Never> {
+async fn send_until_error(
+    outbox: &Outbox,
+    mut link: Link,
+    drops: &mut DropLog,
+) -> io::Result<Infallible> {
     loop {
         send_all(outbox, &mut link).await?;
-        losses.tell(outbox);
+        drops.log(outbox);
         outbox.filled.notified().await;
     }
 }
@@ -126,9 +158,8 @@ async fn send_all(outbox: &Outbox, link: &mut Link) -> io::Result<()> {
             return Ok(());
         }
         link.writer.write(&Frame::Records(lines)).await?;
-        let answer = timeout(TAKEN_MAX, link.reader.read()).await;
-        match answer.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))? {
-            Some(Frame::Taken(taken)) if own <= taken => outbox.buffer().taken(own),
+        match timeout(ACK_TIMEOUT, link.reader.read()).await?? {
+            Some(Frame::Taken(acked)) if acked >= own => outbox.buffer().acknowledge(own),
             Some(Frame::Refused(why)) => return Err(io::Error::other(why)),
             _ => return Err(io::Error::other("the connection to the tracing server ended")),
         }
@@ -140,36 +171,36 @@ fn batch(buffer: &Buffer) -> (String, u64) {
     let (mut lines, mut own) = (String::new(), 0);
     for record in &buffer.waiting {
         let line = record.to_json();
-        assert!(line.len() < PAYLOAD_SIZE_BYTES_MAX / 2, "what is recorded is cut");
+        assert!(line.len() < PAYLOAD_SIZE_BYTES_MAX / 2, "keys and values are truncated");
         lines.push_str(&line);
         lines.push('\n');
         own = record.own();
-        if BATCH_SIZE_BYTES <= lines.len() {
+        if lines.len() >= BATCH_SIZE_BYTES {
             break;
         }
     }
     (lines, own)
 }
 
-async fn say_farewell(outbox: &Outbox, address: &str, tls: &TlsSettings) -> io::Result<()> {
+async fn flush_and_close(outbox: &Outbox, address: &str, tls: &TlsSettings) -> io::Result<()> {
     let mut link = connect(outbox, address, tls).await?;
     send_all(outbox, &mut link).await?;
     link.writer.write(&Frame::Bye).await
 }
 
 /// Rate-limits the warnings about newly dropped records.
-struct Losses {
-    told: u64,
+struct DropLog {
+    logged: u64,
     next: Instant,
 }
 
-impl Losses {
-    fn tell(&mut self, outbox: &Outbox) {
+impl DropLog {
+    fn log(&mut self, outbox: &Outbox) {
         let lost = outbox.buffer().lost_count();
-        if self.told < lost && self.next <= Instant::now() {
-            tracing::warn!(lost, "things were not recorded, since too many wait to be sent");
-            self.told = lost;
-            self.next = Instant::now() + LOSS_INTERVAL;
+        if lost > self.logged && Instant::now() >= self.next {
+            tracing::warn!(lost, "dropped trace records because the send buffer is full");
+            self.logged = lost;
+            self.next = Instant::now() + DROP_LOG_INTERVAL;
         }
     }
 }

@@ -15,7 +15,8 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 /// Maximum payload size in bytes.
 pub const PAYLOAD_SIZE_BYTES_MAX: usize = 4 << 20;
 
-/// The rejection reason for a node whose name a newer process has taken over.
+/// The rejection reason for a node whose name a newer process has taken over. Nodes of all
+/// versions compare it, so the text is part of the protocol.
 pub const REPLACED: &str = "another process has come under this name";
 
 /// A message of the tracing protocol.
@@ -36,36 +37,44 @@ pub enum Frame {
 }
 
 impl Frame {
-    fn parts(&self) -> (u8, String) {
-        match self {
+    fn encode(&self) -> Vec<u8> {
+        let (kind, text) = match self {
             Self::Hello(identity) => (1, format!("1 {identity}")),
             Self::Records(lines) => (2, lines.clone()),
             Self::Bye => (3, String::new()),
             Self::Welcome(clock) => (4, clock.to_string()),
             Self::Taken(own) => (5, own.to_string()),
             Self::Refused(why) => (6, why.clone()),
-        }
+        };
+        [&[kind], text.as_bytes()].concat()
     }
 
-    fn read(payload: Vec<u8>) -> io::Result<Self> {
-        let bad = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what.to_owned());
-        let text = String::from_utf8(payload).map_err(|_| bad("a frame is not text"))?;
+    fn decode(payload: Vec<u8>) -> io::Result<Self> {
+        let text =
+            String::from_utf8(payload).map_err(|_| invalid_data("frame is not valid UTF-8"))?;
         let mut letters = text.chars();
         let kind = letters.next().map_or(0, u32::from);
         let text = letters.as_str();
         Ok(match kind {
             1 => match text.split_once(' ') {
                 Some(("1", identity)) => Self::Hello(identity.to_owned()),
-                _ => return Err(bad("a node speaks another version of the tracing protocol")),
+                _ => return Err(invalid_data("unsupported tracing protocol version")),
             },
             2 => Self::Records(text.to_owned()),
             3 => Self::Bye,
-            4 => Self::Welcome(serde_json::from_str(text).map_err(|_| bad("no vector clock"))?),
-            5 => Self::Taken(text.parse().map_err(|_| bad("no number of records"))?),
+            4 => Self::Welcome(
+                serde_json::from_str(text).map_err(|_| invalid_data("invalid clock"))?,
+            ),
+            5 => Self::Taken(text.parse().map_err(|_| invalid_data("invalid record number"))?),
             6 => Self::Refused(text.to_owned()),
-            _ => return Err(bad("a frame of an unknown kind")),
+            _ => return Err(invalid_data("unknown frame type")),
         })
     }
+}
+
+/// Builds the error for a protocol violation.
+pub fn invalid_data(message: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
 /// Writes frames.
@@ -86,10 +95,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
     /// # Errors
     /// IO errors of the connection.
     pub async fn write(&mut self, frame: &Frame) -> io::Result<()> {
-        let (kind, text) = frame.parts();
-        let mut payload = Vec::with_capacity(1 + text.len());
-        payload.push(kind);
-        payload.extend_from_slice(text.as_bytes());
+        let payload = frame.encode();
         assert!(payload.len() <= PAYLOAD_SIZE_BYTES_MAX, "batches are cut to fit");
         let size = u32::try_from(payload.len()).expect("a payload is at most 4 MiB");
         let checksum = checksum_seeded(self.count, &payload);
@@ -129,9 +135,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         let [a, b, c, d, e, f, g, h] = head;
         let size = usize::try_from(u32::from_le_bytes([a, b, c, d])).unwrap_or(usize::MAX);
         let checksum = u32::from_le_bytes([e, f, g, h]);
-        let bad = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what.to_owned());
-        if size == 0 || PAYLOAD_SIZE_BYTES_MAX < size {
-            return Err(bad("a frame of an impossible size"));
+        if size == 0 || size > PAYLOAD_SIZE_BYTES_MAX {
+            return Err(invalid_data("invalid frame size"));
         }
         // Grow the buffer as data arrives, so that a false size cannot force a large allocation.
         let mut payload = Vec::new();
@@ -141,10 +146,10 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         if checksum_seeded(self.count, &payload) != checksum {
-            return Err(bad("a frame whose checksum does not match"));
+            return Err(invalid_data("frame checksum mismatch"));
         }
         self.count += 1;
-        Frame::read(payload).map(Some)
+        Frame::decode(payload).map(Some)
     }
 }
 
@@ -156,7 +161,7 @@ mod tests {
 
     /// A payload with a valid checksum may still be malformed.
     #[test]
-    fn damaged_frames_are_refused_or_read() {
+    fn mutated_frames_are_rejected_or_round_trip() {
         let clock = VectorClock::from_iter([("server1".into(), 17), ("client1".into(), 3)]);
         let frames = [
             Frame::Hello("server1".into()),
@@ -164,13 +169,9 @@ mod tests {
             Frame::Welcome(clock),
             Frame::Taken(17),
         ];
-        let payload = |frame: &Frame| {
-            let (kind, text) = frame.parts();
-            [&[kind], text.as_bytes()].concat()
-        };
-        read_mutated(&frames.each_ref().map(payload), 5000, |bytes| {
-            if let Ok(frame) = Frame::read(bytes.to_vec()) {
-                assert_eq!(Frame::read(payload(&frame)).unwrap(), frame);
+        read_mutated(&frames.each_ref().map(Frame::encode), 5000, |bytes| {
+            if let Ok(frame) = Frame::decode(bytes.to_vec()) {
+                assert_eq!(Frame::decode(frame.encode()).unwrap(), frame);
             }
         });
     }

@@ -35,10 +35,10 @@ pub const LOCK_FILE: &str = "LOCK";
 pub const FLIGHT_DIRECTORY: &str = "flight";
 
 /// Name of the directory in which the volatile disk hides files whose names are not durable yet.
-pub(crate) const HIDING_PLACE: &str = ".volatile";
+pub(crate) const HIDDEN_DIRECTORY: &str = ".volatile";
 
 /// The entries of a data directory that do not belong to the store.
-const EDGE_NAMES: [&str; 4] = [LOCK_FILE, GUARD_FILE, HIDING_PLACE, FLIGHT_DIRECTORY];
+const NON_STORE_NAMES: [&str; 4] = [LOCK_FILE, GUARD_FILE, HIDDEN_DIRECTORY, FLIGHT_DIRECTORY];
 
 /// The largest write in one system call. Linux sizes its page cache folios by the write that
 /// creates them, and each later write or sync walks all blocks of its folio. Without this limit,
@@ -66,8 +66,8 @@ impl RealDisk {
     /// not writable, or any other OS error.
     pub fn open(directory: &Path) -> Result<Self, DiskError> {
         make_directory(directory)?;
-        let lock = take_lock(directory)?;
-        forget_hidden(directory)?;
+        let lock = lock_directory(directory)?;
+        remove_hidden(directory)?;
         Ok(Self { root: Arc::new(Root { path: directory.to_path_buf(), lock: Some(lock) }) })
     }
 
@@ -92,7 +92,7 @@ impl RealDisk {
         let relative = Path::new(path);
         assert!(
             relative.components().all(|part| matches!(part, Component::Normal(_))),
-            "disk paths are relative and do not climb"
+            "disk paths must be relative, without `..`"
         );
         assert!(relative.components().count() <= 2, "disk paths are at most two deep");
         self.root.path.join(relative)
@@ -169,7 +169,7 @@ impl Disk for RealDisk {
             let name = entry.map_err(|error| failure("list", &full, &error))?.file_name();
             // Skip non-UTF-8 names: the store never creates them.
             if let Ok(name) = name.into_string()
-                && !(dir.is_empty() && EDGE_NAMES.contains(&name.as_str()))
+                && !(dir.is_empty() && NON_STORE_NAMES.contains(&name.as_str()))
             {
                 names.push(name);
             }
@@ -350,7 +350,7 @@ pub(crate) fn give_to_owner(path: &Path) {
 }
 
 /// Locks a data directory. The error names the current holder.
-fn take_lock(directory: &Path) -> Result<File, DiskError> {
+fn lock_directory(directory: &Path) -> Result<File, DiskError> {
     let path = directory.join(LOCK_FILE);
     let mut options = OpenOptions::new();
     // Do not truncate: the file must name the current holder until the lock is acquired.
@@ -359,7 +359,7 @@ fn take_lock(directory: &Path) -> Result<File, DiskError> {
     give_to_owner(&path);
     match lock.try_lock() {
         Ok(()) => {}
-        Err(TryLockError::WouldBlock) => return Err(held_by_another(directory, &mut lock)),
+        Err(TryLockError::WouldBlock) => return Err(locked_error(directory, &mut lock)),
         Err(TryLockError::Error(error)) => return Err(failure("lock", &path, &error)),
     }
     // Overwrite first and truncate afterwards, which needs no free space. On a full disk, a new
@@ -373,7 +373,7 @@ fn take_lock(directory: &Path) -> Result<File, DiskError> {
 }
 
 /// Builds the error for a locked directory, with the holder's process id if known.
-fn held_by_another(directory: &Path, lock: &mut File) -> DiskError {
+fn locked_error(directory: &Path, lock: &mut File) -> DiskError {
     let mut holder = String::new();
     let known = lock.take(32).read_to_string(&mut holder).is_ok();
     let holder = match holder.trim().parse::<u32>() {
@@ -390,8 +390,8 @@ fn held_by_another(directory: &Path, lock: &mut File) -> DiskError {
 
 /// Removes the files hidden by the volatile disk of a killed process. Their names were never
 /// durable.
-fn forget_hidden(directory: &Path) -> Result<(), DiskError> {
-    let hidden = directory.join(HIDING_PLACE);
+fn remove_hidden(directory: &Path) -> Result<(), DiskError> {
+    let hidden = directory.join(HIDDEN_DIRECTORY);
     match fs::remove_dir_all(&hidden) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(failure("remove", &hidden, &error))

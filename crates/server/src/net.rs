@@ -2,3 +2,4 @@
 
 pub(crate) mod late_address;
 pub(crate) mod listener;
+pub(crate) mod service_port;

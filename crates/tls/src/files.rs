@@ -31,7 +31,7 @@ pub(crate) fn parse_pem<T: PemObject>(path: &Path, bytes: &[u8]) -> Result<Vec<T
 pub(crate) fn read_certificates(path: &Path) -> Result<Vec<Certificate>, TlsError> {
     let sections = parse_pem::<CertificateDer<'_>>(path, &read(path)?)?;
     if sections.is_empty() {
-        return Err(TlsError::content(path, "it holds no certificate in PEM"));
+        return Err(TlsError::content(path, "the file contains no certificate in PEM format"));
     }
     let parse = |(index, der): (usize, &CertificateDer<'_>)| {
         let malformed =
@@ -54,9 +54,10 @@ pub(crate) fn system_cas() -> Result<Vec<Certificate>, TlsError> {
     let found = rustls_native_certs::load_native_certs().certs;
     let cas: Vec<_> = found.iter().filter_map(|der| Certificate::parse(der)).collect();
     if cas.is_empty() {
-        return Err(
-            Error::General("the system has no trusted CAs, and none are given".into()).into()
-        );
+        return Err(Error::General(
+            "the system has no trusted CAs, and none are configured".into(),
+        )
+        .into());
     }
     Ok(cas)
 }
@@ -66,12 +67,15 @@ pub(crate) fn read_identity(cert_file: &Path, key_file: &Path) -> Result<Certifi
     let key = PrivateKeyDer::from_pem_slice(&read(key_file)?).ok();
     let key = key.and_then(|key| PKey::private_key_from_der(key.secret_der()).ok());
     let key = key.ok_or_else(|| {
-        TlsError::content(key_file, "it holds no private key in PEM, or one with a password")
+        TlsError::content(
+            key_file,
+            "the file contains no private key in PEM format, or the key is encrypted",
+        )
     })?;
     let chain = read_certificates(cert_file)?;
     let key_type = key_type(cert_file, &chain[0])?;
     if !chain[0].x509.public_key().is_ok_and(|public| public.public_eq(&key)) {
-        let why = format!("it is not the key of {}", cert_file.display());
+        let why = format!("this is not the key of {}", cert_file.display());
         return Err(TlsError::content(key_file, why));
     }
     let chain = chain.into_iter().map(|certificate| certificate.der).collect();

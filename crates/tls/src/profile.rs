@@ -67,10 +67,10 @@ fn check_certificate(
     }
     let ((begin, end), now) = (certificate.validity(), OffsetDateTime::now_utc());
     if now < begin {
-        return Err((Reason::Expired, format!("is not valid before {}", moment(begin))));
+        return Err((Reason::Expired, format!("is not valid before {}", format_time(begin))));
     }
     if now > end {
-        return Err((Reason::Expired, format!("expired on {}", moment(end))));
+        return Err((Reason::Expired, format!("expired on {}", format_time(end))));
     }
     let (needed, name) = match purpose {
         Purpose::Server => (X509ExtendedKeyUsage::SSL_SERVER, "serverAuth"),
@@ -85,7 +85,7 @@ fn check_certificate(
     }
 }
 
-fn moment(time: OffsetDateTime) -> String {
+fn format_time(time: OffsetDateTime) -> String {
     format!("{} {:02}:{:02} UTC", time.date(), time.hour(), time.minute())
 }
 

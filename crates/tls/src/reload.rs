@@ -4,9 +4,11 @@ use std::{
     fmt,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::TlsError;
 
@@ -67,7 +69,7 @@ impl<T> Reloading<T> {
     }
 
     fn refresh(&self) -> MutexGuard<'_, State<T>> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let is_due = state.checked_at.elapsed() >= LOOK_INTERVAL;
         // After a failure, the repair takes effect at once.
         if !is_due && state.failure.is_none() {
@@ -95,7 +97,7 @@ impl<T> Reloading<T> {
             Err(error) => {
                 // Only the second failure is logged: a certificate and its key are replaced in turn.
                 if !has_changed && !state.is_failure_logged {
-                    tracing::warn!("cannot reload TLS files: {error}; {}", self.consequence);
+                    tracing::warn!(%error, "cannot reload TLS files; {}", self.consequence);
                 }
                 (state.failure, state.is_failure_logged) = (Some(error.to_string()), !has_changed);
             }

@@ -178,5 +178,5 @@ fn decode_pem(path: &Path, bytes: &[u8]) -> Result<Vec<u8>, TlsError> {
 }
 
 fn malformed(path: &Path) -> TlsError {
-    TlsError::content(path, "it is not a complete revocation list in PEM or DER")
+    TlsError::content(path, "the file is not a complete revocation list in PEM or DER")
 }

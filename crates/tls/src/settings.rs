@@ -64,19 +64,19 @@ pub enum TlsError {
         why: String,
     },
     /// There is a certificate without its key, or a key without its certificate.
-    #[error("a certificate and its key go together: one of the two files is not given")]
+    #[error("a certificate file and a key file must be set together")]
     Half,
     /// A server has no certificate.
     #[error("a server with TLS needs a certificate and its key")]
     Nothing,
     /// There is a revocation list, but no trusted CA.
-    #[error("a revocation list needs the CA that has signed it: no trusted CA is given")]
+    #[error("a revocation list requires a trusted CA to verify its signature")]
     NoCa,
     /// A server has allowed common names, but no trusted CA.
     #[error("allowed common names need a trusted CA: without one, certificates are not verified")]
     AllowedNamesWithoutCa,
     /// The cipher suite is unknown or insecure.
-    #[error("the cipher suite {name:?} is not supported. Supported are: {known}")]
+    #[error("the cipher suite {name:?} is not supported. The supported suites are: {known}")]
     CipherSuite {
         /// The given name.
         name: String,
@@ -87,7 +87,7 @@ pub enum TlsError {
     #[error("{0:?} is not supported: use TLS1.2 or TLS1.3")]
     Version(String),
     /// Versions and cipher suites exclude each other.
-    #[error("no version of TLS is left with these cipher suites, and between these versions")]
+    #[error("no version of TLS satisfies both the version range and the cipher suites")]
     NoVersion,
     /// An error of the TLS library.
     #[error(transparent)]

@@ -1,4 +1,4 @@
-//! A connection, whether TLS is on it or not.
+//! A connection with or without TLS.
 
 use std::{
     fmt,
@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf, empty};
 
 use crate::rejection::explain;
 
-/// A connection, whether TLS is on it or not, and whether it has come about yet or not.
+/// A connection with or without TLS, whose handshake may still be pending.
 pub struct Stream {
     state: State,
     moved: Arc<AtomicU64>,
@@ -31,13 +31,13 @@ trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Duplex for S {}
 
 impl Stream {
-    /// One that can be used as it is.
+    /// Wraps an established connection.
     pub fn open(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> Self {
         Self::new(State::Open(Box::new(stream)))
     }
 
-    /// One that comes about while it is read or written first: whoever accepts connections need not
-    /// wait for their handshakes. If it does not come about, the first use says why.
+    /// Wraps a handshake that runs on the first read or write, so that the accept loop does not
+    /// wait for it. That first call returns any handshake error.
     pub fn opening(stream: impl Future<Output = io::Result<Self>> + Send + 'static) -> Self {
         Self::new(State::Opening(Box::pin(stream)))
     }
@@ -46,8 +46,7 @@ impl Stream {
         Self { state, moved: Arc::default() }
     }
 
-    /// Bytes that were read and written so far: whether anything goes on while one large message is
-    /// on its way.
+    /// The number of bytes read and written, which shows progress during a large message.
     pub fn moved(&self) -> Arc<AtomicU64> {
         Arc::clone(&self.moved)
     }
@@ -59,18 +58,17 @@ impl Stream {
     fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Duplex>>> {
         while let State::Opening(opening) = &mut self.state {
             let opened = ready!(opening.as_mut().poll(context));
-            // Nothing is left of one that has failed, and it is not to be asked again.
-            let failed = || Self::open(empty());
+            // A failed handshake must not be polled again.
             let (stream, outcome) = match opened {
                 Ok(stream) => (stream, Ok(())),
-                Err(error) => (failed(), Err(error)),
+                Err(error) => (Self::open(empty()), Err(error)),
             };
             self.state = stream.state;
             outcome?;
         }
         match &mut self.state {
             State::Open(stream) => Poll::Ready(Ok(Pin::new(&mut **stream))),
-            State::Opening(_) => unreachable!("the loop ends with an open one"),
+            State::Opening(_) => unreachable!("the loop ends only when the stream is open"),
         }
     }
 }
@@ -124,7 +122,7 @@ impl AsyncWrite for Stream {
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.state {
             State::Open(stream) => Pin::new(&mut **stream).poll_shutdown(context),
-            // Nobody waits for a handshake in order to leave.
+            // Shutdown does not wait for a handshake.
             State::Opening(_) => Poll::Ready(Ok(())),
         }
     }

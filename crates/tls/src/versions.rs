@@ -51,7 +51,7 @@ impl TlsParameters {
         let all = std::mem::take(&mut provider.cipher_suites);
         let mut named = Vec::new();
         for wanted in &settings.cipher_suites {
-            let found = all.iter().find(|suite| is_called(suite, wanted));
+            let found = all.iter().find(|suite| has_name(suite, wanted));
             named.push(*found.ok_or_else(|| TlsError::CipherSuite {
                 name: wanted.clone(),
                 known: all.iter().map(name).collect::<Vec<_>>().join(", "),
@@ -83,7 +83,7 @@ fn name(suite: &SupportedCipherSuite) -> String {
 }
 
 /// Go has short names for some.
-fn is_called(suite: &SupportedCipherSuite, wanted: &str) -> bool {
+fn has_name(suite: &SupportedCipherSuite, wanted: &str) -> bool {
     let name = name(suite);
     name == wanted || (wanted.ends_with("POLY1305") && name == format!("{wanted}_SHA256"))
 }

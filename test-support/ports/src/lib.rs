@@ -14,8 +14,9 @@
 use std::{
     io,
     net::{Ipv4Addr, SocketAddr, TcpListener},
-    sync::{Mutex, PoisonError},
 };
+
+use parking_lot::Mutex;
 
 /// The first port of the first block.
 const FIRST: u16 = 10_000;
@@ -46,7 +47,7 @@ static CLAIMED: Mutex<Vec<Block>> = Mutex::new(Vec::new());
 /// If `count` exceeds the usable ports of a block.
 pub fn free_ports(count: u16) -> io::Result<u16> {
     assert!(count < BLOCK_SIZE, "a block has {BLOCK_SIZE} ports, and one is its claim");
-    let mut claimed = CLAIMED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut claimed = CLAIMED.lock();
     loop {
         if let Some(first) = claimed.last_mut().and_then(|block| block.take(count)) {
             return Ok(first);

@@ -119,7 +119,7 @@ fn assert_reused_address_is_harmless(hosts: &Hosts, refusal: &str) {
 #[test]
 fn a_new_cluster_with_the_same_names_gets_other_ids() {
     let hosts = Hosts::new("identity-new");
-    assert_reused_address_is_harmless(&hosts, "is of cluster");
+    assert_reused_address_is_harmless(&hosts, "cluster id mismatch");
     let ((cluster, member), old) = (hosts.ids("new3"), hosts.ids("old0"));
     assert!(cluster != old.0 && member != old.1);
 }

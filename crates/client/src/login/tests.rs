@@ -1,12 +1,10 @@
 //! Login tests against a mock server on a loopback port.
 
-use std::{
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use futures::{StreamExt as _, future::join_all, stream};
 use kvraft_proto::etcdserverpb::{auth_server::*, kv_server::*, watch_server::*, *};
+use parking_lot::Mutex;
 use tonic::{Code, Request, Response, Status, Streaming, codegen::BoxStream, transport::Server};
 
 use crate::{Client, Error, tests::serve};
@@ -33,7 +31,7 @@ impl Auth for Door {
         assert!(request.metadata().get("token").is_none(), "nobody needs a token to log in");
         let request = request.into_inner();
         let number = {
-            let mut state = self.0.lock().unwrap();
+            let mut state = self.0.lock();
             state.login_count += 1;
             state.login_count
         };
@@ -52,7 +50,7 @@ impl Kv for Door {
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let token = request.metadata().get("token").and_then(|token| token.to_str().ok());
         let token: u64 = token.and_then(|token| token.parse().ok()).unwrap_or(0);
-        let state = self.0.lock().unwrap();
+        let state = self.0.lock();
         match state.first <= token {
             true => Ok(Response::new(PutResponse::default())),
             false => Err(Status::unauthenticated(state.refusal)),
@@ -92,12 +90,12 @@ impl Door {
     }
 
     fn expire(&self, refusal: &'static str, first: u64) {
-        let mut state = self.0.lock().unwrap();
+        let mut state = self.0.lock();
         (state.refusal, state.first) = (refusal, first);
     }
 
     fn login_count(&self) -> u64 {
-        self.0.lock().unwrap().login_count
+        self.0.lock().login_count
     }
 }
 

@@ -1,11 +1,9 @@
 //! Tests of membership changes against a mock server on a loopback port.
 
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Mutex},
-};
+use std::{collections::VecDeque, sync::Arc};
 
 use kvraft_proto::etcdserverpb::{cluster_server::*, maintenance_server::*, *};
+use parking_lot::Mutex;
 use tonic::{Code, Request, Response, Status, transport::Server};
 
 use crate::{Client, Error, NewMember, tests::serve};
@@ -32,13 +30,13 @@ impl Fake {
     }
 
     fn note(&self, text: String) -> Result<(), Status> {
-        let mut seen = self.0.lock().unwrap();
+        let mut seen = self.0.lock();
         seen.0.push(text);
         seen.1.pop_front().map_or(Ok(()), Err)
     }
 
     fn seen(&self) -> Vec<String> {
-        self.0.lock().unwrap().0.clone()
+        self.0.lock().0.clone()
     }
 }
 
@@ -153,11 +151,11 @@ async fn refusals_and_doubt_are_told_apart() {
     assert!(matches!(error, Error::Unknown { .. }), "{error:?}");
     assert_eq!(fake.seen()[1..], ["remove 3", "remove 3"], "the first was certainly not done");
     let (endpoint, _) = client.endpoints().next().unwrap();
-    fake.0.lock().unwrap().1.push_back(Status::failed_precondition("etcdserver: not leader"));
+    fake.0.lock().1.push_back(Status::failed_precondition("etcdserver: not leader"));
     let error = client.move_leader(endpoint, 7).await.unwrap_err();
     assert_eq!(error.to_string(), "etcdserver: not leader");
     let late = "etcdserver: request timed out, leader transfer took too long";
-    fake.0.lock().unwrap().1.push_back(Status::unavailable(late));
+    fake.0.lock().1.push_back(Status::unavailable(late));
     let error = client.move_leader(endpoint, 7).await.unwrap_err();
     assert!(matches!(error, Error::Unknown { .. }), "{error:?}");
 }

@@ -1,10 +1,6 @@
 //! Tests of pipelines, scans and `wait_for_all` against a mock server on a loopback port.
 
-use std::{
-    num::NonZeroUsize,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{num::NonZeroUsize, sync::Arc, time::Duration};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kvraft_base::OpId;
@@ -13,6 +9,7 @@ use kvraft_proto::{
     kvraft::v1::{CloseRequest, CloseResponse, OpenRequest, OpenResponse, session_server::*},
     mvccpb::KeyValue,
 };
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, codegen::BoxStream, transport::Server};
 
@@ -82,7 +79,7 @@ impl Fake {
         let limit = if limit == 0 { usize::MAX } else { usize::try_from(limit).unwrap() };
         let more = limit < kvs.len();
         kvs.truncate(limit);
-        let revision = 76 + i64::try_from(self.ranges.lock().unwrap().len()).unwrap();
+        let revision = 76 + i64::try_from(self.ranges.lock().len()).unwrap();
         let header = Some(ResponseHeader { revision, ..ResponseHeader::default() });
         Ok(RangeResponse { header, kvs, more, count: 0 })
     }
@@ -92,13 +89,13 @@ impl Fake {
 impl Kv for Fake {
     async fn put(&self, request: Request<PutRequest>) -> Answer<PutResponse> {
         let op = request.metadata().get("kvraft-op").unwrap().to_str().unwrap();
-        self.ops.lock().unwrap().push(op.parse().unwrap());
+        self.ops.lock().push(op.parse().unwrap());
         self.permits.acquire().await.unwrap().forget();
         Ok(Response::new(PutResponse::default()))
     }
 
     async fn range(&self, request: Request<RangeRequest>) -> Answer<RangeResponse> {
-        self.ranges.lock().unwrap().push("whole");
+        self.ranges.lock().push("whole");
         self.find(request.into_inner()).map(Response::new)
     }
 
@@ -106,8 +103,8 @@ impl Kv for Fake {
         &self,
         request: Request<RangeRequest>,
     ) -> Answer<BoxStream<RangeStreamResponse>> {
-        let is_first = !self.ranges.lock().unwrap().contains(&"parts");
-        self.ranges.lock().unwrap().push("parts");
+        let is_first = !self.ranges.lock().contains(&"parts");
+        self.ranges.lock().push("parts");
         match self.parts {
             Parts::Unknown => return Err(Status::unimplemented("unknown method RangeStream")),
             Parts::SentLater if is_first => return Err(Status::out_of_range("not now")),
@@ -195,7 +192,7 @@ async fn what_is_under_way_is_bounded() {
     let rest: Vec<_> = (&mut results).take(2).map(|completed| completed.op.0).collect().await;
     assert_eq!(rest.iter().sum::<u64>(), 1 + 3);
     // The session's numbers match the pipeline's, and also count reads.
-    let mut ops = fake.ops.lock().unwrap().clone();
+    let mut ops = fake.ops.lock().clone();
     ops.sort_unstable();
     assert_eq!(ops, [1, 3]);
 }
@@ -240,7 +237,7 @@ async fn scans_go_over_pages() {
             client.scan("key010", "key999").map_ok(|it| it.key).try_collect().await.unwrap();
         let all: Vec<_> = (10..KEY_COUNT).map(|number| format!("key{number:03}")).collect();
         assert_eq!(keys, all);
-        assert_eq!(*fake.ranges.lock().unwrap(), ranges);
+        assert_eq!(*fake.ranges.lock(), ranges);
         let none: Vec<_> = client.scan("x", "y").try_collect().await.unwrap();
         assert!(none.is_empty());
     }

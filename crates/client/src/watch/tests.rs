@@ -1,16 +1,13 @@
 //! Tests of how watches resume after a lost stream, against mock servers.
 
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kvraft_proto::{
     etcdserverpb::{watch_request::RequestUnion, watch_server::WatchServer, *},
     mvccpb::{Event, KeyValue},
 };
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tonic::{Code, Request, Response, Status, Streaming, codegen::BoxStream, transport::Server};
 
@@ -65,7 +62,7 @@ impl Fake {
 
     /// The requested start revisions.
     fn starts(&self) -> Vec<i64> {
-        self.asked.lock().unwrap().iter().map(|request| request.start_revision).collect()
+        self.asked.lock().iter().map(|request| request.start_revision).collect()
     }
 }
 
@@ -82,8 +79,8 @@ impl watch_server::Watch for Fake {
         else {
             panic!("the first request creates the watch")
         };
-        self.asked.lock().unwrap().push(create);
-        let script = self.scripts.lock().unwrap().pop_front().unwrap();
+        self.asked.lock().push(create);
+        let script = self.scripts.lock().pop_front().unwrap();
         let responses = stream::iter(script.responses);
         // The requests must stay open as long as the watch.
         let ending = Ending(Arc::clone(&self.ended));
@@ -190,7 +187,7 @@ async fn progress_moves_the_beginning_of_the_next_stream() {
 #[tokio::test]
 async fn a_quiet_watch_asks_how_far_it_is() {
     let (fake, client) = Fake::client([vec![created(9)], vec![created(90), events(&[61])]]);
-    fake.scripts.lock().unwrap()[0].answers = vec![50, 60, 70];
+    fake.scripts.lock()[0].answers = vec![50, 60, 70];
     let mut watch = client.watch("k").progress();
     watch.progress_interval = Duration::from_millis(1);
     let mut watch = watch.open().await.unwrap();

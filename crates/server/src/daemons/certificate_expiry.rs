@@ -4,7 +4,6 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use kvraft_tls::revocation_warnings;
-use tokio::sync::watch;
 
 use crate::{config::ServerConfig, daemons::security_check};
 
@@ -13,8 +12,8 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// The earliest warning before a certificate expires.
 const NOTICE: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
-/// Checks at start, and then daily until the server stops.
-pub(crate) async fn warn_of_expiry(config: ServerConfig, mut stopping: watch::Receiver<bool>) {
+/// Checks at start, and then daily until cancelled.
+pub(crate) async fn warn_of_expiry(config: ServerConfig) {
     security_check::log_findings(&config);
     loop {
         // Both ports often use the same files.
@@ -28,9 +27,6 @@ pub(crate) async fn warn_of_expiry(config: ServerConfig, mut stopping: watch::Re
         for warning in warnings {
             tracing::warn!("{warning}");
         }
-        tokio::select! {
-            _ = stopping.wait_for(|stop| *stop) => return,
-            () = tokio::time::sleep(DAY) => {}
-        }
+        tokio::time::sleep(DAY).await;
     }
 }

@@ -14,24 +14,20 @@
 mod files;
 mod nodes;
 
-use std::{
-    io,
-    net::SocketAddr,
-    path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{io, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
+use kvraft_recorder::wire::{Frame, Reader, Writer, invalid_data};
 use kvraft_tls::{Stream, TlsSettings};
 use kvraft_trace::{clock, record::Record};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::{ReadHalf, split},
-    net::TcpListener,
-    sync::{mpsc, watch},
-    task::{JoinHandle, JoinSet},
+    sync::mpsc,
+    task::JoinHandle,
     time::timeout,
 };
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::{
     files::{Files, write_records},
@@ -39,8 +35,7 @@ use self::{
 };
 use crate::{
     config::listen_address,
-    net::listener::{Gate, Listener, Port, Remote, Socket, tcp},
-    observe::tracer::wire::{Frame, Reader, Writer},
+    net::{listener::Remote, service_port::ServicePort},
 };
 
 /// The configuration of a tracing server.
@@ -91,7 +86,7 @@ pub enum CollectorError {
 #[derive(Debug)]
 pub struct Collector {
     local_address: SocketAddr,
-    stopping: watch::Sender<bool>,
+    stop: DropGuard,
     accepting: JoinHandle<()>,
     writing: JoinHandle<Result<u64, CollectorError>>,
 }
@@ -103,17 +98,7 @@ const CONNECTIONS_MAX: usize = 1024;
 const BATCHES_MAX: usize = 64;
 
 /// Timeout for a new connection to identify itself.
-const HELLO_MAX: Duration = Duration::from_secs(5);
-
-/// Timeout for connections to close at shutdown.
-const END_MAX: Duration = Duration::from_secs(1);
-
-/// State shared by all connections.
-struct Shared {
-    gate: Gate,
-    nodes: Mutex<Nodes>,
-    stop: watch::Receiver<bool>,
-}
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Collector {
     /// Starts the server on the current runtime. Existing files are overwritten.
@@ -133,16 +118,14 @@ impl Collector {
         config: CollectorConfig,
     ) -> Result<Self, CollectorError> {
         let address = config.listen;
-        let failed = |error| CollectorError::Listen { address, error };
-        let gate = Gate::new(tls).map_err(|error| failed(io::Error::other(error)))?;
-        let (listener, local_address) = tcp::bind(address).map_err(failed)?;
+        let port = ServicePort::bind("node", address, tls);
+        let port = port.map_err(|error| CollectorError::Listen { address, error })?;
         let files = Files::create(&config)?;
         let (to_files, batches) = mpsc::channel(BATCHES_MAX);
-        let stopping = watch::Sender::new(false);
-        let shared = Shared { gate, nodes: Mutex::default(), stop: stopping.subscribe() };
+        let (local_address, stop) = (port.address, CancellationToken::new());
         let writing = tokio::spawn(write_records(files, batches));
-        let accepting = tokio::spawn(accept(listener, Arc::new(shared), to_files));
-        Ok(Self { local_address, stopping, accepting, writing })
+        let accepting = tokio::spawn(accept(port, to_files, stop.clone()));
+        Ok(Self { local_address, stop: stop.drop_guard(), accepting, writing })
     }
 
     /// The bound listen address.
@@ -164,64 +147,41 @@ impl Collector {
     /// # Errors
     /// [`CollectorError::File`].
     pub async fn stop(self) -> Result<u64, CollectorError> {
-        self.stopping.send_replace(true);
+        drop(self.stop);
         self.accepting.await.expect("accepting does not panic");
         self.writing.await.expect("writing does not panic")
     }
 }
 
 /// Accepts and serves nodes until the server stops.
-async fn accept(listener: TcpListener, shared: Arc<Shared>, files: mpsc::Sender<Batch>) {
-    let mut listener = Listener::new(vec![Port::Tcp(listener)], "nodes");
-    let mut nodes = JoinSet::new();
-    let mut stop = shared.stop.clone();
-    loop {
-        let (stream, from) = tokio::select! {
-            accepted = listener.accept() => accepted,
-            _ = stop.wait_for(|stop| *stop) => break,
-        };
-        while nodes.try_join_next().is_some() {}
-        if CONNECTIONS_MAX <= nodes.len() {
-            tracing::warn!(%from, "too many nodes are connected: refused");
-            continue;
+async fn accept(mut port: ServicePort, files: mpsc::Sender<Batch>, stop: CancellationToken) {
+    let nodes = Arc::new(Mutex::new(Nodes::default()));
+    let shared = (Arc::clone(&nodes), files.clone());
+    let handle = move |stream, from: Remote, _| async move {
+        let ((nodes, files), mut identity) = (shared, String::new());
+        let ended = receive_records(stream, &nodes, &files, &mut identity).await;
+        nodes.lock().disconnect(&identity);
+        match ended {
+            Ok(()) => tracing::info!(%from, identity, "node disconnected"),
+            Err(error) => tracing::warn!(%from, identity, %error, "node connection failed"),
         }
-        nodes.spawn(serve(stream, from, Arc::clone(&shared), files.clone()));
-    }
-    let ended = async { while nodes.join_next().await.is_some() {} };
-    if timeout(END_MAX, ended).await.is_err() {
-        tracing::warn!("connections of nodes did not end in time and were cut");
-    }
-    let lost = shared.nodes().last_lost();
+    };
+    stop.run_until_cancelled(port.serve(CONNECTIONS_MAX, handle)).await;
+    port.close().await;
+    let lost = nodes.lock().final_placeholders();
     // If the writer has failed, it has already reported the error.
     drop(files.send(lost).await);
 }
 
-/// Serves one node until it goes, sends rubbish, or the server stops.
-async fn serve(stream: Socket, from: Remote, shared: Arc<Shared>, files: mpsc::Sender<Batch>) {
-    let mut stop = shared.stop.clone();
-    let mut identity = String::new();
-    let ended = tokio::select! {
-        ended = converse(stream, &shared, &files, &mut identity) => {
-            shared.nodes().left(&identity);
-            ended
-        }
-        _ = stop.wait_for(|stop| *stop) => Ok(()),
-    };
-    match ended {
-        Ok(()) => tracing::info!(%from, identity, "a node has gone"),
-        Err(error) => tracing::warn!(%from, identity, "a node's connection ended: {error}"),
-    }
-}
-
-async fn converse(
-    stream: Socket,
-    shared: &Shared,
+async fn receive_records(
+    stream: Stream,
+    nodes: &Mutex<Nodes>,
     files: &mpsc::Sender<Batch>,
     identity: &mut String,
 ) -> io::Result<()> {
-    let (reader, writer) = split(shared.gate.let_in(stream).await?);
+    let (reader, writer) = split(stream);
     let (mut reader, mut writer) = (Reader::new(reader), Writer::new(writer));
-    *identity = match greeting(&mut reader).await {
+    *identity = match read_hello(&mut reader).await {
         Ok(Some(identity)) => identity,
         Ok(None) => return Ok(()),
         Err(error) => {
@@ -229,22 +189,23 @@ async fn converse(
             return Err(error);
         }
     };
-    let (session, clock) = shared.nodes().welcome(identity)?;
-    tracing::info!(identity, own = clock.get(identity), "a node has come");
+    let (session, clock) = nodes.lock().register(identity)?;
+    tracing::info!(identity, own = clock.get(identity), "node connected");
     writer.write(&Frame::Welcome(clock)).await?;
     while let Some(frame) = reader.read().await? {
         let lines = match frame {
             Frame::Records(lines) => lines,
             Frame::Bye => return Ok(()),
-            _ => return Err(rubbish("a frame that nodes do not send")),
+            _ => return Err(invalid_data("unexpected frame type")),
         };
         let taken = records_in(&lines);
         // Reserve queue space first, so that accepted records always reach the writer, in order.
-        let room = files.reserve().await.map_err(|_| io::Error::other("the files are closed"))?;
+        let permit =
+            files.reserve().await.map_err(|_| io::Error::other("the trace files are closed"))?;
         let taken = taken.and_then(|records| {
-            let mut nodes = shared.nodes();
-            let (batch, own) = nodes.take(identity, session, records)?;
-            room.send(batch);
+            let mut nodes = nodes.lock();
+            let (batch, own) = nodes.append(identity, session, records)?;
+            permit.send(batch);
             Ok(own)
         });
         match taken {
@@ -261,28 +222,18 @@ async fn converse(
 /// Parses exactly one record per line.
 fn records_in(lines: &str) -> io::Result<Vec<Record>> {
     let records = (1..).zip(lines.lines()).map(|(number, line)| Record::from_json(line, number));
-    records.collect::<Result<_, _>>().map_err(|error| rubbish(&error.to_string()))
+    records.collect::<Result<_, _>>().map_err(|error| invalid_data(&error.to_string()))
 }
 
 /// Reads the node's identity from its `Hello` frame.
-async fn greeting(reader: &mut Reader<ReadHalf<Stream>>) -> io::Result<Option<String>> {
-    match timeout(HELLO_MAX, reader.read()).await {
-        Err(_) => Err(io::ErrorKind::TimedOut.into()),
-        Ok(Ok(None)) => Ok(None),
-        Ok(Ok(Some(Frame::Hello(identity)))) if clock::is_identity(&identity) => Ok(Some(identity)),
-        Ok(Ok(Some(Frame::Hello(_)))) => Err(rubbish("a node's name is one word of 128 bytes")),
-        Ok(Ok(Some(_))) => Err(rubbish("a node names itself first")),
-        Ok(Err(error)) => Err(error),
-    }
-}
-
-fn rubbish(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, what.to_owned())
-}
-
-impl Shared {
-    fn nodes(&self) -> std::sync::MutexGuard<'_, Nodes> {
-        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
+async fn read_hello(reader: &mut Reader<ReadHalf<Stream>>) -> io::Result<Option<String>> {
+    match timeout(HELLO_TIMEOUT, reader.read()).await?? {
+        None => Ok(None),
+        Some(Frame::Hello(identity)) if clock::is_identity(&identity) => Ok(Some(identity)),
+        Some(Frame::Hello(_)) => {
+            Err(invalid_data("an identity must be one word of at most 128 bytes"))
+        }
+        Some(_) => Err(invalid_data("the first frame must be a handshake")),
     }
 }
 

@@ -10,7 +10,7 @@
 //! it would its own configuration.
 
 mod member;
-mod said;
+mod reporter;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,27 +21,24 @@ use std::{
 
 use kvraft_base::Instant;
 use kvraft_coord::{
-    Coordinator, Input, LINE_SIZE_BYTES_MAX, LinkId, Output, Settings, ToCoordinator, decode,
-    encode,
+    Coordinator, Input, LINE_SIZE_BYTES_MAX, LinkId, Output, Settings, ToCoordinator, ToServer,
+    decode, encode,
 };
-use kvraft_recorder::lines::{LineReader, with_token, write_line};
-use kvraft_tls::TlsSettings;
+use kvraft_recorder::{
+    Sender,
+    lines::{LineReader, with_token, write_line},
+};
+use kvraft_tls::{Stream, TlsSettings};
 use serde::{Deserialize, Serialize};
-use tokio::{
-    io::split,
-    net::TcpListener,
-    sync::{mpsc, watch},
-    task::JoinSet,
-    time::MissedTickBehavior,
-};
+use tokio::{io::split, sync::mpsc, task::JoinSet, time::MissedTickBehavior};
 
+pub(crate) use self::member::CoordinatorLink;
 pub use self::member::{CoordError, Joined, join_coordinator, join_coordinator_over};
-pub(crate) use self::member::{Following, follow_coordinator};
-use self::said::Teller;
+use self::reporter::{OptionalTracer, console_line, trace_action};
 use crate::{
     config::listen_address,
-    net::listener::{Gate, Listener, Port, Socket, tcp},
-    observe::tracer::{Recorder, Recording},
+    net::{listener::Remote, service_port::ServicePort},
+    observe::tracer::Tracer,
 };
 
 /// The configuration of a coordinator.
@@ -93,18 +90,18 @@ impl CoordConfig {
     /// A message that names the key.
     pub fn validate(&self) -> Result<(), String> {
         let most = kvraft_base::limits::VOTERS_MAX;
-        if self.num_servers == 0 || most < self.num_servers {
-            return Err(format!("num-servers = {}: from 1 to {most}", self.num_servers));
+        if self.num_servers == 0 || self.num_servers > most {
+            return Err(format!("num-servers = {}: must be from 1 to {most}", self.num_servers));
         }
         if self.lost_msgs_thresh == 0 {
-            return Err("lost-msgs-thresh = 0: at least 1".to_owned());
+            return Err("lost-msgs-thresh = 0: must be at least 1".to_owned());
         }
         if !(1..=60_000).contains(&self.report_interval_ms) {
             let given = self.report_interval_ms;
-            return Err(format!("report-interval-ms = {given}: from 1 to 60000"));
+            return Err(format!("report-interval-ms = {given}: must be from 1 to 60000"));
         }
         if self.lie_interval_ms == Some(0) {
-            return Err("lie-interval-ms = 0: at least 1".to_owned());
+            return Err("lie-interval-ms = 0: must be at least 1".to_owned());
         }
         Ok(())
     }
@@ -115,9 +112,8 @@ impl CoordConfig {
 pub struct CoordServer {
     servers: SocketAddr,
     clients: SocketAddr,
-    stopping: watch::Sender<bool>,
     tasks: JoinSet<()>,
-    recording: Option<Recording>,
+    trace_sender: Option<Sender>,
 }
 
 /// Maximum number of connections, for servers and for clients each.
@@ -165,41 +161,37 @@ impl CoordServer {
         token: String,
         tell: fn(&str),
     ) -> io::Result<Self> {
-        let gate = Gate::new(&tls).map_err(io::Error::other)?;
-        let (servers, servers_at) = listen(config.listen_servers)?;
-        let (clients, clients_at) = listen(config.listen_clients)?;
-        let stopping = watch::Sender::new(false);
-        let recorder = config.tracing_server.as_ref().map(|_| {
-            Recorder::of_coordinator(
-                &config.tracing_identity,
-                crate::daemons::server::random_u64() >> 1,
-            )
-        });
-        let traced = recorder.as_deref().zip(config.tracing_server);
-        let recording = traced.map(|(recorder, address)| Recording::start(recorder, address, tls));
-        let settings = Settings {
-            num_servers: config.num_servers,
-            lost_msgs_thresh: config.lost_msgs_thresh,
-            report_interval: Duration::from_millis(config.report_interval_ms),
-            token,
+        let bind = |role, address| {
+            ServicePort::bind(role, address, &tls).map_err(|error| {
+                io::Error::new(error.kind(), format!("cannot listen on {address}: {error}"))
+            })
         };
-        let (to_decide, inputs) = mpsc::channel(INPUTS_MAX);
+        let ports =
+            [bind("server", config.listen_servers)?, bind("client", config.listen_clients)?];
+        let [servers, clients] = ports.each_ref().map(|port| port.address);
+        let tracer = config.tracing_server.as_ref().map(|_| {
+            Tracer::of_coordinator(&config.tracing_identity, super::server::random_u64() >> 1)
+        });
+        let traced = tracer.as_deref().zip(config.tracing_server);
+        let trace_sender = traced.map(|(tracer, address)| tracer.start_sender(address, tls));
+        let report_interval = Duration::from_millis(config.report_interval_ms);
+        let CoordConfig { num_servers, lost_msgs_thresh, .. } = config;
+        let settings = Settings { num_servers, lost_msgs_thresh, report_interval, token };
+        let (sender, inputs) = mpsc::channel(INPUTS_MAX);
         let mut tasks = JoinSet::new();
-        for (listener, role) in [(servers, Role::Servers), (clients, Role::Clients)] {
-            let gate = gate.clone();
-            tasks.spawn(accept(listener, gate, role, to_decide.clone(), stopping.subscribe()));
+        for (port, role) in ports.into_iter().zip([Role::Servers, Role::Clients]) {
+            tasks.spawn(accept(port, role, sender.clone()));
         }
-        let lie_interval = config.lie_interval_ms.map(Duration::from_millis);
         let task = CoordTask {
-            coordinator: Coordinator::new(settings.clone()),
+            coordinator: Coordinator::new(settings),
             links: BTreeMap::new(),
             tracing_clients: BTreeSet::new(),
-            teller: Teller { recorder, tell },
-            lie_interval,
+            tracer: OptionalTracer(tracer),
+            print: tell,
+            lie_interval: config.lie_interval_ms.map(Duration::from_millis),
         };
-        tasks.spawn(task.run(inputs, settings.report_interval / 4, stopping.subscribe()));
-        let (servers, clients) = (servers_at, clients_at);
-        Ok(Self { servers, clients, stopping, tasks, recording })
+        tasks.spawn(task.run(inputs, report_interval / 4));
+        Ok(Self { servers, clients, tasks, trace_sender })
     }
 
     /// The bound listen address for servers.
@@ -216,19 +208,11 @@ impl CoordServer {
 
     /// Closes all connections, and flushes records to the tracing server if it is reachable.
     pub async fn stop(mut self) {
-        self.stopping.send_replace(true);
-        while self.tasks.join_next().await.is_some() {}
-        if let Some(recording) = self.recording {
-            recording.stop().await;
+        self.tasks.shutdown().await;
+        if let Some(sender) = self.trace_sender {
+            sender.stop().await;
         }
     }
-}
-
-fn listen(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
-    let failed = |error: io::Error| {
-        io::Error::new(error.kind(), format!("cannot listen on {address}: {error}"))
-    };
-    tcp::bind(address).map_err(failed)
 }
 
 /// The task that runs the coordinator.
@@ -237,17 +221,13 @@ struct CoordTask {
     links: BTreeMap<LinkId, mpsc::Sender<String>>,
     /// Clients that have sent a tracing token. Only they receive one.
     tracing_clients: BTreeSet<LinkId>,
-    teller: Teller,
+    tracer: OptionalTracer,
+    print: fn(&str),
     lie_interval: Option<Duration>,
 }
 
 impl CoordTask {
-    async fn run(
-        mut self,
-        mut inputs: mpsc::Receiver<In>,
-        tick: Duration,
-        mut stop: watch::Receiver<bool>,
-    ) {
+    async fn run(mut self, mut inputs: mpsc::Receiver<In>, tick: Duration) {
         let began = StdInstant::now();
         let mut ticks = tokio::time::interval(tick.max(Duration::from_millis(1)));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -259,10 +239,9 @@ impl CoordTask {
                 input = inputs.recv() => input,
                 _ = ticks.tick() => Some(In::Tick),
                 _ = lies.tick(), if self.lie_interval.is_some() => {
-                    self.lie();
+                    self.send_false_hints();
                     continue;
                 }
-                _ = stop.wait_for(|stop| *stop) => return,
             };
             let input = match input {
                 None => return,
@@ -271,7 +250,10 @@ impl CoordTask {
                     continue;
                 }
                 Some(In::Message(link, message, token)) => {
-                    self.take_token(link, &message, token);
+                    self.tracer.receive(token.as_deref());
+                    if token.is_some() && matches!(message, ToCoordinator::GetLeader { .. }) {
+                        self.tracing_clients.insert(link);
+                    }
                     Input::Message(link, message)
                 }
                 Some(In::Closed(link)) => {
@@ -283,32 +265,31 @@ impl CoordTask {
             };
             let elapsed = u64::try_from(began.elapsed().as_nanos()).unwrap_or(u64::MAX);
             self.coordinator.step(Instant(elapsed), input, &mut out);
-            out.drain(..).for_each(|output| self.carry_out(output));
+            out.drain(..).for_each(|output| self.execute(output));
         }
     }
 
-    fn take_token(&mut self, link: LinkId, message: &ToCoordinator, token: Option<String>) {
-        let Some(token) = token else { return };
-        self.teller.take_token(&token);
-        if let ToCoordinator::GetLeader { .. } = message {
-            self.tracing_clients.insert(link);
-        }
-    }
-
-    fn carry_out(&mut self, output: Output) {
+    fn execute(&mut self, output: Output) {
         match output {
             Output::Server(link, message) => {
-                let token = self.teller.token_of(&message);
-                self.send(link, with_token(token, &encode(&message)));
+                // A server that has not joined does not trace yet.
+                let has_joined = !matches!(message, ToServer::Welcome(_) | ToServer::Refused(_));
+                self.send(link, self.attach_token(has_joined, &encode(&message)));
             }
             Output::Client(link, message) => {
-                let wants_token = self.tracing_clients.contains(&link);
-                let token = if wants_token { self.teller.token() } else { None };
-                self.send(link, with_token(token, &encode(&message)));
+                let is_traced = self.tracing_clients.contains(&link);
+                self.send(link, self.attach_token(is_traced, &encode(&message)));
             }
             Output::Close(link) => drop(self.links.remove(&link)),
-            Output::Event(event) => self.teller.on_event(&event),
+            Output::Event(event) => {
+                console_line(&event).inspect(|line| (self.print)(line));
+                trace_action(&event).inspect(|action| self.tracer.record(action));
+            }
         }
+    }
+
+    fn attach_token(&self, is_traced: bool, line: &str) -> String {
+        with_token(if is_traced { self.tracer.token() } else { None }, line)
     }
 
     fn send(&mut self, link: LinkId, line: String) {
@@ -319,8 +300,8 @@ impl CoordTask {
     }
 
     /// Sends every server a hint that the leader, server 1, is dead.
-    fn lie(&mut self) {
-        let hint = encode(&kvraft_coord::ToServer::LeaderLost { leader: 1 });
+    fn send_false_hints(&mut self) {
+        let hint = encode(&ToServer::LeaderLost { leader: 1 });
         let links: Vec<LinkId> =
             self.links.keys().copied().filter(|link| is_server(*link)).collect();
         links.into_iter().for_each(|link| self.send(link, hint.clone()));
@@ -332,56 +313,29 @@ fn is_server(link: LinkId) -> bool {
     link.0.is_multiple_of(2)
 }
 
-async fn accept(
-    listener: TcpListener,
-    gate: Gate,
-    role: Role,
-    inputs: mpsc::Sender<In>,
-    mut stop: watch::Receiver<bool>,
-) {
-    let mut listener = Listener::new(
-        vec![Port::Tcp(listener)],
-        match role {
-            Role::Servers => "servers",
-            Role::Clients => "clients",
-        },
-    );
-    let mut connections = JoinSet::new();
-    // The parity must match `is_server`.
-    let mut number = u64::from(role == Role::Clients);
-    loop {
-        let (stream, from) = tokio::select! {
-            accepted = listener.accept() => accepted,
-            _ = stop.wait_for(|stop| *stop) => return,
-        };
-        while connections.try_join_next().is_some() {}
-        if CONNECTIONS_MAX <= connections.len() {
-            tracing::warn!(%from, "too many connections: refused");
-            continue;
+async fn accept(mut port: ServicePort, role: Role, inputs: mpsc::Sender<In>) {
+    let handle = move |stream, from: Remote, number: u64| async move {
+        // The parity must match `is_server`.
+        let link = LinkId(2 * number + u64::from(role == Role::Clients));
+        if let Err(error) = relay(stream, role, link, &inputs).await {
+            tracing::info!(%from, %error, "connection closed");
         }
-        number += 2;
-        let (link, inputs, gate) = (LinkId(number), inputs.clone(), gate.clone());
-        connections.spawn(async move {
-            if let Err(error) = converse(stream, &gate, role, link, &inputs).await {
-                tracing::info!(%from, "a connection ended: {error}");
-            }
-            // The coordinator task outlives connections, except at shutdown.
-            drop(inputs.send(In::Closed(link)).await);
-        });
-    }
+        // The coordinator task outlives connections, except at shutdown.
+        drop(inputs.send(In::Closed(link)).await);
+    };
+    port.serve(CONNECTIONS_MAX, handle).await;
 }
 
 /// Relays the lines of one connection in both directions, until either side closes it.
-async fn converse(
-    stream: Socket,
-    gate: &Gate,
+async fn relay(
+    stream: Stream,
     role: Role,
     link: LinkId,
     inputs: &mpsc::Sender<In>,
 ) -> io::Result<()> {
-    let (reader, mut writer) = split(gate.let_in(stream).await?);
+    let (reader, mut writer) = split(stream);
     let (to_write, mut lines) = mpsc::channel(LINES_MAX);
-    let closed = |_| io::Error::other("the coordinator stops");
+    let closed = |_| io::Error::other("the coordinator is shutting down");
     inputs.send(In::Opened(link, to_write)).await.map_err(closed)?;
     let write = async {
         while let Some(line) = lines.recv().await {
@@ -392,12 +346,9 @@ async fn converse(
     let read = async {
         let mut reader = LineReader::new(reader, LINE_SIZE_BYTES_MAX);
         while let Some(message) = reader.read(decode::<ToCoordinator>).await? {
-            let fits = match &message.content {
-                ToCoordinator::GetLeader { .. } => role == Role::Clients,
-                _ => role == Role::Servers,
-            };
-            if !fits {
-                return Err(io::Error::other("not what is spoken at this address"));
+            let is_from_client = matches!(message.content, ToCoordinator::GetLeader { .. });
+            if is_from_client != (role == Role::Clients) {
+                return Err(io::Error::other("wrong port: servers and clients use different ones"));
             }
             let input = In::Message(link, message.content, message.token);
             inputs.send(input).await.map_err(closed)?;

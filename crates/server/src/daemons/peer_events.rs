@@ -23,7 +23,7 @@ pub(crate) struct PeerEvents {
 }
 
 impl PeerListener for PeerEvents {
-    fn take(&self, event: PeerEvent) -> bool {
+    fn on_event(&self, event: PeerEvent) -> bool {
         match event {
             PeerEvent::Connected { peer } => {
                 self.driver.on_connection(peer, true);
@@ -75,9 +75,9 @@ impl PeerEvents {
     fn take_frame(&self, peer: MemberId, kind: ConnectionKind, payload: Bytes) -> bool {
         let (token, payload) = tracer::unwrap(payload);
         if let Some(edge) = self.edge.upgrade()
-            && let Some(recorder) = &edge.recorder
+            && let Some(tracer) = &edge.tracer
         {
-            recorder.on_frame_received(peer, token, &payload);
+            tracer.on_frame_received(peer, token, &payload);
         }
         // A bulk frame that does not fit is offered again, so it is not rejected yet.
         let refusable = kind == ConnectionKind::Control && Frame::is_forward(&payload);

@@ -14,7 +14,6 @@ use std::{
 };
 
 use kvraft_base::{Disk, DiskErrorKind, Instant};
-use kvraft_coord::Hello;
 use kvraft_kv::{Versions, WatchOptions};
 use kvraft_replica::{
     BACKUP_PATH, ClientRequest, Fatal, NodeOptions, Now, OpenOptions, Outcome, Replica,
@@ -22,25 +21,23 @@ use kvraft_replica::{
 };
 use kvraft_store::Identity;
 use kvraft_tls::Acceptor;
-use tokio::{sync::watch, task::JoinHandle};
+use tokio::{
+    sync::watch,
+    task::{JoinHandle, JoinSet},
+};
 
 use crate::{
     api::{auth::Tokens, serving::Ports},
     config::{ServerConfig, describe_listen},
     daemons::{
-        certificate_expiry::warn_of_expiry,
-        coord::{Following, follow_coordinator},
-        peer_events::PeerEvents,
+        certificate_expiry::warn_of_expiry, coord::CoordinatorLink, peer_events::PeerEvents,
     },
     disk::{FLIGHT_DIRECTORY, RealDisk, guard::keep_etcd_out, volatile::VolatileDisk},
     net::{
         late_address,
         listener::{Port, check_socket_path},
     },
-    observe::{
-        logs::hex,
-        tracer::{Recorder, Recording},
-    },
+    observe::{logs::hex, tracer::Tracer},
     os::output::flush_output,
     peers::{LeaseTerms, PeerConfig, PeerNet, PeerTls},
     runtime::{
@@ -73,8 +70,10 @@ pub struct Server {
     hand_over_time_max: Duration,
     stopping: watch::Sender<bool>,
     serving: JoinHandle<()>,
+    /// Background tasks that are aborted at shutdown.
+    tasks: JoinSet<()>,
     /// The task that sends trace records, if tracing is enabled.
-    recording: Option<Recording>,
+    traces: Option<kvraft_recorder::Sender>,
 }
 
 impl Server {
@@ -104,18 +103,18 @@ impl Server {
         late_address::wait_for(config.listen_addresses().map(|address| address.ip())).await;
         let ports = Ports::take(&config)?;
         let peers = Port::bind_peers(&config)?;
-        let incarnation = draw_incarnation();
+        let incarnation = new_incarnation();
         let opening = config.clone();
         let replica = tokio::task::spawn_blocking(move || open(&opening, incarnation));
         let replica = replica.await.expect("opening does not panic: damage is an error")?;
         for note in &replica.notes {
             tracing::warn!("recovery: {note}");
         }
-        let recorder = config.tracing_server.is_some().then(|| {
+        let tracer = config.tracing_server.is_some().then(|| {
             let trace_id = random_u64() >> 1;
-            Recorder::new(&config.tracing_identity(), config.cluster, config.member, trace_id)
+            Tracer::new(&config.tracing_identity(), config.cluster, config.member, trace_id)
         });
-        let edge = Arc::new(ServerEdge::new(&config, recorder, on_fatal));
+        let edge = Arc::new(ServerEdge::new(&config, tracer, on_fatal));
         let identity = replica.identity.clone();
         let driver = start_driver(replica, &config, incarnation, &edge)?;
         let events = PeerEvents::new(&driver, ports.tokens(), &edge, identity);
@@ -135,7 +134,6 @@ impl Server {
             version = env!("CARGO_PKG_VERSION"),
             "serving"
         );
-        tokio::spawn(warn_of_expiry(config.clone(), stopping.subscribe()));
         tokio::spawn(announce(
             Arc::clone(&driver),
             Arc::clone(&edge.board),
@@ -144,23 +142,26 @@ impl Server {
             client_address,
             stopping.subscribe(),
         ));
-        tokio::spawn(abandon_when_removed(
-            Arc::clone(&driver),
-            Arc::clone(&edge.board),
-            stopping.subscribe(),
-        ));
         if let Some(it) = Compactor::new(&config, incarnation, &driver, &edge.board) {
             tokio::spawn(it.run(stopping.subscribe()));
         }
-        if let Some(address) = &config.coord {
-            let following = following(&config, address, &driver, &edge);
-            tokio::spawn(follow_coordinator(following, stopping.subscribe()));
-        }
-        let traced = edge.recorder.as_deref().zip(config.tracing_server.clone());
-        let recording = traced
-            .map(|(recorder, address)| Recording::start(recorder, address, config.outward_tls()));
+        let mut tasks = JoinSet::new();
+        tasks.spawn(warn_of_expiry(config.clone()));
+        tasks.spawn(abandon_when_removed(Arc::clone(&driver), Arc::clone(&edge.board)));
+        CoordinatorLink::new(&config, &driver, &edge).map(|link| tasks.spawn(link.run()));
+        let traced = edge.tracer.as_deref().zip(config.tracing_server.clone());
+        let traces = traced.map(|(tracer, at)| tracer.start_sender(at, config.outward_tls()));
         let hand_over_time_max = config.election_timeout.min(HAND_OVER_TIME_MAX);
-        Ok(Self { client_address, driver, edge, hand_over_time_max, stopping, serving, recording })
+        Ok(Self {
+            client_address,
+            driver,
+            edge,
+            hand_over_time_max,
+            stopping,
+            serving,
+            tasks,
+            traces,
+        })
     }
 
     /// The main client address, with the bound port; [`LISTEN_OFF`](crate::LISTEN_OFF) if it is off.
@@ -181,13 +182,14 @@ impl Server {
 
     /// Stops the server. Transfers leadership, stops accepting requests, briefly drains those in
     /// flight, then stops the peer transport and the lanes.
-    pub async fn stop(self) {
+    pub async fn stop(mut self) {
         tracing::info!("stopping");
         self.hand_over().await;
         self.stopping.send_replace(true);
+        self.tasks.abort_all();
         let abort = self.serving.abort_handle();
         if tokio::time::timeout(DRAIN_TIME_MAX, self.serving).await.is_err() {
-            tracing::warn!("requests were still under way and are cut off");
+            tracing::warn!("timed out draining requests; aborting them");
             abort.abort();
         }
         if let Some(peers) = self.edge.peers.get() {
@@ -196,51 +198,35 @@ impl Server {
         let driver = Arc::clone(&self.driver);
         let stopped = tokio::task::spawn_blocking(move || driver.stop()).await;
         stopped.expect("stopping joins threads and does nothing else");
-        if let Some(recording) = self.recording {
-            recording.stop().await;
+        if let Some(traces) = self.traces {
+            traces.stop().await;
         }
         tracing::info!("stopped");
     }
-}
 
-/// Builds the state for this server's link to its coordinator.
-fn following(
-    config: &ServerConfig,
-    address: &str,
-    driver: &Arc<Driver>,
-    edge: &ServerEdge,
-) -> Following {
-    let (peer, client) = config.own_addresses();
-    Following {
-        address: address.to_owned(),
-        tls: config.outward_tls(),
-        hello: Hello {
-            name: config.name.clone(),
-            peer,
-            client,
-            member: Some(config.member.0),
-            cluster: Some(config.cluster.0),
-            report_interval_ms: u64::try_from(config.heartbeat_interval.as_millis())
-                .unwrap_or(u64::MAX),
-        },
-        report_interval: config.heartbeat_interval,
-        driver: Arc::clone(driver),
-        board: Arc::clone(&edge.board),
-        recorder: edge.recorder.clone(),
+    /// Transfers leadership, so that the cluster does not wait for an election timeout. Best
+    /// effort.
+    async fn hand_over(&self) {
+        if !self.is_leader() {
+            return;
+        }
+        let transfer = self.driver.ask(|_| ClientRequest::Transfer { to: None });
+        match tokio::time::timeout(self.hand_over_time_max, transfer).await {
+            Ok(Some(Outcome::Transferred(Ok(leader)))) => {
+                tracing::info!(leader = %hex(leader), "transferred leadership");
+            }
+            Ok(Some(Outcome::Transferred(Err(refusal)))) => {
+                tracing::info!(reason = %refusal, "leadership transfer failed");
+            }
+            Ok(_) | Err(_) => tracing::info!("leadership transfer timed out"),
+        }
     }
 }
 
 /// Fails pending requests soon after this server is removed, so that clients can try another. A
 /// removed server receives no more entries, so it would never learn their outcomes.
-async fn abandon_when_removed(
-    driver: Arc<Driver>,
-    board: Arc<Board>,
-    mut stopping: watch::Receiver<bool>,
-) {
-    tokio::select! {
-        _ = stopping.wait_for(|stop| *stop) => return,
-        () = board.removed() => {}
-    }
+async fn abandon_when_removed(driver: Arc<Driver>, board: Arc<Board>) {
+    board.removed().await;
     // Entries before the removal are still applied.
     tokio::time::sleep(REMOVED_GRACE).await;
     driver.abandon();
@@ -252,26 +238,6 @@ fn exit_code(fatal: &Fatal) -> i32 {
     match fatal {
         Fatal::Removed { .. } => 0,
         _ => 1,
-    }
-}
-
-impl Server {
-    /// Transfers leadership, so that the cluster does not wait for an election timeout. Best
-    /// effort.
-    async fn hand_over(&self) {
-        if !self.is_leader() {
-            return;
-        }
-        let transfer = self.driver.ask(|_| ClientRequest::Transfer { to: None });
-        match tokio::time::timeout(self.hand_over_time_max, transfer).await {
-            Ok(Some(Outcome::Transferred(Ok(leader)))) => {
-                tracing::info!(leader = %hex(leader), "leads now");
-            }
-            Ok(Some(Outcome::Transferred(Err(refusal)))) => {
-                tracing::info!("stops as leader: {refusal}");
-            }
-            Ok(_) | Err(_) => tracing::info!("stops as leader: nobody has taken over in time"),
-        }
     }
 }
 
@@ -288,7 +254,7 @@ pub fn read_identity(data_dir: &Path) -> Result<Option<Identity>, StartError> {
 /// Opens the data directory, initializes it if necessary, and runs recovery.
 fn open(config: &ServerConfig, incarnation: u64) -> Result<Replica, StartError> {
     let disk: Box<dyn Disk> = if config.volatile_disk {
-        tracing::warn!("VOLATILE DISK: what is not synced is lost when this process is killed");
+        tracing::warn!("VOLATILE DISK: unsynced data is lost when this process is killed");
         Box::new(VolatileDisk::open(&config.data_dir)?)
     } else {
         Box::new(RealDisk::open(&config.data_dir)?)
@@ -298,7 +264,7 @@ fn open(config: &ServerConfig, incarnation: u64) -> Result<Replica, StartError> 
         Ok(()) | Err(_) => {}
     }
     if !kvraft_store::is_formatted(disk.as_ref())? {
-        tracing::info!(data = %config.data_dir.display(), "a new data directory");
+        tracing::info!(data = %config.data_dir.display(), "initializing a new data directory");
         let identity = Identity {
             cluster: config.cluster,
             member: config.member,
@@ -362,8 +328,8 @@ fn start_flight(config: &ServerConfig, incarnation: u64) -> Option<Flight> {
     if let Err(error) = flight::make_private(&directory) {
         let directory = directory.display();
         tracing::warn!(
-            "{directory} has secrets in it, and others may be able to read them: {error}"
-        );
+        %directory, %error, "cannot restrict access to flight recordings"
+                );
     }
     if config.flight_recorder == 0 {
         return None;
@@ -375,7 +341,7 @@ fn start_flight(config: &ServerConfig, incarnation: u64) -> Option<Flight> {
     match started {
         Ok(flight) => Some(flight),
         Err(error) => {
-            tracing::warn!("flight recorder: {error}; nothing is recorded");
+            tracing::warn!(%error, "cannot start the flight recorder; running without it");
             None
         }
     }
@@ -468,11 +434,11 @@ fn start_peers(
 
 /// Generates this run's incarnation. It exceeds all earlier ones if the clock is correct, and its
 /// random bits make it unique even if not.
-fn draw_incarnation() -> u64 {
-    const DRAWN_BITS: u64 = (1 << 10) - 1;
+fn new_incarnation() -> u64 {
+    const RANDOM_BITS: u64 = (1 << 10) - 1;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let now = u64::try_from(now.as_nanos()).unwrap_or(u64::MAX);
-    now & !DRAWN_BITS | random_u64() & DRAWN_BITS
+    now & !RANDOM_BITS | random_u64() & RANDOM_BITS
 }
 
 /// A random number from the operating system.

@@ -14,8 +14,8 @@ use std::{
 pub(crate) const GUARD_FILE: &str = "member";
 
 const TEXT: &[u8] =
-    b"This is a data directory of kvraft. This file keeps an etcd from starting here,\n\
-which would begin with an empty store.\n";
+    b"This is a kvraft data directory. This file prevents etcd from starting here\n\
+with an empty store.\n";
 
 /// Creates the guard file if it is missing. A failure is only logged.
 pub(crate) fn keep_etcd_out(directory: &Path) {
@@ -23,14 +23,11 @@ pub(crate) fn keep_etcd_out(directory: &Path) {
     let made = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
     match made.and_then(|mut file| file.write_all(TEXT)) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => {
-            tracing::warn!(
-                "an etcd was started on this data directory: look whether clients wrote to it, and \
-                 move {} away",
-                path.display()
-            );
+            let fix = "check whether clients wrote to it, then move its folder away";
+            tracing::warn!(path = %path.display(), "etcd has run on this data directory; {fix}");
         }
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-            tracing::warn!("{}: {error}; an etcd could start here", path.display());
+            tracing::warn!(path = %path.display(), %error, "cannot write the guard against etcd");
         }
         Ok(()) | Err(_) => {}
     }
@@ -45,7 +42,7 @@ mod tests {
 
     /// The store does not see the file, and an existing etcd directory is preserved.
     #[test]
-    fn a_file_is_where_etcd_wants_a_directory() {
+    fn guard_file_occupies_etcds_directory_name() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("member");
         keep_etcd_out(folder.path());

@@ -12,7 +12,7 @@ use super::{LOCK_FILE, RealDisk};
 
 /// Bytes and sizes come back as written, at their offsets.
 #[test]
-fn what_was_written_is_read_back() {
+fn writes_are_read_back() {
     let dir = tempfile::tempdir().unwrap();
     let disk = RealDisk::open(dir.path()).unwrap();
     let file = disk.create("a").unwrap();
@@ -32,7 +32,7 @@ fn what_was_written_is_read_back() {
 /// Creating an existing file truncates it, a rename replaces, and listings are sorted and omit the
 /// edge's files.
 #[test]
-fn names_behave_as_posix_says() {
+fn renames_and_removals_follow_posix() {
     let dir = tempfile::tempdir().unwrap();
     let disk = RealDisk::open(dir.path()).unwrap();
     disk.create("b").unwrap().write_at(0, b"old").unwrap();
@@ -83,7 +83,7 @@ fn files_belong_to_the_owner_of_the_folder() {
 /// A second open fails, and the error names the directory and the holder. Closing releases the
 /// lock, and a stale lock file is harmless.
 #[test]
-fn directory_has_one_user() {
+fn directory_lock_is_exclusive() {
     let dir = tempfile::tempdir().unwrap();
     let disk = RealDisk::open(dir.path()).unwrap();
     let handle = disk.handle();
@@ -116,7 +116,7 @@ fn inspection_is_read_only() {
 
 /// The error names the path if it is a file or is not writable.
 #[test]
-fn impossible_directory_is_named() {
+fn error_names_the_invalid_directory() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("file");
     fs::write(&file, b"").unwrap();
@@ -128,7 +128,7 @@ fn impossible_directory_is_named() {
 
 /// A full disk is distinguished from other failures. `/dev/full` fails every write with ENOSPC.
 #[test]
-fn full_disk_is_told_apart() {
+fn full_disk_has_its_own_error_kind() {
     let dir = tempfile::tempdir().unwrap();
     std::os::unix::fs::symlink("/dev/full", dir.path().join("full")).unwrap();
     let disk = RealDisk::open(dir.path()).unwrap();

@@ -20,15 +20,16 @@
 //! Memory use is unbounded, because all unsynced data is held in memory. Use it only for tests.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
 use kvraft_base::{Disk, DiskError, DiskErrorKind, DiskFile};
+use parking_lot::Mutex;
 
-use crate::disk::{HIDING_PLACE, RealDisk, RealFile, failure, rename, sync_directory};
+use crate::disk::{HIDDEN_DIRECTORY, RealDisk, RealFile, failure, rename, sync_directory};
 
 mod content;
 
@@ -54,15 +55,11 @@ impl VolatileDisk {
     /// As [`RealDisk::open`].
     pub fn open(directory: &Path) -> Result<Self, DiskError> {
         let real = RealDisk::open(directory)?;
-        let hiding_place = directory.join(HIDING_PLACE);
-        fs::create_dir(&hiding_place)
-            .map_err(|error| failure("create directory", &hiding_place, &error))?;
-        let names = Names::read(&real, hiding_place)?;
+        let hidden_directory = directory.join(HIDDEN_DIRECTORY);
+        fs::create_dir(&hidden_directory)
+            .map_err(|error| failure("create directory", &hidden_directory, &error))?;
+        let names = Names::read(&real, hidden_directory)?;
         Ok(Self { shared: Arc::new(Shared { real, names: Mutex::new(names) }) })
-    }
-
-    fn names(&self) -> MutexGuard<'_, Names> {
-        self.shared.names.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn missing(&self, operation: &'static str, path: &str) -> DiskError {
@@ -81,45 +78,46 @@ impl Disk for VolatileDisk {
     }
 
     fn open(&self, path: &str) -> Result<Box<dyn DiskFile>, DiskError> {
-        let names = self.names();
+        let names = self.shared.names.lock();
         let node = names.visible.get(path).ok_or_else(|| self.missing("open", path))?;
-        node.content().load(&node.place())?;
+        node.content.lock().load(&node.location.lock())?;
         Ok(Box::new(VolatileFile { node: Arc::clone(node) }))
     }
 
     fn create(&self, path: &str) -> Result<Box<dyn DiskFile>, DiskError> {
-        let mut names = self.names();
-        if !names.places.contains_key(parent(path)) {
+        let mut names = self.shared.names.lock();
+        if !names.locations.contains_key(parent(path)) {
             return Err(self.missing("create", path));
         }
         if let Some(node) = names.visible.get(path) {
-            node.content().load(&node.place())?;
-            node.content().set_len(0)?;
+            node.content.lock().load(&node.location.lock())?;
+            node.content.lock().set_len(0)?;
             return Ok(Box::new(VolatileFile { node: Arc::clone(node) }));
         }
-        let place = names.hide();
-        let content = Content::new(RealFile::create(place.clone())?);
-        let node = Arc::new(Node { content: Mutex::new(content), place: Mutex::new(place) });
+        let location = names.next_hidden_path();
+        let content = Content::new(RealFile::create(location.clone())?);
+        let node = Arc::new(Node { content: Mutex::new(content), location: Mutex::new(location) });
         names.visible.insert(path.to_owned(), Arc::clone(&node));
         names.pending.push(Change::Link { path: path.to_owned(), node: Arc::clone(&node) });
         Ok(Box::new(VolatileFile { node }))
     }
 
     fn create_dir(&self, path: &str) -> Result<(), DiskError> {
-        let mut names = self.names();
-        if names.places.contains_key(path) {
+        let mut names = self.shared.names.lock();
+        if names.locations.contains_key(path) {
             return Ok(());
         }
-        let place = names.hide();
-        fs::create_dir(&place).map_err(|error| failure("create directory", &place, &error))?;
-        names.places.insert(path.to_owned(), place);
+        let location = names.next_hidden_path();
+        fs::create_dir(&location)
+            .map_err(|error| failure("create directory", &location, &error))?;
+        names.locations.insert(path.to_owned(), location);
         names.pending.push(Change::MakeDir { path: path.to_owned() });
         Ok(())
     }
 
     fn rename(&self, source: &str, target: &str) -> Result<(), DiskError> {
-        let mut names = self.names();
-        if !names.visible.contains_key(source) || !names.places.contains_key(parent(target)) {
+        let mut names = self.shared.names.lock();
+        if !names.visible.contains_key(source) || !names.locations.contains_key(parent(target)) {
             return Err(self.missing("rename", source));
         }
         if source == target {
@@ -133,26 +131,26 @@ impl Disk for VolatileDisk {
     }
 
     fn remove(&self, path: &str) -> Result<(), DiskError> {
-        let mut names = self.names();
+        let mut names = self.shared.names.lock();
         names.visible.remove(path).ok_or_else(|| self.missing("remove", path))?;
         names.pending.push(Change::Remove { path: path.to_owned() });
         Ok(())
     }
 
     fn list(&self, dir: &str) -> Result<Vec<String>, DiskError> {
-        let names = self.names();
-        if !names.places.contains_key(dir) {
+        let names = self.shared.names.lock();
+        if !names.locations.contains_key(dir) {
             return Err(self.missing("list", dir));
         }
-        let paths = names.visible.keys().chain(names.places.keys());
+        let paths = names.visible.keys().chain(names.locations.keys());
         let inside = paths.filter(|path| !path.is_empty() && parent(path) == dir);
         let listed: BTreeSet<String> = inside.map(|path| last_name(path).to_owned()).collect();
         Ok(listed.into_iter().collect())
     }
 
     fn sync_dir(&self, dir: &str) -> Result<(), DiskError> {
-        let mut names = self.names();
-        if !names.places.contains_key(dir) {
+        let mut names = self.shared.names.lock();
+        if !names.locations.contains_key(dir) {
             return Err(self.missing("sync directory", dir));
         }
         names.publish(dir)
@@ -167,29 +165,15 @@ impl Disk for VolatileDisk {
 #[derive(Debug)]
 struct Node {
     content: Mutex<Content>,
-    place: Mutex<PathBuf>,
-}
-
-impl Node {
-    fn content(&self) -> MutexGuard<'_, Content> {
-        self.content.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn place(&self) -> PathBuf {
-        self.place.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    fn move_to(&self, place: PathBuf) {
-        *self.place.lock().unwrap_or_else(PoisonError::into_inner) = place;
-    }
+    location: Mutex<PathBuf>,
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
-        let place = self.place();
-        if place.iter().any(|part| part == HIDING_PLACE) {
+        let location = self.location.get_mut();
+        if location.iter().any(|part| part == HIDDEN_DIRECTORY) {
             // The file has no name any more. If removal fails, the next open removes it.
-            fs::remove_file(&place).ok();
+            fs::remove_file(location).ok();
         }
     }
 }
@@ -201,23 +185,23 @@ struct VolatileFile {
 
 impl DiskFile for VolatileFile {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), DiskError> {
-        self.node.content().read_at(offset, buffer)
+        self.node.content.lock().read_at(offset, buffer)
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
-        self.node.content().write_at(offset, bytes)
+        self.node.content.lock().write_at(offset, bytes)
     }
 
     fn size(&self) -> Result<u64, DiskError> {
-        Ok(self.node.content().size())
+        Ok(self.node.content.lock().size())
     }
 
     fn set_len(&self, size: u64) -> Result<(), DiskError> {
-        self.node.content().set_len(size)
+        self.node.content.lock().set_len(size)
     }
 
     fn sync(&self) -> Result<(), DiskError> {
-        self.node.content().sync()
+        self.node.content.lock().sync()
     }
 }
 
@@ -249,69 +233,68 @@ struct Names {
     /// The files that would survive a power loss, provided that their directory does.
     durable: BTreeMap<String, Arc<Node>>,
     /// The real path of every visible directory, including "".
-    places: BTreeMap<String, PathBuf>,
+    locations: BTreeMap<String, PathBuf>,
     pending: Vec<Change>,
-    hiding_place: PathBuf,
+    hidden_directory: PathBuf,
     hidden_count: u64,
 }
 
 impl Names {
     /// Loads the durable names that an earlier process left.
-    fn read(real: &RealDisk, hiding_place: PathBuf) -> Result<Self, DiskError> {
+    fn read(real: &RealDisk, hidden_directory: PathBuf) -> Result<Self, DiskError> {
         let root = real.path().to_path_buf();
         let mut names = Self {
             visible: BTreeMap::new(),
             durable: BTreeMap::new(),
-            places: BTreeMap::from([(String::new(), root)]),
+            locations: BTreeMap::from([(String::new(), root)]),
             pending: Vec::new(),
-            hiding_place,
+            hidden_directory,
             hidden_count: 0,
         };
         for name in real.list("")? {
             let full = real.full(&name);
             if full.is_dir() {
                 for inner in real.list(&name)? {
-                    names.found(format!("{name}/{inner}"), full.join(inner));
+                    names.add_durable(format!("{name}/{inner}"), full.join(inner));
                 }
-                names.places.insert(name, full);
+                names.locations.insert(name, full);
             } else {
-                names.found(name, full);
+                names.add_durable(name, full);
             }
         }
         Ok(names)
     }
 
-    fn found(&mut self, path: String, place: PathBuf) {
+    fn add_durable(&mut self, path: String, location: PathBuf) {
         let content = Mutex::new(Content::default());
-        let node = Arc::new(Node { content, place: Mutex::new(place) });
+        let node = Arc::new(Node { content, location: Mutex::new(location) });
         self.visible.insert(path.clone(), Arc::clone(&node));
         self.durable.insert(path, node);
     }
 
     /// Returns a new hidden path, which the next open removes.
-    fn hide(&mut self) -> PathBuf {
+    fn next_hidden_path(&mut self) -> PathBuf {
         self.hidden_count += 1;
-        self.hiding_place.join(self.hidden_count.to_string())
+        self.hidden_directory.join(self.hidden_count.to_string())
     }
 
     fn real_path(&self, path: &str) -> PathBuf {
-        let place = self.places.get(parent(path));
-        place.expect("names are made in visible directories only").join(last_name(path))
+        let location = self.locations.get(parent(path));
+        location.expect("names are made in visible directories only").join(last_name(path))
     }
 
     /// Applies a directory's pending changes in order, and makes them durable.
     fn publish(&mut self, dir: &str) -> Result<(), DiskError> {
         let dirs = self.published_together(dir);
-        let mut changes = VecDeque::from(std::mem::take(&mut self.pending));
-        while let Some(change) = changes.pop_front() {
+        for change in std::mem::take(&mut self.pending) {
             if dirs.contains(change.directory()) {
-                self.carry_out(change)?;
+                self.apply(change)?;
             } else {
                 self.pending.push(change);
             }
         }
         for dir in dirs {
-            sync_directory(&self.places[&dir])?;
+            sync_directory(&self.locations[&dir])?;
         }
         Ok(())
     }
@@ -330,29 +313,29 @@ impl Names {
         dirs
     }
 
-    fn carry_out(&mut self, change: Change) -> Result<(), DiskError> {
+    fn apply(&mut self, change: Change) -> Result<(), DiskError> {
         match change {
             Change::Link { path, node } => self.put(path, &node),
             Change::Rename { source, target, node } => {
-                let there = self.durable.get(&source).is_some_and(|it| Arc::ptr_eq(it, &node));
-                if !there {
+                let is_durable = self.durable.get(&source).is_some_and(|it| Arc::ptr_eq(it, &node));
+                if !is_durable {
                     return self.put(target, &node);
                 }
-                self.keep_aside(&target)?;
-                let place = self.real_path(&target);
-                rename(&self.real_path(&source), &place)?;
+                self.preserve_if_open(&target)?;
+                let location = self.real_path(&target);
+                rename(&self.real_path(&source), &location)?;
                 self.durable.remove(&source);
-                node.move_to(place);
+                *node.location.lock() = location;
                 self.durable.insert(target, node);
                 Ok(())
             }
             Change::Remove { path } => {
-                self.keep_aside(&path)?;
+                self.preserve_if_open(&path)?;
                 if self.durable.remove(&path).is_none() {
                     return Ok(());
                 }
-                let place = self.real_path(&path);
-                fs::remove_file(&place).map_err(|error| failure("remove", &place, &error))
+                let location = self.real_path(&path);
+                fs::remove_file(&location).map_err(|error| failure("remove", &location, &error))
             }
             Change::MakeDir { path } => self.put_directory(&path),
         }
@@ -360,43 +343,43 @@ impl Names {
 
     /// Gives a file its durable name, replacing atomically what was there.
     fn put(&mut self, path: String, node: &Arc<Node>) -> Result<(), DiskError> {
-        self.keep_aside(&path)?;
-        let place = self.real_path(&path);
-        let mut source = node.place();
+        self.preserve_if_open(&path)?;
+        let location = self.real_path(&path);
+        let mut source = node.location.lock().clone();
         if self.durable.values().any(|it| Arc::ptr_eq(it, node)) {
             // It keeps its other name until the change that removes that one.
-            let second = self.hide();
+            let second = self.next_hidden_path();
             link(&source, &second)?;
             source = second;
         }
-        rename(&source, &place)?;
-        node.move_to(place);
+        rename(&source, &location)?;
+        *node.location.lock() = location;
         self.durable.insert(path, Arc::clone(node));
         Ok(())
     }
 
     /// Preserves a file in the hidden directory if it is still in use. Called before its durable
     /// name is replaced or removed.
-    fn keep_aside(&mut self, path: &str) -> Result<(), DiskError> {
-        let hidden = self.hide();
+    fn preserve_if_open(&mut self, path: &str) -> Result<(), DiskError> {
+        let hidden = self.next_hidden_path();
         if let Some(node) = self.durable.get(path)
-            && 1 < Arc::strong_count(node)
+            && Arc::strong_count(node) > 1
         {
-            link(&node.place(), &hidden)?;
-            node.move_to(hidden);
+            link(&node.location.lock(), &hidden)?;
+            *node.location.lock() = hidden;
         }
         Ok(())
     }
 
     fn put_directory(&mut self, path: &str) -> Result<(), DiskError> {
-        let place = self.real_path(path);
-        rename(&self.places[path], &place)?;
+        let location = self.real_path(path);
+        rename(&self.locations[path], &location)?;
         for (inner, node) in &self.durable {
             if parent(inner) == path {
-                node.move_to(place.join(last_name(inner)));
+                *node.location.lock() = location.join(last_name(inner));
             }
         }
-        self.places.insert(path.to_owned(), place);
+        self.locations.insert(path.to_owned(), location);
         Ok(())
     }
 }

@@ -20,7 +20,7 @@ pub(crate) async fn wait_for(addresses: impl IntoIterator<Item = IpAddr>) {
     // A wildcard needs no address, and falls back to IPv4 on a host without IPv6.
     for address in addresses.into_iter().filter(|address| !address.is_unspecified()) {
         if is_missing(address) {
-            tracing::warn!("{address} is not an address of this machine yet: waiting for a minute");
+            tracing::warn!(%address, "listen address is not assigned to this host; waiting 60 s");
         }
         while is_missing(address) && Instant::now() < end {
             sleep(RETRY_INTERVAL).await;
@@ -39,7 +39,7 @@ mod tests {
 
     /// The first address is reserved for documentation (RFC 5737), so no machine has it.
     #[test]
-    fn only_what_may_come_is_waited_for() {
+    fn only_unassigned_addresses_are_missing() {
         assert!(is_missing([192, 0, 2, 1].into()));
         assert!(!is_missing([127, 0, 0, 1].into()));
         assert!(!is_missing([0, 0, 0, 0].into()));

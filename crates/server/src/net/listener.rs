@@ -13,12 +13,10 @@ use std::{
     fmt,
     future::poll_fn,
     io::{self, ErrorKind},
-    sync::Arc,
     task::Poll,
     time::{Duration, Instant},
 };
 
-use kvraft_tls::{Acceptor, Stream, TlsError, TlsSettings};
 use parking_lot::Mutex;
 
 pub(crate) use self::port::{BindError, Port, Remote, Socket, check_socket_path, connect};
@@ -30,7 +28,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum time between two warnings about the same problem.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Distinct reasons for rejections that are logged within one interval.
+/// Distinct rejection reasons that are logged within one interval.
 const REJECTION_REASONS_MAX: usize = 16;
 
 /// Accepts connections and survives errors.
@@ -61,37 +59,13 @@ impl Listener {
                 Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
                 Err(error) => {
                     if let Some(count) = self.throttle.add() {
-                        tracing::warn!(
-                            count,
-                            "cannot accept connections from {}: {error}; the limit of open files \
-                             is {} (ulimit -n)",
-                            self.role,
-                            open_files_max()
-                        );
+                        let (role, limit) = (self.role, open_files_max());
+                        let hint = "check the open file limit (ulimit -n)";
+                        tracing::warn!(role, count, %error, limit, "accept failed; {hint}");
                     }
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
             }
-        }
-    }
-}
-
-/// Accepts connections other than store clients, with TLS if a certificate is configured.
-#[derive(Clone, Debug)]
-pub(crate) struct Gate(Option<Arc<Acceptor>>);
-
-impl Gate {
-    pub(crate) fn new(tls: &TlsSettings) -> Result<Self, TlsError> {
-        if *tls == TlsSettings::default() {
-            return Ok(Self(None));
-        }
-        Ok(Self(Some(Arc::new(Acceptor::new(tls, &[])?))))
-    }
-
-    pub(crate) async fn let_in(&self, stream: Socket) -> io::Result<Stream> {
-        match &self.0 {
-            Some(acceptor) => acceptor.accept(stream).await,
-            None => Ok(Stream::open(stream)),
         }
     }
 }
@@ -111,10 +85,9 @@ impl RejectionLog {
     }
 
     pub(crate) fn log_handshake_error(&self, address: Remote, error: &io::Error) {
-        let role = self.role;
         // A port probe connects and then disconnects.
         if error.kind() == ErrorKind::UnexpectedEof {
-            tracing::debug!(%address, "a {role} has left before TLS began");
+            tracing::debug!(%address, role = self.role, "disconnected before the TLS handshake");
             return;
         }
         self.log(address, error);
@@ -122,9 +95,8 @@ impl RejectionLog {
 
     /// Logs any error, at a bounded rate.
     pub(crate) fn log(&self, address: Remote, error: &dyn fmt::Display) {
-        let role = self.role;
         if let Some(count) = self.count(error.to_string()) {
-            tracing::warn!(%address, count, "refused a {role}: {error}");
+            tracing::warn!(%address, count, "refused a {}: {error}", self.role);
         }
     }
 

@@ -14,14 +14,12 @@ mod changes;
 mod ranking;
 
 use std::{
-    sync::{
-        Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::atomic::{AtomicU64, Ordering},
     time::{Duration, Instant},
 };
 
 use kvraft_proto::kvraft::v1::{Change, ChangesRequest, TopResponse};
+use parking_lot::Mutex;
 
 pub(crate) use self::changes::Changed;
 use self::{changes::Changes, ranking::Ranking};
@@ -88,22 +86,22 @@ impl Activity {
             return;
         }
         let (access, key, size_bytes) = describe();
-        let mut counted = lock(&self.counted);
-        counted.renew();
+        let mut counted = self.counted.lock();
+        counted.rotate();
         counted.now.folders.add(folder(key), access, size_bytes, SAMPLE);
         counted.now.clients.add(client.as_bytes(), access, size_bytes, SAMPLE);
     }
 
     /// Records changes, evicting the oldest.
     pub(crate) fn changed(&self, changes: impl IntoIterator<Item = Changed>) {
-        let mut known = lock(&self.changes);
+        let mut known = self.changes.lock();
         changes.into_iter().for_each(|change| known.add(change));
     }
 
     /// Returns the busiest folders and clients.
     pub(crate) fn top(&self, limit: usize) -> TopResponse {
-        let mut counted = lock(&self.counted);
-        counted.renew();
+        let mut counted = self.counted.lock();
+        counted.rotate();
         let period = counted.began.elapsed();
         let (period, load) = match period < PERIOD_MIN {
             true => (counted.last.0, &counted.last.1),
@@ -118,22 +116,18 @@ impl Activity {
 
     /// Returns the changes to the requested keys, newest first.
     pub(crate) fn changes(&self, wanted: &ChangesRequest, limit: usize) -> Vec<Change> {
-        lock(&self.changes).find(wanted, limit)
+        self.changes.lock().find(wanted, limit)
     }
 }
 
 impl Counted {
-    fn renew(&mut self) {
+    fn rotate(&mut self) {
         let period = self.began.elapsed();
-        if PERIOD <= period {
+        if period >= PERIOD {
             self.last = (period, std::mem::take(&mut self.now));
             self.began = Instant::now();
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns the key up to its last slash. Without a slash, returns it up to its first digit, because
@@ -153,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_of_a_kind_have_one_folder() {
+    fn related_keys_share_a_folder() {
         for (key, expected) in
             [("/registry/pods/a", "/registry/pods/"), ("key007", "key"), ("name", "name"), ("", "")]
         {
@@ -163,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_asks_most_comes_first() {
+    fn busiest_client_is_ranked_first() {
         let activity = Activity::new();
         for number in 0..SAMPLE * 300 {
             // Many clients with few requests, and one client with many.
@@ -171,7 +165,7 @@ mod tests {
             let client = if number.is_multiple_of(3) { &other } else { "10.0.0.9:2379" };
             activity.count(client, || (Access::Write, b"/a/b", 10));
         }
-        lock(&activity.counted).began -= PERIOD_MIN;
+        activity.counted.lock().began -= PERIOD_MIN;
         let top = activity.top(1);
         assert_eq!(top.clients.len(), 1);
         assert_eq!(top.clients[0].name.as_ref(), b"10.0.0.9:2379");
@@ -181,13 +175,13 @@ mod tests {
     }
 
     #[test]
-    fn clients_that_take_turns_are_all_counted() {
+    fn alternating_clients_are_all_sampled() {
         let activity = Activity::new();
         for number in 0..SAMPLE * 1000 {
             let client = format!("10.0.0.{}:1", number % SAMPLE);
             activity.count(&client, || (Access::Read, b"k", 0));
         }
-        lock(&activity.counted).began -= PERIOD_MIN;
+        activity.counted.lock().began -= PERIOD_MIN;
         let clients = activity.top(NAME_COUNT_MAX).clients;
         let reads: Vec<u64> = clients.iter().map(|client| client.reads).collect();
         assert_eq!(reads.len() as u64, SAMPLE);

@@ -67,12 +67,12 @@ pub(crate) mod tests {
     pub(crate) fn others_go_on_during(work: impl Fn() + Send + 'static) {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build();
         let working = async move {
-            let has_gone_on = Arc::new(AtomicBool::new(false));
-            let other = Arc::clone(&has_gone_on);
+            let has_run = Arc::new(AtomicBool::new(false));
+            let other = Arc::clone(&has_run);
             tokio::spawn(async move { other.store(true, Ordering::Relaxed) });
             let began = Instant::now();
-            while !has_gone_on.load(Ordering::Relaxed) {
-                assert!(began.elapsed() < Duration::from_secs(60), "the other task waits");
+            while !has_run.load(Ordering::Relaxed) {
+                assert!(began.elapsed() < Duration::from_secs(60), "the other task is starved");
                 work();
             }
         };

@@ -15,7 +15,7 @@ pub fn raise_open_files_limit() {
     }
     // macOS reports no hard limit, and accepts at most this.
     if let Err(error) = raise(Some(10_240)) {
-        tracing::warn!("the limit of open files stays at {}: {error}", open_files_max());
+        tracing::warn!(limit = open_files_max(), %error, "cannot raise the open file limit");
     }
 }
 
@@ -31,30 +31,34 @@ pub(crate) fn clients_max(open_files_max: usize) -> usize {
 }
 
 /// Maximum number of peer connections that have not sent a greeting.
-pub(crate) fn strangers_max(open_files_max: usize) -> usize {
-    STRANGERS_MAX.min(open_files_max / 8)
+pub(crate) fn peer_handshakes_max(open_files_max: usize) -> usize {
+    PEER_HANDSHAKES_MAX.min(open_files_max / 8)
 }
 
 /// The descriptors reserved for the server: about 30 files, 4 connections for each of 14 other
-/// members, [`STRANGERS_MAX`] and [`PROBES_MAX`].
+/// members, [`PEER_HANDSHAKES_MAX`] and [`PROBES_MAX`].
 const OWN_FILES_MAX: usize = 166;
 
 /// Maximum number of connections to the metrics addresses.
 pub(crate) const PROBES_MAX: usize = 16;
 
 /// Each member needs two. The limit keeps unidentified connections from exhausting memory.
-const STRANGERS_MAX: usize = 64;
+const PEER_HANDSHAKES_MAX: usize = 64;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn clients_leave_room_for_the_server() {
-        for (limit, clients, strangers) in
+    fn descriptors_are_reserved_for_the_server() {
+        for (limit, clients, handshakes) in
             [(100, 50, 12), (1024, 858, 64), (usize::MAX, usize::MAX - 166, 64), (0, 0, 0)]
         {
-            assert_eq!((clients_max(limit), strangers_max(limit)), (clients, strangers), "{limit}");
+            assert_eq!(
+                (clients_max(limit), peer_handshakes_max(limit)),
+                (clients, handshakes),
+                "{limit}"
+            );
         }
     }
 }

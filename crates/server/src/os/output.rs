@@ -6,16 +6,18 @@
 //! Invariants:
 //! - callers neither block nor see errors;
 //! - at most [`WAITING_SIZE_BYTES_MAX`] is buffered; lines beyond that are dropped, and a message
-//!   in their place says how many;
+//!   in their place reports how many;
 //! - a partly written line is completed once writing works again.
 
 use std::{
     fs::File,
     io::{self, ErrorKind, Write},
     os::fd::AsFd,
-    sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
+
+use parking_lot::{Condvar, Mutex};
 
 /// Size of the buffer: some 10,000 lines.
 const WAITING_SIZE_BYTES_MAX: usize = 1 << 20;
@@ -27,7 +29,7 @@ const FLUSH_TIME_MAX: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Delay when a non-blocking descriptor is not ready.
-const ROOM_INTERVAL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A buffer and the thread that writes it.
 #[derive(Clone, Debug)]
@@ -64,12 +66,12 @@ struct Queue {
 
 /// Standard output.
 pub fn stdout() -> &'static Output {
-    STDOUT.get_or_init(|| Output::start("kvraft-stdout", own_file(io::stdout())))
+    STDOUT.get_or_init(|| Output::start("kvraft-stdout", duplicate(io::stdout())))
 }
 
 /// Standard error, which is where logs go.
 pub fn stderr() -> &'static Output {
-    STDERR.get_or_init(|| Output::start("kvraft-stderr", own_file(io::stderr())))
+    STDERR.get_or_init(|| Output::start("kvraft-stderr", duplicate(io::stderr())))
 }
 
 /// Call this before the process exits: waits until all lines are written, for a limited time.
@@ -80,9 +82,9 @@ pub fn flush_output() {
 static STDOUT: OnceLock<Output> = OnceLock::new();
 static STDERR: OnceLock<Output> = OnceLock::new();
 
-/// A descriptor of our own. A blocked write through the standard library's handle would hold its
-/// lock, and block everyone else who prints.
-fn own_file(handle: impl AsFd + Write + Send + 'static) -> Box<dyn Write + Send> {
+/// Duplicates the descriptor. A blocked write through the standard library's handle would hold its
+/// lock, and block all other threads that print.
+fn duplicate(handle: impl AsFd + Write + Send + 'static) -> Box<dyn Write + Send> {
     match handle.as_fd().try_clone_to_owned() {
         Ok(file) => Box::new(File::from(file)),
         Err(_) => Box::new(handle),
@@ -114,13 +116,12 @@ impl Output {
     /// Waits until all lines are written, for a limited time, and not at all if writing fails.
     pub fn flush(&self) {
         let is_busy = |queue: &mut Queue| !queue.failing && queue.has_more();
-        let queue = self.shared.lock();
-        drop(self.shared.changed.wait_timeout_while(queue, FLUSH_TIME_MAX, is_busy));
+        self.shared.changed.wait_while_for(&mut self.shared.queue.lock(), is_busy, FLUSH_TIME_MAX);
     }
 
     /// Sets the format of the message about dropped lines.
     pub(crate) fn describe_losses(&self, describe: DescribeLoss) {
-        self.shared.lock().describe = describe;
+        self.shared.queue.lock().describe = describe;
     }
 }
 
@@ -137,15 +138,11 @@ impl Write for &Output {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn push(&self, lines: &[u8]) {
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         let size = queue.waiting.len() + queue.writing_size_bytes + lines.len();
         // Drop everything until the message about it is out: one gap is better than many.
-        if WAITING_SIZE_BYTES_MAX < size || queue.dropped != Dropped::default() {
+        if size > WAITING_SIZE_BYTES_MAX || queue.dropped != Dropped::default() {
             queue.dropped.line_count += 1;
             queue.dropped.size_bytes += lines.len() as u64;
         } else {
@@ -168,10 +165,10 @@ impl Shared {
                 written += attempt.as_ref().map_or(0, |size| *size);
                 let wait = match attempt.map_err(|error| error.kind()) {
                     Ok(_) | Err(ErrorKind::Interrupted) => None,
-                    Err(ErrorKind::WouldBlock) => Some(ROOM_INTERVAL),
+                    Err(ErrorKind::WouldBlock) => Some(POLL_INTERVAL),
                     Err(_) => Some(RETRY_INTERVAL),
                 };
-                self.note(lines.len() - written, wait == Some(RETRY_INTERVAL));
+                self.record_progress(lines.len() - written, wait == Some(RETRY_INTERVAL));
                 wait.into_iter().for_each(std::thread::sleep);
             }
         }
@@ -179,8 +176,8 @@ impl Shared {
 
     /// Waits for something to write.
     fn take(&self) -> Vec<u8> {
-        let queue = self.changed.wait_while(self.lock(), |queue| !queue.has_more());
-        let mut queue = queue.unwrap_or_else(PoisonError::into_inner);
+        let mut queue = self.queue.lock();
+        self.changed.wait_while(&mut queue, |queue| !queue.has_more());
         let mut lines = std::mem::take(&mut queue.waiting);
         if lines.is_empty() {
             // Everything before the gap is written.
@@ -191,8 +188,8 @@ impl Shared {
         lines
     }
 
-    fn note(&self, writing_size_bytes: usize, failing: bool) {
-        let mut queue = self.lock();
+    fn record_progress(&self, writing_size_bytes: usize, failing: bool) {
+        let mut queue = self.queue.lock();
         queue.writing_size_bytes = writing_size_bytes;
         queue.failing = failing;
         drop(queue);
@@ -280,7 +277,7 @@ mod tests {
 
     /// The disk is full in the middle of a line, and later has space again.
     #[test]
-    fn a_line_that_was_cut_is_continued() {
+    fn partly_written_line_is_completed() {
         let (output, allow, read) = output();
         allow.send(Ok(4)).unwrap();
         allow.send(Err(ErrorKind::StorageFull.into())).unwrap();
@@ -291,7 +288,7 @@ mod tests {
         assert_eq!(read_until(&read, "\n"), "line\n");
         output.line("another");
         assert_eq!(read_until(&read, "\n"), "another\n");
-        while output.shared.lock().has_more() {
+        while output.shared.queue.lock().has_more() {
             output.flush();
         }
     }

@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::{FutureExt, SinkExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use futures::{SinkExt, StreamExt};
 use kvraft_base::{DecodeError, Index, Prng};
 use kvraft_tls::Stream;
 use tokio::time;
@@ -23,16 +23,13 @@ use tokio_tungstenite::{
 };
 
 use super::{
-    HANDSHAKE_MAX, Net, PeerTls,
-    frame::{
-        Answer, ConnectionKind, FEATURES, Hello, PROTOCOL_LEASE, PROTOCOL_MAX, PROTOCOL_MIN, seal,
-        unseal,
-    },
+    HANDSHAKE_TIMEOUT, Net, PeerEvent, PeerTls,
+    frame::{ConnectionKind, Hello, HelloResponse, PROTOCOL_LEASE, seal, unseal},
     identity::check_callee,
-    is_answer_of_tls,
+    is_tls_response,
     link::Peer,
     problem_log::ProblemLog,
-    web_socket_config, while_moving,
+    timeout_without_progress, web_socket_config,
 };
 use crate::{net::listener::connect, observe::logs::hex};
 
@@ -43,7 +40,7 @@ pub(super) type Socket = WebSocketStream<Stream>;
 const BATCH_SIZE_BYTES_MAX: usize = 512 * 1024;
 
 /// Minimum timeout for a stalled write, however short the silence timeout is.
-const WRITE_MIN: Duration = Duration::from_secs(5);
+const WRITE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
 /// A new peer has this many times `silence_max` to start listening: 5 s by default.
 const START_GRACE_FACTOR: u32 = 5;
@@ -55,35 +52,31 @@ pub(super) enum DialError {
     Connect(std::io::Error),
     #[error("TLS: {0}")]
     Tls(std::io::Error),
-    #[error("it speaks TLS, and this server does not: give it a peer-cert-file")]
+    #[error("the peer uses TLS, but this server does not: set peer-cert-file")]
     NeedsTls,
     #[error("{0}")]
     Socket(#[from] tungstenite::Error),
     #[error("refused: {0}")]
     Refused(String),
-    #[error("malformed answer to the greeting: {0}")]
-    Answer(#[from] DecodeError),
-    #[error("no answer within {0:?}")]
-    Slow(Duration),
-    #[error("nothing heard for {0:?}")]
-    Silent(Duration),
+    #[error("malformed handshake response: {0}")]
+    HelloResponse(#[from] DecodeError),
+    #[error("handshake timed out after {HANDSHAKE_TIMEOUT:?}")]
+    HandshakeTimeout,
+    #[error("peer was unresponsive for {0:?}")]
+    Unresponsive(Duration),
     #[error("closed by the peer")]
     Closed,
     #[error("the peer sent a frame in the wrong direction")]
-    WrongWay,
-    #[error(
-        "it speaks protocol {protocol}, which says nothing of lease-reads; this server has them"
-    )]
-    Unaware { protocol: u32 },
-    #[error("this server was removed from the cluster by the change at {0}")]
+    UnexpectedFrame,
+    #[error("lease-reads is enabled, but the peer's protocol {protocol} does not support it")]
+    NoLeaseReads { protocol: u32 },
+    #[error("this server was removed from the cluster at log index {0}")]
     Removed(Index),
-    #[error("no address of it is known")]
+    #[error("the peer has no known address")]
     NoAddress,
-    #[error("cut by this server on purpose")]
-    Kicked,
-    #[error(
-        "another process runs as this member and has started later ({incarnation}): only one may"
-    )]
+    #[error("aborted by this server")]
+    Aborted,
+    #[error("a newer process (incarnation {incarnation}) runs as this member; stop one of them")]
     Superseded { incarnation: u64 },
 }
 
@@ -96,22 +89,14 @@ impl DialError {
                 | Self::Superseded { .. }
                 | Self::Removed(_)
                 | Self::NoAddress
-                | Self::Unaware { .. }
+                | Self::NoLeaseReads { .. }
         )
     }
 }
 
 /// Maintains a connection until the server stops or the peer is removed.
 pub(super) async fn dial(net: Arc<Net>, peer: Arc<Peer>, kind: ConnectionKind) {
-    // `FuturesUnordered` polls each signal only when it is woken, not on every frame.
-    let mut ends = FuturesUnordered::<BoxFuture<'_, ()>>::new();
-    ends.push(net.stopped().boxed());
-    ends.push(peer.gone().boxed());
-    tokio::select! {
-        _ = ends.next() => {}
-        () = stay_connected(&net, &peer, kind) => {}
-    }
-    // In either case the connection is gone, so close the queue.
+    peer.closed.run_until_cancelled(stay_connected(&net, &peer, kind)).await;
     peer.outgoing_down(kind);
 }
 
@@ -121,14 +106,14 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
     let mut problems = ProblemLog::new(net.config.silence_max * START_GRACE_FACTOR);
     let mut claims = Claims::default();
     // The index of the address to try.
-    let mut turn = 0;
+    let mut attempt = 0;
     loop {
-        let mut kicked = peer.kick.subscribe();
-        let mut moved = peer.moved.subscribe();
+        let aborted = peer.aborted.notified();
+        let mut addresses_changed = peer.addresses_changed.subscribe();
         let addresses = peer.addresses();
-        let address = addresses.get(turn % addresses.len().max(1)).map_or("", String::as_str);
-        let mut more = false;
-        let problem = match greet_in_time(net, peer, kind, address).await {
+        let address = addresses.get(attempt % addresses.len().max(1)).map_or("", String::as_str);
+        let mut has_more_addresses = false;
+        let problem = match connect_with_timeout(net, peer, kind, address).await {
             Ok((mut socket, incarnation)) => {
                 tracing::info!(
                     peer = %hex(peer.id), lane = kind.name(), %address, incarnation,
@@ -140,7 +125,7 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
                 peer.outgoing_up(kind);
                 let end = tokio::select! {
                     end = write_frames(net, peer, kind, &mut socket) => end,
-                    _ = kicked.changed() => DialError::Kicked,
+                    () = aborted => DialError::Aborted,
                 };
                 peer.outgoing_down(kind);
                 end
@@ -148,23 +133,23 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
             Err(problem) => {
                 if problem.is_permanent() {
                     // A quick retry would fail again.
-                    backoff.slow();
+                    backoff.next = backoff.max;
                 }
-                turn += 1;
-                more = !turn.is_multiple_of(addresses.len().max(1));
+                attempt += 1;
+                has_more_addresses = !attempt.is_multiple_of(addresses.len().max(1));
                 problem
             }
         };
         problems.log(peer.id, kind, address, &problem);
-        claims.hear(net, peer, &problem);
+        claims.record(net, peer, &problem);
         // Try the next address immediately. After the last one, back off, unless the addresses
         // change. A change does not close a working connection, because the new addresses may be
         // wrong.
-        let wait = if more { Duration::ZERO } else { backoff.next() };
+        let wait = if has_more_addresses { Duration::ZERO } else { backoff.next() };
         tokio::select! {
             () = time::sleep(wait) => {}
-            () = peer.nudge.notified(), if !problem.is_permanent() => {}
-            _ = moved.changed() => backoff.reset(),
+            () = peer.redial.notified(), if !problem.is_permanent() => {}
+            _ = addresses_changed.changed() => backoff.reset(),
         }
     }
 }
@@ -181,19 +166,20 @@ struct Claims {
 impl Claims {
     /// Reports a claim that has persisted long enough. A failure at one address does not reset a
     /// removal claim from another.
-    fn hear(&mut self, net: &Net, peer: &Peer, problem: &DialError) {
+    fn record(&mut self, net: &Net, peer: &Peer, problem: &DialError) {
         match problem {
             DialError::Superseded { incarnation } => {
                 let since = *self.superseded.get_or_insert_with(Instant::now);
-                if net.config.patience(ConnectionKind::Bulk) * 2 <= since.elapsed() {
-                    peer.superseded(*incarnation);
+                if since.elapsed() >= net.config.silence_timeout(ConnectionKind::Bulk) * 2 {
+                    let (peer, incarnation) = (peer.id, *incarnation);
+                    net.events.on_event(PeerEvent::Superseded { peer, incarnation });
                 }
             }
             DialError::Removed(index) => {
                 self.superseded = None;
                 let since = *self.removed.get_or_insert_with(Instant::now);
-                if net.config.linger <= since.elapsed() || net.events.is_new_founder() {
-                    peer.told_removed(*index);
+                if since.elapsed() >= net.config.linger || net.events.is_new_founder() {
+                    net.events.on_event(PeerEvent::Removed { peer: peer.id, index: *index });
                 }
             }
             _ => self.superseded = None,
@@ -201,7 +187,7 @@ impl Claims {
     }
 }
 
-async fn greet_in_time(
+async fn connect_with_timeout(
     net: &Net,
     peer: &Peer,
     kind: ConnectionKind,
@@ -210,46 +196,42 @@ async fn greet_in_time(
     if address.is_empty() {
         return Err(DialError::NoAddress);
     }
-    let checked = time::timeout(HANDSHAKE_MAX, check_callee(net, peer.id, address)).await;
-    checked.unwrap_or(Err(DialError::Slow(HANDSHAKE_MAX)))?;
-    let greeted = time::timeout(HANDSHAKE_MAX, greet(net, peer, kind, address)).await;
-    greeted.unwrap_or(Err(DialError::Slow(HANDSHAKE_MAX)))
+    let checked = time::timeout(HANDSHAKE_TIMEOUT, check_callee(net, peer.id, address)).await;
+    checked.unwrap_or(Err(DialError::HandshakeTimeout))?;
+    let greeted = time::timeout(HANDSHAKE_TIMEOUT, handshake(net, peer, kind, address)).await;
+    greeted.unwrap_or(Err(DialError::HandshakeTimeout))
 }
 
 /// Connects and sends the greeting. Also returns the peer's incarnation.
-async fn greet(
+async fn handshake(
     net: &Net,
     peer: &Peer,
     kind: ConnectionKind,
     address: &str,
 ) -> Result<(Socket, u64), DialError> {
+    let addresses = net.roster.read().own.clone();
     let hello = Hello {
-        protocol_min: PROTOCOL_MIN,
-        protocol_max: PROTOCOL_MAX,
-        cluster: net.config.cluster,
-        from: net.config.me,
-        to: peer.id,
         incarnation: net.config.incarnation,
         kind,
-        features: FEATURES,
-        addresses: net.own_addresses(),
+        addresses,
         lease: net.config.lease,
         identity: net.events.identity().map(Box::new),
+        ..Hello::new(net.config.cluster, net.config.me, peer.id)
     };
     let (socket, answer) = exchange_hello(address, net.config.tls.as_deref(), &hello).await?;
     match answer {
-        Answer::Welcome { protocol, .. }
+        HelloResponse::Welcome { protocol, .. }
             if protocol < PROTOCOL_LEASE && net.config.lease.is_some() =>
         {
-            Err(DialError::Unaware { protocol })
+            Err(DialError::NoLeaseReads { protocol })
         }
-        Answer::Welcome { incarnation, .. } => Ok((socket, incarnation)),
-        Answer::Refused { reason } | Answer::OtherTerms { reason } => {
+        HelloResponse::Welcome { incarnation, .. } => Ok((socket, incarnation)),
+        HelloResponse::Refused { reason } | HelloResponse::OtherTerms { reason } => {
             Err(DialError::Refused(reason))
         }
-        Answer::Superseded { incarnation } => Err(DialError::Superseded { incarnation }),
-        Answer::Removed { index } => Err(DialError::Removed(index)),
-        Answer::Members(..) => Err(DecodeError::Unknown { what: "answer", value: 5 }.into()),
+        HelloResponse::Superseded { incarnation } => Err(DialError::Superseded { incarnation }),
+        HelloResponse::Removed { index } => Err(DialError::Removed(index)),
+        HelloResponse::Members(..) => Err(DecodeError::Unknown { what: "answer", value: 5 }.into()),
     }
 }
 
@@ -258,7 +240,7 @@ pub(super) async fn exchange_hello(
     address: &str,
     tls: Option<&PeerTls>,
     hello: &Hello,
-) -> Result<(Socket, Answer), DialError> {
+) -> Result<(Socket, HelloResponse), DialError> {
     let (stream, name) = connect(address).await.map_err(DialError::Connect)?;
     // A path is not a valid host in a URL.
     let host =
@@ -271,12 +253,12 @@ pub(super) async fn exchange_hello(
     let config = Some(web_socket_config());
     let connected = tokio_tungstenite::client_async_with_config(url, stream, config).await;
     let (mut socket, _) = connected.map_err(|error| match tls {
-        None if is_answer_of_tls(&error) => DialError::NeedsTls,
+        None if is_tls_response(&error) => DialError::NeedsTls,
         _ => error.into(),
     })?;
     socket.send(Message::Binary(seal(0, &hello.encode()))).await?;
     let answer = match socket.next().await {
-        Some(Ok(Message::Binary(frame))) => Answer::decode(unseal(0, frame)?)?,
+        Some(Ok(Message::Binary(frame))) => HelloResponse::decode(unseal(0, frame)?)?,
         Some(Ok(_)) | None => return Err(DialError::Closed),
         Some(Err(error)) => return Err(error.into()),
     };
@@ -290,7 +272,7 @@ async fn write_frames(
     kind: ConnectionKind,
     socket: &mut Socket,
 ) -> DialError {
-    let patience = net.config.patience(kind);
+    let timeout = net.config.silence_timeout(kind);
     let grace = net.config.ping_interval * 2;
     let mut ticks = time::interval(net.config.ping_interval_on(kind));
     ticks.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
@@ -316,23 +298,23 @@ async fn write_frames(
                 }
                 Some(Ok(Message::Ping(_))) => Ok(()),
                 Some(Ok(Message::Close(_))) | None => Err(DialError::Closed),
-                Some(Ok(_)) => Err(DialError::WrongWay),
+                Some(Ok(_)) => Err(DialError::UnexpectedFrame),
                 Some(Err(error)) => Err(error.into()),
             },
             _ = ticks.tick() => match unanswered {
                 Some((sent, written))
-                    if net.config.patience_behind(kind, written - arrived) <= sent.elapsed() =>
+                    if net.config.ping_timeout(kind, written - arrived) <= sent.elapsed() =>
                 {
-                    Err(DialError::Silent(patience))
+                    Err(DialError::Unresponsive(timeout))
                 }
                 _ => {
                     let written = moved.load(Ordering::Relaxed);
                     unanswered.get_or_insert_with(|| (Instant::now(), written));
-                    in_time(patience, &moved, socket.send(Message::Ping(Bytes::new()))).await
+                    timed_write(timeout, &moved, socket.send(Message::Ping(Bytes::new()))).await
                 }
             },
             () = peer.queue(kind).arrived() => {
-                in_time(patience, &moved, drain(peer, kind, socket, &mut number)).await
+                timed_write(timeout, &moved, write_batch(peer, kind, socket, &mut number)).await
             }
         };
         if let Err(end) = written {
@@ -342,38 +324,38 @@ async fn write_frames(
 }
 
 /// Runs a write for as long as it makes progress. This detects a peer that does not read.
-async fn in_time(
-    patience: Duration,
+async fn timed_write(
+    timeout: Duration,
     moved: &AtomicU64,
     write: impl Future<Output = Result<(), tungstenite::Error>>,
 ) -> Result<(), DialError> {
-    let limit = (patience * 2).max(WRITE_MIN);
-    match while_moving(moved, limit, write).await {
-        Ok(written) => Ok(written?),
-        Err(_) => Err(DialError::Silent(limit)),
-    }
+    let limit = (timeout * 2).max(WRITE_TIMEOUT_MIN);
+    Ok(timeout_without_progress(moved, limit, write)
+        .await
+        .map_err(|_| DialError::Unresponsive(limit))??)
 }
 
 /// Writes one batch with one flush, and signals the queue again if more is waiting.
-async fn drain(
+async fn write_batch(
     peer: &Peer,
     kind: ConnectionKind,
     socket: &mut Socket,
     number: &mut u64,
 ) -> Result<(), tungstenite::Error> {
     let batch = peer.queue(kind).take(BATCH_SIZE_BYTES_MAX);
-    let Some(_) = batch.first() else {
+    if batch.is_empty() {
         return Ok(());
-    };
+    }
     let (count, size) = (batch.len() as u64, batch.iter().map(Bytes::len).sum::<usize>() as u64);
     for payload in batch {
         *number += 1;
         socket.feed(Message::Binary(seal(*number, &payload))).await?;
     }
     socket.flush().await?;
-    peer.counters.frames_sent.fetch_add(count, Ordering::Relaxed);
-    peer.counters.bytes_sent.fetch_add(size, Ordering::Relaxed);
-    peer.queue(kind).again();
+    peer.queue(kind).notify_if_pending();
+    let mut counts = peer.counts.lock();
+    counts.frames_sent += count;
+    counts.bytes_sent += size;
     Ok(())
 }
 
@@ -399,10 +381,6 @@ impl Backoff {
 
     fn reset(&mut self) {
         self.next = self.min;
-    }
-
-    fn slow(&mut self) {
-        self.next = self.max;
     }
 
     /// Returns a delay between half and all of the current backoff, then doubles the backoff.

@@ -1,4 +1,4 @@
-//! What travels between peers: the greeting and sealed frames, as bytes.
+//! The peer wire format: the handshake (a greeting and its answer) and checksummed frames.
 //!
 //! Every WebSocket message is one binary frame: a CRC-32C, then the payload. The checksum is seeded
 //! with the frame's number on its connection, so a frame that is lost, repeated or out of place is
@@ -17,13 +17,13 @@
 //! answer   u8 0 | u32 protocol | u64 incarnation | u64 features         welcome
 //!          u8 1 | u32 length | text                                     refused
 //!          u8 2 | u64 incarnation             a later process of this member is connected
-//!          u8 3 | u64 index      the dialer was removed; only to those who speak protocol 2
+//!          u8 3 | u64 index      the dialer was removed; from protocol 2 on
 //!          u8 4 | u32 length | text   other terms for reads by lease; only from protocol 3 on
 //!          u8 5 | u64 index | u32 length | MemberListResponse      only to greetings to member 0
 //!               | u8 has identity | `PeerIdentity`                  from protocol 4 on
 //! ```
-//! All numbers are little-endian. Who greets member 0 wants to join, and asks who belongs to the
-//! cluster; earlier builds refuse that.
+//! All numbers are little-endian. A greeting to member 0 requests the member list, for joining.
+//! Earlier builds reject it.
 
 use std::time::Duration;
 
@@ -40,8 +40,8 @@ use prost::Message as _;
 use super::Introduction;
 
 /// The oldest supported protocol version.
-pub(super) const PROTOCOL_MIN: u32 = 1;
-/// Newest protocol that this build speaks.
+const PROTOCOL_MIN: u32 = 1;
+/// The newest supported protocol version.
 pub(super) const PROTOCOL_MAX: u32 = PROTOCOL_IDENTITY;
 /// The first version in which a dialer sends its addresses and understands the "removed" answer.
 pub(super) const PROTOCOL_MEMBERS: u32 = 2;
@@ -107,14 +107,32 @@ impl LeaseTerms {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum HelloError {
     #[error(
-        "protocol versions {min} to {max} are offered, this server speaks {PROTOCOL_MIN} to {PROTOCOL_MAX}"
+        "the peer offers protocol versions {min} to {max}, but this server supports \
+         {PROTOCOL_MIN} to {PROTOCOL_MAX}"
     )]
     Version { min: u32, max: u32 },
-    #[error("malformed greeting: {0}")]
+    #[error("malformed handshake: {0}")]
     Malformed(#[from] DecodeError),
 }
 
 impl Hello {
+    /// A greeting that replaces no connection: the lowest incarnation, on the bulk connection.
+    pub(super) fn new(cluster: ClusterId, from: MemberId, to: MemberId) -> Self {
+        Self {
+            protocol_min: PROTOCOL_MIN,
+            protocol_max: PROTOCOL_MAX,
+            cluster,
+            from,
+            to,
+            incarnation: 0,
+            kind: ConnectionKind::Bulk,
+            features: FEATURES,
+            addresses: Vec::new(),
+            lease: None,
+            identity: None,
+        }
+    }
+
     pub(super) fn encode(&self) -> Bytes {
         let mut writer = Writer::new();
         writer.u32(MAGIC);
@@ -126,13 +144,13 @@ impl Hello {
         writer.u64(self.incarnation);
         writer.u8(self.kind.number());
         writer.u64(self.features);
-        if PROTOCOL_MEMBERS <= self.protocol_max {
+        if self.protocol_max >= PROTOCOL_MEMBERS {
             writer.count(self.addresses.len());
             for address in &self.addresses {
                 writer.bytes(address.as_bytes());
             }
         }
-        if PROTOCOL_LEASE <= self.protocol_max {
+        if self.protocol_max >= PROTOCOL_LEASE {
             encode_lease(&mut writer, self.lease);
         }
         if self.protocol_max >= PROTOCOL_IDENTITY {
@@ -149,7 +167,7 @@ impl Hello {
             return Err(DecodeError::Unknown { what: "magic", value: u64::from(magic) }.into());
         }
         let (min, max) = (reader.u32("protocol min")?, reader.u32("protocol max")?);
-        if max < PROTOCOL_MIN || PROTOCOL_MAX < min {
+        if max < PROTOCOL_MIN || min > PROTOCOL_MAX {
             // The rest may have a different layout.
             return Err(HelloError::Version { min, max });
         }
@@ -206,13 +224,13 @@ fn encode_lease(writer: &mut Writer, lease: Option<LeaseTerms>) {
 }
 
 fn decode_lease(reader: &mut Reader) -> Result<Option<LeaseTerms>, DecodeError> {
-    match reader.u8("reads by lease")? {
+    match reader.u8("lease reads")? {
         0 => Ok(None),
         1 => Ok(Some(LeaseTerms {
             election_timeout: Duration::from_nanos(reader.u64("election timeout")?),
             drift_ppm_max: reader.u32("drift")?,
         })),
-        other => Err(DecodeError::Unknown { what: "reads by lease", value: u64::from(other) }),
+        other => Err(DecodeError::Unknown { what: "lease reads", value: u64::from(other) }),
     }
 }
 
@@ -223,13 +241,13 @@ fn decode_addresses(reader: &mut Reader) -> Result<Vec<String>, DecodeError> {
         value: value as u64,
         limit: limit as u64,
     };
-    if MEMBER_ADDRESSES_MAX < count {
+    if count > MEMBER_ADDRESSES_MAX {
         return Err(too_large(count, MEMBER_ADDRESSES_MAX));
     }
     let mut addresses = Vec::new();
     for _ in 0..count {
         let bytes = reader.bytes("address")?;
-        if MEMBER_TEXT_SIZE_BYTES_MAX < bytes.len() {
+        if bytes.len() > MEMBER_TEXT_SIZE_BYTES_MAX {
             return Err(too_large(bytes.len(), MEMBER_TEXT_SIZE_BYTES_MAX));
         }
         let unknown = |_| DecodeError::Unknown { what: "address", value: bytes.len() as u64 };
@@ -240,7 +258,7 @@ fn decode_addresses(reader: &mut Reader) -> Result<Vec<String>, DecodeError> {
 
 /// The acceptor's response to a greeting.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Answer {
+pub(super) enum HelloResponse {
     Welcome { protocol: u32, incarnation: u64, features: u64 },
     Refused { reason: String },
     Superseded { incarnation: u64 },
@@ -249,7 +267,7 @@ pub(super) enum Answer {
     Members(Introduction, Option<Box<PeerIdentity>>),
 }
 
-impl Answer {
+impl HelloResponse {
     pub(super) fn encode(&self) -> Bytes {
         let mut writer = Writer::new();
         match self {

@@ -2,8 +2,6 @@
 //!
 //! Older builds send no identity. Their member list takes its place.
 
-use std::sync::PoisonError;
-
 use futures::{StreamExt, stream::FuturesUnordered};
 use kvraft_base::{ClusterId, Index, MemberId};
 use kvraft_replica::{Contact, Mismatch, PeerIdentity, Verdict};
@@ -11,7 +9,7 @@ use kvraft_replica::{Contact, Mismatch, PeerIdentity, Verdict};
 use super::{
     Introduction, Net, PeerTls,
     dial::DialError,
-    frame::{Answer, Hello},
+    frame::{Hello, HelloResponse},
     probe::{ask, members_request},
 };
 
@@ -28,7 +26,8 @@ async fn describe(
     member: MemberId,
     tls: Option<&PeerTls>,
 ) -> Result<Option<Description>, DialError> {
-    let Answer::Members(introduction, identity) = ask(address, tls, &members_request()).await?
+    let HelloResponse::Members(introduction, identity) =
+        ask(address, tls, &members_request()).await?
     else {
         return Ok(None);
     };
@@ -43,7 +42,7 @@ pub(crate) async fn try_describe(
     member: MemberId,
     tls: Option<&PeerTls>,
 ) -> Option<Description> {
-    let described = tokio::time::timeout(super::HANDSHAKE_MAX, describe(address, member, tls));
+    let described = tokio::time::timeout(super::HANDSHAKE_TIMEOUT, describe(address, member, tls));
     described.await.ok()?.ok()?
 }
 
@@ -85,7 +84,7 @@ pub(super) async fn check_callee(
 }
 
 /// Whether a member list that omits this server comes from another cluster.
-pub(super) fn is_of_other_cluster(
+pub(super) fn is_foreign_cluster(
     net: &Net,
     member: MemberId,
     introduction: &Introduction,
@@ -99,8 +98,7 @@ pub(super) fn is_of_other_cluster(
 /// Remembers a caller with another cluster id, which a lone founder may want to ask.
 pub(super) fn note_refused_caller(net: &Net, hello: &Hello) {
     if hello.cluster != net.config.cluster {
-        let mut caller = net.refused_caller.lock().unwrap_or_else(PoisonError::into_inner);
-        *caller = Some((hello.from, hello.addresses.clone()));
+        *net.refused_caller.lock() = Some((hello.from, hello.addresses.clone()));
     }
 }
 
@@ -110,8 +108,8 @@ pub(super) async fn verify_caller(net: &Net, hello: &Hello) -> Result<(), String
         Verdict::Accept => Ok(()),
         Verdict::Unverified if net.is_removed(hello.from) => Ok(()),
         Verdict::Unverified => Err(format!(
-            "cannot verify that member {:x} belongs to this cluster: member {:x} has not met its \
-             data directory, and does not reach it at a listed peer address",
+            "cannot verify that member {:x} belongs to this cluster: member {:x} does not know its \
+             data directory, and cannot reach it at a listed peer address",
             hello.from, hello.to
         )),
         Verdict::Reject(mismatch) => Err(rejection(mismatch)),
@@ -156,7 +154,7 @@ async fn check_older_caller(
     }
     let tls = net.config.tls.as_deref();
     // An address that drops packets must leave time for the fallback within the handshake.
-    let timeout = super::HANDSHAKE_MAX / 2;
+    let timeout = super::HANDSHAKE_TIMEOUT / 2;
     for addresses in [&hello.addresses[..], known] {
         let mut answers: FuturesUnordered<_> = addresses
             .iter()

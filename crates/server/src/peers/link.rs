@@ -6,57 +6,57 @@
 //!   disables the older one of its kind before it delivers its first frame.
 
 use std::{
-    sync::{
-        Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
-use kvraft_base::{Index, MemberId};
+use kvraft_base::MemberId;
+use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
     time,
 };
+use tokio_util::sync::CancellationToken;
 
-use super::{Events, PeerCounts, PeerEvent, frame::ConnectionKind, queue::Queue};
+use super::{Events, Net, PeerCounts, PeerEvent, frame::ConnectionKind, queue::Queue};
 use crate::observe::metrics::Histogram;
 
 /// One peer, shared by the tasks of its connections.
 pub(super) struct Peer {
     pub(super) id: MemberId,
     /// The peer's membership status.
-    pub(super) standing: watch::Sender<Standing>,
-    places: Mutex<Places>,
+    pub(super) status: watch::Sender<PeerStatus>,
+    addresses: Mutex<Addresses>,
     /// Changes when the addresses change, so that dialers retry.
-    pub(super) moved: watch::Sender<u64>,
+    pub(super) addresses_changed: watch::Sender<u64>,
     events: Events,
     queues: [Queue; 2],
     state: Mutex<State>,
-    /// A change closes all connections.
-    pub(super) kick: watch::Sender<u64>,
-    /// The number of the current incoming connection of each kind. Older ones close.
-    incoming: [watch::Sender<u64>; 2],
+    /// Cancelled when the peer is removed or the server stops.
+    pub(super) closed: CancellationToken,
+    /// Notified to abort the outgoing connections.
+    pub(super) aborted: Notify,
     /// Notified when the peer connects, to trigger an immediate dial.
-    pub(super) nudge: Notify,
-    pub(super) counters: Counters,
+    pub(super) redial: Notify,
+    /// Locked last, and only briefly.
+    pub(super) counts: Mutex<PeerCounts>,
     /// Ping round-trip times on the control connection.
     pub(super) round_trips: Histogram,
 }
 
 /// The candidate addresses of a peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Places {
+pub(super) struct Addresses {
     /// From the membership or the configuration, most likely first.
     pub(super) known: Vec<String>,
     /// From the peer's own greeting, since the known addresses may be wrong or stale.
-    pub(super) said: Vec<String>,
+    pub(super) advertised: Vec<String>,
 }
 
 /// A peer's membership status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum PeerStatus {
     /// In the configuration.
     Member,
     /// Connected, but not in the configuration.
@@ -69,16 +69,14 @@ pub(super) enum Standing {
         /// The time at which its connections close.
         until: time::Instant,
     },
-    /// No longer a peer.
-    Gone,
 }
 
 #[derive(Debug, Default)]
 struct State {
     /// The outgoing control connection is up.
     outgoing: bool,
-    /// The number of the current incoming connection of each kind.
-    incoming: [Option<u64>; 2],
+    /// The current incoming connection of each kind: its number, and the token that closes it.
+    incoming: [Option<(u64, CancellationToken)>; 2],
     /// The incarnation of the process that opened them.
     incarnation: u64,
     incoming_count: u64,
@@ -87,32 +85,30 @@ struct State {
     disconnected_at: Option<Instant>,
 }
 
-#[derive(Debug, Default)]
-pub(super) struct Counters {
-    pub(super) frames_sent: AtomicU64,
-    pub(super) bytes_sent: AtomicU64,
-    pub(super) frames_received: AtomicU64,
-    pub(super) bytes_received: AtomicU64,
-    pub(super) frames_dropped: AtomicU64,
-    pub(super) connects: AtomicU64,
-    pub(super) bad_frames: AtomicU64,
-    pub(super) frames_refused: AtomicU64,
+impl State {
+    fn has_incoming(&self) -> bool {
+        self.incoming.iter().any(Option::is_some)
+    }
+
+    fn is_current(&self, kind: ConnectionKind, number: u64) -> bool {
+        self.incoming[usize::from(kind.number())].as_ref().is_some_and(|it| it.0 == number)
+    }
 }
 
 impl Peer {
-    pub(super) fn new(id: MemberId, places: Places, standing: Standing, events: Events) -> Self {
+    pub(super) fn new(id: MemberId, addresses: Addresses, status: PeerStatus, net: &Net) -> Self {
         Self {
             id,
-            standing: watch::Sender::new(standing),
-            places: Mutex::new(places),
-            moved: watch::Sender::new(0),
-            events,
+            status: watch::Sender::new(status),
+            addresses: Mutex::new(addresses),
+            addresses_changed: watch::Sender::new(0),
+            events: Arc::clone(&net.events),
             queues: Default::default(),
             state: Mutex::default(),
-            kick: watch::Sender::new(0),
-            incoming: [watch::Sender::new(0), watch::Sender::new(0)],
-            nudge: Notify::new(),
-            counters: Counters::default(),
+            closed: net.stop.child_token(),
+            aborted: Notify::new(),
+            redial: Notify::new(),
+            counts: Mutex::default(),
             // As etcd: up to 3 seconds.
             round_trips: Histogram::doubling(Duration::from_micros(100), 16),
         }
@@ -120,69 +116,57 @@ impl Peer {
 
     /// The peer's addresses, most likely first.
     pub(super) fn addresses(&self) -> Vec<String> {
-        let Places { known, said } =
-            self.places.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let further: Vec<_> = said.into_iter().filter(|it| !known.contains(it)).collect();
-        [known, further].concat()
+        let Addresses { known, advertised } = self.addresses.lock().clone();
+        let extra: Vec<_> = advertised.into_iter().filter(|it| !known.contains(it)).collect();
+        [known, extra].concat()
     }
 
-    /// The addresses from the member list and the settings, without those that the peer names.
+    /// The addresses from the member list and the settings, without those that the peer advertises.
     pub(super) fn known_addresses(&self) -> Vec<String> {
-        self.places.lock().unwrap_or_else(PoisonError::into_inner).known.clone()
+        self.addresses.lock().known.clone()
     }
 
     /// Sets the addresses from the membership or the configuration.
-    pub(super) fn move_to(&self, addresses: Vec<String>) {
-        self.change_places(|places| places.known = addresses);
+    pub(super) fn set_known_addresses(&self, addresses: Vec<String>) {
+        self.update_addresses(|all| all.known = addresses);
     }
 
     /// Sets the addresses from the peer's greeting.
-    pub(super) fn says(&self, addresses: Vec<String>) {
-        self.change_places(|places| places.said = addresses);
+    pub(super) fn set_advertised_addresses(&self, addresses: Vec<String>) {
+        self.update_addresses(|all| all.advertised = addresses);
     }
 
-    fn change_places(&self, change: impl FnOnce(&mut Places)) {
-        let mut places = self.places.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = places.clone();
-        change(&mut places);
-        if *places != before {
-            self.moved.send_modify(|count| *count += 1);
+    fn update_addresses(&self, change: impl FnOnce(&mut Addresses)) {
+        let mut addresses = self.addresses.lock();
+        let before = addresses.clone();
+        change(&mut addresses);
+        if *addresses != before {
+            self.addresses_changed.send_modify(|count| *count += 1);
         }
     }
 
     pub(super) fn is_guest(&self) -> bool {
-        matches!(*self.standing.borrow(), Standing::Guest { .. })
+        matches!(*self.status.borrow(), PeerStatus::Guest { .. })
     }
 
     /// Whether the peer has an incoming connection to this server.
-    pub(super) fn is_heard(&self) -> bool {
-        self.state().incoming.iter().any(Option::is_some)
+    pub(super) fn has_incoming(&self) -> bool {
+        self.state.lock().has_incoming()
     }
 
-    /// Waits until this is no longer a peer.
-    pub(super) async fn gone(&self) {
-        // An error means that the sender was dropped, in which case there are no waiters.
-        self.standing.subscribe().wait_for(|standing| *standing == Standing::Gone).await.ok();
-    }
-
-    /// Waits until the peer's deadline passes or it is gone.
+    /// Waits until the peer's deadline passes. A member has none.
     pub(super) async fn expired(&self) {
-        let mut standing = self.standing.subscribe();
+        let mut status = self.status.subscribe();
         loop {
-            let until = match *standing.borrow_and_update() {
-                Standing::Gone => return,
-                Standing::Member => None,
-                Standing::Guest { until } | Standing::Leaving { until } => Some(until),
-            };
-            let expiry = async {
-                match until {
-                    Some(until) => time::sleep_until(until).await,
-                    None => std::future::pending().await,
+            let current = *status.borrow_and_update();
+            // `changed` cannot fail, because `self` holds the sender.
+            match current {
+                PeerStatus::Member => drop(status.changed().await),
+                PeerStatus::Guest { until } | PeerStatus::Leaving { until } => {
+                    if time::timeout_at(until, status.changed()).await.is_err() {
+                        return;
+                    }
                 }
-            };
-            tokio::select! {
-                () = expiry => return,
-                changed = standing.changed() => if changed.is_err() { return },
             }
         }
     }
@@ -191,16 +175,18 @@ impl Peer {
         &self.queues[usize::from(kind.number())]
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Aborts the connections in both directions.
+    pub(super) fn abort_connections(&self) {
+        self.aborted.notify_waiters();
+        self.state.lock().incoming.iter().flatten().for_each(|(_, token)| token.cancel());
     }
 
     /// Records that an outgoing connection is up.
     pub(super) fn outgoing_up(&self, kind: ConnectionKind) {
-        self.counters.connects.fetch_add(1, Ordering::Relaxed);
+        self.counts.lock().connects += 1;
         self.queue(kind).open();
         if kind == ConnectionKind::Control {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             state.outgoing = true;
             self.report(&mut state, true);
         }
@@ -209,9 +195,9 @@ impl Peer {
     /// Records that an outgoing connection is down.
     pub(super) fn outgoing_down(&self, kind: ConnectionKind) {
         let dropped = self.queue(kind).close();
-        self.counters.frames_dropped.fetch_add(dropped, Ordering::Relaxed);
+        self.counts.lock().frames_dropped += dropped;
         if kind == ConnectionKind::Control {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             state.outgoing = false;
             self.report(&mut state, false);
         }
@@ -219,34 +205,32 @@ impl Peer {
 
     /// Returns the incarnation of a later process that is connected as this member, if any.
     pub(super) fn successor_of(&self, incarnation: u64) -> Option<u64> {
-        let state = self.state();
-        let connected = state.incoming.iter().any(Option::is_some);
-        (connected && incarnation < state.incarnation).then_some(state.incarnation)
+        let state = self.state.lock();
+        (state.has_incoming() && incarnation < state.incarnation).then_some(state.incarnation)
     }
 
-    /// Registers an accepted incoming connection. Returns its number, and a signal that changes
-    /// when it is replaced. Returns `None` if a later process has connected in the meantime.
+    /// Registers an accepted incoming connection. Returns its number, and the token that closes
+    /// it. Returns `None` if a later process has connected in the meantime.
     pub(super) fn incoming_up(
         &self,
         kind: ConnectionKind,
         incarnation: u64,
-    ) -> Option<(u64, watch::Receiver<u64>)> {
-        let mut state = self.state();
-        let connected = state.incoming.iter().any(Option::is_some);
-        if connected && incarnation < state.incarnation {
+    ) -> Option<(u64, CancellationToken)> {
+        let mut state = self.state.lock();
+        if state.has_incoming() && incarnation < state.incarnation {
             return None;
         }
-        if connected && state.incarnation < incarnation {
-            self.end_earlier_process(&mut state);
+        if state.has_incoming() && incarnation > state.incarnation {
+            // Close both connections of the previous process.
+            let previous = std::mem::take(&mut state.incoming);
+            previous.iter().flatten().for_each(|(_, token)| token.cancel());
+            self.report(&mut state, false);
         }
         state.incarnation = incarnation;
-        let at = usize::from(kind.number());
-        let replaced = state.incoming[at].is_some();
         state.incoming_count += 1;
-        let number = state.incoming_count;
-        state.incoming[at] = Some(number);
-        self.incoming[at].send_replace(number);
-        let replacement = self.incoming[at].subscribe();
+        let connection = (state.incoming_count, self.closed.child_token());
+        let previous = state.incoming[usize::from(kind.number())].replace(connection.clone());
+        let replaced = previous.inspect(|(_, token)| token.cancel()).is_some();
         if kind == ConnectionKind::Control {
             if replaced {
                 // The peer would not dial again if the older one still worked.
@@ -256,29 +240,17 @@ impl Peer {
             self.report(&mut state, outgoing);
         }
         drop(state);
-        self.nudge.notify_waiters();
-        Some((number, replacement))
-    }
-
-    /// Closes both incoming connections of the previous process, because a later one has connected.
-    fn end_earlier_process(&self, state: &mut State) {
-        for at in 0..state.incoming.len() {
-            if state.incoming[at].take().is_some() {
-                state.incoming_count += 1;
-                self.incoming[at].send_replace(state.incoming_count);
-            }
-        }
-        self.report(state, false);
+        self.redial.notify_waiters();
+        Some(connection)
     }
 
     /// Records that an incoming connection has closed.
     pub(super) fn incoming_down(&self, kind: ConnectionKind, number: u64) {
-        let mut state = self.state();
-        let at = usize::from(kind.number());
-        if state.incoming[at] != Some(number) {
+        let mut state = self.state.lock();
+        if !state.is_current(kind, number) {
             return;
         }
-        state.incoming[at] = None;
+        state.incoming[usize::from(kind.number())] = None;
         if kind == ConnectionKind::Control {
             self.report(&mut state, false);
         }
@@ -287,8 +259,8 @@ impl Peer {
     /// Handles a pong on the outgoing control connection. If only the incoming connection was lost
     /// and has not returned, the peer counts as connected again after `grace`.
     pub(super) fn outgoing_alive(&self, grace: Duration) {
-        let mut state = self.state();
-        if state.disconnected_at.is_some_and(|at| grace <= at.elapsed()) {
+        let mut state = self.state.lock();
+        if state.disconnected_at.is_some_and(|at| at.elapsed() >= grace) {
             let outgoing = state.outgoing;
             self.report(&mut state, outgoing);
         }
@@ -296,31 +268,22 @@ impl Peer {
 
     /// Delivers a frame, unless its connection was replaced. Returns false if the inbox is full.
     pub(super) fn deliver(&self, kind: ConnectionKind, number: u64, payload: Bytes) -> bool {
-        let state = self.state();
-        if state.incoming[usize::from(kind.number())] != Some(number) {
+        let state = self.state.lock();
+        if !state.is_current(kind, number) {
             return true;
         }
         let size = payload.len() as u64;
-        let taken = self.events.take(PeerEvent::Frame { peer: self.id, lane: kind, payload });
+        let taken = self.events.on_event(PeerEvent::Frame { peer: self.id, lane: kind, payload });
         drop(state);
         if taken {
             self.events.delivered();
-            self.counters.frames_received.fetch_add(1, Ordering::Relaxed);
-            self.counters.bytes_received.fetch_add(size, Ordering::Relaxed);
+            let mut counts = self.counts.lock();
+            counts.frames_received += 1;
+            counts.bytes_received += size;
         } else {
-            self.counters.frames_refused.fetch_add(1, Ordering::Relaxed);
+            self.counts.lock().frames_refused += 1;
         }
         taken
-    }
-
-    /// Reports the peer's repeated claim that a later process runs as this member.
-    pub(super) fn superseded(&self, incarnation: u64) {
-        self.events.take(PeerEvent::Superseded { peer: self.id, incarnation });
-    }
-
-    /// Reports the peer's claim that this server was removed from the cluster.
-    pub(super) fn told_removed(&self, index: Index) {
-        self.events.take(PeerEvent::Removed { peer: self.id, index });
     }
 
     /// Reports each change once, with the state locked so that reports stay in order.
@@ -335,23 +298,13 @@ impl Peer {
             true => PeerEvent::Connected { peer },
             false => PeerEvent::Disconnected { peer },
         };
-        self.events.take(event);
+        self.events.on_event(event);
     }
 
-    pub(super) fn counts(&self) -> PeerCounts {
-        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        PeerCounts {
-            connected: self.state().connected,
-            frames_sent: read(&self.counters.frames_sent),
-            bytes_sent: read(&self.counters.bytes_sent),
-            frames_received: read(&self.counters.frames_received),
-            bytes_received: read(&self.counters.bytes_received),
-            frames_dropped: read(&self.counters.frames_dropped),
-            connects: read(&self.counters.connects),
-            bad_frames: read(&self.counters.bad_frames),
-            frames_refused: read(&self.counters.frames_refused),
-            control_bytes_waiting: self.queue(ConnectionKind::Control).size_bytes(),
-            bulk_bytes_waiting: self.queue(ConnectionKind::Bulk).size_bytes(),
-        }
+    pub(super) fn snapshot(&self) -> PeerCounts {
+        let connected = self.state.lock().connected;
+        let control_bytes_waiting = self.queue(ConnectionKind::Control).size_bytes();
+        let bulk_bytes_waiting = self.queue(ConnectionKind::Bulk).size_bytes();
+        PeerCounts { connected, control_bytes_waiting, bulk_bytes_waiting, ..*self.counts.lock() }
     }
 }

@@ -20,7 +20,7 @@ use std::{
     fmt, io,
     net::{SocketAddr, TcpListener},
     sync::{
-        Arc, Mutex, PoisonError, RwLock,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -33,13 +33,14 @@ use kvraft_base::{
 };
 use kvraft_replica::PeerIdentity;
 use kvraft_tls::{Acceptor, Connector, TlsError, TlsSettings};
+use parking_lot::{Mutex, RwLock};
 use tokio::{
     runtime::Handle,
-    sync::watch,
     task::JoinSet,
     time::{self, error::Elapsed},
 };
 use tokio_tungstenite::tungstenite::{self, protocol::WebSocketConfig};
+use tokio_util::sync::CancellationToken;
 
 mod accept;
 mod dial;
@@ -156,7 +157,7 @@ impl PeerConfig {
     }
 
     /// The silence timeout of a connection.
-    fn patience(&self, kind: ConnectionKind) -> Duration {
+    fn silence_timeout(&self, kind: ConnectionKind) -> Duration {
         match kind {
             ConnectionKind::Control => self.silence_max,
             ConnectionKind::Bulk => self.silence_max * 10,
@@ -165,9 +166,9 @@ impl PeerConfig {
 
     /// The timeout of a ping that was queued behind `bytes` bytes. The kernel buffers more than a
     /// slow link can transmit quickly.
-    fn patience_behind(&self, kind: ConnectionKind, bytes: u64) -> Duration {
-        let carrying = Duration::from_millis(bytes / LINK_RATE_MIN);
-        self.patience(kind).max(carrying.min(self.patience(ConnectionKind::Bulk)))
+    fn ping_timeout(&self, kind: ConnectionKind, bytes: u64) -> Duration {
+        let transmission = Duration::from_millis(bytes / LINK_RATE_MIN);
+        self.silence_timeout(kind).max(transmission.min(self.silence_timeout(ConnectionKind::Bulk)))
     }
 }
 
@@ -223,7 +224,7 @@ pub enum PeerError {
         source: io::Error,
     },
     /// Started outside a tokio runtime.
-    #[error("the peer network needs a tokio runtime")]
+    #[error("the peer transport needs a tokio runtime")]
     NoRuntime,
 }
 
@@ -234,13 +235,13 @@ pub enum SendError {
     #[error("no connection")]
     Closed,
     /// The connection's queue is full.
-    #[error("too much is waiting")]
+    #[error("send queue is full")]
     Full,
     /// The frame is over [`FRAME_SIZE_BYTES_CEILING`].
-    #[error("too large for a frame")]
+    #[error("frame is too large")]
     TooLarge,
     /// The recipient is not a known peer.
-    #[error("no such peer")]
+    #[error("unknown peer")]
     Stranger,
 }
 
@@ -275,10 +276,9 @@ pub struct PeerCounts {
 /// The receiver of peer events.
 pub(crate) trait PeerListener: Send + Sync + 'static {
     /// As `events` in [`PeerNet::start`].
-    fn take(&self, event: PeerEvent) -> bool;
+    fn on_event(&self, event: PeerEvent) -> bool;
 
-    /// Called after frames are delivered. Unlike `take`, it runs with none of this module's locks
-    /// held.
+    /// Called after frames are delivered. Unlike `on_event`, it holds none of this module's locks.
     fn delivered(&self) {}
 
     /// This server's evidence of its cluster. Without it, peers are judged by their ids alone.
@@ -295,7 +295,7 @@ pub(crate) trait PeerListener: Send + Sync + 'static {
 }
 
 impl<F: Fn(PeerEvent) -> bool + Send + Sync + 'static> PeerListener for F {
-    fn take(&self, event: PeerEvent) -> bool {
+    fn on_event(&self, event: PeerEvent) -> bool {
         self(event)
     }
 }
@@ -312,32 +312,19 @@ struct Net {
     roster: RwLock<Roster>,
     /// Id and addresses of the last caller that was refused because of its cluster id.
     refused_caller: Mutex<Option<(MemberId, Vec<String>)>>,
-    /// Turns true when the server stops.
-    stop: watch::Sender<bool>,
+    stop: CancellationToken,
     runtime: Handle,
     /// `None` once the server stops.
     tasks: Mutex<Option<JoinSet<()>>>,
 }
 
 impl Net {
-    /// Waits until the server stops.
-    async fn stopped(&self) {
-        // An error means that the sender is gone, which is a stop too.
-        self.stop.subscribe().wait_for(|stop| *stop).await.ok();
-    }
-
     /// Runs a task until it ends or the server stops.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(tasks) = &mut *tasks {
+        if let Some(tasks) = &mut *self.tasks.lock() {
             while tasks.try_join_next().is_some() {}
             tasks.spawn_on(task, &self.runtime);
         }
-    }
-
-    /// Takes the running tasks. No more can be spawned afterwards.
-    fn take_tasks(&self) -> Option<JoinSet<()>> {
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 }
 
@@ -350,7 +337,7 @@ pub struct PeerNet {
 impl Drop for PeerNet {
     fn drop(&mut self) {
         // Break the reference cycle: the tasks hold the `Net` that owns them.
-        drop(self.net.take_tasks());
+        drop(self.net.tasks.lock().take());
     }
 }
 
@@ -428,7 +415,7 @@ impl PeerNet {
             events: Arc::new(events),
             roster: RwLock::default(),
             refused_caller: Mutex::default(),
-            stop: watch::Sender::new(false),
+            stop: CancellationToken::new(),
             runtime,
             tasks: Mutex::new(Some(JoinSet::new())),
         });
@@ -461,18 +448,18 @@ impl PeerNet {
         kind: ConnectionKind,
         payload: Bytes,
     ) -> Result<(), SendError> {
-        let roster = self.net.roster();
+        let roster = self.net.roster.read();
         let peer = roster.peers.get(&to).ok_or(SendError::Stranger)?;
         let size = payload.len();
         let sent = if size <= FRAME_SIZE_BYTES_CEILING {
             peer.queue(kind).push(payload)
         } else {
             let peer = hex(to);
-            tracing::error!(%peer, size, "a frame is too large for the peer protocol: dropped");
+            tracing::error!(%peer, size, "dropped a frame that exceeds the size limit");
             Err(SendError::TooLarge)
         };
         if sent.is_err() {
-            peer.counters.frames_dropped.fetch_add(1, Ordering::Relaxed);
+            peer.counts.lock().frames_dropped += 1;
         }
         sent
     }
@@ -480,7 +467,7 @@ impl PeerNet {
     /// Aborts all connections to and from a peer. They reconnect automatically.
     pub fn kick(&self, peer: MemberId) {
         if let Some(peer) = self.net.peer(peer) {
-            peer.kick.send_modify(|count| *count += 1);
+            peer.abort_connections();
         }
     }
 
@@ -488,27 +475,33 @@ impl PeerNet {
     #[must_use]
     pub fn counts(&self) -> BTreeMap<MemberId, PeerCounts> {
         // Release the roster lock first, because a holder of a peer's state lock may take it.
-        let peers = self.net.roster().peers.clone();
-        peers.iter().map(|(id, peer)| (*id, peer.counts())).collect()
+        let peers = self.net.roster.read().peers.clone();
+        peers.iter().map(|(id, peer)| (*id, peer.snapshot())).collect()
     }
 
     /// Id and addresses of the last caller that was refused because of its cluster id, once.
     pub(crate) fn take_refused_caller(&self) -> Option<(MemberId, Vec<String>)> {
-        self.net.refused_caller.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.net.refused_caller.lock().take()
     }
 
     /// The round-trip time histogram of each peer.
     pub(crate) fn round_trips(&self) -> Vec<(MemberId, Histogram)> {
-        self.net.roster().peers.iter().map(|(id, peer)| (*id, peer.round_trips.clone())).collect()
+        self.net
+            .roster
+            .read()
+            .peers
+            .iter()
+            .map(|(id, peer)| (*id, peer.round_trips.clone()))
+            .collect()
     }
 
     /// Closes the listener and every connection, and waits until that is done.
     pub async fn shutdown(&self) {
-        self.net.stop.send_replace(true);
-        let Some(mut tasks) = self.net.take_tasks() else { return };
+        self.net.stop.cancel();
+        let Some(mut tasks) = self.net.tasks.lock().take() else { return };
         let ended = async { while tasks.join_next().await.is_some() {} };
-        if time::timeout(SHUTDOWN_MAX, ended).await.is_err() {
-            tracing::warn!("peer connections did not close in time and were cut");
+        if time::timeout(SHUTDOWN_TIMEOUT, ended).await.is_err() {
+            tracing::warn!("timed out closing peer connections; aborting them");
         }
     }
 }
@@ -517,25 +510,25 @@ impl PeerNet {
 const LINK_RATE_MIN: u64 = 125;
 
 /// Timeout for connections to close at shutdown.
-const SHUTDOWN_MAX: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for connecting, the handshake and the greeting.
-const HANDSHAKE_MAX: Duration = Duration::from_secs(2);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for closing a WebSocket gracefully.
-const FAREWELL_MAX: Duration = Duration::from_millis(200);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Waits for `step` as long as bytes are transferred, so that a large frame on a slow link does not
-/// time out. Fails after `patience` without progress.
-async fn while_moving<T>(
+/// time out. Fails after `timeout` without progress.
+async fn timeout_without_progress<T>(
     moved: &AtomicU64,
-    patience: Duration,
+    timeout: Duration,
     step: impl Future<Output = T>,
 ) -> Result<T, Elapsed> {
     let mut step = std::pin::pin!(step);
     loop {
         let before = moved.load(Ordering::Relaxed);
-        match time::timeout(patience, step.as_mut()).await {
+        match time::timeout(timeout, step.as_mut()).await {
             Err(_) if moved.load(Ordering::Relaxed) != before => {}
             ended => return ended,
         }
@@ -560,7 +553,7 @@ fn web_socket_config_for(size_bytes_max: usize) -> WebSocketConfig {
 const READ_BUFFER_SIZE_BYTES: usize = 8 << 10;
 
 /// Whether the response to a plaintext handshake is not HTTP, which suggests a TLS alert.
-fn is_answer_of_tls(error: &tungstenite::Error) -> bool {
+fn is_tls_response(error: &tungstenite::Error) -> bool {
     use tungstenite::{Error, error::ProtocolError};
     matches!(error, Error::Protocol(ProtocolError::HttparseError(_)))
 }

@@ -19,10 +19,10 @@ use kvraft_tls::TlsSettings;
 use tokio::time;
 
 use super::{
-    HANDSHAKE_MAX, Introduction, Net, PeerEvent, PeerTls,
+    HANDSHAKE_TIMEOUT, Introduction, Net, PeerEvent, PeerTls,
     dial::{DialError, exchange_hello},
-    frame::{Answer, ConnectionKind, FEATURES, Hello, PROTOCOL_MAX, PROTOCOL_MIN},
-    identity::is_of_other_cluster,
+    frame::{Hello, HelloResponse},
+    identity::is_foreign_cluster,
 };
 
 /// Whether member `to` of `cluster` answers a greeting from member `from` at `address` within
@@ -34,19 +34,21 @@ pub async fn probe_peer(
     to: MemberId,
     patience: Duration,
 ) -> bool {
-    let answer = time::timeout(patience, ask(address, None, &hello(cluster, from, to))).await;
+    let answer = time::timeout(patience, ask(address, None, &Hello::new(cluster, from, to))).await;
     match answer {
         // `Superseded`, `Removed` and `OtherTerms` also come only from the requested member of this
         // cluster.
         Ok(Ok(
-            Answer::Welcome { .. }
-            | Answer::Superseded { .. }
-            | Answer::Removed { .. }
-            | Answer::OtherTerms { .. },
+            HelloResponse::Welcome { .. }
+            | HelloResponse::Superseded { .. }
+            | HelloResponse::Removed { .. }
+            | HelloResponse::OtherTerms { .. },
         )) => true,
         // Mistaking a stranger for a member is safer than abandoning a live cluster.
         Ok(Err(DialError::NeedsTls)) => true,
-        Ok(Ok(Answer::Refused { .. } | Answer::Members(..)) | Err(_)) | Err(_) => false,
+        Ok(Ok(HelloResponse::Refused { .. } | HelloResponse::Members(..)) | Err(_)) | Err(_) => {
+            false
+        }
     }
 }
 
@@ -59,11 +61,11 @@ pub async fn ask_members(address: &str, tls: &TlsSettings) -> Result<Option<Intr
     let tls = tls.is_server_secure().then(|| PeerTls::new(tls)).transpose();
     let tls = tls.map_err(|error| error.to_string())?;
     let hello = members_request();
-    match time::timeout(HANDSHAKE_MAX, ask(address, tls.as_ref(), &hello)).await {
-        Ok(Ok(Answer::Members(introduction, _))) => Ok(Some(introduction)),
+    match time::timeout(HANDSHAKE_TIMEOUT, ask(address, tls.as_ref(), &hello)).await {
+        Ok(Ok(HelloResponse::Members(introduction, _))) => Ok(Some(introduction)),
         Ok(Ok(_)) => Ok(None),
         Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err(format!("no answer within {HANDSHAKE_MAX:?}")),
+        Err(_) => Err(format!("no response within {HANDSHAKE_TIMEOUT:?}")),
     }
 }
 
@@ -75,17 +77,17 @@ pub(super) async fn ask_if_replaced(net: &Net, greeting: &Hello) {
     if greeting.cluster != config.cluster || !net.events.is_new_founder() {
         return;
     }
-    let question = members_request();
+    let request = members_request();
     for address in &greeting.addresses {
-        let answer = ask(address, config.tls.as_deref(), &question).await;
-        if let Ok(Answer::Members(introduction, identity)) = answer
+        let answer = ask(address, config.tls.as_deref(), &request).await;
+        if let Ok(HelloResponse::Members(introduction, identity)) = answer
             && let Introduction { index, list } = &introduction
             && let index = *index
-            && Index::ZERO < index
+            && index > Index::ZERO
             && list.members.iter().all(|member| member.id != config.me.0)
-            && !is_of_other_cluster(net, greeting.from, &introduction, identity)
+            && !is_foreign_cluster(net, greeting.from, &introduction, identity)
         {
-            net.events.take(PeerEvent::Removed { peer: greeting.from, index });
+            net.events.on_event(PeerEvent::Removed { peer: greeting.from, index });
             return;
         }
     }
@@ -93,23 +95,7 @@ pub(super) async fn ask_if_replaced(net: &Net, greeting: &Hello) {
 
 /// The greeting that asks a server for its members and its identity.
 pub(super) fn members_request() -> Hello {
-    hello(ClusterId(0), MemberId::ZERO, MemberId::ZERO)
-}
-
-fn hello(cluster: ClusterId, from: MemberId, to: MemberId) -> Hello {
-    Hello {
-        protocol_min: PROTOCOL_MIN,
-        protocol_max: PROTOCOL_MAX,
-        cluster,
-        from,
-        to,
-        incarnation: 0,
-        kind: ConnectionKind::Bulk,
-        features: FEATURES,
-        addresses: Vec::new(),
-        lease: None,
-        identity: None,
-    }
+    Hello::new(ClusterId(0), MemberId::ZERO, MemberId::ZERO)
 }
 
 /// The answer to a greeting.
@@ -117,7 +103,7 @@ pub(super) async fn ask(
     address: &str,
     tls: Option<&PeerTls>,
     hello: &Hello,
-) -> Result<Answer, DialError> {
+) -> Result<HelloResponse, DialError> {
     let (mut socket, answer) = exchange_hello(address, tls, hello).await?;
     // The answer is received, so a close error does not matter.
     drop(socket.close(None).await);

@@ -39,18 +39,19 @@ impl ProblemLog {
         problem: &DialError,
     ) {
         // A starting server binds its port before it has opened its data directory.
-        let may_be_starting = matches!(problem, DialError::Connect(_) | DialError::Slow(_))
-            && self.grace_until.is_some_and(|until| Instant::now() < until);
+        let may_be_starting =
+            matches!(problem, DialError::Connect(_) | DialError::HandshakeTimeout)
+                && self.grace_until.is_some_and(|until| Instant::now() < until);
         let entry = (problem.to_string(), !may_be_starting);
         let (peer, lane) = (hex(peer), kind.name());
         if self.last.get(address) == Some(&entry) {
-            tracing::debug!(%peer, lane, %address, "peer connection: {problem}");
+            tracing::debug!(%peer, lane, %address, error = %problem, "peer connection failed");
             return;
         }
         if !may_be_starting {
-            tracing::warn!(%peer, lane, %address, "peer connection: {problem}");
+            tracing::warn!(%peer, lane, %address, error = %problem, "peer connection failed");
         } else if kind == ConnectionKind::Control {
-            tracing::info!(%peer, %address, "waiting for peer to start: {problem}");
+            tracing::info!(%peer, %address, error = %problem, "waiting for peer to start");
         }
         if self.last.len() > MEMBER_ADDRESSES_MAX {
             self.last.clear();

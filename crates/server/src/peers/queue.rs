@@ -1,73 +1,67 @@
-//! The frames that wait for a connection: bounded, never blocking.
+//! The bounded, non-blocking send queue of a connection.
 //!
 //! Invariants:
 //! - at most [`limits::PEER_QUEUE_SIZE_BYTES_MAX`] wait, whatever the peer does, and a reserve
 //!   beyond for small frames: the newest heartbeat is sent when data has filled the queue;
 //! - a frame above the default size may exceed that bound by its own size;
 //! - nothing waits while there is no connection: a frame goes out on the connection that is up, or
-//!   it is dropped and counted. Old news would only delay the new after a reconnect.
+//!   it is dropped and counted. Stale frames would only delay new ones after a reconnect.
 
-use std::{
-    collections::VecDeque,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 use kvraft_base::limits;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::SendError;
 
 #[derive(Debug, Default)]
 pub(super) struct Queue {
-    waiting: Mutex<Waiting>,
+    state: Mutex<State>,
     arrived: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct State {
     frames: VecDeque<Bytes>,
     size_bytes: usize,
     open: bool,
 }
 
 impl Queue {
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Starts accepting frames, because a connection is up.
     pub(super) fn open(&self) {
-        self.waiting().open = true;
+        self.state.lock().open = true;
     }
 
     /// Drops the queued frames, and rejects new ones until the next `open`. Returns the number
     /// dropped.
     pub(super) fn close(&self) -> u64 {
-        let mut waiting = self.waiting();
-        let count = waiting.frames.len() as u64;
-        *waiting = Waiting::default();
+        let mut state = self.state.lock();
+        let count = state.frames.len() as u64;
+        *state = State::default();
         count
     }
 
     /// Adds a frame, unless there is no connection or no room.
     pub(super) fn push(&self, frame: Bytes) -> Result<(), SendError> {
-        let mut waiting = self.waiting();
-        if !waiting.open {
+        let mut state = self.state.lock();
+        if !state.open {
             return Err(SendError::Closed);
         }
-        let most = limits::PEER_QUEUE_SIZE_BYTES_MAX;
+        let limit = limits::PEER_QUEUE_SIZE_BYTES_MAX;
         let is_oversized = frame.len() > limits::FRAME_SIZE_BYTES_MAX;
         let has_room = match is_oversized {
-            true => waiting.size_bytes <= most,
-            false => limits::peer_frame_finds_room(frame.len(), waiting.size_bytes, most),
+            true => state.size_bytes <= limit,
+            false => limits::peer_frame_finds_room(frame.len(), state.size_bytes, limit),
         };
         if !has_room {
             return Err(SendError::Full);
         }
-        waiting.size_bytes += limits::peer_frame_cost(frame.len());
-        waiting.frames.push_back(frame);
-        drop(waiting);
+        state.size_bytes += limits::peer_frame_cost(frame.len());
+        state.frames.push_back(frame);
+        drop(state);
         self.arrived.notify_one();
         Ok(())
     }
@@ -75,29 +69,29 @@ impl Queue {
     /// Takes frames in order: at least one if there is any, and no more than fit in
     /// `size_bytes_max` after that.
     pub(super) fn take(&self, size_bytes_max: usize) -> Vec<Bytes> {
-        let mut waiting = self.waiting();
+        let mut state = self.state.lock();
         let mut taken = Vec::new();
         let (mut size_bytes, mut waiting_bytes) = (0, 0);
-        while let Some(frame) = waiting.frames.front() {
-            if !taken.is_empty() && size_bytes_max < size_bytes + frame.len() {
+        while let Some(frame) = state.frames.front() {
+            if !taken.is_empty() && size_bytes + frame.len() > size_bytes_max {
                 break;
             }
             size_bytes += frame.len();
             waiting_bytes += limits::peer_frame_cost(frame.len());
-            taken.extend(waiting.frames.pop_front());
+            taken.extend(state.frames.pop_front());
         }
-        waiting.size_bytes -= waiting_bytes;
+        state.size_bytes -= waiting_bytes;
         taken
     }
 
     /// The queued bytes, including per-frame overhead.
     pub(super) fn size_bytes(&self) -> u64 {
-        self.waiting().size_bytes as u64
+        self.state.lock().size_bytes as u64
     }
 
     /// Lets the next `arrived` return at once if frames are still waiting.
-    pub(super) fn again(&self) {
-        if !self.waiting().frames.is_empty() {
+    pub(super) fn notify_if_pending(&self) {
+        if !self.state.lock().frames.is_empty() {
             self.arrived.notify_one();
         }
     }

@@ -15,10 +15,7 @@
 //!
 //! [`PeerConfig::linger`]: super::PeerConfig::linger
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, PoisonError, RwLockReadGuard, RwLockWriteGuard},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use kvraft_base::{Index, MemberId, limits};
 use kvraft_proto::etcdserverpb::MemberListResponse;
@@ -27,7 +24,7 @@ use tokio::time::Instant;
 use super::{
     ConnectionKind, Net, dial,
     frame::Hello,
-    link::{Peer, Places, Standing},
+    link::{Addresses, Peer, PeerStatus},
 };
 use crate::observe::logs::hex;
 
@@ -63,14 +60,15 @@ impl Eq for Introduction {}
 #[derive(Default)]
 pub(super) struct Roster {
     pub(super) peers: BTreeMap<MemberId, Arc<Peer>>,
-    own: Vec<String>,
+    /// This server's advertised addresses.
+    pub(super) own: Vec<String>,
     pub(super) introduction: Introduction,
     id_max: MemberId,
     settled: Option<Index>,
 }
 
 /// The decision on a greeting.
-pub(super) enum GreetingAnswer {
+pub(super) enum Admission {
     /// A peer, or a guest.
     Welcome(Arc<Peer>),
     /// The sender was removed by the configuration at this index.
@@ -83,27 +81,14 @@ pub(super) enum GreetingAnswer {
 const GUEST_COUNT_MAX: usize = limits::VOTERS_MAX + limits::LEARNERS_MAX;
 
 impl Net {
-    pub(super) fn roster(&self) -> RwLockReadGuard<'_, Roster> {
-        self.roster.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn roster_mut(&self) -> RwLockWriteGuard<'_, Roster> {
-        self.roster.write().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// This server's advertised addresses.
-    pub(super) fn own_addresses(&self) -> Vec<String> {
-        self.roster().own.clone()
-    }
-
     pub(super) fn peer(&self, id: MemberId) -> Option<Arc<Peer>> {
-        self.roster().peers.get(&id).cloned()
+        self.roster.read().peers.get(&id).cloned()
     }
 
     /// Adds, updates and removes peers.
     pub(super) fn set_peers(self: &Arc<Self>, peers: Peers) {
         let Peers { mut addresses, id_max, settled, introduction } = peers;
-        let mut roster = self.roster_mut();
+        let mut roster = self.roster.write();
         roster.own = addresses.remove(&self.config.me).unwrap_or_default();
         // A greeting cannot hold more.
         roster.own.truncate(limits::MEMBER_ADDRESSES_MAX);
@@ -113,133 +98,118 @@ impl Net {
         let until = Instant::now() + self.config.linger;
         for (id, peer) in &roster.peers {
             let known = addresses.contains_key(id);
-            peer.standing.send_if_modified(|standing| {
-                let next = match standing {
-                    _ if known => Standing::Member,
+            peer.status.send_if_modified(|status| {
+                let next = match status {
+                    _ if known => PeerStatus::Member,
                     _ if settled.is_none() => return false,
-                    Standing::Guest { .. } if id_max < *id => return false,
-                    Standing::Leaving { .. } | Standing::Gone => return false,
-                    Standing::Guest { .. } | Standing::Member => Standing::Leaving { until },
+                    PeerStatus::Guest { .. } if *id > id_max => return false,
+                    PeerStatus::Leaving { .. } => return false,
+                    PeerStatus::Guest { .. } | PeerStatus::Member => PeerStatus::Leaving { until },
                 };
-                std::mem::replace(standing, next) != next
+                std::mem::replace(status, next) != next
             });
         }
         for (id, addresses) in addresses {
             match roster.peers.get(&id) {
-                Some(peer) => peer.move_to(addresses),
+                Some(peer) => peer.set_known_addresses(addresses),
                 None => {
-                    let places = Places { known: addresses, ..Places::default() };
-                    drop(self.begin(&mut roster, id, places, Standing::Member));
+                    let candidates = Addresses { known: addresses, ..Addresses::default() };
+                    drop(self.add_peer(&mut roster, id, candidates, PeerStatus::Member));
                 }
             }
         }
     }
 
     /// Adds a peer and starts dialling it.
-    fn begin(
+    fn add_peer(
         self: &Arc<Self>,
         roster: &mut Roster,
         id: MemberId,
-        places: Places,
-        standing: Standing,
+        candidates: Addresses,
+        status: PeerStatus,
     ) -> Arc<Peer> {
-        let peer = Arc::new(Peer::new(id, places, standing, Arc::clone(&self.events)));
+        let peer = Arc::new(Peer::new(id, candidates, status, self));
         roster.peers.insert(id, Arc::clone(&peer));
         for kind in ConnectionKind::ALL {
             self.spawn(dial::dial(Arc::clone(self), Arc::clone(&peer), kind));
         }
-        self.spawn(watch_over(Arc::clone(self), Arc::clone(&peer)));
+        self.spawn(remove_when_expired(Arc::clone(self), Arc::clone(&peer)));
         peer
     }
 
     /// Decides on a greeting that is addressed to this server.
-    pub(super) fn admit(self: &Arc<Self>, hello: &Hello) -> GreetingAnswer {
+    pub(super) fn admit(self: &Arc<Self>, hello: &Hello) -> Admission {
         let id = hello.from;
         if id == self.config.me {
-            return GreetingAnswer::Refused(format!("member {id:x} is this server itself"));
+            return Admission::Refused(format!("member {id:x} is this server itself"));
         }
         if id == MemberId::ZERO {
-            return GreetingAnswer::Refused("a greeting without a member id".to_owned());
+            return Admission::Refused("the handshake has no member id".to_owned());
         }
         // Hold the lock throughout, so that a member that is being added is not mistaken for a
         // removed one.
-        let mut roster = self.roster_mut();
+        let mut roster = self.roster.write();
         if let Some(peer) = roster.peers.get(&id) {
             if !hello.addresses.is_empty() {
-                peer.says(hello.addresses.clone());
+                peer.set_advertised_addresses(hello.addresses.clone());
             }
-            return GreetingAnswer::Welcome(Arc::clone(peer));
+            return Admission::Welcome(Arc::clone(peer));
         }
         if let Some(settled) = roster.settled
             && id <= roster.id_max
         {
-            return GreetingAnswer::Removed(settled);
+            return Admission::Removed(settled);
         }
         let guests = roster.peers.values().filter(|peer| peer.is_guest()).count();
         if hello.addresses.is_empty() {
+            return Admission::Refused(format!("member {id:x} is unknown and has no address"));
+        }
+        if guests >= GUEST_COUNT_MAX {
             let text =
-                format!("member {id:x} is unknown here and does not say where it is reached");
-            return GreetingAnswer::Refused(text);
+                format!("member {id:x} is unknown, and {guests} unknown peers are the limit");
+            return Admission::Refused(text);
         }
-        if GUEST_COUNT_MAX <= guests {
-            let text = format!(
-                "member {id:x} is unknown here, as are {guests} others: no more are let in"
-            );
-            return GreetingAnswer::Refused(text);
-        }
-        let standing = Standing::Guest { until: Instant::now() + self.config.linger };
-        let places = Places { said: hello.addresses.clone(), ..Places::default() };
-        GreetingAnswer::Welcome(self.begin(&mut roster, id, places, standing))
+        let status = PeerStatus::Guest { until: Instant::now() + self.config.linger };
+        let candidates = Addresses { advertised: hello.addresses.clone(), ..Addresses::default() };
+        Admission::Welcome(self.add_peer(&mut roster, id, candidates, status))
     }
 
     /// Whether [`Self::admit`] answers this member with its removal.
     pub(super) fn is_removed(&self, id: MemberId) -> bool {
-        let roster = self.roster();
+        let roster = self.roster.read();
         !roster.peers.contains_key(&id) && roster.settled.is_some() && id <= roster.id_max
     }
 
-    /// Removes a peer if its deadline has passed. Returns whether it did.
-    fn part_with(&self, peer: &Peer) -> bool {
+    /// Removes a peer if its deadline has passed.
+    fn remove_if_expired(&self, peer: &Peer) {
         let now = Instant::now();
         // Read this before locking the roster, because a holder of a peer's state lock may take the
         // roster lock.
-        let is_heard = peer.is_heard();
-        let mut roster = self.roster_mut();
-        let mut gone = false;
-        peer.standing.send_if_modified(|standing| {
-            match standing {
-                Standing::Guest { until } if *until <= now && is_heard => {
-                    *until = now + self.config.linger;
-                }
-                Standing::Guest { until } | Standing::Leaving { until } if *until <= now => {
-                    *standing = Standing::Gone;
-                }
-                _ => return false,
+        let has_incoming = peer.has_incoming();
+        let mut roster = self.roster.write();
+        let mut is_expired = false;
+        peer.status.send_if_modified(|status| match status {
+            PeerStatus::Guest { until } if now >= *until && has_incoming => {
+                *until = now + self.config.linger;
+                true
             }
-            gone = *standing == Standing::Gone;
-            true
+            PeerStatus::Guest { until } | PeerStatus::Leaving { until } => {
+                is_expired = now >= *until;
+                false
+            }
+            PeerStatus::Member => false,
         });
-        if gone {
+        if is_expired {
             roster.peers.remove(&peer.id);
+            peer.closed.cancel();
+            tracing::info!(peer = %hex(peer.id), "removed peer and closed its connections");
         }
-        gone
     }
 }
 
 /// Removes a peer when its deadline passes.
-async fn watch_over(net: Arc<Net>, peer: Arc<Peer>) {
-    let part = async {
-        loop {
-            peer.expired().await;
-            if net.part_with(&peer) {
-                let peer = hex(peer.id);
-                tracing::info!(%peer, "this peer is gone: its connections are closed");
-                return;
-            }
-        }
-    };
-    tokio::select! {
-        () = net.stopped() => {}
-        () = part => {}
+async fn remove_when_expired(net: Arc<Net>, peer: Arc<Peer>) {
+    while peer.closed.run_until_cancelled(peer.expired()).await.is_some() {
+        net.remove_if_expired(&peer);
     }
 }

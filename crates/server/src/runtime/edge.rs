@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use crate::{
     config::ServerConfig,
-    observe::{logs::hex, metrics::Metrics, tracer::Recorder},
+    observe::{logs::hex, metrics::Metrics, tracer::Tracer},
     peers::{Introduction, PeerNet, Peers, SendError},
     runtime::{
         board::{Board, KnownMembers},
@@ -34,8 +34,8 @@ pub(crate) struct ServerEdge {
     /// Frames sent in between are dropped, as any frame may be.
     pub(crate) peers: OnceLock<PeerNet>,
     pub(crate) on_fatal: FatalHandler,
-    /// The trace recorder, if tracing is enabled.
-    pub(crate) recorder: Option<Arc<Recorder>>,
+    /// The tracer, if tracing is enabled.
+    pub(crate) tracer: Option<Arc<Tracer>>,
     pub(crate) metrics: Arc<Metrics>,
     me: MemberId,
     cluster: ClusterId,
@@ -53,7 +53,7 @@ pub(crate) struct ServerEdge {
 impl ServerEdge {
     pub(crate) fn new(
         config: &ServerConfig,
-        recorder: Option<Arc<Recorder>>,
+        tracer: Option<Arc<Tracer>>,
         on_fatal: FatalHandler,
     ) -> Self {
         let configured = config.members.iter().map(|it| (it.id, it.info().peer_addresses));
@@ -68,7 +68,7 @@ impl ServerEdge {
             board: Arc::default(),
             peers: OnceLock::new(),
             on_fatal,
-            recorder,
+            tracer,
             metrics: Arc::new(Metrics::new(config)),
             me: config.member,
             cluster: config.cluster,
@@ -208,8 +208,8 @@ impl ServerEdge {
         kind: ConnectionKind,
         frame: Bytes,
     ) -> Result<(), NotSent> {
-        let frame = match &self.recorder {
-            Some(recorder) => recorder.on_frame_sent(to, frame),
+        let frame = match &self.tracer {
+            Some(tracer) => tracer.on_frame_sent(to, frame),
             None => frame,
         };
         // The transport drops and counts frames that it cannot send. The lanes tolerate losses.
@@ -223,8 +223,8 @@ impl ServerEdge {
     /// Logs and traces an event.
     pub(crate) fn on_event(&self, event: &Event) {
         log_event(event);
-        if let Some(recorder) = &self.recorder {
-            recorder.on_event(event);
+        if let Some(tracer) = &self.tracer {
+            tracer.on_event(event);
         }
     }
 
@@ -234,8 +234,8 @@ impl ServerEdge {
         let Membership { index, members, committed } = membership;
         tracing::info!(%index, committed, "members are {:x}", members.as_ref());
         let removed = !membership.is_pending() && members.has_removed(self.me);
-        if let Some(recorder) = &self.recorder {
-            recorder.on_members(membership);
+        if let Some(tracer) = &self.tracer {
+            tracer.on_members(membership);
         }
         self.board.set_members(membership, removed);
         self.tell_peers();

@@ -22,12 +22,12 @@ use crate::{
 impl Kv for Service {
     async fn range(&self, request: GrpcRequest<pb::RangeRequest>) -> GrpcResult<pb::RangeResponse> {
         let (metadata, _, range) = request.into_parts();
-        let seen = self.0.edge.recorder.as_deref().filter(|_| range.range_end.is_empty());
-        let seen = seen.map(|recorder| {
+        let seen = self.0.edge.tracer.as_deref().filter(|_| range.range_end.is_empty());
+        let seen = seen.map(|tracer| {
             // A read needs no session. A client that sends one does so only for tracing.
             let session = session_of(&metadata).ok().flatten();
             let seen = GetSeen::new(session, &range.key);
-            (recorder, recorder.on_request(trace_token(&metadata), &seen.received()), seen)
+            (tracer, tracer.on_request(trace_token(&metadata), &seen.received()), seen)
         });
         let range = convert::range_request(range);
         let range = range.map_err(errors::refused)?;
@@ -42,9 +42,9 @@ impl Kv for Service {
             Answer::Range(mut response) => {
                 self.load_range(&mut response).await?;
                 let header = self.header(response.revision);
-                let token = seen.and_then(|(recorder, trace, seen)| {
+                let token = seen.and_then(|(tracer, trace, seen)| {
                     let value = response.kvs.first().map(|kv| kv.value.as_ref());
-                    recorder.on_answer(trace, &seen.answered(value))
+                    tracer.on_answer(trace, &seen.answered(value))
                 });
                 let response = convert::range_response(response, header);
                 Ok(with_token(tonic::Response::new(response), token))
@@ -64,9 +64,9 @@ impl Kv for Service {
         let session = session_of(request.metadata())?;
         let (metadata, _, put) = request.into_parts();
         let size_bytes = put.encoded_len();
-        let seen = self.0.edge.recorder.as_deref().map(|recorder| {
+        let seen = self.0.edge.tracer.as_deref().map(|tracer| {
             let seen = PutSeen::new(session, &put.key, &put.value);
-            (recorder, recorder.on_request(trace_token(&metadata), &seen.received()), seen)
+            (tracer, tracer.on_request(trace_token(&metadata), &seen.received()), seen)
         });
         let put = Request::Put(convert::put_request(put));
         let mut response = self.propose(put, size_bytes, session).await?;
@@ -74,8 +74,8 @@ impl Kv for Service {
         match response {
             Response::Put(response) => {
                 let header = self.header(response.revision);
-                let token = seen.and_then(|(recorder, trace, seen)| {
-                    recorder.on_answer(trace, &seen.committed(response.revision.0))
+                let token = seen.and_then(|(tracer, trace, seen)| {
+                    tracer.on_answer(trace, &seen.committed(response.revision.0))
                 });
                 let response = convert::put_response(response, header);
                 Ok(with_token(with_large(response, large), token))

@@ -2,15 +2,13 @@
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
+use kvraft_recorder::wire::{REPLACED, invalid_data};
 use kvraft_trace::{
     action::Action,
     clock::{CLOCK_NODES_MAX, Identity, VectorClock},
     record::Record,
     tracer::Tracer,
 };
-
-use super::rubbish;
-use crate::observe::tracer::wire::REPLACED;
 
 /// Records for the files, in order.
 pub(super) type Batch = Vec<Record>;
@@ -33,7 +31,7 @@ struct Node {
     /// Its highest record number seen in another node's clock.
     known_by_others: u64,
     /// The remaining budget for placeholder records on this connection, in bytes.
-    room: u64,
+    budget: u64,
 }
 
 /// Maximum number of placeholders for one gap. A killed node cannot have buffered more records.
@@ -48,15 +46,15 @@ const COUNT_SIZE_BYTES: u64 = 24;
 
 impl Nodes {
     /// Registers a connection. Returns its number and the clock from which the node resumes.
-    pub(super) fn welcome(&mut self, identity: &str) -> io::Result<(u64, VectorClock)> {
-        if CLOCK_NODES_MAX <= self.nodes.len() && !self.nodes.contains_key(identity) {
-            return Err(rubbish("too many nodes have come already"));
+    pub(super) fn register(&mut self, identity: &str) -> io::Result<(u64, VectorClock)> {
+        if self.nodes.len() >= CLOCK_NODES_MAX && !self.nodes.contains_key(identity) {
+            return Err(invalid_data("too many distinct nodes"));
         }
         self.session_last += 1;
         let node = self.nodes.entry(identity.into()).or_default();
         node.session = self.session_last;
         node.connection_count += 1;
-        node.room = FILLED_SIZE_BYTES_MAX;
+        node.budget = FILLED_SIZE_BYTES_MAX;
         let mut clock = node.clock.clone();
         let own = clock.get(identity);
         // Trust other nodes' clocks only up to the number of records that a killed node could have
@@ -68,7 +66,7 @@ impl Nodes {
     }
 
     /// Records that a connection of this node ended before server shutdown.
-    pub(super) fn left(&mut self, identity: &str) {
+    pub(super) fn disconnect(&mut self, identity: &str) {
         if let Some(node) = self.nodes.get_mut(identity) {
             node.connection_count = node.connection_count.saturating_sub(1);
         }
@@ -77,7 +75,7 @@ impl Nodes {
     /// Returns placeholders for the last records of killed nodes that did not reconnect, as far as
     /// other nodes reference them. ShiViz rejects a file without them. A connected node keeps its
     /// records for the next tracing server.
-    pub(super) fn last_lost(&mut self) -> Batch {
+    pub(super) fn final_placeholders(&mut self) -> Batch {
         let mut batch = Vec::new();
         for (identity, node) in &mut self.nodes {
             let (last, known) = (node.clock.get(identity), node.known_by_others);
@@ -90,24 +88,24 @@ impl Nodes {
 
     /// Accepts records from a node. Returns the new ones, with placeholders for lost records, and
     /// the highest accepted number.
-    pub(super) fn take(
+    pub(super) fn append(
         &mut self,
         identity: &str,
         session: u64,
         records: Vec<Record>,
     ) -> io::Result<(Batch, u64)> {
-        let node = self.nodes.get_mut(identity).expect("it has been welcomed");
+        let node = self.nodes.get_mut(identity).expect("the node is registered");
         if node.session != session {
-            return Err(rubbish(REPLACED));
+            return Err(invalid_data(REPLACED));
         }
         let mut batch = Vec::with_capacity(records.len());
         for record in records {
             if *record.identity != *identity {
-                return Err(rubbish("a node speaks for itself only"));
+                return Err(invalid_data("record belongs to another node"));
             }
             let (own, last) = (record.own(), node.clock.get(identity));
             if own == 0 || own == u64::MAX {
-                return Err(rubbish("a record has no number"));
+                return Err(invalid_data("invalid record number"));
             }
             if own <= last {
                 continue;
@@ -119,12 +117,12 @@ impl Nodes {
             batch.push(record);
         }
         let own = node.clock.get(identity);
-        self.learn(&batch);
+        self.update_known_by_others(&batch);
         Ok((batch, own))
     }
 
     /// Updates `known_by_others` from the clocks of these records.
-    fn learn(&mut self, batch: &[Record]) {
+    fn update_known_by_others(&mut self, batch: &[Record]) {
         for (identity, count) in batch.iter().flat_map(|record| record.clock.iter()) {
             if let Some(node) = self.nodes.get_mut(identity) {
                 node.known_by_others = node.known_by_others.max(count);
@@ -138,12 +136,12 @@ impl Node {
     fn fill(&mut self, identity: &str, next: u64, batch: &mut Batch) {
         let missing = next - self.clock.get(identity) - 1;
         let size_bytes = RECORD_SIZE_BYTES + COUNT_SIZE_BYTES * self.clock.len() as u64;
-        let room = self.room.checked_sub(missing.saturating_mul(size_bytes));
-        let Some(room) = room.filter(|_| missing <= FILLED_MAX) else {
+        let budget = self.budget.checked_sub(missing.saturating_mul(size_bytes));
+        let Some(budget) = budget.filter(|_| missing <= FILLED_MAX) else {
             // Leave a gap, which the verifier reports.
             return;
         };
-        self.room = room;
+        self.budget = budget;
         let mut tracer = Tracer::resume(Arc::from(identity), self.clock.clone());
         for _ in 0..missing {
             batch.push(tracer.record(0, &Action::RecordsLost { count: 1 }));
@@ -157,7 +155,7 @@ mod tests {
 
     /// A node that repeatedly skips numbers cannot make the server store much more than it sends.
     #[test]
-    fn what_stands_in_for_lost_records_is_bounded() {
+    fn placeholders_are_bounded() {
         let others = (1..CLOCK_NODES_MAX).map(|n| (format!("n{n}").into(), 1));
         let others: VectorClock = others.collect();
         let record = |own: u64| {
@@ -166,25 +164,25 @@ mod tests {
             Tracer::resume("a", clock).record(1, &Action::NoOpRequest {})
         };
         let mut nodes = Nodes::default();
-        let (session, _) = nodes.welcome("a").unwrap();
+        let (session, _) = nodes.register("a").unwrap();
         let sent = (0..200).map(|n| record(1 + 1000 * n)).collect();
-        let (batch, own) = nodes.take("a", session, sent).unwrap();
+        let (batch, own) = nodes.append("a", session, sent).unwrap();
         assert_eq!((batch.len(), own), (200 + 5 * 999, 199_001));
     }
 
     /// Other nodes reference a killed node's lost records. A connected node may still send them.
     #[test]
-    fn the_end_of_a_killed_node_is_stood_in_for() {
+    fn last_records_of_a_killed_node_get_placeholders() {
         let mut nodes = Nodes::default();
-        let (first, _) = nodes.welcome("a").unwrap();
-        let (second, _) = nodes.welcome("b").unwrap();
+        let (first, _) = nodes.register("a").unwrap();
+        let (second, _) = nodes.register("b").unwrap();
         let (mut a, mut b) = (Tracer::new("a"), Tracer::new("b"));
-        nodes.take("a", first, vec![a.create_trace(1)]).unwrap();
+        nodes.append("a", first, vec![a.create_trace(1)]).unwrap();
         let (token, _) = a.generate_token(1);
-        nodes.take("b", second, vec![b.receive_token(&token)]).unwrap();
-        assert_eq!(nodes.last_lost(), []);
-        nodes.left("a");
-        let lost = nodes.last_lost();
+        nodes.append("b", second, vec![b.receive_token(&token)]).unwrap();
+        assert_eq!(nodes.final_placeholders(), []);
+        nodes.disconnect("a");
+        let lost = nodes.final_placeholders();
         assert_eq!(lost.iter().map(|it| (&*it.identity, it.own())).collect::<Vec<_>>(), [("a", 2)]);
     }
 }

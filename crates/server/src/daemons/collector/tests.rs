@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use kvraft_recorder::{Outbox, send_records};
+use kvraft_recorder::{Outbox, Sender};
 use kvraft_trace::{
     action::Action, clock::VectorClock, record::Log, tracer::Tracer, verify::verify,
 };
@@ -13,17 +13,18 @@ use tokio::{
         TcpStream,
         tcp::{OwnedReadHalf, OwnedWriteHalf},
     },
+    runtime::Handle,
 };
 
 use super::*;
 
-struct Place {
-    directory: TempDir,
+struct Fixture {
+    _directory: TempDir,
     config: CollectorConfig,
 }
 
-impl Place {
-    fn new() -> Self {
+impl Fixture {
+    async fn start() -> (Self, Collector) {
         let directory = tempfile::tempdir().unwrap();
         let config = CollectorConfig {
             // Let the OS choose a port. It is not needed again afterwards.
@@ -31,7 +32,8 @@ impl Place {
             output_file: directory.path().join("trace_output.log"),
             shiviz_output_file: directory.path().join("shiviz_output.log"),
         };
-        Self { directory, config }
+        let collector = Collector::start(config.clone()).await.unwrap();
+        (Self { _directory: directory, config }, collector)
     }
 
     fn log(&self) -> Log {
@@ -62,6 +64,14 @@ impl Link {
     }
 }
 
+async fn until(condition: impl Fn() -> bool) {
+    let started = std::time::Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < Duration::from_secs(120), "timed out");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
 fn clock_of(answer: Frame) -> VectorClock {
     match answer {
         Frame::Welcome(clock) => clock,
@@ -75,9 +85,8 @@ fn noops(tracer: &mut Tracer, count: usize) -> Vec<Record> {
 
 /// A restarted node resumes its clock, and duplicate records are stored once.
 #[tokio::test]
-async fn a_node_that_starts_again_goes_on() {
-    let place = Place::new();
-    let collector = Collector::start(place.config.clone()).await.unwrap();
+async fn restarted_node_resumes_its_clock() {
+    let (fixture, collector) = Fixture::start().await;
     let (mut link, answer) = Link::open(&collector, "server1").await;
     assert!(clock_of(answer).is_empty());
     let mut tracer = Tracer::new("server1");
@@ -90,16 +99,14 @@ async fn a_node_that_starts_again_goes_on() {
     let mut tracer = Tracer::resume("server1", clock_of(answer));
     assert_eq!(link.send(&noops(&mut tracer, 2)).await, Some(Frame::Taken(5)));
     assert_eq!(collector.stop().await.unwrap(), 5);
-    let log = place.log();
+    let log = fixture.log();
     assert_eq!((verify(&log), log.records.len()), (Vec::new(), 5));
-    drop(place.directory);
 }
 
 /// Placeholders replace records that a killed node never sent but that other nodes reference.
 #[tokio::test]
-async fn lost_records_leave_no_hole() {
-    let place = Place::new();
-    let collector = Collector::start(place.config.clone()).await.unwrap();
+async fn lost_records_leave_no_gap() {
+    let (fixture, collector) = Fixture::start().await;
     let (mut one, _) = Link::open(&collector, "server1").await;
     let (mut two, _) = Link::open(&collector, "server2").await;
     let (mut first, mut second) = (Tracer::new("server1"), Tracer::new("server2"));
@@ -115,7 +122,7 @@ async fn lost_records_leave_no_hole() {
     let mut first = Tracer::resume("server1", clock);
     assert_eq!(one.send(&noops(&mut first, 1)).await, Some(Frame::Taken(6)));
     collector.stop().await.unwrap();
-    let log = place.log();
+    let log = fixture.log();
     assert_eq!(verify(&log), []);
     let lost = log.records.iter().filter(|record| record.tag.as_ref() == "RecordsLost").count();
     assert_eq!(lost, 3);
@@ -123,9 +130,8 @@ async fn lost_records_leave_no_hole() {
 
 /// Invalid data closes its own connection with a reason, and affects no other.
 #[tokio::test]
-async fn rubbish_ends_one_connection_only() {
-    let place = Place::new();
-    let collector = Collector::start(place.config.clone()).await.unwrap();
+async fn invalid_data_closes_only_its_connection() {
+    let (_fixture, collector) = Fixture::start().await;
     let (mut good, _) = Link::open(&collector, "server1").await;
     let mut tracer = Tracer::new("server1");
     for bytes in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0; 64], &[0xff; 64], &[7]] {
@@ -138,7 +144,7 @@ async fn rubbish_ends_one_connection_only() {
     let (mut bad, _) = Link::open(&collector, "server2").await;
     let stranger = noops(&mut Tracer::new("server1"), 1);
     let answer = bad.send(&stranger).await.unwrap();
-    assert!(matches!(&answer, Frame::Refused(why) if why.contains("for itself")), "{answer:?}");
+    assert!(matches!(&answer, Frame::Refused(why) if why.contains("another node")), "{answer:?}");
     let (mut bad, _) = Link::open(&collector, "server3").await;
     bad.writer.write(&Frame::Records("nonsense\n".into())).await.unwrap();
     let answer = bad.reader.read().await.unwrap().unwrap();
@@ -149,9 +155,8 @@ async fn rubbish_ends_one_connection_only() {
 
 /// Of two processes with the same name, only the later one may send records.
 #[tokio::test]
-async fn the_later_process_of_a_name_speaks() {
-    let place = Place::new();
-    let collector = Collector::start(place.config.clone()).await.unwrap();
+async fn newer_process_takes_over_an_identity() {
+    let (_fixture, collector) = Fixture::start().await;
     let (mut old, _) = Link::open(&collector, "server1").await;
     let (mut new, _) = Link::open(&collector, "server1").await;
     let records = noops(&mut Tracer::new("server1"), 1);
@@ -163,17 +168,15 @@ async fn the_later_process_of_a_name_speaks() {
 
 /// The replaced process gives up, and does not reclaim its name.
 #[tokio::test]
-async fn the_earlier_process_of_a_name_gives_up() {
-    let place = Place::new();
-    let collector = Collector::start(place.config.clone()).await.unwrap();
+async fn replaced_process_stops_tracing() {
+    let (_fixture, collector) = Fixture::start().await;
     let outbox = Arc::new(Outbox::new("client1"));
-    let (_stopping, stop) = watch::channel(false);
     let (address, tls) = (collector.local_address().to_string(), TlsSettings::default());
-    let sending = tokio::spawn(send_records(Arc::clone(&outbox), address, tls, stop));
+    let sender = Sender::start(Arc::clone(&outbox), address, tls, &Handle::current());
     outbox.gives_tokens().await;
     let (mut new, _) = Link::open(&collector, "client1").await;
-    outbox.with(|buffer| buffer.record(1, &Action::NoOpRequest {}));
-    timeout(Duration::from_secs(120), sending).await.expect("it gives up").unwrap();
+    outbox.record(1, &Action::NoOpRequest {});
+    until(|| sender.is_finished()).await;
     let records = noops(&mut Tracer::new("client1"), 1);
     assert_eq!(new.send(&records).await, Some(Frame::Taken(1)));
     collector.stop().await.unwrap();
@@ -181,16 +184,10 @@ async fn the_earlier_process_of_a_name_gives_up() {
 
 /// Records reach the files promptly while the server is running.
 #[tokio::test]
-async fn files_follow_without_a_stop() {
-    let place = Place::new();
-    let collector = Collector::start(place.config.clone()).await.unwrap();
+async fn files_are_flushed_while_running() {
+    let (fixture, collector) = Fixture::start().await;
     let (mut link, _) = Link::open(&collector, "server1").await;
     link.send(&noops(&mut Tracer::new("server1"), 4)).await;
-    let written = async {
-        while place.log().records.len() < 4 {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(Duration::from_secs(120), written).await.expect("files must follow");
+    until(|| fixture.log().records.len() >= 4).await;
     collector.stop().await.unwrap();
 }

@@ -21,21 +21,21 @@ use kvraft_tls::{Stream, TlsSettings};
 use kvraft_trace::action::Action;
 use tokio::{
     io::{WriteHalf, split},
-    sync::{Notify, watch},
+    sync::Notify,
     time::{Instant, MissedTickBehavior},
 };
 
+use super::OptionalTracer;
 use crate::{
-    config::{MemberConfig, derived_id},
-    observe::tracer::Recorder,
-    runtime::{board::Board, driver::Driver},
+    config::{MemberConfig, ServerConfig, derived_id},
+    runtime::{board::Board, driver::Driver, edge::ServerEdge},
 };
 
 /// Delay between attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Timeout for the coordinator's response to a server that has data.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum time that a traced server waits for its first token before it joins.
 const TOKEN_WAIT_MAX: Duration = Duration::from_millis(500);
@@ -59,10 +59,10 @@ pub struct Joined {
 #[derive(Debug, thiserror::Error)]
 pub enum CoordError {
     /// The coordinator rejected this server.
-    #[error("the coordinator refuses this server: {0}")]
+    #[error("the coordinator rejected this server: {0}")]
     Refused(String),
     /// The coordinator's member list is invalid.
-    #[error("the coordinator speaks of a cluster that cannot be: {0}")]
+    #[error("the coordinator sent an invalid member list: {0}")]
     Nonsense(&'static str),
 }
 
@@ -100,16 +100,11 @@ pub async fn join_coordinator_over(
         member: member.map(|id| id.0),
         ..Hello::default()
     };
-    let mut was_told = false;
+    let mut is_logged = false;
     loop {
         match try_join(tls, address, &hello).await {
-            Ok(Ok(membership)) => return joined(membership),
-            Ok(Err(refused)) => return Err(refused),
-            Err(error) => {
-                if !std::mem::replace(&mut was_told, true) {
-                    tracing::warn!(%address, "no coordinator: {error}; tries again and again");
-                }
-            }
+            Ok(response) => return joined(response?),
+            Err(error) => warn_once(&mut is_logged, address, &error),
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
@@ -122,10 +117,10 @@ async fn try_join(
 ) -> io::Result<Result<Membership, CoordError>> {
     let (reader, mut writer) = split(connect(address, tls).await?);
     write_line(&mut writer, &encode(&ToCoordinator::Join(hello.clone()))).await?;
-    tracing::info!(%address, "waits until all servers have joined");
+    tracing::info!(%address, "waiting for all servers to join");
     let mut reader = LineReader::new(reader, LINE_SIZE_BYTES_MAX);
     loop {
-        match reader.read(decode).await?.ok_or_else(gone)?.content {
+        match reader.read(decode).await?.ok_or_else(closed_error)?.content {
             ToServer::Welcome(membership) => return Ok(Ok(membership)),
             ToServer::Refused(why) => return Ok(Err(CoordError::Refused(why))),
             // A server without data ignores hints.
@@ -141,8 +136,8 @@ fn joined(membership: Membership) -> Result<Joined, CoordError> {
     let mut last = 0;
     let mut list = Vec::new();
     for entry in members {
-        if entry.id <= last || u64::MAX >> 1 < entry.id {
-            return Err(CoordError::Nonsense("ids do not grow"));
+        if entry.id <= last || entry.id > u64::MAX >> 1 {
+            return Err(CoordError::Nonsense("member ids are not increasing or out of range"));
         }
         last = entry.id;
         all.push_str(&format!("\n{}={}", entry.id, entry.peer));
@@ -150,126 +145,134 @@ fn joined(membership: Membership) -> Result<Joined, CoordError> {
         list.push(MemberConfig { id, name, peer: entry.peer, client: entry.client });
     }
     if !list.iter().any(|entry| entry.id.0 == member) {
-        return Err(CoordError::Nonsense("this server is not in it"));
+        return Err(CoordError::Nonsense("this server is missing"));
     }
     Ok(Joined { member: MemberId(member), cluster: ClusterId(derived_id(&all, "")), members: list })
 }
 
-/// The state of a running server's link to its coordinator.
-pub(crate) struct Following {
-    pub(crate) address: String,
-    pub(crate) tls: TlsSettings,
-    pub(crate) hello: Hello,
-    pub(crate) report_interval: Duration,
-    pub(crate) driver: Arc<Driver>,
-    pub(crate) board: Arc<Board>,
-    pub(crate) recorder: Option<Arc<Recorder>>,
-}
-
-/// Sends reports and receives hints until the server stops.
-pub(crate) async fn follow_coordinator(following: Following, mut stop: watch::Receiver<bool>) {
-    let follow = async {
-        following.wait_for_tokens().await;
-        let mut was_told = false;
-        loop {
-            if let Err(error) = following.follow_once(&mut was_told).await
-                && !std::mem::replace(&mut was_told, true)
-            {
-                let address = &following.address;
-                tracing::warn!(%address, "no coordinator: {error}; tries again and again");
-            }
-            tokio::time::sleep(RETRY_INTERVAL).await;
-        }
-    };
-    tokio::select! {
-        () = follow => {}
-        _ = stop.wait_for(|stop| *stop) => {}
-    }
+/// A running server's link to its coordinator.
+pub(crate) struct CoordinatorLink {
+    address: String,
+    tls: TlsSettings,
+    hello: Hello,
+    report_interval: Duration,
+    driver: Arc<Driver>,
+    board: Arc<Board>,
+    tracer: OptionalTracer,
 }
 
 /// Coordinator messages that are not yet handled.
 #[derive(Default)]
-struct Heard {
+struct Pending {
     /// The id of the leader reported as failed, or 0.
     failed: AtomicU64,
     /// Notified when the coordinator requests the log state.
-    asked: Notify,
+    log_state_requested: Notify,
 }
 
-impl Following {
-    /// Waits briefly for tracing tokens, because a join with a token gives a more complete trace.
-    /// This delays only the coordinator, and the tracing server may be absent.
-    async fn wait_for_tokens(&self) {
-        let Some(recorder) = &self.recorder else { return };
-        // The join also works without a token.
-        let _in_time = tokio::time::timeout(TOKEN_WAIT_MAX, recorder.gives_tokens()).await;
+impl CoordinatorLink {
+    /// Returns `None` if the server has no coordinator.
+    pub(crate) fn new(
+        config: &ServerConfig,
+        driver: &Arc<Driver>,
+        edge: &ServerEdge,
+    ) -> Option<Self> {
+        let address = config.coord.clone()?;
+        let (peer, client) = config.own_addresses();
+        let report_interval = config.heartbeat_interval;
+        let hello = Hello {
+            name: config.name.clone(),
+            peer,
+            client,
+            member: Some(config.member.0),
+            cluster: Some(config.cluster.0),
+            report_interval_ms: u64::try_from(report_interval.as_millis()).unwrap_or(u64::MAX),
+        };
+        let (driver, board) = (Arc::clone(driver), Arc::clone(&edge.board));
+        let (tls, tracer) = (config.outward_tls(), OptionalTracer(edge.tracer.clone()));
+        Some(Self { address, tls, hello, report_interval, driver, board, tracer })
     }
 
-    async fn follow_once(&self, was_told: &mut bool) -> io::Result<()> {
+    /// Sends reports and receives hints until cancelled.
+    pub(crate) async fn run(self) {
+        // A join with a token gives a more complete trace, but the tracing server may be absent.
+        if let Some(tracer) = &self.tracer.0 {
+            tokio::time::timeout(TOKEN_WAIT_MAX, tracer.outbox.gives_tokens()).await.ok();
+        }
+        let mut is_logged = false;
+        loop {
+            if let Err(error) = self.run_connection(&mut is_logged).await {
+                warn_once(&mut is_logged, &self.address, &error);
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn run_connection(&self, is_logged: &mut bool) -> io::Result<()> {
         let (reader, mut writer) = split(connect(&self.address, &self.tls).await?);
         let mut reader = LineReader::new(reader, LINE_SIZE_BYTES_MAX);
         let server_id = self.hello.member.unwrap_or_default();
         let join = ToCoordinator::Join(self.hello.clone());
-        let token = self.record_and_tell(&Action::ServerJoining { server_id });
+        let token = self.record_with_token(&Action::ServerJoining { server_id });
         send(&mut writer, token, &join).await?;
-        let token = tokio::time::timeout(ANSWER_TIME_MAX, acceptance(&mut reader)).await??;
-        self.take_token(token.as_deref());
-        *was_told = false;
-        tracing::info!(address = %self.address, "reports to the coordinator");
-        let heard = Heard::default();
+        let token =
+            tokio::time::timeout(RESPONSE_TIMEOUT, wait_until_accepted(&mut reader)).await??;
+        self.tracer.receive(token.as_deref());
+        *is_logged = false;
+        tracing::info!(address = %self.address, "connected to the coordinator");
+        let pending = Pending::default();
         tokio::select! {
-            ended = self.report_on(writer, &heard) => ended,
-            ended = self.listen(reader, &heard) => ended,
+            ended = self.send_reports(writer, &pending) => ended,
+            ended = self.receive_hints(reader, &pending) => ended,
         }
     }
 
     /// Reports this server's status periodically, immediately when it loses or finds a leader, and
     /// on request.
-    async fn report_on(&self, mut writer: WriteHalf<Stream>, heard: &Heard) -> io::Result<()> {
+    async fn send_reports(
+        &self,
+        mut writer: WriteHalf<Stream>,
+        pending: &Pending,
+    ) -> io::Result<()> {
         let server_id = self.hello.member.unwrap_or_default();
         let first = self.report();
         let mut is_leading = first.leads;
-        let token = self.record_and_tell(&Action::ServerJoined { server_id });
+        let token = self.record_with_token(&Action::ServerJoined { server_id });
         send(&mut writer, token, &ToCoordinator::Report(first)).await?;
         let mut led = self.board.led();
         let mut ticks = tokio::time::interval(self.report_interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let is_asked = tokio::select! {
+            let is_requested = tokio::select! {
                 _ = ticks.tick() => false,
                 changed = led.changed() => if changed.is_ok() { false } else { return Ok(()) },
-                () = heard.asked.notified() => true,
+                () = pending.log_state_requested.notified() => true,
             };
             let report = self.report();
-            self.look_whether_handled(heard, &report);
-            let has_begun_to_lead =
-                !std::mem::replace(&mut is_leading, report.leads) && report.leads;
-            if is_asked {
+            self.trace_failover(pending, &report);
+            let became_leader = !std::mem::replace(&mut is_leading, report.leads) && report.leads;
+            if is_requested {
                 let LogEnd { term, index: log_idx } = report.last;
                 // The token is created after the action is recorded.
                 let token = Some(String::new());
-                let token = self.record_and_tell(&Action::ServerLogState {
-                    server_id,
-                    term,
-                    log_idx,
-                    token,
-                });
+                let action = Action::ServerLogState { server_id, term, log_idx, token };
+                let token = self.record_with_token(&action);
                 send(&mut writer, token, &ToCoordinator::LogState(report)).await?;
             } else {
                 // The token orders the coordinator's reaction to a new leader after `BecameLeader`.
-                let token = if has_begun_to_lead { self.token() } else { None };
+                let token = if became_leader { self.tracer.token() } else { None };
                 send(&mut writer, token, &ToCoordinator::Report(report)).await?;
             }
         }
     }
 
     /// Records a failure as handled once another server is leader.
-    fn look_whether_handled(&self, heard: &Heard, report: &Report) {
-        let failed_server_id = heard.failed.load(Ordering::Relaxed);
+    fn trace_failover(&self, pending: &Pending, report: &Report) {
+        let failed_server_id = pending.failed.load(Ordering::Relaxed);
         let is_led = report.leader.is_some_and(|leader| leader != failed_server_id);
         if failed_server_id != 0 && is_led {
-            heard.failed.store(0, Ordering::Relaxed);
-            self.record(&Action::ServerFailHandled { failed_server_id });
+            pending.failed.store(0, Ordering::Relaxed);
+            self.tracer.record(&Action::ServerFailHandled { failed_server_id });
         }
     }
 
@@ -284,24 +287,24 @@ impl Following {
         }
     }
 
-    async fn listen(&self, mut reader: LineReader, heard: &Heard) -> io::Result<()> {
+    async fn receive_hints(&self, mut reader: LineReader, pending: &Pending) -> io::Result<()> {
         let mut next = Instant::now();
         while let Some(line) = reader.read(decode::<ToServer>).await? {
             match line.content {
                 ToServer::GetLogState {} => {
-                    self.take_token(line.token.as_deref());
-                    heard.asked.notify_one();
+                    self.tracer.receive(line.token.as_deref());
+                    pending.log_state_requested.notify_one();
                 }
                 ToServer::LeaderLost { leader } => {
-                    tracing::debug!(leader, "the coordinator says that the leader is dead");
+                    tracing::debug!(leader, "the coordinator reports that the leader has failed");
                     // Rate-limit repeated hints.
                     if Instant::now() < next {
                         continue;
                     }
                     next = Instant::now() + HINT_INTERVAL;
-                    self.take_token(line.token.as_deref());
-                    self.record(&Action::ServerFailRecvd { failed_server_id: leader });
-                    heard.failed.store(leader, Ordering::Relaxed);
+                    self.tracer.receive(line.token.as_deref());
+                    self.tracer.record(&Action::ServerFailRecvd { failed_server_id: leader });
+                    pending.failed.store(leader, Ordering::Relaxed);
                     self.driver.on_leader_suspected();
                 }
                 ToServer::Refused(why) => return Err(io::Error::other(why)),
@@ -309,29 +312,19 @@ impl Following {
                 ToServer::Welcome(_) | ToServer::Joined {} => {}
             }
         }
-        Err(gone())
+        Err(closed_error())
     }
 
     /// Records an action, and returns the token for the message that reports it.
-    fn record_and_tell(&self, action: &Action) -> Option<String> {
-        self.record(action);
-        self.token()
+    fn record_with_token(&self, action: &Action) -> Option<String> {
+        self.tracer.record(action);
+        self.tracer.token()
     }
+}
 
-    fn record(&self, action: &Action) {
-        if let Some(recorder) = &self.recorder {
-            recorder.on_action(action);
-        }
-    }
-
-    fn token(&self) -> Option<String> {
-        self.recorder.as_ref()?.give_token()
-    }
-
-    fn take_token(&self, token: Option<&str>) {
-        if let (Some(recorder), Some(token)) = (&self.recorder, token) {
-            recorder.take_token(token);
-        }
+fn warn_once(is_logged: &mut bool, address: &str, error: &io::Error) {
+    if !std::mem::replace(is_logged, true) {
+        tracing::warn!(address, %error, "cannot reach the coordinator; retrying");
     }
 }
 
@@ -344,9 +337,9 @@ async fn send(
 }
 
 /// Waits until the coordinator accepts this server, and returns the token of that message.
-async fn acceptance(reader: &mut LineReader) -> io::Result<Option<String>> {
+async fn wait_until_accepted(reader: &mut LineReader) -> io::Result<Option<String>> {
     loop {
-        let line = reader.read(decode::<ToServer>).await?.ok_or_else(gone)?;
+        let line = reader.read(decode::<ToServer>).await?.ok_or_else(closed_error)?;
         match line.content {
             ToServer::Joined {} => return Ok(line.token),
             ToServer::Refused(why) => return Err(io::Error::other(why)),
@@ -356,6 +349,6 @@ async fn acceptance(reader: &mut LineReader) -> io::Result<Option<String>> {
     }
 }
 
-fn gone() -> io::Error {
-    io::Error::new(io::ErrorKind::UnexpectedEof, "the coordinator has gone")
+fn closed_error() -> io::Error {
+    io::Error::new(io::ErrorKind::UnexpectedEof, "the coordinator closed the connection")
 }

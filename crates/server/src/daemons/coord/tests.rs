@@ -3,8 +3,7 @@
 use std::net::Ipv4Addr;
 
 use kvraft_client::LeaderWatch;
-use kvraft_coord::{Hello, LogEnd, Report, ToServer};
-use kvraft_tls::Stream;
+use kvraft_coord::{Hello, LogEnd, Report};
 use kvraft_trace::{record::Log, verify::verify};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, WriteHalf},
@@ -12,6 +11,7 @@ use tokio::{
 };
 
 use super::*;
+use crate::daemons::collector::{Collector, CollectorConfig};
 
 async fn coordinator() -> CoordServer {
     let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
@@ -27,7 +27,7 @@ async fn coordinator() -> CoordServer {
 /// Invalid data, oversized lines, and a client on the server port each close only their own
 /// connection. The next server can still join.
 #[tokio::test]
-async fn rubbish_ends_one_connection_only() {
+async fn invalid_data_closes_only_its_connection() {
     let coordinator = coordinator().await;
     let endless = vec![b'x'; 100_000];
     let client_message = b"{\"get-leader\":{\"client\":\"c\"}}\n";
@@ -37,7 +37,7 @@ async fn rubbish_ends_one_connection_only() {
         stream.write_all(bytes).await.ok();
         let mut line = String::new();
         let read = BufReader::new(stream).read_line(&mut line).await;
-        assert!(!matches!(read, Ok(size) if 0 < size), "{line}");
+        assert!(!matches!(read, Ok(size) if size > 0), "{line}");
     }
     let address = coordinator.servers_address().to_string();
     let joined = join_coordinator(&address, "", "127.0.0.1:1", "127.0.0.1:2").await.unwrap();
@@ -65,7 +65,7 @@ async fn clients_wait_for_the_leader() {
     let info = watch.news().await.unwrap();
     assert_eq!((info.server, info.client.as_str()), (1, "c:1"));
     coordinator.stop().await;
-    assert!(watch.news().await.is_err(), "it has gone");
+    assert!(watch.news().await.is_err(), "the coordinator has stopped");
 }
 
 /// A mock that implements the server side of the protocol.
@@ -87,17 +87,17 @@ impl FakeServer {
     }
 
     async fn report(&mut self, leads: bool, index: u64) {
-        let report = Self::how(leads, index);
+        let report = Self::new_report(leads, index);
         write_line(&mut self.writer, &encode(&ToCoordinator::Report(report))).await.unwrap();
     }
 
-    fn how(leads: bool, index: u64) -> Report {
+    fn new_report(leads: bool, index: u64) -> Report {
         let last = LogEnd { term: 1, index };
         Report { term: 1, leads, leader: Some(1), last, ..Report::default() }
     }
 
     /// Returns the next message, and whether it had a token.
-    async fn told(&mut self) -> (ToServer, bool) {
+    async fn receive(&mut self) -> (ToServer, bool) {
         let line = self.reader.read(decode::<ToServer>).await.unwrap().unwrap();
         (line.content, line.token.is_some())
     }
@@ -106,11 +106,11 @@ impl FakeServer {
 /// The trace from the first join to the leader failure hint has the actions of KVRaft (Go) in
 /// order, with tokens, and with no gaps in the clocks.
 #[tokio::test]
-async fn a_leaders_death_is_in_the_trace() {
+async fn leader_failure_is_traced() {
     let directory = tempfile::tempdir().unwrap();
     let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let output_file = directory.path().join("trace_output.log");
-    let collector = crate::Collector::start(crate::CollectorConfig {
+    let collector = Collector::start(CollectorConfig {
         listen: any,
         output_file: output_file.clone(),
         shiviz_output_file: directory.path().join("shiviz_output.log"),
@@ -135,19 +135,19 @@ async fn a_leaders_death_is_in_the_trace() {
     }
     drop(servers.remove(0));
     for (server, index) in servers.iter_mut().zip([6, 7]) {
-        assert_eq!(server.told().await, (ToServer::GetLogState {}, true));
-        let state = ToCoordinator::LogState(FakeServer::how(false, index));
+        assert_eq!(server.receive().await, (ToServer::GetLogState {}, true));
+        let state = ToCoordinator::LogState(FakeServer::new_report(false, index));
         write_line(&mut server.writer, &encode(&state)).await.unwrap();
     }
-    assert_eq!(servers[1].told().await, (ToServer::LeaderLost { leader: 1 }, true));
+    assert_eq!(servers[1].receive().await, (ToServer::LeaderLost { leader: 1 }, true));
     coordinator.stop().await;
     collector.stop().await.unwrap();
 
     let log = Log::read(std::fs::read(output_file).unwrap().as_slice()).unwrap();
     assert_eq!(verify(&log), []);
-    let is_said = |tag: &str| !tag.ends_with("Trace") && tag != "ServerJoiningRecvd";
+    let is_relevant = |tag: &str| !tag.ends_with("Trace") && tag != "ServerJoiningRecvd";
     let tags: Vec<&str> = log.records.iter().map(|it| it.tag.as_ref()).collect();
-    let tags: Vec<&str> = tags.into_iter().filter(|tag| is_said(tag)).collect();
+    let tags: Vec<&str> = tags.into_iter().filter(|tag| is_relevant(tag)).collect();
     let until_all = tags.iter().position(|tag| *tag == "AllServersJoined").unwrap();
     assert!(tags[..until_all].contains(&"CoordStart"), "{tags:?}");
     let joined = tags[..until_all].iter().filter(|tag| **tag == "ServerJoinedRecvd").count();

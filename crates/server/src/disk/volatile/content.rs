@@ -82,7 +82,7 @@ impl Content {
     pub(super) fn set_len(&mut self, size: u64) -> Result<(), DiskError> {
         if size < self.size {
             let (block, at) = locate(size);
-            if 0 < at && self.dirty.contains_key(&block) {
+            if at > 0 && self.dirty.contains_key(&block) {
                 self.dirty_block(block)?[at..].fill(0);
             }
             let kept = if at == 0 { block } else { block + 1 };
@@ -115,7 +115,7 @@ impl Content {
     }
 
     fn file(&self) -> &RealFile {
-        self.file.as_ref().expect("a file is loaded before anyone gets a handle on it")
+        self.file.as_ref().expect("a file is loaded before a handle is returned")
     }
 
     /// Reads from the real file, and fills with zeroes beyond `valid`.

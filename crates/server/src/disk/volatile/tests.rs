@@ -19,7 +19,7 @@ fn read(disk: &dyn Disk, path: &str) -> Vec<u8> {
 }
 
 /// A durable file with durable content.
-fn settle(disk: &dyn Disk, path: &str, bytes: &[u8]) -> Box<dyn DiskFile> {
+fn write_durably(disk: &dyn Disk, path: &str, bytes: &[u8]) -> Box<dyn DiskFile> {
     let file = disk.create(path).unwrap();
     file.write_at(0, bytes).unwrap();
     file.sync().unwrap();
@@ -30,7 +30,7 @@ fn settle(disk: &dyn Disk, path: &str, bytes: &[u8]) -> Box<dyn DiskFile> {
 /// A synced file is lost if its name was never synced. It survives once both are synced, in either
 /// order.
 #[test]
-fn content_and_name_are_synced_apart() {
+fn content_and_name_are_synced_independently() {
     let dir = tempfile::tempdir().unwrap();
     let disk = open(dir.path());
     let file = disk.create("nameless").unwrap();
@@ -57,7 +57,7 @@ fn content_and_name_are_synced_apart() {
 fn rename_without_content_sync_yields_an_empty_file() {
     let dir = tempfile::tempdir().unwrap();
     let disk = open(dir.path());
-    settle(&disk, "a", b"old");
+    write_durably(&disk, "a", b"old");
     disk.create("b").unwrap().write_at(0, b"new").unwrap();
     disk.rename("b", "a").unwrap();
     disk.sync_dir("").unwrap();
@@ -69,7 +69,7 @@ fn rename_without_content_sync_yields_an_empty_file() {
 
 /// A directory's synced contents survive only if its own entry in the parent is synced.
 #[test]
-fn directory_waits_for_its_parent() {
+fn directory_is_durable_only_after_its_parent_is_synced() {
     let dir = tempfile::tempdir().unwrap();
     for synced in [false, true] {
         let disk = open(dir.path());
@@ -93,7 +93,7 @@ fn directory_waits_for_its_parent() {
 
 /// A rename between directories becomes durable atomically when the target directory is synced.
 #[test]
-fn rename_between_directories_belongs_to_the_target() {
+fn cross_directory_rename_is_synced_with_the_target() {
     let dir = tempfile::tempdir().unwrap();
     let disk = open(dir.path());
     disk.create_dir("in").unwrap();
@@ -115,10 +115,10 @@ fn rename_between_directories_belongs_to_the_target() {
 
 /// As in POSIX, an open file survives the removal of its names, and leaves nothing behind.
 #[test]
-fn open_file_survives_its_name() {
+fn open_file_survives_removal() {
     let dir = tempfile::tempdir().unwrap();
     let disk = open(dir.path());
-    let file = settle(&disk, "a", b"still here");
+    let file = write_durably(&disk, "a", b"still here");
     disk.remove("a").unwrap();
     disk.sync_dir("").unwrap();
     let mut bytes = [0; 10];
@@ -128,7 +128,7 @@ fn open_file_survives_its_name() {
     disk.remove("tmp").unwrap();
     disk.sync_dir("").unwrap();
     drop(file);
-    let hidden = std::fs::read_dir(dir.path().join(super::HIDING_PLACE)).unwrap();
+    let hidden = std::fs::read_dir(dir.path().join(super::HIDDEN_DIRECTORY)).unwrap();
     assert_eq!(hidden.count(), 0);
 }
 
@@ -137,7 +137,7 @@ fn open_file_survives_its_name() {
 fn recreation_waits_for_sync() {
     let dir = tempfile::tempdir().unwrap();
     let disk = open(dir.path());
-    settle(&disk, "a", b"old");
+    write_durably(&disk, "a", b"old");
     let file = disk.create("a").unwrap();
     assert_eq!(file.size().unwrap(), 0);
     drop((disk, file));
@@ -154,7 +154,7 @@ fn content_agrees_with_a_model() {
     let dir = tempfile::tempdir().unwrap();
     let mut prng = Prng::new(3);
     let mut disk = open(dir.path());
-    let mut file = settle(&disk, "a", b"");
+    let mut file = write_durably(&disk, "a", b"");
     let (mut seen, mut durable) = (Vec::new(), Vec::new());
     for _ in 0..2000 {
         match prng.below(20) {

@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_of_the_wanted_keys_are_found() {
+    fn changes_in_a_range_are_found_newest_first() {
         let mut changes = Changes::new(10_000);
         for (key, end) in [("a", ""), ("b", "d"), ("c", ""), ("d", ""), ("c", "\0")] {
             changes.add(change(key, end));
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_are_forgotten() {
+    fn oldest_changes_are_evicted() {
         let mut changes = Changes::new(10 * size_bytes(&change("0", "")));
         (0..50).for_each(|number| changes.add(change(&(number % 10).to_string(), "")));
         assert_eq!(changes.known.len(), 10);

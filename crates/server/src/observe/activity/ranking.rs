@@ -30,7 +30,7 @@ impl Ranking {
     /// Counts a request with the given `weight`.
     pub(super) fn add(&mut self, name: &[u8], access: Access, size_bytes: usize, weight: u64) {
         if !self.0.contains_key(name) {
-            let missing = self.make_room();
+            let missing = self.evict_if_full();
             self.0.insert(name.to_vec(), Count { missing, ..Count::default() });
         }
         let count = self.0.get_mut(name).expect("it was added");
@@ -42,7 +42,7 @@ impl Ranking {
     }
 
     /// Evicts the least frequent name if the ranking is full, and returns its rank.
-    fn make_room(&mut self) -> u64 {
+    fn evict_if_full(&mut self) -> u64 {
         if self.0.len() < NAME_COUNT_MAX {
             return 0;
         }

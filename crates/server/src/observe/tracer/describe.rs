@@ -24,13 +24,13 @@ use kvraft_trace::{
 pub(super) struct Matched(BTreeMap<MemberId, (Term, Index)>);
 
 impl Matched {
-    fn is_news(&mut self, peer: MemberId, term: Term, matched: Position) -> bool {
+    fn advance(&mut self, peer: MemberId, term: Term, matched: Position) -> bool {
         let known = self.0.entry(peer).or_default();
-        let is_more = Index::ZERO < matched.index && *known < (term, matched.index);
-        if is_more {
+        let has_advanced = matched.index > Index::ZERO && (term, matched.index) > *known;
+        if has_advanced {
             *known = (term, matched.index);
         }
-        is_more
+        has_advanced
     }
 
     /// Resets a peer's position, because the last response did not reach its trace.
@@ -40,16 +40,31 @@ impl Matched {
 }
 
 /// Returns the actions for an outgoing frame. Empty if the frame is not recorded.
-pub(super) fn sent(me: MemberId, to: MemberId, frame: &Bytes, told: &mut Matched) -> Vec<Action> {
-    match super::decode(frame) {
-        Some(Frame::Raft(messages)) => {
-            messages.iter().filter_map(|message| sent_message(me, to, message, told)).collect()
-        }
-        Some(Frame::Forward { .. } | Frame::ForwardChange { .. }) => {
-            vec![Action::ForwardSent { server_id: me.0, to: to.0 }]
-        }
-        _ => Vec::new(),
-    }
+pub(super) fn sent(
+    me: MemberId,
+    to: MemberId,
+    frame: &Bytes,
+    sent_matches: &mut Matched,
+) -> Vec<Action> {
+    let forward = Action::ForwardSent { server_id: me.0, to: to.0 };
+    frame_actions(frame, forward, |message| {
+        Some(match &message.body {
+            // Recorded before the token exists.
+            Body::Append { .. } => {
+                Action::AppendEntriesRequestSent(append_request(message, Some(String::new()))?)
+            }
+            Body::AppendAnswer { .. } | Body::HeartbeatAnswer { .. } => {
+                Action::AppendEntriesResponseSent(append_response(message, to, None, sent_matches)?)
+            }
+            Body::TimeoutNow => {
+                Action::TimeoutNowSent { server_id: me.0, to: to.0, term: message.term.0 }
+            }
+            _ => match vote_request(message) {
+                Some(request) => Action::VoteRequestSent(request),
+                None => Action::VoteResponseSent(vote_response(message)?),
+            },
+        })
+    })
 }
 
 /// Returns the actions for an incoming frame.
@@ -58,70 +73,46 @@ pub(super) fn received(
     from: MemberId,
     frame: &Bytes,
     token: &Token,
-    heard: &mut Matched,
+    received_matches: &mut Matched,
 ) -> Vec<Action> {
     let token = token.to_base64();
-    match super::decode(frame) {
-        Some(Frame::Raft(messages)) => {
-            let actions = messages
-                .iter()
-                .filter_map(|message| received_message(me, from, message, &token, heard));
-            actions.collect()
-        }
-        Some(Frame::Forward { .. } | Frame::ForwardChange { .. }) => {
-            vec![Action::ForwardRecvd { server_id: me.0, from: from.0 }]
-        }
+    let token = || Some(token.clone());
+    let forward = Action::ForwardRecvd { server_id: me.0, from: from.0 };
+    frame_actions(frame, forward, |message| {
+        Some(match &message.body {
+            Body::Append { .. } => {
+                Action::AppendEntriesRequestRecvd(append_request(message, token())?)
+            }
+            Body::AppendAnswer { .. } | Body::HeartbeatAnswer { .. } => {
+                Action::AppendEntriesResponseRecvd(append_response(
+                    message,
+                    from,
+                    token(),
+                    received_matches,
+                )?)
+            }
+            Body::TimeoutNow => {
+                let (from, term) = (message.from.0, message.term.0);
+                Action::TimeoutNowRecvd { server_id: me.0, from, term }
+            }
+            _ => match vote_request(message) {
+                Some(request) => Action::VoteRequestRecvd(request),
+                None => Action::VoteResponseRecvd(vote_response(message)?),
+            },
+        })
+    })
+}
+
+fn frame_actions(
+    frame: &Bytes,
+    forward: Action,
+    describe: impl FnMut(&Message) -> Option<Action>,
+) -> Vec<Action> {
+    match Frame::decode(frame.clone()) {
+        Ok(Frame::Raft(messages)) => messages.iter().filter_map(describe).collect(),
+        Ok(Frame::Forward { .. } | Frame::ForwardChange { .. }) => vec![forward],
         _ => Vec::new(),
     }
-}
-
-fn sent_message(
-    me: MemberId,
-    to: MemberId,
-    message: &Message,
-    told: &mut Matched,
-) -> Option<Action> {
-    Some(match &message.body {
-        Body::Append { .. } => {
-            // Recorded before the token exists.
-            let token = Some(String::new());
-            Action::AppendEntriesRequestSent(append_request(message, token)?)
-        }
-        Body::AppendAnswer { .. } | Body::HeartbeatAnswer { .. } => {
-            Action::AppendEntriesResponseSent(append_response(message, to, None, told)?)
-        }
-        Body::TimeoutNow => {
-            Action::TimeoutNowSent { server_id: me.0, to: to.0, term: message.term.0 }
-        }
-        _ => match vote_request(message) {
-            Some(request) => Action::VoteRequestSent(request),
-            None => Action::VoteResponseSent(vote_response(message)?),
-        },
-    })
-}
-
-fn received_message(
-    me: MemberId,
-    from: MemberId,
-    message: &Message,
-    token: &str,
-    heard: &mut Matched,
-) -> Option<Action> {
-    let token = || Some(token.to_owned());
-    Some(match &message.body {
-        Body::Append { .. } => Action::AppendEntriesRequestRecvd(append_request(message, token())?),
-        Body::AppendAnswer { .. } | Body::HeartbeatAnswer { .. } => {
-            Action::AppendEntriesResponseRecvd(append_response(message, from, token(), heard)?)
-        }
-        Body::TimeoutNow => {
-            let (from, term) = (message.from.0, message.term.0);
-            Action::TimeoutNowRecvd { server_id: me.0, from, term }
-        }
-        _ => match vote_request(message) {
-            Some(request) => Action::VoteRequestRecvd(request),
-            None => Action::VoteResponseRecvd(vote_response(message)?),
-        },
-    })
 }
 
 /// Maximum entries shown for one Append, so that a record always fits into a frame, even if
@@ -151,10 +142,10 @@ fn append_response(
 ) -> Option<AppendResponse> {
     let match_index = match &message.body {
         Body::AppendAnswer { outcome: AppendOutcome::Accepted { matched } } => {
-            known.is_news(peer, message.term, *matched);
+            known.advance(peer, message.term, *matched);
             Some(matched.index.0)
         }
-        Body::HeartbeatAnswer { matched, .. } if known.is_news(peer, message.term, *matched) => {
+        Body::HeartbeatAnswer { matched, .. } if known.advance(peer, message.term, *matched) => {
             Some(matched.index.0)
         }
         Body::AppendAnswer { outcome: AppendOutcome::Conflict { .. } } => None,

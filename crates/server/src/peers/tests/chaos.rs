@@ -5,20 +5,20 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::Bytes;
 use kvraft_base::{MemberId, Prng};
 
-use super::{A, B, ConnectionKind, TEST_TIME_MAX, config, listener, proxy::Proxy};
+use super::{A, B, ConnectionKind, config, listener, proxy::Proxy, until};
 use crate::peers::{PeerConfig, PeerEvent, PeerNet};
 
 const CUT_COUNT: u64 = 320;
 
 /// The frames and events that one side has received.
 #[derive(Default)]
-struct Seen {
+struct Observed {
     /// Last number received, by connection.
     last: [AtomicU64; 2],
     connected: AtomicBool,
@@ -28,13 +28,13 @@ struct Seen {
     unpaired: AtomicU64,
 }
 
-impl Seen {
+impl Observed {
     fn on_event(&self, event: PeerEvent) {
         match event {
             PeerEvent::Connected { .. } => self.on_change(true),
             PeerEvent::Disconnected { .. } => self.on_change(false),
             PeerEvent::Superseded { .. } => panic!("there is one process for each member"),
-            PeerEvent::Removed { .. } => panic!("nobody is removed"),
+            PeerEvent::Removed { .. } => panic!("no member is removed"),
             PeerEvent::Frame { lane: kind, payload, .. } => {
                 let (number, intact) = check(&payload);
                 if !intact {
@@ -54,7 +54,7 @@ impl Seen {
         }
     }
 
-    fn assert_kept(&self) {
+    fn assert_no_violations(&self) {
         assert_eq!(self.misordered.load(Ordering::Relaxed), 0, "frames out of order");
         assert_eq!(self.corrupted.load(Ordering::Relaxed), 0, "corrupted frames");
         assert_eq!(self.unpaired.load(Ordering::Relaxed), 0, "events must alternate");
@@ -90,11 +90,14 @@ fn load(net: Arc<PeerNet>, to: MemberId, stop: Arc<AtomicBool>) -> std::thread::
     })
 }
 
-fn begin(listener: std::net::TcpListener, config: PeerConfig) -> (Arc<PeerNet>, Arc<Seen>) {
-    let seen = Arc::new(Seen::default());
-    let heard = Arc::clone(&seen);
+fn start_observed(
+    listener: std::net::TcpListener,
+    config: PeerConfig,
+) -> (Arc<PeerNet>, Arc<Observed>) {
+    let seen = Arc::new(Observed::default());
+    let observer = Arc::clone(&seen);
     let net = PeerNet::start_on(listener, config, move |event| {
-        heard.on_event(event);
+        observer.on_event(event);
         true
     })
     .unwrap();
@@ -102,30 +105,22 @@ fn begin(listener: std::net::TcpListener, config: PeerConfig) -> (Arc<PeerNet>, 
 }
 
 /// Waits until every connection has delivered something newer than `before`.
-async fn wait_for_traffic(seen: [&Seen; 2], before: [[u64; 2]; 2]) {
-    let begun = Instant::now();
-    while (0..4).any(|at| last(seen[at / 2])[at % 2] <= before[at / 2][at % 2]) {
-        assert!(
-            begun.elapsed() < TEST_TIME_MAX,
-            "traffic has stopped: {:?} {before:?}",
-            seen.map(last)
-        );
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
+async fn wait_for_traffic(seen: [&Observed; 2], before: [[u64; 2]; 2]) {
+    until(|| (0..4).all(|at| last(seen[at / 2])[at % 2] > before[at / 2][at % 2])).await;
 }
 
-fn last(seen: &Seen) -> [u64; 2] {
+fn last(seen: &Observed) -> [u64; 2] {
     [0, 1].map(|kind: usize| seen.last[kind].load(Ordering::Relaxed))
 }
 
 /// Connections are cut in the middle of frames, from one side, the other, or by a server itself.
 /// Every time all four streams flow again, and no frame is ever damaged or out of order.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn traffic_survives_hundreds_of_cuts() {
+async fn traffic_survives_hundreds_of_reconnects() {
     let ((a, a_at), (b, b_at)) = (listener(), listener());
     let (to_a, to_b) = (Proxy::start(a_at).await, Proxy::start(b_at).await);
-    let (a, a_seen) = begin(a, config(A, &[(B, to_b.address)]));
-    let (b, b_seen) = begin(b, config(B, &[(A, to_a.address)]));
+    let (a, a_seen) = start_observed(a, config(A, &[(B, to_b.address)]));
+    let (b, b_seen) = start_observed(b, config(B, &[(A, to_a.address)]));
     let stop = Arc::new(AtomicBool::new(false));
     let loads =
         [load(Arc::clone(&a), B, Arc::clone(&stop)), load(Arc::clone(&b), A, Arc::clone(&stop))];
@@ -151,10 +146,10 @@ async fn traffic_survives_hundreds_of_cuts() {
     for load in loads {
         load.join().unwrap();
     }
-    a_seen.assert_kept();
-    b_seen.assert_kept();
+    a_seen.assert_no_violations();
+    b_seen.assert_no_violations();
     let connects = a.counts()[&B].connects + b.counts()[&A].connects;
-    assert!(CUT_COUNT * 2 < connects, "only {connects} connections were made");
+    assert!(connects > CUT_COUNT * 2, "only {connects} connections were made");
     assert_eq!(a.counts()[&B].bad_frames + b.counts()[&A].bad_frames, 0);
     a.shutdown().await;
     b.shutdown().await;

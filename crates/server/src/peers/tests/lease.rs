@@ -8,42 +8,42 @@ use kvraft_base::ClusterId;
 use tokio_tungstenite::tungstenite::Message;
 
 use super::{
-    A, B, CLUSTER, PeerConfig, PeerEvent, config, listener,
-    refusals::{assert_closed, greet, hello},
-    start,
+    A, B, CLUSTER, PeerConfig, PeerEvent, config,
+    handshake::{assert_closed, greet, hello},
+    listener, start,
 };
 use crate::peers::{
     LeaseTerms,
-    frame::{Answer, Hello, HelloError, seal},
+    frame::{Hello, HelloError, HelloResponse, seal},
     probe_peer,
 };
 
 const TERMS: LeaseTerms =
     LeaseTerms { election_timeout: Duration::from_secs(1), drift_ppm_max: 10_000 };
 
-fn says(lease: Option<LeaseTerms>) -> Hello {
+fn hello_with(lease: Option<LeaseTerms>) -> Hello {
     Hello { protocol_max: 3, lease, ..hello() }
 }
 
 /// Different, disabled and unknown lease settings are rejected, and the reason describes both
 /// sides.
 #[tokio::test]
-async fn other_terms_are_refused() {
+async fn different_lease_settings_are_rejected() {
     let ((a, at), (_b, b_at)) = (listener(), listener());
     let _a = start(a, PeerConfig { lease: Some(TERMS), ..config(A, &[(B, b_at)]) });
     let slower = LeaseTerms { election_timeout: Duration::from_secs(2), ..TERMS };
     let wilder = LeaseTerms { drift_ppm_max: 7, ..TERMS };
     let cases = [
-        (says(Some(slower)), "election-timeout = 2s and clock-drift-max = 10000;"),
-        (says(Some(wilder)), "election-timeout = 1s and clock-drift-max = 7;"),
-        (says(None), "has lease-reads = false;"),
-        (Hello { protocol_max: 2, ..hello() }, "has protocol 2, which says nothing of lease-reads"),
+        (hello_with(Some(slower)), "election-timeout = 2s and clock-drift-max = 10000;"),
+        (hello_with(Some(wilder)), "election-timeout = 1s and clock-drift-max = 7;"),
+        (hello_with(None), "has lease-reads = false;"),
+        (Hello { protocol_max: 2, ..hello() }, "has protocol 2, which does not support"),
     ];
     for (hello, theirs) in cases {
-        let (mut socket, answer) = greet(at, seal(0, &hello.encode())).await;
+        let (mut socket, answer) = greet(at, &hello).await;
         let reason = match answer {
-            Some(Answer::OtherTerms { reason }) if hello.protocol_max == 3 => reason,
-            Some(Answer::Refused { reason }) if hello.protocol_max < 3 => reason,
+            Some(HelloResponse::OtherTerms { reason }) if hello.protocol_max == 3 => reason,
+            Some(HelloResponse::Refused { reason }) if hello.protocol_max < 3 => reason,
             other => panic!("{other:?}"),
         };
         assert!(reason.contains(theirs), "{reason}");
@@ -52,28 +52,28 @@ async fn other_terms_are_refused() {
         assert!(reason.contains(own), "{reason}");
         assert_closed(&mut socket).await;
     }
-    let (_, answer) = greet(at, seal(0, &says(Some(TERMS)).encode())).await;
-    assert!(matches!(answer, Some(Answer::Welcome { protocol: 3, .. })), "{answer:?}");
+    let (_, answer) = greet(at, &hello_with(Some(TERMS))).await;
+    assert!(matches!(answer, Some(HelloResponse::Welcome { protocol: 3, .. })), "{answer:?}");
 }
 
 /// A server without lease reads rejects a peer that has them, but accepts one that does not mention
 /// them.
 #[tokio::test]
-async fn without_leases_who_has_them_is_refused() {
+async fn server_without_lease_reads_rejects_a_peer_with_them() {
     let ((a, at), (_b, b_at)) = (listener(), listener());
     let _a = start(a, config(A, &[(B, b_at)]));
-    let (_, answer) = greet(at, seal(0, &says(Some(TERMS)).encode())).await;
-    let Some(Answer::OtherTerms { reason }) = answer else { panic!("{answer:?}") };
+    let (_, answer) = greet(at, &hello_with(Some(TERMS))).await;
+    let Some(HelloResponse::OtherTerms { reason }) = answer else { panic!("{answer:?}") };
     assert!(reason.contains("this server has lease-reads = false"), "{reason}");
-    for hello in [says(None), hello()] {
-        let (_, answer) = greet(at, seal(0, &hello.encode())).await;
-        assert!(matches!(answer, Some(Answer::Welcome { .. })), "{answer:?}");
+    for hello in [hello_with(None), hello()] {
+        let (_, answer) = greet(at, &hello).await;
+        assert!(matches!(answer, Some(HelloResponse::Welcome { .. })), "{answer:?}");
     }
 }
 
 /// A peer with an earlier protocol does not check the lease settings, so the dialer disconnects.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_does_not_look_at_the_terms_is_no_peer() {
+async fn dialer_with_lease_reads_rejects_an_older_protocol() {
     let ((a, _), (b, b_at)) = (listener(), listener());
     b.set_nonblocking(true).unwrap();
     let b = tokio::net::TcpListener::from_std(b).unwrap();
@@ -81,7 +81,7 @@ async fn who_does_not_look_at_the_terms_is_no_peer() {
     let (stream, _) = b.accept().await.unwrap();
     let mut socket = tokio_tungstenite::accept_async(stream).await.unwrap();
     assert!(matches!(socket.next().await, Some(Ok(Message::Binary(_)))));
-    let welcome = Answer::Welcome { protocol: 2, incarnation: 9, features: 0 };
+    let welcome = HelloResponse::Welcome { protocol: 2, incarnation: 9, features: 0 };
     socket.send(Message::Binary(seal(0, &welcome.encode()))).await.unwrap();
     let ended = async { while let Some(Ok(_)) = socket.next().await {} };
     tokio::time::timeout(super::TEST_TIME_MAX, ended).await.expect("the dialer hangs up");
@@ -92,7 +92,7 @@ async fn who_does_not_look_at_the_terms_is_no_peer() {
 /// A probe finds a server without knowing its lease settings, but only with the right cluster and
 /// member ids.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_looks_for_a_server_with_leases_finds_it() {
+async fn probe_finds_a_server_with_lease_reads() {
     let (a, at) = listener();
     let _a = start(a, PeerConfig { lease: Some(TERMS), ..config(A, &[(A, at)]) });
     let at = at.to_string();
@@ -104,8 +104,8 @@ async fn who_looks_for_a_server_with_leases_finds_it() {
 /// The lease settings survive a round trip, even with trailing fields. A truncated greeting is
 /// rejected.
 #[test]
-fn terms_round_trip() {
-    for hello in [says(None), says(Some(TERMS))] {
+fn lease_settings_round_trip() {
+    for hello in [hello_with(None), hello_with(Some(TERMS))] {
         let mut bytes = hello.encode().to_vec();
         for size in 0..bytes.len() {
             let cut = Hello::decode(Bytes::copy_from_slice(&bytes[..size]));
@@ -114,6 +114,6 @@ fn terms_round_trip() {
         bytes.extend_from_slice(b"later");
         assert_eq!(Hello::decode(Bytes::from(bytes)).unwrap(), hello);
     }
-    let answer = Answer::OtherTerms { reason: "why".to_owned() };
-    assert_eq!(Answer::decode(answer.encode()).unwrap(), answer);
+    let answer = HelloResponse::OtherTerms { reason: "why".to_owned() };
+    assert_eq!(HelloResponse::decode(answer.encode()).unwrap(), answer);
 }

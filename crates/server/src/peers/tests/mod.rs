@@ -4,9 +4,10 @@ use std::{
     collections::BTreeMap,
     net::{SocketAddr, TcpListener},
     sync::Arc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
+use bytes::Bytes;
 use kvraft_base::{ClusterId, Index, MemberId};
 use tokio::{
     net::TcpSocket,
@@ -16,12 +17,12 @@ use tokio::{
 use super::{ConnectionKind, PeerConfig, PeerEvent, PeerNet, Peers};
 
 mod chaos;
+mod handshake;
+mod incarnations;
 mod lease;
 mod members;
 mod proxy;
-mod refusals;
 mod traffic;
-mod twins;
 
 const CLUSTER: ClusterId = ClusterId(0xc1);
 const A: MemberId = MemberId(1);
@@ -40,16 +41,38 @@ struct Server {
 impl Server {
     /// The next event, which must come soon.
     async fn event(&mut self) -> PeerEvent {
-        tokio::time::timeout(TEST_TIME_MAX, self.events.recv())
-            .await
-            .expect("an event is due")
-            .unwrap()
+        tokio::time::timeout(TEST_TIME_MAX, self.events.recv()).await.expect("timed out").unwrap()
     }
 
     /// Skips events until this one.
     async fn wait_for(&mut self, wanted: &PeerEvent) {
         while self.event().await != *wanted {}
     }
+
+    async fn connected(&mut self, peer: MemberId) {
+        self.wait_for(&PeerEvent::Connected { peer }).await;
+    }
+
+    /// Sends a frame, and retries until there is a connection.
+    async fn send_on(&self, to: MemberId, kind: ConnectionKind, payload: &Bytes) {
+        until(|| self.net.send(to, kind, payload.clone()).is_ok()).await;
+    }
+
+    async fn send(&self, to: MemberId, payload: &'static [u8]) {
+        self.send_on(to, ConnectionKind::Control, &Bytes::from_static(payload)).await;
+    }
+}
+
+async fn until(mut condition: impl FnMut() -> bool) {
+    let started = Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < TEST_TIME_MAX, "timed out");
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+}
+
+fn frame(peer: MemberId, payload: &'static [u8]) -> PeerEvent {
+    PeerEvent::Frame { peer, lane: ConnectionKind::Control, payload: Bytes::from_static(payload) }
 }
 
 /// Binds a port in advance, so that its address can be given to other servers.
@@ -60,7 +83,7 @@ fn listener() -> (TcpListener, SocketAddr) {
 }
 
 /// Reserves a port that refuses connections for as long as the socket exists.
-fn nobody() -> (TcpSocket, SocketAddr) {
+fn closed_port() -> (TcpSocket, SocketAddr) {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let address = socket.local_addr().unwrap();

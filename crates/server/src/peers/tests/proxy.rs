@@ -1,11 +1,8 @@
 //! A TCP proxy that cuts connections, at any byte, or freezes them.
 
-use std::{
-    net::SocketAddr,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream, tcp},
@@ -48,7 +45,7 @@ impl Proxy {
                         () = forward(target_in, source_out, ice.subscribe(), slow.subscribe()) => {}
                     }
                 });
-                list.lock().unwrap().push(handle);
+                list.lock().push(handle);
                 while tasks.try_join_next().is_some() {}
             }
         });
@@ -57,7 +54,7 @@ impl Proxy {
 
     /// Cuts all connections that are up, wherever they are in a frame.
     pub(super) fn cut(&self) {
-        for connection in self.connections.lock().unwrap().drain(..) {
+        for connection in self.connections.lock().drain(..) {
             connection.abort();
         }
     }

@@ -9,36 +9,24 @@ use kvraft_base::limits::{
 };
 
 use super::{
-    A, B, C, ConnectionKind, PeerConfig, PeerEvent, Server, TEST_TIME_MAX, config, listener, pair,
-    start,
+    A, B, C, ConnectionKind, PeerConfig, PeerEvent, TEST_TIME_MAX, config, listener, pair,
+    proxy::Proxy, start,
 };
 use crate::peers::SendError;
-
-/// Sends until that connection is up, since there is no event for the bulk one.
-async fn send_until_sent(
-    from: &Server,
-    to: kvraft_base::MemberId,
-    kind: ConnectionKind,
-    payload: &Bytes,
-) {
-    while from.net.send(to, kind, payload.clone()).is_err() {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
-}
 
 /// Both connections carry and count frames in both directions, including the largest size.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn frames_arrive_on_both_connections() {
     let (mut a, mut b) = pair();
-    a.wait_for(&PeerEvent::Connected { peer: B }).await;
-    b.wait_for(&PeerEvent::Connected { peer: A }).await;
+    a.connected(B).await;
+    b.connected(A).await;
     let largest = Bytes::from(vec![7; FRAME_SIZE_BYTES_CEILING]);
     for (kind, payload) in
         [(ConnectionKind::Control, Bytes::from_static(b"x")), (ConnectionKind::Bulk, largest)]
     {
-        send_until_sent(&a, B, kind, &payload).await;
+        a.send_on(B, kind, &payload).await;
         b.wait_for(&PeerEvent::Frame { peer: A, lane: kind, payload: payload.clone() }).await;
-        send_until_sent(&b, A, kind, &payload).await;
+        b.send_on(A, kind, &payload).await;
         a.wait_for(&PeerEvent::Frame { peer: B, lane: kind, payload }).await;
     }
     let counts = b.net.counts()[&A];
@@ -50,8 +38,8 @@ async fn frames_arrive_on_both_connections() {
 /// Frames to an unknown peer, over the size limit, or without a connection are dropped.
 #[tokio::test]
 async fn undeliverable_frames_are_dropped_and_counted() {
-    let ((a, _), (_unused, nobody)) = (listener(), listener());
-    let a = start(a, config(A, &[(B, nobody)]));
+    let ((a, _), (_unused, closed_port)) = (listener(), listener());
+    let a = start(a, config(A, &[(B, closed_port)]));
     let oversized = Bytes::from(vec![0; FRAME_SIZE_BYTES_CEILING + 1]);
     assert_eq!(a.net.send(C, ConnectionKind::Control, Bytes::new()), Err(SendError::Stranger));
     assert_eq!(a.net.send(B, ConnectionKind::Control, oversized), Err(SendError::TooLarge));
@@ -62,23 +50,22 @@ async fn undeliverable_frames_are_dropped_and_counted() {
 /// A process's exit is detected from its closed connections, long before the silence timeout. Its
 /// restart is detected too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn death_is_noticed_at_once() {
+async fn peer_exit_is_detected_immediately() {
     let ((a, a_at), (b, b_at)) = (listener(), listener());
     let again = b.try_clone().unwrap();
     let patient = PeerConfig { silence_max: TEST_TIME_MAX * 2, ..config(A, &[(B, b_at)]) };
     let mut a = start(a, patient);
     let first = start(b, config(B, &[(A, a_at)]));
-    a.wait_for(&PeerEvent::Connected { peer: B }).await;
+    a.connected(B).await;
     drop(first);
     a.wait_for(&PeerEvent::Disconnected { peer: B }).await;
     let _second = start(again, config(B, &[(A, a_at)]));
-    a.wait_for(&PeerEvent::Connected { peer: B }).await;
+    a.connected(B).await;
 }
 
 /// A peer that accepts and then goes silent is disconnected after the silence timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn silence_is_death() {
-    use crate::peers::tests::proxy::Proxy;
+async fn unresponsive_peer_is_disconnected() {
     let ((a, a_at), (b, b_at)) = (listener(), listener());
     let proxy = Proxy::start(b_at).await;
     let mut quick = config(A, &[(B, proxy.address)]);
@@ -86,7 +73,7 @@ async fn silence_is_death() {
     quick.silence_max = Duration::from_millis(200);
     let mut a = start(a, quick);
     let _b = start(b, config(B, &[(A, a_at)]));
-    a.wait_for(&PeerEvent::Connected { peer: B }).await;
+    a.connected(B).await;
     proxy.freeze();
     a.wait_for(&PeerEvent::Disconnected { peer: B }).await;
 }
@@ -94,23 +81,22 @@ async fn silence_is_death() {
 /// A frame that takes longer than the silence timeout still arrives, because its bytes keep
 /// flowing. It is resent if a busy machine has caused a disconnect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_large_frame_crosses_a_slow_link() {
-    use crate::peers::tests::proxy::Proxy;
+async fn large_frame_on_a_slow_link_does_not_time_out() {
     let ((a, a_at), (b, b_at)) = (listener(), listener());
     let (to_a, to_b) = (Proxy::start(a_at).await, Proxy::start(b_at).await);
     let quick = |config| PeerConfig { silence_max: Duration::from_millis(500), ..config };
     let mut a = start(a, quick(config(A, &[(B, to_b.address)])));
     let mut b = start(b, quick(config(B, &[(A, to_a.address)])));
-    a.wait_for(&PeerEvent::Connected { peer: B }).await;
+    a.connected(B).await;
     to_b.slow_down(Duration::from_millis(20));
     let payload = Bytes::from(vec![7; 1 << 20]);
     let wanted =
         PeerEvent::Frame { peer: A, lane: ConnectionKind::Control, payload: payload.clone() };
-    send_until_sent(&a, B, ConnectionKind::Control, &payload).await;
+    a.send_on(B, ConnectionKind::Control, &payload).await;
     loop {
         match b.event().await {
             PeerEvent::Disconnected { .. } => {
-                send_until_sent(&a, B, ConnectionKind::Control, &payload).await;
+                a.send_on(B, ConnectionKind::Control, &payload).await;
             }
             event if event == wanted => return,
             _ => {}
@@ -121,7 +107,6 @@ async fn a_large_frame_crosses_a_slow_link() {
 /// A peer that does not read fills only its own bounded queue, and delays no other peer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_peer_does_not_block_another() {
-    use crate::peers::tests::proxy::Proxy;
     let ((a, a_at), (b, b_at), (c, c_at)) = (listener(), listener(), listener());
     let proxy = Proxy::start(b_at).await;
     // The frozen peer must not time out during the test.
@@ -129,8 +114,8 @@ async fn slow_peer_does_not_block_another() {
     let mut a = start(a, patient(config(A, &[(B, proxy.address), (C, c_at)])));
     let _b = start(b, patient(config(B, &[(A, a_at)])));
     let mut c = start(c, config(C, &[(A, a_at)]));
-    a.wait_for(&PeerEvent::Connected { peer: B }).await;
-    c.wait_for(&PeerEvent::Connected { peer: A }).await;
+    a.connected(B).await;
+    c.connected(A).await;
     proxy.freeze();
     let payload = Bytes::from(vec![1; 256 * 1024]);
     let mut sent = 0;
@@ -144,12 +129,12 @@ async fn slow_peer_does_not_block_another() {
     let mut tiny = || a.net.send(B, ConnectionKind::Control, Bytes::from_static(b"!"));
     let tiny = std::iter::repeat_with(&mut tiny).take_while(Result::is_ok).count();
     let most = (PEER_RESERVE_SIZE_BYTES + payload.len()) / PEER_FRAME_OVERHEAD_BYTES;
-    assert!(1000 < tiny && tiny <= most, "{tiny}");
+    assert!(tiny > 1000 && tiny <= most, "{tiny}");
     let waiting = a.net.counts()[&B].control_bytes_waiting;
     assert!(waiting <= (PEER_QUEUE_SIZE_BYTES_MAX + PEER_RESERVE_SIZE_BYTES) as u64);
     for round in 0..100_u8 {
         let payload = Bytes::from(vec![round]);
-        send_until_sent(&a, C, ConnectionKind::Control, &payload).await;
+        a.send_on(C, ConnectionKind::Control, &payload).await;
         c.wait_for(&PeerEvent::Frame { peer: A, lane: ConnectionKind::Control, payload }).await;
         let sent = a.net.send(B, ConnectionKind::Control, Bytes::from(vec![1; 256 * 1024]));
         assert_eq!(sent, Err(SendError::Full));
@@ -160,7 +145,7 @@ async fn slow_peer_does_not_block_another() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shutdown_is_clean() {
     let (a, mut b) = pair();
-    b.wait_for(&PeerEvent::Connected { peer: A }).await;
+    b.connected(A).await;
     tokio::time::timeout(TEST_TIME_MAX, a.net.shutdown()).await.expect("it must end");
     b.wait_for(&PeerEvent::Disconnected { peer: A }).await;
     std::net::TcpListener::bind(a.net.local_address()).unwrap();

@@ -3,52 +3,36 @@
 use std::sync::Arc;
 
 use base64::Engine as _;
-use kvraft_coord::{Event, MemberEntry, ToServer};
+use kvraft_coord::{Event, MemberEntry};
 use kvraft_trace::action::Action;
 
-use crate::observe::tracer::Recorder;
+use crate::observe::tracer::Tracer;
 
-/// Reports coordinator events to the console and the tracing server.
-pub(super) struct Teller {
-    pub(super) recorder: Option<Arc<Recorder>>,
-    pub(super) tell: fn(&str),
-}
+/// A tracer whose methods do nothing if tracing is disabled.
+pub(super) struct OptionalTracer(pub(super) Option<Arc<Tracer>>);
 
-impl Teller {
-    pub(super) fn on_event(&self, event: &Event) {
-        if let Some(line) = line_of(event) {
-            (self.tell)(&line);
-        }
-        if let (Some(recorder), Some(action)) = (&self.recorder, action_of(event)) {
-            recorder.on_action(&action);
+impl OptionalTracer {
+    pub(super) fn record(&self, action: &Action) {
+        if let Some(tracer) = &self.0 {
+            tracer.outbox.record(tracer.own_trace, action);
         }
     }
 
-    /// Returns the tracing token to attach to `message`, if any.
-    pub(super) fn token_of(&self, message: &ToServer) -> Option<String> {
-        match message {
-            ToServer::Joined {} | ToServer::GetLogState {} | ToServer::LeaderLost { .. } => {
-                self.token()
-            }
-            // A server that has not joined does not trace yet.
-            ToServer::Welcome(_) | ToServer::Refused(_) => None,
-        }
-    }
-
+    /// Returns a base64 token for an outgoing message.
     pub(super) fn token(&self) -> Option<String> {
-        self.recorder.as_ref()?.give_token()
+        self.0.as_ref().and_then(|tracer| tracer.outbox.token(tracer.own_trace))
     }
 
-    /// Records a received tracing token.
-    pub(super) fn take_token(&self, token: &str) {
-        if let Some(recorder) = &self.recorder {
-            recorder.take_token(token);
+    /// Records the token of an incoming message.
+    pub(super) fn receive(&self, token: Option<&str>) {
+        if let Some(tracer) = &self.0 {
+            tracer.outbox.receive(token);
         }
     }
 }
 
 /// Formats an event for the console.
-fn line_of(event: &Event) -> Option<String> {
+pub(super) fn console_line(event: &Event) -> Option<String> {
     Some(match event {
         Event::ServerWaiting(id) | Event::ServerJoining(id) => {
             format!("Received join request of server {id}")
@@ -65,7 +49,7 @@ fn line_of(event: &Event) -> Option<String> {
         }
         Event::NewLeader(id) => format!("New leader: {id}"),
         Event::Hinted { server, failed, .. } => {
-            format!("Leader {failed} failed: server {server} is told")
+            format!("Leader {failed} failed: notifying server {server}")
         }
         Event::QuorumUnavailable => "quorum unavailable".to_owned(),
         Event::Refused(why) => why.clone(),
@@ -73,7 +57,7 @@ fn line_of(event: &Event) -> Option<String> {
     })
 }
 
-fn action_of(event: &Event) -> Option<Action> {
+pub(super) fn trace_action(event: &Event) -> Option<Action> {
     Some(match event {
         Event::ServerJoining(id) => Action::ServerJoiningRecvd { server_id: *id },
         Event::ServerJoined(id) => Action::ServerJoinedRecvd { server_id: *id },

@@ -16,39 +16,32 @@ use tokio::{
 use tokio_tungstenite::{MaybeTlsStream, WebSocketStream, tungstenite::Message};
 
 use super::{
-    A, B, C, CLUSTER, ConnectionKind, PeerEvent, TEST_TIME_MAX, config, listener, nobody, pair,
-    start,
+    A, B, C, CLUSTER, ConnectionKind, PeerEvent, TEST_TIME_MAX, closed_port, config, frame,
+    listener, pair, start, until,
 };
 use crate::peers::{
     Introduction, PeerListener, PeerNet, ask_members,
-    frame::{Answer, Hello, HelloError, LeaseTerms, seal, unseal},
+    frame::{Hello, HelloError, HelloResponse, LeaseTerms, seal, unseal},
 };
 
 pub(super) type Socket = WebSocketStream<MaybeTlsStream<TcpStream>>;
 
 pub(super) fn hello() -> Hello {
-    Hello {
-        protocol_min: 1,
-        protocol_max: 1,
-        cluster: CLUSTER,
-        from: B,
-        to: A,
-        incarnation: 9,
-        kind: ConnectionKind::Control,
-        features: 0,
-        addresses: Vec::new(),
-        lease: None,
-        identity: None,
-    }
+    let kind = ConnectionKind::Control;
+    Hello { protocol_max: 1, incarnation: 9, kind, ..Hello::new(CLUSTER, B, A) }
+}
+
+pub(super) async fn greet(at: SocketAddr, hello: &Hello) -> (Socket, Option<HelloResponse>) {
+    send_first(at, seal(0, &hello.encode())).await
 }
 
 /// Connects as an external program and sends `first`.
-pub(super) async fn greet(at: SocketAddr, first: Bytes) -> (Socket, Option<Answer>) {
+async fn send_first(at: SocketAddr, first: Bytes) -> (Socket, Option<HelloResponse>) {
     let (mut socket, _) = tokio_tungstenite::connect_async(format!("ws://{at}/")).await.unwrap();
     socket.send(Message::Binary(first)).await.unwrap();
     let answer = match socket.next().await {
         Some(Ok(Message::Binary(frame))) => {
-            Some(Answer::decode(unseal(0, frame).unwrap()).unwrap())
+            Some(HelloResponse::decode(unseal(0, frame).unwrap()).unwrap())
         }
         _ => None,
     };
@@ -62,34 +55,34 @@ pub(super) async fn assert_closed(socket: &mut Socket) {
 
 /// Each invalid greeting is answered with the reason, and the connection is closed.
 #[tokio::test]
-async fn wrong_greetings_are_refused_with_the_reason() {
+async fn invalid_handshakes_are_rejected_with_a_reason() {
     let ((a, at), (_b, b_at)) = (listener(), listener());
     let _a = start(a, config(A, &[(B, b_at)]));
     let cases = [
-        (Hello { cluster: ClusterId(0xbad), ..hello() }, "is of cluster bad"),
-        (Hello { to: C, ..hello() }, "member 3 was asked for"),
-        (Hello { from: MemberId(99), ..hello() }, "member 63 is unknown here"),
+        (Hello { cluster: ClusterId(0xbad), ..hello() }, "belongs to cluster bad"),
+        (Hello { to: C, ..hello() }, "expected member 3"),
+        (Hello { from: MemberId(99), ..hello() }, "member 63 is unknown"),
         (Hello { from: A, ..hello() }, "is this server itself"),
-        (Hello { protocol_min: 7, protocol_max: 9, ..hello() }, "versions 7 to 9 are offered"),
+        (Hello { protocol_min: 7, protocol_max: 9, ..hello() }, "versions 7 to 9"),
     ];
     for (hello, expected) in cases {
-        let (mut socket, answer) = greet(at, seal(0, &hello.encode())).await;
-        let Some(Answer::Refused { reason }) = answer else {
+        let (mut socket, answer) = greet(at, &hello).await;
+        let Some(HelloResponse::Refused { reason }) = answer else {
             panic!("{hello:?} was answered {answer:?}");
         };
         assert!(reason.contains(expected), "{reason}");
         assert_closed(&mut socket).await;
     }
     for first in [Bytes::new(), Bytes::from_static(b"noise"), seal(1, &hello().encode())] {
-        let (mut socket, answer) = greet(at, first).await;
-        assert!(matches!(answer, Some(Answer::Refused { .. })), "{answer:?}");
+        let (mut socket, answer) = send_first(at, first).await;
+        assert!(matches!(answer, Some(HelloResponse::Refused { .. })), "{answer:?}");
         assert_closed(&mut socket).await;
     }
 }
 
 /// A joining server gets the member list without knowing the cluster id.
 #[tokio::test]
-async fn who_asks_for_the_members_is_told() {
+async fn member_list_is_served_without_a_cluster_id() {
     let ((a, at), (_b, b_at)) = (listener(), listener());
     let mut config = config(A, &[(B, b_at)]);
     let member = Member { id: 1, name: "a".to_owned(), ..Member::default() };
@@ -97,15 +90,15 @@ async fn who_asks_for_the_members_is_told() {
     let introduction = Introduction { index: Index(7), list };
     config.peers.introduction = introduction.clone();
     let _a = start(a, config);
-    let told = ask_members(&at.to_string(), &TlsSettings::default()).await;
-    assert_eq!(told, Ok(Some(introduction)));
+    let received = ask_members(&at.to_string(), &TlsSettings::default()).await;
+    assert_eq!(received, Ok(Some(introduction)));
 }
 
 /// The events of a server that checks the identity of its peers.
 struct IdentityChecker;
 
 impl PeerListener for IdentityChecker {
-    fn take(&self, _: PeerEvent) -> bool {
+    fn on_event(&self, _: PeerEvent) -> bool {
         true
     }
 
@@ -124,8 +117,9 @@ async fn older_build_is_accepted_if_its_own_address_is_silent() {
     let _a = PeerNet::start_with(a, config(A, &[(B, b_at)]), IdentityChecker).unwrap();
     let hello = Hello { protocol_max: 3, addresses: vec![silent_at.to_string()], ..hello() };
     // Retries as a peer does, since a handshake can time out on a busy machine.
-    let is_welcome = |answer: Option<Answer>| matches!(answer, Some(Answer::Welcome { .. }));
-    let accepted = async { while !is_welcome(greet(at, seal(0, &hello.encode())).await.1) {} };
+    let is_welcome =
+        |answer: Option<HelloResponse>| matches!(answer, Some(HelloResponse::Welcome { .. }));
+    let accepted = async { while !is_welcome(greet(at, &hello).await.1) {} };
     tokio::time::timeout(TEST_TIME_MAX, accepted).await.expect("the listed address answers");
 }
 
@@ -141,18 +135,15 @@ async fn garbage_on_the_port_is_harmless() {
         let ended = tokio::time::timeout(TEST_TIME_MAX, stream.read_to_end(&mut rest)).await;
         assert!(ended.is_ok(), "the connection must be closed");
     }
-    a.wait_for(&PeerEvent::Connected { peer: B }).await;
-    let payload = Bytes::from_static(b"still here");
-    while b.net.send(A, ConnectionKind::Control, payload.clone()).is_err() {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
-    a.wait_for(&PeerEvent::Frame { peer: B, lane: ConnectionKind::Control, payload }).await;
+    a.connected(B).await;
+    b.send(A, b"still here").await;
+    a.wait_for(&frame(B, b"still here")).await;
 }
 
 /// A corrupted, repeated, oversized or text frame is not delivered, and closes the connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bad_frames_end_the_connection() {
-    let ((a, at), (_nobody, b_at)) = (listener(), nobody());
+async fn bad_frames_close_the_connection() {
+    let ((a, at), (_closed, b_at)) = (listener(), closed_port());
     let mut a = start(a, config(A, &[(B, b_at)]));
     let good = seal(1, b"good");
     let mut flipped = seal(2, b"bad").to_vec();
@@ -166,27 +157,21 @@ async fn bad_frames_end_the_connection() {
     ];
     let count = bad.len() as u64;
     for message in bad {
-        let (mut socket, answer) = greet(at, seal(0, &hello().encode())).await;
-        assert!(matches!(answer, Some(Answer::Welcome { protocol: 1, .. })), "{answer:?}");
+        let (mut socket, answer) = greet(at, &hello()).await;
+        assert!(matches!(answer, Some(HelloResponse::Welcome { protocol: 1, .. })), "{answer:?}");
         socket.send(Message::Binary(good.clone())).await.unwrap();
         // The other side may close before everything is written.
         socket.send(message).await.ok();
         assert_closed(&mut socket).await;
-        let payload = Bytes::from_static(b"good");
-        assert_eq!(
-            a.event().await,
-            PeerEvent::Frame { peer: B, lane: ConnectionKind::Control, payload }
-        );
+        assert_eq!(a.event().await, frame(B, b"good"));
     }
-    while a.net.counts()[&B].bad_frames < count {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    until(|| a.net.counts()[&B].bad_frames >= count).await;
     assert!(a.events.try_recv().is_err(), "nothing else was delivered");
 }
 
 /// A greeting survives a round trip, even with trailing fields from later versions.
 #[test]
-fn greeting_round_trips() {
+fn hello_round_trips() {
     let mut bytes = hello().encode().to_vec();
     bytes.extend_from_slice(b"later");
     assert_eq!(Hello::decode(Bytes::from(bytes)).unwrap(), hello());
@@ -207,7 +192,7 @@ fn greeting_round_trips() {
 
 /// Any greeting or answer is either rejected or survives a round trip.
 #[test]
-fn damaged_greetings_are_refused_or_read() {
+fn mutated_handshakes_are_rejected_or_round_trip() {
     let terms = LeaseTerms { election_timeout: Duration::from_secs(1), drift_ppm_max: 500 };
     let addresses = vec!["127.0.0.1:2380".to_owned(), "[::1]:2380".to_owned()];
     let identity = Some(Box::new(PeerIdentity {
@@ -226,15 +211,15 @@ fn damaged_greetings_are_refused_or_read() {
     let member = Member { id: 7, name: "one".into(), ..Member::default() };
     let list = MemberListResponse { members: vec![member], ..MemberListResponse::default() };
     let answers = [
-        Answer::Members(Introduction { index: Index(3), list }, greeting.identity),
-        Answer::Welcome { protocol: 3, incarnation: 1, features: 0 },
-        Answer::Refused { reason: "another cluster".into() },
-        Answer::Removed { index: Index(9) },
+        HelloResponse::Members(Introduction { index: Index(3), list }, greeting.identity),
+        HelloResponse::Welcome { protocol: 3, incarnation: 1, features: 0 },
+        HelloResponse::Refused { reason: "another cluster".into() },
+        HelloResponse::Removed { index: Index(9) },
     ];
-    read_mutated(&answers.each_ref().map(Answer::encode), 10_000, |bytes| {
+    read_mutated(&answers.each_ref().map(HelloResponse::encode), 10_000, |bytes| {
         drop(unseal(1, Bytes::copy_from_slice(bytes)));
-        if let Ok(answer) = Answer::decode(Bytes::copy_from_slice(bytes)) {
-            assert_eq!(Answer::decode(answer.encode()), Ok(answer));
+        if let Ok(answer) = HelloResponse::decode(Bytes::copy_from_slice(bytes)) {
+            assert_eq!(HelloResponse::decode(answer.encode()), Ok(answer));
         }
     });
 }

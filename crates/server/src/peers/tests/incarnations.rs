@@ -10,13 +10,13 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{A, B, ConnectionKind, PeerConfig, PeerEvent, config, listener, start};
+use super::{A, B, ConnectionKind, PeerConfig, PeerEvent, config, listener, start, until};
 use crate::peers::PeerNet;
 
 /// The later of two processes with one id keeps its connections. The earlier is rejected, and must
 /// exit if that persists.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_later_of_two_processes_wins() {
+async fn newer_incarnation_supersedes_older() {
     let ((a, a_at), (b, b_at), (other, _)) = (listener(), listener(), listener());
     let mut a = start(a, config(A, &[(B, b_at)]));
     let process = |incarnation| PeerConfig {
@@ -25,15 +25,13 @@ async fn the_later_of_two_processes_wins() {
         ..config(B, &[(A, a_at)])
     };
     // A short timeout, so that it soon treats the rejection as permanent.
-    let hasty = PeerConfig { silence_max: Duration::from_millis(100), ..process(7) };
-    let mut earlier = start(b, hasty);
-    a.wait_for(&PeerEvent::Connected { peer: B }).await;
-    earlier.wait_for(&PeerEvent::Connected { peer: A }).await;
+    let impatient = PeerConfig { silence_max: Duration::from_millis(100), ..process(7) };
+    let mut earlier = start(b, impatient);
+    a.connected(B).await;
+    earlier.connected(A).await;
     let later = start(other, process(8));
     earlier.wait_for(&PeerEvent::Superseded { peer: A, incarnation: 8 }).await;
-    while later.net.counts()[&A].connects < 2 {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
+    until(|| later.net.counts()[&A].connects >= 2).await;
     // If the two kept replacing each other, the counts would grow.
     let connects = earlier.net.counts()[&A].connects;
     tokio::time::sleep(Duration::from_millis(300)).await;
@@ -47,19 +45,19 @@ async fn the_later_of_two_processes_wins() {
 /// A restarted server is accepted regardless of its clock, once the connections of its previous run
 /// are closed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_clock_that_was_set_back_keeps_nobody_out() {
+async fn restart_with_a_lower_incarnation_is_accepted() {
     let ((a, a_at), (b, b_at), (other, _)) = (listener(), listener(), listener());
     let mut a = start(a, config(A, &[(B, b_at)]));
     let first = start(b, PeerConfig { incarnation: 9, ..config(B, &[(A, a_at)]) });
-    a.wait_for(&PeerEvent::Connected { peer: B }).await;
+    a.connected(B).await;
     first.net.shutdown().await;
     let mut second = start(other, PeerConfig { incarnation: 3, ..config(B, &[(A, a_at)]) });
-    second.wait_for(&PeerEvent::Connected { peer: A }).await;
+    second.connected(A).await;
 }
 
 /// With a full inbox, a bulk frame waits, and a control frame is dropped and counted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_room_bulk_waits_and_control_is_dropped() {
+async fn full_inbox_delays_bulk_frames_and_drops_control_frames() {
     let ((a, a_at), (b, b_at)) = (listener(), listener());
     let room = Arc::new(AtomicBool::new(false));
     let (sender, mut taken) = tokio::sync::mpsc::unbounded_channel();
@@ -73,13 +71,9 @@ async fn without_room_bulk_waits_and_control_is_dropped() {
     let a = a.unwrap();
     let b = start(b, config(B, &[(A, a_at)]));
     for (kind, text) in [(ConnectionKind::Control, "lost"), (ConnectionKind::Bulk, "kept")] {
-        while b.net.send(A, kind, Bytes::from(text)).is_err() {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
+        b.send_on(A, kind, &Bytes::from(text)).await;
     }
-    while a.counts()[&B].frames_refused < 5 {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
+    until(|| a.counts()[&B].frames_refused >= 5).await;
     assert!(taken.try_recv().is_err());
     room.store(true, Ordering::SeqCst);
     assert_eq!(taken.recv().await.unwrap(), Bytes::from("kept"));
