@@ -34,7 +34,7 @@ pub use daemons::coord::{
 };
 pub use daemons::founder::Founder;
 pub use daemons::server::{
-    Server, check_ports, check_socket_paths, check_tls, check_tokens, random_u64, read_identity,
+    Server, check_ports, check_socket_paths, check_tls, check_tokens, read_identity,
 };
 pub use disk::volatile::VolatileDisk;
 pub use disk::{FLIGHT_DIRECTORY, LOCK_FILE, RealDisk, create_file};
@@ -44,6 +44,7 @@ pub use observe::logs::{LOG_COLOUR_VARIABLE, start_logs};
 pub use os::memory::use_small_pages;
 pub use os::open_files::raise_open_files_limit;
 pub use os::output::{Output, flush_output, stderr, stdout};
+pub use os::random_u64;
 pub use peers::{
     ConnectionKind, Introduction, LeaseTerms, PeerConfig, PeerCounts, PeerError, PeerEvent,
     PeerNet, PeerTls, Peers, SendError, ask_members, probe_peer,

@@ -170,7 +170,7 @@ impl CoordServer {
             [bind("server", config.listen_servers)?, bind("client", config.listen_clients)?];
         let [servers, clients] = ports.each_ref().map(|port| port.address);
         let tracer = config.tracing_server.as_ref().map(|_| {
-            Tracer::of_coordinator(&config.tracing_identity, super::server::random_u64() >> 1)
+            Tracer::of_coordinator(&config.tracing_identity, crate::os::random_u64() >> 1)
         });
         let traced = tracer.as_deref().zip(config.tracing_server);
         let trace_sender = traced.map(|(tracer, address)| tracer.start_sender(address, tls));

@@ -38,7 +38,7 @@ use crate::{
         listener::{Port, check_socket_path},
     },
     observe::{logs::hex, tracer::Tracer},
-    os::output::flush_output,
+    os::{output::flush_output, random_u64},
     peers::{LeaseTerms, PeerConfig, PeerNet, PeerTls},
     runtime::{
         announce::announce,
@@ -439,11 +439,4 @@ fn new_incarnation() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let now = u64::try_from(now.as_nanos()).unwrap_or(u64::MAX);
     now & !RANDOM_BITS | random_u64() & RANDOM_BITS
-}
-
-/// A random number from the operating system.
-#[must_use]
-pub fn random_u64() -> u64 {
-    let bytes = ring::rand::generate(&ring::rand::SystemRandom::new());
-    u64::from_le_bytes(bytes.expect("the operating system has random numbers").expose())
 }

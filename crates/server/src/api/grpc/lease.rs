@@ -186,7 +186,7 @@ impl Service {
 
 /// Returns a random lease id. As in etcd, it is positive.
 fn draw_id() -> i64 {
-    (crate::daemons::server::random_u64() >> 1).max(1).cast_signed()
+    (crate::os::random_u64() >> 1).max(1).cast_signed()
 }
 
 /// Yields responses as they complete, in any order. Each names its lease, and a slow one must not
