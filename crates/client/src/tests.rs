@@ -109,9 +109,7 @@ impl Fake {
 
     /// Waits for the first request.
     async fn asked(&self) {
-        while self.puts().is_empty() {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
+        kvraft_wait::until(async || !self.puts().is_empty()).await;
     }
 
     fn note(&self, metadata: &MetadataMap) -> Act {

@@ -4,13 +4,12 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::{Child, Command, Output, Stdio},
-    time::{Duration, Instant},
 };
 
-pub(crate) const KVRAFT: &str = env!("CARGO_BIN_EXE_kvraft");
+pub(crate) use kvraft_wait::TEST_TIME_MAX;
+use kvraft_wait::retry;
 
-/// Long enough to stop only a hanging test, not a slow one.
-pub(crate) const TEST_TIME_MAX: Duration = Duration::from_secs(300);
+pub(crate) const KVRAFT: &str = env!("CARGO_BIN_EXE_kvraft");
 
 /// A process that does not outlive its test.
 pub(crate) struct Running(pub(crate) Child);
@@ -80,18 +79,9 @@ impl Node {
     }
 
     /// Retries `attempt` until it succeeds.
-    pub(crate) fn wait_for<T>(&self, mut attempt: impl FnMut() -> Result<T, String>) -> T {
-        let start = Instant::now();
-        loop {
-            match attempt() {
-                Ok(found) => return found,
-                Err(error) => {
-                    let log = || fs::read_to_string(self.data.with_extension("log")).unwrap();
-                    assert!(start.elapsed() < TEST_TIME_MAX, "{error}\nits log:\n{}", log());
-                }
-            }
-            std::thread::sleep(Duration::from_millis(50));
-        }
+    pub(crate) fn wait_for<T>(&self, attempt: impl FnMut() -> Result<T, String>) -> T {
+        let log = || fs::read_to_string(self.data.with_extension("log")).unwrap();
+        retry(TEST_TIME_MAX, attempt).unwrap_or_else(|error| panic!("{error}\nits log:\n{}", log()))
     }
 }
 

@@ -1,9 +1,10 @@
 //! Tests recovery from permanent loss of quorum: one of three servers continues alone with all its
 //! data and grows back to three. Also tests which member id a server with an empty directory gets.
 
-use std::{fs, time::Duration};
+use std::fs;
 
 use kvraft_client::{Client, NewMember};
+use kvraft_wait::soon;
 use serde_json::Value;
 
 use crate::nodes::{Node, first_members, found, nodes, run, text};
@@ -132,14 +133,8 @@ fn add_voter(endpoint: &str, peer: &str) {
     let client = Client::builder().endpoints([endpoint]);
     runtime.block_on(async {
         let client = client.build().unwrap();
-        for attempt in 0.. {
-            match client.member_add([peer], NewMember::Voter).await {
-                Ok(_) => break,
-                Err(error) if attempt == 50 => panic!("{error}"),
-                // Not every voter is connected yet.
-                Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
-            }
-        }
+        // The request is rejected until every voter is connected.
+        soon(async || client.member_add([peer], NewMember::Voter).await.ok()).await;
     });
 }
 

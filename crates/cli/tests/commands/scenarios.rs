@@ -13,19 +13,17 @@ use std::{
 };
 
 use kvraft_client::{Builder, Client, Outcome, RetryPolicy};
+use kvraft_wait::{soon, until};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{
         TcpListener, TcpStream,
         tcp::{OwnedReadHalf, OwnedWriteHalf},
     },
-    time::{sleep, timeout},
+    time::timeout,
 };
 
 use crate::nodes::{self, KVRAFT, Running, TEST_TIME_MAX, signal};
-
-/// How long to wait when asserting that nothing happens.
-const LULL: Duration = Duration::from_millis(1500);
 
 /// The servers of one cluster, by index. Server 1 has index 0.
 struct Cluster {
@@ -103,12 +101,7 @@ impl Cluster {
 
     /// Waits for a leader and returns its index.
     async fn leader(&self, client: &Client) -> usize {
-        loop {
-            if let Some(endpoint) = client.find_leader().await {
-                return endpoint.0;
-            }
-            sleep(Duration::from_millis(50)).await;
-        }
+        soon(async || client.find_leader().await).await.0
     }
 
     /// Stops all running servers and returns one server's log: `INDEX. Term=…, Index=…, Entry=…`.
@@ -172,8 +165,14 @@ async fn a_client_waits_until_all_have_joined() {
         let mut cluster = Cluster::new("join", 3, None);
         cluster.start(0);
         cluster.start(1);
+        let other = cluster.builder().connect().await.unwrap();
+        put_and_get(&other, 1).await;
+        // The two servers have a quorum, so a client that did not wait would connect first.
         let mut waiting = Box::pin(cluster.builder().wait_for_all().connect());
-        assert!(timeout(LULL, &mut waiting).await.is_err(), "server 3 is not there");
+        tokio::select! {
+            _ = &mut waiting => panic!("the client connected without server 3"),
+            () = async { for number in 2..20 { put_and_get(&other, number).await } } => {}
+        }
         cluster.start(2);
         let client = waiting.await.unwrap();
         put_and_get(&client, 0).await;
@@ -257,7 +256,11 @@ async fn without_a_quorum_operations_stay_open() {
         let (pipeline, mut results) = client.pipeline(capacity).await.unwrap();
         let put = pipeline.put(key(1), value(1)).await.unwrap();
         let get = pipeline.get(key(0)).await.unwrap();
-        assert!(timeout(LULL, results.recv()).await.is_err(), "nobody can know");
+        // The leader steps down after an election timeout without a quorum.
+        tokio::select! {
+            _ = results.recv() => panic!("an operation completed without a quorum"),
+            () = until(async || client.find_leader().await.is_none()) => {}
+        }
         cluster.start(one);
         for _ in [put, get] {
             let completed = results.recv().await.unwrap();
@@ -350,12 +353,7 @@ async fn the_same_put_twice() {
         is_mute.store(true, Ordering::SeqCst);
         let asked = client.clone();
         let put = tokio::spawn(async move { asked.put("k", "v").await });
-        let committed = loop {
-            if let Some(record) = outside.get("k").await.unwrap() {
-                break record.mod_revision;
-            }
-            sleep(Duration::from_millis(10)).await;
-        };
+        let committed = soon(async || outside.get("k").await.unwrap()).await.mod_revision;
         cluster.kill(leader);
         let answer = put.await.unwrap().unwrap();
         assert_eq!(answer.header.unwrap().revision, committed, "the same answer");

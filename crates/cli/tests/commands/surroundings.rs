@@ -6,11 +6,10 @@ use std::{
     io::{BufRead as _, BufReader},
     net::TcpStream,
     process::{Command, Stdio},
-    time::Duration,
 };
 
 use kvraft_client::Client;
-use tokio::time::{sleep, timeout};
+use kvraft_wait::until;
 
 use crate::nodes::{KVRAFT, Running, TEST_TIME_MAX, folder};
 
@@ -34,12 +33,7 @@ impl Server {
     async fn client(&self) -> Client {
         let client = Client::builder().endpoints([&self.clients]);
         let client = client.request_timeout(TEST_TIME_MAX).build().unwrap();
-        let answered = async {
-            while client.put("first", "1").await.is_err() {
-                sleep(Duration::from_millis(20)).await;
-            }
-        };
-        timeout(TEST_TIME_MAX, answered).await.unwrap();
+        until(async || client.put("first", "1").await.is_ok()).await;
         client
     }
 }
@@ -95,12 +89,7 @@ async fn clients_cannot_take_all_open_files() {
     for _ in 0..20 {
         client.put("k", "v".repeat(4096)).await.unwrap();
     }
-    let told = async {
-        while !fs::read_to_string(&log).unwrap().contains("open files") {
-            sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(TEST_TIME_MAX, told).await.unwrap();
+    until(async || fs::read_to_string(&log).unwrap().contains("open files")).await;
     drop(many);
     server.client().await.put("k", "v").await.unwrap();
 }

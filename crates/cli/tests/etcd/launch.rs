@@ -7,13 +7,10 @@ use std::{
     os::unix::fs::symlink,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
-    time::{Duration, Instant},
 };
 
 pub(crate) use kvraft_ports::free_ports;
-
-/// Long enough to stop only a hanging test, not a slow one.
-const TEST_TIME_MAX: Duration = Duration::from_secs(120);
+use kvraft_wait::{TEST_TIME_MAX, retry};
 
 /// Creates a test directory with a symlink named `etcd` to the binary.
 pub(crate) fn folder(name: &str) -> PathBuf {
@@ -98,15 +95,8 @@ pub(crate) struct Process {
 
 impl Process {
     /// Retries `attempt` until it succeeds.
-    pub(crate) fn wait_for<T>(&self, mut attempt: impl FnMut() -> Result<T, String>) -> T {
-        let start = Instant::now();
-        loop {
-            match attempt() {
-                Ok(found) => return found,
-                Err(error) => assert!(start.elapsed() < TEST_TIME_MAX, "{error}\n{}", self.log()),
-            }
-            std::thread::sleep(Duration::from_millis(50));
-        }
+    pub(crate) fn wait_for<T>(&self, attempt: impl FnMut() -> Result<T, String>) -> T {
+        retry(TEST_TIME_MAX, attempt).unwrap_or_else(|error| panic!("{error}\n{}", self.log()))
     }
 
     pub(crate) fn log(&self) -> String {

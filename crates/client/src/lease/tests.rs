@@ -66,6 +66,7 @@ impl Lease for Fake {
         _: Request<LeaseGrantRequest>,
     ) -> Result<Response<LeaseGrantResponse>, Status> {
         if self.renewals == Renewals::AnsweredLate {
+            // The latency under test.
             tokio::time::sleep(SECOND * 11 / 10).await;
         }
         let ttl = self.renewals.ttl_s();

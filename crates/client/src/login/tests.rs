@@ -39,7 +39,8 @@ impl Auth for Door {
             let text = "etcdserver: authentication failed, invalid user ID or password";
             return Err(Status::invalid_argument(text));
         }
-        // Give concurrent calls time to request a token too.
+        // Simulated latency, so that concurrent calls overlap with the login. The mock cannot
+        // observe calls that wait inside the client.
         tokio::time::sleep(Duration::from_millis(100)).await;
         Ok(Response::new(AuthenticateResponse { token: number.to_string(), header: None }))
     }

@@ -149,6 +149,7 @@ fn two() -> NonZeroUsize {
     NonZeroUsize::new(2).unwrap()
 }
 
+/// Bounds calls that must block, which emits no event. A slow machine cannot fail these checks.
 const BRIEF: Duration = Duration::from_millis(50);
 
 /// Each result carries its operation's number. A missing key yields `None`.

@@ -4,7 +4,7 @@
 
 mod metrics;
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use kvraft_base::ClusterId;
 use kvraft_proto::etcdserverpb::{
@@ -78,16 +78,12 @@ impl Cluster {
     /// Returns the hash at a revision, once the server has reached it.
     async fn hash(&self, at: usize, revision: i64) -> u32 {
         let mut maintenance = MaintenanceClient::connect(self.url(at)).await.unwrap();
-        loop {
-            let answer = maintenance.hash_kv(HashKvRequest { revision }).await;
-            match answer {
-                Ok(answer) => return answer.into_inner().hash,
-                Err(status) if status.code() == Code::OutOfRange => {
-                    tokio::time::sleep(Duration::from_millis(10)).await;
-                }
-                Err(status) => panic!("{status}"),
-            }
-        }
+        soon(async || match maintenance.hash_kv(HashKvRequest { revision }).await {
+            Ok(response) => Some(response.into_inner().hash),
+            Err(status) if status.code() == Code::OutOfRange => None,
+            Err(status) => panic!("{status}"),
+        })
+        .await
     }
 
     async fn stop(&mut self) {

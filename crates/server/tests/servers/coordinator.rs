@@ -13,6 +13,7 @@ use kvraft_trace::{
     record::{Log, Record},
     verify::verify,
 };
+use kvraft_wait::until;
 
 use super::{TEST_TIME_MAX, free_address, leader_of, run};
 
@@ -174,9 +175,8 @@ async fn joins_and_hints_are_in_the_trace() {
         let client = client.connect().await.unwrap();
         client.put("k", "v").await.unwrap();
         let traced = async |tag: &str| {
-            while !std::fs::read_to_string(&output_file).is_ok_and(|text| text.contains(tag)) {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
+            let trace = || std::fs::read_to_string(&output_file).unwrap_or_default();
+            until(async || trace().contains(tag)).await;
         };
         traced("ServerFailRecvd").await;
         let leader = leader_of(&servers).await;

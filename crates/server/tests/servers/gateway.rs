@@ -1,7 +1,7 @@
 //! Tests the requests and responses of clients without gRPC: Patroni, APISIX, `curl`, probes and
 //! Prometheus.
 
-use std::{net::SocketAddr, time::Duration};
+use std::net::SocketAddr;
 
 use futures::{StreamExt as _, stream};
 use kvraft_proto::etcdserverpb::{
@@ -9,6 +9,7 @@ use kvraft_proto::etcdserverpb::{
     lease_client::LeaseClient, watch_client::WatchClient,
 };
 use kvraft_server::{Server, ServerConfig};
+use kvraft_wait::until;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::{
@@ -30,9 +31,7 @@ async fn start_with(change: impl FnOnce(&mut ServerConfig)) -> (Server, TempDir)
     let mut config = lone_config(directory.path());
     change(&mut config);
     let server = run(&config).await;
-    while ask(&server, "GET /readyz", "").await.0 != 200 {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    until(async || ask(&server, "GET /readyz", "").await.0 == 200).await;
     (server, directory)
 }
 
@@ -362,9 +361,7 @@ async fn leave_unread() {
     assert!(refused.unwrap_err().message().contains("unread-size"));
     drop(unread);
     connection.abort();
-    while read().await.0 != 200 {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    until(async || read().await.0 == 200).await;
     server.stop().await;
 }
 

@@ -223,6 +223,7 @@ async fn compact_beside_a_slow_client() {
     let mut compacting = tokio::spawn(async move { kv.compact(compaction).await });
     let old = pb::RangeRequest { revision: revision - 1, count_only: true, ..all() };
     soon(async || fixture.kv.range(old.clone()).await.err()).await;
+    // A blocked compaction emits no event. A slow machine can only make this check pass.
     let early = tokio::time::timeout(Duration::from_millis(500), &mut compacting).await;
     assert!(early.is_err(), "the records were removed while a response needed them");
     assert!(read_message::<pb::RangeResponse>(stalled).await.kvs == fixture.pairs);

@@ -1,8 +1,6 @@
 //! Tests the lock service on real servers. A cancelled waiter never takes the lock from its holder,
 //! however late a server notices the cancellation.
 
-use std::time::Duration;
-
 use kvraft_proto::{
     etcdserverpb::{
         LeaseGrantRequest, PutRequest, RangeRequest, StatusRequest, kv_client::KvClient,
@@ -11,6 +9,7 @@ use kvraft_proto::{
     v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient},
 };
 use kvraft_server::{Server, ServerConfig};
+use kvraft_wait::until;
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 use tonic::{Status, transport::Channel};
@@ -58,9 +57,7 @@ impl Clients {
     }
 
     async fn wait_for_version(&self, lease: i64, wanted: i64) {
-        while self.version(lease).await != wanted {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        until(async || self.version(lease).await == wanted).await;
     }
 
     /// Returns the leader according to this server, or 0.
@@ -100,9 +97,7 @@ async fn a_server_that_was_cut_off_takes_no_lock_away() {
 
         ways.send_replace(true);
         // Messages from the others to the first server are now lost.
-        while cut.leader().await != 0 || other.leader().await < 2 {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        until(async || cut.leader().await == 0 && other.leader().await >= 2).await;
         first_call.abort();
         let second_call = other.lock(waiter);
         other.wait_for_version(waiter, 2).await;

@@ -20,16 +20,14 @@ mod tls;
 mod tracing;
 mod undone;
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{path::Path, sync::Arc};
 
 use kvraft_base::{ClusterId, MemberId};
 use kvraft_ports::free_address;
 use kvraft_replica::Fatal;
 use kvraft_server::{MemberConfig, Server, ServerConfig};
+use kvraft_wait::{TEST_TIME_MAX, soon};
 use tonic::transport::Channel;
-
-/// Long enough to stop only a hanging test, not a slow one.
-const TEST_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// Configures a single server with its data in the subdirectory `data`.
 fn lone_config(directory: &Path) -> ServerConfig {
@@ -66,16 +64,6 @@ async fn run(config: &ServerConfig) -> Server {
 fn channel(config: &ServerConfig) -> Channel {
     let url = format!("http://{}", config.listen_client);
     Channel::from_shared(url).unwrap().connect_lazy()
-}
-
-/// Polls `ask` until it returns a value.
-async fn soon<T>(mut ask: impl AsyncFnMut() -> Option<T>) -> T {
-    loop {
-        if let Some(answer) = ask().await {
-            return answer;
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
 }
 
 async fn leader_of(servers: &[Server]) -> usize {

@@ -15,6 +15,7 @@ use kvraft_proto::etcdserverpb::{
     watch_request::RequestUnion,
 };
 use kvraft_server::{AuthToken, JwtSettings, Server, ServerConfig};
+use kvraft_wait::until;
 use prost_reflect::{DescriptorPool, DynamicMessage};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -285,10 +286,11 @@ async fn change_servers() {
     loop {
         let user = login(&servers[0], "u").await;
         let given = Instant::now();
-        while given.elapsed() <= time_to_live {
+        until(async || {
             call(&servers[0], "kv/range", &range, &user).await;
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+            given.elapsed() > time_to_live
+        })
+        .await;
         if said(&call(&servers[1], "kv/range", &range, &user).await) == "ok" {
             break;
         }
@@ -378,7 +380,7 @@ async fn outlive_a_token(is_jwt: bool) {
         is_created.then_some((token, creations, watching, renewals, renewed))
     })
     .await;
-    // Each use extends a simple token, so the pause is longer than its time to live.
+    // Polling would extend a simple token, so each pause must outlast its time to live.
     let read = encoded(json!({ "key": "@a1" }));
     loop {
         tokio::time::sleep(time_to_live * 5 / 4).await;

@@ -3,13 +3,14 @@
 //! `testdata/released/VERSION.tar.gz` holds the directories of three servers after a SIGKILL, and
 //! `hash.json`, the prior output of `etcdctl endpoint hashkv`.
 
-use std::{fs::File, net::SocketAddr, path::Path, time::Duration};
+use std::{fs::File, net::SocketAddr, path::Path};
 
 use flate2::read::GzDecoder;
 use kvraft_proto::etcdserverpb::{
     HashKvRequest, PutRequest, kv_client::KvClient, maintenance_client::MaintenanceClient,
 };
 use kvraft_server::{Server, ServerConfig};
+use kvraft_wait::soon;
 
 use super::{TEST_TIME_MAX, run};
 
@@ -73,13 +74,7 @@ fn configs(cluster: &Path) -> Vec<ServerConfig> {
 /// The digest of all keys at revision 88, as soon as this server has it.
 async fn hash(address: SocketAddr) -> u32 {
     let mut client = MaintenanceClient::connect(format!("http://{address}")).await.unwrap();
-    loop {
-        let answer = client.hash_kv(HashKvRequest { revision: 88 }).await;
-        if let Ok(answer) = answer {
-            return answer.into_inner().hash;
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    soon(async || client.hash_kv(HashKvRequest { revision: 88 }).await.ok()).await.into_inner().hash
 }
 
 async fn put(address: SocketAddr) {

@@ -17,6 +17,7 @@ use kvraft_proto::{
     v3lockpb::{LockRequest, lock_client::LockClient},
 };
 use kvraft_server::{Retention, Server};
+use kvraft_wait::until;
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -104,6 +105,7 @@ async fn keep_alive_without_leader() {
         _ = kv.put(put("v")) => panic!("the second stream waits as long as the first"),
     }
     let later_put = async {
+        // The test compares two timeouts: this put expires between one wait for a leader and two.
         tokio::time::sleep(config.election_timeout).await;
         kv.put(put("v")).await
     };
@@ -243,15 +245,15 @@ async fn keep_alive_without_room() {
     let answer = answers.unwrap().into_inner().message().await.unwrap().unwrap();
     assert_eq!((answer.id, answer.ttl), (7, 6000));
     // The server's own auto-compaction is not rejected either.
-    let mut page = String::new();
-    while !page.contains("\netcd_debugging_mvcc_compact_revision 2\n") {
-        tokio::time::sleep(Duration::from_millis(10)).await;
+    until(async || {
         let mut connection = TcpStream::connect(server.local_addr()).await.unwrap();
         let request = b"GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
         connection.write_all(request).await.unwrap();
-        page.clear();
+        let mut page = String::new();
         connection.read_to_string(&mut page).await.unwrap();
-    }
+        page.contains("\netcd_debugging_mvcc_compact_revision 2\n")
+    })
+    .await;
     server.stop().await;
 }
 
@@ -345,9 +347,7 @@ async fn unusual_requests_are_served() {
 
 async fn ask_unusually() {
     let (server, url, _directory) = start(1).await;
-    while !server.is_leader() {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    until(async || server.is_leader()).await;
     let mut plain = KvClient::connect(url.clone()).await.unwrap();
     let mut packed =
         KvClient::connect(url.clone()).await.unwrap().send_compressed(CompressionEncoding::Gzip);

@@ -1,15 +1,16 @@
 //! Tests how a server with a nearly full disk responds to clients.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kvraft_proto::etcdserverpb::{
     AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest,
     RequestOp, StatusRequest, TxnRequest, alarm_request::AlarmAction, kv_client::KvClient,
     maintenance_client::MaintenanceClient, request_op::Request as Op,
 };
+use kvraft_wait::soon;
 use tonic::{Code, Status};
 
-use super::{TEST_TIME_MAX, channel, lone_config, run};
+use super::{channel, lone_config, run};
 
 fn put() -> PutRequest {
     PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() }
@@ -40,22 +41,12 @@ async fn a_quota_ends_by_itself() {
     let server = run(&config).await;
     let mut kv = KvClient::new(channel(&config));
     let large = PutRequest { value: vec![7; 1 << 20].into(), ..put() };
-    let deadline = Instant::now() + TEST_TIME_MAX;
-    let refusal = loop {
-        assert!(Instant::now() < deadline, "the quota is noticed");
-        match kv.put(large.clone()).await {
-            Ok(_) => tokio::time::sleep(Duration::from_millis(20)).await,
-            Err(refusal) => break refusal,
-        }
-    };
+    let refusal = soon(async || kv.put(large.clone()).await.err()).await;
     is_refused::<()>(Err(refusal));
     let deleted = kv.delete_range(delete()).await.unwrap().into_inner();
     let revision = deleted.header.unwrap().revision;
     kv.compact(CompactionRequest { revision, physical: false }).await.unwrap();
-    while kv.put(put()).await.is_err() {
-        assert!(Instant::now() < deadline, "writing goes on");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    soon(async || kv.put(put()).await.ok()).await;
     server.stop().await;
 }
 

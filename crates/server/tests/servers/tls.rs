@@ -11,6 +11,7 @@ use kvraft_base::MemberId;
 use kvraft_client::{Client, Error, proto::etcdserverpb::AlarmRequest};
 use kvraft_server::{Server, ServerConfig, TlsSettings, ask_members, check_tls, probe_peer};
 use kvraft_tls::{Acceptor, Connector, HANDSHAKE_MAX, LOOK_INTERVAL, TlsVersion};
+use kvraft_wait::until;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType,
     IsCa, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber, date_time_ymd,
@@ -280,8 +281,9 @@ async fn renew() {
     put(&url, &earlier).await;
 
     fs::write(files.key_file.as_ref().unwrap(), "no key").unwrap();
+    // A failed reload is invisible to clients, but a handshake after `LOOK_INTERVAL` triggers one.
     for _ in 0..3 {
-        tokio::time::sleep(Duration::from_millis(1100)).await;
+        tokio::time::sleep(LOOK_INTERVAL).await;
         put(&url, &earlier).await;
     }
     let renewed = new.issue("server", 1, YEAR_FAR);
@@ -313,9 +315,7 @@ async fn revoke() {
     ours.revoke(2);
     // Until the server has read the list, a put succeeds, or times out on a busy machine.
     let is_revoked = |error: Error| error.to_string().contains("CertificateRevoked");
-    while !try_to_put(&url, &client, REFUSAL_TIME).await.is_err_and(is_revoked) {
-        tokio::time::sleep(LOOK_INTERVAL).await;
-    }
+    until(async || try_to_put(&url, &client, REFUSAL_TIME).await.is_err_and(is_revoked)).await;
     server.stop().await;
 }
 

@@ -1,7 +1,7 @@
 //! Tests tracing with three real servers, a tracing server and a client. The trace satisfies every
 //! rule, even across server restarts.
 
-use std::{collections::BTreeSet, net::SocketAddr, path::Path, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, path::Path};
 
 use kvraft_proto::{
     METADATA_ACKED, METADATA_CLIENT, METADATA_OP, METADATA_TRACE,
@@ -18,6 +18,7 @@ use kvraft_trace::{
     tracer::Tracer,
     verify::verify,
 };
+use kvraft_wait::until;
 use tempfile::TempDir;
 
 use super::{TEST_TIME_MAX, cluster_configs, free_address, leader_of, run};
@@ -218,16 +219,12 @@ async fn servers_never_wait_for_the_tracing_server() {
         };
         kv.put(put("before")).await.unwrap();
         let collector = Collector::start(config("first", address)).await.unwrap();
-        let wait_for = async |name: &str, value: &str| loop {
+        let wait_for = async |name: &str, value: &str| {
             let path = directory.path().join(format!("{name}.log"));
-            let text = std::fs::read_to_string(path).unwrap();
             let committed = |line: &str| {
                 line.contains("PutCommitted") && line.contains(&format!("\"Value\":\"{value}\""))
             };
-            if text.lines().any(committed) {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            until(async || std::fs::read_to_string(&path).unwrap().lines().any(committed)).await;
         };
         wait_for("first", "before").await;
         collector.stop().await.unwrap();

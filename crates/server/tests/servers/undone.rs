@@ -8,6 +8,7 @@ use kvraft_proto::etcdserverpb::{
     cluster_client::ClusterClient, kv_client::KvClient, maintenance_client::MaintenanceClient,
 };
 use kvraft_server::{Server, ServerConfig};
+use kvraft_wait::until;
 use tempfile::TempDir;
 
 use super::{
@@ -63,8 +64,8 @@ async fn remove_in_vain(
     let removal = tokio::spawn(async move {
         cluster.member_remove(MemberRemoveRequest { id: 3 }).await.map(drop)
     });
-    // The entry is appended before any server can notice the partition.
-    tokio::time::sleep(ELECTION_TIMEOUT / 8).await;
+    // The leader appends the entry long before it detects the partition and steps down.
+    until(async || !servers[0].as_ref().unwrap().is_leader()).await;
     removal
 }
 
@@ -92,8 +93,7 @@ async fn a_change_that_was_undone_is_not_waited_for() {
             }
             servers[at] = Some(run(&configs[at]).await);
         }
-        let is_over = |server: &Option<Server>| !server.as_ref().unwrap().is_leader();
-        soon(async || is_over(&servers[0]).then_some(())).await;
+
         have_lead(&servers, &configs, 2).await;
         cut.send_replace(false);
         // The test would time out long before the request.

@@ -6,6 +6,7 @@ use kvraft_recorder::{Outbox, Sender};
 use kvraft_trace::{
     action::Action, clock::VectorClock, record::Log, tracer::Tracer, verify::verify,
 };
+use kvraft_wait::until;
 use tempfile::TempDir;
 use tokio::{
     io::AsyncWriteExt as _,
@@ -61,14 +62,6 @@ impl Link {
         let lines: Vec<_> = records.iter().map(Record::to_json).collect();
         self.writer.write(&Frame::Records(lines.join("\n") + "\n")).await.unwrap();
         self.reader.read().await.unwrap()
-    }
-}
-
-async fn until(condition: impl Fn() -> bool) {
-    let started = std::time::Instant::now();
-    while !condition() {
-        assert!(started.elapsed() < Duration::from_secs(120), "timed out");
-        tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
@@ -176,7 +169,7 @@ async fn replaced_process_stops_tracing() {
     outbox.gives_tokens().await;
     let (mut new, _) = Link::open(&collector, "client1").await;
     outbox.record(1, &Action::NoOpRequest {});
-    until(|| sender.is_finished()).await;
+    until(async || sender.is_finished()).await;
     let records = noops(&mut Tracer::new("client1"), 1);
     assert_eq!(new.send(&records).await, Some(Frame::Taken(1)));
     collector.stop().await.unwrap();
@@ -188,6 +181,6 @@ async fn files_are_flushed_while_running() {
     let (fixture, collector) = Fixture::start().await;
     let (mut link, _) = Link::open(&collector, "server1").await;
     link.send(&noops(&mut Tracer::new("server1"), 4)).await;
-    until(|| fixture.log().records.len() >= 4).await;
+    until(async || fixture.log().records.len() >= 4).await;
     collector.stop().await.unwrap();
 }

@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use kvraft_client::LeaderWatch;
 use kvraft_coord::{Hello, LogEnd, Report};
 use kvraft_trace::{record::Log, verify::verify};
+use kvraft_wait::until;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, WriteHalf},
     net::TcpStream,
@@ -125,9 +126,8 @@ async fn leader_failure_is_traced() {
     let coordinator = CoordServer::start(config, "token".into(), |_| {}).await.unwrap();
     // No tokens are issued until the tracing server has responded. A record in its file shows that
     // it has.
-    while !std::fs::read_to_string(&output_file).is_ok_and(|text| text.contains("CoordStart")) {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    let trace = || std::fs::read_to_string(&output_file).unwrap_or_default();
+    until(async || trace().contains("CoordStart")).await;
     let mut servers = Vec::new();
     for id in 1..=3 {
         servers.push(FakeServer::join(coordinator.servers_address(), id).await);

@@ -83,6 +83,7 @@ fn load(net: Arc<PeerNet>, to: MemberId, stop: Arc<AtomicBool>) -> std::thread::
             // Sends fail while there is no connection.
             let _ = net.send(to, ConnectionKind::Control, payload(number));
             let _ = net.send(to, ConnectionKind::Bulk, payload(number));
+            // Limits the rate of the load.
             if number.is_multiple_of(8) {
                 std::thread::sleep(Duration::from_millis(1));
             }
@@ -106,7 +107,7 @@ fn start_observed(
 
 /// Waits until every connection has delivered something newer than `before`.
 async fn wait_for_traffic(seen: [&Observed; 2], before: [[u64; 2]; 2]) {
-    until(|| (0..4).all(|at| last(seen[at / 2])[at % 2] > before[at / 2][at % 2])).await;
+    until(async || (0..4).all(|at| last(seen[at / 2])[at % 2] > before[at / 2][at % 2])).await;
 }
 
 fn last(seen: &Observed) -> [u64; 2] {
@@ -137,7 +138,7 @@ async fn traffic_survives_hundreds_of_reconnects() {
                 to_b.cut();
             }
         }
-        // Lets the cut be noticed first, sometimes in the middle of the reconnect.
+        // A random delay, so that the check sometimes starts in the middle of the reconnect.
         tokio::time::sleep(prng.duration(Duration::ZERO, Duration::from_millis(8))).await;
         let before = [last(&a_seen), last(&b_seen)];
         wait_for_traffic([&a_seen, &b_seen], before).await;

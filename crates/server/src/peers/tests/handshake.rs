@@ -165,7 +165,7 @@ async fn bad_frames_close_the_connection() {
         assert_closed(&mut socket).await;
         assert_eq!(a.event().await, frame(B, b"good"));
     }
-    until(|| a.net.counts()[&B].bad_frames >= count).await;
+    until(async || a.net.counts()[&B].bad_frames >= count).await;
     assert!(a.events.try_recv().is_err(), "nothing else was delivered");
 }
 

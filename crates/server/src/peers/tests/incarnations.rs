@@ -31,8 +31,9 @@ async fn newer_incarnation_supersedes_older() {
     earlier.connected(A).await;
     let later = start(other, process(8));
     earlier.wait_for(&PeerEvent::Superseded { peer: A, incarnation: 8 }).await;
-    until(|| later.net.counts()[&A].connects >= 2).await;
-    // If the two kept replacing each other, the counts would grow.
+    until(async || later.net.counts()[&A].connects >= 2).await;
+    // If the two kept replacing each other, the counts would grow. Rejected attempts are not
+    // counted, so the pause spans several backoff periods instead.
     let connects = earlier.net.counts()[&A].connects;
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert_eq!(later.net.counts()[&A].connects, 2);
@@ -73,7 +74,7 @@ async fn full_inbox_delays_bulk_frames_and_drops_control_frames() {
     for (kind, text) in [(ConnectionKind::Control, "lost"), (ConnectionKind::Bulk, "kept")] {
         b.send_on(A, kind, &Bytes::from(text)).await;
     }
-    until(|| a.counts()[&B].frames_refused >= 5).await;
+    until(async || a.counts()[&B].frames_refused >= 5).await;
     assert!(taken.try_recv().is_err());
     room.store(true, Ordering::SeqCst);
     assert_eq!(taken.recv().await.unwrap(), Bytes::from("kept"));

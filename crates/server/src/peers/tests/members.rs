@@ -46,6 +46,7 @@ async fn adding_a_peer_does_not_disturb_other_connections() {
             let payload = Bytes::copy_from_slice(&number.to_le_bytes());
             net.send(B, ConnectionKind::Control, payload).expect("the connection stays");
             number += 1;
+            // Limits the rate of the load.
             std::thread::sleep(Duration::from_micros(200));
         }
         number
@@ -141,6 +142,7 @@ async fn stale_removal_claim_is_ignored() {
     let patient =
         PeerConfig { linger: TEST_TIME_MAX, ..impatient(config(B, &[(A, a_at), (B, b_at)])) };
     let mut b = start(b, patient);
+    // Lets B receive the removal claim, which emits no event while B lingers.
     tokio::time::sleep(LINGER).await;
     a.net.set_peers(peers_at(&[(A, a_at), (B, b_at)]));
     a.connected(B).await;
@@ -180,6 +182,7 @@ async fn uncommitted_removal_keeps_connections_open() {
     let mut b = start(b, config(B, &[(A, a_at)]));
     a.connected(B).await;
     a.net.set_peers(Peers { settled: None, id_max: B, ..Peers::default() });
+    // The pauses outlast the linger timer, whose expiry must have no observable effect.
     tokio::time::sleep(LINGER * 2).await;
     a.net.set_peers(peers_at(&[(B, b_at)]));
     tokio::time::sleep(LINGER * 2).await;
@@ -204,7 +207,7 @@ async fn all_known_addresses_are_dialed() {
     a.send(B, b"still here").await;
     first.wait_for(&frame(A, b"still here")).await;
     first.net.shutdown().await;
-    until(|| a.net.send(B, ConnectionKind::Control, Bytes::new()).is_err()).await;
+    until(async || a.net.send(B, ConnectionKind::Control, Bytes::new()).is_err()).await;
     let mut second = start(elsewhere, PeerConfig { incarnation: 8, ..config(B, &[(A, a_at)]) });
     a.send(B, b"found").await;
     second.wait_for(&frame(A, b"found")).await;
@@ -232,11 +235,12 @@ async fn unknown_member_is_admitted_as_a_guest() {
     a.wait_for(&frame(C, b"news")).await;
     a.send(C, b"thanks").await;
     c.wait_for(&frame(A, b"thanks")).await;
+    // Outlasts the linger timer, whose expiry must have no observable effect.
     tokio::time::sleep(LINGER * 2).await;
     a.send(C, b"thanks again").await;
     c.net.shutdown().await;
     a.wait_for(&PeerEvent::Disconnected { peer: C }).await;
-    until(|| a.net.counts().is_empty()).await;
+    until(async || a.net.counts().is_empty()).await;
     a.net.set_peers(Peers { id_max: C, settled: Some(Index(9)), ..peers_at(&[(A, a_at)]) });
     let late = Hello { from: C, protocol_max: 2, addresses: vec![c_at.to_string()], ..hello() };
     let (_, answer) = greet(a_at, &late).await;

@@ -4,11 +4,12 @@ use std::{
     collections::BTreeMap,
     net::{SocketAddr, TcpListener},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::Bytes;
 use kvraft_base::{ClusterId, Index, MemberId};
+use kvraft_wait::{TEST_TIME_MAX, until};
 use tokio::{
     net::TcpSocket,
     sync::mpsc::{UnboundedReceiver, unbounded_channel},
@@ -28,9 +29,6 @@ const CLUSTER: ClusterId = ClusterId(0xc1);
 const A: MemberId = MemberId(1);
 const B: MemberId = MemberId(2);
 const C: MemberId = MemberId(3);
-
-/// The timeout for expected events. It ends a hung test, but not a slow one.
-const TEST_TIME_MAX: Duration = Duration::from_secs(120);
 
 /// A server's peer transport and its events.
 struct Server {
@@ -55,19 +53,11 @@ impl Server {
 
     /// Sends a frame, and retries until there is a connection.
     async fn send_on(&self, to: MemberId, kind: ConnectionKind, payload: &Bytes) {
-        until(|| self.net.send(to, kind, payload.clone()).is_ok()).await;
+        until(async || self.net.send(to, kind, payload.clone()).is_ok()).await;
     }
 
     async fn send(&self, to: MemberId, payload: &'static [u8]) {
         self.send_on(to, ConnectionKind::Control, &Bytes::from_static(payload)).await;
-    }
-}
-
-async fn until(mut condition: impl FnMut() -> bool) {
-    let started = Instant::now();
-    while !condition() {
-        assert!(started.elapsed() < TEST_TIME_MAX, "timed out");
-        tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
 

@@ -1,0 +1,53 @@
+//! Bounded polling, for tests that wait for a condition.
+
+#![warn(missing_docs)]
+
+use std::{
+    panic::Location,
+    time::{Duration, Instant},
+};
+
+/// A timeout that ends a hung test, but not a slow one.
+pub const TEST_TIME_MAX: Duration = Duration::from_secs(300);
+
+/// Polls `attempt` until it returns a value.
+///
+/// # Panics
+/// After [`TEST_TIME_MAX`], with the caller's location.
+#[track_caller]
+pub fn soon<T>(mut attempt: impl AsyncFnMut() -> Option<T>) -> impl Future<Output = T> {
+    let (caller, start) = (Location::caller(), Instant::now());
+    async move {
+        loop {
+            if let Some(value) = attempt().await {
+                return value;
+            }
+            assert!(start.elapsed() < TEST_TIME_MAX, "timed out waiting at {caller}");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+}
+
+/// Polls `condition` until it holds.
+///
+/// # Panics
+/// As [`soon`].
+#[track_caller]
+pub fn until(mut condition: impl AsyncFnMut() -> bool) -> impl Future<Output = ()> {
+    soon(async move || condition().await.then_some(()))
+}
+
+/// Retries `attempt` until it succeeds, blocking the thread. It polls less often than [`soon`],
+/// because attempts typically start a process.
+///
+/// # Errors
+/// Returns the last error after `timeout`.
+pub fn retry<T, E>(timeout: Duration, mut attempt: impl FnMut() -> Result<T, E>) -> Result<T, E> {
+    let start = Instant::now();
+    loop {
+        match attempt() {
+            Err(_) if start.elapsed() < timeout => std::thread::sleep(Duration::from_millis(50)),
+            result => return result,
+        }
+    }
+}
