@@ -15,7 +15,7 @@ use std::{
 };
 
 use tokio::{
-    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf},
+    io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, AsyncWriteExt as _, BufReader, ReadBuf},
     time::timeout,
 };
 
@@ -28,27 +28,24 @@ const ANSWER_TIME_MAX: Duration = Duration::from_millis(500);
 /// A connection whose preface has been sent. The HTTP library's own preface is discarded.
 #[derive(Debug)]
 pub(crate) struct Greeted<S> {
-    stream: S,
-    /// The first byte of the server's response.
-    heard: Option<u8>,
+    /// Buffers only the first byte of the server's response. Larger reads bypass the buffer.
+    stream: BufReader<S>,
     /// The number of preface bytes from the library that remain to be discarded.
-    unsaid: usize,
+    to_discard: usize,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Greeted<S> {
     pub(crate) async fn new(mut stream: S) -> io::Result<Self> {
         stream.write_all(PREFACE).await?;
         stream.flush().await?;
-        let mut byte = [0];
-        let heard = match timeout(ANSWER_TIME_MAX, stream.read(&mut byte)).await {
-            Ok(Ok(0)) => {
-                let text = "closed by the server after the TLS handshake";
-                return Err(io::Error::new(ErrorKind::UnexpectedEof, text));
-            }
-            Ok(read) => read.map(|_| Some(byte[0]))?,
-            Err(_) => None,
-        };
-        Ok(Self { stream, heard, unsaid: PREFACE.len() })
+        let mut stream = BufReader::with_capacity(1, stream);
+        if let Ok(read) = timeout(ANSWER_TIME_MAX, stream.fill_buf()).await
+            && read?.is_empty()
+        {
+            let text = "closed by the server after the TLS handshake";
+            return Err(io::Error::new(ErrorKind::UnexpectedEof, text));
+        }
+        Ok(Self { stream, to_discard: PREFACE.len() })
     }
 }
 
@@ -58,27 +55,21 @@ impl<S: AsyncRead + Unpin> AsyncRead for Greeted<S> {
         context: &mut Context<'_>,
         to: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if 0 < to.remaining()
-            && let Some(byte) = self.heard.take()
-        {
-            to.put_slice(&[byte]);
-            return Poll::Ready(Ok(()));
-        }
         Pin::new(&mut self.stream).poll_read(context, to)
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Greeted<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Greeted<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if self.unsaid == 0 {
+        if self.to_discard == 0 {
             return Pin::new(&mut self.stream).poll_write(context, bytes);
         }
-        let size = self.unsaid.min(bytes.len());
-        self.unsaid -= size;
+        let size = self.to_discard.min(bytes.len());
+        self.to_discard -= size;
         Poll::Ready(Ok(size))
     }
 
@@ -87,7 +78,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Greeted<S> {
         context: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if self.unsaid == 0 {
+        if self.to_discard == 0 {
             return Pin::new(&mut self.stream).poll_write_vectored(context, parts);
         }
         let first = parts.iter().find(|part| !part.is_empty());

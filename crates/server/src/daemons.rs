@@ -1,6 +1,5 @@
 //! The long-running programs: the server, the coordinator and the tracing server.
 
-pub(crate) mod certificate_expiry;
 pub(crate) mod collector;
 pub(crate) mod coord;
 pub(crate) mod founder;

@@ -54,10 +54,7 @@ pub(crate) fn system_cas() -> Result<Vec<Certificate>, TlsError> {
     let found = rustls_native_certs::load_native_certs().certs;
     let cas: Vec<_> = found.iter().filter_map(|der| Certificate::parse(der)).collect();
     if cas.is_empty() {
-        return Err(Error::General(
-            "the system has no trusted CAs, and none are configured".into(),
-        )
-        .into());
+        return Err(Error::General("no system CAs found; configure a trusted CA".into()).into());
     }
     Ok(cas)
 }
@@ -66,12 +63,8 @@ pub(crate) fn system_cas() -> Result<Vec<Certificate>, TlsError> {
 pub(crate) fn read_identity(cert_file: &Path, key_file: &Path) -> Result<CertifiedKey, TlsError> {
     let key = PrivateKeyDer::from_pem_slice(&read(key_file)?).ok();
     let key = key.and_then(|key| PKey::private_key_from_der(key.secret_der()).ok());
-    let key = key.ok_or_else(|| {
-        TlsError::content(
-            key_file,
-            "the file contains no private key in PEM format, or the key is encrypted",
-        )
-    })?;
+    let why = "the file contains no private key in PEM format, or the key is encrypted";
+    let key = key.ok_or_else(|| TlsError::content(key_file, why))?;
     let chain = read_certificates(cert_file)?;
     let key_type = key_type(cert_file, &chain[0])?;
     if !chain[0].x509.public_key().is_ok_and(|public| public.public_eq(&key)) {

@@ -7,10 +7,10 @@ use std::{collections::HashMap, hash::BuildHasher as _};
 
 use bytes::Bytes;
 use kvraft_proto::etcdserverpb::{TxnRequest, request_op::Request as Op};
-use tokio::sync::watch;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// A channel that closes when an operation ends.
-type Ended = watch::Receiver<()>;
+/// Cancelled when an operation ends.
+type Ended = CancellationToken;
 
 /// Tracks the operations that later ones must wait for.
 #[derive(Debug, Default)]
@@ -28,13 +28,14 @@ pub(super) struct Turns {
 #[derive(Debug)]
 pub(super) struct Turn {
     earlier: Vec<Ended>,
-    _ends: watch::Sender<()>,
+    _ends: DropGuard,
 }
 
 impl Turns {
     /// Enqueues an operation on `keys`, or on a range if `keys` is `None`.
     pub(super) fn take(&mut self, keys: Option<&[Bytes]>) -> Turn {
-        let (ends, ended) = watch::channel(());
+        let ended = Ended::new();
+        let ends = ended.clone().drop_guard();
         let mut earlier = Vec::new();
         if let Some(keys) = keys {
             let hashes: Vec<_> = keys.iter().map(|key| self.keys.hasher().hash_one(key)).collect();
@@ -45,8 +46,8 @@ impl Turns {
             earlier.extend(self.keys.drain().map(|(_, ended)| ended));
             earlier.extend(self.range.replace(ended));
         }
-        if self.keys_max < self.keys.len() {
-            self.keys.retain(|_, ended| ended.has_changed().is_ok());
+        if self.keys.len() > self.keys_max {
+            self.keys.retain(|_, ended| !ended.is_cancelled());
             self.keys_max = 2 * self.keys.len();
         }
         Turn { earlier, _ends: ends }
@@ -56,9 +57,8 @@ impl Turns {
 impl Turn {
     /// Waits until all earlier conflicting operations have completed.
     pub(super) async fn comes(&mut self) {
-        while let Some(ended) = self.earlier.last_mut() {
-            // Nothing is ever sent there, so this returns when the other turn is dropped.
-            let _closed = ended.changed().await;
+        while let Some(ended) = self.earlier.last() {
+            ended.cancelled().await;
             self.earlier.pop();
         }
     }
@@ -112,7 +112,7 @@ mod tests {
 
     /// Completed operations are evicted, however many keys were used.
     #[test]
-    fn what_has_ended_is_forgotten() {
+    fn completed_operations_are_evicted() {
         let mut turns = Turns::default();
         for number in 0..1000 {
             drop(turns.take(Some(&[format!("key {number}").into()])));

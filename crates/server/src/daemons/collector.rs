@@ -18,7 +18,7 @@ use std::{io, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use kvraft_recorder::wire::{Frame, Reader, Writer, invalid_data};
 use kvraft_tls::{Stream, TlsSettings};
-use kvraft_trace::{clock, record::Record};
+use kvraft_trace::{clock, record::Record, shiviz};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -30,7 +30,7 @@ use tokio::{
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::{
-    files::{Files, write_records},
+    files::{Output, write_records},
     nodes::{Batch, Nodes},
 };
 use crate::{
@@ -120,10 +120,11 @@ impl Collector {
         let address = config.listen;
         let port = ServicePort::bind("node", address, tls);
         let port = port.map_err(|error| CollectorError::Listen { address, error })?;
-        let files = Files::create(&config)?;
+        let json = Output::create(config.output_file, "")?;
+        let shiviz = Output::create(config.shiviz_output_file, &format!("{}\n\n", shiviz::HEADER))?;
         let (to_files, batches) = mpsc::channel(BATCHES_MAX);
         let (local_address, stop) = (port.address, CancellationToken::new());
-        let writing = tokio::spawn(write_records(files, batches));
+        let writing = tokio::spawn(write_records(json, shiviz, batches));
         let accepting = tokio::spawn(accept(port, to_files, stop.clone()));
         Ok(Self { local_address, stop: stop.drop_guard(), accepting, writing })
     }

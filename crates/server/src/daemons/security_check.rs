@@ -3,7 +3,7 @@
 //! `--check-config` fails for a certificate problem. A starting server only logs it, as it may still
 //! be reachable under another name, and the files can be replaced without a restart.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use kvraft_tls::{
     Purpose, Reason, TlsError, TlsSettings, TlsVersion, own_certificate_problems,
@@ -16,6 +16,9 @@ use crate::{
 };
 
 const AUTH_TOKEN_TTL_DEFAULT: Duration = Duration::from_secs(300);
+
+/// The earliest warning before a certificate expires.
+const EXPIRY_NOTICE: Duration = Duration::from_hours(30 * 24);
 
 /// Logs all warnings, and returns the first problem with an own certificate.
 pub(crate) fn check(config: &ServerConfig) -> Result<(), StartError> {
@@ -32,11 +35,26 @@ pub(crate) fn check(config: &ServerConfig) -> Result<(), StartError> {
     first.map_or(Ok(()), Err)
 }
 
-/// Logs the findings at start. The daily expiry check covers the revocation lists.
-pub(crate) fn log_findings(config: &ServerConfig) {
-    let errors = certificate_errors(config).into_iter().map(|error| error.to_string());
-    for finding in ineffective_settings(config).into_iter().chain(errors) {
+/// Logs all findings, then warns daily about expiring certificates and stale revocation lists.
+/// Neither affects open connections, so the problem would go unnoticed until a restart.
+pub(crate) async fn monitor(config: ServerConfig) {
+    let errors = certificate_errors(&config).into_iter().map(|error| error.to_string());
+    for finding in ineffective_settings(&config).into_iter().chain(errors) {
         tracing::warn!("{finding}");
+    }
+    loop {
+        // Both ports often use the same files.
+        let mut warnings = BTreeSet::new();
+        for tls in [&config.client_tls, &config.peer_tls] {
+            if let Err(error) = tls.check_expiry(EXPIRY_NOTICE) {
+                warnings.insert(format!("{error}. Replace the file; no restart is needed"));
+            }
+            warnings.extend(revocation_warnings(tls));
+        }
+        for warning in warnings {
+            tracing::warn!("{warning}");
+        }
+        tokio::time::sleep(Duration::from_hours(24)).await;
     }
 }
 

@@ -29,9 +29,7 @@ use tokio::{
 use crate::{
     api::{auth::Tokens, serving::Ports},
     config::{ServerConfig, describe_listen},
-    daemons::{
-        certificate_expiry::warn_of_expiry, coord::CoordinatorLink, peer_events::PeerEvents,
-    },
+    daemons::{coord::CoordinatorLink, peer_events::PeerEvents, security_check},
     disk::{FLIGHT_DIRECTORY, RealDisk, guard::keep_etcd_out, volatile::VolatileDisk},
     net::{
         late_address,
@@ -146,7 +144,7 @@ impl Server {
             tokio::spawn(it.run(stopping.subscribe()));
         }
         let mut tasks = JoinSet::new();
-        tasks.spawn(warn_of_expiry(config.clone()));
+        tasks.spawn(security_check::monitor(config.clone()));
         tasks.spawn(abandon_when_removed(Arc::clone(&driver), Arc::clone(&edge.board)));
         CoordinatorLink::new(&config, &driver, &edge).map(|link| tasks.spawn(link.run()));
         let traced = edge.tracer.as_deref().zip(config.tracing_server.clone());
@@ -360,7 +358,7 @@ struct Tls {
 /// [`StartError::Tls`], which names the file.
 pub fn check_tls(config: &ServerConfig) -> Result<(), StartError> {
     start_tls(config)?;
-    crate::daemons::security_check::check(config)
+    security_check::check(config)
 }
 
 /// Checks that the configured Unix sockets can be created. Changes nothing, and succeeds while a

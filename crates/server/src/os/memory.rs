@@ -5,6 +5,6 @@
 pub fn use_small_pages() {
     #[cfg(target_os = "linux")]
     if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
-        tracing::debug!("transparent huge pages stay in use: {error}");
+        tracing::debug!(%error, "cannot disable transparent huge pages");
     }
 }

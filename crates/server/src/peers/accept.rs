@@ -18,8 +18,8 @@ use tokio_tungstenite::{
 use super::{
     CLOSE_TIMEOUT, HANDSHAKE_TIMEOUT, Net,
     frame::{
-        ConnectionKind, FEATURES, Hello, HelloResponse, LeaseTerms, MESSAGE_SIZE_BYTES_MAX,
-        PROTOCOL_LEASE, PROTOCOL_MAX, PROTOCOL_MEMBERS, seal, unseal,
+        ConnectionKind, FEATURES, Hello, HelloError, HelloResponse, LeaseTerms,
+        MESSAGE_SIZE_BYTES_MAX, PROTOCOL_LEASE, PROTOCOL_MAX, PROTOCOL_MEMBERS, seal, unseal,
     },
     identity::{note_refused_caller, verify_caller},
     link::Peer,
@@ -42,7 +42,7 @@ const INBOX_RETRY_INTERVAL: Duration = Duration::from_millis(2);
 #[derive(Debug, thiserror::Error)]
 enum AcceptError {
     #[error("{0}")]
-    Socket(tungstenite::Error),
+    Socket(#[from] tungstenite::Error),
     #[error("{0}")]
     Tls(std::io::Error),
     #[error("{0}")]
@@ -132,20 +132,13 @@ async fn handshake(net: &Arc<Net>, stream: listener::Socket) -> Result<Connectio
         None => Stream::open(stream),
     };
     let config = Some(web_socket_config());
-    let mut socket = tokio_tungstenite::accept_async_with_config(stream, config)
-        .await
-        .map_err(AcceptError::Socket)?;
-    let frame = match socket.next().await {
-        Some(Ok(Message::Binary(frame))) => frame,
-        Some(Ok(_)) | None => return Err(AcceptError::NoHandshake),
-        Some(Err(error)) => return Err(AcceptError::Socket(error)),
+    let mut socket = tokio_tungstenite::accept_async_with_config(stream, config).await?;
+    let Some(Message::Binary(frame)) = socket.next().await.transpose()? else {
+        return Err(AcceptError::NoHandshake);
     };
-    let decoded = unseal(0, frame)
-        .map_err(|error| format!("malformed handshake: {error}"))
-        .and_then(|bytes| Hello::decode(bytes).map_err(|error| error.to_string()));
-    let hello = match decoded {
+    let hello = match unseal(0, frame).map_err(HelloError::from).and_then(Hello::decode) {
         Ok(hello) => hello,
-        Err(reason) => return refuse(socket, reason).await,
+        Err(error) => return refuse(socket, error.to_string()).await,
     };
     if let Err(reason) = check_recipient(net, &hello) {
         note_refused_caller(net, &hello);
@@ -214,8 +207,7 @@ async fn answer_and_close(
 }
 
 async fn send_answer(socket: &mut Socket, answer: &HelloResponse) -> Result<(), AcceptError> {
-    let sent = socket.send(Message::Binary(seal(0, &answer.encode()))).await;
-    sent.map_err(AcceptError::Socket)
+    Ok(socket.send(Message::Binary(seal(0, &answer.encode()))).await?)
 }
 
 /// Checks that a greeting is addressed to this server.

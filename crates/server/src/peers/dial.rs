@@ -257,12 +257,10 @@ pub(super) async fn exchange_hello(
         _ => error.into(),
     })?;
     socket.send(Message::Binary(seal(0, &hello.encode()))).await?;
-    let answer = match socket.next().await {
-        Some(Ok(Message::Binary(frame))) => HelloResponse::decode(unseal(0, frame)?)?,
-        Some(Ok(_)) | None => return Err(DialError::Closed),
-        Some(Err(error)) => return Err(error.into()),
-    };
-    Ok((socket, answer))
+    match socket.next().await.transpose()? {
+        Some(Message::Binary(frame)) => Ok((socket, HelloResponse::decode(unseal(0, frame)?)?)),
+        _ => Err(DialError::Closed),
+    }
 }
 
 /// Writes the queue to the connection until that ends.

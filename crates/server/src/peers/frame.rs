@@ -224,14 +224,11 @@ fn encode_lease(writer: &mut Writer, lease: Option<LeaseTerms>) {
 }
 
 fn decode_lease(reader: &mut Reader) -> Result<Option<LeaseTerms>, DecodeError> {
-    match reader.u8("lease reads")? {
-        0 => Ok(None),
-        1 => Ok(Some(LeaseTerms {
-            election_timeout: Duration::from_nanos(reader.u64("election timeout")?),
-            drift_ppm_max: reader.u32("drift")?,
-        })),
-        other => Err(DecodeError::Unknown { what: "lease reads", value: u64::from(other) }),
+    if !reader.bool("lease reads")? {
+        return Ok(None);
     }
+    let election_timeout = Duration::from_nanos(reader.u64("election timeout")?);
+    Ok(Some(LeaseTerms { election_timeout, drift_ppm_max: reader.u32("drift")? }))
 }
 
 fn decode_addresses(reader: &mut Reader) -> Result<Vec<String>, DecodeError> {

@@ -382,7 +382,7 @@ impl PeerNet {
         Self::start_with(listener, config, events)
     }
 
-    pub(crate) fn start_with(
+    fn start_with(
         listener: TcpListener,
         config: PeerConfig,
         events: impl PeerListener,

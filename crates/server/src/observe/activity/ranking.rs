@@ -46,12 +46,8 @@ impl Ranking {
         if self.0.len() < NAME_COUNT_MAX {
             return 0;
         }
-        let rarest = self.0.iter().min_by_key(|(_, count)| count.rank());
-        let Some((name, rank)) = rarest.map(|(name, count)| (name.clone(), count.rank())) else {
-            return 0;
-        };
-        self.0.remove(&name);
-        rank
+        let rarest = self.0.iter().min_by_key(|(_, count)| count.rank()).map(|it| it.0.clone());
+        rarest.and_then(|name| self.0.remove(&name)).map_or(0, |count| count.rank())
     }
 
     pub(super) fn busiest(&self, limit: usize) -> Vec<Busy> {

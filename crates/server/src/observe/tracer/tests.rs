@@ -3,8 +3,7 @@
 use kvraft_base::{Entry, EntryKind, Index, Position, Term};
 use kvraft_kv::{Command, Origin, PutRequest, Request};
 use kvraft_raft::{Body, Message};
-use kvraft_recorder::BUFFER_SIZE_BYTES_MAX;
-use kvraft_recorder::wire;
+use kvraft_recorder::{BUFFER_SIZE_BYTES_MAX, wire};
 use kvraft_replica::Frame;
 use kvraft_trace::{clock::VectorClock, record::Record};
 
@@ -14,10 +13,18 @@ fn tracer() -> Arc<Tracer> {
     Tracer::new("server1", ClusterId(5), MemberId(1), 7)
 }
 
+fn started_tracer() -> Arc<Tracer> {
+    let tracer = tracer();
+    tracer.outbox.buffer().start(&VectorClock::new());
+    tracer
+}
+
+fn raft_frame(body: Body) -> Bytes {
+    Frame::Raft(vec![Message { from: MemberId(1), to: MemberId(2), term: Term(1), body }]).encode()
+}
+
 fn append() -> Bytes {
-    let body = Body::Append { prev: Position::ZERO, commit: Index(0), entries: Vec::new() };
-    let (from, to) = (MemberId(1), MemberId(2));
-    Frame::Raft(vec![Message { from, to, term: Term(1), body }]).encode()
+    raft_frame(Body::Append { prev: Position::ZERO, commit: Index(0), entries: Vec::new() })
 }
 
 /// Frames are sent unchanged until the clock is known. Afterwards they carry a token, which the
@@ -85,18 +92,17 @@ fn acknowledgement_frees_all_space_after_a_clock_merge() {
 /// A full buffer counts the dropped records, and the trace has no gap.
 #[test]
 fn full_buffer_leaves_no_gap() {
-    let tracer = tracer();
-    tracer.outbox.buffer().start(&VectorClock::new());
+    let tracer = started_tracer();
     let long = "x".repeat(1 << 16);
     let action = Action::LeaderSelectionFailed { msg: long };
     while tracer.outbox.buffer().lost_count() == 0 {
-        tracer.outbox.with(|state| state.record(1, &action));
+        tracer.outbox.record(1, &action);
     }
     assert_eq!(tracer.on_frame_sent(MemberId(2), append()), append(), "no room for a token");
     assert_eq!(tracer.outbox.buffer().lost_count(), 3);
     let last = tracer.outbox.buffer().waiting().next_back().unwrap().own();
     tracer.outbox.buffer().acknowledge(last - 1);
-    tracer.outbox.with(|state| state.record(1, &Action::NoOpRequest {}));
+    tracer.outbox.record(1, &Action::NoOpRequest {});
     let state = tracer.outbox.buffer();
     let own: Vec<_> = state.waiting().map(Record::own).collect();
     assert_eq!(own, [last, last + 1]);
@@ -106,11 +112,8 @@ fn full_buffer_leaves_no_gap() {
 /// Heartbeats are not recorded, and are sent unchanged.
 #[test]
 fn heartbeats_are_not_traced() {
-    let tracer = tracer();
-    tracer.outbox.buffer().start(&VectorClock::new());
-    let body = Body::Heartbeat { round: 1, commit: Index(0) };
-    let (from, to) = (MemberId(1), MemberId(2));
-    let frame = Frame::Raft(vec![Message { from, to, term: Term(1), body }]).encode();
+    let tracer = started_tracer();
+    let frame = raft_frame(Body::Heartbeat { round: 1, commit: Index(0) });
     assert_eq!(tracer.on_frame_sent(MemberId(2), frame.clone()), frame);
     assert_eq!(tracer.outbox.buffer().waiting().count(), 2);
 }
@@ -118,18 +121,15 @@ fn heartbeats_are_not_traced() {
 /// A heartbeat response that lets the leader commit is recorded once.
 #[test]
 fn heartbeat_response_that_advances_the_match_is_traced() {
-    let tracer = tracer();
-    tracer.outbox.buffer().start(&VectorClock::new());
+    let tracer = started_tracer();
     let answer = |index| {
         let matched = Position::new(Term(1), Index(index));
         let (round, last) = (1, matched.index);
-        let body = Body::HeartbeatAnswer { round, received: last, last, matched };
-        let (from, to) = (MemberId(1), MemberId(2));
-        Frame::Raft(vec![Message { from, to, term: Term(1), body }]).encode()
+        raft_frame(Body::HeartbeatAnswer { round, received: last, last, matched })
     };
-    assert_eq!(tracer.on_frame_sent(MemberId(2), answer(0)), answer(0), "it says nothing");
+    assert_eq!(tracer.on_frame_sent(MemberId(2), answer(0)), answer(0), "no match position");
     assert_ne!(tracer.on_frame_sent(MemberId(2), answer(3)), answer(3));
-    assert_eq!(tracer.on_frame_sent(MemberId(2), answer(3)), answer(3), "it was said before");
+    assert_eq!(tracer.on_frame_sent(MemberId(2), answer(3)), answer(3), "already recorded");
     let last = tracer.outbox.buffer().waiting().rev().nth(1).unwrap().body.clone();
     assert!(last.contains('3'), "{last}");
 }
@@ -137,16 +137,13 @@ fn heartbeat_response_that_advances_the_match_is_traced() {
 /// A record of any client data fits into a frame for the tracing server.
 #[test]
 fn the_largest_append_fits_into_a_frame() {
-    let tracer = tracer();
-    tracer.outbox.buffer().start(&VectorClock::new());
+    let tracer = started_tracer();
     let text = Bytes::from(vec![0; 300]);
     let put = PutRequest { key: text.clone(), value: text, ..PutRequest::default() };
     let command = Command::new(Origin::default(), 0, Request::Put(put)).encode();
     let entry = |index| Entry::new(Term(1), Index(index), EntryKind::Command, command.clone());
     let entries = (1..=2_000).map(entry).collect();
-    let body = Body::Append { prev: Position::ZERO, commit: Index(0), entries };
-    let (from, to) = (MemberId(1), MemberId(2));
-    let frame = Frame::Raft(vec![Message { from, to, term: Term(1), body }]).encode();
+    let frame = raft_frame(Body::Append { prev: Position::ZERO, commit: Index(0), entries });
     assert_ne!(tracer.on_frame_sent(MemberId(2), frame.clone()), frame);
     let state = tracer.outbox.buffer();
     assert!(state.waiting().all(|it| it.to_json().len() < wire::PAYLOAD_SIZE_BYTES_MAX / 2));

@@ -1,6 +1,7 @@
 //! Hundreds of reconnects under load with both directions busy.
 
 use std::{
+    collections::BTreeSet,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -10,6 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use kvraft_base::{MemberId, Prng};
+use parking_lot::Mutex;
 
 use super::{A, B, ConnectionKind, config, listener, proxy::Proxy, until};
 use crate::peers::{PeerConfig, PeerEvent, PeerNet};
@@ -22,42 +24,31 @@ struct Observed {
     /// Last number received, by connection.
     last: [AtomicU64; 2],
     connected: AtomicBool,
-    /// Counts of violated guarantees, which must stay 0.
-    misordered: AtomicU64,
-    corrupted: AtomicU64,
-    unpaired: AtomicU64,
+    /// The violated guarantees.
+    violations: Mutex<BTreeSet<&'static str>>,
 }
 
 impl Observed {
     fn on_event(&self, event: PeerEvent) {
         match event {
-            PeerEvent::Connected { .. } => self.on_change(true),
-            PeerEvent::Disconnected { .. } => self.on_change(false),
-            PeerEvent::Superseded { .. } => panic!("there is one process for each member"),
-            PeerEvent::Removed { .. } => panic!("no member is removed"),
-            PeerEvent::Frame { lane: kind, payload, .. } => {
-                let (number, intact) = check(&payload);
-                if !intact {
-                    self.corrupted.fetch_add(1, Ordering::Relaxed);
-                }
+            PeerEvent::Connected { .. } | PeerEvent::Disconnected { .. } => {
+                let is_up = matches!(event, PeerEvent::Connected { .. });
+                self.check(self.connected.swap(is_up, Ordering::Relaxed) != is_up, "alternation");
+            }
+            PeerEvent::Superseded { .. } | PeerEvent::Removed { .. } => self.check(false, "exit"),
+            PeerEvent::Frame { lane: kind, payload: bytes, .. } => {
+                let number = u64::from_le_bytes(bytes[..8].try_into().unwrap());
+                self.check(bytes == payload(number), "integrity");
                 let last = &self.last[usize::from(kind.number())];
-                if number <= last.swap(number, Ordering::Relaxed) {
-                    self.misordered.fetch_add(1, Ordering::Relaxed);
-                }
+                self.check(number > last.swap(number, Ordering::Relaxed), "order");
             }
         }
     }
 
-    fn on_change(&self, connected: bool) {
-        if self.connected.swap(connected, Ordering::Relaxed) == connected {
-            self.unpaired.fetch_add(1, Ordering::Relaxed);
+    fn check(&self, holds: bool, guarantee: &'static str) {
+        if !holds {
+            self.violations.lock().insert(guarantee);
         }
-    }
-
-    fn assert_no_violations(&self) {
-        assert_eq!(self.misordered.load(Ordering::Relaxed), 0, "frames out of order");
-        assert_eq!(self.corrupted.load(Ordering::Relaxed), 0, "corrupted frames");
-        assert_eq!(self.unpaired.load(Ordering::Relaxed), 0, "events must alternate");
     }
 }
 
@@ -67,11 +58,6 @@ fn payload(number: u64) -> Bytes {
     let mut bytes = vec![number.to_le_bytes()[0]; usize::try_from(size).unwrap()];
     bytes[..8].copy_from_slice(&number.to_le_bytes());
     Bytes::from(bytes)
-}
-
-fn check(bytes: &Bytes) -> (u64, bool) {
-    let number = u64::from_le_bytes(bytes[..8].try_into().unwrap());
-    (number, *bytes == payload(number))
 }
 
 /// Keeps both connections to a peer busy from a thread of its own, as the lanes of a server do.
@@ -147,8 +133,9 @@ async fn traffic_survives_hundreds_of_reconnects() {
     for load in loads {
         load.join().unwrap();
     }
-    a_seen.assert_no_violations();
-    b_seen.assert_no_violations();
+    for seen in [a_seen, b_seen] {
+        assert_eq!(*seen.violations.lock(), BTreeSet::new());
+    }
     let connects = a.counts()[&B].connects + b.counts()[&A].connects;
     assert!(connects > CUT_COUNT * 2, "only {connects} connections were made");
     assert_eq!(a.counts()[&B].bad_frames + b.counts()[&A].bad_frames, 0);
