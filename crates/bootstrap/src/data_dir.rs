@@ -16,11 +16,11 @@ pub fn refuse_other_folder(folder: &Path) -> Result<()> {
     let identity = kvraft_server::read_identity(folder)
         .with_context(|| format!("data directory {}", folder.display()))?;
     let hint = if folder.join("journal").is_dir() {
-        ": the file 'identity' is missing. Start its server, which says what to do"
+        ": the file 'identity' is missing. Start its server for instructions"
     } else {
         ""
     };
-    ensure!(identity.is_some(), "{} is no data directory of kvraft{hint}", folder.display());
+    ensure!(identity.is_some(), "{} is not a kvraft data directory{hint}", folder.display());
     Ok(())
 }
 
@@ -35,9 +35,9 @@ pub fn refuse_folder_above(folder: &Path) -> Result<()> {
     let names: Vec<String> = found.iter().map(|path| path.display().to_string()).collect();
     match &names[..] {
         [] => Ok(()),
-        [one] => bail!("{} is no data directory: you may mean {one}", folder.display()),
+        [one] => bail!("{} is not a data directory: did you mean {one}?", folder.display()),
         _ => bail!(
-            "{} is no data directory, but has several below it: choose from {}",
+            "{} is not a data directory, but contains several: choose from {}",
             folder.display(),
             names.join(", ")
         ),

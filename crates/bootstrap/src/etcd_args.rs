@@ -19,7 +19,7 @@ use kvraft_server::{TlsSettings, UnixUrl};
 use kvraft_store::Identity;
 
 use self::{
-    flags::{Fate, SETTINGS, fate, is_known, is_switch, switch},
+    flags::{Handling, SETTINGS, classify, is_known, is_switch, switch},
     values::{duration, list},
 };
 
@@ -30,7 +30,7 @@ const CLIENT_PORT: u16 = 2379;
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Flags of `kvraft server` that etcd does not have.
-const OURS: [&str; 2] = ["check-config", "print-config"];
+const KVRAFT_FLAGS: [&str; 2] = ["check-config", "print-config"];
 
 /// The flags for `kvraft server`, and notes for the operator.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -65,7 +65,7 @@ pub fn translate(
     let mut out = Translated::default();
     let mut given = variables(environment, &mut out.notes);
     given.extend(read_flags(arguments, &mut out.problems)?);
-    for ours in OURS {
+    for ours in KVRAFT_FLAGS {
         if given.remove(ours).is_some_and(|given| switch(&given.value) == "true") {
             out.flags.push(format!("--{ours}"));
         }
@@ -74,7 +74,7 @@ pub fn translate(
         let ignored: Vec<_> = given.into_values().map(|given| given.label).collect();
         if !ignored.is_empty() {
             let (file, ignored) = (path.value.as_str(), ignored.join(", "));
-            out.notes.push(format!("{file} alone counts, so these are ignored: {ignored}"));
+            out.notes.push(format!("only {file} is used, so these are ignored: {ignored}"));
         }
         given = file::read(Path::new(&path.value), &mut out)?;
     }
@@ -82,7 +82,7 @@ pub fn translate(
         given.value = switch(&given.value).to_owned();
     }
     let mut translation = Translation { name: String::new(), identity: None, given, out };
-    translation.attempt(Translation::place);
+    translation.attempt(Translation::name_and_data_dir);
     translation.addresses();
     translation.attempt(Translation::cluster);
     translation.timing();
@@ -139,7 +139,7 @@ fn read_flags(
                 None => bail!("--{flag} needs a value"),
             },
         };
-        if !is_known(name) && !OURS.contains(&name) {
+        if !is_known(name) && !KVRAFT_FLAGS.contains(&name) {
             problems.push(format!("etcd has no flag --{name}"));
             continue;
         }
@@ -191,8 +191,7 @@ impl Translation {
         }
     }
 
-    /// The name and the data directory.
-    fn place(&mut self) -> Result<()> {
+    fn name_and_data_dir(&mut self) -> Result<()> {
         let name = self.take("name").map_or_else(|| "default".to_owned(), |name| name.value);
         let data_dir = self.take("data-dir");
         let data_dir = data_dir.map_or_else(|| format!("{name}.etcd"), |data_dir| data_dir.value);
@@ -203,36 +202,36 @@ impl Translation {
         self.add("data-dir", &data_dir);
         match (Path::new(&data_dir).join("member/snap").exists(), &identity) {
             (false, _) => Ok(()),
-            (true, Ok(None)) => self.refuse_data_of_etcd(&data_dir),
+            (true, Ok(None)) => self.reject_etcd_data(&data_dir),
             (true, _) => bail!(
-                "an etcd was started on {data_dir}, which is kvraft's. The data of kvraft is still \
-                 there: look whether clients have written to that etcd, move {data_dir}/member away, \
-                 and start again"
+                "etcd was started on the kvraft data directory {data_dir}. The kvraft data is \
+                 intact: check whether clients have written to that etcd, move {data_dir}/member \
+                 away, and start again"
             ),
         }
     }
 
     /// Rejects an etcd data directory and explains how to import it. Importing each member's own
     /// directory would create separate clusters.
-    fn refuse_data_of_etcd(&mut self, data_dir: &str) -> Result<()> {
+    fn reject_etcd_data(&mut self, data_dir: &str) -> Result<()> {
         let members = match self.given.get("initial-cluster") {
             Some(members) => values::members(members)?,
             None => Vec::new(),
         };
         if members.iter().all(|(name, _)| *name == members[0].0) {
             bail!(
-                "{data_dir} holds the data of an etcd. If that was alone, take it over with \
+                "{data_dir} holds etcd data. If that etcd was a single member, import it with \
                  'kvraft import {data_dir} --data-dir NEW', and start with --data-dir NEW. If it \
-                 was one of several, all need the same snapshot and --initial-cluster: see \
+                 had several members, all need the same snapshot and --initial-cluster: see \
                  'kvraft import --help'"
             );
         }
         let members: Vec<_> = members.iter().map(|(name, peer)| format!("{name}={peer}")).collect();
         bail!(
-            "{data_dir} holds the data of one of several etcds. Let them run again, save a \
-             snapshot with 'etcdctl snapshot save FILE', and stop them. Then run 'kvraft import \
-             FILE --data-dir NEW --name {} --initial-cluster {}' on every server, with the same \
-             FILE and its own --name, and start with --data-dir NEW",
+            "{data_dir} holds the data of one member of an etcd cluster. Restart that cluster, \
+             save a snapshot with 'etcdctl snapshot save FILE', and stop them. Then run 'kvraft \
+             import FILE --data-dir NEW --name {} --initial-cluster {}' on every server, with the \
+             same FILE and its own --name, and start with --data-dir NEW",
             self.name,
             members.join(",")
         )
@@ -244,7 +243,8 @@ impl Translation {
         let members = self.take("initial-cluster");
         let state = self.take("initial-cluster-state");
         if let Some(identity) = self.identity.clone() {
-            return members.map_or(Ok(()), |members| self.also_at(&identity, token, &members));
+            return members
+                .map_or(Ok(()), |members| self.add_fallback_addresses(&identity, token, &members));
         }
         match (state.as_ref().map_or("new", |state| &state.value), members) {
             ("new", members) => {
@@ -257,10 +257,7 @@ impl Translation {
             ("existing", Some(members)) => {
                 let others = self.others(&members, "")?;
                 if others.is_empty() {
-                    bail!(
-                        "{} names no other member, and this server is to join some",
-                        members.label
-                    );
+                    bail!("{} lists no other member to join", members.label);
                 }
                 let peers: Vec<_> = others.iter().flat_map(|(_, peers)| list(peers)).collect();
                 let hosts = peers.iter().filter_map(|address| match address.parse::<UnixUrl>() {
@@ -272,12 +269,12 @@ impl Translation {
                 self.add("join-peers", peers.join(","));
             }
             ("existing", None) => bail!("--initial-cluster-state=existing needs --initial-cluster"),
-            (other, _) => bail!("--initial-cluster-state is new or existing, not '{other}'"),
+            (other, _) => bail!("--initial-cluster-state must be new or existing, not '{other}'"),
         }
         Ok(())
     }
 
-    /// All but this server, which may also have had another name.
+    /// The members other than this server, under its current or its `earlier` name.
     fn others(&self, given: &Given, earlier: &str) -> Result<Vec<(String, String)>> {
         let mut members = grouped_members(given)?;
         members.retain(|(name, _)| *name != self.name && name != earlier);
@@ -286,7 +283,12 @@ impl Translation {
 
     /// Passes the peer addresses as a fallback for those in the membership. If all members have
     /// moved, they can only find each other through these.
-    fn also_at(&mut self, identity: &Identity, token: String, members: &Given) -> Result<()> {
+    fn add_fallback_addresses(
+        &mut self,
+        identity: &Identity,
+        token: String,
+        members: &Given,
+    ) -> Result<()> {
         let own = identity.members.info(identity.member);
         let others = self.others(members, own.map_or("", |own| &own.name))?;
         if !others.is_empty() {
@@ -302,7 +304,8 @@ impl Translation {
         for name in ["heartbeat-interval", "election-timeout"] {
             if let Some(Given { value, label }) = self.take(name) {
                 if value.parse::<u64>().is_err() {
-                    let problem = format!("{label} is a number of milliseconds, not '{value}'");
+                    let problem =
+                        format!("{label} must be a number of milliseconds, not '{value}'");
                     self.out.problems.push(problem);
                 } else {
                     self.add(name, format!("{value}ms"));
@@ -351,28 +354,28 @@ impl Translation {
                     format!("{count} revisions")
                 }
             },
-            other => bail!("--auto-compaction-mode is periodic or revision, not '{other}'"),
+            other => bail!("--auto-compaction-mode must be periodic or revision, not '{other}'"),
         };
         self.add("set", format!("auto-compaction={kept}"));
         Ok(())
     }
 
-    /// Those that are spoken here. Of Go's others, the weaker ones, nobody needs any beside them.
+    /// Drops Go's weak cipher suites from the list, if a supported one remains.
     fn cipher_suites(&mut self, Given { value, label }: &Given) -> Vec<String> {
         let all: Vec<_> = list(value).map(ToOwned::to_owned).collect();
-        let is_spoken = |name: &String| {
+        let is_supported = |name: &String| {
             let cipher_suites = vec![name.clone()];
             TlsSettings { cipher_suites, ..TlsSettings::default() }.check_versions().is_ok()
         };
         let is_weak = |name: &&String| {
             let is_known = name.starts_with("TLS_RSA_") || name.contains("_CBC_");
-            (is_known || name.contains("_RC4_")) && !is_spoken(name)
+            (is_known || name.contains("_RC4_")) && !is_supported(name)
         };
         let weak: Vec<_> = all.iter().filter(is_weak).cloned().collect();
-        if weak.is_empty() || !all.iter().any(is_spoken) {
+        if weak.is_empty() || !all.iter().any(is_supported) {
             return all;
         }
-        self.out.notes.push(format!("{label}: not spoken here, since weak: {}", weak.join(", ")));
+        self.out.notes.push(format!("{label}: ignoring weak cipher suites: {}", weak.join(", ")));
         all.into_iter().filter(|name| !weak.contains(name)).collect()
     }
 
@@ -415,7 +418,7 @@ impl Translation {
         }
         anyhow::ensure!(
             self.identity.is_some(),
-            "{label} can be at most {ceiling} here: lower it, unless a client needs more"
+            "{label} can be at most {ceiling} in kvraft: lower it, unless a client needs more"
         );
         self.out.notes.push(format!("{label} is lowered to its maximum, {ceiling}"));
         Ok(ceiling.to_string())
@@ -440,25 +443,27 @@ impl Translation {
             }
         }
         for (name, Given { value, label }) in std::mem::take(&mut self.given) {
-            match fate(&name, &value) {
-                Fate::Redundant => {}
-                Fate::WithoutEffect(why) => {
-                    self.out.notes.push(format!("{label} changes nothing here: {why}"));
+            match classify(&name, &value) {
+                Handling::Redundant => {}
+                Handling::Ignored(why) => {
+                    self.out.notes.push(format!("{label} has no effect: {why}"));
                 }
                 // A server with existing data must still start.
-                Fate::RefusedWhenNew(why) if self.identity.is_some() => {
-                    self.out.notes.push(format!("{label} changes nothing here: {why}"));
+                Handling::UnsupportedWhenNew(why) if self.identity.is_some() => {
+                    self.out.notes.push(format!("{label} has no effect: {why}"));
                 }
                 // etcd 3.7 rejects this flag, but ignores the variable and the key.
-                Fate::RefusedWhenNew(instead)
+                Handling::UnsupportedWhenNew(instead)
                     if name.contains("v2") && !label.starts_with("--") =>
                 {
-                    self.fail_check(format!("{label} cannot be followed here: {instead}"));
+                    self.fail_check(format!("{label} is not supported: {instead}"));
                 }
-                Fate::RefusedWhenNew(instead) | Fate::Refused(instead) => {
-                    self.out.problems.push(format!("{label} cannot be followed here: {instead}"));
+                Handling::UnsupportedWhenNew(instead) | Handling::Unsupported(instead) => {
+                    self.out.problems.push(format!("{label} is not supported: {instead}"));
                 }
-                Fate::Unknown => self.out.problems.push(format!("etcd has no setting '{label}'")),
+                Handling::Unknown => {
+                    self.out.problems.push(format!("etcd has no setting '{label}'"))
+                }
             }
         }
     }

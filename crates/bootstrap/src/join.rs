@@ -201,9 +201,9 @@ async fn check_voters_reachable(members: &[Member], own: &Joiner) -> Result<()> 
         if TcpStream::connect(address).await.is_err() {
             let (id, name) = (voter.id, &voter.name);
             bail!(
-                "member {id:x} ({name}) says that the others reach it at {address}, where no other \
-                 machine can: run `kvraft member update {id:x} --peer HOST:PORT` with its real \
-                 address, and start this server again"
+                "member {id:x} ({name}) advertises the peer address {address}, which other \
+                 machines cannot reach: run `kvraft member update {id:x} --peer HOST:PORT` with \
+                 its real address, and start this server again"
             );
         }
     }
@@ -217,7 +217,7 @@ fn membership(
 ) -> Result<Membership, Failure> {
     match header.map(|header| header.cluster_id) {
         Some(cluster) if cluster != 0 && member != 0 => Ok(Membership { cluster, member, members }),
-        _ => Err(Failure::Permanent(anyhow!("the answer names no cluster or no member"))),
+        _ => Err(Failure::Permanent(anyhow!("the response lacks the cluster id or the member id"))),
     }
 }
 
@@ -238,7 +238,7 @@ fn find_own(members: &[Member], own: &Joiner) -> Result<Option<Found>> {
         if let Some(other) = members.iter().find(namesake) {
             let peers = other.peer_ur_ls.join(",");
             bail!(
-                "the name {} is that of member {:x} at {peers}: choose another",
+                "the name {} is already used by member {:x} at {peers}: choose another",
                 own.name,
                 other.id
             );
@@ -249,8 +249,8 @@ fn find_own(members: &[Member], own: &Joiner) -> Result<Option<Found>> {
         let (id, name) = (found.id, &found.name);
         bail!(
             "member {id:x} ({name}) is at {} and has been started before, but this data directory \
-             is empty: a server that has lost its data comes back as a new member, after \
-             `kvraft member remove {id:x}`",
+             is empty: a server that has lost its data must join as a new member, after `kvraft \
+             member remove {id:x}`",
             own.peer
         );
     }
@@ -261,8 +261,8 @@ fn find_own(members: &[Member], own: &Joiner) -> Result<Option<Found>> {
 /// Classifies an error as transient or permanent.
 fn classify(error: Error) -> Failure {
     if matches!(&error, Error::Refused { message, .. } if message == USER_NAME_EMPTY) {
-        let hint = "authentication is on: say with --user, or KVRAFT_USER and KVRAFT_PASSWORD, who \
-                    adds this server";
+        let hint = "authentication is enabled: log in with --user, or KVRAFT_USER and \
+                    KVRAFT_PASSWORD, to add this server";
         return Failure::Permanent(anyhow::Error::new(error).context(hint));
     }
     let is_transient = match &error {
@@ -288,9 +288,8 @@ mod tests {
 
     use super::*;
 
-    /// The peer CA is trusted if it also signed the certificate for clients.
     #[test]
-    fn the_ca_of_peers_is_used_if_it_fits() {
+    fn peer_ca_is_trusted_if_it_signed_the_client_port_certificate() {
         let directory = tempfile::tempdir().unwrap();
         let write = |name: &str, pem: String| -> Option<PathBuf> {
             let path = directory.path().join(name);
@@ -322,9 +321,8 @@ mod tests {
         Member { id, name: name.to_owned(), peer_ur_ls, ..Member::default() }
     }
 
-    /// An unreachable voter must update its address first.
     #[tokio::test]
-    async fn a_voter_that_hides_is_named() {
+    async fn unreachable_voter_must_update_its_address_first() {
         let refusal = async |voter: &str, peer: &str| {
             let refused = check_voters_reachable(&[member(26, "a", voter)], &own("b", peer)).await;
             refused.err().map(|error| error.to_string())
@@ -338,9 +336,8 @@ mod tests {
         assert_eq!(refusal(&here.local_addr().unwrap().to_string(), "b:2380").await, None);
     }
 
-    /// A server takes over the unnamed learner at its address, or else becomes a new member.
     #[test]
-    fn a_server_finds_itself() {
+    fn server_takes_over_the_unnamed_member_at_its_address() {
         let learner = Member { is_learner: true, ..member(2, "", "h:2") };
         let list = [member(1, "a", "h:1"), learner, member(4, "", "h:4")];
         assert_eq!(find_own(&list, &own("b", "h:2")).unwrap(), Some(Found::Learner(2)));
@@ -350,6 +347,6 @@ mod tests {
         let error = find_own(&list, &own("x", "h:1")).unwrap_err().to_string();
         assert!(error.contains("member 1 (a)") && error.contains("empty"), "{error}");
         let error = find_own(&list, &own("a", "h:3")).unwrap_err().to_string();
-        assert!(error.contains("the name a is that of member 1 at http://h:1"), "{error}");
+        assert!(error.contains("the name a is already used by member 1 at http://h:1"), "{error}");
     }
 }

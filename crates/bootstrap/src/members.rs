@@ -54,8 +54,9 @@ pub fn parse_id(text: &str) -> Result<u64, String> {
         None => text.parse::<i64>(),
     };
     let id = id.ok().and_then(|id| u64::try_from(id).ok());
-    id.filter(|id| *id != 0)
-        .ok_or_else(|| "an id is a number from 1 up, or 0x and digits".to_owned())
+    id.filter(|id| *id != 0).ok_or_else(|| {
+        "an id must be a positive number, in decimal or with 0x in hexadecimal".to_owned()
+    })
 }
 
 /// Returns a random id that is nonzero and fits TOML's signed integers.

@@ -9,26 +9,97 @@ use std::{
 };
 
 use clap::{
-    Arg, Args as _, Command, CommandFactory as _, FromArgMatches as _,
+    Arg, Args as _, CommandFactory as _, FromArgMatches as _, Parser, Subcommand,
     builder::Resettable,
     error::{ContextKind, ContextValue},
 };
 
-use crate::{Arguments, common::connection::Common};
+use crate::{access, admin, common::connection::Common, daemons, data, keys, prompt, testing};
+
+/// A replicated, durable key-value store with etcd's API
+#[derive(Parser, Debug)]
+#[command(
+    name = "kvraft",
+    version,
+    propagate_version = true,
+    arg_required_else_help = true,
+    after_help = "Begin with `kvraft cluster`, and `kvraft put KEY VALUE` in a second terminal.
+Flags such as --endpoints, --command-timeout and -w may also stand before the command."
+)]
+pub(crate) struct Arguments {
+    #[command(subcommand)]
+    pub(crate) command: Command,
+}
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum Command {
+    Cluster(daemons::cluster::ClusterArgs),
+    Server(Box<daemons::server::ServerArgs>),
+    Etcd(daemons::etcd::EtcdArgs),
+    Put(keys::kv::PutArgs),
+    Get(keys::kv::GetArgs),
+    Del(keys::kv::DelArgs),
+    Txn(keys::kv::TxnArgs),
+    Compact(keys::kv::CompactArgs),
+    Watch(keys::watch::WatchArgs),
+    Lease(keys::lease::LeaseArgs),
+    Lock(keys::lock::LockArgs),
+    Elect(keys::elect::ElectArgs),
+    Status(admin::status::StatusArgs),
+    Top(admin::top::TopArgs),
+    Who(admin::top::WhoArgs),
+    Member(admin::member::MemberArgs),
+    MoveLeader(admin::move_leader::MoveLeaderArgs),
+    Auth(access::auth::AuthArgs),
+    User(access::user::UserArgs),
+    Role(access::role::RoleArgs),
+    Client(prompt::ClientArgs),
+    Bench(testing::bench::BenchArgs),
+    ReplicationTest(testing::replication_test::ReplicationTestArgs),
+    Log(data::log::LogArgs),
+    Backup(data::backup::BackupArgs),
+    Export(data::export::ExportArgs),
+    #[command(visible_alias = "import")]
+    Restore(data::restore::RestoreArgs),
+    Follow(data::follow::FollowArgs),
+    Recover(data::recover::RecoverArgs),
+    Replay(testing::replay::ReplayArgs),
+    Sim(testing::sim::SimArgs),
+    Check(testing::check::CheckArgs),
+    Trace(testing::trace::TraceArgs),
+    Coord(daemons::coord::CoordArgs),
+    TracingServer(daemons::tracing_server::TracingServerArgs),
+    Completion(CompletionArgs),
+    #[command(hide = true)]
+    UnderLock(keys::lock::UnderLockArgs),
+    #[command(hide = true)]
+    NoopServer(testing::noop_server::NoopServerArgs),
+}
+
+/// Print a completion script for a shell
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Examples:
+  source <(kvraft completion bash)
+  kvraft completion fish > ~/.config/fish/completions/kvraft.fish")]
+pub(crate) struct CompletionArgs {
+    /// The shell to generate the script for
+    #[arg(value_enum)]
+    pub(crate) shell: clap_complete::Shell,
+}
 
 /// Parses the process arguments. Exits on a help request or a usage error.
 pub(crate) fn parse() -> Arguments {
-    let words = name_command(std::env::args_os().collect());
+    let words = insert_etcd_command(std::env::args_os().collect());
     let words = arrange(&Arguments::command(), words);
     let mut command = without_empty_variables(Arguments::command());
     let parsed = command.try_get_matches_from_mut(&words).and_then(|mut matches| {
         Arguments::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
     });
-    parsed.unwrap_or_else(|error| refuse(error, &words))
+    parsed.unwrap_or_else(|error| exit_with(error, &words))
 }
 
 /// Treats empty environment variables as unset, like etcdctl. Env files often have such lines.
-fn without_empty_variables(command: Command) -> Command {
+fn without_empty_variables(command: clap::Command) -> clap::Command {
     let is_empty = |arg: &Arg| {
         let value = arg.get_env().and_then(std::env::var_os);
         value.is_some_and(|value| value.is_empty())
@@ -39,7 +110,7 @@ fn without_empty_variables(command: Command) -> Command {
 }
 
 /// Inserts the `etcd` subcommand if the program is invoked through a link named `etcd`.
-fn name_command(mut words: Vec<OsString>) -> Vec<OsString> {
+fn insert_etcd_command(mut words: Vec<OsString>) -> Vec<OsString> {
     let program = words.first().map(Path::new).and_then(Path::file_stem);
     if program == Some(OsStr::new("etcd")) {
         words.insert(1, "etcd".into());
@@ -49,29 +120,32 @@ fn name_command(mut words: Vec<OsString>) -> Vec<OsString> {
 
 /// Prints a usage error and exits. Parses again without the environment, because clap would show
 /// its values as required in the usage line. Help is printed as is, and lists the variables.
-fn refuse(error: clap::Error, words: &[OsString]) -> ! {
+fn exit_with(error: clap::Error, words: &[OsString]) -> ! {
     if !error.use_stderr() {
         error.exit();
     }
     let plain = without_environment(Arguments::command()).try_get_matches_from(words).err();
-    translated(plain.filter(|plain| plain.kind() == error.kind()).unwrap_or(error)).exit()
+    add_etcdctl_hint(plain.filter(|plain| plain.kind() == error.kind()).unwrap_or(error)).exit()
 }
 
 /// Commands of etcdctl that kvraft does not have, and what to use instead.
-const OF_ETCDCTL: [(&str, &str); 7] = [
-    ("alarm", "`kvraft status` shows alarms, which end by themselves"),
-    ("compaction", "`kvraft compact` does this"),
-    ("defrag", "servers free the space of removed data by themselves"),
+const ETCDCTL_COMMANDS: [(&str, &str); 7] = [
+    ("alarm", "`kvraft status` shows alarms, which clear automatically"),
+    ("compaction", "use `kvraft compact`"),
+    ("defrag", "servers defragment automatically"),
     ("endpoint", "`kvraft status` shows the state of all servers"),
     ("make-mirror", "`kvraft follow` copies all changes to another cluster"),
-    ("snapshot", "`kvraft backup` saves all data, and `kvraft restore` makes a new cluster of it"),
-    ("version", "`kvraft --version` shows that of this program, and `kvraft status` the servers'"),
+    ("snapshot", "`kvraft backup` saves all data, and `kvraft restore` creates a cluster from it"),
+    (
+        "version",
+        "`kvraft --version` shows this program's version, and `kvraft status` the servers'",
+    ),
 ];
 
 /// Replaces clap's spelling suggestion with specific advice if the subcommand is one of etcdctl's.
-fn translated(mut error: clap::Error) -> clap::Error {
+fn add_etcdctl_hint(mut error: clap::Error) -> clap::Error {
     if let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand)
-        && let Some((_, advice)) = OF_ETCDCTL.iter().find(|(name, _)| name == word)
+        && let Some((_, advice)) = ETCDCTL_COMMANDS.iter().find(|(name, _)| name == word)
     {
         error.remove(ContextKind::SuggestedSubcommand);
         let advice = ContextValue::StyledStrs(vec![(*advice).into()]);
@@ -80,12 +154,12 @@ fn translated(mut error: clap::Error) -> clap::Error {
     error
 }
 
-fn without_environment(command: Command) -> Command {
+fn without_environment(command: clap::Command) -> clap::Command {
     command.mut_args(|arg| arg.env(Resettable::Reset)).mut_subcommands(without_environment)
 }
 
 /// Moves common flags that precede a subcommand or nested subcommand after it.
-fn arrange(program: &Command, words: Vec<OsString>) -> Vec<OsString> {
+fn arrange(program: &clap::Command, words: Vec<OsString>) -> Vec<OsString> {
     let flags = common_flags();
     let mut words = words.into_iter().peekable();
     let mut arranged: Vec<OsString> = words.next().into_iter().collect();
@@ -97,9 +171,9 @@ fn arrange(program: &Command, words: Vec<OsString>) -> Vec<OsString> {
         if let Some(next) = command.find_subcommand(word) {
             command = next;
             arranged.extend(words.next());
-        } else if let Some(has_value_behind) = find(&flags, word) {
+        } else if let Some(takes_next_word) = find(&flags, word) {
             moved.extend(words.next());
-            moved.extend(words.next_if(|_| has_value_behind));
+            moved.extend(words.next_if(|_| takes_next_word));
         } else {
             // Make clap report this word as unknown, not the flags before it.
             let is_flag = word.as_encoded_bytes().starts_with(b"-");
@@ -117,14 +191,14 @@ fn arrange(program: &Command, words: Vec<OsString>) -> Vec<OsString> {
 }
 
 /// The flags shared by all client commands.
-fn common_flags() -> Command {
-    Common::augment_args(Command::new("flags"))
+fn common_flags() -> clap::Command {
+    Common::augment_args(clap::Command::new("flags"))
 }
 
 /// Returns whether the next word is this flag's value, or `None` if `word` is not one of `flags`.
-fn find(flags: &Command, word: &OsStr) -> Option<bool> {
+fn find(flags: &clap::Command, word: &OsStr) -> Option<bool> {
     let word = word.to_str()?;
-    let (flag, has_value_within) = match word.strip_prefix("--") {
+    let (flag, has_inline_value) = match word.strip_prefix("--") {
         Some(long) => {
             let (name, value) = long.split_once('=').map_or((long, None), |(n, v)| (n, Some(v)));
             let flag = flags.get_arguments().find(|flag| flag.get_long() == Some(name))?;
@@ -137,7 +211,7 @@ fn find(flags: &Command, word: &OsStr) -> Option<bool> {
             (flag, letters.next().is_some())
         }
     };
-    Some(flag.get_action().takes_values() && !has_value_within)
+    Some(flag.get_action().takes_values() && !has_inline_value)
 }
 
 #[cfg(test)]
@@ -151,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_may_stand_before_the_command() {
+    fn flags_may_precede_the_command() {
         for (typed, understood) in [
             ("kvraft -w json get k", "kvraft get -w json k"),
             ("kvraft -wjson --endpoints=a:1 get k", "kvraft get -wjson --endpoints=a:1 k"),

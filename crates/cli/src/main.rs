@@ -1,6 +1,6 @@
 //! The `kvraft` command-line program.
 //!
-//! This file only declares and dispatches the subcommands. Each has its own module.
+//! This file only dispatches the subcommands. Each has its own module.
 
 // Declared first, so that its macros apply to the modules below.
 #[macro_use]
@@ -19,84 +19,15 @@ mod testing;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
-use clap::{CommandFactory as _, Parser, Subcommand};
+use clap::CommandFactory as _;
+
+use self::arguments::{Arguments, Command, CompletionArgs};
 
 /// With the system allocator, a put takes an eighth more instructions. Tests use a counting
 /// allocator.
 #[cfg(not(test))]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
-/// A replicated, durable key-value store with etcd's API
-#[derive(Parser, Debug)]
-#[command(
-    name = "kvraft",
-    version,
-    propagate_version = true,
-    arg_required_else_help = true,
-    after_help = "Begin with `kvraft cluster`, and `kvraft put KEY VALUE` in a second terminal.
-Flags such as --endpoints, --command-timeout and -w may also stand before the command."
-)]
-struct Arguments {
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Subcommand, Debug)]
-enum Command {
-    Cluster(daemons::cluster::ClusterArgs),
-    Server(Box<daemons::server::ServerArgs>),
-    Etcd(daemons::etcd::EtcdArgs),
-    Put(keys::kv::PutArgs),
-    Get(keys::kv::GetArgs),
-    Del(keys::kv::DelArgs),
-    Txn(keys::kv::TxnArgs),
-    Compact(keys::kv::CompactArgs),
-    Watch(keys::watch::WatchArgs),
-    Lease(keys::lease::LeaseArgs),
-    Lock(keys::lock::LockArgs),
-    Elect(keys::elect::ElectArgs),
-    Status(admin::status::StatusArgs),
-    Top(admin::top::TopArgs),
-    Who(admin::top::WhoArgs),
-    Member(admin::member::MemberArgs),
-    MoveLeader(admin::move_leader::MoveLeaderArgs),
-    Auth(access::auth::AuthArgs),
-    User(access::user::UserArgs),
-    Role(access::role::RoleArgs),
-    Client(prompt::ClientArgs),
-    Bench(testing::bench::BenchArgs),
-    ReplicationTest(testing::replication_test::ReplicationTestArgs),
-    Log(data::log::LogArgs),
-    Backup(data::backup::BackupArgs),
-    Export(data::export::ExportArgs),
-    #[command(visible_alias = "import")]
-    Restore(data::restore::RestoreArgs),
-    Follow(data::follow::FollowArgs),
-    Recover(data::recover::RecoverArgs),
-    Replay(testing::replay::ReplayArgs),
-    Sim(testing::sim::SimArgs),
-    Check(testing::check::CheckArgs),
-    Trace(testing::trace::TraceArgs),
-    Coord(daemons::coord::CoordArgs),
-    TracingServer(daemons::tracing_server::TracingServerArgs),
-    Completion(CompletionArgs),
-    #[command(hide = true)]
-    UnderLock(keys::lock::UnderLockArgs),
-    #[command(hide = true)]
-    NoopServer(testing::noop_server::NoopServerArgs),
-}
-
-/// Print a completion script for a shell
-#[derive(clap::Args, Debug)]
-#[command(after_help = "Examples:
-  source <(kvraft completion bash)
-  kvraft completion fish > ~/.config/fish/completions/kvraft.fish")]
-struct CompletionArgs {
-    /// The shell to generate the script for
-    #[arg(value_enum)]
-    shell: clap_complete::Shell,
-}
 
 fn main() -> ExitCode {
     let code = run(arguments::parse().command).unwrap_or_else(|error| {

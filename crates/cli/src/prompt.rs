@@ -36,7 +36,7 @@ use crate::{
     admin::status,
     common::{
         connection::{Common, Connection, TRACING_NAME, parse_service},
-        diagnosis::{STATUS_TIME_MAX, ask_endpoints, explain, refused_by_all},
+        diagnosis::{STATUS_TIME_MAX, describe_rejection, explain, probe_endpoints},
         usage::brief,
     },
     keys::kv::{
@@ -50,7 +50,7 @@ use crate::{
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Delay before the prompt reports that a command is still being retried.
-const STILL_TRYING_INTERVAL: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Read and write keys at an interactive prompt that survives leader failures
 ///
@@ -160,7 +160,7 @@ pub(crate) async fn run(args: ClientArgs, program: clap::Command) -> Result<()> 
         _ => builder,
     };
     let waits_for_all = args.wait_for_all || settings.wait_for_all;
-    let client = connected(builder, connection.has_coordinator(), waits_for_all).await?;
+    let client = connect(builder, connection.has_coordinator(), waits_for_all).await?;
     let pipelined = match args.ch_capacity.or(settings.ch_capacity) {
         Some(capacity) => Some(Pipelined::start(&client, capacity, is_terminal).await?),
         None => None,
@@ -170,7 +170,7 @@ pub(crate) async fn run(args: ClientArgs, program: clap::Command) -> Result<()> 
     if is_terminal {
         println!("{} Type help for the commands.", leader_text(&client, leader).await);
     }
-    let watching =
+    let leader_watch =
         is_terminal.then(|| tokio::spawn(watch(client.clone(), leader, editor.printer())));
     let write_out = args.common.output.write_out;
     let mut prompt = Prompt {
@@ -183,18 +183,18 @@ pub(crate) async fn run(args: ClientArgs, program: clap::Command) -> Result<()> 
         failed_count: 0,
         pipelined,
     };
-    let outcome = prompt.talk().await;
+    let outcome = prompt.run().await;
     if let Some(pipelined) = prompt.pipelined.take() {
         prompt.failed_count += pipelined.end().await;
     }
-    if let Some(watching) = watching {
-        watching.abort();
+    if let Some(leader_watch) = leader_watch {
+        leader_watch.abort();
     }
     // A session that cannot be closed expires eventually.
-    let brief = Duration::from_secs(3);
-    let _closed = tokio::time::timeout(brief, prompt.client.close()).await;
+    let timeout = Duration::from_secs(3);
+    let _closed = tokio::time::timeout(timeout, prompt.client.close()).await;
     outcome?;
-    if !is_terminal && 0 < prompt.failed_count {
+    if !is_terminal && prompt.failed_count > 0 {
         bail!("{} commands failed", prompt.failed_count);
     }
     Ok(())
@@ -202,7 +202,7 @@ pub(crate) async fn run(args: ClientArgs, program: clap::Command) -> Result<()> 
 
 /// Builds the client. Without a coordinator it only waits if `waits_for_all`, since the prompt is
 /// useful even without a leader.
-async fn connected(builder: Builder, has_coordinator: bool, waits_for_all: bool) -> Result<Client> {
+async fn connect(builder: Builder, has_coordinator: bool, waits_for_all: bool) -> Result<Client> {
     if has_coordinator {
         let builder = if waits_for_all { builder.wait_for_all() } else { builder };
         return Ok(builder.connect().await?);
@@ -215,7 +215,7 @@ async fn connected(builder: Builder, has_coordinator: bool, waits_for_all: bool)
 }
 
 impl Prompt {
-    async fn talk(&mut self) -> Result<()> {
+    async fn run(&mut self) -> Result<()> {
         loop {
             let text = match self.editor.read("kvraft> ").await? {
                 Line::Text(text)
@@ -227,7 +227,7 @@ impl Prompt {
                 Line::Cancelled => continue,
                 Line::End => return Ok(()),
             };
-            match self.obey(&text).await {
+            match self.execute(&text).await {
                 Ok(true) => {}
                 Ok(false) => return Ok(()),
                 Err(error) if error.is::<Interrupted>() => {
@@ -252,7 +252,7 @@ impl Prompt {
     }
 
     /// Executes one line. Returns false to exit.
-    async fn obey(&mut self, text: &str) -> Result<bool> {
+    async fn execute(&mut self, text: &str) -> Result<bool> {
         let words = words(text)?.into_iter().map(OsString::from_vec);
         let command = match Command::try_parse_from(words) {
             Ok(command) => command,
@@ -260,7 +260,7 @@ impl Prompt {
                 print(error.to_string().as_bytes())?;
                 return Ok(true);
             }
-            Err(error) => bail!("{}", refusal(&error, &self.program)),
+            Err(error) => bail!("{}", describe_parse_error(&error, &self.program)),
         };
         let Some(command) = self.start(command).await? else { return Ok(true) };
         let client = self.client.clone();
@@ -276,13 +276,13 @@ impl Prompt {
                 return Ok(true);
             }
             Command::Status => {
-                let is_for_people = self.is_terminal && self.write_out == WriteOut::Simple;
-                let for_programs = Some(self.write_out).filter(|_| !is_for_people);
+                let is_table = self.is_terminal && self.write_out == WriteOut::Simple;
+                let for_programs = Some(self.write_out).filter(|_| !is_table);
                 status::show(&client, &self.connection, for_programs, false).await?;
                 return Ok(true);
             }
-            Command::Put(options) => self.patiently(put_with(&client, options)).await?,
-            Command::Get(options) => self.patiently(get_with(&client, options)).await?,
+            Command::Put(options) => self.wait_for_reply(put_with(&client, options)).await?,
+            Command::Get(options) => self.wait_for_reply(get_with(&client, options)).await?,
             Command::Del(options) => {
                 tokio::select! {
                     () = warn_of_range(&options) => {}
@@ -290,11 +290,13 @@ impl Prompt {
                         bail!(Interrupted("nothing was deleted"));
                     }
                 }
-                self.patiently(del_with(&client, options)).await?
+                self.wait_for_reply(del_with(&client, options)).await?
             }
-            Command::Compact(options) => self.patiently(compact_with(&client, options)).await?,
+            Command::Compact(options) => {
+                self.wait_for_reply(compact_with(&client, options)).await?
+            }
             Command::Txn => match self.read_txn().await? {
-                Some(request) => self.patiently(txn_with(&client, request)).await?,
+                Some(request) => self.wait_for_reply(txn_with(&client, request)).await?,
                 None => return Ok(true),
             },
         };
@@ -320,20 +322,21 @@ impl Prompt {
     }
 
     /// Waits for a reply, and reports if it is slow. Ctrl-C cancels the wait.
-    async fn patiently(&self, reply: impl Future<Output = Result<Reply>>) -> Result<Reply> {
+    async fn wait_for_reply(&self, reply: impl Future<Output = Result<Reply>>) -> Result<Reply> {
         let mut reply = std::pin::pin!(reply);
-        let mut ticks = tokio::time::interval(STILL_TRYING_INTERVAL);
+        let mut ticks = tokio::time::interval(PROGRESS_INTERVAL);
         ticks.reset();
         loop {
             tokio::select! {
                 reply = &mut reply => return reply,
                 _ = tokio::signal::ctrl_c(), if self.is_terminal => {
-                    bail!(Interrupted("given up; a change that was sent may still be made"));
+                    bail!(Interrupted("cancelled; a write that was already sent may still be \
+                                       applied"));
                 }
                 _ = ticks.tick() => {
                     if self.is_terminal {
-                        let asked = self.client.preferred();
-                        eprintln!("no answer yet, asking {asked}, {}", session_text(&self.client));
+                        let (client, endpoint) = (&self.client, self.client.preferred());
+                        eprintln!("no response yet, trying {endpoint}, {}", session_text(client));
                     }
                 }
             }
@@ -391,7 +394,7 @@ impl Prompt {
     }
 }
 
-/// Says when the leader changes, above the line that is being typed.
+/// Reports when the leader changes, above the line that is being typed.
 async fn watch(client: Client, leader: Option<EndpointId>, printer: Printer) {
     let mut changes = std::pin::pin!(client.leader_changes(leader, LEADER_CHECK_INTERVAL));
     while let Some(leader) = changes.next().await {
@@ -404,7 +407,7 @@ async fn leader_text(client: &Client, leader: Option<EndpointId>) -> String {
     if let Some((_, name)) = name {
         return format!("{name} leads.");
     }
-    let refused = refused_by_all(&ask_endpoints(client, STATUS_TIME_MAX).await);
+    let refused = describe_rejection(&probe_endpoints(client, STATUS_TIME_MAX).await);
     refused.unwrap_or_else(|| "No leader among the endpoints.".to_owned())
 }
 
@@ -416,12 +419,12 @@ fn session_text(client: &Client) -> String {
 }
 
 /// Formats a parse error, with a suggestion.
-fn refusal(error: &clap::Error, program: &clap::Command) -> String {
+fn describe_parse_error(error: &clap::Error, program: &clap::Command) -> String {
     let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) else {
         return brief(error);
     };
     if program.find_subcommand(word).is_some() {
-        return format!("{word} is no command of this prompt: run `kvraft {word}` in a shell");
+        return format!("{word} is not available at this prompt: run `kvraft {word}` in a shell");
     }
     let near = match error.get(ContextKind::SuggestedSubcommand) {
         Some(ContextValue::Strings(near)) if !near.is_empty() => {
@@ -429,7 +432,7 @@ fn refusal(error: &clap::Error, program: &clap::Command) -> String {
         }
         _ => String::new(),
     };
-    format!("there is no command {word:?}: {near}help lists the commands")
+    format!("unknown command {word:?}: {near}help lists the commands")
 }
 
 #[cfg(test)]

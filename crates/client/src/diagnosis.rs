@@ -7,16 +7,15 @@ pub const USER_NAME_EMPTY: &str = "etcdserver: user name is empty";
 #[must_use]
 pub fn connection_hint(cause: &str) -> Option<&'static str> {
     if cause.contains("is signed by the unknown authority") {
-        return Some("Name the CA that signed the server's certificate, with --cacert.");
+        return Some("Pass the CA that signed the server's certificate with --cacert.");
     }
     if cause.contains(" expired on ") {
-        return Some("Replace the file of that certificate at the server: no restart is needed.");
+        return Some("Replace the certificate file on the server: no restart is needed.");
     }
     let cause = cause.to_lowercase();
     let is_closed = |text: &&str| cause.contains(*text);
     ["connection closed", "connection reset", "broken pipe"].iter().any(is_closed).then_some(
-        "Something ends the connection: is this the port for clients, and does it need https:// \
-         before the address?",
+        "The connection was closed: is this the client port, and does the address need https://?",
     )
 }
 

@@ -224,7 +224,7 @@ pub enum ConfigError {
         peer: String,
     },
     /// A member has only a name, and there is no cluster token to derive its id from.
-    #[error("members: {name} has no id, and there is no cluster-token to make one from")]
+    #[error("members: {name} has no id, and there is no cluster-token to derive one from")]
     NoToken {
         /// Its name.
         name: String,
@@ -233,7 +233,7 @@ pub enum ConfigError {
     #[error("member: neither this server's id (member) nor its name (name) is given")]
     WhoAmI,
     /// No member has this server's name.
-    #[error("name: {name:?} is none of the members' names")]
+    #[error("name: {name:?} is not in the member list")]
     NoSuchName {
         /// The name.
         name: String,
@@ -255,12 +255,12 @@ pub enum ConfigError {
     )]
     NotMember(MemberId),
     /// The member list of the cluster to join is invalid.
-    #[error("the cluster to be joined: {0}")]
+    #[error("invalid member list of the cluster to join: {0}")]
     Join(MembersError),
     /// The heartbeat interval and election timeout are inconsistent.
     #[error(
-        "heartbeat-interval = {heartbeat:?} and election-timeout = {election:?}: the first must \
-         not be zero, at most a third of the second, and the second at most an hour"
+        "heartbeat-interval = {heartbeat:?} and election-timeout = {election:?}: the interval must \
+         be nonzero and at most a third of the timeout, and the timeout at most an hour"
     )]
     Timing {
         /// The interval.
@@ -270,8 +270,8 @@ pub enum ConfigError {
     },
     /// The failover jitter exceeds the election timeout, which it is meant to shorten.
     #[error(
-        "fail-over-jitter = {jitter:?} is longer than election-timeout = {election:?}: it shortens \
-         the wait for a campaign, and must not be longer than that"
+        "fail-over-jitter = {jitter:?} is longer than election-timeout = {election:?}: lower it, \
+         since it is meant to shorten the wait for an election"
     )]
     Jitter {
         /// The jitter.
@@ -291,8 +291,8 @@ pub enum ConfigError {
     },
     /// The allowed clock drift makes the read lease too short.
     #[error(
-        "clock-drift-max = {drift_ppm_max}: with it a lease of an election-timeout = {election:?} \
-         does not last for two heartbeats; set it lower, or lease-reads = false"
+        "clock-drift-max = {drift_ppm_max}: with election-timeout = {election:?}, the read lease \
+         is shorter than two heartbeats; lower it, or set lease-reads = false"
     )]
     Lease {
         /// The bound, in parts per million.
@@ -304,13 +304,13 @@ pub enum ConfigError {
     #[error("request-timeout = 0ms leaves no time for any request")]
     NoRequestTime,
     /// The coordinator address has no port.
-    #[error("coord: write it as host:port")]
+    #[error("coord: expected host:port")]
     Coord,
     /// The tracing server address has no port.
-    #[error("tracing-server: write it as host:port")]
+    #[error("tracing-server: expected host:port")]
     TracingServer,
     /// The flight recorder's ring is too small.
-    #[error("flight-recorder: write off, or a size of at least {}MiB", FLIGHT_RECORDER_MIN >> 20)]
+    #[error("flight-recorder: expected off, or at least {}MiB", FLIGHT_RECORDER_MIN >> 20)]
     FlightRecorder,
     /// A TLS setting requires another one.
     #[error("{key} {why}")]
@@ -321,13 +321,13 @@ pub enum ConfigError {
         why: String,
     },
     /// The tracing identity is invalid.
-    #[error("tracing-identity: it is one word of at most {IDENTITY_SIZE_BYTES_MAX} bytes")]
+    #[error("tracing-identity: expected one word of at most {IDENTITY_SIZE_BYTES_MAX} bytes")]
     TracingIdentity,
     /// The log level is neither a level nor a filter.
     #[error(transparent)]
     LogLevel(#[from] LogError),
     /// The bcrypt cost is out of range.
-    #[error("bcrypt-cost = {0}: it is a number from 4 to 31")]
+    #[error("bcrypt-cost = {0}: expected a number from 4 to 31")]
     BcryptCost(u32),
     /// The token TTL is zero.
     #[error("auth-token-ttl = 0s leaves no time to use a token")]
@@ -369,7 +369,7 @@ impl ServerConfig {
         let mut ids: Vec<_> = self.members.iter().map(|member| member.id).collect();
         ids.sort_unstable();
         if ids.first() == Some(&MemberId::ZERO) || ids.windows(2).any(|pair| pair[0] == pair[1]) {
-            return Err(ConfigError::Members("they need different ids from 1 up"));
+            return Err(ConfigError::Members("ids must be unique and positive"));
         }
         self.validate_addresses()?;
         if !(4..=31).contains(&self.bcrypt_cost) {
@@ -444,9 +444,9 @@ impl ServerConfig {
         }
         draft.finish().map_err(|error| match error {
             MembersError::InfoTooLarge(_) => {
-                ConfigError::Members("names and addresses have at most 261 bytes")
+                ConfigError::Members("names and addresses are limited to 261 bytes")
             }
-            _ => ConfigError::Members("1 to 7 are needed, with different ids from 1 up"),
+            _ => ConfigError::Members("1 to 7 are required, with unique, positive ids"),
         })
     }
 

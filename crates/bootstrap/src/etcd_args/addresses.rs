@@ -141,7 +141,7 @@ fn parse_listen_urls(given: &Given, [cert, auto]: [&str; 2], has_tls: bool) -> R
     let all = urls(given)?;
     if let Some(url) = all.iter().find(|url| url.has_tls && !has_tls) {
         let (label, scheme) = (&given.label, if url.is_unix { "unixs" } else { "https" });
-        bail!("{label} has {scheme}:// and there is no certificate: give '{cert}' or '{auto}'");
+        bail!("{label} has {scheme}:// but there is no certificate: set '{cert}' or '{auto}'");
     }
     Ok(all)
 }

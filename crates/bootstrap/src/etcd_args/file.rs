@@ -11,7 +11,7 @@ use kvraft_input::Limit;
 use serde_json::{Map, Value};
 use serde_saphyr::DuplicateKeyPolicy;
 
-use super::{Given, OURS, Settings, Translated, flags::is_known};
+use super::{Given, KVRAFT_FLAGS, Settings, Translated, flags::is_known};
 
 /// Keys of the TLS sections, with the corresponding client and peer flags.
 const SECURITY: &[(&str, &str, &str)] = &[
@@ -75,7 +75,8 @@ fn settings(mut file: impl std::io::Read, out: &mut Translated) -> Result<Settin
             out.problems.push(format!("'{key}' is not supported: {fix}"));
             continue;
         }
-        let is_setting = is_known(&lower) && lower != "config-file" && !OURS.contains(&&*lower);
+        let is_setting =
+            is_known(&lower) && lower != "config-file" && !KVRAFT_FLAGS.contains(&&*lower);
         let section = section_of(&lower);
         match value {
             Value::Object(keys) if is_section => {
@@ -89,10 +90,10 @@ fn settings(mut file: impl std::io::Read, out: &mut Translated) -> Result<Settin
                 }
             }
             Value::Null if is_section || is_setting => {}
-            _ if is_section => out.problems.push(format!("'{key}' is a section, not one value")),
+            _ if is_section => out.problems.push(format!("'{key}' must be a section, not a value")),
             _ if !is_setting || section.is_some() => out.notes.push(ignored(&key, section)),
             Value::Object(_) => {
-                out.problems.push(format!("'{key}' has one value, not keys of its own"));
+                out.problems.push(format!("'{key}' must be a value, not a section"));
             }
             value => add(&mut settings, lower, key, &value),
         }
@@ -205,7 +206,7 @@ mod tests {
 
     /// Covers arbitrary bytes and exponential alias expansion.
     #[test]
-    fn damaged_files_are_refused_or_read() {
+    fn mutated_files_never_panic() {
         let text = "name: one\nelection-timeout: 1e3\nlog-outputs: &all [stderr, 'a b']\n\
                     peer-transport-security:\n  allowed-cn: *all\n  client-cert-auth: yes\n\
                     watch-progress-notify-interval: 600000000000\n";
@@ -245,7 +246,8 @@ mod tests {
         let mut out = Translated::default();
         settings(text.as_bytes(), &mut out).unwrap();
         let problems = out.problems.join("\n");
-        for expected in ["'name' has one value", "is a section", "'ClientTLSInfo' is not supported"]
+        for expected in
+            ["'name' must be a value", "must be a section", "'ClientTLSInfo' is not supported"]
         {
             assert!(problems.contains(expected), "{problems}");
         }

@@ -39,23 +39,23 @@ const REDUNDANT_VALUES: &[(&str, &[&str])] = &[
 /// Switches that are always on in kvraft. All others are always off.
 const ALWAYS_ON: &[&str] = &["pre-vote", "strict-reconfig-check"];
 
-/// Unsupported flags and their alternatives. Takes precedence over `WITHOUT_EFFECT`. A `*` in a
+/// Unsupported flags and their alternatives. Takes precedence over `IGNORED`. A `*` in a
 /// name is a wildcard.
-const REFUSED: &[(&str, &str)] = &[
+const UNSUPPORTED: &[(&str, &str)] = &[
     (
         "client-cert-allowed-*",
-        "without it, every certificate of 'trusted-ca-file' is let in: give these clients a CA of \
-         their own, or turn on authentication, with 'client-cert-auth' and a user for each",
+        "without it, every certificate of 'trusted-ca-file' is accepted: use a separate CA for \
+         these clients, or enable authentication, with 'client-cert-auth' and a user for each",
     ),
-    ("force-new-cluster", "'kvraft recover --force-new-cluster' does that here"),
+    ("force-new-cluster", "use 'kvraft recover --force-new-cluster'"),
     ("peer-cert-allowed-hostname", "use 'peer-cert-allowed-cn'"),
-    ("peer-client-*-file", "leave it out: 'peer-cert-file' is shown to others, too"),
+    ("peer-client-*-file", "remove it: 'peer-cert-file' is also used for outgoing connections"),
     ("proxy", "there is no proxy"),
 ];
 
 /// Flags that only a server without data rejects, and the fix. etcd, too, uses discovery only for
 /// a new data directory.
-const REFUSED_WHEN_NEW: &[(&str, &str)] = &[
+const UNSUPPORTED_WHEN_NEW: &[(&str, &str)] = &[
     ("discovery", NO_DISCOVERY),
     ("discovery-endpoints", NO_DISCOVERY),
     ("discovery-srv", NO_DISCOVERY),
@@ -88,53 +88,53 @@ const OBSOLETE: &[&str] = &[
 ];
 
 /// Flags that have no effect in kvraft, with the reason.
-const WITHOUT_EFFECT: &[(&str, &str)] = &[
-    ("backend-*", "the table has limits of its own"),
-    ("bootstrap-defrag-threshold-megabytes", "free space is given back while it serves"),
-    ("client-cert-file", "the gateway needs no certificate of its own"),
-    ("client-key-file", "the gateway needs no certificate of its own"),
-    ("compact-hash-check-time", "damaged data is found when it is read"),
-    ("compaction-*", "compaction goes in steps of its own"),
-    ("corrupt-check-time", "damaged data is found when it is read"),
-    ("cors", "nothing is served to pages of other origins"),
+const IGNORED: &[(&str, &str)] = &[
+    ("backend-*", "the storage engine has its own limits"),
+    ("bootstrap-defrag-threshold-megabytes", "free space is reclaimed automatically"),
+    ("client-cert-file", "the gateway needs no client certificate"),
+    ("client-key-file", "the gateway needs no client certificate"),
+    ("compact-hash-check-time", "checksums are verified on read"),
+    ("compaction-*", "compaction uses its own batching"),
+    ("corrupt-check-time", "checksums are verified on read"),
+    ("cors", "cross-origin requests are not served"),
     ("debug", "etcd has dropped it: use 'log-level'"),
-    ("disable-log-sampling", "no line is left out"),
+    ("disable-log-sampling", "logs are not sampled"),
     ("discovery-*", "there is no discovery"),
     ("distributed-tracing-*", "there is no OpenTelemetry"),
-    ("downgrade-check-time", "versions are compared all the time"),
+    ("downgrade-check-time", "versions are checked continuously"),
     ("enable-distributed-tracing", "there is no OpenTelemetry"),
     ("enable-log-rotation", "logs go to standard error"),
-    ("enable-pprof", "there is no profile to serve"),
-    ("experimental-*", "it belongs to etcd's own inside"),
-    ("feature-gates", "they belong to etcd's own inside"),
-    ("grpc-keepalive-*", "connections are kept as etcd's defaults have it"),
-    ("initial-corrupt-check", "damaged data is found when it is read"),
+    ("enable-pprof", "there is no profiling endpoint"),
+    ("experimental-*", "it configures etcd internals"),
+    ("feature-gates", "they configure etcd internals"),
+    ("grpc-keepalive-*", "keep-alive uses etcd's defaults"),
+    ("initial-corrupt-check", "checksums are verified on read"),
     ("initial-election-tick-advance", "elections have no ticks"),
     ("log-outputs", "logs go to standard error"),
     ("log-package-levels", "etcd has dropped it: use 'log-level'"),
     ("log-rotation-config-json", "logs go to standard error"),
     ("logger", "there is one logger"),
-    ("max-concurrent-streams", "a connection has up to 65536 requests at once"),
-    ("max-learners", "there may be 8"),
+    ("max-concurrent-streams", "the limit is 65536 streams per connection"),
+    ("max-learners", "the limit is 8"),
     ("max-snapshots", "old files are removed by size"),
     ("max-wals", "old files are removed by size"),
     ("memory-mlock", "memory is not locked; turn the system's swap off instead"),
-    ("peer-skip-client-san-verification", "nobody's own address is compared"),
+    ("peer-skip-client-san-verification", "a peer's source address is never verified"),
     ("pre-vote", "it is always on"),
     ("proxy-*", "there is no proxy"),
-    ("raft-*-timeout", "connections between servers have limits of their own"),
-    ("self-signed-cert-validity", "such a certificate is made anew at every start"),
+    ("raft-*-timeout", "peer connections have their own timeouts"),
+    ("self-signed-cert-validity", "self-signed certificates are generated at every start"),
     ("snapshot-*", "checkpoints are taken by size and time"),
-    ("socket-reuse-*", "ports are taken as usual"),
+    ("socket-reuse-*", "sockets use fixed options"),
     ("strict-reconfig-check", "it is always on"),
-    ("unsafe-no-fsync", "every write is synced all the same"),
+    ("unsafe-no-fsync", "every write is always synced"),
     ("v2-deprecation", "there is no v2"),
     ("wal-dir", "the journal is in the data directory, so put that on your fastest disk"),
     ("warning-*", "slow requests are not logged"),
 ];
 
 /// Flags with a dedicated translation.
-const READ: &[&str] = &[
+const TRANSLATED: &[&str] = &[
     "advertise-client-urls",
     "auto-compaction-mode",
     "auto-compaction-retention",
@@ -194,52 +194,52 @@ const ROOT_PASSWORD: &str = "root-password";
 
 /// The handling of a flag that has no translation.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum Handling {
     /// The flag matches kvraft's fixed behaviour.
     Redundant,
     /// The flag has no effect, for the given reason.
-    WithoutEffect(&'static str),
+    Ignored(&'static str),
     /// The flag is unsupported. Holds the alternative.
-    Refused(&'static str),
+    Unsupported(&'static str),
     /// The flag is rejected on a new server, but a server with data still starts. Holds the
     /// alternative.
-    RefusedWhenNew(&'static str),
+    UnsupportedWhenNew(&'static str),
     /// etcd has no such flag.
     Unknown,
 }
 
 /// Classifies a flag with the given value.
-pub(super) fn fate(name: &str, value: &str) -> Fate {
-    let is_so = |(flag, values): &(&str, &[&str])| *flag == name && values.contains(&value);
+pub(super) fn classify(name: &str, value: &str) -> Handling {
+    let is_redundant = |(flag, values): &(&str, &[&str])| *flag == name && values.contains(&value);
     let is_usual = (value == "false") != ALWAYS_ON.contains(&name);
-    if value.is_empty() || is_usual || REDUNDANT_VALUES.iter().any(is_so) {
-        return Fate::Redundant;
+    if value.is_empty() || is_usual || REDUNDANT_VALUES.iter().any(is_redundant) {
+        return Handling::Redundant;
     }
     if name.starts_with(ROOT_PASSWORD) {
-        return Fate::RefusedWhenNew(
+        return Handling::UnsupportedWhenNew(
             "leave it out, and then run `kvraft user add root` and `kvraft auth enable`",
         );
     }
     let find = |table: &[(&str, &'static str)]| {
         table.iter().find(|(pattern, _)| matches(pattern, name)).map(|(_, why)| *why)
     };
-    if let Some(instead) = find(REFUSED_WHEN_NEW) {
-        return Fate::RefusedWhenNew(instead);
+    if let Some(instead) = find(UNSUPPORTED_WHEN_NEW) {
+        return Handling::UnsupportedWhenNew(instead);
     }
     if OBSOLETE.contains(&name) {
-        return Fate::WithoutEffect("etcd ignores it, too");
+        return Handling::Ignored("etcd ignores it, too");
     }
-    match (find(REFUSED), find(WITHOUT_EFFECT)) {
-        (Some(instead), _) => Fate::Refused(instead),
-        (None, Some(why)) => Fate::WithoutEffect(why),
-        (None, None) => Fate::Unknown,
+    match (find(UNSUPPORTED), find(IGNORED)) {
+        (Some(instead), _) => Handling::Unsupported(instead),
+        (None, Some(why)) => Handling::Ignored(why),
+        (None, None) => Handling::Unknown,
     }
 }
 
 /// Whether this is a flag of etcd or of `kvraft etcd`.
 pub(super) fn is_known(name: &str) -> bool {
-    let tables = [SETTINGS, WITHOUT_EFFECT, REFUSED, REFUSED_WHEN_NEW].into_iter().flatten();
-    let patterns = tables.map(|(pattern, _)| pattern).chain(READ).chain(OBSOLETE);
+    let tables = [SETTINGS, IGNORED, UNSUPPORTED, UNSUPPORTED_WHEN_NEW].into_iter().flatten();
+    let patterns = tables.map(|(pattern, _)| pattern).chain(TRANSLATED).chain(OBSOLETE);
     name.starts_with(ROOT_PASSWORD) || patterns.into_iter().any(|pattern| matches(pattern, name))
 }
 
@@ -308,17 +308,17 @@ mod tests {
     }
 
     #[test]
-    fn what_a_flag_asks_for_decides() {
+    fn handling_depends_on_the_value() {
         for (name, value, expected) in [
-            ("logger", "zap", Fate::Redundant),
-            ("force-new-cluster", "false", Fate::Redundant),
-            ("discovery-fallback", "proxy", Fate::WithoutEffect("there is no discovery")),
-            ("pre-vote", "true", Fate::Redundant),
-            ("pre-vote", "false", Fate::WithoutEffect("it is always on")),
-            ("nonsense", "x", Fate::Unknown),
+            ("logger", "zap", Handling::Redundant),
+            ("force-new-cluster", "false", Handling::Redundant),
+            ("discovery-fallback", "proxy", Handling::Ignored("there is no discovery")),
+            ("pre-vote", "true", Handling::Redundant),
+            ("pre-vote", "false", Handling::Ignored("it is always on")),
+            ("nonsense", "x", Handling::Unknown),
         ] {
-            assert_eq!(fate(name, value), expected, "{name}={value}");
+            assert_eq!(classify(name, value), expected, "{name}={value}");
         }
-        assert!(matches!(fate("discovery", "http://x"), Fate::RefusedWhenNew(_)));
+        assert!(matches!(classify("discovery", "http://x"), Handling::UnsupportedWhenNew(_)));
     }
 }

@@ -10,7 +10,7 @@ fn of(line: &str, environment: &[(&str, &str)]) -> Result<Translated> {
 }
 
 #[test]
-fn flags_of_a_usual_cluster_are_followed() {
+fn flags_of_a_typical_cluster_are_translated() {
     let translated = of(
         "--name=s1 --data-dir /var/lib/s1 --listen-client-urls http://10.0.0.1:2379 \
          --listen-peer-urls=http://10.0.0.1:2380 -initial-cluster-state new --pre-vote \
@@ -43,7 +43,7 @@ fn flags_of_a_usual_cluster_are_followed() {
 /// Bitnami's image enables authentication for this variable. A server with data keeps its own
 /// setting.
 #[test]
-fn a_password_for_root_is_not_ignored() {
+fn root_password_variable_is_rejected() {
     for (variable, value) in
         [("ETCD_ROOT_PASSWORD", "secret"), ("ETCD_ROOT_PASSWORD_FILE", "/run/secrets/root")]
     {
@@ -56,7 +56,7 @@ fn a_password_for_root_is_not_ignored() {
 
 /// The advice for a single etcd would split a multi-member cluster.
 #[test]
-fn data_of_etcd_is_taken_over_by_all_servers_alike() {
+fn import_advice_depends_on_the_member_count() {
     let folder = tempfile::tempdir().unwrap();
     std::fs::create_dir_all(folder.path().join("member/snap")).unwrap();
     let line = format!("--name b --data-dir {}", folder.path().display());
@@ -92,9 +92,8 @@ fn every_address_is_served() {
     assert!(flags.contains(expected), "{flags}");
 }
 
-/// With a certificate, each address's scheme determines whether it uses TLS.
 #[test]
-fn schemes_decide() {
+fn scheme_selects_tls_for_each_address() {
     let of = |urls: &str, metrics: &str| {
         let line = format!("--listen-client-urls {urls} --listen-metrics-urls {metrics}");
         let Translated { flags, notes, .. } = of(&format!("{line} --auto-tls"), &[]).unwrap();
@@ -110,7 +109,7 @@ fn schemes_decide() {
 }
 
 #[test]
-fn versions_and_ciphers_of_tls_are_followed() {
+fn tls_versions_and_cipher_suites_are_translated() {
     let flags = of("--cipher-suites=A,B --tls-min-version=TLS1.3", &[]).unwrap().flags.join(" ");
     let expected = "--set cipher-suites=[\"A\", \"B\"] --set tls-min-version=TLS1.3";
     assert!(flags.ends_with(expected), "{flags}");
@@ -148,9 +147,8 @@ fn weak_cipher_suites_are_left_out() {
     }
 }
 
-/// Redundant and meaningless settings are dropped.
 #[test]
-fn what_says_nothing_is_left_out() {
+fn redundant_settings_are_dropped() {
     let line = "--listen-client-urls http://127.0.0.1:0 --advertise-client-urls http://127.0.0.1:0";
     let flags = of(line, &[]).unwrap().flags.join(" ");
     assert!(flags.ends_with("--listen-client 127.0.0.1:0 --initial-cluster-token etcd-cluster"));
@@ -159,7 +157,7 @@ fn what_says_nothing_is_left_out() {
     let flags = of(&format!("{line} a"), &[]).unwrap().flags.join(" ");
     assert!(flags.ends_with("--set peer-cert-file=a --set peer-key-file=b"), "{flags}");
     let error = of(&format!("{line} c"), &[]).unwrap_err().to_string();
-    assert!(error.contains("'peer-cert-file' is shown to others, too"), "{error}");
+    assert!(error.contains("'peer-cert-file' is also used for outgoing"), "{error}");
 }
 
 #[test]
@@ -189,16 +187,15 @@ fn numbers_keep_their_meaning() {
 }
 
 #[test]
-fn a_member_that_was_added_joins() {
+fn existing_cluster_state_joins() {
     let line = "--name b --initial-cluster-state existing \
                 --initial-cluster a=https://a:2380,b=https://b:2380";
     let flags = of(line, &[]).unwrap().flags.join(" ");
     assert!(flags.ends_with("--join a:2379 --join-peers a:2380"), "{flags}");
 }
 
-/// A member may have several addresses and a numeric name.
 #[test]
-fn members_are_named() {
+fn member_may_have_several_addresses_and_a_numeric_name() {
     let line = "--name 0 --initial-cluster 0=http://a:2380,1=http://b:2380,0=http://c:2380";
     let Translated { flags, notes, .. } = of(line, &[]).unwrap();
     let expected =
@@ -208,25 +205,25 @@ fn members_are_named() {
 }
 
 #[test]
-fn what_cannot_be_followed_is_refused_by_name() {
+fn errors_name_the_unsupported_flag() {
     for (line, expected) in [
-        ("--discovery http://x", "--discovery cannot be followed"),
+        ("--discovery http://x", "--discovery is not supported"),
         ("--force-new-cluster", "kvraft recover"),
         ("--name", "--name needs a value"),
         ("--listen-client-urls 10.0.0.1:2379", "such as http://"),
         ("--listen-client-urls http://10.0.0.1:x", "such as http://"),
-        ("--listen-client-urls unixs://s", "has unixs:// and there is no certificate"),
+        ("--listen-client-urls unixs://s", "has unixs:// but there is no certificate"),
         ("--enable-v2", "there is no v2 API"),
         ("--experimental-enable-v2v3 /v2", "there is no v2 API"),
-        ("--listen-metrics-urls https://10.0.0.1:1", "give 'cert-file' or 'auto-tls'"),
+        ("--listen-metrics-urls https://10.0.0.1:1", "set 'cert-file' or 'auto-tls'"),
         ("--initial-cluster-state existing --initial-cluster default=http://a:1", "no other"),
         ("--election-timeout 1s", "milliseconds"),
         ("start", "takes flags only"),
         ("gateway start", "kvraft has no gateway"),
-        ("--auto-compaction-retention 1day", "a time such as 8h"),
-        ("--auth-token jwt,ttl=soon", "--auth-token: ttl is a time such as 8h"),
+        ("--auto-compaction-retention 1day", "a duration such as 8h"),
+        ("--auth-token jwt,ttl=soon", "--auth-token: ttl must be a duration such as 8h"),
         ("--auto-compaction-mode=x --auto-compaction-retention 1", "periodic or revision"),
-        ("--listen-peer-urls https://a:2380", "give 'peer-cert-file' or 'peer-auto-tls'"),
+        ("--listen-peer-urls https://a:2380", "set 'peer-cert-file' or 'peer-auto-tls'"),
         ("--nonsense=1", "etcd has no flag --nonsense"),
         ("--config-file /none", "cannot read /none"),
     ] {

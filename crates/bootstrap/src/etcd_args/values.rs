@@ -25,14 +25,14 @@ pub(super) fn urls(Given { value, label }: &Given) -> Result<Vec<Url>> {
             all.push(url);
         }
     }
-    if all.is_empty() { Err(no_url(label, value)) } else { Ok(all) }
+    if all.is_empty() { Err(invalid_url(label, value)) } else { Ok(all) }
 }
 
 /// Names and addresses of `NAME=URL,…`.
 pub(super) fn members(Given { value, label }: &Given) -> Result<Vec<(String, String)>> {
     let member = |member: &str| match member.split_once('=') {
         Some((name, text)) => Ok((name.to_owned(), url(label, text)?.address)),
-        None => bail!("{label} is NAME=URL,…, not '{member}'"),
+        None => bail!("{label} must be NAME=URL,…, not '{member}'"),
     };
     list(value).map(member).collect()
 }
@@ -46,23 +46,26 @@ fn url(label: &str, text: &str) -> Result<Url> {
     if let Ok(url) = text.parse::<UnixUrl>() {
         return Ok(Url { address: url.to_string(), has_tls: url.has_tls(), is_unix: true });
     }
-    let (scheme, rest) = text.split_once("://").ok_or_else(|| no_url(label, text))?;
+    let (scheme, rest) = text.split_once("://").ok_or_else(|| invalid_url(label, text))?;
     let has_tls = match scheme.to_ascii_lowercase().as_str() {
         "https" => true,
         "http" => false,
-        _ => return Err(no_url(label, text)),
+        _ => return Err(invalid_url(label, text)),
     };
     let address = rest.trim_end_matches('/');
     match address.rsplit_once(':') {
         Some((_, port)) if port.parse::<u16>().is_ok() => {
             Ok(Url { address: address.to_owned(), has_tls, is_unix: false })
         }
-        _ => Err(no_url(label, text)),
+        _ => Err(invalid_url(label, text)),
     }
 }
 
-fn no_url(label: &str, text: &str) -> anyhow::Error {
-    anyhow!("{label} has URLs such as http://10.0.0.1:2379 or unix:///run/etcd.sock, not '{text}'")
+fn invalid_url(label: &str, text: &str) -> anyhow::Error {
+    anyhow!(
+        "{label} must list URLs such as http://10.0.0.1:2379 or unix:///run/etcd.sock, not \
+         '{text}'"
+    )
 }
 
 /// Seconds in each of Go's units of time.
@@ -79,18 +82,18 @@ const UNITS: [(&str, f64); 8] = [
 
 /// A time as Go writes it, such as `1h30m` or `1.5h`.
 pub(super) fn duration(Given { value, label }: &Given) -> Result<Duration> {
-    let wrong = || anyhow!("{label} is a time such as 8h or 1h30m, not '{value}'");
+    let invalid = || anyhow!("{label} must be a duration such as 8h or 1h30m, not '{value}'");
     let is_number = |letter: char| letter.is_ascii_digit() || letter == '.';
     let mut time = Duration::ZERO;
     // Zero is the only number that needs no unit.
     let mut rest = if value == "0" { "" } else { value.as_str() };
     while !rest.is_empty() {
-        let (number, after) = rest.split_at(rest.find(|it| !is_number(it)).ok_or_else(wrong)?);
+        let (number, after) = rest.split_at(rest.find(|it| !is_number(it)).ok_or_else(invalid)?);
         let (unit, after) = after.split_at(after.find(is_number).unwrap_or(after.len()));
-        let (_, seconds) = UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(wrong)?;
-        let number = number.parse::<f64>().map_err(|_| wrong())?;
-        let part = Duration::try_from_secs_f64(number * seconds).map_err(|_| wrong())?;
-        time = time.checked_add(part).ok_or_else(wrong)?;
+        let (_, seconds) = UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(invalid)?;
+        let number = number.parse::<f64>().map_err(|_| invalid())?;
+        let part = Duration::try_from_secs_f64(number * seconds).map_err(|_| invalid())?;
+        time = time.checked_add(part).ok_or_else(invalid)?;
         rest = after;
     }
     Ok(time)
@@ -101,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_read_as_in_go() {
+    fn durations_are_parsed_as_in_go() {
         let read =
             |value: &str| duration(&Given { value: value.to_owned(), label: String::new() }).ok();
         for (text, expected) in [

@@ -63,8 +63,8 @@ impl Cluster {
                 // etcd does not serve this path.
                 Err(why) if why.starts_with("HTTP error: 404") => {
                     return Err(Failure::Permanent(anyhow!(
-                        "{peer} is an etcd, whose cluster no kvraft can join: take over its data \
-                         with `kvraft import` or `kvraft follow`"
+                        "{peer} is an etcd server, and kvraft cannot join an etcd cluster: migrate \
+                         its data with `kvraft import` or `kvraft follow`"
                     )));
                 }
                 Err(why) => last_error = Some(anyhow!("{peer}: {why}")),
@@ -76,8 +76,8 @@ impl Cluster {
             _ => match select(responses.into_iter().flatten().collect(), peers, &self.own_peer) {
                 Some(list) => Ok(Some(list)),
                 None => Err(Failure::Transient(anyhow!(
-                    "the peers that answer list neither this server nor most of the given peers, \
-                     so they may belong to another cluster: check the list of members"
+                    "the responding peers list neither this server nor most of the given peers, so \
+                     they may belong to another cluster: check the list of members"
                 ))),
             },
         }
@@ -88,7 +88,7 @@ impl Cluster {
     pub(super) async fn client_of(&self, list: &MemberListResponse) -> Result<Client, Failure> {
         let id = |list: &MemberListResponse| list.header.as_ref().map(|header| header.cluster_id);
         let advertised = list.members.iter().flat_map(|member| &member.client_ur_ls);
-        let mut problem = Failure::Transient(anyhow!("nobody says where clients are served"));
+        let mut problem = Failure::Transient(anyhow!("no member advertises a client address"));
         for endpoint in advertised.chain(&self.endpoints) {
             let client = self.client([endpoint])?;
             problem = match client.member_list().await {
@@ -129,7 +129,7 @@ mod tests {
 
     /// etcd lacks the handshake, and would add any server that asks.
     #[tokio::test]
-    async fn an_etcd_is_recognized() {
+    async fn etcd_peer_is_rejected() {
         let etcd = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let peers = vec![etcd.local_addr().unwrap().to_string()];
         let answer = async {
@@ -139,7 +139,7 @@ mod tests {
         };
         let cluster = Cluster { peers, ..Cluster::default() };
         let (list, ()) = tokio::join!(cluster.list(), answer);
-        let Err(Failure::Permanent(error)) = list else { panic!("it was taken for a kvraft") };
+        let Err(Failure::Permanent(error)) = list else { panic!("etcd was not detected") };
         assert!(error.to_string().contains("is an etcd"), "{error}");
     }
 }

@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reused_address_does_not_lead_into_another_cluster() {
+    fn other_cluster_at_a_reused_address_is_ignored() {
         let peers = ["a", "b"].map(str::to_owned);
         let (older, newer) = (answer(1, 5, "ab"), answer(1, 6, "abc"));
         let selected = select(vec![newer.clone(), older.clone()], &peers, "c");
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn outdated_peers_and_aliases_still_lead_into_the_cluster() {
+    fn outdated_peers_and_aliases_select_the_cluster() {
         let peers = ["a", "b"].map(str::to_owned);
         for addresses in ["ac", "xy"] {
             let only = answer(1, 5, addresses);

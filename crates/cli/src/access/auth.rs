@@ -15,7 +15,7 @@ const ROOT_ROLE_IS_MISSING: &str = "etcdserver: root user does not have root rol
 /// Enable or disable authentication, which limits users to the permissions of their roles
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
-  kvraft user add root           asks for the password
+  kvraft user add root           prompts for the password
   kvraft auth enable
   kvraft --user root auth disable")]
 pub(crate) struct AuthArgs {

@@ -18,7 +18,7 @@ use crate::{
 /// Add, change and delete users, and grant them roles
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
-  kvraft user add alice                  asks for the password
+  kvraft user add alice                  prompts for the password
   kvraft user grant-role alice web
   kvraft user get alice --detail
   kvraft user passwd alice
@@ -62,7 +62,7 @@ struct AddArgs {
     #[arg(value_name = "NAME[:PASSWORD]")]
     name: Secret,
     #[command(flatten)]
-    asking: Asking,
+    input: PasswordInput,
     /// The new user's password; the whole of NAME is then the name
     #[arg(long, value_name = "PASSWORD", conflicts_with = "no_password")]
     new_user_password: Option<Secret>,
@@ -106,13 +106,13 @@ struct PasswdArgs {
     /// The user's name
     name: String,
     #[command(flatten)]
-    asking: Asking,
+    input: PasswordInput,
     #[command(flatten)]
     common: Common,
 }
 
 #[derive(clap::Args, Debug)]
-struct Asking {
+struct PasswordInput {
     /// Prompt for the password at the terminal; with =false, read it as a line from standard input
     #[arg(
         long,
@@ -166,15 +166,15 @@ pub(crate) async fn run(args: UserArgs) -> Result<()> {
             let grant =
                 async |client: &Client| Ok(client.auth().user_grant_role(&name, &role).await?);
             let done = common.connection.ask(grant).await?;
-            let said = format!("Role {role} is granted to user {name}");
-            show_done(&said, done.header, common.output)
+            let text = format!("Role {role} is granted to user {name}");
+            show_done(&text, done.header, common.output)
         }
         Action::RevokeRole(RoleArgs { name, role, common }) => {
             let revoke =
                 async |client: &Client| Ok(client.auth().user_revoke_role(&name, &role).await?);
             let done = common.connection.ask(revoke).await?;
-            let said = format!("Role {role} is revoked from user {name}");
-            show_done(&said, done.header, common.output)
+            let text = format!("Role {role} is revoked from user {name}");
+            show_done(&text, done.header, common.output)
         }
     }
 }
@@ -187,12 +187,12 @@ async fn add(args: AddArgs) -> Result<()> {
         (false, None) => match given.split_once(':') {
             Some((name, password)) => (name.to_owned(), Some(Secret(password.to_owned()))),
             None => {
-                let password = args.asking.new_password(&given)?;
+                let password = args.input.new_password(&given)?;
                 (given, Some(password))
             }
         },
     };
-    ensure!(!name.is_empty(), "the user's name is empty");
+    ensure!(!name.is_empty(), "the user name is empty");
     let add = async |client: &Client| {
         let auth = client.auth();
         Ok(match password {
@@ -205,7 +205,7 @@ async fn add(args: AddArgs) -> Result<()> {
 }
 
 async fn passwd(args: PasswdArgs) -> Result<()> {
-    let Secret(password) = args.asking.new_password(&args.name)?;
+    let Secret(password) = args.input.new_password(&args.name)?;
     let change = async |client: &Client| {
         Ok(client.auth().user_change_password(&args.name, password).await?)
     };
@@ -233,7 +233,7 @@ async fn get(args: GetArgs) -> Result<()> {
     show(&text, user.header, [("roles", plain(user.roles))], args.common.output)
 }
 
-impl Asking {
+impl PasswordInput {
     /// Reads a new password. At a terminal, it must be typed twice.
     fn new_password(&self, name: &str) -> Result<Secret> {
         let password = if self.interactive && io::stdin().is_terminal() {

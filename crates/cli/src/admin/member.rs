@@ -32,8 +32,8 @@ use crate::{
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft member list
-  kvraft member add d --peer 10.0.0.4:2380               then start it as is printed
-  kvraft member add d --learner --peer 10.0.0.4:2380     receives everything and does not vote
+  kvraft member add d --peer 10.0.0.4:2380               then run the printed command
+  kvraft member add d --learner --peer 10.0.0.4:2380     replicates, but does not vote
   kvraft member promote d
   kvraft member update d --peer 10.0.0.14:2380
   kvraft member remove 8e9e05c52164694d
@@ -156,12 +156,12 @@ async fn list(args: ListArgs) -> Result<()> {
 async fn add(args: AddArgs) -> Result<()> {
     let kind = if args.learner { NewMember::Learner } else { NewMember::LearnerToPromote };
     let add = async |client: &Client| {
-        let added = client.member_add([&args.peer], kind).await.map_err(in_doubt);
+        let added = client.member_add([&args.peer], kind).await.map_err(hint_if_unknown);
         added.with_context(|| format!("adding {} at {}", args.name, args.peer))
     };
     let MemberAddResponse { header, member, members } = args.common.connection.ask(add).await?;
     let start = start_command(&args, &members)?;
-    let member = member.context("the server's answer names no member")?;
+    let member = member.context("the response lacks the added member")?;
     show(&MemberReply::Added { header, member, members, start }, args.common.output.write_out)
 }
 
@@ -174,7 +174,7 @@ async fn change(
     let change = async |client: &Client| {
         let list = client.member_list().await.context("listing the members")?;
         let id = find(&list.members, member)?.id;
-        let changed = request(client, id).await.map_err(in_doubt);
+        let changed = request(client, id).await.map_err(hint_if_unknown);
         let (header, members) = changed.with_context(|| format!("{action} {member}"))?;
         Ok(MemberReply::Changed { what, id, header, members })
     };
@@ -186,19 +186,23 @@ fn show(reply: &MemberReply, write_out: WriteOut) -> Result<()> {
 }
 
 /// Adds a hint to an error that leaves the outcome of a change unknown.
-fn in_doubt(error: Error) -> anyhow::Error {
+fn hint_if_unknown(error: Error) -> anyhow::Error {
     let certain = error.is_certain();
     let error = anyhow::Error::new(error);
-    if certain { error } else { error.context("`kvraft member list` shows whether it was made") }
+    if certain {
+        error
+    } else {
+        error.context("`kvraft member list` shows whether the change was applied")
+    }
 }
 
 /// The command that starts the member that was added.
 fn start_command(args: &AddArgs, members: &[Member]) -> Result<String> {
-    let (host, port) = args.peer.rsplit_once(':').context("a peer address has a port")?;
+    let (host, port) = args.peer.rsplit_once(':').context("the peer address lacks a port")?;
     let client = match &args.client {
         Some(client) => client.clone(),
         None => {
-            let port: u16 = port.parse().context("a peer address has a port")?;
+            let port: u16 = port.parse().context("the peer address lacks a port")?;
             format!("{host}:{}", port.checked_sub(1).filter(|port| *port != 0).unwrap_or(2379))
         }
     };
@@ -223,16 +227,16 @@ fn start_command(args: &AddArgs, members: &[Member]) -> Result<String> {
 /// The endpoints for `--join`: those of this command, or the members' advertised ones if the former
 /// are only reachable locally.
 fn endpoints_to_join(args: &AddArgs, members: &[Member]) -> Vec<String> {
-    let asked = args.common.connection.endpoints();
+    let given = args.common.connection.endpoints();
     let is_local = |address: &String| is_local_address(without_scheme(address));
-    let is_elsewhere = !is_local(&args.peer) && asked.iter().all(is_local);
+    let is_elsewhere = !is_local(&args.peer) && given.iter().all(is_local);
     if !is_elsewhere && !args.common.connection.has_coordinator() {
-        return asked;
+        return given;
     }
     let urls = members.iter().filter_map(|member| member.client_ur_ls.first());
     let urls: Vec<String> =
         urls.map(|url| url.strip_prefix("http://").unwrap_or(url).to_owned()).collect();
-    if urls.is_empty() { asked } else { urls }
+    if urls.is_empty() { given } else { urls }
 }
 
 /// The listen address for an advertised address. A host name maps to all interfaces.

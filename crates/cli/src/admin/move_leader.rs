@@ -34,9 +34,7 @@ pub(crate) struct MoveLeaderArgs {
 /// Runs the command.
 pub(crate) async fn run(args: MoveLeaderArgs) -> Result<()> {
     let connection = &args.common.connection;
-    let list = async |client: &Client| {
-        client.member_list().await.context("asking who belongs to the cluster")
-    };
+    let list = async |client: &Client| client.member_list().await.context("listing the members");
     let members = connection.ask(list).await?.members;
     let client = connection.client()?;
     let target = match &args.member {
@@ -75,7 +73,7 @@ async fn find_leader(
 }
 
 async fn member_id(client: &Client, endpoint: EndpointId) -> Result<u64> {
-    let status = client.status(endpoint).await.context("asking the leader how it is")?;
+    let status = client.status(endpoint).await.context("requesting the leader's status")?;
     Ok(status.header.map_or(0, |header| header.member_id))
 }
 
@@ -92,5 +90,5 @@ async fn next_leader(client: &Client, old: EndpointId, from: u64) -> Result<u64>
         }
     };
     let known = tokio::time::timeout(LEADER_KNOWN_TIME_MAX, known).await;
-    known.context("leadership was handed over, but the old leader does not know yet to whom")
+    known.context("leadership was transferred, but the old leader does not know the new one yet")
 }

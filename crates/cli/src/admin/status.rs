@@ -10,7 +10,7 @@ use kvraft_client::{Client, diagnosis::without_scheme};
 use crate::{
     common::{
         connection::Connection,
-        diagnosis::{Asked, ask_all, ask_endpoints, describe, leader},
+        diagnosis::{Probe, describe, leader, probe_all, probe_endpoints},
         tables::{ListOutput, table},
     },
     keys::kv::{MemberStatus, Reply, size},
@@ -28,7 +28,7 @@ use crate::{
   kvraft status
   kvraft status --endpoints 10.0.0.1:2379 -w json
 
-Exit codes: 0 all of --endpoints answer, even if only to refuse this user; 1 one of them does not.")]
+Exit codes: 0 if all of --endpoints respond, even by rejecting this user; 1 otherwise.")]
 pub(crate) struct StatusArgs {
     /// Query every member, whatever the output format
     #[arg(long)]
@@ -55,74 +55,74 @@ pub(crate) async fn show(
 ) -> Result<()> {
     // The client has its own timeout, which the user can set.
     let time_max = Duration::MAX;
-    let asked = if is_for_all || for_programs.is_none() {
-        ask_all(client, connection, time_max).await
+    let probes = if is_for_all || for_programs.is_none() {
+        probe_all(client, connection, time_max).await
     } else {
-        ask_endpoints(client, time_max).await
+        probe_endpoints(client, time_max).await
     };
-    let failures = asked.iter().filter_map(|one| Some((one, one.answer.as_ref().err()?)));
+    let failures = probes.iter().filter_map(|one| Some((one, one.status.as_ref().err()?)));
     match for_programs {
         Some(write_out) => {
-            print(&lines(&asked).render(write_out)?)?;
+            print(&lines(&probes).render(write_out)?)?;
             for (one, failure) in failures {
-                eprintln!("{}: {}", one.place(), failure.cause);
+                eprintln!("{}: {}", one.address(), failure.cause);
             }
         }
-        None => print(for_people(&asked).as_bytes())?,
+        None => print(format_table(&probes).as_bytes())?,
     }
     let endpoint_count = client.endpoints().count();
-    let listed = asked.iter().take(endpoint_count);
+    let listed = probes.iter().take(endpoint_count);
     // A rejection counts as healthy: health checks need no password, and a wrong one is not the
     // server's fault.
     match listed.filter(|one| !one.is_running()).count() {
         0 => Ok(()),
-        count => bail!("{count} of {endpoint_count} servers did not answer"),
+        count => bail!("{count} of {endpoint_count} servers did not respond"),
     }
 }
 
-fn lines(asked: &[Asked]) -> Reply {
-    let answered = asked.iter().filter_map(|one| {
-        let (endpoint, status) = (one.endpoint.clone(), one.answer.clone().ok()?);
+fn lines(probes: &[Probe]) -> Reply {
+    let answered = probes.iter().filter_map(|one| {
+        let (endpoint, status) = (one.endpoint.clone(), one.status.clone().ok()?);
         Some(MemberStatus { endpoint, status })
     });
     Reply::Status(answered.collect())
 }
 
 /// Formats a table of all servers, followed by the leader or the reason why there is none.
-fn for_people(asked: &[Asked]) -> String {
+fn format_table(probes: &[Probe]) -> String {
     let header =
         ["server", "endpoint", "role", "id", "version", "size", "term", "applied", "errors"];
-    let mut text = table(header, asked.iter().map(row));
-    match leader(asked) {
+    let mut text = table(header, probes.iter().map(row));
+    match leader(probes) {
         Some((id, term)) => {
-            let leads = |one: &&Asked| one.id() == Some(id);
+            let leads = |one: &&Probe| one.id() == Some(id);
             let unknown = format!("member {id:x}");
-            let name = asked.iter().find(leads).map_or(unknown.as_str(), Asked::name);
-            text.push_str(&format!("{name} leads in term {term}.{}\n", cluster_version(asked)));
+            let name = probes.iter().find(leads).map_or(unknown.as_str(), Probe::name);
+            text.push_str(&format!("{name} leads in term {term}.{}\n", cluster_version(probes)));
         }
-        None => text.push_str(&format!("{}\n", describe(asked))),
+        None => text.push_str(&format!("{}\n", describe(probes))),
     }
     text
 }
 
 /// Formats the cluster version, which only kvraft servers report.
-fn cluster_version(asked: &[Asked]) -> String {
-    let versions = asked.iter().filter_map(|one| one.answer.as_ref().ok());
+fn cluster_version(probes: &[Probe]) -> String {
+    let versions = probes.iter().filter_map(|one| one.status.as_ref().ok());
     match versions.map(|status| status.kvraft_cluster_version).max() {
         None | Some(0) => String::new(),
         Some(version) => format!(" The cluster version is {version}."),
     }
 }
 
-fn row(one: &Asked) -> [String; 9] {
+fn row(one: &Probe) -> [String; 9] {
     let endpoint = without_scheme(&one.endpoint).to_owned();
     let name = one.member.as_ref().map_or_else(String::new, |member| member.name.clone());
     let id = one.id().map_or_else(String::new, |id| format!("{id:x}"));
-    let status = match &one.answer {
+    let status = match &one.status {
         Ok(status) => status,
         Err(failure) => {
             let nothing = String::new;
-            let role = if one.is_running() { "answers" } else { "does not answer" }.to_owned();
+            let role = if one.is_running() { "responding" } else { "not responding" }.to_owned();
             let cause = failure.cause.clone();
             return [name, endpoint, role, id, nothing(), nothing(), nothing(), nothing(), cause];
         }
@@ -153,17 +153,16 @@ mod tests {
     use kvraft_client::proto::etcdserverpb::{Member, ResponseHeader, StatusResponse};
 
     use super::*;
-    use crate::common::diagnosis::NoStatus;
+    use crate::common::diagnosis::ProbeError;
 
-    fn asked(id: u64, answer: Result<StatusResponse, NoStatus>) -> Asked {
+    fn probe(id: u64, status: Result<StatusResponse, ProbeError>) -> Probe {
         let (name, urls) = (format!("server-{id}"), vec![format!("http://10.0.0.{id}:2379")]);
         let member = Member { id, name, client_ur_ls: urls, ..Member::default() };
-        Asked { endpoint: format!("10.0.0.{id}:2379"), answer, member: Some(member) }
+        Probe { endpoint: format!("10.0.0.{id}:2379"), status, member: Some(member) }
     }
 
-    /// The output names the leader and shows the unreachable server.
     #[test]
-    fn the_leader_is_named_in_words() {
+    fn table_shows_the_leader_and_unreachable_servers() {
         let status = |member_id| StatusResponse {
             header: Some(ResponseHeader { member_id, ..ResponseHeader::default() }),
             leader: 2,
@@ -173,7 +172,8 @@ mod tests {
             ..StatusResponse::default()
         };
         let gone = Err("Connection refused".into());
-        let text = for_people(&[asked(1, Ok(status(1))), asked(2, Ok(status(2))), asked(3, gone)]);
+        let text =
+            format_table(&[probe(1, Ok(status(1))), probe(2, Ok(status(2))), probe(3, gone)]);
         assert!(text.ends_with("\nserver-2 leads in term 7.\n"), "{text}");
         let line = |name| text.lines().find(|line| line.contains(name)).unwrap();
         assert!(line("server ").contains("role"), "{text}");

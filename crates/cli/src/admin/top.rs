@@ -29,7 +29,7 @@ use tonic::Code;
 use crate::{
     common::{
         connection::{Connection, parse_duration},
-        diagnosis::{self, ask_all},
+        diagnosis::{self, probe_all},
         tables::table,
     },
     output::{json_line, print},
@@ -79,11 +79,11 @@ pub(crate) async fn top(args: TopArgs) -> Result<()> {
     // Fetch extra rows: an entry that is busy on two servers may top neither list.
     let limit = args.rows.saturating_mul(4);
     loop {
-        let answers = ask(&client, |endpoint| client.top(endpoint, limit)).await?;
+        let responses = query_all(&client, |endpoint| client.top(endpoint, limit)).await?;
         if args.write_out == Format::Json {
-            return print(&json_line(&load_as_json(&answers, args.rows))?);
+            return print(&json_line(&load_as_json(&responses, args.rows))?);
         }
-        let text = describe(&answers, args.rows);
+        let text = describe(&responses, args.rows);
         if !is_live {
             return print(text.as_bytes());
         }
@@ -123,15 +123,16 @@ pub(crate) async fn who(args: WhoArgs) -> Result<()> {
     let range_end = if args.prefix { prefix_end(&key) } else { Default::default() };
     let key = if key.is_empty() { b"\0".to_vec() } else { key };
     let wanted = ChangesRequest { key: key.into(), range_end, limit: args.rows };
-    let state = if args.prefix { None } else { look(&client, &wanted.key).await.ok() };
-    let answers = ask(&client, |endpoint| client.changes(endpoint, wanted.clone())).await?;
-    let mut changes: Vec<Change> = answers.into_iter().flat_map(|answer| answer.changes).collect();
+    let state = if args.prefix { None } else { read_metadata(&client, &wanted.key).await.ok() };
+    let responses = query_all(&client, |endpoint| client.changes(endpoint, wanted.clone())).await?;
+    let mut changes: Vec<Change> =
+        responses.into_iter().flat_map(|response| response.changes).collect();
     changes.sort_by_key(|change| Reverse((change.revision, change.time_ms)));
     changes.truncate(usize::try_from(args.rows)?);
     if changes.is_empty() {
         bail!(
-            "no server remembers a change; older ones are forgotten, and those by etcd's locks and \
-             elections are not noted"
+            "no server has recorded a change; old records are evicted, and etcd's locks and \
+             elections are not recorded"
         );
     }
     match args.write_out {
@@ -151,7 +152,7 @@ pub(crate) async fn who(args: WhoArgs) -> Result<()> {
 }
 
 /// Reads the key's current metadata, without its value.
-async fn look(client: &Client, key: &Bytes) -> Result<RangeResponse, Error> {
+async fn read_metadata(client: &Client, key: &Bytes) -> Result<RangeResponse, Error> {
     let key = key.clone();
     let range = RangeRequest { key, keys_only: true, serializable: true, ..Default::default() };
     client.range(range).await
@@ -166,11 +167,12 @@ fn later_change(state: &RangeResponse, newest: &Change) -> Option<String> {
     }
     match state.kvs.first() {
         None if !newest.is_delete => Some(
-            "The key is gone since: its lease has ended, or no server remembers who deleted it."
+            "The key has since been deleted: its lease has ended, or no server has a record of the \
+             deletion."
                 .to_owned(),
         ),
         Some(record) if newest.revision < record.mod_revision => Some(format!(
-            "The key was changed again in revision {}; no server remembers by whom.",
+            "The key was changed again in revision {}; no server has a record of that change.",
             record.mod_revision
         )),
         _ => None,
@@ -180,17 +182,17 @@ fn later_change(state: &RangeResponse, newest: &Change) -> Option<String> {
 /// Builds a client for all responding members. Prefers the given endpoints, since advertised
 /// addresses may be unreachable from here.
 async fn all_members(connection: &Connection) -> Result<Client> {
-    let asked = ask_all(&connection.client()?, connection, Duration::MAX).await;
+    let probes = probe_all(&connection.client()?, connection, Duration::MAX).await;
     let (mut known, mut endpoints) = (BTreeSet::new(), Vec::new());
-    for one in asked.iter().filter(|one| one.answer.is_ok()) {
+    for one in probes.iter().filter(|one| one.status.is_ok()) {
         // Two endpoints may refer to the same server.
         if known.insert(one.id()) {
             endpoints.push(one.endpoint.clone());
         }
     }
-    ensure!(!endpoints.is_empty(), "{}", diagnosis::describe(&asked));
-    for one in &asked {
-        if let Err(failure) = &one.answer
+    ensure!(!endpoints.is_empty(), "{}", diagnosis::describe(&probes));
+    for one in &probes {
+        if let Err(failure) = &one.status
             && !one.endpoint.is_empty()
         {
             eprintln!("{}: {}", one.name(), failure.cause);
@@ -201,18 +203,18 @@ async fn all_members(connection: &Connection) -> Result<Client> {
 
 /// Sends a request to every server, and reports those that fail. Fails if none succeeds. A
 /// rejection is then reported only once.
-async fn ask<T, F>(client: &Client, ask: impl Fn(EndpointId) -> F) -> Result<Vec<T>>
+async fn query_all<T, F>(client: &Client, query: impl Fn(EndpointId) -> F) -> Result<Vec<T>>
 where
     F: Future<Output = Result<T, Error>>,
 {
-    let answers = join_all(client.endpoints().map(|(endpoint, name)| {
-        let answer = ask(endpoint);
-        async move { (name, answer.await) }
+    let responses = join_all(client.endpoints().map(|(endpoint, name)| {
+        let response = query(endpoint);
+        async move { (name, response.await) }
     }));
     let (mut known, mut failures) = (Vec::new(), Vec::new());
-    for (name, answer) in answers.await {
-        match answer {
-            Ok(answer) => known.push(answer),
+    for (name, response) in responses.await {
+        match response {
+            Ok(response) => known.push(response),
             Err(error) => failures.push((name, error)),
         }
     }
@@ -220,8 +222,8 @@ where
         && let Some((_, Error::Refused { code, message })) = failures.last()
     {
         match code {
-            Code::Unimplemented => bail!("these servers are not kvraft's, and cannot tell this"),
-            Code::PermissionDenied => bail!("only users with the role root may ask for this"),
+            Code::Unimplemented => bail!("this command requires kvraft servers"),
+            Code::PermissionDenied => bail!("this command requires the role root"),
             _ => bail!("{message}"),
         }
     }
@@ -229,23 +231,23 @@ where
         eprintln!("{name}: {error}");
     }
     match failures.pop() {
-        Some((_, error)) if known.is_empty() => Err(error).context("no server has answered"),
+        Some((_, error)) if known.is_empty() => Err(error).context("no server responded"),
         _ => Ok(known),
     }
 }
 
-fn describe(answers: &[TopResponse], rows: u32) -> String {
+fn describe(responses: &[TopResponse], rows: u32) -> String {
     let shown = |name: &'static str, rates: Vec<(Bytes, Rate)>| {
         let header = [name, "reads/s", "writes/s", "KiB/s"];
         table(header, rates.into_iter().map(|(name, rate)| rate.row(text(&name))))
     };
-    let folders = shown("keys", rates(answers, rows, |answer| &answer.folders));
-    folders + &shown("client", rates(answers, rows, |answer| &answer.clients))
+    let folders = shown("keys", rates(responses, rows, |response| &response.folders));
+    folders + &shown("client", rates(responses, rows, |response| &response.clients))
 }
 
-fn load_as_json(answers: &[TopResponse], rows: u32) -> Value {
-    let folders = rates(answers, rows, |answer| &answer.folders).into_iter();
-    let clients = rates(answers, rows, |answer| &answer.clients).into_iter();
+fn load_as_json(responses: &[TopResponse], rows: u32) -> Value {
+    let folders = rates(responses, rows, |response| &response.folders).into_iter();
+    let clients = rates(responses, rows, |response| &response.clients).into_iter();
     let folders =
         folders.map(|(key, rate)| json!({"key": STANDARD.encode(key), "perSecond": rate}));
     let clients = clients.map(|(name, rate)| json!({"client": text(&name), "perSecond": rate}));
@@ -270,14 +272,14 @@ impl Rate {
 
 /// Sums the rates of all servers, busiest first.
 fn rates(
-    answers: &[TopResponse],
+    responses: &[TopResponse],
     rows: u32,
     of: impl Fn(&TopResponse) -> &Vec<Busy>,
 ) -> Vec<(Bytes, Rate)> {
     let mut all = BTreeMap::<Bytes, Rate>::new();
-    for answer in answers {
-        let seconds = Duration::from_millis(answer.period_ms.max(1)).as_secs_f64();
-        for busy in of(answer) {
+    for response in responses {
+        let seconds = Duration::from_millis(response.period_ms.max(1)).as_secs_f64();
+        for busy in of(response) {
             let rate = all.entry(busy.name.clone()).or_default();
             rate.reads += busy.reads as f64 / seconds;
             rate.writes += busy.writes as f64 / seconds;
@@ -297,7 +299,7 @@ fn text(bytes: &[u8]) -> String {
 }
 
 /// Describes the operation on the key, or on the range that starts at it.
-fn deed(Change { key, range_end, is_delete, .. }: &Change) -> String {
+fn operation_text(Change { key, range_end, is_delete, .. }: &Change) -> String {
     match &range_end[..] {
         _ if !is_delete => "put".to_owned(),
         b"" => "delete".to_owned(),
@@ -311,7 +313,7 @@ fn row(change: &Change) -> [String; 6] {
     [
         format!("{} ago", age(change.time_ms)),
         change.revision.to_string(),
-        deed(change),
+        operation_text(change),
         text(&change.key),
         change.client.clone(),
         change.user.clone(),
@@ -355,12 +357,12 @@ mod tests {
             writes,
             size_bytes: 0,
         };
-        let answer = |period_ms, folders| TopResponse { period_ms, folders, clients: Vec::new() };
-        let answers = [
-            answer(1000, vec![busy("a/", 0, 100), busy("b/", 50, 30)]),
-            answer(2000, vec![busy("b/", 100, 0)]),
+        let response = |period_ms, folders| TopResponse { period_ms, folders, clients: Vec::new() };
+        let responses = [
+            response(1000, vec![busy("a/", 0, 100), busy("b/", 50, 30)]),
+            response(2000, vec![busy("b/", 100, 0)]),
         ];
-        let rates = rates(&answers, 2, |answer| &answer.folders);
+        let rates = rates(&responses, 2, |response| &response.folders);
         let rates: Vec<_> =
             rates.iter().map(|(name, rate)| (&name[..], rate.reads, rate.writes)).collect();
         assert_eq!(rates, [(&b"b/"[..], 100.0, 30.0), (&b"a/"[..], 0.0, 100.0)]);
@@ -368,7 +370,7 @@ mod tests {
 
     /// After an incident it matters which keys were deleted.
     #[test]
-    fn the_end_of_a_deleted_range_is_said() {
+    fn deleted_range_shows_its_end() {
         for (end, expected) in [
             ("", "delete"),
             ("\0", "delete all from"),
@@ -378,7 +380,7 @@ mod tests {
             let range_end = end.as_bytes().to_vec().into();
             let change =
                 Change { key: "k/".into(), range_end, is_delete: true, ..Change::default() };
-            assert_eq!(deed(&change), expected);
+            assert_eq!(operation_text(&change), expected);
         }
     }
 }

@@ -7,7 +7,7 @@ use kvraft_client::{Builder, Client};
 
 use crate::{
     common::{
-        diagnosis::{Asked, STATUS_TIME_MAX, ask_endpoints, explain},
+        diagnosis::{Probe, STATUS_TIME_MAX, explain, probe_endpoints},
         tls_args::ClientTls,
         user_args::ClientUser,
     },
@@ -21,7 +21,7 @@ const LOCAL: &str = "127.0.0.1:2379";
 pub(crate) const TRACING_NAME: &str = "client1";
 
 /// Delay before a command warns that no server responds.
-const SILENCE_TIME_MAX: Duration = Duration::from_secs(1);
+const WARNING_DELAY: Duration = Duration::from_secs(1);
 
 /// Flags of every command that prints a server response.
 #[derive(clap::Args, Debug)]
@@ -96,7 +96,7 @@ impl Connection {
     /// The endpoints to connect to.
     pub(crate) fn endpoints(&self) -> Vec<String> {
         if self.endpoints.is_empty() {
-            tell_of_etcdctl();
+            warn_of_etcdctl_endpoints();
             return vec![LOCAL.to_owned()];
         }
         addresses(&self.endpoints)
@@ -105,13 +105,13 @@ impl Connection {
     fn builder(&self, command_timeout: Duration) -> Result<Builder> {
         let time_max = self.command_timeout.unwrap_or(command_timeout);
         let endpoints = match self.coord() {
-            Some(coord) => endpoints_of(coord, &self.tls, time_max)?,
+            Some(coord) => discover_endpoints(coord, &self.tls, time_max)?,
             None => self.endpoints(),
         };
-        Ok(self.timed(time_max)?.endpoints(endpoints))
+        Ok(self.builder_with_timeouts(time_max)?.endpoints(endpoints))
     }
 
-    fn timed(&self, time_max: Duration) -> Result<Builder> {
+    fn builder_with_timeouts(&self, time_max: Duration) -> Result<Builder> {
         let builder = self.settings()?.request_timeout(time_max);
         Ok(match self.dial_timeout {
             Some(time) => builder.connect_timeout(time),
@@ -138,7 +138,7 @@ impl Connection {
         let client = self.client()?;
         let outcome = tokio::select! {
             outcome = command(&client) => outcome,
-            never = tell_of_silence(&client) => match never {},
+            never = warn_if_unresponsive(&client) => match never {},
         };
         match outcome {
             Ok(done) => Ok(done),
@@ -154,7 +154,8 @@ impl Connection {
     /// Returns a builder for interactive use, whose timeout outlasts an election. With a
     /// coordinator, the caller must connect the client, not just build it.
     pub(crate) fn patient(&self) -> Result<Builder> {
-        let builder = self.timed(self.command_timeout.unwrap_or(Duration::from_secs(60)))?;
+        let builder =
+            self.builder_with_timeouts(self.command_timeout.unwrap_or(Duration::from_secs(60)))?;
         Ok(match self.coord() {
             Some(coord) => builder.coordinator(coord),
             None => builder.endpoints(self.endpoints()),
@@ -184,39 +185,41 @@ pub(crate) fn addresses(written: &[String]) -> Vec<String> {
 
 /// Warns an interactive user that `ETCDCTL_ENDPOINTS` is ignored. Using it could redirect a script
 /// that runs next to an etcd and currently writes to kvraft.
-fn tell_of_etcdctl() {
+fn warn_of_etcdctl_endpoints() {
     static ONCE: Once = Once::new();
     let others = std::env::var_os("ETCDCTL_ENDPOINTS").filter(|others| others != LOCAL);
     if others.is_some() && std::io::stderr().is_terminal() {
         ONCE.call_once(|| {
             eprintln!(
-                "asking {LOCAL}, as KVRAFT_ENDPOINTS is not set; ETCDCTL_ENDPOINTS is not used"
+                "using {LOCAL} because KVRAFT_ENDPOINTS is not set; ETCDCTL_ENDPOINTS is ignored"
             );
         });
     }
 }
 
 /// Warns an interactive user once if no server responds. The command keeps retrying.
-async fn tell_of_silence(client: &Client) -> Infallible {
-    tokio::time::sleep(SILENCE_TIME_MAX).await;
+async fn warn_if_unresponsive(client: &Client) -> Infallible {
+    tokio::time::sleep(WARNING_DELAY).await;
     if std::io::stderr().is_terminal()
-        && !ask_endpoints(client, STATUS_TIME_MAX).await.iter().any(Asked::is_running)
+        && !probe_endpoints(client, STATUS_TIME_MAX).await.iter().any(Probe::is_running)
     {
-        eprintln!("no server answers yet, still trying");
+        eprintln!("no server has responded yet; retrying");
     }
     pending().await
 }
 
 /// Fetches the endpoints from the coordinator, leader first. Waits until there is a leader.
-fn endpoints_of(coord: &str, tls: &ClientTls, time_max: Duration) -> Result<Vec<String>> {
+fn discover_endpoints(coord: &str, tls: &ClientTls, time_max: Duration) -> Result<Vec<String>> {
     let tls = tls.settings().unwrap_or_default();
     let name = format!("client-{}", std::process::id());
     let ask = tokio::time::timeout(time_max, kvraft_client::ask_leader_over(&tls, coord, &name));
     // Blocking is fine: the command has nothing else to do.
     let wait = || tokio::runtime::Handle::current().block_on(ask);
     let info = tokio::task::block_in_place(wait)
-        .map_err(|_| anyhow::anyhow!("the coordinator {coord} names no leader in {time_max:?}"))?
-        .with_context(|| format!("cannot ask the coordinator {coord}"))?;
+        .map_err(|_| {
+            anyhow::anyhow!("the coordinator {coord} reported no leader within {time_max:?}")
+        })?
+        .with_context(|| format!("cannot query the coordinator {coord}"))?;
     Ok(info.endpoints)
 }
 
@@ -224,10 +227,10 @@ fn endpoints_of(coord: &str, tls: &ClientTls, time_max: Duration) -> Result<Vec<
 /// it requires a unit, because `5` could mean seconds or milliseconds.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(format!("{text:?} has no unit: write {text}s or {text}ms"));
+        return Err(format!("{text:?} has no unit: use {text}s or {text}ms"));
     }
     let time = kvraft_server::parse_time(text)
-        .map_err(|_| format!("{text:?} is no time: write 500ms, 20s, 5m or 1h"))?;
+        .map_err(|_| format!("{text:?} is not a duration: expected 500ms, 20s, 5m or 1h"))?;
     if time.is_zero() { Err("must be greater than zero".to_owned()) } else { Ok(time) }
 }
 
@@ -240,7 +243,7 @@ pub(crate) fn parse_ttl(text: &str) -> Result<i64, String> {
             i64::try_from(time.as_millis().div_ceil(1_000)).unwrap_or(i64::MAX)
         }
     };
-    if 0 < seconds { Ok(seconds) } else { Err("must be greater than zero".to_owned()) }
+    if seconds > 0 { Ok(seconds) } else { Err("must be greater than zero".to_owned()) }
 }
 
 /// Parses `host:port`, stripping an optional `http://`.

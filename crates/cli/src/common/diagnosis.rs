@@ -22,37 +22,37 @@ pub(crate) const STATUS_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The result of a status request to one server.
 #[derive(Clone, Debug)]
-pub(crate) struct Asked {
+pub(crate) struct Probe {
     /// The endpoint as given. Empty if the address is unknown.
     pub(crate) endpoint: String,
-    pub(crate) answer: Result<StatusResponse, NoStatus>,
+    pub(crate) status: Result<StatusResponse, ProbeError>,
     /// The server's entry in the member list.
     pub(crate) member: Option<Member>,
 }
 
 /// The reason why a status request failed.
 #[derive(Clone, Debug)]
-pub(crate) struct NoStatus {
+pub(crate) struct ProbeError {
     pub(crate) cause: String,
     /// Whether the server responded, but rejected the request.
-    pub(crate) is_refusal: bool,
+    pub(crate) is_rejected: bool,
 }
 
-impl From<&str> for NoStatus {
+impl From<&str> for ProbeError {
     fn from(cause: &str) -> Self {
-        Self { cause: cause.to_owned(), is_refusal: false }
+        Self { cause: cause.to_owned(), is_rejected: false }
     }
 }
 
-impl Asked {
+impl Probe {
     /// Whether the server responded, even with a rejection.
     pub(crate) fn is_running(&self) -> bool {
-        self.answer.as_ref().map_or_else(|failure| failure.is_refusal, |_| true)
+        self.status.as_ref().map_or_else(|failure| failure.is_rejected, |_| true)
     }
 
     /// Whether this server is `member`, by its reported id or else by its address.
     fn is(&self, member: &Member) -> bool {
-        if let Ok(StatusResponse { header: Some(header), .. }) = &self.answer {
+        if let Ok(StatusResponse { header: Some(header), .. }) = &self.status {
             return header.member_id == member.id;
         }
         let address = without_scheme(&self.endpoint);
@@ -61,12 +61,12 @@ impl Asked {
 
     /// The member id, from the server's response or the member list.
     pub(crate) fn id(&self) -> Option<u64> {
-        let own = self.answer.as_ref().ok().and_then(|status| status.header.as_ref());
+        let own = self.status.as_ref().ok().and_then(|status| status.header.as_ref());
         own.map(|header| header.member_id).or_else(|| Some(self.member.as_ref()?.id))
     }
 
     /// The client address, or else the peer address.
-    pub(crate) fn place(&self) -> &str {
+    pub(crate) fn address(&self) -> &str {
         let peers = self.member.as_ref().and_then(|member| member.peer_ur_ls.first());
         let url = if self.endpoint.is_empty() { peers } else { Some(&self.endpoint) };
         url.map_or("", |url| without_scheme(url))
@@ -75,11 +75,11 @@ impl Asked {
     /// The display name: the member name, or else the address.
     pub(crate) fn name(&self) -> &str {
         let name = self.member.as_ref().map_or("", |member| &member.name);
-        if name.is_empty() { self.place() } else { name }
+        if name.is_empty() { self.address() } else { name }
     }
 }
 
-const SAY_WHO: &str = "Say who you are, with --user NAME or KVRAFT_USER.";
+const LOGIN_HINT: &str = "Log in with --user NAME or KVRAFT_USER.";
 
 /// Adds a diagnosis to an unavailability error, if the servers' status gives one, and a hint to an
 /// error about missing credentials.
@@ -94,83 +94,84 @@ pub(crate) async fn explain(
         Some(Error::Refused { message, .. })
             if message == USER_NAME_EMPTY && !connection.user.is_given() =>
         {
-            return anyhow!("{error:#}\n{SAY_WHO}");
+            return anyhow!("{error:#}\n{LOGIN_HINT}");
         }
         _ => return error,
     };
-    let asked = ask_all(client, connection, STATUS_TIME_MAX).await;
-    if leader(&asked).is_some() {
+    let probes = probe_all(client, connection, STATUS_TIME_MAX).await;
+    if leader(&probes).is_some() {
         return error;
     }
-    let description = describe(&asked);
+    let description = describe(&probes);
     // The description covers all servers, including the one in the error.
-    if !is_in_doubt && !asked.iter().any(Asked::is_running) {
+    if !is_in_doubt && !probes.iter().any(Probe::is_running) {
         return anyhow!(description);
     }
     anyhow!("{error:#}\n{description}")
 }
 
 /// The leader's id and term, from the response with the highest term.
-pub(crate) fn leader(asked: &[Asked]) -> Option<(u64, u64)> {
-    let answers = asked.iter().filter_map(|asked| asked.answer.as_ref().ok());
-    let newest = answers.filter(|status| status.leader != 0).max_by_key(|status| status.raft_term);
+pub(crate) fn leader(probes: &[Probe]) -> Option<(u64, u64)> {
+    let responses = probes.iter().filter_map(|one| one.status.as_ref().ok());
+    let newest =
+        responses.filter(|status| status.leader != 0).max_by_key(|status| status.raft_term);
     newest.map(|status| (status.leader, status.raft_term))
 }
 
 /// Requests the status of the endpoints, in order, and then of all other members.
-pub(crate) async fn ask_all(
+pub(crate) async fn probe_all(
     client: &Client,
     connection: &Connection,
     time_max: Duration,
-) -> Vec<Asked> {
-    let mut asked = ask_endpoints(client, time_max).await;
-    let members = members(client, &asked).await;
-    for one in &mut asked {
+) -> Vec<Probe> {
+    let mut probes = probe_endpoints(client, time_max).await;
+    let members = members(client, &probes).await;
+    for one in &mut probes {
         one.member = members.iter().find(|member| one.is(member)).cloned();
         // Restarting such a server would not help.
-        if let Err(failure) = &mut one.answer
+        if let Err(failure) = &mut one.status
             && one.member.is_none()
             && !members.is_empty()
         {
             failure.cause.push_str("; no member has this address");
         }
     }
-    let is_missing = |member: &Member| !asked.iter().any(|one| one.is(member));
+    let is_missing = |member: &Member| !probes.iter().any(|one| one.is(member));
     let missing = members.into_iter().filter(is_missing);
-    let others = join_all(missing.map(|member| ask_member(member, connection, time_max))).await;
-    asked.extend(others);
-    asked
+    let others = join_all(missing.map(|member| probe_member(member, connection, time_max))).await;
+    probes.extend(others);
+    probes
 }
 
 /// Requests the status of the endpoints only.
-pub(crate) async fn ask_endpoints(client: &Client, time_max: Duration) -> Vec<Asked> {
+pub(crate) async fn probe_endpoints(client: &Client, time_max: Duration) -> Vec<Probe> {
     let ask = |(endpoint, name): (_, &str)| {
         let endpoint_name = name.to_owned();
         async move {
-            let answer = tokio::time::timeout(time_max, client.status(endpoint)).await;
-            let answer = match answer {
+            let status = tokio::time::timeout(time_max, client.status(endpoint)).await;
+            let status = match status {
                 Ok(Ok(status)) => Ok(status),
-                Ok(Err(Error::Unavailable { cause, .. })) => Err(in_words(&cause).into()),
+                Ok(Err(Error::Unavailable { cause, .. })) => Err(strip_os_error(&cause).into()),
                 Ok(Err(error)) => {
-                    let is_refusal = matches!(error, Error::Refused { .. });
-                    Err(NoStatus { cause: error.to_string(), is_refusal })
+                    let is_rejected = matches!(error, Error::Refused { .. });
+                    Err(ProbeError { cause: error.to_string(), is_rejected })
                 }
-                Err(_elapsed) => Err("no answer".into()),
+                Err(_elapsed) => Err("no response".into()),
             };
-            Asked { endpoint: endpoint_name, answer, member: None }
+            Probe { endpoint: endpoint_name, status, member: None }
         }
     };
     join_all(client.endpoints().map(ask)).await
 }
 
 /// Strips the OS error number from `cause`.
-fn in_words(cause: &str) -> &str {
+fn strip_os_error(cause: &str) -> &str {
     cause.split(" (os error").next().unwrap_or(cause)
 }
 
 /// Fetches the member list from the first server that responds.
-async fn members(client: &Client, asked: &[Asked]) -> Vec<Member> {
-    for ((endpoint, _), _) in client.endpoints().zip(asked).filter(|(_, one)| one.answer.is_ok()) {
+async fn members(client: &Client, probes: &[Probe]) -> Vec<Member> {
+    for ((endpoint, _), _) in client.endpoints().zip(probes).filter(|(_, one)| one.status.is_ok()) {
         let list = tokio::time::timeout(STATUS_TIME_MAX, client.member_list_of(endpoint)).await;
         if let Ok(Ok(list)) = list {
             return list.members;
@@ -180,106 +181,114 @@ async fn members(client: &Client, asked: &[Asked]) -> Vec<Member> {
 }
 
 /// Requests the status of a member that is not among the endpoints.
-async fn ask_member(member: Member, connection: &Connection, time_max: Duration) -> Asked {
+async fn probe_member(member: Member, connection: &Connection, time_max: Duration) -> Probe {
     let url = member.client_ur_ls.first().cloned().unwrap_or_default();
     let unknown = if member.name.is_empty() { "has not started yet" } else { "address unknown" };
-    let mut asked = Asked { endpoint: url, answer: Err(unknown.into()), member: None };
-    if !asked.endpoint.is_empty()
+    let mut probe = Probe { endpoint: url, status: Err(unknown.into()), member: None };
+    if !probe.endpoint.is_empty()
         && let Ok(settings) = connection.settings()
-        && let Ok(client) = settings.endpoints([&asked.endpoint]).build()
-        && let Some(found) = ask_endpoints(&client, time_max).await.pop()
+        && let Ok(client) = settings.endpoints([&probe.endpoint]).build()
+        && let Some(found) = probe_endpoints(&client, time_max).await.pop()
     {
-        asked.answer = found.answer;
+        probe.status = found.status;
     }
-    Asked { member: Some(member), ..asked }
+    Probe { member: Some(member), ..probe }
 }
 
 /// Returns a message if every responding server rejected the status request.
-pub(crate) fn refused_by_all(asked: &[Asked]) -> Option<String> {
-    let failures: Option<Vec<&NoStatus>> =
-        asked.iter().map(|one| one.answer.as_ref().err()).collect();
-    let NoStatus { cause, .. } = failures?.into_iter().find(|failure| failure.is_refusal)?;
-    let advice = if cause == USER_NAME_EMPTY { format!("\n{SAY_WHO}") } else { String::new() };
-    Some(format!("The servers answer, but do not say who leads: {cause}.{advice}"))
+pub(crate) fn describe_rejection(probes: &[Probe]) -> Option<String> {
+    let failures: Option<Vec<&ProbeError>> =
+        probes.iter().map(|one| one.status.as_ref().err()).collect();
+    let ProbeError { cause, .. } = failures?.into_iter().find(|failure| failure.is_rejected)?;
+    let advice = if cause == USER_NAME_EMPTY { format!("\n{LOGIN_HINT}") } else { String::new() };
+    Some(format!("The servers respond, but reject the status request: {cause}.{advice}"))
 }
 
 /// Explains why there is no leader and how to fix it. Printed below the error.
-pub(crate) fn describe(asked: &[Asked]) -> String {
-    let (mut running, mut silent) = (Vec::new(), Vec::new());
-    for one in asked {
+pub(crate) fn describe(probes: &[Probe]) -> String {
+    let (mut running, mut unreachable) = (Vec::new(), Vec::new());
+    for one in probes {
         // A missing learner does not affect the quorum.
         let counts = one.member.as_ref().is_none_or(|member| !member.is_learner);
-        match &one.answer {
-            _ if one.is_running() => running.push(one.place()),
-            Err(failure) if counts => silent.push(format!("{} ({})", one.place(), failure.cause)),
+        match &one.status {
+            _ if one.is_running() => running.push(one.address()),
+            Err(failure) if counts => {
+                unreachable.push(format!("{} ({})", one.address(), failure.cause))
+            }
             _ => {}
         }
     }
-    let silent = silent.join(", ");
+    let unreachable = unreachable.join(", ");
     if running.is_empty() {
-        let advice = connection_hint(&silent).unwrap_or(
-            "Is the cluster running, and at these addresses? --endpoints and KVRAFT_ENDPOINTS say \
-             where it is.",
+        let advice = connection_hint(&unreachable).unwrap_or(
+            "Is the cluster running, and at these addresses? Set them with --endpoints or \
+             KVRAFT_ENDPOINTS.",
         );
-        return format!("No server answers: {silent}.\n{advice}");
+        return format!("No server responds: {unreachable}.\n{advice}");
     }
-    if let Some(refused) = refused_by_all(asked) {
-        let others = if silent.is_empty() { silent } else { format!("\nNo answer: {silent}.") };
-        return format!("{refused}{others}");
+    if let Some(refused) = describe_rejection(probes) {
+        return match unreachable.is_empty() {
+            true => refused,
+            false => format!("{refused}\nNo response: {unreachable}."),
+        };
     }
-    if let ([place], true) = (&running[..], silent.is_empty()) {
+    if let ([address], true) = (&running[..], unreachable.is_empty()) {
         return format!(
-            "The server at {place} answers, but has no leader: its log says why. If it is the only \
-             member, and has lost a part of its data, `kvraft recover --help` says how to go on."
+            "The server at {address} responds, but has no leader: see its log. If it is the only \
+             member and has lost data, see `kvraft recover --help`."
         );
     }
     let running = running.join(", ");
-    if silent.is_empty() {
+    if unreachable.is_empty() {
         return format!(
-            "The cluster has no leader, though all of its servers answer: {running}.\nThey may be \
-             electing one, or not reach each other at their peer addresses: their logs say more."
+            "The cluster has no leader, although all of its servers respond: {running}.\nAn \
+             election may be in progress, or the peer addresses may be unreachable: see the logs."
         );
     }
     format!(
-        "The cluster has no leader: it needs a majority of its members.\nThese answer: {running}.\n\
-         These do not: {silent}.\nStart those again. If they are lost for good, `kvraft recover \
-         --help` says how to go on without them."
+        "The cluster has no leader: it needs a majority of its members.\nResponding: {running}.\n\
+         Not responding: {unreachable}.\nRestart those servers. If they are permanently lost, see \
+         `kvraft recover --help`."
     )
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Asked, NoStatus, StatusResponse, USER_NAME_EMPTY, describe};
+    use super::{Probe, ProbeError, StatusResponse, USER_NAME_EMPTY, describe};
 
-    fn asked(name: &str, answers: bool) -> Asked {
-        let answer = if answers { Ok(StatusResponse::default()) } else { Err("refused".into()) };
-        Asked { endpoint: name.to_owned(), answer, member: None }
+    fn probe(name: &str, responds: bool) -> Probe {
+        let status = if responds { Ok(StatusResponse::default()) } else { Err("refused".into()) };
+        Probe { endpoint: name.to_owned(), status, member: None }
     }
 
-    /// Each description names the responding servers, the others, and the fix.
     #[test]
-    fn what_is_wrong_is_said() {
-        let text = describe(&[asked("a:1", true), asked("b:1", false), asked("c:1", false)]);
-        for part in ["no leader", "majority", "answer: a:1.", "not: b:1 (refused), c:1", "recover"]
-        {
+    fn description_names_the_servers_and_the_fix() {
+        let text = describe(&[probe("a:1", true), probe("b:1", false), probe("c:1", false)]);
+        for part in [
+            "no leader",
+            "majority",
+            "Responding: a:1.",
+            "Not responding: b:1 (refused), c:1",
+            "recover",
+        ] {
             assert!(text.contains(part), "{part}: {text}");
         }
-        let text = describe(&[asked("a:1", false)]);
-        assert!(text.contains("No server answers: a:1 (refused).\nIs the cluster"), "{text}");
-        let mut closed = asked("a:1", false);
-        closed.answer = Err("stream closed because of a broken pipe".into());
-        assert!(describe(&[closed]).contains("is this the port for clients"));
-        let mut expired = asked("a:1", false);
-        expired.answer = Err(r#"certificate "CN=a" expired on 2026-12-17"#.into());
-        assert!(describe(&[expired]).contains("Replace the file"));
-        let text = describe(&[asked("a:1", true), asked("b:1", true)]);
+        let text = describe(&[probe("a:1", false)]);
+        assert!(text.contains("No server responds: a:1 (refused).\nIs the cluster"), "{text}");
+        let mut closed = probe("a:1", false);
+        closed.status = Err("stream closed because of a broken pipe".into());
+        assert!(describe(&[closed]).contains("is this the client port"));
+        let mut expired = probe("a:1", false);
+        expired.status = Err(r#"certificate "CN=a" expired on 2026-12-17"#.into());
+        assert!(describe(&[expired]).contains("Replace the certificate"));
+        let text = describe(&[probe("a:1", true), probe("b:1", true)]);
         assert!(text.contains("no leader") && text.contains("a:1, b:1"), "{text}");
-        let text = describe(&[asked("a:1", true)]);
-        assert!(text.contains("a:1 answers") && text.contains("kvraft recover"), "{text}");
-        let mut stranger = asked("a:1", false);
-        stranger.answer = Err(NoStatus { cause: USER_NAME_EMPTY.to_owned(), is_refusal: true });
-        let text = describe(&[stranger, asked("b:1", false)]);
-        for part in ["The servers answer, but", "No answer: b:1 (refused)", "--user NAME"] {
+        let text = describe(&[probe("a:1", true)]);
+        assert!(text.contains("a:1 responds") && text.contains("kvraft recover"), "{text}");
+        let mut anonymous = probe("a:1", false);
+        anonymous.status = Err(ProbeError { cause: USER_NAME_EMPTY.to_owned(), is_rejected: true });
+        let text = describe(&[anonymous, probe("b:1", false)]);
+        for part in ["The servers respond, but", "No response: b:1 (refused)", "--user NAME"] {
             assert!(text.contains(part), "{part}: {text}");
         }
     }

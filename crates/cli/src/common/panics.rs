@@ -25,7 +25,7 @@ pub(crate) fn end_process() {
 
 fn describe(panic: &PanicHookInfo<'_>) {
     let thread = std::thread::current();
-    let name = thread.name().unwrap_or("without a name");
+    let name = thread.name().unwrap_or("unnamed");
     let mut text = format!("thread {name:?} {panic}");
     // Captured only if RUST_BACKTRACE is set.
     let trace = Backtrace::capture();

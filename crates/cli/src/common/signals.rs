@@ -15,7 +15,7 @@ use tokio::{
 
 /// A signal repeated within this time counts once, because `timeout` sends it to both the process
 /// and its group.
-const TWICE_TIME: Duration = Duration::from_millis(200);
+const DEBOUNCE_TIME: Duration = Duration::from_millis(200);
 
 /// A listener for SIGINT (Ctrl-C), SIGTERM and optionally SIGHUP.
 pub(crate) struct Stop {
@@ -27,9 +27,9 @@ pub(crate) struct Stop {
 
 /// A received stop signal.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Asked(pub(crate) Signal);
+pub(crate) struct Received(pub(crate) Signal);
 
-impl Display for Asked {
+impl Display for Received {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         f.write_str(match self.0 {
             Signal::INT => "interrupt",
@@ -59,17 +59,18 @@ impl Stop {
     }
 
     /// Waits for the next signal.
-    pub(crate) async fn asked(&mut self) -> Asked {
+    pub(crate) async fn asked(&mut self) -> Received {
         loop {
             let signal = tokio::select! {
                 () = next(&mut self.interrupt) => Signal::INT,
                 () = next(&mut self.terminate) => Signal::TERM,
                 () = next(&mut self.hangup) => Signal::HUP,
             };
-            let is_again = |(last, at): (_, Instant)| last == signal && at.elapsed() < TWICE_TIME;
-            if !self.last.is_some_and(is_again) {
+            let is_repeat =
+                |(last, at): (_, Instant)| last == signal && at.elapsed() < DEBOUNCE_TIME;
+            if !self.last.is_some_and(is_repeat) {
                 self.last = Some((signal, Instant::now()));
-                return Asked(signal);
+                return Received(signal);
             }
         }
     }

@@ -103,13 +103,13 @@ pub(crate) fn ask_password(prompt: &str) -> Result<Secret> {
     if !io::stdin().is_terminal() {
         return read_password();
     }
-    rpassword::prompt_password(prompt).map(Secret).context("asking for a password")
+    rpassword::prompt_password(prompt).map(Secret).context("prompting for a password")
 }
 
 /// Reads a password from the next line of standard input.
 pub(crate) fn read_password() -> Result<Secret> {
     let line = Limit::PASSWORD.read_line(io::stdin().lock()).context("reading a password")?;
-    let line = line.context("a password is needed, and standard input has none")?;
+    let line = line.context("a password is required, but standard input is empty")?;
     Ok(Secret(line.trim_end_matches(['\r', '\n']).to_owned()))
 }
 
@@ -126,9 +126,8 @@ mod tests {
         Some((name, password))
     }
 
-    /// A colon ends the name, unless the password is given separately.
     #[test]
-    fn names_and_passwords_are_told_apart() {
+    fn colon_ends_the_name_unless_the_password_is_separate() {
         let pair = |name: &str, password: &str| Some((name.to_owned(), password.to_owned()));
         assert_eq!(found("a:pw", None), pair("a", "pw"));
         assert_eq!(found("a:pw:pw", None), pair("a", "pw:pw"));

@@ -27,7 +27,7 @@ use kvraft_server::{ConfigFile, LogFormat, MemberConfig, ServerConfig};
 use tokio::{sync::watch, task::JoinSet, time::sleep};
 
 use self::{
-    child::{Ended, Order},
+    child::{Exit, Request},
     directory::{ClusterDirectory, SIZE_DEFAULT, ServerFiles},
     screen::Screen,
     watchers::Watchers,
@@ -82,16 +82,16 @@ pub(crate) async fn run(args: ClusterArgs) -> Result<ExitCode> {
     panics::report();
     let screen = Screen::new(args.tuning.log_format == Some(LogFormat::Json));
     for path in directory::remove_abandoned() {
-        screen.say(&format!("removed {}, left by a cluster that was killed", path.display()));
+        screen.print(&format!("removed {}, left by a cluster that was killed", path.display()));
     }
     let mut directory = match &args.data_dir {
-        Some(path) => ClusterDirectory::kept(path, args.servers)?,
+        Some(path) => ClusterDirectory::persistent(path, args.servers)?,
         None => ClusterDirectory::temporary(args.servers.unwrap_or(SIZE_DEFAULT))?,
     };
     let members = match members(&directory, args.base_port) {
         Ok(members) => members,
         Err(error) => {
-            directory.leave()?;
+            directory.close()?;
             return Err(error);
         }
     };
@@ -103,14 +103,14 @@ pub(crate) async fn run(args: ClusterArgs) -> Result<ExitCode> {
     };
     let root = directory.root().to_path_buf();
     let temporary = directory.is_temporary();
-    match directory.leave() {
-        Ok(true) if temporary => screen.say(&format!("removed {}", root.display())),
-        Ok(true) => screen.say(&format!("data is kept in {}", root.display())),
+    match directory.close() {
+        Ok(true) if temporary => screen.print(&format!("removed {}", root.display())),
+        Ok(true) => screen.print(&format!("data is kept in {}", root.display())),
         Ok(false) => {
-            let text = "a server that was started by hand still runs there";
-            screen.say(&format!("{} stays: {text}", root.display()));
+            let text = "a manually started server is still running in it";
+            screen.print(&format!("{} was not removed: {text}", root.display()));
         }
-        Err(error) => screen.say(&format!("{error:#}")),
+        Err(error) => screen.print(&format!("{error:#}")),
     }
     outcome.map(|()| ExitCode::SUCCESS)
 }
@@ -120,7 +120,7 @@ fn members(directory: &ClusterDirectory, base: u16) -> Result<Vec<Member>> {
     let numbers = (1..=directory.size()).filter(|number| !directory.is_removed(*number));
     let member = |number| {
         let [client, peer] = addresses(base, number)
-            .with_context(|| format!("ports from {base} on are too few: choose --base-port"))?;
+            .with_context(|| format!("not enough ports from {base} up: change --base-port"))?;
         for (role, address) in [("client", client), ("peer", peer)] {
             TcpListener::bind(address).map(drop).with_context(|| {
                 format!(
@@ -134,7 +134,7 @@ fn members(directory: &ClusterDirectory, base: u16) -> Result<Vec<Member>> {
     };
     let members = numbers.map(member).collect::<Result<Vec<_>>>()?;
     if members.is_empty() {
-        bail!("all servers that {} began with were removed", directory.root().display());
+        bail!("all initial servers of {} were removed", directory.root().display());
     }
     Ok(members)
 }
@@ -182,24 +182,24 @@ async fn serve(
     screen: Screen,
     stop: &mut Stop,
 ) -> Result<()> {
-    let orders = watch::Sender::new(Order::Run);
+    let requests = watch::Sender::new(Request::Run);
     let mut running = JoinSet::new();
     let mut pids = Vec::new();
     for member in members {
         let (pid, end) =
-            child::start(member.number, &member.files.config, screen, orders.subscribe())?;
+            child::start(member.number, &member.files.config, screen, requests.subscribe())?;
         running.spawn(end);
         pids.push(pid);
     }
-    screen.say(&advice::text(members, &pids, directory));
+    screen.print(&advice::text(members, &pids, directory));
     if directory.used {
-        screen.say(&format!("continuing from {}", directory.root().display()));
+        screen.print(&format!("continuing from {}", directory.root().display()));
     }
     let mut watchers = Watchers::new(members, screen);
     let watched =
         watch_members(members, directory, &mut running, &mut watchers, screen, stop).await;
     drop(watchers);
-    end_all(&mut running, &orders, screen, stop).await?;
+    stop_all(&mut running, &requests, screen, stop).await?;
     watched
 }
 
@@ -207,7 +207,7 @@ async fn serve(
 async fn watch_members(
     members: &[Member],
     directory: &mut ClusterDirectory,
-    running: &mut JoinSet<Ended>,
+    running: &mut JoinSet<Exit>,
     watchers: &mut Watchers,
     screen: Screen,
     stop: &mut Stop,
@@ -216,13 +216,13 @@ async fn watch_members(
     loop {
         tokio::select! {
             name = stop.asked() => {
-                screen.say(&format!("{name}: stopping; once more to kill"));
+                screen.print(&format!("{name}: stopping; repeat the signal to kill the servers"));
                 return Ok(());
             }
             now = watchers.members() => {
                 for id in known.difference(&now) {
                     directory.remove(*id)?;
-                    screen.say(&removed(*id, members));
+                    screen.print(&removed(*id, members));
                 }
                 known = now;
             }
@@ -230,46 +230,46 @@ async fn watch_members(
                 let member = members.iter().find(|member| member.number == ended.number);
                 let member = member.expect("only members' processes are awaited");
                 if directory.is_removed(member.number) {
-                    screen.say(&format!("server-{} has ended", member.number));
+                    screen.print(&format!("server-{} exited", member.number));
                     continue;
                 }
                 let unless = if ended.clean { "unless it was removed, " } else { "" };
-                screen.say(&format!(
-                    "server-{} has ended: {}; {unless}start it again with\n  {}",
+                screen.print(&format!(
+                    "server-{} exited: {}; {unless}start it again with\n  {}",
                     ended.number,
-                    ended.how,
+                    ended.status,
                     advice::start_command(&member.files.config)
                 ));
                 if running.is_empty() && !watchers.is_ready() {
                     bail!("no server could be started");
                 }
-                watchers.expect_back(member.clone());
+                watchers.watch_for_restart(member.clone());
             }
         }
     }
 }
 
-async fn end_all(
-    running: &mut JoinSet<Ended>,
-    orders: &watch::Sender<Order>,
+async fn stop_all(
+    running: &mut JoinSet<Exit>,
+    requests: &watch::Sender<Request>,
     screen: Screen,
     stop: &mut Stop,
 ) -> Result<()> {
-    orders.send_replace(Order::Stop);
+    requests.send_replace(Request::Stop);
     let mut failed = Vec::new();
     while !running.is_empty() {
         tokio::select! {
             _ = stop.asked() => {
-                screen.say("killing");
-                orders.send_replace(Order::Kill);
+                screen.print("killing");
+                requests.send_replace(Request::Kill);
             }
             () = sleep(STOP_TIME_MAX) => {
-                screen.say("servers take too long to stop: killing");
-                orders.send_replace(Order::Kill);
+                screen.print("shutdown timed out: killing the servers");
+                requests.send_replace(Request::Kill);
             }
             Some(joined) = running.join_next() => {
                 if let Ok(ended) = joined && !ended.clean {
-                    failed.push(format!("server-{}: {}", ended.number, ended.how));
+                    failed.push(format!("server-{}: {}", ended.number, ended.status));
                 }
             }
         }

@@ -30,7 +30,7 @@ use crate::common::{
 #[command(after_help = "Examples:
   kvraft coord --servers 3
   kvraft coord --config config/coord.toml
-  kvraft server --coord 127.0.0.1:23002      three times, each in a terminal of its own
+  kvraft server --coord 127.0.0.1:23002      three times, in separate terminals
   kvraft put --coord 127.0.0.1:23009 KEY VALUE")]
 pub(crate) struct CoordArgs {
     /// Read the configuration from this file

@@ -13,8 +13,8 @@ use crate::output;
 #[derive(clap::Args, Debug)]
 #[command(
     disable_version_flag = true,
-    after_help = "A link to kvraft that is called etcd does the same.
-With --check-config it says whether the server could start, and with --print-config what it would be
+    after_help = "A link to kvraft named etcd does the same.
+--check-config checks whether the server could start, and --print-config prints the settings
 as a file for `kvraft server`.
 
 Examples:

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// After this wait, the current holder is reported.
-const SILENCE_MAX: Duration = Duration::from_secs(1);
+const REPORT_DELAY: Duration = Duration::from_secs(1);
 
 /// Signals do not abort the release for this long, because systemd may send two at once.
 const RELEASE_TIME_MIN: Duration = Duration::from_secs(1);
@@ -31,44 +31,44 @@ pub(crate) async fn with_lease<T>(
     // Install handlers only now, so that until here Ctrl-C exits even if no server responds.
     let mut stop = Stop::listen().and_hangup();
     let outcome = work(&lease, &mut stop).await;
-    let gives_up = async {
+    let abort = async {
         tokio::time::sleep(RELEASE_TIME_MIN).await;
         stop.asked().await
     };
     let closed = tokio::select! {
         closed = lease.close() => closed.map_err(Into::into),
-        asked = gives_up => Err(anyhow!("{asked}")),
+        asked = abort => Err(anyhow!("{asked}")),
     };
     Ok((outcome?, closed))
 }
 
 /// Waits until `claim` has won `name`.
-pub(crate) async fn win<T>(
+pub(crate) async fn acquire<T>(
     client: &Client,
     lease: &Lease,
     name: &[u8],
     claim: impl Future<Output = Result<T, Error>>,
     stop: &mut Stop,
 ) -> Result<T> {
-    let tell = async {
-        tokio::time::sleep(SILENCE_MAX).await;
+    let report_holder = async {
+        tokio::time::sleep(REPORT_DELAY).await;
         // A lock holder is found like an election leader: it has the oldest key.
         if let Ok(Some(first)) = client.election(name.to_vec()).leader().await
             && first.lease != lease.id()
         {
-            eprintln!("waiting until the key {} is gone", String::from_utf8_lossy(&first.key));
+            eprintln!("waiting for the current holder {}", String::from_utf8_lossy(&first.key));
         }
         pending::<Infallible>().await
     };
     tokio::select! {
         won = claim => Ok(won?),
-        asked = stop.asked() => bail!("gave up waiting: {asked}"),
-        never = tell => match never {},
+        asked = stop.asked() => bail!("stopped waiting: {asked}"),
+        never = report_holder => match never {},
     }
 }
 
 /// Prints the acquired key and holds it until a signal arrives.
-pub(crate) async fn keep(
+pub(crate) async fn hold_until_signal(
     client: &Client,
     lease: &Lease,
     key: &Bytes,
@@ -80,7 +80,7 @@ pub(crate) async fn keep(
         print(&reply.render(output.write_out)?)?;
         lease.lost().await;
         let key = String::from_utf8_lossy(key);
-        bail!("{key} was lost: no server answered in time, or its lease was revoked")
+        bail!("{key} was lost: no server responded in time, or its lease was revoked")
     };
     tokio::select! {
         lost = lost => lost,

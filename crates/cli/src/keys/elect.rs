@@ -15,7 +15,7 @@ use crate::{
         signals::{Stop, interrupted},
     },
     keys::{
-        claims::{keep, win, with_lease},
+        claims::{acquire, hold_until_signal, with_lease},
         kv::{Reply, Show},
     },
     output::{Output, print},
@@ -58,11 +58,11 @@ pub(crate) async fn run(args: ElectArgs) -> Result<()> {
         let election = client.election(name.clone());
         let work = async |lease: &Lease, stop: &mut Stop| {
             let campaign = election.campaign(lease, proposal.into_vec());
-            let leadership = win(client, lease, &name, campaign, stop).await?;
-            keep(client, lease, leadership.key(), output, stop).await
+            let leadership = acquire(client, lease, &name, campaign, stop).await?;
+            hold_until_signal(client, lease, leadership.key(), output, stop).await
         };
         let ((), closed) = with_lease(client, args.ttl, work).await?;
-        closed.context("resigning; another is elected when the time is over")
+        closed.context("resigning; another candidate is elected when the lease expires")
     };
     connection.ask(lead).await
 }

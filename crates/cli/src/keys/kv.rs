@@ -51,7 +51,7 @@ pub(crate) struct PutArgs {
   kvraft get color --print-value-only
   kvraft get user/ --prefix --keys-only --limit 10
   kvraft get a f                           all keys from a up to but not including f
-  kvraft get '' --prefix --count-only      how many keys there are
+  kvraft get '' --prefix --count-only      the number of keys
   kvraft get color --rev 7 -w json         as it was at revision 7")]
 pub(crate) struct GetArgs {
     #[command(flatten)]
@@ -153,7 +153,7 @@ pub(crate) async fn txn(args: TxnArgs) -> Result<()> {
     }
     // An early Ctrl-D aborts the transaction, but a script may omit the last lines.
     if !is_complete && std::io::stdin().is_terminal() {
-        bail!("the transaction was not finished, so nothing was done");
+        bail!("the transaction is incomplete and was not run");
     }
     let request = sections.finish()?;
     show(args.common, async |client| txn_with(client, request).await).await

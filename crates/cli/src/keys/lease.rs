@@ -124,20 +124,20 @@ pub(crate) async fn run(args: LeaseArgs) -> Result<()> {
 /// Keeps renewing a lease, and prints each response. Retries through outages, because a new leader
 /// may have extended the lease.
 async fn keep_alive(client: &Client, id: i64, once: bool, write_out: WriteOut) -> Result<()> {
-    let mut has_answered = false;
+    let mut has_renewed = false;
     loop {
-        let answer = match client.lease_keep_alive(id).await {
-            Ok(answer) => answer,
+        let response = match client.lease_keep_alive(id).await {
+            Ok(response) => response,
             Err(Error::Refused { code: Code::NotFound, .. }) if !once => {
                 let text = format!("lease {id:016x} expired or revoked.\n");
                 return if write_out == WriteOut::Simple { print(text.as_bytes()) } else { Ok(()) };
             }
-            Err(Error::Unavailable { .. }) if has_answered => continue,
+            Err(Error::Unavailable { .. }) if has_renewed => continue,
             Err(error) => return Err(error.into()),
         };
-        has_answered = true;
-        let pause = Duration::from_secs(u64::try_from(answer.ttl).unwrap_or(0)) / 3;
-        print(&LeaseReply::KeptAlive(answer).render(write_out)?)?;
+        has_renewed = true;
+        let pause = Duration::from_secs(u64::try_from(response.ttl).unwrap_or(0)) / 3;
+        print(&LeaseReply::KeptAlive(response).render(write_out)?)?;
         if once {
             return Ok(());
         }

@@ -20,9 +20,9 @@ pub(crate) use self::command::{UnderLockArgs, run as run_under_lock};
 use crate::{
     common::{
         connection::{Common, parse_ttl},
-        signals::{Asked, Stop},
+        signals::{Received, Stop},
     },
-    keys::claims::{keep, win, with_lease},
+    keys::claims::{acquire, hold_until_signal, with_lease},
 };
 
 /// The code that `timeout` and `env` use for their own failures. Other codes are the command's.
@@ -71,7 +71,7 @@ pub(crate) async fn run(args: LockArgs) -> Result<ExitCode> {
     let command = async |client: &Client| {
         let work = async |lease: &Lease, stop: &mut Stop| hold(client, lease, &args, stop).await;
         let (code, closed) = with_lease(client, args.ttl, work).await?;
-        let closed = closed.context("releasing the lock; it is released when its time is over");
+        let closed = closed.context("releasing the lock; it is released when its lease expires");
         match closed {
             // The command has run, so the caller needs its exit code.
             Err(error) if !args.command.is_empty() => {
@@ -97,40 +97,41 @@ async fn hold(
     stop: &mut Stop,
 ) -> Result<ExitCode> {
     let name = args.name.as_bytes();
-    let lock = win(client, lease, name, lease.lock(name), stop).await?;
+    let lock = acquire(client, lease, name, lease.lock(name), stop).await?;
     if args.command.is_empty() {
-        keep(client, lease, lock.key(), args.common.output, stop).await?;
+        hold_until_signal(client, lease, lock.key(), args.common.output, stop).await?;
         return Ok(ExitCode::SUCCESS);
     }
     let running = Running::start(&lock, &args.command)?;
-    attend(lease, running, args, stop).await
+    supervise(lease, running, args, stop).await
 }
 
 /// Waits for the command, and forwards signals to it instead of exiting.
-async fn attend(
+async fn supervise(
     lease: &Lease,
     mut running: Running,
     args: &LockArgs,
     stop: &mut Stop,
 ) -> Result<ExitCode> {
     let name = args.command[0].display();
-    let mut is_told = false;
+    let mut is_loss_reported = false;
     let ended = loop {
         tokio::select! {
             ended = running.child.wait() => break ended,
-            () = lease.lost(), if !is_told => {
-                is_told = true;
-                eprintln!("the lock was lost while {name} runs: others may have it now");
+            () = lease.lost(), if !is_loss_reported => {
+                is_loss_reported = true;
+                eprintln!("the lock was lost while {name} is running: another client may hold it \
+                           now");
                 if args.stop_when_lost {
-                    running.tell(Signal::TERM);
+                    running.send(Signal::TERM);
                 }
             }
-            Asked(signal) = stop.asked() => running.pass_on(signal),
+            Received(signal) = stop.asked() => running.forward(signal),
         }
     };
     let code = exit_code(ended.with_context(|| format!("waiting for {name}"))?);
     if code == 0 && lease.is_lost() {
-        bail!("{name} has ended, but the lock was lost before that");
+        bail!("the lock was lost before {name} exited");
     }
     Ok(ExitCode::from(code))
 }

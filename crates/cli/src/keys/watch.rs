@@ -25,7 +25,9 @@ use tokio::task::{JoinSet, spawn_blocking};
 use crate::{
     common::{
         connection::{Common, Connection},
-        diagnosis::{STATUS_TIME_MAX, ask_all, ask_endpoints, describe, leader, refused_by_all},
+        diagnosis::{
+            STATUS_TIME_MAX, describe, describe_rejection, leader, probe_all, probe_endpoints,
+        },
         usage::brief,
     },
     keys::kv::{Reply, WatchOptions, in_quotes, words},
@@ -33,7 +35,7 @@ use crate::{
 };
 
 /// Interval between leader checks.
-const LOOK_INTERVAL: Duration = Duration::from_secs(5);
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Consecutive checks without a leader that count as an outage. An election takes less time.
 const LEADERLESS_COUNT: u32 = 2;
 
@@ -50,7 +52,7 @@ const WATCH_COUNT_MAX: usize = 1_000;
 #[command(after_help = "Examples:
   kvraft watch color
   kvraft watch user/ --prefix --prev-kv
-  kvraft watch color --rev 7                       what has changed from revision 7 on
+  kvraft watch color --rev 7                       all changes since revision 7
   kvraft watch config/ --prefix -- systemctl reload nginx
   kvraft watch -i                                  then lines such as: watch user/ --prefix")]
 pub(crate) struct WatchArgs {
@@ -75,7 +77,7 @@ pub(crate) async fn run(args: WatchArgs) -> Result<()> {
     let client = args.common.connection.client()?;
     tokio::select! {
         ended = watch(&args, &client) => ended,
-        never = tell_of_outages(&client, &args.common.connection) => match never {},
+        never = report_outages(&client, &args.common.connection) => match never {},
     }
 }
 
@@ -90,22 +92,22 @@ async fn watch(args: &WatchArgs, client: &Client) -> Result<()> {
 }
 
 /// Reports when the cluster has no leader, since the watch itself just waits silently.
-async fn tell_of_outages(client: &Client, connection: &Connection) -> Infallible {
+async fn report_outages(client: &Client, connection: &Connection) -> Infallible {
     let mut leaderless_count = 0_u32;
     loop {
-        tokio::time::sleep(LOOK_INTERVAL).await;
-        let asked = ask_endpoints(client, STATUS_TIME_MAX).await;
-        if leader(&asked).is_some() || refused_by_all(&asked).is_some() {
+        tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+        let probes = probe_endpoints(client, STATUS_TIME_MAX).await;
+        if leader(&probes).is_some() || describe_rejection(&probes).is_some() {
             if LEADERLESS_COUNT <= leaderless_count {
-                eprintln!("There is a leader again: the watch goes on.");
+                eprintln!("A leader was elected: the watch has resumed.");
             }
             leaderless_count = 0;
             continue;
         }
         leaderless_count = leaderless_count.saturating_add(1);
         if leaderless_count == LEADERLESS_COUNT {
-            let asked = ask_all(client, connection, STATUS_TIME_MAX).await;
-            eprintln!("{}\nThe watch goes on when there is a leader.", describe(&asked));
+            let probes = probe_all(client, connection, STATUS_TIME_MAX).await;
+            eprintln!("{}\nThe watch resumes when there is a leader.", describe(&probes));
         }
     }
 }
@@ -124,7 +126,7 @@ async fn follow_lines(client: &Client, write_out: WriteOut) -> Result<()> {
                     continue;
                 }
                 if watches.len() == WATCH_COUNT_MAX {
-                    eprintln!("error: {line}: there are {WATCH_COUNT_MAX} watches already");
+                    eprintln!("error: {line}: the limit of {WATCH_COUNT_MAX} watches is reached");
                     continue;
                 }
                 match start(client, &line).await {
@@ -134,7 +136,7 @@ async fn follow_lines(client: &Client, write_out: WriteOut) -> Result<()> {
                     Err(error) => eprintln!("error: {line}: {error:#}"),
                 }
             }
-            Some(ended) = watches.join_next() => ended.context("a watch has ended")??,
+            Some(ended) = watches.join_next() => ended.context("a watch task failed")??,
         }
     }
 }
@@ -155,7 +157,7 @@ async fn follow(mut watch: Watch, command: &[OsString], write_out: WriteOut) -> 
             Ok(Some(response)) => response,
             Ok(None) => return Ok(()),
             Err(error @ Error::Compacted { revision }) => {
-                let advice = format!("begin at revision {revision} or later: --rev {revision}");
+                let advice = format!("start at revision {revision} or later: --rev {revision}");
                 return Err(anyhow::Error::new(error).context(advice));
             }
             Err(error) => return Err(error.into()),

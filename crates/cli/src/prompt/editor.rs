@@ -8,11 +8,12 @@ use std::{
     collections::VecDeque,
     io::{self, IsTerminal as _},
     path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
 };
 
 use anyhow::{Context as _, Result};
 use clap::CommandFactory as _;
+use parking_lot::Mutex;
 use rustyline::{
     Config, Context, ExternalPrinter, Helper, completion::Completer, error::ReadlineError,
     highlight::Highlighter, hint::Hinter, history::DefaultHistory, validate::Validator,
@@ -48,7 +49,7 @@ pub(super) struct Printer(Arc<Mutex<Option<Box<dyn ExternalPrinter + Send>>>>);
 impl Printer {
     /// Prints a whole line.
     pub(super) fn print(&self, line: String) {
-        if let Some(printer) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner) {
+        if let Some(printer) = &mut *self.0.lock() {
             // The next read fails too if the terminal is closed.
             let _gone = printer.print(line);
         }
@@ -83,7 +84,7 @@ impl Editor {
             let line = tokio::task::spawn_blocking(read).await?.context("reading a line")?;
             return Ok(line.map_or(Line::End, Line::Text));
         }
-        let mut editor = self.editor.take().context("the last line was never finished")?;
+        let mut editor = self.editor.take().context("the previous read was cancelled")?;
         let (editor, input) = tokio::task::spawn_blocking(move || {
             let input = editor.readline(prompt);
             (editor, input)
@@ -124,8 +125,7 @@ fn line_editor(history: DefaultHistory, printer: &Printer) -> Result<LineEditor>
     let mut editor = editor.context("setting up the prompt")?;
     editor.set_helper(Some(Completions::default()));
     let external = editor.create_external_printer().ok();
-    *printer.0.lock().unwrap_or_else(PoisonError::into_inner) =
-        external.map(|external| Box::new(external) as _);
+    *printer.0.lock() = external.map(|external| Box::new(external) as _);
     Ok(editor)
 }
 

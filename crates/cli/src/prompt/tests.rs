@@ -5,7 +5,7 @@ use std::{path::Path, time::Duration};
 use clap::Parser as _;
 use kvraft_client::{Completed, Error, OpId, Outcome, proto::mvccpb::KeyValue};
 
-use super::{Command, editor::Completions, pipelined, refusal, settings::Settings};
+use super::{Command, describe_parse_error, editor::Completions, pipelined, settings::Settings};
 
 /// Tab completes commands, and options after their first character.
 #[test]
@@ -20,24 +20,24 @@ fn tab_completes_commands_and_options() {
     assert!(all.len() == 10 && all.contains(&"help ".to_owned()), "{all:?}");
 }
 
-/// An invalid line gets a one-line error with a suggestion.
 #[test]
-fn wrong_lines_are_explained_briefly() {
+fn invalid_line_gets_a_one_line_error() {
     let program = clap::Command::new("kvraft").subcommand(clap::Command::new("watch"));
-    let refusal =
-        |line: &str| refusal(&Command::try_parse_from(line.split(' ')).unwrap_err(), &program);
-    assert_eq!(refusal("fetch k"), "there is no command \"fetch\": help lists the commands");
+    let error = |line: &str| {
+        describe_parse_error(&Command::try_parse_from(line.split(' ')).unwrap_err(), &program)
+    };
+    assert_eq!(error("fetch k"), "unknown command \"fetch\": help lists the commands");
     assert_eq!(
-        refusal("watch k"),
-        "watch is no command of this prompt: run `kvraft watch` in a shell"
+        error("watch k"),
+        "watch is not available at this prompt: run `kvraft watch` in a shell"
     );
     assert_eq!(
-        refusal("get"),
+        error("get"),
         "the following required arguments were not provided: <KEY>; \
          usage: get <KEY> [RANGE_END]"
     );
     assert_eq!(
-        refusal("get k --limit x"),
+        error("get k --limit x"),
         "invalid value 'x' for '--limit <COUNT>': invalid digit found in string"
     );
     assert!(matches!(Command::try_parse_from(["quit"]), Ok(Command::Exit)));
@@ -45,7 +45,7 @@ fn wrong_lines_are_explained_briefly() {
 
 /// Pipelined results are formatted as in KVRaft (Go).
 #[test]
-fn results_are_printed_under_their_numbers() {
+fn pipelined_results_show_operation_numbers() {
     let line = |result| pipelined::line(&Completed { op: OpId(3), result });
     assert_eq!(line(Ok(Outcome::Get(None))), "Result: {3 }");
     let found = KeyValue { value: "blue".into(), ..KeyValue::default() };
@@ -54,9 +54,8 @@ fn results_are_printed_under_their_numbers() {
     assert_eq!(line(Err(lost)), "error: operation 3: the session was lost 3 times in a row");
 }
 
-/// The shipped file parses, and unknown keys are rejected.
 #[test]
-fn a_file_configures_a_client() {
+fn shipped_file_parses_and_unknown_keys_are_rejected() {
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../../config/client.toml");
     let settings = Settings::read(Some(Path::new(file))).unwrap();
     assert_eq!(settings.connection().endpoints().len(), 3);

@@ -133,7 +133,7 @@ fn empty_variables_are_none() {
     for name in ["COORD", "CACERT", "CERT", "KEY", "USER", "PASSWORD", "INSECURE_SKIP_TLS_VERIFY"] {
         get.env(format!("KVRAFT_{name}"), "");
     }
-    refused(&get.output().unwrap(), &["No server answers"]);
+    refused(&get.output().unwrap(), &["No server responds"]);
     // This enables TLS, but there is still no server.
     get.env("KVRAFT_INSECURE_SKIP_TLS_VERIFY", "1");
     refused(&get.output().unwrap(), &["127.0.0.1:1"]);
@@ -166,7 +166,7 @@ fn unusable_directory_is_named() {
     refused(&command(Path::new("/proc/kvraft")).output().unwrap(), &["/proc/kvraft"]);
     // Unrelated files are not mistaken for a cluster's data.
     let name = root.to_str().unwrap();
-    refused(&run(&["cluster", "--data-dir", name]), &[name, "was not made by `kvraft cluster`"]);
+    refused(&run(&["cluster", "--data-dir", name]), &[name, "was not created by `kvraft cluster`"]);
     refused(&run(&["log", name]), &[name]);
 }
 
@@ -285,8 +285,8 @@ fn configuration_errors_name_file_and_key() {
     let name = path.to_str().unwrap();
     let cases = [
         (good.replace("heartbeat-interval", "heartbeat"), "did you mean `heartbeat-interval`?"),
-        (good.replace("\"100ms\"", "\"3 parsecs\""), "\"3 parsecs\" is no time"),
-        (good.replace("\"64MiB\"", "\"64MB\""), "\"64MB\" is no size"),
+        (good.replace("\"100ms\"", "\"3 parsecs\""), "\"3 parsecs\" is not a duration"),
+        (good.replace("\"64MiB\"", "\"64MB\""), "\"64MB\" is not a size"),
         (good.replace("\"100ms\"", "\"900ms\""), "heartbeat-interval = 900ms"),
         (good.replace("127.0.0.1:2379", "localhost"), "listen-client"),
         (good.replace("\"info\"", "\"inof\""), "\"inof\" is no level; write error, warn, info"),

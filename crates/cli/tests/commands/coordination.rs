@@ -261,7 +261,7 @@ fn whoever_waits_is_told_for_whom() {
         store.say(&["put", "l/data", "1"]);
         let mut waiting = store.follow(arguments);
         let mut errors = BufReader::new(waiting.running.0.stderr.take().unwrap()).lines();
-        assert_eq!(errors.next().unwrap().unwrap(), "waiting until the key l/data is gone");
+        assert_eq!(errors.next().unwrap().unwrap(), "waiting for the current holder l/data");
         store.say(&["del", "l/data"]);
         assert!(waiting.next(1)[0].starts_with("l/"));
         waiting.signal("TERM");

@@ -77,7 +77,7 @@ fn a_lost_majority_is_named() {
         if said.contains("no leader") { Ok(said) } else { Err(said) }
     });
     assert!(said.contains(&format!("These answer: {}.", clients[0])), "{said}");
-    let silent = said.lines().find(|line| line.starts_with("These do not: ")).unwrap();
+    let silent = said.lines().find(|line| line.starts_with("Not responding: ")).unwrap();
     assert!(silent.contains(&clients[1]) && silent.contains(&clients[2]), "{said}");
 
     // A watcher also reports the loss of the leader, and the recovery.
@@ -87,7 +87,7 @@ fn a_lost_majority_is_named() {
     let mut errors = BufReader::new(watch.stderr.take().unwrap()).lines().map(Result::unwrap);
     assert!(errors.any(|line| line.contains("has no leader")));
     nodes[1].start(&[]);
-    assert!(errors.any(|line| line.contains("There is a leader again")));
+    assert!(errors.any(|line| line.contains("the watch has resumed")));
     watch.kill().unwrap();
     watch.wait().unwrap();
 }

@@ -154,7 +154,7 @@ fn passwords_are_read_and_not_shown() {
     let error = refusal(&node, &["backup", text(&node.data.with_extension("db"))], "");
     assert!(error.contains("--user NAME"), "{error}");
     let error = refusal(&node, &["--user", "root", "get", "first"], "");
-    assert!(error.contains("a password is needed"), "{error}");
+    assert!(error.contains("a password is required"), "{error}");
     let error = refusal(&node, &["--user", "root:wrong", "get", "first"], "");
     assert!(error.contains("authentication failed") && !error.contains("wrong"), "{error}");
     assert_eq!(say(&node, &["--user", "root", "get", "first"], "first\n"), "first\n1\n");

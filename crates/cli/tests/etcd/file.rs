@@ -29,7 +29,7 @@ fn a_configuration_file_takes_the_place_of_flags() {
     let expected = ["name = \"infra0\"", "data-dir = \"infra0.etcd\"", "auto-compaction = \"1h\""];
     assert_has(&config, &expected);
     assert!(notes.contains("are ignored: ETCD_DATA_DIR, --name"), "{notes}");
-    assert!(notes.contains("snapshot-count changes nothing here"), "{notes}");
+    assert!(notes.contains("snapshot-count has no effect"), "{notes}");
     let check = Launch::new("etcd --check-config", &variables[..1]);
     let checked = check.to_command(&folder).output().unwrap();
     assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));
@@ -63,7 +63,7 @@ fn a_server_that_is_to_join_prints_that() {
     fs::write(&path, &config).unwrap();
     let read = |what| kvraft(&["server", "--config", path.to_str().unwrap(), what]).unwrap();
     assert_eq!(read("--print-config"), config);
-    assert!(read("--check-config").contains("is right: a new member"));
+    assert!(read("--check-config").contains("is valid: a new member"));
 }
 
 /// Line endings, byte order marks and UTF-16 do not change a file's meaning.

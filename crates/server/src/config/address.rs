@@ -9,7 +9,7 @@ use super::{LISTEN_OFF, UnixUrl};
 
 /// An invalid listen address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{text:?} is no address to listen on: {why}")]
+#[error("{text:?} is not a valid listen address: {why}")]
 pub struct AddressError {
     text: String,
     why: String,
@@ -39,10 +39,14 @@ pub fn parse_listen_address(text: &str) -> Result<SocketAddr, AddressError> {
     }
     let (host, port) = match address.rsplit_once(':') {
         Some((host, port)) if port.parse::<u16>().is_ok() => (host, port),
-        _ => return Err(failed("write HOST:PORT, as in 127.0.0.1:2379 or localhost:2379".into())),
+        _ => {
+            return Err(failed(
+                "expected HOST:PORT, as in 127.0.0.1:2379 or localhost:2379".into(),
+            ));
+        }
     };
     if host.is_empty() {
-        return Err(failed(format!("write 0.0.0.0:{port} for every address of this machine")));
+        return Err(failed(format!("use 0.0.0.0:{port} for every address of this machine")));
     }
     let found = address.to_socket_addrs();
     let found: Vec<_> = found.map_err(|error| failed(format!("{host}: {error}")))?.collect();
@@ -101,9 +105,8 @@ pub(crate) fn is_of_this_machine(address: &str) -> bool {
 mod tests {
     use super::parse_listen_address;
 
-    /// Host names are resolved.
     #[test]
-    fn names_and_addresses_are_read() {
+    fn addresses_are_parsed_and_host_names_resolved() {
         let read = |text| parse_listen_address(text).map(|address| address.to_string());
         for text in ["127.0.0.1:2379", "0.0.0.0:0", "[::1]:2379"] {
             assert_eq!(read(text).as_deref(), Ok(text));
@@ -113,15 +116,14 @@ mod tests {
         assert_eq!(parse_listen_address("http://localhost:2379/"), Ok(local));
     }
 
-    /// The error suggests a valid form.
     #[test]
-    fn nowhere_is_refused() {
+    fn error_suggests_a_valid_form() {
         for (text, help) in [
-            ("localhost", "write HOST:PORT"),
-            ("localhost:x", "write HOST:PORT"),
-            ("127.0.0.1:70000", "write HOST:PORT"),
-            (":2379", "write 0.0.0.0:2379"),
-            ("", "write HOST:PORT"),
+            ("localhost", "expected HOST:PORT"),
+            ("localhost:x", "expected HOST:PORT"),
+            ("127.0.0.1:70000", "expected HOST:PORT"),
+            (":2379", "use 0.0.0.0:2379"),
+            ("", "expected HOST:PORT"),
         ] {
             let error = parse_listen_address(text).unwrap_err().to_string();
             assert!(error.contains(help) && error.contains(&format!("{text:?}")), "{error}");

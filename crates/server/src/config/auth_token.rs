@@ -33,7 +33,7 @@ pub struct JwtSettings {
 /// An invalid auth token setting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{0}: write simple, or jwt,sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=5m as for etcd"
+    "{0}: expected simple, or jwt,sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=5m as in etcd"
 )]
 pub struct AuthTokenError(String);
 
@@ -48,7 +48,7 @@ impl FromStr for AuthToken {
         match (parts.next(), text.contains(',')) {
             (Some("simple"), false) => return Ok(Self::Simple),
             (Some("jwt"), _) => {}
-            _ => return Err(AuthTokenError(format!("{text:?} is no kind of token"))),
+            _ => return Err(AuthTokenError(format!("{text:?} is not a token type"))),
         }
         let mut jwt = JwtSettings {
             sign_method: String::new(),
@@ -57,7 +57,7 @@ impl FromStr for AuthToken {
             time_to_live: TIME_TO_LIVE_DEFAULT,
         };
         for part in parts {
-            let wrong = || AuthTokenError(format!("{part:?} is no option of jwt"));
+            let wrong = || AuthTokenError(format!("{part:?} is not a jwt option"));
             let (key, value) = part.split_once('=').ok_or_else(wrong)?;
             match key {
                 "sign-method" => value.clone_into(&mut jwt.sign_method),
@@ -72,7 +72,7 @@ impl FromStr for AuthToken {
             }
         }
         if jwt.sign_method.parse::<Algorithm>().is_err() {
-            let text = format!("{:?} is no sign-method that is known here", jwt.sign_method);
+            let text = format!("{:?} is not a supported sign-method", jwt.sign_method);
             return Err(AuthTokenError(text));
         }
         let is_secret = jwt.sign_method.starts_with("HS");
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_of_etcd_are_read() {
+    fn etcd_syntax_is_parsed() {
         let read = |text: &str| text.parse::<AuthToken>();
         assert_eq!(read("simple"), Ok(AuthToken::Simple));
         let text = "jwt,sign-method=RS256,pub-key=a.pub,priv-key=a.key,ttl=10m";
@@ -147,6 +147,6 @@ mod tests {
             assert!(read(wrong).is_err(), "{wrong}");
         }
         let error = read("jwt,sign-method=HS256,priv-key=a,ttl=1h30m").unwrap_err().to_string();
-        assert!(error.starts_with("ttl: \"1h30m\" is no time"), "{error}");
+        assert!(error.starts_with("ttl: \"1h30m\" is not a duration"), "{error}");
     }
 }

@@ -159,11 +159,11 @@ impl Limits {
             return Err(limit("journal-segment-size", number, "is too large: at most 1GiB"));
         }
         if (ENTRY_SIZE_BYTES_MAX as u64) < self.append_size {
-            let text = "is more than the greatest entry, 1638400 bytes";
+            let text = "exceeds the maximum entry size, 1638400 bytes";
             return Err(limit("append-size", self.append_size, text));
         }
         if self.overlay_size < self.checkpoint_size {
-            let text = "is less than checkpoint-size, so that nothing would ever be settled";
+            let text = "is less than checkpoint-size, so no checkpoint would ever start";
             return Err(limit("overlay-size", self.overlay_size, text));
         }
         if self.snapshot_rate < SNAPSHOT_RATE_MIN {

@@ -1,4 +1,4 @@
-//! The configuration as it is written: in TOML, with what may be left out left out.
+//! The TOML form of the configuration, in which most keys are optional.
 //!
 //! Ids may be left out where names stand. An id is then a function of the cluster's token and the
 //! member's name alone (see [`derived_id`]), so that every server computes the same ids from the
@@ -32,16 +32,14 @@ use super::{
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct ConfigFile {
     /// This server's member id. Optional if `name` is set.
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "id")]
+    #[serde(default, deserialize_with = "id")]
     pub member: Option<u64>,
     /// This server's member name. Optional if `member` is set.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
     /// The cluster id, shared by all its servers. By default it is derived from the token, or is 1.
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "id")]
+    #[serde(default, deserialize_with = "id")]
     pub cluster: Option<u64>,
     /// A string unique to this cluster, from which missing ids are derived.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_token: Option<String>,
     /// The data directory, relative to the configuration file.
     pub data_dir: PathBuf,
@@ -58,11 +56,7 @@ pub struct ConfigFile {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub listen_client_unix: Vec<UnixUrl>,
     /// A listen address for metrics and health checks, in addition to the client addresses.
-    #[serde(
-        default,
-        skip_serializing_if = "Option::is_none",
-        deserialize_with = "listen_address_option"
-    )]
+    #[serde(default, deserialize_with = "listen_address_option")]
     pub listen_metrics: Option<SocketAddr>,
     /// Whether `listen-metrics` uses TLS, with the client TLS settings.
     #[serde(default)]
@@ -102,14 +96,14 @@ pub struct ConfigFile {
     pub election_timeout: Duration,
     /// Maximum delay before a campaign once the connection to the leader has closed. Defaults to 50
     /// ms, or to the election timeout if that is shorter.
-    #[serde(default, skip_serializing_if = "Option::is_none", with = "units::time_option")]
+    #[serde(default, with = "units::time_option")]
     pub fail_over_jitter: Option<Duration>,
     /// The request timeout. Defaults to 5 s plus two election timeouts, as in etcd.
-    #[serde(default, skip_serializing_if = "Option::is_none", with = "units::time_option")]
+    #[serde(default, with = "units::time_option")]
     pub request_timeout: Option<Duration>,
     /// The retention for auto-compaction: `8h` or `10000 revisions`. By default, all revisions are
     /// kept.
-    #[serde(default, skip_serializing_if = "Option::is_none", with = "super::retention")]
+    #[serde(default, with = "super::retention")]
     pub auto_compaction: Option<Retention>,
     /// Serves linearizable reads from a clock-based lease, without a quorum round.
     #[serde(default)]
@@ -121,38 +115,30 @@ pub struct ConfigFile {
     #[serde(default)]
     pub volatile_disk: bool,
     /// The server certificate for clients. Enables TLS, except on `listen-client-plain`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cert_file: Option<PathBuf>,
     /// Its private key.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_file: Option<PathBuf>,
     /// The CA for verifying client certificates, which are then required.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trusted_ca_file: Option<PathBuf>,
     /// Whether a client's certificate identifies its user. A certificate is required whenever a CA
     /// is set.
     #[serde(default)]
     pub client_cert_auth: bool,
     /// The revocation list for client certificates.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_crl_file: Option<PathBuf>,
     /// Serves clients over TLS with a self-signed certificate, unless `cert-file` is set.
     #[serde(default)]
     pub auto_tls: bool,
     /// The certificate presented to peers. Makes all peer connections use TLS.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer_cert_file: Option<PathBuf>,
     /// Its private key.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer_key_file: Option<PathBuf>,
     /// The CA for verifying peer certificates.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer_trusted_ca_file: Option<PathBuf>,
     /// Whether peers must present a certificate. With TLS, they always must.
     #[serde(default)]
     pub peer_client_cert_auth: bool,
     /// The revocation list for peer certificates.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer_crl_file: Option<PathBuf>,
     /// The allowed common names of peer certificates. If empty, all are allowed.
     #[serde(default)]
@@ -165,10 +151,8 @@ pub struct ConfigFile {
     #[serde(default)]
     pub cipher_suites: Vec<String>,
     /// The minimum TLS version.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_min_version: Option<String>,
     /// The maximum TLS version.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_max_version: Option<String>,
     /// The type of token that clients receive at login, in the syntax of etcd's flag.
     #[serde(default, with = "super::auth_token")]
@@ -186,7 +170,6 @@ pub struct ConfigFile {
     #[serde(default = "default_log_level")]
     pub log_level: String,
     /// The coordinator's address for servers, as `host:port`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub coord: Option<String>,
     /// Client addresses of a running cluster for a new server to join.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -198,10 +181,8 @@ pub struct ConfigFile {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub learner: bool,
     /// The tracing server's address, as `host:port`. Without it, tracing is disabled.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tracing_server: Option<String>,
     /// This server's name in traces; `server` and its id by default.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tracing_identity: Option<String>,
     /// The size of the flight recorder's ring, or `off`.
     #[serde(default = "default_flight_recorder", with = "units::size_or_off")]
@@ -219,7 +200,7 @@ pub struct ConfigFile {
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct MemberEntry {
     /// Its id. Optional if `name` is set.
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "id")]
+    #[serde(default, deserialize_with = "id")]
     pub id: Option<u64>,
     /// Its name.
     #[serde(default)]
@@ -285,7 +266,7 @@ impl ConfigFile {
             ConfigError::Set { given: key_and_value.to_owned(), why, hint }
         };
         let (key, value) =
-            key_and_value.split_once('=').ok_or_else(|| failed("write KEY=VALUE"))?;
+            key_and_value.split_once('=').ok_or_else(|| failed("expected KEY=VALUE"))?;
         let (key, value) = (key.trim(), value.trim());
         let document = toml::from_str::<toml::Table>(&format!("value = {value}"));
         let value = document.ok().and_then(|mut table| table.remove("value"));
@@ -294,17 +275,14 @@ impl ConfigFile {
         let value = value.unwrap_or_else(text);
         let mut table =
             toml::Table::try_from(&*self).map_err(|error| failed(&error.to_string()))?;
-        let mut place = &mut table;
-        let mut parts = key.split('.').peekable();
-        while let Some(part) = parts.next() {
-            if parts.peek().is_none() {
-                place.insert(part.to_owned(), value);
-                break;
-            }
-            let inner = place.entry(part).or_insert_with(|| toml::Table::new().into());
-            place =
-                inner.as_table_mut().ok_or_else(|| failed("there is nothing below this key"))?;
+        let mut parts = key.split('.');
+        let name = parts.next_back().unwrap_or(key);
+        let mut parent = &mut table;
+        for part in parts {
+            let inner = parent.entry(part).or_insert_with(|| toml::Table::new().into());
+            parent = inner.as_table_mut().ok_or_else(|| failed("this key is not a table"))?;
         }
+        parent.insert(name.to_owned(), value);
         *self = table.try_into().map_err(|error: toml::de::Error| failed(error.message()))?;
         Ok(())
     }
@@ -478,7 +456,7 @@ fn own_id(
         (None, None) => return Err(ConfigError::NoSuchName { name: name.to_owned() }),
     };
     if named.next().is_some() {
-        return Err(ConfigError::Members("two of them have the name of this server"));
+        return Err(ConfigError::Members("this server's name is listed twice"));
     }
     match id {
         Some(id) if id != found.id.0 => {
@@ -512,10 +490,10 @@ fn lookalike(text: &str, error: &toml::de::Error) -> Option<String> {
     let odd = line.into_iter().find(is_odd)?;
     let plain = if odd.is_whitespace() { "a plain space" } else { "a straight quote" };
     let number = u32::from(odd);
-    Some(format!("\nthis line has the character U+{number:04X}: is {plain} meant?"))
+    Some(format!("\nthis line has the character U+{number:04X}: did you mean {plain}?"))
 }
 
-/// "did you mean", when the parser met a key that does not exist and one is near.
+/// Suggests a similar key if the parser met an unknown one.
 pub(super) fn hint(message: &str) -> String {
     let quoted: Vec<&str> = message.split('`').skip(1).step_by(2).collect();
     let Some((unknown, known)) = quoted.split_first().filter(|_| message.contains("unknown field"))
@@ -537,10 +515,10 @@ pub(super) fn hint(message: &str) -> String {
 fn id<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
     let id = i64::deserialize(from)?;
     let id = u64::try_from(id).ok().filter(|id| *id != 0);
-    id.map(Some).ok_or_else(|| serde::de::Error::custom("an id is a number from 1 up"))
+    id.map(Some).ok_or_else(|| serde::de::Error::custom("an id must be a positive number"))
 }
 
-/// For those who need no second cluster.
+/// The cluster id if there is neither an id nor a token.
 pub(super) const DEFAULT_CLUSTER: u64 = 1;
 
 fn default_gateway() -> bool {

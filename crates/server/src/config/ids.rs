@@ -49,7 +49,7 @@ impl IdSalt {
             entries.extend(addresses.iter().map(|address| format!("{id}={address}")));
         }
         // Each founder then lists itself under a local address, so the founders' lists differ.
-        if 0 < local_count && local_count < file.members.len() {
+        if local_count > 0 && local_count < file.members.len() {
             return Self::default();
         }
         entries.sort();

@@ -112,10 +112,14 @@ impl ServerConfig {
         for info in self.members.iter().map(MemberConfig::info) {
             let (peers, clients) = (&info.peer_addresses, &info.client_addresses);
             if peers.is_empty() || peers.iter().any(|address| !address.contains(':')) {
-                return Err(ConfigError::Members("each needs its peer address as host:port"));
+                return Err(ConfigError::Members(
+                    "each needs a peer address in the form host:port",
+                ));
             }
             if peers.len().max(clients.len()) > MEMBER_ADDRESSES_MAX {
-                return Err(ConfigError::Members("each has at most 8 peer and 8 client addresses"));
+                return Err(ConfigError::Members(
+                    "each may have at most 8 peer and 8 client addresses",
+                ));
             }
         }
         Ok(())
@@ -279,7 +283,7 @@ mod tests {
             ("listen-client-unix=['unixs://s']", "needs cert-file"),
             ("listen-peer-unix=['unixs://s']", "needs peer-cert-file"),
             ("listen-client=unix://s", "listen-client-unix"),
-            ("members=[{id = 1, peer = 'a:1,b'}]", "as host:port"),
+            ("members=[{id = 1, peer = 'a:1,b'}]", "form host:port"),
             (&nine, "at most 8"),
         ] {
             let error = config(&[setting]).unwrap_err().to_string();

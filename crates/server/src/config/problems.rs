@@ -12,7 +12,8 @@ const REQUIRED: [(&str, &str); 3] =
 pub(super) fn summary(text: &str) -> String {
     let Ok(file) = text.parse::<Table>() else { return String::new() };
     let missing = REQUIRED.iter().filter(|(key, _)| !file.contains_key(*key));
-    let mut problems: Vec<_> = missing.map(|(key, _)| format!("{key}: it is required")).collect();
+    let mut problems: Vec<_> =
+        missing.map(|(key, _)| format!("{key}: missing required key")).collect();
     for (key, value) in file {
         match value {
             Value::Table(limits) if key == "limits" => {
@@ -51,7 +52,7 @@ mod tests {
         let found = summary(text);
         for expected in [
             "4 problems",
-            "- data-dir: it is required",
+            "- data-dir: missing required key",
             "- datadir: unknown field `datadir`; did you mean `data-dir`?",
             "- election-timeout: ",
             "- limits.quota: ",

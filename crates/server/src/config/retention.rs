@@ -2,7 +2,7 @@
 
 use std::{fmt, str::FromStr, time::Duration};
 
-use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
+use serde::{Deserializer, Serializer};
 
 use super::units;
 
@@ -17,7 +17,9 @@ pub enum Retention {
 
 /// An invalid retention setting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is neither a time nor a number of revisions: write 8h or \"10000 revisions\"")]
+#[error(
+    "{0:?} is neither a duration nor a number of revisions: expected 8h or \"10000 revisions\""
+)]
 pub struct RetentionError(String);
 
 impl FromStr for Retention {
@@ -27,7 +29,7 @@ impl FromStr for Retention {
         let failed = || RetentionError(text.to_owned());
         let count = text.trim().strip_suffix("revisions").map(str::trim);
         if let Some(count) = count {
-            let count = count.parse().ok().filter(|count| 0 < *count);
+            let count = count.parse().ok().filter(|count| *count > 0);
             return count.map(Self::Revisions).ok_or_else(failed);
         }
         // A bare number is ambiguous: it could mean hours or milliseconds.
@@ -56,8 +58,7 @@ pub(super) fn serialize<S: Serializer>(it: &Option<Retention>, out: S) -> Result
 pub(super) fn deserialize<'de, D: Deserializer<'de>>(
     from: D,
 ) -> Result<Option<Retention>, D::Error> {
-    let text = units::text_of(&toml::Value::deserialize(from)?);
-    text.parse().map(Some).map_err(D::Error::custom)
+    units::deserialize_text(from, str::parse::<Retention>).map(Some)
 }
 
 #[cfg(test)]
@@ -65,13 +66,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_or_a_number_is_read_and_written() {
+    fn durations_and_revision_counts_round_trip() {
         for text in ["8h", "90m", "10000 revisions"] {
             assert_eq!(text.parse::<Retention>().map(|it| it.to_string()), Ok(text.to_owned()));
         }
         for text in ["", "0", "8", "0s", "0 revisions", "many revisions", "1 day"] {
             let error = text.parse::<Retention>().unwrap_err().to_string();
-            assert!(error.contains("write 8h"), "{error}");
+            assert!(error.contains("expected 8h"), "{error}");
         }
     }
 }

@@ -34,9 +34,8 @@ fn read(text: &str) -> Result<ServerConfig, ConfigError> {
     config
 }
 
-/// The smallest file has the documented defaults.
 #[test]
-fn defaults_are_as_documented() {
+fn smallest_file_has_the_documented_defaults() {
     let config = read(SMALLEST).unwrap();
     assert_eq!(config.heartbeat_interval, Duration::from_millis(100));
     assert_eq!(config.election_timeout, Duration::from_millis(1000));
@@ -66,7 +65,6 @@ fn tls_of(port: &str) -> TlsSettings {
     }
 }
 
-/// A written configuration parses to the same value.
 #[test]
 fn file_round_trips() {
     let mut config = ConfigFile::parse(SMALLEST).unwrap().resolve().unwrap();
@@ -87,9 +85,8 @@ fn file_round_trips() {
     assert_eq!(ConfigFile::parse(&text).unwrap().resolve().unwrap(), config);
 }
 
-/// Times and sizes are read with and without a unit.
 #[test]
-fn units_may_be_written_or_left_out() {
+fn units_are_optional() {
     let more = "heartbeat-interval = \"3s\"\nelection-timeout = 30000\n";
     let limits = "[limits]\njournal-segment-size = 8192\nuncommitted-size = \"1MiB\"\n";
     let config = read(&format!("{more}{SMALLEST}{limits}")).unwrap();
@@ -100,9 +97,8 @@ fn units_may_be_written_or_left_out() {
     assert_eq!(config.limits.retained_entries, Limits::default().retained_entries);
 }
 
-/// Names and a token suffice: every server derives the same stable ids from them.
 #[test]
-fn ids_are_made_of_token_and_names() {
+fn ids_are_derived_from_token_and_names() {
     let file = |name: &str, token: &str| {
         ConfigFile::parse(&format!(
             "name = \"{name}\"\ncluster-token = \"{token}\"\ndata-dir = \"d\"\n\
@@ -119,21 +115,20 @@ fn ids_are_made_of_token_and_names() {
     assert_eq!(derived_id("prod", "b"), PROD_B);
     assert_ne!(file("b", "test").resolve().unwrap().cluster, config.cluster);
     let error = file("c", "prod").resolve().unwrap_err().to_string();
-    assert!(error.contains("name: \"c\" is none of the members' names"), "{error}");
+    assert!(error.contains("name: \"c\" is not in the member list"), "{error}");
     let mut both = file("b", "prod");
     both.member = Some(5);
     assert!(both.resolve().unwrap_err().to_string().contains("not 5"));
-    let mut untold = file("b", "prod");
-    untold.cluster_token = None;
-    assert!(untold.resolve().unwrap_err().to_string().contains("no cluster-token"));
+    let mut tokenless = file("b", "prod");
+    tokenless.cluster_token = None;
+    assert!(tokenless.resolve().unwrap_err().to_string().contains("no cluster-token"));
 }
 
 /// The original result of `derived_id("prod", "b")`.
 const PROD_B: u64 = 2_868_682_901_675_871_610;
 
-/// Any key can be set by a flag. An error names the key and suggests a similar one.
 #[test]
-fn keys_are_set_one_by_one() {
+fn set_changes_any_key_and_suggests_similar_keys() {
     let mut file = ConfigFile::parse(SMALLEST).unwrap();
     for set in ["limits.retained-entries=100", "log-level=info,h2=debug", "election-timeout = 2s"] {
         file.set(set).unwrap();
@@ -145,9 +140,9 @@ fn keys_are_set_one_by_one() {
     for (set, expected) in [
         ("limits.retained=1", "did you mean `retained-entries`?"),
         ("limits.retained-entries=many", "limits.retained-entries=many: invalid type"),
-        ("limits.checkpoint-size=8MB", "\"8MB\" is no size"),
-        ("limits", "write KEY=VALUE"),
-        ("log-level.x=1", "nothing below"),
+        ("limits.checkpoint-size=8MB", "\"8MB\" is not a size"),
+        ("limits", "expected KEY=VALUE"),
+        ("log-level.x=1", "not a table"),
     ] {
         let error = file.clone().set(set).unwrap_err().to_string();
         assert!(error.contains(expected), "{set}: {error}");
@@ -184,16 +179,16 @@ fn errors_name_the_key() {
         (format!("heartbeat = 3\n{SMALLEST}"), "did you mean `heartbeat-interval`?"),
         (SMALLEST.replace("listen-peer", "listen-pear"), "did you mean `listen-peer`?"),
         (SMALLEST.replace("peer = \"127.0.0.1:3380", "pear = \"127"), "did you mean `peer`?"),
-        (SMALLEST.replace("member = 2", "member = 0"), "an id is a number from 1 up"),
-        (SMALLEST.replace("member = 2", "member = -2"), "an id is a number from 1 up"),
+        (SMALLEST.replace("member = 2", "member = 0"), "an id must be a positive number"),
+        (SMALLEST.replace("member = 2", "member = -2"), "an id must be a positive number"),
         (SMALLEST.replace("member = 2", ""), "member: neither this server's id"),
         (SMALLEST.replace("id = 1,", ""), "members: 127.0.0.1:3380 needs an id or a name"),
-        (SMALLEST.replace("id = 1", "id = 2"), "members: they need different ids"),
-        (SMALLEST.replace("127.0.0.1:3380", "nowhere"), "members: each needs its peer address"),
+        (SMALLEST.replace("id = 1", "id = 2"), "members: ids must be unique"),
+        (SMALLEST.replace("127.0.0.1:3380", "nowhere"), "members: each needs a peer address"),
         (SMALLEST.replace("127.0.0.1:2379\"\nl", "here\"\nl"), "listen-client"),
         (format!("log-format = \"xml\"\n{SMALLEST}"), "log-format"),
         (format!("election-timeout = 50\n{SMALLEST}"), "election-timeout = 50ms"),
-        (format!("election-timeout = \"2 days\"\n{SMALLEST}"), "\"2 days\" is no time"),
+        (format!("election-timeout = \"2 days\"\n{SMALLEST}"), "\"2 days\" is not a duration"),
         (format!("fail-over-jitter = \"2s\"\n{SMALLEST}"), "fail-over-jitter = 2s is longer"),
         (
             format!("lease-reads = true\nclock-drift-max = 850000\n{SMALLEST}"),
@@ -213,8 +208,8 @@ fn errors_name_the_key() {
         (format!("{SMALLEST}[limits]\nappend-size = 0"), "limits.append-size = 0"),
         (format!("{SMALLEST}[limits]\njournal-segment-size = 5"), "limits.journal-segment-size"),
         (format!("{SMALLEST}[limits]\nretain = 5"), "unknown field `retain`"),
-        (SMALLEST.replace("\"data\"", "“data”"), "U+201C: is a straight quote meant?"),
-        (SMALLEST.replace("data-dir =", "data-dir\u{a0}="), "U+00A0: is a plain space meant?"),
+        (SMALLEST.replace("\"data\"", "“data”"), "U+201C: did you mean a straight quote?"),
+        (SMALLEST.replace("data-dir =", "data-dir\u{a0}="), "U+00A0: did you mean a plain space?"),
     ];
     for (text, expected) in cases {
         let error = read(&text).unwrap_err().to_string();
@@ -224,7 +219,6 @@ fn errors_name_the_key() {
     assert!(missing.to_string().starts_with("cannot read /nowhere/x.toml"), "{missing}");
 }
 
-/// A new data directory needs a cluster with this server in it; one that exists does not.
 #[test]
 fn only_a_new_data_directory_needs_this_server_among_the_members() {
     let config = read(SMALLEST).unwrap();
@@ -257,9 +251,8 @@ fn only_a_new_data_directory_needs_this_server_among_the_members() {
     assert!(error.contains("members: 1 to 7"), "{error}");
 }
 
-/// A joining server always starts as a learner, and knows the other members' addresses.
 #[test]
-fn who_joins_begins_as_a_learner() {
+fn joining_server_starts_as_a_learner() {
     let member = |id: u64, is_learner| pb::Member {
         id,
         name: format!("m{id}"),
@@ -284,10 +277,8 @@ fn who_joins_begins_as_a_learner() {
     assert!(JoinInfo::from_list(&[]).is_err());
 }
 
-/// A joining server fits into its initial configuration, even if the cluster is full or in a joint
-/// configuration.
 #[test]
-fn who_joins_finds_room() {
+fn joining_server_fits_into_a_full_or_joint_configuration() {
     let member = |id: u64, is_learner| pb::Member { id, is_learner, ..Default::default() };
     let mut config = read(&SMALLEST.replace("member = 2", "member = 20")).unwrap();
     let learners = (2..=1 + limits::LEARNERS_MAX as u64).map(|id| member(id, true));
@@ -301,9 +292,8 @@ fn who_joins_finds_room() {
     assert_eq!(config.first_members().unwrap().to_string(), "(8 9 10 11 12 13 14) learners (20)");
 }
 
-/// Lease reads are off by default. When they are enabled, Raft gets the drift bound.
 #[test]
-fn leases_are_asked_for() {
+fn lease_reads_are_opt_in_and_pass_the_drift_bound() {
     assert_eq!(read(SMALLEST).unwrap().raft().lease, None);
     let config = read(&format!("lease-reads = true\nclock-drift-max = 500\n{SMALLEST}")).unwrap();
     assert_eq!(config.raft().lease.unwrap().drift_ppm_max, 500);
@@ -312,7 +302,7 @@ fn leases_are_asked_for() {
 /// Any file is either rejected or survives a round trip. The address lines are not mutated, because
 /// host names would be resolved. They come first, so that a mutation cannot add another.
 #[test]
-fn damaged_settings_are_refused_or_read() {
+fn mutated_settings_are_rejected_or_round_trip() {
     let addresses = "data-dir = \"d\"\nlisten-client = \"127.0.0.1:2379\"\n\
         listen-client-also = []\nlisten-metrics = \"127.0.0.1:1\"\nlisten-peer = \"127.0.0.1:2380\"\n";
     let rest = "election-timeout = \"2s\"\nheartbeat-interval = 100\nauto-compaction = \"8h\"\n\

@@ -26,7 +26,7 @@ fn decode(bytes: Vec<u8>) -> Result<String, String> {
         let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
         let byte = rest.first().copied().unwrap_or_default();
         format!(
-            "line {line} has the byte {byte:#04x}, which is no UTF-8; it may be saved as \
+            "line {line} has the byte {byte:#04x}, which is not UTF-8; it may be saved as \
              Windows-1252 or Latin-1 (\"ANSI\" in some editors): save it as UTF-8"
         )
     })?;
@@ -42,17 +42,15 @@ mod tests {
 
     const TEXT: &str = "name = \"a\"\ncluster-token = \"grün\"\n";
 
-    /// A byte-order mark is ignored.
     #[test]
-    fn utf_8_is_read_with_and_without_a_mark() {
+    fn byte_order_mark_is_ignored() {
         assert_eq!(decode(TEXT.into()).unwrap(), TEXT);
         assert_eq!(decode(format!("\u{feff}{TEXT}").into()).unwrap(), TEXT);
         assert_eq!(decode(Vec::new()).unwrap(), "");
     }
 
-    /// The error names the encoding and the fix.
     #[test]
-    fn other_encodings_are_told_how_to_be_saved() {
+    fn error_names_the_encoding_and_the_fix() {
         let units = |text: &str| text.encode_utf16().collect::<Vec<_>>();
         let marked = format!("\u{feff}{TEXT}");
         for text in [TEXT, &marked] {

@@ -33,14 +33,14 @@ const PEER: Keys = Keys {
 
 /// Extracts the client and peer TLS settings from a file.
 pub(super) fn resolve(file: &mut ConfigFile) -> Result<(TlsSettings, TlsSettings), ConfigError> {
-    let spoken = TlsSettings {
+    let protocol = TlsSettings {
         cipher_suites: std::mem::take(&mut file.cipher_suites),
         min_version: version("tls-min-version:", file.tls_min_version.take())?,
         max_version: version("tls-max-version:", file.tls_max_version.take())?,
         ..TlsSettings::default()
     };
-    spoken.check_versions().map_err(|error| {
-        let is_suite = !spoken.cipher_suites.is_empty();
+    protocol.check_versions().map_err(|error| {
+        let is_suite = !protocol.cipher_suites.is_empty();
         let key = if is_suite { "cipher-suites:" } else { "tls-min-version:" };
         ConfigError::Tls { key, why: error.to_string() }
     })?;
@@ -51,7 +51,7 @@ pub(super) fn resolve(file: &mut ConfigFile) -> Result<(TlsSettings, TlsSettings
         key_file: file.key_file.take(),
         trusted_ca_file: file.trusted_ca_file.take(),
         crl_file: file.client_crl_file.take(),
-        ..spoken.clone()
+        ..protocol.clone()
     };
     let peer = TlsSettings {
         self_signed: file.peer_auto_tls && file.peer_cert_file.is_none(),
@@ -60,7 +60,7 @@ pub(super) fn resolve(file: &mut ConfigFile) -> Result<(TlsSettings, TlsSettings
         trusted_ca_file: file.peer_trusted_ca_file.take(),
         crl_file: file.peer_crl_file.take(),
         allowed_cn: std::mem::take(&mut file.peer_cert_allowed_cn),
-        ..spoken
+        ..protocol
     };
     let ports =
         [(&CLIENT, &client, file.client_cert_auth), (&PEER, &peer, file.peer_client_cert_auth)];
@@ -110,13 +110,13 @@ fn check(keys: &Keys, settings: &TlsSettings) -> Result<(), ConfigError> {
         (Some(_), Some(_)) => {}
         (None, None) if settings.self_signed => {}
         (None, None) => {
-            let idle = [
+            let unused = [
                 (trusted_ca_file.is_some(), keys.trusted_ca),
                 (crl_file.is_some(), keys.crl),
                 (!allowed_cn.is_empty(), "peer-cert-allowed-cn"),
             ];
-            if let Some((_, key)) = idle.into_iter().find(|(is_given, _)| *is_given) {
-                return needs(key, keys.cert, "there is no TLS without the server's certificate");
+            if let Some((_, key)) = unused.into_iter().find(|(is_given, _)| *is_given) {
+                return needs(key, keys.cert, "TLS requires a server certificate");
             }
         }
     }

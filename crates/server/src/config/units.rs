@@ -1,16 +1,18 @@
 //! Parses durations and sizes: `100ms`, `3s`, `64MiB`, or a bare number of milliseconds or bytes.
 //! Files and flags share this parser, so they accept the same values.
 
-use std::time::Duration;
+use std::{fmt::Display, time::Duration};
+
+use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
 
 /// An invalid duration or size. The message quotes the input and lists valid forms.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UnitError {
     /// An invalid duration.
-    #[error("{0:?} is no time: write 100ms, 3s, 2m, 1h or a number of milliseconds")]
+    #[error("{0:?} is not a duration: expected 100ms, 3s, 2m, 1h or a number of milliseconds")]
     Time(String),
     /// An invalid size.
-    #[error("{0:?} is no size: write 512KiB, 64MiB, 1GiB or a number of bytes")]
+    #[error("{0:?} is not a size: expected 512KiB, 64MiB, 1GiB or a number of bytes")]
     Size(String),
 }
 
@@ -61,42 +63,41 @@ pub(super) fn time_text(time: Duration) -> String {
     print(u64::try_from(time.as_millis()).unwrap_or(u64::MAX), &TIMES)
 }
 
-/// Converts a TOML value to text, so that numbers and strings use the same parser.
-pub(super) fn text_of(value: &toml::Value) -> String {
-    match value {
-        toml::Value::String(text) => text.clone(),
+/// Deserializes a string or a number with one parser.
+pub(super) fn deserialize_text<'de, D: Deserializer<'de>, T, E: Display>(
+    from: D,
+    parse: impl FnOnce(&str) -> Result<T, E>,
+) -> Result<T, D::Error> {
+    let text = match toml::Value::deserialize(from)? {
+        toml::Value::String(text) => text,
         other => other.to_string(),
-    }
+    };
+    parse(&text).map_err(D::Error::custom)
 }
 
 /// For `#[serde(with)]`: a time.
 pub(super) mod time {
-    use std::time::Duration;
-
-    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+    use super::*;
 
     pub(crate) fn serialize<S: Serializer>(time: &Duration, out: S) -> Result<S::Ok, S::Error> {
-        out.serialize_str(&super::time_text(*time))
+        out.serialize_str(&time_text(*time))
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
-        let text = super::text_of(&toml::Value::deserialize(from)?);
-        super::parse_time(&text).map_err(D::Error::custom)
+        deserialize_text(from, parse_time)
     }
 }
 
 /// For `#[serde(with)]`: an optional time.
 pub(super) mod time_option {
-    use std::time::Duration;
-
-    use serde::{Deserializer, Serializer};
+    use super::*;
 
     pub(crate) fn serialize<S: Serializer>(
         time: &Option<Duration>,
         out: S,
     ) -> Result<S::Ok, S::Error> {
         match time {
-            Some(time) => super::time::serialize(time, out),
+            Some(time) => time::serialize(time, out),
             None => out.serialize_none(),
         }
     }
@@ -104,21 +105,20 @@ pub(super) mod time_option {
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
         from: D,
     ) -> Result<Option<Duration>, D::Error> {
-        super::time::deserialize(from).map(Some)
+        time::deserialize(from).map(Some)
     }
 }
 
 /// For `#[serde(with)]`: a size in bytes.
 pub(super) mod size {
-    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+    use super::*;
 
     pub(crate) fn serialize<S: Serializer>(size: &u64, out: S) -> Result<S::Ok, S::Error> {
-        out.serialize_str(&super::print(*size, &super::SIZES))
+        out.serialize_str(&print(*size, &SIZES))
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
-        let text = super::text_of(&toml::Value::deserialize(from)?);
-        super::parse_size(&text).map_err(D::Error::custom)
+        deserialize_text(from, parse_size)
     }
 }
 
@@ -132,15 +132,14 @@ pub fn parse_size_or_off(text: &str) -> Result<u64, UnitError> {
 
 /// For `#[serde(with)]`: a size in bytes; 0 is written as `off`.
 pub(super) mod size_or_off {
-    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+    use super::*;
 
     pub(crate) fn serialize<S: Serializer>(size: &u64, out: S) -> Result<S::Ok, S::Error> {
-        if *size == 0 { out.serialize_str("off") } else { super::size::serialize(size, out) }
+        if *size == 0 { out.serialize_str("off") } else { size::serialize(size, out) }
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
-        let text = super::text_of(&toml::Value::deserialize(from)?);
-        super::parse_size_or_off(&text).map_err(D::Error::custom)
+        deserialize_text(from, parse_size_or_off)
     }
 }
 
@@ -173,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_printed_is_read_back() {
+    fn formatted_values_round_trip() {
         for number in [0, 1, 999, 1_000, 1_500, 60_000, 7_200_000] {
             let time = parse_time(&print(number, &TIMES)).unwrap();
             assert_eq!(time.as_millis(), u128::from(number));

@@ -36,7 +36,7 @@ impl FromStr for UnixUrl {
     type Err = AddressError;
 
     fn from_str(text: &str) -> Result<Self, AddressError> {
-        let invalid = || AddressError::new(text, "write unix://PATH or unixs://PATH".to_owned());
+        let invalid = || AddressError::new(text, "expected unix://PATH or unixs://PATH".to_owned());
         let (scheme, rest) = text.trim().split_once(':').ok_or_else(invalid)?;
         let path = rest.strip_prefix("//").unwrap_or(rest);
         // `unix:2379` is a host name and a port.

@@ -18,11 +18,12 @@ use kvraft_replica::{Contact, PeerIdentity};
 use kvraft_store::{Directories, Identity, OpenError};
 use tokio::time;
 
+use super::server::{Server, read_identity};
 use crate::{
-    ConfigFile, FLIGHT_DIRECTORY, IdSalt, PeerTls, RealDisk, Server, ServerConfig, StartError,
-    config::{normalized_id, unsalted_cluster_id},
-    peers::try_describe,
-    read_identity,
+    config::{ConfigFile, IdSalt, ServerConfig, normalized_id, unsalted_cluster_id},
+    disk::{FLIGHT_DIRECTORY, RealDisk},
+    peers::{PeerTls, try_describe},
+    runtime::start_error::StartError,
 };
 
 /// Longest delay of the start. Slower members are asked again while the server runs.
@@ -176,7 +177,7 @@ fn reformat(data_dir: &Path, identity: &Identity) -> Result<bool, StartError> {
     Ok(true)
 }
 
-/// The search of one founder for its cluster.
+/// A founder's search for its cluster.
 struct Search<'a> {
     founder: &'a Founder,
     config: &'a ServerConfig,

@@ -46,9 +46,9 @@ pub(crate) fn role_text(role: &str, permissions: &[Permission]) -> Vec<u8> {
     let mut text = format!("Role {role}\n").into_bytes();
     for (title, kind) in [("KV Read:\n", Type::Read), ("KV Write:\n", Type::Write)] {
         text.extend_from_slice(title.as_bytes());
-        let is_meant =
+        let is_match =
             |permission: &&Permission| [kind, Type::Readwrite].contains(&permission.perm_type());
-        for Permission { key, range_end, .. } in permissions.iter().filter(is_meant) {
+        for Permission { key, range_end, .. } in permissions.iter().filter(is_match) {
             text.push(b'\t');
             text.extend(span_text(key, range_end));
             if !key.is_empty() && !range_end.is_empty() && prefix_end(key) == *range_end {
@@ -84,9 +84,8 @@ pub(crate) fn span_text(key: &[u8], range_end: &[u8]) -> Vec<u8> {
 mod tests {
     use super::{Permission, Type, permissions_json, role_text};
 
-    /// The expected lines are etcdctl's output.
     #[test]
-    fn permissions_look_like_etcdctls() {
+    fn permissions_match_etcdctl() {
         let permission = |kind: Type, key: &'static str, end: &'static str| Permission {
             perm_type: kind.into(),
             key: key.into(),

@@ -11,20 +11,21 @@ pub(crate) fn find<'a>(members: &'a [Member], wanted: &str) -> Result<&'a Member
     let digits = wanted.strip_prefix("0x").unwrap_or(wanted);
     let id = u64::from_str_radix(digits, 16).ok();
     let address = without_scheme(wanted);
-    let is_meant = |member: &&Member| {
+    let is_match = |member: &&Member| {
         let mut addresses = member.peer_ur_ls.iter();
         Some(member.id) == id
             || (!wanted.is_empty() && member.name == wanted)
             || addresses.any(|url| without_scheme(url) == address)
     };
-    let found: Vec<&Member> = members.iter().filter(is_meant).collect();
+    let found: Vec<&Member> = members.iter().filter(is_match).collect();
     match found[..] {
         [one] => Ok(one),
         [] => bail!(
-            "no member has {wanted:?} as its id (in hexadecimal), name or peer address; there are {}",
+            "no member has {wanted:?} as its id (in hexadecimal), name or peer address; the \
+             members are {}",
             names(members.iter())
         ),
-        _ => bail!("{wanted:?} may mean any of {}", names(found.into_iter())),
+        _ => bail!("{wanted:?} is ambiguous: it matches {}", names(found.into_iter())),
     }
 }
 

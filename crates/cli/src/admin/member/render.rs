@@ -25,9 +25,9 @@ pub(crate) enum MemberReply {
 }
 
 /// A caveat for the printed command, since clients cannot see the servers' settings.
-const LIKE_THE_OTHERS: &str = "\
-and, where the other servers' settings differ from the defaults, with the same: above all
-heartbeat-interval, election-timeout, and with lease-reads clock-drift-max, too
+const SETTINGS_NOTE: &str = "\
+and with any settings in which the other servers differ from the defaults, especially
+heartbeat-interval, election-timeout and, with lease-reads, clock-drift-max
 ";
 
 impl MemberReply {
@@ -45,8 +45,9 @@ impl MemberReply {
         match self {
             Self::List { members, .. } => members.iter().map(line).collect(),
             Self::Added { header, member, start, .. } => format!(
-                "Member {id:x} added to cluster {:x}\n\nstart it with\n  {start}\n{LIKE_THE_OTHERS}\n\
-                 Until it is started it has no name: `kvraft member remove {id:x}` takes it back.\n",
+                "Member {id:x} added to cluster {:x}\n\nstart it with\n  {start}\n{SETTINGS_NOTE}\n\
+                 It has no name until it starts. To undo this, run `kvraft member remove {id:x}`.\n\
+                 ",
                 cluster(header),
                 id = member.id
             ),
@@ -54,7 +55,7 @@ impl MemberReply {
                 format!("Member {id:x} {what} cluster {:x}\n", cluster(header))
             }
             Self::LeaderMoved { from, to, .. } if from == to => {
-                format!("Member {to:x} leads already\n")
+                format!("Member {to:x} is already the leader\n")
             }
             Self::LeaderMoved { from, to, .. } => {
                 format!("Leadership transferred from {from:x} to {to:x}\n")

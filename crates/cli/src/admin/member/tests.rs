@@ -34,9 +34,8 @@ fn members() -> Vec<Member> {
     vec![member(10, "x", 2380), member(11, "y", 2380), member(12, "a", 2380), member(13, "", 9)]
 }
 
-/// A member is found by id, name or peer address, but only if the match is unique.
 #[test]
-fn members_are_found_by_what_they_are_called() {
+fn member_is_found_by_unique_id_name_or_address() {
     let members = members();
     let id = |wanted: &str| find(&members, wanted).map(|member| member.id);
     assert_eq!(id("x").unwrap(), 10);
@@ -46,18 +45,17 @@ fn members_are_found_by_what_they_are_called() {
     assert_eq!(id("10.0.0.12:2380").unwrap(), 12);
     assert_eq!(id("http://10.0.0.13:9").unwrap(), 13);
     let error = id("a").unwrap_err().to_string();
-    assert_eq!(error, "\"a\" may mean any of a (x), c (a)");
+    assert_eq!(error, "\"a\" is ambiguous: it matches a (x), c (a)");
     let error = id("z").unwrap_err().to_string();
     assert!(
-        error.ends_with("there are a (x), b (y), c (a), d (10.0.0.13:9, not started)"),
+        error.ends_with("the members are a (x), b (y), c (a), d (10.0.0.13:9, not started)"),
         "{error}"
     );
-    assert!(id("").is_err(), "the empty name is nobody's");
+    assert!(id("").is_err(), "the empty name matches no member");
 }
 
-/// The expected lines are etcdctl's output.
 #[test]
-fn answers_look_like_etcdctls() {
+fn responses_match_etcdctl() {
     let header = Some(ResponseHeader { cluster_id: 0xabc, member_id: 10, ..Default::default() });
     let text = |reply: &MemberReply, write_out| {
         String::from_utf8(reply.render(write_out).unwrap()).unwrap()
@@ -89,9 +87,8 @@ fn answers_look_like_etcdctls() {
     );
 }
 
-/// The start command is complete for both IP addresses and host names.
 #[test]
-fn the_start_of_a_new_server_is_printed() {
+fn start_command_is_complete_for_addresses_and_host_names() {
     let args = add("d --peer http://10.0.0.4:2380 --endpoints 10.0.0.1:2379,b:2379");
     assert_eq!(
         start_command(&args, &members()).unwrap(),

@@ -13,7 +13,7 @@ use super::screen::Screen;
 
 /// The requested state of the server processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Order {
+pub(super) enum Request {
     Run,
     /// Flush and exit.
     Stop,
@@ -23,9 +23,9 @@ pub(super) enum Order {
 
 /// How a process ended.
 #[derive(Debug)]
-pub(super) struct Ended {
+pub(super) struct Exit {
     pub(super) number: u64,
-    pub(super) how: String,
+    pub(super) status: String,
     /// Whether the exit code was 0.
     pub(super) clean: bool,
 }
@@ -35,9 +35,9 @@ pub(super) fn start(
     number: u64,
     config: &Path,
     screen: Screen,
-    orders: watch::Receiver<Order>,
-) -> Result<(u32, impl Future<Output = Ended> + Send + 'static)> {
-    let program = std::env::current_exe().context("cannot find this program's own file")?;
+    requests: watch::Receiver<Request>,
+) -> Result<(u32, impl Future<Output = Exit> + Send + 'static)> {
+    let program = std::env::current_exe().context("cannot locate this executable")?;
     let mut command = Command::new(&program);
     command
         .arg("server")
@@ -56,36 +56,35 @@ pub(super) fn start(
     }
     let mut process =
         command.spawn().with_context(|| format!("cannot start {}", program.display()))?;
-    let pid = process.id().context("the process ended at once")?;
+    let pid = process.id().context("the process exited immediately")?;
     if let Some(stdout) = process.stdout.take() {
         tokio::spawn(relay(number, stdout, screen));
     }
     if let Some(stderr) = process.stderr.take() {
         tokio::spawn(relay(number, stderr, screen));
     }
-    Ok((pid, supervise(number, process, orders)))
+    Ok((pid, supervise(number, process, requests)))
 }
 
 async fn supervise(
     number: u64,
     mut process: tokio::process::Child,
-    mut orders: watch::Receiver<Order>,
-) -> Ended {
+    mut requests: watch::Receiver<Request>,
+) -> Exit {
     let mut stdin = process.stdin.take();
     loop {
         tokio::select! {
             ended = process.wait() => {
                 let clean = ended.as_ref().is_ok_and(|status| status.success());
-                let how = ended.map_or_else(|error| error.to_string(), |status| status.to_string());
-                return Ended { number, how, clean };
+                let status = ended.map_or_else(|error| error.to_string(), |it| it.to_string());
+                return Exit { number, status, clean };
             }
-            changed = orders.changed() => {
-                let order = if changed.is_ok() { *orders.borrow_and_update() } else { Order::Kill };
-                match order {
-                    Order::Run => {}
-                    Order::Stop => drop(stdin.take()),
+            changed = requests.changed() => {
+                match changed.map_or(Request::Kill, |()| *requests.borrow_and_update()) {
+                    Request::Run => {}
+                    Request::Stop => drop(stdin.take()),
                     // The process may have exited already.
-                    Order::Kill => drop(process.start_kill()),
+                    Request::Kill => drop(process.start_kill()),
                 }
             }
         }

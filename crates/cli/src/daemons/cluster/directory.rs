@@ -89,14 +89,13 @@ impl ClusterDirectory {
     }
 
     /// Opens or creates a persistent directory. An existing cluster must match `size`, if given.
-    pub(crate) fn kept(root: &Path, size: Option<u64>) -> Result<Self> {
+    pub(crate) fn persistent(root: &Path, size: Option<u64>) -> Result<Self> {
         fs::create_dir_all(root).with_context(|| format!("cannot create {}", root.display()))?;
-        let root = root
-            .canonicalize()
-            .with_context(|| format!("cannot find the way to {}", root.display()))?;
+        let root =
+            root.canonicalize().with_context(|| format!("cannot resolve {}", root.display()))?;
         let before = read_marker(&root)?;
         if before.is_none() && has_files(&root)? {
-            bail!("{} is not empty and was not made by `kvraft cluster`", root.display());
+            bail!("{} is not empty and was not created by `kvraft cluster`", root.display());
         }
         let lock = lock(&root)?;
         let used = before.is_some();
@@ -109,7 +108,7 @@ impl ClusterDirectory {
                 marker.size,
             );
         }
-        give_up_others(&root, &mut marker)?;
+        remove_unrecovered(&root, &mut marker)?;
         write_marker(&root, &marker)?;
         Ok(Self { root, marker, used, _lock: lock })
     }
@@ -162,7 +161,7 @@ impl ClusterDirectory {
 
     /// Removes a temporary directory after a clean stop. Returns false if a server still runs in
     /// it.
-    pub(crate) fn leave(self) -> Result<bool> {
+    pub(crate) fn close(self) -> Result<bool> {
         if !self.marker.temporary {
             return Ok(true);
         }
@@ -184,7 +183,7 @@ fn identity(root: &Path, number: u64) -> Option<Identity> {
 
 /// Marks the other servers as removed after `kvraft recover` has turned one into a new cluster. If
 /// started, they would form a second cluster.
-fn give_up_others(root: &Path, marker: &mut Marker) -> Result<()> {
+fn remove_unrecovered(root: &Path, marker: &mut Marker) -> Result<()> {
     let left = (1..=marker.size).filter(|number| !marker.removed.contains(number));
     let of_others = left.filter_map(|number| {
         let cluster = identity(root, number)?.cluster.0;
@@ -269,14 +268,15 @@ fn read_marker(root: &Path) -> Result<Option<Marker>> {
             return Err(error).with_context(|| format!("cannot read {}", path.display()));
         }
     };
-    let marker = toml::from_str(&text)
-        .with_context(|| format!("{} is not of this version of kvraft", path.display()))?;
+    let marker = toml::from_str(&text).with_context(|| {
+        format!("{} is corrupt or from another version of kvraft", path.display())
+    })?;
     Ok(Some(marker))
 }
 
 fn write_marker(root: &Path, marker: &Marker) -> Result<()> {
     let path = root.join(MARKER_FILE);
-    let text = toml::to_string(marker).context("a marker is plain numbers")?;
+    let text = toml::to_string(marker).context("cannot serialize the marker")?;
     let text = format!("# Made by `kvraft cluster`.\n{text}");
     fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))
 }

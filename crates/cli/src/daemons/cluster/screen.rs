@@ -25,7 +25,7 @@ impl Screen {
     }
 
     /// Prints a message of this process.
-    pub(super) fn say(self, text: &str) {
+    pub(super) fn print(self, text: &str) {
         if self.json {
             stderr().line(text);
         } else {

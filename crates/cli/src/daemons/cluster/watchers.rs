@@ -45,11 +45,11 @@ impl Watchers {
         let endpoints = members.iter().map(|member| member.client.to_string());
         let builder = Client::builder().endpoints(endpoints).request_timeout(ANSWER_TIME_MAX);
         let first = members.iter().map(|member| member.number).collect();
-        let (told, members) = watch::channel(first);
+        let (sender, members) = watch::channel(first);
         let mut tasks = JoinSet::new();
         if let Ok(client) = builder.build() {
-            tasks.spawn(follow_members(client.clone(), told));
-            tasks.spawn(tell_first_leader(client, Arc::clone(&ready), screen));
+            tasks.spawn(follow_members(client.clone(), sender));
+            tasks.spawn(report_first_leader(client, Arc::clone(&ready), screen));
         }
         Self { screen, ready, members, tasks }
     }
@@ -69,29 +69,29 @@ impl Watchers {
     }
 
     /// Starts watching for a manual restart of this server.
-    pub(super) fn expect_back(&mut self, member: Member) {
-        self.tasks.spawn(tell_returns(member, self.screen));
+    pub(super) fn watch_for_restart(&mut self, member: Member) {
+        self.tasks.spawn(report_restarts(member, self.screen));
     }
 }
 
 /// Publishes the member ids whenever they change.
-async fn follow_members(client: Client, told: watch::Sender<BTreeSet<u64>>) {
+async fn follow_members(client: Client, sender: watch::Sender<BTreeSet<u64>>) {
     loop {
         // Ignore errors: membership cannot change without a quorum.
         if let Ok(list) = client.member_list().await {
             let ids: BTreeSet<u64> = list.members.iter().map(|member| member.id).collect();
-            told.send_if_modified(|known| std::mem::replace(known, ids.clone()) != ids);
+            sender.send_if_modified(|known| std::mem::replace(known, ids.clone()) != ids);
         }
         sleep(MEMBERS_INTERVAL).await;
     }
 }
 
-async fn tell_first_leader(client: Client, ready: Arc<AtomicBool>, screen: Screen) {
+async fn report_first_leader(client: Client, ready: Arc<AtomicBool>, screen: Screen) {
     loop {
         for (endpoint, _) in client.endpoints() {
             if let Some(text) = ready_text(&client, endpoint).await {
                 ready.store(true, Ordering::Relaxed);
-                screen.say(&text);
+                screen.print(&text);
                 return;
             }
         }
@@ -112,16 +112,16 @@ async fn ready_text(client: &Client, endpoint: EndpointId) -> Option<String> {
     }
 }
 
-async fn tell_returns(member: Member, screen: Screen) {
+async fn report_restarts(member: Member, screen: Screen) {
     let number = member.number;
     loop {
         wait_until(member.client, true).await;
         let holder = std::fs::read_to_string(member.files.data.join(kvraft_server::LOCK_FILE));
         let pid = holder.ok().and_then(|text| text.trim().parse::<u32>().ok());
         let pid = pid.map_or_else(String::new, |pid| format!(" (pid {pid})"));
-        screen.say(&format!("server-{number} is back{pid}, started by hand"));
+        screen.print(&format!("server-{number} was restarted manually{pid}"));
         wait_until(member.client, false).await;
-        screen.say(&format!("server-{number} is gone again"));
+        screen.print(&format!("server-{number} stopped again"));
     }
 }
 

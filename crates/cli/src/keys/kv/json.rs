@@ -69,7 +69,7 @@ fn delete(response: &DeleteRangeResponse) -> Json {
 fn txn(response: &TxnResponse, depth: usize) -> Json {
     let shown = if depth < DEPTH_MAX { response.responses.as_slice() } else { &[] };
     let operation = |op: &ResponseOp| {
-        let response = optional(op.response.as_ref(), |response| answer(response, depth));
+        let response = optional(op.response.as_ref(), |response| op_response(response, depth));
         Json::Object(vec![("Response", response)])
     };
     object([
@@ -80,8 +80,8 @@ fn txn(response: &TxnResponse, depth: usize) -> Json {
 }
 
 /// Formats one operation's response under both its etcdctl 3.7 name and its older name.
-fn answer(response: &Response, depth: usize) -> Json {
-    let (name, old_name, answer) = match response {
+fn op_response(response: &Response, depth: usize) -> Json {
+    let (name, old_name, op_response) = match response {
         Response::ResponseRange(response) => ("response_range", "ResponseRange", range(response)),
         Response::ResponsePut(response) => ("response_put", "ResponsePut", put(response)),
         Response::ResponseDeleteRange(response) => {
@@ -93,7 +93,7 @@ fn answer(response: &Response, depth: usize) -> Json {
             return Json::Object(vec![("response_txn", txn(response, depth + 1))]);
         }
     };
-    Json::Object(vec![(name, answer.clone()), (old_name, answer)])
+    Json::Object(vec![(name, op_response.clone()), (old_name, op_response)])
 }
 
 fn watch(response: &WatchResponse) -> Json {

@@ -256,12 +256,13 @@ impl DelOptions {
             (true, None) if key.is_empty() => "ALL keys".to_owned(),
             (false, Some(end)) => {
                 let [key, end] = [key, end].map(|key| in_quotes(key.as_bytes()));
-                format!("ALL keys from {key} up to {end}, which stays,")
+                format!("ALL keys from {key} up to {end} (exclusive)")
             }
             _ => return None,
         };
         Some(format!(
-            "This deletes {which} in 2 seconds. Ctrl-C prevents it; with --range there is no pause."
+            "This deletes {which} in 2 seconds. Press Ctrl-C to cancel, or use --range to skip the \
+             pause."
         ))
     }
 
@@ -283,7 +284,7 @@ impl WatchOptions {
     }
 
     pub(crate) fn watch(&self, client: &Client) -> Result<WatchBuilder> {
-        let key = self.key.clone().context("name a key to watch, or --prefix '' for all")?;
+        let key = self.key.clone().context("specify a key to watch, or --prefix '' for all")?;
         let range_end = self.range_end.clone();
         let span = Span { key, range_end, prefix: self.prefix, from_key: self.from_key };
         let (key, range_end) = span.bounds()?;

@@ -55,9 +55,8 @@ fn words_are_split_as_etcdctl_does() {
     assert!(words("  ").unwrap().is_empty());
 }
 
-/// The three sections of a transaction, with every kind of comparison.
 #[test]
-fn transaction_is_read() {
+fn all_sections_and_comparisons_are_parsed() {
     let request = parse(
         "mod(\"k\") > \"7\"\nvalue(\"a b\") = \"x\"\nc(\"k\")!=\"0\"\nver(\"k\") < \"2\"\nlease(\"k\") = \"1f\"\n\n\
          put k \"v w\" --prev-kv\nget k --prefix --limit 5\n\n\
@@ -85,7 +84,7 @@ fn transaction_is_read() {
 
 /// Two keys may not be meant as a range, and an empty prefix may come from an empty variable.
 #[test]
-fn deleting_a_range_needs_a_second_thought() {
+fn deleting_a_range_warns() {
     #[derive(clap::Parser)]
     struct Line {
         #[command(flatten)]
@@ -101,9 +100,8 @@ fn deleting_a_range_needs_a_second_thought() {
     }
 }
 
-/// Errors quote the offending line and give the reason.
 #[test]
-fn bad_transactions_are_named() {
+fn transaction_errors_quote_the_line_and_give_the_reason() {
     assert!(refusal("\n\n\n").starts_with("the transaction is empty"));
     let text = refusal("mood(\"k\") = \"1\"");
     assert_eq!(text, "malformed comparison: mood(\"k\") = \"1\" (unknown target mood)");
@@ -117,9 +115,8 @@ fn bad_transactions_are_named() {
     assert!(refusal("\nget k --prefix --from-key").contains("at the same time"));
 }
 
-/// The plain format, line by line as etcdctl prints it.
 #[test]
-fn plain_output_is_etcdctls() {
+fn simple_output_matches_etcdctl() {
     let put = PutResponse { prev_kv: Some(record("k", "old")), ..PutResponse::default() };
     assert_eq!(render(&Reply::Put(put), WriteOut::Simple), "OK\nk\nold\n");
     let two = range_of(vec![record("a", "1"), record("b", "2")]);
@@ -141,7 +138,7 @@ fn plain_output_is_etcdctls() {
 
 /// JSON with Go's names, without empty fields, in base64.
 #[test]
-fn json_output_is_etcdctls() {
+fn json_output_matches_etcdctl() {
     let header = Some(ResponseHeader { cluster_id: 9, member_id: 8, revision: 3, raft_term: 2 });
     let range = RangeResponse { header, ..range_of(vec![record("a", "1")]) };
     assert_eq!(
@@ -159,9 +156,8 @@ fn json_output_is_etcdctls() {
     );
 }
 
-/// Events in both formats, and a progress notification.
 #[test]
-fn watches_are_printed_as_etcdctl_does() {
+fn events_and_progress_notifications_match_etcdctl() {
     let event = |kind: EventType, kv, prev_kv| Event { r#type: kind.into(), kv, prev_kv };
     let gone = KeyValue { key: "k".into(), mod_revision: 4, ..KeyValue::default() };
     let events = vec![
@@ -185,18 +181,16 @@ fn watches_are_printed_as_etcdctl_does() {
     assert_eq!(render(&changes, WriteOut::Json), expected);
 }
 
-/// Quoting round-trips.
 #[test]
-fn quotes_keep_every_byte() {
+fn quoting_round_trips() {
     let bytes = b"a \"b\" \\ \n\0\x7f\xff \xc3\xa9 \xc2\x85";
     let quoted = in_quotes(bytes);
     assert_eq!(quoted, "\"a \\\"b\\\" \\\\ \\n\\x00\\x7f\\xff é \\u0085\"");
     assert_eq!(words(&quoted).unwrap(), [bytes]);
 }
 
-/// Sizes are rounded to two or three significant digits.
 #[test]
-fn sizes_are_short() {
+fn sizes_have_two_or_three_significant_digits() {
     let cases = [
         (0, "0 B"),
         (999, "999 B"),
@@ -212,22 +206,20 @@ fn sizes_are_short() {
     }
 }
 
-/// Durations need a known unit, and must be nonzero.
 #[test]
-fn durations_are_read() {
+fn durations_need_a_unit_and_are_nonzero() {
     let milliseconds = |text| parse_duration(text).map(|duration| duration.as_millis());
     assert_eq!(milliseconds("1500ms"), Ok(1_500));
     assert_eq!(milliseconds("20s"), Ok(20_000));
     assert_eq!(milliseconds("2m"), Ok(120_000));
-    assert_eq!(milliseconds("20").unwrap_err(), "\"20\" has no unit: write 20s or 20ms");
+    assert_eq!(milliseconds("20").unwrap_err(), "\"20\" has no unit: use 20s or 20ms");
     for bad in ["", "s", "0s", "1d", "-1s", "1.5s", "99999999999999999999s"] {
         assert!(milliseconds(bad).is_err(), "{bad}");
     }
 }
 
-/// The parser must handle arbitrary input.
 #[test]
-fn damaged_transactions_are_refused_or_read() {
+fn mutated_transactions_never_panic() {
     let text = "mod(\"k\") > \"17\"\nvalue(\"\\x41\\u00e9\") = \"v\"\n\n\
                 put \"a b\" 'c' --lease=7\nget k --prefix\n\ndel k\n\n";
     parse(text).unwrap();

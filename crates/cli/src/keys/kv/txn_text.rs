@@ -57,7 +57,7 @@ impl Sections {
         if line.is_empty() {
             self.section += 1;
             self.line_count = 0;
-            return Ok(2 < self.section);
+            return Ok(self.section > 2);
         }
         self.line_count += 1;
         match self.section {
@@ -72,7 +72,7 @@ impl Sections {
     pub(crate) fn finish(self) -> Result<TxnRequest> {
         let TxnRequest { compare, success, failure } = &self.request;
         if compare.is_empty() && success.is_empty() && failure.is_empty() {
-            bail!("the transaction is empty: `kvraft txn --help` shows one");
+            bail!("the transaction is empty: see `kvraft txn --help` for an example");
         }
         Ok(self.request)
     }
@@ -80,8 +80,11 @@ impl Sections {
 
 /// Reads `TARGET("KEY") OP "VALUE"`.
 fn compare(line: &str) -> Result<Compare> {
-    let malformed =
-        || format!("malformed comparison: {line} (write it as in value(\"color\") = \"blue\")");
+    let malformed = || {
+        format!(
+            "malformed comparison: {line} (expected a form such as value(\"color\") = \"blue\")"
+        )
+    };
     let (target, rest) = line.split_once('(').with_context(malformed)?;
     let (key, rest) = quoted(rest.trim_start()).with_context(malformed)?;
     let rest = rest.trim_start().strip_prefix(')').with_context(malformed)?.trim_start();
@@ -89,7 +92,7 @@ fn compare(line: &str) -> Result<Compare> {
     let (result, rest) = rest.split_at(at);
     let (value, rest) = quoted(rest).with_context(malformed)?;
     if !rest.trim().is_empty() {
-        bail!("malformed comparison: {line} (what is {:?}?)", rest.trim());
+        bail!("malformed comparison: {line} (unexpected {:?})", rest.trim());
     }
     let result = match result.trim() {
         "=" | "==" => CompareResult::Equal,

@@ -40,7 +40,7 @@ pub(crate) fn quoted(text: &str) -> Result<(Vec<u8>, &str)> {
             '\\' => {
                 let Some((at, escape)) = letters.next() else { break };
                 let skipped = unescape(escape, &body[at + escape.len_utf8()..], &mut value)?;
-                if 0 < skipped {
+                if skipped > 0 {
                     letters.nth(skipped - 1);
                 }
             }

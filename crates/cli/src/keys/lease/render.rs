@@ -45,10 +45,10 @@ impl LeaseReply {
             Self::KeptAlive(LeaseKeepAliveResponse { id, ttl, .. }) => {
                 format!("lease {id:016x} keepalived with TTL({ttl})")
             }
-            Self::TimeToLive(answer, has_keys) => return time_to_live(answer, *has_keys),
-            Self::List(answer) => {
-                let mut text = format!("found {} leases", answer.leases.len());
-                for lease in &answer.leases {
+            Self::TimeToLive(response, has_keys) => return time_to_live(response, *has_keys),
+            Self::List(response) => {
+                let mut text = format!("found {} leases", response.leases.len());
+                for lease in &response.leases {
                     // Writing to a String cannot fail.
                     let _ = write!(text, "\n{:016x}", lease.id);
                 }
@@ -60,47 +60,48 @@ impl LeaseReply {
 
     fn json(&self) -> Result<Vec<u8>> {
         let (of, fields) = match self {
-            Self::Granted(answer) => {
-                let fields = json!({ "ID": answer.id, "TTL": answer.ttl, "Error": answer.error });
-                (answer.header, fields)
+            Self::Granted(response) => {
+                let fields =
+                    json!({ "ID": response.id, "TTL": response.ttl, "Error": response.error });
+                (response.header, fields)
             }
-            Self::Revoked(_, answer) => {
-                return json_line(&json!({ "header": header(answer.header) }));
+            Self::Revoked(_, response) => {
+                return json_line(&json!({ "header": header(response.header) }));
             }
-            Self::KeptAlive(answer) => {
-                (answer.header, json!({ "ID": answer.id, "TTL": answer.ttl }))
+            Self::KeptAlive(response) => {
+                (response.header, json!({ "ID": response.id, "TTL": response.ttl }))
             }
-            Self::TimeToLive(answer, _) => {
-                let keys: Vec<_> = answer.keys.iter().map(|key| STANDARD.encode(key)).collect();
+            Self::TimeToLive(response, _) => {
+                let keys: Vec<_> = response.keys.iter().map(|key| STANDARD.encode(key)).collect();
                 let keys = if keys.is_empty() { Value::Null } else { keys.into() };
                 let fields = json!({
-                    "id": answer.id,
-                    "ttl": answer.ttl,
-                    "granted-ttl": answer.granted_ttl,
+                    "id": response.id,
+                    "ttl": response.ttl,
+                    "granted-ttl": response.granted_ttl,
                     "keys": keys,
                 });
-                (answer.header, fields)
+                (response.header, fields)
             }
-            Self::List(answer) => {
-                let leases = answer.leases.iter().map(|lease| json!({ "id": lease.id }));
-                (answer.header, json!({ "leases": leases.collect::<Vec<_>>() }))
+            Self::List(response) => {
+                let leases = response.leases.iter().map(|lease| json!({ "id": lease.id }));
+                (response.header, json!({ "leases": leases.collect::<Vec<_>>() }))
             }
         };
-        json_line(&Answer { header: header(of), fields })
+        json_line(&JsonReply { header: header(of), fields })
     }
 }
 
 /// A JSON reply with the header's fields inlined.
 #[derive(serde::Serialize)]
-struct Answer {
+struct JsonReply {
     #[serde(flatten)]
     header: Json,
     #[serde(flatten)]
     fields: Value,
 }
 
-fn time_to_live(answer: &LeaseTimeToLiveResponse, has_keys: bool) -> Vec<u8> {
-    let LeaseTimeToLiveResponse { id, ttl, granted_ttl, keys, .. } = answer;
+fn time_to_live(response: &LeaseTimeToLiveResponse, has_keys: bool) -> Vec<u8> {
+    let LeaseTimeToLiveResponse { id, ttl, granted_ttl, keys, .. } = response;
     if (*granted_ttl, *ttl) == (0, -1) {
         return format!("lease {id:016x} already expired\n").into_bytes();
     }
@@ -130,7 +131,7 @@ mod tests {
 
     /// Both formats, compared with what etcdctl 3.4 printed.
     #[test]
-    fn answers_are_printed_as_etcdctl_does() {
+    fn responses_match_etcdctl() {
         let ttl = LeaseTimeToLiveResponse {
             header: header(),
             id: ID,
@@ -166,8 +167,8 @@ mod tests {
                 "{{\"cluster_id\":9,\"member_id\":8,\"revision\":3,\"raft_term\":2,{fields}}}"
             );
             let expected: Value = serde_json::from_str(&expected).unwrap();
-            let said: Value = serde_json::from_str(&text(&reply, WriteOut::Json)).unwrap();
-            assert_eq!(said, expected);
+            let printed: Value = serde_json::from_str(&text(&reply, WriteOut::Json)).unwrap();
+            assert_eq!(printed, expected);
         }
     }
 }

@@ -55,14 +55,14 @@ impl Running {
     }
 
     /// Forwards a signal that this process received.
-    pub(super) fn pass_on(&self, signal: Signal) {
+    pub(super) fn forward(&self, signal: Signal) {
         // The terminal already sends the other signals to the command.
         if signal == Signal::TERM || self.leads_group || !is_in_foreground() {
-            self.tell(signal);
+            self.send(signal);
         }
     }
 
-    pub(super) fn tell(&self, signal: Signal) {
+    pub(super) fn send(&self, signal: Signal) {
         // The command may have just exited.
         let _ = match self.leads_group {
             true => kill_process_group(self.pid, signal),
@@ -95,8 +95,8 @@ pub(crate) struct UnderLockArgs {
 /// `env`.
 pub(crate) fn run(args: &UnderLockArgs) -> Result<ExitCode> {
     set_parent_process_death_signal(Some(Signal::TERM))
-        .context("cannot watch the lock's holder")?;
-    ensure!(getppid() == Pid::from_raw(args.holder), "the lock's holder has gone");
+        .context("cannot monitor the lock holder")?;
+    ensure!(getppid() == Pid::from_raw(args.holder), "the lock holder has exited");
     let (program, arguments) = args.command.split_first().context("a command is missing")?;
     let error = Command::new(program).args(arguments).exec();
     eprintln!("error: cannot run {}: {error}", program.display());

@@ -79,9 +79,9 @@ fn ctrl_c_discards_the_rest_of_a_paste() {
     // The first command cannot finish before the interrupt.
     node.signal("STOP");
     terminal.send("get a\rdel config/db\r");
-    terminal.wait_for("no answer yet");
+    terminal.wait_for("no response yet");
     terminal.send("\x03");
-    terminal.wait_for("given up");
+    terminal.wait_for("cancelled");
     node.signal("CONT");
     terminal.send("put done x\r");
     assert_eq!(terminal.keys_after("done"), "config/db done");
