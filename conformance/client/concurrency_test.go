@@ -79,7 +79,10 @@ func (s store) giveUpWaiting(key string, lock func(context.Context) error) {
 	for {
 		ctx, cancel := context.WithCancel(s.ctx)
 		waiting := begin(func() error { return lock(ctx) })
-		<-pause()
+		// Poll after pausing: on a retry, the key of the previous attempt still exists.
+		for isQueued := false; !isQueued; isQueued = s.get(key).Count > 0 {
+			<-pause()
+		}
 		cancel()
 		if <-waiting == nil {
 			s.t.Fatal("a lock that another has was given")

@@ -151,6 +151,7 @@ func alone(count *atomic.Int32) error {
 	if count.Add(1) != 1 {
 		return errors.New("two have at once what only one may have")
 	}
+	// Simulated work, during which a second holder would be detected.
 	<-pause()
 	return nil
 }

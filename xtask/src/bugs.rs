@@ -17,16 +17,10 @@ use serde_json::Value;
 
 use crate::planted::{Bug, Scratch, planted};
 use crate::processes::Guard;
-use crate::run::{output, target_folder};
+use crate::run::{json_output, target_folder};
 
 /// The number of seeds within which a `happens:` event must occur at least once.
 const HAPPENS_SEED_COUNT: u64 = 100;
-
-/// The number of bugs that CI searches for. The selection rotates daily.
-const CI_BUG_COUNT: usize = 3;
-
-/// Only stops an endless search: a slow machine must not fail the check.
-const CI_SECONDS: u64 = 600;
 
 /// Time limit for verifying the unpatched tree from one starting seed.
 const CLEAN_SECONDS: u64 = 1200;
@@ -50,6 +44,13 @@ pub(crate) struct BugOptions {
     from: Option<u64>,
 }
 
+impl BugOptions {
+    /// All bugs from one starting seed. The time limit only stops an endless search.
+    pub(crate) fn nightly(from: u64) -> Self {
+        Self { names: Vec::new(), runs: 1, seconds: 600, shrink: None, from: Some(from) }
+    }
+}
+
 /// Searches for all bugs or the named ones, and prints a markdown table.
 ///
 /// # Errors
@@ -58,62 +59,51 @@ pub(crate) struct BugOptions {
 pub(crate) fn bugs(root: &Path, options: &BugOptions) -> Result<()> {
     let mut bugs = planted(root, &options.names)?;
     bugs.retain(|bug| bug.check.is_some());
-    ensure!(!bugs.is_empty(), "only `cargo xtask model-check --planted` looks for these");
+    ensure!(!bugs.is_empty(), "only `cargo xtask model-check --planted` searches for these bugs");
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
     let from = options.from.unwrap_or_else(|| u64::from(now.subsec_nanos()));
-    println!("the starting seeds again: --from {from}");
+    println!("to repeat this search: --from {from}");
     // Space the starts far apart, so that no two runs share seeds.
     let starts: Vec<u64> = (0..options.runs).map(|run| from + run * 1_000_000).collect();
     let scratch = Scratch::new(root)?;
     let clean = target_folder(root)?.join("hunt-without-a-bug");
-    fs::copy(scratch.build("kvraft-hunt", "hunt")?, &clean).context("keeping the clean program")?;
+    fs::copy(scratch.build("kvraft-hunt", "hunt")?, &clean)
+        .context("copying the unpatched binary")?;
     let mut table =
-        String::from("| bug | found by | caught | seconds | shrunk | others before |\n");
+        String::from("| bug | found by | caught | seconds | shrunk | other failures |\n");
     table.push_str("|---|---|--:|--:|---|---|\n");
-    let (mut missed, mut looked_at) = (Vec::new(), BTreeMap::new());
+    let (mut missed, mut searched) = (Vec::new(), BTreeMap::new());
     for (number, bug) in (1..).zip(&bugs) {
         println!("\n── {number}/{} {}", bugs.len(), bug.name);
         // A failure for one bug does not affect the others, so continue.
-        match look_for(&scratch, bug, &starts, options, &mut looked_at) {
+        match search_for(&scratch, bug, &starts, options, &mut searched) {
             Ok(row) => table.push_str(&row),
             Err(error) => missed.push(format!("{}: {error:#}", bug.name)),
         }
     }
     println!("\n{table}");
-    for ((check, start), seeds) in looked_at {
+    for ((check, start), seeds) in searched {
         let found = hunt(&clean, &check, start, seeds, CLEAN_SECONDS, 0)?;
         let is_clean = found["is_found"] == false && found["seeds"] == seeds;
-        ensure!(is_clean, "without a bug, seeds {start} and on, {check}: {found}");
+        ensure!(is_clean, "the unpatched tree fails {check} from seed {start}: {found}");
     }
     ensure!(missed.is_empty(), "not found:\n{}", missed.join("\n"));
-    println!("all {} bugs were found, and without them the same seeds are clean", bugs.len());
+    println!("all {} bugs were found, and the unpatched tree passes on the same seeds", bugs.len());
     Ok(())
 }
 
-/// Searches for a few bugs, selected by the day number `day`.
-///
-/// # Errors
-/// As [`bugs`].
-pub(crate) fn bugs_of_the_day(root: &Path, day: u64) -> Result<()> {
-    let mut all = planted(root, &[])?;
-    all.retain(|bug| bug.check.is_some());
-    let first = usize::try_from(day)? * CI_BUG_COUNT;
-    let names = (first..first + CI_BUG_COUNT).map(|at| all[at % all.len()].name.clone()).collect();
-    bugs(root, &BugOptions { names, runs: 1, seconds: CI_SECONDS, shrink: None, from: None })
-}
-
 /// Returns the bug's table row. Records the number of seeds searched, per check and starting seed.
-fn look_for(
+fn search_for(
     scratch: &Scratch,
     bug: &Bug,
     starts: &[u64],
     options: &BugOptions,
-    looked_at: &mut BTreeMap<(String, u64), u64>,
+    searched: &mut BTreeMap<(String, u64), u64>,
 ) -> Result<String> {
     scratch.plant(bug)?;
     let binary = scratch.build("kvraft-hunt", "hunt")?;
-    let check = bug.check.as_deref().context("the simulator looks for it")?;
-    let is_of_many = check == "deterministic" || check.starts_with("happens:");
+    let check = bug.check.as_deref().context("the patch has no 'check:' line")?;
+    let spans_runs = check == "deterministic" || check.starts_with("happens:");
     let seeds = if check.starts_with("happens:") { HAPPENS_SEED_COUNT } else { u64::MAX };
     let (mut seconds, mut shrunk, mut others) = (Vec::new(), String::new(), BTreeMap::new());
     for start in starts {
@@ -122,8 +112,8 @@ fn look_for(
         let found = hunt(&binary, check, *start, seeds, options.seconds, shrink)?;
         println!("  from {start}: {}", found["detail"]);
         // No check at all may fail in a run of the unpatched tree.
-        let clean = if is_of_many { check } else { "any" };
-        let most = looked_at.entry((clean.to_owned(), *start)).or_default();
+        let clean = if spans_runs { check } else { "any" };
+        let most = searched.entry((clean.to_owned(), *start)).or_default();
         *most = found["seeds"].as_u64().context("'seeds' is missing")?.max(*most);
         for (name, count) in found["others"].as_object().context("'others' is missing")? {
             *others.entry(name.clone()).or_insert(0) += count.as_u64().unwrap_or(0);
@@ -137,7 +127,7 @@ fn look_for(
             shrunk = format!("{operations} operations, {faults} faults");
         }
     }
-    ensure!(seconds.len() == starts.len(), "by {check} from {} starting seeds", seconds.len());
+    ensure!(seconds.len() == starts.len(), "{check} failed from only {} seeds", seconds.len());
     seconds.sort_by(f64::total_cmp);
     let (median, count) = (seconds[seconds.len() / 2], seconds.len());
     let others: Vec<_> = others.iter().map(|(name, count)| format!("{name} {count}")).collect();
@@ -162,31 +152,31 @@ fn hunt(
     // A bug may hang a server, in which case the process is killed.
     guard.wait(Duration::from_secs(seconds + shrink + 60)).context("the search")?;
     output.rewind()?;
-    serde_json::from_reader(output).context("reading what the search found")
+    serde_json::from_reader(output).context("parsing the search result")
 }
 
 /// Plants a bug, finds it, shrinks the failing run, and opens the viewer at the rule violation.
 ///
 /// # Errors
 /// Fails if the bug does not exist, is not meant for the simulator, or is not found.
-pub(crate) fn show_bug(root: &Path, name: &str, is_opened: bool) -> Result<()> {
+pub(crate) fn show_bug(root: &Path, name: &str, should_open: bool) -> Result<()> {
     let bug = planted(root, &[name.to_owned()])?.remove(0);
     let check = bug.check.as_deref().unwrap_or("happens:");
-    let is_of_many = check == "deterministic" || check.starts_with("happens:");
-    ensure!(!is_of_many, "no single run of the simulator shows {name}");
-    println!("{name} is planted in a copy of the tree, and simulated until '{check}' fails");
+    let spans_runs = check == "deterministic" || check.starts_with("happens:");
+    ensure!(!spans_runs, "no single run of the simulator shows {name}");
+    println!("planting {name} in a copy of the tree and simulating until '{check}' fails");
     let scratch = Scratch::new(root)?;
     scratch.plant(&bug)?;
     let out = target_folder(root)?.join("show-bug").join(name);
     let mut command = Command::new(scratch.build("kvraft-hunt", "hunt")?);
     command.args(["--from", "0", "--check", check, "--progress", "--seconds", "600"]);
     command.args(["--shrink-seconds", "60", "--out"]).arg(&out).stderr(Stdio::inherit());
-    let found: Value = serde_json::from_str(&output(&mut command)?)?;
+    let found = json_output(&mut command)?;
     ensure!(found["is_found"] == true, "'{check}' did not fail in {} runs", found["seeds"]);
     println!("\n{}", fs::read_to_string(out.join("run.plan"))?);
     let page = out.join("run.html");
-    println!("the page: {}", page.display());
-    if is_opened {
+    println!("viewer page: {}", page.display());
+    if should_open {
         let opener = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
         // Ignore failure: without a display, the printed path has to do.
         drop(Command::new(opener).arg(&page).stderr(Stdio::null()).status());

@@ -1,18 +1,17 @@
-//! The checks that every change must pass.
+//! The checks that every change must pass. All seeds are fixed; `nightly` varies them.
 
 use std::fs::File;
 use std::io::Seek as _;
 use std::path::Path;
 use std::process::Command;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::bugs::bugs_of_the_day;
+use crate::browser_tests::browser_tests;
 use crate::conformance::{ConformanceOptions, Go, conformance};
-use crate::determinism::determinism;
+use crate::determinism::determinism_across_threads;
 use crate::packages::packages;
-use crate::planted::Scratch;
+
 use crate::processes::Guard;
 use crate::run::{Step, build_debug, cargo, need, run, run_steps};
 use crate::seed_demo::seed_demo;
@@ -23,33 +22,26 @@ const README_TEST: &str = "cargo test --workspace";
 
 /// Runs every check. Tests with real servers mostly wait, so [`background_checks`] run
 /// concurrently.
-///
-/// # Errors
-/// Returns the error of the failed check.
 pub(crate) fn ci(root: &Path) -> Result<()> {
     need("etcdctl", "etcd-client")?;
     need("chromium", "chromium")?;
-    let day = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() / (24 * 60 * 60);
+
     run_steps(vec![
         Step::new("the README's commands", || readme(root)),
         Step::new("no conflict markers", || no_conflict_markers(root)),
         Step::new("format", || run(cargo(root).args(["fmt", "--all", "--check"]))),
-        Step::new("the tests build", || build_debug(root).map(drop)),
+        Step::new("building the tests", || build_debug(root).map(drop)),
     ])?;
     // Get the program's path now: later, cargo would block on the background build's lock.
     let kvraft = build_debug(root)?;
     let background = Background::start(&kvraft.with_file_name("xtask"))?;
     let foreground = run_steps(vec![
-        Step::new(format!("the README's test command, with PROPTEST_RNG_SEED={day}"), || {
-            let mut test = cargo(root);
-            // Vary the seed daily, so that property tests explore new cases.
-            test.env("PROPTEST_RNG_SEED", day.to_string());
-            run(test.args(README_TEST.split(' ').skip(1)))
-        }),
-        Step::new("the older system's example", || seed_demo(root, &kvraft)),
+        Step::new("tests", || run(cargo(root).args(README_TEST.split(' ').skip(1)))),
+        Step::new("the example of KVRaft (Go)", || seed_demo(root, &kvraft)),
         Step::new("packages", || packages(root, &kvraft)),
         Step::new("Go code", || Go::find(root)?.check()),
         Step::new("conformance", || conformance(root, &ConformanceOptions::quick(kvraft.clone()))),
+        Step::new("browser tests", || browser_tests(root, &kvraft, &["--grep-invert", "@speed"])),
     ]);
     // Also after a failure: killing the background would orphan its builds and lose its findings.
     println!("\n── waiting for the checks in the background");
@@ -60,24 +52,16 @@ pub(crate) fn ci(root: &Path) -> Result<()> {
         Step::new("simulation", || {
             run(Command::new(&kvraft).args(["sim", "--seeds", "0..200", "--jobs", "2"]))
         }),
-        Step::new("determinism", || determinism(root)),
-        Step::new("planted bugs of the day", || bugs_of_the_day(root, day)),
+        Step::new("determinism", || determinism_across_threads(&kvraft)),
     ])
 }
 
 /// Runs the CPU-bound checks that have no time limit.
-///
-/// # Errors
-/// Returns the first failure.
 pub(crate) fn background_checks(root: &Path) -> Result<()> {
     let cargo = |arguments: &str| {
         run(cargo(root).args(arguments.split(' ')).env("RUSTDOCFLAGS", "-D warnings"))
     };
     run_steps(vec![
-        // First, since it does not need the lock that `cargo test` is about to take.
-        Step::new("the simulator's release build", || {
-            Scratch::new(root)?.build("kvraft-hunt", "hunt").map(drop)
-        }),
         Step::new("clippy", || cargo("clippy --workspace --all-targets --locked -- -D warnings")),
         Step::new("documentation", || cargo("doc --workspace --no-deps --locked")),
     ])
@@ -91,7 +75,7 @@ struct Background {
 
 impl Background {
     fn start(xtask: &Path) -> Result<Self> {
-        let log = tempfile::tempfile().context("a file for the background checks' output")?;
+        let log = tempfile::tempfile()?;
         let mut command = Command::new("nice");
         command.args(["-n", "19"]).arg(xtask).arg("ci-background");
         let process = Guard::spawn(command.stdout(log.try_clone()?).stderr(log.try_clone()?))?;
@@ -103,7 +87,7 @@ impl Background {
         let status = self.process.child.wait()?;
         self.log.rewind()?;
         std::io::copy(&mut self.log, &mut std::io::stdout())?;
-        ensure!(status.success(), "cargo xtask ci-background ended with {status}");
+        ensure!(status.success(), "cargo xtask ci-background exited with {status}");
         Ok(())
     }
 }

@@ -6,7 +6,7 @@
 
 use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Error, Result, ensure};
@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use crate::certificate::Certificate;
 use crate::processes::Guard;
-use crate::run::{output, signal, wait_for};
+use crate::run::{json_output, output, signal, wait_for};
 
 /// Timeout for a cluster to start, elect a leader or converge.
 pub(crate) const WAIT_TIME_MAX: Duration = Duration::from_secs(20);
@@ -64,7 +64,7 @@ pub(crate) struct Cluster {
     /// The certificate presented to clients, if TLS is enabled.
     pub(crate) certificate: Option<Certificate>,
     /// Whether clients need [`USER`].
-    pub(crate) asks_password: bool,
+    pub(crate) requires_password: bool,
     /// Whether the servers start from imported data, which already contains the membership.
     is_imported: bool,
     pub(crate) servers: Vec<Server>,
@@ -87,7 +87,7 @@ impl Cluster {
     }
 
     /// Starts a cluster with password authentication and, optionally, TLS.
-    pub(crate) fn start_locked(binary: &Path, folder: &Path, has_tls: bool) -> Result<Self> {
+    pub(crate) fn start_with_auth(binary: &Path, folder: &Path, has_tls: bool) -> Result<Self> {
         let mut cluster = Self::new(binary, folder, 0, &[])?;
         if has_tls {
             let files = Certificate::make(folder)?;
@@ -101,7 +101,7 @@ impl Cluster {
         cluster.etcdctl(&["user", "add", &format!("{name}:{password}")])?;
         cluster.etcdctl(&["user", "grant-role", name, "root"])?;
         cluster.etcdctl(&["auth", "enable"])?;
-        cluster.asks_password = true;
+        cluster.requires_password = true;
         Ok(cluster)
     }
 
@@ -136,7 +136,7 @@ impl Cluster {
             binary: binary.to_path_buf(),
             arguments: arguments.iter().map(|text| (*text).to_owned()).collect(),
             certificate: None,
-            asks_password: false,
+            requires_password: false,
             is_imported: false,
             servers: (0..count).map(server).collect(),
             known: (0..FOUNDER_COUNT).collect(),
@@ -196,9 +196,7 @@ impl Cluster {
             command.args(["--listen-peer", &server.peer]);
         }
         command.args(["--name", &server.name, "--data-dir"]).arg(&server.data);
-        command.args(&self.arguments).args(more);
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        server.running = Some(Guard::spawn(&mut command)?);
+        server.running = Some(Guard::logged(command.args(&self.arguments).args(more), log)?);
         Ok(())
     }
 
@@ -217,7 +215,7 @@ impl Cluster {
 
     /// Sends a server a signal and waits until it exits, with any status.
     pub(crate) fn end_with(&mut self, at: usize, name: &str) -> Result<()> {
-        let mut running = self.servers[at].running.take().context("the server does not run")?;
+        let mut running = self.servers[at].running.take().context("the server is not running")?;
         signal(running.pid(), name)?;
         running.wait_for_end(WAIT_TIME_MAX).map(drop)
     }
@@ -243,7 +241,7 @@ impl Cluster {
 
     /// Waits until a server exits on its own.
     pub(crate) fn wait_for_end(&mut self, at: usize) -> Result<()> {
-        let running = self.servers[at].running.as_mut().context("the server does not run")?;
+        let running = self.servers[at].running.as_mut().context("the server is not running")?;
         let ended = running.wait(WAIT_TIME_MAX);
         ended.map_err(|error| self.explain(error))?;
         self.kill(at);
@@ -252,7 +250,7 @@ impl Cluster {
 
     /// Returns a server's process id.
     pub(crate) fn pid(&self, at: usize) -> Result<u32> {
-        Ok(self.servers[at].running.as_ref().context("the server does not run")?.pid())
+        Ok(self.servers[at].running.as_ref().context("the server is not running")?.pid())
     }
 
     /// Returns the process ids of the running servers.
@@ -267,11 +265,11 @@ impl Cluster {
     }
 
     /// Sets etcdctl's environment variables for the CA and the credentials on `command`.
-    pub(crate) fn let_in<'a>(&self, command: &'a mut Command) -> &'a mut Command {
+    pub(crate) fn add_credentials<'a>(&self, command: &'a mut Command) -> &'a mut Command {
         if let Some(files) = &self.certificate {
             command.env("ETCDCTL_CACERT", &files.authority);
         }
-        if self.asks_password {
+        if self.requires_password {
             command.env("ETCDCTL_USER", format!("{}:{}", USER.0, USER.1));
         }
         command
@@ -279,13 +277,16 @@ impl Cluster {
 
     /// Runs `etcdctl`.
     pub(crate) fn etcdctl(&self, arguments: &[&str]) -> Result<String> {
-        output(self.let_in(&mut etcdctl(&self.endpoints())).args(arguments))
+        output(self.add_credentials(&mut etcdctl(&self.endpoints())).args(arguments))
     }
 
     /// Runs `etcdctl` and parses its JSON output.
     pub(crate) fn ask(&self, arguments: &[&str]) -> Result<Value> {
-        let text = self.etcdctl(&[arguments, &["-w", "json"]].concat())?;
-        serde_json::from_str(&text).with_context(|| format!("not JSON: {text:?}"))
+        json_output(
+            self.add_credentials(&mut etcdctl(&self.endpoints()))
+                .args(arguments)
+                .args(["-w", "json"]),
+        )
     }
 
     /// Runs `kvraft`.
@@ -296,9 +297,9 @@ impl Cluster {
     /// Queries a server's status.
     pub(crate) fn status(&self, at: usize) -> Result<Status> {
         let mut command = etcdctl(&self.servers[at].client);
-        self.let_in(&mut command);
+        self.add_credentials(&mut command);
         command.args(["--command-timeout=2s", "endpoint", "status", "-w", "json"]);
-        let answer: Value = serde_json::from_str(&output(&mut command)?)?;
+        let answer = json_output(&mut command)?;
         let status = &answer[0]["Status"];
         let leader = status["leader"].as_u64().unwrap_or_default();
         Ok(Status {
@@ -311,18 +312,23 @@ impl Cluster {
     pub(crate) fn leader(&self) -> Result<usize> {
         let leads = |at: &&usize| self.status(**at).is_ok_and(|status| status.leads);
         wait_for("a leader", WAIT_TIME_MAX, || {
-            self.known.iter().find(leads).copied().context("no server says that it leads")
+            self.known.iter().find(leads).copied().context("no server reports itself as leader")
         })
     }
 
     /// Waits until a server has applied what the leader has applied by now.
     pub(crate) fn caught_up(&self, at: usize) -> Result<()> {
         let wanted = self.status(self.leader()?)?.applied;
-        wait_for("a server that catches up", WAIT_TIME_MAX, || {
+        wait_for("a server to catch up", WAIT_TIME_MAX, || {
             let applied = self.status(at)?.applied;
-            ensure!(wanted <= applied, "{applied} of {wanted} entries are applied");
+            ensure!(applied >= wanted, "{applied} of {wanted} entries are applied");
             Ok(())
         })
+    }
+
+    /// Returns the store's current revision.
+    pub(crate) fn revision(&self) -> Result<u64> {
+        self.ask(&["get", "missing"])?["header"]["revision"].as_u64().context("no revision")
     }
 
     /// Lists the cluster's members.
@@ -335,17 +341,17 @@ impl Cluster {
                 is_learner: one["isLearner"].as_bool().unwrap_or(false),
             })
         };
-        let list = answer["members"].as_array().context("a list of members")?;
-        list.iter().map(|one| member(one).context("a member without an id")).collect()
+        let list = answer["members"].as_array().context("the member list is missing")?;
+        list.iter().map(|one| member(one).context("a member has no id")).collect()
     }
 
     /// Waits until a server is a member with the given learner status.
     pub(crate) fn member(&self, at: usize, is_learner: bool) -> Result<Member> {
         let found = wait_for("a member", WAIT_TIME_MAX, || {
             let members = self.members()?;
-            let is_meant =
+            let is_match =
                 |one: &&Member| one.name == self.servers[at].name && one.is_learner == is_learner;
-            members.iter().find(is_meant).cloned().with_context(|| format!("{members:?}"))
+            members.iter().find(is_match).cloned().with_context(|| format!("{members:?}"))
         });
         found.map_err(|error| self.explain(error))
     }
@@ -354,7 +360,7 @@ impl Cluster {
     pub(crate) fn equal_hashes(&self) -> Result<()> {
         wait_for("equal hashes", WAIT_TIME_MAX, || {
             let answer = self.ask(&["endpoint", "hashkv"])?;
-            let list = answer.as_array().context("endpoint hashkv is a list")?;
+            let list = answer.as_array().context("endpoint hashkv printed no list")?;
             let hashes: Vec<_> = list.iter().map(|one| one["HashKV"]["hash"].as_u64()).collect();
             let are_equal = hashes.iter().all(|hash| hash.is_some() && *hash == hashes[0]);
             ensure!(are_equal && hashes.len() == self.known.len(), "hashes differ: {answer}");
@@ -365,13 +371,13 @@ impl Cluster {
     /// Adds the tail of each server's log to `error`.
     fn explain(&self, error: Error) -> Error {
         let end =
-            |server: &Server| format!("{}'s log ends with\n{}", server.name, end_of(&server.log));
+            |server: &Server| format!("{}'s log ends with\n{}", server.name, log_tail(&server.log));
         error.context(self.servers.iter().map(end).collect::<Vec<_>>().join("\n"))
     }
 }
 
 /// The last lines of a log.
-pub(crate) fn end_of(log: &Path) -> String {
+pub(crate) fn log_tail(log: &Path) -> String {
     let text = std::fs::read(log).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
     let lines: Vec<&str> = text.lines().collect();
@@ -380,7 +386,12 @@ pub(crate) fn end_of(log: &Path) -> String {
 
 /// Builds an `etcdctl` command for these endpoints.
 pub(crate) fn etcdctl(endpoints: &str) -> Command {
-    let mut command = Command::new("etcdctl");
+    etcdctl_at(Path::new("etcdctl"), endpoints)
+}
+
+/// Like [`etcdctl`], with another binary.
+pub(crate) fn etcdctl_at(program: &Path, endpoints: &str) -> Command {
+    let mut command = Command::new(program);
     command.env("ETCDCTL_API", "3").arg(format!("--endpoints={endpoints}"));
     command.args(["--dial-timeout=2s", "--command-timeout=10s"]);
     command

@@ -10,9 +10,10 @@ mod etcd_client_tests;
 mod etcd_robustness;
 mod etcd_runner;
 mod etcd_tests;
+mod etcdctl;
 mod following;
 mod go;
-mod judges;
+mod go_suites;
 mod members;
 mod patroni;
 mod upgrade;
@@ -25,11 +26,13 @@ use anyhow::{Context, Result, ensure};
 use kvraft_ports::free_ports;
 
 use crate::cluster::{Cluster, WAIT_TIME_MAX, etcdctl};
-use crate::load::{Load, Writer, all_there, check};
+use crate::load::{Load, Writer, check, verify_writes};
 use crate::processes::Guard;
 use crate::run::{Step, build_kvraft, need, output, run_steps, wait_for};
-use crate::viewer;
+
 pub(crate) use go::Go;
+
+use self::etcdctl::Etcdctl;
 
 /// Longest pause between writes when a leader is killed, the start of `etcdctl` included.
 const KILL_PAUSE_MAX: Duration = Duration::from_millis(500);
@@ -75,9 +78,6 @@ impl ConformanceOptions {
 }
 
 /// Runs the selected checks.
-///
-/// # Errors
-/// Returns the first failed check, or names a missing program.
 pub(crate) fn conformance(root: &Path, options: &ConformanceOptions) -> Result<()> {
     need("etcdctl", "etcd-client")?;
     let go = Go::find(root)?;
@@ -93,30 +93,27 @@ pub(crate) fn conformance(root: &Path, options: &ConformanceOptions) -> Result<(
         let name = program.to_string_lossy();
         steps.extend(etcdctl_steps(&binary, &servers, &name, move || Ok(program.clone())));
     }
-    steps.push(judges::client(&go, &servers));
-    steps.push(judges::certificates(&go, &binary));
+    steps.push(go_suites::client(&go, &servers));
+    steps.push(go_suites::certificates(&go, &binary));
     steps.push(clients::python(root, &servers, options.quick));
     if !options.quick {
         steps.push(upgrade::step(root, &binary, options.older.as_deref()));
-        steps.push(backups::there_and_back(&go, &binary));
-        steps.push(following::replaced(&go, &binary));
+        steps.push(backups::round_trip(&go, &binary));
+        steps.push(following::step(&go, &binary));
         let build = || go.tool("etcdctl", "go.etcd.io/etcd/etcdctl/v3");
         steps.extend(etcdctl_steps(&binary, &servers, "etcdctl 3.7", build));
         steps.push(etcd_tests::step(root, &go, &servers));
         steps.push(etcd_client_tests::step(root, &go, &servers));
         steps.push(etcd_robustness::step(root, &go, &servers));
-        steps.push(judges::storage(&go, &servers, "etcd3"));
-        steps.push(judges::storage(&go, &servers, "cacher"));
-        steps.push(judges::api_server(&go, &servers));
-        steps.push(judges::manifest(&go));
+        steps.push(go_suites::storage(&go, &servers, "etcd3"));
+        steps.push(go_suites::storage(&go, &servers, "cacher"));
+        steps.push(go_suites::api_server(&go, &servers));
+        steps.push(go_suites::manifest(&go));
         steps.push(clients::node(root, &servers));
         steps.push(clients::java(root, &servers));
         steps.push(patroni::step(root, &servers));
     }
-    steps.push(Step::new("the viewer in a browser", || viewer::viewer(root, &binary)));
-    steps.push(Step::new("the viewer with a million events", || {
-        viewer::million_events(root, &binary)
-    }));
+
     let names = &options.names;
     steps.retain(|step| names.is_empty() || names.iter().any(|name| step.name.contains(name)));
     ensure!(!steps.is_empty(), "no check's name contains any of {names:?}");
@@ -127,16 +124,17 @@ pub(crate) fn conformance(root: &Path, options: &ConformanceOptions) -> Result<(
 fn own_steps(binary: &Path) -> Vec<Step<'_>> {
     vec![
         Step::new("the README's cluster stops cleanly and starts again", || readme_cluster(binary)),
-        Step::new("etcdctl: keys, transactions, endpoints, refusals", || {
-            on_cluster(binary, 0, &[], commands::conform)
+        Step::new("etcdctl: keys, transactions, endpoints, errors", || {
+            let program = Path::new("etcdctl");
+            on_cluster(binary, 0, &[], |cluster| Etcdctl { cluster, program }.check_commands())
         }),
         Step::new("two leaders are killed under load", || {
-            on_cluster(binary, 0, &[], |cluster| kills(binary, cluster))
+            on_cluster(binary, 0, &[], |cluster| kill_leaders(binary, cluster))
         }),
         Step::new("three servers grow to five and shrink to three others under load", || {
             on_cluster(binary, 3, &[], |cluster| grow_and_shrink(binary, cluster))
         }),
-        Step::new("acknowledged writes outlive a power loss", || {
+        Step::new("acknowledged writes survive a power loss", || {
             on_cluster(binary, 0, &["--volatile-disk"], |cluster| power_loss(binary, cluster))
         }),
     ]
@@ -151,14 +149,15 @@ fn etcdctl_steps<'a>(
 ) -> [Step<'a>; 2] {
     [
         Step::new(format!("{name}: members and leader"), move || {
-            let program = find()?;
-            on_cluster(binary, 1, &[], |cluster| members::conform(cluster, &program))
+            let program = &find()?;
+            on_cluster(binary, 1, &[], |cluster| Etcdctl { cluster, program }.check_members())
         }),
         Step::new(format!("{name}: watches, leases, locks, elections"), move || {
-            let program = find()?;
+            let program = &find()?;
             servers.iter().try_for_each(|server| {
-                let judge = |cluster: &mut Cluster| coordination::conform(cluster, &program);
-                on_cluster(server, 0, &[], judge).with_context(|| server.display().to_string())
+                let check =
+                    |cluster: &mut Cluster| Etcdctl { cluster, program }.check_coordination();
+                on_cluster(server, 0, &[], check).with_context(|| server.display().to_string())
             })
         }),
     ]
@@ -170,13 +169,13 @@ fn on_cluster<T>(
     arguments: &[&str],
     work: impl FnOnce(&mut Cluster) -> Result<T>,
 ) -> Result<T> {
-    let folder = tempfile::tempdir().context("a temporary folder")?;
+    let folder = tempfile::tempdir()?;
     work(&mut Cluster::start(binary, folder.path(), spare_count, arguments)?)
 }
 
 /// `kvraft cluster`, as the README starts it.
 fn readme_cluster(binary: &Path) -> Result<()> {
-    let folder = tempfile::tempdir().context("a temporary folder")?;
+    let folder = tempfile::tempdir()?;
     let port = free_ports(6)?;
     let endpoints = format!("127.0.0.1:{port},127.0.0.1:{},127.0.0.1:{}", port + 2, port + 4);
     let start = || {
@@ -194,18 +193,18 @@ fn readme_cluster(binary: &Path) -> Result<()> {
     cluster.stop("INT", WAIT_TIME_MAX * 2)?;
     let mut cluster = start()?;
     let found = output(etcdctl(&endpoints).args(["get", "greeting"]))?;
-    ensure!(found == "greeting\nhello\n", "after a restart there is {found:?}");
+    ensure!(found == "greeting\nhello\n", "unexpected value after a restart: {found:?}");
     cluster.stop("INT", WAIT_TIME_MAX * 2)
 }
 
 /// Kills and restarts two successive leaders, then all servers at once.
-fn kills(binary: &Path, cluster: &mut Cluster) -> Result<()> {
+fn kill_leaders(binary: &Path, cluster: &mut Cluster) -> Result<()> {
     let written = Load::run(binary, cluster, &[Writer::Etcdctl(10); 4], |cluster, load| {
         for _ in 0..2 {
             load.wait_for_more(200)?;
             let leader = cluster.leader()?;
             cluster.kill(leader);
-            println!("killed {}, which led", cluster.servers[leader].name);
+            println!("killed the leader, {}", cluster.servers[leader].name);
             load.wait_for_more(200)?;
             cluster.start_founder(leader)?;
             cluster.caught_up(leader)?;
@@ -215,7 +214,7 @@ fn kills(binary: &Path, cluster: &mut Cluster) -> Result<()> {
     check(cluster, &written, KILL_PAUSE_MAX)?;
     cluster.kill_all()?;
     cluster.start_all()?;
-    all_there(cluster, &written)
+    verify_writes(cluster, &written)
 }
 
 /// Grows from three servers to five, shrinks to three, and replaces the last founder. The leader is
@@ -243,7 +242,11 @@ fn grow(cluster: &mut Cluster, load: &Load, at: usize) -> Result<()> {
     cluster.join(at)?;
     cluster.member(at, false)?;
     cluster.known.push(at);
-    println!("{} joined and votes after {:.1?}", cluster.servers[at].name, start.elapsed());
+    println!(
+        "{} joined and became a voter after {:.1?}",
+        cluster.servers[at].name,
+        start.elapsed()
+    );
     load.wait_for_more(200)
 }
 
@@ -253,7 +256,7 @@ fn shrink(cluster: &mut Cluster, load: &Load, at: usize) -> Result<()> {
     cluster.known.retain(|other| *other != at);
     cluster.kvraft(&["member", "remove", &member.name])?;
     cluster.wait_for_end(at)?;
-    println!("{} was removed and has ended after {:.1?}", member.name, start.elapsed());
+    println!("{} was removed and exited after {:.1?}", member.name, start.elapsed());
     load.wait_for_more(200)
 }
 
@@ -263,11 +266,11 @@ fn power_loss(binary: &Path, cluster: &mut Cluster) -> Result<()> {
     let written = Load::run(binary, cluster, &[small, small, small, large, large], |all, load| {
         wait_for("a segment's worth of writes", SEGMENT_TIME_MAX, || {
             let size = load.done().1;
-            ensure!(SEGMENT_SIZE_BYTES <= size, "{size} bytes are written");
+            ensure!(size >= SEGMENT_SIZE_BYTES, "{size} bytes are written");
             Ok(())
         })?;
         all.kill_all()
     })?;
     cluster.start_all()?;
-    all_there(cluster, &written)
+    verify_writes(cluster, &written)
 }

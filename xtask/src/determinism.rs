@@ -4,31 +4,36 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
 
 use crate::planted::Scratch;
-use crate::run::{build_debug, output};
+use crate::run::{build_debug, json_output};
 
-/// Runs the same seeds in a debug build on one thread and a release build on three, and requires
-/// equal trace hashes.
+/// Compares a debug build on one thread with a release build on three.
 ///
 /// The release build is `kvraft-hunt`, which contains little besides the simulator and is built for
 /// the planted bugs anyway.
-///
-/// # Errors
-/// Fails if the hashes differ or a run violates a rule.
 pub(crate) fn determinism(root: &Path) -> Result<()> {
     let kvraft = build_debug(root)?;
-    let debug = trace_hash(&kvraft, &["sim", "--seeds", "0..30", "--json", "--jobs", "1"])?;
     let hunt = Scratch::new(root)?.build("kvraft-hunt", "hunt")?;
-    let release = trace_hash(&hunt, &["--seeds", "30", "--seconds", "600", "--jobs", "3"])?;
-    ensure!(debug == release, "the trace hash is {debug} in debug and {release} in release");
-    println!("the trace hash is {debug} in debug on one thread and in release on three");
+    compare(&kvraft, &hunt, "--seeds 30 --seconds 600 --jobs 3")
+}
+
+/// Compares one thread with three in the same build.
+pub(crate) fn determinism_across_threads(kvraft: &Path) -> Result<()> {
+    compare(kvraft, kvraft, "sim --seeds 0..30 --json --jobs 3")
+}
+
+/// Requires `other` to print the same trace hash as `kvraft` does on one thread.
+fn compare(kvraft: &Path, other: &Path, arguments: &str) -> Result<()> {
+    let expected = trace_hash(kvraft, "sim --seeds 0..30 --json --jobs 1")?;
+    let actual = trace_hash(other, arguments)?;
+    ensure!(actual == expected, "{} has trace hash {actual}, not {expected}", other.display());
+    println!("both trace hashes are {expected}");
     Ok(())
 }
 
 /// Returns the combined hash of all runs.
-fn trace_hash(program: &Path, arguments: &[&str]) -> Result<String> {
-    let told: Value = serde_json::from_str(&output(Command::new(program).args(arguments))?)?;
-    Ok(told["trace_hash"].as_str().context("the program tells the trace hash")?.to_owned())
+fn trace_hash(program: &Path, arguments: &str) -> Result<String> {
+    let report = json_output(Command::new(program).args(arguments.split(' ')))?;
+    Ok(report["trace_hash"].as_str().context("'trace_hash' is missing")?.to_owned())
 }

@@ -6,10 +6,9 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use kvraft_trace::run::runs_of;
-use serde_json::Value;
 
 use crate::planted::{Scratch, planted};
-use crate::run::output;
+use crate::run::json_output;
 
 /// The plan and its recording.
 const PLAN: &str = "crates/cli/src/testing/sim/example/two-leaders.plan";
@@ -28,14 +27,13 @@ pub(crate) fn example(root: &Path) -> Result<()> {
     let scratch = Scratch::new(root)?;
     scratch.plant(&bug)?;
     let hunt = scratch.build("kvraft-hunt", "hunt")?;
-    let folder = tempfile::tempdir().context("a temporary folder")?;
-    let told = output(
+    let folder = tempfile::tempdir()?;
+    let report = json_output(
         Command::new(hunt).arg("--plan").arg(root.join(PLAN)).arg("--out").arg(folder.path()),
     )?;
-    let told: Value = serde_json::from_str(&told)?;
-    ensure!(told["check"] == CHECK, "the run should break {CHECK}: {told}");
+    ensure!(report["check"] == CHECK, "the run must violate {CHECK}: {report}");
     let page = std::fs::read_to_string(folder.path().join("run.html"))?;
-    let mut run = runs_of(&page)?.pop().context("a page has a run")?;
+    let mut run = runs_of(&page)?.pop().context("the page has no run")?;
     "Two leaders in one term".clone_into(&mut run.title);
     "kvraft sim --example".clone_into(&mut run.command);
     let bytes = run.encode();

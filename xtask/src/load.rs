@@ -95,12 +95,12 @@ impl Load {
         let wanted = self.done().0 + count;
         wait_for("acknowledged writes", WAIT_TIME_MAX, || {
             let now = self.done().0;
-            ensure!(wanted <= now, "{now} of {wanted} keys are acknowledged");
+            ensure!(now >= wanted, "{now} of {wanted} keys are acknowledged");
             Ok(())
         })
     }
 
-    fn is_over(&self) -> bool {
+    fn is_stopped(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
     }
 
@@ -115,13 +115,13 @@ impl Load {
             let key = key(writer, number);
             let value = value(&key, size_bytes);
             while !put(&key, &value)? {
-                if self.is_over() {
+                if self.is_stopped() {
                     return Ok(());
                 }
             }
             let write = Write { key, size_bytes, at: Instant::now() };
             self.written.lock().expect("writers do not panic").push(write);
-            if self.is_over() {
+            if self.is_stopped() {
                 break;
             }
         }
@@ -134,13 +134,13 @@ impl Load {
         command.args(["-c", "exec \"$0\" client --endpoints \"$1\" 2>&1"]).arg(binary);
         command.arg(endpoints).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut prompt = Guard::spawn(&mut command)?;
-        let mut stdin = prompt.child.stdin.take().context("its input is a pipe")?;
-        let stdout = prompt.child.stdout.take().context("its output is a pipe")?;
+        let mut stdin = prompt.child.stdin.take().context("stdin is not piped")?;
+        let stdout = prompt.child.stdout.take().context("stdout is not piped")?;
         let mut answers = BufReader::new(stdout).lines();
         self.write(writer, key(writer, 0).len(), |key, value| {
             writeln!(stdin, "put {key} {value}")?;
             loop {
-                let answer = answers.next().context("kvraft client has ended")??;
+                let answer = answers.next().context("kvraft client exited")??;
                 if !answer.starts_with("no answer yet") {
                     return Ok(answer == "OK");
                 }
@@ -155,7 +155,7 @@ impl Load {
             command.args(["--command-timeout=2s", "put", key]).stdin(Stdio::piped());
             let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
             // Ignore write errors: an early exit of etcdctl shows in its exit code.
-            drop(child.stdin.take().context("a pipe")?.write_all(value.as_bytes()));
+            drop(child.stdin.take().context("stdin is not piped")?.write_all(value.as_bytes()));
             let output = child.wait_with_output()?;
             Ok(output.status.success() && output.stdout.starts_with(b"OK"))
         })
@@ -177,23 +177,23 @@ fn value(key: &str, size_bytes: usize) -> String {
 pub(crate) fn longest_pause(written: &[Write]) -> Result<Duration> {
     let mut times: Vec<Instant> = written.iter().map(|write| write.at).collect();
     times.sort_unstable();
-    times.windows(2).map(|pair| pair[1] - pair[0]).max().context("hardly anything was written")
+    times.windows(2).map(|pair| pair[1] - pair[0]).max().context("fewer than two writes")
 }
 
 /// Checks that writes never paused longer than `pause_max`, that every acknowledged write exists,
 /// and that all servers have the same state.
 pub(crate) fn check(cluster: &Cluster, written: &[Write], pause_max: Duration) -> Result<()> {
     let pause = longest_pause(written)?;
-    println!("{} writes, the longest pause between two {pause:.1?}", written.len());
+    println!("{} writes; longest pause: {pause:.1?}", written.len());
     ensure!(pause <= pause_max, "writes paused for {pause:.1?}");
-    all_there(cluster, written)
+    verify_writes(cluster, written)
 }
 
 /// Checks that every acknowledged write exists and that all servers have the same state.
-pub(crate) fn all_there(cluster: &Cluster, written: &[Write]) -> Result<()> {
+pub(crate) fn verify_writes(cluster: &Cluster, written: &[Write]) -> Result<()> {
     let mut by_writer: BTreeMap<&str, Vec<&Write>> = BTreeMap::new();
     for write in written {
-        let (prefix, _) = write.key.rsplit_once('/').context("a key names its writer")?;
+        let (prefix, _) = write.key.rsplit_once('/').context("a key has no prefix")?;
         by_writer.entry(prefix).or_default().push(write);
     }
     // Read per writer, because a single response would be too large.
@@ -204,11 +204,11 @@ pub(crate) fn all_there(cluster: &Cluster, written: &[Write]) -> Result<()> {
         let found: BTreeMap<&str, &str> = pairs.collect();
         let size_bytes = written[0].size_bytes;
         let wrong = found.iter().find(|(key, found)| **found != value(key, size_bytes));
-        ensure!(wrong.is_none(), "a key holds what nobody wrote: {wrong:.100?}");
+        ensure!(wrong.is_none(), "a key has a value that was never written: {wrong:.100?}");
         let lost = written.iter().filter(|write| !found.contains_key(&*write.key)).count();
         ensure!(lost == 0, "{lost} of {} acknowledged writes are lost", written.len());
     }
-    println!("all {} acknowledged writes are there", written.len());
+    println!("all {} acknowledged writes exist", written.len());
     cluster.equal_hashes()
 }
 
@@ -217,7 +217,7 @@ mod tests {
     use super::value;
 
     #[test]
-    fn values_have_their_size_and_tell_their_key() {
+    fn values_have_the_given_size_and_depend_on_the_key() {
         assert_eq!(value("key", 7), "keykeyk");
         assert_ne!(value("a/1", 100), value("a/2", 100));
     }

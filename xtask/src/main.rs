@@ -1,6 +1,7 @@
 //! `cargo xtask`: maintainer commands. A step that cannot run fails instead of being skipped.
 
 mod bench;
+mod browser_tests;
 mod bugs;
 mod certificate;
 mod ci;
@@ -10,12 +11,12 @@ mod determinism;
 mod example;
 mod load;
 mod model;
+mod nightly;
 mod packages;
 mod planted;
 mod processes;
 mod run;
 mod seed_demo;
-mod viewer;
 
 use std::path::PathBuf;
 
@@ -32,10 +33,21 @@ use conformance::ConformanceOptions;
 enum Job {
     /// Run every check that a change must pass
     Ci,
-    /// Run the background part of `ci`: the simulator's release build, clippy and rustdoc
+    /// Run the background part of `ci`: clippy and rustdoc
     CiBackground,
-    /// Test with etcd's clients and Kubernetes while servers are killed, added and removed, and
-    /// test the viewer in a browser
+    /// Run the slow checks, and the searches whose seeds change daily
+    Nightly {
+        /// Base of all seeds [default: days since 1970]
+        #[arg(long)]
+        seed: Option<u32>,
+    },
+    /// Test the viewer in Chromium
+    BrowserTests {
+        /// Arguments for `playwright test`
+        #[arg(last = true)]
+        arguments: Vec<String>,
+    },
+    /// Test with etcd's clients and Kubernetes while servers are killed, added and removed
     Conformance(ConformanceOptions),
     /// Check that seeds give identical runs in debug on one thread and in release on three
     Determinism,
@@ -92,6 +104,11 @@ fn main() -> Result<()> {
     match Job::parse() {
         Job::Ci => ci::ci(&root),
         Job::CiBackground => ci::background_checks(&root),
+        Job::Nightly { seed } => nightly::nightly(&root, seed.map(u64::from)),
+        Job::BrowserTests { arguments } => {
+            let arguments: Vec<_> = arguments.iter().map(String::as_str).collect();
+            browser_tests::browser_tests(&root, &run::build_debug(&root)?, &arguments)
+        }
         Job::Conformance(options) => conformance::conformance(&root, &options),
         Job::Determinism => determinism::determinism(&root),
         Job::Bugs(options) => bugs::bugs(&root, &options),

@@ -10,7 +10,7 @@ use crate::planted::{Scratch, planted};
 use crate::run::{cargo, run};
 
 /// The exit code of `raft-model` for a rule violation.
-const BROKEN: i32 = 100;
+const VIOLATION: i32 = 100;
 
 /// Runs the large searches, each for at most `seconds`.
 ///
@@ -32,23 +32,23 @@ pub(crate) fn model_check(root: &Path, seconds: u64) -> Result<()> {
 /// Fails if a bug is not found by the rule that it names.
 pub(crate) fn model_check_planted(root: &Path) -> Result<()> {
     let scratch = Scratch::new(root)?;
-    let found = broken_rule(&scratch)?;
-    ensure!(found.is_none(), "the tree without a bug is not clean: {found:?}");
+    let found = violated_rule(&scratch)?;
+    ensure!(found.is_none(), "the unpatched tree violates {found:?}");
     for bug in planted(root, &[])?.iter().filter(|bug| bug.rule.is_some()) {
         scratch.plant(bug)?;
-        let found = broken_rule(&scratch)?;
-        ensure!(found == bug.rule, "{}: {:?} must break, not {found:?}", bug.name, bug.rule);
+        let found = violated_rule(&scratch)?;
+        ensure!(found == bug.rule, "{}: expected {:?}, got {found:?}", bug.name, bug.rule);
         println!("{} is found by {found:?}", bug.name);
     }
     Ok(())
 }
 
 /// Builds the copy, runs the search, and returns the first violated rule.
-fn broken_rule(scratch: &Scratch) -> Result<Option<String>> {
+fn violated_rule(scratch: &Scratch) -> Result<Option<String>> {
     let mut command = Command::new(scratch.build("kvraft-raft-model", "raft-model")?);
     let output = command.args(["--list", "hunt"]).output().context("starting the search")?;
     let report = String::from_utf8_lossy(&output.stdout);
     let code = output.status.code();
-    ensure!(matches!(code, Some(0 | BROKEN)), "the search did not run: {}", output.status);
+    ensure!(matches!(code, Some(0 | VIOLATION)), "the search did not run: {}", output.status);
     Ok(report.lines().find_map(|line| line.strip_prefix("FAIL ")).map(str::to_owned))
 }

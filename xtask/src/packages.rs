@@ -18,21 +18,18 @@ use crate::run::{need, output, run};
 const WAIT_TIME_MAX: Duration = Duration::from_secs(120);
 
 /// Checks `packaging/debian` and `packaging/kvraft.service` with this binary.
-///
-/// # Errors
-/// Returns the first failure.
 pub(crate) fn packages(root: &Path, kvraft: &Path) -> Result<()> {
     need("dpkg-deb", "dpkg")?;
     need("objdump", "binutils")?;
     need("systemd-analyze", "systemd")?;
     let folder = tempfile::tempdir()?;
     run(Command::new(root.join("packaging/debian/build")).arg(kvraft).arg(folder.path()))?;
-    let package = fs::read_dir(folder.path())?.next().context("no package was made")??.path();
+    let package = fs::read_dir(folder.path())?.next().context("no package was built")??.path();
 
     let system = System::new(folder.path().join("root"))?;
     system.dpkg(&["--install"], &package)?;
     let users = fs::read_to_string(system.path("/etc/passwd"))?;
-    ensure!(users.starts_with("kvraft:"), "the package makes its user: {users}");
+    ensure!(users.starts_with("kvraft:"), "the package did not create its user: {users}");
     let unit = system.path("/usr/lib/systemd/system/kvraft.service");
     let verify = ["verify", "--recursive-errors=no", "--root"];
     run(Command::new("systemd-analyze").args(verify).arg(&system.root).arg(&unit))?;
@@ -40,9 +37,9 @@ pub(crate) fn packages(root: &Path, kvraft: &Path) -> Result<()> {
 
     let data = system.path("/var/lib/kvraft/data");
     system.dpkg(&["--purge"], Path::new("kvraft"))?;
-    ensure!(data.is_dir(), "data outlives its package");
+    ensure!(data.is_dir(), "the purge deleted the data");
     for gone in ["/usr/bin/kvraft", "/etc/kvraft"] {
-        ensure!(!system.path(gone).exists(), "{gone} is still there after a purge");
+        ensure!(!system.path(gone).exists(), "{gone} still exists after a purge");
     }
     Ok(())
 }
@@ -78,7 +75,7 @@ impl System {
     /// Starts the server with the unit's command and waits as systemd does.
     fn serve(&self, unit: &str) -> Result<()> {
         let command = unit.lines().find_map(|line| line.strip_prefix("ExecStart="));
-        let words = command.context("the unit has a command")?.split_whitespace();
+        let words = command.context("the unit has no ExecStart")?.split_whitespace();
         let mut words = words.map(|word| match word.starts_with('/') {
             true => self.path(word).into_os_string(),
             false => word.into(),
@@ -89,23 +86,23 @@ impl System {
         let systemd = UnixDatagram::bind(&socket)?;
         systemd.set_read_timeout(Some(WAIT_TIME_MAX))?;
 
-        let program = words.next().context("the unit's command has a program")?;
+        let program = words.next().context("ExecStart is empty")?;
         let mut server = Command::new(&program);
         server.args(words).env("NOTIFY_SOCKET", &socket).stdin(Stdio::null());
         server.arg("--data-dir").arg(self.path("/var/lib/kvraft/data"));
         server.args(["--listen-client", &client, "--listen-peer", &peer]);
         let mut server = Guard::spawn(&mut server)?;
-        ensure!(heard(&systemd)?.contains("READY=1"), "the server says that it is ready");
+        ensure!(notification(&systemd)?.contains("READY=1"), "systemd did not receive READY");
         let put = ["put", "k", "v", "--endpoints", &client];
         output(Command::new(&program).args(put))?;
         server.stop("TERM", WAIT_TIME_MAX)?;
-        ensure!(heard(&systemd)?.contains("STOPPING=1"), "the server says that it stops");
+        ensure!(notification(&systemd)?.contains("STOPPING=1"), "systemd did not receive STOPPING");
         Ok(())
     }
 }
 
-fn heard(systemd: &UnixDatagram) -> Result<String> {
+fn notification(systemd: &UnixDatagram) -> Result<String> {
     let mut buffer = [0; 256];
-    let size = systemd.recv(&mut buffer).context("waiting for a word to systemd")?;
+    let size = systemd.recv(&mut buffer).context("waiting for a systemd notification")?;
     Ok(String::from_utf8_lossy(&buffer[..size]).into_owned())
 }

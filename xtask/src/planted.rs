@@ -27,12 +27,12 @@ impl Bug {
     fn read(patch: &Path) -> Result<Self> {
         let name = patch.file_stem().unwrap_or_default().to_string_lossy().into_owned();
         let text = fs::read_to_string(patch).with_context(|| name.clone())?;
-        let above = || text.lines().take_while(|line| !line.starts_with("diff "));
-        let value = |key: &str| above().find_map(|line| line.strip_prefix(key)).map(str::to_owned);
+        let header = || text.lines().take_while(|line| !line.starts_with("diff "));
+        let value = |key: &str| header().find_map(|line| line.strip_prefix(key)).map(str::to_owned);
         let (check, rule) = (value("check: "), value("model: "));
         ensure!(
             check.is_some() || rule.is_some(),
-            "{name}: a line 'check:' or 'model:' is missing"
+            "{name}: the header has no 'check:' or 'model:' line"
         );
         Ok(Self { name, patch: patch.to_path_buf(), check, rule })
     }
@@ -47,7 +47,7 @@ pub(crate) fn planted(root: &Path, names: &[String]) -> Result<Vec<Bug>> {
     paths.sort();
     let mut bugs = paths.iter().map(|path| Bug::read(path)).collect::<Result<Vec<_>>>()?;
     for name in names {
-        ensure!(bugs.iter().any(|bug| bug.name == *name), "no bug is called {name}: see bugs/");
+        ensure!(bugs.iter().any(|bug| bug.name == *name), "unknown bug {name}: see bugs/");
     }
     bugs.retain(|bug| names.is_empty() || names.contains(&bug.name));
     Ok(bugs)
@@ -87,7 +87,7 @@ impl Scratch {
             let (from, to) = (self.root.join(path), self.folder.join(path));
             let contents = fs::read(&from).with_context(|| format!("reading {path}"))?;
             if fs::read(&to).ok().as_ref() != Some(&contents) {
-                fs::create_dir_all(to.parent().context("a file lies in a folder")?)?;
+                fs::create_dir_all(to.parent().context("the path has no parent")?)?;
                 fs::write(&to, contents)?;
             }
         }
@@ -120,7 +120,7 @@ mod tests {
 
     /// Detects code changes that break a patch.
     #[test]
-    fn every_patch_applies_and_says_who_must_find_it() {
+    fn every_patch_applies_and_names_a_check() {
         let root = workspace_root();
         let mut wrong = Vec::new();
         for bug in super::planted(&root, &[]).unwrap() {

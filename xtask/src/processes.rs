@@ -24,6 +24,11 @@ impl Guard {
         Self::spawn(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()))
     }
 
+    /// Starts `command` and writes its stdout and stderr to `log`.
+    pub(crate) fn logged(command: &mut Command, log: fs::File) -> Result<Self> {
+        Self::spawn(command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log))
+    }
+
     /// Starts `command` without changing its standard streams.
     pub(crate) fn spawn(command: &mut Command) -> Result<Self> {
         let name = command.get_program().to_string_lossy().into_owned();
@@ -35,30 +40,30 @@ impl Guard {
     }
 
     /// Waits until the process exits, with any status.
-    pub(crate) fn wait_for_end(&mut self, patience: Duration) -> Result<ExitStatus> {
-        wait_for("the end of a process", patience, || {
-            self.child.try_wait()?.context("the process still runs")
+    pub(crate) fn wait_for_end(&mut self, timeout: Duration) -> Result<ExitStatus> {
+        wait_for("a process to exit", timeout, || {
+            self.child.try_wait()?.context("the process is still running")
         })
     }
 
     /// Waits until the process exits successfully.
-    pub(crate) fn wait(&mut self, patience: Duration) -> Result<()> {
-        let status = self.wait_for_end(patience)?;
-        ensure!(status.success(), "the process ended with {status}");
+    pub(crate) fn wait(&mut self, timeout: Duration) -> Result<()> {
+        let status = self.wait_for_end(timeout)?;
+        ensure!(status.success(), "the process exited with {status}");
         Ok(())
     }
 
     /// Sends the signal `name` and waits for a successful exit.
-    pub(crate) fn stop(&mut self, name: &str, patience: Duration) -> Result<()> {
+    pub(crate) fn stop(&mut self, name: &str, timeout: Duration) -> Result<()> {
         signal(self.pid(), name)?;
-        self.wait(patience).with_context(|| format!("after SIG{name}"))
+        self.wait(timeout).with_context(|| format!("after SIG{name}"))
     }
 
     /// Sends SIGINT and returns the process's stdout, which must be piped.
     pub(crate) fn interrupt(mut self) -> Result<String> {
         signal(self.pid(), "INT")?;
         let mut text = String::new();
-        let mut stdout = self.child.stdout.take().context("its output is a pipe")?;
+        let mut stdout = self.child.stdout.take().context("stdout is not piped")?;
         stdout.read_to_string(&mut text).context("reading the output of a process")?;
         Ok(text)
     }
@@ -75,7 +80,7 @@ impl Drop for Guard {
 /// Returns a process's CPU time in microseconds and its resident memory in KiB.
 pub(crate) fn usage(pid: u32) -> Result<(u64, u64)> {
     let read = |file| fs::read_to_string(format!("/proc/{pid}/{file}"));
-    let stat = read("stat").with_context(|| format!("process {pid} is gone"))?;
+    let stat = read("stat").with_context(|| format!("process {pid} does not exist"))?;
     parse_usage(&stat, &read("status")?).with_context(|| format!("reading /proc/{pid}"))
 }
 
@@ -93,7 +98,7 @@ mod tests {
     use super::parse_usage;
 
     #[test]
-    fn usage_is_read_behind_the_name() {
+    fn usage_is_parsed_despite_parentheses_in_the_name() {
         let stat = "7 (a) b) S 1 7 7 0 -1 0 0 0 0 0 150 50 0 0 20 0 1 0 9 0 0";
         let used = parse_usage(stat, "Name:\ta\nVmRSS:\t  2048 kB\n");
         assert_eq!(used, Some((2_000_000, 2048)));

@@ -20,7 +20,7 @@ impl<'a> Step<'a> {
     }
 }
 
-/// Runs the steps in order, printing each with its time. Ends at the first that fails.
+/// Runs the steps in order, printing each with its time. Stops at the first failure.
 pub(crate) fn run_steps(steps: Vec<Step<'_>>) -> Result<()> {
     let count = steps.len();
     let start = Instant::now();
@@ -65,7 +65,7 @@ pub(crate) fn cargo(root: &Path) -> Command {
 pub(crate) fn run(command: &mut Command) -> Result<()> {
     println!("$ {}", line(command));
     let status = command.status().with_context(|| format!("starting {}", line(command)))?;
-    ensure!(status.success(), "{} ended with {status}", line(command));
+    ensure!(status.success(), "{} exited with {status}", line(command));
     Ok(())
 }
 
@@ -74,22 +74,22 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
     let output = command.output().with_context(|| format!("starting {}", line(command)))?;
     let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
     let stderr = String::from_utf8_lossy(&output.stderr);
-    ensure!(
-        output.status.success(),
-        "{} ended with {}: {}{}",
-        line(command),
-        output.status,
-        stdout,
-        stderr
-    );
+    let status = output.status;
+    ensure!(status.success(), "{} exited with {status}: {stdout}{stderr}", line(command));
     Ok(stdout)
 }
 
-/// Checks that a command failed with `text` in its error.
-pub(crate) fn expect_refusal(result: Result<String>, arguments: &[&str], text: &str) -> Result<()> {
-    let error = result.err().with_context(|| format!("{arguments:?} is done"))?;
-    ensure!(error.to_string().contains(text), "{arguments:?}: no {text:?} in: {error}");
-    Ok(())
+/// Like [`output`], but parses stdout as JSON.
+pub(crate) fn json_output(command: &mut Command) -> Result<serde_json::Value> {
+    let text = output(command)?;
+    serde_json::from_str(&text).with_context(|| format!("{} printed {text:?}", line(command)))
+}
+
+/// Builds an `npm` command in `folder`. `arguments` are separated by spaces.
+pub(crate) fn npm(folder: &Path, arguments: &str) -> Command {
+    let mut command = Command::new("npm");
+    command.current_dir(folder).args(arguments.split(' '));
+    command
 }
 
 /// Formats `command` as a command line.
@@ -110,7 +110,7 @@ pub(crate) fn target_folder(root: &Path) -> Result<PathBuf> {
         .manifest_path(root.join("Cargo.toml"))
         .no_deps()
         .exec()
-        .context("asking cargo for the target folder")?;
+        .context("running cargo metadata")?;
     Ok(metadata.target_directory.into())
 }
 
@@ -145,23 +145,25 @@ pub(crate) fn signal(pid: u32, signal: &str) -> Result<()> {
 /// The root of the workspace that this tool was built from.
 pub(crate) fn workspace_root() -> PathBuf {
     let xtask = Path::new(env!("CARGO_MANIFEST_DIR"));
-    xtask.parent().expect("xtask lies in the workspace").to_path_buf()
+    xtask.parent().expect("xtask is inside the workspace").to_path_buf()
 }
 
-/// Retries `ask` until it succeeds, for at most `patience`.
+/// Retries `attempt` until it succeeds, for at most `timeout`.
 pub(crate) fn wait_for<T>(
     what: &str,
-    patience: Duration,
-    mut ask: impl FnMut() -> Result<T>,
+    timeout: Duration,
+    mut attempt: impl FnMut() -> Result<T>,
 ) -> Result<T> {
     let start = Instant::now();
     loop {
-        let error = match ask() {
+        let error = match attempt() {
             Ok(value) => return Ok(value),
             Err(error) => error,
         };
-        if patience < start.elapsed() {
-            return Err(error.context(format!("waited {} for {what}", seconds(patience))));
+        if start.elapsed() > timeout {
+            return Err(
+                error.context(format!("timed out after {} waiting for {what}", seconds(timeout)))
+            );
         }
         std::thread::sleep(Duration::from_millis(50));
     }

@@ -30,19 +30,16 @@ const KEY_COUNT: usize = 20;
 const KILL_AT: usize = 13;
 
 /// Runs the demo and writes its output to `target/seed-demo`.
-///
-/// # Errors
-/// Returns the first failed step or check.
 pub(crate) fn seed_demo(root: &Path, binary: &Path) -> Result<()> {
     let folder = target_folder(root)?.join("seed-demo");
     if folder.exists() {
-        fs::remove_dir_all(&folder).context("removing what an earlier run has left")?;
+        fs::remove_dir_all(&folder).context("removing the previous output")?;
     }
     fs::create_dir_all(&folder)?;
     let demo = Demo { binary: binary.to_path_buf(), folder };
-    demo.play()?;
+    demo.run_processes()?;
     demo.check()?;
-    demo.tell()
+    demo.print_files()
 }
 
 /// Tags that must appear in the trace.
@@ -75,32 +72,31 @@ impl Demo {
         let log = File::create(self.folder.join(log))?;
         let mut command = self.command(arguments);
         println!("$ {}", line(&command));
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        Guard::spawn(&mut command)
+        Guard::logged(&mut command, log)
     }
 
-    fn play(&self) -> Result<()> {
+    fn run_processes(&self) -> Result<()> {
         let first = free_ports(3 + 2 * SERVER_COUNT)?;
         let address = |offset: u16| format!("127.0.0.1:{}", first + offset);
-        let (tracing, of_servers, of_clients) = (address(0), address(1), address(2));
+        let (tracing, for_servers, for_clients) = (address(0), address(1), address(2));
         let mut tracing_server =
             self.start(&["tracing-server", "--listen", &tracing], "tracing.txt")?;
         let count = SERVER_COUNT.to_string();
         let arguments = ["coord", "--num-servers", &count, "--tracing-server", &tracing];
-        let listen = ["--listen-servers", &of_servers, "--listen-clients", &of_clients];
+        let listen = ["--listen-servers", &for_servers, "--listen-clients", &for_clients];
         let mut coordinator = self.start(&[&arguments[..], &listen].concat(), "coord.txt")?;
         let mut servers = Vec::new();
         for server in 0..SERVER_COUNT {
             let (client, peer) = (address(3 + 2 * server), address(4 + 2 * server));
-            servers.push(self.server(server, &of_servers, &tracing, [&client, &peer])?);
+            servers.push(self.server(server, &for_servers, &tracing, [&client, &peer])?);
         }
         let addresses = (0..SERVER_COUNT).map(|server| address(3 + 2 * server));
         let endpoints = addresses.collect::<Vec<_>>().join(",");
         let port = wait_for("a leader", WAIT_TIME_MAX, || self.leader(&endpoints))?;
         let leader = usize::from((port - first - 3) / 2);
-        self.talk(&of_clients, &tracing, || {
+        self.run_client(&for_clients, &tracing, || {
             let killed = servers.remove(leader);
-            println!("kills the leader, process {}", killed.pid());
+            println!("killing the leader, process {}", killed.pid());
             drop(killed);
         })?;
         // Stop the tracing server last, so that it receives the final records of all others.
@@ -130,22 +126,22 @@ impl Demo {
     fn leader(&self, endpoints: &str) -> Result<u16> {
         let status = output(&mut self.command(&["status", "--endpoints", endpoints]))?;
         let leads = |line: &&str| line.split(", ").nth(4) == Some("true");
-        let line = status.lines().find(leads).context("nobody leads")?;
-        let address = line.split(", ").next().context("a line begins with an address")?;
-        let (_, port) = address.rsplit_once(':').context("an address has a port")?;
+        let line = status.lines().find(leads).context("no server is leader")?;
+        let address = line.split(", ").next().context("the status has no address")?;
+        let (_, port) = address.rsplit_once(':').context("the address has no port")?;
         Ok(port.parse()?)
     }
 
     /// Runs a client that waits for all servers, then puts and gets. Calls `kill` partway through.
-    fn talk(&self, coordinator: &str, tracing: &str, kill: impl FnOnce()) -> Result<()> {
+    fn run_client(&self, coordinator: &str, tracing: &str, mut kill: impl FnMut()) -> Result<()> {
         let mut command = self.command(&["client", "--coord", coordinator, "--wait-for-all"]);
         command.args(["--tracing-server", tracing, "--ch-capacity", "1"]);
         println!("$ {}", line(&command));
         let results = File::create(self.folder.join("client.txt"))?;
         command.stdin(Stdio::piped()).stdout(results.try_clone()?).stderr(results);
         let mut client = Guard::spawn(&mut command)?;
-        let mut stdin = client.child.stdin.take().context("its input is a pipe")?;
-        let mut kill = Some(kill);
+        let mut stdin = client.child.stdin.take().context("stdin is not piped")?;
+
         for number in 0..KEY_COUNT {
             writeln!(stdin, "put k{number} val{number}\nget k{number}")?;
             if number == KILL_AT {
@@ -153,12 +149,10 @@ impl Demo {
                 let enough = 2 * KILL_AT - 2;
                 wait_for("half of the results", WAIT_TIME_MAX, || {
                     let count = fs::read_to_string(&results)?.lines().count();
-                    ensure!(enough <= count, "{count} results");
+                    ensure!(count >= enough, "{count} results");
                     Ok(())
                 })?;
-                if let Some(kill) = kill.take() {
-                    kill();
-                }
+                kill();
             }
         }
         drop(stdin);
@@ -174,8 +168,8 @@ impl Demo {
                 ensure!(results.lines().any(|it| it == line), "{line} is missing: {results}");
             }
         }
-        for judge in ["verify", "check"] {
-            print!("{}", output(&mut self.command(&["trace", judge, "trace_output.log"]))?);
+        for check in ["verify", "check"] {
+            print!("{}", output(&mut self.command(&["trace", check, "trace_output.log"]))?);
         }
         let html = ["trace", "convert", "--to", "html", "trace_output.log", "-o", "run.html"];
         run(&mut self.command(&html))?;
@@ -186,15 +180,15 @@ impl Demo {
         Ok(())
     }
 
-    fn tell(&self) -> Result<()> {
-        println!("\nleft in {}:", self.folder.display());
+    fn print_files(&self) -> Result<()> {
+        println!("\noutput in {}:", self.folder.display());
         for (file, what) in [
             ("trace_output.log", "the trace, as JSON lines"),
             ("shiviz_output.log", "the same for ShiViz"),
-            ("run.html", "the same as a page, to be opened from disk"),
-            ("client.txt", "what the client was told"),
-            ("coord.txt", "what the coordinator said"),
-            ("server-1.txt", "what a server said"),
+            ("run.html", "the same as a viewer page"),
+            ("client.txt", "the client's results"),
+            ("coord.txt", "the coordinator's log"),
+            ("server-1.txt", "a server's log"),
         ] {
             let size = fs::metadata(self.folder.join(file))?.len();
             println!("  {file:<18} {what} ({size} bytes)");

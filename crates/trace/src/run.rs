@@ -40,7 +40,7 @@ pub struct NodeId(pub u16);
 pub struct EventId(pub u32);
 
 /// A recorded run.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Run {
     /// A short description.
     pub title: String,
@@ -104,7 +104,7 @@ pub enum NodeKind {
 }
 
 /// An event at a node.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Event {
     /// The time; see [`Clock`].
     pub at: u64,
@@ -124,7 +124,7 @@ pub struct Event {
 }
 
 /// A named detail of an event.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Field {
     /// The field's name.
     pub name: Name,
@@ -133,7 +133,8 @@ pub struct Field {
 }
 
 /// A value of a field.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(untagged)]
 pub enum Value {
     /// A number, which is more compact than text and can be compared.
     Number(u64),
@@ -142,7 +143,8 @@ pub enum Value {
 }
 
 /// The delivery status of a message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum Fate {
     /// Received at least once.
     Delivered,
@@ -154,7 +156,8 @@ pub enum Fate {
 
 /// A change to a node's displayed state. Initially, a server is a running follower in term 0, with
 /// an empty log whose first index is 1.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum Change {
     /// The node's role in its term.
     Role(Role),
@@ -195,7 +198,7 @@ pub enum Change {
 }
 
 /// A log entry as displayed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct LogEntry {
     /// The entry's index.
     pub index: u64,
@@ -208,7 +211,8 @@ pub struct LogEntry {
 }
 
 /// A Raft role. Recorded runs store the variant's position, so do not reorder.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum Role {
     /// Follows a leader, or waits for one.
     Follower,
@@ -221,7 +225,8 @@ pub enum Role {
 }
 
 /// The state of a node's process. Recorded runs store the variant's position, so do not reorder.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum Power {
     /// The process is running.
     Up,
@@ -232,7 +237,7 @@ pub enum Power {
 }
 
 /// A time interval during which a fault affected some nodes.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Band {
     /// The affected nodes; empty means all.
     pub nodes: Vec<NodeId>,
@@ -247,7 +252,8 @@ pub struct Band {
 }
 
 /// The kind of a fault. Recorded runs store the variant's position, so do not reorder.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum BandKind {
     /// The process is down.
     Crash,
@@ -264,7 +270,7 @@ pub enum BandKind {
 }
 
 /// A client operation, from request to response.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Operation {
     /// The client that issued it.
     pub client: NodeId,
@@ -287,7 +293,8 @@ pub struct Operation {
 }
 
 /// The outcome reported to a client. Recorded runs store the variant's position, so do not reorder.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum Outcome {
     /// The operation took effect.
     Ok,
@@ -298,7 +305,7 @@ pub enum Outcome {
 }
 
 /// Where an operation took effect, in time and in the log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Point {
     /// The time.
     pub at: u64,

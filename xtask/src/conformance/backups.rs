@@ -6,22 +6,21 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use kvraft_ports::free_ports;
-use serde_json::Value;
 
 use super::go::Go;
 use crate::cluster::{Cluster, WAIT_TIME_MAX, etcdctl};
 use crate::processes::Guard;
-use crate::run::{Step, output, signal, wait_for};
+use crate::run::{Step, json_output, output, signal, wait_for};
 
 /// Restores kvraft backups into etcd, then imports etcd's data into kvraft.
-pub(crate) fn there_and_back<'a>(go: &'a Go, kvraft: &'a Path) -> Step<'a> {
+pub(crate) fn round_trip<'a>(go: &'a Go, kvraft: &'a Path) -> Step<'a> {
     Step::new("backups: from kvraft to etcd and back", || {
         let tools = Tools {
             etcd: go.etcd()?,
             etcdutl: go.tool("etcdutl", "go.etcd.io/etcd/etcdutl/v3")?,
             kvraft: kvraft.to_path_buf(),
         };
-        let folder = tempfile::tempdir().context("a temporary folder")?;
+        let folder = tempfile::tempdir()?;
         let folder = folder.path();
         let mut cluster = Cluster::start(kvraft, folder, 0, &[])?;
         fill(&cluster.endpoints())?;
@@ -67,18 +66,18 @@ impl Tools {
         }
         server.arg(format!("--listen-peer-urls=http://{peer}"));
         let changed = serve(&mut server, &client, |client| {
-            ensure!(hash_of(client)? == hash, "etcd has another hash than kvraft had: {hash}");
+            ensure!(hash_of(client)? == hash, "etcd's hash differs from kvraft's {hash}");
             // etcd writes more data, which kvraft then imports.
             fill(client)?;
             hash_of(client)
         })?;
-        let told = self.kvraft(&["import", &text(etcd), "--data-dir", &text(again)])?;
-        ensure!(told.contains(&changed), "the import says {told:?}, and etcd had {changed}");
+        let report = self.kvraft(&["import", &text(etcd), "--data-dir", &text(again)])?;
+        ensure!(report.contains(&changed), "expected etcd's {changed} in {report:?}");
         let mut server = Command::new(&self.kvraft);
         server.args(["server", "--data-dir"]).arg(again);
         server.args(["--listen-client", &client, "--listen-peer", &peer]);
         serve(&mut server, &client, |client| {
-            ensure!(hash_of(client)? == changed, "kvraft has another hash than etcd: {changed}");
+            ensure!(hash_of(client)? == changed, "kvraft's hash differs from etcd's {changed}");
             fill(client)
         })
     }
@@ -108,11 +107,11 @@ fn fill(endpoints: &str) -> Result<()> {
         run(&["put", &format!("key{}", number % 13), &"v".repeat(500 * number)])?;
     }
     let granted = run(&["lease", "grant", "3600"])?;
-    let lease = granted.split(' ').nth(1).context("a lease has an id")?;
+    let lease = granted.split(' ').nth(1).context("the lease has no id")?;
     run(&["put", "leased", "value", &format!("--lease={lease}")])?;
     run(&["del", "key1", "--prefix"])?;
-    let found: Value = serde_json::from_str(&run(&["get", "leased", "-w", "json"])?)?;
-    let revision = found["header"]["revision"].as_i64().context("a response has a revision")?;
+    let found = json_output(etcdctl(endpoints).args(["get", "leased", "-w", "json"]))?;
+    let revision = found["header"]["revision"].as_i64().context("the response has no revision")?;
     run(&["compact", &(revision - 5).to_string()])?;
     run(&["put", "last", "value"])?;
     Ok(())
@@ -122,9 +121,8 @@ fn fill(endpoints: &str) -> Result<()> {
 pub(super) fn hash_of(endpoint: &str) -> Result<String> {
     // This read waits until the server has applied what was acknowledged before.
     output(etcdctl(endpoint).args(["get", "last"]))?;
-    let told = output(etcdctl(endpoint).args(["endpoint", "hashkv", "-w", "json"]))?;
-    let told: Value = serde_json::from_str(&told)?;
-    let hash = told[0]["HashKV"]["hash"].as_u64().context("a server tells its hash")?;
+    let report = json_output(etcdctl(endpoint).args(["endpoint", "hashkv", "-w", "json"]))?;
+    let hash = report[0]["HashKV"]["hash"].as_u64().context("the response has no hash")?;
     Ok(format!("hash {hash}"))
 }
 

@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 
 use crate::cluster::{Cluster, WAIT_TIME_MAX};
 use crate::processes::Guard;
-use crate::run::{Step, line, need, run, target_folder, wait_for};
+use crate::run::{Step, line, need, npm, run, target_folder, wait_for};
 
 /// Timeout for one client's test suite. A hanging test hits its own timeout first.
 const TIME_MAX: Duration = Duration::from_secs(10 * 60);
@@ -40,7 +40,7 @@ pub(crate) fn python<'a>(root: &'a Path, servers: &'a [PathBuf], quick: bool) ->
         run(program("ruff").args(["format", "--quiet", "--diff"]))?;
         let test = |client: &str, cluster: &Cluster| {
             let file = format!("test_{client}.py");
-            judge(program("pytest").args(["--verbose", "--no-header", &file]), cluster)
+            run_suite(program("pytest").args(["--verbose", "--no-header", &file]), cluster)
         };
         on_each(servers, &[Access::Open], |cluster| {
             ["etcd3gw", "etcd3", "aetcd"].iter().try_for_each(|client| test(client, cluster))
@@ -66,14 +66,9 @@ pub(crate) fn node<'a>(root: &'a Path, servers: &'a [PathBuf]) -> Step<'a> {
             let file = file?;
             fs::copy(file.path(), tests.join(file.file_name()))?;
         }
-        let npm = |arguments: &[&str]| {
-            let mut command = Command::new("npm");
-            command.current_dir(&tests).args(arguments);
-            command
-        };
-        run(&mut npm(&["ci", "--no-audit", "--no-fund", "--loglevel=error"]))?;
-        run(&mut npm(&["run", "--silent", "lint"]))?;
-        on_each(servers, BOTH, |cluster| judge(&mut npm(&["run", "--silent", "test"]), cluster))
+        run(&mut npm(&tests, "ci --no-audit --no-fund --loglevel=error"))?;
+        run(&mut npm(&tests, "run --silent lint"))?;
+        on_each(servers, BOTH, |cluster| run_suite(&mut npm(&tests, "run --silent test"), cluster))
     })
 }
 
@@ -87,7 +82,7 @@ pub(crate) fn java<'a>(root: &'a Path, servers: &'a [PathBuf]) -> Step<'a> {
             command.current_dir(root.join("conformance/java"));
             command.args(["--batch-mode", "--no-transfer-progress", "test"]);
             let libraries = format!("-Dmaven.repo.local={}", libraries.display());
-            judge(command.arg(libraries), cluster)
+            run_suite(command.arg(libraries), cluster)
         })
     })
 }
@@ -109,20 +104,20 @@ pub(crate) fn install_python(root: &Path, name: &str, python: &str) -> Result<Pa
 /// Runs `work` on a three-server cluster for each server binary and access mode.
 pub(crate) fn on_each(
     servers: &[PathBuf],
-    ways: &[Access],
+    modes: &[Access],
     work: impl Fn(&mut Cluster) -> Result<()>,
 ) -> Result<()> {
     for server in servers {
-        for access in ways {
+        for access in modes {
             let name = format!("{} ({access:?})", server.display());
             println!("with {name}:");
             let folder = tempfile::tempdir()?;
             let mut cluster = match access {
                 Access::Open => Cluster::start(server, folder.path(), 0, &[]),
-                Access::Password => Cluster::start_locked(server, folder.path(), false),
-                Access::PasswordAndTls => Cluster::start_locked(server, folder.path(), true),
+                Access::Password => Cluster::start_with_auth(server, folder.path(), false),
+                Access::PasswordAndTls => Cluster::start_with_auth(server, folder.path(), true),
             }?;
-            settle(&cluster)?;
+            wait_until_reconfigurable(&cluster)?;
             work(&mut cluster).context(name)?;
         }
     }
@@ -130,17 +125,17 @@ pub(crate) fn on_each(
 }
 
 /// Waits until members can be added, which etcd rejects in its first seconds.
-fn settle(cluster: &Cluster) -> Result<()> {
+fn wait_until_reconfigurable(cluster: &Cluster) -> Result<()> {
     let add = ["member", "add", "probe", "--learner", "--peer-urls=http://127.0.0.1:1"];
-    let added = wait_for("servers that take another member", WAIT_TIME_MAX, || cluster.ask(&add))?;
-    let id = added["member"]["ID"].as_u64().context("a member has an id")?;
+    let added = wait_for("the cluster to accept a member", WAIT_TIME_MAX, || cluster.ask(&add))?;
+    let id = added["member"]["ID"].as_u64().context("the member has no id")?;
     cluster.etcdctl(&["member", "remove", &format!("{id:x}")]).map(drop)
 }
 
 /// Runs a test suite to completion. The tests read endpoints and credentials from etcdctl's
 /// environment variables.
-fn judge(command: &mut Command, cluster: &Cluster) -> Result<()> {
+fn run_suite(command: &mut Command, cluster: &Cluster) -> Result<()> {
     println!("$ {}", line(command));
     command.env("ETCDCTL_ENDPOINTS", cluster.endpoints());
-    Guard::spawn(cluster.let_in(command))?.wait(TIME_MAX).with_context(|| line(command))
+    Guard::spawn(cluster.add_credentials(command))?.wait(TIME_MAX).with_context(|| line(command))
 }

@@ -3,101 +3,96 @@
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, etcdctl};
-use crate::run::{expect_refusal, output};
+use super::Etcdctl;
+use crate::cluster::etcdctl;
+use crate::run::output;
 
-/// Runs the commands one after the other on a new cluster.
-pub(crate) fn conform(cluster: &mut Cluster) -> Result<()> {
-    put_get_del(cluster)?;
-    txn(cluster)?;
-    compaction(cluster)?;
-    endpoints(cluster)?;
-    refusals(cluster)
-}
-
-/// Runs `etcdctl` and compares its output, ignoring leading and trailing whitespace.
-fn expect(cluster: &Cluster, arguments: &[&str], expected: &str) -> Result<()> {
-    let printed = cluster.etcdctl(arguments)?;
-    let command = arguments.join(" ");
-    ensure!(printed.trim() == expected, "{command}: expected {expected:?}, got {printed:?}");
-    Ok(())
-}
-
-fn refused(cluster: &Cluster, arguments: &[&str], text: &str) -> Result<()> {
-    expect_refusal(cluster.etcdctl(arguments), arguments, text)
-}
-
-fn put_get_del(cluster: &Cluster) -> Result<()> {
-    expect(cluster, &["get", "missing"], "")?;
-    for (key, value) in [("a", "1"), ("ab", "2"), ("b", "3")] {
-        expect(cluster, &["put", key, value], "OK")?;
+impl Etcdctl<'_> {
+    /// Runs the commands in sequence on a new cluster.
+    pub(super) fn check_commands(&self) -> Result<()> {
+        self.put_get_del()?;
+        self.txn()?;
+        self.compaction()?;
+        self.endpoints()?;
+        self.errors()
     }
-    expect(cluster, &["get", "a"], "a\n1")?;
-    expect(cluster, &["get", "--prefix", "a"], "a\n1\nab\n2")?;
-    expect(cluster, &["get", "a", "c", "--order=DESCEND", "--limit=2"], "b\n3\nab\n2")?;
-    expect(cluster, &["get", "--prefix", "", "--keys-only"], "a\n\nab\n\nb")?;
-    expect(cluster, &["put", "--prev-kv", "a", "4"], "OK\na\n1")?;
-    expect(cluster, &["del", "--prev-kv", "ab"], "1\nab\n2")?;
-    expect(cluster, &["del", "ab"], "0")?;
-    let answer = cluster.ask(&["get", "a"])?;
-    let pair = &answer["kvs"][0];
-    ensure!(
-        (&pair["create_revision"], &pair["mod_revision"], &pair["version"])
-            == (&Value::from(2), &Value::from(5), &Value::from(2)),
-        "a new store is at revision 1 and each write adds one: {answer}"
-    );
-    expect(cluster, &["get", "a", "--rev=2"], "a\n1")
-}
 
-/// Runs a transaction that `etcdctl` reads from its input.
-fn run_txn(cluster: &Cluster, script: &str) -> Result<String> {
-    let mut file = tempfile::tempfile()?;
-    std::io::Write::write_all(&mut file, script.as_bytes())?;
-    std::io::Seek::rewind(&mut file)?;
-    output(etcdctl(&cluster.endpoints()).arg("txn").stdin(file))
-}
-
-fn txn(cluster: &Cluster) -> Result<()> {
-    let script = "value(\"a\") = \"4\"\n\nput a 5\nget b\n\nput a 6\n\n";
-    for (outcome, line) in [("SUCCESS", "b\n3"), ("FAILURE", "OK")] {
-        let printed = run_txn(cluster, script)?;
-        ensure!(printed.starts_with(outcome) && printed.contains(line), "txn: {printed:?}");
+    fn put_get_del(&self) -> Result<()> {
+        self.expect(&["get", "missing"], "")?;
+        for (key, value) in [("a", "1"), ("ab", "2"), ("b", "3")] {
+            self.expect(&["put", key, value], "OK")?;
+        }
+        self.expect(&["get", "a"], "a\n1")?;
+        self.expect(&["get", "--prefix", "a"], "a\n1\nab\n2")?;
+        self.expect(&["get", "a", "c", "--order=DESCEND", "--limit=2"], "b\n3\nab\n2")?;
+        self.expect(&["get", "--prefix", "", "--keys-only"], "a\n\nab\n\nb")?;
+        self.expect(&["put", "--prev-kv", "a", "4"], "OK\na\n1")?;
+        self.expect(&["del", "--prev-kv", "ab"], "1\nab\n2")?;
+        self.expect(&["del", "ab"], "0")?;
+        let answer = self.cluster.ask(&["get", "a"])?;
+        let pair = &answer["kvs"][0];
+        ensure!(
+            (&pair["create_revision"], &pair["mod_revision"], &pair["version"])
+                == (&Value::from(2), &Value::from(5), &Value::from(2)),
+            "a new store must start at revision 1, and each write must add one: {answer}"
+        );
+        self.expect(&["get", "a", "--rev=2"], "a\n1")
     }
-    expect(cluster, &["get", "a"], "a\n6")
-}
 
-fn compaction(cluster: &Cluster) -> Result<()> {
-    let answer = cluster.ask(&["get", "a"])?;
-    let revision = answer["header"]["revision"].as_u64().context("header.revision")?.to_string();
-    expect(cluster, &["compaction", &revision], &format!("compacted revision {revision}"))?;
-    expect(cluster, &["get", "a"], "a\n6")?;
-    refused(cluster, &["get", "a", "--rev=2"], "mvcc: required revision has been compacted")?;
-    refused(cluster, &["get", "a", "--rev=999999"], "mvcc: required revision is a future revision")
-}
-
-fn endpoints(cluster: &Cluster) -> Result<()> {
-    let status = cluster.ask(&["endpoint", "status"])?;
-    let list = status.as_array().context("endpoint status is a list")?;
-    let leaders: Vec<_> = list.iter().map(|one| one["Status"]["leader"].as_u64()).collect();
-    ensure!(leaders.len() == 3, "a server is missing: {status}");
-    ensure!(leaders.iter().all(|leader| *leader == leaders[0]), "two leaders: {status}");
-    ensure!(cluster.members()?.len() == 3, "there are three members");
-    cluster.equal_hashes()?;
-    // An endpoint written as a URL produces an `:authority` that is invalid in HTTP/2.
-    let urls = format!("http://{}", cluster.endpoints().replace(',', ",http://"));
-    for words in ["endpoint status", "endpoint health", "endpoint hashkv", "member list", "get a"] {
-        output(etcdctl(&urls).args(words.split(' ')))?;
+    /// Runs a transaction that `etcdctl` reads from its input.
+    fn run_txn(&self, script: &str) -> Result<String> {
+        let mut file = tempfile::tempfile()?;
+        std::io::Write::write_all(&mut file, script.as_bytes())?;
+        std::io::Seek::rewind(&mut file)?;
+        output(self.command(&["txn"]).stdin(file))
     }
-    Ok(())
-}
 
-fn refusals(cluster: &Cluster) -> Result<()> {
-    refused(cluster, &["put", "", "x"], "key is not provided")?;
-    let large = "x".repeat(100_000);
-    let puts: String = (0..16).map(|n| format!("put k{n} {large}\n")).collect();
-    let answer = run_txn(cluster, &format!("\n{puts}\n\n"));
-    let error = answer.err().context("a request of 1.6 MB was accepted")?.to_string();
-    ensure!(error.contains("request is too large"), "refused with another text: {error}");
-    refused(cluster, &["lease", "revoke", "1"], "requested lease not found")?;
-    refused(cluster, &["role", "get", "nobody"], "role name not found")
+    fn txn(&self) -> Result<()> {
+        let script = "value(\"a\") = \"4\"\n\nput a 5\nget b\n\nput a 6\n\n";
+        for (outcome, line) in [("SUCCESS", "b\n3"), ("FAILURE", "OK")] {
+            let printed = self.run_txn(script)?;
+            ensure!(printed.starts_with(outcome) && printed.contains(line), "txn: {printed:?}");
+        }
+        self.expect(&["get", "a"], "a\n6")
+    }
+
+    fn compaction(&self) -> Result<()> {
+        let revision = self.cluster.revision()?.to_string();
+        self.expect(&["compaction", &revision], &format!("compacted revision {revision}"))?;
+        self.expect(&["get", "a"], "a\n6")?;
+        self.expect_error(&["get", "a", "--rev=2"], "mvcc: required revision has been compacted")?;
+        self.expect_error(
+            &["get", "a", "--rev=999999"],
+            "mvcc: required revision is a future revision",
+        )
+    }
+
+    fn endpoints(&self) -> Result<()> {
+        let status = self.cluster.ask(&["endpoint", "status"])?;
+        let list = status.as_array().context("endpoint status printed no list")?;
+        let leaders: Vec<_> = list.iter().map(|one| one["Status"]["leader"].as_u64()).collect();
+        ensure!(leaders.len() == 3, "a server is missing: {status}");
+        ensure!(leaders.iter().all(|leader| *leader == leaders[0]), "two leaders: {status}");
+        ensure!(self.cluster.members()?.len() == 3, "expected three members");
+        self.cluster.equal_hashes()?;
+        // An endpoint written as a URL produces an `:authority` that is invalid in HTTP/2.
+        let urls = format!("http://{}", self.cluster.endpoints().replace(',', ",http://"));
+        for words in
+            ["endpoint status", "endpoint health", "endpoint hashkv", "member list", "get a"]
+        {
+            output(etcdctl(&urls).args(words.split(' ')))?;
+        }
+        Ok(())
+    }
+
+    fn errors(&self) -> Result<()> {
+        self.expect_error(&["put", "", "x"], "key is not provided")?;
+        let large = "x".repeat(100_000);
+        let puts: String = (0..16).map(|n| format!("put k{n} {large}\n")).collect();
+        let answer = self.run_txn(&format!("\n{puts}\n\n"));
+        let error = answer.err().context("a request of 1.6 MB was accepted")?.to_string();
+        ensure!(error.contains("request is too large"), "unexpected error: {error}");
+        self.expect_error(&["lease", "revoke", "1"], "requested lease not found")?;
+        self.expect_error(&["role", "get", "missing"], "role name not found")
+    }
 }

@@ -1,20 +1,14 @@
 //! Checks the output and errors of `etcdctl` for watches, leases, locks and elections.
 
 use std::io::Write as _;
-use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::cluster::{Cluster, WAIT_TIME_MAX, etcdctl};
+use super::Etcdctl;
+use crate::cluster::WAIT_TIME_MAX;
 use crate::processes::Guard;
-use crate::run::{expect_refusal, output, signal, wait_for};
-
-/// An `etcdctl` binary and its target cluster.
-struct Client<'a> {
-    cluster: &'a Cluster,
-    program: &'a Path,
-}
+use crate::run::{signal, wait_for};
 
 /// An `etcdctl` process that runs until it is stopped.
 struct Running {
@@ -22,36 +16,13 @@ struct Running {
     printed: tempfile::NamedTempFile,
 }
 
-/// Runs all commands with this `etcdctl`.
-pub(crate) fn conform(cluster: &Cluster, program: &Path) -> Result<()> {
-    let client = Client { cluster, program };
-    client.leases()?;
-    client.watches()?;
-    client.interactive_watches()?;
-    client.locks()?;
-    client.elections()
-}
-
-impl Client<'_> {
-    fn command(&self, arguments: &[&str]) -> Command {
-        let usual = etcdctl(&self.cluster.endpoints());
-        let mut command = Command::new(self.program);
-        command.env("ETCDCTL_API", "3").args(usual.get_args()).args(arguments);
-        command
-    }
-
-    fn run(&self, arguments: &[&str]) -> Result<String> {
-        Ok(output(&mut self.command(arguments))?.trim_end().to_owned())
-    }
-
-    fn expect(&self, arguments: &[&str], text: &str) -> Result<()> {
-        let printed = self.run(arguments)?;
-        ensure!(printed == text, "{arguments:?}: expected {text:?}, got {printed:?}");
-        Ok(())
-    }
-
-    fn refused(&self, arguments: &[&str], text: &str) -> Result<()> {
-        expect_refusal(self.run(arguments), arguments, text)
+impl Etcdctl<'_> {
+    pub(super) fn check_coordination(&self) -> Result<()> {
+        self.leases()?;
+        self.watches()?;
+        self.interactive_watches()?;
+        self.locks()?;
+        self.elections()
     }
 
     /// Starts a long-running command and writes `input` to its stdin, which stays open.
@@ -60,7 +31,7 @@ impl Client<'_> {
         let mut command = self.command(arguments);
         command.stdin(Stdio::piped()).stdout(printed.reopen()?).stderr(Stdio::null());
         let mut guard = Guard::spawn(&mut command)?;
-        guard.child.stdin.as_mut().context("its input is a pipe")?.write_all(input.as_bytes())?;
+        guard.child.stdin.as_mut().context("stdin is not piped")?.write_all(input.as_bytes())?;
         Ok(Running { guard, printed })
     }
 
@@ -85,43 +56,42 @@ impl Client<'_> {
         let kept = format!("lease {id} keepalived with TTL(600)");
         self.expect(&["lease", "keep-alive", "--once", &id], &kept)?;
         let mut keeping = self.start(&["lease", "keep-alive", &id], "")?;
-        keeping.prints(&format!("{kept}\n"))?;
+        keeping.expect_output(&format!("{kept}\n"))?;
         keeping.stop()?;
         self.expect(&["lease", "revoke", &id], &format!("lease {id} revoked"))?;
         self.expect(&["get", "leased"], "")?;
         self.expect(&["lease", "list"], "found 0 leases")?;
         self.expect(&["lease", "timetolive", &id], &format!("lease {id} already expired"))?;
         let missing = "etcdserver: requested lease not found";
-        self.refused(&["lease", "revoke", &id], missing)?;
-        self.refused(&["lease", "keep-alive", "--once", &id], missing)?;
-        self.refused(&["put", "leased", "1", &format!("--lease={id}")], missing)?;
-        self.refused(&["lease", "grant", "9000000001"], "etcdserver: too large lease TTL")
+        self.expect_error(&["lease", "revoke", &id], missing)?;
+        self.expect_error(&["lease", "keep-alive", "--once", &id], missing)?;
+        self.expect_error(&["put", "leased", "1", &format!("--lease={id}")], missing)?;
+        self.expect_error(&["lease", "grant", "9000000001"], "etcdserver: too large lease TTL")
     }
 
     fn watches(&self) -> Result<()> {
-        let header = self.cluster.ask(&["get", "a"])?;
-        let first = header["header"]["revision"].as_u64().context("header.revision")? + 1;
+        let first = self.cluster.revision()? + 1;
         let since = format!("--rev={first}");
         for arguments in [&["put", "a", "1"][..], &["put", "ab", "2"], &["put", "a", "3"]] {
             self.expect(arguments, "OK")?;
         }
         self.expect(&["del", "a"], "1")?;
         let all = "PUT\na\n1\nPUT\nab\n2\nPUT\na\n3\nDELETE\na\n\n";
-        self.start(&["watch", "--prefix", "a", &since], "")?.prints(all)?;
-        self.start(&["watch", "a", "b", &since], "")?.prints(all)?;
+        self.start(&["watch", "--prefix", "a", &since], "")?.expect_output(all)?;
+        self.start(&["watch", "a", "b", &since], "")?.expect_output(all)?;
         let previous = "PUT\na\n1\nPUT\na\n1\na\n3\nDELETE\na\n3\na\n\n";
-        self.start(&["watch", "a", "--prev-kv", &since], "")?.prints(previous)?;
+        self.start(&["watch", "a", "--prev-kv", &since], "")?.expect_output(previous)?;
         let script = "echo $ETCD_WATCH_EVENT_TYPE $ETCD_WATCH_KEY $ETCD_WATCH_VALUE";
         let with_command = ["watch", "ab", &since, "--", "sh", "-c", script];
-        self.start(&with_command, "")?.prints("PUT\nab\n2\n\"PUT\" \"ab\" \"2\"\n")?;
+        self.start(&with_command, "")?.expect_output("PUT\nab\n2\n\"PUT\" \"ab\" \"2\"\n")?;
         let mut watch = self.start(&["watch", "ab", &since], "")?;
-        watch.prints("PUT\nab\n2\n")?;
+        watch.expect_output("PUT\nab\n2\n")?;
         self.expect(&["put", "ab", "4"], "OK")?;
-        watch.prints("PUT\nab\n2\nPUT\nab\n4\n")?;
+        watch.expect_output("PUT\nab\n2\nPUT\nab\n4\n")?;
         let last = (first + 2).to_string();
         self.expect(&["compaction", &last], &format!("compacted revision {last}"))?;
         let text = "etcdserver: mvcc: required revision has been compacted";
-        self.refused(&["watch", "a", &since], text)
+        self.expect_error(&["watch", "a", &since], text)
     }
 
     /// Checks several watches and a progress request on one stream.
@@ -130,12 +100,12 @@ impl Client<'_> {
         let revision = header["header"]["revision"].as_u64().context("header.revision")?;
         let input = format!("watch b --rev={revision}\nwatch missing\n");
         let mut watches = self.start(&["watch", "--interactive"], &input)?;
-        watches.prints("PUT\nb\n1\n")?;
-        let input = watches.guard.child.stdin.as_mut().context("its input is a pipe")?;
+        watches.expect_output("PUT\nb\n1\n")?;
+        let input = watches.guard.child.stdin.as_mut().context("stdin is not piped")?;
         input.write_all(b"progress\n")?;
         // Both watches receive the notification.
         let progress = format!("progress notify: {revision}\n");
-        watches.prints(&format!("PUT\nb\n1\n{progress}{progress}"))
+        watches.expect_output(&format!("PUT\nb\n1\n{progress}{progress}"))
     }
 
     fn locks(&self) -> Result<()> {
@@ -143,14 +113,14 @@ impl Client<'_> {
         let mut holder = self.start(&["lock", "door"], "")?;
         let key = holder.key("door/")?;
         let mut waiter = self.start(&["lock", "door"], "")?;
-        wait_for("a second that waits", WAIT_TIME_MAX, || {
+        wait_for("a second lock request", WAIT_TIME_MAX, || {
             let keys = self.run(&["get", "--prefix", "door/", "--keys-only"])?;
             ensure!(keys.lines().filter(|line| !line.is_empty()).count() == 2, "{keys:?}");
             Ok(())
         })?;
-        ensure!(waiter.text()?.is_empty(), "two hold the lock");
+        ensure!(waiter.text()?.is_empty(), "two clients hold the lock");
         holder.stop()?;
-        ensure!(waiter.key("door/")? != key, "both have one key");
+        ensure!(waiter.key("door/")? != key, "both lock holders have the same key");
         waiter.stop()?;
         self.expect(&["get", "--prefix", "door/"], "")
     }
@@ -159,11 +129,11 @@ impl Client<'_> {
         let mut observer = self.start(&["elect", "--listen", "chair"], "")?;
         let mut first = self.start(&["elect", "chair", "one"], "")?;
         let one = format!("{}\none\n", first.key("chair/")?);
-        observer.prints(&one)?;
+        observer.expect_output(&one)?;
         let mut second = self.start(&["elect", "chair", "two"], "")?;
         first.stop()?;
         let two = format!("{}\ntwo\n", second.key("chair/")?);
-        observer.prints(&format!("{one}{two}"))?;
+        observer.expect_output(&format!("{one}{two}"))?;
         second.stop()
     }
 }
@@ -174,8 +144,8 @@ impl Running {
     }
 
     /// Waits until exactly this was printed.
-    fn prints(&mut self, expected: &str) -> Result<()> {
-        wait_for("what etcdctl prints", WAIT_TIME_MAX, || {
+    fn expect_output(&mut self, expected: &str) -> Result<()> {
+        wait_for("etcdctl's output", WAIT_TIME_MAX, || {
             let text = self.text()?;
             ensure!(text == expected, "expected {expected:?}, got {text:?}");
             Ok(())

@@ -37,8 +37,8 @@ pub(crate) fn step<'a>(root: &'a Path, go: &'a Go, servers: &'a [PathBuf]) -> St
         let etcd = go.with_etcd_module("tests", &PACKAGES, |copy| {
             let framework = copy.join(FRAMEWORK);
             let replaced = REPLACED.map(|name| framework.join(name));
-            let left_out = names(&list).filter(|name| is_file(name)).map(|name| copy.join(name));
-            for file in left_out.chain(replaced) {
+            let excluded = names(&list).filter(|name| is_file(name)).map(|name| copy.join(name));
+            for file in excluded.chain(replaced) {
                 fs::remove_file(&file).with_context(|| file.display().to_string())?;
             }
             for file in fs::read_dir(root.join("conformance/etcd"))? {

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use super::etcd_runner::{in_own_network, unshare_args};
 use super::etcd_tests::Programs;
 use super::go::{Go, score};
-use super::judges::judge;
+use super::go_suites::run_on_each;
 use crate::run::{Step, need};
 
 const PACKAGE: &str = "./robustness";
@@ -26,7 +26,7 @@ const CHANGES: [(&str, &str, &str); 2] = [
 ];
 
 pub(crate) fn step<'a>(root: &'a Path, go: &'a Go, servers: &'a [PathBuf]) -> Step<'a> {
-    Step::new("etcd-robustness: etcd's model judges kvraft while it fails", move || {
+    Step::new("etcd-robustness: etcd's model checks histories under faults", move || {
         need("ip", "iproute2")?;
         let unshare = unshare_args()?;
         let etcd = go.with_etcd_module("tests", &[PACKAGE], |copy| {
@@ -36,7 +36,7 @@ pub(crate) fn step<'a>(root: &'a Path, go: &'a Go, servers: &'a [PathBuf]) -> St
         })?;
         let tests = etcd.tests(PACKAGE)?;
         let programs = Programs::build(go)?;
-        judge(go, "etcd-robustness", servers, |server, log| {
+        run_on_each(go, "etcd-robustness", servers, |server, log| {
             let folder = tempfile::tempdir()?;
             let mut command = in_own_network(&unshare, &tests.program);
             command.args(["-test.v", "-test.run=^TestRobustnessExploratory$", "-test.count=3"]);
@@ -51,6 +51,6 @@ pub(crate) fn step<'a>(root: &'a Path, go: &'a Go, servers: &'a [PathBuf]) -> St
 fn replace(file: &Path, old: &str, new: &str) -> Result<()> {
     let name = || file.display().to_string();
     let text = fs::read_to_string(file).with_context(name)?;
-    ensure!(text.contains(old), "{} has no {old:?} any more", name());
+    ensure!(text.contains(old), "{} no longer contains {old:?}", name());
     fs::write(file, text.replace(old, new)).with_context(name)
 }

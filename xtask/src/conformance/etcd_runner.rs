@@ -5,7 +5,7 @@
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::Mutex;
 use std::thread;
 use std::time::Duration;
@@ -57,19 +57,19 @@ pub(super) struct Test<'a> {
     skipped: String,
 }
 
-/// Returns all tests except those in `left_out`. An unknown name is an error.
+/// Returns all tests except those in `excluded`. An unknown name is an error.
 pub(super) fn select_tests<'a, 'b>(
     suites: &'a [Tests],
-    left_out: impl Iterator<Item = &'b str>,
+    excluded: impl Iterator<Item = &'b str>,
 ) -> Result<Vec<Test<'a>>> {
-    let mut left_out: Vec<_> = left_out.collect();
+    let mut excluded: Vec<_> = excluded.collect();
     let (mut chosen, mut whole_count) = (Vec::new(), 0);
     for suite in suites {
-        let told = output(suite.command(&["-test.list=."]).current_dir(&suite.folder))?;
+        let printed = output(suite.command(&["-test.list=."]).current_dir(&suite.folder))?;
         let is_test = |line: &&str| line.starts_with("Test") || line.starts_with("Example");
-        for name in told.lines().filter(is_test) {
-            let is_of_it = |line: &mut &str| line.split('/').next() == Some(name);
-            let mut found: Vec<_> = left_out.extract_if(.., is_of_it).collect();
+        for name in printed.lines().filter(is_test) {
+            let matches_test = |line: &mut &str| line.split('/').next() == Some(name);
+            let mut found: Vec<_> = excluded.extract_if(.., matches_test).collect();
             // Shortest first: Go stops at a longer pattern that could still match.
             found.sort_by_key(|line| line.matches('/').count());
             if found.contains(&name) {
@@ -79,9 +79,9 @@ pub(super) fn select_tests<'a, 'b>(
             }
         }
     }
-    ensure!(left_out.is_empty(), "etcd has no such tests: {left_out:?}");
+    ensure!(excluded.is_empty(), "etcd has no such tests: {excluded:?}");
     let part_count = chosen.iter().filter(|test| !test.skipped.is_empty()).count();
-    println!("{} tests; left out: {whole_count}, and parts of {part_count}", chosen.len());
+    println!("{} tests; excluded: {whole_count}, and parts of {part_count}", chosen.len());
     Ok(chosen)
 }
 
@@ -99,10 +99,7 @@ pub(super) fn unshare_args() -> Result<Vec<&'static str>> {
             return Ok(words);
         }
     }
-    bail!(
-        "these tests need networks of their own, which `unshare --net` makes: run them as root, or \
-         where users may have namespaces"
-    )
+    bail!("`unshare --net` failed: run these tests as root, or enable user namespaces")
 }
 
 /// Builds a command that runs `program` in its own network namespace.
@@ -130,7 +127,7 @@ impl Runner<'_> {
         let work = || {
             while let Some(test) = next() {
                 if self.run(test).is_err() {
-                    println!("{} is tried again later", test.name);
+                    println!("{} failed and will be retried", test.name);
                     failed.lock().expect("no thread panics").push(test);
                 }
             }
@@ -161,15 +158,14 @@ impl Runner<'_> {
         }
         command.env("TMPDIR", folder.path());
         (self.prepare)(self.server, test.suite, folder.path(), &mut command)?;
-        command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file);
-        let mut running = Guard::spawn(&mut command)?;
+        let mut running = Guard::logged(&mut command, file)?;
         let see = || format!("see {}", log.display());
         let status = running.wait_for_end(TIME_MAX).with_context(see)?;
         let text = fs::read(&log)?;
         let text = String::from_utf8_lossy(&text);
-        let told: Vec<_> = text.lines().filter(|line| !line.contains(" logger.go:")).collect();
-        let score = Score::read(&told.join("\n"));
-        ensure!(score.skipped == 0, "it leaves itself out: {}", see());
+        let printed: Vec<_> = text.lines().filter(|line| !line.contains(" logger.go:")).collect();
+        let score = Score::read(&printed.join("\n"));
+        ensure!(score.skipped == 0, "the test skipped itself: {}", see());
         let has_passed = status.success() && score.passed == 1 && score.failed.is_empty();
         ensure!(has_passed, "{}", score.failed.first().cloned().unwrap_or_else(see));
         Ok(())
@@ -182,7 +178,7 @@ mod tests {
 
     /// Every excluded test is listed under a reason.
     #[test]
-    fn the_lists_give_reasons() {
+    fn every_exclusion_has_a_reason() {
         for list in [
             include_str!("../../../conformance/etcd-tests.txt"),
             include_str!("../../../conformance/etcd-client-tests.txt"),

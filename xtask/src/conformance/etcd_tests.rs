@@ -17,12 +17,12 @@ use crate::run::{Step, need};
 pub(crate) fn step<'a>(root: &'a Path, go: &'a Go, servers: &'a [PathBuf]) -> Step<'a> {
     Step::new("etcd-tests: etcd's own end-to-end tests", move || {
         need("curl", "curl")?;
-        let left_out = fs::read_to_string(root.join("conformance/etcd-tests.txt"))?;
+        let excluded = fs::read_to_string(root.join("conformance/etcd-tests.txt"))?;
         let packages = ["./common", "./e2e"];
         let etcd = go.with_etcd_module("tests", &packages, |_| Ok(()))?;
         let suites = packages.map(|package| etcd.tests_with(package, &["-tags=e2e"]));
         let suites = suites.into_iter().collect::<Result<Vec<_>>>()?;
-        let tests = select_tests(&suites, names(&left_out))?;
+        let tests = select_tests(&suites, names(&excluded))?;
         let programs = Programs::build(go)?;
         run_suites(go, "etcd-tests", servers, &tests, &|server, suite, folder, command| {
             programs.prepare(server, suite, folder, command)

@@ -7,12 +7,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
 
 use super::backups::hash_of;
 use super::go::Go;
 use crate::cluster::{Cluster, WAIT_TIME_MAX};
-use crate::load::{Load, Writer, all_there, longest_pause};
+use crate::load::{Load, Writer, longest_pause, verify_writes};
 use crate::processes::Guard;
 use crate::run::{Step, output, wait_for};
 
@@ -20,10 +19,10 @@ use crate::run::{Step, output, wait_for};
 const DELETED_COUNT: usize = 300;
 
 /// Tests `kvraft follow` from snapshot to cutover.
-pub(crate) fn replaced<'a>(go: &'a Go, kvraft: &'a Path) -> Step<'a> {
+pub(crate) fn step<'a>(go: &'a Go, kvraft: &'a Path) -> Step<'a> {
     Step::new("kvraft follow: a running etcd is replaced", || {
         let etcd = go.etcd()?;
-        let folder = tempfile::tempdir().context("a temporary folder")?;
+        let folder = tempfile::tempdir()?;
         let [old, new] = ["old", "new"].map(|name| folder.path().join(name));
         fs::create_dir(&old)?;
         fs::create_dir(&new)?;
@@ -33,8 +32,8 @@ pub(crate) fn replaced<'a>(go: &'a Go, kvraft: &'a Path) -> Step<'a> {
             after = Some(replace(kvraft, &new, etcd, load)?);
             Ok(())
         })?;
-        println!("the longest pause between two writes: {:.1?}", longest_pause(&written)?);
-        all_there(&after.context("there is a new cluster")?, &written)
+        println!("longest pause between writes: {:.1?}", longest_pause(&written)?);
+        verify_writes(&after.context("the new cluster did not start")?, &written)
     })
 }
 
@@ -48,7 +47,7 @@ fn replace(kvraft: &Path, folder: &Path, etcd: &mut Cluster, load: &Load) -> Res
     new.start_all()?;
     change(etcd)?;
     load.wait_for_more(100)?;
-    etcd.etcdctl(&["compact", &revision(&new)?.to_string()])?;
+    etcd.etcdctl(&["compact", &new.revision()?.to_string()])?;
     follow.running.stop("INT", WAIT_TIME_MAX)?;
 
     // A new `kvraft follow` resumes where the previous one stopped.
@@ -77,7 +76,7 @@ fn change(etcd: &Cluster) -> Result<()> {
         let puts: String = (first..first + 100).map(|n| format!("put many/{n} value\n")).collect();
         let mut command = crate::cluster::etcdctl(&etcd.endpoints());
         let mut txn = command.arg("txn").stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
-        let mut input = txn.stdin.take().context("a pipe")?;
+        let mut input = txn.stdin.take().context("stdin is not piped")?;
         write!(input, "\n{puts}\n\n")?;
         drop(input);
         ensure!(txn.wait()?.success(), "a transaction failed");
@@ -85,16 +84,11 @@ fn change(etcd: &Cluster) -> Result<()> {
     etcd.etcdctl(&["del", "many/", "--prefix"])?;
     for ttl in ["2", "600"] {
         let granted = etcd.etcdctl(&["lease", "grant", ttl])?;
-        let lease = granted.split(' ').nth(1).context("a lease has an id")?;
+        let lease = granted.split(' ').nth(1).context("the lease has no id")?;
         let key = format!("leased/{lease}");
         etcd.etcdctl(&["put", &key, "value", &format!("--lease={lease}")])?;
     }
     Ok(())
-}
-
-fn revision(cluster: &Cluster) -> Result<i64> {
-    let found: Value = cluster.ask(&["get", "nothing"])?;
-    found["header"]["revision"].as_i64().context("a response has a revision")
 }
 
 /// A running `kvraft follow`.
@@ -115,14 +109,13 @@ impl Follow {
         let file = File::create(&log)?;
         let mut command = Command::new(kvraft);
         command.args(["follow", "--from", &etcd.endpoints(), "--endpoints", &new.endpoints()]);
-        command.args(more).stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file);
-        Ok(Self { running: Guard::spawn(&mut command)?, log })
+        Ok(Self { running: Guard::logged(command.args(more), file)?, log })
     }
 
     fn wait(&mut self, text: &str) -> Result<()> {
         wait_for("kvraft follow", WAIT_TIME_MAX, || {
-            let said = fs::read_to_string(&self.log)?;
-            ensure!(said.contains(text), "{text:?} is missing: {said:?}");
+            let log = fs::read_to_string(&self.log)?;
+            ensure!(log.contains(text), "{text:?} is missing: {log:?}");
             Ok(())
         })
     }

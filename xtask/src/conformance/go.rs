@@ -6,10 +6,9 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
 
 use crate::processes::Guard;
-use crate::run::{line, output, run, target_folder, wait_for};
+use crate::run::{json_output, line, output, run, target_folder, wait_for};
 
 /// Timeout for a test binary. A hanging test hits its own timeout much earlier.
 const TIME_MAX: Duration = Duration::from_secs(45 * 60);
@@ -83,11 +82,10 @@ impl Go {
         let copy = self.copy(&self.downloaded(&module)?, &format!("etcd-{name}"))?;
         change(&copy)?;
         let requirements = copy.join("go.mod");
-        let told = output(self.command("mod").args(["edit", "-json"]).arg(&requirements))?;
-        let told: Value = serde_json::from_str(&told)?;
+        let info = json_output(self.command("mod").args(["edit", "-json"]).arg(&requirements))?;
         let mut edit = self.command("mod");
         edit.args(["edit", "-toolchain=none"]);
-        for replaced in told["Replace"].as_array().into_iter().flatten() {
+        for replaced in info["Replace"].as_array().into_iter().flatten() {
             let path = replaced["Old"]["Path"].as_str().context("a replaced module has no path")?;
             edit.arg(format!("-dropreplace={path}"));
         }
@@ -101,9 +99,8 @@ impl Go {
 
     /// Returns a module's directory in the module cache, downloading it if necessary.
     fn downloaded(&self, module: &str) -> Result<String> {
-        let told = output(self.command("mod").args(["download", "-json", module]))?;
-        let told: Value = serde_json::from_str(&told)?;
-        Ok(told["Dir"].as_str().context("Go does not say where the module is")?.to_owned())
+        let info = json_output(self.command("mod").args(["download", "-json", module]))?;
+        Ok(info["Dir"].as_str().context("go mod download printed no directory")?.to_owned())
     }
 
     /// Makes a writable copy of a directory in the module cache.
@@ -195,7 +192,7 @@ pub(crate) fn score_under_load(
             let text = String::from_utf8_lossy(&text);
             // The test may have failed before starting its load.
             let is_under_load = text.contains(IS_UNDER_LOAD) || text.contains("\nFAIL");
-            ensure!(is_under_load, "there is no load yet");
+            ensure!(is_under_load, "the load has not started");
             Ok(())
         })?;
         work()
@@ -218,9 +215,9 @@ fn score_while(
     let status = running.wait_for_end(TIME_MAX)?;
     let text = fs::read(log)?;
     let score = Score::read(&String::from_utf8_lossy(&text));
-    let is_whole = status.success() || !score.failed.is_empty();
-    ensure!(is_whole, "{} ended with {status}: see {}", line(command), log.display());
-    ensure!(0 < score.passed + score.failed.len(), "no test ran: see {}", log.display());
+    let is_complete = status.success() || !score.failed.is_empty();
+    ensure!(is_complete, "{} exited with {status}: see {}", line(command), log.display());
+    ensure!(score.passed + score.failed.len() > 0, "no test ran: see {}", log.display());
     score.print(log, start.elapsed().as_secs_f64());
     Ok(score)
 }
@@ -265,7 +262,7 @@ mod tests {
     use super::Score;
 
     #[test]
-    fn outer_tests_are_counted() {
+    fn subtests_are_not_counted() {
         let text = "=== RUN   TestA\n--- PASS: TestA (0.1s)\n    --- PASS: TestA/b (0.1s)\n\
                     === RUN   TestC\n    c.go:1: wrong\n--- FAIL: TestC (0.1s)\nFAIL\n";
         let score = Score::read(text);

@@ -9,7 +9,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt as _, chown};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ use kvraft_ports::free_ports;
 use serde_json::{Value, json};
 
 use super::clients::{BOTH, install_python, on_each};
-use crate::cluster::{Cluster, USER, end_of};
+use crate::cluster::{Cluster, USER, log_tail};
 use crate::processes::Guard;
 use crate::run::{Step, need, output, signal, wait_for};
 
@@ -68,7 +68,7 @@ fn conform(cluster: &mut Cluster, patroni: &Path) -> Result<()> {
     let port = free_ports(2 * NODE_COUNT)?;
     let mut nodes = start(cluster, patroni, folder.path(), port)?;
     let sql = |text: &str| sql(port, text);
-    wait_for("a primary with followers", WAIT_TIME_MAX, || followed(&sql))
+    wait_for("a primary with followers", WAIT_TIME_MAX, || check_replication(&sql))
         .map_err(|error| error.context(logs(&nodes)))?;
     sql("create table written (number int primary key)")?;
     let writes = Writes::default();
@@ -79,14 +79,14 @@ fn conform(cluster: &mut Cluster, patroni: &Path) -> Result<()> {
         failed_over
     })
     .map_err(|error| error.context(logs(&nodes)))?;
-    wait_for("the old primary as a follower", WAIT_TIME_MAX, || followed(&sql))
+    wait_for("the old primary as a follower", WAIT_TIME_MAX, || check_replication(&sql))
         .map_err(|error| error.context(logs(&nodes)))?;
     let found = sql("select number from written")?;
     let found: BTreeSet<u32> = found.lines().filter_map(|line| line.parse().ok()).collect();
     let done = writes.done.into_inner().expect("the writer does not panic");
     let lost: Vec<_> = done.iter().filter(|(number, _)| !found.contains(number)).collect();
     ensure!(lost.is_empty(), "acknowledged rows are lost: {lost:?}");
-    println!("{} rows were acknowledged, and all are there", done.len());
+    println!("{} rows were acknowledged, and all exist", done.len());
     Ok(())
 }
 
@@ -98,13 +98,12 @@ fn fail_over(cluster: &mut Cluster, nodes: &mut [Node], writes: &Writes) -> Resu
     writes.wait_for_more()?;
     cluster.start_founder(leader)?;
     cluster.caught_up(leader)?;
-    ensure!(primary(cluster)? == first, "{first} has lost its lease with the store's leader");
+    ensure!(primary(cluster)? == first, "{first} lost its lease when the store's leader failed");
     println!("the store's leader was killed, and {first} is still the primary");
     let leader = cluster.leader()?;
-    let node = nodes.iter_mut().find(|node| node.name == first).context("an unknown primary")?;
-    wait_for("a synchronous follower that Patroni knows", WAIT_TIME_MAX, || {
-        has_successor(cluster)
-    })?;
+    let node =
+        nodes.iter_mut().find(|node| node.name == first).context("the primary is unknown")?;
+    wait_for("a recorded synchronous standby", WAIT_TIME_MAX, || has_successor(cluster))?;
     cluster.kill(leader);
     node.kill();
     let killed = Instant::now();
@@ -115,7 +114,7 @@ fn fail_over(cluster: &mut Cluster, nodes: &mut [Node], writes: &Writes) -> Resu
     })?;
     let written = writes.wait_for_more()?.duration_since(killed).as_secs_f64();
     println!(
-        "{first} and the store's leader were killed: {second} took rows after {written:.1} s, of \
+        "{first} and the store's leader were killed: {second} accepted rows after {written:.1} s, of \
          which {LEASE_SECONDS} s are Patroni's lease"
     );
     cluster.start_founder(leader)?;
@@ -169,7 +168,7 @@ fn store(cluster: &Cluster, folder: &Path) -> Result<Value> {
         store["protocol"] = "https".into();
         store["cacert"] = json!(authority);
     }
-    if cluster.asks_password {
+    if cluster.requires_password {
         (store["username"], store["password"]) = (USER.0.into(), USER.1.into());
     }
     Ok(store)
@@ -226,10 +225,10 @@ fn sql(port: u16, text: &str) -> Result<String> {
 }
 
 /// Fails unless all other nodes replicate from the primary, one of them synchronously.
-fn followed(sql: &impl Fn(&str) -> Result<String>) -> Result<()> {
+fn check_replication(sql: &impl Fn(&str) -> Result<String>) -> Result<()> {
     let states = sql("select sync_state from pg_stat_replication where state = 'streaming'")?;
-    let is_followed = states.lines().count() == usize::from(NODE_COUNT) - 1;
-    ensure!(is_followed && states.contains("sync\n"), "the primary's followers: {states:?}");
+    let is_replicated = states.lines().count() == usize::from(NODE_COUNT) - 1;
+    ensure!(is_replicated && states.contains("sync\n"), "the primary's followers: {states:?}");
     Ok(())
 }
 
@@ -238,7 +237,7 @@ fn has_successor(cluster: &Cluster) -> Result<()> {
     let key = "/service/conformance/sync";
     let text = cluster.etcdctl(&["get", "--print-value-only", key])?;
     let state: Value = serde_json::from_str(&text).with_context(|| format!("{key}: {text:?}"))?;
-    ensure!(state["sync_standby"].is_string(), "nobody may follow the primary: {state}");
+    ensure!(state["sync_standby"].is_string(), "no synchronous standby is recorded: {state}");
     Ok(())
 }
 
@@ -246,13 +245,14 @@ fn has_successor(cluster: &Cluster) -> Result<()> {
 fn primary(cluster: &Cluster) -> Result<String> {
     let key = "/service/conformance/leader";
     let name = cluster.etcdctl(&["get", "--print-value-only", key])?;
-    ensure!(!name.trim().is_empty(), "nobody holds the lease");
+    ensure!(!name.trim().is_empty(), "no node holds the lease");
     Ok(name.trim().to_owned())
 }
 
 /// Returns the tail of each Patroni log.
 fn logs(nodes: &[Node]) -> String {
-    let end = |node: &Node| format!("{}:\n{}", node.name, end_of(&node.folder.join("patroni.log")));
+    let end =
+        |node: &Node| format!("{}:\n{}", node.name, log_tail(&node.folder.join("patroni.log")));
     nodes.iter().map(end).collect::<Vec<_>>().join("\n")
 }
 
@@ -262,13 +262,13 @@ impl Node {
             File::options().create(true).append(true).open(self.folder.join("patroni.log"))?;
         let mut command = Command::new(&self.program);
         command.arg("patroni.yml").current_dir(&self.folder).env("HOME", &self.folder);
-        command.env("LC_ALL", "C.UTF-8").stdin(Stdio::null());
-        command.stdout(log.try_clone()?).stderr(log);
+        command.env("LC_ALL", "C.UTF-8");
         if let Some((user, group)) = self.owner {
             command.uid(user).gid(group);
         }
-        let running = Guard::spawn(&mut command);
-        self.running = Some(running.context("everybody must be able to read this work tree")?);
+        let running = Guard::logged(&mut command, log);
+        self.running =
+            Some(running.context("the postgres user must be able to read this work tree")?);
         Ok(())
     }
 
@@ -303,19 +303,19 @@ impl Writes {
                 return;
             }
             if sql(&format!("insert into written values ({number})")).is_ok() {
-                self.done.lock().expect("nobody panics").push((number, Instant::now()));
+                self.done.lock().expect("the writer does not panic").push((number, Instant::now()));
             }
         }
     }
 
     /// Waits for several new rows and returns the time at which the first was acknowledged.
     fn wait_for_more(&self) -> Result<Instant> {
-        let count = || self.done.lock().expect("nobody panics").len();
+        let count = || self.done.lock().expect("the writer does not panic").len();
         // Skip one insert, which may already have been in flight.
         let first = count() + 1;
         wait_for("acknowledged rows", WAIT_TIME_MAX, || {
-            ensure!(first + 20 < count(), "{} rows are acknowledged", count());
-            Ok(self.done.lock().expect("nobody panics")[first].1)
+            ensure!(count() > first + 20, "{} rows are acknowledged", count());
+            Ok(self.done.lock().expect("the writer does not panic")[first].1)
         })
     }
 }

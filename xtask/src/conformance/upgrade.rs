@@ -28,14 +28,7 @@ fn build_oldest(root: &Path) -> Result<PathBuf> {
     let mut git = Command::new("git");
     run(git.current_dir(root).args(["archive", OLDEST_COMMIT, "--output"]).arg(&archive))?;
     run(Command::new("tar").current_dir(&folder).arg("-xf").arg(&archive))?;
-    run(cargo(&folder).args([
-        "build",
-        "--locked",
-        "--package",
-        "kvraft",
-        "--target-dir",
-        "target",
-    ]))?;
+    run(cargo(&folder).args("build --locked --package kvraft --target-dir target".split(' ')))?;
     Ok(folder.join("target/debug/kvraft"))
 }
 

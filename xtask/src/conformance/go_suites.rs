@@ -9,26 +9,26 @@ use anyhow::{Result, ensure};
 use super::go::{Go, Score, Tests, score, score_under_load};
 use super::on_cluster;
 use crate::cluster::Cluster;
-use crate::run::Step;
+use crate::run::{Step, wait_for};
 
 /// The number of successive leaders killed under load.
 const KILL_COUNT: usize = 4;
 
-/// The pause between two kills.
-const CALM: Duration = Duration::from_secs(1);
+/// The number of entries that the load must commit between two kills.
+const ENTRIES_BETWEEN_KILLS: u64 = 100;
 
 /// Tests every call of the official Go client, and that it keeps working while leaders are killed.
 pub(crate) fn client<'a>(go: &'a Go, servers: &'a [PathBuf]) -> Step<'a> {
     Step::new("etcd's Go client: every call, and leaders killed under load", || {
         let tests = go.tests("./client")?;
-        judge(go, "client", servers, |server, log| {
+        run_on_each(go, "client", servers, |server, log| {
             on_cluster(server, 0, &[], |cluster| {
                 // Use one server, because another may not have applied the latest write yet.
                 let endpoint = format!("-endpoints={}", cluster.servers[0].client);
                 score(&mut tests.command(&["-test.skip=UnderLoad", &endpoint]), log)
             })
         })?;
-        judge(go, "client-under-load", servers, |server, log| under_load(&tests, server, log))
+        run_on_each(go, "client-under-load", servers, |server, log| under_load(&tests, server, log))
     })
 }
 
@@ -50,7 +50,7 @@ pub(crate) fn storage<'a>(go: &'a Go, servers: &'a [PathBuf], package: &'a str) 
         let file = "pkg/storage/etcd3/testserver/test_server.go";
         let go = go.with_replaced("k8s.io/apiserver", file, "kubernetes/testserver/server.go")?;
         let tests = go.tests(&format!("k8s.io/apiserver/pkg/storage/{package}"))?;
-        judge(&go, package, servers, |server, log| {
+        run_on_each(&go, package, servers, |server, log| {
             score(tests.command(&[]).env("CONFORMANCE_SERVER", server), log)
         })
     })
@@ -60,7 +60,7 @@ pub(crate) fn storage<'a>(go: &'a Go, servers: &'a [PathBuf], package: &'a str) 
 pub(crate) fn api_server<'a>(go: &'a Go, servers: &'a [PathBuf]) -> Step<'a> {
     Step::new("Kubernetes' API server: leaders killed under load", || {
         let tests = go.tests("./kubernetes")?;
-        judge(go, "api-server", servers, |server, log| under_load(&tests, server, log))
+        run_on_each(go, "api-server", servers, |server, log| under_load(&tests, server, log))
     })
 }
 
@@ -68,13 +68,13 @@ pub(crate) fn api_server<'a>(go: &'a Go, servers: &'a [PathBuf]) -> Step<'a> {
 pub(crate) fn manifest(go: &Go) -> Step<'_> {
     Step::new("the manifest for Kubernetes", || {
         let score = score(&mut go.tests("./manifest")?.command(&[]), &go.log("manifest"))?;
-        ensure!(score.failed.is_empty(), "the manifest is wrong");
+        ensure!(score.failed.is_empty(), "Kubernetes rejects the manifest");
         Ok(())
     })
 }
 
 /// Runs a suite against each server. Only failures with the last one, kvraft, are errors.
-pub(super) fn judge(
+pub(super) fn run_on_each(
     go: &Go,
     suite: &str,
     servers: &[PathBuf],
@@ -102,10 +102,13 @@ fn under_load(tests: &Tests, server: &Path, log: &Path) -> Result<Score> {
 fn kill(cluster: &mut Cluster) -> Result<()> {
     let leader = cluster.leader()?;
     cluster.kill(leader);
-    println!("killed {}, which led", cluster.servers[leader].name);
+    println!("killed the leader, {}", cluster.servers[leader].name);
     cluster.leader()?;
     cluster.start_founder(leader)?;
     cluster.caught_up(leader)?;
-    std::thread::sleep(CALM);
-    Ok(())
+    let wanted = cluster.status(leader)?.applied + ENTRIES_BETWEEN_KILLS;
+    wait_for("the load to resume", Duration::from_secs(120), || {
+        ensure!(cluster.status(leader)?.applied >= wanted, "entry {wanted} is not applied");
+        Ok(())
+    })
 }

@@ -1,0 +1,43 @@
+name: CI
+
+on:
+  push:
+  pull_request:
+  schedule:
+    - cron: "17 3 * * *"
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.event_name }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  check:
+    name: ${{ github.event_name == 'schedule' && 'nightly' || 'ci' }}
+    runs-on: ubuntu-24.04
+    # `.ci/run` installs Debian's packages. Ubuntu offers Chromium only as a snap.
+    container:
+      # A newer compiler has new lints, which would change the verdict on an old commit.
+      image: rust:1.95-bookworm
+      # An init process reaps orphans, and Chromium needs more shared memory.
+      options: --init --shm-size=1g
+    timeout-minutes: ${{ github.event_name == 'schedule' && 300 || 60 }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          # The compatibility checks build earlier commits.
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-go@v6
+        with:
+          go-version-file: conformance/go.mod
+          cache: false
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 22
+      - run: |
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+          rustup component add clippy rustfmt
+      - run: .ci/run ${{ github.event_name == 'schedule' && 'nightly' || 'ci' }}

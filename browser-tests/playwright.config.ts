@@ -1,0 +1,27 @@
+// Runs the tests in the Chromium that is on PATH. No browser is downloaded.
+
+import { execSync } from "node:child_process";
+import { defineConfig } from "@playwright/test";
+
+export default defineConfig({
+  outputDir: "../target/browser-tests/results",
+  reporter: "list",
+  forbidOnly: true,
+  workers: 1,
+  // The timeouts only catch hangs.
+  timeout: 600_000,
+  expect: { timeout: 60_000 },
+  use: {
+    actionTimeout: 60_000,
+    viewport: { width: 1500, height: 950 },
+    contextOptions: { reducedMotion: "reduce" },
+    // Saves each test's last view for manual review.
+    screenshot: "on",
+    launchOptions: {
+      executablePath: execSync("command -v chromium", { encoding: "utf8" }).trim(),
+      // The sandbox is unavailable to root. Keep it for all other users.
+      chromiumSandbox: process.getuid?.() !== 0,
+      args: ["--disable-background-networking", "--disable-quic", "--disable-gpu"],
+    },
+  },
+});

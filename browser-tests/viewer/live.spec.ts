@@ -1,0 +1,130 @@
+// Checks `kvraft sim --ui`: stepping, injecting faults, undoing, saving and replaying.
+
+import { type ChildProcess } from "node:child_process";
+import { once } from "node:events";
+import { writeFileSync } from "node:fs";
+import { connect } from "node:net";
+import { createInterface } from "node:readline";
+import { expect } from "@playwright/test";
+import { interrupt, kvraft, scratch } from "../fixtures";
+import { test } from "./page";
+
+let server: ChildProcess;
+let address: URL;
+
+test.beforeEach(async ({ start }) => {
+  server = start("sim --ui --seed 5 -n 3 --clients 3 --ops-max 200 --seconds 600 --profile quiet");
+  for await (const line of createInterface(server.stdout!)) {
+    if (line.startsWith("open ")) return void (address = new URL(line.split(" ")[1]));
+  }
+  throw new Error("kvraft sim --ui exited before it printed its address");
+});
+
+/** Page script that returns the latest state of each server. */
+function servers() {
+  const { run, history } = app.stages[0];
+  return Object.fromEntries(
+    run.nodes.flatMap(({ kind, name }, node) =>
+      kind === "server" ? [[name, history.state(node, run.count - 1)]] : [],
+    ),
+  );
+}
+
+test("only requests from the server's own page are accepted", async () => {
+  const host = `Host: ${address.host}`;
+  const upgrade = [
+    host,
+    "Connection: Upgrade",
+    "Upgrade: websocket",
+    "Sec-WebSocket-Version: 13",
+    "Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==",
+  ];
+  for (const [path, headers, status] of [
+    ["/", [host], 200],
+    ["/", ["Host: kvraft.example"], 403],
+    ["/live", [...upgrade, `Origin: ${address.origin}`], 101],
+    ["/live", [...upgrade, "Origin: http://kvraft.example"], 403],
+    ["/live", [...upgrade, "Origin: null"], 403],
+    ["/live", upgrade, 403],
+    ["/live", [host, `Origin: ${address.origin}`], 426],
+  ] as const) {
+    const socket = connect(Number(address.port), address.hostname);
+    socket.write([`GET ${path} HTTP/1.1`, ...headers, "\r\n"].join("\r\n"));
+    const [response] = await once(socket, "data");
+    socket.destroy();
+    expect(String(response).slice(0, 12), `${path} with ${headers}`).toBe(`HTTP/1.1 ${status}`);
+  }
+});
+
+test("a live run is controlled, undone, saved and replayed", async ({ viewer, page }) => {
+  const inject = (fault: string) => page.click(`[data-fault='${fault}']`);
+  const faultCount = () => app.live.status.done.length;
+  await viewer.open(address.href);
+
+  await test.step("step, run and pause", async () => {
+    const count = await viewer.run(() => app.stage.run.count);
+    await page.click("#live-step");
+    await viewer.expect(() => app.stage.run.count).toBeGreaterThan(count);
+    await page.selectOption("#live-speed", "1");
+    await viewer.expect(() => app.live.status.speed).toBe(1);
+    await page.click("#live-run");
+    await viewer.expect(() => app.live.status.now).toBeGreaterThan(1e9);
+    await page.click("#live-run");
+    await viewer.expect(() => app.live.status.running).toBe(false);
+    expect(Object.values(await viewer.run(servers)).map(({ role }) => role)).toContain("leader");
+  });
+
+  await test.step("inject and undo faults", async () => {
+    await inject("crash 1");
+    await viewer.expect(servers).toMatchObject({ server1: { power: "down" } });
+    await expect(page.locator("#live-now")).toHaveText(/server1 crashes$/);
+    await expect(page.locator("[data-fault='pause 1']")).toBeDisabled();
+    // An error message is shown in full.
+    await viewer.run(() => app.live.fault("crsh 1"));
+    const error = page.locator("#live-says");
+    await expect(error).toContainText("coordinator");
+    expect(await error.evaluate((it) => it.scrollWidth <= it.clientWidth)).toBe(true);
+    await inject("restart 1");
+    await viewer.expect(servers).toMatchObject({ server1: { power: "up" } });
+    await inject("pause 2");
+    await viewer.expect(servers).toMatchObject({ server2: { power: "paused" } });
+    await inject("resume 2");
+    await viewer.expect(faultCount).toBe(4);
+    await page.getByLabel("server3 on one side").click();
+    await page.click("#live-split");
+    await viewer.expect(faultCount).toBe(5);
+    await viewer.expect(() => app.stage.run.bands.map(({ kind }) => kind)).toContain("partition");
+    await inject("heal");
+    await viewer.expect(faultCount).toBe(6);
+    // Branching from an earlier time undoes the faults.
+    await viewer.run(() => app.goTime(5e8));
+    await page.click("#live-branch");
+    await viewer.expect(faultCount).toBe(0);
+    await viewer.expect(() => app.live.status.now).toBeLessThanOrEqual(5e8);
+  });
+
+  await viewer.run(() => app.live.tell({ do: "until", at: 8e8 }));
+  await viewer.expect(() => app.live.status.now).toBeGreaterThan(7e8);
+  await inject("crash 1");
+  await viewer.expect(faultCount).toBe(1);
+  await viewer.run(() => app.live.tell({ do: "until", at: 1.5e9 }));
+  await viewer.expect(() => app.live.status.now).toBeGreaterThan(1.4e9);
+  await page.click("#live-save");
+  await viewer.expect(() => app.live.saved).toBeDefined();
+  writeFileSync(scratch("live.plan"), await viewer.run(() => app.live.saved));
+  const events = () => {
+    const { at, nodes, node, shapes, shape } = app.stages[0].run;
+    return Array.from(
+      at,
+      (at, event) => `${at} ${nodes[node[event]].name} ${shapes[shape[event]].kind}`,
+    );
+  };
+  const live = await viewer.run(events);
+  expect(live.length).toBeGreaterThan(100);
+  await interrupt(server);
+  await viewer.expect(() => app.live.status.ending).toBe("the program has ended");
+
+  kvraft("sim --plan", scratch("live.plan"), "--html", scratch("replay.html"));
+  await viewer.open(scratch("replay.html"));
+  expect((await viewer.run(events)).slice(0, live.length)).toEqual(live);
+});

@@ -1,0 +1,64 @@
+//! Records the inputs of the Playwright tests in `browser-tests/`, then lints and runs them.
+
+use std::fs::{self, File};
+use std::net::TcpStream;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result};
+use kvraft_ports::free_address;
+use kvraft_trace::run::runs_of;
+
+use crate::cluster::{Cluster, WAIT_TIME_MAX};
+use crate::processes::Guard;
+use crate::run::{need, npm, output, run, wait_for};
+
+/// Runs the tests against `binary`. `arguments` are passed to Playwright.
+pub(crate) fn browser_tests(root: &Path, binary: &Path, arguments: &[&str]) -> Result<()> {
+    need("chromium", "chromium")?;
+    need("npm", "npm")?;
+    // The tests use this path regardless of `CARGO_TARGET_DIR`.
+    let inputs = root.join("target/browser-tests");
+    fs::create_dir_all(&inputs)?;
+    record_simulation(binary, &inputs)?;
+    record_servers(binary, &inputs.join("trace_output.log"))?;
+    let tests = root.join("browser-tests");
+    run(&mut npm(&tests, "ci --no-audit --no-fund --loglevel=error"))?;
+    run(&mut npm(&tests, "run --silent lint"))?;
+    run(npm(&tests, "run --silent test --").args(arguments).env("KVRAFT", binary.canonicalize()?))
+}
+
+/// Writes the page of a run with faults and elections, and the same run as JSON. The tests compare
+/// the viewer's decoder with ours.
+fn record_simulation(binary: &Path, inputs: &Path) -> Result<()> {
+    let page = inputs.join("recorded.html");
+    let arguments = "sim --seed 9 -n 5 --ops-max 30 --html".split(' ');
+    output(Command::new(binary).args(arguments).arg(&page))?;
+    let run = runs_of(&fs::read_to_string(&page)?)?.pop().context("the page has no run")?;
+    Ok(fs::write(page.with_extension("json"), serde_json::to_vec(&run)?)?)
+}
+
+/// Traces three real servers and a client into `trace`.
+fn record_servers(binary: &Path, trace: &Path) -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let listen = free_address().to_string();
+    let mut command = Command::new(binary);
+    command.args(["tracing-server", "--listen", &listen, "--output-file"]);
+    let recorded = folder.path().join("trace.log");
+    command.arg(&recorded).arg("--shiviz-output-file").arg(folder.path().join("shiviz.log"));
+    let mut tracing = Guard::quiet(&mut command)?;
+    wait_for("the tracing server", WAIT_TIME_MAX, || Ok(TcpStream::connect(&listen)?))?;
+    let setting = format!("tracing-server={listen}");
+    let mut cluster = Cluster::start(binary, folder.path(), 0, &["--set", &setting])?;
+    for number in 0..10 {
+        cluster.etcdctl(&["put", &format!("key{number}"), "value"])?;
+    }
+    let input = folder.path().join("input");
+    fs::write(&input, "put fruit apple\n")?;
+    let mut client = Command::new(binary);
+    client.args(["client", "--endpoints", &cluster.endpoints(), "--tracing-server", &listen]);
+    output(client.stdin(File::open(&input)?))?;
+    cluster.stop()?;
+    tracing.stop("INT", WAIT_TIME_MAX)?;
+    Ok(fs::copy(recorded, trace).map(drop)?)
+}

@@ -1,0 +1,37 @@
+//! Checks that are too slow for every change, or whose verdict depends on the day or the machine.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use anyhow::Result;
+
+use crate::browser_tests::browser_tests;
+use crate::bugs::{BugOptions, bugs};
+use crate::determinism::determinism;
+use crate::run::{Step, build_debug, cargo, run, run_steps};
+
+/// The number of new seeds to simulate.
+const SEED_COUNT: u64 = 2000;
+
+/// Runs every check. All seeds derive from `seed`, which defaults to the number of the day.
+pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
+    let day = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() / (24 * 60 * 60);
+    let seed = seed.unwrap_or(day);
+    println!("to repeat this run: cargo xtask nightly --seed {seed}");
+    let first = seed * SEED_COUNT;
+    let kvraft = build_debug(root)?;
+    run_steps(vec![
+        Step::new("tests with new property test cases", || {
+            let mut test = cargo(root);
+            run(test.args(["test", "--workspace"]).env("PROPTEST_RNG_SEED", seed.to_string()))
+        }),
+        Step::new("simulation of new seeds", || {
+            let seeds = format!("{first}..{}", first + SEED_COUNT);
+            run(Command::new(&kvraft).args(["sim", "--seeds", &seeds]))
+        }),
+        Step::new("the viewer's speed", || browser_tests(root, &kvraft, &["--grep", "@speed"])),
+        Step::new("determinism across build profiles", || determinism(root)),
+        Step::new("planted bugs", || bugs(root, &BugOptions::nightly(first))),
+    ])
+}
