@@ -86,17 +86,28 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts a cluster with password authentication and, optionally, TLS.
-    pub(crate) fn start_with_auth(binary: &Path, folder: &Path, has_tls: bool) -> Result<Self> {
-        let mut cluster = Self::new(binary, folder, 0, &[])?;
+    /// Like [`Self::start`] without spares, and optionally with TLS for clients.
+    pub(crate) fn start_with_tls(
+        binary: &Path,
+        folder: &Path,
+        arguments: &[&str],
+        has_tls: bool,
+    ) -> Result<Self> {
+        let mut cluster = Self::new(binary, folder, 0, arguments)?;
         if has_tls {
             let files = Certificate::make(folder)?;
             let path = |file: &Path| file.display().to_string();
             let (certificate, key) = (path(&files.certificate), path(&files.key));
-            cluster.arguments = vec!["--cert-file".into(), certificate, "--key-file".into(), key];
+            cluster.arguments.extend(["--cert-file".into(), certificate, "--key-file".into(), key]);
             cluster.certificate = Some(files);
         }
         cluster.start_all()?;
+        Ok(cluster)
+    }
+
+    /// Starts a cluster with password authentication and, optionally, TLS.
+    pub(crate) fn start_with_auth(binary: &Path, folder: &Path, has_tls: bool) -> Result<Self> {
+        let mut cluster = Self::start_with_tls(binary, folder, &[], has_tls)?;
         let (name, password) = USER;
         cluster.etcdctl(&["user", "add", &format!("{name}:{password}")])?;
         cluster.etcdctl(&["user", "grant-role", name, "root"])?;

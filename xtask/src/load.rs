@@ -141,7 +141,8 @@ impl Load {
             writeln!(stdin, "put {key} {value}")?;
             loop {
                 let answer = answers.next().context("kvraft client exited")??;
-                if !answer.starts_with("no answer yet") {
+                // Skip progress lines. `--binary` may name a build with the older wording.
+                if !answer.starts_with("no response yet") && !answer.starts_with("no answer yet") {
                     return Ok(answer == "OK");
                 }
             }
