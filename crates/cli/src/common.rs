@@ -1,5 +1,6 @@
 //! Flags, output formats and process plumbing that several commands share.
 
+pub(crate) mod cancel;
 pub(crate) mod config_file;
 pub(crate) mod connection;
 pub(crate) mod diagnosis;

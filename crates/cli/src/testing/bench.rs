@@ -1,43 +1,26 @@
 //! `kvraft bench`: a load generator for any etcd v3 endpoint.
-//!
-//! Sends each request once and with minimal overhead, so that it measures the servers and not
-//! itself.
-//!
-//! Invariants:
-//! - at a fixed rate, latency is measured from when a request was due, not from when a busy client
-//!   sent it;
-//! - a failed request counts as an error and is excluded from percentiles.
-//!
-//! Not supported: histogram files, multiple machines, transactions.
-
-mod lease;
-mod load;
-mod report;
-mod seen;
-mod server;
-mod watch;
-mod wire;
 
 use std::{
-    collections::BTreeMap,
     num::{NonZeroU32, NonZeroU64},
-    sync::{Arc, Mutex, PoisonError},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use anyhow::{Context as _, Result, bail};
-use tokio::task::JoinSet;
+use anyhow::{Result, anyhow, ensure};
+use kvraft_loadgen::{Benchmark, Config, Progress, Server, Workload};
 
-use self::{
-    load::{Load, Schedule, Tally},
-    report::Report,
-    server::{Server, channels, reachable},
-    wire::Wire,
-};
 use crate::{
-    common::{connection::parse_duration, progress, tls_args::ClientTls, user_args::ClientUser},
+    common::{
+        cancel::cancel_on,
+        connection::{addresses, parse_duration},
+        diagnosis::advice,
+        progress,
+        tls_args::ClientTls,
+        user_args::ClientUser,
+    },
     output::{Output, WriteOut, json_line, print},
 };
+
+const DEFAULT_CONNECTIONS_MAX: NonZeroU32 = NonZeroU32::new(16).expect("16 is not zero");
 
 /// The workload.
 #[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,166 +118,93 @@ pub(crate) struct BenchArgs {
 }
 
 impl BenchArgs {
-    fn connection_count(&self) -> u32 {
-        self.connections.map_or_else(|| self.clients.get().min(16), NonZeroU32::get)
+    fn connection_count(&self) -> NonZeroU32 {
+        self.connections.unwrap_or_else(|| self.clients.min(DEFAULT_CONNECTIONS_MAX))
     }
 
-    /// Percentage of requests that are reads.
-    fn read_percent(&self) -> u64 {
-        match self.operation {
-            Operation::Put | Operation::Watch | Operation::Lease => 0,
-            Operation::Range => 100,
-            Operation::Mixed => self.read_percent,
+    fn config(&self) -> Config {
+        let streams = self.streams.unwrap_or_else(|| self.connection_count());
+        Config {
+            workload: match self.operation {
+                Operation::Put => Workload::Put,
+                Operation::Range => Workload::Range,
+                Operation::Mixed => Workload::Mixed(self.read_percent),
+                Operation::Watch => Workload::Watch { watchers: self.watchers, streams },
+                Operation::Lease => Workload::Lease(self.leases),
+            },
+            clients: self.clients,
+            duration: self.duration,
+            rate: self.rate,
+            timeout: self.command_timeout,
+            key_count: self.key_space,
+            value_size: self.value_size,
+            is_serializable: self.consistency == "s",
+            seed: self.seed,
         }
+    }
+
+    async fn connect(&self) -> Result<Vec<Server>> {
+        let (endpoints, tls) = (addresses(&self.endpoints), self.tls.settings());
+        let login = self.user.login()?.map(|(name, password)| (name, password.0));
+        let warn = |name: &str| eprintln!("cannot connect to {name}; skipping it");
+        kvraft_loadgen::connect(&endpoints, tls.as_ref(), login, self.connection_count(), warn)
+            .await
+            .map_err(|error| match advice(&format!("{error:#}")) {
+                Some(advice) => anyhow!("{error:#}\n{advice}"),
+                None => error,
+            })
     }
 }
 
 /// Runs the benchmark and prints the report. Fails if no request succeeded.
 pub(crate) async fn run(args: BenchArgs) -> Result<()> {
-    let endpoints = reachable(&args).await?;
-    let load = Arc::new(Load::new(
-        args.seed,
-        args.key_space,
-        args.value_size,
-        args.read_percent(),
-        args.consistency == "s",
-        args.command_timeout,
-    ));
-    if 0 < args.read_percent() {
-        prepare(&args, &load, &endpoints).await?;
-    }
-    let events = match args.operation {
-        Operation::Lease => return lease::run(&args, &channels(&args, &endpoints).await?).await,
-        Operation::Watch => {
-            Some(watch::Watchers::start(&args, &load, wires(&endpoints).await?).await?)
-        }
-        Operation::Put | Operation::Range | Operation::Mixed => None,
-    };
-    let (tallies, late_count) = measure(&args, &load, &endpoints).await?;
-    let mut report = Report::new(&args, tallies, late_count);
-    if let Some(watchers) = events {
-        report.set_events(watchers.finish(&load, args.command_timeout).await);
-    }
+    let benchmark = Benchmark::new(args.config(), args.connect().await?);
+    let bar = progress::bar(args.key_space.get(), "preparing [{bar:40}] {pos}/{len} keys");
+    benchmark.prepare(move |keys| bar.inc(keys)).await?;
+    // Ctrl-C ends the run early, with a report.
+    let stop = cancel_on(tokio::signal::ctrl_c());
+    let report = benchmark.run(progress_bar(args.duration), &stop).await?;
     match args.output.write_out {
         WriteOut::Json => print(&json_line(&report)?)?,
-        WriteOut::Simple => print(report.text().as_bytes())?,
+        WriteOut::Simple => print(report.to_string().as_bytes())?,
     }
-    if report.is_empty() {
-        bail!("no request succeeded");
-    }
+    ensure!(!report.is_empty(), "no request succeeded");
     Ok(())
 }
 
-async fn wires(endpoints: &[Server]) -> Result<Vec<(Arc<Wire>, wire::Io)>> {
-    let mut wires = Vec::new();
-    for endpoint in endpoints {
-        let wire = Wire::open(endpoint.clone()).await.map_err(anyhow::Error::msg);
-        wires.push(wire.context("opening connections")?);
-    }
-    Ok(wires)
-}
-
-/// Writes every key once, so that reads find something.
-async fn prepare(args: &BenchArgs, load: &Arc<Load>, endpoints: &[Server]) -> Result<()> {
-    let bar = progress::bar(args.key_space.get(), "{msg} [{bar:40}] {pos}/{len} keys");
-    bar.set_message("preparing");
-    let failure = Arc::new(Mutex::new(None));
-    let step = args.clients.get() as usize;
-    let mut writers = JoinSet::new();
-    for (place, (wire, io)) in wires(endpoints).await?.into_iter().enumerate() {
-        let clients = (place..step).step_by(endpoints.len()).map(|first| {
-            let (load, wire, bar) = (Arc::clone(load), Arc::clone(&wire), bar.clone());
-            let failure = Arc::clone(&failure);
-            async move {
-                let count = load.batch_key_count();
-                for start in (0..load.key_count()).step_by(count).skip(first).step_by(step) {
-                    let end = start.saturating_add(count as u64).min(load.key_count());
-                    if let Err(error) = load.put_many(&wire, start..end).await {
-                        *failure.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
-                        return;
-                    }
-                    bar.inc(end - start);
-                }
-            }
-        });
-        let clients: Vec<_> = clients.collect();
-        writers.spawn(async move { wire.run(io, clients).await });
-    }
-    while let Some(end) = writers.join_next().await {
-        end?;
-    }
-    bar.finish_and_clear();
-    match failure.lock().unwrap_or_else(PoisonError::into_inner).take() {
-        Some(error) => Err(anyhow::Error::msg(error).context("writing the keys to read")),
-        None => Ok(()),
-    }
-}
-
-/// Runs all clients for the duration. Returns their tallies and the number of requests that waited
-/// for a free client.
-async fn measure(
-    args: &BenchArgs,
-    load: &Arc<Load>,
-    endpoints: &[Server],
-) -> Result<(Vec<Tally>, u64)> {
-    let wires = wires(endpoints).await?;
-    let tallies: Vec<_> = wires.iter().map(|_| Arc::new(Mutex::new(Tally::new()))).collect();
-    let start = Instant::now();
-    let schedule = Arc::new(Schedule::new(start, args.duration, args.rate));
-    schedule.clone().start();
-    let mut connections = JoinSet::new();
-    for (place, ((wire, io), tally)) in wires.into_iter().zip(&tallies).enumerate() {
-        let numbers = (place..args.clients.get() as usize).step_by(tallies.len());
-        let clients = numbers.map(|number| {
-            let (load, schedule) = (Arc::clone(load), Arc::clone(&schedule));
-            load::client(number as u64, load, schedule, Arc::clone(&wire), Arc::clone(tally))
-        });
-        let clients: Vec<_> = clients.collect();
-        connections.spawn(async move { wire.run(io, clients).await });
-    }
-    let progress =
-        tokio::spawn(show_progress(Arc::clone(&schedule), Arc::clone(load), args.duration));
-    let mut seen = Vec::new();
-    while let Some(end) = connections.join_next().await {
-        if let Err(error) = end {
-            seen.push(Tally { errors: BTreeMap::from([(error.to_string(), 1)]), ..Tally::new() });
-        }
-    }
-    schedule.stop();
-    progress.abort();
-    for tally in tallies {
-        let tally = Arc::into_inner(tally).expect("all clients have ended");
-        seen.push(tally.into_inner().unwrap_or_else(PoisonError::into_inner));
-    }
-    Ok((seen, schedule.late_count()))
-}
-
-/// Draws the bar, and ends the run early on Ctrl-C.
-async fn show_progress(schedule: Arc<Schedule>, load: Arc<Load>, duration: Duration) {
-    let length = duration.as_millis().try_into().unwrap_or(u64::MAX);
-    let bar = progress::bar(length, "[{bar:40}] {msg}");
-    let mut ticks = tokio::time::interval(Duration::from_millis(200));
-    let mut before = (Instant::now(), 0);
-    loop {
-        tokio::select! {
-            _ = tokio::signal::ctrl_c() => return schedule.stop(),
-            _ = ticks.tick() => {}
-        }
-        let elapsed = schedule.elapsed().min(duration);
-        bar.set_position(elapsed.as_millis().try_into().unwrap_or(u64::MAX));
-        let (done, errors) = load.progress();
-        let seconds = before.0.elapsed().as_secs_f64();
-        if 1.0 <= seconds {
-            let per_second = (done - before.1) as f64 / seconds;
-            let left = (duration - elapsed).as_secs();
-            bar.set_message(format!("{per_second:.0}/s  {errors} errors  {left} s left"));
-            before = (Instant::now(), done);
-        }
-        if elapsed == duration {
-            bar.finish_and_clear();
+/// Returns a callback that draws the elapsed time and the throughput of the last second.
+fn progress_bar(duration: Duration) -> impl FnMut(Progress) {
+    let millis = |time: Duration| time.as_millis().try_into().unwrap_or(u64::MAX);
+    let bar = progress::bar(millis(duration), "[{bar:40}] {msg}");
+    let mut before = Progress::default();
+    move |now| {
+        bar.set_position(millis(now.elapsed));
+        let seconds = (now.elapsed - before.elapsed).as_secs_f64();
+        if seconds >= 1.0 {
+            let per_second = (now.succeeded - before.succeeded) as f64 / seconds;
+            let left = duration.saturating_sub(now.elapsed).as_secs();
+            bar.set_message(format!("{per_second:.0}/s  {} errors  {left} s left", now.failed));
+            before = now;
         }
     }
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use clap::{Args as _, Command, FromArgMatches as _};
+
+    use super::BenchArgs;
+
+    #[test]
+    fn connection_count_defaults_to_the_client_count_up_to_16() {
+        let count = |line: &str| {
+            let command = BenchArgs::augment_args(Command::new("bench"));
+            let matches = command.get_matches_from(line.split(' '));
+            BenchArgs::from_arg_matches(&matches).unwrap().connection_count().get()
+        };
+        assert_eq!(count("bench put"), 16);
+        assert_eq!(count("bench put --clients 3"), 3);
+        assert_eq!(count("bench put --clients 300"), 16);
+        assert_eq!(count("bench put --connections 40"), 40);
+    }
+}

@@ -3,16 +3,18 @@
 //! Watchers share the machine with the measured servers. To save CPU, messages are decoded in
 //! place, field by field. Values are skipped, as is everything after an event's revision.
 
-use super::wire::PREFIX_SIZE;
+use prost::encoding::decode_varint;
 
-/// The relevant fields of all messages decoded so far.
+use crate::wire::PREFIX_SIZE;
+
+/// Accumulates the relevant fields of all messages decoded so far.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Seen {
-    pub(super) created_count: usize,
+pub(crate) struct WatchDecoder {
+    pub(crate) created_count: usize,
     /// Set once a watch was canceled.
-    pub(super) cancel_reason: Option<String>,
+    pub(crate) cancel_reason: Option<String>,
     /// The revision of each event, until the caller drains them.
-    pub(super) revisions: Vec<i64>,
+    pub(crate) revisions: Vec<i64>,
     /// Remaining bytes of the current message.
     message_size: usize,
     /// The start of an incomplete field or prefix.
@@ -27,30 +29,30 @@ enum Value<'a> {
 /// Minimum number of bytes appended to a partial field before decoding is retried.
 const STEP_SIZE_BYTES: usize = 512;
 
-impl Seen {
+impl WatchDecoder {
     /// Decodes the next bytes of the stream. Returns `None` if they are malformed.
-    pub(super) fn read(&mut self, mut bytes: &[u8]) -> Option<()> {
+    pub(crate) fn read(&mut self, mut bytes: &[u8]) -> Option<()> {
         while !self.partial.is_empty() && !bytes.is_empty() {
             let mut partial = std::mem::take(&mut self.partial);
             let before = partial.len();
             let added = before.max(STEP_SIZE_BYTES).min(bytes.len());
             partial.extend_from_slice(&bytes[..added]);
-            match self.read_whole(&partial)? {
+            match self.read_complete(&partial)? {
                 0 => (self.partial, bytes) = (partial, &bytes[added..]),
                 size => bytes = &bytes[size.checked_sub(before)?..],
             }
         }
-        let size = self.read_whole(bytes)?;
+        let size = self.read_complete(bytes)?;
         self.partial.extend_from_slice(&bytes[size..]);
         Some(())
     }
 
-    pub(super) fn is_amid_message(&self) -> bool {
-        0 < self.message_size
+    pub(crate) fn is_mid_message(&self) -> bool {
+        self.message_size > 0
     }
 
     /// Decodes all complete prefixes and fields, and returns the number of bytes consumed.
-    fn read_whole(&mut self, bytes: &[u8]) -> Option<usize> {
+    fn read_complete(&mut self, bytes: &[u8]) -> Option<usize> {
         let mut rest = bytes;
         loop {
             if self.message_size == 0 {
@@ -62,7 +64,7 @@ impl Seen {
             let within = &rest[..rest.len().min(self.message_size)];
             let mut after = within;
             match field(&mut after) {
-                Some(field) => self.note(field)?,
+                Some(field) => self.record(field)?,
                 None if within.len() < self.message_size => break,
                 None => return None,
             }
@@ -73,7 +75,7 @@ impl Seen {
         Some(bytes.len() - rest.len())
     }
 
-    fn note(&mut self, field: (u64, Value<'_>)) -> Option<()> {
+    fn record(&mut self, field: (u64, Value<'_>)) -> Option<()> {
         match field {
             (3, Value::Number(1..)) => self.created_count += 1,
             (4, Value::Number(1..)) => self.cancel_reason = Some("no reason was given".to_owned()),
@@ -107,8 +109,8 @@ fn find(mut message: &[u8], wanted: u64) -> Option<Value<'_>> {
 /// Consumes the next field and returns its number and value, or `None` if it is incomplete.
 #[inline(always)]
 fn field<'a>(message: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
-    let key = varint(message)?;
-    let value = varint(message)?;
+    let key = decode_varint(message).ok()?;
+    let value = decode_varint(message).ok()?;
     match key & 7 {
         0 => Some((key >> 3, Value::Number(value))),
         2 => {
@@ -120,20 +122,6 @@ fn field<'a>(message: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
     }
 }
 
-/// Decodes a varint. `prost`'s version is not inlined and would take a quarter of a watcher's time.
-#[inline(always)]
-fn varint(message: &mut &[u8]) -> Option<u64> {
-    let mut value = 0;
-    for shift in (0..u64::BITS).step_by(7) {
-        let byte = *message.split_off_first()?;
-        value |= u64::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            return Some(value);
-        }
-    }
-    None
-}
-
 #[cfg(test)]
 mod tests {
     use kvraft_client::proto::{
@@ -141,7 +129,8 @@ mod tests {
         mvccpb::{Event, KeyValue},
     };
 
-    use super::{super::wire::framed, *};
+    use super::*;
+    use crate::wire::framed;
 
     fn messages() -> Vec<u8> {
         let event = |(mod_revision, size)| {
@@ -161,27 +150,28 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_read_wherever_they_are_cut() {
+    fn messages_decode_in_chunks_of_any_size() {
         let bytes = messages();
         let (cancel_reason, revisions) = (Some("why".to_owned()), vec![2, 3, 1 << 40]);
-        let expected = Seen { created_count: 1, cancel_reason, revisions, ..Seen::default() };
+        let expected =
+            WatchDecoder { created_count: 1, cancel_reason, revisions, ..WatchDecoder::default() };
         for size in 1..=bytes.len() {
-            let mut seen = Seen::default();
-            bytes.chunks(size).for_each(|part| seen.read(part).unwrap());
-            assert_eq!(seen, expected, "in parts of {size} bytes");
+            let mut decoder = WatchDecoder::default();
+            bytes.chunks(size).for_each(|part| decoder.read(part).unwrap());
+            assert_eq!(decoder, expected, "in parts of {size} bytes");
         }
     }
 
     #[test]
-    fn a_field_that_is_longer_than_its_message_is_refused() {
-        assert_eq!(Seen::default().read(&[0, 0, 0, 0, 3, 0x32, 2, b'n', b'o']), None);
+    fn field_longer_than_its_message_is_rejected() {
+        assert_eq!(WatchDecoder::default().read(&[0, 0, 0, 0, 3, 0x32, 2, b'n', b'o']), None);
     }
 
     #[test]
-    fn damaged_messages_are_refused_or_read() {
+    fn corrupt_messages_do_not_panic() {
         kvraft_fuzzing::read_mutated(&[messages()], 3000, |bytes| {
-            let mut seen = Seen::default();
-            bytes.chunks(700).try_for_each(|part| seen.read(part));
+            let mut decoder = WatchDecoder::default();
+            bytes.chunks(700).try_for_each(|part| decoder.read(part));
         });
     }
 }

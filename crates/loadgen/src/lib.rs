@@ -1,0 +1,70 @@
+//! A load generator for any etcd v3 endpoint.
+//!
+//! Sends each request once and with minimal overhead, so that it measures the servers and not
+//! itself.
+//!
+//! Invariants:
+//! - at a fixed rate, latency is measured from when a request was due, not from when a busy client
+//!   sent it;
+//! - a failed request counts as an error and is excluded from percentiles.
+//!
+//! Not supported: histogram files, multiple machines, transactions.
+
+mod lease;
+mod load;
+mod noop;
+mod phase;
+mod report;
+mod server;
+#[cfg(test)]
+mod tests;
+mod watch;
+mod watch_decoder;
+mod wire;
+
+use std::{
+    num::{NonZeroU32, NonZeroU64},
+    time::Duration,
+};
+
+pub use self::{
+    load::Benchmark,
+    noop::serve_noop,
+    phase::Progress,
+    report::Report,
+    server::{Server, connect},
+};
+
+/// The requests that a benchmark sends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Workload {
+    /// Writes of random keys.
+    Put,
+    /// Reads of random keys.
+    Range,
+    /// This percentage of reads, and otherwise writes.
+    Mixed(u64),
+    /// Writes of random keys, with `watchers` watches on all keys that share `streams` streams.
+    Watch { watchers: NonZeroU32, streams: NonZeroU32 },
+    /// Grants of this many leases, followed by keep-alives.
+    Lease(NonZeroU32),
+}
+
+/// The parameters of a benchmark.
+#[derive(Clone, Copy, Debug)]
+pub struct Config {
+    pub workload: Workload,
+    /// Maximum number of requests in flight.
+    pub clients: NonZeroU32,
+    pub duration: Duration,
+    /// Total requests per second. If `None`, each client sends as fast as it gets responses.
+    pub rate: Option<NonZeroU32>,
+    /// Timeout after which a request counts as an error.
+    pub timeout: Duration,
+    pub key_count: NonZeroU64,
+    pub value_size: usize,
+    /// Whether reads are serializable rather than linearizable.
+    pub is_serializable: bool,
+    /// Seed for the value and the order of keys.
+    pub seed: u64,
+}
