@@ -13,5 +13,3 @@ pub(crate) mod tables;
 pub(crate) mod tls_args;
 pub(crate) mod usage;
 pub(crate) mod user_args;
-
-pub(crate) use kvraft_bootstrap::data_dir;

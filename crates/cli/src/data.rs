@@ -1,9 +1,35 @@
 //! Commands that back up, restore, migrate and inspect stored data.
 
 pub(crate) mod backup;
-pub(crate) mod backup_file;
 pub(crate) mod export;
 pub(crate) mod follow;
 pub(crate) mod log;
 pub(crate) mod recover;
 pub(crate) mod restore;
+
+use kvraft_migrate::{Progress, Reporter};
+
+use crate::{common::progress, output::print};
+
+/// Prints the messages and progress of `kvraft-migrate`.
+struct Terminal;
+
+impl Reporter for Terminal {
+    fn info(&self, message: &str) -> anyhow::Result<()> {
+        // `println!` would exit on a closed pipe, and could leave etcd rejecting puts.
+        print(format!("{message}\n").as_bytes())
+    }
+
+    fn warn(&self, message: &str) {
+        eprintln!("{message}");
+    }
+
+    fn step(&self, name: &'static str, size_bytes: u64) -> Progress {
+        let template = "{msg} {bar:30} {bytes} of {total_bytes}, {bytes_per_sec}";
+        let bar = progress::bar(size_bytes, template).with_message(name);
+        Box::new(move |bytes| {
+            bar.inc(bytes);
+            true
+        })
+    }
+}

@@ -34,7 +34,6 @@ use self::{
 };
 use super::tuning::Tuning;
 use crate::common::{panics, signals::Stop};
-pub(crate) use kvraft_bootstrap::new_cluster_id;
 
 /// Run a whole cluster on this machine, each server in its own process
 ///

@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context as _, Result, bail};
 use kvraft_base::id_text;
 use kvraft_bootstrap::{Bootstrap, Flags, Login, Origin, group_members};
-pub(crate) use kvraft_bootstrap::{group_members as named, parse_id, parse_member};
+use kvraft_bootstrap::{parse_id, parse_member};
 use kvraft_server::{
     ConfigFile, MemberEntry, ServerConfig, UnixUrl, describe_listen, parse_listen_address,
     parse_time, stderr,

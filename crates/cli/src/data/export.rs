@@ -2,16 +2,14 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context as _, Result};
-use kvraft_backup::{export, sha256};
+use anyhow::Result;
+use indicatif::HumanBytes;
 use kvraft_base::DiskErrorKind;
+use kvraft_bootstrap::data_dir::refuse_other_folder;
+use kvraft_migrate::snapshot::export;
 use kvraft_server::RealDisk;
 
-use crate::{
-    common::data_dir::refuse_other_folder,
-    data::backup_file::{Unfinished, advance, progress, size_text},
-    output::print,
-};
+use super::Terminal;
 
 /// Save the data of a stopped server to a file that etcd can restore
 ///
@@ -51,43 +49,23 @@ pub(crate) fn run(args: &ExportArgs) -> Result<()> {
         Some(advice) => anyhow::Error::new(error).context(advice),
         None => error.into(),
     })?;
-    let unfinished = Unfinished::create(&args.file, args.overwrite)?;
-    let table_size = std::fs::metadata(directory.join("table")).map_or(0, |table| table.len());
-    let bar = progress("writing", table_size);
-    let done = export(&disk, ("http", "http"), &*unfinished.file, &mut advance(&bar));
-    let done = done.with_context(|| format!("data directory {}", directory.display()))?;
-    let bar = progress("checksum", done.size_bytes);
-    let sum = sha256(&*unfinished.file, done.size_bytes, &mut advance(&bar))?;
-    unfinished.file.write_at(done.size_bytes, &sum)?;
-    unfinished.finish()?;
-    let mut text = format!(
-        "{}: {}, revision {}, hash {} (HashKV)\n",
-        args.file.display(),
-        size_text(done.size_bytes),
-        done.hash.revision,
-        done.hash.hash,
-    );
-    if 0 < done.uncommitted {
-        text.push_str(&format!(
-            "The end of its log, from index {} to {}, may not have been committed. It is in the \
-             file.\n",
-            done.last.index.0 - done.uncommitted + 1,
-            done.last.index
-        ));
-    }
-    if !done.is_whole {
-        text.push_str(
-            "A part of this server's log is LOST, and with it perhaps acknowledged writes. If another \
-             server is left, save its data instead.\n",
+    let done = export(&disk, &args.file, args.overwrite, &Terminal)?;
+    let (path, size, hash) = (args.file.display(), HumanBytes(done.size_bytes), done.hash);
+    println!("{path}: {size}, revision {}, hash {} (HashKV)", hash.revision, hash.hash);
+    if done.uncommitted > 0 {
+        let (first, last) = (done.last.index.0 - done.uncommitted + 1, done.last.index);
+        println!(
+            "Log entries {first} to {last} may not have been committed. They are in the file."
         );
     }
-    if let Some(damage) = done.table_damage {
-        text.push_str(&format!(
-            "{damage}. All that is there could be read, but keys may be missing. If another server is \
-             left, save its data instead.\n"
-        ));
+    let advice = "If another server is available, export its data instead.";
+    if !done.is_whole {
+        println!("Part of this server's log is LOST, possibly with acknowledged writes. {advice}");
     }
-    print(text.as_bytes())
+    if let Some(damage) = done.table_damage {
+        println!("{damage}. The remaining data was readable, but keys may be missing. {advice}");
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -96,7 +74,7 @@ mod tests {
 
     /// `kvraft backup` only works with a running server.
     #[test]
-    fn each_problem_has_its_own_advice() {
+    fn advice_depends_on_the_disk_error() {
         assert!(advice(DiskErrorKind::Locked).unwrap().contains("kvraft backup"));
         assert!(advice(DiskErrorKind::Denied).unwrap().contains("export the copy"));
         assert_eq!(advice(DiskErrorKind::Failed), None);

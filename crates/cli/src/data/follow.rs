@@ -1,44 +1,24 @@
 //! `kvraft follow`: replicates a live etcd to a cluster that was imported from it, and performs the
 //! cutover.
-//!
-//! Invariants:
-//! - the new cluster gets the same changes at the same revisions, or the command fails;
-//! - if the command ends before the cutover, etcd accepts puts as before.
-//!
-//! Users and roles are not replicated, because they have no revisions.
 
-mod applier;
-mod changes;
-mod copy;
-mod etcd;
-mod follower;
-mod leases;
-mod lock;
-mod mirror;
-mod ranges;
-mod source;
+use std::{path::PathBuf, time::Duration};
 
-use std::time::Duration;
-
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail};
 use kvraft_client::{Client, ConnectError, Error};
-use tokio::time::{sleep, timeout};
+use kvraft_migrate::{
+    follow::{self, Cutover, REQUEST_TIMEOUT},
+    read_header,
+};
 use tonic::Code;
 
-use self::{etcd::Etcd, follower::Follower, lock::Lock, source::Source};
-use crate::{
-    common::{connection::Connection, diagnosis::explain, signals::Stop},
-    output::print,
+use super::Terminal;
+use crate::common::{
+    cancel::cancel_on, connection::Connection, diagnosis::explain, signals::Stop,
+    tls_args::ClientTls, user_args::ClientUser,
 };
 
-/// Request timeout, long enough to outlast server outages.
-const REQUEST_TIME_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// Delay before reporting that the new cluster does not respond yet.
 const QUIET_TIME: Duration = Duration::from_secs(1);
-/// Timeout for cleanup on exit.
-const LEAVE_TIME_MAX: Duration = Duration::from_secs(3);
-const NAME_NEW_CLUSTER: &str = "--endpoints (or KVRAFT_ENDPOINTS, by default 127.0.0.1:2379) must \
-    name the new kvraft cluster, and --from the etcd that it was imported from";
 
 /// Copy the changes of a running etcd to a cluster that was imported from it
 ///
@@ -50,8 +30,21 @@ const NAME_NEW_CLUSTER: &str = "--endpoints (or KVRAFT_ENDPOINTS, by default 127
   kvraft follow --from 10.0.0.1:2379 --endpoints 10.0.0.4:2379
   kvraft follow --from 10.0.0.1:2379 --endpoints 10.0.0.4:2379 --finish")]
 pub(crate) struct FollowArgs {
-    #[command(flatten)]
-    source: Source,
+    /// Servers of the etcd to follow, host:port or https://host:port
+    #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', required = true)]
+    from: Vec<String>,
+    /// Log in to etcd as this user [default: --user]
+    #[arg(long, value_name = "NAME[:PASSWORD]")]
+    from_user: Option<String>,
+    /// Connect to etcd over TLS, and verify its certificate against the CAs in this file
+    #[arg(long, value_name = "FILE")]
+    from_cacert: Option<PathBuf>,
+    /// Client certificate to present to etcd
+    #[arg(long, value_name = "FILE")]
+    from_cert: Option<PathBuf>,
+    /// The private key of that certificate
+    #[arg(long, value_name = "FILE")]
+    from_key: Option<PathBuf>,
     /// Make etcd reject puts once the copy has almost caught up, and report when etcd can be
     /// stopped
     #[arg(long)]
@@ -65,97 +58,53 @@ pub(crate) struct FollowArgs {
 
 /// Runs the command.
 pub(crate) async fn run(args: FollowArgs) -> Result<()> {
-    let mut stop = Stop::listen().and_hangup();
-    let (etcd, new, lock) = tokio::select! {
-        ready = prepare(&args) => ready?,
-        _ = stop.asked() => return Ok(()),
+    let mut signals = Stop::listen().and_hangup();
+    let stop = cancel_on(async move { signals.asked().await });
+    let tls = ClientTls::of_files(args.from_cacert, args.from_cert, args.from_key);
+    // An import copies the users, so the same one is valid in both clusters by default.
+    let user = args.from_user.map(|user| ClientUser::of_file(Some(user), None));
+    let from =
+        Connection::beside(args.from, tls, user.unwrap_or_else(|| args.connection.user.clone()));
+    let connect_both = async {
+        // Fail fast if etcd is unreachable.
+        let probe = from.ask(async |client| Ok(read_header(client).await?));
+        probe.await.context("connecting to etcd (--from)")?;
+        connect(&args.connection).await
     };
-    let outcome = tokio::select! {
-        outcome = follow(&etcd, &new, &args) => outcome,
-        error = leases::keep_all(&new) => Err(error),
-        error = lock.hold() => Err(error),
-        _ = stop.asked() => Ok(()),
+    let Some(target) = stop.run_until_cancelled(connect_both).await else { return Ok(()) };
+    let source = from.patient()?.request_timeout(REQUEST_TIMEOUT).build()?;
+    let cutover = match (args.finish, args.unguarded) {
+        (false, _) => Cutover::Never,
+        (true, false) => Cutover::Guarded,
+        (true, true) => Cutover::Unguarded,
     };
-    if lock.is_lost().await {
-        // The new lock holder may have completed the cutover, so etcd must keep rejecting puts.
-        etcd.leave();
-        return outcome;
-    }
-    let goes_on = etcd.take_puts().await;
-    // The servers may have been stopped by now.
-    let ttl = timeout(LEAVE_TIME_MAX, leave(&new, lock)).await.unwrap_or_default();
-    let advice = match ttl {
-        Some(ttl) if !goes_on => format!(
-            "Let clients use the new cluster within {ttl:.0?}: then its first lease ends, with its keys."
-        ),
-        Some(ttl) if outcome.is_ok() => format!(
-            "Go on within {ttl:.0?}: then the first lease of the new cluster ends, and you need a new \
-             snapshot."
-        ),
-        _ => return outcome,
-    };
-    // A print error must not replace the outcome.
-    drop(say(&advice));
-    outcome
+    follow::run(source, &target?, cutover, &Terminal, &stop).await
 }
 
-/// Prints a line. `println!` would exit on a closed pipe, and leave etcd rejecting puts.
-fn say(line: &str) -> Result<()> {
-    print(format!("{line}\n").as_bytes())
-}
-
-/// Connects to both clusters and acquires the follow lock.
-async fn prepare(args: &FollowArgs) -> Result<(Etcd, Client, Lock)> {
-    let etcd = Etcd::connect(&args.source.connection(&args.connection.user)).await?;
-    let new = connect(&args.connection).await?;
-    let lock = tokio::select! {
-        lock = Lock::get(&new) => lock?,
-        error = leases::keep_all(&new) => return Err(error),
-    };
-    Ok((etcd, new, lock))
-}
-
+/// Waits for the new cluster, and opens a session.
 async fn connect(connection: &Connection) -> Result<Client> {
-    let builder = connection.patient()?.request_timeout(REQUEST_TIME_MAX).only_session();
+    let builder = connection.patient()?.request_timeout(REQUEST_TIMEOUT).only_session();
     let mut connecting = std::pin::pin!(builder.connect());
     let connected = tokio::select! {
         connected = &mut connecting => connected,
-        () = sleep(QUIET_TIME) => {
-            say("Waiting for the new cluster.")?;
+        () = tokio::time::sleep(QUIET_TIME) => {
+            println!("Waiting for the new cluster.");
             connecting.await
         }
     };
     match connected {
         Ok(client) => Ok(client),
-        Err(ConnectError::Client(Error::Refused { code: Code::Unimplemented, .. })) => {
-            bail!("{} is not a kvraft server: {NAME_NEW_CLUSTER}", connection.endpoints().join(","))
-        }
+        Err(ConnectError::Client(Error::Refused { code: Code::Unimplemented, .. })) => bail!(
+            "{} is not a kvraft server: --endpoints (or KVRAFT_ENDPOINTS, by default \
+             127.0.0.1:2379) must name the new kvraft cluster, and --from the etcd that it was \
+             imported from",
+            connection.endpoints().join(",")
+        ),
         Err(ConnectError::Client(error)) => {
             Err(explain(error.into(), &connection.client()?, connection).await)
         }
         Err(error) => Err(error.into()),
     }
-}
-
-async fn follow(etcd: &Etcd, new: &Client, args: &FollowArgs) -> Result<()> {
-    match args.finish {
-        true if !args.unguarded => etcd.check_guard().await?,
-        true => {}
-        false => etcd.tell_of_alarm().await?,
-    }
-    let applied = copy::check(etcd, new).await?;
-    Follower::begin(etcd, new, applied, args.finish).await?.run().await
-}
-
-/// Renews all leases and releases the lock. Returns the shortest lease TTL.
-async fn leave(new: &Client, lock: Lock) -> Option<Duration> {
-    // Closing the session makes the servers reject any changes still in flight.
-    let is_closed = new.close().await.is_ok();
-    let ttl = leases::keep_once(new).await.ok().flatten();
-    if is_closed {
-        lock.release().await;
-    }
-    ttl
 }
 
 #[cfg(test)]
@@ -166,11 +115,10 @@ mod tests {
     };
 
     use super::*;
-    use crate::common::user_args::ClientUser;
 
     /// Like etcd, the server here has no session service.
     #[tokio::test]
-    async fn etcd_as_the_destination_is_refused_with_the_flag_to_change() {
+    async fn etcd_as_the_destination_is_rejected_with_the_flag_to_change() {
         let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
         let address = incoming.local_addr().unwrap().to_string();
         tokio::spawn(Server::builder().add_routes(Routes::default()).serve_with_incoming(incoming));

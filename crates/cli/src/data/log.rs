@@ -8,10 +8,11 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use kvraft_base::{Entry, EntryKind, Index, Position};
+use kvraft_bootstrap::data_dir::refuse_folder_above;
 use kvraft_server::RealDisk;
 use kvraft_store::DumpItem;
 
-use crate::{common::data_dir::refuse_folder_above, output::check_written};
+use crate::output::check_written;
 
 /// Print the entries of a server's Raft log, and report damaged parts
 ///
@@ -32,7 +33,7 @@ pub(crate) fn run(args: &LogArgs) -> Result<ExitCode> {
     refuse_folder_above(&args.dir)?;
     let disk = RealDisk::inspect(&args.dir)?;
     let mut printer = Printer::new(BufWriter::new(io::stdout().lock()));
-    kvraft_store::dump(&disk, &mut |item| printer.take(&item))
+    kvraft_store::dump(&disk, &mut |item| printer.print_item(&item))
         .with_context(|| format!("cannot read the log in {}", args.dir.display()))?;
     printer.finish()
 }
@@ -66,7 +67,7 @@ impl<W: Write> Printer<W> {
         }
     }
 
-    fn take(&mut self, item: &DumpItem) {
+    fn print_item(&mut self, item: &DumpItem) {
         match item {
             DumpItem::Segment { path, prev, reset, .. } => {
                 let gap = self.batch_last.is_some() && !reset && *prev != self.last;
@@ -152,7 +153,7 @@ mod tests {
 
     /// Users compare last lines, so even an empty log after a snapshot must print its position.
     #[test]
-    fn the_last_line_tells_where_the_log_ends() {
+    fn last_line_shows_the_end_of_an_empty_log() {
         let mut out = Vec::new();
         let mut printer = Printer::new(&mut out);
         let segment = |path: &str, prev, reset| DumpItem::Segment {
@@ -163,9 +164,9 @@ mod tests {
             hard_state: HardState::default(),
             attested: Index(prev),
         };
-        printer.take(&segment("1.seg", 100, false));
-        printer.take(&DumpItem::Released { path: "2.seg".into() });
-        printer.take(&segment("3.seg", 50_000, true));
+        printer.print_item(&segment("1.seg", 100, false));
+        printer.print_item(&DumpItem::Released { path: "2.seg".into() });
+        printer.print_item(&segment("3.seg", 50_000, true));
         assert_eq!(printer.finish().unwrap(), ExitCode::SUCCESS);
         let text = String::from_utf8(out).unwrap();
         let last = "50000. Term=7, Index=50000, Entry=(only in the table)";

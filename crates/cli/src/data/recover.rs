@@ -21,18 +21,15 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures::future::join_all;
 use kvraft_backup::{Survey, force_new_cluster, survey};
 use kvraft_base::{ClusterId, MemberId};
+use kvraft_bootstrap::{data_dir::refuse_other_folder, new_cluster_id, parse_id};
 use kvraft_client::Client;
 use kvraft_server::{RealDisk, probe_peer};
 use kvraft_store::Options;
 
-use crate::{
-    common::{data_dir::refuse_other_folder, tls_args::ClientTls},
-    daemons::{cluster::new_cluster_id, server::parse_id},
-    output::print,
-};
+use crate::{common::tls_args::ClientTls, output::print};
 
 /// Timeout for each server's response.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Continue with one surviving server after a permanent loss of quorum
 ///
@@ -40,9 +37,9 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
 /// server becomes the only member, under a new cluster id, so that servers of the old cluster are
 /// rejected. Afterwards, add servers with `kvraft server --join`.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "What it means:
-  - what the other servers had and this one lacks is lost, even if it was acknowledged
-  - what this server has and was not committed may count as committed from now on
+#[command(after_help = "Consequences:
+  - writes that only the other servers had are lost, even if they were acknowledged
+  - this server's uncommitted entries may become committed
   - the other servers' data directories must never be started with this one again
 
 Choose the server whose last entry has the highest Term and, among equals, the highest Index:
@@ -68,7 +65,7 @@ pub(crate) struct RecoverArgs {
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
-    #[command(flatten, next_help_heading = "TLS of the old cluster, to ask its servers")]
+    #[command(flatten, next_help_heading = "TLS of the old cluster, to probe its servers")]
     tls: ClientTls,
 }
 
@@ -82,24 +79,21 @@ pub(crate) async fn run(args: RecoverArgs) -> Result<ExitCode> {
     let found = survey(&disk, &options).with_context(named)?;
     // A sole member that lost part of its log still needs recovery: it has no peer to repair it.
     if found.is_alone() && found.is_whole() {
-        let text = format!("{} is a cluster of its own already.\n", directory.display());
+        let text = format!("{} is already a single-member cluster.\n", directory.display());
         print(format!("{text}{}", next_steps(&found)).as_bytes())?;
         return Ok(ExitCode::SUCCESS);
     }
     let cluster = ClusterId(args.cluster_id.unwrap_or_else(new_cluster_id));
-    ensure!(
-        cluster != found.cluster,
-        "--cluster-id {cluster:#x} is the old cluster's: take another"
-    );
-    let reached = reach(&found, &args.endpoints, &args.tls).await?;
-    refuse_if_quorum(&found, &reached)?;
-    print(plan(directory, &found, &reached).as_bytes())?;
-    if !args.yes && !confirmed()? {
+    ensure!(cluster != found.cluster, "--cluster-id {cluster:#x} is the old id: choose another");
+    let reachable = probe_members(&found, &args.endpoints, &args.tls).await?;
+    reject_if_quorum(&found, &reachable)?;
+    print(plan(directory, &found, &reachable).as_bytes())?;
+    if !args.yes && !confirm()? {
         bail!("the cluster was not changed");
     }
     let done = force_new_cluster(&disk, &options, cluster).with_context(named)?;
     let text = format!(
-        "{} is a cluster of its own now; its log ends at {}.\n{}",
+        "{} is now a single-member cluster; its log ends at {}.\n{}",
         directory.display(),
         done.last,
         next_steps(&done)
@@ -110,7 +104,7 @@ pub(crate) async fn run(args: RecoverArgs) -> Result<ExitCode> {
 
 /// The other members of the old cluster that respond.
 #[derive(Default)]
-struct Reached {
+struct Reachable {
     all: BTreeSet<MemberId>,
     /// Members that lost their disk. They wait for the others and cannot vote without them.
     empty: BTreeSet<MemberId>,
@@ -118,7 +112,7 @@ struct Reached {
     unknown: BTreeSet<MemberId>,
 }
 
-async fn reach(found: &Survey, endpoints: &[String], tls: &ClientTls) -> Result<Reached> {
+async fn probe_members(found: &Survey, endpoints: &[String], tls: &ClientTls) -> Result<Reachable> {
     let others = || found.members.ids().into_iter().filter(|id| *id != found.member);
     let mut clients: BTreeSet<String> = endpoints.iter().cloned().collect();
     let mut peers = Vec::new();
@@ -127,39 +121,37 @@ async fn reach(found: &Survey, endpoints: &[String], tls: &ClientTls) -> Result<
         peers.extend(info.peer_addresses.iter().map(|address| (id, address.clone())));
     }
     let has_address = |id: &MemberId| peers.iter().any(|(known, _)| known == id);
-    let homeless: Vec<String> =
+    let without_address: Vec<String> =
         others().filter(|id| !has_address(id)).map(|id| format!("{:x}", id.0)).collect();
-    if !homeless.is_empty() && endpoints.is_empty() {
+    if !without_address.is_empty() && endpoints.is_empty() {
         bail!(
-            "the data directory does not know where members {} are: say with --endpoints where \
-             they would answer",
-            homeless.join(", ")
+            "the data directory has no addresses for members {}: specify them with --endpoints",
+            without_address.join(", ")
         );
     }
-    let asked = clients.iter().map(|address| answering_member(address, found.cluster, tls));
-    let answered = join_all(asked).await;
-    let mut reached = Reached::default();
-    for answer in answered {
-        let Some((member, is_empty)) = answer? else { continue };
-        reached.all.insert(member);
+    let requests = clients.iter().map(|address| member_at(address, found.cluster, tls));
+    let responses = join_all(requests).await;
+    let mut reachable = Reachable::default();
+    for response in responses {
+        let Some((member, is_empty)) = response? else { continue };
+        reachable.all.insert(member);
         if is_empty {
-            reached.empty.insert(member);
+            reachable.empty.insert(member);
         }
     }
     let probes = peers.iter().map(|(id, address)| async move {
-        let patience = ANSWER_TIME_MAX;
-        probe_peer(address, found.cluster, found.member, *id, patience).await.then_some(*id)
+        probe_peer(address, found.cluster, found.member, *id, PROBE_TIMEOUT).await.then_some(*id)
     });
     let probed = join_all(probes).await.into_iter().flatten();
-    reached.unknown = probed.filter(|id| !reached.all.contains(id)).collect();
-    reached.all.extend(&reached.unknown);
-    reached.all.remove(&found.member);
-    Ok(reached)
+    reachable.unknown = probed.filter(|id| !reachable.all.contains(id)).collect();
+    reachable.all.extend(&reachable.unknown);
+    reachable.all.remove(&found.member);
+    Ok(reachable)
 }
 
 /// Returns the member of `cluster` that serves clients at `address`, and whether its log is empty.
 /// Fails if the address is invalid.
-async fn answering_member(
+async fn member_at(
     address: &str,
     cluster: ClusterId,
     tls: &ClientTls,
@@ -167,69 +159,69 @@ async fn answering_member(
     let client = tls
         .apply(Client::builder())
         .endpoints([address])
-        .connect_timeout(ANSWER_TIME_MAX)
-        .request_timeout(ANSWER_TIME_MAX)
+        .connect_timeout(PROBE_TIMEOUT)
+        .request_timeout(PROBE_TIMEOUT)
         .build()?;
-    let (endpoint, _) = client.endpoints().next().context("one endpoint was given")?;
+    let (endpoint, _) = client.endpoints().next().context("the client has no endpoint")?;
     let Ok(status) = client.status(endpoint).await else { return Ok(None) };
     let ours = status.header.filter(|header| header.cluster_id == cluster.0);
     Ok(ours.map(|header| (MemberId(header.member_id), status.raft_index == 0)))
 }
 
 /// Rejects the recovery if a quorum is still available.
-fn refuse_if_quorum(found: &Survey, reached: &Reached) -> Result<()> {
-    let Reached { all, empty, unknown } = reached;
-    let reached: BTreeSet<_> = all.difference(empty).copied().collect();
-    let can_vote = |id| reached.contains(&id) || (id == found.member && found.is_whole());
+fn reject_if_quorum(found: &Survey, reachable: &Reachable) -> Result<()> {
+    let Reachable { all, empty, unknown } = reachable;
+    let reachable: BTreeSet<_> = all.difference(empty).copied().collect();
+    let can_vote = |id| reachable.contains(&id) || (id == found.member && found.is_whole());
     if !found.members.is_quorum(can_vote) {
         return Ok(());
     }
-    let answer = if reached.len() == 1 { "answers" } else { "answer" };
-    let (others, cluster) = (names(found, reached.iter().copied()), found.cluster.0);
+    let (others, cluster) = (names(found, reachable.iter().copied()), found.cluster.0);
     ensure!(
         !found.has_lost_end,
-        "refused: {others} {answer}, and that is a quorum of cluster {cluster:x}. This server has \
-         lost the end of its journal: bring it back as a new member with 'kvraft member remove \
-         {:x}', then 'kvraft server --join' with an empty data directory",
+        "recovery refused: a quorum of cluster {cluster:x} is reachable: {others}. This server \
+         has lost the end of its journal: replace it with 'kvraft member remove {:x}', then \
+         'kvraft server --join' with an empty data directory",
         found.member.0
     );
     let unknown = match unknown.is_empty() {
         true => String::new(),
         false => format!(
-            ". But {} did not say whether there is data. If a disk is empty, stop that server first; \
-             if the servers speak TLS, give --cacert",
+            ". However, {} did not report whether it has data. If its disk is empty, stop that \
+             server first; if the servers use TLS, add --cacert",
             names(found, unknown.iter().copied())
         ),
     };
     bail!(
-        "refused: {others} {answer}, and with this server that is a quorum of cluster \
-         {cluster:x}: start this server as always, and the cluster goes on without any loss{unknown}"
+        "recovery refused: this server and the reachable {others} form a quorum of cluster \
+         {cluster:x}. Start this server normally, and the cluster continues without data \
+         loss{unknown}"
     );
 }
 
 /// Describes the recovery and its consequences.
-fn plan(directory: &Path, found: &Survey, reached: &Reached) -> String {
+fn plan(directory: &Path, found: &Survey, reachable: &Reachable) -> String {
     let mut text = format!(
-        "{} is of member {} of cluster {:x}.\nIts log ends at {} and is known to be committed up \
-         to {}.\n",
+        "{} belongs to member {} of cluster {:x}.\nIts log ends at {} and is known to be \
+         committed up to {}.\n",
         directory.display(),
         names(found, [found.member].into_iter()),
         found.cluster.0,
         found.last,
         found.commit,
     );
-    text.push_str(&others(found, reached));
+    text.push_str(&others(found, reachable));
     text.push_str(
-        "\nThis makes it a cluster of its own, of this server alone, with another cluster id:\n\
-         - what the other servers had and this one lacks is lost, even if it was acknowledged;\n\
-         - what this server has and was not committed may count as committed from now on;\n\
+        "\nRecovery makes this server the only member of a cluster with a new id:\n\
+         - writes that only the other servers had are lost, even if they were acknowledged;\n\
+         - this server's uncommitted entries may become committed;\n\
          - the other servers' data directories must never be started with this one again.\n",
     );
     if found.has_lost_end {
         text.push_str("- the end of the journal is LOST, with an unknown number of entries.\n");
     } else if !found.is_whole() {
         text.push_str(&format!(
-            "- the log is DAMAGED: entries after {} up to {} were here once and are lost.\n",
+            "- the log is DAMAGED: entries after {} up to {} are lost.\n",
             found.last.index, found.attested
         ));
     }
@@ -237,25 +229,23 @@ fn plan(directory: &Path, found: &Survey, reached: &Reached) -> String {
 }
 
 /// Lists the other members of the old cluster, and those that respond.
-fn others(found: &Survey, reached: &Reached) -> String {
+fn others(found: &Survey, reachable: &Reachable) -> String {
     if found.is_alone() {
-        return "It was the only member already, and has lost a part of its log.\n".to_owned();
+        return "It was already the only member, and has lost part of its log.\n".to_owned();
     }
     let others = found.members.ids().into_iter().filter(|id| *id != found.member);
     let were = format!("The other members were {}.\n", names(found, others));
-    if reached.all.is_empty() {
-        return format!("{were}None of them answers.\n");
+    if reachable.all.is_empty() {
+        return format!("{were}None of them is reachable.\n");
     }
-    let is_one = reached.all.len() == 1;
-    let (answer, them) = if is_one { ("answers", "it") } else { ("answer", "them") };
-    let lost = match reached.empty.is_empty() {
+    let lost = match reachable.empty.is_empty() {
         true => String::new(),
-        false => format!("Without data: {}.\n", names(found, reached.empty.iter().copied())),
+        false => format!("Without data: {}.\n", names(found, reachable.empty.iter().copied())),
     };
-    let reached = names(found, reached.all.iter().copied());
+    let reachable = names(found, reachable.all.iter().copied());
     format!(
-        "{were}Still {answer}: {reached}.\n{lost}That is no quorum. Stop {them} before you go on, or \
-         clients will find two clusters.\n"
+        "{were}Still reachable: {reachable}.\n{lost}This is not a quorum. Stop these servers \
+         before you continue, or clients will see two clusters.\n"
     )
 }
 
@@ -269,14 +259,14 @@ fn names(found: &Survey, ids: impl Iterator<Item = MemberId>) -> String {
 }
 
 /// Asks for confirmation at the terminal.
-fn confirmed() -> Result<bool> {
+fn confirm() -> Result<bool> {
     let stdin = std::io::stdin();
     if !stdin.is_terminal() {
-        bail!("the cluster was not changed: say --yes if that is what you want");
+        bail!("the cluster was not changed: add --yes to confirm");
     }
-    print(b"\nType yes to do it: ")?;
+    print(b"\nType yes to continue: ")?;
     let mut answer = String::new();
-    stdin.lock().read_line(&mut answer).context("reading the answer")?;
+    stdin.lock().read_line(&mut answer).context("reading the confirmation")?;
     Ok(answer.trim() == "yes")
 }
 
@@ -284,8 +274,8 @@ fn next_steps(found: &Survey) -> String {
     let (cluster, member) = (found.cluster.0, found.member.0);
     format!(
         "It is member {member:x} of cluster {cluster:x}.\n\nStart it as before, but with \
-         --cluster-id {cluster:#x}, or cluster = {cluster:#x} in a settings file. With etcd's flags, \
-         change nothing.\nAdd servers with empty data directories with `kvraft server --join \
-         ENDPOINTS`.\nGive a continuous backup another folder: it has stopped.\n"
+         --cluster-id {cluster:#x}, or cluster = {cluster:#x} in a configuration file. With \
+         etcd's flags, change nothing.\nAdd servers with empty data directories with `kvraft server \
+         --join ENDPOINTS`.\nA continuous backup has stopped, and needs a new directory.\n"
     )
 }

@@ -1,26 +1,15 @@
 //! `kvraft restore`, alias `import`: creates a new cluster from a backup or from etcd's data.
-//!
-//! Invariants:
-//! - the source is not modified, and the data directory must be empty;
-//! - anything in the source that is not restored is reported, and is an error if it could matter.
-
-mod moment;
-mod source;
-mod target;
 
 use std::path::PathBuf;
 
-use anyhow::{Context as _, Result, ensure};
-use kvraft_backup::{EtcdFile, NewCluster, RestoreOptions, Restored, restore, verify};
-use kvraft_base::{Members, id_text};
-use kvraft_server::{ConfigFile, IdSalt, MemberEntry, ServerConfig};
+use anyhow::Result;
+use kvraft_backup::{NewCluster, RestoreOptions};
+use kvraft_base::{Revision, id_text};
+use kvraft_bootstrap::{parse_id, parse_member};
+use kvraft_migrate::restore::{self, Options, Outcome, RestorePoint, new_cluster, parse_time};
+use kvraft_server::MemberEntry;
 
-use self::{moment::Moment, source::Source, target::Target};
-use crate::{
-    daemons::server::{named, parse_id, parse_member},
-    data::backup_file::{advance, progress},
-    output::print,
-};
+use super::Terminal;
 
 /// Restore a backup, or import etcd's data
 ///
@@ -39,8 +28,16 @@ use crate::{
 pub(crate) struct RestoreArgs {
     /// A backup, or an etcd data directory
     source: PathBuf,
-    #[command(flatten)]
-    moment: Moment,
+    /// For a continuous backup: restore the last revision before this time, such as
+    /// 2026-12-20T14:05:00+01:00
+    #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "revision")]
+    at: Option<u64>,
+    /// For a continuous backup: restore this revision
+    #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
+    revision: Option<i64>,
+    /// For a continuous backup: use the nearest known users and roles if the exact ones are unknown
+    #[arg(long)]
+    approximate_auth: bool,
     /// The new server's data directory; must be empty
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
@@ -67,7 +64,7 @@ pub(crate) struct RestoreArgs {
     /// Skip requests that are in etcd's write-ahead log but not yet in its database
     #[arg(long)]
     skip_wal: bool,
-    /// Import an etcd although it has keys of the v2 API, which are left out
+    /// Import even if etcd has keys of the v2 API, which are omitted
     #[arg(long)]
     skip_v2: bool,
     /// Restore a file whose checksum is wrong or missing; its data may be corrupt
@@ -77,111 +74,54 @@ pub(crate) struct RestoreArgs {
 
 /// Runs the command.
 pub(crate) fn run(args: RestoreArgs) -> Result<()> {
-    let new = new_cluster(&args)?;
-    // Claimed before the source is read, which can take minutes.
-    let target = Target::claim(&args.data_dir)?;
-    let archive = moment::archive(&args.source)?;
-    let chosen = args.moment.choose(&args.source, archive.as_ref())?;
-    let base = chosen.as_ref().map(|chosen| args.source.join(chosen.changes.base()));
-    let source = Source::open(base.as_deref().unwrap_or(&args.source))?;
-    let source_name = || source.path.display().to_string();
-    let mut file = EtcdFile::open(&*source.file).with_context(source_name)?;
-    let mut notes = String::new();
-    match args.skip_hash_check {
-        true => notes.push_str("Warning: the checksum was not verified.\n"),
-        false => notes.extend(source.verify_checksum(&file)?),
-    }
-    if !args.skip_wal {
-        source.refuse_missing(&file)?;
-    }
-    notes.extend(source.check_v2(&file, args.skip_v2)?);
-    if let Some(chosen) = &chosen {
-        file = file.with_changes(&chosen.changes).with_context(source_name)?;
-        notes.push_str(&chosen.note);
-    }
-    let options =
-        RestoreOptions { bump_revision: args.bump_revision, mark_compacted: args.mark_compacted };
-    let bar = progress("copying", file.size_bytes());
-    let restored = restore(&target.disk, &file, &new, options, &mut advance(&bar));
-    let restored = restored.with_context(source_name)?;
-    bar.set_message("checking the copy");
-    let hash = verify(&target.disk, &restored)?;
-    bar.finish_and_clear();
-    target.keep();
-    print((report(&args, &new, &restored, hash.hash) + &notes).as_bytes())
+    let (name, token) = (args.name.as_deref(), &args.initial_cluster_token);
+    let cluster = new_cluster(&args.data_dir, name, args.member, &args.initial_cluster, token)?;
+    let RestoreArgs { bump_revision, mark_compacted, .. } = args;
+    let revision = args.revision.map(Revision).map(RestorePoint::Revision);
+    let options = Options {
+        point: args.at.map(RestorePoint::Time).or(revision),
+        approximate_auth: args.approximate_auth,
+        revisions: RestoreOptions { bump_revision, mark_compacted },
+        skip_wal: args.skip_wal,
+        skip_v2: args.skip_v2,
+        skip_hash_check: args.skip_hash_check,
+    };
+    let outcome = restore::run(&args.source, &args.data_dir, &cluster, &options, &Terminal)?;
+    print_report(&args, &cluster, &outcome);
+    Ok(())
 }
 
-/// What is there now, what is not, and how to go on.
-fn report(args: &RestoreArgs, new: &NewCluster, restored: &Restored, hash: u32) -> String {
-    let directory = args.data_dir.display();
-    let mut text = format!(
-        "{directory}: revision {}, records: {}, leases: {}, hash {hash} (HashKV)\n",
+/// Prints a summary of the restored data, and the next steps.
+fn print_report(args: &RestoreArgs, new: &NewCluster, outcome: &Outcome) {
+    let (directory, Outcome { restored, hash, notes }) = (args.data_dir.display(), outcome);
+    println!(
+        "{directory}: revision {}, records: {}, leases: {}, hash {hash} (HashKV)",
         restored.revision, restored.record_count, restored.lease_count,
     );
-    if 0 < restored.compacted.0 {
-        text.push_str(&format!("History begins at revision {}.\n", restored.compacted));
+    if restored.compacted.0 > 0 {
+        println!("History begins at revision {}.", restored.compacted);
     }
-    if 0 < restored.lost_lease_count {
-        text.push_str(&format!(
-            "Leases that keys name and that the source lacks: {}. They were made again, and do not \
-             end.\n",
-            restored.lost_lease_count
-        ));
+    if let count @ 1.. = restored.lost_lease_count {
+        println!("Leases with keys but missing in the source: {count}; recreated without expiry.");
     }
-    if 0 < restored.user_count {
+    if let users @ 1.. = restored.user_count {
         let state = if restored.has_auth { "on" } else { "off" };
-        text.push_str(&format!(
-            "Users: {}, roles: {}; authentication is {state}.\n",
-            restored.user_count, restored.role_count
-        ));
+        println!("Users: {users}, roles: {}; authentication is {state}.", restored.role_count);
     }
     let (member, cluster) = (id_text(new.member.0), id_text(restored.cluster.0));
-    text.push_str(&format!(
-        "It is of member {member} of the new cluster {cluster}.\n\
-         Start it with `kvraft server --data-dir {directory}` and the addresses to listen at, or with \
-         `kvraft etcd` and etcd's flags. If a settings file names the cluster, it must say cluster = {:#x}.\n",
+    println!(
+        "This server is member {member} of the new cluster {cluster}.\n\
+         Start it with `kvraft server --data-dir {directory}` and its listen addresses, or with \
+         `kvraft etcd` and etcd's flags. If a configuration file sets the cluster id, use \
+         cluster = {:#x}.",
         restored.cluster.0
-    ));
-    if 1 < new.members.voters().len() {
+    );
+    if new.members.voters().len() > 1 {
         let flag = if args.member.is_some() { "--member" } else { "--name" };
-        text.push_str(&format!(
-            "Run this for each other member, too, with its own {flag}. All must show \
-             this cluster.\n"
-        ));
-    }
-    text
-}
-
-/// Resolves the membership by the same rules as `kvraft server`.
-fn new_cluster(args: &RestoreArgs) -> Result<NewCluster> {
-    let peer = ([127, 0, 0, 1], 2380).into();
-    let client = ([127, 0, 0, 1], 2379).into();
-    let alone = ServerConfig::alone(args.data_dir.clone(), client, peer);
-    let mut file = ConfigFile::from(&alone);
-    file.cluster_token = Some(args.initial_cluster_token.clone());
-    if args.initial_cluster.is_empty() {
-        let id = args.member.unwrap_or(1);
-        file.member = Some(id);
-        for member in &mut file.members {
-            member.id = Some(id);
-            member.name = args.name.clone().unwrap_or_default();
-        }
-    } else {
-        ensure!(
-            args.name.is_some() || args.member.is_some(),
-            "--initial-cluster has several members: say with --name which one this is"
+        println!(
+            "Run this for each other member, too, with its own {flag}. All must print the same \
+             cluster id."
         );
-        (file.member, file.name) = (args.member, args.name.clone());
-        let is_named = args.member.is_none();
-        file.members = named(&args.initial_cluster, args.name.as_deref().filter(|_| is_named));
     }
-    file.cluster = None;
-    IdSalt::of_new_cluster(&file).apply(&mut file);
-    let config = file.resolve()?;
-    let members: Members = config.first_members()?;
-    let directory = kvraft_server::random_u64() | 1;
-    // Two restores of one backup differ by their addresses, or at random if none are given.
-    let distinction = if args.initial_cluster.is_empty() { directory } else { config.cluster.0 };
-    let token = format!("{} {distinction}", args.initial_cluster_token);
-    Ok(NewCluster { token, member: config.member, members, directory })
+    print!("{notes}");
 }

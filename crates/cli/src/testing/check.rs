@@ -18,13 +18,13 @@ const EXIT_UNKNOWN: u8 = 3;
 #[derive(Debug, Args)]
 #[command(
     about = "Check whether a recorded history is linearizable",
-    long_about = "Check whether what clients were told can be explained by one store on which \
-        every operation took effect at one moment between its call and its return. The file has \
-        one event a line: docs/guides/simulation.md shows them under Histories.\n\n\
-        Revisions are judged, too: the store must count them as etcd does, it must have been new \
-        when the history begins, and the file must have every write.\n\n\
-        What came first is decided by `at`: if several machines have written it, name the greatest \
-        difference of their clocks.",
+    long_about = "Check whether the responses that clients received are consistent with a single \
+        store in which every operation took effect at one instant between its call and its return. \
+        The file has one event per line: see Histories in docs/guides/simulation.md.\n\n\
+        Revisions are also checked: the store must assign them as etcd does, it must be new when \
+        the history begins, and the file must contain every write.\n\n\
+        Events are ordered by `at`. If several machines recorded them, pass the maximum skew of \
+        their clocks as --clock-error.",
     after_help = "Examples:\n  \
         kvraft sim --seed 42 --history run.jsonl && kvraft check run.jsonl\n  \
         cat client-*.jsonl > all.jsonl && kvraft check all.jsonl --clock-error 50ms\n\n\
@@ -49,9 +49,9 @@ pub(crate) fn run(args: &CheckArgs) -> Result<ExitCode> {
     let text =
         Limit::HISTORY.read_text(&args.history).with_context(|| format!("cannot read {name}"))?;
     let history = History::from_logs_within(&text, args.clock_error.unwrap_or_default())
-        .with_context(|| format!("{name} is no history"))?;
+        .with_context(|| format!("{name} is not a history"))?;
     // A test that has recorded nothing must not pass.
-    ensure!(0 < history.operation_count(), "{name} has no operations");
+    ensure!(history.operation_count() > 0, "{name} has no operations");
     let judgement = judge(&history, args.steps_max);
     println!(
         "{} operations, {} of them known to have taken effect",
@@ -66,13 +66,14 @@ pub(crate) fn run(args: &CheckArgs) -> Result<ExitCode> {
             println!("VIOLATION by the recorded order: {violation}");
         }
         if judgement.witness.is_empty() {
-            println!("the recorded order explains it");
+            println!("the recorded order is a valid linearization");
         }
     } else if history.has_places()
         && let Some(OpName { client, op }) = history.unplaced()
     {
         println!(
-            "the recorded order is not used: it has no place for operation {op} of client {client}"
+            "the recorded order is not used: operation {op} of client {client} has no position \
+             in it"
         );
     }
     match (&judgement.searched, &explained) {
@@ -80,26 +81,26 @@ pub(crate) fn run(args: &CheckArgs) -> Result<ExitCode> {
         (Searched::Violation(_), Some(_)) => println!("search: not linearizable"),
         (searched, _) => println!("search: {searched}"),
     }
-    let unjudged_count = if judgement.is_placed { 0 } else { judgement.unsearched_count };
-    if 0 < unjudged_count {
+    let unchecked_count = if judgement.is_placed { 0 } else { judgement.unsearched_count };
+    if unchecked_count > 0 {
         println!(
-            "nobody judged {unjudged_count} reads of the past and compactions: the history has no \
-             places"
+            "{unchecked_count} historical reads and compactions were not checked: the history \
+             has no recorded order"
         );
     }
     if judgement.is_violated() && !judgement.is_placed {
         let clocks = match args.clock_error {
             Some(error) => format!("no two clocks differ by more than {error:?}"),
-            None => "all times are of one clock; if they are not, see --clock-error".to_owned(),
+            None => "all times come from one clock; otherwise see --clock-error".to_owned(),
         };
         println!(
-            "note: this holds if the store was new in the beginning, all writes are in the file, and \
-             {clocks}"
+            "note: this assumes that the store was new at the start, all writes are in the file, \
+             and {clocks}"
         );
     }
     Ok(match judgement.searched {
         _ if judgement.is_violated() => ExitCode::from(EXIT_VIOLATION),
-        _ if 0 < unjudged_count => ExitCode::from(EXIT_UNKNOWN),
+        _ if unchecked_count > 0 => ExitCode::from(EXIT_UNKNOWN),
         Searched::Unknown => ExitCode::from(EXIT_UNKNOWN),
         Searched::Linearizable | Searched::Violation(_) => ExitCode::SUCCESS,
     })

@@ -10,6 +10,7 @@ use std::{
 use anyhow::{Context as _, Result, anyhow, bail};
 use clap::{Args, ValueEnum};
 use kvraft_base::{ClusterId, MemberId};
+use kvraft_bootstrap::data_dir::refuse_folder_above;
 use kvraft_kv::Redaction;
 use kvraft_replica::flight::{self, Segment};
 use kvraft_server::{FLIGHT_DIRECTORY, flight_file_name, flight_files};
@@ -17,7 +18,7 @@ use kvraft_sim::replay::{self, NamedSegment, Outcome, Viewed};
 use kvraft_trace::text;
 
 use crate::{
-    common::{connection::parse_duration, data_dir::refuse_folder_above, progress},
+    common::{connection::parse_duration, progress},
     output::{OutputClosed, print},
 };
 
@@ -35,13 +36,13 @@ const EXIT_USAGE: u8 = 2;
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   kvraft replay ./data
-      Does this program do what the server did? Names the first step that differs
+      Compare this build with the recording, and report the first step that differs
   kvraft replay ./data/server-*/data --last 10m --html incident.html
-      What happened, in the viewer: a server each, messages between them
+      Show the servers and their messages in the viewer
   kvraft replay ./data --to text | less
   kvraft replay --redact ./for-others --redact-keys ./data/server-*/data
-      A copy without values and keys, to be given away; `kvraft replay ./for-others/*` runs it:
-      roles, terms, indexes and messages are what they were, and so are consensus' digests
+      Write a copy without values and keys, for sharing; `kvraft replay ./for-others/*` runs it.
+      Roles, terms, indexes, messages and consensus digests are preserved
 
 Exit codes: 0 everything is equal, 1 a step differs, 2 a recording cannot be read.")]
 pub(crate) struct ReplayArgs {
@@ -106,7 +107,7 @@ fn replay_all(args: &ReplayArgs) -> Result<bool> {
     // Silence the hook: assertion failures in lanes are caught and reported.
     std::panic::set_hook(Box::new(|_| {}));
     let (mut viewed, mut all_equal) = (Vec::new(), true);
-    let looks = args.html.is_some() || args.to.is_some();
+    let keeps_turns = args.html.is_some() || args.to.is_some();
     for (member, segments) in servers {
         let size = segments.iter().map(|named| named.segment.records_size_bytes()).sum();
         let bar = progress::bar(size, "{bar:40} {bytes}/{total_bytes} {eta}");
@@ -116,13 +117,13 @@ fn replay_all(args: &ReplayArgs) -> Result<bool> {
             env!("CARGO_PKG_VERSION"),
             |bytes| bar.inc(bytes),
             |turn| {
-                if looks {
+                if keeps_turns {
                     turns.push(turn);
                 }
             },
         );
         bar.finish_and_clear();
-        tell(member, &outcome);
+        print_outcome(member, &outcome);
         all_equal &= outcome.divergence.is_none();
         viewed.push(Viewed { member, turns });
     }
@@ -140,20 +141,20 @@ fn check_cluster(servers: &[Server]) -> Result<()> {
     };
     let clusters: Vec<_> = servers.iter().map(clusters_of).collect();
     if !clusters.iter().any(|one| clusters.iter().all(|other| !one.is_disjoint(other))) {
-        bail!("the recordings are of different clusters");
+        bail!("the recordings belong to different clusters");
     }
     let mut members: Vec<_> = servers.iter().map(|(member, _)| *member).collect();
     members.sort();
     match members.windows(2).find(|pair| pair[0] == pair[1]) {
-        Some(pair) => bail!("two of the recordings are of member {:x}", pair[0]),
+        Some(pair) => bail!("two of the recordings belong to member {:x}", pair[0]),
         None => Ok(()),
     }
 }
 
 /// Reads the recording in a data directory, or directly in `directory`.
 fn read(directory: &Path) -> Result<Vec<NamedSegment>> {
-    let beside_data = directory.join(FLIGHT_DIRECTORY);
-    let folder = if beside_data.is_dir() { &beside_data } else { directory };
+    let in_data_dir = directory.join(FLIGHT_DIRECTORY);
+    let folder = if in_data_dir.is_dir() { &in_data_dir } else { directory };
     if folder == directory {
         refuse_folder_above(directory)?;
     }
@@ -169,41 +170,39 @@ fn read(directory: &Path) -> Result<Vec<NamedSegment>> {
         };
         match Segment::read(&bytes.into()) {
             Ok(segment) => segments.push(NamedSegment { name, segment }),
-            Err(error) => eprintln!("note: {name}: {error}; it is left out"),
+            Err(error) => eprintln!("note: {name}: {error}; skipped"),
         }
     }
     if segments.is_empty() {
-        bail!("{}: there is no recording in it that can be read", folder.display());
+        bail!("{}: no recording could be read", folder.display());
     }
     Ok(segments)
 }
 
 /// Writes a redacted copy and returns it, so that all further output refers to the copy.
 fn redact(folder: &Path, servers: Vec<Server>, redaction: Redaction) -> Result<Vec<Server>> {
-    std::fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))?;
+    std::fs::create_dir_all(folder)
+        .with_context(|| format!("cannot create {}", folder.display()))?;
     let mut entries =
         std::fs::read_dir(folder).with_context(|| format!("cannot read {}", folder.display()))?;
     if entries.next().is_some() {
-        bail!("{} is not empty: a copy would be mixed with what is there", folder.display());
+        bail!("{} is not empty: choose a new directory for the copy", folder.display());
     }
     let mut copies = Vec::new();
     for (member, segments) in servers {
-        let of_server = folder.join(format!("{member:x}"));
-        std::fs::create_dir(&of_server)
-            .with_context(|| format!("cannot make {}", of_server.display()))?;
+        let server_dir = folder.join(format!("{member:x}"));
+        std::fs::create_dir(&server_dir)
+            .with_context(|| format!("cannot create {}", server_dir.display()))?;
         let mut copied = Vec::new();
         for NamedSegment { name, segment } in segments {
             match flight::redacted(&segment, redaction) {
-                Ok(bytes) => copied.push(write_segment(&of_server, &segment, bytes)?),
-                Err(error) => eprintln!("note: {name}: {error}; it is left out"),
+                Ok(bytes) => copied.push(write_segment(&server_dir, &segment, bytes)?),
+                Err(error) => eprintln!("note: {name}: {error}; skipped"),
             }
         }
         copies.push((member, copied));
     }
-    eprintln!(
-        "written {}: a copy that can be given away; this is what is in it:",
-        folder.display()
-    );
+    eprintln!("wrote a redacted copy to {}; replaying it:", folder.display());
     Ok(copies)
 }
 
@@ -215,13 +214,13 @@ fn write_segment(folder: &Path, segment: &Segment, bytes: Vec<u8>) -> Result<Nam
     Ok(NamedSegment { name, segment })
 }
 
-fn tell(member: MemberId, outcome: &Outcome) {
+fn print_outcome(member: MemberId, outcome: &Outcome) {
     for note in &outcome.notes {
         eprintln!("note: {note}");
     }
     let Outcome { turns, compared, borders, .. } = outcome;
     eprintln!(
-        "server {member:x}: {turns} turns, {compared} digests and {borders} whole states compared"
+        "server {member:x}: {turns} turns, {compared} digests and {borders} full states compared"
     );
     if let Some((applied, hash)) = outcome.state {
         eprintln!("server {member:x}: at index {applied} its state is {hash:016x}");
@@ -243,12 +242,12 @@ fn show(args: &ReplayArgs, viewed: &[Viewed]) -> Result<()> {
     let mut run = replay::merge_last(viewed, "replay", last_ms);
     run.version = format!("kvraft {}", env!("CARGO_PKG_VERSION"));
     if let Some(why) = &run.truncated {
-        eprintln!("note: not everything is shown: {why}");
+        eprintln!("note: the output is truncated: {why}");
     }
     if let Some(path) = &args.html {
         let page = kvraft_trace::run::page(&[&run]);
         std::fs::write(path, page).with_context(|| format!("cannot write {}", path.display()))?;
-        eprintln!("written {}: {} events", path.display(), run.events.len());
+        eprintln!("wrote {}: {} events", path.display(), run.events.len());
     }
     match args.to {
         Some(Format::Text) => print(text::write(&run).as_bytes()),

@@ -55,7 +55,7 @@ pub(crate) async fn run(args: ReplicationTestArgs) -> Result<()> {
         builder = builder.trace_to(address, args.tracing_identity);
     }
     let client = builder.connect().await?;
-    refuse_foreign(&client).await?;
+    reject_foreign_data(&client).await?;
     client.delete(MISSING.to_string()).await?;
     let (pipeline, results) = client.pipeline(NonZeroUsize::MIN).await?;
     let mut test = Test { pipeline, results };
@@ -67,12 +67,12 @@ pub(crate) async fn run(args: ReplicationTestArgs) -> Result<()> {
 }
 
 /// Fails if the test would overwrite other data. Values from an earlier test are fine.
-async fn refuse_foreign(client: &Client) -> Result<()> {
+async fn reject_foreign_data(client: &Client) -> Result<()> {
     for key in (1..=10).chain([MISSING]) {
         let found = client.get(key.to_string()).await?;
         ensure!(
             found.is_none_or(|record| record.value == value_of(key)),
-            "key {key} has a value, which this test would overwrite: if nobody needs it, run \
+            "key {key} has a value that this test would overwrite: if it is not needed, run \
              `kvraft del {key}` first"
         );
     }
@@ -96,30 +96,39 @@ impl Test {
         let value = value_of(key);
         let op = self.pipeline.put(key.to_string(), value.clone()).await?;
         match self.outcome(op).await? {
-            Outcome::Put(_) => say(&format!("Test 1 Put Passed with key={key}, val={value} ")),
-            other => bail!("a put brought {other:?}"),
+            Outcome::Put(_) => {
+                print_passed(&format!("Test 1 Put Passed with key={key}, val={value} "))
+            }
+            other => bail!("unexpected result of a put: {other:?}"),
         }
     }
 
     /// A missing key reads as an empty string.
     async fn get(&mut self, key: u32, expected: &str) -> Result<()> {
         let op = self.pipeline.get(key.to_string()).await?;
-        let Outcome::Get(found) = self.outcome(op).await? else { bail!("a get brought no value") };
+        let Outcome::Get(found) = self.outcome(op).await? else {
+            bail!("unexpected result of a get")
+        };
         let got = found.map(|record| record.value).unwrap_or_default();
         let got = String::from_utf8_lossy(&got);
         ensure!(got == expected, "Test 1 Get Failed: expected value: {expected}, got {got}");
-        say(&format!("Test 1 Get Passed: expected value: {expected}, got {got} "))
+        print_passed(&format!("Test 1 Get Passed: expected value: {expected}, got {got} "))
     }
 
     async fn outcome(&mut self, op: OpId) -> Result<Outcome> {
-        let completed = self.results.recv().await.context("the results have ended")?;
-        ensure!(completed.op == op, "the result of {} came under {}", op.0, completed.op.0);
+        let completed = self.results.recv().await.context("the result stream has ended")?;
+        ensure!(
+            completed.op == op,
+            "expected the result of operation {}, but got that of {}",
+            op.0,
+            completed.op.0
+        );
         Ok(completed.result?)
     }
 }
 
 /// Prints a line, in green at a terminal, like KVRaft (Go).
-fn say(line: &str) -> Result<()> {
+fn print_passed(line: &str) -> Result<()> {
     let line = match std::io::stdout().is_terminal() {
         true => format!("\x1b[32m{line}\x1b[0m\n"),
         false => format!("{line}\n"),

@@ -25,8 +25,8 @@ const PROBLEMS_SHOWN_MAX: usize = 20;
 #[command(
     about = "Convert, check and verify recorded traces",
     long_about = "Convert, check and verify recorded traces, of kvraft and of other programs that \
-        write trace_output.log (JSON lines) or shiviz_output.log. Which one a file is, is seen \
-        from its first line."
+        write trace_output.log (JSON lines) or shiviz_output.log. The format is detected from the \
+        first line."
 )]
 pub(crate) struct TraceArgs {
     #[command(subcommand)]
@@ -44,7 +44,7 @@ enum Command {
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   kvraft trace convert --to shiviz trace_output.log -o shiviz.log
-      ShiViz takes few events at a time: a long trace becomes shiviz.1.log, shiviz.2.log …
+      ShiViz handles few events, so a long trace is split into shiviz.1.log, shiviz.2.log …
   kvraft trace convert --to perfetto trace_output.log -o run.json
       Open it at https://ui.perfetto.dev
   kvraft trace convert --to html shiviz_output.log -o run.html
@@ -88,7 +88,7 @@ enum Format {
 #[command(after_help = "Examples:
   kvraft trace check trace_output.log
 
-Exit codes: 0 no rule is broken, though some may be unknown, 100 one is broken, 1 the file cannot be judged.")]
+Exit codes: 0 no rule is broken, though some may be unknown, 100 one is broken, 1 the file cannot be checked.")]
 struct CheckArgs {
     /// The trace file
     file: PathBuf,
@@ -100,7 +100,7 @@ struct CheckArgs {
   kvraft trace verify shiviz_output.log
   kvraft trace verify --all shiviz_output.log | less
 
-Exit codes: 0 the clocks are right, 100 they are not, 1 the file cannot be read.")]
+Exit codes: 0 the clocks are valid, 100 they are not, 1 the file cannot be read.")]
 struct VerifyArgs {
     /// The trace file
     file: PathBuf,
@@ -120,7 +120,7 @@ pub(crate) fn run(args: &TraceArgs) -> Result<ExitCode> {
 
 fn window_size(text: &str) -> Result<usize, String> {
     match text.parse() {
-        Ok(0) => Err("a window has room for at least 1 event".to_owned()),
+        Ok(0) => Err("must be at least 1".to_owned()),
         Ok(size) => Ok(size),
         Err(error) => Err(format!("{error}")),
     }
@@ -132,9 +132,9 @@ fn read(path: &Path) -> Result<Log> {
     let bytes = kvraft_input::Limit::TRACE
         .read_file(path)
         .with_context(|| format!("cannot read {name}"))?;
-    let log = Log::read(&bytes).with_context(|| format!("{name} is no trace"))?;
+    let log = Log::read(&bytes).with_context(|| format!("{name} is not a trace"))?;
     if log.cut_short {
-        eprintln!("note: the last line of {name} ends in the middle and is left out");
+        eprintln!("note: the last line of {name} is truncated and was skipped");
     }
     Ok(log)
 }
@@ -169,10 +169,9 @@ fn write(path: Option<&Path>, text: &str) -> Result<()> {
 /// Writes one file per window. Several files get a number before the extension.
 fn write_windows(path: Option<&Path>, windows: &[String]) -> Result<ExitCode> {
     let Some(path) = path.filter(|_| windows.len() != 1) else {
-        if 1 < windows.len() {
+        if windows.len() > 1 {
             bail!(
-                "the trace is too long for one window of ShiViz: give -o FILE, and it is written \
-                 in {} files",
+                "the trace is too long for one ShiViz window: add -o FILE to write it to {} files",
                 windows.len()
             );
         }
@@ -181,8 +180,8 @@ fn write_windows(path: Option<&Path>, windows: &[String]) -> Result<ExitCode> {
     };
     for (number, window) in (1..).zip(windows) {
         let stem = path.file_stem().unwrap_or_default().to_string_lossy();
-        let ending = path.extension().map(|it| format!(".{}", it.to_string_lossy()));
-        let name = format!("{stem}.{number}{}", ending.unwrap_or_default());
+        let extension = path.extension().map(|it| format!(".{}", it.to_string_lossy()));
+        let name = format!("{stem}.{number}{}", extension.unwrap_or_default());
         let path = path.with_file_name(name);
         write(Some(&path), window)?;
         println!("{}", path.display());
@@ -193,9 +192,9 @@ fn write_windows(path: Option<&Path>, windows: &[String]) -> Result<ExitCode> {
 fn check(path: &Path) -> Result<ExitCode> {
     let log = read(path)?;
     let name = path.display().to_string();
-    let judged = rules::judge(&log).with_context(|| name)?;
+    let verdicts = rules::judge(&log).with_context(|| name)?;
     let (mut broken, mut unknown) = (0, 0);
-    for (rule, verdict) in judged {
+    for (rule, verdict) in verdicts {
         match verdict {
             Verdict::Held => println!("kept            {}: {}", rule.name, rule.says),
             Verdict::NotApplicable { why } => println!("not applicable  {}: {why}", rule.name),
@@ -220,15 +219,15 @@ fn verify(args: &VerifyArgs) -> Result<ExitCode> {
     let log = read(&args.file)?;
     let problems = verify::verify(&log);
     list(&problems, if args.all { usize::MAX } else { PROBLEMS_SHOWN_MAX });
-    println!("{} records, {} problems with their clocks", log.records.len(), problems.len());
+    println!("{} records, {} clock problems", log.records.len(), problems.len());
     Ok(exit_code(!problems.is_empty()))
 }
 
-fn list(what: &[impl std::fmt::Display], count_max: usize) {
-    for one in what.iter().take(count_max) {
-        println!("  {one}");
+fn list(problems: &[impl std::fmt::Display], count_max: usize) {
+    for problem in problems.iter().take(count_max) {
+        println!("  {problem}");
     }
-    if count_max < what.len() {
-        println!("  … and {} more", what.len() - count_max);
+    if problems.len() > count_max {
+        println!("  … and {} more", problems.len() - count_max);
     }
 }

@@ -161,9 +161,9 @@ async fn any_revision_of_a_server_is_restored() {
     backup.wait_for_revision(server, last);
 
     server.kill();
-    backup.wait_until_told(server, "nothing is saved for now");
+    backup.wait_until_told(server, "backup paused");
     server.start(&[]);
-    backup.wait_until_told(server, "changes are saved again");
+    backup.wait_until_told(server, "backup resumed");
     server.wait(&["get", "x"], |_| true);
     let last = change(&client, &mut prng, 20, &mut seen).await;
     server.wait(&["user", "add", "root:r"], |said| said.contains("created"));

@@ -58,7 +58,7 @@ fn one_of_three_goes_on_alone() {
     assert!(!done && said.contains("refused") && said.contains("quorum"), "{said}");
     nodes[1].kill();
     let (done, said) = recover(&nodes[0], &["--yes"]);
-    assert!(!done && said.contains("(s2) answers"), "one other and this one are a quorum: {said}");
+    assert!(!done && said.contains("(s2) form a quorum"), "{said}");
     nodes[2].kill();
     fs::remove_dir_all(&nodes[1].data).unwrap();
     let (done, said) = recover(&nodes[0], &[]);
@@ -67,20 +67,20 @@ fn one_of_three_goes_on_alone() {
     let first = first_members(&nodes[..3]);
     nodes[1].start(&["--initial-cluster-token", "t", "--initial-cluster", &first, "--auto-tls"]);
     nodes[0].wait_for(|| match recover(&nodes[0], &[]) {
-        (false, said) if said.contains("(s1) did not say whether there is data") => Ok(()),
+        (false, said) if said.contains("(s1) did not report whether it has data") => Ok(()),
         (_, said) => Err(said),
     });
     let at_it = ["--endpoints", &nodes[1].client, "--insecure-skip-tls-verify"];
     nodes[0].wait_for(|| match recover(&nodes[0], &at_it) {
-        (false, said) if said.contains("Without data: ") && said.contains("no quorum") => Ok(()),
+        (false, said) if said.contains("Without data: ") && said.contains("not a quorum") => Ok(()),
         (_, said) => Err(said),
     });
     nodes[1].kill();
     fs::remove_dir_all(&nodes[1].data).unwrap();
     let (done, said) = recover(&nodes[0], &["--yes", "--cluster-id", "4711"]);
-    assert!(done && said.contains("is lost, even if it was acknowledged"), "{said}");
+    assert!(done && said.contains("are lost, even if they were acknowledged"), "{said}");
     let (done, said) = recover(&nodes[0], &["--yes"]);
-    assert!(done && said.contains("cluster of its own already"), "{said}");
+    assert!(done && said.contains("already a single-member cluster"), "{said}");
 
     assert!(said.contains("as before, but with --cluster-id 0x1267"), "{said}");
     let before_it = ["--initial-cluster-token", "t", "--initial-cluster", &first];

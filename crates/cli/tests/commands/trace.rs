@@ -82,7 +82,7 @@ fn errors_say_where() {
     let failed = trace(&["verify", file.to_str().unwrap()]);
     let said = String::from_utf8(failed.stderr).unwrap();
     assert_eq!(failed.status.code(), Some(1));
-    assert!(said.contains("bad.log is no trace: line 3, column 19: invalid type"), "{said}");
+    assert!(said.contains("bad.log is not a trace: line 3, column 19: invalid type"), "{said}");
 
     fs::write(&file, log(3).replace("\"server1\":2}", "\"server1\":1}")).unwrap();
     let verified = trace(&["verify", file.to_str().unwrap()]);

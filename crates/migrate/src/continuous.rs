@@ -1,4 +1,4 @@
-//! `kvraft backup --continuous`: a folder with every change, from which any state can be restored.
+//! Continuous backup: a directory with every change, from which any state can be restored.
 //!
 //! A watch delivers key changes, and a poll delivers metadata and the current revision. The
 //! [`Sequencer`] orders both; this file only moves data between it, the network and the disk.
@@ -10,7 +10,11 @@ mod lag;
 mod poll;
 mod watch;
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{
+    path::Path,
+    sync::Arc,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use futures::StreamExt as _;
@@ -22,7 +26,7 @@ use kvraft_base::{Index, Revision};
 use kvraft_client::{
     Client, Error,
     proto::{
-        etcdserverpb::{RangeRequest, ResponseHeader, WatchResponse},
+        etcdserverpb::{RangeRequest, WatchResponse},
         mvccpb::{self, event::EventType},
     },
 };
@@ -32,67 +36,86 @@ use tokio::{task::JoinSet, time::MissedTickBehavior};
 use tonic::Code;
 
 use self::{bases::Bases, lag::LagReport, poll::Poller, watch::KeyWatch};
-use super::BackupArgs;
+use crate::{Reporter, read_header};
 
 /// The interval for checking progress, and the pause before a retry.
 const TICK: Duration = Duration::from_secs(1);
 
-/// Runs until it fails.
-pub(super) async fn run(args: &BackupArgs) -> Result<()> {
-    let folder = || args.file.display().to_string();
-    let disk = RealDisk::open(&args.file)?;
-    let header = args.connection.ask(async |client| Ok(read_header(client).await?)).await?;
-    let client = args.connection.client()?;
-    let mut bases = Bases::new(args, client.clone(), disk.clone());
-    let resumed = ArchiveWriter::resume(&disk).map_err(|error| match error {
+/// The retention and frequency of full backups, which are called bases.
+#[derive(Clone, Copy, Debug)]
+pub struct Policy {
+    /// Older data is deleted.
+    pub keep: Duration,
+    pub base_every: Duration,
+}
+
+/// Builds a client that tries these endpoints in order.
+pub type Connect<'a> = &'a dyn Fn(&[String]) -> Result<Client>;
+
+/// The source and destination of a backup.
+#[derive(Clone)]
+struct Backup {
+    client: Client,
+    disk: RealDisk,
+    reporter: Arc<dyn Reporter>,
+}
+
+/// Saves all changes to the directory `path`. Runs until it fails.
+pub async fn run(
+    client: Client,
+    connect: Connect<'_>,
+    path: &Path,
+    policy: Policy,
+    reporter: Arc<dyn Reporter>,
+) -> Result<()> {
+    let name = || path.display().to_string();
+    let info = |message: String| reporter.info(&format!("{}: {message}", name()));
+    let backup = Backup { client, disk: RealDisk::open(path)?, reporter: Arc::clone(&reporter) };
+    let mut bases = Bases::new(backup.clone(), policy);
+    let resumed = ArchiveWriter::resume(&backup.disk).map_err(|error| match error {
         BackupError::Archive(ArchiveError::Damaged { broken, .. }) => {
             anyhow!("{broken}. Move the damaged file away to continue")
         }
         error => error.into(),
     });
-    let mut writer = match resumed.with_context(folder)? {
+    let mut writer = match resumed.with_context(name)? {
         Some(writer) => {
-            refuse_other_cluster(&client, writer.place(), header).await.with_context(folder)?;
+            check_same_cluster(&backup.client, writer.place()).await.with_context(name)?;
             if let Some(broken) = writer.repaired() {
-                eprintln!("{}: {broken}; fetching the missing changes again", folder());
+                reporter.warn(&format!("{}: {broken}; fetching the missing changes again", name()));
             }
-            println!("{}: goes on after revision {}", folder(), writer.place().revision);
+            info(format!("resuming after revision {}", writer.place().revision))?;
             writer
         }
-        None => start(&client, &disk, None).await.with_context(folder)?,
+        None => start(&backup, None).await.with_context(name)?,
     };
     loop {
         bases.scan()?;
-        writer = follow(args, &client, &disk, writer, &mut bases).await?;
+        writer = save_changes(&backup, connect, writer, &mut bases).await?;
         let newest = writer.place().revision;
-        println!("{}: history after revision {newest} was compacted before it was saved", folder());
-        writer = start(&client, &disk, Some(writer)).await.with_context(folder)?;
+        info(format!("history after revision {newest} was compacted before it was saved"))?;
+        writer = start(&backup, Some(writer)).await.with_context(name)?;
     }
 }
 
 /// Starts a new run of changes at the cluster's current state.
-async fn start(
-    client: &Client,
-    disk: &RealDisk,
-    previous: Option<ArchiveWriter>,
-) -> Result<ArchiveWriter> {
-    let sample = Poller::new(client, disk, Index::ZERO, Metadata::default()).next().await?;
-    Ok(ArchiveWriter::start(disk, previous, sample.cluster, sample.update, sample.wall_ms)?)
+async fn start(backup: &Backup, previous: Option<ArchiveWriter>) -> Result<ArchiveWriter> {
+    let sample = Poller::new(backup, Index::ZERO, Metadata::default()).next().await?;
+    Ok(ArchiveWriter::start(&backup.disk, previous, sample.cluster, sample.update, sample.wall_ms)?)
 }
 
 /// Saves changes until the next one has been compacted, then returns the writer.
-async fn follow(
-    args: &BackupArgs,
-    client: &Client,
-    disk: &RealDisk,
+async fn save_changes(
+    backup: &Backup,
+    connect: Connect<'_>,
     writer: ArchiveWriter,
-    bases: &mut Bases<'_>,
+    bases: &mut Bases,
 ) -> Result<ArchiveWriter> {
     let (cluster, mut sequencer) = (writer.place().cluster, writer.sequencer());
     let known = sequencer.metadata().cloned().unwrap_or_default();
-    let samples = Poller::new(client, disk, sequencer.cursor(), known).into_stream();
+    let samples = Poller::new(backup, sequencer.cursor(), known).into_stream();
     let mut samples = std::pin::pin!(samples);
-    let mut watch = KeyWatch::open(&args.connection, sequencer.received())?;
+    let mut watch = KeyWatch::open(connect, &backup.client, sequencer.received())?;
     let mut lag = LagReport::new(&writer);
     let mut idle_writer = Some(writer);
     let mut writing = JoinSet::<Result<(ArchiveWriter, u64), ArchiveError>>::new();
@@ -121,8 +144,8 @@ async fn follow(
             }
             Some(saved) = bases.join_saving() => bases.on_saved(saved)?,
             _ = ticks.tick() => {
-                watch.check_progress(&sequencer);
-                lag.report(&args.file, bases.is_missing());
+                watch.check_progress(&sequencer, &*backup.reporter);
+                lag.report(backup, bases.is_missing())?;
             }
         }
         let Some(mut writer) = idle_writer.take() else { continue };
@@ -142,14 +165,8 @@ fn add_events(sequencer: &mut Sequencer, cluster: u64, response: WatchResponse) 
     ensure!(is_same_cluster, ArchiveError::OtherCluster);
     Ok(response.events.into_iter().all(|event| {
         let is_tombstone = event.r#type() == EventType::Delete;
-        event.kv.is_none_or(|kv| sequencer.add_change(&pair(kv), is_tombstone))
+        event.kv.is_none_or(|kv| sequencer.add_change(&key_value(kv), is_tombstone))
     }))
-}
-
-/// Reads the cluster id and the current revision, linearizably.
-async fn read_header(client: &Client) -> Result<ResponseHeader, Error> {
-    let response = client.range(RangeRequest { key: "\0".into(), ..Default::default() }).await?;
-    Ok(response.header.unwrap_or_default())
 }
 
 fn wall_ms() -> u64 {
@@ -162,24 +179,25 @@ fn is_transient(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref::<Error>(), Some(Error::Unavailable { .. } | Error::Unknown { .. }))
 }
 
-/// Checks that the cluster's history contains the newest change in the folder.
-async fn refuse_other_cluster(client: &Client, place: &Place, now: ResponseHeader) -> Result<()> {
+/// Checks that the cluster's history contains the newest change in the directory.
+async fn check_same_cluster(client: &Client, place: &Place) -> Result<()> {
+    let now = read_header(client).await?;
     let continues = now.cluster_id == place.cluster && now.revision >= place.revision.0;
     ensure!(continues, ArchiveError::OtherCluster);
     let Some(row) = &place.newest else { return Ok(()) };
-    let saved = KeyValue::decode(row.bytes.clone()).context("the newest change")?;
+    let saved = KeyValue::decode(row.bytes.clone()).context("decoding the newest change")?;
     let (key, revision) = (saved.key.clone(), place.revision.0);
     let found = match client.range(RangeRequest { key, revision, ..Default::default() }).await {
         // The revision is compacted, so a new base follows and histories cannot mix.
         Err(Error::Refused { code: Code::OutOfRange, .. }) => return Ok(()),
-        found => found?.kvs.pop().map(pair),
+        found => found?.kvs.pop().map(key_value),
     };
     let is_same = if row.is_tombstone { found.is_none() } else { found == Some(saved) };
     ensure!(is_same, ArchiveError::OtherCluster);
     Ok(())
 }
 
-fn pair(kv: mvccpb::KeyValue) -> KeyValue {
+fn key_value(kv: mvccpb::KeyValue) -> KeyValue {
     KeyValue {
         key: kv.key,
         create_revision: Revision(kv.create_revision),

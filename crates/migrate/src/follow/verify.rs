@@ -10,11 +10,8 @@ use kvraft_client::{
 use tokio::time::sleep;
 use tonic::Code;
 
-use super::{
-    applier::NEW_SNAPSHOT,
-    etcd::{Etcd, header},
-    say,
-};
+use super::{NEW_SNAPSHOT, etcd::Etcd};
+use crate::read_header;
 
 /// Delay between attempts to get a hash.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -22,74 +19,77 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const ATTEMPT_COUNT_MAX: u32 = 5;
 
 /// Compares all records up to the new cluster's latest revision, and returns that revision.
-pub(super) async fn check(etcd: &Etcd, new: &Client) -> Result<i64> {
-    let here = header(new).await?;
-    ensure!(here.cluster_id != etcd.cluster, "--from and --endpoints name the same cluster");
-    let (here, there) = (here.revision, etcd.revision().await?);
-    let compacted = compacted(&etcd.client, 0, there).await?;
+pub(super) async fn compare(etcd: &Etcd<'_>, target: &Client) -> Result<i64> {
+    let ours = read_header(target).await?;
+    ensure!(ours.cluster_id != etcd.cluster, "--from and --endpoints name the same cluster");
+    let (ours, theirs) = (ours.revision, etcd.revision().await?);
+    let compacted = find_compact_revision(&etcd.client, 0, theirs).await?;
     ensure!(
-        compacted <= here || there < here,
-        "the new cluster has revision {here}, and etcd has compacted its history up to {compacted}, so \
+        compacted <= ours || theirs < ours,
+        "the new cluster has revision {ours}, and etcd has compacted its history up to {compacted}, so \
          changes in between are missing. {NEW_SNAPSHOT}"
     );
-    let hash = if here <= there { hash_of_both(etcd, new, here, compacted).await? } else { None };
+    let hash =
+        if ours <= theirs { common_hash(etcd, target, ours, compacted).await? } else { None };
     let hash = hash.with_context(|| {
         format!(
-            "the new cluster is no copy of etcd at revision {here}: it comes from another etcd, somebody \
-             has written to it, or a lease has ended there while nobody followed. {NEW_SNAPSHOT}"
+            "the new cluster is not a copy of etcd at revision {ours}: it was imported from \
+             another etcd, a client has written to it, or a lease expired there while `kvraft \
+             follow` was not running. {NEW_SNAPSHOT}"
         )
     })?;
-    say(&format!("The new cluster equals etcd at revision {here}, hash {hash} (HashKV)."))?;
-    Ok(here)
+    etcd.reporter
+        .info(&format!("The new cluster equals etcd at revision {ours}, hash {hash} (HashKV)."))?;
+    Ok(ours)
 }
 
 /// Returns the hash of all records up to `revision` if both clusters agree on it. The hash depends
 /// on compaction, so the new cluster is compacted as far as etcd, at least to `compacted`.
-async fn hash_of_both(
-    etcd: &Etcd,
-    new: &Client,
+async fn common_hash(
+    etcd: &Etcd<'_>,
+    target: &Client,
     revision: i64,
     compacted: i64,
 ) -> Result<Option<u32>> {
-    say("Comparing all data. One of etcd's servers answers no requests for data meanwhile.")?;
+    etcd.reporter.info("Comparing all data. This blocks requests on one etcd server.")?;
     for attempt in 0..ATTEMPT_COUNT_MAX {
         // For the compacted revision itself, etcd keeps the hash from before the compaction.
-        if compacted < revision || 0 < attempt {
-            compact_like(etcd, new, revision).await?;
+        if compacted < revision || attempt > 0 {
+            sync_compaction(etcd, target, revision).await?;
         }
-        let (there, here) = (hash(&etcd.client, revision), hash(new, revision));
-        let (there, here) = tokio::try_join!(there, here)?;
-        let here = here.context("the new cluster has compacted its newest revision")?;
-        let there = match there {
-            Some(there) if compacted_of(&here) <= compacted_of(&there) => Some(there),
+        let (theirs, ours) = (hash(&etcd.client, revision), hash(target, revision));
+        let (theirs, ours) = tokio::try_join!(theirs, ours)?;
+        let ours = ours.context("the new cluster has compacted its newest revision")?;
+        let theirs = match theirs {
+            Some(theirs) if compact_revision(&ours) <= compact_revision(&theirs) => Some(theirs),
             _ => newest_hash(&etcd.client, revision).await?,
         };
-        let there = there.filter(|there| compacted_of(&here) <= compacted_of(there));
-        let there = there.with_context(|| {
+        let theirs = theirs.filter(|theirs| compact_revision(&ours) <= compact_revision(theirs));
+        let theirs = theirs.with_context(|| {
             format!(
-                "etcd gives no hash of revision {revision} that can be compared: the new cluster has \
-                 compacted more of its history, or etcd exactly that revision. Start the new servers \
-                 without auto-compaction. {NEW_SNAPSHOT}"
+                "etcd has no comparable hash for revision {revision}: either the new cluster has \
+                 compacted more history, or etcd has compacted at exactly that revision. Start \
+                 the new servers without auto-compaction. {NEW_SNAPSHOT}"
             )
         })?;
-        if compacted_of(&here) == compacted_of(&there) {
-            return Ok((there.hash == here.hash).then_some(here.hash));
+        if compact_revision(&ours) == compact_revision(&theirs) {
+            return Ok((theirs.hash == ours.hash).then_some(ours.hash));
         }
     }
-    bail!("etcd compacts its history again and again while it is compared: try later")
+    bail!("etcd was compacted during every comparison: try again later")
 }
 
 /// Normalizes the compact revision, which is -1 or 0 before the first compaction.
-fn compacted_of(answer: &HashKvResponse) -> i64 {
-    answer.compact_revision.max(1)
+fn compact_revision(response: &HashKvResponse) -> i64 {
+    response.compact_revision.max(1)
 }
 
 /// Compacts the new cluster as far as etcd, but not beyond `applied`.
-pub(super) async fn compact_like(etcd: &Etcd, new: &Client, applied: i64) -> Result<()> {
-    let known = compacted(new, 0, applied).await?;
-    let wanted = compacted(&etcd.client, known, applied).await?;
+pub(super) async fn sync_compaction(etcd: &Etcd<'_>, target: &Client, applied: i64) -> Result<()> {
+    let known = find_compact_revision(target, 0, applied).await?;
+    let wanted = find_compact_revision(&etcd.client, known, applied).await?;
     if known < wanted {
-        match new.compact(wanted, false).await {
+        match target.compact(wanted, false).await {
             Ok(_) | Err(Error::Refused { code: Code::OutOfRange, .. }) => {}
             Err(error) => return Err(error).context("compacting the new cluster"),
         }
@@ -99,22 +99,22 @@ pub(super) async fn compact_like(etcd: &Etcd, new: &Client, applied: i64) -> Res
 
 /// Finds the compact revision in `known..=newest` by binary search. Returns 1 if there was no
 /// compaction. Only a hash request reports it directly, and that reads all data.
-async fn compacted(client: &Client, known: i64, newest: i64) -> Result<i64> {
-    if 0 < known && is_there(client, known).await? {
+async fn find_compact_revision(client: &Client, known: i64, newest: i64) -> Result<i64> {
+    if known > 0 && is_available(client, known).await? {
         return Ok(known);
     }
-    let (mut gone, mut there) = (known, newest);
-    while gone + 1 < there {
-        let middle = gone + (there - gone) / 2;
-        match is_there(client, middle).await? {
-            true => there = middle,
-            false => gone = middle,
+    let (mut compacted, mut available) = (known, newest);
+    while compacted + 1 < available {
+        let middle = compacted.midpoint(available);
+        match is_available(client, middle).await? {
+            true => available = middle,
+            false => compacted = middle,
         }
     }
-    Ok(there)
+    Ok(available)
 }
 
-async fn is_there(client: &Client, revision: i64) -> Result<bool> {
+async fn is_available(client: &Client, revision: i64) -> Result<bool> {
     let request = RangeRequest { key: "\0".into(), revision, ..Default::default() };
     match client.range(request).await {
         Ok(_) => Ok(true),
@@ -132,7 +132,7 @@ async fn hash(client: &Client, revision: i64) -> Result<Option<HashKvResponse>> 
         endpoints.sort_by_key(|endpoint| Some(*endpoint) == leader);
         for endpoint in endpoints {
             match client.hash_kv(endpoint, revision).await {
-                Ok(answer) => return Ok(Some(answer)),
+                Ok(response) => return Ok(Some(response)),
                 Err(Error::Unavailable { .. }) => {}
                 Err(Error::Refused { code: Code::Unavailable, .. }) => {}
                 // This server is behind.
@@ -140,7 +140,7 @@ async fn hash(client: &Client, revision: i64) -> Result<Option<HashKvResponse>> 
                 Err(Error::Refused { message, .. }) if message.contains("compacted") => {
                     return Ok(None);
                 }
-                Err(error) => return Err(error).context("asking for a hash"),
+                Err(error) => return Err(error).context("requesting a hash"),
             }
         }
         sleep(RETRY_INTERVAL).await;
@@ -150,12 +150,12 @@ async fn hash(client: &Client, revision: i64) -> Result<Option<HashKvResponse>> 
 /// Returns the current, post-compaction hash if `revision` is the latest revision.
 async fn newest_hash(client: &Client, revision: i64) -> Result<Option<HashKvResponse>> {
     loop {
-        let answer = hash(client, 0).await?;
-        let header = answer.as_ref().and_then(|answer| answer.header.as_ref());
+        let response = hash(client, 0).await?;
+        let header = response.as_ref().and_then(|response| response.header.as_ref());
         let newest = header.map_or(0, |header| header.revision);
         // Retry if the server is behind.
         if revision <= newest {
-            return Ok(answer.filter(|_| newest == revision));
+            return Ok(response.filter(|_| newest == revision));
         }
         sleep(RETRY_INTERVAL).await;
     }

@@ -17,7 +17,7 @@ use kvraft_client::{
     proto::etcdserverpb::{RangeRequest, TxnRequest, TxnResponse},
 };
 
-use super::{changes::Change, leases::Leases, ranges::with_ranges};
+use super::{NEW_SNAPSHOT, changes::Change, leases::Leases, ranges::merge_deletions};
 
 /// Maximum changes in flight. More would not be faster, because the servers would reorder them.
 const COUNT_MAX: usize = 32;
@@ -25,17 +25,18 @@ const COUNT_MAX: usize = 32;
 const SIZE_BYTES_MAX: usize = 8 << 20;
 
 /// The result of a transaction.
-pub(super) type Answer = Result<TxnResponse, Error>;
+pub(super) type Response = Result<TxnResponse, Error>;
 
 pub(super) struct Applier {
-    new: Client,
-    leases: Leases,
+    target: Client,
+    /// Synchronize these only while idle, or a lease could be revoked too early.
+    pub(super) leases: Leases,
     /// The last revision applied by the new cluster.
     applied: i64,
     /// Changes in flight, in order.
     sent: VecDeque<Change>,
     /// The pending response to each change in `sent`.
-    answers: FuturesOrdered<BoxFuture<'static, Answer>>,
+    responses: FuturesOrdered<BoxFuture<'static, Response>>,
     /// Changes not yet sent. Invariant: empty if `sent` is empty.
     waiting: VecDeque<Change>,
     /// Total size of `sent` and `waiting`.
@@ -43,16 +44,24 @@ pub(super) struct Applier {
 }
 
 impl Applier {
-    pub(super) fn new(new: Client, leases: Leases, applied: i64) -> Self {
+    pub(super) fn new(target: Client, leases: Leases, applied: i64) -> Self {
         let (sent, waiting) = (VecDeque::new(), VecDeque::new());
-        Self { new, leases, applied, sent, answers: FuturesOrdered::new(), waiting, size_bytes: 0 }
+        Self {
+            target,
+            leases,
+            applied,
+            sent,
+            responses: FuturesOrdered::new(),
+            waiting,
+            size_bytes: 0,
+        }
     }
 
     pub(super) fn applied(&self) -> i64 {
         self.applied
     }
 
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.sent.len() + self.waiting.len() < COUNT_MAX && self.size_bytes < SIZE_BYTES_MAX
     }
 
@@ -61,9 +70,9 @@ impl Applier {
         self.sent.is_empty()
     }
 
-    /// Waits for the next response, to be passed to [`Self::take`]. Returns `None` if idle.
-    pub(super) async fn answer(&mut self) -> Option<Answer> {
-        self.answers.next().await
+    /// Waits for the next response, to be passed to [`Self::on_response`]. Returns `None` if idle.
+    pub(super) async fn next_response(&mut self) -> Option<Response> {
+        self.responses.next().await
     }
 
     /// Queues the change with the next revision.
@@ -72,7 +81,7 @@ impl Applier {
         let next = last.map_or(self.applied, |last| last.revision) + 1;
         ensure!(
             change.revision == next,
-            "etcd gave no changes of revision {next}, but those of {}",
+            "expected revision {next} from etcd, but received revision {}",
             change.revision
         );
         self.leases.grant_for(&change).await?;
@@ -85,42 +94,43 @@ impl Applier {
     async fn send(&mut self) -> Result<()> {
         while let Some(change) = self.waiting.front() {
             let request = match self.sent.iter().next_back() {
-                None => self.fit(change).await?,
+                None => self.build_request(change).await?,
                 Some(last) => {
-                    let mark = last.mark(self.sent.iter().rev().skip(1));
-                    let Some(request) = mark.and_then(|mark| change.transaction(Some(mark))) else {
+                    let guard = last.guard(self.sent.iter().rev().skip(1));
+                    let Some(request) = guard.and_then(|guard| change.transaction(Some(guard)))
+                    else {
                         break;
                     };
                     request
                 }
             };
-            let new = self.new.clone();
-            self.answers.push_back(async move { new.txn(request).await }.boxed());
+            let target = self.target.clone();
+            self.responses.push_back(async move { target.txn(request).await }.boxed());
             self.sent.extend(self.waiting.pop_front());
         }
         Ok(())
     }
 
     /// Handles the next response.
-    pub(super) async fn take(&mut self, answer: Answer) -> Result<()> {
-        let change = self.sent.front().context("an answer belongs to a change")?;
-        let refused = || {
+    pub(super) async fn on_response(&mut self, response: Response) -> Result<()> {
+        let change = self.sent.front().context("received a response with no change in flight")?;
+        let rejected = || {
             let (revision, size_bytes) = (change.revision, change.size_bytes());
             let advice = match size_bytes > kvraft_base::limits::REQUEST_SIZE_BYTES_MAX {
                 true => format!(" of about {size_bytes} bytes; check its --max-request-bytes"),
                 false => String::new(),
             };
-            format!("the new cluster does not take revision {revision}{advice}")
+            format!("the new cluster rejected revision {revision}{advice}")
         };
-        let answer = answer.with_context(refused)?;
-        if !answer.succeeded {
-            return self.send_again().await;
+        let response = response.with_context(rejected)?;
+        if !response.succeeded {
+            return self.resend().await;
         }
-        let revision = answer.header.map_or(0, |header| header.revision);
+        let revision = response.header.map_or(0, |header| header.revision);
         if revision != change.revision {
             bail!(
-                "revision {} of etcd became {revision} in the new cluster: somebody else has written \
-                 to it, or a lease has ended there. {NEW_SNAPSHOT}",
+                "etcd's revision {} became revision {revision} in the new cluster: another \
+                 client has written to it, or a lease has expired there. {NEW_SNAPSHOT}",
                 change.revision
             );
         }
@@ -132,9 +142,9 @@ impl Applier {
 
     /// Resends all changes in flight. One overtook its predecessor, so neither it nor any later one
     /// was applied.
-    async fn send_again(&mut self) -> Result<()> {
-        while let Some(answer) = self.answers.next().await {
-            ensure!(!answer?.succeeded, "the new cluster has left out a change. {NEW_SNAPSHOT}");
+    async fn resend(&mut self) -> Result<()> {
+        while let Some(response) = self.responses.next().await {
+            ensure!(!response?.succeeded, "the new cluster has skipped a change. {NEW_SNAPSHOT}");
         }
         self.sent.append(&mut self.waiting);
         self.waiting = std::mem::take(&mut self.sent);
@@ -142,21 +152,21 @@ impl Applier {
     }
 
     /// Waits until no change is in flight.
-    pub(super) async fn settle(&mut self) -> Result<()> {
-        while let Some(answer) = self.answer().await {
-            self.take(answer).await?;
+    pub(super) async fn drain(&mut self) -> Result<()> {
+        while let Some(response) = self.next_response().await {
+            self.on_response(response).await?;
         }
         Ok(())
     }
 
     /// Builds the request for a change, merging deletions into ranges if it is too large. No change
     /// may be in flight.
-    async fn fit(&self, change: &Change) -> Result<TxnRequest> {
+    async fn build_request(&self, change: &Change) -> Result<TxnRequest> {
         if let Some(request) = change.transaction(None) {
             return Ok(request);
         }
         let operations =
-            with_ranges(&change.operations, async |key, end| self.count(key, end).await);
+            merge_deletions(&change.operations, async |key, end| self.count(key, end).await);
         let operations = operations.await?;
         let smaller = Change { operations, revision: change.revision, checksum: change.checksum };
         // The new cluster's request limit may have been raised, so the cluster decides.
@@ -166,16 +176,6 @@ impl Applier {
     async fn count(&self, key: &Bytes, range_end: &Bytes) -> Result<usize> {
         let (key, range_end) = (key.clone(), range_end.clone());
         let request = RangeRequest { key, range_end, count_only: true, ..Default::default() };
-        Ok(usize::try_from(self.new.range(request).await?.count)?)
-    }
-
-    /// Synchronizes leases with etcd. No change may be in flight, or a lease could be revoked too
-    /// early.
-    pub(super) async fn tend_leases(&mut self) -> Result<()> {
-        self.leases.tend().await
+        Ok(usize::try_from(self.target.range(request).await?.count)?)
     }
 }
-
-/// Advice for when the new cluster has diverged from etcd.
-pub(super) const NEW_SNAPSHOT: &str = "Import a new snapshot into empty directories, and run `kvraft \
-                                       follow` before you start the servers.";

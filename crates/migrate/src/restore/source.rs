@@ -8,11 +8,12 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use kvraft_backup::{BackupError, Checksum, EtcdFile, missing_in_wal, v2_keys, verify_checksum};
 use kvraft_base::{Disk as _, DiskFile};
+use kvraft_bootstrap::data_dir::is_data_directory;
 use kvraft_server::RealDisk;
 
 use crate::{
-    common::data_dir::is_data_directory,
-    data::backup_file::{advance, folder_of, open, progress},
+    Reporter,
+    file::{open, parent_of},
 };
 
 const V2_KEYS_SHOWN: usize = 10;
@@ -21,13 +22,13 @@ const NO_CHECKSUM: &str = "Warning: the file has no checksum, so it is a copy of
 const NO_V2_IN_SNAPSHOT: &str = "Warning: this file is from etcd 3.5 or older, and cannot hold \
     keys of the v2 API. If that etcd ran with --enable-v2, import its data directory instead.\n";
 
-/// Where the data comes from.
+/// An opened backup or etcd database.
 pub(super) struct Source {
     pub(super) path: PathBuf,
     pub(super) file: Box<dyn DiskFile>,
-    /// Where etcd's log is, if this is a data directory or the database in one.
+    /// etcd's WAL directory, if this is a data directory or the database in one.
     wal: Option<PathBuf>,
-    /// No etcd starts there meanwhile.
+    /// Prevents etcd from starting on the database.
     _lock: File,
 }
 
@@ -36,7 +37,7 @@ impl Source {
         let inside = given.join("member/snap/db");
         let (path, wal) = match given.is_dir() {
             true => (inside, Some(given.join("member/wal"))),
-            false => (given.to_path_buf(), log_beside(given)),
+            false => (given.to_path_buf(), wal_beside(given)),
         };
         ensure!(
             path.is_file() || !given.is_dir() || !is_data_directory(given),
@@ -46,15 +47,15 @@ impl Source {
         );
         ensure!(
             path.is_file(),
-            "{} is neither a backup nor the data directory of an etcd: there is no file {}",
+            "{} is neither a backup nor an etcd data directory: {} does not exist",
             given.display(),
             path.display()
         );
         let lock = File::open(&path).with_context(|| path.display().to_string())?;
         match lock.try_lock_shared() {
             Err(TryLockError::WouldBlock) => bail!(
-                "an etcd is running on {}: save its data with 'etcdctl snapshot save', and restore \
-                 that file; or stop it first",
+                "etcd is running on {}: stop it first, or run 'etcdctl snapshot save' and \
+                 restore that file",
                 given.display()
             ),
             // Some file systems have no locks.
@@ -64,15 +65,16 @@ impl Source {
     }
 
     /// Verifies the checksum, and returns a warning if the file legitimately has none.
-    pub(super) fn verify_checksum(&self, file: &EtcdFile<'_>) -> Result<Option<&'static str>> {
+    pub(super) fn verify_checksum(
+        &self,
+        file: &EtcdFile<'_>,
+        reporter: &dyn Reporter,
+    ) -> Result<Option<&'static str>> {
         // In a data directory, the log shows whether the database is complete.
         if self.wal.is_some() && !file.is_kvraft_backup() {
             return Ok(None);
         }
-        let bar = progress("checksum", file.size_bytes());
-        let verified = verify_checksum(&*self.file, &mut advance(&bar));
-        bar.finish_and_clear();
-        match verified {
+        match verify_checksum(&*self.file, &mut reporter.step("checksum", file.size_bytes())) {
             Ok(Checksum::Verified) => Ok(None),
             Ok(Checksum::RawDatabase) => Ok(Some(NO_CHECKSUM)),
             Err(error @ (BackupError::WrongChecksum | BackupError::NoChecksum)) => bail!(
@@ -84,12 +86,12 @@ impl Source {
         }
     }
 
-    /// Refuses to drop keys of the v2 API unless `skips` is set. Returns a warning about them.
-    pub(super) fn check_v2(&self, file: &EtcdFile<'_>, skips: bool) -> Result<Option<String>> {
+    /// Fails on keys of the v2 API unless `skip` is set. Returns a warning about them.
+    pub(super) fn check_v2(&self, file: &EtcdFile<'_>, skip: bool) -> Result<Option<String>> {
         let Some(wal) = &self.wal else {
             return Ok(file.is_of_etcd_with_v2()?.then(|| NO_V2_IN_SNAPSHOT.to_owned()));
         };
-        let snaps = open_all(folder_of(&self.path), ".snap")?;
+        let snaps = open_all(parent_of(&self.path), ".snap")?;
         let segments = if wal.is_dir() { open_all(wal, ".wal")? } else { Vec::new() };
         let keys = v2_keys(&snaps, &segments)?;
         if keys.is_empty() {
@@ -100,15 +102,15 @@ impl Source {
         let more = if keys.len() > shown.len() { ", ..." } else { "" };
         let found = format!("keys of the v2 API ({}: {}{more})", keys.len(), shown.join(", "));
         ensure!(
-            skips,
+            skip,
             "this etcd has {found}, and kvraft serves only the v3 API. Move their clients and data \
              to v3 first, or add --skip-v2 to import without these keys"
         );
-        Ok(Some(format!("Warning: the import left out {found}.\n")))
+        Ok(Some(format!("Warning: the import omitted {found}.\n")))
     }
 
-    /// An etcd that was killed has requests in its log that its database lacks.
-    pub(super) fn refuse_missing(&self, file: &EtcdFile<'_>) -> Result<()> {
+    /// Fails if the WAL has requests that the database lacks, as after etcd was killed.
+    pub(super) fn check_wal(&self, file: &EtcdFile<'_>) -> Result<()> {
         let Some(wal) = &self.wal else { return Ok(()) };
         ensure!(
             wal.is_dir(),
@@ -119,26 +121,26 @@ impl Source {
             return Ok(());
         };
         bail!(
-            "the log of this etcd has {} requests, up to index {}, that its database may lack. \
-             Start it, and save its data with 'etcdctl snapshot save', or stop it with SIGTERM. An \
-             etcd 3.4 that was stopped so does not count requests that changed nothing: then, or to \
-             go on without these requests, say --skip-wal",
+            "etcd's WAL has {} requests, up to index {}, that may be missing from its database. \
+             Start etcd, and either run 'etcdctl snapshot save' or stop it with SIGTERM. After \
+             SIGTERM, etcd 3.4 still leaves requests that changed nothing. In that case, or to \
+             continue without these requests, add --skip-wal",
             missing.count,
             missing.last
         )
     }
 }
 
-/// The log that belongs to a database, if that is where etcd has it.
-fn log_beside(database: &Path) -> Option<PathBuf> {
+/// Returns the WAL directory of a database that is inside an etcd data directory.
+fn wal_beside(database: &Path) -> Option<PathBuf> {
     let database = fs::canonicalize(database).ok()?;
     let log = database.parent()?.with_file_name("wal");
     (database.ends_with("snap/db") && log.is_dir()).then_some(log)
 }
 
-/// Opens the files of a folder that have this suffix, sorted by name.
-fn open_all(folder: &Path, suffix: &str) -> Result<Vec<Box<dyn DiskFile>>> {
-    let disk = RealDisk::inspect(folder)?;
+/// Opens the files of a directory that have this suffix, sorted by name.
+fn open_all(directory: &Path, suffix: &str) -> Result<Vec<Box<dyn DiskFile>>> {
+    let disk = RealDisk::inspect(directory)?;
     let names = disk.list("")?;
     names.iter().filter(|name| name.ends_with(suffix)).map(|name| Ok(disk.open(name)?)).collect()
 }

@@ -1,8 +1,8 @@
-//! Selects the revision to restore from an archive of `kvraft backup --continuous`.
+//! Selects the revision to restore from a continuous backup.
 
 use std::path::Path;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Result, anyhow};
 use kvraft_backup::{
     BackupError,
     archive::{Accuracy, Archive, ArchiveError, Chosen, ChosenAt, Mark, TimeError},
@@ -11,29 +11,18 @@ use kvraft_base::Revision;
 use kvraft_server::RealDisk;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
-/// A restore point, given as a time or a revision.
-#[derive(clap::Args, Debug)]
-pub(super) struct Moment {
-    /// For a continuous backup: restore the last revision before this time, such as
-    /// 2026-12-20T14:05:00+01:00
-    #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "revision")]
-    at: Option<u64>,
-    /// For a continuous backup: restore this revision
-    #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
-    revision: Option<i64>,
-    /// Of a continuous backup: use the nearest known users and roles if the exact ones are unknown
-    #[arg(long)]
-    approximate_auth: bool,
-}
+use super::Options;
 
-/// The selected changes, and a note for the user.
-pub(super) struct Restorable<'a> {
-    pub(super) changes: Chosen<'a>,
-    pub(super) note: String,
+/// A state within a continuous backup.
+#[derive(Clone, Copy, Debug)]
+pub enum RestorePoint {
+    /// The last revision before this time, in milliseconds since the Unix epoch.
+    Time(u64),
+    Revision(Revision),
 }
 
 /// Opens `source` as an archive, if it is a continuous backup.
-pub(super) fn archive(source: &Path) -> Result<Option<Archive>> {
+pub(super) fn open_archive(source: &Path) -> Result<Option<Archive>> {
     if !source.is_dir() {
         return Ok(None);
     }
@@ -41,42 +30,23 @@ pub(super) fn archive(source: &Path) -> Result<Option<Archive>> {
     Ok(Some(archive).filter(|archive| !archive.is_empty()))
 }
 
-impl Moment {
-    /// Finds the restore point in `archive`. Returns `None` for other backups, which have only one
-    /// state.
-    pub(super) fn choose<'a>(
-        &self,
-        source: &Path,
-        archive: Option<&'a Archive>,
-    ) -> Result<Option<Restorable<'a>>> {
-        let source = source.display();
-        let Some(archive) = archive else {
-            ensure!(
-                self.at.is_none() && self.revision.is_none(),
-                "--at and --revision need a folder of `kvraft backup --continuous`, which {source} is \
-                 not"
-            );
-            return Ok(None);
-        };
-        let chosen = match self.at {
-            Some(wall_ms) => choose_at(archive, wall_ms),
-            None => {
-                let chosen = archive.choose(self.revision.map(Revision));
-                chosen.map(|chosen| (chosen, String::new())).map_err(Into::into)
-            }
-        };
-        let (mut changes, mut note) = chosen.with_context(|| source.to_string())?;
-        if self.approximate_auth {
-            changes.accept_approximate_auth();
-        }
-        note.extend(accuracy_note(changes.accuracy()));
-        if let Some(broken) = changes.broken() {
-            note.push_str(&format!(
-                "Warning: {broken}, by a crash or an incomplete copy. Changes may be missing.\n"
-            ));
-        }
-        Ok(Some(Restorable { changes, note }))
+/// Returns the changes up to the restore point, and notes for the operator.
+pub(super) fn choose<'a>(archive: &'a Archive, options: &Options) -> Result<(Chosen<'a>, String)> {
+    let (mut changes, mut note) = match options.point {
+        Some(RestorePoint::Time(wall_ms)) => choose_at(archive, wall_ms)?,
+        Some(RestorePoint::Revision(revision)) => (archive.choose(Some(revision))?, String::new()),
+        None => (archive.choose(None)?, String::new()),
+    };
+    if options.approximate_auth {
+        changes.accept_approximate_auth();
     }
+    note.extend(accuracy_note(changes.accuracy()));
+    if let Some(broken) = changes.broken() {
+        note.push_str(&format!(
+            "Warning: {broken}, by a crash or an incomplete copy. Changes may be missing.\n"
+        ));
+    }
+    Ok((changes, note))
 }
 
 fn choose_at(archive: &Archive, wall_ms: u64) -> Result<(Chosen<'_>, String)> {
@@ -89,15 +59,15 @@ fn choose_at(archive: &Archive, wall_ms: u64) -> Result<(Chosen<'_>, String)> {
     let note = match is_after_end {
         true => format!(
             "The backup ends at {}, before the requested time. Later changes are missing.\n",
-            text(mark.wall_ms)
+            format_time(mark.wall_ms)
         ),
-        false => format!("This was {}.\n", describe(mark)),
+        false => format!("Restored {}.\n", describe(mark)),
     };
     Ok((chosen, note))
 }
 
 fn explain(error: TimeError, wall_ms: u64) -> anyhow::Error {
-    let wanted = text(wall_ms);
+    let wanted = format_time(wall_ms);
     match error {
         TimeError::NoMarks => anyhow!("{error}. Choose a state with --revision"),
         TimeError::BeforeStart(first) => anyhow!("the backup begins with {}", describe(first)),
@@ -132,19 +102,19 @@ fn accuracy_note(accuracy: Accuracy) -> Option<String> {
 }
 
 fn describe(mark: Mark) -> String {
-    format!("revision {} at {}", mark.revision, text(mark.wall_ms))
+    format!("revision {} at {}", mark.revision, format_time(mark.wall_ms))
 }
 
 /// Parses an RFC 3339 time into milliseconds since the Unix epoch.
-fn parse_time(given: &str) -> Result<u64, String> {
+pub fn parse_time(given: &str) -> Result<u64, String> {
     let time = OffsetDateTime::parse(given, &Rfc3339).ok();
     let wall_ms = time.and_then(|time| u64::try_from(time.unix_timestamp_nanos() / 1_000_000).ok());
     wall_ms.ok_or_else(|| {
-        format!("{given:?} is no time: write 2026-12-20T14:05:00Z, or +01:00 instead of Z")
+        format!("{given:?} is not a valid time: use 2026-12-20T14:05:00Z, or +01:00 instead of Z")
     })
 }
 
-fn text(wall_ms: u64) -> String {
+fn format_time(wall_ms: u64) -> String {
     let time = OffsetDateTime::from_unix_timestamp_nanos(i128::from(wall_ms) * 1_000_000);
     let text = time.ok().and_then(|time| time.format(&Rfc3339).ok());
     text.unwrap_or_else(|| format!("{wall_ms} ms after 1970"))
@@ -152,17 +122,17 @@ fn text(wall_ms: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{parse_time, text};
+    use super::{format_time, parse_time};
 
     #[test]
-    fn times_are_read_and_written() {
+    fn rfc3339_times_parse_and_format() {
         assert_eq!(parse_time("2026-12-20T14:05:00Z"), Ok(1_797_775_500_000));
         assert_eq!(parse_time("2026-12-20T15:05:00.25+01:00"), Ok(1_797_775_500_250));
-        assert_eq!(text(1_797_775_500_000), "2026-12-20T14:05:00Z");
+        assert_eq!(format_time(1_797_775_500_000), "2026-12-20T14:05:00Z");
         for wrong in
             ["", "now", "14:05", "2026-12-20", "2026-12-20T14:05:00", "1960-01-01T00:00:00Z"]
         {
-            assert!(parse_time(wrong).unwrap_err().contains("is no time"), "{wrong}");
+            assert!(parse_time(wrong).unwrap_err().contains("is not a valid time"), "{wrong}");
         }
     }
 }

@@ -24,10 +24,10 @@ use tokio::time::{sleep, timeout};
 use tonic::Code;
 
 use super::{
-    LEAVE_TIME_MAX,
-    leases::{INTERVAL, grant},
-    say,
+    CLEANUP_TIMEOUT,
+    leases::{INTERVAL, grant, revoke},
 };
+use crate::Reporter;
 
 /// Id of the lease that serves as the lock: "kvfollow".
 const LOCK: i64 = i64::from_be_bytes(*b"kvfollow");
@@ -35,10 +35,10 @@ const LOCK: i64 = i64::from_be_bytes(*b"kvfollow");
 const LOCK_TTL_S: i64 = 10;
 /// Id prefix of marker leases, whose last five bytes hold a run's session id. Servers never assign
 /// negative lease ids.
-const MARK: i64 = i64::from_be_bytes([0xff, b'k', b'v', 0, 0, 0, 0, 0]);
+const MARKER: i64 = i64::from_be_bytes([0xff, b'k', b'v', 0, 0, 0, 0, 0]);
 const SESSION_MAX: i64 = (1 << 40) - 1;
 /// Twice the idle timeout of a session.
-const MARK_TTL_S: i64 = 1_200;
+const MARKER_TTL_S: i64 = 1_200;
 
 /// Whether this is the lock or a marker, rather than one of etcd's leases.
 pub(super) fn is_own(lease: i64) -> bool {
@@ -46,52 +46,52 @@ pub(super) fn is_own(lease: i64) -> bool {
 }
 
 fn session_of(lease: i64) -> Option<ClientId> {
-    let is_mark = lease & !SESSION_MAX == MARK;
-    is_mark.then_some(ClientId((lease & SESSION_MAX).unsigned_abs()))
+    let is_marker = lease & !SESSION_MAX == MARKER;
+    is_marker.then_some(ClientId((lease & SESSION_MAX).unsigned_abs()))
 }
 
 /// Exclusive write access to the new cluster.
 pub(super) struct Lock {
-    new: Client,
-    mark: i64,
+    target: Client,
+    marker: i64,
 }
 
 impl Lock {
     /// Waits for the lock. The client must be in single-session mode.
-    pub(super) async fn get(new: &Client) -> Result<Self> {
-        let mut has_told = false;
-        while !grant(new, LOCK, LOCK_TTL_S).await? {
-            if !has_told {
-                say("Another kvraft follow still runs, or was killed a moment ago. Waiting.")?;
-                has_told = true;
+    pub(super) async fn acquire(target: &Client, reporter: &dyn Reporter) -> Result<Self> {
+        let mut has_reported = false;
+        while !grant(target, LOCK, LOCK_TTL_S).await? {
+            if !has_reported {
+                reporter.info("Waiting: another kvraft follow is running, or was just killed.")?;
+                has_reported = true;
             }
-            touch(new).await?;
+            touch(target).await?;
             sleep(INTERVAL).await;
         }
-        let (ClientId(session), _) = new.session().context("the session was lost")?;
+        let (ClientId(session), _) = target.session().context("the session was lost")?;
         let session = i64::try_from(session).ok().filter(|session| *session <= SESSION_MAX);
-        let lock = Self { new: new.clone(), mark: MARK | session.context("a session's id")? };
+        let lock = Self {
+            target: target.clone(),
+            marker: MARKER | session.context("the session id is too large")?,
+        };
         // Grant the marker before fencing, so that at least one of two concurrent runs sees the
         // other.
-        grant(new, lock.mark, MARK_TTL_S).await?;
-        lock.shut_out_others().await.context("ending an earlier kvraft follow")?;
+        grant(target, lock.marker, MARKER_TTL_S).await?;
+        lock.fence_others().await.context("fencing an earlier kvraft follow")?;
         Ok(lock)
     }
 
-    async fn shut_out_others(&self) -> Result<(), Error> {
-        for lease in self.new.lease_list().await?.leases {
-            let Some(session) = session_of(lease.id).filter(|_| lease.id != self.mark) else {
+    async fn fence_others(&self) -> Result<(), Error> {
+        for lease in self.target.lease_list().await?.leases {
+            let Some(session) = session_of(lease.id).filter(|_| lease.id != self.marker) else {
                 continue;
             };
-            match self.new.close_session(session).await {
+            match self.target.close_session(session).await {
                 // The session may have expired.
                 Ok(()) | Err(Error::SessionLost { .. }) => {}
                 Err(error) => return Err(error),
             }
-            match self.new.lease_revoke(lease.id).await {
-                Ok(_) | Err(Error::Refused { code: Code::NotFound, .. }) => {}
-                Err(error) => return Err(error),
-            }
+            revoke(&self.target, lease.id).await?;
         }
         Ok(())
     }
@@ -101,34 +101,35 @@ impl Lock {
         loop {
             sleep(Duration::from_secs(LOCK_TTL_S.unsigned_abs() / 4)).await;
             if let Err(error) = self.renew().await {
-                return anyhow::Error::new(error).context("another kvraft follow may run by now");
+                return anyhow::Error::new(error)
+                    .context("another kvraft follow may hold the lock by now");
             }
         }
     }
 
     async fn renew(&self) -> Result<(), Error> {
-        touch(&self.new).await?;
+        touch(&self.target).await?;
         // Another run may own the lock by now, but never this marker.
-        self.new.lease_keep_alive(self.mark).await?;
-        self.new.lease_keep_alive(LOCK).await.map(drop)
+        self.target.lease_keep_alive(self.marker).await?;
+        self.target.lease_keep_alive(LOCK).await.map(drop)
     }
 
     /// Whether another run is known to hold the lock.
     pub(super) async fn is_lost(&self) -> bool {
-        let renewed = timeout(LEAVE_TIME_MAX, self.new.lease_keep_alive(self.mark)).await;
+        let renewed = timeout(CLEANUP_TIMEOUT, self.target.lease_keep_alive(self.marker)).await;
         matches!(renewed, Ok(Err(Error::Refused { code: Code::NotFound, .. })))
     }
 
     /// Releases the lock for the next run. The session must be closed.
     pub(super) async fn release(self) {
         // If revoking fails, the leases expire.
-        drop(self.new.lease_revoke(self.mark).await);
-        drop(self.new.lease_revoke(LOCK).await);
+        drop(self.target.lease_revoke(self.marker).await);
+        drop(self.target.lease_revoke(LOCK).await);
     }
 }
 
 /// Sends a no-op transaction, so that the session does not expire while etcd is idle.
-async fn touch(new: &Client) -> Result<(), Error> {
+async fn touch(target: &Client) -> Result<(), Error> {
     let never = Compare {
         result: CompareResult::Less.into(),
         target: CompareTarget::Version.into(),
@@ -139,7 +140,7 @@ async fn touch(new: &Client) -> Result<(), Error> {
     let delete = DeleteRangeRequest { key: "\0".into(), ..Default::default() };
     let delete = RequestOp { request: Some(Request::RequestDeleteRange(delete)) };
     let request = TxnRequest { compare: vec![never], success: vec![delete], ..Default::default() };
-    new.txn(request).await.map(drop)
+    target.txn(request).await.map(drop)
 }
 
 #[cfg(test)]
@@ -147,8 +148,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marks_name_sessions() {
-        assert_eq!(session_of(MARK | 77), Some(ClientId(77)));
+    fn marker_lease_id_encodes_the_session() {
+        assert_eq!(session_of(MARKER | 77), Some(ClientId(77)));
         assert_eq!([LOCK, 77, -77, i64::MAX, i64::MIN].map(session_of), [None; 5]);
         assert!(is_own(LOCK) && !is_own(77));
     }

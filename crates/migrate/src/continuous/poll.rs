@@ -9,13 +9,13 @@ use anyhow::{Context as _, Result};
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use kvraft_backup::EtcdFile;
 use kvraft_base::{Disk as _, Index, Revision};
-use kvraft_client::{Client, Error};
+use kvraft_client::Error;
 use kvraft_kv::{Accounts, AuthStatus, Metadata, MetadataContent, MetadataUpdate};
-use kvraft_server::RealDisk;
 use tokio::time::{Instant, sleep_until};
 use tonic::Code;
 
-use super::{TICK, bases::download, is_transient, read_header, wall_ms};
+use super::{Backup, TICK, bases::download, is_transient, wall_ms};
+use crate::read_header;
 
 /// Bounds the lag, and the precision of `restore --at`.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -34,8 +34,7 @@ pub(super) struct Sample {
 }
 
 pub(super) struct Poller {
-    client: Client,
-    disk: RealDisk,
+    backup: Backup,
     cursor: Index,
     /// The metadata as of the previous poll.
     known: Metadata,
@@ -43,9 +42,8 @@ pub(super) struct Poller {
 }
 
 impl Poller {
-    pub(super) fn new(client: &Client, disk: &RealDisk, cursor: Index, known: Metadata) -> Self {
-        let (client, disk) = (client.clone(), disk.clone());
-        Self { client, disk, cursor, known, due: Instant::now() }
+    pub(super) fn new(backup: &Backup, cursor: Index, known: Metadata) -> Self {
+        Self { backup: backup.clone(), cursor, known, due: Instant::now() }
     }
 
     pub(super) fn into_stream(self) -> impl Stream<Item = Result<Sample>> {
@@ -61,13 +59,13 @@ impl Poller {
                 Ok(None) => {}
                 Ok(Some(sample)) => {
                     if is_unavailable {
-                        eprintln!("changes are saved again");
+                        self.backup.reporter.warn("backup resumed");
                     }
                     return Ok(sample);
                 }
                 Err(error) if is_transient(&error) => {
                     if !std::mem::replace(&mut is_unavailable, true) {
-                        eprintln!("nothing is saved for now: {error:#}");
+                        self.backup.reporter.warn(&format!("backup paused; retrying: {error:#}"));
                     }
                     self.due = Instant::now() + TICK;
                 }
@@ -78,7 +76,7 @@ impl Poller {
 
     async fn poll(&mut self) -> Result<Option<Sample>> {
         let start = Instant::now();
-        let (cluster, update) = match self.client.backup_metadata(self.cursor.0).await {
+        let (cluster, update) = match self.backup.client.backup_metadata(self.cursor.0).await {
             Ok(response) => {
                 self.due = start + INTERVAL;
                 let cluster = response.header.unwrap_or_default().cluster_id;
@@ -103,15 +101,15 @@ impl Poller {
 
     /// Returns `None` if the poll must be repeated.
     async fn poll_etcd_api(&mut self) -> Result<Option<(u64, MetadataUpdate)>> {
-        let header = read_header(&self.client).await?;
-        let listed = self.client.lease_list().await?;
+        let header = read_header(&self.backup.client).await?;
+        let listed = self.backup.client.lease_list().await?;
         // An auth status never recurs. If it still equals the known one, it held for the list too.
-        let status = self.client.auth().status().await?;
+        let status = self.backup.client.auth().status().await?;
         let status = AuthStatus { enabled: status.enabled, revision: status.auth_revision.max(1) };
         let accounts = self.known.accounts()?;
         if status != accounts.status {
             let accounts = self.download_accounts().await;
-            drop(self.disk.remove(ACCOUNTS_FILE));
+            drop(self.backup.disk.remove(ACCOUNTS_FILE));
             self.known = Metadata::new(accounts?, self.known.leases().clone());
             return Ok(None);
         }
@@ -125,9 +123,9 @@ impl Poller {
     }
 
     async fn download_accounts(&self) -> Result<Accounts> {
-        let file = self.disk.create(ACCOUNTS_FILE)?;
-        download(&self.client, &*file).await?;
-        EtcdFile::open(&*file)?.metadata()?.accounts().context("the users in a snapshot")
+        let file = self.backup.disk.create(ACCOUNTS_FILE)?;
+        download(&self.backup, &*file).await?;
+        EtcdFile::open(&*file)?.metadata()?.accounts().context("reading users from a snapshot")
     }
 
     /// Returns the id and the granted TTL, or `None` if the lease has ended.
@@ -135,7 +133,7 @@ impl Poller {
         if let Some(ttl_s) = self.known.leases().get(&id) {
             return Ok(Some((id, *ttl_s)));
         }
-        let response = self.client.lease_time_to_live(id, false).await?;
+        let response = self.backup.client.lease_time_to_live(id, false).await?;
         Ok((response.ttl >= 0).then_some((id, response.granted_ttl)))
     }
 }

@@ -7,40 +7,41 @@ use anyhow::{Context as _, Result, ensure};
 use kvraft_base::checksum_append;
 use kvraft_client::Client;
 
-use super::{applier::NEW_SNAPSHOT, changes::Change, etcd::Changes};
+use super::{NEW_SNAPSHOT, changes::Change, etcd::Changes};
 
 pub(super) struct Mirror {
     /// The new cluster's changes.
     changes: Changes,
     /// The last revision read from `changes`.
     revision: i64,
-    /// Running checksums of the changes of the new cluster (`here`) and of etcd (`there`).
-    here: u32,
-    there: u32,
+    /// Running checksums of each cluster's changes.
+    target_checksum: u32,
+    etcd_checksum: u32,
 }
 
 impl Mirror {
     /// Both clusters must be equal at the revision `after`.
-    pub(super) async fn open(new: &Client, after: i64) -> Result<Self> {
-        let changes = Changes::open(new, after).await?;
-        Ok(Self { changes, revision: after, here: 0, there: 0 })
+    pub(super) async fn open(target: &Client, after: i64) -> Result<Self> {
+        let changes = Changes::open(target, after).await?;
+        Ok(Self { changes, revision: after, target_checksum: 0, etcd_checksum: 0 })
     }
 
     /// Adds etcd's next change.
     pub(super) fn add(&mut self, change: &Change) {
-        self.there = checksum_append(self.there, &change.checksum.to_le_bytes());
+        self.etcd_checksum = checksum_append(self.etcd_checksum, &change.checksum.to_le_bytes());
     }
 
     /// Compares the checksums at `revision`, which is that of the last added change. The new
     /// cluster must have applied it.
     pub(super) async fn compare(&mut self, revision: i64) -> Result<()> {
         while self.revision < revision {
-            let change = self.changes.next().await?.context("another cluster answers there")?;
-            self.here = checksum_append(self.here, &change.checksum.to_le_bytes());
+            let change = self.changes.next().await?.context("the cluster id has changed")?;
+            self.target_checksum =
+                checksum_append(self.target_checksum, &change.checksum.to_le_bytes());
             self.revision = change.revision;
         }
         ensure!(
-            self.revision == revision && self.here == self.there,
+            self.revision == revision && self.target_checksum == self.etcd_checksum,
             "the new cluster differs from etcd at revision {revision}. {NEW_SNAPSHOT}"
         );
         Ok(())

@@ -11,7 +11,7 @@ use super::changes::Operation;
 
 /// Replaces deletions of adjacent keys with range deletions. `count` returns the number of keys in
 /// a half-open range before the operations are applied.
-pub(super) async fn with_ranges(
+pub(super) async fn merge_deletions(
     operations: &[Operation],
     count: impl AsyncFn(&Bytes, &Bytes) -> Result<usize>,
 ) -> Result<Vec<Operation>> {
@@ -21,18 +21,18 @@ pub(super) async fn with_ranges(
     // A stack of unprocessed runs.
     let mut todo: Vec<&[Operation]> = operations.chunk_by(are_neighbours).collect();
     todo.reverse();
-    while let Some(some) = todo.pop() {
-        let [first, .., last] = some else {
-            done.extend_from_slice(some);
+    while let Some(run) = todo.pop() {
+        let [first, .., last] = run else {
+            done.extend_from_slice(run);
             continue;
         };
         let (key, range_end) = (first.key(), after(last.key()));
         // A transaction may not write what it deletes.
         let has_put = puts.range::<&Bytes, _>(key..&range_end).next().is_some();
-        if !has_put && count(key, &range_end).await? == some.len() {
+        if !has_put && count(key, &range_end).await? == run.len() {
             done.push(Operation::Delete { key: key.clone(), range_end });
         } else {
-            let (left, right) = some.split_at(some.len() / 2);
+            let (left, right) = run.split_at(run.len() / 2);
             todo.extend([right, left]);
         }
     }
@@ -63,15 +63,16 @@ mod tests {
         Operation::Put { key: key.to_owned().into(), value: Bytes::new(), lease: 0 }
     }
 
-    async fn grouped(there: &str, operations: &[Operation]) -> Vec<Operation> {
-        let there: BTreeSet<Bytes> =
-            there.split(' ').map(|key| Bytes::from(key.to_owned())).collect();
-        let count = async |key: &Bytes, end: &Bytes| Ok(there.range::<Bytes, _>(key..end).count());
-        with_ranges(operations, count).await.unwrap()
+    async fn grouped(existing: &str, operations: &[Operation]) -> Vec<Operation> {
+        let existing: BTreeSet<Bytes> =
+            existing.split(' ').map(|key| Bytes::from(key.to_owned())).collect();
+        let count =
+            async |key: &Bytes, end: &Bytes| Ok(existing.range::<Bytes, _>(key..end).count());
+        merge_deletions(operations, count).await.unwrap()
     }
 
     #[tokio::test]
-    async fn a_range_has_no_other_keys() {
+    async fn range_contains_only_deleted_keys() {
         let all = ["a", "b", "c", "d"].map(|key| delete(key, ""));
         assert_eq!(grouped("a b c d e", &all).await, [delete("a", "d\0")]);
         let halves = [delete("a", "b\0"), delete("c", "d\0")];
@@ -82,13 +83,13 @@ mod tests {
 
     /// Each record must keep its position within the revision.
     #[tokio::test]
-    async fn the_order_stays() {
+    async fn operation_order_is_preserved() {
         let operations = [delete("b", ""), delete("a", ""), put("x"), delete("c", "")];
         assert_eq!(grouped("a b c", &operations).await, operations);
     }
 
     #[tokio::test]
-    async fn a_range_holds_no_key_that_is_written() {
+    async fn range_excludes_written_keys() {
         let operations = [delete("a", ""), delete("c", ""), put("b")];
         assert_eq!(grouped("a c", &operations).await, operations);
     }

@@ -6,8 +6,8 @@ use kvraft_backup::archive::Sequencer;
 use kvraft_base::Revision;
 use kvraft_client::{Client, Error, proto::etcdserverpb::WatchResponse};
 
-use super::TICK;
-use crate::common::connection::Connection;
+use super::{Connect, TICK};
+use crate::Reporter;
 
 /// Ticks without progress after which the watch moves. The number doubles with each consecutive
 /// move, so that a large revision can still arrive over a slow link.
@@ -17,7 +17,7 @@ const STALL_TICKS_MAX: u32 = 384;
 type Responses = BoxStream<'static, Result<WatchResponse, Error>>;
 
 pub(super) struct KeyWatch<'a> {
-    connection: &'a Connection,
+    connect: Connect<'a>,
     /// Used only for the watch, so its preferred server is the one that is watched.
     client: Client,
     responses: Responses,
@@ -26,11 +26,12 @@ pub(super) struct KeyWatch<'a> {
 }
 
 impl<'a> KeyWatch<'a> {
-    pub(super) fn open(connection: &'a Connection, after: Revision) -> Result<Self> {
-        let client = connection.client()?;
+    /// Watches through a new client with the endpoints of `template`.
+    pub(super) fn open(connect: Connect<'a>, template: &Client, after: Revision) -> Result<Self> {
+        let client = connect(&endpoint_names(template))?;
         let responses = responses(&client, after);
         Ok(Self {
-            connection,
+            connect,
             client,
             responses,
             stalled_ticks: 0,
@@ -49,29 +50,33 @@ impl<'a> KeyWatch<'a> {
     }
 
     /// Moves to the next server if this one withholds revisions. Called once per tick.
-    pub(super) fn check_progress(&mut self, sequencer: &Sequencer) {
+    pub(super) fn check_progress(&mut self, sequencer: &Sequencer, reporter: &dyn Reporter) {
         let is_waiting = sequencer.is_watch_behind() && sequencer.accepts_changes();
         self.stalled_ticks = if is_waiting { self.stalled_ticks + 1 } else { 0 };
         if self.stalled_ticks <= self.stalled_ticks_max {
             return;
         }
         let stalled = self.client.preferred().to_owned();
-        let mut names: Vec<String> = self.client.endpoints().map(|(_, it)| it.to_owned()).collect();
+        let mut names = endpoint_names(&self.client);
         let next = names.iter().position(|name| *name == stalled).map_or(0, |at| at + 1);
         names.rotate_left(next);
-        match self.connection.client_of(&names) {
+        match (self.connect)(&names) {
             Ok(client) => self.client = client,
-            Err(error) => eprintln!("cannot switch to another server: {error:#}"),
+            Err(error) => reporter.warn(&format!("cannot switch to another server: {error:#}")),
         }
         let (after, seconds) = (sequencer.received(), self.stalled_ticks_max);
-        eprintln!(
+        reporter.warn(&format!(
             "the watch has stalled: {stalled} sent nothing after revision {after} for {seconds} s, \
              although the cluster is ahead; reconnecting to {}",
             self.client.preferred()
-        );
+        ));
         self.responses = responses(&self.client, after);
         (self.stalled_ticks, self.stalled_ticks_max) = (0, STALL_TICKS_MAX.min(2 * seconds));
     }
+}
+
+fn endpoint_names(client: &Client) -> Vec<String> {
+    client.endpoints().map(|(_, name)| name.to_owned()).collect()
 }
 
 fn responses(client: &Client, after: Revision) -> Responses {
@@ -96,7 +101,6 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::common::user_args::ClientUser;
 
     #[tokio::test]
     async fn silent_watch_moves_to_the_next_server_only_if_the_cluster_is_ahead() {
@@ -111,10 +115,10 @@ mod tests {
         let bind = || TcpListener::bind("127.0.0.1:0");
         let servers = [bind().await.unwrap(), bind().await.unwrap()];
         let names = servers.each_ref().map(|server| server.local_addr().unwrap().to_string());
-        let connection = Connection::new(names.to_vec(), None, None, None, ClientUser::default());
-        let mut watch = KeyWatch::open(&connection, Revision(1)).unwrap();
+        let connect = |names: &[String]| anyhow::Ok(Client::builder().endpoints(names).build()?);
+        let mut watch = KeyWatch::open(&connect, &connect(&names).unwrap(), Revision(1)).unwrap();
         let mut tick = |count, sequencer: &Sequencer| {
-            (0..count).for_each(|_| watch.check_progress(sequencer));
+            (0..count).for_each(|_| watch.check_progress(sequencer, &()));
             watch.client.preferred().to_owned()
         };
         assert_eq!(tick(STALL_TICKS_MIN + 1, &sequencer), names[0]);

@@ -6,7 +6,7 @@
 
 use std::{
     ffi::OsString,
-    fs::{self, File},
+    fs,
     io::{self, ErrorKind},
     path::{Path, PathBuf},
 };
@@ -15,7 +15,7 @@ use anyhow::{Context as _, Result, ensure};
 use kvraft_server::{LOCK_FILE, RealDisk};
 use kvraft_store::FILLING_PATH;
 
-use crate::data::backup_file::folder_of;
+use crate::file::{parent_of, sync_directory};
 
 /// The files that an interrupted restore can leave.
 const LEFT_BEHIND: [&str; 6] =
@@ -53,10 +53,10 @@ impl<'a> Target<'a> {
             }
             Ok(_) => Origin::Interrupted,
         };
-        refuse_other_files(path)?;
+        reject_other_files(path)?;
         let disk = RealDisk::open(path)?;
         // Another restore may have finished before the lock was taken.
-        refuse_other_files(path)?;
+        reject_other_files(path)?;
         clear(path).with_context(name)?;
         Ok(Self { path, disk, origin: Some(origin) })
     }
@@ -70,7 +70,7 @@ impl<'a> Target<'a> {
         if !self.path.join(FILLING_PATH).exists() {
             mark(self.path)?;
             drop(fs::remove_file(self.path.join("identity")));
-            sync(self.path)?;
+            sync_directory(self.path)?;
         }
         clear(self.path)?;
         match origin {
@@ -100,11 +100,11 @@ fn list(path: &Path) -> io::Result<Vec<OsString>> {
     fs::read_dir(path)?.map(|entry| Ok(entry?.file_name())).collect()
 }
 
-fn refuse_other_files(path: &Path) -> Result<()> {
+fn reject_other_files(path: &Path) -> Result<()> {
     let names = list(path)?;
     let is_ours = names.iter().any(|name| name == FILLING_PATH)
         && names.iter().all(|name| LEFT_BEHIND.iter().any(|left| name == left));
-    ensure!(is_ours, "{} is not empty: name another --data-dir", path.display());
+    ensure!(is_ours, "{} is not empty: choose another --data-dir", path.display());
     Ok(())
 }
 
@@ -114,7 +114,7 @@ fn create_marked(path: &Path) -> Result<()> {
     let _lock = RealDisk::open(&staging)?;
     mark(&staging)?;
     fs::rename(&staging, path)?;
-    Ok(sync(folder_of(path))?)
+    sync_directory(parent_of(path))
 }
 
 fn staging_path(path: &Path) -> Result<PathBuf> {
@@ -126,11 +126,7 @@ fn staging_path(path: &Path) -> Result<PathBuf> {
 
 fn mark(path: &Path) -> Result<()> {
     kvraft_server::create_file(&path.join(FILLING_PATH))?.sync()?;
-    Ok(sync(path)?)
-}
-
-fn sync(directory: &Path) -> io::Result<()> {
-    File::open(directory)?.sync_all()
+    sync_directory(path)
 }
 
 /// Removes everything except the marker and the lock.
@@ -169,17 +165,17 @@ mod tests {
     fn only_the_files_of_an_interrupted_restore_are_removed() {
         let root = tempfile::tempdir().unwrap();
         let root = root.path();
-        let refusal = || Target::claim(root).err().map(|error| error.to_string());
+        let rejection = || Target::claim(root).err().map(|error| error.to_string());
         let running = Target::claim(root).unwrap();
         let filling = kvraft_store::Filling::begin(&running.disk).unwrap();
-        assert!(refusal().unwrap().contains("another process"));
+        assert!(rejection().unwrap().contains("another process"));
         drop(filling);
         running.keep();
         let file = root.join("monday.db");
         fs::write(&file, "").unwrap();
-        assert!(refusal().unwrap().contains("is not empty") && file.exists());
+        assert!(rejection().unwrap().contains("is not empty") && file.exists());
         fs::remove_file(file).unwrap();
-        assert_eq!(refusal(), None);
+        assert_eq!(rejection(), None);
         assert_eq!(list(root).unwrap().len(), 2, "the marker and the lock stay");
     }
 }

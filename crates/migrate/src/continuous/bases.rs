@@ -6,21 +6,18 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
+use indicatif::HumanBytes;
 use kvraft_backup::{
     EtcdFile,
     archive::{Archive, base_name},
 };
 use kvraft_base::{Disk as _, DiskFile, Revision};
-use kvraft_client::{Client, Error};
+use kvraft_client::Error;
 use kvraft_kv::Metadata;
-use kvraft_server::RealDisk;
 use tokio::task::JoinSet;
 
-use super::{TICK, is_transient, poll::ACCOUNTS_FILE};
-use crate::data::{
-    backup::{BackupArgs, choose, save_from},
-    backup_file::size_text,
-};
+use super::{Backup, Policy, TICK, is_transient, poll::ACCOUNTS_FILE};
+use crate::snapshot;
 
 /// The pause after a failure, while an older base still covers the changes.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
@@ -32,7 +29,7 @@ const STALL_INTERVAL: Duration = Duration::from_secs(10);
 const CHANGES_SIZE_BYTES_MIN: u64 = 256 << 20;
 /// Disk space that a new base must leave for the changes.
 const RESERVE_SIZE_BYTES: u64 = 64 << 20;
-const UNFINISHED: &str = "base.part";
+const PARTIAL_FILE: &str = "base.part";
 
 #[derive(Clone, Debug)]
 pub(super) struct Base {
@@ -50,29 +47,22 @@ impl Base {
         Ok(Self { revision: etcd.revision()?, size_bytes: file.size()?, saved, auth })
     }
 
-    async fn save(client: Client, disk: RealDisk) -> Result<Self> {
-        let saved = Self::try_save(&client, &disk).await;
-        if saved.is_err() {
-            // Frees the disk space for the changes files.
-            drop(disk.remove(UNFINISHED));
-        }
-        saved
+    /// Returns the new base, and the name of the server that sent it.
+    async fn save(backup: Backup) -> Result<(Self, String)> {
+        // Removing the partial file frees disk space for the changes files.
+        Self::try_save(&backup).await.inspect_err(|_| drop(backup.disk.remove(PARTIAL_FILE)))
     }
 
-    async fn try_save(client: &Client, disk: &RealDisk) -> Result<Self> {
-        let started = SystemTime::now();
-        let file = disk.create(UNFINISHED)?;
-        let server = download(client, &*file).await?;
-        let disk = disk.clone();
+    async fn try_save(backup: &Backup) -> Result<(Self, String)> {
+        let (started, disk) = (SystemTime::now(), backup.disk.clone());
+        let file = disk.create(PARTIAL_FILE)?;
+        let server = download(backup, &*file).await?;
         let install = move || {
             file.sync()?;
             let base = Self::read(&*file, started)?;
-            let name = base_name(base.revision);
-            disk.rename(UNFINISHED, &name)?;
+            disk.rename(PARTIAL_FILE, &base_name(base.revision))?;
             disk.sync_dir("")?;
-            let (path, size) = (disk.path().join(name), size_text(base.size_bytes));
-            println!("{}: {size}, saved from {server}", path.display());
-            Ok(base)
+            Ok((base, server))
         };
         tokio::task::spawn_blocking(install).await?
     }
@@ -82,8 +72,9 @@ impl Base {
 ///
 /// A healthy server can take minutes to send the first byte, so a timeout would not work. The
 /// download fails when it makes no progress while another server leads.
-pub(super) async fn download(client: &Client, file: &dyn DiskFile) -> Result<String> {
-    let (endpoint, name) = choose(client).await?;
+pub(super) async fn download(backup: &Backup, file: &dyn DiskFile) -> Result<String> {
+    let Backup { client, reporter, .. } = backup;
+    let (endpoint, name) = snapshot::choose_server(client).await?;
     let stalled = async {
         loop {
             let size = file.size().ok();
@@ -95,23 +86,22 @@ pub(super) async fn download(client: &Client, file: &dyn DiskFile) -> Result<Str
         }
     };
     tokio::select! {
-        saved = save_from(client, endpoint, file) => saved.map(|_| name),
+        saved = snapshot::download(client, endpoint, file, &**reporter) => saved.map(|_| name),
         () = stalled => {
-            let cause = "the snapshot has stalled, and another server leads".to_owned();
+            let cause = "the snapshot has stalled, and another server is the leader".to_owned();
             Err(Error::Unavailable { endpoint: name, cause }.into())
         }
     }
 }
 
-pub(super) struct Bases<'a> {
-    args: &'a BackupArgs,
-    client: Client,
-    disk: RealDisk,
+pub(super) struct Bases {
+    backup: Backup,
+    policy: Policy,
     newest: Option<Base>,
     /// No change after this revision is missing.
     unbroken_after: Revision,
     /// At most one task.
-    saving: JoinSet<Result<Base>>,
+    saving: JoinSet<Result<(Base, String)>>,
     not_before: Instant,
     failure_count: u32,
     /// The size of the changes since the newest base.
@@ -119,14 +109,13 @@ pub(super) struct Bases<'a> {
     is_disk_full: bool,
 }
 
-impl<'a> Bases<'a> {
+impl Bases {
     /// Also removes the temporary files of a killed backup.
-    pub(super) fn new(args: &'a BackupArgs, client: Client, disk: RealDisk) -> Self {
-        drop((disk.remove(UNFINISHED), disk.remove(ACCOUNTS_FILE)));
+    pub(super) fn new(backup: Backup, policy: Policy) -> Self {
+        drop((backup.disk.remove(PARTIAL_FILE), backup.disk.remove(ACCOUNTS_FILE)));
         Self {
-            args,
-            client,
-            disk,
+            backup,
+            policy,
             newest: None,
             unbroken_after: Revision(0),
             saving: JoinSet::new(),
@@ -137,13 +126,13 @@ impl<'a> Bases<'a> {
         }
     }
 
-    /// Reads the state of the folder, and deletes expired files.
+    /// Reads the state of the directory, and deletes expired files.
     pub(super) fn scan(&mut self) -> Result<()> {
-        let archive = Archive::open(&self.disk)?;
+        let archive = Archive::open(&self.backup.disk)?;
         let newest = archive.bases().last().copied();
         if let Some(name) = newest.map(base_name) {
-            let saved = fs::metadata(self.disk.path().join(&name))?.modified()?;
-            self.newest = Some(Base::read(&*self.disk.open(&name)?, saved).context(name)?);
+            let saved = fs::metadata(self.backup.disk.path().join(&name))?.modified()?;
+            self.newest = Some(Base::read(&*self.backup.disk.open(&name)?, saved).context(name)?);
         }
         self.unbroken_after = archive.unbroken_after()?;
         self.changes_size_bytes = archive.size_bytes_after(newest.unwrap_or_default())?;
@@ -168,27 +157,30 @@ impl<'a> Bases<'a> {
         let auth = metadata.map(Metadata::auth_status).transpose()?;
         let is_outdated = |base: &Base| {
             auth.is_some_and(|auth| (auth.revision, auth.enabled) > base.auth)
-                || base.saved.elapsed().unwrap_or_default() >= self.args.base_every
+                || base.saved.elapsed().unwrap_or_default() >= self.policy.base_every
                 || self.changes_size_bytes >= base.size_bytes.max(CHANGES_SIZE_BYTES_MIN)
         };
         if self.is_missing() || self.newest.as_ref().is_some_and(is_outdated) {
             self.remove_expired()?;
             if self.has_space()? {
                 self.changes_size_bytes = 0;
-                self.saving.spawn(Base::save(self.client.clone(), self.disk.clone()));
+                self.saving.spawn(Base::save(self.backup.clone()));
             }
         }
         Ok(())
     }
 
     /// Returns `None` at once if no base is being saved. Cancel safe.
-    pub(super) async fn join_saving(&mut self) -> Option<Result<Base>> {
+    pub(super) async fn join_saving(&mut self) -> Option<Result<(Base, String)>> {
         Some(self.saving.join_next().await?.unwrap_or_else(|error| Err(error.into())))
     }
 
-    pub(super) fn on_saved(&mut self, saved: Result<Base>) -> Result<()> {
+    pub(super) fn on_saved(&mut self, saved: Result<(Base, String)>) -> Result<()> {
         let error = match saved {
-            Ok(base) => {
+            Ok((base, server)) => {
+                let path = self.backup.disk.path().join(base_name(base.revision));
+                let (path, size) = (path.display(), HumanBytes(base.size_bytes));
+                self.backup.reporter.info(&format!("{path}: {size}, saved from {server}"))?;
                 (self.newest, self.failure_count) = (Some(base), 0);
                 return self.remove_expired();
             }
@@ -198,7 +190,7 @@ impl<'a> Bases<'a> {
         if self.is_missing() && (!is_transient(&error) || self.failure_count >= FAILURE_COUNT_MAX) {
             return Err(error.context("saving a base, without which nothing can be restored"));
         }
-        eprintln!("saving a new base failed, and will be retried: {error:#}");
+        self.backup.reporter.warn(&format!("saving a new base failed; retrying: {error:#}"));
         self.not_before = Instant::now() + if self.is_missing() { TICK } else { RETRY_INTERVAL };
         Ok(())
     }
@@ -206,18 +198,18 @@ impl<'a> Bases<'a> {
     /// Checks that another base fits, because a full disk would also stop the changes.
     fn has_space(&mut self) -> Result<bool> {
         let needed = self.newest.as_ref().map_or(0, |base| base.size_bytes) + RESERVE_SIZE_BYTES;
-        let has_space = self.disk.free_bytes().unwrap_or(u64::MAX) >= needed;
-        let (folder, needed) = (self.args.file.display(), size_text(needed));
+        let has_space = self.backup.disk.free_bytes().unwrap_or(u64::MAX) >= needed;
+        let (path, needed) = (self.backup.disk.path().display(), HumanBytes(needed));
         ensure!(
             has_space || !self.is_missing(),
-            "{folder}: {needed} must be free on this disk for a base, without which the changes \
+            "{path}: {needed} must be free on this disk for a base, without which the changes \
              cannot be restored"
         );
         if !has_space && !self.is_disk_full {
-            eprintln!(
-                "{folder}: not enough disk space for a new base of {needed}; saving only changes. \
+            self.backup.reporter.warn(&format!(
+                "{path}: not enough disk space for a new base of {needed}; saving only changes. \
                  To free space, lower --keep"
-            );
+            ));
         }
         self.is_disk_full = !has_space;
         Ok(has_space)
@@ -225,11 +217,11 @@ impl<'a> Bases<'a> {
 
     /// Keeps the newest expired base, on which the oldest kept changes build.
     fn remove_expired(&self) -> Result<()> {
-        let mut archive = Archive::open(&self.disk)?;
+        let mut archive = Archive::open(&self.backup.disk)?;
         let is_expired = |base: &&Revision| {
-            let file = fs::metadata(self.disk.path().join(base_name(**base)));
+            let file = fs::metadata(self.backup.disk.path().join(base_name(**base)));
             let age = file.and_then(|file| file.modified()).map(|saved| saved.elapsed());
-            age.is_ok_and(|age| age.is_ok_and(|age| age >= self.args.keep))
+            age.is_ok_and(|age| age.is_ok_and(|age| age >= self.policy.keep))
         };
         match archive.bases().iter().rfind(is_expired).copied() {
             Some(needed) => Ok(archive.remove_before(needed)?),
@@ -240,12 +232,15 @@ impl<'a> Bases<'a> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::TcpListener;
+    use std::{net::TcpListener, sync::Arc};
+
+    use kvraft_client::Client;
+    use kvraft_server::RealDisk;
 
     use super::*;
 
     #[tokio::test]
-    async fn an_unfinished_base_is_removed() {
+    async fn failed_download_removes_the_partial_base() {
         let folder = tempfile::tempdir().unwrap();
         let disk = RealDisk::open(folder.path()).unwrap();
         // This server never responds.
@@ -253,8 +248,10 @@ mod tests {
         let client = Client::builder()
             .endpoints([server.local_addr().unwrap().to_string()])
             .request_timeout(Duration::from_millis(50));
-        let error = Base::save(client.build().unwrap(), disk.clone()).await.unwrap_err();
+        let client = client.build().unwrap();
+        let backup = Backup { client, disk: disk.clone(), reporter: Arc::new(()) };
+        let error = Base::save(backup).await.unwrap_err();
         assert!(is_transient(&error), "{error:#}");
-        assert!(disk.open(UNFINISHED).is_err());
+        assert!(disk.open(PARTIAL_FILE).is_err());
     }
 }

@@ -1,13 +1,11 @@
-//! Reports the lag: the age of the newest state that is durable in the folder.
+//! Reports the lag: the age of the newest state that is durable in the directory.
 
-use std::{
-    path::Path,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
+use anyhow::Result;
 use kvraft_backup::archive::{ArchiveWriter, Mark};
 
-use super::wall_ms;
+use super::{Backup, wall_ms};
 
 /// A greater lag is a warning.
 const LAG_MAX: Duration = Duration::from_secs(2);
@@ -31,23 +29,25 @@ impl LagReport {
         self.durable = writer.mark();
     }
 
-    /// Prints a line when the backup falls behind or catches up, and at intervals.
-    pub(super) fn report(&mut self, folder: &Path, lacks_base: bool) {
+    /// Reports when the backup falls behind or catches up, and at intervals.
+    pub(super) fn report(&mut self, backup: &Backup, lacks_base: bool) -> Result<()> {
         let lag = Duration::from_millis(wall_ms().saturating_sub(self.durable.wall_ms));
         let is_behind = lag > LAG_MAX;
         let interval = if is_behind { WARNING_INTERVAL } else { STATUS_INTERVAL };
         let is_due =
             |(at, was_behind): (Instant, bool)| was_behind != is_behind || at.elapsed() >= interval;
         if std::mem::take(&mut self.is_first_tick) || !self.last_line.is_none_or(is_due) {
-            return;
+            return Ok(());
         }
         self.last_line = Some((Instant::now(), is_behind));
-        let (folder, revision, lag) = (folder.display(), self.durable.revision, lag.as_secs_f32());
+        let path = backup.disk.path().display();
+        let (revision, lag) = (self.durable.revision, lag.as_secs_f32());
         let base = if lacks_base { "; not restorable until the base is saved" } else { "" };
         let status = format!("saved up to revision {revision}, lag {lag:.1} s{base}");
-        match is_behind {
-            true => eprintln!("{folder}: the backup is behind the cluster: {status}"),
-            false => println!("{folder}: {status}"),
+        if !is_behind {
+            return backup.reporter.info(&format!("{path}: {status}"));
         }
+        backup.reporter.warn(&format!("{path}: the backup is behind the cluster: {status}"));
+        Ok(())
     }
 }

@@ -114,7 +114,7 @@ impl Change {
     /// Returns a comparison that holds only once this change is applied, or `None` if there is
     /// none. `earlier` lists preceding changes that may be unapplied: the absence of a key that
     /// they write proves nothing.
-    pub(super) fn mark<'a>(&self, earlier: impl Iterator<Item = &'a Self>) -> Option<Compare> {
+    pub(super) fn guard<'a>(&self, earlier: impl Iterator<Item = &'a Self>) -> Option<Compare> {
         let is_put = |operation: &&Operation| matches!(operation, Operation::Put { .. });
         let (key, target, union) = match self.operations.iter().find(is_put) {
             Some(put) => (put.key(), CompareTarget::Mod, TargetUnion::ModRevision(self.revision)),
@@ -145,9 +145,9 @@ impl Change {
     /// Builds one transaction that makes the whole change if `after` holds.
     pub(super) fn request(&self, after: Option<Compare>) -> TxnRequest {
         let mut success: Vec<RequestOp> = self.operations.iter().map(Operation::request).collect();
-        while WIDTH < success.len() {
-            let inner = success.chunks(WIDTH).map(|some| {
-                let inner = TxnRequest { success: some.to_vec(), ..Default::default() };
+        while success.len() > WIDTH {
+            let inner = success.chunks(WIDTH).map(|chunk| {
+                let inner = TxnRequest { success: chunk.to_vec(), ..Default::default() };
                 RequestOp { request: Some(Request::RequestTxn(inner)) }
             });
             success = inner.collect();
@@ -179,11 +179,11 @@ mod tests {
     }
 
     /// Collects the keys in execution order, with their nesting depth.
-    fn flat(request: &TxnRequest, depth: usize, found: &mut Vec<(Bytes, usize)>) {
+    fn flatten_keys(request: &TxnRequest, depth: usize, found: &mut Vec<(Bytes, usize)>) {
         assert!(request.success.len() <= WIDTH);
         for operation in &request.success {
             match operation.request.as_ref().unwrap() {
-                Request::RequestTxn(inner) => flat(inner, depth + 1, found),
+                Request::RequestTxn(inner) => flatten_keys(inner, depth + 1, found),
                 Request::RequestDeleteRange(delete) => found.push((delete.key.clone(), depth)),
                 other => panic!("{other:?}"),
             }
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn events_of_one_revision_are_one_change_in_their_order() {
+    fn events_are_grouped_by_revision_in_order() {
         let put = |key: &str, lease| Operation::Put {
             key: key.to_owned().into(),
             value: "v".into(),
@@ -215,7 +215,7 @@ mod tests {
         for (count, levels) in [(1, 1), (WIDTH, 1), (WIDTH + 1, 2), (40_000, 4)] {
             let change = deletes(count);
             let mut found = Vec::new();
-            flat(&change.transaction(None).unwrap(), 1, &mut found);
+            flatten_keys(&change.transaction(None).unwrap(), 1, &mut found);
             let keys: Vec<&Bytes> = change.operations.iter().map(Operation::key).collect();
             assert_eq!(found.iter().map(|(key, _)| key).collect::<Vec<_>>(), keys);
             assert_eq!(found.iter().map(|(_, depth)| *depth).max(), Some(levels));
@@ -225,22 +225,22 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_holds_only_after_its_change() {
+    fn guard_holds_only_after_its_change() {
         let put = |revision, key: &'static str| {
             let put = Operation::Put { key: key.into(), value: "v".into(), lease: 0 };
             Change { revision, operations: vec![delete("a"), put], checksum: 0 }
         };
-        let mark = put(6, "p").mark([].iter()).unwrap();
+        let guard = put(6, "p").guard([].iter()).unwrap();
         assert_eq!(
-            (&mark.key[..], mark.target_union),
+            (&guard.key[..], guard.target_union),
             (&b"p"[..], Some(TargetUnion::ModRevision(6)))
         );
-        let mark = deletes(2).mark([put(6, "p")].iter()).unwrap();
+        let guard = deletes(2).guard([put(6, "p")].iter()).unwrap();
         assert_eq!(
-            (&mark.key[..], mark.target_union),
+            (&guard.key[..], guard.target_union),
             (&b"000000"[..], Some(TargetUnion::Version(0)))
         );
         // The key is also absent before revision 5 writes it.
-        assert_eq!(deletes(2).mark([put(5, "000000"), put(6, "p")].iter()), None);
+        assert_eq!(deletes(2).guard([put(5, "000000"), put(6, "p")].iter()), None);
     }
 }

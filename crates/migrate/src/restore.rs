@@ -1,0 +1,123 @@
+//! Creates a new cluster from a backup or from etcd's data.
+//!
+//! Invariants:
+//! - the source is not modified, and the data directory must be empty;
+//! - anything in the source that is not restored is reported, and is an error if it could matter.
+
+mod point;
+mod source;
+mod target;
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+use kvraft_backup::{EtcdFile, NewCluster, RestoreOptions, Restored};
+use kvraft_bootstrap::group_members;
+use kvraft_server::{ConfigFile, IdSalt, MemberEntry, ServerConfig};
+
+pub use self::point::{RestorePoint, parse_time};
+use self::{source::Source, target::Target};
+use crate::Reporter;
+
+/// The state to restore, and the checks to skip. `kvraft restore --help` describes each.
+#[derive(Clone, Copy, Debug)]
+pub struct Options {
+    /// For a continuous backup; by default its latest revision.
+    pub point: Option<RestorePoint>,
+    pub approximate_auth: bool,
+    pub revisions: RestoreOptions,
+    pub skip_wal: bool,
+    pub skip_v2: bool,
+    pub skip_hash_check: bool,
+}
+
+/// The result of a restore.
+#[derive(Debug)]
+pub struct Outcome {
+    pub restored: Restored,
+    /// The `HashKV` of the restored data.
+    pub hash: u32,
+    /// Warnings for the operator, one per line.
+    pub notes: String,
+}
+
+/// Restores the backup or etcd data directory at `path` into the empty `data_dir`.
+pub fn run(
+    path: &Path,
+    data_dir: &Path,
+    cluster: &NewCluster,
+    options: &Options,
+    reporter: &dyn Reporter,
+) -> Result<Outcome> {
+    // Claimed before the source is read, which can take minutes.
+    let target = Target::claim(data_dir)?;
+    let archive = point::open_archive(path)?;
+    ensure!(
+        archive.is_some() || options.point.is_none(),
+        "--at and --revision need a directory of `kvraft backup --continuous`, which {} is not",
+        path.display()
+    );
+    let chosen = archive.as_ref().map(|archive| point::choose(archive, options));
+    let chosen = chosen.transpose().with_context(|| path.display().to_string())?;
+    let base = chosen.as_ref().map(|(changes, _)| path.join(changes.base()));
+    let source = Source::open(base.as_deref().unwrap_or(path))?;
+    let source_name = || source.path.display().to_string();
+    let mut file = EtcdFile::open(&*source.file).with_context(source_name)?;
+    let mut notes = String::new();
+    match options.skip_hash_check {
+        true => notes.push_str("Warning: the checksum was not verified.\n"),
+        false => notes.extend(source.verify_checksum(&file, reporter)?),
+    }
+    if !options.skip_wal {
+        source.check_wal(&file)?;
+    }
+    notes.extend(source.check_v2(&file, options.skip_v2)?);
+    if let Some((changes, note)) = &chosen {
+        file = file.with_changes(changes).with_context(source_name)?;
+        notes.push_str(note);
+    }
+    let (disk, size) = (&target.disk, file.size_bytes());
+    let mut progress = reporter.step("copying", size);
+    let restored = kvraft_backup::restore(disk, &file, cluster, options.revisions, &mut progress);
+    let restored = restored.with_context(source_name)?;
+    // Verification reports no progress, so it is shown as a full bar.
+    progress = reporter.step("verifying the copy", size);
+    ensure!(progress(size), "the restore was cancelled");
+    let hash = kvraft_backup::verify(disk, &restored)?.hash;
+    target.keep();
+    Ok(Outcome { restored, hash, notes })
+}
+
+/// Resolves the membership by the same rules as `kvraft server`. `name` or `id` selects this server
+/// among `members`. Without members, it is the only one.
+pub fn new_cluster(
+    data_dir: &Path,
+    name: Option<&str>,
+    id: Option<u64>,
+    members: &[MemberEntry],
+    token: &str,
+) -> Result<NewCluster> {
+    let [client, peer] = [2379, 2380].map(|port| ([127, 0, 0, 1], port).into());
+    let mut file = ConfigFile::from(&ServerConfig::alone(data_dir.to_owned(), client, peer));
+    (file.cluster, file.cluster_token) = (None, Some(token.to_owned()));
+    if members.is_empty() {
+        file.member = id.or(Some(1));
+        for member in &mut file.members {
+            (member.id, member.name) = (file.member, name.unwrap_or_default().to_owned());
+        }
+    } else {
+        ensure!(
+            name.is_some() || id.is_some(),
+            "--initial-cluster has several members: select this server with --name"
+        );
+        (file.member, file.name) = (id, name.map(str::to_owned));
+        file.members = group_members(members, name.filter(|_| id.is_none()));
+    }
+    IdSalt::of_new_cluster(&file).apply(&mut file);
+    let config = file.resolve()?;
+    let directory = kvraft_server::random_u64() | 1;
+    // Two restores of one backup differ by their addresses, or at random if none are given.
+    let salt = if members.is_empty() { directory } else { config.cluster.0 };
+    let (token, members) = (format!("{token} {salt}"), config.first_members()?);
+    Ok(NewCluster { token, member: config.member, members, directory })
+}

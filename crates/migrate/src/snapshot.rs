@@ -1,0 +1,90 @@
+//! Saves a running cluster or a stopped server to a file in etcd's snapshot format.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+use indicatif::HumanBytes;
+use kvraft_backup::{Exported, sha256};
+use kvraft_base::DiskFile;
+use kvraft_client::{Client, EndpointId, Error};
+use kvraft_server::RealDisk;
+use sha2::{Digest as _, Sha256};
+
+use crate::{Reporter, file::PartialFile};
+
+/// Saves a running cluster to `path`. Dropping the future removes the partial file.
+pub async fn save(
+    client: &Client,
+    path: &Path,
+    overwrite: bool,
+    reporter: &dyn Reporter,
+) -> Result<()> {
+    let partial = PartialFile::create(path, overwrite)?;
+    let (endpoint, server) = choose_server(client).await?;
+    let size = HumanBytes(download(client, endpoint, &*partial.file, reporter).await?);
+    partial.finish()?;
+    reporter.info(&format!("{}: {size}, saved from {server}", path.display()))
+}
+
+/// Saves the data directory of a stopped server to `path`.
+pub fn export(
+    disk: &RealDisk,
+    path: &Path,
+    overwrite: bool,
+    reporter: &dyn Reporter,
+) -> Result<Exported> {
+    let partial = PartialFile::create(path, overwrite)?;
+    let (file, schemes) = (&*partial.file, ("http", "http"));
+    let table_size = std::fs::metadata(disk.path().join("table")).map_or(0, |table| table.len());
+    let done =
+        kvraft_backup::export(disk, schemes, file, &mut reporter.step("writing", table_size))
+            .with_context(|| format!("data directory {}", disk.path().display()))?;
+    let sum = sha256(file, done.size_bytes, &mut reporter.step("checksum", done.size_bytes))?;
+    file.write_at(done.size_bytes, &sum)?;
+    partial.finish()?;
+    Ok(done)
+}
+
+/// Downloads a server's snapshot, verifies its checksum, and returns its size.
+pub(crate) async fn download(
+    client: &Client,
+    endpoint: EndpointId,
+    file: &dyn DiskFile,
+    reporter: &dyn Reporter,
+) -> Result<u64> {
+    let mut snapshot = client.snapshot(endpoint).await.context("requesting a snapshot")?;
+    let (mut size, mut sum, mut progress) = (0, Sha256::new(), None);
+    // The last chunk is the checksum of all earlier chunks.
+    let mut last = bytes::Bytes::new();
+    while let Some(part) = snapshot.next().await.context("receiving the snapshot")? {
+        sum.update(&last);
+        last = part.blob;
+        file.write_at(size, &last)?;
+        size += last.len() as u64;
+        let start = || reporter.step("saving", part.remaining_bytes + size);
+        ensure!(progress.get_or_insert_with(start)(last.len() as u64), "the backup was cancelled");
+    }
+    ensure!(sum.finalize()[..] == last[..], "the snapshot does not match its checksum: try again");
+    Ok(size)
+}
+
+/// Returns the id and name of the leader, which has every acknowledged write, or else of any server
+/// that responds.
+pub(crate) async fn choose_server(client: &Client) -> Result<(EndpointId, String)> {
+    let leader = client.find_leader().await;
+    if let Some((endpoint, name)) = client.endpoints().find(|(id, _)| Some(*id) == leader) {
+        return Ok((endpoint, name.to_owned()));
+    }
+    let mut failure = None;
+    for (endpoint, name) in client.endpoints() {
+        match client.status(endpoint).await {
+            Ok(_) => return Ok((endpoint, name.to_owned())),
+            // A server's rejection is more informative than a connection error.
+            Err(error) if failure.is_none() || matches!(error, Error::Refused { .. }) => {
+                failure = Some(error);
+            }
+            Err(_) => {}
+        }
+    }
+    Err(failure.context("no endpoint is given")?).context("requesting a snapshot")
+}
