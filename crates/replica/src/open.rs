@@ -1,7 +1,7 @@
 //! Opens a server's lanes from its disk. Production and the simulator share this recovery code.
 
 use kvraft_base::{
-    ClusterId, Damage, Disk, DiskError, DiskErrorKind, HardState, Instant, Position,
+    ClusterId, Damage, Disk, DiskError, DiskErrorKind, HardState, Instant, MemberId, Position,
 };
 use kvraft_kv::{StateError, Unsupported, Versions, WatchOptions, Watching};
 use kvraft_raft::{Config, Raft, Start, StartError};
@@ -13,7 +13,7 @@ use crate::{
     machine::{MachineLane, MachineOptions},
     node::{Node, NodeOptions},
     router::{Inboxes, LaneId},
-    table_lane::TableLane,
+    table_lane::{SNAPSHOT_CHUNK_BYTES, TableLane},
 };
 
 /// The configuration of everything below the edge.
@@ -39,6 +39,25 @@ pub struct OpenOptions {
     pub incarnation: u64,
     /// The seed for randomised timeouts.
     pub seed: u64,
+}
+
+impl OpenOptions {
+    /// The default options for a member of a cluster.
+    #[must_use]
+    pub fn new(member: MemberId, cluster: ClusterId) -> Self {
+        Self {
+            raft: Config::new(member),
+            store: Options::default(),
+            node: NodeOptions::default(),
+            machine: MachineOptions::default(),
+            watch: WatchOptions::default(),
+            snapshot_chunk_bytes: SNAPSHOT_CHUNK_BYTES,
+            versions: Versions::OF_BUILD,
+            cluster,
+            incarnation: 1,
+            seed: 1,
+        }
+    }
 }
 
 /// The reason why a server's state could not be opened. No previously trusted data was modified.

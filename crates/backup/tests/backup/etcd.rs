@@ -1,6 +1,6 @@
 //! Tests that data moved between etcd and kvraft keeps etcd's hash.
 
-use std::{collections::BTreeMap, io::Read as _, ops::ControlFlow, time::Duration};
+use std::{collections::BTreeMap, io::Read as _, ops::ControlFlow};
 
 use bytes::Bytes;
 use kvraft_backup::{
@@ -8,16 +8,14 @@ use kvraft_backup::{
     missing_in_wal, restore, sha256, verify, verify_checksum,
 };
 use kvraft_base::{
-    ClusterId, Disk, DiskFile, Entry, EntryKind, HardState, Index, Instant, MemberId, Members,
-    Prng, Revision, Term, Write, WriteId,
+    ClusterId, Disk, DiskFile, Entry, EntryKind, HardState, Index, MemberId, Members, Prng,
+    Revision, Term, Write, WriteId,
 };
 use kvraft_bolt::{Bolt, BoltWriter};
 use kvraft_fuzzing::mutated;
-use kvraft_kv::{Command, KeyValue, Origin, PutRequest, Request, Versions};
+use kvraft_kv::{Command, KeyValue, Origin, PutRequest, Request};
 use kvraft_raft::RoleName;
-use kvraft_replica::{
-    LaneOutput, MachineOptions, NodeOptions, Now, OpenOptions, Replica, SNAPSHOT_CHUNK_BYTES,
-};
+use kvraft_replica::Replica;
 use kvraft_simdisk::{CrashPolicy, DiskCosts, SimDisk};
 use kvraft_store::{Identity, OpenError, Options};
 
@@ -58,39 +56,8 @@ fn restore_to(
     restore(disk, &EtcdFile::open(file)?, &new_cluster(), options, &mut |_| true)
 }
 
-/// Starts the server, and lets its lanes work for ten virtual seconds.
 fn run(disk: &dyn Disk, restored: &Restored) -> Replica {
-    let options = OpenOptions {
-        raft: kvraft_raft::Config::new(ME),
-        store: Options::default(),
-        node: NodeOptions::default(),
-        machine: MachineOptions::default(),
-        snapshot_chunk_bytes: SNAPSHOT_CHUNK_BYTES,
-        watch: kvraft_kv::WatchOptions::default(),
-        versions: Versions::OF_BUILD,
-        cluster: restored.cluster,
-        incarnation: 1,
-        seed: 1,
-    };
-    let mut replica = kvraft_replica::open(disk, options, Now::default()).expect("it starts");
-    let mut outputs = Vec::new();
-    for ms in 0..10_000 {
-        let now = Now { instant: Instant::ZERO + Duration::from_millis(ms), wall_ms: ms };
-        let (mut nodes, mut journals, mut machines) = (Vec::new(), Vec::new(), Vec::new());
-        for output in std::mem::take(&mut outputs) {
-            match output {
-                LaneOutput::Node(input) => nodes.push(input),
-                LaneOutput::Journal(input) => journals.push(input),
-                LaneOutput::Machine(input) => machines.push(input),
-                LaneOutput::Fatal(fatal) => panic!("{fatal}"),
-                _ => {}
-            }
-        }
-        replica.node.step(now, &mut nodes, &mut outputs);
-        replica.journal.step(now, &mut journals, &mut outputs);
-        replica.machine.step(now, &mut machines, &mut outputs);
-    }
-    replica
+    crate::run_server(disk, ME, restored.cluster).expect("the server starts")
 }
 
 /// A server restored from an etcd snapshot becomes leader and has etcd's hash.

@@ -1,21 +1,17 @@
 //! Tests forcing a new cluster from one of three servers, on a simulated disk.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use kvraft_backup::{RecoverError, Survey, export, force_new_cluster, survey};
 use kvraft_base::{
-    ClusterId, Damage, Disk, Entry, EntryKind, HardState, Index, Instant, MemberId, MemberInfo,
-    Members, Position, Prng, Term, Write, WriteId,
+    ClusterId, Damage, Disk, Entry, EntryKind, HardState, Index, MemberId, MemberInfo, Members,
+    Position, Prng, Term, Write, WriteId,
 };
-use kvraft_kv::{Command, Origin, PutRequest, Request, Versions};
+use kvraft_kv::{Command, Origin, PutRequest, Request};
 use kvraft_raft::RoleName;
-use kvraft_replica::{
-    LaneOutput, MachineOptions, NodeOptions, Now, OpenOptions, Replica, ReplicaError,
-    SNAPSHOT_CHUNK_BYTES,
-};
 use kvraft_simdisk::{CrashPolicy, DiskCosts, SimDisk};
 use kvraft_store::{Identity, OpenError, Options};
+
+use crate::run_server;
 
 const ME: MemberId = MemberId(2);
 const OLD: ClusterId = ClusterId(7);
@@ -61,47 +57,6 @@ fn survivor() -> SimDisk {
     disk
 }
 
-fn start(disk: &dyn Disk, cluster: ClusterId) -> Replica {
-    try_start(disk, cluster).expect("the directory can be opened")
-}
-
-fn try_start(disk: &dyn Disk, cluster: ClusterId) -> Result<Replica, ReplicaError> {
-    let options = OpenOptions {
-        raft: kvraft_raft::Config::new(ME),
-        store: Options::default(),
-        node: NodeOptions::default(),
-        machine: MachineOptions::default(),
-        snapshot_chunk_bytes: SNAPSHOT_CHUNK_BYTES,
-        watch: kvraft_kv::WatchOptions::default(),
-        versions: Versions::OF_BUILD,
-        cluster,
-        incarnation: 1,
-        seed: 1,
-    };
-    kvraft_replica::open(disk, options, Now::default())
-}
-
-/// Lets the lanes work for ten virtual seconds.
-fn run(replica: &mut Replica) {
-    let mut outputs = Vec::new();
-    for ms in 0..10_000 {
-        let now = Now { instant: Instant::ZERO + Duration::from_millis(ms), wall_ms: ms };
-        let (mut nodes, mut journals, mut machines) = (Vec::new(), Vec::new(), Vec::new());
-        for output in std::mem::take(&mut outputs) {
-            match output {
-                LaneOutput::Node(input) => nodes.push(input),
-                LaneOutput::Journal(input) => journals.push(input),
-                LaneOutput::Machine(input) => machines.push(input),
-                LaneOutput::Fatal(fatal) => panic!("{fatal}"),
-                _ => {}
-            }
-        }
-        replica.node.step(now, &mut nodes, &mut outputs);
-        replica.journal.step(now, &mut journals, &mut outputs);
-        replica.machine.step(now, &mut machines, &mut outputs);
-    }
-}
-
 fn look(disk: &SimDisk) -> Survey {
     survey(disk, &Options::default()).expect("the directory can be opened")
 }
@@ -122,8 +77,7 @@ fn survivor_becomes_the_sole_leader() {
     assert_eq!(after.members.id_max(), MemberId(5));
     assert_eq!(after.members.info(ME).map(|info| info.name.as_str()), Some("b"));
 
-    let mut replica = start(&disk, NEW);
-    run(&mut replica);
+    let replica = run_server(&disk, ME, NEW).expect("the server starts");
     let status = replica.node.raft().status();
     assert_eq!(status.role, RoleName::Leader);
     assert!(Term(5) < status.term && Index(11) < status.commit, "{status:?}");
@@ -175,8 +129,7 @@ fn survivor_with_lost_entries_still_leads() {
     assert!(!before.is_whole(), "{before:?}");
     let after = force_new_cluster(&disk, &Options::default(), NEW).expect("the disk works");
     assert!(after.is_whole() && look(&disk).is_whole(), "{after:?}");
-    let mut replica = start(&disk, NEW);
-    run(&mut replica);
+    let replica = run_server(&disk, ME, NEW).expect("the server starts");
     assert_eq!(replica.node.raft().status().role, RoleName::Leader);
 }
 
@@ -199,8 +152,7 @@ fn truncated_journal_stays_unstartable_after_inspection() {
     }
     let after = force_new_cluster(&disk, &Options::default(), NEW).expect("the disk works");
     assert!(after.is_whole() && look(&disk).is_whole(), "{after:?}");
-    let mut replica = start(&disk, NEW);
-    run(&mut replica);
+    let replica = run_server(&disk, ME, NEW).expect("the server starts");
     assert_eq!(replica.node.raft().status().role, RoleName::Leader);
 }
 
@@ -227,7 +179,7 @@ fn unreadable_file_error_suggests_a_fix() {
     {
         let disk = survivor();
         assert!(disk.break_sector(path, 0));
-        let error = try_start(&disk, OLD).map(drop).expect_err("it cannot be read");
+        let error = run_server(&disk, ME, OLD).map(drop).expect_err("it cannot be read");
         assert!(error.to_string().contains(advice), "{error}");
     }
 }

@@ -1,6 +1,7 @@
 //! Tests of single lanes and of whole replicas, stepped manually.
 
 mod damaged;
+mod harness;
 mod nodes;
 mod replicas;
 mod table_lane;

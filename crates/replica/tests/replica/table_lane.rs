@@ -4,8 +4,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 use kvraft_base::{
-    ClusterId, Disk, DiskErrorKind, Entry, EntryKind, Index, Instant, MemberId, Members, Position,
-    Term,
+    Disk, DiskErrorKind, Entry, EntryKind, Index, Instant, MemberId, Position, Term,
 };
 use kvraft_kv::{
     Command, CompactRequest, DeleteRangeRequest, Kv, Origin, PutRequest, Request, RequestOp,
@@ -17,10 +16,8 @@ use kvraft_replica::{
 use kvraft_simdisk::{DiskCosts, SimDisk};
 use kvraft_store::{Identity, Options, Table};
 
-const A: MemberId = MemberId(1);
-const B: MemberId = MemberId(2);
-const C: MemberId = MemberId(3);
-const CLUSTER: ClusterId = ClusterId(1);
+use crate::harness::{A, B, C, CLUSTER, founders};
+
 /// No chunk is sent.
 const NONE: [u64; 0] = [];
 
@@ -40,8 +37,7 @@ fn lane_on(disk: &SimDisk, member: MemberId) -> TableLane {
 
 /// A new table on a disk that is not formatted.
 fn table_on(disk: &dyn Disk, member: MemberId) -> Table {
-    let members = Members::new([A, B, C]).expect("three members are a cluster");
-    let identity = Identity { cluster: CLUSTER, member, members, directory: 1 };
+    let identity = Identity { cluster: CLUSTER, member, members: founders(), directory: 1 };
     kvraft_store::format(disk, &identity).expect("the disk is new");
     let opened = kvraft_store::open(disk, &Options::default(), Some((CLUSTER, member)));
     opened.expect("the disk is formatted").table
@@ -102,55 +98,55 @@ fn all_parts(from: MemberId, index: u64) -> Vec<SnapshotChunk> {
     let mut taken = 0;
     while taken < parts.len() {
         let seq = parts[taken].seq;
-        parts.extend(chunks(say_taken(&mut sender, index, seq)));
+        parts.extend(chunks(acknowledge(&mut sender, index, seq)));
         taken += 1;
     }
     parts
 }
 
-fn say_taken(sender: &mut TableLane, index: u64, seq: u64) -> Vec<NodeIn> {
+fn acknowledge(sender: &mut TableLane, index: u64, seq: u64) -> Vec<NodeIn> {
     step(sender, TableIn::ExportTaken { to: C, position: position(index), seq })
 }
 
-fn numbers(said: Vec<NodeIn>) -> Vec<u64> {
-    chunks(said).iter().map(|chunk| chunk.seq).collect()
+fn numbers(emitted: Vec<NodeIn>) -> Vec<u64> {
+    chunks(emitted).iter().map(|chunk| chunk.seq).collect()
 }
 
-fn chunks(said: Vec<NodeIn>) -> Vec<SnapshotChunk> {
+fn chunks(emitted: Vec<NodeIn>) -> Vec<SnapshotChunk> {
     let chunk = |input| match input {
         NodeIn::SnapshotChunk { chunk, .. } => Some(chunk),
         _ => None,
     };
-    said.into_iter().filter_map(chunk).collect()
+    emitted.into_iter().filter_map(chunk).collect()
 }
 
 fn import(lane: &mut TableLane, from: MemberId, chunk: &SnapshotChunk) -> Vec<NodeIn> {
     step(lane, TableIn::Import { from, chunk: chunk.clone() })
 }
 
-fn is_taken(said: &[NodeIn], number: u64) -> bool {
-    matches!(said, [NodeIn::ImportTaken { seq, .. }] if *seq == number)
+fn is_taken(emitted: &[NodeIn], number: u64) -> bool {
+    matches!(emitted, [NodeIn::ImportTaken { seq, .. }] if *seq == number)
 }
 
 /// A restarted receiver immediately reports that it lacks the beginning of the incoming snapshot.
 #[test]
-fn a_lost_beginning_is_said() {
+fn restarted_receiver_reports_an_unknown_snapshot() {
     let parts = parts(A, 9);
-    assert!(2 < parts.len());
+    assert!(parts.len() > 2);
     let mut receiver = lane(C);
     assert!(is_taken(&import(&mut receiver, A, &parts[0]), 0));
     assert!(is_taken(&import(&mut receiver, A, &parts[1]), 1));
     let mut restarted = lane(C);
-    let said = import(&mut restarted, A, &parts[2]);
+    let emitted = import(&mut restarted, A, &parts[2]);
     assert!(
-        matches!(&said[..], [NodeIn::ImportUnknown { from: A, position: p }] if *p == position(9)),
-        "{said:?}"
+        matches!(&emitted[..], [NodeIn::ImportUnknown { from: A, position: p }] if *p == position(9)),
+        "{emitted:?}"
     );
 }
 
 /// A dropped import is removed from disk and starts over, even if it had superseded another.
 #[test]
-fn what_was_dropped_begins_anew() {
+fn dropped_import_starts_over() {
     let (old, new) = (parts(A, 9), parts(B, 12));
     let disk = SimDisk::new("disk", DiskCosts::FREE);
     let mut receiver = lane_on(&disk, C);
@@ -160,15 +156,15 @@ fn what_was_dropped_begins_anew() {
     assert!(disk.open("table.new").is_ok());
     assert!(step(&mut receiver, TableIn::ImportDrop).is_empty());
     assert!(disk.open("table.new").is_err());
-    let said = import(&mut receiver, B, &new[2]);
-    assert!(matches!(said[..], [NodeIn::ImportUnknown { .. }]), "{said:?}");
+    let emitted = import(&mut receiver, B, &new[2]);
+    assert!(matches!(emitted[..], [NodeIn::ImportUnknown { .. }]), "{emitted:?}");
     assert!(is_taken(&import(&mut receiver, B, &new[0]), 0));
 }
 
 /// A follower that received all chunks may have lost them, or its last message may have been lost.
 /// The last chunk is resent so that it reports which.
 #[test]
-fn who_has_taken_everything_is_asked_all_the_same() {
+fn last_chunk_is_resent_after_all_are_acknowledged() {
     let mut sender = lane(A);
     let mut last = export(&mut sender, A, 9).pop().expect("a snapshot has parts");
     loop {
@@ -178,32 +174,32 @@ fn who_has_taken_everything_is_asked_all_the_same() {
     }
     let again = chunks(step(&mut sender, TableIn::ExportResend { to: C }));
     assert_eq!(again.iter().map(|chunk| chunk.seq).collect::<Vec<_>>(), [last.seq]);
-    let said = import(&mut lane(C), A, &again[0]);
-    assert!(matches!(said[..], [NodeIn::ImportUnknown { .. }]), "{said:?}");
+    let emitted = import(&mut lane(C), A, &again[0]);
+    assert!(matches!(emitted[..], [NodeIn::ImportUnknown { .. }]), "{emitted:?}");
 }
 
 /// Reordered chunks are all accepted once their predecessors have arrived.
 #[test]
-fn chunks_in_reversed_order_are_all_taken() {
+fn reordered_chunks_are_all_accepted() {
     let parts = all_parts(A, 9);
     let mut receiver = lane(C);
     assert!(is_taken(&import(&mut receiver, A, &parts[0]), 0));
-    let mut said = Vec::new();
+    let mut emitted = Vec::new();
     for window in parts[1..].chunks(4) {
         let (first, early) = window.split_first().expect("a window has chunks");
         for chunk in early.iter().rev() {
             assert!(is_taken(&import(&mut receiver, A, chunk), first.seq - 1));
         }
-        said = import(&mut receiver, A, first);
+        emitted = import(&mut receiver, A, first);
         let last = window.last().expect("a window has chunks").seq;
-        assert!(is_taken(&said[..1], last), "{said:?}");
+        assert!(is_taken(&emitted[..1], last), "{emitted:?}");
     }
-    assert!(matches!(said[..], [_, NodeIn::ImportReady { from: A, .. }]), "{said:?}");
+    assert!(matches!(emitted[..], [_, NodeIn::ImportReady { from: A, .. }]), "{emitted:?}");
 }
 
 /// The last acknowledgement is repeated only when there is a gap after it.
 #[test]
-fn a_gap_is_told_by_saying_again_what_was_taken_last() {
+fn gap_causes_a_duplicate_acknowledgement() {
     let parts = parts(A, 9);
     let mut receiver = lane(C);
     assert!(is_taken(&import(&mut receiver, A, &parts[0]), 0));
@@ -229,7 +225,7 @@ fn a_chunk_far_ahead_is_not_kept() {
 
 /// A corrupt early chunk is detected when its turn comes, and the import starts over.
 #[test]
-fn a_damaged_early_chunk_is_thrown_away_with_the_rest() {
+fn corrupt_early_chunk_discards_the_import() {
     let parts = parts(A, 9);
     let mut receiver = lane(C);
     assert!(is_taken(&import(&mut receiver, A, &parts[0]), 0));
@@ -243,15 +239,15 @@ fn a_damaged_early_chunk_is_thrown_away_with_the_rest() {
 /// The first missing chunk is resent immediately, but duplicate acknowledgements cause no
 /// retransmission storm.
 #[test]
-fn what_is_missing_is_repeated_once() {
+fn missing_chunk_is_retransmitted_once() {
     let mut sender = lane(A);
     assert_eq!(export(&mut sender, A, 9).len(), 4);
-    assert_eq!(numbers(say_taken(&mut sender, 9, 0)), [4]);
-    assert_eq!(numbers(say_taken(&mut sender, 9, 0)), [1]);
-    assert_eq!(numbers(say_taken(&mut sender, 9, 0)), NONE);
-    assert_eq!(numbers(say_taken(&mut sender, 9, 2)), [5, 6]);
-    assert_eq!(numbers(say_taken(&mut sender, 9, 1)), NONE, "it is old");
-    assert_eq!(numbers(say_taken(&mut sender, 9, 2)), [3]);
+    assert_eq!(numbers(acknowledge(&mut sender, 9, 0)), [4]);
+    assert_eq!(numbers(acknowledge(&mut sender, 9, 0)), [1]);
+    assert_eq!(numbers(acknowledge(&mut sender, 9, 0)), NONE);
+    assert_eq!(numbers(acknowledge(&mut sender, 9, 2)), [5, 6]);
+    assert_eq!(numbers(acknowledge(&mut sender, 9, 1)), NONE, "it is old");
+    assert_eq!(numbers(acknowledge(&mut sender, 9, 2)), [3]);
     assert_eq!(numbers(step(&mut sender, TableIn::ExportResend { to: C })), [3, 4, 5, 6]);
 }
 
@@ -261,19 +257,19 @@ fn what_is_missing_is_repeated_once() {
 fn the_last_chunk_is_repeated_only_when_it_is_overdue() {
     let mut sender = lane(A);
     let mut last = export(&mut sender, A, 9).len() as u64 - 1;
-    while let Some(seq) = numbers(say_taken(&mut sender, 9, last - 1)).pop() {
+    while let Some(seq) = numbers(acknowledge(&mut sender, 9, last - 1)).pop() {
         last = seq;
     }
-    assert_eq!(numbers(say_taken(&mut sender, 9, last - 1)), NONE);
+    assert_eq!(numbers(acknowledge(&mut sender, 9, last - 1)), NONE);
     assert_eq!(numbers(step(&mut sender, TableIn::ExportResend { to: C })), [last]);
     for seq in [last, last, u64::MAX, u64::MAX] {
-        assert_eq!(numbers(say_taken(&mut sender, 9, seq)), NONE);
+        assert_eq!(numbers(acknowledge(&mut sender, 9, seq)), NONE);
     }
 }
 
 /// One duplicate acknowledgement causes one retransmission, not one in every later window.
 #[test]
-fn a_needless_repeat_brings_no_other() {
+fn spurious_retransmission_causes_no_further_ones() {
     let (mut sender, mut receiver) = (lane(A), lane(C));
     let mut under_way = export(&mut sender, A, 9);
     let mut sent: Vec<u64> = under_way.iter().map(|chunk| chunk.seq).collect();
@@ -281,8 +277,8 @@ fn a_needless_repeat_brings_no_other() {
     while !under_way.is_empty() {
         let mut answers = Vec::new();
         for chunk in under_way.drain(..) {
-            for said in import(&mut receiver, A, &chunk) {
-                answers.extend(match said {
+            for emitted in import(&mut receiver, A, &chunk) {
+                answers.extend(match emitted {
                     NodeIn::ImportTaken { seq, .. } => Some(seq),
                     _ => None,
                 });
@@ -293,20 +289,20 @@ fn a_needless_repeat_brings_no_other() {
             doubled = true;
         }
         for seq in answers {
-            under_way.extend(chunks(say_taken(&mut sender, 9, seq)));
+            under_way.extend(chunks(acknowledge(&mut sender, 9, seq)));
         }
         sent.extend(under_way.iter().map(|chunk| chunk.seq));
     }
     let count = sent.len();
     sent.sort_unstable();
     sent.dedup();
-    assert!(8 < sent.len(), "there is time for another");
+    assert!(sent.len() > 8, "there is time for another");
     assert_eq!(count - sent.len(), 1);
 }
 
 /// Steps the lane until it stops sending itself messages, and returns all other outputs.
 fn run(lane: &mut TableLane, mut inbox: Vec<TableIn>) -> Vec<LaneOutput> {
-    let mut said = Vec::new();
+    let mut emitted = Vec::new();
     while !inbox.is_empty() {
         let mut outputs = Vec::new();
         lane.step(Now::default(), &mut inbox, &mut outputs);
@@ -314,16 +310,19 @@ fn run(lane: &mut TableLane, mut inbox: Vec<TableIn>) -> Vec<LaneOutput> {
             match output {
                 LaneOutput::Table(input) => inbox.push(input),
                 LaneOutput::Fatal(fatal) => panic!("{fatal}"),
-                other => said.push(other),
+                other => emitted.push(other),
             }
         }
     }
-    said
+    emitted
 }
 
 /// Counts the notifications to the machine that the table was rewritten.
-fn moves(said: &[LaneOutput]) -> usize {
-    said.iter().filter(|output| matches!(output, LaneOutput::Machine(MachineIn::Moved(_)))).count()
+fn moves(emitted: &[LaneOutput]) -> usize {
+    emitted
+        .iter()
+        .filter(|output| matches!(output, LaneOutput::Machine(MachineIn::Moved(_))))
+        .count()
 }
 
 /// Removes all records that [`export`] has written.
@@ -341,7 +340,7 @@ fn removal(index: u64) -> Vec<TableIn> {
 /// Defragmentation reclaims the space of removed records. A snapshot transfer in progress
 /// continues, and later checkpoints go to the new table.
 #[test]
-fn a_table_is_written_anew_while_it_is_sent() {
+fn table_is_defragmented_during_an_export() {
     let disk = SimDisk::new("disk", DiskCosts::FREE);
     let mut sender = lane_on(&disk, A);
     let first = export(&mut sender, A, 9);
@@ -354,12 +353,12 @@ fn a_table_is_written_anew_while_it_is_sent() {
 
     let mut receiver = lane(C);
     let mut parts = VecDeque::from(first);
-    let mut said = Vec::new();
+    let mut emitted = Vec::new();
     while let Some(part) = parts.pop_front() {
-        said = import(&mut receiver, A, &part);
-        parts.extend(chunks(say_taken(&mut sender, 9, part.seq)));
+        emitted = import(&mut receiver, A, &part);
+        parts.extend(chunks(acknowledge(&mut sender, 9, part.seq)));
     }
-    assert!(matches!(said[..], [_, NodeIn::ImportReady { from: A, .. }]), "{said:?}");
+    assert!(matches!(emitted[..], [_, NodeIn::ImportReady { from: A, .. }]), "{emitted:?}");
     assert_eq!(moves(&run(&mut sender, removal(11))), 0);
     drop(sender);
     let opened = Table::open(&disk, &Options::default()).expect("the table is whole");
@@ -373,9 +372,9 @@ fn gentle_upkeep_removes_the_same_in_more_slices() {
         let mut lane = lane(A);
         export(&mut lane, A, 8);
         lane.set_gentle(is_gentle);
-        let said = run(&mut lane, removal(10));
+        let emitted = run(&mut lane, removal(10));
         assert!(lane.is_compacted(Index(10)));
-        let commits = said.iter().filter(|output| matches!(output, LaneOutput::Machine(_)));
+        let commits = emitted.iter().filter(|output| matches!(output, LaneOutput::Machine(_)));
         (commits.count(), lane.space().in_use_bytes)
     };
     let ((full_count, full_left), (gentle_count, gentle_left)) = (remove(false), remove(true));
@@ -413,28 +412,28 @@ fn a_copy_makes_upkeep_urgent_when_a_compaction_holds_it_up() {
 
 /// Removing records frees space within the table's file, and the node is notified.
 #[test]
-fn room_within_the_table_is_told() {
+fn free_space_in_the_table_is_reported() {
     let disk = SimDisk::new("disk", DiskCosts::FREE);
     let options = Options { reserve_size_bytes: 500_000, ..Options::default() };
     let table = table_on(&disk, A);
     let (handle, versions) = (disk.handle(), Versions::OF_BUILD);
     let mut lane = TableLane::new(handle, options, SNAPSHOT_CHUNK_BYTES, versions, table);
-    let told = |said: Vec<LaneOutput>| {
-        let told = said.into_iter().filter_map(|output| match output {
+    let reports = |emitted: Vec<LaneOutput>| {
+        let reports = emitted.into_iter().filter_map(|output| match output {
             LaneOutput::Node(NodeIn::TableRoom(has_room)) => Some(has_room),
             _ => None,
         });
-        told.collect::<Vec<_>>()
+        reports.collect::<Vec<_>>()
     };
-    assert!(told(run(&mut lane, vec![commit(&filled(9))])).is_empty());
-    assert_eq!(told(run(&mut lane, removal(11))), [true]);
-    assert!(told(run(&mut lane, removal(12))).is_empty(), "it was told");
+    assert!(reports(run(&mut lane, vec![commit(&filled(9))])).is_empty());
+    assert_eq!(reports(run(&mut lane, removal(11))), [true]);
+    assert!(reports(run(&mut lane, removal(12))).is_empty(), "only changes are reported");
 }
 
 /// An incoming snapshot occupies the only temporary file name, so a requested defragmentation waits
 /// until it is gone.
 #[test]
-fn a_table_is_not_written_anew_while_another_arrives() {
+fn defragmentation_waits_for_an_import() {
     let mut receiver = lane(C);
     run(&mut receiver, removal(5));
     let parts = parts(A, 9);
@@ -462,7 +461,7 @@ fn a_full_disk_leaves_the_table_as_it_is() {
     assert_eq!(moves(&run(&mut lane, vec![TableIn::Defragment])), 0);
     let refused = lane.defragmented().expect("it is over").expect_err("there was no room");
     assert_eq!(refused.kind, DiskErrorKind::Full);
-    assert!(disk.open("table.new").is_err(), "what was begun is gone");
+    assert!(disk.open("table.new").is_err(), "the partial copy is removed");
     disk.set_capacity(None);
     run(&mut lane, removal(10));
     assert_eq!(moves(&run(&mut lane, vec![TableIn::Defragment])), 1);
@@ -472,7 +471,7 @@ fn a_full_disk_leaves_the_table_as_it_is() {
 /// A snapshot that ran out of space is ignored for a while. If the sender were notified, it would
 /// restart immediately and fill the disk again, in a loop.
 #[test]
-fn a_snapshot_without_room_is_not_received_again_at_once() {
+fn import_backs_off_after_running_out_of_space() {
     let disk = SimDisk::new("disk", DiskCosts::FREE);
     let mut receiver = lane_on(&disk, C);
     let parts = parts(A, 9);
@@ -481,7 +480,7 @@ fn a_snapshot_without_room_is_not_received_again_at_once() {
     assert!(is_taken(&import(&mut receiver, A, &parts[0]), 0));
     has_left(20 << 20);
     assert!(import(&mut receiver, A, &parts[1]).is_empty());
-    assert!(disk.open("table.new").is_err(), "its room is given back");
+    assert!(disk.open("table.new").is_err(), "its space is freed");
     has_left(41 << 20);
     for part in [&parts[2], &parts[0], &parts[1]] {
         assert!(import(&mut receiver, A, part).is_empty(), "there is no more room than before");

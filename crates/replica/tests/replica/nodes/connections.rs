@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use kvraft_base::{
     Ticket,
     limits::{FRAME_SIZE_BYTES_MAX, REQUEST_SIZE_BYTES_MAX},
 };
+use kvraft_kv::Origin;
 use kvraft_raft::{Body, Event, PeerState};
+use kvraft_replica::{ConnectionKind, Frame, NodeIn, NodeOptions};
 
-use super::group::{A, B, C, Group, Sent};
-use kvraft_replica::{ClientRequest, ConnectionKind, Frame, NodeIn, NodeOptions};
+use crate::harness::{A, B, C, NodeGroup as Group, Sent, incarnation, proposal};
 
 const HEARTBEAT: Duration = Duration::from_millis(100);
 
@@ -21,25 +21,15 @@ fn c_has_missed_much() -> Group {
         config.catch_up_bytes_min = 16 << 10;
         config.append_size_bytes_max = 4 << 10;
     });
-    cut_c_off(&mut group);
-    group.pass = Box::new(|_| true);
-    group.said.clear();
-    group.events.clear();
-    group
-}
-
-fn cut_c_off(group: &mut Group) {
-    group.pass = Box::new(|sent| sent.from != C && sent.to != C);
+    group.isolate(C);
     for _ in 0..64 {
-        group.put_value(A, Bytes::from(vec![7; 1024]));
+        group.propose(A, Group::put_of(vec![7; 1024]));
         group.settle();
     }
-}
-
-/// Restores the connection to C.
-fn reconnect(group: &mut Group) {
-    group.input(A, vec![NodeIn::Connected(C)]);
-    group.settle();
+    group.heal();
+    group.sent.clear();
+    group.events.clear();
+    group
 }
 
 /// The connection of each Append that carries entries to C.
@@ -52,48 +42,41 @@ fn connections(group: &Group) -> Vec<ConnectionKind> {
         }
         _ => Vec::new(),
     };
-    group.said.iter().flat_map(connections).collect()
+    group.sent.iter().flat_map(connections).collect()
 }
 
-fn is_told_of_trouble(group: &Group) -> bool {
+fn has_conflict_or_loss(group: &Group) -> bool {
     let trouble =
         |event: &Event| matches!(event, Event::ConflictFound { .. } | Event::AppendLost { .. });
     group.events.iter().any(|(_, event)| trouble(event))
 }
 
-fn matched(group: &Group) -> (u64, PeerState) {
-    let status = group.nodes[&A].status();
-    let progress = status.peers.iter().find(|peer| peer.id == C).expect("A follows C");
-    (progress.matched.0, progress.state)
-}
-
 /// Missed entries use the bulk connection, and new ones the control connection. Nothing is
 /// rejected.
 #[test]
-fn a_follower_catches_up_beside_the_fresh_traffic() {
+fn follower_catches_up_on_the_bulk_connection() {
     let mut group = c_has_missed_much();
-    reconnect(&mut group);
+    group.input_and_settle(A, vec![NodeIn::Connected(C)]);
     group.advance(HEARTBEAT * 3);
     let caught_up = connections(&group);
     let bulk = caught_up.iter().filter(|kind| **kind == ConnectionKind::Bulk).count();
-    assert!(10 < bulk, "{caught_up:?}");
-    assert_eq!(matched(&group), (group.nodes[&A].status().last.index.0, PeerState::Replicate));
-    assert!(!is_told_of_trouble(&group), "{:?}", group.events);
-    group.said.clear();
-    group.put(A);
-    group.settle();
+    assert!(bulk > 10, "{caught_up:?}");
+    assert_eq!(group.progress(C), (group.status(A).last.index.0, PeerState::Replicate));
+    assert!(!has_conflict_or_loss(&group), "{:?}", group.events);
+    group.sent.clear();
+    group.put_and_settle(A);
     assert_eq!(connections(&group), [ConnectionKind::Control]);
-    let to_b = group.said.iter().all(|sent| sent.to != B || sent.kind == ConnectionKind::Control);
+    let to_b = group.sent.iter().all(|sent| sent.to != B || sent.kind == ConnectionKind::Control);
     assert!(to_b, "B has missed nothing");
 }
 
 /// Bulk traffic that is delayed by many heartbeats is not considered lost, and nothing is sent
 /// twice.
 #[test]
-fn heartbeats_that_overtake_prove_no_loss() {
+fn delayed_bulk_traffic_is_not_retransmitted() {
     let mut group = c_has_missed_much();
     group.hold = Box::new(|sent| sent.kind == ConnectionKind::Bulk);
-    reconnect(&mut group);
+    group.input_and_settle(A, vec![NodeIn::Connected(C)]);
     group.advance(HEARTBEAT * 3);
     let sent = connections(&group);
     assert!(sent.contains(&ConnectionKind::Bulk));
@@ -103,7 +86,7 @@ fn heartbeats_that_overtake_prove_no_loss() {
     }
     let bulk = connections(&group).iter().filter(|kind| **kind == ConnectionKind::Bulk).count();
     assert!(bulk <= 20, "each part leaves once: {bulk}");
-    assert!(!is_told_of_trouble(&group), "{:?}", group.events);
+    assert!(!has_conflict_or_loss(&group), "{:?}", group.events);
     assert_eq!(
         connections(&group).last(),
         Some(&ConnectionKind::Bulk),
@@ -112,8 +95,8 @@ fn heartbeats_that_overtake_prove_no_loss() {
     group.hold = Box::new(|_| false);
     group.release();
     group.advance(HEARTBEAT);
-    assert_eq!(matched(&group).0, group.nodes[&A].status().last.index.0);
-    assert!(!is_told_of_trouble(&group), "{:?}", group.events);
+    assert_eq!(group.progress(C).0, group.status(A).last.index.0);
+    assert!(!has_conflict_or_loss(&group), "{:?}", group.events);
     assert_eq!(connections(&group).last(), Some(&ConnectionKind::Control));
 }
 
@@ -122,29 +105,25 @@ fn heartbeats_that_overtake_prove_no_loss() {
 fn lost_bulk_is_sent_again() {
     let mut group = c_has_missed_much();
     group.pass = Box::new(|sent| sent.kind == ConnectionKind::Control);
-    reconnect(&mut group);
+    group.input_and_settle(A, vec![NodeIn::Connected(C)]);
     group.advance(HEARTBEAT * 5);
-    assert!(matched(&group).0 < group.nodes[&A].status().last.index.0);
-    group.pass = Box::new(|_| true);
+    assert!(group.progress(C).0 < group.status(A).last.index.0);
+    group.heal();
     group.advance(HEARTBEAT * 12);
-    assert_eq!(matched(&group).0, group.nodes[&A].status().last.index.0);
+    assert_eq!(group.progress(C).0, group.status(A).last.index.0);
 }
 
 /// The messages of one turn to one peer share a frame, up to the frame size limit.
 #[test]
-fn what_is_too_long_for_one_frame_takes_several() {
-    let mut group = Group::led_by_a(NodeOptions::default());
+fn oversized_batch_is_split_into_frames() {
+    let mut group = Group::led_by_a();
     let value = vec![7; REQUEST_SIZE_BYTES_MAX / 2];
-    let put = |ticket| ClientRequest::Propose(Group::command(A, ticket, value.clone().into()));
-    let inputs = (1..=8).map(Ticket).map(|ticket| {
-        let request = put(ticket);
-        NodeIn::Client { ticket, request }
-    });
-    group.input(A, inputs.collect());
-    group.settle();
-    assert!((1..=8).all(|ticket| group.is_done(A, Ticket(ticket))));
-    let sizes: Vec<usize> = group.said.iter().map(|sent| sent.frame.encode().len()).collect();
+    let origin = |ticket| Origin { member: A, incarnation: incarnation(A), ticket: Ticket(ticket) };
+    let inputs = (1..=8).map(|ticket| proposal(origin(ticket), Group::put_of(value.clone())));
+    group.input_and_settle(A, inputs.collect());
+    assert!((1..=8).all(|ticket| group.is_done(Ticket(ticket))));
+    let sizes: Vec<usize> = group.sent.iter().map(|sent| sent.frame.encode().len()).collect();
     assert!(sizes.iter().all(|size| *size <= FRAME_SIZE_BYTES_MAX), "{sizes:?}");
     let is_full = |size: &&usize| FRAME_SIZE_BYTES_MAX / 4 < **size;
-    assert!(3 < sizes.iter().filter(is_full).count(), "{sizes:?}");
+    assert!(sizes.iter().filter(is_full).count() > 3, "{sizes:?}");
 }

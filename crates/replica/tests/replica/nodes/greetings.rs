@@ -6,7 +6,7 @@ use kvraft_base::{Entry, EntryKind, Index, MemberId, Members, Position, Term};
 use kvraft_raft::{Body, Change, Event, Message};
 use kvraft_replica::{Fatal, Frame, NodeIn, NodeOptions};
 
-use super::group::{A, B, C, Group, Sent};
+use crate::harness::{A, B, C, NodeGroup as Group, Sent, founders, frame_from};
 
 /// A, B and C know each other's data directories. A leads.
 fn met() -> Group {
@@ -14,20 +14,14 @@ fn met() -> Group {
 }
 
 fn met_with(options: NodeOptions) -> Group {
-    let mut group = Group::led_by_a(options);
+    let mut group = Group::led_by_a_with(options, |_| {});
     for id in [A, B, C] {
-        introduce(&mut group, id, id.0, 0, false);
+        group.introduce(id, id.0, 0, false);
     }
     connect(&mut group, &[(A, B), (A, C), (B, C)]);
     group.ended = Some(Vec::new());
     group.events.clear();
     group
-}
-
-fn introduce(group: &mut Group, id: MemberId, directory: u64, founding: u64, is_new: bool) {
-    let now = group.now;
-    let node = group.nodes.get_mut(&id).expect("it was started");
-    node.introduce(now, directory, Default::default(), founding, is_new);
 }
 
 /// Connects these pairs at both ends.
@@ -39,14 +33,10 @@ fn connect(group: &mut Group, pairs: &[(MemberId, MemberId)]) {
     group.settle();
 }
 
-fn three() -> Members {
-    Members::new([A, B, C]).expect("three members are a cluster")
-}
-
 /// Starts a server with an empty disk.
 fn start_empty(group: &mut Group, id: MemberId, directory: u64) {
-    group.start(id, &three());
-    introduce(group, id, directory, 0, true);
+    group.start(id, &founders());
+    group.introduce(id, directory, 0, true);
 }
 
 fn is_admitted(group: &Group, id: MemberId) -> bool {
@@ -55,21 +45,21 @@ fn is_admitted(group: &Group, id: MemberId) -> bool {
 
 /// Three servers with empty disks are admitted as soon as all have responded.
 #[test]
-fn new_servers_that_meet_take_part_at_once() {
+fn new_servers_are_admitted_once_all_respond() {
     let mut group = met();
     group.nodes.clear();
     for id in [A, B, C] {
         start_empty(&mut group, id, 10 + id.0);
     }
     group.input(A, vec![NodeIn::Connected(B)]);
-    assert!(!is_admitted(&group, A), "nobody has answered");
+    assert!(!is_admitted(&group, A), "no peer has responded");
     connect(&mut group, &[(A, B), (A, C), (B, C)]);
     assert!([A, B, C].iter().all(|id| is_admitted(&group, *id)));
 }
 
 /// Two of three servers with empty disks are a majority, but they give the third time to object.
 #[test]
-fn a_new_majority_waits_for_the_others_for_a_moment() {
+fn new_majority_is_admitted_after_a_delay() {
     let mut group = met();
     group.nodes.clear();
     for id in [A, B] {
@@ -81,21 +71,21 @@ fn a_new_majority_waits_for_the_others_for_a_moment() {
     group.advance(Duration::from_millis(1000));
     assert!(is_admitted(&group, A) && is_admitted(&group, B));
     group.advance(Duration::from_secs(5));
-    assert!(group.nodes[&A].status().leader.is_some());
+    assert!(group.status(A).leader.is_some());
 }
 
 /// B returns with an empty disk or a newly restored backup. One peer that remembers the old disk is
 /// enough to stop it.
 #[test]
-fn a_server_whose_disk_was_replaced_is_told_and_ends() {
+fn server_with_a_replaced_disk_exits() {
     for (peer, is_empty) in [(A, true), (C, true), (A, false)] {
         let mut group = met();
-        group.start(B, &three());
-        introduce(&mut group, B, 99, 0, is_empty);
+        group.start(B, &founders());
+        group.introduce(B, 99, 0, is_empty);
         connect(&mut group, &[(B, peer)]);
         let ended = group.ended.take().unwrap();
-        let is_told = |it: &(MemberId, Fatal)| matches!(it, (B, Fatal::DiskReplaced { member: B, peer: by }) if *by == peer);
-        assert!(ended.len() == 1 && ended.iter().all(is_told), "{ended:?}");
+        let is_replaced = |it: &(MemberId, Fatal)| matches!(it, (B, Fatal::DiskReplaced { member: B, peer: by }) if *by == peer);
+        assert!(ended.len() == 1 && ended.iter().all(is_replaced), "{ended:?}");
         assert!(!is_admitted(&group, B));
     }
 }
@@ -103,12 +93,12 @@ fn a_server_whose_disk_was_replaced_is_told_and_ends() {
 /// Members that joined later detect a sole founder's replaced disk. If none connects, the founder
 /// starts the cluster.
 #[test]
-fn a_lone_founder_waits_a_moment_for_who_may_know_it() {
+fn sole_founder_waits_briefly_for_peers() {
     let options = NodeOptions { lone_founder_waits: true, ..NodeOptions::default() };
     let mut group = met_with(options);
     let start_alone = |group: &mut Group| {
         group.insert(A, &Members::new([A]).expect("one member is a cluster"));
-        introduce(group, A, 99, 0, true);
+        group.introduce(A, 99, 0, true);
     };
     start_alone(&mut group);
     connect(&mut group, &[(B, A)]);
@@ -117,41 +107,39 @@ fn a_lone_founder_waits_a_moment_for_who_may_know_it() {
     group.pass = Box::new(|sent| sent.to != A);
     start_alone(&mut group);
     group.advance(Duration::from_millis(1900));
-    assert!(!group.follows(A, A), "somebody may come");
+    assert!(!group.leads(A), "a peer may still connect");
     group.advance(Duration::from_millis(200));
-    assert!(group.follows(A, A));
+    assert!(group.leads(A));
 }
 
 /// A peer that has never met B is not enough, because the absent peer may know it.
 #[test]
-fn a_server_with_an_empty_disk_waits_for_who_may_know_it() {
+fn server_with_an_empty_disk_waits_for_absent_peers() {
     let mut group = met();
-    group.pass = Box::new(|sent| sent.from != A && sent.to != A);
-    introduce(&mut group, C, C.0, 0, false);
+    group.isolate(A);
+    group.introduce(C, C.0, 0, false);
     start_empty(&mut group, B, 99);
     connect(&mut group, &[(B, C)]);
     group.advance(Duration::from_secs(30));
     assert!(!is_admitted(&group, B));
-    let is_said = |(id, event): &(MemberId, Event)| {
+    let is_awaiting_a = |(id, event): &(MemberId, Event)| {
         *id == B && *event == Event::AdmissionAwaited { silent: vec![A] }
     };
-    assert!(group.events.iter().any(is_said), "whom it waits for is said");
-    group.pass = Box::new(|_| true);
+    assert!(group.events.iter().any(is_awaiting_a), "the event names the silent peer");
+    group.heal();
     connect(&mut group, &[(A, B)]);
-    assert_eq!(group.ended.unwrap().len(), 1);
+    assert_eq!(group.ended.take().unwrap().len(), 1);
 }
 
 /// B returns with an older copy of its disk. The leader detects this from what B acknowledged.
 #[test]
-fn a_server_with_an_older_disk_is_told_and_ends() {
+fn server_with_an_older_disk_exits() {
     let mut group = met();
-    group.put(A);
-    group.settle();
+    group.put_and_settle(A);
     group.advance(Duration::from_millis(200));
-    group.start(B, &three());
-    introduce(&mut group, B, B.0, 0, false);
-    group.input(B, vec![NodeIn::Connected(A)]);
-    group.settle();
+    group.start(B, &founders());
+    group.introduce(B, B.0, 0, false);
+    group.input_and_settle(B, vec![NodeIn::Connected(A)]);
     let ended = group.ended.take().unwrap();
     assert!(matches!(ended[..], [(B, Fatal::DiskOlder { peer: A, .. })]), "{ended:?}");
 }
@@ -159,36 +147,34 @@ fn a_server_with_an_older_disk_is_told_and_ends() {
 /// C acknowledged an entry that a later leader replaces with one from an earlier term. Its log now
 /// ends before the position that A remembers, although its disk is intact.
 #[test]
-fn a_server_whose_log_was_replaced_goes_on() {
+fn overwritten_log_is_not_mistaken_for_an_older_disk() {
     let mut group = met();
-    let prev = group.nodes[&C].status().last;
+    let prev = group.status(C).last;
     let append = |from, leads: u64, written: u64| {
         let entry =
             Entry::new(Term(written), prev.index.next(), EntryKind::Noop, Default::default());
         let body = Body::Append { prev, commit: Index::ZERO, entries: vec![entry] };
         let message = Message { from, to: C, term: Term(leads), body };
-        vec![NodeIn::Frame { from, frame: Frame::Raft(vec![message]).encode() }]
+        vec![frame_from(from, &Frame::Raft(vec![message]))]
     };
-    group.input(C, append(A, 8, 8));
-    group.settle();
-    group.input(C, append(B, 9, prev.term.0));
-    group.settle();
-    assert_eq!(group.nodes[&C].status().last, Position::new(prev.term, prev.index.next()));
+    group.input_and_settle(C, append(A, 8, 8));
+    group.input_and_settle(C, append(B, 9, prev.term.0));
+    assert_eq!(group.status(C).last, Position::new(prev.term, prev.index.next()));
     connect(&mut group, &[(A, C)]);
     let confirms = |sent: &Sent| match &sent.frame {
         Frame::Greeting(greeting) => sent.to == C && greeting.confirmed.term == Term(8),
         _ => false,
     };
-    assert!(group.said.iter().any(confirms), "A remembers");
-    assert!(group.ended.unwrap().is_empty());
+    assert!(group.sent.iter().any(confirms), "A remembers");
+    assert!(group.ended.take().unwrap().is_empty());
 }
 
 /// The leader was started on an older copy of its disk. C, which has committed more, detects this
 /// from the leader's log. A peer that has not sent a greeting may belong to another cluster.
 #[test]
-fn a_server_that_has_committed_more_than_the_leader_ends() {
+fn follower_exits_if_it_committed_more_than_the_leader() {
     let mut group = met();
-    let commit = group.nodes[&C].status().commit;
+    let commit = group.status(C).commit;
     assert!(Index::ZERO < commit);
     let body = Body::Append {
         prev: Position::new(Term(9), commit),
@@ -196,10 +182,7 @@ fn a_server_that_has_committed_more_than_the_leader_ends() {
         entries: Vec::new(),
     };
     let message = Message { from: A, to: C, term: Term(9), body };
-    let append = || {
-        let frame = Frame::Raft(vec![message.clone()]).encode();
-        vec![NodeIn::Frame { from: A, frame }]
-    };
+    let append = || vec![frame_from(A, &Frame::Raft(vec![message.clone()]))];
     group.input(C, vec![NodeIn::Disconnected(A), NodeIn::Connected(A)]);
     group.input(C, append());
     assert!(group.ended.as_ref().unwrap().is_empty(), "A has not greeted again");
@@ -215,21 +198,20 @@ fn a_server_that_has_committed_more_than_the_leader_ends() {
 /// C was removed and returns with an empty disk. It keeps sending greetings, which must not cause
 /// disk writes on the others.
 #[test]
-fn greetings_of_a_removed_server_are_not_written_down() {
+fn greetings_of_a_removed_server_are_not_persisted() {
     let mut group = met();
-    group.change(A, vec![Change::Remove { id: C }]);
-    group.settle();
+    group.change_and_settle(A, vec![Change::Remove { id: C }]);
     group.advance(Duration::from_secs(3));
     start_empty(&mut group, C, 99);
     // The others have forgotten C, as they do when they meet a peer after its removal.
-    introduce(&mut group, A, A.0, 0, false);
-    introduce(&mut group, B, B.0, 0, false);
+    group.introduce(A, A.0, 0, false);
+    group.introduce(B, B.0, 0, false);
     group.noted.clear();
-    group.said.clear();
+    group.sent.clear();
     connect(&mut group, &[(A, B), (A, C), (B, C)]);
     group.advance(Duration::from_secs(5));
     let greets = |sent: &&Sent| sent.from == C && matches!(sent.frame, Frame::Greeting(_));
-    assert!(20 < group.said.iter().filter(greets).count(), "C does not give up");
+    assert!(group.sent.iter().filter(greets).count() > 20, "C does not give up");
     group.noted.retain(|id| *id != C);
     group.noted.sort();
     assert_eq!(group.noted, [A, B], "they have met each other");
@@ -238,14 +220,13 @@ fn greetings_of_a_removed_server_are_not_written_down() {
 /// B and C were removed and return with empty disks. They would be a majority of the initial
 /// members, but A's greeting shows that it is not new.
 #[test]
-fn removed_servers_with_empty_disks_begin_no_other_cluster() {
+fn removed_servers_with_empty_disks_found_no_cluster() {
     let mut group = met();
-    group.change(A, vec![Change::Remove { id: B }, Change::Remove { id: C }]);
-    group.settle();
+    group.change_and_settle(A, vec![Change::Remove { id: B }, Change::Remove { id: C }]);
     group.advance(Duration::from_secs(3));
     assert_eq!(group.members(A), "(1)");
     // A has forgotten their disks.
-    introduce(&mut group, A, A.0, 0, false);
+    group.introduce(A, A.0, 0, false);
     for id in [B, C] {
         start_empty(&mut group, id, 90 + id.0);
     }
@@ -257,22 +238,21 @@ fn removed_servers_with_empty_disks_begin_no_other_cluster() {
 /// Two clusters founded separately with the same ids do not mix, even if one has a leader in the
 /// other's terms.
 #[test]
-fn servers_of_another_beginning_are_not_listened_to() {
+fn peers_with_another_founding_id_are_ignored() {
     let mut group = met();
     for (id, founding) in [(A, 7), (B, 7), (C, 8)] {
-        introduce(&mut group, id, id.0, founding, false);
+        group.introduce(id, id.0, founding, false);
     }
     connect(&mut group, &[(A, B), (A, C), (B, C)]);
     let strangers =
         |event: &Event| matches!(event, Event::StrangerMet { is_other_state: true, .. });
-    let told: Vec<_> =
+    let reporters: Vec<_> =
         group.events.iter().filter(|(_, it)| strangers(it)).map(|(id, _)| *id).collect();
-    assert_eq!(told.len(), 4, "both sides say so: {told:?}");
-    let before = group.nodes[&C].status().last;
-    let ticket = group.put(A);
-    group.settle();
+    assert_eq!(reporters.len(), 4, "both sides report it: {reporters:?}");
+    let before = group.status(C).last;
+    let ticket = group.put_and_settle(A);
     group.advance(Duration::from_secs(5));
-    assert!(group.is_done(A, ticket));
-    assert_eq!(group.nodes[&C].status().last, before);
+    assert!(group.is_done(ticket));
+    assert_eq!(group.status(C).last, before);
     assert!(group.follows(B, A) && !group.follows(C, A));
 }

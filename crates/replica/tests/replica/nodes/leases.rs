@@ -2,26 +2,21 @@
 
 use std::time::Duration;
 
-use kvraft_base::{Index, Instant, MemberId, Ticket};
-use kvraft_kv::{Command, LeaseTime, Origin, Request};
-use kvraft_replica::{ClientRequest, LeaseAsk, NodeOptions, Outcome};
+use kvraft_base::{Index, Instant, MemberId};
+use kvraft_kv::{Command, LeaseTime, Request};
+use kvraft_replica::{ClientRequest, LeaseAsk, Outcome};
 
-use super::group::{A, B, C, Group, incarnation};
-
-const SECOND: Duration = Duration::from_secs(1);
+use crate::harness::{A, B, C, NodeGroup as Group, SECOND};
 
 /// A leads, and lease 7 exists with the given TTL.
 fn group(ttl_s: i64) -> Group {
-    let mut group = Group::led_by_a(NodeOptions::default());
+    let mut group = Group::led_by_a();
     grant(&mut group, 7, ttl_s);
     group
 }
 
 fn grant(group: &mut Group, lease: i64, ttl_s: i64) {
-    let ticket = Ticket(1000 + lease.unsigned_abs());
-    let origin = Origin { member: A, incarnation: incarnation(A), ticket };
-    let grant = Command::new(origin, 0, Request::GrantLease { lease, ttl_s });
-    group.request(A, ClientRequest::Propose(grant.encode()));
+    group.propose(A, Request::GrantLease { lease, ttl_s });
     group.settle();
 }
 
@@ -29,9 +24,9 @@ fn ask(group: &mut Group, id: MemberId, renew: bool) -> Option<Option<LeaseTime>
     let ticket = group.request(id, ClientRequest::Lease(LeaseAsk { lease: 7, renew }));
     group.settle();
     group.advance(Duration::from_millis(200));
-    match group.reply(id, ticket)? {
+    match group.reply(ticket)? {
         Outcome::Lease(time) => Some(*time),
-        other => panic!("a lease was asked for, not {other:?}"),
+        other => panic!("expected a lease response, got {other:?}"),
     }
 }
 
@@ -65,7 +60,7 @@ fn end_of(group: &mut Group, until: Instant) -> Instant {
 /// Without keep-alives, a lease expires after its TTL. The log records the remaining time whenever
 /// it halves.
 #[test]
-fn a_lease_ends_by_itself() {
+fn lease_expires_without_keep_alives() {
     let mut group = group(16);
     let begin = group.now;
     let end = end_of(&mut group, begin + SECOND * 17);
@@ -78,7 +73,7 @@ fn a_lease_ends_by_itself() {
 /// The reported remaining time counts down from the grant, although the lease may last slightly
 /// longer.
 #[test]
-fn the_time_that_is_left_runs_at_once() {
+fn remaining_time_counts_from_the_grant() {
     let mut group = group(60);
     group.advance(SECOND);
     let time = ask(&mut group, A, false).unwrap().unwrap();
@@ -88,7 +83,7 @@ fn the_time_that_is_left_runs_at_once() {
 /// After a leader change, many leases expire at once. The events of one revision cannot be split,
 /// so each lease ends in its own revision.
 #[test]
-fn leases_that_end_together_end_one_by_one() {
+fn each_expired_lease_gets_its_own_entry() {
     let mut group = group(10);
     (100..200).for_each(|lease| grant(&mut group, lease, 10));
     cut_off_a(&mut group);
@@ -116,23 +111,22 @@ fn keep_alives_cost_no_entry() {
 /// A keep-alive does not wait for a long entry to be applied, since its lease would expire first. A
 /// request for an unknown lease does wait, since the lease may exist by then.
 #[test]
-fn keep_alives_pass_long_entries() {
+fn keep_alives_do_not_wait_for_long_entries() {
     let mut group = group(10);
     group.lazy.push(A);
-    group.put(A);
-    group.settle();
+    group.put_and_settle(A);
     assert_eq!(ask(&mut group, B, true), Some(Some(LeaseTime::full(10))));
     assert_eq!(ask(&mut group, A, false), None);
     let unknown = LeaseAsk { lease: 8, renew: true };
     let ticket = group.request(A, ClientRequest::Lease(unknown));
     group.settle();
-    assert!(group.reply(A, ticket).is_none());
+    assert!(group.reply(ticket).is_none());
 }
 
 /// A lease may end and be granted again before the leader has applied either entry. It must not be
 /// reported as missing.
 #[test]
-fn a_lease_that_was_made_again_is_not_gone() {
+fn regranted_lease_is_not_reported_missing() {
     let mut group = group(10);
     let until = group.now + SECOND * 12;
     // Until then, the log records the remaining time.
@@ -145,15 +139,15 @@ fn a_lease_that_was_made_again_is_not_gone() {
 
 /// Partitions A from the others, and returns the new leader.
 fn cut_off_a(group: &mut Group) -> MemberId {
-    group.pass = Box::new(|sent| sent.from != A && sent.to != A);
+    group.isolate(A);
     group.advance(SECOND * 5);
-    let leader = [B, C].into_iter().find(|id| group.follows(*id, *id));
+    let leader = [B, C].into_iter().find(|id| group.leads(*id));
     leader.expect("one of the two others leads by now")
 }
 
 /// The next leader continues from the remaining time in the log, instead of restarting the TTL.
 #[test]
-fn a_change_of_leader_gives_no_new_time() {
+fn leader_change_does_not_restart_the_ttl() {
     let mut group = group(60);
     let begin = group.now;
     group.advance(SECOND * 46);
@@ -165,7 +159,7 @@ fn a_change_of_leader_gives_no_new_time() {
 /// An acknowledged keep-alive holds under the next leader, because the remaining time in the log is
 /// reset.
 #[test]
-fn an_answered_keep_alive_counts() {
+fn acknowledged_keep_alive_survives_a_leader_change() {
     let mut group = group(60);
     group.advance(SECOND * 46);
     let begin = group.now;
@@ -178,13 +172,13 @@ fn an_answered_keep_alive_counts() {
 /// A leader that lost its majority does not acknowledge keep-alives, because the next leader would
 /// not know of them.
 #[test]
-fn a_deposed_leader_keeps_nothing_alive() {
+fn deposed_leader_acknowledges_no_keep_alive() {
     let mut group = group(60);
-    group.pass = Box::new(|sent| sent.from != A && sent.to != A);
+    group.isolate(A);
     assert_eq!(ask(&mut group, A, true), None);
     group.advance(SECOND * 5);
-    group.pass = Box::new(|_| true);
-    let leader = [B, C].into_iter().find(|id| group.follows(*id, *id)).unwrap();
+    group.heal();
+    let leader = [B, C].into_iter().find(|id| group.leads(*id)).unwrap();
     let time = ask(&mut group, leader, false).unwrap().unwrap();
     assert!(55_000 <= time.left_ms && time.left_ms <= 60_000, "{time:?}");
 }

@@ -3,105 +3,91 @@
 
 use std::time::Duration;
 
-use kvraft_base::{DecodeError, Index, MemberId, MemberInfo, Members, Ticket};
-use kvraft_raft::{Change, ChangeError, Event, Membership, Refusal, RoleName, TransferError};
+use kvraft_base::{DecodeError, Entry, EntryKind, Index, MemberId, MemberInfo, Members, Ticket};
+use kvraft_raft::{Body, Change, ChangeError, Event, Membership, Refusal, RoleName, TransferError};
+use kvraft_replica::{Attempt, ClientRequest, Failure, Frame, NodeIn, NotSent, Outcome};
 
-use super::group::{A, B, C, Group, Sent, incarnation};
-use kvraft_replica::{
-    Attempt, ClientRequest, Failure, Frame, NodeIn, NodeOptions, NotSent, Outcome,
-};
+use crate::harness::{A, B, C, D, NodeGroup as Group, SECOND, Sent, frame_from, incarnation};
 
-const D: MemberId = MemberId(4);
 const E: MemberId = MemberId(5);
-const ELECTION: Duration = Duration::from_secs(1);
-
-fn group() -> Group {
-    Group::led_by_a(NodeOptions::default())
-}
-
-fn info(name: &str) -> MemberInfo {
-    MemberInfo { name: name.to_owned(), ..MemberInfo::default() }
-}
 
 fn learner(id: MemberId, promote: bool) -> Change {
-    Change::AddLearner { id, info: info("new"), promote }
+    Change::AddLearner {
+        id,
+        info: MemberInfo { name: "new".into(), ..MemberInfo::default() },
+        promote,
+    }
 }
 
 /// The configuration with which a joining server is formatted: the newest one, with itself as a
 /// learner.
 fn joining(group: &Group, id: MemberId) -> Members {
-    let mut draft = group.nodes[&A].status().membership.members.draft();
+    let mut draft = group.status(A).membership.members.draft();
     draft.voters.remove(&id);
     draft.learners.insert(id, false);
     draft.id_max = draft.id_max.max(id);
     draft.finish().expect("one more learner")
 }
 
-fn changed(group: &Group, id: MemberId, ticket: Ticket) -> Result<Membership, Refusal> {
-    match group.reply(id, ticket) {
+fn changed(group: &Group, ticket: Ticket) -> Result<Membership, Refusal> {
+    match group.reply(ticket) {
         Some(Outcome::Changed(result)) => result.clone(),
         other => panic!("{other:?}"),
     }
 }
 
-fn is_unknown(outcome: Option<&Outcome>) -> bool {
-    matches!(outcome, Some(Outcome::Unknown(Failure::LeaderChanged)))
+#[track_caller]
+fn make_change(group: &mut Group, at: MemberId, changes: Vec<Change>) {
+    let ticket = group.change_and_settle(at, changes);
+    changed(group, ticket).expect("the change is accepted");
 }
 
 fn grow_by(group: &mut Group, at: MemberId, id: MemberId) {
-    let ticket = group.change(at, vec![learner(id, true)]);
-    group.settle();
-    changed(group, at, ticket).expect("it is made");
+    make_change(group, at, vec![learner(id, true)]);
     let bootstrap = joining(group, id);
     group.start(id, &bootstrap);
-    group.advance(ELECTION);
+    group.advance(SECOND);
 }
 
 /// A group grows to five through requests to the leader and to a follower. Both joiners receive the
 /// log from its start.
 #[test]
 fn a_group_grows_and_shrinks() {
-    let mut group = group();
-    let early = group.put(A);
-    group.settle();
-    assert!(group.is_done(A, early));
+    let mut group = Group::led_by_a();
+    group.assert_put_succeeds(A);
     grow_by(&mut group, A, D);
     grow_by(&mut group, B, E);
     for id in [A, B, C, D, E] {
         assert_eq!(group.members(id), "(1 2 3 4 5)");
-        let told = &group.told[&id];
-        assert!(told.committed && told.members.contains(E), "{id} {told:?}");
+        let reported = group.last_reported(id);
+        assert!(reported.committed && reported.members.contains(E), "{id} {reported:?}");
     }
-    assert_eq!(group.nodes[&E].status().applied, group.nodes[&A].status().commit);
-    let late = group.put(E);
-    group.settle();
-    assert!(group.is_done(E, late));
+    assert_eq!(group.status(E).applied, group.status(A).commit);
+    group.assert_put_succeeds(E);
 
-    let ticket = group.change(E, vec![Change::Remove { id: B }, Change::Remove { id: C }]);
-    group.settle();
-    let over = changed(&group, E, ticket).unwrap();
+    let ticket =
+        group.change_and_settle(E, vec![Change::Remove { id: B }, Change::Remove { id: C }]);
+    let over = changed(&group, ticket).unwrap();
     assert_eq!(over.members.to_string(), "(1 4 5)");
     assert!(over.committed);
     assert_eq!(group.nodes[&E].waiting_count(), 0);
-    group.advance(ELECTION * 3);
+    group.advance(SECOND * 3);
     let mut removed: Vec<MemberId> = group.removed.iter().map(|(id, _)| *id).collect();
     removed.sort();
     assert_eq!(removed, [B, C]);
     assert_eq!(group.removed[0].1, over.index);
-    let last = group.put(D);
-    group.settle();
-    assert!(group.is_done(D, last));
+    group.assert_put_succeeds(D);
 }
 
 /// The leader's rejection reaches the client at any server. The error for a reused id includes the
 /// highest id, so that the client can try another.
 #[test]
-fn refusals_reach_who_asked() {
-    let mut group = group();
+fn rejected_change_is_reported_through_any_server() {
+    let mut group = Group::led_by_a();
     let refusal = |group: &mut Group, changes: Vec<Change>| {
-        let tickets = [A, B].map(|id| (id, group.change(id, changes.clone())));
+        let tickets = [A, B].map(|id| group.change(id, changes.clone()));
         group.settle();
-        let [a, b] = tickets.map(|(id, ticket)| changed(group, id, ticket).unwrap_err());
+        let [a, b] = tickets.map(|ticket| changed(group, ticket).unwrap_err());
         assert_eq!(a, b);
         a
     };
@@ -120,9 +106,7 @@ fn refusals_reach_who_asked() {
     let error = refusal(&mut group, everyone);
     assert!(matches!(error, Refusal::Change(ChangeError::Impossible(_))), "{error:?}");
 
-    let ticket = group.change(B, vec![Change::Remove { id: C }]);
-    group.settle();
-    changed(&group, B, ticket).unwrap();
+    make_change(&mut group, B, vec![Change::Remove { id: C }]);
     let error = refusal(&mut group, vec![learner(C, true)]);
     let reused = ChangeError::IdReused { id: C, id_max: C };
     assert_eq!(error, Refusal::Change(reused));
@@ -132,43 +116,40 @@ fn refusals_reach_who_asked() {
 /// completion.
 #[test]
 fn one_change_at_a_time() {
-    let mut group = group();
+    let mut group = Group::led_by_a();
     group.pass = Box::new(|sent| !answers_appends(sent));
     let first = group.change(A, vec![learner(D, false)]);
-    let second = group.change(B, vec![learner(E, false)]);
-    group.settle();
-    assert!(group.reply(A, first).is_none());
-    let pending = changed(&group, B, second).unwrap_err();
+    let second = group.change_and_settle(B, vec![learner(E, false)]);
+    assert!(group.reply(first).is_none());
+    let pending = changed(&group, second).unwrap_err();
     assert!(matches!(pending, Refusal::ChangePending { .. }), "{pending:?}");
-    group.pass = Box::new(|_| true);
-    group.advance(ELECTION / 2);
-    assert_eq!(changed(&group, A, first).unwrap().members.to_string(), "(1 2 3) learners (4)");
+    group.heal();
+    group.advance(SECOND / 2);
+    assert_eq!(changed(&group, first).unwrap().members.to_string(), "(1 2 3) learners (4)");
+}
+
+fn has_message(sent: &Sent, is_wanted: impl Fn(&Body) -> bool) -> bool {
+    matches!(&sent.frame, Frame::Raft(messages) if messages.iter().any(|it| is_wanted(&it.body)))
 }
 
 fn answers_appends(sent: &Sent) -> bool {
-    use kvraft_raft::Body;
-    let is_answer = |body: &Body| {
-        matches!(body, Body::AppendAnswer { .. } | Body::HeartbeatAnswer { matched: _, .. })
-    };
-    match &sent.frame {
-        Frame::Raft(messages) => messages.iter().any(|message| is_answer(&message.body)),
-        _ => false,
-    }
+    has_message(sent, |body| {
+        matches!(body, Body::AppendAnswer { .. } | Body::HeartbeatAnswer { .. })
+    })
 }
 
 /// If the leader is lost during a change, the client gets an unknown outcome, on both leader and
 /// follower.
 #[test]
-fn a_lost_leader_leaves_a_change_open() {
+fn leader_loss_ends_a_change_as_unknown() {
     for asked in [A, B] {
-        let mut group = group();
-        group.pass = Box::new(|sent| !matches!(sent.frame, Frame::Raft(_)));
-        let ticket = group.change(asked, vec![learner(D, false)]);
-        group.settle();
-        assert!(group.reply(asked, ticket).is_none());
-        group.advance(ELECTION);
-        assert!(!group.follows(A, A), "A has heard from no majority");
-        assert!(is_unknown(group.reply(asked, ticket)), "{:?}", group.reply(asked, ticket));
+        let mut group = Group::led_by_a();
+        group.pass = Box::new(|sent| !sent.is_raft());
+        let ticket = group.change_and_settle(asked, vec![learner(D, false)]);
+        assert!(group.reply(ticket).is_none());
+        group.advance(SECOND);
+        assert!(!group.leads(A), "A has lost its quorum");
+        assert!(group.is_unknown(ticket), "{:?}", group.reply(ticket));
         assert_eq!(group.nodes[&asked].waiting_count(), 0);
     }
 }
@@ -176,27 +157,24 @@ fn a_lost_leader_leaves_a_change_open() {
 /// While a leader is paused, a new leader overwrites its change with another. On learning this, the
 /// old leader drops the change and reports it as lost, never as successful.
 #[test]
-fn a_replaced_change_is_not_made() {
-    let mut group = group();
+fn overwritten_change_is_reported_as_lost() {
+    let mut group = Group::led_by_a();
     group.pass = Box::new(|sent| sent.from != A);
-    let ticket = group.change(B, vec![learner(D, false)]);
-    group.settle();
+    let ticket = group.change_and_settle(B, vec![learner(D, false)]);
     assert_eq!(group.members(A), "(1 2 3) learners (4)");
     let still = group.nodes.remove(&A).unwrap();
-    group.advance(ELECTION * 3);
-    let leader = if group.follows(B, B) { B } else { C };
-    assert!(group.follows(leader, leader));
-    assert!(is_unknown(group.reply(B, ticket)), "{:?}", group.reply(B, ticket));
-    let other = group.change(leader, vec![learner(E, false)]);
-    group.settle();
-    changed(&group, leader, other).unwrap();
+    group.advance(SECOND * 3);
+    let leader = if group.leads(B) { B } else { C };
+    assert!(group.leads(leader));
+    assert!(group.is_unknown(ticket), "{:?}", group.reply(ticket));
+    let other = group.change_and_settle(leader, vec![learner(E, false)]);
+    changed(&group, other).unwrap();
     group.nodes.insert(A, still);
-    group.pass = Box::new(|_| true);
-    group.said.clear();
-    group.input(leader, vec![NodeIn::Disconnected(A), NodeIn::Connected(A)]);
-    group.settle();
+    group.heal();
+    group.sent.clear();
+    group.input_and_settle(leader, vec![NodeIn::Disconnected(A), NodeIn::Connected(A)]);
     assert_eq!(group.members(A), "(1 2 3) learners (5)");
-    let of_a = group.said.iter().filter(|sent| sent.from == A && sent.frame.attempt().is_none());
+    let of_a = group.sent.iter().filter(|sent| sent.from == A && sent.frame.attempt().is_none());
     let about: Vec<&Frame> =
         of_a.map(|sent| &sent.frame).filter(|frame| !matches!(frame, Frame::Raft(_))).collect();
     assert!(matches!(about[..], [Frame::ForwardLost { .. }]), "{about:?}");
@@ -204,143 +182,128 @@ fn a_replaced_change_is_not_made() {
 
 /// The next leader leaves a joint configuration that the previous one could not.
 #[test]
-fn the_next_leader_ends_a_change() {
-    let mut group = group();
+fn next_leader_leaves_the_joint_configuration() {
+    let mut group = Group::led_by_a();
     for id in [D, E] {
         grow_by(&mut group, A, id);
     }
     // The joint configuration is committed, but the entry that leaves it reaches no follower.
     group.pass = Box::new(|sent| !has_config(sent) || sent.from != A);
-    let ticket = group.change(B, vec![Change::Demote { id: D }, Change::Demote { id: E }]);
-    group.settle();
+    let ticket =
+        group.change_and_settle(B, vec![Change::Demote { id: D }, Change::Demote { id: E }]);
     assert_eq!(group.members(A), "(1 2 3)&(1 2 3 4 5) learners (4 5)");
-    group.pass = Box::new(|sent| sent.from != A && sent.to != A);
-    group.advance(ELECTION * 4);
-    assert!(is_unknown(group.reply(B, ticket)), "{:?}", group.reply(B, ticket));
-    group.pass = Box::new(|_| true);
-    group.advance(ELECTION * 4);
+    group.isolate(A);
+    group.advance(SECOND * 4);
+    assert!(group.is_unknown(ticket), "{:?}", group.reply(ticket));
+    group.heal();
+    group.advance(SECOND * 4);
     let texts = [A, B, C, D, E].map(|id| group.members(id));
     assert!(texts.iter().all(|text| *text == texts[0] && !text.contains('&')), "{texts:?}");
 }
 
 fn has_config(sent: &Sent) -> bool {
-    use kvraft_base::EntryKind;
-    use kvraft_raft::Body;
-    let brings = |body: &Body| match body {
-        Body::Append { entries, .. } => entries.iter().any(|entry| entry.kind == EntryKind::Config),
-        _ => false,
-    };
-    match &sent.frame {
-        Frame::Raft(messages) => messages.iter().any(|message| brings(&message.body)),
-        _ => false,
-    }
+    let is_config = |entry: &Entry| entry.kind == EntryKind::Config;
+    has_message(
+        sent,
+        |body| matches!(body, Body::Append { entries, .. } if entries.iter().any(is_config)),
+    )
 }
 
 /// A leader that removes itself responds, transfers leadership and then exits. No election timeout
 /// is needed.
 #[test]
-fn a_removed_leader_answers_and_hands_over() {
+fn removed_leader_responds_and_transfers_leadership() {
     for asked in [A, B] {
-        let mut group = group();
-        let ticket = group.change(asked, vec![Change::Remove { id: A }]);
-        group.settle();
-        assert_eq!(changed(&group, asked, ticket).unwrap().members.to_string(), "(2 3)");
+        let mut group = Group::led_by_a();
+        let ticket = group.change_and_settle(asked, vec![Change::Remove { id: A }]);
+        assert_eq!(changed(&group, ticket).unwrap().members.to_string(), "(2 3)");
         assert!(group.removed.is_empty(), "it lingers");
         group.advance(Duration::from_millis(500));
-        assert!(group.follows(B, B) || group.follows(C, C), "handed over at once");
-        group.advance(ELECTION * 2);
+        assert!(group.leads(B) || group.leads(C), "handed over at once");
+        group.advance(SECOND * 2);
         assert_eq!(group.removed.iter().map(|(id, _)| *id).collect::<Vec<_>>(), [A]);
-        let next = group.put(C);
-        group.settle();
-        assert!(group.is_done(C, next));
+        group.assert_put_succeeds(C);
     }
 }
 
 /// A server that is asked to remove itself responds before it exits.
 #[test]
-fn a_removed_follower_hears_the_answer() {
-    let mut group = group();
-    let ticket = group.change(C, vec![Change::Remove { id: C }]);
-    group.settle();
-    assert_eq!(changed(&group, C, ticket).unwrap().members.to_string(), "(1 2)");
+fn removed_follower_responds_before_it_exits() {
+    let mut group = Group::led_by_a();
+    let ticket = group.change_and_settle(C, vec![Change::Remove { id: C }]);
+    assert_eq!(changed(&group, ticket).unwrap().members.to_string(), "(1 2)");
     assert!(group.removed.is_empty());
-    assert_eq!(group.told[&C].members.to_string(), "(1 2)", "its transport knows");
-    group.advance(ELECTION * 2);
+    assert_eq!(group.last_reported(C).members.to_string(), "(1 2)", "its transport knows");
+    group.advance(SECOND * 2);
     assert_eq!(group.removed.len(), 1);
 }
 
 /// A joiner that replays configurations from before its addition does not consider itself removed.
 /// It does not pass them to the transport, whose peer list is newer.
 #[test]
-fn a_joiner_is_not_removed_by_the_past() {
-    let mut group = group();
+fn joiner_ignores_configurations_before_its_addition() {
+    let mut group = Group::led_by_a();
     for id in [D, E] {
         grow_by(&mut group, A, id);
     }
-    let ticket = group.change(A, vec![Change::Remove { id: B }]);
-    group.settle();
-    changed(&group, A, ticket).unwrap();
+    make_change(&mut group, A, vec![Change::Remove { id: B }]);
     let f = MemberId(6);
-    let ticket = group.change(A, vec![learner(f, false)]);
-    group.settle();
-    changed(&group, A, ticket).unwrap();
+    make_change(&mut group, A, vec![learner(f, false)]);
     let bootstrap = joining(&group, f);
     // The log arrives in small parts, so the joiner's active configuration is sometimes an old one.
-    group.pass = Box::new(move |sent| sent.to != f || !matches!(sent.frame, Frame::Raft(_)));
+    group.pass = Box::new(move |sent| sent.to != f || !sent.is_raft());
     group.start(f, &bootstrap);
-    assert_eq!(*group.told[&f].members, bootstrap, "said in the first turn");
+    assert_eq!(*group.last_reported(f).members, bootstrap, "reported in the first turn");
     let log: Vec<_> = group.written.iter().filter(|((id, _), _)| *id == A).collect();
     let log: Vec<_> = log.into_iter().map(|(_, entry)| entry.clone()).collect();
-    let term = group.nodes[&A].status().term;
+    let term = group.status(A).term;
     let mut prev = kvraft_base::Position::ZERO;
     let mut was_behind = false;
     for entry in log {
         let next = entry.position();
-        let body = kvraft_raft::Body::Append { prev, commit: next.index, entries: vec![entry] };
+        let body = Body::Append { prev, commit: next.index, entries: vec![entry] };
         let message = kvraft_raft::Message { from: A, to: f, term, body };
-        let frame = Frame::Raft(vec![message]).encode();
-        group.input(f, vec![NodeIn::Frame { from: A, frame }]);
-        group.settle();
-        was_behind |= !group.nodes[&f].status().membership.members.contains(f);
-        assert!(group.told[&f].members.contains(f), "{:?}", group.told[&f]);
+        group.input_and_settle(f, vec![frame_from(A, &Frame::Raft(vec![message]))]);
+        was_behind |= !group.status(f).membership.members.contains(f);
+        assert!(group.last_reported(f).members.contains(f), "{:?}", group.last_reported(f));
         prev = next;
     }
     assert!(was_behind);
-    group.pass = Box::new(|_| true);
-    group.advance(ELECTION * 3);
+    group.heal();
+    group.advance(SECOND * 3);
     assert!(group.removed.iter().all(|(id, _)| *id == B), "{:?}", group.removed);
     assert_eq!(group.members(f), "(1 3 4 5) learners (6)");
-    assert_eq!(group.nodes[&f].status().role, RoleName::Follower);
+    assert_eq!(group.status(f).role, RoleName::Follower);
 }
 
 /// A joiner stays passive until it receives the entry that adds it.
 #[test]
-fn a_joiner_never_campaigns_by_what_it_was_told() {
-    let mut group = group();
+fn joiner_is_passive_until_it_is_added() {
+    let mut group = Group::led_by_a();
     let bootstrap = joining(&group, D);
     group.start(D, &bootstrap);
-    group.said.clear();
-    group.advance(ELECTION * 5);
-    assert!(group.said.iter().all(|sent| sent.from != D));
+    group.sent.clear();
+    group.advance(SECOND * 5);
+    assert!(group.sent.iter().all(|sent| sent.from != D));
 }
 
 /// Only the leader accepts transfer requests, and the error for an ineligible target names it.
 #[test]
-fn leadership_is_handed_over() {
-    let mut group = group();
+fn only_the_leader_transfers_leadership() {
+    let mut group = Group::led_by_a();
     let transfer = |to| ClientRequest::Transfer { to };
     let elsewhere = group.request(B, transfer(Some(B)));
-    let refused = group.reply(B, elsewhere);
+    let refused = group.reply(elsewhere);
     let not_here = Refusal::NotLeader { leader: Some(A) };
     assert!(matches!(refused, Some(Outcome::Transferred(Err(why))) if *why == not_here));
     let stranger = group.request(A, transfer(Some(E)));
-    let refused = group.reply(A, stranger);
+    let refused = group.reply(stranger);
     let no_voter = Refusal::Transfer(TransferError::NotAVoter(E));
     assert!(matches!(refused, Some(Outcome::Transferred(Err(why))) if *why == no_voter));
     let ticket = group.request(A, transfer(Some(C)));
     group.settle();
     group.advance(Duration::from_millis(50));
-    assert!(matches!(group.reply(A, ticket), Some(Outcome::Transferred(Ok(C)))));
+    assert!(matches!(group.reply(ticket), Some(Outcome::Transferred(Ok(C)))));
     assert!(group.follows(A, C) && group.follows(B, C));
     let done = |event: &Event| matches!(event, Event::TransferDone { to: C });
     assert!(group.events.iter().any(|(id, event)| *id == A && done(event)));
@@ -350,28 +313,27 @@ fn leadership_is_handed_over() {
 /// sent once.
 #[test]
 fn a_refused_change_waits_for_the_next_leader() {
-    let mut group = group();
-    group.pass = Box::new(|sent| !matches!(sent.frame, Frame::Raft(_)));
-    group.advance(ELECTION);
-    assert!(!group.follows(A, A) && group.follows(B, A));
-    let ticket = group.change(B, vec![learner(D, false)]);
-    group.settle();
-    assert!(group.reply(B, ticket).is_none(), "{:?}", group.reply(B, ticket));
-    group.pass = Box::new(|_| true);
-    group.advance(ELECTION * 3);
-    assert_eq!(changed(&group, B, ticket).unwrap().members.to_string(), "(1 2 3) learners (4)");
+    let mut group = Group::led_by_a();
+    group.pass = Box::new(|sent| !sent.is_raft());
+    group.advance(SECOND);
+    assert!(!group.leads(A) && group.follows(B, A));
+    let ticket = group.change_and_settle(B, vec![learner(D, false)]);
+    assert!(group.reply(ticket).is_none(), "{:?}", group.reply(ticket));
+    group.heal();
+    group.advance(SECOND * 3);
+    assert_eq!(changed(&group, ticket).unwrap().members.to_string(), "(1 2 3) learners (4)");
 }
 
 /// Responses for another incarnation or attempt, or from another server, are ignored. A peer cannot
 /// complete a command with a membership response.
 #[test]
-fn strange_answers_are_for_nobody() {
-    let mut group = group();
+fn mismatched_change_responses_are_ignored() {
+    let mut group = Group::led_by_a();
     group.pass = Box::new(|sent| sent.to != A);
     let (change, put) = (group.change(B, vec![learner(D, false)]), group.put(B));
     group.settle();
     let attempts: Vec<Attempt> =
-        group.said.iter().filter_map(|sent| sent.frame.attempt()).collect();
+        group.sent.iter().filter_map(|sent| sent.frame.attempt()).collect();
     let [change_attempt, put_attempt] = attempts[..] else { panic!("{attempts:?}") };
     let members = Members::new([A, B, C]).unwrap();
     let done = |attempt| Frame::ChangeDone { attempt, index: Index(9), members: members.clone() };
@@ -381,43 +343,37 @@ fn strange_answers_are_for_nobody() {
         (C, change_attempt),
     ];
     for (from, attempt) in strange {
-        group.input(B, vec![NodeIn::Frame { from, frame: done(attempt).encode() }]);
+        group.input(B, vec![frame_from(from, &done(attempt))]);
     }
-    assert!(group.reply(B, change).is_none());
-    group.input(B, vec![NodeIn::Frame { from: A, frame: done(put_attempt).encode() }]);
-    assert!(is_unknown(group.reply(B, put)));
-    group.input(B, vec![NodeIn::Frame { from: A, frame: done(change_attempt).encode() }]);
-    assert_eq!(changed(&group, B, change).unwrap().index, Index(9));
+    assert!(group.reply(change).is_none());
+    group.input(B, vec![frame_from(A, &done(put_attempt))]);
+    assert!(group.is_unknown(put));
+    group.input(B, vec![frame_from(A, &done(change_attempt))]);
+    assert_eq!(changed(&group, change).unwrap().index, Index(9));
 }
 
 /// A change that met a full or closed connection was never sent.
 #[test]
 fn an_undelivered_change_has_had_no_effect() {
-    let mut group = group();
-    group.pass = Box::new(|sent| sent.frame.attempt().is_none());
-    let tickets = [D, E].map(|id| group.change(B, vec![learner(id, false)]));
-    let frames = group.said.iter().filter(|sent| sent.frame.attempt().is_some());
-    let frames: Vec<_> = frames.map(|sent| sent.frame.encode()).collect();
-    assert!(frames.iter().all(|frame| Frame::is_forward(frame)));
-    let undelivered =
-        |at: usize, reason| NodeIn::Undelivered { to: A, frame: frames[at].clone(), reason };
-    group.pass = Box::new(|_| true);
-    group.input(B, vec![undelivered(0, NotSent::Full), undelivered(1, NotSent::Closed)]);
-    assert!(matches!(group.reply(B, tickets[0]), Some(Outcome::Failed(Failure::Busy))));
+    let mut group = Group::led_by_a();
+    let tickets = [(D, NotSent::Full), (E, NotSent::Closed)].map(|(id, error)| {
+        group.send_error = Some(error);
+        group.change(B, vec![learner(id, false)])
+    });
+    group.send_error = None;
     group.settle();
+    assert_eq!(group.failure(tickets[0]), Some(Failure::Busy));
     group.advance(Duration::from_millis(50));
-    changed(&group, B, tickets[1]).unwrap();
+    changed(&group, tickets[1]).unwrap();
 }
 
 /// Closed connections are not tracked for former members or non-members.
 #[test]
-fn closed_connections_of_strangers_are_forgotten() {
-    let mut group = group();
+fn disconnects_of_non_members_are_not_tracked() {
+    let mut group = Group::led_by_a();
     group.input(B, vec![NodeIn::Disconnected(C), NodeIn::Disconnected(E)]);
     assert_eq!(*group.nodes[&B].unreachable(), [C].into());
-    let ticket = group.change(A, vec![Change::Remove { id: C }]);
-    group.settle();
-    changed(&group, A, ticket).unwrap();
+    make_change(&mut group, A, vec![Change::Remove { id: C }]);
     group.settle();
     assert_eq!(*group.nodes[&B].unreachable(), [].into());
 }

@@ -4,7 +4,6 @@
 mod connections;
 mod forwards;
 mod greetings;
-mod group;
 mod leases;
 mod members;
 mod room;

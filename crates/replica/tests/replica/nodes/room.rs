@@ -2,43 +2,31 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use kvraft_base::{MemberId, Ticket};
-use kvraft_kv::{Command, DeleteRangeRequest, Origin, Request};
+use kvraft_base::MemberId;
+use kvraft_kv::{DeleteRangeRequest, Request};
 use kvraft_raft::Change;
-use kvraft_replica::{ClientRequest, Failure, Frame, NodeIn, NodeOptions, Outcome, Stall};
+use kvraft_replica::{Failure, Frame, NodeIn, Stall};
 
-use super::group::{A, B, C, Group, incarnation};
-
-fn group() -> Group {
-    Group::led_by_a(NodeOptions::default())
-}
+use crate::harness::{A, B, C, NodeGroup as Group, SECOND};
 
 /// Reports a server's free disk space.
 fn measure(group: &mut Group, id: MemberId, left: u64) {
-    group.input(id, vec![NodeIn::Room(left)]);
-    group.settle();
+    group.input_and_settle(id, vec![NodeIn::Room(left)]);
 }
 
 fn put(group: &mut Group, id: MemberId) -> Result<(), Failure> {
-    let ticket = group.put(id);
-    group.settle();
-    match group.reply(id, ticket) {
-        Some(Outcome::Failed(failure)) => Err(*failure),
-        _ => {
-            assert!(group.is_done(id, ticket), "neither done nor refused");
-            Ok(())
-        }
-    }
+    let ticket = group.put_and_settle(id);
+    group.failure(ticket).map_or(Ok(()), Err)?;
+    assert!(group.is_done(ticket), "neither applied nor rejected");
+    Ok(())
 }
 
-fn delete(group: &mut Group, id: MemberId, ticket: Ticket) {
-    let origin = Origin { member: id, incarnation: incarnation(id), ticket };
-    let delete = DeleteRangeRequest { key: Bytes::from_static(b"k"), ..Default::default() };
-    let command = Command::new(origin, 0, Request::DeleteRange(delete)).encode();
-    let request = ClientRequest::Propose(command);
-    group.input(id, vec![NodeIn::Client { ticket, request }]);
+#[track_caller]
+fn assert_delete_succeeds(group: &mut Group, id: MemberId) {
+    let delete = DeleteRangeRequest { key: "k".into(), ..Default::default() };
+    let ticket = group.propose(id, Request::DeleteRange(delete));
     group.settle();
+    assert!(group.is_done(ticket), "at {id}");
 }
 
 /// Below the default reserve of 64 MiB, and below half of it.
@@ -47,7 +35,7 @@ const VERY_LOW: u64 = 20 << 20;
 
 /// A group in which B is dead, so that the quorum needs C.
 fn group_without_b() -> Group {
-    let mut group = group();
+    let mut group = Group::led_by_a();
     group.nodes.remove(&B);
     for id in [A, C] {
         group.input(id, vec![NodeIn::Disconnected(B)]);
@@ -62,27 +50,26 @@ fn assert_no_alarm(group: &Group) {
 #[test]
 fn nearly_full_minority_falls_behind_alone_and_catches_up() {
     for is_learner in [false, true] {
-        let mut group = group();
+        let mut group = Group::led_by_a();
         if is_learner {
-            group.change(A, vec![Change::Demote { id: C }]);
-            group.settle();
+            group.change_and_settle(A, vec![Change::Demote { id: C }]);
             assert!(!group.nodes[&A].raft().members().is_voter(C));
         }
         measure(&mut group, C, LOW);
         assert!([A, B, C].iter().all(|id| put(&mut group, *id).is_ok()));
         measure(&mut group, C, VERY_LOW);
         // A deletion may free space, so it is still replicated.
-        delete(&mut group, A, Ticket(1_001));
-        let last = group.nodes[&A].status().last;
+        assert_delete_succeeds(&mut group, A);
+        let last = group.status(A).last;
         for _ in 0..10 {
             assert_eq!(
                 [A, B, C].map(|id| put(&mut group, id)),
                 [Ok(()), Ok(()), Err(Failure::Stalled)]
             );
-            group.advance(Duration::from_secs(1));
+            group.advance(SECOND);
             assert_no_alarm(&group);
         }
-        assert_eq!(group.nodes[&C].status().last, last);
+        assert_eq!(group.status(C).last, last);
         assert_eq!(group.nodes[&C].stall(), Some(Stall::DiskFull));
         measure(&mut group, C, u64::MAX);
         group.advance(Duration::from_secs(3));
@@ -92,9 +79,9 @@ fn nearly_full_minority_falls_behind_alone_and_catches_up() {
 
 #[test]
 fn nearly_full_leader_transfers_leadership() {
-    let mut group = group();
+    let mut group = Group::led_by_a();
     measure(&mut group, A, VERY_LOW);
-    group.advance(Duration::from_secs(1));
+    group.advance(SECOND);
     assert!(group.follows(A, B));
     assert_no_alarm(&group);
     assert_eq!(put(&mut group, C), Ok(()));
@@ -103,15 +90,14 @@ fn nearly_full_leader_transfers_leadership() {
 #[test]
 fn nearly_full_majority_rejects_puts_and_accepts_deletes() {
     for full in [[A, C], [B, C]] {
-        let mut group = group();
+        let mut group = Group::led_by_a();
         for id in full {
             measure(&mut group, id, VERY_LOW);
         }
-        for (id, ticket) in [(A, 1_001), (B, 1_002), (C, 1_003)] {
+        for id in [A, B, C] {
             group.advance(Duration::from_secs(7));
             assert_eq!(put(&mut group, id), Err(Failure::NoRoom), "at {id}, {full:?} are full");
-            delete(&mut group, id, Ticket(ticket));
-            assert!(group.is_done(id, Ticket(ticket)), "deleted at {id}");
+            assert_delete_succeeds(&mut group, id);
             assert_eq!(group.nodes[&id].members_refusing_growth().len(), 2);
         }
         for id in full {
@@ -124,24 +110,21 @@ fn nearly_full_majority_rejects_puts_and_accepts_deletes() {
 /// B stops without closing its connections, as a server with a blocked core thread does.
 #[test]
 fn paused_follower_uses_its_reserve_once_the_quorum_needs_it() {
-    let mut group = group();
+    let mut group = Group::led_by_a();
     measure(&mut group, C, VERY_LOW);
     assert_eq!(put(&mut group, A), Ok(()));
     group.nodes.remove(&B);
     group.advance(Duration::from_secs(8));
     assert_eq!(put(&mut group, A), Err(Failure::NoRoom));
-    delete(&mut group, C, Ticket(1_001));
-    assert!(group.is_done(C, Ticket(1_001)));
+    assert_delete_succeeds(&mut group, C);
 }
 
 #[test]
 fn quota_of_a_voter_rejects_puts_but_that_of_a_learner_does_not() {
-    let mut group = group();
-    group.input(C, vec![NodeIn::OverQuota(true)]);
-    group.settle();
+    let mut group = Group::led_by_a();
+    group.input_and_settle(C, vec![NodeIn::OverQuota(true)]);
     assert_eq!(put(&mut group, B), Err(Failure::NoRoom));
-    group.change(A, vec![Change::Demote { id: C }]);
-    group.settle();
+    group.change_and_settle(A, vec![Change::Demote { id: C }]);
     assert!([A, B, C].iter().all(|id| put(&mut group, *id).is_ok()));
 }
 
@@ -152,28 +135,23 @@ fn room_within_the_table_counts() {
     let mut group = group_without_b();
     measure(&mut group, C, 40 << 20);
     assert_eq!(put(&mut group, A), Err(Failure::NoRoom));
-    let table_has_room = |group: &mut Group, has_room| {
-        group.input(C, vec![NodeIn::TableRoom(has_room)]);
-        group.settle();
-    };
-    table_has_room(&mut group, true);
+    group.input_and_settle(C, vec![NodeIn::TableRoom(true)]);
     assert!([A, C].iter().all(|id| put(&mut group, *id).is_ok()), "the table takes it");
     measure(&mut group, C, 20 << 20);
     assert_eq!(put(&mut group, A), Err(Failure::NoRoom), "the log has no room");
     measure(&mut group, C, 40 << 20);
     assert_eq!(put(&mut group, A), Ok(()));
-    table_has_room(&mut group, false);
+    group.input_and_settle(C, vec![NodeIn::TableRoom(false)]);
     assert_eq!(put(&mut group, A), Err(Failure::NoRoom));
 }
 
 /// A full member that is permanently gone does not block writes.
 #[test]
-fn a_silent_peer_is_not_waited_for() {
-    let mut group = group();
-    group.input(C, vec![NodeIn::OverQuota(true)]);
-    group.settle();
+fn unreachable_full_member_does_not_block_writes() {
+    let mut group = Group::led_by_a();
+    group.input_and_settle(C, vec![NodeIn::OverQuota(true)]);
     assert_eq!(put(&mut group, A), Err(Failure::NoRoom));
-    group.pass = Box::new(|sent| sent.from != C && sent.to != C);
+    group.isolate(C);
     group.advance(Duration::from_secs(5));
     assert_eq!(put(&mut group, A), Ok(()));
 }
@@ -182,17 +160,17 @@ fn a_silent_peer_is_not_waited_for() {
 /// some, and then catches up.
 #[test]
 fn a_follower_without_room_takes_no_entries() {
-    let mut group = group();
+    let mut group = Group::led_by_a();
     group.pass = Box::new(|sent| !matches!(sent.frame, Frame::Room { .. } | Frame::Health(_)));
     measure(&mut group, C, 1 << 20);
-    let before = group.nodes[&C].status().last;
+    let before = group.status(C).last;
     for _ in 0..3 {
         assert_eq!(put(&mut group, A), Ok(()));
         group.advance(Duration::from_millis(500));
     }
-    assert_eq!(group.nodes[&C].status().last, before);
-    assert!(group.follows(C, A), "it hears its leader");
+    assert_eq!(group.status(C).last, before);
+    assert!(group.follows(C, A), "heartbeats still arrive");
     measure(&mut group, C, u64::MAX);
     group.advance(Duration::from_secs(3));
-    assert_eq!(group.nodes[&C].status().last, group.nodes[&A].status().last);
+    assert_eq!(group.status(C).last, group.status(A).last);
 }

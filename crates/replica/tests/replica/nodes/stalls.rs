@@ -1,18 +1,10 @@
 //! A group in which a stage of one server, or of all, stops finishing its work.
 
-use std::time::Duration;
-
 use kvraft_base::{Index, MemberId, Position};
 use kvraft_raft::Event;
-use kvraft_replica::{Failure, Frame, NodeIn, NodeOptions, Outcome, Stall};
+use kvraft_replica::{Failure, Frame, NodeIn, Outcome, Stall};
 
-use super::group::{A, B, C, Group};
-
-const SECOND: Duration = Duration::from_secs(1);
-
-fn group() -> Group {
-    Group::led_by_a(NodeOptions::default())
-}
+use crate::harness::{A, B, C, NodeGroup as Group, SECOND};
 
 fn start_checkpoint(group: &mut Group, id: MemberId, size_bytes: u64) {
     group.input(id, vec![NodeIn::CheckpointStarted { index: Index(1), size_bytes }]);
@@ -30,8 +22,7 @@ fn stall(group: &mut Group, id: MemberId, stall: Stall) {
         }
         Stall::Snapshot | Stall::DiskFull | Stall::Core => unreachable!("tested elsewhere"),
     }
-    group.put(A);
-    group.settle();
+    group.put_and_settle(A);
 }
 
 fn transfer_count(group: &Group) -> usize {
@@ -42,7 +33,7 @@ fn transfer_count(group: &Group) -> usize {
 fn stalled_server_steps_aside_and_returns() {
     for cause in [Stall::Journal, Stall::Apply, Stall::Checkpoint, Stall::Table] {
         for id in [A, B] {
-            let mut group = group();
+            let mut group = Group::led_by_a();
             stall(&mut group, id, cause);
             group.advance(SECOND);
             assert_eq!(group.nodes[&id].stall(), None, "{cause:?} is reported too early");
@@ -51,8 +42,8 @@ fn stalled_server_steps_aside_and_returns() {
             assert!(group.nodes[&id].is_stepping_aside() && !group.follows(C, id), "{cause:?}");
             let (rejected, served) = (group.put(id), group.put(C));
             group.settle();
-            assert!(matches!(group.reply(id, rejected), Some(Outcome::Failed(Failure::Stalled))));
-            assert!(group.is_done(C, served));
+            assert!(matches!(group.reply(rejected), Some(Outcome::Failed(Failure::Stalled))));
+            assert!(group.is_done(served));
 
             group.hung.clear();
             if let Some(write) = group.hung_writes.remove(&id) {
@@ -61,23 +52,20 @@ fn stalled_server_steps_aside_and_returns() {
             group.lazy.clear();
             group.put(C);
             group.advance(SECOND * 3);
-            group.put(C);
-            group.settle();
+            group.put_and_settle(C);
             let term = group.nodes[&id].raft().term_at(Index(1)).expect("the log is short");
             group.input(id, vec![NodeIn::Checkpointed(Position::new(term, Index(1)))]);
-            let served = group.put(id);
-            group.settle();
-            assert!(group.is_done(id, served), "{cause:?} at {id}");
-            group.said.clear();
+            group.assert_put_succeeds(id);
+            group.sent.clear();
             group.advance(SECOND * 3);
-            assert!(!group.said.iter().any(|sent| matches!(sent.frame, Frame::Health(_))));
+            assert!(!group.sent.iter().any(|sent| matches!(sent.frame, Frame::Health(_))));
         }
     }
 }
 
 #[test]
 fn leadership_moves_only_to_a_healthy_voter() {
-    let mut group = group();
+    let mut group = Group::led_by_a();
     stall(&mut group, B, Stall::Apply);
     stall(&mut group, A, Stall::Apply);
     group.advance(SECOND * 30);
@@ -87,7 +75,7 @@ fn leadership_moves_only_to_a_healthy_voter() {
 
 #[test]
 fn cluster_keeps_serving_when_all_tables_are_slow() {
-    let mut group = group();
+    let mut group = Group::led_by_a();
     for id in [B, C, A] {
         stall(&mut group, id, Stall::Table);
         group.advance(SECOND);
@@ -96,18 +84,16 @@ fn cluster_keeps_serving_when_all_tables_are_slow() {
     assert_eq!(transfer_count(&group), 0);
     for id in [A, B, C] {
         assert_eq!(group.nodes[&id].stall(), Some(Stall::Table));
-        let ticket = group.put(id);
-        group.settle();
-        assert!(group.is_done(id, ticket));
+        group.assert_put_succeeds(id);
     }
 }
 
 #[test]
 fn large_entry_and_large_checkpoint_are_not_stalls() {
-    let mut group = group();
+    let mut group = Group::led_by_a();
     stall(&mut group, A, Stall::Apply);
     start_checkpoint(&mut group, A, 100 << 20);
-    let index = group.nodes[&A].status().applied;
+    let index = group.status(A).applied;
     for _ in 0..20 {
         group.advance(SECOND * 3);
         assert_eq!(group.nodes[&A].stall(), None);
@@ -117,7 +103,7 @@ fn large_entry_and_large_checkpoint_are_not_stalls() {
 
 #[test]
 fn pause_of_the_process_is_not_a_stall() {
-    let mut group = group();
+    let mut group = Group::led_by_a();
     stall(&mut group, B, Stall::Checkpoint);
     group.advance(SECOND);
     group.now = group.now + SECOND * 60;

@@ -5,9 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use kvraft_base::{Index, MemberId, Position, Term};
 use kvraft_raft::{Body, Message};
-
-use super::group::{A, B, C, Group};
 use kvraft_replica::{Frame, NodeIn, NodeOptions, SnapshotChunk, TableIn};
+
+use crate::harness::{A, B, C, NodeGroup as Group, SECOND, frame_from};
 
 /// A leads, and its journal no longer has the entries that C missed.
 fn c_needs_a_snapshot() -> Group {
@@ -20,21 +20,18 @@ fn c_needs_a_snapshot_from(window_bytes_max: usize) -> Group {
         Group::led_by_a_with(NodeOptions { retain_count: 0, ..NodeOptions::default() }, |config| {
             config.window_bytes_max = window_bytes_max
         });
-    group.pass = Box::new(|sent| sent.from != C && sent.to != C);
+    group.isolate(C);
     let mut checkpoints: Vec<Position> = Vec::new();
     for _ in 0..20 {
-        group.put(A);
-        group.settle();
-        checkpoints.push(group.nodes[&A].status().last);
+        group.put_and_settle(A);
+        checkpoints.push(group.status(A).last);
     }
     for position in checkpoints {
-        group.input(A, vec![NodeIn::Checkpointed(position)]);
-        group.settle();
+        group.input_and_settle(A, vec![NodeIn::Checkpointed(position)]);
     }
-    assert!(0 < group.nodes[&A].status().released.index.0);
-    group.pass = Box::new(|_| true);
-    group.input(A, vec![NodeIn::Connected(C)]);
-    group.settle();
+    assert!(group.status(A).released.index.0 > 0);
+    group.heal();
+    group.input_and_settle(A, vec![NodeIn::Connected(C)]);
     group.advance(Duration::from_millis(300));
     group
 }
@@ -58,12 +55,12 @@ fn is_closed(group: &Group) -> bool {
 #[test]
 fn a_transfer_ends_with_its_leadership() {
     let mut group = c_needs_a_snapshot();
-    let term = group.nodes[&A].status().term;
+    let term = group.status(A).term;
     assert_eq!(exports(&group), [(C, term)]);
     assert!(!is_closed(&group));
-    group.pass = Box::new(|sent| sent.from != A && sent.to != A);
-    group.advance(Duration::from_secs(1));
-    assert!(!group.follows(A, A));
+    group.isolate(A);
+    group.advance(SECOND);
+    assert!(!group.leads(A));
     // The transfer ends in the next turn at the latest.
     group.input(A, Vec::new());
     assert!(is_closed(&group), "{:?}", group.table);
@@ -73,14 +70,14 @@ fn a_transfer_ends_with_its_leadership() {
 #[test]
 fn a_restarted_follower_gets_the_snapshot_again() {
     let mut group = c_needs_a_snapshot();
-    let position = group.nodes[&A].status().released;
+    let position = group.status(A).released;
     group.input(A, vec![NodeIn::ExportOpened { to: C, position }]);
     group.advance(Duration::from_millis(600));
     let unknown = Frame::SnapshotUnknown { position }.encode();
-    let said = |from| NodeIn::Frame { from, frame: unknown.clone() };
-    group.input(A, vec![said(B)]);
+    let unknown_from = |from| NodeIn::Frame { from, frame: unknown.clone() };
+    group.input(A, vec![unknown_from(B)]);
     assert_eq!(exports(&group).len(), 1, "B receives nothing");
-    group.input(A, vec![said(C), said(C), said(C)]);
+    group.input(A, vec![unknown_from(C), unknown_from(C), unknown_from(C)]);
     assert_eq!(exports(&group).len(), 2, "{:?}", group.table);
     assert!(!is_closed(&group));
 }
@@ -88,17 +85,16 @@ fn a_restarted_follower_gets_the_snapshot_again() {
 /// A leader that learns of a newer leader and of a follower's restart in the same turn sends no
 /// snapshot in the new term.
 #[test]
-fn a_deposed_leader_does_not_begin_a_snapshot_again() {
+fn deposed_leader_does_not_restart_a_snapshot() {
     let mut group = c_needs_a_snapshot();
-    let status = group.nodes[&A].status();
+    let status = group.status(A);
     let position = status.released;
     group.input(A, vec![NodeIn::ExportOpened { to: C, position }]);
     group.advance(Duration::from_millis(600));
     let body = Body::Heartbeat { round: 1, commit: Index::ZERO };
     let message = Message { from: B, to: A, term: Term(9), body };
-    let frame = |from, frame: Frame| NodeIn::Frame { from, frame: frame.encode() };
-    let heartbeat = frame(B, Frame::Raft(vec![message]));
-    group.input(A, vec![heartbeat, frame(C, Frame::SnapshotUnknown { position })]);
+    let heartbeat = frame_from(B, &Frame::Raft(vec![message]));
+    group.input(A, vec![heartbeat, frame_from(C, &Frame::SnapshotUnknown { position })]);
     assert!(group.follows(A, B));
     assert_eq!(exports(&group), [(C, status.term)]);
 }
@@ -106,23 +102,21 @@ fn a_deposed_leader_does_not_begin_a_snapshot_again() {
 /// A follower keeps a partial snapshot while its leader may resume the transfer. It discards it
 /// when another server leads, because the rest will never arrive.
 #[test]
-fn a_snapshot_that_nobody_will_finish_is_thrown_away() {
+fn partial_snapshot_is_discarded_under_a_new_leader() {
     let mut group = c_needs_a_snapshot();
-    let status = group.nodes[&A].status();
+    let status = group.status(A);
     let (term, position) = (status.term, status.released);
     let chunk = SnapshotChunk { term, position, seq: 0, bytes: Bytes::new() };
-    let frame = Frame::SnapshotChunk(chunk).encode();
-    group.input(C, vec![NodeIn::Frame { from: A, frame }]);
+    group.input(C, vec![frame_from(A, &Frame::SnapshotChunk(chunk))]);
     assert!(matches!(group.table.last(), Some(TableIn::Import { from: A, .. })));
     // The leader is unreachable, but may return.
-    group.pass = Box::new(|sent| sent.from != C && sent.to != C);
+    group.isolate(C);
     group.advance(Duration::from_secs(3));
     assert!(!group.follows(C, A));
     assert!(!group.table.iter().any(|input| matches!(input, TableIn::ImportDrop)));
-    let term = Term(group.nodes[&C].status().term.0 + 1);
+    let term = Term(group.status(C).term.0 + 1);
     let notice = Message { from: B, to: C, term, body: Body::SnapshotNotice { position } };
-    let frame = Frame::Raft(vec![notice]).encode();
-    group.input(C, vec![NodeIn::Frame { from: B, frame }]);
+    group.input(C, vec![frame_from(B, &Frame::Raft(vec![notice]))]);
     assert!(group.follows(C, B));
     assert!(matches!(group.table.last(), Some(TableIn::ImportDrop)), "{:?}", group.table);
 }
@@ -132,13 +126,12 @@ fn a_snapshot_that_nobody_will_finish_is_thrown_away() {
 #[test]
 fn a_late_chunk_does_not_replace_a_newer_snapshot() {
     let mut group = c_needs_a_snapshot();
-    let status = group.nodes[&A].status();
+    let status = group.status(A);
     let (term, older) = (status.term, status.released);
     let newer = Position { index: older.index.next(), ..older };
     let receive = |group: &mut Group, position| {
         let chunk = SnapshotChunk { term, position, seq: 0, bytes: Bytes::new() };
-        let frame = Frame::SnapshotChunk(chunk).encode();
-        group.input(C, vec![NodeIn::Frame { from: A, frame }]);
+        group.input(C, vec![frame_from(A, &Frame::SnapshotChunk(chunk))]);
     };
     let imports = |group: &Group| {
         let imports = group.table.iter().filter(|input| matches!(input, TableIn::Import { .. }));
@@ -155,32 +148,29 @@ fn a_late_chunk_does_not_replace_a_newer_snapshot() {
 /// transit. This holds even if they are sent from memory, because the term of a released entry is
 /// unknown.
 #[test]
-fn the_journal_stays_until_what_follows_a_snapshot_has_arrived() {
+fn journal_is_retained_until_entries_after_a_snapshot_arrive() {
     let mut group = c_needs_a_snapshot_from(1 << 20);
-    let status = group.nodes[&A].status();
+    let status = group.status(A);
     let (term, position) = (status.term, status.released);
     group.input(A, vec![NodeIn::ExportOpened { to: C, position }]);
-    group.put(A);
-    group.settle();
+    group.put_and_settle(A);
     group.pass = Box::new(|sent| sent.from != A || sent.to != C);
     let frame = Frame::SnapshotChunk(SnapshotChunk { term, position, seq: 0, bytes: Bytes::new() });
-    group.input(C, vec![NodeIn::Frame { from: A, frame: frame.encode() }]);
+    group.input(C, vec![frame_from(A, &frame)]);
     group.input(C, vec![NodeIn::ImportReady { from: A, term, position }]);
-    group.input(C, vec![NodeIn::Reloaded { position, members: None }]);
-    group.settle();
+    group.input_and_settle(C, vec![NodeIn::Reloaded { position, members: None }]);
     let settled = |group: &mut Group| {
-        let last = group.nodes[&A].status().last;
+        let last = group.status(A).last;
         group.input(A, vec![NodeIn::Checkpointed(last)]);
-        group.put(A);
-        group.settle();
-        group.nodes[&A].status().released
+        group.put_and_settle(A);
+        group.status(A).released
     };
     settled(&mut group);
     settled(&mut group);
     assert_eq!(settled(&mut group), position);
-    group.pass = Box::new(|_| true);
+    group.heal();
     group.advance(Duration::from_millis(300));
-    assert_eq!(group.nodes[&C].status().last, group.nodes[&A].status().last);
+    assert_eq!(group.status(C).last, group.status(A).last);
     assert!(position < settled(&mut group));
     assert_eq!(exports(&group).len(), 1, "{:?}", group.table);
 }

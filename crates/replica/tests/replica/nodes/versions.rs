@@ -5,9 +5,9 @@ use std::time::Duration;
 use kvraft_base::{EntryKind, Index, MemberId, MemberInfo};
 use kvraft_kv::{Command, Request, Versions};
 use kvraft_raft::Change;
-
-use super::group::{A, B, C, Group, incarnation};
 use kvraft_replica::{Frame, NodeIn, NodeOptions, Round};
+
+use crate::harness::{A, B, C, NodeGroup as Group, frame_from, incarnation};
 
 const OLD: Versions = Versions { oldest: 1, newest: 1 };
 const NEW: Versions = Versions { oldest: 1, newest: 2 };
@@ -33,20 +33,20 @@ fn raises(group: &Group) -> Vec<u32> {
 
 /// If all members support the next version, it is raised once and polling stops.
 #[test]
-fn version_that_all_know_is_raised_once() {
+fn version_supported_by_all_is_raised_once() {
     let mut group = group(|_| NEW);
     group.advance(INTERVAL);
     assert_eq!(raises(&group), [2]);
-    group.said.clear();
+    group.sent.clear();
     group.advance(INTERVAL * 3);
     assert_eq!(raises(&group), [2]);
     let asks = |frame: &Frame| matches!(frame, Frame::VersionsWanted { .. });
-    assert!(!group.said.iter().any(|sent| asks(&sent.frame)), "nothing is left to raise");
+    assert!(!group.sent.iter().any(|sent| asks(&sent.frame)), "nothing is left to raise");
 }
 
 /// One member that does not support the version, or does not respond, blocks the raise.
 #[test]
-fn version_that_one_does_not_know_is_not_raised() {
+fn one_old_or_silent_member_blocks_the_raise() {
     let mut mixed = group(|id| if id == C { OLD } else { NEW });
     mixed.advance(INTERVAL * 3);
     assert_eq!(raises(&mixed), [0; 0]);
@@ -55,7 +55,7 @@ fn version_that_one_does_not_know_is_not_raised() {
         Box::new(|sent| !(sent.from == C && matches!(sent.frame, Frame::Versions { .. })));
     silent.advance(INTERVAL * 3);
     assert_eq!(raises(&silent), [0; 0]);
-    silent.pass = Box::new(|_| true);
+    silent.heal();
     silent.advance(INTERVAL);
     assert_eq!(raises(&silent), [2]);
 }
@@ -63,13 +63,11 @@ fn version_that_one_does_not_know_is_not_raised() {
 /// A new cluster does not wait for a member that was never started, but does for one that has
 /// connected before.
 #[test]
-fn member_that_never_came_is_left_out() {
+fn member_that_never_connected_does_not_block_the_raise() {
     for (has_come, raised) in [(false, vec![2]), (true, vec![])] {
         let mut group = group(|_| NEW);
-        group.pass = Box::new(|sent| sent.from != C && sent.to != C);
-        let now = group.now;
-        let leader = group.nodes.get_mut(&A).expect("it was started");
-        leader.introduce(now, 1, Default::default(), 0, false);
+        group.isolate(C);
+        group.introduce(A, 1, 0, false);
         group.input(A, vec![NodeIn::Connected(B)]);
         if has_come {
             group.input(A, vec![NodeIn::Connected(C), NodeIn::Disconnected(C)]);
@@ -82,9 +80,7 @@ fn member_that_never_came_is_left_out() {
 /// A leads a new cluster, and has a connection to B only.
 fn new_cluster(known: impl Fn(MemberId) -> Versions) -> Group {
     let mut group = group(known);
-    let now = group.now;
-    let leader = group.nodes.get_mut(&A).expect("it was started");
-    leader.introduce(now, 1, Default::default(), 0, false);
+    group.introduce(A, 1, 0, false);
     group.input(A, vec![NodeIn::Connected(B)]);
     group
 }
@@ -108,15 +104,15 @@ fn founder_that_reports_an_old_build_counts_before_its_greeting() {
 
 /// A member whose response was lost is polled again in the same round. The others are not.
 #[test]
-fn who_has_not_answered_is_asked_again() {
+fn only_silent_members_are_polled_again() {
     let mut group = group(|_| NEW);
     group.pass = Box::new(|sent| !(sent.from == C && matches!(sent.frame, Frame::Versions { .. })));
     group.advance(INTERVAL / 2);
-    group.said.clear();
-    group.pass = Box::new(|_| true);
+    group.sent.clear();
+    group.heal();
     group.advance(INTERVAL / 5);
     assert_eq!(raises(&group), [2]);
-    let asked = group.said.iter().filter_map(|sent| match sent.frame {
+    let asked = group.sent.iter().filter_map(|sent| match sent.frame {
         Frame::VersionsWanted { round } => Some((sent.to, round.number)),
         _ => None,
     });
@@ -125,18 +121,18 @@ fn who_has_not_answered_is_asked_again() {
 
 /// A learner counts as well.
 #[test]
-fn learner_that_does_not_know_it_holds_the_version() {
+fn silent_learner_blocks_the_raise() {
     let mut group = group(|_| NEW);
     let (id, info, promote) = (MemberId(4), MemberInfo::default(), false);
     group.change(A, vec![Change::AddLearner { id, info, promote }]);
     group.advance(INTERVAL * 3);
-    assert_eq!(raises(&group), [0; 0], "nobody has heard of it");
+    assert_eq!(raises(&group), [0; 0], "the learner has not responded");
 }
 
 /// A leader with an older build that removes itself leads for a while as a non-member. Its own
 /// supported versions still count.
 #[test]
-fn removed_leader_raises_to_what_it_knows() {
+fn removed_leader_raises_only_to_its_own_version() {
     let mut group = group(|_| NEW);
     group.pass = Box::new(|sent| !matches!(sent.frame, Frame::Versions { .. }));
     group.advance(INTERVAL);
@@ -160,8 +156,7 @@ fn answer_counts_in_its_round_and_on_its_connection() {
     group.advance(INTERVAL);
     let answer = |from: MemberId, incarnation: u64, number: u64| {
         let round = Round { incarnation, number };
-        let frame = Frame::Versions { round, versions: NEW }.encode();
-        NodeIn::Frame { from, frame }
+        frame_from(from, &Frame::Versions { round, versions: NEW })
     };
     let (life, round) = (incarnation(A), 1);
     let lost = [answer(B, life, round), answer(C, life, round), NodeIn::Disconnected(C)];

@@ -6,7 +6,7 @@ use kvraft_base::{MemberId, limits::REQUEST_SIZE_BYTES_CEILING};
 use kvraft_kv::{Alarm, AlarmKind, Request, RequestError, RequestLimits, VERSION_LIMITS, Versions};
 use kvraft_replica::{Failure, Frame, NodeOptions, Outcome};
 
-use super::group::{A, B, C, Group};
+use crate::harness::{A, B, C, ReplicaGroup as Group};
 
 const DEFAULT: RequestLimits = RequestLimits::DEFAULT;
 const HIGH: RequestLimits =
@@ -44,11 +44,11 @@ fn assert_limits(group: &mut Group, ids: &[MemberId], expected: RequestLimits) {
 fn put(group: &mut Group, id: MemberId, size_bytes: usize) -> Outcome {
     let ticket = group.put(id, size_bytes);
     settle(group);
-    group.reply_to(ticket).expect("the put has an outcome").clone()
+    group.reply(ticket).expect("the put has an outcome").clone()
 }
 
 fn has_sent_limits(group: &Group) -> bool {
-    group.said.iter().any(|sent| matches!(sent.frame, Frame::Limits(_)))
+    group.sent.iter().any(|sent| matches!(sent.frame, Frame::Limits(_)))
 }
 
 #[test]
@@ -77,9 +77,9 @@ fn one_member_raises_limits_and_only_all_members_lower_them() {
 #[test]
 fn limits_stay_at_the_defaults_until_the_last_member_is_upgraded() {
     let mut group = start_group();
-    group.versions = Versions { newest: VERSION_LIMITS - 1, ..Versions::OF_BUILD };
+    group.versions = Some(Versions { newest: VERSION_LIMITS - 1, ..Versions::OF_BUILD });
     restart(&mut group, C, DEFAULT);
-    group.versions = Versions::OF_BUILD;
+    group.versions = None;
     restart(&mut group, B, HIGH);
     assert_limits(&mut group, &[A, B, C], DEFAULT);
     assert_eq!(group.kv(A).cluster_version(), VERSION_LIMITS - 1);
@@ -95,7 +95,7 @@ fn limits_stay_at_the_defaults_until_the_last_member_is_upgraded() {
 fn snapshot_carries_a_large_value_limits_and_alarms() {
     let mut group = start_group();
     settle(&mut group);
-    group.pass = Box::new(|sent| sent.from != C && sent.to != C);
+    group.isolate(C);
     restart(&mut group, B, HIGH);
     assert_limits(&mut group, &[A, B], HIGH);
     assert!(matches!(put(&mut group, B, LARGE_SIZE_BYTES), Outcome::Done(Ok(_))));
@@ -111,7 +111,7 @@ fn snapshot_carries_a_large_value_limits_and_alarms() {
     }
     assert!(group.status(A).released.index >= raised_at);
 
-    group.pass = Box::new(|_| true);
+    group.heal();
     settle(&mut group);
     assert!(!group.chunks(C).is_empty());
     assert_eq!(group.kv(C).alarms().collect::<Vec<_>>(), [alarm]);

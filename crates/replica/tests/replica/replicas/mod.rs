@@ -1,8 +1,6 @@
-//! Tests of whole servers, each with four lanes and a simulated disk, that are stepped manually:
+//! Tests of whole servers, each with all lanes and a simulated disk, that are stepped manually:
 //! joining, falling behind the journal, losing the table, client responses, and recordings.
 
-mod flight_recorder;
-mod group;
 mod limits;
 mod recordings;
 mod redacted;

@@ -2,67 +2,37 @@
 
 use bytes::Bytes;
 use kvraft_base::{
-    ClientId, ClusterId, Disk as _, Entry, EntryKind, Index, Instant, MemberId, Members, OpId,
-    Position, Term, Ticket, blank,
+    ClientId, Entry, EntryKind, Index, Instant, MemberId, Members, OpId, Position, Term, Ticket,
+    blank,
 };
 use kvraft_fuzzing::read_mutated;
 use kvraft_kv::{
     Command, DeleteRangeRequest, Origin, PutRequest, Request, RequestOp, SessionOp, TxnRequest,
 };
-use kvraft_raft::Config;
 use kvraft_replica::{
-    ClientRequest, Frame, JournalIn, LaneOutput, MachineIn, MachineOptions, NodeIn, NodeOptions,
-    Now, OpenOptions, Replica, SNAPSHOT_CHUNK_BYTES, SnapshotChunk, TableIn,
+    ClientRequest, Frame, LaneId, LaneOutput, MachineIn, NodeIn, Now, OpenOptions, Replica,
+    SnapshotChunk,
     flight::{
-        Cut, Follows, Header, Image, Replay, Segment, TurnWriter, end_block, header_bytes,
-        image_block, records_block, seal_block,
+        Cut, Image, Replay, Segment, TurnWriter, end_block, image_block, records_block, seal_block,
     },
+    route,
 };
-use kvraft_sim::replay::{NamedSegment, Outcome, replay};
-use kvraft_simdisk::{DiskCosts, SimDisk};
-use kvraft_store::{Identity, Options};
+
+use crate::harness::{
+    CLUSTER, Process,
+    flight_recorder::{FlightRecorder, file_of, header, replay_files},
+    formatted_disk,
+};
 
 pub(super) const ME: MemberId = MemberId(1);
 pub(super) const DIRECTORY: u64 = 1;
-
-fn header() -> Header {
-    Header {
-        software: "test".into(),
-        cluster: ClusterId(7),
-        member: MemberId(1),
-        incarnation: 9,
-        number: 3,
-        wall_ms: 1,
-        follows: Follows::Start,
-        is_redacted: false,
-    }
-}
-
-fn add(file: &mut Vec<u8>, block: &[u8]) {
-    let head = seal_block(file.len() as u64, block);
-    file.extend_from_slice(&head);
-    file.extend_from_slice(block);
-}
+const INCARNATION: u64 = 9;
 
 /// A server that has just been opened, with an empty disk.
 pub(super) fn member_of(members: impl IntoIterator<Item = MemberId>) -> Replica {
-    let disk = SimDisk::new("s1", DiskCosts::FREE);
-    let members = Members::new(members).expect("these are a cluster");
-    let identity = Identity { cluster: ClusterId(7), member: ME, members, directory: DIRECTORY };
-    kvraft_store::format(&disk, &identity).expect("the disk is new");
-    let options = OpenOptions {
-        raft: Config::new(ME),
-        store: Options::default(),
-        node: NodeOptions::default(),
-        machine: MachineOptions::default(),
-        versions: kvraft_kv::Versions::OF_BUILD,
-        cluster: ClusterId(7),
-        incarnation: 9,
-        seed: 1,
-        snapshot_chunk_bytes: SNAPSHOT_CHUNK_BYTES,
-        watch: kvraft_kv::WatchOptions::default(),
-    };
-    kvraft_replica::open(disk.handle().as_ref(), options, Now::default()).expect("it is sound")
+    let disk = formatted_disk(ME, Members::new(members).expect("valid members"), DIRECTORY);
+    let options = OpenOptions { incarnation: INCARNATION, ..OpenOptions::new(ME, CLUSTER) };
+    kvraft_replica::open(&disk, options, Now::default()).expect("the disk is intact")
 }
 
 fn put_of(key: &'static str) -> PutRequest {
@@ -76,95 +46,35 @@ fn put(ticket: u64) -> NodeIn {
 
 fn propose(ticket: u64, session: Option<SessionOp>, request: Request) -> NodeIn {
     let ticket = Ticket(ticket);
-    let command = Command::new(Origin { member: ME, incarnation: 9, ticket }, 1, request);
+    let command = Command::new(Origin { member: ME, incarnation: INCARNATION, ticket }, 1, request);
     let command = Command { session, ..command };
     NodeIn::Client { ticket, request: ClientRequest::Propose(command.encode()) }
 }
 
-/// Pending inputs for each lane.
-#[derive(Default)]
-struct Inboxes {
-    node: Vec<NodeIn>,
-    machine: Vec<MachineIn>,
-    journal: Vec<JournalIn>,
-    table: Vec<TableIn>,
-}
-
-impl Inboxes {
-    fn route(&mut self, outputs: &mut Vec<LaneOutput>) {
-        for output in outputs.drain(..) {
-            match output {
-                LaneOutput::Node(input) => self.node.push(input),
-                LaneOutput::Machine(input) => self.machine.push(input),
-                LaneOutput::Journal(input) => self.journal.push(input),
-                LaneOutput::Table(input) => self.table.push(input),
-                _ => {}
-            }
-        }
-    }
-}
-
-/// A server, and the recording that is made of it.
+/// A single recorded server whose frames are all lost.
 pub(super) struct Recorded {
-    pub(super) replica: Replica,
-    written: TurnWriter,
-    inboxes: Inboxes,
-    outputs: Vec<LaneOutput>,
+    pub(super) process: Process,
     turns: u64,
-    image: Option<(Image, Follows)>,
-    files: Vec<Vec<u8>>,
 }
 
 impl Recorded {
-    pub(super) fn new(mut replica: Replica) -> Self {
-        let written = TurnWriter::new(&mut replica.machine);
-        let (inboxes, outputs) = (Inboxes::default(), Vec::new());
-        let mut recorded =
-            Self { replica, written, inboxes, outputs, turns: 0, image: None, files: Vec::new() };
-        recorded.image = Some((recorded.look(), Follows::Start));
-        recorded
+    pub(super) fn new(replica: Replica) -> Self {
+        let recorder = FlightRecorder::manual(ME);
+        Self { process: Process { replica, recorder, incarnation: INCARNATION }, turns: 0 }
     }
 
-    fn look(&mut self) -> Image {
-        Image::of(&mut self.replica.node, &self.replica.machine, u64::MAX)
-            .expect("nothing is being installed")
-    }
-
-    fn end(&mut self, cut: Cut) {
-        if let Some((image, follows)) = self.image.take() {
-            let number = self.files.len() as u64;
-            self.files.push(file(number, &image, follows, &self.written, cut));
-            self.written.clear();
-        }
-    }
-
-    /// Starts a new segment.
-    pub(super) fn cut(&mut self) {
-        self.end(Cut::Full);
-        self.image = Some((self.look(), Follows::Nothing));
-    }
-
-    pub(super) fn finish(mut self) -> Vec<Vec<u8>> {
-        self.end(Cut::Stopped);
-        self.files
-    }
-
-    /// A turn of every lane, a tenth of a second after the last.
+    /// Steps the core and the disk lanes, a tenth of a second after the last turn.
     pub(super) fn turn(&mut self, inputs: Vec<NodeIn>) {
-        let Self { replica, written, inboxes, outputs, turns, .. } = self;
-        *turns += 1;
-        let now = Now { instant: Instant(*turns * 100_000_000), wall_ms: *turns };
-        inboxes.node.extend(inputs);
-        assert!(written.turn(now, &inboxes.node, &inboxes.machine));
-        replica.node.step(now, &mut inboxes.node, outputs);
-        written.node_done(&replica.node, outputs);
-        inboxes.route(outputs);
-        replica.machine.step(now, &mut inboxes.machine, outputs);
-        written.end(&mut replica.machine, outputs);
-        inboxes.route(outputs);
-        replica.journal.step(now, &mut inboxes.journal, outputs);
-        replica.table.step(now, &mut inboxes.table, outputs);
-        inboxes.route(outputs);
+        self.turns += 1;
+        let now = Now { instant: Instant(self.turns * 100_000_000), wall_ms: self.turns };
+        self.process.replica.inboxes.node.extend(inputs);
+        let mut outputs = self.process.step_core(now);
+        let replica = &mut self.process.replica;
+        outputs.retain(|output| !matches!(output, LaneOutput::Peer { .. }));
+        outputs.drain(..).for_each(|output| route(output, &mut replica.inboxes));
+        replica.step(LaneId::Journal, now, &mut outputs);
+        replica.step(LaneId::Table, now, &mut outputs);
+        outputs.into_iter().for_each(|output| route(output, &mut replica.inboxes));
     }
 }
 
@@ -175,80 +85,62 @@ pub(super) fn recorded() -> Vec<Vec<u8>> {
     let mut recorded = Recorded::new(member_of([ME]));
     for turn in 1..=120_u64 {
         if turn == 61 {
-            recorded.cut();
+            recorded.process.recorder.cut();
         }
         if turn == 25 {
-            recorded.inboxes.machine.push(MachineIn::Checkpoint);
+            recorded.process.replica.inboxes.machine.push(MachineIn::Checkpoint);
         }
         recorded.turn(if turn % 30 == 20 { vec![put(turn)] } else { Vec::new() });
     }
-    assert_eq!(recorded.replica.machine.kv().revision().0, 5, "all four puts were made");
-    recorded.finish()
-}
-
-fn file(number: u64, image: &Image, follows: Follows, written: &TurnWriter, cut: Cut) -> Vec<u8> {
-    let mut file = header_bytes(&Header { number, follows, ..header() }).to_vec();
-    add(&mut file, &image_block(image));
-    add(&mut file, &records_block(written.bytes()));
-    add(&mut file, &end_block(cut));
-    file
-}
-
-pub(super) fn run(files: Vec<Vec<u8>>) -> Outcome {
-    let named = |file: Vec<u8>| NamedSegment {
-        name: "file".into(),
-        segment: Segment::read(&file.into()).expect("it is a segment"),
-    };
-    let segments: Vec<_> = files.into_iter().map(named).collect();
-    replay(&segments, "test", |_| {}, |_| {})
+    assert_eq!(recorded.process.replica.machine.kv().revision().0, 5, "all four puts were made");
+    recorded.process.recorder.finish()
 }
 
 /// Rows that puts read from the table are replayed from the recording, and the full state matches
 /// at the segment boundary.
 #[test]
-fn a_recording_runs_again_to_the_same_state() {
-    let outcome = run(recorded());
+fn replay_reaches_the_recorded_state() {
+    let outcome = replay_files(recorded());
     assert_eq!(outcome.divergence, None);
     assert_eq!((outcome.turns, outcome.borders), (120, 1));
-    assert!(240 < outcome.compared, "states are hashed, too: {}", outcome.compared);
+    assert!(outcome.compared > 240, "states are hashed, too: {}", outcome.compared);
     assert!(outcome.state.is_some());
     assert_eq!(outcome.notes, Vec::<String>::new());
 }
 
 /// The second segment can be run without the first.
 #[test]
-fn a_recording_begins_anywhere() {
-    let outcome = run(recorded().split_off(1));
+fn replay_starts_at_any_segment() {
+    let outcome = replay_files(recorded().split_off(1));
     assert_eq!((outcome.divergence, outcome.turns), (None, 60));
 }
 
 /// A segment after a missing or torn file does not continue from the last complete one.
 #[test]
-fn a_recording_may_have_lost_a_file() {
+fn replay_continues_after_a_missing_or_torn_file() {
     let mut recorded = Recorded::new(member_of([ME]));
     for turn in 1..=120_u64 {
         if matches!(turn, 41 | 81) {
-            recorded.cut();
+            recorded.process.recorder.cut();
         }
         recorded.turn(if turn % 30 == 20 { vec![put(turn)] } else { Vec::new() });
     }
-    let files = recorded.finish();
+    let files = recorded.process.recorder.finish();
     let without = vec![files[0].clone(), files[2].clone()];
     let mut torn = files;
     let size = torn[1].len() - 30;
     torn[1].truncate(size);
     for files in [without, torn] {
-        let outcome = run(files);
+        let outcome = replay_files(files);
         assert_eq!((outcome.divergence, outcome.turns), (None, 80));
-        let is_told = |note: &String| note.ends_with("what it goes on from is not there");
-        assert!(outcome.notes.iter().any(is_told), "{:?}", outcome.notes);
+        let is_gap = |note: &String| note.ends_with("what it goes on from is not there");
+        assert!(outcome.notes.iter().any(is_gap), "{:?}", outcome.notes);
     }
 }
 
 /// A failed assertion in a lane is reported as a divergence, with its position.
 #[test]
-fn a_panic_is_a_difference() {
-    let mut file = Vec::new();
+fn panic_is_reported_as_a_divergence() {
     let mut replica = member_of([ME]);
     let image = Image::of(&mut replica.node, &replica.machine, u64::MAX).unwrap();
     let mut written = TurnWriter::new(&mut replica.machine);
@@ -256,8 +148,9 @@ fn a_panic_is_a_difference() {
     assert!(written.turn(Now::default(), &[lie], &[]));
     written.node_done(&replica.node, &[]);
     written.end(&mut replica.machine, &[]);
-    file.push(self::file(1, &image, Follows::Start, &written, Cut::Stopped));
-    let divergence = run(file).divergence.unwrap();
+    let blocks: [&[u8]; 3] =
+        [&image_block(&image), &records_block(written.bytes()), &end_block(Cut::Stopped)];
+    let divergence = replay_files(vec![file_of(&header(), &blocks)]).divergence.unwrap();
     assert!(divergence.what.contains("the journal resets only on request"), "{divergence:?}");
 }
 
@@ -277,7 +170,7 @@ fn a_turn_that_differs_is_found() {
 
 /// A file truncated or corrupted at any point is read up to that point, or rejected with an offset.
 #[test]
-fn what_is_cut_or_damaged_is_seen() {
+fn truncation_and_corruption_are_detected() {
     let file = recorded().pop().unwrap();
     for size in (0..file.len()).step_by(13) {
         let cut = Bytes::copy_from_slice(&file[..size]);
@@ -313,9 +206,7 @@ fn damaged_blocks_are_refused_or_read() {
     drop(blank::zeroes(1 << 20));
     read_mutated(&samples, 3000, |bytes| {
         drop(Image::decode(bytes));
-        let mut file = header_bytes(&header()).to_vec();
-        add(&mut file, &[1]);
-        add(&mut file, &records_block(bytes));
+        let file = file_of(&header(), &[&[1], &records_block(bytes)]);
         let segment = Segment::read(&file.into()).unwrap();
         segment.steps().for_each(drop);
     });
@@ -324,7 +215,7 @@ fn damaged_blocks_are_refused_or_read() {
 /// Only the size of a snapshot chunk is recorded, so without a limit a few bytes could request
 /// unbounded memory.
 #[test]
-fn a_turn_has_no_more_frames_than_could_wait() {
+fn turn_with_more_frames_than_the_inbox_holds_is_rejected() {
     let bytes = Bytes::from(vec![0; 3 << 20]);
     let (term, position) = (Term(1), Position::new(Term(1), Index(9)));
     let frame = Frame::SnapshotChunk(SnapshotChunk { term, position, seq: 0, bytes }).encode();
@@ -333,9 +224,7 @@ fn a_turn_has_no_more_frames_than_could_wait() {
         let mut written = TurnWriter::new(&mut replica.machine);
         let input = |_| NodeIn::Frame { from: MemberId(2), frame: frame.clone() };
         assert!(written.turn(Now::default(), &(0..count).map(input).collect::<Vec<_>>(), &[]));
-        let mut file = header_bytes(&header()).to_vec();
-        add(&mut file, &[1]);
-        add(&mut file, &records_block(written.bytes()));
+        let file = file_of(&header(), &[&[1], &records_block(written.bytes())]);
         let step = Segment::read(&file.into()).unwrap().steps().next().unwrap();
         assert_eq!(step.is_ok(), is_read, "{count} frames");
     }
@@ -355,18 +244,18 @@ fn a_file_may_lack_its_end() {
 
 /// Replay compares the content of messages to peers, not only their length.
 #[test]
-fn what_is_said_to_a_peer_is_compared() {
+fn replay_compares_the_content_of_frames() {
     let peer = MemberId(2);
     let mut recorded = Recorded::new(member_of([ME, peer]));
     let position = Position::ZERO;
     recorded.turn(vec![NodeIn::ImportTaken { from: peer, position, seq: 1 }]);
-    let segment = Segment::read(&recorded.finish().remove(0).into()).unwrap();
-    for said in [1, 2] {
+    let segment = Segment::read(&recorded.process.recorder.finish().remove(0).into()).unwrap();
+    for seq in [1, 2] {
         let mut replay = Replay::new(segment.image().unwrap());
         let mut step = segment.steps().next().unwrap().unwrap();
-        step.turn.node = vec![NodeIn::ImportTaken { from: peer, position, seq: said }];
+        step.turn.node = vec![NodeIn::ImportTaken { from: peer, position, seq }];
         let difference = replay.play(step).difference;
-        assert_eq!(difference.is_some(), said != 1, "{difference:?}");
+        assert_eq!(difference.is_some(), seq != 1, "{difference:?}");
     }
 }
 
@@ -381,21 +270,21 @@ fn assert_size_is_known(replica: &mut Replica) {
 
 /// Sessions that have done nothing.
 #[test]
-fn the_size_of_many_sessions_is_known() {
+fn image_size_estimate_covers_sessions() {
     let mut recorded = Recorded::new(member_of([ME]));
     for turn in 1..=400_u64 {
         let is_asked = (100..300).contains(&turn);
         let open = Request::OpenSession { ttl_ms: 1 << 40 };
         recorded.turn(if is_asked { vec![propose(turn, None, open)] } else { Vec::new() });
     }
-    let stats = recorded.replica.machine.kv().stats();
+    let stats = recorded.process.replica.machine.kv().stats();
     assert_eq!((stats.session_count, stats.overlay_size_bytes), (200, 0));
-    assert_size_is_known(&mut recorded.replica);
+    assert_size_is_known(&mut recorded.process.replica);
 }
 
 /// A session has many unacknowledged results, which are in the table.
 #[test]
-fn the_size_of_many_results_is_known() {
+fn image_size_estimate_covers_cached_results() {
     let mut recorded = Recorded::new(member_of([ME]));
     for turn in 1..=700_u64 {
         let session = SessionOp { client: ClientId(3), op: OpId(turn), acked: OpId(0) };
@@ -406,14 +295,14 @@ fn the_size_of_many_results_is_known() {
             _ => Vec::new(),
         });
     }
-    let stats = recorded.replica.machine.kv().stats();
+    let stats = recorded.process.replica.machine.kv().stats();
     assert_eq!((stats.result_count, stats.overlay_size_bytes), (400, 0), "{stats:?}");
-    assert_size_is_known(&mut recorded.replica);
+    assert_size_is_known(&mut recorded.process.replica);
 }
 
 /// More is committed at once than is applied in a turn.
 #[test]
-fn the_size_of_what_waits_to_be_applied_is_known() {
+fn image_size_estimate_covers_unapplied_entries() {
     let mut recorded = Recorded::new(member_of([ME]));
     (0..100).for_each(|_| recorded.turn(Vec::new()));
     let value = || vec![7; 300].into();
@@ -421,15 +310,15 @@ fn the_size_of_what_waits_to_be_applied_is_known() {
     recorded.turn((1..=5000).map(|n| propose(n, None, put())).collect());
     let mut behind = 0;
     for _ in 0..20 {
-        let status = recorded.replica.node.status();
-        let applied = recorded.replica.machine.kv().applied().index;
+        let status = recorded.process.replica.node.status();
+        let applied = recorded.process.replica.machine.kv().applied().index;
         if applied < status.commit {
             behind = behind.max(status.commit.0 - applied.0);
-            assert_size_is_known(&mut recorded.replica);
+            assert_size_is_known(&mut recorded.process.replica);
         }
         recorded.turn(Vec::new());
     }
-    assert!(3000 < behind, "{behind}");
+    assert!(behind > 3000, "{behind}");
 }
 
 /// A deletion too large for one turn continues in the next ones, and its recording replays to the
@@ -449,14 +338,14 @@ fn a_large_deletion_takes_several_turns() {
     (0..50).for_each(|_| recorded.turn(Vec::new()));
     let (key, range_end) = ("k".into(), "l".into());
     let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
-    let before = recorded.replica.machine.kv().applied().index;
+    let before = recorded.process.replica.machine.kv().applied().index;
     recorded.turn(vec![propose(200, None, Request::DeleteRange(delete))]);
     let mut half_count = 0;
     for _ in 0..50 {
-        let machine = &recorded.replica.machine;
+        let machine = &recorded.process.replica.machine;
         if machine.kv().is_applying() {
             half_count += 1;
-            assert_eq!(machine.deadline(), Instant::ZERO, "it wants to go on");
+            assert_eq!(machine.deadline(), Instant::ZERO, "the next turn is due");
             assert_eq!(
                 (machine.kv().applied().index, machine.kv().stats().key_count),
                 (before, 10_000)
@@ -465,8 +354,8 @@ fn a_large_deletion_takes_several_turns() {
         recorded.turn(Vec::new());
     }
     assert!((2..10).contains(&half_count), "{half_count} turns were not enough");
-    assert_eq!(recorded.replica.machine.kv().stats().key_count, 0);
-    let outcome = run(recorded.finish());
+    assert_eq!(recorded.process.replica.machine.kv().stats().key_count, 0);
+    let outcome = replay_files(recorded.process.recorder.finish());
     assert_eq!((outcome.divergence, outcome.turns), (None, 301));
 }
 
@@ -482,7 +371,7 @@ fn damage_is_recorded() {
     };
     let damaged = Entry { checksum: !entry(2).checksum, ..entry(2) };
     recorded.turn(vec![NodeIn::Fetched { id: 1, entries: Some(vec![entry(1), damaged]) }]);
-    let segment = Segment::read(&recorded.finish().remove(0).into()).unwrap();
+    let segment = Segment::read(&recorded.process.recorder.finish().remove(0).into()).unwrap();
     let mut inputs = segment.steps().next().unwrap().unwrap().turn.node;
     let Some(NodeIn::Fetched { entries: Some(entries), .. }) = inputs.pop() else {
         panic!("it was recorded");

@@ -12,7 +12,8 @@ use kvraft_replica::{
     flight::{Segment, redacted},
 };
 
-use super::recordings::{DIRECTORY, ME, Recorded, member_of, recorded, run};
+use super::recordings::{DIRECTORY, ME, Recorded, member_of, recorded};
+use crate::harness::flight_recorder::replay_files;
 
 const VALUE: &str = "a value that nobody is to see";
 const KEY: &str = "a key that not everybody is to see";
@@ -82,11 +83,11 @@ fn follower() -> Vec<Vec<u8>> {
     let mut recorded = Recorded::new(member_of([ME, LEADER, MemberId(3)]));
     recorded.turn(vec![greeting(LEADER), greeting(MemberId(3))]);
     recorded.turn(vec![propose(1), query(2, true), query(3, false)]);
-    recorded.cut();
+    recorded.process.recorder.cut();
     let append = Body::Append { prev: Position::ZERO, commit: Index(0), entries: entries() };
     recorded.turn(vec![from_leader(append), propose(4), query(5, true)]);
     recorded.turn(Vec::new());
-    recorded.cut();
+    recorded.process.recorder.cut();
     let attempt = Attempt { incarnation: 9, ticket: Ticket(9), number: 9 };
     let forward = Frame::Forward { attempt, command: command(9) }.encode();
     let position = Position::new(Term(1), Index(90));
@@ -102,15 +103,15 @@ fn follower() -> Vec<Vec<u8>> {
     ]);
     recorded.turn(Vec::new());
     recorded.turn(Vec::new());
-    assert_eq!(recorded.replica.machine.kv().applied().index, Index(3));
-    recorded.cut();
+    assert_eq!(recorded.process.replica.machine.kv().applied().index, Index(3));
+    recorded.process.recorder.cut();
     recorded.turn(vec![from_leader(Body::Heartbeat { round: 2, commit: Index(4) })]);
     recorded.turn(Vec::new());
-    recorded.finish()
+    recorded.process.recorder.finish()
 }
 
 #[test]
-fn a_redacted_copy_holds_no_value_and_runs_to_the_same_digests() {
+fn redacted_copy_has_no_values_and_replays_to_the_same_digests() {
     let files = follower();
     assert!(16 < count(&files, VALUE.as_bytes()), "the recording holds values everywhere");
     let checksums = entries().into_iter().skip(1).map(|entry| entry.checksum.to_le_bytes());
@@ -123,7 +124,7 @@ fn a_redacted_copy_holds_no_value_and_runs_to_the_same_digests() {
         assert!(checksums.iter().all(|checksum| count(&copies, checksum) == 0));
         let keys = count(&copies, KEY.as_bytes());
         assert_eq!(0 < keys && 0 < kept, redaction == Redaction::Values, "{keys}");
-        let outcome = run(copies);
+        let outcome = replay_files(copies);
         assert_eq!(outcome.divergence, None);
         assert_eq!((outcome.turns, outcome.borders, outcome.compared), (9, 3, 9));
         assert_eq!(outcome.state, None);
@@ -134,18 +135,18 @@ fn a_redacted_copy_holds_no_value_and_runs_to_the_same_digests() {
 /// A leader's recording can be redacted too, and each segment of the copy replays without the
 /// earlier ones.
 #[test]
-fn a_redacted_copy_begins_anywhere() {
+fn redacted_copy_replays_from_any_segment() {
     let mut copies = copies(&recorded(), Redaction::Values);
     assert_eq!(count(&copies, b"value "), 0);
-    let whole = run(copies.clone());
+    let whole = replay_files(copies.clone());
     assert_eq!((whole.divergence, whole.turns, whole.borders), (None, 120, 1));
-    let last = run(copies.split_off(1));
+    let last = replay_files(copies.split_off(1));
     assert_eq!((last.divergence, last.turns), (None, 60));
 }
 
 /// Redaction is idempotent.
 #[test]
-fn a_copy_is_not_redacted_further() {
+fn redaction_is_idempotent() {
     let copied = copies(&follower(), Redaction::KeysAndValues);
     assert_eq!(copies(&copied, Redaction::KeysAndValues), copied);
 }

@@ -6,18 +6,18 @@ use bytes::Bytes;
 use kvraft_kv::{Query, RangeRequest};
 use kvraft_replica::{ClientRequest, Failure, NodeIn, NodeOptions, Outcome};
 
-use super::group::{A, B, C, Group};
+use crate::harness::{A, B, C, ReplicaGroup as Group};
 
 /// Writes that only wait for a quorum cause no backpressure, because the machine is not behind.
 #[test]
-fn who_waits_for_a_majority_does_not_refuse() {
+fn uncommitted_writes_cause_no_backpressure() {
     let options = NodeOptions { unapplied_count_max: 3, ..NodeOptions::default() };
     let mut group = Group::led_by_a_with(options);
     let tickets: Vec<_> = (0..10).map(|_| group.put(A, 100)).collect();
     group.rounds(50);
     for ticket in tickets {
-        let told = group.reply_to(ticket);
-        assert!(matches!(told, Some(Outcome::Done(Ok(_)))), "{told:?}");
+        let reply = group.reply(ticket);
+        assert!(matches!(reply, Some(Outcome::Done(Ok(_)))), "{reply:?}");
     }
 }
 
@@ -26,31 +26,31 @@ const NEXT_LEADER_TIME: Duration = Duration::from_secs(10);
 
 /// A put forwarded to a deposed leader ends as unknown when the next leader's log lacks it.
 #[test]
-fn who_relied_on_an_earlier_leader_is_told() {
+fn put_forwarded_to_a_deposed_leader_is_unknown() {
     let mut group = Group::led_by_a();
     group.pass = Box::new(|sent| sent.from != A);
     let ticket = group.put(B, 100);
     while group.status(B).leader == Some(A) {
-        assert!(group.reply_to(ticket).is_none(), "nobody knows yet");
+        assert!(group.reply(ticket).is_none(), "the outcome is still open");
         group.rounds(1);
     }
     group.advance(NEXT_LEADER_TIME);
-    let told = group.reply_to(ticket);
-    assert!(matches!(told, Some(Outcome::Unknown(Failure::LeaderChanged))), "{told:?}");
+    let reply = group.reply(ticket);
+    assert!(matches!(reply, Some(Outcome::Unknown(Failure::LeaderChanged))), "{reply:?}");
 }
 
 /// A forwarded put also ends as unknown when its server loses the connection to the leader.
 #[test]
-fn who_relied_on_a_server_that_is_cut_off_is_told() {
+fn put_forwarded_before_a_disconnect_is_unknown() {
     let mut group = Group::led_by_a();
     group.pass = Box::new(|sent| sent.from != A);
     let ticket = group.put(B, 100);
     group.rounds(5);
-    assert!(group.reply_to(ticket).is_none(), "nobody knows yet");
+    assert!(group.reply(ticket).is_none(), "the outcome is still open");
     group.input(B, NodeIn::Disconnected(A));
     group.advance(NEXT_LEADER_TIME);
-    let told = group.reply_to(ticket);
-    assert!(matches!(told, Some(Outcome::Unknown(_))), "{told:?}");
+    let reply = group.reply(ticket);
+    assert!(matches!(reply, Some(Outcome::Unknown(_))), "{reply:?}");
 }
 
 /// A put that arrives while there is no leader waits, and is applied once one is elected.
@@ -67,23 +67,23 @@ fn a_put_waits_for_a_leader() {
         group.rounds(1);
     }
     group.advance(Duration::from_millis(200));
-    assert!(matches!(group.reply_to(ticket), Some(Outcome::Done(Ok(_)))));
+    assert!(matches!(group.reply(ticket), Some(Outcome::Done(Ok(_)))));
 }
 
 /// A put forwarded to a leader with a full queue has no effect and fails immediately, because the
 /// transport responds for the leader.
 #[test]
-fn who_is_passed_on_to_a_full_server_is_told() {
+fn put_forwarded_to_a_full_leader_fails_as_busy() {
     let mut group = Group::led_by_a();
     group.full = Some(A);
     let ticket = group.put(B, 100);
     group.rounds(5);
-    let told = group.reply_to(ticket);
-    assert!(matches!(told, Some(Outcome::Failed(Failure::Busy))), "{told:?}");
+    let reply = group.reply(ticket);
+    assert!(matches!(reply, Some(Outcome::Failed(Failure::Busy))), "{reply:?}");
     group.full = None;
     let ticket = group.put(B, 100);
     group.rounds(50);
-    assert!(matches!(group.reply_to(ticket), Some(Outcome::Done(Ok(_)))));
+    assert!(matches!(group.reply(ticket), Some(Outcome::Done(Ok(_)))));
 }
 
 /// Every server answers linearizable and serializable reads, and leadership is transferred on
@@ -109,14 +109,14 @@ fn every_server_answers_every_kind_of_request() {
     }
     group.rounds(50);
     for ticket in asked {
-        let told = group.reply_to(ticket);
-        assert!(matches!(told, Some(Outcome::Answered(Ok(_)))), "{told:?}");
+        let reply = group.reply(ticket);
+        assert!(matches!(reply, Some(Outcome::Answered(Ok(_)))), "{reply:?}");
     }
     for (by, to) in [(A, Some(B)), (B, None)] {
         let ticket = group.request(by, ClientRequest::Transfer { to });
         group.rounds(200);
-        let told = group.reply_to(ticket);
-        assert!(matches!(told, Some(Outcome::Transferred(Ok(_)))), "{told:?}");
+        let reply = group.reply(ticket);
+        assert!(matches!(reply, Some(Outcome::Transferred(Ok(_)))), "{reply:?}");
         let leading: Vec<_> = [A, B, C].into_iter().filter(|id| group.leads(*id)).collect();
         assert!(leading.len() == 1 && leading[0] != by, "{by} has handed over: {leading:?}");
         assert!(to.is_none_or(|to| to == leading[0]), "{leading:?}");

@@ -4,13 +4,13 @@ use std::{collections::BTreeSet, time::Duration};
 
 use kvraft_base::{Disk, MemberId, MemberInfo, Members, Position};
 use kvraft_raft::{Change, PeerState};
-use kvraft_replica::{Frame, NodeIn};
+use kvraft_replica::{Frame, NodeIn, NodeOptions};
 
-use super::group::{A, B, C, D, Group, Sent};
+use crate::harness::{A, B, C, D, ReplicaGroup as Group, SECOND, Sent, frame_from};
 
 /// C is cut off while so much is written that its next entry leaves the journal.
 fn c_falls_behind(group: &mut Group) {
-    group.pass = Box::new(|sent| sent.from != C && sent.to != C);
+    group.isolate(C);
     let last = group.status(C).last.index;
     for _ in 0..100 {
         if group.status(A).released.index <= last {
@@ -18,8 +18,8 @@ fn c_falls_behind(group: &mut Group) {
         }
     }
     assert!(last < group.status(A).released.index);
-    group.pass = Box::new(|_| true);
-    group.said.clear();
+    group.heal();
+    group.sent.clear();
 }
 
 /// Puts without a pause, about a megabyte per second.
@@ -31,8 +31,8 @@ fn load(group: &mut Group, count: usize) {
 }
 
 /// The number of snapshot transfers started to this server.
-fn beginnings(group: &Group, to: MemberId) -> usize {
-    group.chunks(to).iter().filter(|seq| **seq == 0).count()
+fn transfer_count(group: &Group, to: MemberId) -> usize {
+    group.chunks(to).iter().filter(|chunk| chunk.seq == 0).count()
 }
 
 /// Under a write load as high as checkpoints allow, a follower behind the journal gets one
@@ -41,53 +41,44 @@ fn beginnings(group: &Group, to: MemberId) -> usize {
 fn one_snapshot_is_enough_under_steady_load() {
     let mut group = Group::led_by_a();
     c_falls_behind(&mut group);
-    for _ in 0..100 {
-        load(&mut group, 50);
-    }
-    assert_eq!(beginnings(&group, C), 1, "{:?}", group.chunks(C));
-    assert_eq!(group.progress(C), PeerState::Replicate);
+    load(&mut group, 5000);
+    assert_eq!(transfer_count(&group, C), 1);
+    assert_eq!(group.progress(C).1, PeerState::Replicate);
     let behind = group.status(A).last.index.0 - group.status(C).last.index.0;
     assert!(behind < 50, "{behind}");
     // The leader has resumed releasing its journal.
     let held = group.status(A).last.index.0 - group.status(A).released.index.0;
     assert!(held < 1000, "{held}");
     // The journal is no longer retained for C, which has caught up.
-    group.advance(Duration::from_secs(1));
+    group.advance(SECOND);
     c_falls_behind(&mut group);
 }
 
 /// A transfer restarts only if the follower lacks its beginning, not on a message about another
 /// snapshot.
 #[test]
-fn a_word_on_another_snapshot_begins_none_again() {
+fn message_about_another_snapshot_restarts_no_transfer() {
     let mut group = Group::led_by_a();
     c_falls_behind(&mut group);
-    let begun = |sent: &Sent| match &sent.frame {
-        Frame::SnapshotChunk(chunk) if sent.to == C => Some(chunk.position),
-        _ => None,
-    };
     for _ in 0..10_000 {
-        if !group.said.iter().any(|sent| begun(sent).is_some()) {
+        if group.chunks(C).is_empty() {
             load(&mut group, 1);
         }
     }
-    let position = group.said.iter().find_map(begun).expect("C is sent a snapshot");
+    let position = group.chunks(C)[0].position;
     let position = Position::new(position.term, position.index.prev());
-    let frame = Frame::SnapshotUnknown { position }.encode();
-    group.input(A, NodeIn::Frame { from: C, frame });
-    for _ in 0..40 {
-        load(&mut group, 50);
-    }
-    assert_eq!(beginnings(&group, C), 1, "{:?}", group.chunks(C));
-    assert_eq!(group.progress(C), PeerState::Replicate);
+    group.input(A, frame_from(C, &Frame::SnapshotUnknown { position }));
+    load(&mut group, 2000);
+    assert_eq!(transfer_count(&group, C), 1);
+    assert_eq!(group.progress(C).1, PeerState::Replicate);
 }
 
 /// A follower that is behind the leader's in-memory log, but not behind its journal, catches up
 /// from the journal.
 #[test]
-fn who_is_not_far_behind_is_sent_the_journal() {
+fn slightly_lagging_follower_catches_up_from_the_journal() {
     let mut group = Group::led_by_a();
-    group.pass = Box::new(|sent| sent.from != C && sent.to != C);
+    group.isolate(C);
     let mut size = 0;
     while size < 8 << 10 {
         group.put(A, 500);
@@ -95,27 +86,23 @@ fn who_is_not_far_behind_is_sent_the_journal() {
         size += 500;
     }
     assert!(group.status(A).released.index <= group.status(C).last.index);
-    group.pass = Box::new(|_| true);
-    group.said.clear();
-    group.advance(Duration::from_secs(1));
+    group.heal();
+    group.sent.clear();
+    group.advance(SECOND);
     assert_eq!(group.status(C).applied, group.status(A).commit);
-    assert_eq!(beginnings(&group, C), 0);
+    assert_eq!(transfer_count(&group, C), 0);
 }
 
 /// During a transfer, the journal is released up to the snapshot's position and no further.
 #[test]
-fn the_journal_before_a_snapshot_goes() {
+fn journal_is_released_up_to_the_snapshot() {
     let mut group = c_has_half_a_snapshot();
-    let position = |sent: &Sent| match &sent.frame {
-        Frame::SnapshotChunk(chunk) if sent.to == C => Some(chunk.position),
-        _ => None,
-    };
-    let position = group.said.iter().rev().find_map(position).expect("C is sent a snapshot");
+    let position = group.chunks(C).last().expect("C is sent a snapshot").position;
     let before = group.status(A).released.index.0;
     let begun = group.chunks(C).len();
     group.pass = Box::new(|sent| sent.from != C);
     load(&mut group, 1000);
-    assert!(begun < group.chunks(C).len(), "it goes on");
+    assert!(begun < group.chunks(C).len(), "the transfer continues");
     // Only whole segments are released, and each holds a few of these entries.
     let (released, end) = (group.status(A).released.index.0, position.index.0);
     assert!(before < end - 20 && end - 5 < released && released <= end, "{before} {released}");
@@ -124,35 +111,31 @@ fn the_journal_before_a_snapshot_goes() {
 /// No snapshot is opened for an unreachable follower. When it reconnects it gets a current one, not
 /// one from when it fell behind.
 #[test]
-fn who_cannot_be_reached_gets_a_new_snapshot_later() {
+fn unreachable_follower_gets_a_current_snapshot_on_reconnect() {
     let mut group = Group::led_by_a();
     group.input(A, NodeIn::Disconnected(C));
     c_falls_behind(&mut group);
-    assert!(group.said.is_empty());
-    group.pass = Box::new(|sent| sent.from != C && sent.to != C);
-    for _ in 0..40 {
-        load(&mut group, 50);
-    }
-    assert!(group.chunks(C).is_empty(), "nothing is sent to nobody");
+    assert!(group.sent.is_empty());
+    group.isolate(C);
+    load(&mut group, 2000);
+    assert!(group.chunks(C).is_empty(), "no chunk goes to an unreachable follower");
     let back_at = group.status(A).released.index;
-    group.pass = Box::new(|_| true);
+    group.heal();
     group.input(A, NodeIn::Connected(C));
-    for _ in 0..40 {
-        load(&mut group, 50);
-    }
-    assert_eq!(beginnings(&group, C), 1, "{:?}", group.chunks(C));
-    assert_eq!(group.progress(C), PeerState::Replicate);
+    load(&mut group, 2000);
+    assert_eq!(transfer_count(&group, C), 1);
+    assert_eq!(group.progress(C).1, PeerState::Replicate);
     let is_new = |sent: &Sent| match &sent.frame {
         Frame::SnapshotChunk(chunk) => back_at <= chunk.position.index,
         _ => true,
     };
-    assert!(group.said.iter().all(is_new), "a snapshot is of what there was when it began");
+    assert!(group.sent.iter().all(is_new), "the snapshot is current");
 }
 
 /// A follower that takes a minute to install a snapshot gets no other one meanwhile, and then
 /// catches up from the journal, which was retained for it.
 #[test]
-fn a_long_install_is_waited_for() {
+fn slow_install_causes_no_second_snapshot() {
     let mut group = Group::led_by_a();
     c_falls_behind(&mut group);
     let until = group.now + Duration::from_secs(60);
@@ -164,13 +147,10 @@ fn a_long_install_is_waited_for() {
         group.now = group.now + Duration::from_millis(50);
     }
     load(&mut group, 100);
-    let position = |sent: &Sent| match &sent.frame {
-        Frame::SnapshotChunk(chunk) if sent.to == C => Some(chunk.position),
-        _ => None,
-    };
-    let positions: BTreeSet<Position> = group.said.iter().filter_map(position).collect();
+    let positions: BTreeSet<Position> =
+        group.chunks(C).iter().map(|chunk| chunk.position).collect();
     assert_eq!(positions.len(), 1, "{positions:?}");
-    assert_eq!(group.progress(C), PeerState::Replicate);
+    assert_eq!(group.progress(C).1, PeerState::Replicate);
     let behind = group.status(A).last.index.0 - group.status(C).last.index.0;
     assert!(behind < 50, "{behind}");
 }
@@ -187,27 +167,24 @@ fn joining(members: &Members, id: MemberId) -> Members {
 #[test]
 fn a_joiner_begins_with_a_snapshot() {
     let mut group = Group::led_by_a();
-    for _ in 0..20 {
-        load(&mut group, 50);
-    }
-    assert!(100 < group.status(A).released.index.0);
+    load(&mut group, 1000);
+    assert!(group.status(A).released.index.0 > 100);
     let update = Change::Update { id: B, info: MemberInfo::default().into() };
     group.change(A, vec![update]);
     load(&mut group, 200);
     let add = Change::AddLearner { id: D, info: MemberInfo::default(), promote: true };
     let members = group.change(B, vec![add]);
-    group.format(D, &joining(&members, D));
-    group.start(D);
-    group.advance(Duration::from_secs(1));
-    assert_eq!(beginnings(&group, D), 1);
-    assert_eq!(group.status(D).membership.members.to_string(), "(1 2 3 4)");
+    group.start_new(D, joining(&members, D));
+    group.advance(SECOND);
+    assert_eq!(transfer_count(&group, D), 1);
+    assert_eq!(group.members(D), "(1 2 3 4)");
     assert_eq!(group.status(D).applied, group.status(A).commit);
     assert!(group.fatals.is_empty(), "{:?}", group.fatals);
     // Until its own addition, its transport used the initial configuration from its disk.
-    let told: Vec<&Members> =
-        group.told.iter().filter(|(id, _)| *id == D).map(|(_, members)| members).collect();
-    assert_eq!(told.first(), Some(&&joining(&members, D)));
-    assert!(told.iter().all(|members| members.contains(D)), "{told:?}");
+    let of_d = group.reported.iter().filter(|(id, _)| *id == D);
+    let reported: Vec<&Members> = of_d.map(|(_, membership)| &*membership.members).collect();
+    assert_eq!(reported.first(), Some(&&joining(&members, D)));
+    assert!(reported.iter().all(|members| members.contains(D)), "{reported:?}");
     // It restarts from its own disk.
     group.stop(D);
     load(&mut group, 10);
@@ -222,7 +199,8 @@ fn is_chunk(sent: &Sent) -> bool {
 
 /// C is behind and has received part of a snapshot of a few megabytes.
 fn c_has_half_a_snapshot() -> Group {
-    let mut group = Group::led_by_a_at(2 << 20);
+    let mut group =
+        Group::led_by_a_with(NodeOptions { snapshot_rate: 2 << 20, ..NodeOptions::default() });
     for _ in 0..64 {
         group.put(A, 50_000);
         group.rounds(10);
@@ -234,7 +212,7 @@ fn c_has_half_a_snapshot() -> Group {
         }
         group.rounds(1);
     }
-    panic!("no more than {:?}", group.chunks(C));
+    panic!("no more than {} chunks", group.chunks(C).len());
 }
 
 /// The rate limit holds even if the receiver keeps up.
@@ -250,22 +228,18 @@ fn snapshots_are_paced() {
 
 /// After a temporary disconnect, a transfer resumes with the unacknowledged chunks.
 #[test]
-fn a_transfer_goes_on_when_the_connection_is_back() {
+fn transfer_resumes_after_a_reconnect() {
     let mut group = c_has_half_a_snapshot();
-    for id in [A, C] {
-        let peer = if id == A { C } else { A };
-        group.input(id, NodeIn::Disconnected(peer));
-    }
-    group.pass = Box::new(|sent| sent.from != C && sent.to != C);
+    group.input(A, NodeIn::Disconnected(C));
+    group.input(C, NodeIn::Disconnected(A));
+    group.isolate(C);
     group.advance(Duration::from_secs(20));
-    group.pass = Box::new(|_| true);
-    for id in [A, C] {
-        let peer = if id == A { C } else { A };
-        group.input(id, NodeIn::Connected(peer));
-    }
+    group.heal();
+    group.input(A, NodeIn::Connected(C));
+    group.input(C, NodeIn::Connected(A));
     group.advance(Duration::from_secs(4));
-    assert_eq!(group.progress(C), PeerState::Replicate);
-    assert_eq!(beginnings(&group, C), 1, "{:?}", group.chunks(C));
+    assert_eq!(group.progress(C).1, PeerState::Replicate);
+    assert_eq!(transfer_count(&group, C), 1);
     assert_eq!(group.status(C).applied, group.status(A).commit);
 }
 
@@ -273,61 +247,58 @@ fn a_transfer_goes_on_when_the_connection_is_back() {
 #[test]
 fn an_interrupted_import_leaves_nothing() {
     let mut group = c_has_half_a_snapshot();
-    assert!(group.files(C).iter().any(|name| name == "table.new"), "{:?}", group.files(C));
+    assert!(group.has_partial_snapshot(C));
     group.stop(C);
     group.pass = Box::new(|sent| !is_chunk(sent));
     group.start(C);
-    assert!(!group.files(C).iter().any(|name| name == "table.new"), "{:?}", group.files(C));
-    group.pass = Box::new(|_| true);
+    assert!(!group.has_partial_snapshot(C));
+    group.heal();
     group.advance(Duration::from_secs(5));
     assert_eq!(group.status(C).applied, group.status(A).commit);
-    assert!(!group.files(C).iter().any(|name| name == "table.new"), "{:?}", group.files(C));
+    assert!(!group.has_partial_snapshot(C));
 }
 
 /// A new leader's snapshot replaces a partially received one, which leaves no files behind.
 #[test]
-fn a_newer_snapshot_takes_its_place() {
+fn newer_snapshot_replaces_a_partial_one() {
     let mut group = c_has_half_a_snapshot();
-    group.pass = Box::new(|sent| sent.from != A && sent.to != A);
+    group.isolate(A);
     group.advance(Duration::from_secs(6));
     assert!(group.leads(B), "C lacks too much");
     assert_eq!(group.status(C).applied, group.status(B).commit);
     let from_b = |sent: &&Sent| is_chunk(sent) && sent.from == B;
-    assert!(group.said.iter().any(|sent| from_b(&sent)));
-    assert!(!group.files(C).iter().any(|name| name == "table.new"), "{:?}", group.files(C));
+    assert!(group.sent.iter().any(|sent| from_b(&sent)));
+    assert!(!group.has_partial_snapshot(C));
 }
 
 /// A server that has lost its table does not fall back to its initial configuration: its journal
 /// records the current one, although the configuration entries are gone. It keeps its term, and
 /// recovers its state from the leader's snapshot.
 #[test]
-fn a_server_without_its_state_knows_who_takes_part() {
+fn server_without_its_table_keeps_the_current_membership() {
     let mut group = Group::led_by_a();
     group.change(A, vec![Change::Remove { id: B }]);
     let add = Change::AddLearner { id: D, info: MemberInfo::default(), promote: true };
     let members = group.change(A, vec![add]);
-    group.format(D, &joining(&members, D));
-    group.start(D);
-    for _ in 0..60 {
-        load(&mut group, 50);
-    }
+    group.start_new(D, joining(&members, D));
+    load(&mut group, 3000);
     group.stop(C);
     group.disks[&C].reboot().remove("table").expect("there is a table");
-    group.pass = Box::new(|sent| sent.from != C && sent.to != C);
+    group.isolate(C);
     group.start(C);
     let term = group.status(C).term;
     assert!(group.status(C).state_missing && 100 < group.status(C).released.index.0);
-    assert_eq!(group.status(C).membership.members.to_string(), "(1 3 4)");
-    group.said.clear();
+    assert_eq!(group.members(C), "(1 3 4)");
+    group.sent.clear();
     group.advance(Duration::from_secs(6));
-    assert!(group.said.iter().all(|sent| sent.from != C || sent.to != B), "B takes no part");
+    assert!(group.sent.iter().all(|sent| sent.from != C || sent.to != B), "B is not a member");
     assert_eq!(group.status(C).term, term);
-    group.pass = Box::new(|_| true);
+    group.heal();
     group.advance(Duration::from_secs(2));
     assert!(!group.status(C).state_missing);
-    assert_eq!(group.status(C).membership.members.to_string(), "(1 3 4)");
+    assert_eq!(group.members(C), "(1 3 4)");
     assert_eq!(group.status(C).applied, group.status(A).commit);
-    assert_eq!(group.progress(C), PeerState::Replicate, "what comes now is sent to it at once");
+    assert_eq!(group.progress(C).1, PeerState::Replicate, "new entries are sent immediately");
     let ended: Vec<MemberId> = group.fatals.iter().map(|(id, _)| *id).collect();
-    assert_eq!(ended, [B], "and nobody else");
+    assert_eq!(ended, [B], "only the removed server exits");
 }

@@ -7,17 +7,16 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use kvraft_base::{
-    ClusterId, EntryKind, Instant, MemberId, MemberInfo, Members, MembersDraft, Position, Prng,
-    Ticket,
+    EntryKind, Instant, MemberId, MemberInfo, Members, MembersDraft, Position, Prng, Ticket,
 };
-use kvraft_kv::{Command, Origin, PutRequest, Request, Versions};
-use kvraft_raft::Config;
+use kvraft_kv::{Command, Origin, PutRequest, Request};
 use kvraft_replica::{
-    ClientRequest, Contact, JournalIn, LaneOutput, MachineIn, MachineOptions, NodeIn, NodeOptions,
-    Now, OpenOptions, PeerIdentity, Replica, SNAPSHOT_CHUNK_BYTES, TableIn, Verdict,
+    ConnectionKind, Contact, Fatal, Host, JournalIn, LaneId, LaneIn, NodeIn, NotSent, Now,
+    PeerIdentity, Replica, Verdict, route,
 };
-use kvraft_simdisk::{DiskCosts, SimDisk};
-use kvraft_store::{Identity, Options};
+use kvraft_simdisk::SimDisk;
+
+use crate::harness::{formatted_disk, proposal, small_options};
 
 const MEMBERS: [MemberId; 3] = [MemberId(1), MemberId(2), MemberId(3)];
 const TICK: Duration = Duration::from_millis(10);
@@ -40,10 +39,6 @@ enum Lists {
 struct Process {
     replica: Replica,
     incarnation: u64,
-    node: Vec<NodeIn>,
-    journal: Vec<JournalIn>,
-    machine: Vec<MachineIn>,
-    table: Vec<TableIn>,
 }
 
 struct World {
@@ -136,38 +131,14 @@ impl World {
     }
 
     fn start(&mut self, id: ServerId) {
-        let cluster = ClusterId(1);
-        let disk = self.disks.get(&id).map(SimDisk::reboot).unwrap_or_else(|| {
-            let (members, directory) = (self.members(id.0), self.prng.next_u64() | 1);
-            let disk = SimDisk::new("disk", DiskCosts::FREE);
-            let identity = Identity { cluster, member: id.1, members, directory };
-            kvraft_store::format(&disk, &identity).expect("the disk is new");
-            disk
-        });
-        // Small bounds, so that late starters need snapshots.
-        let options = OpenOptions {
-            raft: Config::new(id.1),
-            store: Options { segment_size_bytes: 4 << 10, ..Options::default() },
-            node: NodeOptions { retain_count: 0, ..NodeOptions::default() },
-            machine: MachineOptions { checkpoint_size_bytes: 8 << 10, ..Default::default() },
-            snapshot_chunk_bytes: SNAPSHOT_CHUNK_BYTES,
-            watch: kvraft_kv::WatchOptions::default(),
-            versions: Versions::OF_BUILD,
-            cluster,
-            incarnation: self.now.0,
-            seed: self.prng.next_u64(),
-        };
-        let replica = kvraft_replica::open(&disk, options, self.clock());
-        let process = Process {
-            replica: replica.expect("the disk is undamaged"),
-            incarnation: self.now.0,
-            node: Vec::new(),
-            journal: Vec::new(),
-            machine: Vec::new(),
-            table: Vec::new(),
-        };
+        let disk = self.disks.get(&id).map(SimDisk::reboot);
+        let disk = disk
+            .unwrap_or_else(|| formatted_disk(id.1, self.members(id.0), self.prng.next_u64() | 1));
+        let options = small_options(id.1, self.now.0, self.prng.next_u64());
+        let replica =
+            kvraft_replica::open(&disk, options, self.clock()).expect("the disk is intact");
         self.disks.insert(id, disk);
-        self.processes.insert(id, process);
+        self.processes.insert(id, Process { replica, incarnation: self.now.0 });
     }
 
     fn stop(&mut self, id: ServerId) {
@@ -237,7 +208,7 @@ impl World {
                     None => continue,
                 },
             };
-            self.processes.get_mut(&from).expect("dialers run").node.push(notice);
+            self.processes.get_mut(&from).expect("dialers run").replica.inboxes.node.push(notice);
         }
     }
 
@@ -264,47 +235,19 @@ impl World {
         let origin = Origin { member: id.1, incarnation: process.incarnation, ticket };
         let value = Bytes::from(vec![7; 1000]);
         let put = PutRequest { key: key_of(id.0), value, ..PutRequest::default() };
-        let request = ClientRequest::Propose(Command::new(origin, 0, Request::Put(put)).encode());
-        process.node.push(NodeIn::Client { ticket, request });
+        process.replica.inboxes.node.push(proposal(origin, Request::Put(put)));
     }
 
     fn step(&mut self, id: ServerId) -> Result<(), String> {
         let now = self.clock();
         let Some(process) = self.processes.get_mut(&id) else { return Ok(()) };
-        let (replica, mut outputs) = (&mut process.replica, Vec::new());
-        replica.node.step(now, &mut process.node, &mut outputs);
-        replica.machine.step(now, &mut process.machine, &mut outputs);
-        replica.journal.step(now, &mut process.journal, &mut outputs);
-        replica.table.step(now, &mut process.table, &mut outputs);
-        outputs.into_iter().try_for_each(|output| self.on_output(id, output))
-    }
-
-    fn on_output(&mut self, id: ServerId, output: LaneOutput) -> Result<(), String> {
-        let process = self.processes.get_mut(&id).expect("it has just been stepped");
-        match output {
-            LaneOutput::Node(input) => process.node.push(input),
-            LaneOutput::Machine(input) => process.machine.push(input),
-            LaneOutput::Table(input) => process.table.push(input),
-            LaneOutput::Journal(input) => {
-                if has_put_of(1 - id.0, &input) {
-                    return Err(format!("{id:?} stores an entry of the other cluster"));
-                }
-                process.journal.push(input);
-            }
-            LaneOutput::Peer { to, frame, .. } => {
-                let Some(target) = self.links.get(&(id, to)) else { return Ok(()) };
-                // This covers votes and snapshots. The control run shows the damage instead.
-                if self.is_checked && target.0 != id.0 {
-                    return Err(format!("{target:?} receives a frame from {id:?}"));
-                }
-                if let Some(receiver) = self.processes.get_mut(target) {
-                    receiver.node.push(NodeIn::Frame { from: id.1, frame });
-                }
-            }
-            LaneOutput::Fatal(fatal) => return Err(format!("{id:?} exits: {fatal}")),
-            _ => {}
+        let mut outputs = Vec::new();
+        for lane in [LaneId::Node, LaneId::Machine, LaneId::Journal, LaneId::Table] {
+            process.replica.step(lane, now, &mut outputs);
         }
-        Ok(())
+        let mut host = CheckingHost { world: self, id, violations: Vec::new() };
+        outputs.into_iter().for_each(|output| route(output, &mut host));
+        host.violations.into_iter().next().map_or(Ok(()), Err)
     }
 
     /// Once the routes are right, each cluster has a leader, and its servers have one state.
@@ -321,8 +264,41 @@ impl World {
     }
 }
 
-fn has_put_of(cluster: usize, input: &JournalIn) -> bool {
-    let JournalIn::Write(write) = input else { return false };
+/// The host of one server's turn. It checks that the two clusters do not mix.
+struct CheckingHost<'a> {
+    world: &'a mut World,
+    id: ServerId,
+    violations: Vec<String>,
+}
+
+impl Host for CheckingHost<'_> {
+    fn deliver(&mut self, input: LaneIn) {
+        if has_put_of(1 - self.id.0, &input) {
+            self.violations.push(format!("{:?} stores an entry of the other cluster", self.id));
+        }
+        self.world.processes.get_mut(&self.id).expect("it runs").replica.inboxes.deliver(input);
+    }
+
+    fn send(&mut self, to: MemberId, _: ConnectionKind, frame: Bytes) -> Result<(), NotSent> {
+        let (world, id) = (&mut *self.world, self.id);
+        let Some(target) = world.links.get(&(id, to)) else { return Ok(()) };
+        // This covers votes and snapshots. The control run shows the damage instead.
+        if world.is_checked && target.0 != id.0 {
+            self.violations.push(format!("{target:?} receives a frame from {id:?}"));
+        }
+        if let Some(receiver) = world.processes.get_mut(target) {
+            receiver.replica.inboxes.node.push(NodeIn::Frame { from: id.1, frame });
+        }
+        Ok(())
+    }
+
+    fn on_fatal(&mut self, fatal: Fatal) {
+        self.violations.push(format!("{:?} exits: {fatal}", self.id));
+    }
+}
+
+fn has_put_of(cluster: usize, input: &LaneIn) -> bool {
+    let LaneIn::Journal(JournalIn::Write(write)) = input else { return false };
     let commands = write.entries.iter().filter(|entry| entry.kind == EntryKind::Command);
     commands
         .filter_map(|entry| Command::decode(entry.payload.clone()).ok())

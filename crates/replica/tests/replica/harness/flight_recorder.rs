@@ -7,15 +7,17 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
-use kvraft_base::{ClusterId, Instant, MemberId};
+use kvraft_base::{Instant, MemberId};
 use kvraft_replica::{
-    LaneOutput, MachineIn, NodeIn, Now, Replica,
+    LaneOutput, NodeIn, Now, Replica,
     flight::{
         Cut, Follows, Header, Image, Replay, Segment, TurnWriter, end_block, header_bytes,
         image_block, records_block, seal_block,
     },
 };
-use kvraft_sim::replay::{NamedSegment, replay};
+use kvraft_sim::replay::{NamedSegment, Outcome, replay};
+
+use super::CLUSTER;
 
 const SOFTWARE: &str = "test";
 
@@ -34,6 +36,9 @@ pub(crate) struct FlightRecorder {
     member: u64,
     /// `Some` while turns are being recorded.
     written: Option<TurnWriter>,
+    /// Whether segments end only at [`FlightRecorder::cut`].
+    is_manual: bool,
+    is_cut_due: bool,
     /// The current segment.
     file: Vec<u8>,
     files: Vec<(Header, Vec<u8>)>,
@@ -55,21 +60,27 @@ impl FlightRecorder {
         Self { member: member.0, ..Self::default() }
     }
 
-    /// A turn begins.
-    pub(crate) fn begin(
-        &mut self,
-        now: Now,
-        replica: &mut Replica,
-        (node, machine): (&[NodeIn], &[MachineIn]),
-    ) {
-        if self.written.is_none() || self.turns == SEGMENT_TURNS {
+    /// Like `new`, but the test decides where segments end.
+    pub(crate) fn manual(member: MemberId) -> Self {
+        Self { is_manual: true, ..Self::new(member) }
+    }
+
+    /// Starts a new segment with the next turn.
+    pub(crate) fn cut(&mut self) {
+        self.is_cut_due = true;
+    }
+
+    /// Records the inputs of a turn.
+    pub(crate) fn begin(&mut self, now: Now, replica: &mut Replica) {
+        let is_full = !self.is_manual && self.turns == SEGMENT_TURNS;
+        if std::mem::take(&mut self.is_cut_due) || is_full || self.written.is_none() {
             self.begin_segment(now, replica);
         }
         let Some(written) = &mut self.written else {
             self.missing = self.missing.map(|count| count + 1);
             return;
         };
-        if written.turn(now, node, machine) {
+        if written.turn(now, &replica.inboxes.node, &replica.inboxes.machine) {
             self.turns += 1;
             self.turns_all += 1;
             return;
@@ -95,49 +106,34 @@ impl FlightRecorder {
             self.hashed = (Instant(0), 0);
             self.gaps += u64::from(follows != Follows::Start);
         }
-        let header = Header {
-            software: SOFTWARE.into(),
-            cluster: ClusterId(1),
-            member: MemberId(self.member),
-            incarnation: 1 << 40,
-            number: self.files.len() as u64 + 1,
-            wall_ms: now.wall_ms,
-            follows,
-            is_redacted: false,
-        };
+        let (member, number) = (MemberId(self.member), self.files.len() as u64 + 1);
+        let header = Header { member, number, wall_ms: now.wall_ms, follows, ..header() };
         self.turns = 0;
-        self.file = header_bytes(&header).to_vec();
-        self.add(&image_block(&image));
+        self.file = file_of(&header, &[&image_block(&image)]);
         self.files.push((header, Vec::new()));
-    }
-
-    fn add(&mut self, block: &[u8]) {
-        let head = seal_block(self.file.len() as u64, block);
-        self.file.extend_from_slice(&head);
-        self.file.extend_from_slice(block);
     }
 
     fn add_records(&mut self) {
         let written = self.written.as_mut().expect("a segment is being written");
         let block = records_block(written.bytes());
         written.clear();
-        self.add(&block);
+        add_block(&mut self.file, &block);
     }
 
     fn end_segment(&mut self, why: Cut) {
         self.add_records();
-        self.add(&end_block(why));
+        add_block(&mut self.file, &end_block(why));
         self.files.last_mut().expect("a segment has begun").1 = std::mem::take(&mut self.file);
     }
 
-    /// The node has made its step.
+    /// Records the result of the node's step.
     pub(crate) fn node_done(&mut self, replica: &Replica, outputs: &[LaneOutput]) {
         if let Some(written) = &mut self.written {
             written.node_done(&replica.node, outputs);
         }
     }
 
-    /// The turn is over.
+    /// Records the end of the turn.
     pub(crate) fn end(&mut self, now: Now, replica: &mut Replica, outputs: &[LaneOutput]) {
         if let Some(written) = &mut self.written {
             written.end(&mut replica.machine, outputs);
@@ -152,8 +148,14 @@ impl FlightRecorder {
         }
     }
 
+    /// Ends the recording and returns its files.
+    pub(crate) fn finish(mut self) -> Vec<Vec<u8>> {
+        self.end_segment(Cut::Stopped);
+        self.files.into_iter().map(|(_, file)| file).collect()
+    }
+
     /// Replays and verifies the whole recording when the process ends.
-    pub(crate) fn finish(mut self, replica: &Replica) {
+    pub(crate) fn verify(mut self, replica: &Replica) {
         let is_whole = self.written.is_some();
         if is_whole {
             self.end_segment(Cut::Stopped);
@@ -173,6 +175,42 @@ impl FlightRecorder {
         let state = (kv.applied().index.0, kv.state_hash());
         assert!(!is_whole || outcome.state.is_none_or(|replayed| replayed == state));
     }
+}
+
+/// The header of a first segment.
+pub(crate) fn header() -> Header {
+    Header {
+        software: SOFTWARE.into(),
+        cluster: CLUSTER,
+        member: MemberId(1),
+        incarnation: 1 << 40,
+        number: 1,
+        wall_ms: 1,
+        follows: Follows::Start,
+        is_redacted: false,
+    }
+}
+
+/// A segment file with these blocks.
+pub(crate) fn file_of(header: &Header, blocks: &[&[u8]]) -> Vec<u8> {
+    let mut file = header_bytes(header).to_vec();
+    blocks.iter().for_each(|block| add_block(&mut file, block));
+    file
+}
+
+fn add_block(file: &mut Vec<u8>, block: &[u8]) {
+    let head = seal_block(file.len() as u64, block);
+    file.extend_from_slice(&head);
+    file.extend_from_slice(block);
+}
+
+/// Replays segment files, which may be torn.
+pub(crate) fn replay_files(files: Vec<Vec<u8>>) -> Outcome {
+    let named = |file: Vec<u8>| NamedSegment {
+        name: "file".into(),
+        segment: Segment::read(&file.into()).expect("it is a segment"),
+    };
+    replay(&files.into_iter().map(named).collect::<Vec<_>>(), SOFTWARE, |_| {}, |_| {})
 }
 
 /// Parses a file and checks that it matches what was written.

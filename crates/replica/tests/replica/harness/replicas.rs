@@ -1,0 +1,253 @@
+//! Whole replicas. Disk operations and frames take until the next turn. Each process is recorded,
+//! and replayed when it ends.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use kvraft_base::{Disk, Instant, MemberId, Members, Ticket};
+use kvraft_kv::{Kv, PutRequest, Request, Versions};
+use kvraft_raft::Change;
+use kvraft_replica::{
+    ClientRequest, Fatal, Frame, Host, LaneId, LaneIn, LaneOutput, Node, NodeIn, NodeOptions, Now,
+    OpenOptions, Outcome, Replica, SnapshotChunk, TableIn, route,
+};
+use kvraft_simdisk::{DiskCosts, SimDisk};
+use kvraft_store::Identity;
+
+use super::{A, B, C, CLUSTER, Group, Member, Servers, flight_recorder::FlightRecorder, founders};
+
+pub(crate) type ReplicaGroup = Group<Replicas>;
+
+/// A new disk with the data directory of a member.
+pub(crate) fn formatted_disk(member: MemberId, members: Members, directory: u64) -> SimDisk {
+    let disk = SimDisk::new("disk", DiskCosts::FREE);
+    let identity = Identity { cluster: CLUSTER, member, members, directory };
+    kvraft_store::format(&disk, &identity).expect("the disk is new");
+    disk
+}
+
+/// Small limits, so that a server quickly falls behind the journal and needs a snapshot.
+pub(crate) fn small_options(id: MemberId, incarnation: u64, seed: u64) -> OpenOptions {
+    let mut options = OpenOptions { incarnation, seed, ..OpenOptions::new(id, CLUSTER) };
+    options.store.segment_size_bytes = 4 << 10;
+    options.node.retain_count = 0;
+    options.machine.checkpoint_size_bytes = 8 << 10;
+    options
+}
+
+/// A running replica and its recording.
+pub(crate) struct Process {
+    pub(crate) replica: Replica,
+    pub(crate) recorder: FlightRecorder,
+    pub(crate) incarnation: u64,
+}
+
+impl Process {
+    /// Steps the node and the machine once, like a server's core: committed entries are applied
+    /// immediately. Returns all other outputs.
+    pub(crate) fn step_core(&mut self, now: Now) -> Vec<LaneOutput> {
+        let Self { replica, recorder, .. } = self;
+        let (mut outputs, mut of_machine) = (Vec::new(), Vec::new());
+        recorder.begin(now, replica);
+        replica.step(LaneId::Node, now, &mut outputs);
+        recorder.node_done(replica, &outputs);
+        let to_machine = outputs.extract_if(.., |it| matches!(it, LaneOutput::Machine(_)));
+        to_machine.for_each(|output| route(output, &mut replica.inboxes));
+        replica.step(LaneId::Machine, now, &mut of_machine);
+        recorder.end(now, replica, &of_machine);
+        outputs.extend(of_machine);
+        outputs
+    }
+}
+
+/// Processes and their disks.
+#[derive(Default)]
+pub(crate) struct Replicas {
+    processes: BTreeMap<MemberId, Process>,
+    pub(crate) disks: BTreeMap<MemberId, SimDisk>,
+    pub(crate) fatals: Vec<(MemberId, Fatal)>,
+    /// A server with a slow disk, and the time before which it installs no snapshot.
+    pub(crate) slow: Option<(MemberId, Instant)>,
+    /// The options of processes that start from now on.
+    pub(crate) node_options: NodeOptions,
+    /// The cluster versions of processes that start from now on, unless they are this build's.
+    pub(crate) versions: Option<Versions>,
+}
+
+impl Servers for Replicas {
+    fn node(&self, id: MemberId) -> &Node {
+        &self.processes[&id].replica.node
+    }
+
+    fn incarnation(&self, id: MemberId) -> u64 {
+        self.processes[&id].incarnation
+    }
+
+    fn deliver(&mut self, id: MemberId, input: LaneIn) {
+        if let Some(process) = self.processes.get_mut(&id) {
+            process.replica.inboxes.deliver(input);
+        }
+    }
+
+    fn on_fatal(&mut self, id: MemberId, fatal: Fatal) {
+        self.fatals.push((id, fatal));
+        self.stop(id);
+    }
+
+    fn submit(group: &mut ReplicaGroup, id: MemberId, input: NodeIn) {
+        group.input(id, input);
+    }
+}
+
+impl Replicas {
+    /// Ends a process without losing unsynced data.
+    pub(crate) fn stop(&mut self, id: MemberId) {
+        self.disks[&id].sever();
+        let process = self.processes.remove(&id).expect("the server is running");
+        process.recorder.verify(&process.replica);
+    }
+}
+
+impl Drop for Replicas {
+    /// Replays the processes that are still running, too.
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            for process in std::mem::take(&mut self.processes).into_values() {
+                process.recorder.verify(&process.replica);
+            }
+        }
+    }
+}
+
+impl ReplicaGroup {
+    /// Three servers, of which A leads.
+    pub(crate) fn led_by_a() -> Self {
+        Self::led_by_a_with(NodeOptions::default())
+    }
+
+    /// Like `led_by_a`, with these options for all nodes.
+    pub(crate) fn led_by_a_with(node_options: NodeOptions) -> Self {
+        let mut group = Self::empty();
+        group.node_options = node_options;
+        for id in [A, B, C] {
+            group.start_new(id, founders());
+        }
+        // The others wait for a second at least.
+        while !group.leads(A) {
+            group.now = group.now.max(group.node(A).deadline());
+            group.turn_of(A);
+            group.rounds(20);
+        }
+        group
+    }
+
+    /// Starts a process on a new disk with this initial configuration.
+    pub(crate) fn start_new(&mut self, id: MemberId, members: Members) {
+        self.disks.insert(id, formatted_disk(id, members, id.0));
+        self.start(id);
+    }
+
+    /// Starts a process from the server's disk.
+    pub(crate) fn start(&mut self, id: MemberId) {
+        let (disk, incarnation) = (self.disks[&id].reboot(), self.now.0);
+        let mut options = small_options(id, incarnation, id.0);
+        options.raft.window_bytes_max = 4 << 10;
+        options.raft.append_size_bytes_max = 4 << 10;
+        options.raft.catch_up_bytes_min = 8 << 10;
+        options.raft.inflight_count_max = 2;
+        options.node = NodeOptions { retain_count: 0, ..self.node_options };
+        options.versions = self.versions.unwrap_or(Versions::OF_BUILD);
+        let replica =
+            kvraft_replica::open(&disk, options, self.clock()).expect("the disk is intact");
+        self.disks.insert(id, disk);
+        self.processes
+            .insert(id, Process { replica, recorder: FlightRecorder::new(id), incarnation });
+    }
+
+    pub(crate) fn kv(&self, id: MemberId) -> &Kv {
+        self.processes[&id].replica.machine.kv()
+    }
+
+    /// Steps the core and the disk lanes of one server once.
+    fn turn_of(&mut self, id: MemberId) {
+        let now = self.clock();
+        let is_slow = self.slow.is_some_and(|(slow, until)| slow == id && now.instant < until);
+        let Some(process) = self.processes.get_mut(&id) else { return };
+        let mut outputs = process.step_core(now);
+        let replica = &mut process.replica;
+        replica.step(LaneId::Journal, now, &mut outputs);
+        if !(is_slow
+            && replica.inboxes.table.iter().any(|it| matches!(it, TableIn::Install { .. })))
+        {
+            replica.step(LaneId::Table, now, &mut outputs);
+        }
+        for output in outputs {
+            if self.processes.contains_key(&id) {
+                route(output, &mut Member(self, id));
+            }
+        }
+    }
+
+    /// Runs `count` rounds of 0.1 ms, in which each server takes one turn.
+    pub(crate) fn rounds(&mut self, count: usize) {
+        for _ in 0..count {
+            self.deliver_frames();
+            let ids: Vec<MemberId> = self.processes.keys().copied().collect();
+            ids.into_iter().for_each(|id| self.turn_of(id));
+            self.now = self.now + Duration::from_micros(100);
+        }
+    }
+
+    /// Runs rounds until `by` has passed.
+    pub(crate) fn advance(&mut self, by: Duration) {
+        let end = self.now + by;
+        while self.now < end {
+            self.rounds(1);
+        }
+    }
+
+    /// Queues an input for the server's next turn.
+    pub(crate) fn input(&mut self, id: MemberId, input: NodeIn) {
+        self.processes
+            .get_mut(&id)
+            .expect("the server is running")
+            .replica
+            .inboxes
+            .node
+            .push(input);
+    }
+
+    /// Submits a put to one of a few keys. Each value size has its own keys.
+    pub(crate) fn put(&mut self, id: MemberId, value_size: usize) -> Ticket {
+        let key = format!("key {value_size} {}", self.last_ticket.0 % 64).into();
+        let put = PutRequest { key, value: vec![7; value_size].into(), ..PutRequest::default() };
+        self.propose(id, Request::Put(put))
+    }
+
+    /// Requests a membership change on this server and waits for it to succeed.
+    pub(crate) fn change(&mut self, id: MemberId, changes: Vec<Change>) -> Members {
+        let ticket = self.request(id, ClientRequest::ChangeMembers(changes));
+        for _ in 0..100 {
+            self.rounds(10);
+            match self.reply(ticket) {
+                Some(Outcome::Changed(Ok(membership))) => return (*membership.members).clone(),
+                Some(other) => panic!("{other:?}"),
+                None => {}
+            }
+        }
+        panic!("the change did not complete");
+    }
+
+    /// The snapshot chunks sent to this server.
+    pub(crate) fn chunks(&self, to: MemberId) -> Vec<&SnapshotChunk> {
+        let chunks = self.sent.iter().filter_map(|sent| match &sent.frame {
+            Frame::SnapshotChunk(chunk) if sent.to == to => Some(chunk),
+            _ => None,
+        });
+        chunks.collect()
+    }
+
+    /// Whether this server's disk holds a partly received snapshot.
+    pub(crate) fn has_partial_snapshot(&self, id: MemberId) -> bool {
+        self.disks[&id].list("").expect("the disk works").iter().any(|name| name == "table.new")
+    }
+}
