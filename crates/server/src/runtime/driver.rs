@@ -16,6 +16,8 @@ mod condition;
 mod core;
 mod disk_lanes;
 mod inbox;
+#[cfg(test)]
+mod inbox_model;
 mod limits_observer;
 mod quota_warning;
 mod read_ahead;
