@@ -1,5 +1,5 @@
-//! Routes the lanes' outputs. Production, the simulator and the tests all call [`route`], and differ
-//! only in their [`Host`].
+//! Routes the lanes' outputs. Production, the simulator and the tests all call [`route`], and
+//! differ only in their [`Host`].
 //!
 //! Invariant: a forwarded request that the transport rejects returns to the node as
 //! [`NodeIn::Undelivered`], because such a frame is never retransmitted.
@@ -77,7 +77,6 @@ pub fn route(output: LaneOutput, host: &mut impl Host) {
 
 /// One of a server's five lanes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[expect(missing_docs, reason = "the fields of `Replica` describe the lanes")]
 pub enum LaneId {
     Node,
     Journal,
@@ -99,7 +98,6 @@ impl LaneId {
 
 /// An input to any lane.
 #[derive(Debug)]
-#[expect(missing_docs, reason = "one variant per lane")]
 pub enum LaneIn {
     Node(NodeIn),
     Journal(JournalIn),
@@ -124,7 +122,6 @@ impl LaneIn {
 
 /// The pending inputs of each lane.
 #[derive(Debug, Default)]
-#[expect(missing_docs, reason = "one field per lane")]
 pub struct Inboxes {
     pub node: Vec<NodeIn>,
     pub journal: Vec<JournalIn>,

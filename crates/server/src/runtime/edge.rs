@@ -39,15 +39,14 @@ pub(crate) struct ServerEdge {
     pub(crate) metrics: Arc<Metrics>,
     me: MemberId,
     cluster: ClusterId,
-    /// Where the configuration says that members listen for peers, this one included.
+    /// The configured peer addresses of all members, including this one.
     configured: BTreeMap<MemberId, Vec<String>>,
-    /// Where members listen for peers, by name: who has joined has another id than the one that
-    /// follows from its name.
+    /// The same by name, because the id of a member that joined later is not derived from its name.
     configured_names: BTreeMap<String, Vec<String>>,
     /// The members last logged as out of space.
     refusing_growth: Mutex<Vec<MemberId>>,
     /// Serializes updates to the transport, so that the latest configuration is applied last.
-    telling: Mutex<()>,
+    peers_update: Mutex<()>,
 }
 
 impl ServerEdge {
@@ -75,7 +74,7 @@ impl ServerEdge {
             configured,
             configured_names: named.map(|it| (it.name.clone(), it.info().peer_addresses)).collect(),
             refusing_growth: Mutex::default(),
-            telling: Mutex::default(),
+            peers_update: Mutex::default(),
         }
     }
 
@@ -147,12 +146,11 @@ impl ServerEdge {
 
     /// Passes the latest configuration to the transport.
     pub(crate) fn tell_peers(&self) {
-        let telling = self.telling.lock();
+        let _guard = self.peers_update.lock();
         if let Some(peers) = self.peers.get() {
             let known = self.board.members().borrow().clone();
             peers.set_peers(self.peers_of(&known));
         }
-        drop(telling);
     }
 
     /// Handles a peer's claim that the configuration at `index` excludes this server. The peer may
@@ -164,9 +162,9 @@ impl ServerEdge {
             tracing::error!(
                 peer = %hex(peer),
                 %index,
-                "says that this server was removed, but the cluster here has it: ignored. If a \
-                 majority of the disks was lost, and the cluster began anew, only one of the two \
-                 can go on: stop the servers whose data is not wanted"
+                "ignored a peer's claim that this server was removed, because it is still a member \
+                 here. If the cluster was recreated after losing a majority of its disks, stop the \
+                 servers whose data you want to discard"
             );
         } else if self.board.is_new_founder() {
             self.on_fatal(Fatal::FounderRemoved { member: self.me, peer, index });
@@ -176,7 +174,7 @@ impl ServerEdge {
     }
 
     /// Logs when a member runs out of space, and when it recovers.
-    fn log_room(&self, refusing_growth: &[MemberId]) {
+    fn log_disk_space(&self, refusing_growth: &[MemberId]) {
         let mut logged = self.refusing_growth.lock();
         if *logged == refusing_growth {
             return;
@@ -184,12 +182,12 @@ impl ServerEdge {
         for id in refusing_growth.iter().filter(|id| !logged.contains(id)) {
             tracing::warn!(
                 member = %hex(id),
-                "its disk is nearly full, or its table over the quota: values are refused until \
-                 there is room; delete keys and compact, remove other files, or give it more"
+                "member is low on disk space or over its quota; writes of values are rejected. Delete \
+                 keys and compact, free disk space, or raise the quota"
             );
         }
         for id in logged.iter().filter(|id| !refusing_growth.contains(id)) {
-            tracing::info!(member = %hex(id), "it has room again");
+            tracing::info!(member = %hex(id), "member has enough space again");
         }
         *logged = refusing_growth.to_vec();
     }
@@ -232,7 +230,7 @@ impl ServerEdge {
     /// turn.
     pub(crate) fn on_members(&self, membership: &Membership) {
         let Membership { index, members, committed } = membership;
-        tracing::info!(%index, committed, "members are {:x}", members.as_ref());
+        tracing::info!(%index, committed, "membership is {:x}", members.as_ref());
         let removed = !membership.is_pending() && members.has_removed(self.me);
         if let Some(tracer) = &self.tracer {
             tracer.on_members(membership);
@@ -245,11 +243,11 @@ impl ServerEdge {
     pub(crate) fn on_fatal(&self, fatal: Fatal) {
         match &fatal {
             Fatal::Removed { .. } => tracing::warn!(
-                "{fatal}, and ends. Its id never comes back, and its data directory may be deleted: \
-                 to add this server again, start it on an empty one with --join, or with \
-                 --initial-cluster-state=existing if it has etcd's flags"
+                "{fatal}; exiting. Its id is never reused, and its data directory can be deleted. To \
+                 add this server again, start it on an empty directory with --join, or with \
+                 --initial-cluster-state=existing if it uses etcd's flags"
             ),
-            _ => tracing::error!("this server cannot go on: {fatal}"),
+            _ => tracing::error!("fatal error: {fatal}"),
         }
         flush_flight_recorders();
         (self.on_fatal)(&fatal);
@@ -257,7 +255,7 @@ impl ServerEdge {
 
     /// Called after each turn of the core.
     pub(crate) fn on_status(&self, status: ServerStatus) {
-        self.log_room(&status.refusing_growth);
+        self.log_disk_space(&status.refusing_growth);
         self.metrics.on_leader(status.raft.leader);
         self.board.publish(status);
     }
@@ -283,57 +281,58 @@ fn log_event(event: &Event) {
     match event {
         Event::BecameLeader { term } => tracing::info!(%term, "became leader"),
         Event::BecameFollower { term, leader: Some(leader) } => {
-            tracing::info!(%term, leader = %hex(leader), "follows");
+            tracing::info!(%term, leader = %hex(leader), "became follower");
         }
         Event::BecameFollower { term, leader: None } => {
-            tracing::info!(%term, "follows nobody yet");
+            tracing::info!(%term, "became follower; leader unknown");
         }
-        Event::BecameCandidate { term } => tracing::info!(%term, "campaigns"),
-        Event::QuorumLost { term } => tracing::warn!(%term, "lost touch with the majority"),
+        Event::BecameCandidate { term } => tracing::info!(%term, "became candidate"),
+        Event::QuorumLost { term } => tracing::warn!(%term, "lost contact with the quorum"),
         Event::SnapshotNeeded { peer, next } => {
-            tracing::info!(peer = %hex(peer), %next, "a follower needs a snapshot");
+            tracing::info!(peer = %hex(peer), %next, "follower needs a snapshot");
         }
         Event::SnapshotInstalled { position } => {
             tracing::info!(%position, "installed a snapshot");
         }
         Event::LogTruncated { first, .. } => {
-            tracing::info!(%first, "the end of the log was overwritten by the leader");
+            tracing::info!(%first, "truncated log entries that conflict with the leader");
         }
         Event::FollowerRegressed { peer, matched, last } => {
             tracing::warn!(
-                peer = %hex(peer), %matched, %last, "a follower has lost what it had confirmed"
+                peer = %hex(peer), %matched, %last, "follower has lost entries that it acknowledged"
             );
         }
         Event::LogRepaired { durable } => {
-            tracing::info!(%durable, "the log is repaired: votes again");
+            tracing::info!(%durable, "log repaired; voting again");
         }
         Event::BecamePreCandidate { term } => {
-            tracing::debug!(%term, "asks whether it would be elected");
+            tracing::debug!(%term, "became pre-candidate");
         }
         Event::VoteGranted { term, candidate } => {
-            tracing::debug!(%term, candidate = %hex(candidate), "votes");
+            tracing::debug!(%term, candidate = %hex(candidate), "granted vote");
         }
         Event::CommitAdvanced { commit } => tracing::debug!(%commit, "committed"),
         Event::LearnerPromoted { id } => {
-            tracing::info!(member = %hex(id), "a learner is in step: makes it a voter");
+            tracing::info!(member = %hex(id), "promoting a learner that has caught up");
         }
         Event::DiskHangs { term } => {
-            tracing::warn!(%term, "the disk hangs: gives leadership away");
+            tracing::warn!(%term, "disk is stalled; giving up leadership");
         }
-        Event::Dismissed { term } => tracing::info!(%term, "has no vote, and leads no more"),
-        Event::TransferBegun { to } => tracing::info!(to = %hex(to), "hands leadership over"),
-        Event::TransferDone { to } => tracing::info!(to = %hex(to), "has handed leadership over"),
+        Event::Dismissed { term } => tracing::info!(%term, "stepped down; no longer a voter"),
+        Event::TransferBegun { to } => tracing::info!(to = %hex(to), "transferring leadership"),
+        Event::TransferDone { to } => tracing::info!(to = %hex(to), "transferred leadership"),
         Event::TransferFailed { to } => {
-            tracing::warn!(to = %hex(to), "could not hand leadership over");
+            tracing::warn!(to = %hex(to), "leadership transfer failed");
         }
-        Event::Admitted => tracing::info!("takes part: nobody knows this member by another disk"),
+        Event::Admitted => tracing::info!(
+            "joined the cluster; no peer knows this member with a different data directory"
+        ),
         Event::AdmissionAwaited { silent } => tracing::warn!(
-            "the data directory is new, and this server takes no part before members {} have said \
-             that they do not know it by another one: start them, and look whether the right \
-             volume is mounted here",
+            "data directory is new; waiting for members {} to confirm that they do not know this \
+             member with a different one. Start them, and check that the right volume is mounted",
             silent.iter().map(hex).collect::<Vec<_>>().join(", ")
         ),
-        Event::StrangerMet { peer, is_other_state } => log_stranger(*peer, *is_other_state),
+        Event::StrangerMet { peer, is_other_state } => log_foreign_peer(*peer, *is_other_state),
         // `on_members` logs configuration changes.
         Event::ConflictFound { .. }
         | Event::MembersChanged { .. }
@@ -343,15 +342,15 @@ fn log_event(event: &Event) {
     }
 }
 
-fn log_stranger(peer: MemberId, is_other_state: bool) {
+fn log_foreign_peer(peer: MemberId, is_other_state: bool) {
     let why = if is_other_state {
-        "its data began at another time than the data here. A majority of the disks was lost, and \
-         the cluster began anew; only one of the two can go on. Stop the servers whose data is not \
-         wanted, and let them join with empty directories"
+        "its data has a different founding id: the cluster was recreated after losing a majority \
+         of its disks. Stop the servers whose data you want to discard, and rejoin them with empty \
+         directories"
     } else {
-        "one of the two knows the other by another data directory"
+        "one of the two servers knows the other with a different data directory"
     };
-    tracing::error!(peer = %hex(peer), "is not listened to: {why}");
+    tracing::error!(peer = %hex(peer), "ignoring peer: {why}");
 }
 
 #[cfg(test)]

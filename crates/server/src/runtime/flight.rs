@@ -258,7 +258,7 @@ impl Flight {
             if size_bytes > BUFFER_SIZE_BYTES_MAX / 2 {
                 tracing::debug!(size_bytes, "flight recorder: skipped a turn with large requests");
             } else {
-                tracing::warn!("flight recorder: the disk is too slow, turns are left out");
+                tracing::warn!("flight recorder: skipping turns because the disk is too slow");
             }
             self.pause(machine, Some(Cut::Lost));
         }
@@ -431,9 +431,9 @@ fn write(sink: &Sink, mut ring: Ring) {
             sink.wants_image.store(true, Ordering::Relaxed);
         }
         if let Err(error) = &written {
-            tracing::warn!("flight recorder: {error}; nothing is recorded until the next start");
-            if let Err(error) = ring.give_up() {
-                tracing::warn!("flight recorder: its files take room: {error}");
+            tracing::warn!("flight recorder: {error}; recording is disabled until the next start");
+            if let Err(error) = ring.abort() {
+                tracing::warn!("flight recorder: cannot delete old files: {error}");
             }
         }
         sink.written(written.is_err());

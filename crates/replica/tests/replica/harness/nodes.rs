@@ -1,4 +1,5 @@
-//! Bare nodes. Journal writes are durable immediately, and state machines only track waiting clients.
+//! Bare nodes. Journal writes are durable immediately, and state machines only track waiting
+//! clients.
 
 use std::{collections::BTreeMap, time::Duration};
 

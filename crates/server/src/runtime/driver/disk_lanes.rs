@@ -50,6 +50,15 @@ pub(crate) enum TableRequest {
 }
 
 impl TableRequest {
+    /// The result, once the request has completed or failed.
+    fn outcome(self, lane: &TableLane) -> Option<Result<(), DiskError>> {
+        match self {
+            Self::Checkpointed(index) => (index <= lane.checkpointed()).then_some(Ok(())),
+            Self::Compacted(index) => lane.is_compacted(index).then_some(Ok(())),
+            Self::Defragmented => lane.defragmented().map(|it| it.map_err(Clone::clone)),
+        }
+    }
+
     /// Whether it waits for rows to be removed or copied.
     fn needs_upkeep(self) -> bool {
         matches!(self, Self::Compacted(_) | Self::Defragmented)
@@ -109,7 +118,7 @@ pub(super) fn run_table(mut lane: TableLane, inputs: &Receiver<TableMsg>, host: 
             None => inputs.recv().map_err(RecvTimeoutError::from),
             Some(due) => inputs.recv_timeout(due.saturating_duration_since(StdInstant::now())),
         };
-        let is_asked = matches!(message, Ok(TableMsg::Request(..)));
+        let is_request = matches!(message, Ok(TableMsg::Request(..)));
         match message {
             Ok(TableMsg::In(input)) => inbox.push(input),
             Ok(TableMsg::Request(request, waiter)) => {
@@ -132,7 +141,7 @@ pub(super) fn run_table(mut lane: TableLane, inputs: &Receiver<TableMsg>, host: 
             edge.metrics.on_checkpoint(began.elapsed());
         }
         let is_go_on = |output: &mut LaneOutput| matches!(output, LaneOutput::Table(TableIn::GoOn));
-        let goes_on = 0 < outputs.extract_if(.., is_go_on).count();
+        let has_upkeep = outputs.extract_if(.., is_go_on).count() > 0;
         host.route(&mut outputs);
         if let Some(defect) = lane.take_rejection() {
             tracing::error!(
@@ -144,8 +153,8 @@ pub(super) fn run_table(mut lane: TableLane, inputs: &Receiver<TableMsg>, host: 
         let space = lane.space();
         edge.board.set_space(space);
         quota_warning.observe(space.in_use_bytes);
-        waiting = still_waiting(waiting, &lane);
-        if goes_on {
+        complete_requests(&mut waiting, &lane);
+        if has_upkeep {
             let status = edge.board.snapshot();
             let is_needed = waiting.iter().any(|(request, _)| request.needs_upkeep())
                 || quota_warning.is_raised()
@@ -155,34 +164,22 @@ pub(super) fn run_table(mut lane: TableLane, inputs: &Receiver<TableMsg>, host: 
             slice_due = Some(StdInstant::now() + rest.unwrap_or_default());
         }
         // One checkpoint may hold only a part of what is not checkpointed yet.
-        let may_need = is_asked || before < lane.checkpointed();
+        let may_need = is_request || before < lane.checkpointed();
         if may_need && waiting.iter().any(|(request, _)| request.needs_checkpoint(&lane)) {
             host.core.send(CoreIn::Lane(LaneIn::Machine(MachineIn::Checkpoint)));
         }
     }
 }
 
-/// Completes finished or failed requests, drops cancelled ones, and returns the rest.
-fn still_waiting(
-    waiting: Vec<(TableRequest, TableWaiter)>,
-    lane: &TableLane,
-) -> Vec<(TableRequest, TableWaiter)> {
-    let mut left = Vec::new();
-    for (request, waiter) in waiting {
-        let outcome = match request {
-            TableRequest::Checkpointed(index) => (index <= lane.checkpointed()).then_some(Ok(())),
-            TableRequest::Compacted(index) => lane.is_compacted(index).then_some(Ok(())),
-            TableRequest::Defragmented => {
-                lane.defragmented().map(|outcome| outcome.map_err(Clone::clone))
-            }
-        };
-        match outcome {
+/// Answers the finished requests, and drops the cancelled ones.
+fn complete_requests(waiting: &mut Vec<(TableRequest, TableWaiter)>, lane: &TableLane) {
+    for (request, waiter) in std::mem::take(waiting) {
+        match request.outcome(lane) {
             Some(outcome) => drop(waiter.send(outcome)),
             None if waiter.is_closed() => {}
-            None => left.push((request, waiter)),
+            None => waiting.push((request, waiter)),
         }
     }
-    left
 }
 
 /// The host of the journal and the table, which address neither peers nor clients.

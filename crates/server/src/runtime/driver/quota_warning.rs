@@ -30,12 +30,12 @@ impl QuotaWarning {
             tracing::warn!(
                 in_use_bytes,
                 quota,
-                "{percent} % of the quota is in use, and puts are refused beyond 100 %: delete \
-                 keys and compact, or raise limits.quota (etcd's --quota-backend-bytes)"
+                "table uses {percent} % of its quota; puts are rejected above 100 %. Delete keys and \
+                 compact, or raise limits.quota (etcd's --quota-backend-bytes)"
             );
         } else if self.is_raised && percent < LOW_PERCENT {
             self.is_raised = false;
-            tracing::info!(in_use_bytes, quota, "only {percent} % of the quota is in use now");
+            tracing::info!(in_use_bytes, quota, "table usage dropped to {percent} % of its quota");
         }
     }
 }
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_warning_lasts_until_there_is_clearly_room() {
+    fn warning_clears_only_below_the_low_threshold() {
         let (mut limited, mut unlimited) = (QuotaWarning::new(1000), QuotaWarning::new(0));
         for (in_use_bytes, expected) in
             [(799, false), (800, true), (u64::MAX, true), (700, true), (699, false), (799, false)]

@@ -35,7 +35,7 @@ fn edge() -> ServerEdge {
 
 /// During an uncommitted change, both the removed and the added member are peers.
 #[test]
-fn a_change_that_may_be_undone_takes_nobody_away() {
+fn uncommitted_change_removes_no_peer() {
     let edge = edge();
     let peers = || edge.peers_of(&edge.board.members().borrow());
     let ids = || peers().addresses.into_keys().map(|id| id.0).collect::<Vec<_>>();
@@ -54,7 +54,7 @@ fn a_change_that_may_be_undone_takes_nobody_away() {
 /// A server that starts with an uncommitted change treats no member as removed, and advertises its
 /// address even if the change removes it.
 #[test]
-fn what_was_before_a_restart_is_not_known() {
+fn uncommitted_first_membership_removes_no_member() {
     let edge = edge();
     edge.board.set_first_members(&membership(7, &[2, 3], false));
     let peers = edge.peers_of(&edge.board.members().borrow());
@@ -83,11 +83,11 @@ fn configured_members_are_known_by_their_names() {
 
 /// Only a configuration at least as new as the claimed removal refutes it.
 #[test]
-fn a_removal_is_checked_against_what_is_known() {
+fn removal_claim_is_checked_against_the_settled_membership() {
     let with = membership(7, &[1, 2], true);
-    let told = |known: Option<&Membership>, index| is_member(known, ME, Index(index));
-    assert!(told(Some(&with), 7) && told(Some(&with), 3));
-    assert!(!told(Some(&with), 8));
-    assert!(!told(Some(&membership(7, &[2, 3], true)), 3));
-    assert!(!told(None, 3));
+    let is_refuted = |known: Option<&Membership>, index| is_member(known, ME, Index(index));
+    assert!(is_refuted(Some(&with), 7) && is_refuted(Some(&with), 3));
+    assert!(!is_refuted(Some(&with), 8));
+    assert!(!is_refuted(Some(&membership(7, &[2, 3], true)), 3));
+    assert!(!is_refuted(None, 3));
 }

@@ -65,9 +65,7 @@ impl Ring {
 
     /// Begins the next file. Returns false without a file if the image leaves no room for turns.
     pub(super) fn begin(&mut self, image: &Image, follows: Follows) -> io::Result<bool> {
-        if self.file.take().is_some() {
-            self.kept.push_back((self.number, self.size_bytes));
-        }
+        self.close_file();
         let image = image_block(image);
         if image.len() as u64 > self.config.size_bytes - self.segment_size_bytes() {
             return Ok(false);
@@ -90,37 +88,34 @@ impl Ring {
         file.write_all(&header)?;
         self.file = Some(file);
         self.size_bytes = header.len() as u64;
-        self.put(&image)?;
+        self.append(&image)?;
         self.head_bytes = self.size_bytes;
         Ok(true)
     }
 
-    /// Adds a block of turns.
-    pub(super) fn append(&mut self, block: &[u8]) -> io::Result<()> {
-        self.put(block)
+    fn close_file(&mut self) {
+        if self.file.take().is_some() {
+            self.kept.push_back((self.number, self.size_bytes));
+        }
     }
 
     /// Closes the current file.
     pub(super) fn end(&mut self, cut: Cut) -> io::Result<()> {
-        self.put(&end_block(cut))?;
-        if self.file.take().is_some() {
-            self.kept.push_back((self.number, self.size_bytes));
-        }
+        self.append(&end_block(cut))?;
+        self.close_file();
         Ok(())
     }
 
     /// Stops recording and deletes most of the files.
-    pub(super) fn give_up(&mut self) -> io::Result<()> {
-        if self.file.take().is_some() {
-            self.kept.push_back((self.number, self.size_bytes));
-        }
+    pub(super) fn abort(&mut self) -> io::Result<()> {
+        self.close_file();
         self.shrink()
     }
 
     /// Keeps the newest files that fit into a quarter of the ring, and the last one in any case.
     pub(super) fn shrink(&mut self) -> io::Result<()> {
         let mut kept: u64 = self.kept.iter().map(|(_, size)| *size).sum();
-        while self.segment_size_bytes() < kept && 1 < self.kept.len() {
+        while self.segment_size_bytes() < kept && self.kept.len() > 1 {
             let Some((number, size)) = self.kept.pop_front() else { break };
             fs::remove_file(path_of(&self.config.directory, number))?;
             kept -= size;
@@ -128,7 +123,8 @@ impl Ring {
         Ok(())
     }
 
-    fn put(&mut self, block: &[u8]) -> io::Result<()> {
+    /// Adds a block to the current file, if there is one.
+    pub(super) fn append(&mut self, block: &[u8]) -> io::Result<()> {
         let Some(file) = &mut self.file else { return Ok(()) };
         let head = seal_block(self.size_bytes, block);
         file.write_all(&head)?;
@@ -143,7 +139,7 @@ impl Ring {
         let mut all = kept + self.size_bytes + size_bytes;
         while self.config.size_bytes < all {
             let Some((number, size)) = self.kept.pop_front() else {
-                let why = "the state of this server alone is larger than the whole ring";
+                let why = "the server's state is larger than the whole ring";
                 return Err(io::Error::other(why));
             };
             fs::remove_file(path_of(&self.config.directory, number))?;
@@ -235,7 +231,7 @@ mod tests {
 
     /// If the disk fills up suddenly, the recorder frees most of its space.
     #[test]
-    fn a_full_disk_gets_its_room_back() {
+    fn write_error_frees_most_of_the_ring() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
         for number in 1..=4 {

@@ -29,15 +29,15 @@ use crate::{
 };
 
 impl World {
-    pub(crate) fn on_deliver(&mut self, id: MemberId, incarnation: u64, input: LaneIn) {
+    /// The lanes of a process, unless it has ended.
+    fn lanes_of(&mut self, id: MemberId, incarnation: u64) -> Option<&mut Lanes> {
         let server = self.server(id);
-        if server.incarnation != incarnation {
-            return;
-        }
-        let Some(lanes) = server.lanes.as_mut() else {
-            return;
-        };
-        let is_paused = server.paused;
+        server.lanes.as_mut().filter(|_| server.incarnation == incarnation)
+    }
+
+    pub(crate) fn on_deliver(&mut self, id: MemberId, incarnation: u64, input: LaneIn) {
+        let is_paused = self.servers[&id].paused;
+        let Some(lanes) = self.lanes_of(id, incarnation) else { return };
         let lane = input.lane();
         let Some(input) = lanes.backlog.keep(input, is_paused) else { return };
         self.take_in(id, input);
@@ -71,17 +71,11 @@ impl World {
     }
 
     pub(super) fn on_free(&mut self, id: MemberId, incarnation: u64, lane: LaneId) {
-        let server = self.server(id);
-        if server.incarnation != incarnation {
-            return;
-        }
-        let stands_still = server.stands_still(lane);
-        let Some(lanes) = server.lanes.as_mut() else {
-            return;
-        };
+        let stands_still = self.servers[&id].stands_still(lane);
+        let Some(lanes) = self.lanes_of(id, incarnation) else { return };
         lanes.busy[lane as usize] = false;
         if stands_still {
-            return; // Looked at again when it resumes.
+            return; // The lane is checked again on resume.
         }
         if lanes.has_input(lane) {
             self.run_lane(id, lane);
@@ -91,20 +85,14 @@ impl World {
     }
 
     pub(super) fn on_wake(&mut self, id: MemberId, incarnation: u64, lane: LaneId) {
-        let now = self.now;
-        let server = self.server(id);
-        if server.incarnation != incarnation {
-            return;
-        }
-        let stands_still = server.stands_still(lane);
-        let Some(lanes) = server.lanes.as_mut() else {
-            return;
-        };
+        let (now, local_now) = (self.now, self.servers[&id].clock.monotonic(self.now));
+        let stands_still = self.servers[&id].stands_still(lane);
+        let Some(lanes) = self.lanes_of(id, incarnation) else { return };
         lanes.wake_at[lane as usize].take_if(|at| *at <= now);
         if stands_still {
-            return; // Looked at again when it resumes.
+            return; // The lane is checked again on resume.
         }
-        if lanes.deadline(lane) <= server.clock.monotonic(now) && !lanes.busy[lane as usize] {
+        if lanes.deadline(lane) <= local_now && !lanes.busy[lane as usize] {
             self.run_lane(id, lane);
         } else {
             self.schedule_wake(id, lane);
@@ -255,19 +243,13 @@ impl World {
     }
 
     fn on_fatal(&mut self, id: MemberId, fatal: &Fatal) {
-        if let Fatal::Unsupported(said) = fatal {
-            self.on_unsupported(id, *said);
-            return;
-        }
-        if let Fatal::Removed { index } = fatal {
-            self.on_removed(id, *index);
-            return;
-        }
-        if let Fatal::DiskReplaced { .. } = fatal
-            && self.servers[&id].lifecycle == Lifecycle::DataLost
-        {
-            self.on_data_loss_told(id);
-            return;
+        match fatal {
+            Fatal::Unsupported(unsupported) => return self.on_unsupported(id, *unsupported),
+            Fatal::Removed { index } => return self.on_removed(id, *index),
+            Fatal::DiskReplaced { .. } if self.servers[&id].lifecycle == Lifecycle::DataLost => {
+                return self.on_data_loss_told(id);
+            }
+            _ => {}
         }
         if self.disks.explain(id, fatal) {
             self.sometimes.damage_met += 1;
