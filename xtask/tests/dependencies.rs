@@ -1,10 +1,14 @@
-//! Enforces the dependency rules between crates.
+//! Enforces the dependency rules between crates, and between the folders of `server` and `cli`.
 //!
 //! `raft`, `store` and `kv` must not depend on each other, so that each can be read, tested and
 //! replaced alone. No core crate may reach a clock, socket, thread or randomness, even through a
 //! library, so that the simulated code is the shipped code. Dev-dependencies are exempt.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::PathBuf,
+};
 
 use cargo_metadata::{DependencyKind, MetadataCommand};
 
@@ -87,6 +91,69 @@ fn cores_depend_on_what_they_may() {
                     pending.push(dependency.clone());
                 }
             }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+/// The top-level modules of a crate, lowest first. Each may use only itself and earlier ones.
+const LAYERS: [(&str, &str); 2] = [
+    ("server", "os config disk observe net peers runtime api daemons"),
+    ("cli", "output common keys access admin data testing prompt daemons arguments"),
+];
+
+/// The first segment of every `crate::` path outside comments, also within nested `use` trees.
+fn crate_paths(source: &str) -> Vec<String> {
+    let code: Vec<_> = source.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
+    let first_word = |text: &str| -> String {
+        text.trim_start().chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect()
+    };
+    let mut found = Vec::new();
+    for path in code.join("\n").split("crate::").skip(1) {
+        found.push(first_word(path));
+        let mut depth = 0;
+        for (at, letter) in path.char_indices() {
+            depth += i32::from(letter == '{') - i32::from(letter == '}');
+            match (depth, letter) {
+                (0, _) => break,
+                (1, '{' | ',') => found.push(first_word(&path[at + 1..])),
+                _ => {}
+            }
+        }
+    }
+    found.retain(|name| !name.is_empty());
+    found
+}
+
+#[test]
+fn crate_paths_are_found_in_nested_use_trees() {
+    let source = "// crate::no\nuse crate::{a::{x, y}, b,\n  C,\n};\nfn f() { crate::d::g(h, i) }";
+    assert_eq!(crate_paths(source), ["a", "b", "C", "d"]);
+}
+
+/// A path through a re-export in the crate root also fails, because it hides the real dependency.
+#[test]
+fn folders_depend_only_on_earlier_folders() {
+    let mut wrong = Vec::new();
+    for (name, layers) in LAYERS {
+        let layers: Vec<_> = layers.split(' ').collect();
+        let root = PathBuf::from(format!("{}/../crates/{name}/src", env!("CARGO_MANIFEST_DIR")));
+        let mut pending = vec![root.clone()];
+        while let Some(path) = pending.pop() {
+            if let Ok(entries) = fs::read_dir(&path) {
+                pending.extend(entries.map(|entry| entry.unwrap().path()));
+                continue;
+            }
+            let file = path.strip_prefix(&root).unwrap().to_str().unwrap();
+            let module = file.split(['/', '.']).next().unwrap();
+            if !file.ends_with(".rs") || ["lib", "main", "fuzzing"].contains(&module) {
+                continue;
+            }
+            let rank = layers.iter().position(|layer| *layer == module);
+            let allowed = &layers[..=rank.unwrap_or_else(|| panic!("add {module} to LAYERS"))];
+            let used = crate_paths(&fs::read_to_string(&path).unwrap());
+            let upward = used.iter().filter(|used| !allowed.contains(&used.as_str()));
+            wrong.extend(upward.map(|used| format!("{name}/src/{file} uses crate::{used}")));
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
