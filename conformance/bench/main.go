@@ -129,6 +129,7 @@ func main() {
 	check(json.NewEncoder(os.Stdout).Encode(map[string]any{
 		"operations":            len(latencies),
 		"operations_per_second": float64(len(latencies)) / elapsed.Seconds(),
+		"error_count":           0, // An error would have ended the run.
 		"latency_us":            map[string]int64{"p50": percentile(50), "p99": percentile(99)},
 	}))
 }

@@ -106,7 +106,7 @@ pub(crate) fn fail_over(root: &Path, count: usize) -> Result<()> {
     coordinator.args(["coord", "--num-servers", "3", "--listen-servers", &servers]);
     let _coordinator = Guard::quiet(coordinator.args(["--listen-clients", &clients]))?;
     let setting = format!("coord={servers}");
-    println!("| signal | median ms | most ms |\n|---|--:|--:|");
+    println!("| signal | median ms | max ms |\n|---|--:|--:|");
     for (name, signal, arguments) in [
         ("KILL", "KILL", &[][..]),
         ("STOP", "STOP", &[]),
@@ -117,8 +117,8 @@ pub(crate) fn fail_over(root: &Path, count: usize) -> Result<()> {
         let pauses = (0..count).map(|_| pause(&kvraft, &mut cluster, signal));
         let mut pauses = pauses.collect::<Result<Vec<_>>>()?;
         pauses.sort_unstable();
-        let [median, most] = [count / 2, count - 1].map(|at| pauses[at].as_millis());
-        println!("| {name} | {median} | {most} |");
+        let [median, max] = [count / 2, count - 1].map(|at| pauses[at].as_millis());
+        println!("| {name} | {median} | {max} |");
     }
     Ok(())
 }
@@ -180,7 +180,7 @@ pub(crate) fn rejoin(root: &Path, options: &RejoinOptions) -> Result<()> {
     let during = Reading::parse(&running.interrupt()?)?;
     println!("| {keys} keys missed | puts/s | p50 ms | p99 ms |\n|---|--:|--:|--:|");
     println!("| before | {} |\n| for {took:.1?} | {} |", before.row(), during.row());
-    ensure!(during.p99_ms <= 2.0 * before.p99_ms, "the 99th percentile more than doubles");
+    ensure!(during.p99_ms <= 2.0 * before.p99_ms, "the 99th percentile more than doubled");
     Ok(())
 }
 
@@ -189,7 +189,7 @@ mod tests {
     use super::Reading;
 
     #[test]
-    fn report_is_read() {
+    fn report_parses_unless_operations_failed() {
         let report = r#"{"operations": 4, "operations_per_second": 2.0, "error_count": 0,
             "latency_us": {"p50": 1500, "p99": 3000}}"#;
         assert_eq!(Reading::parse(report).unwrap().row(), "2 | 1.50 | 3.00");

@@ -50,8 +50,8 @@ pub(crate) fn bench_compaction(root: &Path, options: &CompactionOptions) -> Resu
     println!("| up to revision | took | p99 ms before | during |\n|--:|--:|--:|--:|");
     let measure = |cluster: &&Cluster| Ok([round(&setup.kvraft, cluster, options)?]);
     let [factor] = medians(&[&servers.cluster], options.rounds, measure)?[0];
-    println!("\nDuring a compaction, p99 is {factor:.2} times that before.");
-    ensure!(factor <= FACTOR_MAX, "that is more than {FACTOR_MAX} times");
+    println!("\nDuring a compaction, p99 is {factor:.2} times the baseline.");
+    ensure!(factor <= FACTOR_MAX, "p99 grew by more than a factor of {FACTOR_MAX}");
     Ok(())
 }
 
@@ -68,7 +68,7 @@ fn round(kvraft: &Path, cluster: &Cluster, options: &CompactionOptions) -> Resul
     output(&mut load(Some(options.rate), 3))?;
     let before = Reading::parse(&output(&mut load(Some(options.rate), BASELINE_SECONDS))?)?;
     let revision = cluster.ask(&["get", "any"])?["header"]["revision"].as_u64();
-    let revision = revision.context("an answer without a revision")?.to_string();
+    let revision = revision.context("the response has no revision")?.to_string();
     let running = Guard::spawn(&mut load(Some(options.rate), 3_600))?;
     let start = Instant::now();
     compact(cluster, &revision)?;
@@ -98,7 +98,7 @@ fn compact(cluster: &Cluster, revision: &str) -> Result<()> {
 /// Returns the sum of `dbSizeInUse` over all servers.
 fn in_use_bytes(cluster: &Cluster) -> Result<u64> {
     let statuses = cluster.ask(&["endpoint", "status"])?;
-    let statuses = statuses.as_array().context("no list of statuses")?;
+    let statuses = statuses.as_array().context("endpoint status printed no list")?;
     let sizes = statuses.iter().map(|server| server["Status"]["dbSizeInUse"].as_u64());
-    sizes.sum::<Option<u64>>().context("a status without dbSizeInUse")
+    sizes.sum::<Option<u64>>().context("a status has no dbSizeInUse")
 }

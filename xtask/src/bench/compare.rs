@@ -4,7 +4,7 @@
 //! The systems run alternately, and medians are reported. Every server syncs its log before it
 //! acknowledges.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
@@ -12,6 +12,7 @@ use kvraft_ports::free_ports;
 
 use super::setup::{Servers, Setup, SetupOptions, Usage, medians};
 use super::{Reading, load_generator};
+use crate::conformance::Go;
 use crate::processes::Guard;
 use crate::run::output;
 
@@ -39,6 +40,12 @@ pub(crate) struct BenchOptions {
     /// Size of each value in bytes
     #[arg(long, default_value_t = 256)]
     value_size: usize,
+    /// Generate the load with etcd's official Go client instead of `kvraft bench`
+    #[arg(long)]
+    go_client: bool,
+    /// Connect clients with TLS
+    #[arg(long)]
+    tls: bool,
     #[command(flatten)]
     setup: SetupOptions,
 }
@@ -48,45 +55,53 @@ struct System {
     name: &'static str,
     endpoints: String,
     pids: Vec<u32>,
+    /// The CA file, if clients need TLS.
+    authority: Option<PathBuf>,
 }
 
 /// Columns of the tables.
 const COLUMNS: &str = "operations/s | p50 ms | p99 ms | CPU µs/operation | RSS MiB";
 
-/// Measures the three systems and prints markdown on stdout; progress goes to stderr.
+/// Measures the systems and prints markdown on stdout; progress goes to stderr.
 ///
 /// # Errors
 /// When a program is missing, a server does not start, or the load generator fails.
 pub(crate) fn bench_etcd(root: &Path, options: &BenchOptions) -> Result<()> {
-    let setup = Setup::build(root, &options.setup)?;
-    let kvraft = &setup.kvraft;
-    let (_no_op, no_op) = start_no_op(kvraft)?;
-    let (etcd, own) = (setup.start_etcd()?, setup.start_kvraft()?);
+    let BenchOptions { operation, value_size, go_client, tls, .. } = options;
+    let mut setup = Setup::build(root, &options.setup)?;
+    setup.has_tls = *tls;
+    let program = match go_client {
+        true => Go::find(root)?.tool("bench", "./bench")?,
+        false => setup.kvraft.clone(),
+    };
+    let servers = [setup.start_etcd()?, setup.start_kvraft()?];
     let system = |Servers { name, cluster, .. }: &Servers| System {
         name,
         endpoints: cluster.endpoints(),
         pids: cluster.pids(),
+        authority: cluster.certificate.as_ref().map(|files| files.authority.clone()),
     };
-    let systems = [no_op, system(&etcd), system(&own)];
-    println!(
-        "{} cores; {}, values of {} bytes.",
-        std::thread::available_parallelism()?,
-        options.operation,
-        options.value_size
-    );
-    println!(
-        "{}",
-        output(Command::new(&setup.etcd).arg("--version"))?.lines().next().unwrap_or("")
-    );
+    // No-op servers do not support TLS, and bound only our own load generator.
+    let no_op = (!tls && !go_client).then(|| start_no_op(&program)).transpose()?;
+    let (_no_op, no_op) = no_op.unzip();
+    let systems: Vec<System> = servers.iter().map(system).chain(no_op).collect();
+    let cores = std::thread::available_parallelism()?;
+    let client = if *go_client { "etcd's Go client" } else { "kvraft bench" };
+    println!("{cores} cores; {operation}, values of {value_size} bytes; {client}; TLS: {tls}.");
+    let version = output(Command::new(&setup.etcd).arg("--version"))?;
+    println!("{}", version.lines().next().unwrap_or(""));
     println!("\n| clients | system | {COLUMNS} |\n|---|---|--:|--:|--:|--:|--:|");
-    let mut etcd_most = 0.0_f64;
+    let mut etcd_peak = 0.0_f64;
     for clients in &options.clients {
-        let medians = rounds(kvraft, &systems, options, *clients, None)?;
-        etcd_most = etcd_most.max(medians[1][0]);
+        etcd_peak = etcd_peak.max(rounds(&program, &systems, options, *clients, None)?[0][0]);
     }
-    let rate = format!("{:.0}", etcd_most * RATE_PERCENT / 100.0).parse()?;
-    println!("\nThe same with {rate} operations/s offered, {RATE_PERCENT} % of etcd's most:\n");
-    rounds(kvraft, &systems, options, RATE_CLIENT_COUNT, Some(rate)).map(drop)
+    // The Go client has no fixed rate.
+    if *go_client {
+        return Ok(());
+    }
+    let rate = format!("{:.0}", etcd_peak * RATE_PERCENT / 100.0).parse()?;
+    println!("\nWith {rate} operations/s offered, {RATE_PERCENT} % of etcd's peak:\n");
+    rounds(&program, &systems, options, RATE_CLIENT_COUNT, Some(rate)).map(drop)
 }
 
 /// Starts three no-op servers.
@@ -98,12 +113,12 @@ fn start_no_op(kvraft: &Path) -> Result<(Vec<Guard>, System)> {
     };
     let guards = addresses.iter().map(server).collect::<Result<Vec<_>>>()?;
     let pids = guards.iter().map(Guard::pid).collect();
-    Ok((guards, System { name: "no-op", endpoints: addresses.join(","), pids }))
+    Ok((guards, System { name: "no-op", endpoints: addresses.join(","), pids, authority: None }))
 }
 
 /// Measures each system repeatedly, then prints and returns the median of each column.
 fn rounds(
-    kvraft: &Path,
+    program: &Path,
     systems: &[System],
     options: &BenchOptions,
     clients: u32,
@@ -111,7 +126,16 @@ fn rounds(
 ) -> Result<Vec<[f64; 5]>> {
     let operation = &options.operation;
     let medians = medians(systems, options.rounds, |system| {
-        let mut load = load_generator(kvraft, operation, &system.endpoints, clients, rate);
+        let mut load = Command::new(program);
+        if options.go_client {
+            load.args(["--operation", operation, "--endpoints", &system.endpoints]);
+            load.args(["--clients", &clients.to_string()]);
+        } else {
+            load = load_generator(program, operation, &system.endpoints, clients, rate);
+        }
+        if let Some(authority) = &system.authority {
+            load.arg("--cacert").arg(authority);
+        }
         load.args(["--duration", &format!("{}s", options.seconds)]);
         load.args(["--value-size", &options.value_size.to_string()]);
         measure(system, &mut load).context(system.name)

@@ -19,7 +19,7 @@ const IDLE_TIME: Duration = Duration::from_secs(15);
 const SETTLING_TIME: Duration = Duration::from_secs(3);
 
 /// Puts in the second before a server is stopped, so that its log is ahead of its table.
-const PUT_COUNT_BEFORE_END: u64 = 2_000;
+const PUT_COUNT_BEFORE_STOP: u64 = 2_000;
 
 const START_TIME_MAX: Duration = Duration::from_secs(600);
 
@@ -49,7 +49,7 @@ pub(crate) struct GrowthOptions {
 pub(crate) fn bench_growth(root: &Path, options: &GrowthOptions) -> Result<()> {
     let setup = Setup::build(root, &options.setup)?;
     println!(
-        "| keys | system | reads/s | puts/s | MiB a server | idle CPU % a server \
+        "| keys | system | reads/s | puts/s | MiB per server | idle CPU % per server \
          | start after a kill, s | after a stop, s |\n|--:|---|--:|--:|--:|--:|--:|--:|"
     );
     for &keys in &options.keys {
@@ -91,7 +91,7 @@ fn measure(setup: &Setup, mut servers: Servers, keys: u64, seconds: u64) -> Resu
     let memory = after.resident_mib / server_count;
     let idle = (after.cpu_us - before.cpu_us) / IDLE_TIME.as_micros() as f64 / server_count * 100.0;
     let mut restart_after_puts = |signal| {
-        per_second("put", Some(PUT_COUNT_BEFORE_END), 1)?;
+        per_second("put", Some(PUT_COUNT_BEFORE_STOP), 1)?;
         restart(&mut servers.cluster, signal)
     };
     let (killed, stopped) = (restart_after_puts("KILL")?, restart_after_puts("TERM")?);
@@ -112,6 +112,6 @@ fn restart(cluster: &mut Cluster, name: &str) -> Result<f64> {
         let mut get = etcdctl(&cluster.servers[follower].client);
         output(get.args(["--command-timeout=100ms", "get", "key0000000000"]))
     };
-    wait_for("a server that starts", START_TIME_MAX, read)?;
+    wait_for("a server to start", START_TIME_MAX, read)?;
     Ok(start.elapsed().as_secs_f64())
 }

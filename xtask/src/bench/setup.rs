@@ -14,12 +14,15 @@ use crate::run::{build_kvraft, need, target_folder};
 /// Raises the quota: with its default of 2 GiB, etcd would reject the puts of a long run.
 const ETCD_ARGUMENTS: [&str; 2] = ["--log-level=error", "--quota-backend-bytes=68719476736"];
 
-/// The binary to measure and the location of its data.
+/// The binaries to measure and the location of their data.
 #[derive(clap::Args)]
 pub(super) struct SetupOptions {
     /// Use this kvraft binary instead of building with the `dist` profile
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
+    /// Use this etcd binary instead of building it; its file name must contain `etcd`
+    #[arg(long, value_name = "FILE")]
+    etcd: Option<PathBuf>,
     /// Directory for server data; must be on a real disk [default: in target]
     #[arg(long)]
     data_dir: Option<PathBuf>,
@@ -28,8 +31,10 @@ pub(super) struct SetupOptions {
 /// The kvraft and etcd binaries.
 pub(super) struct Setup {
     pub(super) kvraft: PathBuf,
-    /// The etcd release pinned in `conformance/go.mod`.
+    /// By default, the etcd release pinned in `conformance/go.mod`.
     pub(super) etcd: PathBuf,
+    /// Whether clients connect with TLS. Peers never do.
+    pub(super) has_tls: bool,
     data_dir: PathBuf,
 }
 
@@ -44,7 +49,8 @@ impl Setup {
     pub(super) fn build(root: &Path, options: &SetupOptions) -> Result<Self> {
         need("etcdctl", "etcd-client")?;
         Ok(Self {
-            etcd: Go::find(root)?.etcd()?,
+            etcd: options.etcd.clone().map_or_else(|| Go::find(root)?.etcd(), Ok)?,
+            has_tls: false,
             kvraft: options.binary.clone().map_or_else(|| build_kvraft(root, PROFILE), Ok)?,
             data_dir: options.data_dir.clone().map_or_else(|| target_folder(root), Ok)?,
         })
@@ -62,8 +68,8 @@ impl Setup {
     /// in both systems.
     fn start(&self, name: &'static str, program: &Path, arguments: &[&str]) -> Result<Servers> {
         let folder = tempfile::tempdir_in(&self.data_dir);
-        let folder = folder.context("a folder for the servers' data")?;
-        let mut cluster = Cluster::start(program, folder.path(), 0, arguments)?;
+        let folder = folder.context("creating a directory for the servers' data")?;
+        let mut cluster = Cluster::start_with_tls(program, folder.path(), arguments, self.has_tls)?;
         let leader = cluster.leader()?;
         cluster.known.rotate_left(leader);
         Ok(Servers { name, cluster, _folder: folder })
