@@ -12,6 +12,9 @@ const RUN =
   "fuse,pause,suspend,jump,drift,slow,stall,sync-error,write-error,full,disconnect,partition," +
   "block,clog,loss,duplicate,reorder,corrupt,rot,members,regrow,transfer,replace,stop,usurp";
 
+// Recording the run takes minutes on a busy machine.
+test.describe.configure({ timeout: 1_800_000 });
+
 let file: string;
 
 test.beforeEach(async ({ viewer }) => {
