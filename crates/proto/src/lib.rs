@@ -9,7 +9,7 @@
 //! - every `bytes` field is a [`bytes::Bytes`](https://docs.rs/bytes), so decoding copies nothing.
 //!
 //! The HTTP annotations of etcd's gateway are omitted. Its paths are in
-//! `crates/server/src/api/gateway/paths.rs`.
+//! `crates/server/src/api/transport/gateway/paths.rs`.
 
 /// One module per protobuf package, nested as the packages are, because generated code refers to
 /// its neighbours by relative path.

@@ -8,5 +8,5 @@ pub fn read_token(input: &[u8]) {
 
 /// Parses a gateway request body. The first byte selects the method.
 pub fn read_call(input: &[u8]) {
-    crate::api::gateway::fuzzing::read(input);
+    crate::api::transport::gateway::fuzzing::read(input);
 }

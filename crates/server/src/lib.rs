@@ -21,7 +21,7 @@ mod os;
 mod peers;
 mod runtime;
 
-pub use api::connections::CLIENT_STREAMS_MAX;
+pub use api::transport::connections::CLIENT_STREAMS_MAX;
 pub use config::{
     AddressError, AuthToken, AuthTokenError, ConfigError, ConfigFile, IdSalt, JoinInfo,
     JwtSettings, LISTEN_OFF, Limits, LogError, LogFormat, MemberConfig, MemberEntry, MetricsDetail,
@@ -58,4 +58,4 @@ pub use runtime::start_error::StartError;
 pub type Lane = ConnectionKind;
 
 /// The version of etcd whose API is served.
-pub const ETCD_VERSION: &str = api::grpc::ETCD_VERSION;
+pub const ETCD_VERSION: &str = api::services::ETCD_VERSION;

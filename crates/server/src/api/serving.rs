@@ -12,11 +12,13 @@ use tonic_health::{ServingStatus, server::HealthReporter};
 
 use crate::{
     api::{
-        accept::{self, ClientGate, ConnectionPermits},
         auth::{Passwords, Tokens},
-        connections, gateway,
-        grpc::{self, CatchingUp},
-        unread::Unread,
+        response_budget::Unread,
+        services::{self, CatchingUp},
+        transport::{
+            accept::{self, ClientGate, ConnectionPermits},
+            connections, gateway,
+        },
     },
     config::{ListenAddress, ServerConfig, TlsMode},
     net::listener::Port,
@@ -71,7 +73,7 @@ impl Ports {
     ) -> JoinHandle<()> {
         let (reporter, health) = tonic_health::server::health_reporter();
         tokio::spawn(self.tokens().tell(Arc::clone(edge), stopping.subscribe()));
-        let service = grpc::Service::new(grpc::Inner {
+        let service = services::Service::new(services::Inner {
             driver: Arc::clone(driver),
             edge: Arc::clone(edge),
             cluster: config.cluster,
@@ -83,7 +85,7 @@ impl Ports {
             serves_local_reads: watch::Sender::new(false),
             stopping: stopping.subscribe(),
             members: config.members.clone(),
-            schemes: grpc::Schemes::new(config.peer_tls.is_server_secure(), tls.is_some()),
+            schemes: services::Schemes::new(config.peer_tls.is_server_secure(), tls.is_some()),
             gateway: gateway::Settings {
                 is_on: config.enable_grpc_gateway,
                 hosts: config.host_whitelist.clone(),
@@ -98,8 +100,8 @@ impl Ports {
         tokio::spawn(service.clone().catch_up());
         tokio::spawn(service.clone().open_local_reads());
         let health = health.accept_compressed(CompressionEncoding::Gzip);
-        let routes = grpc::routes(&service).add_service(health);
-        let front = grpc::Front::new(routes, service);
+        let routes = services::routes(&service).add_service(health);
+        let front = services::Front::new(routes, service);
         let permits = ConnectionPermits::new();
         let gate = tls.map(|tls| Arc::new(ClientGate::new(tls, config.client_cert_auth)));
         let probe_permits = ConnectionPermits::of_probes();

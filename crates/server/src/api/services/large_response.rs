@@ -33,7 +33,7 @@ use super::{
     direct::put_prefix,
     errors::{self, Certainty},
 };
-use crate::{api::unread::Reservation, runtime::request_memory::Urgency};
+use crate::{api::response_budget::Reservation, runtime::request_memory::Urgency};
 
 /// Size of the pairs that are read at a time, unless a single pair is larger.
 const BATCH_SIZE_BYTES: usize = 512 << 10;

@@ -16,7 +16,7 @@ use tokio::{
 use tokio_io_timeout::TimeoutWriter;
 
 use crate::{
-    api::{auth::ClientName, authority::Lenient},
+    api::{auth::ClientName, transport::authority::Lenient},
     config::TlsMode,
     net::listener::{Listener, LogThrottle, Port, RejectionLog, Remote, Socket},
     os::open_files::{PROBES_MAX, clients_max, open_files_max},

@@ -23,7 +23,7 @@ use tonic::{
 };
 
 use crate::{
-    api::grpc::errors::{self, message_too_large},
+    api::errors::{self, message_too_large},
     runtime::request_memory::{Arrived, RequestMemory},
 };
 

@@ -11,7 +11,7 @@ use kvraft_raft::{RoleName, Status};
 use prometheus_client::metrics::{counter::ConstCounter, gauge::ConstGauge};
 
 use crate::{
-    api::grpc::ETCD_VERSION,
+    api::services::ETCD_VERSION,
     observe::metrics::{Registry, id_labels},
     peers::{PeerCounts, PeerNet},
     runtime::{driver::ServerStatus, edge::ServerEdge},

@@ -27,9 +27,9 @@ use super::{
 };
 use crate::{
     api::{
-        arriving::{keep, receive, take_memory},
-        grpc::{Front, put_prefix},
-        unread::Reservation,
+        receive::{keep, receive, take_memory},
+        response_budget::Reservation,
+        services::{Front, put_prefix},
     },
     os::blocking::convert,
     runtime::request_memory::Arrived,

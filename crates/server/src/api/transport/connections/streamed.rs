@@ -24,8 +24,9 @@ use tonic::{
 };
 
 use crate::api::{
-    grpc::{Front, errors},
-    unread::{Reservation, Unread},
+    errors,
+    response_budget::{Reservation, Unread},
+    services::Front,
 };
 
 /// A response with reserved memory is reset if its client takes longer than this for one piece.

@@ -4,10 +4,10 @@
 //! - one connection never delays another;
 //! - at shutdown, no new connections are accepted, and in-flight requests are completed.
 
-mod gathered;
 mod half_close;
 mod http2;
 mod streamed;
+mod write_buffer;
 
 use std::{convert::Infallible, time::Duration};
 
@@ -30,7 +30,8 @@ use tonic::{
 pub use http2::CLIENT_STREAMS_MAX;
 
 use self::half_close::EofGate;
-use crate::api::{authority::Lenient, gateway, grpc::Front};
+use super::{authority::Lenient, gateway};
+use crate::api::services::Front;
 
 type Connection = Lenient<kvraft_tls::Stream>;
 

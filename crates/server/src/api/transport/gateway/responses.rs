@@ -17,9 +17,9 @@ use tonic::{
 use super::transcoder::Transcoder;
 use crate::{
     api::{
-        arriving::{PREFIX_SIZE, declared_size},
-        grpc::errors,
-        unread::{Reservation, Unread},
+        errors,
+        receive::{PREFIX_SIZE, declared_size},
+        response_budget::{Reservation, Unread},
     },
     os::blocking::convert_in_background,
 };

@@ -31,10 +31,10 @@ use super::{
 };
 use crate::{
     api::{
-        arriving::{PREFIX_SIZE, count_messages, headers_size, keep, receive, take_memory, unpack},
         auth::{Caller, ClientName},
-        gateway,
-        unread::Unread,
+        receive::{PREFIX_SIZE, count_messages, headers_size, keep, receive, take_memory, unpack},
+        response_budget::Unread,
+        transport::gateway,
     },
     observe::metrics::Call,
     runtime::{edge::ServerEdge, request_memory::Arrived},

@@ -27,7 +27,7 @@ use tonic::{
 use tonic_prost::ProstDecoder;
 
 use super::{
-    Service, errors, streams::unreadable, watch_frames::WatchFrames, watch_rights::WatchRights,
+    Service, errors, streams::unreadable, watch_frames::WatchFrames, watch_permissions::WatchRights,
 };
 use crate::{
     observe::metrics::WatchStreamCount,

@@ -15,7 +15,7 @@ use super::{
     Front, Service, activity::Done, errors, front::in_time, large_response::LargeResponse, txn_size,
 };
 use crate::{
-    api::unread::Unread, observe::metrics::Call, os::blocking::convert,
+    api::response_budget::Unread, observe::metrics::Call, os::blocking::convert,
     runtime::request_memory::RequestMemory,
 };
 
@@ -227,7 +227,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        api::grpc::convert::txn_request,
+        api::services::convert::txn_request,
         os::blocking::tests::{large_answer, others_go_on_during},
     };
 

@@ -12,7 +12,7 @@ use tonic::{
 };
 
 use super::{JSON, TEXT, respond};
-use crate::api::{auth::Caller, grpc::Front};
+use crate::api::{auth::Caller, services::Front};
 
 /// One check of a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

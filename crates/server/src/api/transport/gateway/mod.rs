@@ -16,6 +16,7 @@ pub(crate) mod fuzzing;
 mod health;
 mod json;
 mod line_breaks;
+mod metrics;
 mod paths;
 mod responses;
 mod transcoder;
@@ -36,10 +37,7 @@ use tonic::{
     },
 };
 
-use crate::api::{
-    grpc::{ETCD_CLUSTER_VERSION, ETCD_VERSION, Front},
-    metrics,
-};
+use crate::api::services::{ETCD_CLUSTER_VERSION, ETCD_VERSION, Front};
 
 /// The gateway's settings.
 #[derive(Clone, Debug)]

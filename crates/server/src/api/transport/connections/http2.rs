@@ -25,13 +25,13 @@ use tokio::{
 use tonic::codegen::http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header};
 
 use super::{
-    gathered::gathered,
     streamed::{self, Received},
+    write_buffer::gathered,
 };
 use crate::{
     api::{
-        arriving::{PREFIX_SIZE, declared_size, headers_size},
-        grpc::{DirectAnswer, DirectMessage, DirectMethod, Front},
+        receive::{PREFIX_SIZE, declared_size, headers_size},
+        services::{DirectAnswer, DirectMessage, DirectMethod, Front},
     },
     runtime::request_memory::{Arrived, RequestMemory},
 };

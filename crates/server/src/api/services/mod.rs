@@ -17,17 +17,16 @@ mod cluster;
 mod convert;
 mod direct;
 mod election;
-pub(crate) mod errors;
 mod front;
 mod kv;
 mod large_response;
 mod lease;
 mod limits;
 mod lock;
+mod lock_queue;
 mod maintenance;
 mod membership;
 mod permission;
-mod queue;
 mod range_stream;
 mod session;
 mod snapshot;
@@ -37,7 +36,7 @@ mod txn_size;
 mod unserved;
 mod watch;
 mod watch_frames;
-mod watch_rights;
+mod watch_permissions;
 
 use std::{sync::Arc, time::Duration};
 
@@ -70,12 +69,13 @@ pub(crate) use self::{
     membership::Schemes,
     snapshot_files::SnapshotFiles,
 };
-use self::{errors::Certainty, streams::LEADERLESS_TIMEOUTS, watch::WatchServer};
+use self::{streams::LEADERLESS_TIMEOUTS, watch::WatchServer};
 use crate::{
     api::{
         auth::{Passwords, Tokens},
-        gateway,
-        unread::Unread,
+        errors::{self, Certainty},
+        response_budget::Unread,
+        transport::gateway,
     },
     config::MemberConfig,
     runtime::{

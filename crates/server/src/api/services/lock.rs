@@ -6,21 +6,21 @@ use kvraft_proto::v3lockpb::{
 };
 use tonic::Status;
 
-use super::{GrpcRequest, GrpcResult, Service, queue};
+use super::{GrpcRequest, GrpcResult, Service, lock_queue};
 
 #[tonic::async_trait]
 impl Lock for Service {
     async fn lock(&self, request: GrpcRequest<LockRequest>) -> GrpcResult<LockResponse> {
         let LockRequest { name, lease } = request.into_inner();
         let lease = self.given_or_new_lease(lease).await?;
-        let won = queue::wait_for_turn(self, &name, lease, Bytes::new()).await?;
+        let won = lock_queue::wait_for_turn(self, &name, lease, Bytes::new()).await?;
         let (place, revision) = won.ok_or_else(|| Status::unknown("mutex: session is expired"))?;
         let response = LockResponse { header: self.header(revision), key: place.key.clone() };
         Ok(tonic::Response::new(response))
     }
 
     async fn unlock(&self, request: GrpcRequest<UnlockRequest>) -> GrpcResult<UnlockResponse> {
-        let revision = queue::unlock(self, &request.into_inner().key).await?;
+        let revision = lock_queue::unlock(self, &request.into_inner().key).await?;
         Ok(tonic::Response::new(UnlockResponse { header: self.header(revision) }))
     }
 }

@@ -105,7 +105,7 @@ mod tests {
     /// A new method must not be served until its permissions are defined.
     #[test]
     fn every_method_is_in_the_table_of_permissions() {
-        let rows = include_str!("../../../tests/permissions.txt").lines();
+        let rows = include_str!("../../../../tests/permissions.txt").lines();
         let grpc_path = |path| PATHS.iter().find(|it| it.0 == path).map_or(path, |it| it.1);
         let listed: Vec<_> =
             rows.filter_map(|row| Some(grpc_path(row.split_once(" | ")?.0))).collect();

@@ -14,7 +14,7 @@ use tonic::{Status, codegen::BoxStream};
 
 use super::{
     GrpcRequest, GrpcResult, Service, convert,
-    queue::{self, Store as _, first_of, prefix_end},
+    lock_queue::{self, Store as _, first_of, prefix_end},
     streams::Ending,
 };
 use crate::runtime::watch::WatchStream;
@@ -27,7 +27,7 @@ impl Election for Service {
     ) -> GrpcResult<CampaignResponse> {
         let CampaignRequest { name, lease, value } = request.into_inner();
         let lease = self.given_or_new_lease(lease).await?;
-        let won = queue::wait_for_turn(self, &name, lease, value).await?;
+        let won = lock_queue::wait_for_turn(self, &name, lease, value).await?;
         let expired = || Status::unknown("election: session is expired");
         let (place, revision) = won.ok_or_else(expired)?;
         let (key, rev, lease) = (place.key.clone(), place.created.0, place.lease);
@@ -41,7 +41,7 @@ impl Election for Service {
     ) -> GrpcResult<ProclaimResponse> {
         let ProclaimRequest { leader, value } = request.into_inner();
         let LeaderKey { key, rev, lease, .. } = leader.ok_or_else(no_leader_key)?;
-        let written = queue::rewrite(self, &key, Revision(rev), lease, Some(value)).await?;
+        let written = lock_queue::rewrite(self, &key, Revision(rev), lease, Some(value)).await?;
         let header = self.header(written.ok_or_else(not_leader)?);
         Ok(tonic::Response::new(ProclaimResponse { header }))
     }
@@ -78,7 +78,7 @@ impl Election for Service {
 
     async fn resign(&self, request: GrpcRequest<ResignRequest>) -> GrpcResult<ResignResponse> {
         let leader = request.into_inner().leader.ok_or_else(no_leader_key)?;
-        let revision = queue::leave(self, &leader.key, Revision(leader.rev)).await?;
+        let revision = lock_queue::leave(self, &leader.key, Revision(leader.rev)).await?;
         Ok(tonic::Response::new(ResignResponse { header: self.header(revision) }))
     }
 }
