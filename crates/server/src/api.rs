@@ -1,8 +1,12 @@
-//! The client API: transports, dispatch, services, authentication and memory budgets.
+//! The client API. A request passes from a [`transport`] through [`dispatch`] to [`services`].
+//!
+//! Each of these three depends only on the later ones, and on the shared modules `auth`, `errors`,
+//! `message` and `response_budget`. [`serving`] connects them when the server starts.
 
 pub(crate) mod auth;
+mod dispatch;
 mod errors;
-mod receive;
+mod message;
 mod response_budget;
 pub(crate) mod services;
 pub(crate) mod serving;

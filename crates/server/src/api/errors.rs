@@ -4,6 +4,8 @@
 //! effect ("failed") or may have had one ("unknown"). Clients that understand it can safely retry
 //! the first kind. Others ignore it.
 
+use std::panic::Location;
+
 use kvraft_backup::BackupError;
 use kvraft_base::DiskError;
 use kvraft_kv::RequestError;
@@ -53,17 +55,25 @@ pub(crate) fn failed(failure: Failure) -> Status {
         Failure::NoRoom => Status::resource_exhausted("etcdserver: mvcc: database space exceeded"),
         Failure::TooLarge => refused(RequestError::TooLarge),
         Failure::StateMissing => Status::unavailable(
-            "kvraft: this member has lost its state and waits for a peer to send it",
+            "kvraft: this member has lost its state and is waiting for a snapshot from a peer",
         ),
-        Failure::Stalled => elsewhere(),
+        Failure::Stalled => use_another_server(),
     };
     with_certainty(status, Certainty::Failed)
 }
 
 /// There is no memory for the response. The request may have taken effect.
 pub(crate) fn too_many_unread() -> Status {
-    let text = "kvraft: too many answers wait for their clients to read them (limits.unread-size)";
+    let text =
+        "kvraft: too many responses are waiting for clients to read them (limits.unread-size)";
     with_certainty(Status::resource_exhausted(text), Certainty::Unknown)
+}
+
+/// The core replied with the wrong kind of result, which is a bug. The log names the call site.
+#[track_caller]
+pub(crate) fn unexpected_reply() -> Status {
+    tracing::error!(location = %Location::caller(), "unexpected reply type; please report this bug");
+    with_certainty(Status::internal("kvraft: unexpected reply type"), Certainty::Unknown)
 }
 
 /// The leader was lost while it was processing the request.
@@ -107,13 +117,13 @@ pub(crate) fn not_yet(refusal: Refusal) -> Status {
 /// The disk has no room for a second table beside the first.
 pub(crate) fn no_room_to_defragment(error: &DiskError) -> Status {
     Status::resource_exhausted(format!(
-        "kvraft: the table is as it was, since writing it anew needs room beside it: {error}; \
-         make room on that disk, then ask again"
+        "kvraft: not enough disk space to defragment; the table is unchanged: {error}; free some \
+         space and retry"
     ))
 }
 
 /// A backup was not written.
-pub(crate) fn no_backup(error: &BackupError) -> Status {
+pub(crate) fn backup_failed(error: &BackupError) -> Status {
     let text = format!("kvraft: the backup was not written: {error}");
     match error.is_want_of_room() {
         true => Status::resource_exhausted(text),
@@ -124,13 +134,13 @@ pub(crate) fn no_backup(error: &BackupError) -> Status {
 /// There is no leader, and the client has not set `hasleader`. The message differs from etcd's "no
 /// leader", which makes etcd's clients cancel their watches permanently.
 pub(crate) fn no_leader_now() -> Status {
-    with_certainty(Status::unavailable("kvraft: there is no leader now"), Certainty::Failed)
+    with_certainty(Status::unavailable("kvraft: no leader is currently known"), Certainty::Failed)
 }
 
 /// This server is temporarily unavailable, but others can serve. This exact message makes etcd's Go
 /// client retry a write on another server. After any other error, the application would have to
 /// retry.
-pub(crate) fn elsewhere() -> Status {
+pub(crate) fn use_another_server() -> Status {
     with_certainty(Status::unavailable("there is no connection available"), Certainty::Failed)
 }
 
@@ -142,17 +152,18 @@ pub(crate) fn stalled(cause: Stall) -> Status {
 
 /// Login is temporarily unavailable. The message differs from etcd's, because the Go client cancels
 /// its watches permanently if a login fails with one of those.
-pub(crate) fn no_login(status: Status) -> Status {
+pub(crate) fn login_unavailable(status: Status) -> Status {
     match status.code() {
-        Code::Unavailable | Code::ResourceExhausted => {
-            Status::unavailable(format!("kvraft: no login here now: {}", status.message()))
-        }
+        Code::Unavailable | Code::ResourceExhausted => Status::unavailable(format!(
+            "kvraft: login is temporarily unavailable: {}",
+            status.message()
+        )),
         _ => status,
     }
 }
 
 /// An etcd API method that is not implemented.
-pub(crate) fn not_here(what: &str) -> Status {
+pub(crate) fn not_implemented(what: &str) -> Status {
     Status::unimplemented(format!("kvraft: {what} is not implemented"))
 }
 
@@ -194,7 +205,7 @@ pub(crate) fn permission_denied() -> Status {
 
 /// The stream was opened before authentication was enabled.
 pub(crate) fn auth_turned_on() -> Status {
-    let text = "kvraft: authentication was turned on: open the stream again";
+    let text = "kvraft: authentication was enabled; reopen the stream";
     with_certainty(Status::unavailable(text), Certainty::Unknown)
 }
 

@@ -17,7 +17,7 @@ const SMALL_SIZE_BYTES: usize = 4 << 10;
 
 /// The budget. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Unread {
+pub(crate) struct ResponseBudget {
     all: Arc<Semaphore>,
     /// The share of `all` that streamed responses may use.
     streamed: Arc<Semaphore>,
@@ -61,7 +61,7 @@ impl Reservation {
     }
 }
 
-impl Unread {
+impl ResponseBudget {
     pub(crate) fn new(size_bytes_max: usize) -> Self {
         let size = size_bytes_max.min(Semaphore::MAX_PERMITS);
         let streamed_size = size - size / 4;
@@ -122,29 +122,29 @@ mod tests {
 
     #[test]
     fn a_response_counts_until_its_last_part_is_dropped() {
-        let unread = Unread::new(10_000);
+        let budget = ResponseBudget::new(10_000);
         let answer = |size| Bytes::from(vec![7; size]);
-        let mut first = unread.keep(answer(6000)).unwrap();
+        let mut first = budget.keep(answer(6000)).unwrap();
         assert_eq!(first, answer(6000));
         let end = first.split_off(5999);
         drop(first);
-        assert!(unread.keep(answer(6000)).is_none() && unread.keep(answer(100)).is_some());
+        assert!(budget.keep(answer(6000)).is_none() && budget.keep(answer(100)).is_some());
         drop(end);
-        assert!(unread.keep(answer(6000)).is_some());
+        assert!(budget.keep(answer(6000)).is_some());
     }
 
     #[test]
     fn streamed_responses_queue_and_leave_room_for_small_ones() {
-        let unread = Unread::new(100_000);
-        let first = unread.try_reserve_streamed(50_000).unwrap();
-        let mut oversized = Box::pin(unread.reserve_streamed(1 << 40));
+        let budget = ResponseBudget::new(100_000);
+        let first = budget.try_reserve_streamed(50_000).unwrap();
+        let mut oversized = Box::pin(budget.reserve_streamed(1 << 40));
         assert!(oversized.as_mut().now_or_never().is_none());
-        assert!(unread.try_reserve_streamed(10_000).is_none(), "it must not overtake the queue");
-        assert!(unread.try_reserve(50_000).is_some());
-        assert!(unread.covers(&first, 50_000) && !unread.covers(&first, 50_001));
+        assert!(budget.try_reserve_streamed(10_000).is_none(), "it must not overtake the queue");
+        assert!(budget.try_reserve(50_000).is_some());
+        assert!(budget.covers(&first, 50_000) && !budget.covers(&first, 50_001));
         drop(first);
         let oversized = oversized.now_or_never().unwrap();
-        assert!(unread.covers(&oversized, 1 << 40));
-        assert!(unread.try_reserve(25_000).is_some() && unread.try_reserve(25_001).is_none());
+        assert!(budget.covers(&oversized, 1 << 40));
+        assert!(budget.try_reserve(25_000).is_some() && budget.try_reserve(25_001).is_none());
     }
 }

@@ -7,15 +7,18 @@ use std::{net::SocketAddr, sync::Arc};
 use futures::{StreamExt as _, stream};
 use kvraft_tls::Acceptor;
 use tokio::{sync::watch, task::JoinHandle};
+use tokio_util::sync::CancellationToken;
 use tonic::codec::CompressionEncoding;
 use tonic_health::{ServingStatus, server::HealthReporter};
 
 use crate::{
     api::{
         auth::{Passwords, Tokens},
-        response_budget::Unread,
+        dispatch::Dispatcher,
+        response_budget::ResponseBudget,
         services::{self, CatchingUp},
         transport::{
+            Endpoint,
             accept::{self, ClientGate, ConnectionPermits},
             connections, gateway,
         },
@@ -69,11 +72,11 @@ impl Ports {
         tls: Option<Acceptor>,
         driver: &Arc<Driver>,
         edge: &Arc<ServerEdge>,
-        stopping: &watch::Sender<bool>,
+        stopping: &CancellationToken,
     ) -> JoinHandle<()> {
         let (reporter, health) = tonic_health::server::health_reporter();
-        tokio::spawn(self.tokens().tell(Arc::clone(edge), stopping.subscribe()));
-        let service = services::Service::new(services::Inner {
+        tokio::spawn(self.tokens().broadcast_usage(Arc::clone(edge), stopping.clone()));
+        let service = services::Service::new(services::ServiceState {
             driver: Arc::clone(driver),
             edge: Arc::clone(edge),
             cluster: config.cluster,
@@ -83,25 +86,21 @@ impl Ports {
             election_timeout: config.election_timeout,
             catching_up: watch::Sender::new(CatchingUp::Begun),
             serves_local_reads: watch::Sender::new(false),
-            stopping: stopping.subscribe(),
+            stopping: stopping.clone(),
             members: config.members.clone(),
             schemes: services::Schemes::new(config.peer_tls.is_server_secure(), tls.is_some()),
-            gateway: gateway::Settings {
-                is_on: config.enable_grpc_gateway,
-                hosts: config.host_whitelist.clone(),
-            },
-            unread: Unread::new(config.limits.unread_size_max()),
+            response_budget: ResponseBudget::new(config.limits.unread_size_max()),
             snapshot_files: Arc::default(),
             passwords: Passwords::new(config.bcrypt_cost),
             tokens: self.tokens,
         });
         let catching_up = service.catching_up();
-        tokio::spawn(report_health(reporter, edge.board.led(), catching_up, stopping.subscribe()));
+        tokio::spawn(report_health(reporter, edge.board.led(), catching_up, stopping.clone()));
         tokio::spawn(service.clone().catch_up());
         tokio::spawn(service.clone().open_local_reads());
         let health = health.accept_compressed(CompressionEncoding::Gzip);
         let routes = services::routes(&service).add_service(health);
-        let front = services::Front::new(routes, service);
+        let dispatcher = Dispatcher::new(routes, service);
         let permits = ConnectionPermits::new();
         let gate = tls.map(|tls| Arc::new(ClientGate::new(tls, config.client_cert_auth)));
         let probe_permits = ConnectionPermits::of_probes();
@@ -109,13 +108,18 @@ impl Ports {
             let connections = accept::clients(port, mode, gate.clone(), &probe_permits);
             tokio::spawn(connections::serve_probes(
                 connections,
-                front.clone(),
-                stopping.subscribe(),
+                dispatcher.clone(),
+                stopping.clone(),
             ));
         }
         let accept = |(port, mode)| accept::clients(port, mode, gate.clone(), &permits).boxed();
         let clients = stream::select_all(self.clients.into_iter().map(accept));
-        tokio::spawn(connections::serve(clients, front, stopping.subscribe()))
+        let gateway = Arc::new(gateway::Settings {
+            is_enabled: config.enable_grpc_gateway,
+            hosts: config.host_whitelist.clone(),
+        });
+        let endpoint = Endpoint { dispatcher, gateway };
+        tokio::spawn(connections::serve(clients, endpoint, stopping.clone()))
     }
 }
 
@@ -126,7 +130,7 @@ async fn report_health(
     mut reporter: HealthReporter,
     mut led: watch::Receiver<bool>,
     mut catching_up: watch::Receiver<CatchingUp>,
-    mut stopping: watch::Receiver<bool>,
+    stopping: CancellationToken,
 ) {
     // The empty name is the server as a whole.
     reporter.set_service_status("", ServingStatus::Serving).await;
@@ -144,7 +148,7 @@ async fn report_health(
         tokio::select! {
             changed = led.changed() => if changed.is_err() { return },
             changed = catching_up.changed() => if changed.is_err() { return },
-            _ = stopping.wait_for(|stop| *stop) => break,
+            () = stopping.cancelled() => break,
         }
     }
     for service in ["", "etcdserverpb.KV"] {

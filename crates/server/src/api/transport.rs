@@ -1,6 +1,43 @@
-//! The transports of the client API.
+//! The transports of the client API: gRPC over HTTP/2, and the JSON gateway over any HTTP version.
+//!
+//! Transports only convert between the network and the [`Dispatcher`], which checks every call.
 
 pub(super) mod accept;
 mod authority;
 pub(crate) mod connections;
 pub(crate) mod gateway;
+
+use std::sync::Arc;
+
+use tonic::{
+    body::Body,
+    codegen::http::{HeaderValue, Request, Response, Version, header},
+};
+
+use crate::api::dispatch::Dispatcher;
+
+/// The request handler of a client port.
+#[derive(Clone)]
+pub(super) struct Endpoint {
+    pub(super) dispatcher: Dispatcher,
+    pub(super) gateway: Arc<gateway::Settings>,
+}
+
+impl Endpoint {
+    /// Serves a gRPC call, or passes any other request to the gateway.
+    async fn serve(self, request: Request<Body>) -> Response<Body> {
+        if is_grpc(&request) {
+            return self.dispatcher.call(request).await;
+        }
+        // As in etcd, a certificate does not authenticate a gateway client.
+        let client = self.dispatcher.client().without_certificate();
+        gateway::serve(&self.dispatcher.for_client(client), &self.gateway, request).await
+    }
+}
+
+/// Whether a request is gRPC, by etcd's rule.
+fn is_grpc<B>(request: &Request<B>) -> bool {
+    let content = request.headers().get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
+    request.version() == Version::HTTP_2
+        && content.is_some_and(|content| content.starts_with(b"application/grpc"))
+}

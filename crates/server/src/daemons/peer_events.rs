@@ -40,7 +40,7 @@ impl PeerListener for PeerEvents {
                     edge.on_told_removed(peer, index);
                 }
             }
-            PeerEvent::Frame { payload, .. } if self.tokens.hear(&payload) => {}
+            PeerEvent::Frame { payload, .. } if self.tokens.on_frame(&payload) => {}
             PeerEvent::Frame { peer, lane: kind, payload } => {
                 return self.take_frame(peer, kind, payload);
             }

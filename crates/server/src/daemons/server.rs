@@ -21,10 +21,8 @@ use kvraft_replica::{
 };
 use kvraft_store::Identity;
 use kvraft_tls::Acceptor;
-use tokio::{
-    sync::watch,
-    task::{JoinHandle, JoinSet},
-};
+use tokio::task::{JoinHandle, JoinSet};
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
     api::{auth::Tokens, serving::Ports},
@@ -66,7 +64,7 @@ pub struct Server {
     /// The timeout for the leadership transfer: one election timeout, since a new election would
     /// not be faster, capped so that it does not delay shutdown for long.
     hand_over_time_max: Duration,
-    stopping: watch::Sender<bool>,
+    stopping: DropGuard,
     serving: JoinHandle<()>,
     /// Background tasks that are aborted at shutdown.
     tasks: JoinSet<()>,
@@ -121,7 +119,7 @@ impl Server {
             return Err(error);
         }
         let client_address = ports.client_address();
-        let stopping = watch::Sender::new(false);
+        let stopping = CancellationToken::new();
         let serving = ports.serve(&config, incarnation, tls.clients, &driver, &edge, &stopping);
         tracing::info!(
             member = %hex(config.member),
@@ -132,18 +130,17 @@ impl Server {
             version = env!("CARGO_PKG_VERSION"),
             "serving"
         );
-        tokio::spawn(announce(
+        let mut tasks = JoinSet::new();
+        tasks.spawn(announce(
             Arc::clone(&driver),
             Arc::clone(&edge.board),
             config.member,
             config.own_info(),
             client_address,
-            stopping.subscribe(),
         ));
         if let Some(it) = Compactor::new(&config, incarnation, &driver, &edge.board) {
-            tokio::spawn(it.run(stopping.subscribe()));
+            tasks.spawn(it.compaction_loop());
         }
-        let mut tasks = JoinSet::new();
         tasks.spawn(security_check::monitor(config.clone()));
         tasks.spawn(abandon_when_removed(Arc::clone(&driver), Arc::clone(&edge.board)));
         CoordinatorLink::new(&config, &driver, &edge).map(|link| tasks.spawn(link.run()));
@@ -155,7 +152,7 @@ impl Server {
             driver,
             edge,
             hand_over_time_max,
-            stopping,
+            stopping: stopping.drop_guard(),
             serving,
             tasks,
             traces,
@@ -183,7 +180,7 @@ impl Server {
     pub async fn stop(mut self) {
         tracing::info!("stopping");
         self.hand_over().await;
-        self.stopping.send_replace(true);
+        drop(self.stopping);
         self.tasks.abort_all();
         let abort = self.serving.abort_handle();
         if tokio::time::timeout(DRAIN_TIME_MAX, self.serving).await.is_err() {

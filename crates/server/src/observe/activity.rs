@@ -7,8 +7,7 @@
 //!   pseudo-random, because every sixteenth request would come from the same client if clients
 //!   alternate.
 //!
-//! Not covered: requests through the JSON gateway, compressed requests, `RangeStream`, and requests
-//! from before the server started.
+//! Not covered: `RangeStream`, and requests from before the server started.
 
 mod changes;
 mod ranking;

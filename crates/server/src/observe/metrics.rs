@@ -37,6 +37,7 @@ use tokio_util::io::{InspectReader, InspectWriter};
 pub(crate) use self::{
     calls::Call,
     histogram::Histogram,
+    messages::MessageCounter,
     operations::{Operations, ReadTimer},
     registry::{Labels, Registry},
     turns::{ApplyStep, TurnObserver},

@@ -7,7 +7,6 @@ use std::{net::SocketAddr, sync::Arc};
 
 use kvraft_base::{MemberId, MemberInfo};
 use kvraft_replica::{ClientRequest, Outcome, policy::Announcer};
-use tokio::sync::watch;
 
 use crate::{
     config::{default_client_address, is_of_this_machine},
@@ -21,26 +20,12 @@ pub(crate) async fn announce(
     me: MemberId,
     own: MemberInfo,
     bound: SocketAddr,
-    mut stopping: watch::Receiver<bool>,
-) {
-    tokio::select! {
-        _ = stopping.wait_for(|stop| *stop) => {}
-        () = keep_announced(&driver, &board, me, &own, bound) => {}
-    }
-}
-
-async fn keep_announced(
-    driver: &Driver,
-    board: &Board,
-    me: MemberId,
-    own: &MemberInfo,
-    bound: SocketAddr,
 ) {
     let (mut led, mut members) = (board.led(), board.members());
     let mut announcer = Announcer::new(me, is_of_this_machine);
     loop {
         let membership = members.borrow_and_update().in_force().clone();
-        let own = with_client_address(own, membership.members.info(me), bound);
+        let own = with_client_address(&own, membership.members.info(me), bound);
         let is_led = *led.borrow_and_update();
         match announcer.next(&membership.members, &own) {
             Some((_, at)) if driver.now() < at => driver.sleep_until(at).await,

@@ -6,7 +6,6 @@ use kvraft_base::Revision;
 use kvraft_kv::{Command, CompactRequest, Origin, Request, Requester};
 use kvraft_raft::RoleName;
 use kvraft_replica::{ClientRequest, Outcome, policy};
-use tokio::sync::watch;
 
 use crate::{
     config::{Retention, ServerConfig},
@@ -36,15 +35,7 @@ impl Compactor {
         Some(Self { retention, origin, driver: Arc::clone(driver), board: Arc::clone(board) })
     }
 
-    /// Runs until the server stops.
-    pub(crate) async fn run(self, mut stopping: watch::Receiver<bool>) {
-        tokio::select! {
-            _ = stopping.wait_for(|stop| *stop) => {}
-            () = self.compaction_loop() => {}
-        }
-    }
-
-    async fn compaction_loop(&self) {
+    pub(crate) async fn compaction_loop(self) {
         let (retention, revision) = (self.retention, Revision(self.board.snapshot().revision));
         let mut compactor =
             policy::Compactor::new(retention, retention.interval(), self.driver.now(), revision);

@@ -74,7 +74,7 @@ pub(crate) type Admitted = OwnedSemaphorePermit;
 
 /// The memory reservation for the received part of a request, released on drop.
 #[derive(Debug, Default)]
-pub(crate) struct Arrived {
+pub(crate) struct MemoryPermit {
     /// Received bytes that are still below the charging threshold.
     uncounted_size: usize,
     memory: Option<OwnedSemaphorePermit>,
@@ -123,18 +123,18 @@ impl RequestMemory {
     }
 
     /// Reserves memory for another part of a request. Returns false if none is available.
-    pub(crate) fn arrive(&self, size_bytes: usize, arrived: &mut Arrived) -> bool {
-        let size = arrived.uncounted_size.saturating_add(size_bytes);
-        if arrived.memory.is_none() && size <= SMALL_SIZE_BYTES {
-            arrived.uncounted_size = size;
+    pub(crate) fn reserve_part(&self, size_bytes: usize, permit: &mut MemoryPermit) -> bool {
+        let size = permit.uncounted_size.saturating_add(size_bytes);
+        if permit.memory.is_none() && size <= SMALL_SIZE_BYTES {
+            permit.uncounted_size = size;
             return true;
         }
         let size = u32::try_from(size).unwrap_or(u32::MAX);
         let Ok(more) = Arc::clone(&self.arriving).try_acquire_many_owned(size) else {
             return false;
         };
-        arrived.uncounted_size = 0;
-        match &mut arrived.memory {
+        permit.uncounted_size = 0;
+        match &mut permit.memory {
             Some(memory) => memory.merge(more),
             none => *none = Some(more),
         }
@@ -167,7 +167,7 @@ impl RequestMemory {
     }
 }
 
-impl Arrived {
+impl MemoryPermit {
     /// Whether the request is charged to the budget.
     pub(crate) fn is_large(&self) -> bool {
         self.memory.is_some()

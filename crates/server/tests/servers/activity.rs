@@ -1,14 +1,17 @@
 //! Tests a server's record of recent changes by clients.
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use kvraft_proto::{
     etcdserverpb::{
         Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
         compare::TargetUnion, kv_client::KvClient, request_op::Request as Op,
     },
-    kvraft::v1::{ChangesRequest, activity_client::ActivityClient},
+    kvraft::v1::{ChangesRequest, TopRequest, activity_client::ActivityClient},
 };
+use serde_json::json;
+use tonic::codec::CompressionEncoding;
 
-use super::{channel, lone_config, run};
+use super::{TEST_TIME_MAX, channel, gateway, lone_config, run};
 
 fn put(key: &'static str) -> Op {
     Op::RequestPut(PutRequest { key: key.into(), ..PutRequest::default() })
@@ -23,7 +26,7 @@ fn branch<const N: usize>(operations: [Op; N]) -> Vec<RequestOp> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_is_blamed_for_what_it_changed() {
+async fn transaction_records_only_the_changes_it_made() {
     let directory = tempfile::tempdir().unwrap();
     let config = lone_config(directory.path());
     let server = run(&config).await;
@@ -45,5 +48,42 @@ async fn a_transaction_is_blamed_for_what_it_changed() {
         .map(|change| (str::from_utf8(&change.key).unwrap(), change.is_delete, change.revision))
         .collect();
     assert_eq!(found, [("nested", false, 3), ("old", true, 3), ("old", false, 2)]);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn json_and_compressed_requests_are_tracked() {
+    let directory = tempfile::tempdir().unwrap();
+    let config = lone_config(directory.path());
+    let server = run(&config).await;
+    let mut gzip = KvClient::new(channel(&config)).send_compressed(CompressionEncoding::Gzip);
+    let put_request = PutRequest { key: "gzip/a".into(), ..PutRequest::default() };
+    gzip.put(put_request.clone()).await.unwrap();
+    let delete = DeleteRangeRequest { key: "gzip/a".into(), ..DeleteRangeRequest::default() };
+    gzip.delete_range(delete).await.unwrap();
+    let txn = TxnRequest { success: branch([put("gzip/b")]), ..TxnRequest::default() };
+    gzip.txn(txn).await.unwrap();
+    let [a, b] = ["json/a", "json/b"].map(|key| json!({ "key": STANDARD.encode(key) }));
+    let txn = json!({ "success": [{ "request_put": b }] });
+    for (path, body) in [("/v3/kv/put", &a), ("/v3/kv/deleterange", &a), ("/v3/kv/txn", &txn)] {
+        assert_eq!(gateway::call(&server, path, body).await.0, 200, "{path}");
+    }
+
+    let mut activity = ActivityClient::new(channel(&config));
+    let all = ChangesRequest { key: "a".into(), range_end: "z".into(), limit: 0 };
+    let changes = activity.changes(all).await.unwrap().into_inner().changes;
+    let found: Vec<_> =
+        changes.iter().rev().map(|it| (str::from_utf8(&it.key).unwrap(), it.is_delete)).collect();
+    assert_eq!(found[..3], [("gzip/a", false), ("gzip/a", true), ("gzip/b", false)]);
+    assert_eq!(found[3..], [("json/a", false), ("json/a", true), ("json/b", false)]);
+
+    // Requests are sampled, so repeat them until both folders are counted.
+    let counted = async {
+        while activity.top(TopRequest::default()).await.unwrap().into_inner().folders.len() < 2 {
+            gzip.put(put_request.clone()).await.unwrap();
+            gateway::call(&server, "/v3/kv/put", &a).await;
+        }
+    };
+    tokio::time::timeout(TEST_TIME_MAX, counted).await.unwrap();
     server.stop().await;
 }

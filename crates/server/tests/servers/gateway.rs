@@ -60,7 +60,7 @@ async fn ask_at(address: SocketAddr, what: &str, body: &str) -> (u16, String) {
 }
 
 /// Posts JSON and returns the status and the body without its `header` field.
-async fn call(server: &Server, path: &str, body: &Value) -> (u16, Value) {
+pub(super) async fn call(server: &Server, path: &str, body: &Value) -> (u16, Value) {
     let (status, body) = ask(server, &format!("POST {path}"), &body.to_string()).await;
     let mut body: Value = serde_json::from_str(&body).unwrap();
     let header = body.as_object_mut().unwrap().remove("header");

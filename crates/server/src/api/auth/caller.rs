@@ -34,7 +34,7 @@ static TOKEN: HeaderName = HeaderName::from_static("token");
 pub(crate) enum Caller {
     /// An anonymous client.
     #[default]
-    Nobody,
+    Anonymous,
     /// This server.
     Server,
     /// A client with a token.
@@ -87,7 +87,7 @@ impl Caller {
         if let Some(token) = token(headers) {
             return Self::Token(token);
         }
-        client.certificate.get().cloned().map_or(Self::Nobody, Self::Certificate)
+        client.certificate.get().cloned().map_or(Self::Anonymous, Self::Certificate)
     }
 
     /// Returns the caller of the current task.
@@ -98,14 +98,14 @@ impl Caller {
     /// Runs `work` as this caller.
     pub(crate) async fn run<F: Future>(self, work: F) -> F::Output {
         match self {
-            Self::Nobody => work.await,
+            Self::Anonymous => work.await,
             caller => CALLER.scope(caller, work).await,
         }
     }
 
     /// Wraps the response so that its body is also polled as this caller.
-    pub(crate) fn answered(self, response: Response<Body>) -> Response<Body> {
-        if matches!(self, Self::Nobody) || response.body().is_end_stream() {
+    pub(crate) fn scope_body(self, response: Response<Body>) -> Response<Body> {
+        if matches!(self, Self::Anonymous) || response.body().is_end_stream() {
             return response;
         }
         response.map(|mut body| {

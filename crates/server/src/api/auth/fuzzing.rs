@@ -59,7 +59,7 @@ fn read_simple(text: &[u8]) -> Option<Requester> {
     let tokens = SimpleTokens::new(TIME_TO_LIVE);
     let found = tokens.admit(&Bytes::copy_from_slice(text), &token, &login, NOW_MS);
     assert_eq!(tokens.find(text, AUTH_REVISION), found);
-    assert_eq!(tokens.told().len(), usize::from(found.is_some()));
+    assert_eq!(tokens.usage_frames().len(), usize::from(found.is_some()));
     found
 }
 
@@ -73,10 +73,10 @@ fn read_jwt(text: &[u8]) -> Option<Requester> {
 /// Forwarded frames are recognized, and are no larger than the received frame.
 fn read_in_use(frame: &[u8]) {
     let [first, second] = [TIME_TO_LIVE; 2].map(SimpleTokens::new);
-    first.elsewhere().hear(&Bytes::copy_from_slice(frame));
-    for told in first.told() {
-        assert!(told.len() <= frame.len());
-        assert!(second.elsewhere().hear(&told));
+    first.peer_usage().on_frame(&Bytes::copy_from_slice(frame));
+    for usage in first.usage_frames() {
+        assert!(usage.len() <= frame.len());
+        assert!(second.peer_usage().on_frame(&usage));
     }
 }
 
@@ -95,7 +95,7 @@ mod tests {
     ];
 
     #[test]
-    fn damaged_tokens_are_refused_or_read() {
+    fn mutated_tokens_never_panic() {
         assert!(read_jwt(signed_jwt(&SAMPLES[3][1..]).as_bytes()).is_some());
         read_mutated(&SAMPLES, 5000, read);
     }

@@ -12,12 +12,12 @@
 
 use std::{
     collections::HashMap,
-    sync::{Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use kvraft_base::{DecodeError, Reader, Writer};
+use parking_lot::Mutex;
 use tokio::{sync::Notify, time::timeout};
 
 use crate::peers::{ConnectionKind, PeerNet};
@@ -35,7 +35,7 @@ const KIND_IN_USE: u8 = 0xf6;
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 const ID_SIZE_BYTES: usize = 16;
-const TOLD_SIZE_BYTES: usize = ID_SIZE_BYTES + size_of::<u64>();
+const ENTRY_SIZE_BYTES: usize = ID_SIZE_BYTES + size_of::<u64>();
 
 /// The prefix of a token's HMAC, which identifies the token.
 pub(super) type TokenId = [u8; ID_SIZE_BYTES];
@@ -48,37 +48,33 @@ pub(super) struct InUse {
     time_to_live: Duration,
     seen: Mutex<HashMap<TokenId, Instant>>,
     /// Notified when a peer connects, since it may not know any tokens.
-    met: Notify,
+    peer_connected: Notify,
 }
 
 impl InUse {
     pub(super) fn new(time_to_live: Duration) -> Self {
-        Self { time_to_live, seen: Mutex::default(), met: Notify::new() }
-    }
-
-    fn seen(&self) -> MutexGuard<'_, HashMap<TokenId, Instant>> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+        Self { time_to_live, seen: Mutex::default(), peer_connected: Notify::new() }
     }
 
     /// Whether the token was used on another server within its TTL.
     pub(super) fn has(&self, token: &TokenId) -> bool {
-        self.seen().get(token).is_some_and(|used| used.elapsed() < self.time_to_live)
+        self.seen.lock().get(token).is_some_and(|used| used.elapsed() < self.time_to_live)
     }
 
     /// Records the tokens in a usage frame. Returns false if `frame` is of another kind.
-    pub(super) fn hear(&self, frame: &Bytes) -> bool {
+    pub(super) fn on_frame(&self, frame: &Bytes) -> bool {
         if frame.first() != Some(&KIND_IN_USE) {
             return false;
         }
         match decode(frame.clone()) {
-            Ok(told) => told.into_iter().for_each(|told| self.enter(told)),
-            Err(error) => tracing::debug!("which tokens are in use: {error}"),
+            Ok(uses) => uses.into_iter().for_each(|used| self.record(used)),
+            Err(error) => tracing::debug!("dropped a malformed token usage frame: {error}"),
         }
         true
     }
 
-    fn enter(&self, (token, used): Use) {
-        let mut seen = self.seen();
+    fn record(&self, (token, used): Use) {
+        let mut seen = self.seen.lock();
         let is_known = seen.contains_key(&token);
         if is_known || seen.len() < COUNT_MAX {
             let latest = seen.entry(token).or_insert(used);
@@ -88,7 +84,7 @@ impl InUse {
 
     /// Encodes the tokens in `used`, and those reported by other servers.
     pub(super) fn frames(&self, mut used: Vec<Use>) -> Vec<Bytes> {
-        let mut seen = self.seen();
+        let mut seen = self.seen.lock();
         seen.retain(|_, used| used.elapsed() < self.time_to_live);
         used.extend(seen.iter().map(|(token, used)| (*token, *used)));
         drop(seen);
@@ -97,19 +93,19 @@ impl InUse {
 
     /// Triggers a broadcast because a peer has connected.
     pub(super) fn on_peer(&self) {
-        self.met.notify_one();
+        self.peer_connected.notify_one();
     }
 
     /// Waits until the next broadcast is due, which also makes up for lost frames.
     pub(super) async fn due(&self) {
         let interval = (self.time_to_live / 4).max(INTERVAL_MIN);
         // A timeout and a notification are equivalent here.
-        drop(timeout(interval, self.met.notified()).await);
+        drop(timeout(interval, self.peer_connected.notified()).await);
     }
 }
 
 /// Sends `frames` to all peers.
-pub(super) fn tell(peers: &PeerNet, frames: &[Bytes]) {
+pub(super) fn broadcast(peers: &PeerNet, frames: &[Bytes]) {
     for peer in peers.counts().into_keys() {
         for frame in frames {
             // A disconnected peer receives the tokens when it connects.
@@ -119,7 +115,7 @@ pub(super) fn tell(peers: &PeerNet, frames: &[Bytes]) {
 }
 
 fn encode(used: &[Use]) -> Bytes {
-    let mut writer = Writer::with_capacity(1 + size_of::<u32>() + used.len() * TOLD_SIZE_BYTES);
+    let mut writer = Writer::with_capacity(1 + size_of::<u32>() + used.len() * ENTRY_SIZE_BYTES);
     writer.u8(KIND_IN_USE).count(used.len());
     for (token, used) in used {
         let ago = u64::try_from(used.elapsed().as_millis()).unwrap_or(u64::MAX);
@@ -131,14 +127,14 @@ fn encode(used: &[Use]) -> Bytes {
 fn decode(frame: Bytes) -> Result<Vec<Use>, DecodeError> {
     let mut reader = Reader::new(frame);
     reader.u8("kind")?;
-    let count = reader.count("tokens", TOLD_SIZE_BYTES)?;
-    let (now, mut told) = (Instant::now(), Vec::with_capacity(count));
+    let count = reader.count("tokens", ENTRY_SIZE_BYTES)?;
+    let (now, mut uses) = (Instant::now(), Vec::with_capacity(count));
     for _ in 0..count {
         let mut token = [0; ID_SIZE_BYTES];
         token.copy_from_slice(&reader.take("token", ID_SIZE_BYTES)?);
         let ago = Duration::from_millis(reader.u64("time")?);
         // A token last used before the clock's origin has expired.
-        told.extend(now.checked_sub(ago).map(|used| (token, used)));
+        uses.extend(now.checked_sub(ago).map(|used| (token, used)));
     }
-    Ok(told)
+    Ok(uses)
 }

@@ -161,12 +161,12 @@ mod tests {
         }
         let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() * 1000;
         let tokens: Vec<_> = all.iter().map(|settings| Jwt::new(settings).unwrap()).collect();
-        for (place, jwt) in tokens.iter().enumerate() {
+        for (queued, jwt) in tokens.iter().enumerate() {
             let token = jwt.issue("alice", 7, now_ms).unwrap();
             assert_eq!(Jwt::user(token.as_bytes()), Some("alice".into()));
             for (other_place, other) in tokens.iter().enumerate() {
                 let alice = Requester { user: "alice".into(), auth_revision: 7 };
-                let expected = Some(alice).filter(|_| place == other_place);
+                let expected = Some(alice).filter(|_| queued == other_place);
                 assert_eq!(other.read(token.as_bytes()), expected);
             }
             assert_eq!(jwt.read(&token.as_bytes()[1..]), None);

@@ -31,7 +31,7 @@ pub(super) fn private(
     }
     let key = PrivateKeyDer::from_pem_slice(file)
         .map_err(|_| "it holds no private key in PEM, or one with a password".to_owned())?;
-    let wrong = |why: &dyn std::fmt::Display| format!("no key for this sign-method: {why}");
+    let wrong = |why: &dyn std::fmt::Display| format!("invalid key for this sign-method: {why}");
     match algorithm {
         Algorithm::ES256 | Algorithm::ES384 => {
             let (kind, curve) = match algorithm {
@@ -73,7 +73,7 @@ pub(super) fn public(algorithm: Algorithm, file: &[u8]) -> Result<DecodingKey, S
         Algorithm::EdDSA => DecodingKey::from_ed_pem(file),
         _ => DecodingKey::from_rsa_pem(file),
     };
-    key.map_err(|error: JwtError| format!("no key for this sign-method: {error}"))
+    key.map_err(|error: JwtError| format!("invalid key for this sign-method: {error}"))
 }
 
 // Object identifiers in DER.

@@ -19,7 +19,8 @@ mod simple;
 use std::{num::NonZero, sync::Arc, thread::available_parallelism};
 
 use bytes::Bytes;
-use tokio::sync::{Semaphore, watch::Receiver};
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::{
     caller::{Caller, ClientName},
@@ -51,43 +52,42 @@ impl Tokens {
             AuthToken::Jwt(settings) => Self::Jwt(Jwt::new(settings)?.into()),
         })
     }
-}
 
-impl Tokens {
     /// Handles a new peer connection.
     pub(crate) fn on_peer(&self) {
         if let Self::Simple(tokens) = self {
-            tokens.elsewhere().on_peer();
+            tokens.peer_usage().on_peer();
         }
     }
 
     /// Consumes a peer frame if it is about tokens, and returns whether it was.
-    pub(crate) fn hear(&self, frame: &Bytes) -> bool {
-        matches!(self, Self::Simple(tokens) if tokens.elsewhere().hear(frame))
+    pub(crate) fn on_frame(&self, frame: &Bytes) -> bool {
+        matches!(self, Self::Simple(tokens) if tokens.peer_usage().on_frame(frame))
     }
 
     /// Broadcasts the tokens in use to the peers until the server stops.
-    pub(crate) async fn tell(self: Arc<Self>, edge: Arc<ServerEdge>, mut stop: Receiver<bool>) {
+    pub(crate) async fn broadcast_usage(
+        self: Arc<Self>,
+        edge: Arc<ServerEdge>,
+        stop: CancellationToken,
+    ) {
         let Self::Simple(tokens) = &*self else { return };
-        let telling = async {
+        let broadcasting = async {
             loop {
-                tokens.elsewhere().due().await;
+                tokens.peer_usage().due().await;
                 if let Some(peers) = edge.peers.get() {
-                    in_use::tell(peers, &tokens.told());
+                    in_use::broadcast(peers, &tokens.usage_frames());
                 }
             }
         };
-        tokio::select! {
-            _ = stop.wait_for(|stop| *stop) => {}
-            () = telling => {}
-        }
+        stop.run_until_cancelled(broadcasting).await;
     }
 
     /// Returns the user name that the caller claims. It is trustworthy once one of the caller's
     /// requests has succeeded.
     pub(crate) fn user(&self, caller: &Caller) -> Bytes {
         let user = match (caller, self) {
-            (Caller::Nobody | Caller::Server, _) => None,
+            (Caller::Anonymous | Caller::Server, _) => None,
             (Caller::Certificate(name), _) => Some(Bytes::copy_from_slice(name.as_bytes())),
             (Caller::Token(text), Self::Simple(_)) => SimpleTokens::read(text).map(|it| it.user),
             (Caller::Token(text), Self::Jwt(_)) => Jwt::user(text),
@@ -105,7 +105,7 @@ pub(crate) struct Passwords {
 
 /// The reason why hashing failed.
 #[derive(Debug)]
-pub(crate) enum NoHash {
+pub(crate) enum HashError {
     /// The hashing queue is full.
     Busy,
     /// bcrypt would truncate the password.
@@ -117,26 +117,26 @@ impl Passwords {
     pub(crate) fn new(cost: u32) -> Self {
         // Leave half of the cores for other work.
         let count = available_parallelism().map_or(1, NonZero::get).div_ceil(2);
-        let places = |count| Arc::new(Semaphore::new(count));
-        Self { cost, waiting: places(WAITING_COUNT_MAX), running: places(count) }
+        let permits = |count| Arc::new(Semaphore::new(count));
+        Self { cost, waiting: permits(WAITING_COUNT_MAX), running: permits(count) }
     }
 
     /// Hashes a new password.
-    pub(crate) async fn hash(&self, password: String) -> Result<Bytes, NoHash> {
+    pub(crate) async fn hash(&self, password: String) -> Result<Bytes, HashError> {
         // The library's own check also rejects the maximum length, which etcd accepts.
-        if PASSWORD_SIZE_BYTES_MAX < password.len() {
-            return Err(NoHash::TooLong);
+        if password.len() > PASSWORD_SIZE_BYTES_MAX {
+            return Err(HashError::TooLong);
         }
         let cost = self.cost;
         let hashed = self.run(move || bcrypt::hash(password, cost)).await?;
         hashed.map(Bytes::from).map_err(|error| {
-            tracing::warn!("no hash of a password: {error}");
-            NoHash::Busy
+            tracing::warn!("failed to hash a password: {error}");
+            HashError::Busy
         })
     }
 
     /// Whether `hash` is the hash of `password`. An empty hash never matches.
-    pub(crate) async fn matches(&self, password: String, hash: Bytes) -> Result<bool, NoHash> {
+    pub(crate) async fn matches(&self, password: String, hash: Bytes) -> Result<bool, HashError> {
         self.run(move || {
             let hash = std::str::from_utf8(&hash).unwrap_or_default();
             !hash.is_empty() && bcrypt::verify(password, hash).unwrap_or(false)
@@ -147,17 +147,18 @@ impl Passwords {
     async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, NoHash> {
-        let place = Arc::clone(&self.waiting).try_acquire_owned().map_err(|_| NoHash::Busy)?;
-        let turn = Arc::clone(&self.running).acquire_owned().await.map_err(|_| NoHash::Busy)?;
+    ) -> Result<T, HashError> {
+        let queued = Arc::clone(&self.waiting).try_acquire_owned().map_err(|_| HashError::Busy)?;
+        let running =
+            Arc::clone(&self.running).acquire_owned().await.map_err(|_| HashError::Busy)?;
         // The work continues if the caller is cancelled, so it owns the permits.
         let work = move || {
             let done = work();
-            drop((place, turn));
+            drop((queued, running));
             done
         };
         let done = tokio::task::spawn_blocking(work).await;
-        done.map_err(|_| NoHash::Busy) // The runtime is stopping.
+        done.map_err(|_| HashError::Busy) // The runtime is stopping.
     }
 }
 
@@ -171,35 +172,35 @@ mod tests {
 
     /// As in etcd, a password may have 72 bytes, and all of them are significant.
     #[tokio::test]
-    async fn long_passwords_are_whole_or_refused() {
+    async fn passwords_are_never_truncated() {
         let passwords = Passwords::new(4);
         let longest = "p".repeat(72);
         let hash = passwords.hash(longest.clone()).await.unwrap();
         assert!(passwords.matches(longest.clone(), hash.clone()).await.unwrap());
         assert!(!passwords.matches("p".repeat(71), hash).await.unwrap());
-        assert!(matches!(passwords.hash(longest + "p").await, Err(NoHash::TooLong)));
+        assert!(matches!(passwords.hash(longest + "p").await, Err(HashError::TooLong)));
     }
 
     /// The runtime is single-threaded, so a hash that ran on it would block the test from releasing
     /// it.
     #[tokio::test]
-    async fn a_storm_of_logins_blocks_no_other_task_and_is_bounded() {
+    async fn login_burst_is_bounded_and_blocks_no_other_task() {
         let passwords = Passwords::new(4);
         let (release, released) = std::sync::mpsc::channel::<()>();
-        let released = Arc::new(std::sync::Mutex::new(released));
+        let released = Arc::new(parking_lot::Mutex::new(released));
         let login = || {
             let released = Arc::clone(&released);
-            passwords.run(move || released.lock().unwrap().recv_timeout(Duration::from_secs(60)))
+            passwords.run(move || released.lock().recv_timeout(Duration::from_secs(60)))
         };
         // Unconstrained, or the runtime would stop polling them before each has its queue slot.
-        let mut storm: Vec<_> =
+        let mut burst: Vec<_> =
             (0..WAITING_COUNT_MAX).map(|_| Box::pin(unconstrained(login()))).collect();
-        for login in &mut storm {
+        for login in &mut burst {
             assert!(futures::poll!(login).is_pending());
         }
-        assert!(matches!(login().await, Err(NoHash::Busy)));
+        assert!(matches!(login().await, Err(HashError::Busy)));
         drop(release);
-        for ended in futures::future::join_all(storm).await {
+        for ended in futures::future::join_all(burst).await {
             assert_eq!(ended.unwrap(), Err(RecvTimeoutError::Disconnected));
         }
         assert!(login().await.is_ok(), "logins work again after the storm");

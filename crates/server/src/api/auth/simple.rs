@@ -14,7 +14,6 @@
 
 use std::{
     collections::HashMap,
-    sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -22,6 +21,7 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
 use kvraft_base::{Reader, Writer};
 use kvraft_kv::{Login, Requester};
+use parking_lot::Mutex;
 use ring::hmac;
 
 use super::in_use::{InUse, TokenId};
@@ -48,14 +48,14 @@ pub(crate) struct SimpleToken {
 
 impl SimpleToken {
     fn id(&self) -> TokenId {
-        let (id, _) = self.mac.split_first_chunk().expect("it has its whole length");
+        let (id, _) = self.mac.split_first_chunk().expect("a MAC is longer than an id");
         *id
     }
 }
 
 /// A verified token.
 #[derive(Debug)]
-struct Known {
+struct VerifiedToken {
     id: TokenId,
     identity: Requester,
     used: Instant,
@@ -65,17 +65,17 @@ struct Known {
 #[derive(Debug)]
 pub(crate) struct SimpleTokens {
     time_to_live: Duration,
-    known: Mutex<HashMap<Bytes, Known>>,
-    elsewhere: InUse,
+    known: Mutex<HashMap<Bytes, VerifiedToken>>,
+    peer_usage: InUse,
 }
 
 impl SimpleTokens {
     pub(crate) fn new(time_to_live: Duration) -> Self {
-        Self { time_to_live, known: Mutex::default(), elsewhere: InUse::new(time_to_live) }
+        Self { time_to_live, known: Mutex::default(), peer_usage: InUse::new(time_to_live) }
     }
 
     /// Issues and caches a token for a user whose password was verified against `login`.
-    pub(crate) fn give(&self, user: &[u8], since: u64, login: &Login, now_ms: u64) -> String {
+    pub(crate) fn create(&self, user: &[u8], since: u64, login: &Login, now_ms: u64) -> String {
         let text = Self::issue(user, since, &login.token_key, now_ms);
         let bytes = Bytes::copy_from_slice(text.as_bytes());
         if let Some(token) = Self::read(&bytes) {
@@ -94,7 +94,7 @@ impl SimpleTokens {
 
     /// Parses a token without verifying it.
     pub(crate) fn read(token: &[u8]) -> Option<SimpleToken> {
-        if TOKEN_SIZE_BYTES_MAX < token.len() {
+        if token.len() > TOKEN_SIZE_BYTES_MAX {
             return None;
         }
         let bytes = Bytes::from(URL_SAFE_NO_PAD.decode(token).ok()?);
@@ -111,7 +111,7 @@ impl SimpleTokens {
 
     /// Returns the token's user, if the token was verified at `auth_revision` or later.
     pub(crate) fn find(&self, token: &[u8], auth_revision: u64) -> Option<Requester> {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         let found = known.get_mut(token)?;
         if self.time_to_live <= found.used.elapsed() {
             known.remove(token);
@@ -138,39 +138,40 @@ impl SimpleTokens {
         }
         let key = hmac::Key::new(hmac::HMAC_SHA256, &login.token_key);
         hmac::verify(&key, &token.signed, &token.mac).ok()?;
-        let is_users = login.user.as_ref().is_some_and(|(_, since)| *since == token.since);
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_current = login.user.as_ref().is_some_and(|(_, since)| *since == token.since);
+        let mut known = self.known.lock();
         let was_used = known.get(text).is_some_and(|it| it.used.elapsed() < self.time_to_live)
-            || self.elsewhere.has(&token.id());
+            || self.peer_usage.has(&token.id());
         let age = Duration::from_millis(now_ms.saturating_sub(token.issued_ms));
-        if !login.status.enabled || !is_users || (!was_used && self.time_to_live <= age) {
+        if !login.status.enabled || !is_current || (!was_used && self.time_to_live <= age) {
             known.remove(text);
             return None;
         }
         let identity = Requester { user: token.user.clone(), auth_revision: login.status.revision };
-        if KNOWN_COUNT_MAX <= known.len() {
+        if known.len() >= KNOWN_COUNT_MAX {
             known.retain(|_, it| it.used.elapsed() < self.time_to_live);
             // Otherwise every new token could cause a full scan.
-            if KNOWN_COUNT_MAX / 2 < known.len() {
+            if known.len() > KNOWN_COUNT_MAX / 2 {
                 known.clear();
             }
         }
-        let found = Known { id: token.id(), identity: identity.clone(), used: Instant::now() };
+        let found =
+            VerifiedToken { id: token.id(), identity: identity.clone(), used: Instant::now() };
         known.insert(text.clone(), found);
         Some(identity)
     }
 
     /// Token usage reported by other servers.
-    pub(super) fn elsewhere(&self) -> &InUse {
-        &self.elsewhere
+    pub(super) fn peer_usage(&self) -> &InUse {
+        &self.peer_usage
     }
 
     /// Returns the usage frames to send to peers.
-    pub(super) fn told(&self) -> Vec<Bytes> {
-        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(super) fn usage_frames(&self) -> Vec<Bytes> {
+        let known = self.known.lock();
         let known = known.values().filter(|it| it.used.elapsed() < self.time_to_live);
         let used = known.map(|it| (it.id, it.used)).collect();
-        self.elsewhere.frames(used)
+        self.peer_usage.frames(used)
     }
 }
 
@@ -191,7 +192,7 @@ mod tests {
 
     /// A token is valid for its user until it expires, or the password or key changes.
     #[test]
-    fn tokens_are_believed_for_a_while() {
+    fn token_is_valid_until_it_expires() {
         let tokens = SimpleTokens::new(Duration::from_secs(300));
         let text = Bytes::from(SimpleTokens::issue(b"alice", 5, b"key", 1_000));
         let token = SimpleTokens::read(&text).unwrap();
@@ -209,35 +210,35 @@ mod tests {
 
     /// A client whose server failed can continue on another. An idle token expires on all servers.
     #[test]
-    fn servers_know_which_tokens_are_in_use() {
+    fn token_usage_is_shared_between_servers() {
         let time_to_live = Duration::from_secs(300);
         let [first, second, third] = [0; 3].map(|_| SimpleTokens::new(time_to_live));
         let login = login(b"key", 5);
-        let text = Bytes::from(first.give(b"alice", 5, &login, 1_000));
+        let text = Bytes::from(first.create(b"alice", 5, &login, 1_000));
         let token = SimpleTokens::read(&text).unwrap();
         let is_admitted = |tokens: &SimpleTokens| {
             let hour_later_ms = 3_601_000;
             tokens.admit(&text, &token, &login, hour_later_ms).is_some()
         };
         assert!(!is_admitted(&second));
-        let hear = |tokens: &SimpleTokens, frames: Vec<Bytes>| {
-            assert!(frames.iter().all(|frame| tokens.elsewhere().hear(frame)));
+        let on_frame = |tokens: &SimpleTokens, frames: Vec<Bytes>| {
+            assert!(frames.iter().all(|frame| tokens.peer_usage().on_frame(frame)));
         };
-        hear(&second, first.told());
+        on_frame(&second, first.usage_frames());
         // A server that was offline learns of the token from any peer.
-        hear(&third, second.told());
+        on_frame(&third, second.usage_frames());
         assert!(is_admitted(&second) && is_admitted(&third));
 
         let idle = SimpleTokens::new(time_to_live);
         let Some(long_ago) = Instant::now().checked_sub(time_to_live) else { return };
-        hear(&idle, InUse::new(time_to_live).frames(vec![(token.id(), long_ago)]));
-        assert!(!is_admitted(&idle) && idle.told().is_empty());
-        let broken = first.told()[0].slice(..20);
-        assert!(idle.elsewhere().hear(&broken) && !idle.elsewhere().hear(&Bytes::new()));
+        on_frame(&idle, InUse::new(time_to_live).frames(vec![(token.id(), long_ago)]));
+        assert!(!is_admitted(&idle) && idle.usage_frames().is_empty());
+        let broken = first.usage_frames()[0].slice(..20);
+        assert!(idle.peer_usage().on_frame(&broken) && !idle.peer_usage().on_frame(&Bytes::new()));
     }
 
     #[test]
-    fn what_is_no_token_is_not_believed() {
+    fn malformed_tokens_are_rejected() {
         let text = SimpleTokens::issue(b"alice", 5, b"key", 1_000);
         for size in 0..text.len() {
             let cut = SimpleTokens::read(&text.as_bytes()[..size]);

@@ -11,7 +11,7 @@ use kvraft_kv::{Action, Alarm, AlarmKind, Request, Response, VERSION_LIMITS};
 use kvraft_proto::etcdserverpb::{self as pb, AlarmType, alarm_request::AlarmAction};
 use tonic::Status;
 
-use super::Service;
+use super::{Service, expect_reply};
 
 /// Longest wait for a linearizable list. Operators also list alarms when there is no quorum.
 const LIST_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -70,9 +70,8 @@ impl Service {
 
     /// Returns whether the alarm's state has changed.
     async fn set_alarm(&self, alarm: Alarm, is_raised: bool) -> Result<bool, Status> {
-        match self.propose(Request::SetAlarm { alarm, is_raised }, 0, None).await? {
-            Response::Set { has_changed, .. } => Ok(has_changed),
-            other => unreachable!("unexpected response to an alarm request: {other:?}"),
-        }
+        let response = self.propose(Request::SetAlarm { alarm, is_raised }, 0, None).await?;
+        expect_reply!(Response::Set { has_changed, .. } = response);
+        Ok(has_changed)
     }
 }

@@ -13,9 +13,9 @@ use kvraft_proto::{
 };
 use tonic::Status;
 
-use super::{GrpcRequest, GrpcResult, Service, errors};
+use super::{GrpcRequest, GrpcResult, Service, errors, expect_reply};
 use crate::{
-    api::auth::{NoHash, Tokens},
+    api::auth::{HashError, Tokens},
     runtime::request_memory::Urgency,
 };
 
@@ -28,37 +28,33 @@ impl Service {
     /// Changes users or roles.
     async fn change_auth(&self, request: AuthRequest) -> Result<Header, Status> {
         self.wait_for_version(VERSION_AUTH).await?;
-        match self.propose(Request::Auth(request), 0, None).await? {
-            Response::Auth { revision } => Ok(self.header(revision)),
-            other => unreachable!("a change of users is answered by one, not {other:?}"),
-        }
+        let response = self.propose(Request::Auth(request), 0, None).await?;
+        expect_reply!(Response::Auth { revision } = response);
+        Ok(self.header(revision))
     }
 
-    async fn ask_auth(&self, query: AuthQuery) -> Result<(Header, AuthAnswer), Status> {
-        match self.query(Query::Auth(query), true).await? {
-            Answer::Auth { revision, answer } => Ok((self.header(revision), answer)),
-            other => unreachable!("users are asked for, not {other:?}"),
-        }
+    async fn query_auth(&self, query: AuthQuery) -> Result<(Header, AuthAnswer), Status> {
+        let answer = self.query(Query::Auth(query), true).await?;
+        expect_reply!(Answer::Auth { revision, answer } = answer);
+        Ok((self.header(revision), answer))
     }
 
-    async fn ask_names(&self, query: AuthQuery) -> Result<(Header, Vec<String>), Status> {
-        match self.ask_auth(query).await? {
-            (header, AuthAnswer::Names(names)) => Ok((header, names.iter().map(text).collect())),
-            (_, other) => unreachable!("names are asked for, not {other:?}"),
-        }
+    async fn query_names(&self, query: AuthQuery) -> Result<(Header, Vec<String>), Status> {
+        expect_reply!((header, AuthAnswer::Names(names)) = self.query_auth(query).await?);
+        Ok((header, names.iter().map(text).collect()))
     }
 
     /// Hashes a new password. Checks permission first, because hashing is expensive.
     async fn hash(&self, password: String) -> Result<Bytes, Status> {
         self.permit(Action::Admin).await?;
-        self.0.passwords.hash(password).await.map_err(no_hash)
+        self.0.passwords.hash(password).await.map_err(hash_error)
     }
 }
 
-fn draw_token_key() -> Result<Bytes, Status> {
+fn random_token_key() -> Result<Bytes, Status> {
     let mut key = [0; TOKEN_KEY_SIZE_BYTES];
     let filled = ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), &mut key);
-    filled.map_err(|_| Status::internal("kvraft: the system has no random bytes"))?;
+    filled.map_err(|_| Status::internal("kvraft: the system random number generator failed"))?;
     Ok(Bytes::copy_from_slice(&key))
 }
 
@@ -68,7 +64,8 @@ impl Auth for Service {
         &self,
         _: GrpcRequest<pb::AuthEnableRequest>,
     ) -> GrpcResult<pb::AuthEnableResponse> {
-        let header = self.change_auth(AuthRequest::Enable { token_key: draw_token_key()? }).await?;
+        let header =
+            self.change_auth(AuthRequest::Enable { token_key: random_token_key()? }).await?;
         Ok(tonic::Response::new(pb::AuthEnableResponse { header }))
     }
 
@@ -84,16 +81,13 @@ impl Auth for Service {
         &self,
         _: GrpcRequest<pb::AuthStatusRequest>,
     ) -> GrpcResult<pb::AuthStatusResponse> {
-        match self.ask_auth(AuthQuery::Status).await? {
-            (header, AuthAnswer::Status(status)) => {
-                Ok(tonic::Response::new(pb::AuthStatusResponse {
-                    header,
-                    enabled: status.enabled,
-                    auth_revision: status.revision,
-                }))
-            }
-            (_, other) => unreachable!("the status is asked for, not {other:?}"),
-        }
+        let answer = self.query_auth(AuthQuery::Status).await?;
+        expect_reply!((header, AuthAnswer::Status(status)) = answer);
+        Ok(tonic::Response::new(pb::AuthStatusResponse {
+            header,
+            enabled: status.enabled,
+            auth_revision: status.revision,
+        }))
     }
 
     async fn authenticate(
@@ -101,33 +95,35 @@ impl Auth for Service {
         request: GrpcRequest<pb::AuthenticateRequest>,
     ) -> GrpcResult<pb::AuthenticateResponse> {
         let pb::AuthenticateRequest { name, password } = request.into_inner();
-        let mut login =
-            self.login(name.clone().into(), Urgency::Ordinary).await.map_err(errors::no_login)?;
+        let mut login = self
+            .login(name.clone().into(), Urgency::Ordinary)
+            .await
+            .map_err(errors::login_unavailable)?;
         if !login.status.enabled {
             return Err(errors::auth_not_enabled());
         }
         if login.token_key.is_empty() {
             // This is the first login since the cluster was restored from a backup.
-            let enable = AuthRequest::Enable { token_key: draw_token_key()? };
+            let enable = AuthRequest::Enable { token_key: random_token_key()? };
             Self::as_server(self.change_auth(enable)).await?;
             login = self
                 .login(name.clone().into(), Urgency::Ordinary)
                 .await
-                .map_err(errors::no_login)?;
+                .map_err(errors::login_unavailable)?;
         }
         let (known, since) = login.user.clone().ok_or_else(errors::auth_failed)?;
         if known.none {
             return Err(errors::no_password());
         }
         let matches = self.0.passwords.matches(password, known.hash).await;
-        if !matches.map_err(no_hash).map_err(errors::no_login)? {
-            tracing::info!(user = %name, "a client has given a wrong password");
+        if !matches.map_err(hash_error).map_err(errors::login_unavailable)? {
+            tracing::info!(user = %name, "authentication failed: wrong password");
             return Err(errors::auth_failed());
         }
         let now_ms = self.0.driver.wall_ms();
         // If the password has changed in the meantime, the token is invalid.
         let token = match &*self.0.tokens {
-            Tokens::Simple(tokens) => tokens.give(name.as_bytes(), since, &login, now_ms),
+            Tokens::Simple(tokens) => tokens.create(name.as_bytes(), since, &login, now_ms),
             Tokens::Jwt(jwt) => {
                 let token = jwt.issue(&name, login.status.revision, now_ms);
                 token.ok_or_else(errors::cannot_sign)?
@@ -155,7 +151,7 @@ impl Auth for Service {
         request: GrpcRequest<pb::AuthUserGetRequest>,
     ) -> GrpcResult<pb::AuthUserGetResponse> {
         let name = request.into_inner().name.into();
-        let (header, roles) = self.ask_names(AuthQuery::User { name }).await?;
+        let (header, roles) = self.query_names(AuthQuery::User { name }).await?;
         Ok(tonic::Response::new(pb::AuthUserGetResponse { header, roles }))
     }
 
@@ -163,7 +159,7 @@ impl Auth for Service {
         &self,
         _: GrpcRequest<pb::AuthUserListRequest>,
     ) -> GrpcResult<pb::AuthUserListResponse> {
-        let (header, users) = self.ask_names(AuthQuery::Users).await?;
+        let (header, users) = self.query_names(AuthQuery::Users).await?;
         Ok(tonic::Response::new(pb::AuthUserListResponse { header, users }))
     }
 
@@ -222,20 +218,17 @@ impl Auth for Service {
         request: GrpcRequest<pb::AuthRoleGetRequest>,
     ) -> GrpcResult<pb::AuthRoleGetResponse> {
         let name = request.into_inner().role.into();
-        match self.ask_auth(AuthQuery::Role { name }).await? {
-            (header, AuthAnswer::Permissions(permissions)) => {
-                let perm = permissions.into_iter().map(permission_to_proto).collect();
-                Ok(tonic::Response::new(pb::AuthRoleGetResponse { header, perm }))
-            }
-            (_, other) => unreachable!("permissions are asked for, not {other:?}"),
-        }
+        let answer = self.query_auth(AuthQuery::Role { name }).await?;
+        expect_reply!((header, AuthAnswer::Permissions(permissions)) = answer);
+        let perm = permissions.into_iter().map(permission_to_proto).collect();
+        Ok(tonic::Response::new(pb::AuthRoleGetResponse { header, perm }))
     }
 
     async fn role_list(
         &self,
         _: GrpcRequest<pb::AuthRoleListRequest>,
     ) -> GrpcResult<pb::AuthRoleListResponse> {
-        let (header, roles) = self.ask_names(AuthQuery::Roles).await?;
+        let (header, roles) = self.query_names(AuthQuery::Roles).await?;
         Ok(tonic::Response::new(pb::AuthRoleListResponse { header, roles }))
     }
 
@@ -288,9 +281,9 @@ fn permission_from_proto(permission: authpb::Permission) -> Result<Permission, S
     Ok(Permission { kind, key, range_end })
 }
 
-fn no_hash(why: NoHash) -> Status {
+fn hash_error(why: HashError) -> Status {
     match why {
-        NoHash::Busy => errors::failed(kvraft_replica::Failure::Busy),
-        NoHash::TooLong => Status::unknown("bcrypt: password length exceeds 72 bytes"),
+        HashError::Busy => errors::failed(kvraft_replica::Failure::Busy),
+        HashError::TooLong => Status::unknown("bcrypt: password length exceeds 72 bytes"),
     }
 }

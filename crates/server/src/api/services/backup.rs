@@ -4,7 +4,7 @@ use kvraft_base::Index;
 use kvraft_kv::{Answer, Query};
 use kvraft_proto::kvraft::v1::{MetadataRequest, MetadataResponse, backup_server::Backup};
 
-use super::{GrpcRequest, GrpcResult, Service};
+use super::{GrpcRequest, GrpcResult, Service, expect_reply};
 
 #[tonic::async_trait]
 impl Backup for Service {
@@ -13,12 +13,9 @@ impl Backup for Service {
         request: GrpcRequest<MetadataRequest>,
     ) -> GrpcResult<MetadataResponse> {
         let after = Index(request.into_inner().after_index);
-        match self.query(Query::Metadata { after }, true).await? {
-            Answer::Metadata(update) => {
-                let header = self.header(update.revision);
-                Ok(tonic::Response::new(MetadataResponse { header, update: update.encode() }))
-            }
-            other => unreachable!("a metadata query returned {other:?}"),
-        }
+        let answer = self.query(Query::Metadata { after }, true).await?;
+        expect_reply!(Answer::Metadata(update) = answer);
+        let header = self.header(update.revision);
+        Ok(tonic::Response::new(MetadataResponse { header, update: update.encode() }))
     }
 }

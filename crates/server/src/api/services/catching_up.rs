@@ -20,7 +20,6 @@ impl Service {
 
     /// Waits until this server is up to date, and logs if that is slow.
     pub(crate) async fn catch_up(self) {
-        let mut stopping = self.0.stopping.clone();
         let up_to_date = async {
             while self.caught_up().await.is_err() {
                 tokio::time::sleep(CatchingUp::RETRY_INTERVAL).await;
@@ -42,7 +41,7 @@ impl Service {
         tokio::select! {
             () = up_to_date => {}
             () = takes_long => {}
-            _ = stopping.wait_for(|stop| *stop) => {}
+            () = self.0.stopping.cancelled() => {}
         }
     }
 
@@ -57,7 +56,7 @@ impl Service {
     }
 
     /// Whether a call has to wait until this server is [`ready`](Self::ready).
-    pub(super) fn needs_state(&self, path: &str) -> bool {
+    pub(crate) fn needs_state(&self, path: &str) -> bool {
         // The leader serves keep-alives. This server only checks permissions.
         let is_leaders =
             path == "/etcdserverpb.Lease/LeaseKeepAlive" && !self.auth_status().enabled;
@@ -66,26 +65,26 @@ impl Service {
 
     /// Delays a request of about this size until this server has caught up with the leader.
     /// Rejects it if that takes too long, or if the core is blocked and so cannot reject it.
-    pub(super) async fn ready(&self, size_bytes: usize) -> Result<(), Status> {
+    pub(crate) async fn ready(&self, size_bytes: usize) -> Result<(), Status> {
         if self.board().stall() == Some(Stall::Core) {
-            return Err(errors::elsewhere());
+            return Err(errors::use_another_server());
         }
         if self.admission() == Admission::Serve {
             return Ok(());
         }
         let memory = self.0.driver.request_memory().hold(size_bytes);
-        let _memory = memory.ok_or_else(errors::elsewhere)?;
-        let (mut catching_up, mut stopping) = (self.catching_up(), self.0.stopping.clone());
+        let _memory = memory.ok_or_else(errors::use_another_server)?;
+        let mut catching_up = self.catching_up();
         loop {
             let until = match self.admission() {
                 Admission::Serve => return Ok(()),
-                Admission::Reject => return Err(errors::elsewhere()),
+                Admission::Reject => return Err(errors::use_another_server()),
                 Admission::Wait(until) => until,
             };
             tokio::select! {
                 _ = catching_up.changed() => {}
                 () = self.0.driver.sleep_until(until) => {}
-                _ = stopping.wait_for(|stop| *stop) => return Err(errors::stopped(Certainty::Failed)),
+                () = self.0.stopping.cancelled() => return Err(errors::stopped(Certainty::Failed)),
             }
         }
     }

@@ -23,6 +23,7 @@ use super::{
     GrpcRequest, GrpcResult, Service,
     errors::{self, Certainty},
     membership::{self, View, peer_addresses},
+    reply::outcome_by,
 };
 
 #[tonic::async_trait]
@@ -183,14 +184,11 @@ impl Service {
         self.permit(Action::Admin).await?;
         let changes = vec![change.clone()];
         let pending = self.0.driver.request(0, |_| ClientRequest::ChangeMembers(changes));
-        let pending = pending.map_err(|_| errors::failed(kvraft_replica::Failure::Busy))?;
-        let reply = tokio::time::timeout_at(deadline, pending.reply()).await;
-        let reply = reply.map_err(|_| errors::timed_out(Certainty::Unknown))?;
-        match reply.ok_or_else(|| errors::stopped(Certainty::Unknown))?.outcome {
+        match outcome_by(deadline, pending, Certainty::Unknown).await? {
             Outcome::Changed(result) => Ok(result),
             Outcome::Failed(failure) => Err(errors::failed(failure)),
             Outcome::Unknown(_) => self.see_done(change, deadline).await.map(Ok),
-            other => unreachable!("a change of members is not answered by {other:?}"),
+            _ => Err(errors::unexpected_reply()),
         }
     }
 

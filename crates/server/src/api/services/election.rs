@@ -15,7 +15,7 @@ use tonic::{Status, codegen::BoxStream};
 use super::{
     GrpcRequest, GrpcResult, Service, convert,
     lock_queue::{self, Store as _, first_of, prefix_end},
-    streams::Ending,
+    streams::EndConditions,
 };
 use crate::runtime::watch::WatchStream;
 
@@ -29,8 +29,8 @@ impl Election for Service {
         let lease = self.given_or_new_lease(lease).await?;
         let won = lock_queue::wait_for_turn(self, &name, lease, value).await?;
         let expired = || Status::unknown("election: session is expired");
-        let (place, revision) = won.ok_or_else(expired)?;
-        let (key, rev, lease) = (place.key.clone(), place.created.0, place.lease);
+        let (entry, revision) = won.ok_or_else(expired)?;
+        let (key, rev, lease) = (entry.key.clone(), entry.created.0, entry.lease);
         let leader = Some(LeaderKey { name, key, rev, lease });
         Ok(tonic::Response::new(CampaignResponse { header: self.header(revision), leader }))
     }
@@ -49,7 +49,7 @@ impl Election for Service {
     async fn leader(&self, request: GrpcRequest<LeaderRequest>) -> GrpcResult<LeaderResponse> {
         let (revision, leader) = self.read(first_of(&prefix(&request.into_inner()))).await?;
         let leader = leader.ok_or_else(|| Status::unknown("election: no leader"))?;
-        Ok(tonic::Response::new(self.leads(revision, leader)))
+        Ok(tonic::Response::new(self.leader_response(revision, leader)))
     }
 
     async fn observe(
@@ -62,10 +62,10 @@ impl Election for Service {
             prefix: prefix(&request.into_inner()),
             leader: None,
             auth: self.auth_status(),
-            news: VecDeque::new(),
+            updates: VecDeque::new(),
         };
         let leaders = stream::unfold(Some((observer, ending)), |state| async {
-            let (mut observer, mut ending): (Observer, Ending) = state?;
+            let (mut observer, mut ending): (Observer, EndConditions) = state?;
             let leader = tokio::select! {
                 leader = observer.next() => leader,
                 status = ending.reached() => Err(status),
@@ -84,7 +84,7 @@ impl Election for Service {
 }
 
 impl Service {
-    fn leads(&self, revision: Revision, leader: KeyValue) -> LeaderResponse {
+    fn leader_response(&self, revision: Revision, leader: KeyValue) -> LeaderResponse {
         LeaderResponse { header: self.header(revision), kv: Some(convert::key_value(leader)) }
     }
 }
@@ -109,15 +109,15 @@ struct Observer {
     leader: Option<WatchStream>,
     /// The auth status under which that key was read.
     auth: AuthStatus,
-    news: VecDeque<(Revision, KeyValue)>,
+    updates: VecDeque<(Revision, KeyValue)>,
 }
 
 impl Observer {
     /// Returns the next update. Cancel-safe.
     async fn next(&mut self) -> Result<LeaderResponse, Status> {
         loop {
-            if let Some((revision, leader)) = self.news.pop_front() {
-                return Ok(self.service.leads(revision, leader));
+            if let Some((revision, leader)) = self.updates.pop_front() {
+                return Ok(self.service.leader_response(revision, leader));
             }
             let Some(watch) = &mut self.leader else {
                 self.find().await?;
@@ -126,14 +126,14 @@ impl Observer {
             let stopped = |_| super::errors::stopped(super::errors::Certainty::Unknown);
             let response = watch.next().await.map_err(stopped)?;
             if self.auth != self.service.auth_status() {
-                self.leader = None; // Looking again shows whether it still may be read.
+                self.leader = None; // Reading the key again rechecks the permission.
                 continue;
             }
-            let events = decode_events(&response.events).expect("the server's own encoding");
+            let events = decode_events(&response.events).expect("this server encoded the events");
             let is_over = response.canceled || events.iter().any(|event| event.is_delete);
             let revision = Revision(response.revision);
             let written = events.into_iter().take_while(|event| !event.is_delete);
-            self.news.extend(written.map(|event| (revision, event.kv)));
+            self.updates.extend(written.map(|event| (revision, event.kv)));
             if is_over {
                 self.leader = None;
             }
@@ -149,7 +149,7 @@ impl Observer {
         if let Some(leader) = leader {
             let key = leader.key.clone();
             watch.create(WatchRequest { key, start_revision, ..Default::default() }, revision.0);
-            self.news.push_back((revision, leader));
+            self.updates.push_back((revision, leader));
             self.leader = Some(watch);
             return Ok(());
         }

@@ -10,7 +10,7 @@ use prost::Message;
 use tonic::{Status, codegen::BoxStream, metadata::MetadataMap};
 
 use super::{
-    GrpcRequest, GrpcResult, Service, convert, errors,
+    GrpcRequest, GrpcResult, Service, convert, errors, expect_reply,
     large_response::{LargeResponse, with_large},
 };
 use crate::{
@@ -34,23 +34,20 @@ impl Kv for Service {
         range.check().map_err(errors::refused)?;
         let linearizable = !range.serializable;
         let query = Query::Range(range);
-        match self.read_keys(query.clone(), linearizable).await? {
-            // A trace needs the value, so a traced read of one key is never streamed.
-            Answer::Range(response) if response.deferred.is_some() && seen.is_none() => {
-                Box::pin(self.large_answer(Answer::Range(response), query, linearizable)).await
-            }
-            Answer::Range(mut response) => {
-                self.load_range(&mut response).await?;
-                let header = self.header(response.revision);
-                let token = seen.and_then(|(tracer, trace, seen)| {
-                    let value = response.kvs.first().map(|kv| kv.value.as_ref());
-                    tracer.on_answer(trace, &seen.answered(value))
-                });
-                let response = convert::range_response(response, header);
-                Ok(with_token(tonic::Response::new(response), token))
-            }
-            other => unreachable!("a range is answered by a range, not {other:?}"),
+        let answer = self.read_keys(query.clone(), linearizable).await?;
+        expect_reply!(Answer::Range(mut response) = answer);
+        // A trace needs the value, so a traced read of one key is never streamed.
+        if response.deferred.is_some() && seen.is_none() {
+            return Box::pin(self.large_answer(Answer::Range(response), query, linearizable)).await;
         }
+        self.load_range(&mut response).await?;
+        let header = self.header(response.revision);
+        let token = seen.and_then(|(tracer, trace, seen)| {
+            let value = response.kvs.first().map(|kv| kv.value.as_ref());
+            tracer.on_answer(trace, &seen.answered(value))
+        });
+        let response = convert::range_response(response, header);
+        Ok(with_token(tonic::Response::new(response), token))
     }
 
     async fn range_stream(
@@ -71,17 +68,13 @@ impl Kv for Service {
         let put = Request::Put(convert::put_request(put));
         let mut response = self.propose(put, size_bytes, session).await?;
         let large = self.take_large(&mut response).await?;
-        match response {
-            Response::Put(response) => {
-                let header = self.header(response.revision);
-                let token = seen.and_then(|(tracer, trace, seen)| {
-                    tracer.on_answer(trace, &seen.committed(response.revision.0))
-                });
-                let response = convert::put_response(response, header);
-                Ok(with_token(with_large(response, large), token))
-            }
-            other => Err(mismatch(&other)),
-        }
+        let Response::Put(response) = response else { return Err(mismatch(&response)) };
+        let header = self.header(response.revision);
+        let token = seen.and_then(|(tracer, trace, seen)| {
+            tracer.on_answer(trace, &seen.committed(response.revision.0))
+        });
+        let response = convert::put_response(response, header);
+        Ok(with_token(with_large(response, large), token))
     }
 
     async fn delete_range(
@@ -94,13 +87,9 @@ impl Kv for Service {
         let delete = Request::DeleteRange(convert::delete_request(delete));
         let mut response = self.propose(delete, size_bytes, session).await?;
         let large = self.take_large(&mut response).await?;
-        match response {
-            Response::DeleteRange(response) => {
-                let header = self.header(response.revision);
-                Ok(with_large(convert::delete_response(response, header), large))
-            }
-            other => Err(mismatch(&other)),
-        }
+        let Response::DeleteRange(response) = response else { return Err(mismatch(&response)) };
+        let header = self.header(response.revision);
+        Ok(with_large(convert::delete_response(response, header), large))
     }
 
     async fn txn(&self, request: GrpcRequest<pb::TxnRequest>) -> GrpcResult<pb::TxnResponse> {
@@ -112,21 +101,18 @@ impl Kv for Service {
             self.check_limits(size_bytes, |ops_max| txn.check_within(ops_max)).await?;
             let linearizable = !txn.is_serializable();
             let query = Query::Txn(txn);
-            match self.read_keys(query.clone(), linearizable).await? {
-                Answer::Txn(response) if response.has_deferred() => {
-                    let answer = Answer::Txn(response);
-                    return Box::pin(self.large_answer(answer, query, linearizable)).await;
-                }
-                Answer::Txn(response) => (response, None),
-                other => unreachable!("a transaction is answered by one, not {other:?}"),
+            let answer = self.read_keys(query.clone(), linearizable).await?;
+            expect_reply!(Answer::Txn(response) = answer);
+            if response.has_deferred() {
+                return Box::pin(self.large_answer(Answer::Txn(response), query, linearizable))
+                    .await;
             }
+            (response, None)
         } else {
             let mut response = self.propose(Request::Txn(txn), size_bytes, session).await?;
             let large = self.take_large(&mut response).await?;
-            match response {
-                Response::Txn(response) => (response, large),
-                other => return Err(mismatch(&other)),
-            }
+            let Response::Txn(response) = response else { return Err(mismatch(&response)) };
+            (response, large)
         };
         let header = self.header(response.revision);
         Ok(with_large(convert::txn_response(response, header), large))
@@ -140,17 +126,14 @@ impl Kv for Service {
         let pb::CompactionRequest { revision, physical } = request.into_inner();
         let revision = kvraft_base::Revision(revision);
         let compact = Request::Compact(CompactRequest { revision, physical });
-        match self.propose(compact, 0, session).await? {
-            Response::Compact(response) => {
-                if physical {
-                    let commit = self.published().raft.commit;
-                    self.ask_table(TableRequest::Compacted(commit)).await?;
-                }
-                let header = self.header(response.revision);
-                Ok(tonic::Response::new(pb::CompactionResponse { header }))
-            }
-            other => Err(mismatch(&other)),
+        let response = self.propose(compact, 0, session).await?;
+        let Response::Compact(response) = response else { return Err(mismatch(&response)) };
+        if physical {
+            let commit = self.published().raft.commit;
+            self.table_request(TableRequest::Compacted(commit)).await?;
         }
+        let header = self.header(response.revision);
+        Ok(tonic::Response::new(pb::CompactionResponse { header }))
     }
 }
 
@@ -182,7 +165,7 @@ fn with_token<T>(mut response: tonic::Response<T>, token: Option<String>) -> ton
 /// gets a cached result of the wrong type.
 fn mismatch(response: &Response) -> Status {
     Status::invalid_argument(format!(
-        "kvraft: this operation number was used for another request, whose result is kept: {}",
+        "kvraft: this operation number was already used for a different request: {}",
         match response {
             Response::Put(_) => "put",
             Response::DeleteRange(_) => "delete range",
@@ -192,7 +175,7 @@ fn mismatch(response: &Response) -> Status {
             Response::SessionClosed { .. } => "close session",
             Response::LeaseGranted { .. } => "grant lease",
             Response::LeaseRevoked { .. } => "revoke lease",
-            Response::LeasesTended { .. } => "tend leases",
+            Response::LeasesTended { .. } => "lease maintenance",
             Response::Auth { .. } => "change of users",
             Response::Set { .. } => "change of limits or alarms",
             Response::VersionRaised { .. } => "raise version",

@@ -1,7 +1,7 @@
 //! Unary responses whose pairs are read from the state machine while the response is sent.
 //!
 //! The encoded size of every deferred pair is known, so gRPC's length prefix can be sent first. A
-//! handler returns such a response as an extension of its ordinary one, and the transport sends it
+//! handler returns such a response as an extension of its ordinary one, and the dispatcher sends it
 //! instead of that message.
 //!
 //! Invariants:
@@ -30,10 +30,12 @@ use tonic::{Code, Status, body::Body, codegen::http};
 
 use super::{
     BUSY_RETRY_INTERVAL, READING_TIME_MAX, Service, convert,
-    direct::put_prefix,
     errors::{self, Certainty},
 };
-use crate::{api::response_budget::Reservation, runtime::request_memory::Urgency};
+use crate::{
+    api::{message::put_prefix, response_budget::Reservation},
+    runtime::request_memory::Urgency,
+};
 
 /// Size of the pairs that are read at a time, unless a single pair is larger.
 const BATCH_SIZE_BYTES: usize = 512 << 10;
@@ -181,14 +183,6 @@ impl LargeResponse {
         Ok(Self { service, segments, reservation, ready: VecDeque::new(), joined })
     }
 
-    /// Replaces the body of a gRPC response if its handler has attached a large response.
-    pub(crate) fn substitute(mut response: http::Response<Body>) -> http::Response<Body> {
-        match response.extensions_mut().remove::<Self>() {
-            Some(large) => large.into_http(response),
-            None => response,
-        }
-    }
-
     /// Becomes the body of `head`.
     pub(crate) fn into_http<T>(self, mut head: http::Response<T>) -> http::Response<Body> {
         head.extensions_mut().insert(self.reservation.clone());
@@ -247,18 +241,18 @@ impl Service {
         query: Query,
         linearizable: bool,
     ) -> Result<tonic::Response<T>, Status> {
-        let (unread, until) = (&self.0.unread, Instant::now() + QUEUE_TIME_MAX);
+        let (budget, until) = (&self.0.response_budget, Instant::now() + QUEUE_TIME_MAX);
         let mut reserved = None;
         loop {
             let layout = match &mut answer {
                 Answer::Range(range) => Layout::range(range, self.header(range.revision)),
                 Answer::Txn(txn) => Layout::txn(txn, self.header(txn.revision)),
-                other => unreachable!("{other:?} has no pairs"),
+                _ => return Err(errors::unexpected_reply()),
             };
             drop(answer);
             let size = layout.working_size();
-            let reservation = reserved.filter(|reserved| unread.covers(reserved, size));
-            if let Some(reservation) = reservation.or_else(|| unread.try_reserve_streamed(size)) {
+            let reservation = reserved.filter(|reserved| budget.covers(reserved, size));
+            if let Some(reservation) = reservation.or_else(|| budget.try_reserve_streamed(size)) {
                 let large = LargeResponse::new(self, layout, reservation)?;
                 return Ok(with_large(T::default(), Some(large)));
             }
@@ -281,14 +275,14 @@ impl Service {
             Response::Put(put) => Layout::put(put, header),
             Response::DeleteRange(delete) => Layout::delete(delete, header),
             Response::Txn(txn) => Layout::txn(txn, header),
-            other => unreachable!("{other:?} has no pairs"),
+            _ => return Err(errors::unexpected_reply()),
         };
-        let (unread, size) = (&self.0.unread, layout.working_size());
-        let reservation = match unread.try_reserve_streamed(size) {
+        let (budget, size) = (&self.0.response_budget, layout.working_size());
+        let reservation = match budget.try_reserve_streamed(size) {
             Some(reservation) => reservation,
             None => {
                 // A write cannot be repeated, so its layout is charged while it waits.
-                let held = unread.try_reserve(2 * layout.memory_size());
+                let held = budget.try_reserve(2 * layout.memory_size());
                 let _held = held.ok_or_else(errors::too_many_unread)?;
                 self.wait_for_memory(size, Instant::now() + QUEUE_TIME_MAX).await?
             }
@@ -297,12 +291,11 @@ impl Service {
     }
 
     async fn wait_for_memory(&self, size: usize, until: Instant) -> Result<Reservation, Status> {
-        let mut stopping = self.0.stopping.clone();
         tokio::select! {
-            reserved = timeout_at(until, self.0.unread.reserve_streamed(size)) => {
+            reserved = timeout_at(until, self.0.response_budget.reserve_streamed(size)) => {
                 reserved.map_err(|_| errors::too_many_unread())
             }
-            _ = stopping.wait_for(|stop| *stop) => Err(errors::stopped(Certainty::Unknown)),
+            () = self.0.stopping.cancelled() => Err(errors::stopped(Certainty::Unknown)),
         }
     }
 
@@ -333,7 +326,8 @@ impl Service {
     async fn load_pairs(&self, pairs: &mut DeferredPairs) -> Result<Vec<KeyValue>, Status> {
         let sizes = pairs.sizes();
         let size = sizes.encoded.min(PART_SIZE_BYTES + sizes.largest);
-        let _reservation = self.0.unread.try_reserve(size).ok_or_else(errors::too_many_unread)?;
+        let _reservation =
+            self.0.response_budget.try_reserve(size).ok_or_else(errors::too_many_unread)?;
         let (mut kvs, mut left) = (Vec::new(), PART_SIZE_BYTES);
         while left > 0
             && let Some(batch) = pairs.next_batch(left)
@@ -353,10 +347,11 @@ impl Service {
         let query = Box::new(Query::OnBehalfOf { by, query });
         let until = Instant::now() + QUEUE_TIME_MAX;
         loop {
-            let asked = self.ask_machine(Urgency::Ordinary, query.clone(), false, READING_TIME_MAX);
+            let asked =
+                self.submit_query(Urgency::Ordinary, query.clone(), false, READING_TIME_MAX);
             let cause = match asked.await {
                 Ok(Ok(Answer::Pairs(rows))) => return Ok(rows),
-                Ok(Ok(other)) => unreachable!("a batch is answered with pairs, not {other:?}"),
+                Ok(Ok(_)) => return Err(errors::unexpected_reply()),
                 Ok(Err(RequestError::Compacted)) => {
                     "its revision was compacted before the client had read it".to_owned()
                 }
@@ -373,7 +368,7 @@ impl Service {
     }
 }
 
-/// Builds a handler's response. The transport sends `large`, if any, instead of `message`.
+/// Builds a handler's response. The dispatcher sends `large`, if any, instead of `message`.
 pub(super) fn with_large<T>(message: T, large: Option<LargeResponse>) -> tonic::Response<T> {
     let mut response = tonic::Response::new(message);
     if let Some(large) = large {

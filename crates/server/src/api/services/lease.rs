@@ -14,9 +14,11 @@ use tonic::{Status, codegen::BoxStream};
 use super::{
     GrpcRequest, GrpcResult, Service,
     errors::{self, Certainty},
+    expect_reply,
+    reply::outcome_by,
     streams::unreadable,
 };
-use crate::runtime::{driver::Overloaded, request_memory::Urgency};
+use crate::runtime::request_memory::Urgency;
 
 /// Maximum concurrent keep-alives per stream.
 const KEEP_ALIVE_COUNT_MAX: usize = 1000;
@@ -42,13 +44,10 @@ impl Lease for Service {
     ) -> GrpcResult<pb::LeaseRevokeResponse> {
         let lease = request.into_inner().id;
         self.wait_for_version(VERSION_LEASES).await?;
-        match self.propose(Request::RevokeLease { lease }, 0, None).await? {
-            Response::LeaseRevoked { revision, .. } => {
-                let header = self.header(revision);
-                Ok(tonic::Response::new(pb::LeaseRevokeResponse { header }))
-            }
-            other => unreachable!("revoking answers that it revoked, not {other:?}"),
-        }
+        let response = self.propose(Request::RevokeLease { lease }, 0, None).await?;
+        expect_reply!(Response::LeaseRevoked { revision, .. } = response);
+        let header = self.header(revision);
+        Ok(tonic::Response::new(pb::LeaseRevokeResponse { header }))
     }
 
     async fn lease_keep_alive(
@@ -57,11 +56,11 @@ impl Lease for Service {
     ) -> GrpcResult<BoxStream<pb::LeaseKeepAliveResponse>> {
         let ending = self.ending(request.metadata()).since_loss();
         let service = self.clone();
-        let answers = answers(request.into_inner(), move |request| {
+        let responses = responses(request.into_inner(), move |request| {
             let service = service.clone();
             async move { service.keep_alive(request.map_err(unreadable)?.id).await }
         });
-        Ok(tonic::Response::new(Box::pin(until(answers, ending))))
+        Ok(tonic::Response::new(Box::pin(until(responses, ending))))
     }
 
     async fn lease_time_to_live(
@@ -69,17 +68,16 @@ impl Lease for Service {
         request: GrpcRequest<pb::LeaseTimeToLiveRequest>,
     ) -> GrpcResult<pb::LeaseTimeToLiveResponse> {
         let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        let time = self.ask_lease(LeaseAsk { lease: id, renew: false }).await?;
+        let time = self.lease_request(LeaseAsk { lease: id, renew: false }).await?;
         let mut response = pb::LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
         if let Some(LeaseTime { ttl_s, left_ms }) = time {
             response.ttl = i64::try_from(left_ms / 1000).unwrap_or(i64::MAX);
             response.granted_ttl = ttl_s;
         }
         if keys && time.is_some() {
-            match self.query(Query::Lease { lease: id }, true).await? {
-                Answer::Lease(answer) => response.keys = answer.keys,
-                other => unreachable!("a lease is asked for, not {other:?}"),
-            }
+            let answer = self.query(Query::Lease { lease: id }, true).await?;
+            expect_reply!(Answer::Lease(answer) = answer);
+            response.keys = answer.keys;
         }
         response.header = self.header(self.revision());
         Ok(tonic::Response::new(response))
@@ -91,14 +89,11 @@ impl Lease for Service {
     ) -> GrpcResult<pb::LeaseLeasesResponse> {
         // In etcd, each server answers from its local state.
         let ask = |linearizable| self.query(Query::Leases, linearizable);
-        match self.ask_even_without_leader(ask).await? {
-            Answer::Leases { revision, leases } => {
-                let leases = leases.into_iter().map(|id| pb::LeaseStatus { id }).collect();
-                let header = self.header(revision);
-                Ok(tonic::Response::new(pb::LeaseLeasesResponse { header, leases }))
-            }
-            other => unreachable!("leases are asked for, not {other:?}"),
-        }
+        let answer = self.read_even_without_leader(ask).await?;
+        expect_reply!(Answer::Leases { revision, leases } = answer);
+        let leases = leases.into_iter().map(|id| pb::LeaseStatus { id }).collect();
+        let header = self.header(revision);
+        Ok(tonic::Response::new(pb::LeaseLeasesResponse { header, leases }))
     }
 }
 
@@ -114,12 +109,12 @@ impl Service {
         let ttl_min = (self.0.election_timeout * 3 / 2).as_millis().div_ceil(1000);
         let ttl_s = ttl.max(i64::try_from(ttl_min).unwrap_or(i64::MAX));
         loop {
-            let lease = if id == 0 { draw_id() } else { id };
+            let lease = if id == 0 { random_id() } else { id };
             match self.propose(Request::GrantLease { lease, ttl_s }, 0, None).await {
                 Ok(Response::LeaseGranted { revision, lease, ttl_s }) => {
                     return Ok((lease, ttl_s, revision));
                 }
-                Ok(other) => unreachable!("a grant answers with a lease, not {other:?}"),
+                Ok(_) => return Err(errors::unexpected_reply()),
                 Err(status)
                     if id == 0 && status.message() == RequestError::LeaseExists.to_string() => {}
                 Err(status) => return Err(status),
@@ -151,7 +146,7 @@ impl Service {
         self.0.edge.metrics.calls.on_stream_request("/etcdserverpb.Lease/LeaseKeepAlive");
         self.permit(Action::KeepAlive { lease: id }).await?;
         let header = self.header(self.revision());
-        let time = self.ask_lease(LeaseAsk { lease: id, renew: true }).await?;
+        let time = self.lease_request(LeaseAsk { lease: id, renew: true }).await?;
         if time.is_some() {
             self.0.edge.metrics.operations.on_lease_renewed();
         }
@@ -159,17 +154,14 @@ impl Service {
     }
 
     /// Sends the request to the current leader. It is idempotent, so retries are safe.
-    async fn ask_lease(&self, ask: LeaseAsk) -> Result<Option<LeaseTime>, Status> {
+    async fn lease_request(&self, ask: LeaseAsk) -> Result<Option<LeaseTime>, Status> {
         self.check_member()?;
         let until = Instant::now() + self.0.request_timeout;
         loop {
             let urgency = if ask.renew { Urgency::Urgent } else { Urgency::Ordinary };
             let pending = self.0.driver.request_of(urgency, 0, |_| ClientRequest::Lease(ask));
-            let outcome = match pending {
-                Ok(pending) => self.wait(pending, Certainty::Failed).await?.outcome,
-                Err(Overloaded) => Outcome::Failed(Failure::Busy),
-            };
-            match outcome {
+            let deadline = Instant::now() + self.0.request_timeout;
+            match outcome_by(deadline, pending, Certainty::Failed).await? {
                 Outcome::Lease(time) => return Ok(time),
                 Outcome::Failed(failure) | Outcome::Unknown(failure) => {
                     // `NoLeader` is reported only after a full request timeout, so do not retry it.
@@ -178,35 +170,35 @@ impl Service {
                     }
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
-                other => unreachable!("a lease was asked for, not {other:?}"),
+                _ => return Err(errors::unexpected_reply()),
             }
         }
     }
 }
 
 /// Returns a random lease id. As in etcd, it is positive.
-fn draw_id() -> i64 {
+fn random_id() -> i64 {
     (crate::os::random_u64() >> 1).max(1).cast_signed()
 }
 
 /// Yields responses as they complete, in any order. Each names its lease, and a slow one must not
 /// delay the others.
-fn answers<T, A: Future>(
+fn responses<T, A: Future>(
     requests: impl Stream<Item = T>,
-    answer: impl FnMut(T) -> A,
+    respond: impl FnMut(T) -> A,
 ) -> impl Stream<Item = A::Output> {
-    requests.map(answer).buffer_unordered(KEEP_ALIVE_COUNT_MAX)
+    requests.map(respond).buffer_unordered(KEEP_ALIVE_COUNT_MAX)
 }
 
 /// Ends the stream with an error when `ending` is reached.
 fn until<T: Send + 'static>(
-    answers: impl Stream<Item = Result<T, Status>> + Send + 'static,
-    ending: super::streams::Ending,
+    responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
+    ending: super::streams::EndConditions,
 ) -> impl Stream<Item = Result<T, Status>> + Send + 'static {
-    stream::unfold(Some((Box::pin(answers), ending)), |state| async {
-        let (mut answers, mut ending) = state?;
+    stream::unfold(Some((Box::pin(responses), ending)), |state| async {
+        let (mut responses, mut ending) = state?;
         tokio::select! {
-            answer = answers.next() => Some((answer?, Some((answers, ending)))),
+            response = responses.next() => Some((response?, Some((responses, ending)))),
             status = ending.reached() => Some((Err(status), None)),
         }
     })
@@ -220,10 +212,10 @@ mod tests {
 
     /// A client that receives no keep-alive responses gives up all its leases.
     #[test]
-    fn an_answer_that_takes_long_holds_no_other_back() {
-        let answer =
+    fn slow_keep_alive_does_not_delay_others() {
+        let respond =
             |lease| async move { if lease == 1 { future::pending().await } else { lease } };
-        let answers = answers(stream::iter([1, 2]), answer);
-        assert_eq!(std::pin::pin!(answers).next().now_or_never(), Some(Some(2)));
+        let responses = responses(stream::iter([1, 2]), respond);
+        assert_eq!(std::pin::pin!(responses).next().now_or_never(), Some(Some(2)));
     }
 }

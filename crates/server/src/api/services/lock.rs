@@ -14,8 +14,8 @@ impl Lock for Service {
         let LockRequest { name, lease } = request.into_inner();
         let lease = self.given_or_new_lease(lease).await?;
         let won = lock_queue::wait_for_turn(self, &name, lease, Bytes::new()).await?;
-        let (place, revision) = won.ok_or_else(|| Status::unknown("mutex: session is expired"))?;
-        let response = LockResponse { header: self.header(revision), key: place.key.clone() };
+        let (entry, revision) = won.ok_or_else(|| Status::unknown("mutex: session is expired"))?;
+        let response = LockResponse { header: self.header(revision), key: entry.key.clone() };
         Ok(tonic::Response::new(response))
     }
 

@@ -17,7 +17,7 @@ use kvraft_kv::{
 };
 use tonic::{Code, Status};
 
-use super::{Service, errors};
+use super::{Service, errors, expect_reply};
 use crate::api::auth::Caller;
 
 /// The server operations that a queue needs. It is a trait so that tests can delay or drop
@@ -40,7 +40,7 @@ pub(super) trait Store: Clone + Send + Sync + 'static {
     ) -> impl Future<Output = Result<(), Status>> + Send;
 
     /// Waits before a retry. Returns false if the caller should stop retrying.
-    fn rest(&self) -> impl Future<Output = bool> + Send;
+    fn wait_before_retry(&self) -> impl Future<Output = bool> + Send;
 }
 
 /// Delay between attempts to leave the queue.
@@ -77,11 +77,11 @@ pub(super) async fn wait_for_turn<S: Store>(
     // disconnects.
     let entering = enter(store.clone(), name.clone(), lease, value);
     let entered = tokio::spawn(Caller::current().run(entering)).await;
-    let mut place = entered.map_err(|_| errors::stopped(errors::Certainty::Unknown))??;
-    place.is_temporary = !place.is_first;
-    let won_at = if place.is_first { Some(place.written) } else { place.wait().await? };
-    place.is_temporary = false;
-    Ok(won_at.map(|won_at| (place, won_at)))
+    let mut entry = entered.map_err(|_| errors::stopped(errors::Certainty::Unknown))??;
+    entry.is_temporary = !entry.is_first;
+    let won_at = if entry.is_first { Some(entry.written) } else { entry.wait().await? };
+    entry.is_temporary = false;
+    Ok(won_at.map(|won_at| (entry, won_at)))
 }
 
 async fn enter<S: Store>(
@@ -95,10 +95,8 @@ async fn enter<S: Store>(
     let put = PutRequest { key: key.clone(), value, lease, prev_kv: true, ..Default::default() };
     let success = vec![RequestOp::Put(put), RequestOp::Range(first_of(&prefix))];
     let done = store.commit(TxnRequest { success, ..TxnRequest::default() }).await?;
-    let Ok([ResponseOp::Put(put), ResponseOp::Range(first)]) = <[_; 2]>::try_from(done.responses)
-    else {
-        unreachable!("a put and a range are answered by a put and a range");
-    };
+    let responses = <[_; 2]>::try_from(done.responses);
+    expect_reply!(Ok([ResponseOp::Put(put), ResponseOp::Range(first)]) = responses);
     let written = done.revision;
     let created = put.prev_kv.as_ref().map_or(written, |kv| kv.create_revision);
     let is_first = first.kvs.first().is_some_and(|first| first.key == key);
@@ -143,7 +141,7 @@ impl<S: Store> Drop for QueueEntry<S> {
         let leaving = async move {
             while let Err(status) = delete_if(&store, is_last_writer.clone()).await
                 && matches!(status.code(), Code::Unavailable | Code::ResourceExhausted)
-                && store.rest().await
+                && store.wait_before_retry().await
             {}
         };
         tokio::spawn(Caller::Server.run(leaving));
@@ -198,21 +196,16 @@ pub(super) async fn rewrite(
 impl Store for Service {
     async fn commit(&self, txn: TxnRequest) -> Result<TxnResponse, Status> {
         let done = self.propose(Request::Txn(txn), 0, None).await;
-        match done.map_err(|status| as_by_client(&status))? {
-            Response::Txn(mut done) => self.load_txn(&mut done).await.map(|()| done),
-            other => unreachable!("a transaction is answered by one, not {other:?}"),
-        }
+        expect_reply!(Response::Txn(mut done) = done.map_err(|status| without_rejection_code(&status))?);
+        self.load_txn(&mut done).await.map(|()| done)
     }
 
     async fn read(&self, range: RangeRequest) -> Result<(Revision, Option<KeyValue>), Status> {
         let answer = self.query(Query::Range(range), true).await;
-        match answer.map_err(|status| as_by_client(&status))? {
-            Answer::Range(mut range) => {
-                self.load_range(&mut range).await?;
-                Ok((range.revision, range.kvs.pop()))
-            }
-            other => unreachable!("a range is answered by a range, not {other:?}"),
-        }
+        let answer = answer.map_err(|status| without_rejection_code(&status))?;
+        expect_reply!(Answer::Range(mut range) = answer);
+        self.load_range(&mut range).await?;
+        Ok((range.revision, range.kvs.pop()))
     }
 
     async fn wait_for_delete(&self, key: Bytes, revision: Revision) -> Result<(), Status> {
@@ -224,11 +217,10 @@ impl Store for Service {
             ..Default::default()
         };
         watch.create(request, revision.0);
-        let mut stopping = self.0.stopping.clone();
         loop {
             let response = tokio::select! {
                 response = watch.next() => response.ok(),
-                _ = stopping.wait_for(|stop| *stop) => None,
+                () = self.0.stopping.cancelled() => None,
                 status = self.stalled() => return Err(status),
             };
             let response = response.ok_or_else(|| errors::stopped(errors::Certainty::Unknown))?;
@@ -238,9 +230,8 @@ impl Store for Service {
         }
     }
 
-    async fn rest(&self) -> bool {
-        let mut stopping = self.0.stopping.clone();
-        let stopped = tokio::time::timeout(RETRY_INTERVAL, stopping.wait_for(|stop| *stop)).await;
+    async fn wait_before_retry(&self) -> bool {
+        let stopped = tokio::time::timeout(RETRY_INTERVAL, self.0.stopping.cancelled()).await;
         stopped.is_err() && self.check_member().is_ok()
     }
 }
@@ -252,7 +243,7 @@ impl Service {
             return Ok(lease);
         }
         let granted = self.grant_lease(0, LEASE_TTL_S).await;
-        granted.map(|(lease, ..)| lease).map_err(|status| as_by_client(&status))
+        granted.map(|(lease, ..)| lease).map_err(|status| without_rejection_code(&status))
     }
 }
 
@@ -287,7 +278,7 @@ fn compare(key: &Bytes, target: CompareTarget) -> Compare {
 
 /// etcd implements this call through its own client, which drops the codes of rejections. This does
 /// the same.
-fn as_by_client(status: &Status) -> Status {
+fn without_rejection_code(status: &Status) -> Status {
     match status.code() {
         Code::NotFound | Code::InvalidArgument | Code::PermissionDenied | Code::Unauthenticated => {
             Status::unknown(status.message())

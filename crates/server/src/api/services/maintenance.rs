@@ -1,5 +1,4 @@
-//! The service `etcdserverpb.Maintenance`, as far as it exists here: `Status`, `Defragment`,
-//! `HashKV`, `Hash`, `Snapshot`, `MoveLeader`, and `Alarm`.
+//! The `etcdserverpb.Maintenance` service.
 
 use std::time::Duration;
 
@@ -17,7 +16,8 @@ use tonic::{Status, codegen::BoxStream};
 use super::{
     GrpcRequest, GrpcResult, Service,
     errors::{self, Certainty},
-    membership,
+    expect_reply, membership,
+    reply::outcome,
 };
 use crate::runtime::driver::TableRequest;
 
@@ -71,25 +71,21 @@ impl Maintenance for Service {
         request: GrpcRequest<pb::HashKvRequest>,
     ) -> GrpcResult<pb::HashKvResponse> {
         let revision = Revision(request.into_inner().revision);
-        match self.query(Query::HashKv { revision }, false).await? {
-            Answer::HashKv(response) => Ok(tonic::Response::new(pb::HashKvResponse {
-                header: self.header(response.revision),
-                hash: response.hash,
-                compact_revision: response.compact_revision.0,
-                hash_revision: response.hash_revision.0,
-            })),
-            other => unreachable!("a hash is answered by a hash, not {other:?}"),
-        }
+        expect_reply!(
+            Answer::HashKv(response) = self.query(Query::HashKv { revision }, false).await?
+        );
+        Ok(tonic::Response::new(pb::HashKvResponse {
+            header: self.header(response.revision),
+            hash: response.hash,
+            compact_revision: response.compact_revision.0,
+            hash_revision: response.hash_revision.0,
+        }))
     }
 
     async fn hash(&self, _: GrpcRequest<pb::HashRequest>) -> GrpcResult<pb::HashResponse> {
-        match self.query(Query::Hash, false).await? {
-            Answer::Hash { revision, hash } => {
-                let header = self.header(revision);
-                Ok(tonic::Response::new(pb::HashResponse { header, hash }))
-            }
-            other => unreachable!("a hash is answered by a hash, not {other:?}"),
-        }
+        expect_reply!(Answer::Hash { revision, hash } = self.query(Query::Hash, false).await?);
+        let header = self.header(revision);
+        Ok(tonic::Response::new(pb::HashResponse { header, hash }))
     }
 
     async fn alarm(&self, request: GrpcRequest<pb::AlarmRequest>) -> GrpcResult<pb::AlarmResponse> {
@@ -102,7 +98,7 @@ impl Maintenance for Service {
         &self,
         _: GrpcRequest<pb::DefragmentRequest>,
     ) -> GrpcResult<pb::DefragmentResponse> {
-        self.ask_table(TableRequest::Defragmented).await?;
+        self.table_request(TableRequest::Defragmented).await?;
         Ok(tonic::Response::new(pb::DefragmentResponse { header: None }))
     }
 
@@ -136,7 +132,7 @@ impl Maintenance for Service {
         &self,
         _: GrpcRequest<pb::DowngradeRequest>,
     ) -> GrpcResult<pb::DowngradeResponse> {
-        Err(errors::not_here("Maintenance.Downgrade"))
+        Err(errors::not_implemented("Maintenance.Downgrade"))
     }
 }
 
@@ -146,18 +142,15 @@ impl Service {
     async fn transfer(&self, to: Option<MemberId>) -> Result<(), Status> {
         let deadline = Instant::now() + self.0.request_timeout;
         loop {
-            let request = |_| ClientRequest::Transfer { to };
-            let pending = self.0.driver.request(0, request);
-            let pending = pending.map_err(|_| errors::failed(kvraft_replica::Failure::Busy))?;
-            let reply = tokio::time::timeout_at(deadline, pending.reply()).await;
-            let reply = reply.map_err(|_| membership::transfer_too_long())?;
-            let refusal = match reply.ok_or_else(|| errors::stopped(Certainty::Unknown))?.outcome {
+            let pending = self.0.driver.request(0, |_| ClientRequest::Transfer { to });
+            let outcome = tokio::time::timeout_at(deadline, outcome(pending, Certainty::Unknown));
+            let refusal = match outcome.await.map_err(|_| membership::transfer_too_long())?? {
                 Outcome::Transferred(Ok(_)) => return Ok(()),
                 Outcome::Transferred(Err(refusal)) => refusal,
                 Outcome::Failed(failure) | Outcome::Unknown(failure) => {
                     return Err(errors::failed(failure));
                 }
-                other => unreachable!("a transfer is not answered by {other:?}"),
+                _ => return Err(errors::unexpected_reply()),
             };
             let delay = match TransferStep::after(to, refusal) {
                 TransferStep::Done => return Ok(()),

@@ -8,7 +8,7 @@ use kvraft_replica::policy::MemberRejection;
 use tonic::Status;
 
 use super::errors;
-use crate::config::MemberConfig;
+use crate::config::{MemberConfig, UnixUrl};
 
 /// The members as this server describes them.
 pub(super) struct View<'a> {
@@ -71,7 +71,7 @@ pub(super) fn peer_addresses(urls: &[String]) -> Result<Vec<String>, Status> {
 }
 
 fn peer_address(url: &str) -> Option<String> {
-    if let Ok(url) = url.parse::<crate::config::UnixUrl>() {
+    if let Ok(url) = url.parse::<UnixUrl>() {
         return Some(url.to_string()).filter(|url| url.len() <= limits::MEMBER_TEXT_SIZE_BYTES_MAX);
     }
     let (scheme, address) = url.trim().split_once("://")?;

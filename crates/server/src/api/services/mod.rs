@@ -1,4 +1,4 @@
-//! etcd's gRPC API and kvraft's extensions, on top of the driver.
+//! The services of etcd's gRPC API and of kvraft's extensions, on top of the driver.
 //!
 //! The lanes deal only in requests, responses and rejections. Status codes, headers, metadata and
 //! timeouts are specific to this protocol.
@@ -14,10 +14,8 @@ mod auth;
 mod backup;
 mod catching_up;
 mod cluster;
-mod convert;
-mod direct;
+pub(super) mod convert;
 mod election;
-mod front;
 mod kv;
 mod large_response;
 mod lease;
@@ -26,13 +24,14 @@ mod lock;
 mod lock_queue;
 mod maintenance;
 mod membership;
+mod metadata;
 mod permission;
 mod range_stream;
+mod reply;
 mod session;
 mod snapshot;
 mod snapshot_files;
 mod streams;
-mod txn_size;
 mod unserved;
 mod watch;
 mod watch_frames;
@@ -57,37 +56,43 @@ use kvraft_proto::{
     v3electionpb::election_server::ElectionServer,
     v3lockpb::lock_server::LockServer,
 };
-use kvraft_replica::{ClientRequest, Failure, Outcome, Reply, Stall};
+use kvraft_replica::{ClientRequest, Failure, Outcome, Stall};
 use tokio::{sync::Mutex, time::Instant};
+use tokio_util::sync::CancellationToken;
 use tonic::{Status, codec::CompressionEncoding, service::Routes};
 
 pub(crate) use self::{
     catching_up::CatchingUp,
-    direct::{DirectAnswer, DirectMessage, DirectMethod, put_prefix},
-    front::Front,
+    large_response::LargeResponse,
     maintenance::{ETCD_CLUSTER_VERSION, ETCD_VERSION},
     membership::Schemes,
+    metadata::{needs_leader, timeout_of},
+    permission::required_permission,
     snapshot_files::SnapshotFiles,
+    streams::ends_without_leader,
 };
-use self::{streams::LEADERLESS_TIMEOUTS, watch::WatchServer};
+use self::{
+    reply::{expect_reply, outcome_by},
+    streams::LEADERLESS_TIMEOUTS,
+    watch::WatchServer,
+};
 use crate::{
     api::{
         auth::{Passwords, Tokens},
         errors::{self, Certainty},
-        response_budget::Unread,
-        transport::gateway,
+        response_budget::ResponseBudget,
     },
     config::MemberConfig,
     runtime::{
         board::Board,
-        driver::{Driver, Overloaded, Pending, ServerStatus, TableRequest},
+        driver::{Driver, ServerStatus, TableRequest},
         edge::ServerEdge,
         request_memory::{MESSAGE_SIZE_BYTES_CEILING, Urgency},
     },
 };
 
 /// The state shared by all services.
-pub(crate) struct Inner {
+pub(crate) struct ServiceState {
     pub(crate) driver: Arc<Driver>,
     pub(crate) edge: Arc<ServerEdge>,
     pub(crate) cluster: ClusterId,
@@ -102,13 +107,12 @@ pub(crate) struct Inner {
     /// for a while.
     pub(crate) serves_local_reads: tokio::sync::watch::Sender<bool>,
     /// Streams end when the server stops.
-    pub(crate) stopping: tokio::sync::watch::Receiver<bool>,
+    pub(crate) stopping: CancellationToken,
     /// The members in this server's configuration, as a fallback for the cluster's information.
     pub(crate) members: Vec<MemberConfig>,
     /// The URL schemes of members.
     pub(crate) schemes: Schemes,
-    pub(crate) gateway: gateway::Settings,
-    pub(crate) unread: Unread,
+    pub(crate) response_budget: ResponseBudget,
     /// Locked while a file is written.
     pub(crate) snapshot_files: Arc<Mutex<SnapshotFiles>>,
     pub(crate) passwords: Passwords,
@@ -117,7 +121,7 @@ pub(crate) struct Inner {
 
 /// All services of one server; cheap to copy.
 #[derive(Clone)]
-pub(crate) struct Service(Arc<Inner>);
+pub(crate) struct Service(pub(super) Arc<ServiceState>);
 
 type GrpcRequest<T> = tonic::Request<T>;
 type GrpcResult<T> = Result<tonic::Response<T>, Status>;
@@ -159,11 +163,11 @@ pub(crate) fn routes(service: &Service) -> Routes {
         .add_service(serve!(ActivityServer))
         .add_service(serve!(BackupServer))
         .add_service(WatchServer(Service::clone(&service)));
-    unserved::refuse_by_name(routes)
+    unserved::reject_by_name(routes)
 }
 
 impl Service {
-    pub(crate) fn new(inner: Inner) -> Self {
+    pub(crate) fn new(inner: ServiceState) -> Self {
         Self(Arc::new(inner))
     }
 
@@ -177,7 +181,7 @@ impl Service {
     }
 
     /// Waits until this server's table has completed `request`.
-    async fn ask_table(&self, request: TableRequest) -> Result<(), Status> {
+    async fn table_request(&self, request: TableRequest) -> Result<(), Status> {
         // A server that only lags behind can still be backed up and defragmented.
         let blocks_table = |stall| !matches!(stall, Stall::DiskFull | Stall::Snapshot);
         let outcome = tokio::select! {
@@ -224,7 +228,7 @@ impl Service {
             return done.map_err(errors::refused);
         }
         let ask = |by| self.propose_once(by, request.clone(), size_bytes, session);
-        self.ask_as(by, Urgency::Ordinary, ask).await
+        self.retry_as(by, Urgency::Ordinary, ask).await
     }
 
     async fn propose_once(
@@ -252,12 +256,7 @@ impl Service {
                 Err(errors::failed(failure))
             }
             Outcome::Unknown(_) => Err(errors::lost()),
-            Outcome::Answered(_)
-            | Outcome::Changed(_)
-            | Outcome::Lease(_)
-            | Outcome::Transferred(_) => {
-                unreachable!("a command is answered by the state machine")
-            }
+            _ => Err(errors::unexpected_reply()),
         }
     }
 
@@ -275,10 +274,7 @@ impl Service {
                 command.origin.ticket = ticket;
                 ClientRequest::Propose(command.encode())
             });
-            let outcome = match pending {
-                Ok(pending) => wait(pending, Certainty::Unknown, until).await?.outcome,
-                Err(Overloaded) => Outcome::Failed(Failure::Busy),
-            };
+            let outcome = outcome_by(until, pending, Certainty::Unknown).await?;
             let is_busy = matches!(outcome, Outcome::Failed(Failure::Busy));
             if !is_busy || until <= Instant::now() + pause {
                 return Ok(outcome);
@@ -315,7 +311,7 @@ impl Service {
             let query = Query::OnBehalfOf { by, query: query.clone() };
             self.query_once(Box::new(query), linearizable)
         };
-        self.ask_as(by, urgency, ask).await
+        self.retry_as(by, urgency, ask).await
     }
 
     async fn query_once(
@@ -326,17 +322,17 @@ impl Service {
         self.check_member()?;
         let urgency = urgency_of(&query);
         if !is_long(&query) {
-            return self.ask_machine(urgency, query, linearizable, self.0.request_timeout).await;
+            return self.submit_query(urgency, query, linearizable, self.0.request_timeout).await;
         }
         if linearizable {
             // Confirm leadership within the normal timeout. The local state is then recent enough.
             let quick = Box::new(cheapest_query());
-            self.ask_machine(urgency, quick, true, self.0.request_timeout).await?.ok();
+            self.submit_query(urgency, quick, true, self.0.request_timeout).await?.ok();
         }
-        self.ask_machine(urgency, query, false, READING_TIME_MAX).await
+        self.submit_query(urgency, query, false, READING_TIME_MAX).await
     }
 
-    async fn ask_machine(
+    async fn submit_query(
         &self,
         urgency: Urgency,
         query: Box<Query>,
@@ -346,17 +342,11 @@ impl Service {
         let size_bytes = query.size_bytes();
         let request = |_| ClientRequest::Query { query, linearizable };
         let pending = self.0.driver.request_of(urgency, size_bytes, request);
-        let pending = pending.map_err(|_| errors::failed(Failure::Busy))?;
-        match wait(pending, Certainty::Failed, Instant::now() + time_max).await?.outcome {
+        match outcome_by(Instant::now() + time_max, pending, Certainty::Failed).await? {
             Outcome::Answered(result) => Ok(result),
             // A query has no effect, so an unknown outcome is simply a failure.
             Outcome::Failed(failure) | Outcome::Unknown(failure) => Err(errors::failed(failure)),
-            Outcome::Done(_)
-            | Outcome::Changed(_)
-            | Outcome::Lease(_)
-            | Outcome::Transferred(_) => {
-                unreachable!("a query is not answered like a command")
-            }
+            _ => Err(errors::unexpected_reply()),
         }
     }
 
@@ -398,19 +388,18 @@ impl Service {
     /// They are also enabled after three election timeouts without a leader, unless the server has
     /// just joined and its store is still empty.
     pub(crate) async fn open_local_reads(self) {
-        let mut stopping = self.0.stopping.clone();
         let time_max = self.0.election_timeout * LEADERLESS_TIMEOUTS;
         let mut catching_up = self.catching_up();
         tokio::select! {
             _ = catching_up.wait_for(|it| *it == CatchingUp::Done) => {}
-            () = self.alone_with_state(time_max) => {}
-            _ = stopping.wait_for(|stop| *stop) => {}
+            () = self.leaderless_with_state(time_max) => {}
+            () = self.0.stopping.cancelled() => {}
         }
         self.0.serves_local_reads.send_replace(true);
     }
 
     /// Waits until there has been no leader for `time_max`, and this server has state to read.
-    async fn alone_with_state(&self, time_max: Duration) {
+    async fn leaderless_with_state(&self, time_max: Duration) {
         loop {
             self.leaderless(time_max).await;
             if !self.board().awaits_first_state() {
@@ -430,20 +419,8 @@ impl Service {
     }
 
     /// Performs a minimal read, which fails if this server has no usable state.
-    async fn read_state(&self, linearizable: bool) -> Result<(), Status> {
+    pub(super) async fn read_state(&self, linearizable: bool) -> Result<(), Status> {
         Self::as_server(self.query(cheapest_query(), linearizable)).await.map(drop)
-    }
-
-    async fn wait(&self, pending: Pending<'_>, certainty: Certainty) -> Result<Reply, Status> {
-        wait(pending, certainty, Instant::now() + self.0.request_timeout).await
-    }
-}
-
-async fn wait(pending: Pending<'_>, certainty: Certainty, until: Instant) -> Result<Reply, Status> {
-    match tokio::time::timeout_at(until, pending.reply()).await {
-        Ok(Some(reply)) => Ok(reply),
-        Ok(None) => Err(errors::stopped(certainty)),
-        Err(_) => Err(errors::timed_out(certainty)),
     }
 }
 

@@ -11,7 +11,7 @@ use kvraft_kv::{
 };
 use tonic::Status;
 
-use super::{Service, errors};
+use super::{Service, errors, expect_reply};
 use crate::{
     api::auth::{Caller, SimpleTokens, Tokens},
     runtime::request_memory::Urgency,
@@ -30,7 +30,7 @@ const LEADERLESS_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Returns the permission required to call a method. New methods of the operator services require
 /// `root` by default.
-pub(super) fn needed(path: &str) -> Option<Action> {
+pub(crate) fn required_permission(path: &str) -> Option<Action> {
     match path {
         "/etcdserverpb.Maintenance/Status"
         | "/etcdserverpb.Maintenance/Alarm"
@@ -59,7 +59,7 @@ impl Service {
             return Ok(Requester::default());
         }
         match Caller::current() {
-            Caller::Nobody => Ok(Requester::default()),
+            Caller::Anonymous => Ok(Requester::default()),
             Caller::Server => Ok(Requester::server()),
             Caller::Certificate(name) => Ok(Requester {
                 user: match &*name {
@@ -77,7 +77,7 @@ impl Service {
 
     /// Revalidates the caller while a response is still being sent. A changed password ends the
     /// response, but an expired token does not, so this must never authorize a new request.
-    pub(super) async fn still(&self, known: Requester) -> Result<Requester, Status> {
+    pub(super) async fn revalidate(&self, known: Requester) -> Result<Requester, Status> {
         let Caller::Token(_) = Caller::current() else {
             return self.identity(Urgency::Urgent).await;
         };
@@ -124,8 +124,8 @@ impl Service {
             return Ok(Some(identity));
         }
         let login = Box::pin(self.login(identity.user.clone(), urgency)).await?;
-        let is_users = login.user.is_some_and(|(_, since)| since <= identity.auth_revision);
-        Ok(Some(identity).filter(|_| is_users))
+        let is_current = login.user.is_some_and(|(_, since)| since <= identity.auth_revision);
+        Ok(Some(identity).filter(|_| is_current))
     }
 
     /// Reads a user's credentials. The read is linearizable, because the user may just have been
@@ -138,18 +138,16 @@ impl Service {
         let query = Box::new(Query::Auth(AuthQuery::Login { name }));
         let query = Box::new(Query::OnBehalfOf { by: Requester::server(), query });
         let ask = |linearizable| {
-            self.ask_machine(urgency, query.clone(), linearizable, self.0.request_timeout)
+            self.submit_query(urgency, query.clone(), linearizable, self.0.request_timeout)
         };
-        match self.ask_even_without_leader(ask).await? {
-            Ok(Answer::Auth { answer: AuthAnswer::Login(login), .. }) => Ok(login),
-            Ok(other) => unreachable!("a login is asked for, not {other:?}"),
-            Err(refused) => Err(errors::refused(refused)),
-        }
+        let answer = self.read_even_without_leader(ask).await?.map_err(errors::refused)?;
+        expect_reply!(Answer::Auth { answer: AuthAnswer::Login(login), .. } = answer);
+        Ok(login)
     }
 
     /// Performs a linearizable read with `ask(true)`. If there is no leader, falls back to a local
     /// read with `ask(false)`.
-    pub(super) async fn ask_even_without_leader<T, F>(
+    pub(super) async fn read_even_without_leader<T, F>(
         &self,
         ask: impl Fn(bool) -> F,
     ) -> Result<T, Status>
@@ -157,7 +155,7 @@ impl Service {
         F: Future<Output = Result<T, Status>>,
     {
         // A server that has just joined has no state.
-        let has_state = 0 < self.published().raft.applied.0;
+        let has_state = self.published().raft.applied.0 > 0;
         tokio::select! {
             biased;
             answer = ask(true) => answer,
@@ -178,7 +176,7 @@ impl Service {
     }
 
     /// Checks the caller's permission against the local state.
-    pub(super) async fn permit(&self, action: Action) -> Result<(), Status> {
+    pub(crate) async fn permit(&self, action: Action) -> Result<(), Status> {
         match self.auth_status().enabled {
             true => self.query(Query::CheckAccess(action), false).await.map(drop),
             false => Ok(()),
@@ -187,7 +185,7 @@ impl Service {
 
     /// Runs `ask` as `by`, and retries with a fresh identity if users or roles have changed since
     /// authentication.
-    pub(super) async fn ask_as<T, F>(
+    pub(super) async fn retry_as<T, F>(
         &self,
         mut by: Requester,
         urgency: Urgency,

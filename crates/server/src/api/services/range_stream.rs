@@ -9,7 +9,7 @@ use kvraft_kv::{
 use kvraft_proto::etcdserverpb as pb;
 use tonic::{Status, codegen::BoxStream};
 
-use super::{Service, convert, errors};
+use super::{Service, convert, errors, expect_reply};
 use crate::runtime::request_memory::Urgency;
 
 /// The key count of the first part, before record sizes are known.
@@ -41,7 +41,7 @@ impl Service {
         let range = range.map_err(errors::refused)?;
         range.check().map_err(errors::refused)?;
         check_order(&range)?;
-        let left = Some(range.limit).filter(|limit| 0 < *limit);
+        let left = Some(range.limit).filter(|limit| *limit > 0);
         let parts = Parts {
             service: self.clone(),
             client: Requester::default(),
@@ -93,14 +93,12 @@ impl Parts {
             self.service.read_keys(Query::Range(range), linearizable).await?
         } else {
             // The token may expire mid-stream, and the client cannot send a new one.
-            let client = self.service.still(self.client.clone()).await?;
+            let client = self.service.revalidate(self.client.clone()).await?;
             let by = Requester { auth_revision: u64::MAX, ..client };
             let page = Box::new(Query::RangePage(range));
             self.service.read_keys_as(Some(by), page, false).await?
         };
-        let Answer::Range(mut found) = answer else {
-            unreachable!("a range is answered by a range")
-        };
+        expect_reply!(Answer::Range(mut found) = answer);
         self.service.load_range(&mut found).await?;
         if is_first {
             self.client = self.service.identity(Urgency::Ordinary).await?;
@@ -117,15 +115,15 @@ impl Parts {
             response.more = found.more && !self.range.count_only;
             response.count = self.count;
         } else {
-            self.go_on_after(&found);
+            self.advance_past(&found);
         }
         response.kvs = found.kvs.into_iter().map(convert::key_value).collect();
         Ok((pb::RangeStreamResponse { range_response: Some(response) }, is_last))
     }
 
     /// Starts the next part after the last key, with a limit that aims at the target size.
-    fn go_on_after(&mut self, found: &RangeResponse) {
-        let last = found.kvs.last().expect("there is more after some");
+    fn advance_past(&mut self, found: &RangeResponse) {
+        let last = found.kvs.last().expect("a part that has a successor is not empty");
         self.range.key = Bytes::from([last.key.as_ref(), b"\0"].concat());
         let size: usize = found.kvs.iter().map(|kv| kv.key.len() + kv.value.len() + 32).sum();
         let fitting = count_of(found) * PART_SIZE_BYTES as i64 / size.max(1) as i64;

@@ -7,30 +7,25 @@ use kvraft_proto::kvraft::v1::{
 };
 use tonic::Status;
 
-use super::{GrpcRequest, GrpcResult, Service};
+use super::{GrpcRequest, GrpcResult, Service, expect_reply};
 
 #[tonic::async_trait]
 impl Session for Service {
     async fn open(&self, request: GrpcRequest<OpenRequest>) -> GrpcResult<OpenResponse> {
-        let ttl_ms = u64::try_from(request.into_inner().ttl_ms)
-            .map_err(|_| Status::invalid_argument("kvraft: a session's ttl is not negative"))?;
-        match self.propose(Request::OpenSession { ttl_ms }, 0, None).await? {
-            Response::SessionOpened { revision, client } => {
-                let header = self.header(revision);
-                Ok(tonic::Response::new(OpenResponse { header, client_id: client.0 }))
-            }
-            other => unreachable!("opening answers with a session, not {other:?}"),
-        }
+        let ttl_ms = u64::try_from(request.into_inner().ttl_ms).map_err(|_| {
+            Status::invalid_argument("kvraft: the session TTL must not be negative")
+        })?;
+        let response = self.propose(Request::OpenSession { ttl_ms }, 0, None).await?;
+        expect_reply!(Response::SessionOpened { revision, client } = response);
+        let header = self.header(revision);
+        Ok(tonic::Response::new(OpenResponse { header, client_id: client.0 }))
     }
 
     async fn close(&self, request: GrpcRequest<CloseRequest>) -> GrpcResult<CloseResponse> {
         let client = ClientId(request.into_inner().client_id);
-        match self.propose(Request::CloseSession { client }, 0, None).await? {
-            Response::SessionClosed { revision } => {
-                let header = self.header(revision);
-                Ok(tonic::Response::new(CloseResponse { header }))
-            }
-            other => unreachable!("closing answers that it closed, not {other:?}"),
-        }
+        let response = self.propose(Request::CloseSession { client }, 0, None).await?;
+        expect_reply!(Response::SessionClosed { revision } = response);
+        let header = self.header(revision);
+        Ok(tonic::Response::new(CloseResponse { header }))
     }
 }

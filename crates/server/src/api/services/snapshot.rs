@@ -1,13 +1,13 @@
-//! `Maintenance.Snapshot`: the state of this server as a file of etcd's backend.
+//! `Maintenance.Snapshot`: streams this server's state in the format of etcd's backend.
 //!
-//! The state is written to a file without a name in the data directory first. So a slow client keeps
-//! no old pages of the table, and the size is known before the first byte leaves.
+//! The state is first written to an unnamed file in the data directory, so that a slow client pins
+//! no old pages of the table, and the size is known before the first byte is sent.
 //!
 //! One such file is written at a time, so each check of free disk space includes all earlier files.
 //! `snapshot_files` limits their number.
 //!
-//! As in etcd, parts have 32 KiB, the SHA-256 of the file follows in a part of its own, and it is
-//! the state of the server that is asked: a backup needs no quorum.
+//! As in etcd, parts have 32 KiB, and a final part holds the file's SHA-256. The snapshot is of the
+//! local state, so a backup needs no quorum.
 
 use std::sync::Arc;
 
@@ -19,9 +19,10 @@ use kvraft_proto::etcdserverpb as pb;
 use kvraft_replica::BackupSource;
 use sha2::{Digest as _, Sha256};
 use tokio::{
-    sync::{OwnedMutexGuard, oneshot, watch},
+    sync::{OwnedMutexGuard, oneshot},
     task::spawn_blocking,
 };
+use tokio_util::sync::CancellationToken;
 use tonic::{Status, codegen::BoxStream};
 
 use super::{
@@ -31,7 +32,7 @@ use super::{
 };
 use crate::runtime::driver::TableRequest;
 
-/// As etcd has it.
+/// As in etcd.
 const PART_SIZE_BYTES: usize = 32 * 1024;
 /// Bytes that are read from the file at a time.
 const BLOCK_SIZE_BYTES: u64 = 8 * PART_SIZE_BYTES as u64;
@@ -80,10 +81,9 @@ impl Service {
             }
             (files, shared)
         };
-        let mut stopping = self.0.stopping.clone();
         let (files, _shared) = tokio::select! {
             turn = turn => turn,
-            _ = stopping.wait_for(|stop| *stop) => return Err(stopped()),
+            () = self.0.stopping.cancelled() => return Err(stopped()),
         };
         self.begin_snapshot(files, applied).await
     }
@@ -101,9 +101,9 @@ impl Service {
         }
         // The newest state, so that all clients in the queue can share the file.
         let raft = self.published().raft;
-        self.ask_table(TableRequest::Checkpointed(raft.applied)).await?;
+        self.table_request(TableRequest::Checkpointed(raft.applied)).await?;
         let source = self.0.driver.begin_backup().await.ok_or_else(stopped)?;
-        let source = source.map_err(|damage| errors::no_backup(&damage.into()))?;
+        let source = source.map_err(|damage| errors::backup_failed(&damage.into()))?;
         let members = BackupMembers {
             members: (*raft.membership.members).clone(),
             peer_scheme: self.0.schemes.peer,
@@ -113,7 +113,7 @@ impl Service {
         let (metrics, began) = (Arc::clone(&self.0.edge.metrics), std::time::Instant::now());
         spawn_blocking(move || {
             let BackupSource { view, file } = source;
-            let mut is_wanted = |_| !client.is_closed() && !*stopping.borrow();
+            let mut is_wanted = |_| !client.is_closed() && !stopping.is_cancelled();
             let written = write_backup(&view, &members, &*file, &mut is_wanted);
             // Before the stream can end, so that a stopping server has released its table by then.
             drop(view);
@@ -123,7 +123,7 @@ impl Service {
                     Ok(files.add(file, size_bytes, applied))
                 }
                 Err(BackupError::Cancelled) => Err(stopped()),
-                Err(error) => Err(errors::no_backup(&error)),
+                Err(error) => Err(errors::backup_failed(&error)),
             };
             drop(client.send(file));
         });
@@ -136,13 +136,13 @@ struct Download {
     file: Arc<SnapshotFile>,
     offset: u64,
     sum: Sha256,
-    stopping: watch::Receiver<bool>,
+    stopping: CancellationToken,
 }
 
 impl Download {
     /// Reads the next parts from the disk. Also returns itself, unless they are the last ones.
     fn next_parts(mut self) -> Result<(Vec<pb::SnapshotResponse>, Option<Self>), Status> {
-        if *self.stopping.borrow() {
+        if self.stopping.is_cancelled() {
             return Err(stopped());
         }
         let mut remaining = self.file.size_bytes - self.offset;

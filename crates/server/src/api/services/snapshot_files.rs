@@ -8,13 +8,14 @@
 
 use std::{
     sync::{
-        Arc, Mutex, PoisonError, Weak,
+        Arc, Weak,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
 
 use kvraft_base::{DiskFile, Index};
+use parking_lot::Mutex;
 use tokio::{runtime::Handle, time::sleep};
 use tonic::Status;
 
@@ -42,7 +43,7 @@ pub(super) struct SnapshotFile {
 impl SnapshotFile {
     /// Reads from the disk, and blocks.
     pub(super) fn read(&self, offset: u64, size: usize) -> Result<Vec<u8>, Status> {
-        let file = self.file.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let file = self.file.lock().clone();
         let file = file.ok_or_else(|| {
             Status::unavailable(
                 "kvraft: the snapshot was aborted because it was read at less than 1 MiB/s while \
@@ -50,11 +51,11 @@ impl SnapshotFile {
             )
         })?;
         self.progress_bytes.fetch_add(size as u64, Ordering::Relaxed);
-        file.read_vec(offset, size).map_err(|error| errors::no_backup(&error.into()))
+        file.read_vec(offset, size).map_err(|error| errors::backup_failed(&error.into()))
     }
 
     fn take_file(&self) -> Option<Arc<dyn DiskFile>> {
-        self.file.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.file.lock().take()
     }
 }
 

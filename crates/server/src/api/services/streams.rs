@@ -12,7 +12,7 @@ use tonic::{Code, Status, metadata::MetadataMap};
 use super::{
     Service,
     errors::{self, Certainty},
-    front::{needs_leader, time_max},
+    needs_leader, timeout_of,
 };
 
 /// The number of election timeouts without a leader that end a stream that requires one, as in
@@ -28,8 +28,8 @@ pub(super) fn unreadable(status: Status) -> Status {
     }
 }
 
-/// Whether a method's stream has an [`Ending`].
-pub(super) fn ends_without_leader(path: &str) -> bool {
+/// Whether a method's stream ends by itself when the leader is lost.
+pub(crate) fn ends_without_leader(path: &str) -> bool {
     matches!(
         path,
         "/etcdserverpb.Watch/Watch"
@@ -39,9 +39,8 @@ pub(super) fn ends_without_leader(path: &str) -> bool {
 }
 
 /// The end conditions of one stream.
-pub(super) struct Ending {
+pub(super) struct EndConditions {
     service: Service,
-    stopping: watch::Receiver<bool>,
     led: watch::Receiver<bool>,
     /// The maximum time without a leader. `None` means unlimited.
     leaderless_time_max: Option<Duration>,
@@ -53,16 +52,15 @@ pub(super) struct Ending {
 
 impl Service {
     /// Builds the end conditions from a stream's metadata.
-    pub(super) fn ending(&self, metadata: &MetadataMap) -> Ending {
+    pub(super) fn ending(&self, metadata: &MetadataMap) -> EndConditions {
         let leaderless_time_max = self.0.election_timeout * LEADERLESS_TIMEOUTS;
         let headers = metadata.as_ref();
-        Ending {
+        EndConditions {
             service: self.clone(),
-            stopping: self.0.stopping.clone(),
             led: self.board().led(),
             leaderless_time_max: needs_leader(headers).then_some(leaderless_time_max),
             lost_at: None,
-            deadline: time_max(headers).map(|time_max| Instant::now() + time_max),
+            deadline: timeout_of(headers).map(|timeout| Instant::now() + timeout),
         }
     }
 
@@ -81,7 +79,7 @@ impl Service {
     }
 }
 
-impl Ending {
+impl EndConditions {
     /// Counts from the loss of the leader instead of from now, so that a keep-alive client has time
     /// to try another server.
     pub(super) fn since_loss(self) -> Self {
@@ -91,11 +89,11 @@ impl Ending {
 
     /// Waits until the stream must end, and returns the reason. Cancel-safe.
     pub(super) async fn reached(&mut self) -> Status {
-        let Self { service, stopping, led, leaderless_time_max, lost_at, deadline } = self;
+        let Self { service, led, leaderless_time_max, lost_at, deadline } = self;
         tokio::select! {
             // A stall takes priority, because etcd's clients do not retry after "no leader".
             biased;
-            _ = stopping.wait_for(|stop| *stop) => errors::stopped(Certainty::Unknown),
+            () = service.0.stopping.cancelled() => errors::stopped(Certainty::Unknown),
             status = service.stalled() => status,
             () = leader_lost(led, *leaderless_time_max, lost_at) => service.leaderless_status(),
             Some(()) = OptionFuture::from(deadline.map(sleep_until)) => {

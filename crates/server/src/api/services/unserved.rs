@@ -9,7 +9,7 @@ use tonic::{
 };
 
 /// Adds a fallback that rejects by name everything that `routes` does not serve.
-pub(super) fn refuse_by_name(routes: Routes) -> Routes {
+pub(super) fn reject_by_name(routes: Routes) -> Routes {
     let refuse = |uri: Uri| std::future::ready(refuse(uri.path()));
     routes.into_axum_router().fallback(refuse).into()
 }

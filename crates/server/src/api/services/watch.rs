@@ -19,17 +19,19 @@ use tonic::{
     codec::CompressionEncoding,
     codegen::{
         BoxFuture, Service as HttpService,
-        http::{self, HeaderMap, HeaderValue, header},
+        http::{self, HeaderMap, HeaderValue},
     },
-    metadata::MetadataMap,
+    metadata::{MetadataMap, MetadataValue},
     server::NamedService,
 };
 use tonic_prost::ProstDecoder;
 
 use super::{
-    Service, errors, streams::unreadable, watch_frames::WatchFrames, watch_permissions::WatchRights,
+    Service, errors, streams::unreadable, watch_frames::WatchFrames,
+    watch_permissions::WatchPermissions,
 };
 use crate::{
+    api::message::{GRPC_ENCODING, grpc_response},
     observe::metrics::WatchStreamCount,
     runtime::watch::{StreamEnd, WatchStream},
 };
@@ -38,7 +40,7 @@ use crate::{
 const UNREAD_COUNT_MAX: usize = 10_000;
 
 /// Maximum decompressed size of a compressed request. The stream keeps a buffer of that size.
-const UNPACKED_SIZE_BYTES_MAX: usize = 64 << 10;
+const DECOMPRESSED_SIZE_BYTES_MAX: usize = 64 << 10;
 
 /// A response, the ids of other watchers on the stream that receive the same response, and its
 /// encoded events.
@@ -73,7 +75,7 @@ fn watch(service: Service, request: http::Request<Body>) -> Result<http::Respons
     let encoding = encoding(&head.headers)?;
     let size_bytes_max = Some(match encoding {
         None => service.0.driver.request_memory().message_size_bytes_max(),
-        Some(_) => UNPACKED_SIZE_BYTES_MAX,
+        Some(_) => DECOMPRESSED_SIZE_BYTES_MAX,
     });
     let decoder = ProstDecoder::default();
     let requests = Streaming::new_request(decoder, body, encoding, size_bytes_max);
@@ -81,10 +83,10 @@ fn watch(service: Service, request: http::Request<Body>) -> Result<http::Respons
     let ending = Box::pin(async move { ending.reached().await });
     let watch = service.0.driver.watch();
     let count = service.0.edge.metrics.watch_stream();
-    let rights = WatchRights::new(service.auth_status());
+    let permissions = WatchPermissions::new(service.auth_status());
     let frames = WatchFrames::new(watch.large_events());
     let client =
-        Client { service, requests: Some(requests), watch, rights, count, unchecked: None };
+        Client { service, requests: Some(requests), watch, permissions, count, unchecked: None };
     // Boxed, since it is moved for every frame.
     let state = Box::new(FrameSource { client, ending, frames });
     let frames = stream::unfold(Some(state), |state| async {
@@ -94,24 +96,21 @@ fn watch(service: Service, request: http::Request<Body>) -> Result<http::Respons
             Err(status) => Some((errors::trailers(&status).map(Frame::trailers), None)),
         }
     });
-    let mut response = http::Response::new(Body::new(StreamBody::new(frames)));
-    let content_type = HeaderValue::from_static("application/grpc");
-    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
-    Ok(response)
+    Ok(grpc_response(HeaderMap::new(), Body::new(StreamBody::new(frames))))
 }
 
 /// Parses the compression of the client's messages.
 fn encoding(headers: &HeaderMap) -> Result<Option<CompressionEncoding>, Status> {
-    match headers.get("grpc-encoding").map(HeaderValue::as_bytes) {
+    match headers.get(&GRPC_ENCODING).map(HeaderValue::as_bytes) {
         None | Some(b"identity") => Ok(None),
         Some(b"gzip") => Ok(Some(CompressionEncoding::Gzip)),
         Some(other) => {
             let other = String::from_utf8_lossy(other);
-            let refusal = format!("messages compressed with `{other}` cannot be read, only `gzip`");
-            let mut refusal = Status::unimplemented(refusal);
-            let accepted = "gzip,identity".parse().expect("it is plain text");
-            refusal.metadata_mut().insert("grpc-accept-encoding", accepted);
-            Err(refusal)
+            let status = format!("unsupported compression `{other}`; use `gzip`");
+            let mut status = Status::unimplemented(status);
+            let accepted = MetadataValue::from_static("gzip,identity");
+            status.metadata_mut().insert("grpc-accept-encoding", accepted);
+            Err(status)
         }
     }
 }
@@ -132,15 +131,15 @@ impl FrameSource {
             if let Some(frame) = frames.take().map_err(ended)? {
                 return Ok(frame);
             }
-            let told = tokio::select! {
-                told = client.next() => told?,
+            let message = tokio::select! {
+                message = client.next() => message?,
                 status = &mut *ending => return Err(status),
             };
-            frames.add(told)?;
+            frames.add(message)?;
             while frames.has_room()
-                && let Some(told) = client.next_ready()
+                && let Some(message) = client.next_ready()
             {
-                frames.add(told)?;
+                frames.add(message)?;
             }
         }
     }
@@ -152,7 +151,7 @@ struct Client {
     /// `None` once the client has closed its side.
     requests: Option<Streaming<pb::WatchRequest>>,
     watch: WatchStream,
-    rights: WatchRights,
+    permissions: WatchPermissions,
     count: WatchStreamCount,
     /// A response that needs a permission check, because users or roles changed before it arrived.
     unchecked: Option<WatchResponse>,
@@ -162,7 +161,7 @@ impl Client {
     /// Returns a message that is ready without waiting. This is the fast path under load.
     fn next_ready(&mut self) -> Option<WatchMessage> {
         let response = self.watch.next_ready()?;
-        if !self.rights.is_up_to_date(&self.service) {
+        if !self.permissions.is_up_to_date(&self.service) {
             self.unchecked = Some(response);
             return None;
         }
@@ -173,9 +172,9 @@ impl Client {
     async fn next(&mut self) -> Result<WatchMessage, Status> {
         loop {
             if let Some(response) = self.unchecked.take()
-                && let Some(told) = self.checked_message(response).await?
+                && let Some(message) = self.checked_message(response).await?
             {
-                return Ok(told);
+                return Ok(message);
             }
             let is_read = self.watch.waiting_count() < UNREAD_COUNT_MAX;
             let requests = self.requests.as_mut().filter(|_| is_read);
@@ -188,12 +187,12 @@ impl Client {
             tokio::select! {
                 response = self.watch.next() => {
                     let response = response.map_err(ended)?;
-                    if let Some(told) = self.checked_message(response).await? {
-                        return Ok(told);
+                    if let Some(message) = self.checked_message(response).await? {
+                        return Ok(message);
                     }
                 }
                 request = request => match request.map_err(unreadable)? {
-                    Some(request) => self.take(request).await.map_err(passing)?,
+                    Some(request) => self.handle(request).await.map_err(as_retryable)?,
                     None => self.requests = None,
                 },
             }
@@ -205,15 +204,15 @@ impl Client {
         &mut self,
         response: WatchResponse,
     ) -> Result<Option<WatchMessage>, Status> {
-        if !self.rights.is_up_to_date(&self.service) {
-            let lost = self.rights.renew(&self.service).await.map_err(passing)?;
+        if !self.permissions.is_up_to_date(&self.service) {
+            let lost = self.permissions.renew(&self.service).await.map_err(as_retryable)?;
             lost.into_iter().for_each(|watch_id| self.watch.cancel(watch_id));
         }
         Ok(self.message_of(response))
     }
 
     /// Handles one request.
-    async fn take(&mut self, request: pb::WatchRequest) -> Result<(), Status> {
+    async fn handle(&mut self, request: pb::WatchRequest) -> Result<(), Status> {
         self.service.0.edge.metrics.calls.on_stream_request("/etcdserverpb.Watch/Watch");
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
@@ -221,7 +220,7 @@ impl Client {
                 // Wait to catch up: stale permissions could reject a watcher permanently, and
                 // clients treat this server's revision as already seen.
                 self.service.ready(0).await?;
-                self.rights.admit(&self.service, &mut request).await?;
+                self.permissions.admit(&self.service, &mut request).await?;
                 if request.start_revision == 0 {
                     // "From now on" must not start at a stale revision.
                     self.service.caught_up().await?;
@@ -239,7 +238,7 @@ impl Client {
 
     /// Converts a response, or returns `None` if the client may not see it.
     fn message_of(&mut self, mut response: WatchResponse) -> Option<WatchMessage> {
-        let cancel_reason = self.rights.on_response(&mut response)?;
+        let cancel_reason = self.permissions.on_response(&mut response)?;
         self.count.on_response(response.created, response.canceled);
         let message = pb::WatchResponse {
             header: self.service.header(kvraft_base::Revision(response.revision)),
@@ -266,7 +265,7 @@ fn ended(end: StreamEnd) -> Status {
 
 /// Converts a transient error so that clients reopen the stream. etcd's clients give up after "no
 /// leader", and after "too many requests" unless its code is `Unavailable`.
-fn passing(status: Status) -> Status {
+fn as_retryable(status: Status) -> Status {
     match status.code() {
         Code::ResourceExhausted => Status::unavailable(status.message()),
         Code::Unavailable if status.message() == errors::NO_LEADER => errors::no_leader_now(),
@@ -299,9 +298,9 @@ mod tests {
     /// etcd's Go client cancels all watches of a stream after "no leader", and after non-retryable
     /// codes.
     #[test]
-    fn a_stream_ends_so_that_its_client_opens_it_again() {
+    fn transient_errors_make_clients_reopen_the_stream() {
         for failure in [Failure::NoLeader, Failure::LeaderChanged, Failure::Busy, Failure::NoRoom] {
-            let status = passing(errors::failed(failure));
+            let status = as_retryable(errors::failed(failure));
             assert_eq!(status.code(), Code::Unavailable);
             assert_ne!(status.message(), "etcdserver: no leader");
         }

@@ -10,8 +10,11 @@ use kvraft_proto::etcdserverpb::WatchResponse;
 use prost::Message as _;
 use tonic::Status;
 
-use super::{direct::put_prefix, watch::WatchMessage};
-use crate::runtime::watch::{LargeEvents, StreamEnd};
+use super::watch::WatchMessage;
+use crate::{
+    api::message::put_prefix,
+    runtime::watch::{LargeEvents, StreamEnd},
+};
 
 /// The default HTTP/2 frame size. Ready responses are batched until they fill a frame. Events that
 /// fill one alone are sent without copying.
@@ -20,13 +23,13 @@ const FRAME_SIZE_BYTES: usize = 16 << 10;
 /// Maximum size of a response without its events.
 const HEAD_SIZE_BYTES: usize = 64;
 
-/// Responses on their way, in order.
+/// Responses that wait to be sent, in order.
 pub(super) struct WatchFrames {
     /// Complete frames, which are sent first.
     ready: VecDeque<Bytes>,
     /// Encoded responses, to which more can be added.
     written: BytesMut,
-    /// The events of a large response, which leave after `ready`.
+    /// The events of a large response, which are sent after `ready`.
     large: LargeEvents,
     is_sending_large: bool,
 }
@@ -41,9 +44,8 @@ impl WatchFrames {
         self.ready.is_empty() && self.written.len() < FRAME_SIZE_BYTES
     }
 
-    pub(super) fn add(&mut self, told: WatchMessage) -> Result<(), Status> {
-        let (mut message, also, events) = told;
-        let is_shared = FRAME_SIZE_BYTES <= events.len();
+    pub(super) fn add(&mut self, (mut message, also, events): WatchMessage) -> Result<(), Status> {
+        let is_shared = events.len() >= FRAME_SIZE_BYTES;
         // `WatchStream` returns a large response separately for each of its watchers.
         let is_large = events.len() >= WatchOptions::LARGE_SIZE_BYTES && also.is_empty();
         let copied_size = if is_shared { 0 } else { events.len() };
@@ -56,7 +58,7 @@ impl WatchFrames {
             let size = header.len() + message.encoded_len() + events.len();
             put_prefix(size, &mut self.written)?;
             self.written.extend_from_slice(&header);
-            message.encode(&mut self.written).expect("it grows");
+            message.encode(&mut self.written).expect("the buffer grows as needed");
             // Events are the message's last field.
             if is_large {
                 self.ready.push_back(std::mem::take(&mut self.written).freeze());
@@ -98,13 +100,15 @@ mod tests {
     fn frames_are_the_messages_in_order() {
         let sizes = [10, FRAME_SIZE_BYTES, 0, 3 * FRAME_SIZE_BYTES, FRAME_SIZE_BYTES - 1, 7];
         let (mut frames, mut sent) = (new_frames(), Vec::new());
-        let mut told = sizes.iter().zip(1..).peekable();
-        while told.peek().is_some() {
+        let mut responses = sizes.iter().zip(1..).peekable();
+        while responses.peek().is_some() {
             while frames.has_room()
-                && let Some((size, revision)) = told.next()
+                && let Some((size, revision)) = responses.next()
             {
                 // A length-delimited field with the unknown number 15.
-                let events = [&[0x7a][..], &varint(*size), &vec![7; *size]].concat();
+                let field = vec![7_u8; *size];
+                let mut events = Vec::new();
+                prost::encoding::bytes::encode(15, &field, &mut events);
                 let header = Some(ResponseHeader { revision, ..Default::default() });
                 let message = WatchResponse { header, watch_id: revision, ..Default::default() };
                 frames.add((message, vec![0, i64::MAX], events.into())).unwrap();
@@ -128,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn large_events_leave_in_chunks_after_their_header() {
+    fn large_events_are_sent_in_chunks_after_their_header() {
         let events = Bytes::from(vec![7; 2 * WatchOptions::LARGE_SIZE_BYTES + 1]);
         let mut frames = new_frames();
         frames.add((WatchResponse::default(), Vec::new(), events.clone())).unwrap();
@@ -142,11 +146,5 @@ mod tests {
         let watching = kvraft_kv::Watching::new(WatchOptions::default());
         let (watchers, ..) = crate::runtime::watch::watchers(watching);
         WatchFrames::new(watchers.open().large_events())
-    }
-
-    fn varint(value: usize) -> Vec<u8> {
-        let mut bytes = Vec::new();
-        prost::encoding::encode_varint(value as u64, &mut bytes);
-        bytes
     }
 }

@@ -12,32 +12,32 @@ use bytes::Bytes;
 use kvraft_kv::{Action, Answer, AuthStatus, Query, Requester, WatchRequest, WatchResponse};
 use tonic::{Code, Status};
 
-use super::{Service, errors};
+use super::{Service, errors, expect_reply};
 use crate::runtime::request_memory::Urgency;
 
 /// First key and exclusive end.
 type Span = (Bytes, Bytes);
 
 /// A requested watcher: its key range, or the reason for its rejection.
-type Asked = Result<Span, String>;
+type RequestedWatcher = Result<Span, String>;
 
 /// An invalid start revision, which makes the creation fail.
 const NEVER: i64 = -1;
 
-pub(super) struct WatchRights {
+pub(super) struct WatchPermissions {
     /// The auth status against which the watchers were checked.
     status: AuthStatus,
     /// The client's identity and the auth revision at which it was verified.
     client: Requester,
     /// Watchers that are requested but not yet created, in order.
-    creating: VecDeque<Asked>,
+    creating: VecDeque<RequestedWatcher>,
     watched: HashMap<i64, Span>,
     /// Watchers that lost permission and whose cancellation is not sent yet. They receive no more
     /// events.
     denied: HashSet<i64>,
 }
 
-impl WatchRights {
+impl WatchPermissions {
     pub(super) fn new(status: AuthStatus) -> Self {
         Self {
             status,
@@ -69,18 +69,18 @@ impl WatchRights {
             self.creating.push_back(Ok(span));
             return Ok(());
         }
-        let asked = match self.judge(service, span).await {
+        let requested = match self.authorize(service, span).await {
             Ok(span) => Ok(span),
-            Err(status) => Err(refusal(&status).ok_or(status)?),
+            Err(status) => Err(cancel_reason(&status).ok_or(status)?),
         };
-        if asked.is_err() {
+        if requested.is_err() {
             request.start_revision = NEVER;
         }
-        self.creating.push_back(asked);
+        self.creating.push_back(requested);
         Ok(())
     }
 
-    async fn judge(&mut self, service: &Service, span: Span) -> Result<Span, Status> {
+    async fn authorize(&mut self, service: &Service, span: Span) -> Result<Span, Status> {
         // Every new watcher needs a token that is valid now.
         let client = service.identity(Urgency::Urgent).await?;
         let mut by = client.clone();
@@ -152,7 +152,7 @@ impl WatchRights {
         if response.canceled {
             self.watched.remove(&id);
             return match self.denied.remove(&id) {
-                true => refusal(&errors::permission_denied()),
+                true => cancel_reason(&errors::permission_denied()),
                 false => Some(response.cancel_reason.to_owned()),
             };
         }
@@ -170,16 +170,15 @@ impl Service {
             let query = Box::new(Query::CheckAccess(Action::Watch(spans.clone())));
             self.query_once(Box::new(Query::OnBehalfOf { by, query }), false)
         };
-        match self.ask_as(by, Urgency::Urgent, ask).await? {
-            Answer::Allowed { watchable, .. } => Ok(watchable),
-            other => unreachable!("a permission is asked for, not {other:?}"),
-        }
+        let answer = self.retry_as(by, Urgency::Urgent, ask).await?;
+        expect_reply!(Answer::Allowed { watchable, .. } = answer);
+        Ok(watchable)
     }
 }
 
 /// Formats a watcher's rejection as etcd does. Returns `None` for a transient error. The stream
 /// then ends and the client reopens it, whereas a rejected watcher is never retried.
-pub(super) fn refusal(status: &Status) -> Option<String> {
+pub(super) fn cancel_reason(status: &Status) -> Option<String> {
     let code = match status.code() {
         Code::InvalidArgument => "InvalidArgument",
         Code::PermissionDenied => "PermissionDenied",
@@ -195,15 +194,15 @@ mod tests {
 
     /// Watchers that share a response may have different permissions.
     #[test]
-    fn only_who_may_watch_is_told() {
-        let mut rights = WatchRights::new(AuthStatus { enabled: true, revision: 1 });
-        rights.denied.extend([1, 3]);
-        let mut told = |watch_id, also| {
+    fn denied_watchers_receive_no_events() {
+        let mut permissions = WatchPermissions::new(AuthStatus { enabled: true, revision: 1 });
+        permissions.denied.extend([1, 3]);
+        let mut recipients = |watch_id, also| {
             let mut response = WatchResponse { watch_id, also, ..WatchResponse::default() };
-            rights.on_response(&mut response).map(|_| (response.watch_id, response.also))
+            permissions.on_response(&mut response).map(|_| (response.watch_id, response.also))
         };
-        assert_eq!(told(2, vec![1, 4, 3]), Some((2, vec![4])));
-        assert_eq!(told(1, vec![2, 3, 4]), Some((4, vec![2])));
-        assert_eq!(told(1, vec![3]), None);
+        assert_eq!(recipients(2, vec![1, 4, 3]), Some((2, vec![4])));
+        assert_eq!(recipients(1, vec![2, 3, 4]), Some((4, vec![2])));
+        assert_eq!(recipients(1, vec![3]), None);
     }
 }

@@ -11,12 +11,12 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, BufReader},
     net::{TcpStream, UnixStream},
-    sync::Semaphore,
+    sync::{OwnedSemaphorePermit, Semaphore},
 };
 use tokio_io_timeout::TimeoutWriter;
 
 use crate::{
-    api::{auth::ClientName, transport::authority::Lenient},
+    api::{auth::ClientName, transport::authority::AuthorityRewriter},
     config::TlsMode,
     net::listener::{Listener, LogThrottle, Port, RejectionLog, Remote, Socket},
     os::open_files::{PROBES_MAX, clients_max, open_files_max},
@@ -35,6 +35,15 @@ const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The first byte of every TLS connection: the record type `handshake` (RFC 8446 §5.1).
 const TLS_HANDSHAKE: u8 = 22;
+
+/// An accepted client connection.
+pub(crate) struct Connection {
+    pub(super) stream: AuthorityRewriter<Stream>,
+    /// The client's identity, which the TLS handshake completes.
+    pub(super) client: ClientName,
+    /// Counts the connection against its limit.
+    pub(super) permit: OwnedSemaphorePermit,
+}
 
 /// A connection limit, shared by all ports that hold a clone.
 #[derive(Clone)]
@@ -78,7 +87,7 @@ pub(crate) fn clients(
     mode: TlsMode,
     gate: Option<Arc<ClientGate>>,
     permits: &ConnectionPermits,
-) -> impl futures::Stream<Item = Lenient<Stream>> + use<> {
+) -> impl futures::Stream<Item = Connection> + use<> {
     let ConnectionPermits { free: permits, limit } = permits.clone();
     let listener = Listener::new(vec![port], "clients");
     let gate = gate.filter(|_| mode != TlsMode::Off);
@@ -100,8 +109,8 @@ pub(crate) fn clients(
                             handshake(gate, mode, stream, address, name.clone())
                         }
                     };
-                    let stream = Lenient::new(stream, FIRST_BYTE_TIMEOUT, permit).named(name);
-                    return Some((stream, (listener, full)));
+                    let stream = AuthorityRewriter::new(stream, FIRST_BYTE_TIMEOUT);
+                    return Some((Connection { stream, client: name, permit }, (listener, full)));
                 }
                 if let Some(count) = full.add() {
                     tracing::warn!(count, "{limit}");

@@ -23,7 +23,7 @@
 
 use std::{
     future::poll_fn,
-    io::{self, ErrorKind, IoSlice},
+    io::{self, ErrorKind},
     ops::Range,
     pin::Pin,
     task::{Context, Poll, ready},
@@ -32,69 +32,55 @@ use std::{
 
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    sync::OwnedSemaphorePermit,
     time::{Sleep, sleep},
 };
-use tonic::{codegen::http::uri::Authority, transport::server::Connected};
+use tonic::codegen::http::uri::Authority;
 
-use crate::api::auth::ClientName;
-
-/// A connection wrapper that rewrites a malformed `:authority`.
+/// A reader that rewrites a malformed `:authority`.
 #[derive(Debug)]
-pub(crate) struct Lenient<S> {
+pub(crate) struct AuthorityRewriter<S> {
     stream: S,
     /// `None` once scanning has finished.
     scan: Option<Scan>,
-    /// Buffered input. The bytes from `given` on are unread.
-    held: Vec<u8>,
-    given: usize,
+    /// Buffered input. The bytes from `consumed` on are unread.
+    buffer: Vec<u8>,
+    consumed: usize,
     /// Whether the client uses HTTP/2, once that is known.
     is_http2: Option<bool>,
     /// The timeout for the client to start sending HTTP. `None` once it has.
-    patience: Option<Pin<Box<Sleep>>>,
-    /// The connection limit permit, held for the connection's lifetime.
-    _place: Option<OwnedSemaphorePermit>,
-    name: ClientName,
+    idle_timeout: Option<Pin<Box<Sleep>>>,
 }
 
-impl<S> Lenient<S> {
-    /// `patience` is the timeout for detecting the client's protocol.
-    pub(crate) fn new(
-        stream: S,
-        patience: Duration,
-        place: impl Into<Option<OwnedSemaphorePermit>>,
-    ) -> Self {
-        Self {
-            stream,
-            scan: Some(Scan::default()),
-            held: Vec::new(),
-            given: 0,
-            is_http2: None,
-            patience: Some(Box::pin(sleep(patience))),
-            _place: place.into(),
-            name: ClientName::default(),
-        }
+impl<S> AuthorityRewriter<S> {
+    /// `timeout` limits the time for detecting the client's protocol.
+    pub(super) fn new(stream: S, timeout: Duration) -> Self {
+        let (scan, idle_timeout) = (Some(Scan::default()), Some(Box::pin(sleep(timeout))));
+        Self { stream, scan, buffer: Vec::new(), consumed: 0, is_http2: None, idle_timeout }
     }
 
-    /// Sets the client identity, which the handshake completes.
-    pub(crate) fn named(self, name: ClientName) -> Self {
-        Self { name, ..self }
-    }
-
-    /// The client identity, including its certificate's name.
-    pub(crate) fn client_name(&self) -> ClientName {
-        self.name.clone()
+    /// Returns the connection with rewritten input and unchanged output. Call it after the TLS
+    /// handshake, which determines whether the stream supports vectored writes.
+    pub(super) fn into_duplex(self) -> impl AsyncRead + AsyncWrite + use<S>
+    where
+        S: AsyncRead + AsyncWrite,
+    {
+        let Self { stream, scan, buffer, consumed, is_http2, idle_timeout } = self;
+        let (stream, writer) = tokio::io::split(stream);
+        tokio::io::join(
+            AuthorityRewriter { stream, scan, buffer, consumed, is_http2, idle_timeout },
+            writer,
+        )
     }
 
     /// Copies scanned bytes to `to`.
-    fn give(&mut self, to: &mut ReadBuf<'_>) {
-        let ready = self.scan.as_ref().map_or(self.held.len(), |scan| scan.passed);
-        let size = (ready - self.given).min(to.remaining());
-        to.put_slice(&self.held[self.given..self.given + size]);
-        self.given += size;
-        if self.given == self.held.len() {
-            self.held = Vec::new();
-            self.given = 0;
+    fn copy_scanned(&mut self, to: &mut ReadBuf<'_>) {
+        let ready = self.scan.as_ref().map_or(self.buffer.len(), |scan| scan.passed);
+        let size = (ready - self.consumed).min(to.remaining());
+        to.put_slice(&self.buffer[self.consumed..self.consumed + size]);
+        self.consumed += size;
+        if self.consumed == self.buffer.len() {
+            self.buffer = Vec::new();
+            self.consumed = 0;
             if let Some(scan) = &mut self.scan {
                 scan.passed = 0;
             }
@@ -102,11 +88,11 @@ impl<S> Lenient<S> {
     }
 
     fn has_ready(&self) -> bool {
-        self.given < self.scan.as_ref().map_or(self.held.len(), |scan| scan.passed)
+        self.consumed < self.scan.as_ref().map_or(self.buffer.len(), |scan| scan.passed)
     }
 }
 
-impl<S: AsyncRead + Unpin> Lenient<S> {
+impl<S: AsyncRead + Unpin> AuthorityRewriter<S> {
     /// Waits for the client's first bytes, and returns whether it uses HTTP/2. The bytes are not
     /// consumed.
     pub(crate) async fn speaks_http2(&mut self) -> io::Result<bool> {
@@ -115,29 +101,29 @@ impl<S: AsyncRead + Unpin> Lenient<S> {
                 if let Some(is_http2) = self.is_http2 {
                     return Poll::Ready(Ok(is_http2));
                 }
-                ready!(self.poll_look(context))?;
+                ready!(self.poll_scan(context))?;
             }
         })
         .await
     }
 
     /// Reads and scans the available input.
-    fn poll_look(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_scan(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let Some(scan) = &mut self.scan else { return Poll::Ready(Ok(())) };
         let mut space = [0; READ_SIZE_BYTES];
         let mut read = ReadBuf::new(&mut space);
         if Pin::new(&mut self.stream).poll_read(context, &mut read)?.is_pending() {
-            if let Some(patience) = &mut self.patience {
-                ready!(patience.as_mut().poll(context));
+            if let Some(idle_timeout) = &mut self.idle_timeout {
+                ready!(idle_timeout.as_mut().poll(context));
                 return Poll::Ready(Err(ErrorKind::TimedOut.into()));
             }
             return Poll::Pending;
         }
-        self.held.extend_from_slice(read.filled());
-        let is_over = read.filled().is_empty() || scan.advance(&mut self.held) == Next::Done;
+        self.buffer.extend_from_slice(read.filled());
+        let is_over = read.filled().is_empty() || scan.advance(&mut self.buffer) == Next::Done;
         if scan.preface_seen || is_over {
             self.is_http2.get_or_insert(scan.preface_seen);
-            self.patience = None;
+            self.idle_timeout = None;
         }
         if is_over {
             self.scan = None;
@@ -146,7 +132,7 @@ impl<S: AsyncRead + Unpin> Lenient<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Lenient<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for AuthorityRewriter<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -157,51 +143,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for Lenient<S> {
             if this.scan.is_none() {
                 return Pin::new(&mut this.stream).poll_read(context, to);
             }
-            ready!(this.poll_look(context))?;
+            ready!(this.poll_scan(context))?;
             if this.scan.is_none() && !this.has_ready() {
                 return Poll::Ready(Ok(()));
             }
         }
-        this.give(to);
+        this.copy_scanned(to);
         Poll::Ready(Ok(()))
     }
-}
-
-impl<S: AsyncWrite + Unpin> AsyncWrite for Lenient<S> {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        parts: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, parts)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
-    }
-}
-
-/// No service uses the connection info.
-impl<S> Connected for Lenient<S> {
-    type ConnectInfo = ();
-
-    fn connect_info(&self) {}
 }
 
 /// Whether scanning continues.
@@ -219,15 +168,15 @@ struct Scan {
     /// Remaining bytes of the current frame, which are skipped.
     skip: usize,
     preface_seen: bool,
-    mended: bool,
+    has_rewritten: bool,
 }
 
 impl Scan {
     /// Scans the buffered input.
-    fn advance(&mut self, held: &mut [u8]) -> Next {
+    fn advance(&mut self, buffer: &mut [u8]) -> Next {
         if !self.preface_seen {
-            let size = held.len().min(PREFACE.len());
-            if held[..size] != PREFACE[..size] {
+            let size = buffer.len().min(PREFACE.len());
+            if buffer[..size] != PREFACE[..size] {
                 return Next::Done;
             }
             if size < PREFACE.len() {
@@ -237,10 +186,10 @@ impl Scan {
             self.passed = size;
         }
         loop {
-            let skipped = self.skip.min(held.len() - self.passed);
+            let skipped = self.skip.min(buffer.len() - self.passed);
             self.passed += skipped;
             self.skip -= skipped;
-            let Some((head, rest)) = held[self.passed..].split_at_mut_checked(FRAME_HEAD_SIZE)
+            let Some((head, rest)) = buffer[self.passed..].split_at_mut_checked(FRAME_HEAD_SIZE)
             else {
                 return Next::More;
             };
@@ -257,8 +206,8 @@ impl Scan {
             let Some(payload) = rest.get_mut(..size) else {
                 return Next::More;
             };
-            self.mended |= mend(payload, head[4]);
-            if !self.mended {
+            self.has_rewritten |= rewrite(payload, head[4]);
+            if !self.has_rewritten {
                 return Next::Done;
             }
             self.passed += FRAME_HEAD_SIZE + size;
@@ -267,20 +216,20 @@ impl Scan {
 }
 
 /// Rewrites a malformed authority in a header block. Returns whether it did.
-fn mend(payload: &mut [u8], flags: u8) -> bool {
+fn rewrite(payload: &mut [u8], flags: u8) -> bool {
     let padding = usize::from(flags & PADDED != 0);
     let priority = if flags & PRIORITY == 0 { 0 } else { 5 };
     let Some(block) = payload.get_mut(padding + priority..) else { return false };
-    match odd_authority(block) {
-        Some(Odd::Value(value)) => block[value].fill(NO_HOST),
-        Some(Odd::Name(at)) => block[at] = SET_COOKIE,
+    match find_malformed_authority(block) {
+        Some(Malformed::Value(value)) => block[value].fill(NO_HOST),
+        Some(Malformed::Name(at)) => block[at] = SET_COOKIE,
         None => return false,
     }
     true
 }
 
 /// The part to rewrite in an `:authority` that the library would reject.
-enum Odd {
+enum Malformed {
     /// The range of the plain-text value.
     Value(Range<usize>),
     /// The offset of the name, at the start of the field.
@@ -288,7 +237,7 @@ enum Odd {
 }
 
 /// Finds a malformed `:authority` in a header block (RFC 7541 §6).
-fn odd_authority(block: &[u8]) -> Option<Odd> {
+fn find_malformed_authority(block: &[u8]) -> Option<Malformed> {
     let mut next = 0;
     while let Some(&first) = block.get(next) {
         let at = next;
@@ -304,20 +253,20 @@ fn odd_authority(block: &[u8]) -> Option<Odd> {
         }
         let is_authority = match name {
             // gRPC's C library sends literal names even if they are in the table.
-            0 => text(block, &mut next)? == (b":authority".as_slice(), false),
+            0 => read_string(block, &mut next)? == (b":authority".as_slice(), false),
             name => name == 1,
         };
-        let (value, is_huffman) = text(block, &mut next)?;
+        let (value, is_huffman) = read_string(block, &mut next)?;
         if !is_authority {
             continue;
         }
         if !is_huffman && !value.is_empty() {
             let value_at = next - value.len();
-            return Authority::try_from(value).is_err().then_some(Odd::Value(value_at..next));
+            return Authority::try_from(value).is_err().then_some(Malformed::Value(value_at..next));
         }
         let is_followed = block.get(next).is_some_and(|&field| is_pseudo(field));
-        let is_odd = first == AUTHORITY && !is_followed && !is_plain_huffman(value);
-        return is_odd.then_some(Odd::Name(at));
+        let is_malformed = first == AUTHORITY && !is_followed && !is_plain_huffman(value);
+        return is_malformed.then_some(Malformed::Name(at));
     }
     None
 }
@@ -361,7 +310,7 @@ fn is_plain_huffman(value: &[u8]) -> bool {
 }
 
 /// Reads a string and its Huffman flag (RFC 7541 §5.2), and advances `at`.
-fn text<'a>(block: &'a [u8], at: &mut usize) -> Option<(&'a [u8], bool)> {
+fn read_string<'a>(block: &'a [u8], at: &mut usize) -> Option<(&'a [u8], bool)> {
     let is_huffman = block.get(*at)? & 0x80 != 0;
     let size = number(block, at, 7)?;
     let text = block.get(*at..)?.get(..size)?;

@@ -11,145 +11,129 @@ mod write_buffer;
 
 use std::{convert::Infallible, time::Duration};
 
-use futures::{Stream, StreamExt as _};
+use futures::{FutureExt as _, Stream, StreamExt as _};
 use hyper::{body::Incoming, rt::Timer, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    sync::watch,
     task::JoinSet,
 };
+use tokio_util::sync::CancellationToken;
 use tonic::{
     body::Body,
-    codegen::{
-        Service as _,
-        http::{Method, Request, Response},
-    },
+    codegen::http::{Method, Request, Response},
 };
 
 pub use http2::CLIENT_STREAMS_MAX;
 
 use self::half_close::EofGate;
-use super::{authority::Lenient, gateway};
-use crate::api::services::Front;
-
-type Connection = Lenient<kvraft_tls::Stream>;
+use super::{Endpoint, accept::Connection, gateway};
+use crate::api::dispatch::Dispatcher;
 
 /// Serves until shutdown, then waits for in-flight requests. Dropping the future aborts them.
-pub(crate) async fn serve(
+pub(in crate::api) async fn serve(
     connections: impl Stream<Item = Connection>,
-    front: Front,
-    stopping: watch::Receiver<bool>,
+    endpoint: Endpoint,
+    stopping: CancellationToken,
 ) {
-    let serve = |connection| serve_one(connection, front.clone(), stopping.clone());
-    accept(connections, stopping.clone(), serve).await;
+    let serve = |connection| serve_client(connection, endpoint.clone(), stopping.clone());
+    spawn_each(connections.map(serve), &stopping).await;
 }
 
 /// Serves a metrics port, which offers only [`gateway::probe`].
-pub(crate) async fn serve_probes(
+pub(in crate::api) async fn serve_probes(
     connections: impl Stream<Item = Connection>,
-    front: Front,
-    stopping: watch::Receiver<bool>,
+    dispatcher: Dispatcher,
+    stopping: CancellationToken,
 ) {
-    let serve = |connection| serve_prober(connection, front.clone(), stopping.clone());
-    accept(connections, stopping.clone(), serve).await;
+    let serve = |connection| serve_prober(connection, dispatcher.clone(), stopping.clone());
+    spawn_each(connections.map(serve), &stopping).await;
 }
 
-async fn accept<F: Future<Output = ()> + Send + 'static>(
-    connections: impl Stream<Item = Connection>,
-    mut stopped: watch::Receiver<bool>,
-    serve: impl Fn(Connection) -> F,
+async fn spawn_each<F: Future<Output = anyhow::Result<()>> + Send + 'static>(
+    connections: impl Stream<Item = F>,
+    stopping: &CancellationToken,
 ) {
-    let mut served = JoinSet::new();
-    {
-        let mut connections = std::pin::pin!(connections);
-        loop {
-            tokio::select! {
-                Some(connection) = connections.next() => {
-                    served.spawn(serve(connection));
-                }
-                // A panic in the task would have ended the process.
-                Some(_) = served.join_next() => {}
-                _ = stopped.wait_for(|stop| *stop) => break,
-            }
+    let (mut connections, mut tasks) = (Box::pin(connections), JoinSet::new());
+    loop {
+        tokio::select! {
+            Some(connection) = connections.next() => drop(tasks.spawn(connection)),
+            // A panic in the task would have ended the process.
+            Some(ended) = tasks.join_next() => if let Ok(Err(error)) = ended {
+                tracing::debug!("client connection failed: {error:#}");
+            },
+            () = stopping.cancelled() => break,
         }
     }
-    while served.join_next().await.is_some() {}
+    // Closes the ports.
+    drop(connections);
+    while tasks.join_next().await.is_some() {}
 }
 
-async fn serve_one(mut connection: Connection, front: Front, mut stopping: watch::Receiver<bool>) {
-    let Some(is_http2) = speaks_http2(&mut connection, &mut stopping).await else { return };
-    let front = front.of_client(connection.client_name());
-    let connection = front.edge().metrics.counted(connection);
-    let ended = match is_http2 {
-        true => http2::serve(connection, front, stopping).await.map_err(anyhow::Error::from),
-        false => {
-            let answer = move |request| front.clone().call(request);
-            serve_http1(connection, answer, stopping).await.map_err(anyhow::Error::from)
-        }
+async fn serve_client(
+    connection: Connection,
+    mut endpoint: Endpoint,
+    stopping: CancellationToken,
+) -> anyhow::Result<()> {
+    let Connection { mut stream, client, permit: _permit } = connection;
+    let Some(Ok(is_http2)) = stopping.run_until_cancelled(stream.speaks_http2()).await else {
+        return Ok(());
     };
-    if let Err(error) = ended {
-        tracing::debug!("a client's connection has ended: {error:#}");
+    endpoint.dispatcher = endpoint.dispatcher.for_client(client);
+    let stream = endpoint.dispatcher.state().edge.metrics.counted(stream.into_duplex());
+    if is_http2 {
+        return Ok(http2::serve(stream, endpoint, stopping).await?);
     }
+    Ok(serve_http1(stream, move |request| endpoint.clone().serve(request), stopping).await?)
 }
 
 async fn serve_prober(
-    mut connection: Connection,
-    front: Front,
-    mut stopping: watch::Receiver<bool>,
-) {
-    let Some(is_http2) = speaks_http2(&mut connection, &mut stopping).await else { return };
-    let answer = move |request| {
-        let front = front.clone();
-        async move { Ok::<_, Infallible>(gateway::probe(front, request).await) }
+    connection: Connection,
+    dispatcher: Dispatcher,
+    stopping: CancellationToken,
+) -> anyhow::Result<()> {
+    let Connection { mut stream, permit: _permit, .. } = connection;
+    let Some(Ok(is_http2)) = stopping.run_until_cancelled(stream.speaks_http2()).await else {
+        return Ok(());
     };
-    let ended = if is_http2 {
-        let service = service_fn(move |request: Request<Incoming>| answer(request.map(Body::new)));
-        let settings = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
-        tokio::select! {
-            ended = settings.serve_connection(TokioIo::new(connection), service) => ended,
-            _ = stopping.wait_for(|stop| *stop) => Ok(()),
-        }
-    } else {
-        serve_http1(connection, answer, stopping).await
+    let probe = move |request: Request<Body>| {
+        let dispatcher = dispatcher.clone();
+        async move { gateway::probe(&dispatcher, request).await }
     };
-    if let Err(error) = ended {
-        tracing::debug!(%error, "a connection to the metrics port has failed");
+    if !is_http2 {
+        return Ok(serve_http1(stream.into_duplex(), probe, stopping).await?);
     }
-}
-
-/// `None`: the connection has failed, or the server is stopping.
-async fn speaks_http2(
-    connection: &mut Connection,
-    stopping: &mut watch::Receiver<bool>,
-) -> Option<bool> {
+    let service = service_fn(move |request: Request<Incoming>| {
+        probe(request.map(Body::new)).map(Ok::<_, Infallible>)
+    });
+    let settings = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
     tokio::select! {
-        is_http2 = connection.speaks_http2() => is_http2.ok(),
-        _ = stopping.wait_for(|stop| *stop) => None,
+        ended = settings.serve_connection(TokioIo::new(stream.into_duplex()), service) => Ok(ended?),
+        () = stopping.cancelled() => Ok(()),
     }
 }
 
-async fn serve_http1<F: Future<Output = Result<Response<Body>, Infallible>>>(
+async fn serve_http1<F: Future<Output = Response<Body>>>(
     connection: impl AsyncRead + AsyncWrite + Unpin,
-    answer: impl Fn(Request<Body>) -> F,
-    mut stopping: watch::Receiver<bool>,
+    handle: impl Fn(Request<Body>) -> F,
+    stopping: CancellationToken,
 ) -> Result<(), hyper::Error> {
     let gate = EofGate::default();
     let connection = gate.wrap(connection);
     let service = service_fn(move |request: Request<Incoming>| {
         // Only gateway calls use POST. Every other request is answered within a bounded time.
         let guard = (request.method() != Method::POST).then(|| gate.hold());
-        let answering = answer(request.map(Body::new));
+        let response = handle(request.map(Body::new));
         async move {
             let _guard = guard;
-            answering.await
+            Ok::<_, Infallible>(response.await)
         }
     });
     let serving = http1_settings(TokioTimer::new());
     let mut serving = std::pin::pin!(serving.serve_connection(TokioIo::new(connection), service));
     tokio::select! {
         ended = &mut serving => return ended,
-        _ = stopping.wait_for(|stop| *stop) => serving.as_mut().graceful_shutdown(),
+        () = stopping.cancelled() => serving.as_mut().graceful_shutdown(),
     }
     serving.await
 }

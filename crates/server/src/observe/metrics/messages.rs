@@ -5,7 +5,7 @@ const PREFIX_SIZE: usize = 5;
 
 /// Finds message boundaries in the data frames of one direction of a stream.
 #[derive(Default)]
-pub(super) struct MessageCounter {
+pub(crate) struct MessageCounter {
     prefix: [u8; PREFIX_SIZE],
     prefix_len: usize,
     /// Bytes of the current message that have not passed yet.
@@ -13,8 +13,21 @@ pub(super) struct MessageCounter {
 }
 
 impl MessageCounter {
+    /// Returns the number of bytes seen of the current message, or 0 between messages.
+    pub(crate) fn incomplete_size(&self) -> usize {
+        if self.remaining == 0 {
+            return self.prefix_len;
+        }
+        PREFIX_SIZE + self.declared_size() - self.remaining
+    }
+
+    fn declared_size(&self) -> usize {
+        let [_, size @ ..] = self.prefix;
+        u32::from_be_bytes(size) as usize
+    }
+
     /// Returns the number of messages whose prefix ends in `data`.
-    pub(super) fn count(&mut self, mut data: &[u8]) -> u64 {
+    pub(crate) fn count(&mut self, mut data: &[u8]) -> u64 {
         let mut count = 0;
         loop {
             let skipped = self.remaining.min(data.len());
@@ -23,8 +36,7 @@ impl MessageCounter {
             (self.prefix[self.prefix_len], data) = (*byte, rest);
             self.prefix_len += 1;
             if self.prefix_len == PREFIX_SIZE {
-                let [_, size @ ..] = self.prefix;
-                (self.prefix_len, self.remaining) = (0, u32::from_be_bytes(size) as usize);
+                (self.prefix_len, self.remaining) = (0, self.declared_size());
                 count += 1;
             }
         }

@@ -5,16 +5,14 @@
 //! The state machine is the real one. Everything runs on one thread, and seeded numbers of yields
 //! simulate time.
 
-use std::{
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use kvraft_base::{
     Damage, Entry, EntryKind, Index, MemberId, Prng, Records, RowVisitor, TableId, Term, Ticket,
 };
 use kvraft_kv::{Command, Kv, Origin, VERSION_LEASES};
+use parking_lot::Mutex;
 use tokio::task::{JoinHandle, JoinSet, yield_now};
 
 use super::*;
@@ -66,7 +64,7 @@ impl Cluster {
     }
 
     fn apply(&self, request: Request) -> Result<Response, Status> {
-        let kv = &mut self.0.lock().unwrap().kv;
+        let kv = &mut self.0.lock().kv;
         let index = kv.applied().index.next();
         let origin = Origin { member: MemberId(1), incarnation: 1, ticket: Ticket(index.0) };
         let command = Command::new(origin, 0, request).encode();
@@ -76,7 +74,7 @@ impl Cluster {
     }
 
     fn below(&self, bound: u64) -> u64 {
-        self.0.lock().unwrap().prng.below(bound)
+        self.0.lock().prng.below(bound)
     }
 
     /// One request in ten goes to a server that is temporarily partitioned.
@@ -122,7 +120,7 @@ impl Store for Cluster {
 
     async fn read(&self, range: RangeRequest) -> Result<(Revision, Option<KeyValue>), Status> {
         let query = Query::Range(range);
-        let ask = |cluster: &Self| cluster.0.lock().unwrap().kv.query(&NoTable, &query);
+        let ask = |cluster: &Self| cluster.0.lock().kv.query(&NoTable, &query);
         match self.ask(ask).await?.unwrap().unwrap() {
             Answer::Range(mut range) => Ok((range.revision, range.kvs.pop())),
             other => panic!("{other:?}"),
@@ -134,7 +132,7 @@ impl Store for Cluster {
         Ok(())
     }
 
-    async fn rest(&self) -> bool {
+    async fn wait_before_retry(&self) -> bool {
         self.pause().await;
         true
     }
@@ -176,7 +174,7 @@ async fn compete(cluster: Cluster, lease: i64) {
                 let (store, name) = (cluster.clone(), Bytes::from_static(b"name"));
                 async move {
                     let won = wait_for_turn(&store, &name, lease, Bytes::new()).await;
-                    won.ok().flatten().map(|(place, _)| place.key.clone())
+                    won.ok().flatten().map(|(entry, _)| entry.key.clone())
                 }
             };
             let (is_noticed, count) = (cluster.below(3) != 0, 1 + cluster.below(2));
@@ -184,10 +182,10 @@ async fn compete(cluster: Cluster, lease: i64) {
                 break key;
             }
         };
-        let before = cluster.0.lock().unwrap().holder.replace(lease);
+        let before = cluster.0.lock().holder.replace(lease);
         assert_eq!(before, None, "{lease} was given the lock, too");
         turns(cluster.below(100)).await;
-        cluster.0.lock().unwrap().holder = None;
+        cluster.0.lock().holder = None;
         let unlock = || {
             let (store, key) = (cluster.clone(), key.clone());
             async move { unlock(&store, &key).await.ok() }
@@ -213,12 +211,14 @@ async fn locks_have_one_holder() {
             }
         }
     };
-    tokio::time::timeout(Duration::from_secs(300), test).await.expect("everybody has a turn");
+    tokio::time::timeout(Duration::from_secs(300), test)
+        .await
+        .expect("every client acquires the lock");
 }
 
 /// A client that stops waiting leaves no key behind, even if delete requests are lost.
 #[tokio::test]
-async fn who_gives_up_holds_up_nobody() {
+async fn cancelled_waiter_does_not_block_the_queue() {
     let name = Bytes::from_static(b"name");
     for seed in 0..SEED_COUNT / 4 {
         let cluster = Cluster::new(seed);
@@ -229,13 +229,13 @@ async fn who_gives_up_holds_up_nobody() {
         let put = PutRequest { key, lease: 1, ..PutRequest::default() };
         cluster.apply(Request::Put(put)).unwrap();
         let entered = enter(cluster.clone(), name.clone(), 2, Bytes::new()).await;
-        let Ok(place) = entered else { continue };
-        assert!(!place.is_first);
-        drop(place);
+        let Ok(entry) = entered else { continue };
+        assert!(!entry.is_first);
+        drop(entry);
         // Longer than any request and its retries take.
         turns(10_000).await;
         let left = Query::Lease { lease: 2 };
-        let left = cluster.0.lock().unwrap().kv.query(&NoTable, &left).unwrap().unwrap();
+        let left = cluster.0.lock().kv.query(&NoTable, &left).unwrap().unwrap();
         let Answer::Lease(left) = left else { panic!("{left:?}") };
         assert!(left.keys.is_empty(), "seed {seed}: {:?}", left.keys);
     }
@@ -244,7 +244,7 @@ async fn who_gives_up_holds_up_nobody() {
 /// Proclaiming without a lease keeps the existing one. Otherwise no other candidate would ever be
 /// elected.
 #[tokio::test]
-async fn a_place_keeps_its_lease() {
+async fn queue_entry_keeps_its_lease() {
     let cluster = Cluster::new(1);
     cluster.apply(Request::GrantLease { lease: 1, ttl_s: 60 }).unwrap();
     let key = Bytes::from_static(b"name/1");
@@ -252,7 +252,7 @@ async fn a_place_keeps_its_lease() {
     let Response::Put(put) = cluster.apply(Request::Put(put)).unwrap() else { panic!() };
     let value = Bytes::from_static(b"new");
     while rewrite(&cluster, &key, put.revision, 0, Some(value.clone())).await.is_err() {}
-    let kept = cluster.0.lock().unwrap().kv.query(&NoTable, &Query::Range(get(&key)));
+    let kept = cluster.0.lock().kv.query(&NoTable, &Query::Range(get(&key)));
     let Answer::Range(kept) = kept.unwrap().unwrap() else { panic!() };
     assert_eq!((&kept.kvs[0].value, kept.kvs[0].lease), (&value, 1));
 }

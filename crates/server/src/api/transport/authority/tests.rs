@@ -6,7 +6,7 @@ use kvraft_base::Prng;
 use kvraft_fuzzing::mutated;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::{Lenient, NO_HOST, PREFACE};
+use super::{AuthorityRewriter, NO_HOST, PREFACE};
 
 /// A timeout that no test reaches, even on a busy machine.
 const TEST_TIME_MAX: Duration = Duration::from_secs(60);
@@ -28,7 +28,7 @@ const CAPTURED_LIST: &[u8] = b"@\x05:path\x1e/etcdserverpb.Lease/LeaseGrant\
 /// Returns the bytes that a server reads when `sent` is written in fragments of `size`.
 async fn passed(sent: &[u8], size: usize) -> Vec<u8> {
     let (mut client, server) = tokio::io::duplex(size);
-    let mut server = Lenient::new(server, TEST_TIME_MAX, None);
+    let mut server = AuthorityRewriter::new(server, TEST_TIME_MAX);
     let mut read = Vec::new();
     let write = async {
         client.write_all(sent).await.unwrap();
@@ -60,7 +60,7 @@ async fn is_changed(value: &[u8], is_huffman: bool) -> bool {
 }
 
 #[tokio::test]
-async fn captured_url_goes_to_another_header_whatever_the_pieces() {
+async fn url_authority_is_renamed_for_any_fragment_size() {
     let sent = [PREFACE, CAPTURED].concat();
     let mut expected = sent.clone();
     let at = sent.windows(3).position(|bytes| bytes == [0x41, 0x90, 0x9d]).unwrap();
@@ -70,8 +70,8 @@ async fn captured_url_goes_to_another_header_whatever_the_pieces() {
     }
     // A second block with the same authority is rewritten too, because header tables evict entries.
     let twice = [&sent[..], &CAPTURED[18..]].concat();
-    let mended = passed(&twice, 64).await;
-    assert_eq!(mended.windows(3).filter(|bytes| *bytes == [0x77, 0x90, 0x9d]).count(), 2);
+    let rewritten = passed(&twice, 64).await;
+    assert_eq!(rewritten.windows(3).filter(|bytes| *bytes == [0x77, 0x90, 0x9d]).count(), 2);
 }
 
 #[tokio::test]
@@ -86,7 +86,7 @@ async fn captured_list_is_overwritten() {
 
 /// Covers both plain and Huffman-coded values.
 #[tokio::test]
-async fn odd_authorities_are_changed_and_others_stay() {
+async fn only_malformed_authorities_are_rewritten() {
     let cases: [(&[u8], &[u8], bool); 6] = [
         (b"127.0.0.1:2379", b"\x08\x9d\x5c\x0b\x81\x70\xdc\x13\x2e\xbf", false),
         (b"ZX-y_B.example:80", b"\xfd\xfc\x5b\xd4\x57\x57\x2f\x91\xd3\x5d\x05\xb8\xf0\x3f", false),
@@ -100,15 +100,15 @@ async fn odd_authorities_are_changed_and_others_stay() {
             true,
         ),
     ];
-    for (plain, huffman, is_odd) in cases {
+    for (plain, huffman, is_malformed) in cases {
         let name = String::from_utf8_lossy(plain);
-        assert_eq!(is_changed(plain, false).await, is_odd, "{name:?}");
-        assert_eq!(is_changed(huffman, true).await, is_odd, "{name:?} in Huffman's code");
+        assert_eq!(is_changed(plain, false).await, is_malformed, "{name:?}");
+        assert_eq!(is_changed(huffman, true).await, is_malformed, "{name:?} Huffman-coded");
     }
 }
 
 #[tokio::test]
-async fn padding_and_priority_are_not_taken_for_headers() {
+async fn padding_and_priority_are_skipped() {
     let field = [&[0x41, 11], &b"http://a:80"[..]].concat();
     let block = [&[2, 0, 0, 0, 0, 7, 0x83], &field[..], &[0x40, 1, b'x', 1, b'y', 0, 0]].concat();
     let read = passed(&request(&block, 0x04 | 0x08 | 0x20), 5).await;
@@ -118,20 +118,20 @@ async fn padding_and_priority_are_not_taken_for_headers() {
 
 /// The timeout applies only until the client starts sending.
 #[tokio::test]
-async fn silent_connections_end() {
+async fn silent_connection_times_out() {
     let (mut client, server) = tokio::io::duplex(64);
-    let mut server = Lenient::new(server, Duration::from_millis(1), None);
+    let mut server = AuthorityRewriter::new(server, Duration::from_millis(1));
     let error = server.read_u8().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::TimedOut);
     client.write_all(PREFACE).await.unwrap();
     let mut read = [0; 24];
-    let mut server = Lenient::new(server.stream, TEST_TIME_MAX, None);
+    let mut server = AuthorityRewriter::new(server.stream, TEST_TIME_MAX);
     server.read_exact(&mut read).await.unwrap();
-    assert!(server.patience.is_none());
+    assert!(server.idle_timeout.is_none());
 }
 
 #[tokio::test]
-async fn everything_else_passes_as_it_is() {
+async fn other_input_is_unchanged() {
     let name = [&[0x83, 0x41, 9], &b"localhost"[..]].concat();
     let url_elsewhere = [&[0x83, 0x44, 9], &b"http://ab"[..]].concat();
     // A bracketed address, followed by the path, the method, or a non-indexed path.
@@ -160,7 +160,7 @@ async fn everything_else_passes_as_it_is() {
 
 /// Any input keeps its length, and only the authority is changed.
 #[tokio::test]
-async fn damaged_requests_pass() {
+async fn mutated_input_keeps_its_length() {
     let sent = [PREFACE, CAPTURED].concat();
     for seed in 0..1000 {
         let damaged = mutated(&sent, &mut Prng::new(seed));

@@ -5,7 +5,7 @@
 //! would keep the watches and lock requests of departed clients alive.
 
 use std::{
-    io::{self, IoSlice},
+    io,
     pin::Pin,
     sync::{
         Arc,
@@ -17,8 +17,8 @@ use std::{
 use futures::task::AtomicWaker;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A connection that does not report the end of its input while an [`EofGuard`] exists.
-pub(super) struct HalfClosable<S> {
+/// A reader that does not report the end of its input while an [`EofGuard`] exists.
+struct HalfClosable<S> {
     stream: S,
     gate: EofGate,
 }
@@ -36,8 +36,12 @@ struct GateState {
 pub(super) struct EofGuard(Arc<GateState>);
 
 impl EofGate {
-    pub(super) fn wrap<S>(&self, stream: S) -> HalfClosable<S> {
-        HalfClosable { stream, gate: self.clone() }
+    pub(super) fn wrap<S: AsyncRead + AsyncWrite>(
+        &self,
+        stream: S,
+    ) -> impl AsyncRead + AsyncWrite + use<S> {
+        let (stream, writer) = tokio::io::split(stream);
+        tokio::io::join(HalfClosable { stream, gate: self.clone() }, writer)
     }
 
     pub(super) fn hold(&self) -> EofGuard {
@@ -73,35 +77,5 @@ impl<S: AsyncRead + Unpin> AsyncRead for HalfClosable<S> {
             }
         }
         Poll::Ready(read)
-    }
-}
-
-impl<S: AsyncWrite + Unpin> AsyncWrite for HalfClosable<S> {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        parts: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, parts)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }

@@ -1,39 +1,32 @@
 //! Serves one HTTP/2 client connection.
 //!
-//! The library that serves HTTP/1 spawns a task per request, and passes it through a dozen layers
-//! that cost more than a put. Here the connection's own task serves the most important methods, so
-//! all responses of one turn share one write.
-//!
-//! Invariants:
-//! - any unusual call takes the general path, which also reports its errors;
-//! - the memory of partially received requests is bounded. A request that arrives whole is charged
-//!   at admission.
+//! hyper spawns a task per request, and passes it through a dozen layers that cost more than a put.
+//! Here the connection's own task dispatches the most frequent methods, so all responses of one turn
+//! share one write. Other requests get a task each; see [`streamed`].
 
 use std::{future::poll_fn, task::Poll, time::Duration};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use h2::{
-    Ping, PingPong, RecvStream, SendStream,
+    Ping, PingPong,
     server::{Builder, Connection, SendResponse},
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    sync::watch,
     time::{sleep, timeout},
 };
-use tonic::codegen::http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header};
+use tokio_util::sync::CancellationToken;
+use tonic::{Status, codegen::http::Request};
 
 use super::{
-    streamed::{self, Received},
-    write_buffer::gathered,
+    streamed::{self, RequestBody},
+    write_buffer::buffered,
 };
-use crate::{
-    api::{
-        receive::{PREFIX_SIZE, declared_size, headers_size},
-        services::{DirectAnswer, DirectMessage, DirectMethod, Front},
-    },
-    runtime::request_memory::{Arrived, RequestMemory},
+use crate::api::{
+    dispatch::{Dispatcher, KvMethod, Reply},
+    message::{GRPC_ENCODING, ok_trailers},
+    transport::{Endpoint, is_grpc},
 };
 
 /// Maximum concurrent requests per client connection. It is far above the usual hundreds, because a
@@ -59,34 +52,30 @@ const SMALL_FRAMES_SIZE_BYTES: usize = 32 << 20;
 const PING_INTERVAL: Duration = Duration::from_secs(60);
 const PING_TIME_MAX: Duration = Duration::from_secs(60);
 
-// Static, so that the header names are not parsed on every call.
-static GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
-static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
-
 /// A connection event other than a request.
 enum Signal {
     Stop,
-    Silent,
+    PingTimeout,
 }
 
 /// Serves until the client disconnects, or until the server stops and all requests are answered.
 pub(super) async fn serve(
     socket: impl AsyncRead + AsyncWrite + Unpin,
-    front: Front,
-    mut stopping: watch::Receiver<bool>,
+    endpoint: Endpoint,
+    stopping: CancellationToken,
 ) -> Result<(), h2::Error> {
-    let (socket, outlet) = gathered(socket);
+    let (socket, flusher) = buffered(socket);
     let mut connection: Connection<_, Bytes> = settings().handshake(socket).await?;
-    let pings = connection.ping_pong().expect("nobody has taken it yet");
+    let pings = connection.ping_pong().expect("it is taken only here");
     let mut signals = FuturesUnordered::<BoxFuture<'_, Signal>>::new();
-    signals.push(silence(pings).boxed());
-    signals.push(stopping.wait_for(|stop| *stop).map(|_| Signal::Stop).boxed());
+    signals.push(ping_timeout(pings).boxed());
+    signals.push(stopping.cancelled().map(|()| Signal::Stop).boxed());
     let mut calls = FuturesUnordered::new();
     poll_fn(|context| {
         while let Poll::Ready(Some(signal)) = signals.poll_next_unpin(context) {
             match signal {
                 Signal::Stop => connection.graceful_shutdown(),
-                Signal::Silent => return Poll::Ready(Ok(())),
+                Signal::PingTimeout => return Poll::Ready(Ok(())),
             }
         }
         loop {
@@ -96,15 +85,17 @@ pub(super) async fn serve(
             while let Poll::Ready(accepted) = connection.poll_accept(context) {
                 let Some(accepted) = accepted else { return Poll::Ready(Ok(())) };
                 let (request, respond) = accepted?;
-                match direct(&request) {
-                    Some(method) => calls.push(answer(&front, method, request, respond)),
-                    None => serve_elsewhere(&front, request.map(Received::new), respond),
+                let request = request.map(RequestBody::new);
+                if is_served_inline(&request) {
+                    calls.push(serve_inline(&endpoint.dispatcher, request, respond));
+                } else {
+                    tokio::spawn(streamed::serve(endpoint.clone(), request, respond));
                 }
                 has_more = true;
             }
             if !has_more {
                 // If the socket is full, this task is woken when it becomes writable.
-                return match outlet.poll_write_out(context) {
+                return match flusher.poll_drain(context) {
                     // The client has disconnected.
                     Poll::Ready(Err(_)) => Poll::Ready(Ok(())),
                     Poll::Ready(Ok(())) | Poll::Pending => Poll::Pending,
@@ -130,142 +121,50 @@ fn settings() -> Builder {
 }
 
 /// Returns when the client stops answering pings.
-async fn silence(mut pings: PingPong) -> Signal {
+async fn ping_timeout(mut pings: PingPong) -> Signal {
     loop {
         sleep(PING_INTERVAL).await;
         match timeout(PING_TIME_MAX, pings.ping(Ping::opaque())).await {
             Ok(Ok(_pong)) => {}
-            Ok(Err(_)) | Err(_) => return Signal::Silent,
+            Ok(Err(_)) | Err(_) => return Signal::PingTimeout,
         }
     }
 }
 
-/// Returns the method if the request is an uncompressed gRPC call that the fast path serves.
-fn direct(request: &Request<RecvStream>) -> Option<DirectMethod> {
-    let method = DirectMethod::of(request.uri().path())?;
-    let headers = request.headers();
-    let is_plain = headers
-        .get(header::CONTENT_TYPE)
-        .is_some_and(|it| it == "application/grpc" || it == "application/grpc+proto")
-        && headers.get(&GRPC_ENCODING).is_none_or(|it| it == "identity");
-    is_plain.then_some(method)
-}
-
-fn serve_elsewhere(front: &Front, request: Request<Received>, respond: SendResponse<Bytes>) {
-    tokio::spawn(streamed::answer(front.clone(), request, respond));
+/// Compressed calls get a task, because decompression would delay the connection's other calls.
+fn is_served_inline(request: &Request<RequestBody>) -> bool {
+    KvMethod::of(request.uri().path()).is_some()
+        && is_grpc(request)
+        && request.headers().get(&GRPC_ENCODING).is_none_or(|it| it == "identity")
 }
 
 /// Serves one call, unless the client cancels it.
-async fn answer(
-    front: &Front,
-    method: DirectMethod,
-    request: Request<RecvStream>,
+async fn serve_inline(
+    dispatcher: &Dispatcher,
+    request: Request<RequestBody>,
     mut respond: SendResponse<Bytes>,
 ) {
-    let (head, mut body) = request.into_parts();
-    let memory = front.request_memory();
-    let mut arrived = Arrived::default();
-    let refuse = |respond| drop(send(respond, Err(front.refuse(method, &head.headers))));
-    if !memory.arrive(headers_size(&head.headers), &mut arrived) {
-        return refuse(respond);
-    }
-    let received = match receive(memory, &mut body, &mut arrived).await {
-        Ok(Some(received)) => received,
-        Ok(None) => return refuse(respond),
-        // A stream that has failed needs no answer.
-        Err(_) => return,
-    };
-    let message = received.message();
-    let decoded_size = message.as_ref().map_or(0, |message| method.decoded_size(message));
-    if !memory.arrive(decoded_size, &mut arrived) {
-        return refuse(respond);
-    }
-    let Some(message) = message.and_then(|message| method.decode(message)) else {
-        let body = Received::with_first(received.bytes, body);
-        return serve_elsewhere(front, Request::from_parts(head, body), respond);
-    };
-    let answer = tokio::select! {
+    let reply = tokio::select! {
         biased;
-        answer = front.answer(head.headers, head.extensions, message) => answer,
+        reply = dispatcher.dispatch(request) => reply,
         _ = poll_fn(|context| respond.poll_reset(context)) => return,
     };
     // An error means that the client has disconnected.
-    drop(send(respond, answer));
+    drop(send(respond, reply));
 }
 
-/// The bytes of a request's body.
-struct Body {
-    bytes: Bytes,
-    /// Whether this is the complete body.
-    is_all: bool,
-}
-
-impl Body {
-    /// Returns the message if the body is exactly one complete, uncompressed message.
-    fn message(&self) -> Option<Bytes> {
-        let (prefix, message) = self.bytes.split_first_chunk::<PREFIX_SIZE>()?;
-        let is_plain = prefix[0] == 0 && declared_size(prefix) == message.len();
-        (is_plain && self.is_all).then(|| self.bytes.slice(PREFIX_SIZE..))
+fn send(mut respond: SendResponse<Bytes>, reply: Result<Reply, Status>) -> Result<(), h2::Error> {
+    match reply {
+        Ok(Reply::Message { head, encoded, reservation }) => {
+            let mut stream = respond.send_response(head, false)?;
+            stream.send_data(reservation.attach(encoded), false)?;
+            stream.send_trailers(ok_trailers())
+        }
+        // A large response, which has reserved its memory, or tonic's error for a malformed request.
+        Ok(Reply::Http(response)) => {
+            tokio::spawn(streamed::send(response, respond, false, None));
+            Ok(())
+        }
+        Err(status) => respond.send_response(status.into_http(), true).map(drop),
     }
-}
-
-/// Reads a body, and stops once it exceeds the maximum message size. Returns `None` if request
-/// memory is exhausted.
-async fn receive(
-    memory: &RequestMemory,
-    body: &mut RecvStream,
-    arrived: &mut Arrived,
-) -> Result<Option<Body>, h2::Error> {
-    let mut first = Bytes::new();
-    // Used only for fragmented bodies. Most arrive in one frame and are not copied.
-    let mut joined = BytesMut::new();
-    let is_all = loop {
-        let Some(part) = body.data().await.transpose()? else { break true };
-        body.flow_control().release_capacity(part.len())?;
-        let is_last = body.is_end_stream();
-        let is_whole = first.is_empty() && is_last;
-        if !is_whole && !memory.arrive(part.len(), arrived) {
-            return Ok(None);
-        }
-        if first.is_empty() {
-            first = part;
-        } else if !part.is_empty() {
-            if joined.is_empty() {
-                joined.extend_from_slice(&first);
-            }
-            joined.extend_from_slice(&part);
-        }
-        if joined.len() > PREFIX_SIZE + memory.message_size_bytes_max() {
-            break false;
-        }
-        if is_last {
-            break true;
-        }
-    };
-    let bytes = if joined.is_empty() { first } else { joined.freeze() };
-    Ok(Some(Body { bytes, is_all }))
-}
-
-/// Sends headers, message and trailers.
-fn send(mut respond: SendResponse<Bytes>, answer: DirectAnswer) -> Result<(), h2::Error> {
-    let (metadata, message) = match answer {
-        Ok(answer) => answer,
-        Err(status) => return respond.send_response(status.into_http(), true).map(drop),
-    };
-    let mut response = Response::new(());
-    *response.headers_mut() = metadata;
-    let content_type = HeaderValue::from_static("application/grpc");
-    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
-    let message = match message {
-        DirectMessage::Whole(message) => message,
-        DirectMessage::Streamed(large) => {
-            tokio::spawn(streamed::send(large.into_http(response), respond, false, None));
-            return Ok(());
-        }
-    };
-    let mut stream: SendStream<Bytes> = respond.send_response(response, false)?;
-    stream.send_data(message, false)?;
-    let mut trailers = HeaderMap::with_capacity(1);
-    trailers.insert(&GRPC_STATUS, HeaderValue::from_static("0"));
-    stream.send_trailers(trailers)
 }

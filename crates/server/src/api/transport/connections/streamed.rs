@@ -12,21 +12,19 @@ use std::{
 
 use bytes::Bytes;
 use h2::{Reason, RecvStream, SendStream, server::SendResponse};
-use http_body::{Body as HttpBody, Frame, SizeHint};
+use http_body::{Body as HttpBody, Frame};
 use http_body_util::BodyExt as _;
 use tokio::time::timeout;
 use tonic::{
+    Status,
     body::Body,
-    codegen::{
-        Service as _,
-        http::{HeaderValue, Method, Request, Response, header},
-    },
+    codegen::http::{HeaderValue, Method, Request, Response, header},
 };
 
 use crate::api::{
     errors,
-    response_budget::{Reservation, Unread},
-    services::Front,
+    response_budget::{Reservation, ResponseBudget},
+    transport::Endpoint,
 };
 
 /// A response with reserved memory is reset if its client takes longer than this for one piece.
@@ -35,34 +33,25 @@ const STALL_TIME_MAX: Duration = Duration::from_secs(120);
 const PIECE_SIZE_BYTES: usize = 256 << 10;
 
 /// The body of a request.
-pub(super) struct Received {
-    /// The part that was already read.
-    first: Bytes,
+pub(super) struct RequestBody {
     stream: RecvStream,
     has_all_data: bool,
 }
 
-impl Received {
+impl RequestBody {
     pub(super) fn new(stream: RecvStream) -> Self {
-        Self::with_first(Bytes::new(), stream)
-    }
-
-    pub(super) fn with_first(first: Bytes, stream: RecvStream) -> Self {
-        Self { first, stream, has_all_data: false }
+        Self { stream, has_all_data: false }
     }
 }
 
-impl HttpBody for Received {
+impl HttpBody for RequestBody {
     type Data = Bytes;
-    type Error = h2::Error;
+    type Error = Status;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
-        if !self.first.is_empty() {
-            return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.first)))));
-        }
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         if !self.has_all_data {
             match ready!(self.stream.poll_data(context)) {
                 Some(Ok(data)) => {
@@ -73,7 +62,7 @@ impl HttpBody for Received {
                 Some(Err(error)) if error.reason() == Some(Reason::NO_ERROR) => {
                     return Poll::Ready(None);
                 }
-                Some(Err(error)) => return Poll::Ready(Some(Err(error))),
+                Some(Err(error)) => return Poll::Ready(Some(Err(error.into()))),
                 None => self.has_all_data = true,
             }
         }
@@ -82,39 +71,34 @@ impl HttpBody for Received {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.first.is_empty() && self.stream.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        SizeHint::default()
+        self.stream.is_end_stream()
     }
 }
 
-/// Passes the request to a service and sends its response, unless the client cancels.
-pub(super) async fn answer(
-    mut front: Front,
-    request: Request<Received>,
+/// Serves a request and sends its response, unless the client cancels.
+pub(super) async fn serve(
+    endpoint: Endpoint,
+    request: Request<RequestBody>,
     mut respond: SendResponse<Bytes>,
 ) {
     let is_head = request.method() == Method::HEAD;
     let is_watch = request.uri().path() == "/etcdserverpb.Watch/Watch";
-    let unread = Some(front.unread().clone()).filter(|_| !is_watch);
-    let answering = front.call(request.map(Body::new));
+    let budget = (!is_watch).then(|| endpoint.dispatcher.state().response_budget.clone());
     let response = tokio::select! {
         biased;
-        response = answering => response.unwrap_or_else(|never| match never {}),
+        response = endpoint.serve(request.map(Body::new)) => response,
         _ = poll_fn(|context| respond.poll_reset(context)) => return,
     };
     // An error means that the client has disconnected.
-    drop(send(response, respond, is_head, unread).await);
+    drop(send(response, respond, is_head, budget).await);
 }
 
-/// Sends a response. Charges its frames to `unread`, unless it has reserved their memory.
+/// Sends a response. Charges its frames to `budget`, unless it has reserved their memory.
 pub(super) async fn send(
     response: Response<Body>,
     mut respond: SendResponse<Bytes>,
     is_head: bool,
-    unread: Option<Unread>,
+    budget: Option<ResponseBudget>,
 ) -> Result<(), h2::Error> {
     let (mut head, mut body) = response.into_parts();
     let is_reserved = head.extensions.remove::<Reservation>().is_some();
@@ -141,8 +125,8 @@ pub(super) async fn send(
         match frame.into_data() {
             Ok(data) if is_reserved => send_or_reset(&mut stream, data).await?,
             Ok(data) => {
-                let kept = match &unread {
-                    Some(unread) => unread.keep(data),
+                let kept = match &budget {
+                    Some(budget) => budget.keep(data),
                     None => Some(data),
                 };
                 let Some(data) = kept else {

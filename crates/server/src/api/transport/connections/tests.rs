@@ -2,12 +2,13 @@
 
 use std::{
     pin::Pin,
-    sync::{Arc, Mutex},
+    sync::Arc,
     task::{Context, Poll},
     time::{Duration, Instant},
 };
 
 use hyper::rt::{Sleep, Timer};
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
@@ -20,7 +21,7 @@ struct Never;
 
 impl Timer for Clock {
     fn sleep(&self, duration: Duration) -> Pin<Box<dyn Sleep>> {
-        self.0.lock().unwrap().push(duration);
+        self.0.lock().push(duration);
         Box::pin(Never)
     }
 
@@ -56,7 +57,7 @@ async fn idle_connections_are_kept_for_minutes() {
         ended = serving => panic!("{ended:?}"),
         () = ask => {}
     }
-    let waits = clock.0.lock().unwrap();
+    let waits = clock.0.lock();
     assert!(!waits.is_empty(), "headers have a time limit");
-    assert!(waits.iter().all(|wait| Duration::from_secs(60) < *wait), "{waits:?}");
+    assert!(waits.iter().all(|wait| *wait > Duration::from_secs(60)), "{waits:?}");
 }

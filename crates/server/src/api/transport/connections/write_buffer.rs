@@ -3,17 +3,18 @@
 //! The HTTP/2 library writes each message of 256 bytes or more separately, and each write wakes the
 //! client.
 //!
-//! Invariant: data stays buffered until [`Outlet::poll_write_out`] is called, the connection is
+//! Invariant: data stays buffered until [`Flusher::poll_drain`] is called, the connection is
 //! shut down, or the buffer reaches [`SIZE_BYTES_MAX`].
 
 use std::{
     cell::Cell,
     io::{self, ErrorKind, IoSlice},
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::{Context, Poll, ready},
 };
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Maximum size of the buffer.
@@ -25,13 +26,13 @@ thread_local! {
     static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// A connection with buffered writes.
-pub(super) struct Gathered<S>(Arc<Mutex<Gathering<S>>>);
+/// A connection with buffered writes. Only its own task takes the lock, which is never contended.
+pub(super) struct BufferedStream<S>(Arc<Mutex<WriteBuffer<S>>>);
 
 /// The handle that flushes the buffer.
-pub(super) struct Outlet<S>(Arc<Mutex<Gathering<S>>>);
+pub(super) struct Flusher<S>(Arc<Mutex<WriteBuffer<S>>>);
 
-struct Gathering<S> {
+struct WriteBuffer<S> {
     stream: S,
     /// The bytes from `written` on are pending.
     bytes: Vec<u8>,
@@ -40,32 +41,26 @@ struct Gathering<S> {
     is_flushing: bool,
 }
 
-pub(super) fn gathered<S>(stream: S) -> (Gathered<S>, Outlet<S>) {
-    let gathering = Gathering::new(stream);
-    let gathering = Arc::new(Mutex::new(gathering));
-    (Gathered(Arc::clone(&gathering)), Outlet(gathering))
+pub(super) fn buffered<S>(stream: S) -> (BufferedStream<S>, Flusher<S>) {
+    let buffer = Arc::new(Mutex::new(WriteBuffer::new(stream)));
+    (BufferedStream(Arc::clone(&buffer)), Flusher(buffer))
 }
 
-/// Only the connection's own task takes this lock, so it is never contended.
-fn lock<S>(gathering: &Mutex<Gathering<S>>) -> MutexGuard<'_, Gathering<S>> {
-    gathering.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-impl<S: AsyncWrite + Unpin> Outlet<S> {
+impl<S: AsyncWrite + Unpin> Flusher<S> {
     /// Writes until the buffer is empty or the socket is full.
-    pub(super) fn poll_write_out(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        lock(&self.0).poll_write_out(context)
+    pub(super) fn poll_drain(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.0.lock().poll_drain(context)
     }
 }
 
-impl<S> Gathering<S> {
+impl<S> WriteBuffer<S> {
     fn new(stream: S) -> Self {
         Self { stream, bytes: Vec::new(), written: 0, is_flushing: false }
     }
 }
 
-impl<S: AsyncWrite + Unpin> Gathering<S> {
-    fn poll_write_out(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+impl<S: AsyncWrite + Unpin> WriteBuffer<S> {
+    fn poll_drain(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.written < self.bytes.len() {
             let waiting = &self.bytes[self.written..];
             match ready!(Pin::new(&mut self.stream).poll_write(context, waiting))? {
@@ -85,13 +80,13 @@ impl<S: AsyncWrite + Unpin> Gathering<S> {
         Poll::Ready(Ok(()))
     }
 
-    fn poll_gather(
+    fn poll_append(
         &mut self,
         context: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         if SIZE_BYTES_MAX <= self.bytes.len() {
-            ready!(self.poll_write_out(context))?;
+            ready!(self.poll_drain(context))?;
         }
         let before = self.bytes.len();
         if before == 0 {
@@ -105,23 +100,23 @@ impl<S: AsyncWrite + Unpin> Gathering<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Gathered<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for BufferedStream<S> {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
         to: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut lock(&self.0).stream).poll_read(context, to)
+        Pin::new(&mut self.0.lock().stream).poll_read(context, to)
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Gathered<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for BufferedStream<S> {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        lock(&self.0).poll_gather(context, &[IoSlice::new(bytes)])
+        self.0.lock().poll_append(context, &[IoSlice::new(bytes)])
     }
 
     fn poll_write_vectored(
@@ -129,7 +124,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Gathered<S> {
         context: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        lock(&self.0).poll_gather(context, parts)
+        self.0.lock().poll_append(context, parts)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -142,9 +137,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Gathered<S> {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut gathering = lock(&self.0);
-        ready!(gathering.poll_write_out(context))?;
-        Pin::new(&mut gathering.stream).poll_shutdown(context)
+        let mut buffer = self.0.lock();
+        ready!(buffer.poll_drain(context))?;
+        Pin::new(&mut buffer.stream).poll_shutdown(context)
     }
 }
 
@@ -158,19 +153,19 @@ mod tests {
     use super::*;
 
     /// Like a TLS stream: it sends data only on a flush, which may take several attempts.
-    struct Slow {
-        held: Vec<u8>,
+    struct FlushOnlyStream {
+        pending: Vec<u8>,
         sent: Vec<u8>,
         attempts: usize,
     }
 
-    impl AsyncWrite for Slow {
+    impl AsyncWrite for FlushOnlyStream {
         fn poll_write(
             mut self: Pin<&mut Self>,
             _context: &mut Context<'_>,
             bytes: &[u8],
         ) -> Poll<io::Result<usize>> {
-            self.held.extend_from_slice(bytes);
+            self.pending.extend_from_slice(bytes);
             Poll::Ready(Ok(bytes.len()))
         }
 
@@ -180,8 +175,8 @@ mod tests {
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            let held = std::mem::take(&mut self.held);
-            self.sent.extend(held);
+            let pending = std::mem::take(&mut self.pending);
+            self.sent.extend(pending);
             Poll::Ready(Ok(()))
         }
 
@@ -191,32 +186,32 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nothing_is_held_back_by_the_stream() {
-        let slow = Slow { held: Vec::new(), sent: Vec::new(), attempts: 0 };
-        let mut gathering = Gathering::new(slow);
+    async fn drain_flushes_the_inner_stream() {
+        let stream = FlushOnlyStream { pending: Vec::new(), sent: Vec::new(), attempts: 0 };
+        let mut buffer = WriteBuffer::new(stream);
         let parts = [IoSlice::new(b"answer")];
-        poll_fn(|context| gathering.poll_gather(context, &parts)).await.unwrap();
-        poll_fn(|context| gathering.poll_write_out(context)).await.unwrap();
-        assert_eq!(gathering.stream.sent, b"answer");
+        poll_fn(|context| buffer.poll_append(context, &parts)).await.unwrap();
+        poll_fn(|context| buffer.poll_drain(context)).await.unwrap();
+        assert_eq!(buffer.stream.sent, b"answer");
     }
 
     /// Data beyond the buffer size is sent immediately, and the rest on request. Nothing is lost.
     #[tokio::test]
-    async fn what_is_written_leaves_together() {
+    async fn writes_are_buffered_until_drained() {
         let (near, mut far) = duplex(4 * SIZE_BYTES_MAX);
-        let (mut gathered, outlet) = gathered(near);
-        gathered.write_all(b"one ").await.unwrap();
-        gathered.write_all(b"two").await.unwrap();
-        gathered.flush().await.unwrap();
+        let (mut buffered, flusher) = buffered(near);
+        buffered.write_all(b"one ").await.unwrap();
+        buffered.write_all(b"two").await.unwrap();
+        buffered.flush().await.unwrap();
         let mut read = [0; 16];
-        assert!(far.read(&mut read).now_or_never().is_none(), "it waits for more");
-        poll_fn(|context| outlet.poll_write_out(context)).await.unwrap();
+        assert!(far.read(&mut read).now_or_never().is_none(), "a flush must not send the data");
+        poll_fn(|context| flusher.poll_drain(context)).await.unwrap();
         assert_eq!(far.read(&mut read).await.unwrap(), 7);
         assert_eq!(&read[..7], b"one two");
         let large = vec![7; 3 * SIZE_BYTES_MAX + 1];
-        gathered.write_all(&large).await.unwrap();
-        gathered.shutdown().await.unwrap();
-        drop((gathered, outlet));
+        buffered.write_all(&large).await.unwrap();
+        buffered.shutdown().await.unwrap();
+        drop((buffered, flusher));
         let mut rest = Vec::new();
         far.read_to_end(&mut rest).await.unwrap();
         assert!(rest == large);

@@ -1,4 +1,4 @@
-//! One call: JSON in, gRPC within this process, JSON out.
+//! Converts a JSON request to a gRPC call, and its response back to JSON.
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
@@ -9,12 +9,8 @@ use prost_reflect::{DynamicMessage, MethodDescriptor};
 use tonic::{
     Status,
     body::Body,
-    codegen::{
-        Service as _,
-        http::{
-            self, HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, Version,
-            header, uri::PathAndQuery,
-        },
+    codegen::http::{
+        self, HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, header,
     },
 };
 
@@ -22,49 +18,41 @@ use super::{
     JSON, http_status,
     json::{parse, parsed_size},
     paths::Method,
-    refusal, respond,
+    respond,
     responses::JsonResponses,
 };
 use crate::{
     api::{
-        receive::{keep, receive, take_memory},
+        dispatch::Dispatcher,
+        message::{hold_until_sent, put_prefix, receive, reserve},
         response_budget::Reservation,
-        services::{Front, put_prefix},
     },
     os::blocking::convert,
-    runtime::request_memory::Arrived,
+    runtime::request_memory::MemoryPermit,
 };
 
-pub(super) async fn call(front: Front, method: &Method, request: Request<Body>) -> Response<Body> {
-    match answer(front, &method.path, &method.descriptor, request).await {
-        Ok(response) => response,
-        Err(status) => refusal(&status),
-    }
-}
-
-async fn answer(
-    mut front: Front,
-    path: &PathAndQuery,
-    method: &MethodDescriptor,
+pub(super) async fn call(
+    dispatcher: &Dispatcher,
+    Method { path, descriptor: method }: &Method,
     request: Request<Body>,
 ) -> Result<Response<Body>, Status> {
     let (head, body) = request.into_parts();
-    let (memory, unread) = (front.request_memory().clone(), front.unread().clone());
-    let mut arrived = Arrived::default();
+    let (memory, mut permit) = (dispatcher.request_memory(), MemoryPermit::default());
     // Base64 and field names make a body larger than its message, which is checked separately.
-    let body = receive(&memory, body, 2 * memory.message_size_bytes_max(), &mut arrived).await?;
-    take_memory(&memory, parsed_size(&body), &mut arrived)?;
+    let size_max = 2 * memory.message_size_bytes_max();
+    let body = receive(memory, body, size_max, false, &mut permit).await?;
+    reserve(memory, parsed_size(&body), &mut permit)?;
     let messages = convert(body.len(), || encode_messages(&body, method))?;
     drop(body);
     let mut request = Request::new(Body::new(Full::new(messages)));
     *request.method_mut() = http::Method::POST;
-    *request.version_mut() = Version::HTTP_2;
     *request.uri_mut() = path.clone().into();
     *request.headers_mut() = metadata(&head.headers);
-    let response = front.call(request).await.unwrap_or_else(|never| match never {});
-    let responses = JsonResponses::new(response, method.clone(), unread);
+    let response = dispatcher.call(request).await;
+    let responses =
+        JsonResponses::new(response, method.clone(), dispatcher.state().response_budget.clone());
     if method.is_server_streaming() {
-        return Ok(keep(arrived, respond_to_stream(responses).await));
+        return Ok(hold_until_sent(permit, respond_to_stream(responses).await));
     }
     let mut responses = responses?;
     let first = responses.next_chunk().await?;
@@ -89,13 +77,13 @@ fn encode_messages(json: &[u8], method: &MethodDescriptor) -> Result<Bytes, Stat
     let mut body = Vec::new();
     for message in messages {
         put_prefix(message.encoded_len(), &mut body)?;
-        message.encode(&mut body).expect("a vector grows");
+        message.encode(&mut body).expect("a vector grows as needed");
     }
     Ok(body.into())
 }
 
-/// One line for each message. As in etcd, the first one decides the status, and nothing is sent
-/// before it.
+/// Sends one line per message. As in etcd, the first message determines the HTTP status, so the
+/// headers wait for it.
 async fn respond_to_stream(responses: Result<JsonResponses, Status>) -> Response<Body> {
     let begun = async {
         let mut responses = responses?;
@@ -110,7 +98,7 @@ async fn respond_to_stream(responses: Result<JsonResponses, Status>) -> Response
             response
         }
     };
-    // nginx would keep a watch's events until it has a few kilobytes.
+    // nginx would buffer a watch's events until it has a few kilobytes.
     response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
     response
 }
@@ -146,8 +134,8 @@ fn error_line(status: &Status) -> Bytes {
     format!("{{\"error\":{error}}}\n").into()
 }
 
-/// What HTTP's headers say that belongs into the metadata: as with etcd's gateway, whatever begins
-/// with `Grpc-Metadata-`, and a few by themselves.
+/// Converts HTTP headers to gRPC metadata. As in etcd, these are the headers with the prefix
+/// `Grpc-Metadata-`, `Authorization` and `Grpc-Timeout`.
 fn metadata(headers: &HeaderMap) -> HeaderMap {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {

@@ -21,8 +21,8 @@ pub(super) fn read_body(body: &[u8], kind: &MessageDescriptor) {
     for message in parse(body, kind).unwrap_or_default() {
         let encoded = message.encode_to_vec();
         let mut json = Vec::new();
-        write_json(kind.clone(), &encoded, &mut json).expect("it was encoded just now");
-        let again = parse(&json, kind).expect("it was written just now");
+        write_json(kind.clone(), &encoded, &mut json).expect("an encoded message is valid");
+        let again = parse(&json, kind).expect("generated JSON is valid");
         assert_eq!(Vec::from_iter(again.iter().map(|it| it.encode_to_vec())), [encoded]);
     }
 }
@@ -35,13 +35,13 @@ mod tests {
 
     /// The first sample has the fields of most request types. Each type ignores the other fields.
     const SAMPLES: [&[u8]; 3] = [
-        include_bytes!("../../../../../fuzz/corpus/gateway/fields"),
-        include_bytes!("../../../../../fuzz/corpus/gateway/txn"),
-        include_bytes!("../../../../../fuzz/corpus/gateway/watch"),
+        include_bytes!("../../../../../../fuzz/corpus/gateway/fields"),
+        include_bytes!("../../../../../../fuzz/corpus/gateway/txn"),
+        include_bytes!("../../../../../../fuzz/corpus/gateway/watch"),
     ];
 
     #[test]
-    fn damaged_bodies_of_every_method_are_refused_or_read() {
+    fn mutated_bodies_of_every_method_never_panic() {
         let methods = 0..u8::try_from(PATHS.len()).unwrap();
         let calls: Vec<_> = methods.map(|method| [&[method], &SAMPLES[0][1..]].concat()).collect();
         read_mutated(&calls, 2000, read);

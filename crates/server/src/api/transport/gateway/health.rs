@@ -4,7 +4,7 @@
 use std::fmt::Write as _;
 
 use kvraft_kv::AlarmKind;
-use kvraft_proto::etcdserverpb::{RangeRequest, kv_client::KvClient};
+use kvraft_proto::etcdserverpb::{RangeRequest, kv_server::Kv as _};
 use tonic::{
     Code, Status,
     body::Body,
@@ -12,7 +12,7 @@ use tonic::{
 };
 
 use super::{JSON, TEXT, respond};
-use crate::api::{auth::Caller, services::Front};
+use crate::api::{auth::Caller, dispatch::Dispatcher};
 
 /// One check of a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,21 +36,21 @@ impl Check {
         }
     }
 
-    async fn run(self, front: &Front) -> Result<(), String> {
-        let status = front.edge().board.snapshot();
+    async fn run(self, dispatcher: &Dispatcher) -> Result<(), String> {
+        let status = dispatcher.state().edge.board.snapshot();
         let is_corrupt = status.alarms().iter().any(|alarm| alarm.kind == AlarmKind::Corrupt);
         let raft = status.raft;
         let check = |serializable| async move {
-            if let Some(cause) = front.edge().board.stall() {
+            if let Some(cause) = dispatcher.state().edge.board.stall() {
                 return Err(format!("this server is stalled: {cause}"));
             }
-            read(front, serializable).await.map_err(|status| status.message().to_owned())
+            read(dispatcher, serializable).await.map_err(|status| status.message().to_owned())
         };
         match self {
             // The missing state must come from a peer, so a restart would not help.
             Self::Alive if raft.state_missing => Ok(()),
             // A restart would not reduce the load.
-            Self::Alive => match front.read_own_state().await {
+            Self::Alive => match dispatcher.service().read_state(false).await {
                 Err(status) if status.code() != Code::ResourceExhausted => {
                     Err(status.message().to_owned())
                 }
@@ -87,59 +87,62 @@ pub(super) fn checks(path: &str) -> Option<Vec<Check>> {
 }
 
 /// Runs the checks. Lists their results if one fails or `verbose` is set.
-pub(super) async fn probe(front: &Front, checks: &[Check], query: &str) -> Response<Body> {
-    let (mut told, mut failed) = (String::new(), false);
-    for check in checks.iter().filter(|check| !says(query, "exclude", check.name())) {
+pub(super) async fn probe(
+    dispatcher: &Dispatcher,
+    checks: &[Check],
+    query: &str,
+) -> Response<Body> {
+    let (mut report, mut has_failed) = (String::new(), false);
+    for check in checks.iter().filter(|check| !has_parameter(query, "exclude", check.name())) {
         let name = check.name();
-        let line = match check.run(front).await {
-            Ok(()) => writeln!(told, "[+]{name} ok"),
+        let line = match check.run(dispatcher).await {
+            Ok(()) => writeln!(report, "[+]{name} ok"),
             Err(reason) => {
-                failed = true;
-                writeln!(told, "[-]{name} failed: {reason}")
+                has_failed = true;
+                writeln!(report, "[-]{name} failed: {reason}")
             }
         };
-        line.expect("text takes every line");
+        line.expect("writing to a string cannot fail");
     }
-    if failed {
-        return respond(StatusCode::SERVICE_UNAVAILABLE, TEXT, told);
+    if has_failed {
+        return respond(StatusCode::SERVICE_UNAVAILABLE, TEXT, report);
     }
     let is_verbose = query.split('&').any(|part| part.split('=').next() == Some("verbose"));
-    respond(StatusCode::OK, TEXT, if is_verbose { told + "ok\n" } else { "ok\n".to_owned() })
+    respond(StatusCode::OK, TEXT, if is_verbose { report + "ok\n" } else { "ok\n".to_owned() })
 }
 
 /// `/health`: an alarm, a stall, no leader, or a failed read. The serializable form serves as a
 /// liveness probe and ignores stalls, since a restart would interrupt a snapshot transfer.
-pub(super) async fn health(front: &Front, query: &str) -> Response<Body> {
-    let serializable = says(query, "serializable", "true");
-    let snapshot = front.edge().board.snapshot();
+pub(super) async fn health(dispatcher: &Dispatcher, query: &str) -> Response<Body> {
+    let serializable = has_parameter(query, "serializable", "true");
+    let snapshot = dispatcher.state().edge.board.snapshot();
     let mut alarms = snapshot.alarms().into_iter().map(|alarm| alarm.kind.name());
-    let reason = if let Some(name) = alarms.find(|name| !says(query, "exclude", name)) {
+    let reason = if let Some(name) = alarms.find(|name| !has_parameter(query, "exclude", name)) {
         format!("ALARM {name}")
     } else if let Some(cause) = snapshot.condition.stall.filter(|_| !serializable) {
         format!("STALLED: {cause}")
     } else if !serializable && snapshot.raft.leader.is_none() {
         "RAFT NO LEADER".to_owned()
     } else {
-        let read = read(front, serializable).await;
+        let read = read(dispatcher, serializable).await;
         read.err().map_or(String::new(), |status| format!("RANGE ERROR:{}", status.message()))
     };
     let is_healthy = reason.is_empty();
-    front.edge().metrics.count_health(is_healthy);
+    dispatcher.state().edge.metrics.count_health(is_healthy);
     let status = if is_healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     // The value is a string, and clients compare it as one.
     let body = serde_json::json!({ "health": is_healthy.to_string(), "reason": reason });
     respond(status, JSON, body.to_string())
 }
 
-async fn read(front: &Front, serializable: bool) -> Result<(), Status> {
+async fn read(dispatcher: &Dispatcher, serializable: bool) -> Result<(), Status> {
     let key = b"health".as_slice().into();
     let range = RangeRequest { key, serializable, count_only: true, ..RangeRequest::default() };
-    let mut client = KvClient::new(front.uncounted());
-    Caller::Server.run(client.range(range)).await.map(drop)
+    Caller::Server.run(dispatcher.service().range(tonic::Request::new(range))).await.map(drop)
 }
 
 /// Whether the query string contains `key=value`.
-fn says(query: &str, key: &str, value: &str) -> bool {
+fn has_parameter(query: &str, key: &str, value: &str) -> bool {
     query.split('&').any(|part| part.split_once('=') == Some((key, value)))
 }
 
@@ -155,6 +158,9 @@ mod tests {
         for path in ["", "/", "/readyz/nothing", "/livez/non_learner", "/readyzz"] {
             assert_eq!(checks(path), None, "{path}");
         }
-        assert!(says("a&exclude=x&exclude=y", "exclude", "y") && !says("exclude", "exclude", ""));
+        assert!(
+            has_parameter("a&exclude=x&exclude=y", "exclude", "y")
+                && !has_parameter("exclude", "exclude", "")
+        );
     }
 }

@@ -96,7 +96,7 @@ mod tests {
 
     /// Any body is either rejected or yields a valid message.
     #[test]
-    fn damaged_bodies_are_refused_or_read() {
+    fn mutated_bodies_never_panic() {
         let kind = find("/v3/kv/txn").unwrap().descriptor.input();
         let text = br#"{"compare":[{"key":"YQ==","target":"MOD","mod_revision":"17"}],
             "success":[{"request_put":{"key":"YQ==","value":"Yg==","lease":"-1"}}],

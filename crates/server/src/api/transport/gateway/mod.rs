@@ -32,18 +32,21 @@ use tonic::{
     Code, Status,
     body::Body,
     codegen::http::{
-        HeaderValue, Method, Request, Response, StatusCode, Version, header,
+        HeaderValue, Method, Request, Response, StatusCode, header,
         uri::{Authority, PathAndQuery},
     },
 };
 
-use crate::api::services::{ETCD_CLUSTER_VERSION, ETCD_VERSION, Front};
+use crate::api::{
+    dispatch::Dispatcher,
+    services::{ETCD_CLUSTER_VERSION, ETCD_VERSION},
+};
 
 /// The gateway's settings.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     /// Whether the JSON gateway is enabled.
-    pub(crate) is_on: bool,
+    pub(crate) is_enabled: bool,
     /// The host names accepted without TLS. If empty, all are accepted. This prevents DNS rebinding
     /// attacks by web pages (CVE-2018-5702).
     pub(crate) hosts: Vec<String>,
@@ -56,27 +59,23 @@ impl Settings {
 }
 
 /// The descriptors of all messages and methods.
-pub(crate) static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    DescriptorPool::decode(DESCRIPTORS).expect("the build has made it of valid files")
+static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
+    DescriptorPool::decode(DESCRIPTORS).expect("the generated descriptors are valid")
 });
 
-/// Whether a request is gRPC, by etcd's rule.
-pub(crate) fn is_grpc(request: &Request<Body>) -> bool {
-    let content = request.headers().get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
-    request.version() == Version::HTTP_2
-        && content.is_some_and(|content| content.starts_with(b"application/grpc"))
-}
-
 /// Serves a non-gRPC request.
-pub(crate) async fn answer(front: Front, request: Request<Body>) -> Response<Body> {
-    let settings = front.gateway();
+pub(super) async fn serve(
+    dispatcher: &Dispatcher,
+    settings: &Settings,
+    request: Request<Body>,
+) -> Response<Body> {
     let host = host(&request);
-    if !front.client().is_secure() && !settings.allow(host) {
+    if !dispatcher.client().is_secure() && !settings.allow(host) {
         let text = format!("kvraft: {host:?} is not in host-whitelist: add it, or use TLS\n");
         return respond(StatusCode::MISDIRECTED_REQUEST, TEXT, text);
     }
     if request.method() == Method::OPTIONS {
-        return probe(front, request).await;
+        return probe(dispatcher, request).await;
     }
     if let Some(location) = without_second_slash(&request) {
         let mut response = respond(StatusCode::TEMPORARY_REDIRECT, TEXT, "");
@@ -84,19 +83,21 @@ pub(crate) async fn answer(front: Front, request: Request<Body>) -> Response<Bod
         return response;
     }
     let path = request.uri().path().to_owned();
-    if path.starts_with("/v3") && !settings.is_on {
-        return refusal(&Status::not_found("kvraft: enable-grpc-gateway is off"));
+    if path.starts_with("/v3") && !settings.is_enabled {
+        return error_response(&Status::not_found("kvraft: enable-grpc-gateway is off"));
     }
     if let Some(method) = paths::find(&path) {
         return match *request.method() {
-            Method::POST => call::call(front, &method, request).await,
-            _ => refusal(&Status::unimplemented("Method Not Allowed")),
+            Method::POST => call::call(dispatcher, &method, request)
+                .await
+                .unwrap_or_else(|status| error_response(&status)),
+            _ => error_response(&Status::unimplemented("Method Not Allowed")),
         };
     }
     if path.starts_with("/v3/") {
-        return refusal(&Status::not_found("Not Found"));
+        return error_response(&Status::not_found("Not Found"));
     }
-    probe(front, request).await
+    probe(dispatcher, request).await
 }
 
 /// Returns the redirect target for a path that starts with `//`, as caused by an endpoint with a
@@ -120,7 +121,7 @@ fn host(request: &Request<Body>) -> &str {
 
 /// Serves the endpoints that expose no keys or values: `/metrics`, `/version` and the health
 /// checks.
-pub(crate) async fn probe(front: Front, request: Request<Body>) -> Response<Body> {
+pub(super) async fn probe(dispatcher: &Dispatcher, request: Request<Body>) -> Response<Body> {
     let path = request.uri().path();
     let is_read = [Method::GET, Method::HEAD].contains(request.method());
     let query = request.uri().query().unwrap_or_default();
@@ -129,10 +130,10 @@ pub(crate) async fn probe(front: Front, request: Request<Body>) -> Response<Body
         _ if request.method() == Method::OPTIONS => Response::new(Body::empty()),
         "/version" | "/health" | "/livez" | "/readyz" if !is_read => not_allowed(),
         "/version" => respond(StatusCode::OK, JSON, version()),
-        "/metrics" => respond(StatusCode::OK, METRICS, metrics::page(front.edge())),
-        "/health" => health::health(&front, query).await,
+        "/metrics" => respond(StatusCode::OK, METRICS, metrics::page(&dispatcher.state().edge)),
+        "/health" => health::health(dispatcher, query).await,
         _ => match health::checks(path) {
-            Some(checks) => health::probe(&front, &checks, query).await,
+            Some(checks) => health::probe(dispatcher, &checks, query).await,
             None => not_found(path),
         },
     }
@@ -157,7 +158,7 @@ fn respond(status: StatusCode, content: &'static str, body: impl Into<Bytes>) ->
 
 /// Builds an error response for all etcd client versions: 3.4 reads `error`, and later versions
 /// read `message`.
-fn refusal(status: &Status) -> Response<Body> {
+fn error_response(status: &Status) -> Response<Body> {
     let (code, message) = (i32::from(status.code()), status.message());
     let body = serde_json::json!({ "error": message, "code": code, "message": message });
     respond(http_status(status.code()), JSON, body.to_string())
@@ -171,7 +172,7 @@ fn not_allowed() -> Response<Body> {
 
 fn not_found(path: &str) -> Response<Body> {
     let text = format!(
-        "kvraft: there is no {path} here; this port serves etcd's v3 API over gRPC, and in JSON \
+        "kvraft: {path} not found; this port serves etcd's v3 API over gRPC, and in JSON \
          under /v3/\n"
     );
     respond(StatusCode::NOT_FOUND, TEXT, text)
@@ -203,9 +204,9 @@ mod tests {
 
     /// Only the host name is compared, without port or brackets.
     #[test]
-    fn names_of_this_server_are_compared() {
+    fn host_whitelist_ignores_the_port() {
         let settings = |hosts: &[&str]| Settings {
-            is_on: true,
+            is_enabled: true,
             hosts: hosts.iter().map(|host| (*host).to_owned()).collect(),
         };
         let local = settings(&["localhost", "::1"]);

@@ -30,7 +30,7 @@ fn describe(path: &'static str) -> Method {
     let (service, name) = path.trim_start_matches('/').split_once('/').unwrap_or((path, ""));
     let service = POOL.get_service_by_name(service);
     let descriptor = service.and_then(|it| it.methods().find(|method| method.name() == name));
-    let descriptor = descriptor.expect("every method is in the .proto files: tested");
+    let descriptor = descriptor.expect("`PATHS` names only existing methods");
     Method { path: PathAndQuery::from_static(path), descriptor }
 }
 
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_method_is_there() {
+    fn every_path_has_a_method() {
         for (path, method) in PATHS {
             let found = find(&format!("/v3/{path}")).unwrap();
             assert!(method.ends_with(&format!("/{}", found.descriptor.name())), "{path}");

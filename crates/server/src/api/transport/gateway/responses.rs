@@ -18,8 +18,8 @@ use super::transcoder::Transcoder;
 use crate::{
     api::{
         errors,
-        receive::{PREFIX_SIZE, declared_size},
-        response_budget::{Reservation, Unread},
+        message::{PREFIX_SIZE, declared_size},
+        response_budget::{Reservation, ResponseBudget},
     },
     os::blocking::convert_in_background,
 };
@@ -40,7 +40,7 @@ pub(super) struct JsonResponses {
     /// The unread rest of the body's current frame.
     data: Bytes,
     method: MethodDescriptor,
-    unread: Unread,
+    budget: ResponseBudget,
     /// Set if the body has already reserved memory, including that for its conversion.
     reservation: Option<Reservation>,
     /// The message of which only a part has been returned.
@@ -52,12 +52,12 @@ impl JsonResponses {
     pub(super) fn new(
         response: Response<Body>,
         method: MethodDescriptor,
-        unread: Unread,
+        budget: ResponseBudget,
     ) -> Result<Self, Status> {
         let (mut head, body) = response.into_parts();
         check_status(&head.headers)?;
         let reservation = head.extensions.remove();
-        Ok(Self { body, data: Bytes::new(), method, unread, reservation, partial: None })
+        Ok(Self { body, data: Bytes::new(), method, budget, reservation, partial: None })
     }
 
     /// Whether the last chunk ended in the middle of a message.
@@ -100,12 +100,12 @@ impl JsonResponses {
         // The estimate is too low for messages that consist of many tiny fields.
         drop(estimate);
         json.shrink_to_fit();
-        self.unread.keep(json.into()).ok_or_else(errors::too_many_unread).map(Some)
+        self.budget.keep(json.into()).ok_or_else(errors::too_many_unread).map(Some)
     }
 
     /// Reserves memory for sending a message as one chunk. `None`: it is sent in several.
     fn reserve_whole(&self, size: usize) -> Result<Option<Reservation>, Status> {
-        let reserve = || self.unread.try_reserve(estimated_size(size));
+        let reserve = || self.budget.try_reserve(estimated_size(size));
         if self.method.is_server_streaming() {
             Ok((size <= CHUNK_SIZE_BYTES_MAX).then(reserve).flatten())
         } else if self.reservation.is_some() {

@@ -8,7 +8,7 @@
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::{Buf as _, BytesMut};
-use prost::encoding::{WireType, decode_key, decode_varint};
+use prost::encoding::{WireType, decode_key, decode_varint, encoded_len_varint};
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use tonic::Status;
 
@@ -106,7 +106,7 @@ impl Transcoder {
             return Ok(false);
         }
         let (number, head_size, value_size) = field_head(&self.input).ok_or_else(malformed)?;
-        let message = self.open.last_mut().expect("it is not empty");
+        let message = self.open.last_mut().expect("checked above");
         let field = message.kind.get_field(number).ok_or_else(malformed)?;
         let field_size = head_size.saturating_add(value_size);
         if field_size > message.end - self.position {
@@ -186,7 +186,7 @@ fn field_head(input: &[u8]) -> Option<(u32, usize, usize)> {
     let (number, wire_type) = decode_key(&mut rest).ok()?;
     let value_size = match wire_type {
         WireType::LengthDelimited => usize::try_from(decode_varint(&mut rest).ok()?).ok()?,
-        WireType::Varint => rest.iter().position(|byte| byte & 0x80 == 0)? + 1,
+        WireType::Varint => encoded_len_varint(decode_varint(&mut &*rest).ok()?),
         WireType::ThirtyTwoBit => 4,
         WireType::SixtyFourBit => 8,
         WireType::StartGroup | WireType::EndGroup => return None,

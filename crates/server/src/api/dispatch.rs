@@ -1,0 +1,216 @@
+//! The request pipeline, which every transport uses for every gRPC call.
+//!
+//! In order: call metrics, `hasleader`, `grpc-timeout`, request memory and size limits,
+//! decompression, activity tracking, catching up, and the caller's identity and permission. New
+//! checks belong here. The conditions that end a running stream are in `services::streams`.
+//!
+//! The most frequent methods are decoded in [`kv`], and all others by tonic's generated code.
+
+mod activity;
+mod kv;
+mod txn_size;
+
+use std::{convert::Infallible, pin::pin};
+
+use bytes::Bytes;
+use futures::stream;
+use http_body::{Body as HttpBody, Frame};
+use http_body_util::{Full, StreamBody};
+use kvraft_replica::Failure;
+use tonic::{
+    Code, Status,
+    body::Body,
+    codegen::{
+        Service as _,
+        http::{HeaderMap, Request, Response, request::Parts},
+    },
+    service::Routes,
+};
+
+pub(super) use self::kv::KvMethod;
+use self::kv::KvRequest;
+use crate::{
+    api::{
+        auth::{Caller, ClientName},
+        errors::{self, Certainty},
+        message::{self, PREFIX_SIZE, reserve},
+        response_budget::Reservation,
+        services::{
+            Service, ServiceState, ends_without_leader, needs_leader, required_permission,
+            timeout_of,
+        },
+    },
+    observe::metrics::Call,
+    runtime::request_memory::{MemoryPermit, RequestMemory},
+};
+
+/// Checks the calls of one client connection, and passes them to the services.
+#[derive(Clone)]
+pub(super) struct Dispatcher {
+    routes: Routes,
+    service: Service,
+    client: ClientName,
+}
+
+/// The response to a call.
+pub(super) enum Reply {
+    /// A successful unary response, which a transport can send without polling a body.
+    Message { head: Response<()>, encoded: Bytes, reservation: Reservation },
+    /// Any other response.
+    Http(Response<Body>),
+}
+
+/// The content of a request.
+enum Payload {
+    /// A decoded request and its encoded size.
+    Kv(KvRequest, usize),
+    /// Messages for tonic to decode.
+    Encoded(Body),
+}
+
+impl Dispatcher {
+    /// `routes` leads to all services, most of which `service` implements.
+    pub(super) fn new(routes: Routes, service: Service) -> Self {
+        Self { routes: routes.prepare(), service, client: ClientName::default() }
+    }
+
+    pub(super) fn for_client(self, client: ClientName) -> Self {
+        Self { client, ..self }
+    }
+
+    pub(super) fn client(&self) -> &ClientName {
+        &self.client
+    }
+
+    /// The services, for health checks, which are not counted as calls.
+    pub(super) fn service(&self) -> &Service {
+        &self.service
+    }
+
+    pub(super) fn state(&self) -> &ServiceState {
+        &self.service.0
+    }
+
+    pub(super) fn request_memory(&self) -> &RequestMemory {
+        self.state().driver.request_memory()
+    }
+
+    /// Serves a call, and converts its result to an HTTP response.
+    pub(super) async fn call(&self, request: Request<Body>) -> Response<Body> {
+        match self.dispatch(request).await {
+            // The transports reserve memory for the frames of a body themselves.
+            Ok(Reply::Message { head, encoded, reservation: _ }) => {
+                let frames = [Frame::data(encoded), Frame::trailers(message::ok_trailers())];
+                let frames = stream::iter(frames.map(Ok::<_, Infallible>));
+                head.map(|()| Body::new(StreamBody::new(frames)))
+            }
+            Ok(Reply::Http(response)) => response,
+            Err(status) => status.into_http(),
+        }
+    }
+
+    /// Serves a call.
+    pub(super) async fn dispatch<B>(&self, request: Request<B>) -> Result<Reply, Status>
+    where
+        B: HttpBody<Data = Bytes, Error = Status> + Send + Unpin + 'static,
+    {
+        let (path, headers) = (request.uri().path(), request.headers());
+        let call = Call::begin(&self.state().edge.metrics, path, headers);
+        let (leader, timeout) = (self.check_leader(path, headers), timeout_of(headers));
+        // Pinned here, because each future that took it by value would store it again.
+        let serving = pin!(self.serve(request, call.has_one_request()));
+        let reply = match (leader, timeout) {
+            (Err(status), _) => Err(status),
+            (Ok(()), None) => serving.await,
+            (Ok(()), Some(timeout)) => tokio::time::timeout(timeout, serving)
+                .await
+                .unwrap_or_else(|_| Err(errors::timed_out(Certainty::Unknown))),
+        };
+        if let Ok(Reply::Http(response)) = reply {
+            return Ok(Reply::Http(call.answered(response)));
+        }
+        call.ended(reply.as_ref().map_or_else(Status::code, |_| Code::Ok));
+        reply
+    }
+
+    /// Enforces `hasleader`. Streams that handle leader loss themselves wait for the next leader
+    /// instead, because clients give up permanently if such a stream is rejected.
+    fn check_leader(&self, path: &str, headers: &HeaderMap) -> Result<(), Status> {
+        let is_required = needs_leader(headers) && !ends_without_leader(path);
+        if is_required && !self.state().edge.board.is_led() {
+            return Err(errors::failed(Failure::NoLeader));
+        }
+        Ok(())
+    }
+
+    /// Receives the request, waits until this server is ready for it, and calls its service.
+    async fn serve<B>(&self, request: Request<B>, has_one_message: bool) -> Result<Reply, Status>
+    where
+        B: HttpBody<Data = Bytes, Error = Status> + Send + Unpin + 'static,
+    {
+        let (head, body) = request.into_parts();
+        let (memory, mut permit) = (self.request_memory(), MemoryPermit::default());
+        reserve(memory, message::headers_size(&head.headers), &mut permit)?;
+        let payload = if has_one_message {
+            let method = KvMethod::of(head.uri.path());
+            let size_max = PREFIX_SIZE + memory.message_size_bytes_max();
+            let bytes = message::receive(memory, body, size_max, method.is_some(), &mut permit);
+            let bytes = bytes.await?;
+            self.decode(method, bytes, &head.headers, &mut permit)?
+        } else {
+            Payload::Encoded(message::charge_stream(Body::new(body), memory.clone()))
+        };
+        if self.service.needs_state(head.uri.path()) {
+            let size_bytes = if let Payload::Kv(_, size) = payload { size } else { 0 };
+            self.service.ready(size_bytes).await?;
+        }
+        let caller = Caller::of(&head.headers, &self.client);
+        let calling = pin!(async {
+            // The rare steps are boxed, so that the futures of `KV` calls stay small.
+            if let Some(action) = required_permission(head.uri.path()) {
+                Box::pin(self.service.permit(action)).await?;
+            }
+            match payload {
+                Payload::Kv(request, _) => self.call_kv(request, head.headers).await,
+                Payload::Encoded(body) => Box::pin(self.call_tonic(head, body, permit)).await,
+            }
+        });
+        caller.run(calling).await
+    }
+
+    /// Decompresses a call's only message, and decodes it if it is for a [`KvMethod`]. Malformed
+    /// messages are left for tonic to reject.
+    fn decode(
+        &self,
+        method: Option<KvMethod>,
+        body: Bytes,
+        headers: &HeaderMap,
+        permit: &mut MemoryPermit,
+    ) -> Result<Payload, Status> {
+        let memory = self.request_memory();
+        let body = message::decompress(memory, message::first_message(body), headers, permit)?;
+        if let Some(method) = method
+            && let Some(content) = message::plain_content(&body, headers)
+        {
+            reserve(memory, method.decoded_size(&content), permit)?;
+            if let Some(request) = method.decode(content) {
+                self.count_request(&request, body.len() - PREFIX_SIZE);
+                return Ok(Payload::Kv(request, body.len()));
+            }
+        }
+        Ok(Payload::Encoded(Body::new(Full::new(body))))
+    }
+
+    async fn call_tonic(
+        &self,
+        head: Parts,
+        body: Body,
+        permit: MemoryPermit,
+    ) -> Result<Reply, Status> {
+        let Ok(response) = self.routes.clone().call(Request::from_parts(head, body)).await;
+        if let Some(status) = response.extensions().get().and_then(errors::of_library) {
+            return Err(status);
+        }
+        Ok(Reply::Http(Caller::current().scope_body(message::hold_until_sent(permit, response))))
+    }
+}

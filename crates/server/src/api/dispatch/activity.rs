@@ -1,0 +1,107 @@
+//! Records requests for `kvraft top`, and the changes that they make for `kvraft who`.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kvraft_proto::etcdserverpb::{self as pb, request_op::Request as Op, response_op::Response};
+
+use super::{Dispatcher, kv::KvRequest};
+use crate::{
+    api::auth::Caller,
+    observe::activity::{Access, Changed},
+};
+
+impl Dispatcher {
+    pub(super) fn count_request(&self, request: &KvRequest, size_bytes: usize) {
+        self.state().edge.metrics.activity.count(self.client.address(), || {
+            let (access, key) = main_key(request);
+            (access, key, size_bytes)
+        });
+    }
+
+    /// Records changes as made by the current caller.
+    pub(super) fn record_changes(
+        &self,
+        header: Option<pb::ResponseHeader>,
+        changes: impl IntoIterator<Item = Changed>,
+    ) {
+        let state = self.state();
+        // Without authentication, the claimed user is unverified.
+        let is_verified = state.edge.board.auth_status().enabled;
+        let user = if is_verified { state.tokens.user(&Caller::current()) } else { Bytes::new() };
+        let (revision, time_ms) = (header.unwrap_or_default().revision, state.driver.wall_ms());
+        state.edge.metrics.activity.changed(changes.into_iter().map(|change| Changed {
+            revision,
+            time_ms,
+            client: Arc::clone(self.client.address()),
+            user: user.clone(),
+            ..change
+        }));
+    }
+}
+
+/// Returns the first key that a request may write, or else the first that it may read.
+pub(super) fn main_key(request: &KvRequest) -> (Access, &[u8]) {
+    match request {
+        KvRequest::Range(range) => (Access::Read, &range.key),
+        KvRequest::Put(put) => (Access::Write, &put.key),
+        KvRequest::DeleteRange(delete) => (Access::Write, &delete.key),
+        KvRequest::Txn(txn) => main_txn_key(txn).unwrap_or((Access::Read, &[])),
+    }
+}
+
+fn main_txn_key(txn: &pb::TxnRequest) -> Option<(Access, &[u8])> {
+    let operations = txn.success.iter().chain(&txn.failure);
+    let keys = operations.filter_map(|operation| match operation.request.as_ref()? {
+        Op::RequestPut(put) => Some((Access::Write, put.key.as_ref())),
+        Op::RequestDeleteRange(delete) => Some((Access::Write, delete.key.as_ref())),
+        Op::RequestRange(range) => Some((Access::Read, range.key.as_ref())),
+        Op::RequestTxn(nested) => main_txn_key(nested),
+    });
+    keys.min_by_key(|(access, _)| *access == Access::Read)
+}
+
+// Keys are copied, because a slice would keep the whole request in memory.
+
+pub(super) fn put_change(put: &pb::PutRequest) -> Changed {
+    Changed { key: Bytes::copy_from_slice(&put.key), ..Changed::default() }
+}
+
+pub(super) fn delete_change(delete: &pb::DeleteRangeRequest) -> Changed {
+    let [key, range_end] = [&delete.key, &delete.range_end].map(|it| Bytes::copy_from_slice(it));
+    Changed { key, range_end, is_delete: true, ..Changed::default() }
+}
+
+/// The changes that a transaction, or one of its operations, may make.
+pub(super) enum PossibleChanges {
+    None,
+    Keys(Changed),
+    /// The success and failure branches, with one entry per operation.
+    Txn([Vec<Self>; 2]),
+}
+
+impl PossibleChanges {
+    pub(super) fn of(txn: &pb::TxnRequest) -> Self {
+        let of_operation = |operation: &pb::RequestOp| match &operation.request {
+            Some(Op::RequestPut(put)) => Self::Keys(put_change(put)),
+            Some(Op::RequestDeleteRange(delete)) => Self::Keys(delete_change(delete)),
+            Some(Op::RequestTxn(nested)) => Self::of(nested),
+            Some(Op::RequestRange(_)) | None => Self::None,
+        };
+        Self::Txn([&txn.success, &txn.failure].map(|ops| ops.iter().map(of_operation).collect()))
+    }
+
+    /// Appends the changes that the transaction made, according to its response.
+    pub(super) fn resolve(self, txn: &pb::TxnResponse, changes: &mut Vec<Changed>) {
+        let Self::Txn([success, failure]) = self else { return };
+        let branch = if txn.succeeded { success } else { failure };
+        for (possible, operation) in branch.into_iter().zip(&txn.responses) {
+            match (possible, &operation.response) {
+                (_, Some(Response::ResponseDeleteRange(delete))) if delete.deleted == 0 => {}
+                (Self::Keys(change), _) => changes.push(change),
+                (nested, Some(Response::ResponseTxn(txn))) => nested.resolve(txn, changes),
+                _ => {}
+            }
+        }
+    }
+}

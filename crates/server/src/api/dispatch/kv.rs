@@ -1,0 +1,169 @@
+//! Decodes and encodes the most frequent `KV` methods. tonic's layers would cost more than a put.
+
+use bytes::Bytes;
+use kvraft_proto::etcdserverpb::{self as pb, kv_server::Kv as _};
+use prost::Message;
+use tonic::{Extensions, Request, Status, codegen::http::HeaderMap, metadata::MetadataMap};
+
+use super::{Dispatcher, Reply, activity, txn_size};
+use crate::{
+    api::{
+        errors,
+        message::{PREFIX_SIZE, grpc_response, put_prefix},
+        response_budget::ResponseBudget,
+        services::LargeResponse,
+    },
+    os::blocking::convert,
+};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum KvMethod {
+    Range,
+    Put,
+    DeleteRange,
+    Txn,
+}
+
+pub(super) enum KvRequest {
+    Range(pb::RangeRequest),
+    Put(pb::PutRequest),
+    DeleteRange(pb::DeleteRangeRequest),
+    Txn(pb::TxnRequest),
+}
+
+impl KvMethod {
+    pub(crate) fn of(path: &str) -> Option<Self> {
+        match path.strip_prefix("/etcdserverpb.KV/")? {
+            "Range" => Some(Self::Range),
+            "Put" => Some(Self::Put),
+            "DeleteRange" => Some(Self::DeleteRange),
+            "Txn" => Some(Self::Txn),
+            _ => None,
+        }
+    }
+
+    /// Estimates the additional memory of the decoded request, for methods where it can be large.
+    pub(super) fn decoded_size(self, message: &[u8]) -> usize {
+        if self == Self::Txn { txn_size::decoded_size(message) } else { 0 }
+    }
+
+    /// Returns `None` if `message` is not a valid request for this method.
+    pub(super) fn decode(self, message: Bytes) -> Option<KvRequest> {
+        let request = match self {
+            Self::Range => Message::decode(message).map(KvRequest::Range),
+            Self::Put => Message::decode(message).map(KvRequest::Put),
+            Self::DeleteRange => Message::decode(message).map(KvRequest::DeleteRange),
+            Self::Txn => Message::decode(message).map(KvRequest::Txn),
+        };
+        request.ok()
+    }
+}
+
+impl Dispatcher {
+    /// Calls the service, records the changes that the request made, and encodes the response.
+    pub(super) async fn call_kv(
+        &self,
+        request: KvRequest,
+        headers: HeaderMap,
+    ) -> Result<Reply, Status> {
+        let (service, budget) = (&self.service, &self.state().response_budget);
+        match request {
+            KvRequest::Range(range) => encode(budget, service.range(wrap(range, headers)).await?),
+            KvRequest::Put(put) => {
+                let change = activity::put_change(&put);
+                let response = service.put(wrap(put, headers)).await?;
+                self.record_changes(response.get_ref().header, [change]);
+                encode(budget, response)
+            }
+            KvRequest::DeleteRange(delete) => {
+                let change = activity::delete_change(&delete);
+                let response = service.delete_range(wrap(delete, headers)).await?;
+                if response.get_ref().deleted > 0 {
+                    self.record_changes(response.get_ref().header, [change]);
+                }
+                encode(budget, response)
+            }
+            KvRequest::Txn(txn) => {
+                let (possible, mut changes) = (activity::PossibleChanges::of(&txn), Vec::new());
+                let response = service.txn(wrap(txn, headers)).await?;
+                possible.resolve(response.get_ref(), &mut changes);
+                if !changes.is_empty() {
+                    self.record_changes(response.get_ref().header, changes);
+                }
+                encode(budget, response)
+            }
+        }
+    }
+}
+
+fn wrap<T>(message: T, headers: HeaderMap) -> Request<T> {
+    Request::from_parts(MetadataMap::from_headers(headers), Extensions::new(), message)
+}
+
+fn encode(
+    budget: &ResponseBudget,
+    response: tonic::Response<impl Message>,
+) -> Result<Reply, Status> {
+    let (metadata, message, mut extensions) = response.into_parts();
+    let head = grpc_response(metadata.into_headers(), ());
+    if let Some(large) = extensions.remove::<LargeResponse>() {
+        return Ok(Reply::Http(large.into_http(head)));
+    }
+    let size = message.encoded_len();
+    let reservation = budget.try_reserve(size).ok_or_else(errors::too_many_unread)?;
+    let mut encoded = Vec::<u8>::with_capacity(PREFIX_SIZE + size);
+    put_prefix(size, &mut encoded)?;
+    convert(size, || {
+        message.encode(&mut encoded).expect("a vector grows as needed");
+        drop(message);
+    });
+    Ok(Reply::Message { head, encoded: encoded.into(), reservation })
+}
+
+#[cfg(test)]
+mod tests {
+    use kvraft_fuzzing::read_mutated;
+    use pb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request};
+
+    use super::*;
+    use crate::{
+        api::services::convert::txn_request,
+        os::blocking::tests::{large_answer, others_go_on_during},
+    };
+
+    #[test]
+    fn encoding_a_large_response_blocks_no_other_task() {
+        let answer = large_answer();
+        others_go_on_during(move || {
+            let response = tonic::Response::new(answer.clone());
+            assert!(encode(&ResponseBudget::new(1 << 30), response).is_ok());
+        });
+    }
+
+    /// Any input is either rejected or yields a request.
+    #[test]
+    fn mutated_requests_never_panic() {
+        let op = |request| RequestOp { request: Some(request) };
+        let put = PutRequest { key: "k".into(), value: "v".into(), lease: 7, ..Default::default() };
+        let range = RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+        let inner =
+            TxnRequest { success: vec![op(Request::RequestRange(range))], ..Default::default() };
+        let txn = TxnRequest {
+            compare: vec![Compare { key: "k".into(), ..Default::default() }],
+            success: vec![op(Request::RequestPut(put)), op(Request::RequestTxn(inner))],
+            failure: Vec::new(),
+        };
+        let methods = ["Range", "Put", "DeleteRange", "Txn"]
+            .map(|name| KvMethod::of(&format!("/etcdserverpb.KV/{name}")).unwrap());
+        read_mutated(&[txn.encode_to_vec()], 5000, |bytes| {
+            for method in methods {
+                let Some(request) = method.decode(Bytes::copy_from_slice(bytes)) else { continue };
+                let _ = activity::main_key(&request);
+                if let KvRequest::Txn(txn) = request {
+                    drop(activity::PossibleChanges::of(&txn));
+                    drop(txn_request(txn).map(|txn| txn.check()));
+                }
+            }
+        });
+    }
+}

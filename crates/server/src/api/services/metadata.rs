@@ -1,0 +1,63 @@
+//! The metadata that applies to every method: `hasleader` and `grpc-timeout`.
+
+use std::time::Duration;
+
+use tonic::codegen::http::{HeaderMap, HeaderName};
+
+// Static, so that the header names are not parsed on every call.
+static HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
+static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
+
+/// The margin added to a client's timeout on the server.
+const CLIENT_TIMEOUT_MARGIN: Duration = Duration::from_millis(100);
+
+/// Whether the client requires this server to have a leader.
+pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
+    headers.get(&HAS_LEADER).is_some_and(|value| value == "true")
+}
+
+/// Returns the client's timeout plus a margin, as etcd's response also comes slightly later.
+/// Clients distinguish their own timeout from a server error, after which some retry a request that
+/// may have taken effect.
+pub(crate) fn timeout_of(headers: &HeaderMap) -> Option<Duration> {
+    let text = headers.get(&GRPC_TIMEOUT)?.to_str().ok()?;
+    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    // The protocol allows at most 8 digits.
+    let count: u32 = digits.parse().ok().filter(|_| digits.len() <= 8)?;
+    let unit = match unit {
+        "H" => Duration::from_secs(3600),
+        "M" => Duration::from_secs(60),
+        "S" => Duration::from_secs(1),
+        "m" => Duration::from_millis(1),
+        "u" => Duration::from_micros(1),
+        "n" => Duration::from_nanos(1),
+        _ => return None,
+    };
+    Some(unit * count + CLIENT_TIMEOUT_MARGIN)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn grpc_timeout_is_parsed() {
+        for (text, expected) in [
+            ("5S", Some(5000)),
+            ("100m", Some(100)),
+            ("2000u", Some(2)),
+            ("1n", Some(0)),
+            ("99999999H", Some(99_999_999 * 3_600_000)),
+            ("", None),
+            ("S", None),
+            ("5", None),
+            ("123456789S", None),
+            ("5\u{e9}", None),
+        ] {
+            let mut headers = HeaderMap::new();
+            headers.insert("grpc-timeout", text.parse().unwrap());
+            let expected = expected.map(|time: u128| time + CLIENT_TIMEOUT_MARGIN.as_millis());
+            assert_eq!(timeout_of(&headers).map(|time| time.as_millis()), expected, "{text:?}");
+        }
+    }
+}
