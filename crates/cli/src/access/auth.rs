@@ -43,8 +43,7 @@ enum Action {
 pub(crate) async fn run(args: AuthArgs) -> Result<()> {
     match args.action {
         Action::Enable(Common { output, connection }) => {
-            let enable = async |client: &Client| enable(client).await;
-            let done = connection.ask(enable).await?;
+            let done = connection.ask(async |client| enable(client).await).await?;
             show_done("Authentication Enabled", done.header, output)
         }
         Action::Disable(Common { output, connection }) => {

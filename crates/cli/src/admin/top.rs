@@ -207,12 +207,9 @@ async fn query_all<T, F>(client: &Client, query: impl Fn(EndpointId) -> F) -> Re
 where
     F: Future<Output = Result<T, Error>>,
 {
-    let responses = join_all(client.endpoints().map(|(endpoint, name)| {
-        let response = query(endpoint);
-        async move { (name, response.await) }
-    }));
+    let responses = join_all(client.endpoints().map(|(endpoint, _)| query(endpoint))).await;
     let (mut known, mut failures) = (Vec::new(), Vec::new());
-    for (name, response) in responses.await {
+    for ((_, name), response) in client.endpoints().zip(responses) {
         match response {
             Ok(response) => known.push(response),
             Err(error) => failures.push((name, error)),

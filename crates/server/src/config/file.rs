@@ -212,6 +212,26 @@ pub struct MemberEntry {
     pub client: String,
 }
 
+/// Completes a [`ConfigFile`] or [`ServerConfig`] literal with the fields that both types share,
+/// cloned from `$from`.
+macro_rules! with_shared_fields {
+    ($from:ident => $type:ident { $($own:tt)* }) => {
+        with_shared_fields! {
+            $from => $type { $($own)* }
+            data_dir listen_client listen_client_also listen_client_plain listen_metrics
+            listen_metrics_tls listen_metrics_also listen_metrics_plain metrics enable_grpc_gateway
+            host_whitelist listen_peer listen_peer_also listen_peer_unix listen_client_unix
+            listen_metrics_unix heartbeat_interval election_timeout request_timeout auto_compaction
+            lease_reads clock_drift_max volatile_disk client_cert_auth auth_token auth_token_ttl
+            bcrypt_cost log_format log_level coord tracing_server tracing_identity flight_recorder
+            limits
+        }
+    };
+    ($from:ident => $type:ident { $($own:tt)* } $($field:ident)+) => {
+        $type { $($field: Clone::clone(&$from.$field),)+ $($own)* }
+    };
+}
+
 impl ConfigFile {
     /// Reads a file.
     ///
@@ -298,58 +318,26 @@ impl ConfigFile {
     fn fill_in(mut self) -> Result<ServerConfig, ConfigError> {
         let (client_tls, peer_tls) = tls::resolve(&mut self)?;
         let token = self.cluster_token.as_deref();
-        let members: Result<Vec<_>, _> =
-            self.members.into_iter().map(|entry| entry.resolve(token)).collect();
+        let members: Result<Vec<_>, _> = std::mem::take(&mut self.members)
+            .into_iter()
+            .map(|entry| entry.resolve(token))
+            .collect();
         let members = members?;
         let member = own_id(self.member, self.name.as_deref(), &members)?;
         let derived = token.map_or(DEFAULT_CLUSTER, |token| derived_id(token, ""));
         let listed = members.iter().any(|entry| entry.id == member);
-        let config = ServerConfig {
+        let config = with_shared_fields!(self => ServerConfig {
             member,
             name: self.name.filter(|_| !listed).unwrap_or_default(),
             cluster: ClusterId(self.cluster.unwrap_or(derived)),
-            data_dir: self.data_dir,
-            listen_client: self.listen_client,
-            listen_client_also: self.listen_client_also,
-            listen_client_plain: self.listen_client_plain,
-            listen_metrics: self.listen_metrics,
-            listen_metrics_tls: self.listen_metrics_tls,
-            listen_metrics_also: self.listen_metrics_also,
-            listen_metrics_plain: self.listen_metrics_plain,
-            metrics: self.metrics,
-            enable_grpc_gateway: self.enable_grpc_gateway,
-            host_whitelist: self.host_whitelist,
-            listen_peer: self.listen_peer,
-            listen_peer_also: self.listen_peer_also,
-            listen_peer_unix: self.listen_peer_unix,
-            listen_client_unix: self.listen_client_unix,
-            listen_metrics_unix: self.listen_metrics_unix,
-            heartbeat_interval: self.heartbeat_interval,
-            election_timeout: self.election_timeout,
             fail_over_jitter: self
                 .fail_over_jitter
                 .unwrap_or_else(|| default_jitter().min(self.election_timeout)),
-            request_timeout: self.request_timeout,
-            auto_compaction: self.auto_compaction,
-            lease_reads: self.lease_reads,
-            clock_drift_max: self.clock_drift_max,
-            volatile_disk: self.volatile_disk,
             client_tls,
-            client_cert_auth: self.client_cert_auth,
             peer_tls,
-            auth_token: self.auth_token,
-            auth_token_ttl: self.auth_token_ttl,
-            bcrypt_cost: self.bcrypt_cost,
-            log_format: self.log_format,
-            log_level: self.log_level,
-            coord: self.coord,
-            tracing_server: self.tracing_server,
-            tracing_identity: self.tracing_identity,
-            flight_recorder: self.flight_recorder,
-            limits: self.limits,
             members,
             join: None,
-        };
+        });
         config.validate()?;
         Ok(config)
     }
@@ -363,39 +351,15 @@ impl From<&ServerConfig> for ConfigFile {
             peer: member.peer.clone(),
             client: member.client.clone(),
         };
-        Self {
+        with_shared_fields!(config => Self {
             member: Some(config.member.0),
             name: Some(config.name.clone()).filter(|name| !name.is_empty()),
             cluster: Some(config.cluster.0),
             cluster_token: None,
-            data_dir: config.data_dir.clone(),
-            listen_client: config.listen_client,
-            listen_client_also: config.listen_client_also.clone(),
-            listen_client_plain: config.listen_client_plain.clone(),
-            listen_metrics: config.listen_metrics,
-            listen_metrics_tls: config.listen_metrics_tls,
-            listen_metrics_also: config.listen_metrics_also.clone(),
-            listen_metrics_plain: config.listen_metrics_plain.clone(),
-            metrics: config.metrics,
-            enable_grpc_gateway: config.enable_grpc_gateway,
-            host_whitelist: config.host_whitelist.clone(),
-            listen_peer: config.listen_peer,
-            listen_peer_also: config.listen_peer_also.clone(),
-            listen_peer_unix: config.listen_peer_unix.clone(),
-            listen_client_unix: config.listen_client_unix.clone(),
-            listen_metrics_unix: config.listen_metrics_unix.clone(),
-            heartbeat_interval: config.heartbeat_interval,
-            election_timeout: config.election_timeout,
             fail_over_jitter: Some(config.fail_over_jitter),
-            request_timeout: config.request_timeout,
-            auto_compaction: config.auto_compaction,
-            lease_reads: config.lease_reads,
-            clock_drift_max: config.clock_drift_max,
-            volatile_disk: config.volatile_disk,
             cert_file: config.client_tls.cert_file.clone(),
             key_file: config.client_tls.key_file.clone(),
             trusted_ca_file: config.client_tls.trusted_ca_file.clone(),
-            client_cert_auth: config.client_cert_auth,
             client_crl_file: config.client_tls.crl_file.clone(),
             auto_tls: config.client_tls.self_signed,
             peer_cert_file: config.peer_tls.cert_file.clone(),
@@ -408,21 +372,11 @@ impl From<&ServerConfig> for ConfigFile {
             cipher_suites: config.client_tls.cipher_suites.clone(),
             tls_min_version: config.client_tls.min_version.map(|version| version.to_string()),
             tls_max_version: config.client_tls.max_version.map(|version| version.to_string()),
-            auth_token: config.auth_token.clone(),
-            auth_token_ttl: config.auth_token_ttl,
-            bcrypt_cost: config.bcrypt_cost,
-            log_format: config.log_format,
-            log_level: config.log_level.clone(),
-            coord: config.coord.clone(),
             join: Vec::new(),
             join_peers: Vec::new(),
             learner: false,
-            tracing_server: config.tracing_server.clone(),
-            tracing_identity: config.tracing_identity.clone(),
-            flight_recorder: config.flight_recorder,
-            limits: config.limits.clone(),
             members: config.members.iter().map(entry).collect(),
-        }
+        })
     }
 }
 
