@@ -148,7 +148,7 @@ pub(crate) async fn run(args: ClientArgs, program: clap::Command) -> Result<()> 
         .flatten();
     let settings = Settings::read(args.config.as_deref())?;
     let connection = args.common.connection.or(settings.connection());
-    let builder = connection.patient()?;
+    let builder = connection.long_timeout_builder()?;
     let builder = if args.no_session { builder } else { builder.exactly_once() };
     let builder = match args.tracing_server.or(settings.tracing_server) {
         Some(address) if !args.no_session => {

@@ -78,7 +78,7 @@ impl Connection {
     }
 
     /// Creates settings for a second cluster that a command accesses.
-    pub(crate) fn beside(endpoints: Vec<String>, tls: ClientTls, user: ClientUser) -> Self {
+    pub(crate) fn secondary(endpoints: Vec<String>, tls: ClientTls, user: ClientUser) -> Self {
         Self { tls, ..Self::new(endpoints, None, None, None, user) }
     }
 
@@ -153,7 +153,7 @@ impl Connection {
 
     /// Returns a builder for interactive use, whose timeout outlasts an election. With a
     /// coordinator, the caller must connect the client, not just build it.
-    pub(crate) fn patient(&self) -> Result<Builder> {
+    pub(crate) fn long_timeout_builder(&self) -> Result<Builder> {
         let builder =
             self.builder_with_timeouts(self.command_timeout.unwrap_or(Duration::from_secs(60)))?;
         Ok(match self.coord() {

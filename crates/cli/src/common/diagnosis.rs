@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use futures::future::join_all;
-pub(crate) use kvraft_client::diagnosis::connection_hint as advice;
 use kvraft_client::{
     Client, Error,
     diagnosis::{USER_NAME_EMPTY, connection_hint, without_scheme},

@@ -59,7 +59,7 @@ impl Stop {
     }
 
     /// Waits for the next signal.
-    pub(crate) async fn asked(&mut self) -> Received {
+    pub(crate) async fn recv(&mut self) -> Received {
         loop {
             let signal = tokio::select! {
                 () = next(&mut self.interrupt) => Signal::INT,
@@ -98,7 +98,7 @@ async fn next(signal: &mut Option<unix::Signal>) {
 
 /// Resolves at the first SIGINT or SIGTERM.
 pub(crate) async fn interrupted() {
-    Stop::listen().asked().await;
+    Stop::listen().recv().await;
 }
 
 #[cfg(test)]

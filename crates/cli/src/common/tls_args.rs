@@ -31,7 +31,7 @@ pub(crate) struct ClientTls {
 
 impl ClientTls {
     /// Creates settings for a second cluster, which has its own flags.
-    pub(crate) fn of_files(
+    pub(crate) fn from_files(
         tls_ca: Option<PathBuf>,
         tls_cert: Option<PathBuf>,
         tls_key: Option<PathBuf>,

@@ -48,7 +48,7 @@ pub(crate) struct ClientUser {
 
 impl ClientUser {
     /// Creates credentials from a configuration file's settings.
-    pub(crate) fn of_file(user: Option<String>, password_file: Option<PathBuf>) -> Self {
+    pub(crate) fn from_file(user: Option<String>, password_file: Option<PathBuf>) -> Self {
         Self { user: user.map(Secret), password_file, ..Self::default() }
     }
 

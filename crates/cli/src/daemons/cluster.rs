@@ -214,7 +214,7 @@ async fn watch_members(
     let mut known: BTreeSet<u64> = members.iter().map(|member| member.number).collect();
     loop {
         tokio::select! {
-            name = stop.asked() => {
+            name = stop.recv() => {
                 screen.print(&format!("{name}: stopping; repeat the signal to kill the servers"));
                 return Ok(());
             }
@@ -258,7 +258,7 @@ async fn stop_all(
     let mut failed = Vec::new();
     while !running.is_empty() {
         tokio::select! {
-            _ = stop.asked() => {
+            _ = stop.recv() => {
                 screen.print("killing");
                 requests.send_replace(Request::Kill);
             }

@@ -75,7 +75,7 @@ pub(crate) async fn run(args: CoordArgs) -> Result<ExitCode> {
     let coordinator = CoordServer::start_over(tls, config, token, print_line).await?;
     let (servers, clients) = (coordinator.servers_address(), coordinator.clients_address());
     print_line(&format!("coordinator for servers on {servers}, for clients on {clients}"));
-    stop.asked().await;
+    stop.recv().await;
     coordinator.stop().await;
     Ok(ExitCode::SUCCESS)
 }

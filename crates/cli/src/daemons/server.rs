@@ -9,8 +9,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail};
 use kvraft_base::id_text;
-use kvraft_bootstrap::{Bootstrap, Flags, Login, Origin, group_members};
-use kvraft_bootstrap::{parse_id, parse_member};
+use kvraft_bootstrap::{Bootstrap, Flags, Login, Origin, group_members, parse_id, parse_member};
 use kvraft_server::{
     ConfigFile, MemberEntry, ServerConfig, UnixUrl, describe_listen, parse_listen_address,
     parse_time, stderr,
@@ -175,12 +174,12 @@ pub(crate) async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     };
     let running = tokio::select! {
         running = start => running?,
-        _ = stop.asked() => bail!("stopped while starting"),
+        _ = stop.recv() => bail!("stopped while starting"),
     };
     notify_systemd(NotifyState::Ready);
     let shutdown = async {
         tokio::select! {
-            _ = stop.asked() => {}
+            _ = stop.recv() => {}
             () = stdin_closed(), if args.stop_on_stdin_close => {}
         }
         notify_systemd(NotifyState::Stopping);

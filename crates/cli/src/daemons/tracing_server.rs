@@ -53,7 +53,7 @@ pub(crate) async fn run(args: TracingServerArgs) -> Result<ExitCode> {
     stdout().line(&format!("tracing server on {}", collector.local_address()));
     tokio::select! {
         failed = collector.failed() => failed?,
-        _ = stop.asked() => {}
+        _ = stop.recv() => {}
     }
     let count = collector.stop().await?;
     let (json, shiviz) = (config.output_file.display(), config.shiviz_output_file.display());

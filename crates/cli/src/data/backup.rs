@@ -59,6 +59,6 @@ pub(crate) async fn run(args: BackupArgs) -> Result<()> {
     let save = async |client: &Client| snapshot::save(client, file, *overwrite, &Terminal).await;
     tokio::select! {
         saved = connection.ask(save) => saved,
-        signal = stop.asked() => bail!("{signal}: the backup was not finished"),
+        signal = stop.recv() => bail!("{signal}: the backup was not finished"),
     }
 }

@@ -59,12 +59,12 @@ pub(crate) struct FollowArgs {
 /// Runs the command.
 pub(crate) async fn run(args: FollowArgs) -> Result<()> {
     let mut signals = Stop::listen().and_hangup();
-    let stop = cancel_on(async move { signals.asked().await });
-    let tls = ClientTls::of_files(args.from_cacert, args.from_cert, args.from_key);
+    let stop = cancel_on(async move { signals.recv().await });
+    let tls = ClientTls::from_files(args.from_cacert, args.from_cert, args.from_key);
     // An import copies the users, so the same one is valid in both clusters by default.
-    let user = args.from_user.map(|user| ClientUser::of_file(Some(user), None));
+    let user = args.from_user.map(|user| ClientUser::from_file(Some(user), None));
     let from =
-        Connection::beside(args.from, tls, user.unwrap_or_else(|| args.connection.user.clone()));
+        Connection::secondary(args.from, tls, user.unwrap_or_else(|| args.connection.user.clone()));
     let connect_both = async {
         // Fail fast if etcd is unreachable.
         let probe = from.ask(async |client| Ok(read_header(client).await?));
@@ -72,7 +72,7 @@ pub(crate) async fn run(args: FollowArgs) -> Result<()> {
         connect(&args.connection).await
     };
     let Some(target) = stop.run_until_cancelled(connect_both).await else { return Ok(()) };
-    let source = from.patient()?.request_timeout(REQUEST_TIMEOUT).build()?;
+    let source = from.long_timeout_builder()?.request_timeout(REQUEST_TIMEOUT).build()?;
     let cutover = match (args.finish, args.unguarded) {
         (false, _) => Cutover::Never,
         (true, false) => Cutover::Guarded,
@@ -83,7 +83,8 @@ pub(crate) async fn run(args: FollowArgs) -> Result<()> {
 
 /// Waits for the new cluster, and opens a session.
 async fn connect(connection: &Connection) -> Result<Client> {
-    let builder = connection.patient()?.request_timeout(REQUEST_TIMEOUT).only_session();
+    let builder =
+        connection.long_timeout_builder()?.request_timeout(REQUEST_TIMEOUT).only_session();
     let mut connecting = std::pin::pin!(builder.connect());
     let connected = tokio::select! {
         connected = &mut connecting => connected,

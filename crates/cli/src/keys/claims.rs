@@ -33,11 +33,11 @@ pub(crate) async fn with_lease<T>(
     let outcome = work(&lease, &mut stop).await;
     let abort = async {
         tokio::time::sleep(RELEASE_TIME_MIN).await;
-        stop.asked().await
+        stop.recv().await
     };
     let closed = tokio::select! {
         closed = lease.close() => closed.map_err(Into::into),
-        asked = abort => Err(anyhow!("{asked}")),
+        signal = abort => Err(anyhow!("{signal}")),
     };
     Ok((outcome?, closed))
 }
@@ -62,7 +62,7 @@ pub(crate) async fn acquire<T>(
     };
     tokio::select! {
         won = claim => Ok(won?),
-        asked = stop.asked() => bail!("stopped waiting: {asked}"),
+        signal = stop.recv() => bail!("stopped waiting: {signal}"),
         never = report_holder => match never {},
     }
 }
@@ -84,6 +84,6 @@ pub(crate) async fn hold_until_signal(
     };
     tokio::select! {
         lost = lost => lost,
-        _ = stop.asked() => Ok(()),
+        _ = stop.recv() => Ok(()),
     }
 }

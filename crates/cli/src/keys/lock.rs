@@ -126,7 +126,7 @@ async fn supervise(
                     running.send(Signal::TERM);
                 }
             }
-            Received(signal) = stop.asked() => running.forward(signal),
+            Received(signal) = stop.recv() => running.forward(signal),
         }
     };
     let code = exit_code(ended.with_context(|| format!("waiting for {name}"))?);

@@ -49,7 +49,7 @@ impl Settings {
     /// The connection settings from the file.
     pub(crate) fn connection(&self) -> Connection {
         let endpoints = self.endpoints.clone();
-        let user = ClientUser::of_file(self.user.clone(), self.password_file.clone());
+        let user = ClientUser::from_file(self.user.clone(), self.password_file.clone());
         let (coord, dial_timeout) = (self.coord.clone(), self.dial_timeout);
         Connection::new(endpoints, coord, dial_timeout, self.command_timeout, user)
     }

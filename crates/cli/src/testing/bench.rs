@@ -12,7 +12,6 @@ use crate::{
     common::{
         cancel::cancel_on,
         connection::{addresses, parse_duration},
-        diagnosis::advice,
         progress,
         tls_args::ClientTls,
         user_args::ClientUser,
@@ -149,9 +148,11 @@ impl BenchArgs {
         let warn = |name: &str| eprintln!("cannot connect to {name}; skipping it");
         kvraft_loadgen::connect(&endpoints, tls.as_ref(), login, self.connection_count(), warn)
             .await
-            .map_err(|error| match advice(&format!("{error:#}")) {
-                Some(advice) => anyhow!("{error:#}\n{advice}"),
-                None => error,
+            .map_err(|error| {
+                match kvraft_client::diagnosis::connection_hint(&format!("{error:#}")) {
+                    Some(advice) => anyhow!("{error:#}\n{advice}"),
+                    None => error,
+                }
             })
     }
 }

@@ -48,7 +48,7 @@ struct Test {
 
 /// Runs the test until it ends or a check fails.
 pub(crate) async fn run(args: ReplicationTestArgs) -> Result<()> {
-    let mut builder = args.connection.patient()?.exactly_once();
+    let mut builder = args.connection.long_timeout_builder()?.exactly_once();
     if let Some(address) = args.tracing_server {
         // The user must see it when tracing fails.
         kvraft_server::start_logs(LogFormat::Text, "warn")?;

@@ -207,9 +207,9 @@ fn handle_interrupts(is_interrupted: Arc<AtomicBool>) {
     thread::spawn(move || {
         runtime.block_on(async {
             let mut stop = Stop::listen();
-            stop.asked().await;
+            stop.recv().await;
             is_interrupted.store(true, Ordering::Relaxed);
-            stop.asked().await;
+            stop.recv().await;
             std::process::exit(EXIT_INTERRUPTED.into());
         });
     });
