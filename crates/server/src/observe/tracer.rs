@@ -21,7 +21,7 @@ use kvraft_trace::{action::Action, token::Token};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-pub(crate) use describe::{GetSeen, PutSeen};
+pub(crate) use describe::{TracedGet, TracedPut};
 
 /// The tracer of a server or a coordinator. Cheap to share.
 pub(crate) struct Tracer {
@@ -157,7 +157,7 @@ impl Tracer {
     }
 
     /// Records a response, and returns the base64 token to attach to it.
-    pub(crate) fn on_answer(&self, trace: u64, action: &Action) -> Option<String> {
+    pub(crate) fn on_response(&self, trace: u64, action: &Action) -> Option<String> {
         self.outbox.with(|buffer| {
             buffer.record(trace, action);
             // Only a tracing client gets a token.

@@ -64,7 +64,7 @@ pub(crate) mod tests {
     }
 
     /// Repeats `work` until another task on the same worker thread has run.
-    pub(crate) fn others_go_on_during(work: impl Fn() + Send + 'static) {
+    pub(crate) fn assert_other_tasks_run_during(work: impl Fn() + Send + 'static) {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build();
         let working = async move {
             let has_run = Arc::new(AtomicBool::new(false));

@@ -128,13 +128,13 @@ mod tests {
     use super::*;
     use crate::{
         api::services::convert::txn_request,
-        os::blocking::tests::{large_answer, others_go_on_during},
+        os::blocking::tests::{assert_other_tasks_run_during, large_answer},
     };
 
     #[test]
     fn encoding_a_large_response_blocks_no_other_task() {
         let answer = large_answer();
-        others_go_on_during(move || {
+        assert_other_tasks_run_during(move || {
             let response = tonic::Response::new(answer.clone());
             assert!(encode(&ResponseBudget::new(1 << 30), response).is_ok());
         });

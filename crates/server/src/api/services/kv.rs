@@ -14,7 +14,7 @@ use super::{
     large_response::{LargeResponse, with_large},
 };
 use crate::{
-    observe::tracer::{GetSeen, PutSeen},
+    observe::tracer::{TracedGet, TracedPut},
     runtime::driver::TableRequest,
 };
 
@@ -26,7 +26,7 @@ impl Kv for Service {
         let seen = seen.map(|tracer| {
             // A read needs no session. A client that sends one does so only for tracing.
             let session = session_of(&metadata).ok().flatten();
-            let seen = GetSeen::new(session, &range.key);
+            let seen = TracedGet::new(session, &range.key);
             (tracer, tracer.on_request(trace_token(&metadata), &seen.received()), seen)
         });
         let range = convert::range_request(range);
@@ -44,7 +44,7 @@ impl Kv for Service {
         let header = self.header(response.revision);
         let token = seen.and_then(|(tracer, trace, seen)| {
             let value = response.kvs.first().map(|kv| kv.value.as_ref());
-            tracer.on_answer(trace, &seen.answered(value))
+            tracer.on_response(trace, &seen.answered(value))
         });
         let response = convert::range_response(response, header);
         Ok(with_token(tonic::Response::new(response), token))
@@ -62,7 +62,7 @@ impl Kv for Service {
         let (metadata, _, put) = request.into_parts();
         let size_bytes = put.encoded_len();
         let seen = self.0.edge.tracer.as_deref().map(|tracer| {
-            let seen = PutSeen::new(session, &put.key, &put.value);
+            let seen = TracedPut::new(session, &put.key, &put.value);
             (tracer, tracer.on_request(trace_token(&metadata), &seen.received()), seen)
         });
         let put = Request::Put(convert::put_request(put));
@@ -71,7 +71,7 @@ impl Kv for Service {
         let Response::Put(response) = response else { return Err(mismatch(&response)) };
         let header = self.header(response.revision);
         let token = seen.and_then(|(tracer, trace, seen)| {
-            tracer.on_answer(trace, &seen.committed(response.revision.0))
+            tracer.on_response(trace, &seen.committed(response.revision.0))
         });
         let response = convert::put_response(response, header);
         Ok(with_token(with_large(response, large), token))

@@ -256,13 +256,13 @@ pub(super) fn event(me: MemberId, event: &Event) -> Vec<Action> {
 
 /// The trace fields of a client's put.
 #[derive(Clone, Debug)]
-pub(crate) struct PutSeen {
+pub(crate) struct TracedPut {
     info: ClientInfo,
     key: String,
     value: String,
 }
 
-impl PutSeen {
+impl TracedPut {
     pub(crate) fn new(session: Option<SessionOp>, key: &[u8], value: &[u8]) -> Self {
         let info = session.map(client_info).unwrap_or_default();
         Self { info, key: text(key), value: text(value) }
@@ -282,13 +282,13 @@ impl PutSeen {
 
 /// The trace fields of a client's single-key get.
 #[derive(Clone, Debug)]
-pub(crate) struct GetSeen {
+pub(crate) struct TracedGet {
     /// Set only if the client numbers its gets.
     info: ClientInfo,
     key: String,
 }
 
-impl GetSeen {
+impl TracedGet {
     pub(crate) fn new(session: Option<SessionOp>, key: &[u8]) -> Self {
         Self { info: session.map(client_info).unwrap_or_default(), key: text(key) }
     }
