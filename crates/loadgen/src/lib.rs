@@ -10,6 +10,8 @@
 //!
 //! Not supported: histogram files, multiple machines, transactions.
 
+#![warn(missing_docs)]
+
 mod lease;
 mod load;
 mod noop;
@@ -44,8 +46,13 @@ pub enum Workload {
     Range,
     /// This percentage of reads, and otherwise writes.
     Mixed(u64),
-    /// Writes of random keys, with `watchers` watches on all keys that share `streams` streams.
-    Watch { watchers: NonZeroU32, streams: NonZeroU32 },
+    /// Writes of random keys, while watches receive their events.
+    Watch {
+        /// Number of watches, each on all keys.
+        watchers: NonZeroU32,
+        /// Number of streams that the watches share.
+        streams: NonZeroU32,
+    },
     /// Grants of this many leases, followed by keep-alives.
     Lease(NonZeroU32),
 }
@@ -53,15 +60,19 @@ pub enum Workload {
 /// The parameters of a benchmark.
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
+    /// The requests to send.
     pub workload: Workload,
     /// Maximum number of requests in flight.
     pub clients: NonZeroU32,
+    /// How long to send requests.
     pub duration: Duration,
     /// Total requests per second. If `None`, each client sends as fast as it gets responses.
     pub rate: Option<NonZeroU32>,
     /// Timeout after which a request counts as an error.
     pub timeout: Duration,
+    /// Number of distinct keys.
     pub key_count: NonZeroU64,
+    /// Size of each value in bytes.
     pub value_size: usize,
     /// Whether reads are serializable rather than linearizable.
     pub is_serializable: bool,

@@ -22,8 +22,11 @@ const LATENCY_US_MAX: u64 = 600_000_000;
 /// The request counts of a running benchmark.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Progress {
+    /// Time since the first request was due.
     pub elapsed: Duration,
+    /// Requests that got a successful response.
     pub succeeded: u64,
+    /// Requests that were rejected or timed out.
     pub failed: u64,
 }
 

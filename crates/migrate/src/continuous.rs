@@ -46,6 +46,7 @@ const TICK: Duration = Duration::from_secs(1);
 pub struct Policy {
     /// Older data is deleted.
     pub keep: Duration,
+    /// Maximum time between bases.
     pub base_every: Duration,
 }
 

@@ -37,9 +37,11 @@ const NEW_SNAPSHOT: &str = "Import a new snapshot into empty directories, and ru
 /// Whether to perform the cutover once the new cluster has almost caught up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cutover {
+    /// Only replicate.
     Never,
-    /// Fail if etcd would skip permission checks while it rejects puts.
+    /// Cut over, but fail if etcd would skip permission checks while it rejects puts.
     Guarded,
+    /// Cut over even without permission checks.
     Unguarded,
 }
 

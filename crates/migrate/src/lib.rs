@@ -4,6 +4,8 @@
 //! [`follow::run`] must clean up when it ends, so it takes a cancellation token. All other futures
 //! can be dropped at any time.
 
+#![warn(missing_docs)]
+
 pub mod continuous;
 mod file;
 pub mod follow;

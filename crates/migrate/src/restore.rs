@@ -19,21 +19,27 @@ pub use self::point::{RestorePoint, parse_time};
 use self::{source::Source, target::Target};
 use crate::Reporter;
 
-/// The state to restore, and the checks to skip. `kvraft restore --help` describes each.
+/// The state to restore, and the checks to skip.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
     /// For a continuous backup; by default its latest revision.
     pub point: Option<RestorePoint>,
+    /// Use the nearest known users and roles if the exact ones are unknown.
     pub approximate_auth: bool,
+    /// Changes to the restored revision and history.
     pub revisions: RestoreOptions,
+    /// Omit requests that are in etcd's WAL but not yet in its database.
     pub skip_wal: bool,
+    /// Omit keys of the v2 API instead of failing.
     pub skip_v2: bool,
+    /// Accept a file whose checksum is wrong or missing.
     pub skip_hash_check: bool,
 }
 
 /// The result of a restore.
 #[derive(Debug)]
 pub struct Outcome {
+    /// The new cluster id, and counts of the restored data.
     pub restored: Restored,
     /// The `HashKV` of the restored data.
     pub hash: u32,

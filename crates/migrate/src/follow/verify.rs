@@ -26,8 +26,8 @@ pub(super) async fn compare(etcd: &Etcd<'_>, target: &Client) -> Result<i64> {
     let compacted = find_compact_revision(&etcd.client, 0, theirs).await?;
     ensure!(
         compacted <= ours || theirs < ours,
-        "the new cluster has revision {ours}, and etcd has compacted its history up to {compacted}, so \
-         changes in between are missing. {NEW_SNAPSHOT}"
+        "the new cluster has revision {ours}, and etcd has compacted its history up to \
+         {compacted}, so changes in between are missing. {NEW_SNAPSHOT}"
     );
     let hash =
         if ours <= theirs { common_hash(etcd, target, ours, compacted).await? } else { None };

@@ -18,6 +18,7 @@ use super::Options;
 pub enum RestorePoint {
     /// The last revision before this time, in milliseconds since the Unix epoch.
     Time(u64),
+    /// Exactly this revision.
     Revision(Revision),
 }
 

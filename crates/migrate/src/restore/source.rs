@@ -41,8 +41,8 @@ impl Source {
         };
         ensure!(
             path.is_file() || !given.is_dir() || !is_data_directory(given),
-            "{} is a data directory of kvraft: start a server on it, or save its data with 'kvraft export \
-             FILE --data-dir {0}', and restore that file",
+            "{} is a kvraft data directory: start a server on it, or save its data with 'kvraft \
+             export FILE --data-dir {0}', and restore that file",
             given.display()
         );
         ensure!(
