@@ -88,8 +88,8 @@ pub(crate) fn timed_out(certainty: Certainty) -> Status {
     with_certainty(Status::unavailable("etcdserver: request timed out"), certainty)
 }
 
-/// Replaces the library's error for a message over the size limit. Its code, `OutOfRange`, would
-/// tell etcd's clients that a revision was compacted.
+/// Replaces the library's error for a message over the size limit. Its code, `OutOfRange`, means
+/// a compacted revision to etcd's clients.
 pub(crate) fn of_library(status: &Status) -> Option<Status> {
     let is_too_large = match status.code() {
         Code::OutOfRange => status.message().contains("message length too large"),

@@ -25,13 +25,13 @@ const AUTH_REVISION: u64 = 9;
 pub(crate) fn read(input: &[u8]) {
     let Some((kind, bytes)) = input.split_first() else { return };
     match kind % 5 {
-        0 => assert_eq!(read_simple(bytes), None, "it is not signed"),
+        0 => assert_eq!(read_simple(bytes), None, "an unsigned token must be rejected"),
         1 => {
             let token = URL_SAFE_NO_PAD.encode([bytes, signature(bytes).as_ref()].concat());
             let found = read_simple(token.as_bytes());
             assert!(found.is_none_or(|found| bytes.ends_with(&found.user)));
         }
-        2 => assert_eq!(read_jwt(bytes), None, "it is not signed"),
+        2 => assert_eq!(read_jwt(bytes), None, "an unsigned token must be rejected"),
         3 => drop(read_jwt(signed_jwt(bytes).as_bytes())),
         _ => read_in_use(bytes),
     }

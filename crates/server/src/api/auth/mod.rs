@@ -203,6 +203,6 @@ mod tests {
         for ended in futures::future::join_all(burst).await {
             assert_eq!(ended.unwrap(), Err(RecvTimeoutError::Disconnected));
         }
-        assert!(login().await.is_ok(), "logins work again after the storm");
+        assert!(login().await.is_ok(), "logins work again after the burst");
     }
 }

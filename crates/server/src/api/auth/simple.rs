@@ -204,7 +204,7 @@ mod tests {
         assert_eq!(tokens.find(&text, 9), None);
         let alice = Some(Requester { user: "alice".into(), auth_revision: 9 });
         assert_eq!(admit(&login(b"key", 5), 2_000), alice);
-        assert_eq!(admit(&login(b"key", 5), 301_000), alice, "it was used in the meantime");
+        assert_eq!(admit(&login(b"key", 5), 301_000), alice, "recent use extends the TTL");
         assert_eq!((tokens.find(&text, 9), tokens.find(&text, 10)), (alice, None));
     }
 

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use kvraft_base::{MemberId, Revision};
+use kvraft_base::MemberId;
 use kvraft_kv::{Action, Alarm, AlarmKind, Request, Response, VERSION_LIMITS};
 use kvraft_proto::etcdserverpb::{self as pb, AlarmType, alarm_request::AlarmAction};
 use tonic::Status;
@@ -46,7 +46,7 @@ impl Service {
         };
         let to_proto =
             |alarm: Alarm| pb::AlarmMember { member_id: alarm.member.0, alarm: alarm.kind as i32 };
-        let header = self.header(Revision(self.published().revision));
+        let header = self.current_header();
         Ok(pb::AlarmResponse { header, alarms: alarms.into_iter().map(to_proto).collect() })
     }
 

@@ -95,10 +95,8 @@ impl Auth for Service {
         request: GrpcRequest<pb::AuthenticateRequest>,
     ) -> GrpcResult<pb::AuthenticateResponse> {
         let pb::AuthenticateRequest { name, password } = request.into_inner();
-        let mut login = self
-            .login(name.clone().into(), Urgency::Ordinary)
-            .await
-            .map_err(errors::login_unavailable)?;
+        let read_login = || self.login(name.clone().into(), Urgency::Ordinary);
+        let mut login = read_login().await.map_err(errors::login_unavailable)?;
         if !login.status.enabled {
             return Err(errors::auth_not_enabled());
         }
@@ -106,10 +104,7 @@ impl Auth for Service {
             // This is the first login since the cluster was restored from a backup.
             let enable = AuthRequest::Enable { token_key: random_token_key()? };
             Self::as_server(self.change_auth(enable)).await?;
-            login = self
-                .login(name.clone().into(), Urgency::Ordinary)
-                .await
-                .map_err(errors::login_unavailable)?;
+            login = read_login().await.map_err(errors::login_unavailable)?;
         }
         let (known, since) = login.user.clone().ok_or_else(errors::auth_failed)?;
         if known.none {
@@ -129,7 +124,7 @@ impl Auth for Service {
                 token.ok_or_else(errors::cannot_sign)?
             }
         };
-        let header = self.header(kvraft_base::Revision(self.published().revision));
+        let header = self.current_header();
         Ok(tonic::Response::new(pb::AuthenticateResponse { header, token }))
     }
 

@@ -48,7 +48,7 @@ impl Cluster for Service {
         let pb::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
         if promote && !is_learner {
             return Err(Status::invalid_argument(format!(
-                "kvraft: {METADATA_PROMOTE} is for learners: a voter has nothing to wait for"
+                "kvraft: {METADATA_PROMOTE} applies only to learners"
             )));
         }
         let request = match (peer_addresses(&peer_ur_ls)?, is_learner) {
@@ -63,13 +63,14 @@ impl Cluster for Service {
         let view = self.view(&members);
         // Report the requested role: a learner may already be promoted, and a voter may still be a
         // learner.
-        let as_asked = |member| pb::Member { is_learner, ..member };
+        let with_requested_role = |member| pb::Member { is_learner, ..member };
         let id = change.id();
         let list = view.list().into_iter();
-        let members = list.map(|it| if it.id == id.0 { as_asked(it) } else { it }).collect();
+        let members =
+            list.map(|it| if it.id == id.0 { with_requested_role(it) } else { it }).collect();
         Ok(tonic::Response::new(pb::MemberAddResponse {
             header: self.cluster_header(),
-            member: Some(as_asked(view.describe(id))),
+            member: Some(with_requested_role(view.describe(id))),
             members,
         }))
     }
@@ -134,8 +135,8 @@ impl Service {
         waited.map(drop).map_err(|_| errors::stopped(Certainty::Failed))
     }
 
-    /// Submits the change that `request` amounts to in the configuration in force. Returns the change
-    /// and the resulting configuration.
+    /// Plans `request` against the current configuration and submits it. Returns the change and the
+    /// resulting configuration.
     async fn change_members(&self, request: MemberRequest) -> Result<(Change, Members), Status> {
         let deadline = Instant::now() + self.0.request_timeout;
         let mut known = self.board().members();
@@ -143,7 +144,7 @@ impl Service {
             let membership = known.borrow_and_update().in_force().clone();
             let rejection = match self.plan_change(&membership.members, request.clone()) {
                 Err(rejection) => rejection,
-                Ok(change) => match self.ask_for(&change, deadline).await? {
+                Ok(change) => match self.submit_change(&change, deadline).await? {
                     Ok(membership) => {
                         // The next member list from this server must show the change.
                         let seen = known.wait_for(|it| membership.index <= it.committed().index);
@@ -171,7 +172,7 @@ impl Service {
     }
 
     /// Submits a change once.
-    async fn ask_for(
+    async fn submit_change(
         &self,
         change: &Change,
         deadline: Instant,
@@ -187,16 +188,20 @@ impl Service {
         match outcome_by(deadline, pending, Certainty::Unknown).await? {
             Outcome::Changed(result) => Ok(result),
             Outcome::Failed(failure) => Err(errors::failed(failure)),
-            Outcome::Unknown(_) => self.see_done(change, deadline).await.map(Ok),
+            Outcome::Unknown(_) => self.resolve_unknown_outcome(change, deadline).await.map(Ok),
             _ => Err(errors::unexpected_reply()),
         }
     }
 
     /// Resolves a change with an unknown outcome by watching the configuration.
     ///
-    /// Whatever the lost leader passed on is committed by the time that a later leader serves a
-    /// read. A change that is not visible by then stays in doubt, so waiting longer is useless.
-    async fn see_done(&self, change: &Change, deadline: Instant) -> Result<Membership, Status> {
+    /// Entries that the lost leader replicated are committed before a later leader serves a read. The
+    /// outcome of a change that is not visible by then stays unknown, so waiting longer is useless.
+    async fn resolve_unknown_outcome(
+        &self,
+        change: &Change,
+        deadline: Instant,
+    ) -> Result<Membership, Status> {
         let mut known = self.board().members();
         let mut reading = std::pin::pin!(self.barrier());
         // Whether the read succeeded, once it has finished.
@@ -212,7 +217,7 @@ impl Service {
                 }
             }
             tokio::select! {
-                answered = &mut reading, if read.is_none() => read = Some(answered.is_ok()),
+                result = &mut reading, if read.is_none() => read = Some(result.is_ok()),
                 changed = tokio::time::timeout_at(deadline, known.changed()) => match changed {
                     Ok(Ok(())) => {}
                     Ok(Err(_)) => return Err(errors::stopped(Certainty::Unknown)),
@@ -229,7 +234,7 @@ fn wants_promotion(metadata: &MetadataMap) -> Result<bool, Status> {
         None | Some(b"false") => Ok(false),
         Some(b"true") => Ok(true),
         Some(_) => Err(Status::invalid_argument(format!(
-            "kvraft: metadata {METADATA_PROMOTE} is neither true nor false"
+            "kvraft: metadata {METADATA_PROMOTE} must be true or false"
         ))),
     }
 }

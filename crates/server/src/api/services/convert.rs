@@ -86,29 +86,20 @@ fn compare_target(
     number: i32,
     union: Option<TargetUnion>,
 ) -> Result<kv::CompareTarget, RequestError> {
-    let target =
-        pb::compare::CompareTarget::try_from(number).map_err(|_| RequestError::InvalidCompare)?;
+    use kv::CompareTarget as Target;
+    use pb::compare::{CompareTarget as Kind, TargetUnion as Union};
+    let target = Kind::try_from(number).map_err(|_| RequestError::InvalidCompare)?;
     Ok(match (target, union) {
-        (pb::compare::CompareTarget::Version, Some(TargetUnion::Version(version))) => {
-            kv::CompareTarget::Version(version)
-        }
-        (pb::compare::CompareTarget::Version, _) => kv::CompareTarget::Version(0),
-        (pb::compare::CompareTarget::Create, Some(TargetUnion::CreateRevision(revision))) => {
-            kv::CompareTarget::Create(Revision(revision))
-        }
-        (pb::compare::CompareTarget::Create, _) => kv::CompareTarget::Create(Revision(0)),
-        (pb::compare::CompareTarget::Mod, Some(TargetUnion::ModRevision(revision))) => {
-            kv::CompareTarget::Mod(Revision(revision))
-        }
-        (pb::compare::CompareTarget::Mod, _) => kv::CompareTarget::Mod(Revision(0)),
-        (pb::compare::CompareTarget::Value, Some(TargetUnion::Value(value))) => {
-            kv::CompareTarget::Value(value)
-        }
-        (pb::compare::CompareTarget::Value, _) => kv::CompareTarget::Value(bytes::Bytes::new()),
-        (pb::compare::CompareTarget::Lease, Some(TargetUnion::Lease(lease))) => {
-            kv::CompareTarget::Lease(lease)
-        }
-        (pb::compare::CompareTarget::Lease, _) => kv::CompareTarget::Lease(0),
+        (Kind::Version, Some(Union::Version(version))) => Target::Version(version),
+        (Kind::Version, _) => Target::Version(0),
+        (Kind::Create, Some(Union::CreateRevision(revision))) => Target::Create(Revision(revision)),
+        (Kind::Create, _) => Target::Create(Revision(0)),
+        (Kind::Mod, Some(Union::ModRevision(revision))) => Target::Mod(Revision(revision)),
+        (Kind::Mod, _) => Target::Mod(Revision(0)),
+        (Kind::Value, Some(Union::Value(value))) => Target::Value(value),
+        (Kind::Value, _) => Target::Value(bytes::Bytes::new()),
+        (Kind::Lease, Some(Union::Lease(lease))) => Target::Lease(lease),
+        (Kind::Lease, _) => Target::Lease(0),
     })
 }
 
@@ -172,23 +163,20 @@ pub(crate) fn txn_response(
 }
 
 fn response_op(op: kv::ResponseOp) -> pb::ResponseOp {
+    use response_op::Response;
+    let header = inner_header(match &op {
+        kv::ResponseOp::Range(it) => it.revision,
+        kv::ResponseOp::Put(it) => it.revision,
+        kv::ResponseOp::DeleteRange(it) => it.revision,
+        kv::ResponseOp::Txn(it) => it.revision,
+    });
     let response = match op {
-        kv::ResponseOp::Range(range) => {
-            let header = inner_header(range.revision);
-            response_op::Response::ResponseRange(range_response(range, header))
+        kv::ResponseOp::Range(it) => Response::ResponseRange(range_response(it, header)),
+        kv::ResponseOp::Put(it) => Response::ResponsePut(put_response(it, header)),
+        kv::ResponseOp::DeleteRange(it) => {
+            Response::ResponseDeleteRange(delete_response(it, header))
         }
-        kv::ResponseOp::Put(put) => {
-            let header = inner_header(put.revision);
-            response_op::Response::ResponsePut(put_response(put, header))
-        }
-        kv::ResponseOp::DeleteRange(delete) => {
-            let header = inner_header(delete.revision);
-            response_op::Response::ResponseDeleteRange(delete_response(delete, header))
-        }
-        kv::ResponseOp::Txn(txn) => {
-            let header = inner_header(txn.revision);
-            response_op::Response::ResponseTxn(txn_response(txn, header))
-        }
+        kv::ResponseOp::Txn(it) => Response::ResponseTxn(txn_response(it, header)),
     };
     pb::ResponseOp { response: Some(response) }
 }

@@ -14,8 +14,8 @@ use tonic::{Status, codegen::BoxStream};
 
 use super::{
     GrpcRequest, GrpcResult, Service, convert,
+    errors::{self, Certainty},
     lock_queue::{self, Store as _, first_of, prefix_end},
-    streams::EndConditions,
 };
 use crate::runtime::watch::WatchStream;
 
@@ -56,7 +56,7 @@ impl Election for Service {
         &self,
         request: GrpcRequest<LeaderRequest>,
     ) -> GrpcResult<BoxStream<LeaderResponse>> {
-        let ending = self.ending(request.metadata());
+        let end_conditions = self.end_conditions(request.metadata());
         let observer = Observer {
             service: self.clone(),
             prefix: prefix(&request.into_inner()),
@@ -64,16 +64,10 @@ impl Election for Service {
             auth: self.auth_status(),
             updates: VecDeque::new(),
         };
-        let leaders = stream::unfold(Some((observer, ending)), |state| async {
-            let (mut observer, mut ending): (Observer, EndConditions) = state?;
-            let leader = tokio::select! {
-                leader = observer.next() => leader,
-                status = ending.reached() => Err(status),
-            };
-            let state = leader.is_ok().then_some((observer, ending));
-            Some((leader, state))
+        let leaders = stream::try_unfold(observer, |mut observer| async {
+            Ok(Some((observer.next().await?, observer)))
         });
-        Ok(tonic::Response::new(Box::pin(leaders)))
+        Ok(tonic::Response::new(end_conditions.apply(leaders)))
     }
 
     async fn resign(&self, request: GrpcRequest<ResignRequest>) -> GrpcResult<ResignResponse> {
@@ -113,7 +107,7 @@ struct Observer {
 }
 
 impl Observer {
-    /// Returns the next update. Cancel-safe.
+    /// Returns the next update.
     async fn next(&mut self) -> Result<LeaderResponse, Status> {
         loop {
             if let Some((revision, leader)) = self.updates.pop_front() {
@@ -123,7 +117,7 @@ impl Observer {
                 self.find().await?;
                 continue;
             };
-            let stopped = |_| super::errors::stopped(super::errors::Certainty::Unknown);
+            let stopped = |_| errors::stopped(Certainty::Unknown);
             let response = watch.next().await.map_err(stopped)?;
             if self.auth != self.service.auth_status() {
                 self.leader = None; // Reading the key again rechecks the permission.
@@ -144,10 +138,9 @@ impl Observer {
     async fn find(&mut self) -> Result<(), Status> {
         self.auth = self.service.auth_status();
         let (revision, leader) = self.service.read(first_of(&self.prefix)).await?;
-        let mut watch = self.service.0.driver.watch();
         let start_revision = revision.0 + 1;
         if let Some(leader) = leader {
-            let key = leader.key.clone();
+            let (watch, key) = (self.service.0.driver.watch(), leader.key.clone());
             watch.create(WatchRequest { key, start_revision, ..Default::default() }, revision.0);
             self.updates.push_back((revision, leader));
             self.leader = Some(watch);
@@ -160,12 +153,6 @@ impl Observer {
             no_delete: true,
             ..WatchRequest::default()
         };
-        watch.create(request, revision.0);
-        while let Ok(response) = watch.next().await {
-            if response.canceled || !response.events.is_empty() {
-                break;
-            }
-        }
-        Ok(())
+        self.service.wait_for_event(request, revision).await
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures::{Stream, StreamExt as _, stream};
+use futures::{Stream, StreamExt as _};
 use kvraft_kv::{
     Action, Answer, LeaseTime, Query, Request, RequestError, Response, VERSION_LEASES,
 };
@@ -54,13 +54,13 @@ impl Lease for Service {
         &self,
         request: GrpcRequest<tonic::Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> GrpcResult<BoxStream<pb::LeaseKeepAliveResponse>> {
-        let ending = self.ending(request.metadata()).since_loss();
+        let end_conditions = self.end_conditions(request.metadata()).since_loss();
         let service = self.clone();
         let responses = responses(request.into_inner(), move |request| {
             let service = service.clone();
             async move { service.keep_alive(request.map_err(unreadable)?.id).await }
         });
-        Ok(tonic::Response::new(Box::pin(until(responses, ending))))
+        Ok(tonic::Response::new(end_conditions.apply(responses)))
     }
 
     async fn lease_time_to_live(
@@ -79,7 +79,7 @@ impl Lease for Service {
             expect_reply!(Answer::Lease(answer) = answer);
             response.keys = answer.keys;
         }
-        response.header = self.header(self.revision());
+        response.header = self.current_header();
         Ok(tonic::Response::new(response))
     }
 
@@ -138,14 +138,10 @@ impl Service {
         Ok(())
     }
 
-    fn revision(&self) -> kvraft_base::Revision {
-        kvraft_base::Revision(self.published().revision)
-    }
-
     async fn keep_alive(&self, id: i64) -> Result<pb::LeaseKeepAliveResponse, Status> {
         self.0.edge.metrics.calls.on_stream_request("/etcdserverpb.Lease/LeaseKeepAlive");
         self.permit(Action::KeepAlive { lease: id }).await?;
-        let header = self.header(self.revision());
+        let header = self.current_header();
         let time = self.lease_request(LeaseAsk { lease: id, renew: true }).await?;
         if time.is_some() {
             self.0.edge.metrics.operations.on_lease_renewed();
@@ -190,23 +186,9 @@ fn responses<T, A: Future>(
     requests.map(respond).buffer_unordered(KEEP_ALIVE_COUNT_MAX)
 }
 
-/// Ends the stream with an error when `ending` is reached.
-fn until<T: Send + 'static>(
-    responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
-    ending: super::streams::EndConditions,
-) -> impl Stream<Item = Result<T, Status>> + Send + 'static {
-    stream::unfold(Some((Box::pin(responses), ending)), |state| async {
-        let (mut responses, mut ending) = state?;
-        tokio::select! {
-            response = responses.next() => Some((response?, Some((responses, ending)))),
-            status = ending.reached() => Some((Err(status), None)),
-        }
-    })
-}
-
 #[cfg(test)]
 mod tests {
-    use futures::{FutureExt as _, future};
+    use futures::{FutureExt as _, future, stream};
 
     use super::*;
 

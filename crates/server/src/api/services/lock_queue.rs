@@ -209,13 +209,25 @@ impl Store for Service {
     }
 
     async fn wait_for_delete(&self, key: Bytes, revision: Revision) -> Result<(), Status> {
+        let start_revision = revision.0 + 1;
+        let request = WatchRequest { key, start_revision, no_put: true, ..Default::default() };
+        self.wait_for_event(request, revision).await
+    }
+
+    async fn wait_before_retry(&self) -> bool {
+        let stopped = tokio::time::timeout(RETRY_INTERVAL, self.0.stopping.cancelled()).await;
+        stopped.is_err() && self.check_member().is_ok()
+    }
+}
+
+impl Service {
+    /// Waits until a watch that is created at `revision` has an event or is cancelled.
+    pub(super) async fn wait_for_event(
+        &self,
+        request: WatchRequest,
+        revision: Revision,
+    ) -> Result<(), Status> {
         let mut watch = self.0.driver.watch();
-        let request = WatchRequest {
-            key,
-            start_revision: revision.0 + 1,
-            no_put: true,
-            ..Default::default()
-        };
         watch.create(request, revision.0);
         loop {
             let response = tokio::select! {
@@ -230,13 +242,6 @@ impl Store for Service {
         }
     }
 
-    async fn wait_before_retry(&self) -> bool {
-        let stopped = tokio::time::timeout(RETRY_INTERVAL, self.0.stopping.cancelled()).await;
-        stopped.is_err() && self.check_member().is_ok()
-    }
-}
-
-impl Service {
     /// Returns `lease`, or grants a new lease if it is 0.
     pub(super) async fn given_or_new_lease(&self, lease: i64) -> Result<i64, Status> {
         if lease != 0 {

@@ -58,8 +58,8 @@ impl View<'_> {
     }
 }
 
-/// Addresses as `host:port` from what clients send, in order: `http` or `https`, no path. The URL
-/// of a Unix socket is kept whole.
+/// Converts `http` or `https` URLs without a path to sorted `host:port` addresses. The URL of a
+/// Unix socket is kept whole.
 pub(super) fn peer_addresses(urls: &[String]) -> Result<Vec<String>, Status> {
     let bad = || Status::invalid_argument("etcdserver: given member URLs are invalid");
     let mut addresses: Vec<String> =

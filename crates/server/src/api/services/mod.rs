@@ -32,7 +32,6 @@ mod session;
 mod snapshot;
 mod snapshot_files;
 mod streams;
-mod unserved;
 mod watch;
 mod watch_frames;
 mod watch_permissions;
@@ -59,7 +58,7 @@ use kvraft_proto::{
 use kvraft_replica::{ClientRequest, Failure, Outcome, Stall};
 use tokio::{sync::Mutex, time::Instant};
 use tokio_util::sync::CancellationToken;
-use tonic::{Status, codec::CompressionEncoding, service::Routes};
+use tonic::{Status, body::Body, codec::CompressionEncoding, codegen::http::Uri, service::Routes};
 
 pub(crate) use self::{
     catching_up::CatchingUp,
@@ -163,7 +162,17 @@ pub(crate) fn routes(service: &Service) -> Routes {
         .add_service(serve!(ActivityServer))
         .add_service(serve!(BackupServer))
         .add_service(WatchServer(Service::clone(&service)));
-    unserved::reject_by_name(routes)
+    let reject = |uri: Uri| std::future::ready(unknown_service(uri.path()).into_http::<Body>());
+    routes.into_axum_router().fallback(reject).into()
+}
+
+/// Names the service, because tonic's bare "unimplemented" is easily mistaken for a network or
+/// client fault.
+fn unknown_service(path: &str) -> Status {
+    let (service, method) = path.trim_start_matches('/').split_once('/').unwrap_or((path, ""));
+    let name = service.rsplit('.').next().unwrap_or(service);
+    let text = format!("kvraft: the {name} service is not served by this version ({method})");
+    Status::unimplemented(text)
 }
 
 impl Service {
@@ -203,6 +212,11 @@ impl Service {
             revision: revision.0,
             raft_term: self.board().term(),
         })
+    }
+
+    /// The header with this server's current revision.
+    fn current_header(&self) -> Option<pb::ResponseHeader> {
+        self.header(Revision(self.published().revision))
     }
 
     /// Rejects all requests on a removed server.

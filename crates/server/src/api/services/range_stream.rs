@@ -50,12 +50,10 @@ impl Service {
             count: -1,
             revision: Revision(0),
         };
-        let responses = stream::unfold(Some(parts), |parts| async {
-            let mut parts = parts?;
-            match parts.next().await {
-                Ok((part, is_last)) => Some((Ok(part), (!is_last).then_some(parts))),
-                Err(status) => Some((Err(status), None)),
-            }
+        let responses = stream::try_unfold(Some(parts), |parts| async {
+            let Some(mut parts) = parts else { return Ok(None) };
+            let (part, is_last) = parts.next().await?;
+            Ok(Some((part, (!is_last).then_some(parts))))
         });
         Ok(Box::pin(responses))
     }

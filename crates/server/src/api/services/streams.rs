@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use futures::future::OptionFuture;
+use futures::{Stream, StreamExt as _, future::OptionFuture, stream};
 use tokio::{
     sync::watch,
     time::{Instant, sleep_until},
 };
-use tonic::{Code, Status, metadata::MetadataMap};
+use tonic::{Code, Status, codegen::BoxStream, metadata::MetadataMap};
 
 use super::{
     Service,
@@ -28,7 +28,7 @@ pub(super) fn unreadable(status: Status) -> Status {
     }
 }
 
-/// Whether a method's stream ends by itself when the leader is lost.
+/// Whether a method's stream has [`EndConditions`].
 pub(crate) fn ends_without_leader(path: &str) -> bool {
     matches!(
         path,
@@ -52,7 +52,7 @@ pub(super) struct EndConditions {
 
 impl Service {
     /// Builds the end conditions from a stream's metadata.
-    pub(super) fn ending(&self, metadata: &MetadataMap) -> EndConditions {
+    pub(super) fn end_conditions(&self, metadata: &MetadataMap) -> EndConditions {
         let leaderless_time_max = self.0.election_timeout * LEADERLESS_TIMEOUTS;
         let headers = metadata.as_ref();
         EndConditions {
@@ -85,6 +85,20 @@ impl EndConditions {
     pub(super) fn since_loss(self) -> Self {
         let lost_at = self.service.board().leaderless_since();
         Self { lost_at, ..self }
+    }
+
+    /// Ends `responses` with an error when a condition is met.
+    pub(super) fn apply<T: Send + 'static>(
+        self,
+        responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
+    ) -> BoxStream<T> {
+        Box::pin(stream::unfold(Some((Box::pin(responses), self)), |state| async {
+            let (mut responses, mut conditions) = state?;
+            tokio::select! {
+                response = responses.next() => Some((response?, Some((responses, conditions)))),
+                status = conditions.reached() => Some((Err(status), None)),
+            }
+        }))
     }
 
     /// Waits until the stream must end, and returns the reason. Cancel-safe.

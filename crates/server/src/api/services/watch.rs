@@ -79,8 +79,8 @@ fn watch(service: Service, request: http::Request<Body>) -> Result<http::Respons
     });
     let decoder = ProstDecoder::default();
     let requests = Streaming::new_request(decoder, body, encoding, size_bytes_max);
-    let mut ending = service.ending(&MetadataMap::from_headers(head.headers));
-    let ending = Box::pin(async move { ending.reached().await });
+    let mut end_conditions = service.end_conditions(&MetadataMap::from_headers(head.headers));
+    let end_conditions = Box::pin(async move { end_conditions.reached().await });
     let watch = service.0.driver.watch();
     let count = service.0.edge.metrics.watch_stream();
     let permissions = WatchPermissions::new(service.auth_status());
@@ -88,7 +88,7 @@ fn watch(service: Service, request: http::Request<Body>) -> Result<http::Respons
     let client =
         Client { service, requests: Some(requests), watch, permissions, count, unchecked: None };
     // Boxed, since it is moved for every frame.
-    let state = Box::new(FrameSource { client, ending, frames });
+    let state = Box::new(FrameSource { client, end_conditions, frames });
     let frames = stream::unfold(Some(state), |state| async {
         let mut state = state?;
         match state.next().await {
@@ -119,21 +119,21 @@ fn encoding(headers: &HeaderMap) -> Result<Option<CompressionEncoding>, Status> 
 struct FrameSource {
     client: Client,
     /// Resolves when the stream must end. Created once, because it is polled after every frame.
-    ending: Pin<Box<dyn Future<Output = Status> + Send>>,
+    end_conditions: Pin<Box<dyn Future<Output = Status> + Send>>,
     frames: WatchFrames,
 }
 
 impl FrameSource {
     /// Returns the next frame. An error ends the stream.
     async fn next(&mut self) -> Result<Bytes, Status> {
-        let Self { client, ending, frames } = self;
+        let Self { client, end_conditions, frames } = self;
         loop {
             if let Some(frame) = frames.take().map_err(ended)? {
                 return Ok(frame);
             }
             let message = tokio::select! {
                 message = client.next() => message?,
-                status = &mut *ending => return Err(status),
+                status = &mut *end_conditions => return Err(status),
             };
             frames.add(message)?;
             while frames.has_room()

@@ -43,7 +43,7 @@ fn rejections_have_etcds_codes_and_texts() {
 
 /// Missing member information is taken from the configuration.
 #[test]
-fn configuration_fills_in() {
+fn configured_members_supply_missing_info() {
     let members = Members::new([MemberId(1)]).unwrap();
     let configured = [MemberConfig {
         id: MemberId(1),
