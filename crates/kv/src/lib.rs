@@ -107,7 +107,7 @@ pub use version::{
     StateError, Unsupported, VERSION_AUTH, VERSION_LEASES, VERSION_LIMITS, Versions,
 };
 pub use watch::{
-    Event, WATCHER_COUNT_MAX, WatchIn, WatchOptions, WatchOut, WatchRequest, WatchResponse,
-    Watching, decode_events,
+    Event, WATCHER_COUNT_MAX, WatchHub, WatchIn, WatchOptions, WatchOut, WatchRequest,
+    WatchResponse, decode_events,
 };
 pub use work_budget::WorkBudget;

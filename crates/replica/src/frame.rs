@@ -42,7 +42,7 @@ pub enum Frame {
         /// Identifies the attempt in the response.
         attempt: Attempt,
         /// The lease request.
-        ask: LeaseAsk,
+        ask: LeaseRequest,
     },
     /// The leader's response to a lease request.
     LeaseTold {
@@ -128,7 +128,7 @@ pub struct Attempt {
 
 /// A request for a lease's remaining time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct LeaseAsk {
+pub struct LeaseRequest {
     /// The lease id.
     pub lease: i64,
     /// Whether this is a keep-alive, which restores the full TTL.

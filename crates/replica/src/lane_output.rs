@@ -13,7 +13,7 @@ use kvraft_store::{Directories, Needs, TableReader};
 
 use crate::{
     fatal::Fatal,
-    frame::{LeaseAsk, SnapshotChunk},
+    frame::{LeaseRequest, SnapshotChunk},
 };
 
 /// Both clocks, read once per turn after the inbox is closed.
@@ -127,7 +127,7 @@ pub enum ClientRequest {
     /// A membership change. The reply is sent when the change is committed and no longer joint.
     ChangeMembers(Vec<Change>),
     /// A request for a lease's remaining time, which only the leader can answer.
-    Lease(LeaseAsk),
+    Lease(LeaseRequest),
     /// A leadership transfer. Only this server's own leadership can be transferred.
     Transfer {
         /// The successor, or `None` for the most up-to-date reachable voter.

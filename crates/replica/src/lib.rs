@@ -16,7 +16,7 @@
 //!                └ Checkpointed ─ Table (redb)
 //! ```
 //!
-//! A fifth lane, [`Watching`](kvraft_kv::Watching), requests changes from the machine and sends
+//! A fifth lane, [`WatchHub`](kvraft_kv::WatchHub), requests changes from the machine and sends
 //! them to watchers. No other lane waits for it.
 //!
 //! Invariants:
@@ -54,7 +54,9 @@ mod table_reads;
 mod ticket;
 
 pub use fatal::Fatal;
-pub use frame::{Attempt, ForwardRefusal, Frame, Greeting, Health, LeaseAsk, Round, SnapshotChunk};
+pub use frame::{
+    Attempt, ForwardRefusal, Frame, Greeting, Health, LeaseRequest, Round, SnapshotChunk,
+};
 pub use journal_lane::JournalLane;
 pub use lane_output::{
     ClientRequest, ConnectionKind, Failure, JournalIn, LaneOutput, MachineIn, NodeIn, NotSent, Now,

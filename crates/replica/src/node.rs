@@ -283,7 +283,7 @@ impl Node {
                 self.raft.step(instant, Input::Fetched { id, entries });
             }
             NodeIn::Released(position) => {
-                self.on_look(out);
+                self.on_disk_space_sampled(out);
                 // During an install the journal may already have been reset beyond raft's log.
                 if self.installing.is_none() {
                     self.raft.step(instant, Input::Released { position });
@@ -535,7 +535,7 @@ impl Node {
         if self.installing.is_some() {
             return self.tick_disk_space(now, None, out);
         }
-        self.tick_tails(now);
+        self.release_snapshot_pins(now);
         let is_scarce = self.is_disk_scarce();
         // When disk space is low, do not retain the entries after an outgoing snapshot.
         let pin = self.outgoing_snapshots.pin().filter(|_| !is_scarce);

@@ -3,7 +3,7 @@
 use kvraft_base::{
     ClusterId, Damage, Disk, DiskError, DiskErrorKind, HardState, Instant, MemberId, Position,
 };
-use kvraft_kv::{StateError, Unsupported, Versions, WatchOptions, Watching};
+use kvraft_kv::{StateError, Unsupported, Versions, WatchHub, WatchOptions};
 use kvraft_raft::{Config, Raft, Start, StartError};
 use kvraft_store::{Identity, Note, OpenError, Opened, Options, ReservedDisk, Room, TableError};
 
@@ -140,7 +140,7 @@ pub struct Replica {
     /// Writes checkpoints to the table.
     pub table: TableLane,
     /// Sends events to watchers.
-    pub watch: Watching,
+    pub watch: WatchHub,
     /// The inputs for the next [`Replica::step`] of each lane.
     pub inboxes: Inboxes,
     /// The identity stored in the data directory.
@@ -229,7 +229,7 @@ pub fn open(disk: &dyn Disk, options: OpenOptions, now: Now) -> Result<Replica, 
         opened.table,
     );
     node.learn_table(table.is_over_quota(), table.has_room());
-    let (watch, inboxes) = (Watching::new(options.watch), Inboxes::default());
+    let (watch, inboxes) = (WatchHub::new(options.watch), Inboxes::default());
     Ok(Replica { node, journal, machine, table, watch, inboxes, identity: opened.identity, notes })
 }
 

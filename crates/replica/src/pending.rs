@@ -17,7 +17,7 @@ use kvraft_raft::{Change, Membership};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    frame::{LeaseAsk, changes_size_bytes},
+    frame::{LeaseRequest, changes_size_bytes},
     lane_output::{Failure, LaneOutput, Outcome, Reply},
     lost_forwards::LostForwards,
 };
@@ -33,7 +33,7 @@ pub(crate) enum LeaderRequest {
     /// A membership change.
     Members(Vec<Change>),
     /// A query for a lease's remaining time, or a keep-alive.
-    Lease(LeaseAsk),
+    Lease(LeaseRequest),
 }
 
 impl LeaderRequest {

@@ -252,7 +252,7 @@ impl OutgoingSnapshots {
 
     /// Advances or releases the pins of followers that received a snapshot. `needs_from` returns a
     /// follower's match index if it still needs the journal after that index.
-    pub(crate) fn tick_tails(
+    pub(crate) fn release_snapshot_pins(
         &mut self,
         now: Instant,
         needs_from: impl Fn(MemberId) -> Option<Index>,

@@ -1,11 +1,11 @@
 //! The threads, channels and clock that run a replica, and the flight recorder.
 
 pub(crate) mod announce;
-pub(crate) mod board;
 pub(crate) mod compactor;
 pub(crate) mod driver;
 pub(crate) mod edge;
 pub(crate) mod flight;
 pub(crate) mod request_memory;
 pub(crate) mod start_error;
+pub(crate) mod status_cache;
 pub(crate) mod watch;

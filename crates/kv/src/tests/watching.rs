@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use super::{harness::Machine, random};
 use crate::{
     Answer, DeleteRangeRequest, Event, Feed, KeyValue, PutRequest, Query, RangeRequest, Request,
-    WatchIn, WatchOptions, WatchOut, WatchRequest, WatchResponse, Watching, WorkBudget,
+    WatchHub, WatchIn, WatchOptions, WatchOut, WatchRequest, WatchResponse, WorkBudget,
     decode_events, rev_key::RevKey,
 };
 
@@ -58,7 +58,7 @@ struct Run {
     machine: Machine,
     /// Applies the same entries, but no compactions.
     full: Machine,
-    watching: Watching,
+    watching: WatchHub,
     wanted: Vec<crate::ChangesWanted>,
     clients: Vec<Client>,
     is_slow: bool,
@@ -227,7 +227,7 @@ fn run(steps: Vec<Step>, slice_size_bytes: usize) {
     let mut run = Run {
         machine: Machine::default(),
         full: Machine::default(),
-        watching: Watching::new(options),
+        watching: WatchHub::new(options),
         wanted: Vec::new(),
         clients: Vec::new(),
         is_slow: false,
@@ -273,7 +273,7 @@ proptest! {
 #[test]
 fn watchers_of_a_stream_share_their_events() {
     let mut machine = Machine::default();
-    let mut watching = Watching::new(WatchOptions::default());
+    let mut watching = WatchHub::new(WatchOptions::default());
     let create = |start_revision| {
         let (key, range_end) = (Bytes::from_static(b"a"), Bytes::from_static(b"z"));
         let request = WatchRequest { key, range_end, start_revision, ..WatchRequest::default() };
@@ -326,7 +326,7 @@ fn a_response_is_told_in_parts() {
 /// Watched keys count toward the size limit until their watchers are closed.
 #[test]
 fn watched_keys_are_bounded_in_bytes() {
-    let mut watching = Watching::new(WatchOptions::default());
+    let mut watching = WatchHub::new(WatchOptions::default());
     let key = Bytes::from(vec![7; 1 << 20]);
     let mut create = |stream: u64, inputs: Vec<WatchIn>| {
         let request = WatchRequest { key: key.clone(), ..WatchRequest::default() };
@@ -348,7 +348,7 @@ fn watched_keys_are_bounded_in_bytes() {
 #[test]
 fn repeated_progress_requests_are_answered() {
     let mut machine = Machine::default();
-    let mut watching = Watching::new(WatchOptions::default());
+    let mut watching = WatchHub::new(WatchOptions::default());
     let (key, stream) = (Bytes::from_static(b"k"), 7);
     let put = Request::Put(PutRequest { key: key.clone(), ..PutRequest::default() });
     let request = WatchRequest { key, ..WatchRequest::default() };
@@ -384,7 +384,7 @@ const PART_SIZE_BYTES: usize = 3000;
 /// A store with some history, and a record of the catch-up reads.
 struct History {
     machine: Machine,
-    watching: Watching,
+    watching: WatchHub,
     asked: Option<crate::ChangesWanted>,
     read_count: usize,
 }
@@ -399,7 +399,7 @@ impl History {
             machine.request(Request::Put(PutRequest { key, ..PutRequest::default() }));
         }
         let options = WatchOptions { stream_size_bytes_max: 1, ..WatchOptions::default() };
-        Self { machine, watching: Watching::new(options), asked: None, read_count: 0 }
+        Self { machine, watching: WatchHub::new(options), asked: None, read_count: 0 }
     }
 
     /// Steps the lane and returns each response's stream, size and revision.
@@ -505,7 +505,7 @@ fn history_is_read_once_for_many() {
 #[test]
 fn who_comes_does_not_hold_others_up() {
     let mut machine = Machine::default();
-    let mut watching = Watching::new(WatchOptions::default());
+    let mut watching = WatchHub::new(WatchOptions::default());
     let create = |stream, key: &'static str| {
         let request = WatchRequest { key: key.into(), prev_kv: true, ..WatchRequest::default() };
         WatchIn::Create { stream, request, revision: Revision(1) }
@@ -555,7 +555,7 @@ fn a_large_revision_is_told_as_a_whole() {
         prev_kv: true,
         ..WatchRequest::default()
     };
-    let mut watching = Watching::new(WatchOptions::default());
+    let mut watching = WatchHub::new(WatchOptions::default());
     let (mut inbox, mut told) = (Vec::new(), BTreeMap::new());
     for turn in 0..200 {
         if turn < 3 {
@@ -587,7 +587,7 @@ fn a_large_revision_is_told_as_a_whole() {
 #[test]
 fn what_is_there_does_not_gather() {
     let mut machine = Machine::default();
-    let mut watching = Watching::new(WatchOptions::default());
+    let mut watching = WatchHub::new(WatchOptions::default());
     let key = Bytes::from_static(b"k");
     let request = WatchRequest { key: key.clone(), ..WatchRequest::default() };
     let create = |stream| {
@@ -619,7 +619,7 @@ fn what_is_there_does_not_gather() {
 #[test]
 fn what_keys_were_is_read_for_who_watches_them() {
     let mut machine = Machine::default();
-    let mut watching = Watching::new(WatchOptions::default());
+    let mut watching = WatchHub::new(WatchOptions::default());
     let key = Bytes::from_static(b"mine");
     let request = WatchRequest { key: key.clone(), prev_kv: true, ..WatchRequest::default() };
     let mut inbox = vec![WatchIn::Create { stream: 7, request, revision: Revision(1) }];

@@ -2,10 +2,10 @@
 
 use kvraft_base::Instant;
 
-use super::{WatchOut, WatchResponse, Watching, messages::WATCH_ID_SIZE_BYTES, stream::State};
+use super::{WatchHub, WatchOut, WatchResponse, messages::WATCH_ID_SIZE_BYTES, stream::State};
 use crate::changes::{Feed, KeyChange};
 
-impl Watching {
+impl WatchHub {
     /// Sends `changes`, the revisions `begin..end`, to the watchers of `feed`. A watcher for which
     /// there is no memory falls behind, and later reads them from history.
     pub(super) fn deliver(

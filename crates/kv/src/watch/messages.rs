@@ -1,4 +1,4 @@
-//! The inputs, outputs and options of [`Watching`](super::Watching).
+//! The inputs, outputs and options of [`WatchHub`](super::WatchHub).
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ pub struct WatchRequest {
     pub no_delete: bool,
 }
 
-/// An input to [`Watching`](super::Watching).
+/// An input to [`WatchHub`](super::WatchHub).
 #[derive(Clone, Debug)]
 pub enum WatchIn {
     /// A client creates a watcher.
@@ -74,7 +74,7 @@ pub enum WatchIn {
     Changes(ChangesFound),
 }
 
-/// An output of [`Watching`](super::Watching).
+/// An output of [`WatchHub`](super::WatchHub).
 #[derive(Clone, Debug)]
 pub enum WatchOut {
     /// A response to a client.

@@ -1,4 +1,4 @@
-//! Watching: who wants to know of changes, and how far each of them has been told.
+//! WatchHub: who wants to know of changes, and how far each of them has been told.
 //!
 //! A value like the others. It asks the state machine for changes ([`ChangesWanted`]) and tells
 //! streams. Watchers that are in step share one feed. Who is behind, because it began in the past
@@ -52,7 +52,7 @@ pub(crate) type WatcherId = (u64, i64);
 
 /// All watchers of one server, and how far each has been notified.
 #[derive(Clone, Debug, Default)]
-pub struct Watching {
+pub struct WatchHub {
     options: WatchOptions,
     streams: BTreeMap<u64, Stream>,
     interests: Interests,
@@ -74,7 +74,7 @@ pub struct Watching {
     evicted: BTreeSet<u64>,
 }
 
-impl Watching {
+impl WatchHub {
     /// Creates a lane without watchers.
     #[must_use]
     pub fn new(options: WatchOptions) -> Self {

@@ -8,7 +8,7 @@ use kvraft_base::{
 use kvraft_kv::{LeaseTime, Query, RequestLimits};
 
 use crate::{
-    frame::{CHUNK_HEAD_BYTES, Frame, LeaseAsk, SnapshotChunk, decode_changes, encode_changes},
+    frame::{CHUNK_HEAD_BYTES, Frame, LeaseRequest, SnapshotChunk, decode_changes, encode_changes},
     lane_output::{ClientRequest, MachineIn, NodeIn, NotSent},
 };
 
@@ -221,7 +221,7 @@ fn decode_later(kind: u8, reader: &mut Reader) -> Result<NodeIn, DecodeError> {
         28 => NodeIn::Room(reader.u64("room")?),
         29 => {
             let ticket = Ticket(reader.u64("ticket")?);
-            let ask = LeaseAsk { lease: reader.i64("lease")?, renew: reader.bool("renew")? };
+            let ask = LeaseRequest { lease: reader.i64("lease")?, renew: reader.bool("renew")? };
             NodeIn::Client { ticket, request: ClientRequest::Lease(ask) }
         }
         30 => NodeIn::Leases {

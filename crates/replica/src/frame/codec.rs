@@ -7,7 +7,7 @@ use kvraft_base::{
 use kvraft_kv::{LeaseTime, RequestLimits, Versions};
 use kvraft_raft::{CHANGES_MAX, Change, Message};
 
-use super::{Attempt, ForwardRefusal, Frame, Greeting, Health, LeaseAsk, Round, SnapshotChunk};
+use super::{Attempt, ForwardRefusal, Frame, Greeting, Health, LeaseRequest, Round, SnapshotChunk};
 
 // Kinds of frames. The next free one is 18.
 const KIND_RAFT: u8 = 1;
@@ -178,7 +178,7 @@ impl Frame {
             KIND_LIMITS => Self::Limits(RequestLimits::decode(&mut reader)?),
             KIND_FORWARD_LEASE => Self::ForwardLease {
                 attempt: Attempt::decode(&mut reader)?,
-                ask: LeaseAsk { lease: reader.i64("lease")?, renew: reader.bool("renew")? },
+                ask: LeaseRequest { lease: reader.i64("lease")?, renew: reader.bool("renew")? },
             },
             KIND_LEASE_TOLD => decode_lease_response(&mut reader)?,
             other => {

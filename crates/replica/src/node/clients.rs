@@ -105,7 +105,7 @@ impl Node {
                 self.pending.on_propose(ticket, original);
                 return self.on_lease_asked(ticket, ask);
             }
-            LeaderRequest::Lease(_) => return self.pass_on(ticket, original, out),
+            LeaderRequest::Lease(_) => return self.forward_to_leader(ticket, original, out),
             LeaderRequest::Command(_) if self.rejects_as_stalled() => {
                 return reply(ticket, Outcome::Failed(Failure::Stalled), out);
             }
@@ -158,7 +158,7 @@ impl Node {
             | Refusal::Transferring { .. }
             // Transient, provided that this server remains the leader.
             | Refusal::TermNotCommitted => {
-                self.pass_on(ticket, original, out);
+                self.forward_to_leader(ticket, original, out);
             }
             Refusal::Busy => reply(ticket, Outcome::Failed(Failure::Busy), out),
             Refusal::TooLarge => reply(ticket, Outcome::Failed(Failure::TooLarge), out),
@@ -172,7 +172,12 @@ impl Node {
     }
 
     /// Forwards a request to the leader, or parks it until there is one.
-    fn pass_on(&mut self, ticket: Ticket, original: OriginalRequest, out: &mut Vec<LaneOutput>) {
+    fn forward_to_leader(
+        &mut self,
+        ticket: Ticket,
+        original: OriginalRequest,
+        out: &mut Vec<LaneOutput>,
+    ) {
         // Use the leader as of the end of the turn, because Raft's earlier hint may be stale.
         let (leader, term) = (self.raft.leader(), self.raft.hard_state().term);
         let leader = leader.filter(|id| *id != self.me && !self.unreachable.contains(id));

@@ -240,7 +240,7 @@ impl Node {
     }
 
     /// Notifies the peers after a periodic sample if this server is short of space.
-    pub(super) fn on_look(&mut self, out: &mut Vec<LaneOutput>) {
+    pub(super) fn on_disk_space_sampled(&mut self, out: &mut Vec<LaneOutput>) {
         if std::mem::take(&mut self.disk_space.is_told_next) && self.refuses_growth() {
             self.tell_room(out);
         }

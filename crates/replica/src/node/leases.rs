@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 use super::{Node, clients::refuse_forward};
 use crate::{
     forwards::Remote,
-    frame::{ForwardRefusal, Frame, LeaseAsk},
+    frame::{ForwardRefusal, Frame, LeaseRequest},
     lane_output::{ConnectionKind, LaneOutput, Now, Outcome},
     outgoing::send,
     pending::{LeaderRequest, OriginalRequest, reply},
@@ -57,11 +57,11 @@ enum Asker {
     Peer(Remote),
 }
 
-type Asked = (Asker, LeaseAsk);
+type Asked = (Asker, LeaseRequest);
 
 /// The timer state of one lease.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-struct Held {
+struct LeaseTimer {
     /// The TTL and remaining time according to the log.
     time: LeaseTime,
     /// The expiry time. This and the following fields are valid only on the leader.
@@ -78,7 +78,7 @@ struct Held {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct LeaseTimers {
     drift_ppm_max: u32,
-    held: BTreeMap<i64, Held>,
+    held: BTreeMap<i64, LeaseTimer>,
     /// The term in which this leader runs the timers.
     term: Option<Term>,
     due: BTreeSet<(Instant, i64)>,
@@ -172,7 +172,7 @@ impl LeaseTimers {
     fn note(&mut self, now: Instant, lease: i64, time: Option<LeaseTime>) {
         let Some(time) = time else { return self.remove(lease) };
         let never = Instant::ZERO;
-        let held = self.held.entry(lease).or_insert(Held {
+        let held = self.held.entry(lease).or_insert(LeaseTimer {
             time,
             deadline: never,
             due: never,
@@ -207,7 +207,7 @@ impl LeaseTimers {
         }
         let renewing =
             std::mem::take(&mut self.renewing).into_iter().flat_map(|(lease, askers)| {
-                askers.into_iter().map(move |asker| (asker, LeaseAsk { lease, renew: true }))
+                askers.into_iter().map(move |asker| (asker, LeaseRequest { lease, renew: true }))
             });
         let confirming = std::mem::take(&mut self.confirming).into_values();
         let confirmed = std::mem::take(&mut self.confirmed).into_values();
@@ -218,7 +218,7 @@ impl LeaseTimers {
     /// Answers a lease request from the current state. Returns `None` if a log entry is needed
     /// first.
     fn answer(&mut self, now: Instant, asked: Asked) -> Option<Option<LeaseTime>> {
-        let (asker, LeaseAsk { lease, renew }) = asked;
+        let (asker, LeaseRequest { lease, renew }) = asked;
         let Some(held) = self.held.get(&lease).copied() else { return Some(None) };
         if renew && held.is_ending {
             return Some(None);
@@ -308,14 +308,14 @@ impl Node {
     }
 
     /// Queues a local client's lease request. Call only while this server runs the timers.
-    pub(super) fn on_lease_asked(&mut self, ticket: Ticket, ask: LeaseAsk) {
+    pub(super) fn on_lease_asked(&mut self, ticket: Ticket, ask: LeaseRequest) {
         self.lease_timers.asked.push((Asker::Client(ticket), ask));
     }
 
     pub(super) fn on_forward_lease(
         &mut self,
         remote: Remote,
-        ask: LeaseAsk,
+        ask: LeaseRequest,
         out: &mut Vec<LaneOutput>,
     ) {
         if self.measures_leases() {
@@ -415,12 +415,12 @@ impl Node {
                 self.answer_leases(now.instant, ready, out);
                 self.lease_timers.confirmed.insert((at, ticket), waiting);
             }
-            None => self.give_back(asked, out),
+            None => self.requeue(asked, out),
         }
     }
 
     /// Requeues local lease requests for the next leader, and rejects forwarded ones.
-    fn give_back(&mut self, asked: Vec<Asked>, out: &mut Vec<LaneOutput>) {
+    fn requeue(&mut self, asked: Vec<Asked>, out: &mut Vec<LaneOutput>) {
         for (asker, _) in asked {
             match asker {
                 Asker::Client(ticket) => {
@@ -450,7 +450,7 @@ impl Node {
             if let Some(term) = term {
                 self.lease_timers.begin(now.instant, term);
             }
-            self.give_back(asked, out);
+            self.requeue(asked, out);
         }
         if term.is_none() {
             return;

@@ -67,12 +67,12 @@ impl Node {
     /// Releases the journal pins of snapshot recipients that are no longer followers, or that are
     /// both up to date and replicating from memory. Neither condition suffices alone: entries sent
     /// from memory may be lost in transit, and being up to date refers to a slightly older log.
-    pub(super) fn tick_tails(&mut self, now: Instant) {
+    pub(super) fn release_snapshot_pins(&mut self, now: Instant) {
         if !self.outgoing_snapshots.has_tails() {
             return;
         }
         let status = self.raft.status();
-        self.outgoing_snapshots.tick_tails(now, |peer| {
+        self.outgoing_snapshots.release_snapshot_pins(now, |peer| {
             let progress = status.peers.iter().find(|progress| progress.id == peer)?;
             let needs_no_more = self.raft.is_up_to_date(peer) && !self.raft.is_catching_up(peer);
             (!needs_no_more).then_some(progress.matched)

@@ -92,9 +92,9 @@ fn the_journal_stays_for_who_reads_it() {
     assert_eq!(transfers.pin(), Some(Index(9)));
     transfers.end(C, Some(position(9)), Instant(2));
     assert_eq!(transfers.pin(), Some(Index(9)));
-    transfers.tick_tails(Instant(3), |_| Some(Index(30)));
+    transfers.release_snapshot_pins(Instant(3), |_| Some(Index(30)));
     assert_eq!(transfers.pin(), Some(Index(30)));
-    transfers.tick_tails(Instant(4), |_| None);
+    transfers.release_snapshot_pins(Instant(4), |_| None);
     assert_eq!(transfers.pin(), None);
     assert!(transfers.peers().is_empty() && !transfers.has_tails());
 }
@@ -136,7 +136,7 @@ fn the_journal_stays_for_who_asks_again() {
     transfers.on_opened(C, position(20));
     transfers.end(C, Some(position(20)), Instant(6));
     assert_eq!(transfers.pin(), Some(Index(20)));
-    transfers.tick_tails(Instant(7), |_| None);
+    transfers.release_snapshot_pins(Instant(7), |_| None);
     assert_eq!(transfers.pin(), None);
 }
 
@@ -146,11 +146,11 @@ fn a_dead_follower_lets_the_journal_go() {
     let mut transfers = opened(Instant(1));
     transfers.end(C, Some(position(9)), Instant(2));
     let late = Instant(2) + TAIL_PATIENCE;
-    transfers.tick_tails(late, |_| Some(Index(10)));
+    transfers.release_snapshot_pins(late, |_| Some(Index(10)));
     assert_eq!(transfers.pin(), Some(Index(10)), "it has moved");
-    transfers.tick_tails(late + TAIL_PATIENCE / 2, |_| Some(Index(10)));
+    transfers.release_snapshot_pins(late + TAIL_PATIENCE / 2, |_| Some(Index(10)));
     assert_eq!(transfers.pin(), Some(Index(10)));
-    transfers.tick_tails(late + TAIL_PATIENCE, |_| Some(Index(10)));
+    transfers.release_snapshot_pins(late + TAIL_PATIENCE, |_| Some(Index(10)));
     assert_eq!(transfers.pin(), None);
 }
 
@@ -168,10 +168,10 @@ fn the_journal_does_not_grow_for_ever() {
         if arrived {
             transfers.end(C, Some(position(9)), Instant(2));
         }
-        transfers.tick_tails(Instant(3), |_| Some(Index(10)));
+        transfers.release_snapshot_pins(Instant(3), |_| Some(Index(10)));
         assert!(transfers.pin().is_some());
         transfers.on_written(1);
-        transfers.tick_tails(Instant(3), |_| Some(Index(10)));
+        transfers.release_snapshot_pins(Instant(3), |_| Some(Index(10)));
         assert_eq!(transfers.pin(), None);
     }
 }

@@ -137,7 +137,7 @@ impl Dispatcher {
     /// instead, because clients give up permanently if such a stream is rejected.
     fn check_leader(&self, path: &str, headers: &HeaderMap) -> Result<(), Status> {
         let is_required = needs_leader(headers) && !ends_without_leader(path);
-        if is_required && !self.state().edge.board.is_led() {
+        if is_required && !self.state().edge.status_cache.is_led() {
             return Err(errors::failed(Failure::NoLeader));
         }
         Ok(())

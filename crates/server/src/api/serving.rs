@@ -95,7 +95,12 @@ impl Ports {
             tokens: self.tokens,
         });
         let catching_up = service.catching_up();
-        tokio::spawn(report_health(reporter, edge.board.led(), catching_up, stopping.clone()));
+        tokio::spawn(report_health(
+            reporter,
+            edge.status_cache.led(),
+            catching_up,
+            stopping.clone(),
+        ));
         tokio::spawn(service.clone().catch_up());
         tokio::spawn(service.clone().open_local_reads());
         let health = health.accept_compressed(CompressionEncoding::Gzip);

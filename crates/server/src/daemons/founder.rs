@@ -84,7 +84,7 @@ impl Founder {
     /// Keeps asking while `server` is unused. Returns the id of a cluster that lists it under other
     /// ids, or `None` as soon as the server has an entry in its log.
     pub async fn find_cluster(&self, server: &Server, config: &ServerConfig) -> Option<ClusterId> {
-        if !server.edge().board.is_new_founder() {
+        if !server.edge().status_cache.is_new_founder() {
             return None;
         }
         let members = read_identity(&config.data_dir).ok()??.members;
@@ -97,7 +97,7 @@ impl Founder {
         // One loop for each address, so that a silent one does not delay the others.
         let loops = targets.into_iter().map(|target| {
             Box::pin(async move {
-                while server.edge().board.is_new_founder() {
+                while server.edge().status_cache.is_new_founder() {
                     let found = match target {
                         Some((id, address)) => search.ask(*id, address, Contact::Dialed).await,
                         None => search.ask_caller(server).await,

@@ -37,7 +37,7 @@ impl PeerListener for PeerEvents {
             }
             PeerEvent::Removed { peer, index } => {
                 if let Some(edge) = self.edge.upgrade() {
-                    edge.on_told_removed(peer, index);
+                    edge.on_removal_claim(peer, index);
                 }
             }
             PeerEvent::Frame { payload, .. } if self.tokens.on_frame(&payload) => {}
@@ -57,7 +57,7 @@ impl PeerListener for PeerEvents {
     }
 
     fn is_new_founder(&self) -> bool {
-        self.edge.upgrade().is_some_and(|edge| edge.board.is_new_founder())
+        self.edge.upgrade().is_some_and(|edge| edge.status_cache.is_new_founder())
     }
 }
 

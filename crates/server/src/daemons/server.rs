@@ -38,12 +38,12 @@ use crate::{
     peers::{LeaseTerms, PeerConfig, PeerNet, PeerTls},
     runtime::{
         announce::announce,
-        board::Board,
         compactor::Compactor,
         driver::Driver,
         edge::{FatalHandler, ServerEdge},
         flight::{self, Flight, FlightConfig},
         start_error::StartError,
+        status_cache::StatusCache,
     },
 };
 
@@ -133,16 +133,16 @@ impl Server {
         let mut tasks = JoinSet::new();
         tasks.spawn(announce(
             Arc::clone(&driver),
-            Arc::clone(&edge.board),
+            Arc::clone(&edge.status_cache),
             config.member,
             config.own_info(),
             client_address,
         ));
-        if let Some(it) = Compactor::new(&config, incarnation, &driver, &edge.board) {
+        if let Some(it) = Compactor::new(&config, incarnation, &driver, &edge.status_cache) {
             tasks.spawn(it.compaction_loop());
         }
         tasks.spawn(security_check::monitor(config.clone()));
-        tasks.spawn(abandon_when_removed(Arc::clone(&driver), Arc::clone(&edge.board)));
+        tasks.spawn(abandon_when_removed(Arc::clone(&driver), Arc::clone(&edge.status_cache)));
         CoordinatorLink::new(&config, &driver, &edge).map(|link| tasks.spawn(link.run()));
         let traced = edge.tracer.as_deref().zip(config.tracing_server.clone());
         let traces = traced.map(|(tracer, at)| tracer.start_sender(at, config.outward_tls()));
@@ -168,7 +168,7 @@ impl Server {
     /// Whether this server considers itself the leader.
     #[must_use]
     pub fn is_leader(&self) -> bool {
-        self.edge.board.snapshot().raft.role == kvraft_raft::RoleName::Leader
+        self.edge.status_cache.snapshot().raft.role == kvraft_raft::RoleName::Leader
     }
 
     pub(crate) fn edge(&self) -> &ServerEdge {
@@ -220,8 +220,8 @@ impl Server {
 
 /// Fails pending requests soon after this server is removed, so that clients can try another. A
 /// removed server receives no more entries, so it would never learn their outcomes.
-async fn abandon_when_removed(driver: Arc<Driver>, board: Arc<Board>) {
-    board.removed().await;
+async fn abandon_when_removed(driver: Arc<Driver>, status_cache: Arc<StatusCache>) {
+    status_cache.removed().await;
     // Entries before the removal are still applied.
     tokio::time::sleep(REMOVED_GRACE).await;
     driver.abandon();
@@ -304,15 +304,15 @@ fn start_driver(
     incarnation: u64,
     edge: &Arc<ServerEdge>,
 ) -> Result<Arc<Driver>, StartError> {
-    let board = Arc::clone(&edge.board);
+    let status_cache = Arc::clone(&edge.status_cache);
     let edge = Arc::clone(edge);
     let waiting = config.limits.waiting_size_max();
     let flight = start_flight(config, incarnation);
     let driver =
         Driver::start(replica, waiting, incarnation, flight, edge).map_err(StartError::Thread)?;
     // The first turn reports the membership again, but may not run for a while.
-    let first = board.snapshot().raft.membership;
-    board.set_first_members(&first);
+    let first = status_cache.snapshot().raft.membership;
+    status_cache.set_first_members(&first);
     Ok(Arc::new(driver))
 }
 
@@ -410,7 +410,7 @@ fn start_peers(
         config.member,
         incarnation,
         config.listen_peer,
-        edge.peers_of(&edge.board.members().borrow()),
+        edge.peers_of(&edge.status_cache.members().borrow()),
         config.heartbeat_interval,
     );
     peers.tls = tls;
@@ -423,7 +423,7 @@ fn start_peers(
     let net = PeerNet::start_with_ports(ports, peers, events)?;
     edge.peers.set(net).expect("the transport is started once");
     // Apply any configuration that arrived before the transport was set.
-    edge.tell_peers();
+    edge.update_peers();
     Ok(())
 }
 

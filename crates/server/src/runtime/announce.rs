@@ -10,18 +10,18 @@ use kvraft_replica::{ClientRequest, Outcome, policy::Announcer};
 
 use crate::{
     config::{default_client_address, is_of_this_machine},
-    runtime::{board::Board, driver::Driver},
+    runtime::{driver::Driver, status_cache::StatusCache},
 };
 
 /// Runs until the server stops. `bound` is the main client address with its actual port.
 pub(crate) async fn announce(
     driver: Arc<Driver>,
-    board: Arc<Board>,
+    status_cache: Arc<StatusCache>,
     me: MemberId,
     own: MemberInfo,
     bound: SocketAddr,
 ) {
-    let (mut led, mut members) = (board.led(), board.members());
+    let (mut led, mut members) = (status_cache.led(), status_cache.members());
     let mut announcer = Announcer::new(me, is_of_this_machine);
     loop {
         let membership = members.borrow_and_update().in_force().clone();

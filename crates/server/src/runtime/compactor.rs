@@ -9,14 +9,14 @@ use kvraft_replica::{ClientRequest, Outcome, policy};
 
 use crate::{
     config::{Retention, ServerConfig},
-    runtime::{board::Board, driver::Driver},
+    runtime::{driver::Driver, status_cache::StatusCache},
 };
 
 pub(crate) struct Compactor {
     retention: policy::Retention,
     origin: Origin,
     driver: Arc<Driver>,
-    board: Arc<Board>,
+    status_cache: Arc<StatusCache>,
 }
 
 impl Compactor {
@@ -25,23 +25,29 @@ impl Compactor {
         config: &ServerConfig,
         incarnation: u64,
         driver: &Arc<Driver>,
-        board: &Arc<Board>,
+        status_cache: &Arc<StatusCache>,
     ) -> Option<Self> {
         let retention = match config.auto_compaction? {
             Retention::Time(time) => policy::Retention::Time(time),
             Retention::Revisions(count) => policy::Retention::Revisions(count),
         };
         let origin = Origin { member: config.member, incarnation, ..Origin::default() };
-        Some(Self { retention, origin, driver: Arc::clone(driver), board: Arc::clone(board) })
+        Some(Self {
+            retention,
+            origin,
+            driver: Arc::clone(driver),
+            status_cache: Arc::clone(status_cache),
+        })
     }
 
     pub(crate) async fn compaction_loop(self) {
-        let (retention, revision) = (self.retention, Revision(self.board.snapshot().revision));
+        let (retention, revision) =
+            (self.retention, Revision(self.status_cache.snapshot().revision));
         let mut compactor =
             policy::Compactor::new(retention, retention.interval(), self.driver.now(), revision);
         loop {
             self.driver.sleep_until(compactor.deadline()).await;
-            let status = self.board.snapshot();
+            let status = self.status_cache.snapshot();
             let is_leader = status.raft.role == RoleName::Leader;
             let (revision, compacted) = (Revision(status.revision), Revision(status.compacted));
             if let Some(target) = compactor.step(self.driver.now(), is_leader, revision, compacted)

@@ -218,7 +218,7 @@ impl Driver {
         let peer_frames_size = Arc::new(AtomicUsize::new(0));
         let request_memory = RequestMemory::new(waiting_size_max);
         let core_timeout = Stall::core_timeout(replica.node.raft().election_timeout());
-        let (alive, watchdog) = watchdog::start(Arc::clone(&edge.board), core_timeout)?;
+        let (alive, watchdog) = watchdog::start(Arc::clone(&edge.status_cache), core_timeout)?;
         let mut core = Core {
             turns: TurnObserver::new(
                 Arc::clone(&edge.metrics),
@@ -256,7 +256,7 @@ impl Driver {
             move || clock.instant(),
             deliver,
         ));
-        edge.board.set_space(replica.table.space());
+        edge.status_cache.set_space(replica.table.space());
         let metrics = Arc::clone(&edge.metrics);
         let host = DiskLaneHost { core: Arc::clone(&core), edge, clock };
         let table_host = host.clone();

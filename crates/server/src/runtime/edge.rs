@@ -1,4 +1,4 @@
-//! Routes the lanes' outputs to the transport, logs, board and metrics.
+//! Routes the lanes' outputs to the transport, logs, status cache and metrics.
 
 use std::{
     collections::BTreeMap,
@@ -18,9 +18,9 @@ use crate::{
     observe::{logs::hex, metrics::Metrics, tracer::Tracer},
     peers::{Introduction, PeerNet, Peers, SendError},
     runtime::{
-        board::{Board, KnownMembers},
         driver::ServerStatus,
         flight::flush_flight_recorders,
+        status_cache::{KnownMembers, StatusCache},
     },
 };
 
@@ -29,7 +29,7 @@ pub type FatalHandler = Arc<dyn Fn(&Fatal) + Send + Sync>;
 
 /// The edge of one server.
 pub(crate) struct ServerEdge {
-    pub(crate) board: Arc<Board>,
+    pub(crate) status_cache: Arc<StatusCache>,
     /// Set once the transport is running. The transport needs the driver, which needs the edge.
     /// Frames sent in between are dropped, as any frame may be.
     pub(crate) peers: OnceLock<PeerNet>,
@@ -64,7 +64,7 @@ impl ServerEdge {
         let others = config.members.iter().filter(|it| it.id != config.member);
         let named = others.filter(|it| !it.name.is_empty());
         Self {
-            board: Arc::default(),
+            status_cache: Arc::default(),
             peers: OnceLock::new(),
             on_fatal,
             tracer,
@@ -112,9 +112,9 @@ impl ServerEdge {
 
     /// This server's evidence of its cluster, for handshakes. `stored` is its directory's identity.
     pub(crate) fn peer_identity(&self, stored: &Identity) -> PeerIdentity {
-        let known = self.board.members().borrow().clone();
-        let is_empty = self.board.snapshot().raft.last == Position::ZERO;
-        let (founding, directories) = self.board.lineage();
+        let known = self.status_cache.members().borrow().clone();
+        let is_empty = self.status_cache.snapshot().raft.last == Position::ZERO;
+        let (founding, directories) = self.status_cache.lineage();
         let members = &known.in_force().members;
         let mut identity = PeerIdentity::new(stored, members, is_empty, (founding, &directories));
         for (id, addresses) in self.peers_of(&known).addresses {
@@ -145,10 +145,10 @@ impl ServerEdge {
     }
 
     /// Passes the latest configuration to the transport.
-    pub(crate) fn tell_peers(&self) {
+    pub(crate) fn update_peers(&self) {
         let _guard = self.peers_update.lock();
         if let Some(peers) = self.peers.get() {
-            let known = self.board.members().borrow().clone();
+            let known = self.status_cache.members().borrow().clone();
             peers.set_peers(self.peers_of(&known));
         }
     }
@@ -156,9 +156,9 @@ impl ServerEdge {
     /// Handles a peer's claim that the configuration at `index` excludes this server. The peer may
     /// belong to another cluster that has the same name and was given one of this cluster's
     /// addresses.
-    pub(crate) fn on_told_removed(&self, peer: MemberId, index: Index) {
-        let led = self.board.snapshot().raft.leader.is_some();
-        if led || is_member(self.board.members().borrow().settled(), self.me, index) {
+    pub(crate) fn on_removal_claim(&self, peer: MemberId, index: Index) {
+        let led = self.status_cache.snapshot().raft.leader.is_some();
+        if led || is_member(self.status_cache.members().borrow().settled(), self.me, index) {
             tracing::error!(
                 peer = %hex(peer),
                 %index,
@@ -166,7 +166,7 @@ impl ServerEdge {
                  here. If the cluster was recreated after losing a majority of its disks, stop the \
                  servers whose data you want to discard"
             );
-        } else if self.board.is_new_founder() {
+        } else if self.status_cache.is_new_founder() {
             self.on_fatal(Fatal::FounderRemoved { member: self.me, peer, index });
         } else {
             self.on_fatal(Fatal::Removed { index });
@@ -235,8 +235,8 @@ impl ServerEdge {
         if let Some(tracer) = &self.tracer {
             tracer.on_members(membership);
         }
-        self.board.set_members(membership, removed);
-        self.tell_peers();
+        self.status_cache.set_members(membership, removed);
+        self.update_peers();
     }
 
     /// Ends the process.
@@ -257,7 +257,7 @@ impl ServerEdge {
     pub(crate) fn on_status(&self, status: ServerStatus) {
         self.log_disk_space(&status.refusing_growth);
         self.metrics.on_leader(status.raft.leader);
-        self.board.publish(status);
+        self.status_cache.publish(status);
     }
 }
 

@@ -1,7 +1,8 @@
 //! Runs the watchers of this server: a task that receives changes and sends them to streams.
 //!
-//! Invariant: [`Watching`] bounds the queued responses. A large response counts until its last chunk
-//! has been copied out, and stays in the stream's [`Queue`] until then, so an eviction frees it.
+//! Invariant: [`WatchHub`] bounds the queued responses. A large response counts until its last
+//! chunk has been copied out, and stays in the stream's [`Queue`] until then, so an eviction frees
+//! it.
 
 #[cfg(test)]
 mod tests;
@@ -18,7 +19,7 @@ use std::{
 
 use bytes::Bytes;
 use kvraft_base::{Instant, Revision};
-use kvraft_kv::{WatchIn, WatchOptions, WatchRequest, WatchResponse, Watching};
+use kvraft_kv::{WatchHub, WatchIn, WatchOptions, WatchRequest, WatchResponse};
 use kvraft_replica::{Host, LaneIn, route};
 use parking_lot::Mutex;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -54,7 +55,7 @@ pub(crate) struct Watchers {
 /// The task, before it runs.
 pub(crate) struct WatchTask {
     inbox: UnboundedReceiver<Message>,
-    watching: Watching,
+    watching: WatchHub,
 }
 
 /// The host of the watch lane.
@@ -65,7 +66,7 @@ struct Streams<D> {
 }
 
 /// Creates the handles and the task.
-pub(crate) fn watchers(watching: Watching) -> (Watchers, UnboundedSender<Message>, WatchTask) {
+pub(crate) fn watchers(watching: WatchHub) -> (Watchers, UnboundedSender<Message>, WatchTask) {
     let (sender, inbox) = unbounded_channel();
     let watchers = Watchers { inbox: sender.clone(), stream_next: AtomicU64::new(0) };
     (watchers, sender, WatchTask { inbox, watching })

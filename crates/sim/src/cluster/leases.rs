@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use kvraft_base::{Instant, MemberId, Prng, Ticket};
 use kvraft_kv::{Command, LeaseTime, Origin, Request, Requester, VERSION_LEASES};
-use kvraft_replica::{ClientRequest, LeaseAsk, NodeIn, Outcome, Reply};
+use kvraft_replica::{ClientRequest, LeaseRequest, NodeIn, Outcome, Reply};
 
 use super::{
     late_renewals::{LateRenewer, Renewal},
@@ -371,7 +371,7 @@ impl World {
                 ClientRequest::Propose(command.encode())
             }
             HolderRequest::Keep { lock, .. } => {
-                ClientRequest::Lease(LeaseAsk { lease: lock, renew: true })
+                ClientRequest::Lease(LeaseRequest { lease: lock, renew: true })
             }
         };
         self.trace.record(now, Some(endpoint(holder)), "lock", ticket.0, || format!("{request:?}"));

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kvraft_base::Instant;
 
 use crate::{
-    ChangesWanted, PutRequest, Request, WatchIn, WatchOptions, WatchOut, WatchRequest, Watching,
+    ChangesWanted, PutRequest, Request, WatchHub, WatchIn, WatchOptions, WatchOut, WatchRequest,
     WorkBudget, tests::harness::Machine,
 };
 
@@ -16,7 +16,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A store whose limit admits two large buffers.
 struct Store {
     machine: Machine,
-    watching: Watching,
+    watching: WatchHub,
     wanted: Vec<ChangesWanted>,
     now: Instant,
     /// The size and events of each stream's unread responses.
@@ -34,7 +34,7 @@ impl Store {
         };
         Self {
             machine: Machine::default(),
-            watching: Watching::new(options),
+            watching: WatchHub::new(options),
             wanted: Vec::new(),
             now: Instant::ZERO,
             unread: BTreeMap::new(),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use kvraft_base::{Index, Instant, MemberId};
 use kvraft_kv::{Command, LeaseTime, Request};
-use kvraft_replica::{ClientRequest, LeaseAsk, Outcome};
+use kvraft_replica::{ClientRequest, LeaseRequest, Outcome};
 
 use crate::harness::{A, B, C, NodeGroup as Group, SECOND};
 
@@ -21,7 +21,7 @@ fn grant(group: &mut Group, lease: i64, ttl_s: i64) {
 }
 
 fn ask(group: &mut Group, id: MemberId, renew: bool) -> Option<Option<LeaseTime>> {
-    let ticket = group.request(id, ClientRequest::Lease(LeaseAsk { lease: 7, renew }));
+    let ticket = group.request(id, ClientRequest::Lease(LeaseRequest { lease: 7, renew }));
     group.settle();
     group.advance(Duration::from_millis(200));
     match group.reply(ticket)? {
@@ -117,7 +117,7 @@ fn keep_alives_do_not_wait_for_long_entries() {
     group.put_and_settle(A);
     assert_eq!(ask(&mut group, B, true), Some(Some(LeaseTime::full(10))));
     assert_eq!(ask(&mut group, A, false), None);
-    let unknown = LeaseAsk { lease: 8, renew: true };
+    let unknown = LeaseRequest { lease: 8, renew: true };
     let ticket = group.request(A, ClientRequest::Lease(unknown));
     group.settle();
     assert!(group.reply(ticket).is_none());

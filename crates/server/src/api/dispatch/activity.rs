@@ -27,7 +27,7 @@ impl Dispatcher {
     ) {
         let state = self.state();
         // Without authentication, the claimed user is unverified.
-        let is_verified = state.edge.board.auth_status().enabled;
+        let is_verified = state.edge.status_cache.auth_status().enabled;
         let user = if is_verified { state.tokens.user(&Caller::current()) } else { Bytes::new() };
         let (revision, time_ms) = (header.unwrap_or_default().revision, state.driver.wall_ms());
         state.edge.metrics.activity.changed(changes.into_iter().map(|change| Changed {

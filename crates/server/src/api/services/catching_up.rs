@@ -26,7 +26,7 @@ impl Service {
             }
         };
         let takes_long = async {
-            drop(self.board().led().wait_for(|led| *led).await);
+            drop(self.status_cache().led().wait_for(|led| *led).await);
             let (now, timeout) = (self.0.driver.now(), self.0.request_timeout);
             self.0.catching_up.send_modify(|it| it.on_leader_known(now, timeout));
             let progress = *self.0.catching_up.borrow();
@@ -66,7 +66,7 @@ impl Service {
     /// Delays a request of about this size until this server has caught up with the leader.
     /// Rejects it if that takes too long, or if the core is blocked and so cannot reject it.
     pub(crate) async fn ready(&self, size_bytes: usize) -> Result<(), Status> {
-        if self.board().stall() == Some(Stall::Core) {
+        if self.status_cache().stall() == Some(Stall::Core) {
             return Err(errors::use_another_server());
         }
         if self.admission() == Admission::Serve {

@@ -119,14 +119,14 @@ impl Service {
 
     /// The members of the latest committed configuration.
     fn members(&self) -> Vec<pb::Member> {
-        let membership = self.board().members().borrow().committed().clone();
+        let membership = self.status_cache().members().borrow().committed().clone();
         self.view(&membership.members).list()
     }
 
     /// A server that catches up can get several configurations at once, and Raft reports only the
-    /// newest. Until that one is committed, the board's committed one may be out of date.
+    /// newest. Until that one is committed, the status cache's committed one may be out of date.
     async fn wait_for_committed_members(&self) -> Result<(), Status> {
-        let mut known = self.board().members();
+        let mut known = self.status_cache().members();
         let newest = known.borrow().in_force().index;
         let current =
             known.wait_for(|it| it.in_force().committed || newest <= it.committed().index);
@@ -139,7 +139,7 @@ impl Service {
     /// resulting configuration.
     async fn change_members(&self, request: MemberRequest) -> Result<(Change, Members), Status> {
         let deadline = Instant::now() + self.0.request_timeout;
-        let mut known = self.board().members();
+        let mut known = self.status_cache().members();
         loop {
             let membership = known.borrow_and_update().in_force().clone();
             let rejection = match self.plan_change(&membership.members, request.clone()) {
@@ -202,7 +202,7 @@ impl Service {
         change: &Change,
         deadline: Instant,
     ) -> Result<Membership, Status> {
-        let mut known = self.board().members();
+        let mut known = self.status_cache().members();
         let mut reading = std::pin::pin!(self.barrier());
         // Whether the read succeeded, once it has finished.
         let mut read = None;

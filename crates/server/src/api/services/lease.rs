@@ -7,7 +7,7 @@ use kvraft_kv::{
     Action, Answer, LeaseTime, Query, Request, RequestError, Response, VERSION_LEASES,
 };
 use kvraft_proto::etcdserverpb::{self as pb, lease_server::Lease};
-use kvraft_replica::{ClientRequest, Failure, LeaseAsk, Outcome};
+use kvraft_replica::{ClientRequest, Failure, LeaseRequest, Outcome};
 use tokio::time::Instant;
 use tonic::{Status, codegen::BoxStream};
 
@@ -68,7 +68,7 @@ impl Lease for Service {
         request: GrpcRequest<pb::LeaseTimeToLiveRequest>,
     ) -> GrpcResult<pb::LeaseTimeToLiveResponse> {
         let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        let time = self.lease_request(LeaseAsk { lease: id, renew: false }).await?;
+        let time = self.lease_request(LeaseRequest { lease: id, renew: false }).await?;
         let mut response = pb::LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
         if let Some(LeaseTime { ttl_s, left_ms }) = time {
             response.ttl = i64::try_from(left_ms / 1000).unwrap_or(i64::MAX);
@@ -142,7 +142,7 @@ impl Service {
         self.0.edge.metrics.calls.on_stream_request("/etcdserverpb.Lease/LeaseKeepAlive");
         self.permit(Action::KeepAlive { lease: id }).await?;
         let header = self.current_header();
-        let time = self.lease_request(LeaseAsk { lease: id, renew: true }).await?;
+        let time = self.lease_request(LeaseRequest { lease: id, renew: true }).await?;
         if time.is_some() {
             self.0.edge.metrics.operations.on_lease_renewed();
         }
@@ -150,7 +150,7 @@ impl Service {
     }
 
     /// Sends the request to the current leader. It is idempotent, so retries are safe.
-    async fn lease_request(&self, ask: LeaseAsk) -> Result<Option<LeaseTime>, Status> {
+    async fn lease_request(&self, ask: LeaseRequest) -> Result<Option<LeaseTime>, Status> {
         self.check_member()?;
         let until = Instant::now() + self.0.request_timeout;
         loop {

@@ -21,19 +21,19 @@ impl Service {
             true => Err(RequestError::TooLarge),
             false => check(limits.txn_ops_max),
         };
-        if check(self.board().request_limits()).is_ok() {
+        if check(self.status_cache().request_limits()).is_ok() {
             return Ok(());
         }
         let until = Instant::now() + self.0.request_timeout;
         loop {
             let (in_force, configured) =
-                (self.board().request_limits(), self.published().configured_limits);
+                (self.status_cache().request_limits(), self.published().configured_limits);
             match check_limits(
                 check,
                 in_force,
                 configured,
                 until - Instant::now(),
-                self.board().is_led(),
+                self.status_cache().is_led(),
             ) {
                 None => return Ok(()),
                 Some(LimitCheck::Wait(delay)) => tokio::time::sleep(delay).await,

@@ -38,7 +38,7 @@ impl Maintenance for Service {
         drop(tokio::time::timeout(STATUS_WAIT_MAX, self.local_reads_open()).await);
         let snapshot = self.published();
         let raft = &snapshot.raft;
-        let space = self.board().space();
+        let space = self.status_cache().space();
         let bytes = |size| i64::try_from(size).unwrap_or(i64::MAX);
         let mut errors = Vec::new();
         if raft.leader.is_none() {

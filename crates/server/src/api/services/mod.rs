@@ -83,10 +83,10 @@ use crate::{
     },
     config::MemberConfig,
     runtime::{
-        board::Board,
         driver::{Driver, ServerStatus, TableRequest},
         edge::ServerEdge,
         request_memory::{MESSAGE_SIZE_BYTES_CEILING, Urgency},
+        status_cache::StatusCache,
     },
 };
 
@@ -182,11 +182,11 @@ impl Service {
 
     /// The core's last published status.
     fn published(&self) -> ServerStatus {
-        self.board().snapshot()
+        self.status_cache().snapshot()
     }
 
-    fn board(&self) -> &Board {
-        &self.0.edge.board
+    fn status_cache(&self) -> &StatusCache {
+        &self.0.edge.status_cache
     }
 
     /// Waits until this server's table has completed `request`.
@@ -195,7 +195,9 @@ impl Service {
         let blocks_table = |stall| !matches!(stall, Stall::DiskFull | Stall::Snapshot);
         let outcome = tokio::select! {
             outcome = self.0.driver.ask_table(request) => outcome,
-            cause = self.board().stepping_aside(blocks_table) => return Err(errors::stalled(cause)),
+            cause = self.status_cache().stepping_aside(blocks_table) => {
+                return Err(errors::stalled(cause));
+            }
         };
         match outcome {
             Some(Ok(())) => Ok(()),
@@ -210,7 +212,7 @@ impl Service {
             cluster_id: self.0.cluster.0,
             member_id: self.0.member.0,
             revision: revision.0,
-            raft_term: self.board().term(),
+            raft_term: self.status_cache().term(),
         })
     }
 
@@ -221,7 +223,7 @@ impl Service {
 
     /// Rejects all requests on a removed server.
     fn check_member(&self) -> Result<(), Status> {
-        match self.board().is_removed() {
+        match self.status_cache().is_removed() {
             true => Err(errors::stopped(Certainty::Failed)),
             false => Ok(()),
         }
@@ -416,7 +418,7 @@ impl Service {
     async fn leaderless_with_state(&self, time_max: Duration) {
         loop {
             self.leaderless(time_max).await;
-            if !self.board().awaits_first_state() {
+            if !self.status_cache().awaits_first_state() {
                 return;
             }
         }

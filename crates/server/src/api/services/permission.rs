@@ -49,7 +49,7 @@ pub(crate) fn required_permission(path: &str) -> Option<Action> {
 impl Service {
     /// Whether authentication is enabled, and the auth revision.
     pub(super) fn auth_status(&self) -> AuthStatus {
-        self.board().auth_status()
+        self.status_cache().auth_status()
     }
 
     /// Authenticates the current caller. The result is anonymous while authentication is disabled.
@@ -165,7 +165,7 @@ impl Service {
 
     /// Waits until no leader has been known for `time_max`.
     pub(super) async fn leaderless(&self, time_max: Duration) {
-        let mut led = self.board().led();
+        let mut led = self.status_cache().led();
         loop {
             drop(led.wait_for(|led| !led).await);
             let found = tokio::time::timeout(time_max, led.wait_for(|led| *led));

@@ -57,7 +57,7 @@ impl Service {
         let headers = metadata.as_ref();
         EndConditions {
             service: self.clone(),
-            led: self.board().led(),
+            led: self.status_cache().led(),
             leaderless_time_max: needs_leader(headers).then_some(leaderless_time_max),
             lost_at: None,
             deadline: timeout_of(headers).map(|timeout| Instant::now() + timeout),
@@ -66,12 +66,12 @@ impl Service {
 
     /// Returns when this server is stalled and its clients must move to another one.
     pub(super) async fn stalled(&self) -> Status {
-        errors::stalled(self.board().stepping_aside(|_| true).await)
+        errors::stalled(self.status_cache().stepping_aside(|_| true).await)
     }
 
     /// The error that ends a stream that requires a leader.
     fn leaderless_status(&self) -> Status {
-        match self.board().has_been_led() {
+        match self.status_cache().has_been_led() {
             true => errors::failed(kvraft_replica::Failure::NoLeader),
             // A newly started etcd serves no requests until there is a leader.
             false => errors::no_leader_now(),
@@ -83,7 +83,7 @@ impl EndConditions {
     /// Counts from the loss of the leader instead of from now, so that a keep-alive client has time
     /// to try another server.
     pub(super) fn since_loss(self) -> Self {
-        let lost_at = self.service.board().leaderless_since();
+        let lost_at = self.service.status_cache().leaderless_since();
         Self { lost_at, ..self }
     }
 

@@ -143,7 +143,7 @@ mod tests {
     }
 
     fn new_frames() -> WatchFrames {
-        let watching = kvraft_kv::Watching::new(WatchOptions::default());
+        let watching = kvraft_kv::WatchHub::new(WatchOptions::default());
         let (watchers, ..) = crate::runtime::watch::watchers(watching);
         WatchFrames::new(watchers.open().large_events())
     }

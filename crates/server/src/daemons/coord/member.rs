@@ -28,7 +28,7 @@ use tokio::{
 use super::OptionalTracer;
 use crate::{
     config::{MemberConfig, ServerConfig, derived_id},
-    runtime::{board::Board, driver::Driver, edge::ServerEdge},
+    runtime::{driver::Driver, edge::ServerEdge, status_cache::StatusCache},
 };
 
 /// Delay between attempts.
@@ -157,7 +157,7 @@ pub(crate) struct CoordinatorLink {
     hello: Hello,
     report_interval: Duration,
     driver: Arc<Driver>,
-    board: Arc<Board>,
+    status_cache: Arc<StatusCache>,
     tracer: OptionalTracer,
 }
 
@@ -188,9 +188,9 @@ impl CoordinatorLink {
             cluster: Some(config.cluster.0),
             report_interval_ms: u64::try_from(report_interval.as_millis()).unwrap_or(u64::MAX),
         };
-        let (driver, board) = (Arc::clone(driver), Arc::clone(&edge.board));
+        let (driver, status_cache) = (Arc::clone(driver), Arc::clone(&edge.status_cache));
         let (tls, tracer) = (config.outward_tls(), OptionalTracer(edge.tracer.clone()));
-        Some(Self { address, tls, hello, report_interval, driver, board, tracer })
+        Some(Self { address, tls, hello, report_interval, driver, status_cache, tracer })
     }
 
     /// Sends reports and receives hints until cancelled.
@@ -239,7 +239,7 @@ impl CoordinatorLink {
         let mut is_leading = first.leads;
         let token = self.record_with_token(&Action::ServerJoined { server_id });
         send(&mut writer, token, &ToCoordinator::Report(first)).await?;
-        let mut led = self.board.led();
+        let mut led = self.status_cache.led();
         let mut ticks = tokio::time::interval(self.report_interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -277,7 +277,7 @@ impl CoordinatorLink {
     }
 
     fn report(&self) -> Report {
-        let raft = self.board.snapshot().raft;
+        let raft = self.status_cache.snapshot().raft;
         Report {
             term: raft.term.0,
             leads: raft.role == RoleName::Leader,

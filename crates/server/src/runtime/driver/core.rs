@@ -185,7 +185,7 @@ impl Core {
         let status = self.machine.kv().auth_status();
         if self.auth != Some(status) {
             self.auth = Some(status);
-            self.edge.board.set_auth_status(status);
+            self.edge.status_cache.set_auth_status(status);
         }
     }
 
@@ -195,7 +195,7 @@ impl Core {
         let raft = self.node.status();
         let followers = (raft.leader == Some(raft.id)).then_some(raft.peers.len());
         self.turns.on_end(followers, self.machine.operation_counts().lease_revokes);
-        self.edge.board.set_lineage(self.node.lineage());
+        self.edge.status_cache.set_lineage(self.node.lineage());
         self.edge.on_status(ServerStatus {
             raft,
             revision: kv.revision().0,

@@ -151,11 +151,11 @@ pub(super) fn run_table(mut lane: TableLane, inputs: &Receiver<TableMsg>, host: 
             );
         }
         let space = lane.space();
-        edge.board.set_space(space);
+        edge.status_cache.set_space(space);
         quota_warning.observe(space.in_use_bytes);
         complete_requests(&mut waiting, &lane);
         if has_upkeep {
-            let status = edge.board.snapshot();
+            let status = edge.status_cache.snapshot();
             let is_needed = waiting.iter().any(|(request, _)| request.needs_upkeep())
                 || quota_warning.is_raised()
                 || !status.refusing_growth.is_empty();

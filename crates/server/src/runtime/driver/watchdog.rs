@@ -13,28 +13,29 @@ use std::{
     time::Duration,
 };
 
-use crate::runtime::board::Board;
+use crate::runtime::status_cache::StatusCache;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Starts the thread, which runs until the returned sender is dropped.
 pub(super) fn start(
-    board: Arc<Board>,
+    status_cache: Arc<StatusCache>,
     timeout: Duration,
 ) -> io::Result<(Sender<()>, JoinHandle<()>)> {
     let (alive, core_alive) = channel();
-    Ok((alive, super::spawn("kvraft-watchdog", move || run(&board, timeout, &core_alive))?))
+    let body = move || run(&status_cache, timeout, &core_alive);
+    Ok((alive, super::spawn("kvraft-watchdog", body)?))
 }
 
-fn run(board: &Board, timeout: Duration, core_alive: &Receiver<()>) {
-    let (mut last_count, mut silence) = (board.publish_count(), Duration::ZERO);
+fn run(status_cache: &StatusCache, timeout: Duration, core_alive: &Receiver<()>) {
+    let (mut last_count, mut silence) = (status_cache.publish_count(), Duration::ZERO);
     while core_alive.recv_timeout(SAMPLE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-        let count = board.publish_count();
+        let count = status_cache.publish_count();
         // Samples are counted instead of time, so that a paused process is not a blocked core.
         silence = if count == last_count { silence + SAMPLE_INTERVAL } else { Duration::ZERO };
         last_count = count;
         if silence >= timeout {
-            board.mark_core_blocked(count);
+            status_cache.mark_core_blocked(count);
         }
     }
 }

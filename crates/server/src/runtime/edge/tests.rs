@@ -37,16 +37,16 @@ fn edge() -> ServerEdge {
 #[test]
 fn uncommitted_change_removes_no_peer() {
     let edge = edge();
-    let peers = || edge.peers_of(&edge.board.members().borrow());
+    let peers = || edge.peers_of(&edge.status_cache.members().borrow());
     let ids = || peers().addresses.into_keys().map(|id| id.0).collect::<Vec<_>>();
-    edge.board.set_first_members(&membership(0, &[1, 2, 3], true));
+    edge.status_cache.set_first_members(&membership(0, &[1, 2, 3], true));
     assert_eq!(peers().settled, None);
-    edge.board.set_members(&membership(5, &[1, 2, 3], true), false);
-    edge.board.set_members(&membership(7, &[1, 2, 4], false), false);
+    edge.status_cache.set_members(&membership(5, &[1, 2, 3], true), false);
+    edge.status_cache.set_members(&membership(7, &[1, 2, 4], false), false);
     assert_eq!(ids(), [1, 2, 3, 4]);
     assert_eq!(peers().settled, Some(Index(5)));
     assert_eq!(peers().addresses[&MemberId(3)], ["m3:1"]);
-    edge.board.set_members(&membership(7, &[1, 2, 4], true), false);
+    edge.status_cache.set_members(&membership(7, &[1, 2, 4], true), false);
     assert_eq!(ids(), [1, 2, 4]);
     assert_eq!(peers().settled, Some(Index(7)));
 }
@@ -56,8 +56,8 @@ fn uncommitted_change_removes_no_peer() {
 #[test]
 fn uncommitted_first_membership_removes_no_member() {
     let edge = edge();
-    edge.board.set_first_members(&membership(7, &[2, 3], false));
-    let peers = edge.peers_of(&edge.board.members().borrow());
+    edge.status_cache.set_first_members(&membership(7, &[2, 3], false));
+    let peers = edge.peers_of(&edge.status_cache.members().borrow());
     assert_eq!(peers.settled, None);
     assert_eq!(peers.addresses[&ME], ["127.0.0.1:1"]);
 }
@@ -75,8 +75,8 @@ fn configured_members_are_known_by_their_names() {
     let mut draft = membership.members.draft();
     draft.infos.get_mut(&MemberId(2)).unwrap().name = "b".to_owned();
     membership.members = Arc::new(draft.finish().unwrap());
-    edge.board.set_first_members(&membership);
-    let addresses = edge.peers_of(&edge.board.members().borrow()).addresses;
+    edge.status_cache.set_first_members(&membership);
+    let addresses = edge.peers_of(&edge.status_cache.members().borrow()).addresses;
     assert_eq!(addresses[&MemberId(2)], ["m2:1", "b:9"]);
     assert_eq!(addresses[&MemberId(3)], ["m3:1"]);
 }

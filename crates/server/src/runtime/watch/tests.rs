@@ -16,7 +16,7 @@ fn start() -> Watchers {
         stall_timeout: Duration::from_millis(10),
         ..WatchOptions::default()
     };
-    let (watchers, inbox, task) = watchers(Watching::new(options));
+    let (watchers, inbox, task) = watchers(WatchHub::new(options));
     let started = std::time::Instant::now();
     tokio::spawn(task.run(
         Arc::default(),

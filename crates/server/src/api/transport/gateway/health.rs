@@ -37,11 +37,11 @@ impl Check {
     }
 
     async fn run(self, dispatcher: &Dispatcher) -> Result<(), String> {
-        let status = dispatcher.state().edge.board.snapshot();
+        let status = dispatcher.state().edge.status_cache.snapshot();
         let is_corrupt = status.alarms().iter().any(|alarm| alarm.kind == AlarmKind::Corrupt);
         let raft = status.raft;
         let check = |serializable| async move {
-            if let Some(cause) = dispatcher.state().edge.board.stall() {
+            if let Some(cause) = dispatcher.state().edge.status_cache.stall() {
                 return Err(format!("this server is stalled: {cause}"));
             }
             read(dispatcher, serializable).await.map_err(|status| status.message().to_owned())
@@ -115,7 +115,7 @@ pub(super) async fn probe(
 /// liveness probe and ignores stalls, since a restart would interrupt a snapshot transfer.
 pub(super) async fn health(dispatcher: &Dispatcher, query: &str) -> Response<Body> {
     let serializable = has_parameter(query, "serializable", "true");
-    let snapshot = dispatcher.state().edge.board.snapshot();
+    let snapshot = dispatcher.state().edge.status_cache.snapshot();
     let mut alarms = snapshot.alarms().into_iter().map(|alarm| alarm.kind.name());
     let reason = if let Some(name) = alarms.find(|name| !has_parameter(query, "exclude", name)) {
         format!("ALARM {name}")

@@ -19,7 +19,7 @@ use crate::{
 
 /// Renders the `/metrics` page.
 pub(crate) fn page(edge: &ServerEdge) -> String {
-    let status = edge.board.snapshot();
+    let status = edge.status_cache.snapshot();
     let mut scrape = Registry::default();
     collect_identity(&mut scrape, status.raft.id);
     collect_raft(&mut scrape, &status.raft);
@@ -68,7 +68,7 @@ fn collect_raft(r: &mut Registry, raft: &Status) {
 }
 
 fn collect_store(r: &mut Registry, status: &ServerStatus, edge: &ServerEdge) {
-    let space = edge.board.space();
+    let space = edge.status_cache.space();
     // The second name is from before etcd 3.4, and popular dashboards still use it.
     for name in ["etcd_mvcc_db_total_size_in_bytes", "etcd_debugging_mvcc_db_total_size_in_bytes"] {
         r.gauge(name, "Size of the table file", space.size_bytes);
@@ -84,7 +84,7 @@ fn collect_store(r: &mut Registry, status: &ServerStatus, edge: &ServerEdge) {
     r.counter("etcd_mvcc_txn_total", "Transactions executed by this member", counts.txns);
     r.counter("etcd_mvcc_range_total", "Ranges executed by this member", counts.ranges);
     r.counter("etcd_debugging_lease_granted_total", "Leases granted", counts.lease_grants);
-    let auth_revision = edge.board.auth_status().revision;
+    let auth_revision = edge.status_cache.auth_status().revision;
     r.gauge("etcd_debugging_auth_revision", "Changes to users and roles", auth_revision);
     r.gauge("etcd_debugging_mvcc_keys_total", "Keys in the store", status.key_count);
     r.gauge("etcd_debugging_mvcc_current_revision", "The current revision", status.revision);

@@ -17,7 +17,7 @@ use crate::runtime::driver::{Condition, ServerStatus};
 
 /// The newest published state.
 #[derive(Default)]
-pub(crate) struct Board {
+pub(crate) struct StatusCache {
     snapshot: Mutex<Option<ServerStatus>>,
     /// Changes only while `snapshot` is locked.
     publish_count: AtomicU64,
@@ -88,7 +88,7 @@ impl KnownMembers {
 
 const MEMBERS_ARE_KNOWN: &str = "members are told before anything is served";
 
-impl Board {
+impl StatusCache {
     /// Stores the table's space usage.
     pub(crate) fn set_space(&self, space: Space) {
         *self.space.lock() = space;
@@ -166,7 +166,7 @@ impl Board {
             |it: &Condition| it.stall.filter(|stall| it.is_stepping_aside && is_relevant(*stall));
         let mut condition = self.condition.subscribe();
         let found = condition.wait_for(|it| cause(it).is_some()).await;
-        found.ok().and_then(|it| cause(&it)).expect("the board outlives this call")
+        found.ok().and_then(|it| cause(&it)).expect("the status cache outlives this call")
     }
 
     /// The newest published state.
@@ -211,7 +211,7 @@ impl Board {
 
     /// Waits until this server is removed from the cluster.
     pub(crate) async fn removed(&self) {
-        // An error means that the board was dropped, in which case there are no waiters.
+        // An error means that the status cache was dropped, in which case there are no waiters.
         drop(self.members().wait_for(|_| self.is_removed()).await);
     }
 
