@@ -18,7 +18,7 @@ use crate::{
     coordinator::{self, CoordinatorAddress},
     error::Error,
     login::User,
-    traced::Traced,
+    tracer::Tracer,
     transport::{Server, needs_tls},
 };
 
@@ -32,7 +32,7 @@ const CONNECT_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Settings of a [`Client`]; see [`Client::builder`].
 #[derive(Clone, Debug)]
-#[must_use = "nothing happens before `build`"]
+#[must_use = "a builder does nothing until `build` is called"]
 pub struct Builder {
     endpoints: Vec<String>,
     /// The address of the coordinator that provides the endpoints.
@@ -86,10 +86,10 @@ pub enum BuildError {
     #[error("TLS: {0}")]
     Tls(TlsError),
     /// The trace identity is invalid.
-    #[error("{0:?} is no name for traces: one word of at most 128 bytes")]
+    #[error("{0:?} is not a valid trace identity: use one word of at most 128 bytes")]
     Identity(String),
     /// Tracing is enabled, but the client was built outside a tokio runtime.
-    #[error("a client that traces is made within a tokio runtime")]
+    #[error("a client with tracing must be built inside a tokio runtime")]
     NoRuntime,
     /// The connect timeout is zero, so no connection could succeed.
     #[error("the connect timeout must be greater than zero")]
@@ -241,7 +241,7 @@ impl Builder {
     pub async fn connect(mut self) -> Result<Client, ConnectError> {
         let waits_for_all = self.waits_for_all;
         let client = match self.coordinator.take() {
-            Some(address) => self.connect_by(address).await?,
+            Some(address) => self.connect_via(address).await?,
             None => self.build()?,
         };
         if waits_for_all {
@@ -253,8 +253,8 @@ impl Builder {
 
     /// Builds the client from the coordinator's response, and spawns a task that follows leader
     /// changes.
-    async fn connect_by(mut self, address: String) -> Result<Client, ConnectError> {
-        let traced = self.start_traced()?;
+    async fn connect_via(mut self, address: String) -> Result<Client, ConnectError> {
+        let tracer = self.start_tracer()?;
         let name = match &self.tracing {
             Some((_, identity)) => identity.clone(),
             None => format!("client-{}", std::process::id()),
@@ -263,16 +263,17 @@ impl Builder {
             address: address.clone(),
             tls: self.tls.clone().unwrap_or_default(),
         };
-        let asked = coordinator::ask(&coordinator, &name, traced.as_ref(), self.waits_for_all);
+        let query = coordinator::query(&coordinator, &name, tracer.as_ref(), self.waits_for_all);
         // Waiting for all servers has no timeout.
         let time_max = if self.waits_for_all { Duration::MAX } else { self.request_timeout };
-        let answer = tokio::time::timeout(time_max, asked).await;
-        let late = || io::Error::new(io::ErrorKind::TimedOut, format!("no leader in {time_max:?}"));
+        let answer = tokio::time::timeout(time_max, query).await;
+        let late =
+            || io::Error::new(io::ErrorKind::TimedOut, format!("no leader after {time_max:?}"));
         let (info, watch) = answer
             .unwrap_or_else(|_elapsed| Err(late()))
             .map_err(|cause| ConnectError::Coordinator { address: address.clone(), cause })?;
         self.endpoints = info.endpoints;
-        let client = self.build_with(traced)?;
+        let client = self.build_with(tracer)?;
         let inner = Arc::downgrade(&client.inner);
         tokio::spawn(coordinator::follow(inner, coordinator, name, Some(watch), info.server));
         Ok(client)
@@ -285,11 +286,11 @@ impl Builder {
     /// is unusable, or tracing cannot start. With a coordinator there are no endpoints yet: use
     /// [`Builder::connect`].
     pub fn build(self) -> Result<Client, BuildError> {
-        let traced = self.start_traced()?;
-        self.build_with(traced)
+        let tracer = self.start_tracer()?;
+        self.build_with(tracer)
     }
 
-    fn build_with(self, traced: Option<Traced>) -> Result<Client, BuildError> {
+    fn build_with(self, tracer: Option<Tracer>) -> Result<Client, BuildError> {
         let connect_time_max = self.connect_time_max();
         if connect_time_max.is_zero() {
             return Err(BuildError::ConnectTimeoutZero);
@@ -319,17 +320,17 @@ impl Builder {
         });
         let servers = servers.collect::<Result<Vec<_>, _>>()?;
         let sessions = (self.session_ttl, !self.has_only_session);
-        Ok(Client::new(servers, session, sessions, self.request_timeout, traced, self.user))
+        Ok(Client::new(servers, session, sessions, self.request_timeout, tracer, self.user))
     }
 
     /// Starts recording the client's actions, if tracing is configured.
-    fn start_traced(&self) -> Result<Option<Traced>, BuildError> {
+    fn start_tracer(&self) -> Result<Option<Tracer>, BuildError> {
         let Some((address, identity)) = &self.tracing else { return Ok(None) };
         if !is_identity(identity) {
             return Err(BuildError::Identity(identity.clone()));
         }
         let runtime = Handle::try_current().map_err(|_| BuildError::NoRuntime)?;
         let tls = self.tls.clone().unwrap_or_default();
-        Ok(Some(Traced::start(identity, address.clone(), tls, &runtime)))
+        Ok(Some(Tracer::start(identity, address.clone(), tls, &runtime)))
     }
 }

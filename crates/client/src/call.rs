@@ -21,8 +21,8 @@ use tonic::{
 use crate::{
     client::{Client, Inner},
     error::Error,
-    login::{Pass, Token},
-    traced::{TraceContext, Traced},
+    login::{AuthToken, Token},
+    tracer::{TraceContext, Tracer},
     transport::classify,
 };
 
@@ -43,7 +43,7 @@ macro_rules! rpc {
 pub(crate) use rpc;
 
 /// The error of a failed attempt.
-pub(crate) struct Failed {
+pub(crate) struct AttemptError {
     pub(crate) failure: Failure,
     pub(crate) endpoint: EndpointId,
     pub(crate) code: tonic::Code,
@@ -60,11 +60,11 @@ pub(crate) struct PendingOperation {
     /// Whether it is sent without a token.
     is_anonymous: bool,
     /// Whether it modifies state, even if it is idempotent.
-    is_change: bool,
+    is_write: bool,
     /// Whether an earlier attempt has an unknown outcome.
     is_in_doubt: bool,
     /// The trace context, if the operation is traced.
-    told: Option<TraceContext>,
+    context: Option<TraceContext>,
     /// `None` until it has a session, if it needs one.
     operation: Option<Operation>,
 }
@@ -90,10 +90,10 @@ impl Client {
         &self,
         kind: Kind,
         numbered: bool,
-        told: Option<TraceContext>,
+        context: Option<TraceContext>,
     ) -> PendingOperation {
-        let told = told.filter(|_| self.inner.traced.is_some());
-        let numbered = numbered || told.is_some();
+        let context = context.filter(|_| self.inner.tracer.is_some());
+        let numbered = numbered || context.is_some();
         let is_numbered = self.inner.session_ttl.is_some()
             && match kind {
                 Kind::Mutation => true,
@@ -106,9 +106,9 @@ impl Client {
             kind,
             is_numbered,
             is_anonymous: false,
-            is_change: kind != Kind::Repeatable,
+            is_write: kind != Kind::Repeatable,
             is_in_doubt: false,
-            told,
+            context,
             operation: None,
         };
         pending.begin();
@@ -138,7 +138,7 @@ impl Client {
         let opening = tokio::time::timeout_at(deadline.into(), self.inner.opening.lock());
         let mut was_opened = opening.await.map_err(|_elapsed| Error::Unavailable {
             endpoint: self.preferred().to_owned(),
-            cause: "no session was opened in time".to_owned(),
+            cause: "timed out opening a session".to_owned(),
         })?;
         if self.inner.session().client().is_some() {
             return Ok(());
@@ -150,7 +150,7 @@ impl Client {
         let rpc = rpc!(SessionClient::new, open);
         let mut pending = self.begin(Kind::Repeatable, false);
         pending.restart(began);
-        match pending.carry_out(&request, &rpc, |_| None).await {
+        match pending.execute(&request, &rpc, |_| None).await {
             Some(Ok(opened)) => {
                 self.inner.session().attach(ClientId(opened.client_id));
                 *was_opened = true;
@@ -178,10 +178,10 @@ impl PendingOperation {
             self.operation = Some(session.begin(now, self.kind));
         } else if session.client().is_some() {
             let operation = session.begin_numbered(now, self.kind);
-            if let (Some(traced), Some(told), Some(number)) =
-                (&self.inner.traced, &mut self.told, operation.number())
+            if let (Some(tracer), Some(context), Some(number)) =
+                (&self.inner.tracer, &mut self.context, operation.number())
             {
-                traced.on_asked(told, number);
+                tracer.on_begin(context, number);
             }
             self.operation = Some(operation);
         }
@@ -202,8 +202,8 @@ impl PendingOperation {
 
     /// Marks an idempotent operation as a write. A rejection after an attempt with an unknown
     /// outcome then does not prove that this attempt failed.
-    pub(crate) fn of_change(mut self) -> Self {
-        self.is_change = true;
+    pub(crate) fn mark_write(mut self) -> Self {
+        self.is_write = true;
         self
     }
 
@@ -240,7 +240,7 @@ impl PendingOperation {
             self.restart(began);
             // A session that has already been closed again counts as lost.
             if self.operation.is_some()
-                && let Some(outcome) = self.carry_out(&request, &rpc, read).await
+                && let Some(outcome) = self.execute(&request, &rpc, read).await
             {
                 return outcome;
             }
@@ -253,8 +253,8 @@ impl PendingOperation {
     }
 
     /// Corrects the outcome of idempotent writes, which the session does not track.
-    fn judge(&self, ending: Ending) -> Ending {
-        if self.kind != Kind::Repeatable || !self.is_change {
+    fn correct_ending(&self, ending: Ending) -> Ending {
+        if self.kind != Kind::Repeatable || !self.is_write {
             return ending;
         }
         match ending {
@@ -265,7 +265,7 @@ impl PendingOperation {
     }
 
     /// Returns `None` if the session was lost and the operation was definitely not applied.
-    async fn carry_out<Q, R, F, Fut>(
+    async fn execute<Q, R, F, Fut>(
         &mut self,
         request: &Q,
         rpc: &F,
@@ -277,25 +277,25 @@ impl PendingOperation {
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
         let inner = Arc::clone(&self.inner);
-        let traced = inner.traced.as_ref().zip(self.told.as_ref());
-        let mut pass = Pass::new(&inner, self.is_anonymous);
+        let tracer = inner.tracer.as_ref().zip(self.context.as_ref());
+        let mut auth = AuthToken::new(&inner, self.is_anonymous);
         loop {
             let operation = self.operation.as_mut().expect("set until the operation ends");
-            let sent = match pass.get(inner.real(operation.deadline())).await {
-                Ok(token) => inner.attempt(operation, token, request.clone(), rpc, traced).await,
+            let sent = match auth.get(inner.real(operation.deadline())).await {
+                Ok(token) => inner.attempt(operation, token, request.clone(), rpc, tracer).await,
                 Err(failed) => Err(failed),
             };
             let failed = match sent {
                 Ok(response) => {
-                    let operation = self.operation.take().expect("it has not ended");
-                    if let (Some((traced, told)), Some(number)) = (traced, operation.number()) {
-                        traced.on_result(told, number, read(&response));
+                    let operation = self.operation.take().expect("set until the operation ends");
+                    if let (Some((tracer, context)), Some(number)) = (tracer, operation.number()) {
+                        tracer.on_result(context, number, read(&response));
                     }
                     inner.session().succeed(operation);
                     return Some(Ok(response));
                 }
                 // The server checks the token before it executes the request, so a retry is safe.
-                Err(failed) if pass.renews(&failed.cause) => continue,
+                Err(failed) if auth.should_refresh(&failed.cause) => continue,
                 Err(failed) => failed,
             };
             self.is_in_doubt |= failed.failure == Failure::Unknown;
@@ -305,7 +305,7 @@ impl PendingOperation {
                 Next::Retry { at } => tokio::time::sleep_until(inner.real(at).into()).await,
                 Next::End(ending) => {
                     self.operation = None;
-                    return inner.conclude(self.is_change, self.judge(ending), failed);
+                    return inner.conclude(self.is_write, self.correct_ending(ending), failed);
                 }
             }
         }
@@ -320,8 +320,8 @@ impl Inner {
         token: Option<&Token>,
         message: Q,
         rpc: &F,
-        traced: Option<(&Traced, &TraceContext)>,
-    ) -> Result<R, Failed>
+        tracer: Option<(&Tracer, &TraceContext)>,
+    ) -> Result<R, AttemptError>
     where
         F: Fn(Channel, Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
@@ -343,16 +343,20 @@ impl Inner {
         if let Some(session_op) = attempt.session_op {
             write_session_op(request.metadata_mut(), session_op);
         }
-        if let Some((traced, told)) = traced {
-            traced.on_sent(told, request.metadata_mut());
+        if let Some((tracer, context)) = tracer {
+            tracer.on_sent(context, request.metadata_mut());
         }
         let deadline = self.real(attempt.deadline).max(Instant::now() + ATTEMPT_TIME_MIN);
-        let failed =
-            |failure, code, cause| Failed { failure, endpoint: attempt.endpoint, code, cause };
+        let failed = |failure, code, cause| AttemptError {
+            failure,
+            endpoint: attempt.endpoint,
+            code,
+            cause,
+        };
         match tokio::time::timeout_at(deadline.into(), rpc(server.channel(), request)).await {
             Ok(Ok(response)) => {
-                if let Some((traced, _)) = traced {
-                    traced.on_answer(response.metadata());
+                if let Some((tracer, _)) = tracer {
+                    tracer.on_response(response.metadata());
                 }
                 Ok(response.into_inner())
             }
@@ -362,13 +366,13 @@ impl Inner {
             Err(_elapsed) => Err(failed(
                 Failure::Unknown,
                 tonic::Code::DeadlineExceeded,
-                "no answer in time".to_owned(),
+                "timed out waiting for a response".to_owned(),
             )),
         }
     }
 
-    fn without_session(&self) -> Failed {
-        Failed {
+    fn without_session(&self) -> AttemptError {
+        AttemptError {
             failure: Failure::SessionLost,
             endpoint: self.session().preferred(),
             code: tonic::Code::FailedPrecondition,
@@ -378,16 +382,16 @@ impl Inner {
 
     fn conclude<R>(
         &self,
-        is_change: bool,
+        is_write: bool,
         ending: Ending,
-        failed: Failed,
+        failed: AttemptError,
     ) -> Option<Result<R, Error>> {
         let endpoint = self.server(failed.endpoint).name.clone();
         let cause = failed.cause;
         Some(Err(match ending {
             Ending::SessionLost => return None,
             Ending::Refused => Error::Refused { code: failed.code, message: cause },
-            Ending::Unknown if is_change => Error::Unknown { endpoint, cause },
+            Ending::Unknown if is_write => Error::Unknown { endpoint, cause },
             // A read with an unknown outcome has no side effects.
             Ending::NotDone | Ending::Unknown => Error::Unavailable { endpoint, cause },
         }))

@@ -39,23 +39,23 @@ pub(crate) type Keys = Arc<watch::Sender<BTreeSet<Bytes>>>;
 /// An exclusive reservation of a key for one claim. All claims with the same name and lease use the
 /// same key, so without this, releasing one would release the others.
 #[derive(Debug)]
-struct Reserved {
+struct Reservation {
     keys: Keys,
     key: Bytes,
 }
 
-impl Reserved {
+impl Reservation {
     /// Waits until no other claim has reserved the key.
     async fn new(keys: Keys, key: Bytes) -> Self {
         let mut changes = keys.subscribe();
         while !keys.send_if_modified(|keys| keys.insert(key.clone())) {
-            changes.changed().await.expect("the sender is here");
+            changes.changed().await.expect("this function holds the sender");
         }
         Self { keys, key }
     }
 }
 
-impl Drop for Reserved {
+impl Drop for Reservation {
     fn drop(&mut self) {
         self.keys.send_if_modified(|keys| keys.remove(&self.key));
     }
@@ -71,7 +71,7 @@ pub(crate) struct Claim {
     /// The revision at which the claim was found to be the oldest.
     pub(crate) revision: i64,
     /// `None` once the key is deleted.
-    reserved: Option<Reserved>,
+    reserved: Option<Reservation>,
 }
 
 impl Claim {
@@ -85,29 +85,29 @@ impl Claim {
     }
 
     async fn wait(lease: &Lease, name: &[u8], value: Bytes) -> Result<Self, Error> {
-        let folder = folder(name);
-        let key = Bytes::from([&folder, format!("{:x}", lease.id()).as_bytes()].concat());
-        let reserved = Reserved::new(Arc::clone(lease.keys()), key).await;
+        let key_prefix = key_prefix(name);
+        let key = Bytes::from([&key_prefix, format!("{:x}", lease.id()).as_bytes()].concat());
+        let reserved = Reservation::new(Arc::clone(lease.keys()), key).await;
         // Use a separate task, so that the claim is still dropped if the caller cancels meanwhile.
-        let entering = tokio::spawn(Self::enter(lease.clone(), reserved, value));
-        let Ok(entered) = entering.await else {
+        let creating = tokio::spawn(Self::create_key(lease.clone(), reserved, value));
+        let Ok(created_claim) = creating.await else {
             // The task's runtime has shut down, which also ends the lease.
             return Err(Error::LeaseLost { id: lease.id() });
         };
-        let mut claim = entered?;
-        claim.wait_for_older(&folder).await?;
+        let mut claim = created_claim?;
+        claim.wait_for_older(&key_prefix).await?;
         let own = RangeRequest { key: claim.key.clone(), ..RangeRequest::default() };
-        let answer = read(lease.client(), own).await?;
-        let is_there = answer.kvs.first().is_some_and(|own| own.create_revision == claim.created);
-        if !is_there || lease.is_lost() {
+        let response = read(lease.client(), own).await?;
+        let exists = response.kvs.first().is_some_and(|own| own.create_revision == claim.created);
+        if !exists || lease.is_lost() {
             return Err(claim.lost());
         }
-        claim.revision = revision(&answer);
+        claim.revision = revision(&response);
         Ok(claim)
     }
 
     /// Creates the key if it does not exist.
-    async fn enter(lease: Lease, reserved: Reserved, value: Bytes) -> Result<Self, Error> {
+    async fn create_key(lease: Lease, reserved: Reservation, value: Bytes) -> Result<Self, Error> {
         let key = reserved.key.clone();
         let put =
             PutRequest { key: key.clone(), value, lease: lease.id(), ..PutRequest::default() };
@@ -119,36 +119,36 @@ impl Claim {
         };
         // The transaction is idempotent, because the key exists on the second attempt. Retry until
         // the outcome is known, because an orphaned key would hold the name.
-        let answer = loop {
-            match lease.client().txn_of(Kind::Repeatable, request.clone()).await {
+        let response = loop {
+            match lease.client().txn_as(Kind::Repeatable, request.clone()).await {
                 Err(Error::Unavailable { .. }) if !lease.is_lost() => {
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
                 Err(Error::Refused { code: Code::NotFound, .. }) => {
                     return Err(Error::LeaseLost { id: lease.id() });
                 }
-                answer => break answer?,
+                response => break response?,
             }
         };
-        let now = answer.header.as_ref().map_or(0, |header| header.revision);
-        let created = created_before(&answer).unwrap_or(now);
+        let now = response.header.as_ref().map_or(0, |header| header.revision);
+        let created = created_before(&response).unwrap_or(now);
         Ok(Self { lease, key, created, revision: 0, reserved: Some(reserved) })
     }
 
     /// Waits until no older key is left.
-    async fn wait_for_older(&self, folder: &Bytes) -> Result<(), Error> {
+    async fn wait_for_older(&self, key_prefix: &Bytes) -> Result<(), Error> {
         let client = self.lease.client();
         // Watch the newest of the older keys, so that each deletion wakes only one client.
         let older = RangeRequest {
             max_create_revision: self.created - 1,
             sort_order: SortOrder::Descend.into(),
             keys_only: true,
-            ..first_of(folder)
+            ..oldest_claim(key_prefix)
         };
         loop {
-            let mut answer = read(client, older.clone()).await?;
-            let Some(older) = answer.kvs.pop() else { return Ok(()) };
-            let after = revision(&answer) + 1;
+            let mut response = read(client, older.clone()).await?;
+            let Some(older) = response.kvs.pop() else { return Ok(()) };
+            let after = revision(&response) + 1;
             client.watch(older.key).start_revision(after).without_puts().changed().await?;
         }
     }
@@ -199,19 +199,19 @@ async fn delete(lease: &Lease, holds: Compare) -> Result<(), Error> {
         success: vec![RequestOp { request: Some(Op::RequestDeleteRange(delete)) }],
         failure: Vec::new(),
     };
-    lease.client().txn_of(Kind::Repeatable, request).await.map(drop)
+    lease.client().txn_as(Kind::Repeatable, request).await.map(drop)
 }
 
 /// The key prefix of all claims on `name`.
-pub(crate) fn folder(name: &[u8]) -> Bytes {
+pub(crate) fn key_prefix(name: &[u8]) -> Bytes {
     [name, b"/"].concat().into()
 }
 
-/// A request for the holder of a name: the oldest key with the prefix `folder`.
-pub(crate) fn first_of(folder: &Bytes) -> RangeRequest {
+/// A request for the holder of a name: the oldest key with the prefix `key_prefix`.
+pub(crate) fn oldest_claim(key_prefix: &Bytes) -> RangeRequest {
     RangeRequest {
-        key: folder.clone(),
-        range_end: prefix_end(folder),
+        key: key_prefix.clone(),
+        range_end: prefix_end(key_prefix),
         limit: 1,
         sort_target: SortTarget::Create.into(),
         sort_order: SortOrder::Ascend.into(),
@@ -224,18 +224,18 @@ pub(crate) async fn read(client: &Client, request: RangeRequest) -> Result<Range
     loop {
         match client.range(request.clone()).await {
             Err(Error::Unavailable { .. }) => tokio::time::sleep(RETRY_INTERVAL).await,
-            answer => return answer,
+            response => return response,
         }
     }
 }
 
-pub(crate) fn revision(answer: &RangeResponse) -> i64 {
-    answer.header.as_ref().map_or(0, |header| header.revision)
+pub(crate) fn revision(response: &RangeResponse) -> i64 {
+    response.header.as_ref().map_or(0, |header| header.revision)
 }
 
 /// The key's create revision, if it already existed.
-fn created_before(answer: &TxnResponse) -> Option<i64> {
-    match answer.responses.first()?.response.as_ref()? {
+fn created_before(response: &TxnResponse) -> Option<i64> {
+    match response.responses.first()?.response.as_ref()? {
         Done::ResponseRange(found) => Some(found.kvs.first()?.create_revision),
         _ => None,
     }

@@ -31,7 +31,7 @@ use crate::{
     call::{PendingOperation, rpc},
     error::Error,
     login::{Login, User},
-    traced::{TraceContext, Traced},
+    tracer::{TraceContext, Tracer},
     transport::Server,
 };
 
@@ -59,7 +59,7 @@ pub(crate) struct Inner {
     pub(crate) origin: Instant,
     pub(crate) request_timeout: Duration,
     /// Set if tracing is enabled.
-    pub(crate) traced: Option<Traced>,
+    pub(crate) tracer: Option<Tracer>,
     /// Set if the client has credentials.
     pub(crate) login: Option<Login>,
 }
@@ -85,7 +85,7 @@ impl Client {
         session: Session,
         (session_ttl, reopens_session): (Option<Duration>, bool),
         request_timeout: Duration,
-        traced: Option<Traced>,
+        tracer: Option<Tracer>,
         user: Option<User>,
     ) -> Self {
         Self {
@@ -97,7 +97,7 @@ impl Client {
                 opening: tokio::sync::Mutex::default(),
                 origin: Instant::now(),
                 request_timeout,
-                traced,
+                tracer,
                 login: user.map(Login::new),
             }),
         }
@@ -126,8 +126,8 @@ impl Client {
     }
 
     pub(crate) fn begin_put(&self, request: &PutRequest, numbered: bool) -> PendingOperation {
-        let told = TraceContext::put(&request.key, &request.value);
-        self.begin_traced(Kind::Mutation, numbered, Some(told))
+        let context = TraceContext::put(&request.key, &request.value);
+        self.begin_traced(Kind::Mutation, numbered, Some(context))
     }
 
     pub(crate) async fn finish_put(
@@ -160,8 +160,8 @@ impl Client {
     }
 
     pub(crate) fn begin_range(&self, request: &RangeRequest, numbered: bool) -> PendingOperation {
-        let told = request.range_end.is_empty().then(|| TraceContext::get(&request.key));
-        self.begin_traced(Kind::Repeatable, numbered, told)
+        let context = request.range_end.is_empty().then(|| TraceContext::get(&request.key));
+        self.begin_traced(Kind::Repeatable, numbered, context)
     }
 
     pub(crate) async fn finish_range(
@@ -226,10 +226,10 @@ impl Client {
     /// See [`Error`].
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Error> {
         let kind = if is_read_only(&request) { Kind::Repeatable } else { Kind::Mutation };
-        self.txn_of(kind, request).await
+        self.txn_as(kind, request).await
     }
 
-    pub(crate) async fn txn_of(
+    pub(crate) async fn txn_as(
         &self,
         kind: Kind,
         request: TxnRequest,
@@ -256,7 +256,7 @@ impl Client {
     /// See [`Error`].
     pub async fn status(&self, endpoint: EndpointId) -> Result<StatusResponse, Error> {
         let rpc = rpc!(MaintenanceClient::new, status);
-        self.inner.ask(Kind::Repeatable, endpoint, StatusRequest {}, rpc).await
+        self.inner.call_on(Kind::Repeatable, endpoint, StatusRequest {}, rpc).await
     }
 
     /// Returns the busiest keys and clients of the given server, at most `limit` of each.
@@ -265,7 +265,7 @@ impl Client {
     /// See [`Error`].
     pub async fn top(&self, endpoint: EndpointId, limit: u32) -> Result<TopResponse, Error> {
         let rpc = rpc!(ActivityClient::new, top);
-        self.inner.ask(Kind::Repeatable, endpoint, TopRequest { limit }, rpc).await
+        self.inner.call_on(Kind::Repeatable, endpoint, TopRequest { limit }, rpc).await
     }
 
     /// Returns the most recent writers of keys through the given server.
@@ -277,7 +277,9 @@ impl Client {
         endpoint: EndpointId,
         wanted: ChangesRequest,
     ) -> Result<ChangesResponse, Error> {
-        self.inner.ask(Kind::Repeatable, endpoint, wanted, rpc!(ActivityClient::new, changes)).await
+        self.inner
+            .call_on(Kind::Repeatable, endpoint, wanted, rpc!(ActivityClient::new, changes))
+            .await
     }
 
     /// Returns the hash of the given server's store up to `revision`, or up to the latest revision
@@ -291,7 +293,7 @@ impl Client {
         revision: i64,
     ) -> Result<HashKvResponse, Error> {
         let rpc = rpc!(MaintenanceClient::new, hash_kv);
-        self.inner.ask(Kind::Repeatable, endpoint, HashKvRequest { revision }, rpc).await
+        self.inner.call_on(Kind::Repeatable, endpoint, HashKvRequest { revision }, rpc).await
     }
 
     /// Lists, activates or deactivates alarms. etcd rejects puts while a `Nospace` alarm is active.
@@ -301,7 +303,7 @@ impl Client {
     pub async fn alarm(&self, request: AlarmRequest) -> Result<AlarmResponse, Error> {
         let mut pending = self.begin(Kind::Repeatable, false);
         if request.action() != AlarmAction::Get {
-            pending = pending.of_change();
+            pending = pending.mark_write();
         }
         pending.run(request, rpc!(MaintenanceClient::new, alarm)).await
     }
@@ -309,12 +311,12 @@ impl Client {
     /// Queries all servers for the leader, and makes it the preferred endpoint. Returns `None` if
     /// there is no leader, or if it is not among the endpoints.
     pub async fn find_leader(&self) -> Option<EndpointId> {
-        if let Some(traced) = &self.inner.traced {
-            traced.on_leader_asked();
+        if let Some(tracer) = &self.inner.tracer {
+            tracer.on_leader_request();
         }
-        let (leader, member) = self.look_for_leader().await?;
-        if let Some(traced) = &self.inner.traced {
-            traced.on_leader_told(member);
+        let (leader, member) = self.query_leader().await?;
+        if let Some(tracer) = &self.inner.tracer {
+            tracer.on_leader_response(member);
         }
         Some(leader)
     }
@@ -329,13 +331,13 @@ impl Client {
         stream::unfold((self.clone(), known), move |(client, known)| async move {
             loop {
                 tokio::time::sleep(interval).await;
-                let found = client.look_for_leader().await;
+                let found = client.query_leader().await;
                 let leader = found.map(|(endpoint, _)| endpoint);
                 if leader == known {
                     continue;
                 }
-                if let (Some(traced), Some((_, member))) = (&client.inner.traced, found) {
-                    traced.on_leader_changed(member);
+                if let (Some(tracer), Some((_, member))) = (&client.inner.tracer, found) {
+                    tracer.on_leader_changed(member);
                 }
                 return Some((leader, (client, leader)));
             }
@@ -343,18 +345,18 @@ impl Client {
     }
 
     /// Returns the leader's endpoint and member id.
-    async fn look_for_leader(&self) -> Option<(EndpointId, u64)> {
-        let mut asked = tokio::task::JoinSet::new();
+    async fn query_leader(&self) -> Option<(EndpointId, u64)> {
+        let mut requests = tokio::task::JoinSet::new();
         for (endpoint, _) in self.endpoints() {
             let client = self.clone();
             // A stalled server must not hold up the responses of the others.
             let status =
                 tokio::time::timeout(STATUS_TIME_MAX, async move { client.status(endpoint).await });
-            asked.spawn(async move { (endpoint, status.await) });
+            requests.spawn(async move { (endpoint, status.await) });
         }
         let mut newest: Option<(u64, EndpointId, u64)> = None;
-        while let Some(answer) = asked.join_next().await {
-            let Ok((endpoint, Ok(Ok(status)))) = answer else { continue };
+        while let Some(response) = requests.join_next().await {
+            let Ok((endpoint, Ok(Ok(status)))) = response else { continue };
             let member = status.header.map_or(0, |header| header.member_id);
             // A deposed leader may still report itself as leader, in a lower term.
             let leads = status.leader != 0 && status.leader == member;
@@ -387,8 +389,8 @@ impl Client {
             },
             None => Ok(()),
         };
-        if let Some(traced) = &self.inner.traced {
-            traced.stop().await;
+        if let Some(tracer) = &self.inner.tracer {
+            tracer.stop().await;
         }
         closed
     }
@@ -436,8 +438,8 @@ impl Client {
     }
 }
 
-fn first_value(answer: &RangeResponse) -> Option<&[u8]> {
-    Some(answer.kvs.first()?.value.as_ref())
+fn first_value(response: &RangeResponse) -> Option<&[u8]> {
+    Some(response.kvs.first()?.value.as_ref())
 }
 
 /// Whether both branches of a transaction are read-only.

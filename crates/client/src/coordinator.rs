@@ -12,7 +12,7 @@ use tokio::io::{WriteHalf, split};
 
 use crate::{
     client::{Client, Inner},
-    traced::Traced,
+    tracer::Tracer,
 };
 
 /// The delay before reconnecting to the coordinator.
@@ -23,7 +23,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const GATHER_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// How long a tracing client waits for its first token before it queries the coordinator; see
-/// [`Traced::gives_tokens`].
+/// [`Tracer::gives_tokens`].
 const TOKEN_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// A subscription to a coordinator's leader updates.
@@ -56,8 +56,8 @@ impl LeaderWatch {
         token: Option<String>,
     ) -> io::Result<Self> {
         let (reader, mut writer) = split(connect(address, tls).await?);
-        let ask = ToCoordinator::GetLeader { client: client.to_owned() };
-        write_line(&mut writer, &with_token(token, &encode(&ask))).await?;
+        let request = ToCoordinator::GetLeader { client: client.to_owned() };
+        write_line(&mut writer, &with_token(token, &encode(&request))).await?;
         let reader = LineReader::new(reader, LINE_SIZE_BYTES_MAX);
         Ok(Self { reader, _writer: writer, token: None })
     }
@@ -76,7 +76,7 @@ impl LeaderWatch {
                     ToClient::Refused(why) => Err(io::Error::other(why)),
                 }
             }
-            None => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the coordinator has gone")),
+            None => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "coordinator disconnected")),
         }
     }
 
@@ -122,38 +122,38 @@ impl CoordinatorAddress {
 
 /// Waits until the coordinator reports a leader and, with `waits_for_all`, until all servers have
 /// joined. The returned watch stays open.
-pub(crate) async fn ask(
+pub(crate) async fn query(
     coordinator: &CoordinatorAddress,
     name: &str,
-    traced: Option<&Traced>,
+    tracer: Option<&Tracer>,
     waits_for_all: bool,
 ) -> io::Result<(LeaderInfo, LeaderWatch)> {
-    if let Some(traced) = traced {
+    if let Some(tracer) = tracer {
         // The request also works without a token.
-        let _in_time = tokio::time::timeout(TOKEN_WAIT_MAX, traced.gives_tokens()).await;
-        traced.on_leader_asked();
+        let _in_time = tokio::time::timeout(TOKEN_WAIT_MAX, tracer.gives_tokens()).await;
+        tracer.on_leader_request();
     }
-    let token = traced.and_then(Traced::token);
+    let token = tracer.and_then(Tracer::token);
     let mut watch = coordinator.open(name, token).await?;
-    let mut info = told_news(&mut watch, traced).await?;
-    let patience = if waits_for_all { Duration::MAX } else { GATHER_TIME_MAX };
+    let mut info = next_update(&mut watch, tracer).await?;
+    let time_max = if waits_for_all { Duration::MAX } else { GATHER_TIME_MAX };
     let gathered = async {
         while !info.all_joined {
-            info = told_news(&mut watch, traced).await?;
+            info = next_update(&mut watch, tracer).await?;
         }
         io::Result::Ok(())
     };
-    match tokio::time::timeout(patience, gathered).await {
+    match tokio::time::timeout(time_max, gathered).await {
         Ok(Ok(())) | Err(_) => Ok((info, watch)),
         Ok(Err(error)) => Err(error),
     }
 }
 
-async fn told_news(watch: &mut LeaderWatch, traced: Option<&Traced>) -> io::Result<LeaderInfo> {
+async fn next_update(watch: &mut LeaderWatch, tracer: Option<&Tracer>) -> io::Result<LeaderInfo> {
     let info = watch.news().await?;
-    if let Some(traced) = traced {
-        traced.take_token(watch.take_token().as_deref());
-        traced.on_leader_told(info.server);
+    if let Some(tracer) = tracer {
+        tracer.take_token(watch.take_token().as_deref());
+        tracer.on_leader_response(info.server);
     }
     Ok(info)
 }
@@ -172,7 +172,7 @@ pub(crate) async fn follow(
         if let Some(open) = &mut watch {
             while let Some(Ok(info)) = while_alive(&client, open.news()).await {
                 let Some(inner) = client.upgrade() else { return };
-                Client { inner }.on_news(&info, open.take_token().as_deref(), &mut leader);
+                Client { inner }.on_leader_info(&info, open.take_token().as_deref(), &mut leader);
             }
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
@@ -192,13 +192,13 @@ async fn while_alive<T>(client: &Weak<Inner>, what: impl Future<Output = T>) -> 
 }
 
 impl Client {
-    fn on_news(&self, info: &LeaderInfo, token: Option<&str>, leader: &mut u64) {
+    fn on_leader_info(&self, info: &LeaderInfo, token: Option<&str>, leader: &mut u64) {
         let is_another = std::mem::replace(leader, info.server) != info.server;
-        if let Some(traced) = &self.inner.traced {
-            traced.take_token(token);
+        if let Some(tracer) = &self.inner.tracer {
+            tracer.take_token(token);
             // Record the change even if the client has already found the new leader itself.
             if is_another {
-                traced.on_leader_changed(info.server);
+                tracer.on_leader_changed(info.server);
             }
         }
         let mut endpoints = self.endpoints();
@@ -225,8 +225,8 @@ mod tests {
         for all_joined in [false, true] {
             let (client_address, endpoints) = ("b:1".to_owned(), Vec::new());
             let info = LeaderInfo { server: 2, client: client_address, endpoints, all_joined };
-            client.on_news(&info, None, &mut leader);
+            client.on_leader_info(&info, None, &mut leader);
         }
-        assert_eq!(client.inner.traced.as_ref().unwrap().count("LeaderNodeUpdateRecvd"), 1);
+        assert_eq!(client.inner.tracer.as_ref().unwrap().count("LeaderNodeUpdateRecvd"), 1);
     }
 }

@@ -19,10 +19,10 @@ use tokio::{
 };
 use tonic::codegen::{Service, http::Uri};
 
-use crate::greeting::Greeted;
+use crate::preface::PrefaceSent;
 
 /// The maximum time for which a connection failure is cached.
-const MEMORY_TIME_MAX: Duration = Duration::from_millis(100);
+const FAILURE_CACHE_TIME_MAX: Duration = Duration::from_millis(100);
 
 /// The idle time before the kernel sends TCP keep-alive probes. After `KEEP_ALIVE_RETRIES`
 /// unanswered probes it closes the connection, which takes a minute in total.
@@ -68,24 +68,24 @@ impl Dialer {
     }
 
     /// A weak reference that is alive as long as this dialer or one of its clones.
-    pub(crate) fn life(&self) -> Weak<LastFailure> {
+    pub(crate) fn liveness(&self) -> Weak<LastFailure> {
         Arc::downgrade(&self.last_failure)
     }
 
     async fn connect(self, uri: Uri) -> io::Result<TokioIo<Stream>> {
         let began = Instant::now();
-        if let Some(error) = self.remembered(began) {
+        if let Some(error) = self.cached_failure(began) {
             return Err(error);
         }
         let error = match timeout(self.time_max, self.open(uri)).await {
             Ok(Ok(stream)) => return Ok(TokioIo::new(stream)),
             Ok(Err(error)) if began.elapsed() < self.time_max => error,
             _ => {
-                let text = format!("no connection within {:?}", self.time_max);
+                let text = format!("connect timed out after {:?}", self.time_max);
                 io::Error::new(ErrorKind::TimedOut, text)
             }
         };
-        self.remember(began, &error);
+        self.cache_failure(began, &error);
         Err(error)
     }
 
@@ -95,15 +95,15 @@ impl Dialer {
             let Some(tls) = &self.tls else { return Ok(Stream::open(socket)) };
             // As in etcd's client, the certificate must match the socket's file name.
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            return Ok(Stream::open(Greeted::new(tls.connect(&name, socket).await?).await?));
+            return Ok(Stream::open(PrefaceSent::new(tls.connect(&name, socket).await?).await?));
         }
         let tcp = self.tcp.clone().call(uri.clone()).await.map_err(io::Error::other)?.into_inner();
         let Some(tls) = &self.tls else { return Ok(Stream::open(tcp)) };
         let address = uri.authority().map_or("", |authority| authority.as_str());
-        Ok(Stream::open(Greeted::new(tls.connect(address, tcp).await?).await?))
+        Ok(Stream::open(PrefaceSent::new(tls.connect(address, tcp).await?).await?))
     }
 
-    fn remembered(&self, now: Instant) -> Option<io::Error> {
+    fn cached_failure(&self, now: Instant) -> Option<io::Error> {
         let last_failure = self.last_failure.lock();
         let (until, cause) = last_failure.as_ref()?;
         (now < *until).then(|| io::Error::other(cause.clone()))
@@ -111,8 +111,8 @@ impl Dialer {
 
     /// Caches the failure for as long as the attempt took, because retrying a quick refusal is
     /// cheap.
-    fn remember(&self, began: Instant, error: &io::Error) {
-        let until = Instant::now() + began.elapsed().min(MEMORY_TIME_MAX);
+    fn cache_failure(&self, began: Instant, error: &io::Error) {
+        let until = Instant::now() + began.elapsed().min(FAILURE_CACHE_TIME_MAX);
         let failure = Some((until, root_cause(error).to_string()));
         *self.last_failure.lock() = failure;
     }
@@ -150,7 +150,7 @@ mod tests {
 
     /// Without TCP keep-alive, a dead server is not detected until the next request.
     #[tokio::test]
-    async fn the_kernel_looks_after_idle_connections() {
+    async fn tcp_keep_alive_is_enabled() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let uri = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
         let mut dialer = Dialer::new(Duration::from_secs(60), None);

@@ -10,7 +10,7 @@ use kvraft_proto::{
 };
 
 use crate::{
-    claim::{Claim, first_of, folder, read, revision},
+    claim::{Claim, key_prefix, oldest_claim, read, revision},
     client::Client,
     error::Error,
     lease::Lease,
@@ -26,7 +26,7 @@ pub struct Election {
 /// The leadership of an elected client, held until it resigns or loses its lease. Dropping it
 /// resigns in the background.
 #[derive(Debug)]
-#[must_use = "a leader that is dropped resigns"]
+#[must_use = "dropping the leadership resigns"]
 pub struct Leadership {
     claim: Claim,
 }
@@ -75,7 +75,7 @@ impl Election {
     /// # Errors
     /// See [`Error`].
     pub async fn leader(&self) -> Result<Option<KeyValue>, Error> {
-        Ok(self.client.range(first_of(&folder(&self.name))).await?.kvs.pop())
+        Ok(self.client.range(oldest_claim(&key_prefix(&self.name))).await?.kvs.pop())
     }
 
     /// Yields the current leader, then each new leader or proclaimed value. Values that are
@@ -97,23 +97,23 @@ impl Election {
     /// The stream ends if a server rejects the request.
     pub fn observe(&self) -> impl Stream<Item = Result<KeyValue, Error>> + Send + 'static {
         stream::try_unfold((self.clone(), 0), |(election, known)| async move {
-            let leader = election.other_than(known).await?;
+            let leader = election.next_leader(known).await?;
             let known = leader.mod_revision;
             Ok(Some((leader, (election, known))))
         })
     }
 
     /// Waits for a leader whose key was not written at the revision `known`.
-    async fn other_than(&self, known: i64) -> Result<KeyValue, Error> {
-        let folder = folder(&self.name);
+    async fn next_leader(&self, known: i64) -> Result<KeyValue, Error> {
+        let key_prefix = key_prefix(&self.name);
         loop {
-            let mut answer = read(&self.client, first_of(&folder)).await?;
-            let watch = match answer.kvs.pop() {
+            let mut response = read(&self.client, oldest_claim(&key_prefix)).await?;
+            let watch = match response.kvs.pop() {
                 Some(leader) if leader.mod_revision != known => return Ok(leader),
                 Some(leader) => self.client.watch(leader.key),
-                None => self.client.watch(folder.clone()).prefix(),
+                None => self.client.watch(key_prefix.clone()).prefix(),
             };
-            watch.start_revision(revision(&answer) + 1).changed().await?;
+            watch.start_revision(revision(&response) + 1).changed().await?;
         }
     }
 }
@@ -144,8 +144,8 @@ impl Leadership {
             success: vec![RequestOp { request: Some(Op::RequestPut(put)) }],
             failure: Vec::new(),
         };
-        let answer = self.claim.lease.client().txn(request).await?;
-        if answer.succeeded { Ok(()) } else { Err(self.claim.lost()) }
+        let response = self.claim.lease.client().txn(request).await?;
+        if response.succeeded { Ok(()) } else { Err(self.claim.lost()) }
     }
 
     /// Gives up the leadership. The lease stays alive.

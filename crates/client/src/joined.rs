@@ -9,7 +9,7 @@ use tonic::Code;
 use crate::{client::Client, error::Error};
 
 /// The interval between status polls.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Client {
     /// Waits, without a timeout, until all configured servers have joined: each one responds, is a
@@ -20,7 +20,7 @@ impl Client {
     /// rejects the user or password. Waiting would not fix either.
     pub async fn wait_for_all(&self) -> Result<(), Error> {
         while !self.have_all_joined().await? {
-            tokio::time::sleep(LOOK_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -28,10 +28,10 @@ impl Client {
     async fn have_all_joined(&self) -> Result<bool, Error> {
         let endpoints: Vec<(EndpointId, String)> =
             self.endpoints().map(|(endpoint, name)| (endpoint, name.to_owned())).collect();
-        let asked = endpoints.iter().map(|(endpoint, _)| self.status(*endpoint));
+        let requests = endpoints.iter().map(|(endpoint, _)| self.status(*endpoint));
         let mut first: Option<(u64, &str)> = None;
         let mut have_all = true;
-        for ((_, name), status) in endpoints.iter().zip(join_all(asked).await) {
+        for ((_, name), status) in endpoints.iter().zip(join_all(requests).await) {
             let status = match status {
                 Ok(status) => status,
                 // The user is missing, or the password is wrong.

@@ -31,7 +31,7 @@ use crate::{call::rpc, claim::Keys, client::Client, error::Error};
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The server's error message for an expired or revoked lease.
-const NO_LEASE: &str = "etcdserver: requested lease not found";
+const LEASE_NOT_FOUND: &str = "etcdserver: requested lease not found";
 
 impl Client {
     /// Grants a lease. `ttl` is rounded up to whole seconds, and the servers may raise it. Attach
@@ -63,9 +63,9 @@ impl Client {
     /// See [`Error`]. Fails with [`Code::NotFound`] if the lease does not exist, unless an earlier
     /// attempt of this call may have revoked it.
     pub async fn lease_revoke(&self, id: i64) -> Result<LeaseRevokeResponse, Error> {
-        let pending = self.begin(Kind::Repeatable, false).of_change();
+        let pending = self.begin(Kind::Repeatable, false).mark_write();
         match pending.run(LeaseRevokeRequest { id }, rpc!(LeaseClient::new, lease_revoke)).await {
-            Err(Error::Unknown { cause, .. }) if cause == NO_LEASE => {
+            Err(Error::Unknown { cause, .. }) if cause == LEASE_NOT_FOUND => {
                 Ok(LeaseRevokeResponse::default())
             }
             outcome => outcome,
@@ -106,12 +106,13 @@ impl Client {
     /// # Errors
     /// See [`Error`]. Fails with [`Code::NotFound`] if the lease does not exist.
     pub async fn lease_keep_alive(&self, id: i64) -> Result<LeaseKeepAliveResponse, Error> {
-        let answer = self.call(Kind::Repeatable, LeaseKeepAliveRequest { id }, keep_alive).await?;
-        if answer.ttl <= 0 {
-            let message = NO_LEASE.to_owned();
+        let response =
+            self.call(Kind::Repeatable, LeaseKeepAliveRequest { id }, keep_alive).await?;
+        if response.ttl <= 0 {
+            let message = LEASE_NOT_FOUND.to_owned();
             return Err(Error::Refused { code: Code::NotFound, message });
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Grants a lease and renews it in a background task on the caller's runtime. A current-thread
@@ -153,8 +154,8 @@ impl Client {
         }
         let (until, lives_until) = watch::channel(sent_at + ttl);
         let until = Arc::new(until);
-        let keeper = tokio::spawn(keep(self.clone(), id, ttl, Arc::clone(&until)));
-        let keeper = keeper.abort_handle();
+        let renewal_task = tokio::spawn(renewal_loop(self.clone(), id, ttl, Arc::clone(&until)));
+        let renewal_task = renewal_task.abort_handle();
         Ok(Lease {
             client: self.clone(),
             id,
@@ -162,7 +163,7 @@ impl Client {
             until,
             lives_until,
             runtime: Handle::current(),
-            keeper,
+            renewal_task,
             keys: Keys::default(),
         })
     }
@@ -179,7 +180,7 @@ impl Client {
 /// as alive until the servers report otherwise. Guard writes that depend on it with
 /// [`Lock::held`](crate::Lock::held).
 #[derive(Clone, Debug)]
-#[must_use = "a lease that is dropped is revoked"]
+#[must_use = "dropping the lease revokes it"]
 pub struct Lease {
     client: Client,
     id: i64,
@@ -190,7 +191,7 @@ pub struct Lease {
     lives_until: watch::Receiver<Instant>,
     /// The runtime of the renewal task.
     runtime: Handle,
-    keeper: AbortHandle,
+    renewal_task: AbortHandle,
     /// The keys of its locks and elections.
     keys: Keys,
 }
@@ -228,7 +229,7 @@ impl Lease {
     /// # Errors
     /// See [`Error`]. Renewal stops even after an error.
     pub async fn close(self) -> Result<(), Error> {
-        self.keeper.abort();
+        self.renewal_task.abort();
         self.until.send_replace(Instant::now());
         match self.client.lease_revoke(self.id).await {
             Ok(_) | Err(Error::Refused { code: Code::NotFound, .. }) => Ok(()),
@@ -250,14 +251,14 @@ impl Lease {
 }
 
 /// Renews a lease until it is lost, or revokes it when its last holder is dropped.
-async fn keep(client: Client, id: i64, ttl: Duration, until: Arc<watch::Sender<Instant>>) {
+async fn renewal_loop(client: Client, id: i64, ttl: Duration, until: Arc<watch::Sender<Instant>>) {
     let renewing = async {
         loop {
             let deadline = *until.borrow();
             let left = deadline.saturating_duration_since(Instant::now());
             sleep(left.saturating_sub(ttl * 2 / 3)).await;
             let renewed = renew(&client, id, ttl, deadline).await;
-            if !go_on(&until, renewed) {
+            if !extend_deadline(&until, renewed) {
                 if renewed.is_some() {
                     // If the revoke fails, the lease expires.
                     drop(client.lease_revoke(id).await);
@@ -275,30 +276,30 @@ async fn keep(client: Client, id: i64, ttl: Duration, until: Arc<watch::Sender<I
 
 /// Updates the lease's deadline, and returns whether it is still alive. A lost lease stays lost,
 /// because a holder may already have observed the loss.
-fn go_on(until: &watch::Sender<Instant>, renewed: Option<Instant>) -> bool {
-    let mut lives_on = false;
+fn extend_deadline(until: &watch::Sender<Instant>, renewed: Option<Instant>) -> bool {
+    let mut is_alive = false;
     until.send_modify(|until| {
         let now = Instant::now();
-        lives_on = renewed.is_some() && now < *until;
-        *until = renewed.filter(|_| lives_on).unwrap_or(now);
+        is_alive = renewed.is_some() && now < *until;
+        *until = renewed.filter(|_| is_alive).unwrap_or(now);
     });
-    lives_on
+    is_alive
 }
 
 /// Renews a lease that expires at `deadline`. Returns the new deadline, or `None` if it is lost.
 async fn renew(client: &Client, id: i64, ttl: Duration, deadline: Instant) -> Option<Instant> {
     while Instant::now() < deadline {
-        let asked = client.inner.session().preferred();
+        let endpoint = client.inner.session().preferred();
         let sent_at = Instant::now();
         // The short timeout leaves time to try several servers.
         match timeout(ttl / 6, client.lease_keep_alive(id)).await {
-            Ok(Ok(answer)) => return Some(sent_at + duration_of(answer.ttl)),
+            Ok(Ok(response)) => return Some(sent_at + duration_of(response.ttl)),
             Ok(Err(Error::Refused { code: Code::NotFound, .. })) => return None,
             // Back off: a rejection is likely to persist, and each login is expensive for the
             // server.
             Ok(Err(Error::Refused { .. })) => sleep(ttl / 6).await,
             Ok(Err(_)) => sleep(RETRY_INTERVAL).await,
-            Err(_elapsed) => client.inner.session().avoid(asked),
+            Err(_elapsed) => client.inner.session().avoid(endpoint),
         }
     }
     None
@@ -310,9 +311,11 @@ async fn keep_alive(
     request: Request<LeaseKeepAliveRequest>,
 ) -> Result<Response<LeaseKeepAliveResponse>, Status> {
     let request = request.map(|request| stream::iter([request]));
-    let answers = LeaseClient::new(channel).lease_keep_alive(request).await?;
-    let answer = answers.into_inner().message().await?;
-    answer.map(Response::new).ok_or_else(|| Status::unavailable("the stream ended at once"))
+    let responses = LeaseClient::new(channel).lease_keep_alive(request).await?;
+    let response = responses.into_inner().message().await?;
+    response
+        .map(Response::new)
+        .ok_or_else(|| Status::unavailable("stream ended without a response"))
 }
 
 /// Rounds up to whole seconds.

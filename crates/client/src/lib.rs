@@ -46,7 +46,6 @@
 
 #![warn(missing_docs)]
 
-mod ask;
 mod auth;
 mod builder;
 mod call;
@@ -55,18 +54,19 @@ mod client;
 mod coordinator;
 pub mod diagnosis;
 mod dialer;
+mod direct;
 mod election;
 mod error;
-mod greeting;
 mod joined;
 mod lease;
 mod lock;
 mod login;
 mod members;
 mod pipeline;
+mod preface;
 mod scan;
 mod snapshot;
-mod traced;
+mod tracer;
 mod transport;
 mod watch;
 

@@ -15,7 +15,7 @@ use crate::{claim::Claim, error::Error, lease::Lease};
 /// background. At the end of `main`, await [`unlock`](Lock::unlock), or the lock stays held until
 /// the lease expires.
 #[derive(Debug)]
-#[must_use = "a lock that is dropped is released"]
+#[must_use = "dropping the lock releases it"]
 pub struct Lock {
     claim: Claim,
 }
@@ -35,7 +35,7 @@ impl Lease {
     /// let lease = client.lease(Duration::from_secs(10)).await?;
     /// let lock = lease.lock("backup").await?;
     /// tokio::select! {
-    ///     () = lease.lost() => println!("somebody else may have the lock now: stop"),
+    ///     () = lease.lost() => println!("another client may hold the lock now: stop"),
     ///     () = back_up() => lock.unlock().await?,
     /// }
     /// # Ok(())

@@ -22,7 +22,7 @@ use tonic::{
 };
 
 use crate::{
-    call::{Failed, rpc},
+    call::{AttemptError, rpc},
     client::{Client, Inner},
     error::Error,
 };
@@ -32,7 +32,7 @@ const METADATA_TOKEN: &str = "token";
 
 /// Server error messages for an outdated or missing token. The second occurs because etcd counts
 /// changes to users and roles, and some tokens contain that revision.
-const WANTS_TOKEN: [&str; 3] = [
+const TOKEN_ERRORS: [&str; 3] = [
     "etcdserver: invalid auth token",
     "etcdserver: revision of auth store is old",
     "etcdserver: user name is empty",
@@ -69,13 +69,13 @@ impl Token {
     }
 }
 
-type Asked = Shared<BoxFuture<'static, Result<Token, Error>>>;
+type SharedLogin = Shared<BoxFuture<'static, Result<Token, Error>>>;
 
 /// A user, and the newest token.
 pub(crate) struct Login {
     user: User,
     /// The latest login and its number. Locked only briefly.
-    newest: Mutex<(u64, Option<Asked>)>,
+    newest: Mutex<(u64, Option<SharedLogin>)>,
 }
 
 impl fmt::Debug for Login {
@@ -90,34 +90,34 @@ impl Login {
     }
 
     /// The newest token, if there is one.
-    fn at_hand(&self) -> Option<Token> {
+    fn cached(&self) -> Option<Token> {
         let newest = self.newest.lock();
         newest.1.as_ref()?.peek()?.clone().ok()
     }
 
     /// Returns the latest login, or starts a new one if that login failed or its token was
-    /// rejected. `refused` is the number of the rejected token, or 0.
-    fn ask(&self, client: &Client, refused: u64) -> Asked {
+    /// rejected. `rejected` is the number of the rejected token, or 0.
+    fn get_or_start(&self, client: &Client, rejected: u64) -> SharedLogin {
         let mut newest = self.newest.lock();
-        if let (number, Some(asked)) = &*newest
-            && refused < *number
-            && !matches!(asked.peek(), Some(Err(_)))
+        if let (number, Some(pending)) = &*newest
+            && rejected < *number
+            && !matches!(pending.peek(), Some(Err(_)))
         {
-            return asked.clone();
+            return pending.clone();
         }
         let number = newest.0 + 1;
         // Use a separate task, because one caller may cancel while others wait for the same login.
         let login = tokio::spawn(log_in(client.clone(), self.user.clone(), number));
-        let asked = async move {
+        let pending = async move {
             let stopped = |_| Error::Unavailable {
                 endpoint: "login".to_owned(),
-                cause: "the runtime has ended".to_owned(),
+                cause: "the runtime has shut down".to_owned(),
             };
             login.await.unwrap_or_else(|error| Err(stopped(error)))
         };
-        let asked = asked.boxed().shared();
-        *newest = (number, Some(asked.clone()));
-        asked
+        let pending = pending.boxed().shared();
+        *newest = (number, Some(pending.clone()));
+        pending
     }
 }
 
@@ -126,7 +126,7 @@ async fn log_in(client: Client, user: User, number: u64) -> Result<Token, Error>
         Ok(AuthenticateResponse { token, .. }) => {
             let bad = |_| Error::Refused {
                 code: Code::Internal,
-                message: "the server's token is no text of ASCII".to_owned(),
+                message: "the server's auth token is not ASCII".to_owned(),
             };
             let mut value: MetadataValue<Ascii> = token.parse().map_err(bad)?;
             value.set_sensitive(true);
@@ -144,14 +144,14 @@ async fn log_in(client: Client, user: User, number: u64) -> Result<Token, Error>
 impl Client {
     /// Whether this error message makes the next call log in again.
     pub(crate) fn logs_in_after(&self, message: &str) -> bool {
-        self.inner.login.is_some() && WANTS_TOKEN.contains(&message)
+        self.inner.login.is_some() && TOKEN_ERRORS.contains(&message)
     }
 
     /// Logs in again, even if the latest token is valid. Returns `false` if no token is needed.
     pub(crate) async fn log_in_again(&self) -> Result<bool, Error> {
         let Some(login) = &self.inner.login else { return Ok(false) };
         let newest = login.newest.lock().0;
-        Ok(login.ask(self, newest).await?.value.is_some())
+        Ok(login.get_or_start(self, newest).await?.value.is_some())
     }
 
     /// Sends an authenticate request, which itself carries no token.
@@ -167,41 +167,41 @@ impl Client {
 }
 
 /// The token state of one call, across all its attempts.
-pub(crate) struct Pass<'a> {
+pub(crate) struct AuthToken<'a> {
     inner: &'a Arc<Inner>,
     /// `None` for a client without a user, and for a login itself.
     login: Option<&'a Login>,
     token: Option<Token>,
     /// The number of the rejected token, or 0.
-    refused: u64,
+    rejected: u64,
     /// Whether the call has already refreshed its token.
-    is_renewed: bool,
+    is_refreshed: bool,
 }
 
-impl<'a> Pass<'a> {
+impl<'a> AuthToken<'a> {
     pub(crate) fn new(inner: &'a Arc<Inner>, is_anonymous: bool) -> Self {
         let login = inner.login.as_ref().filter(|_| !is_anonymous);
-        Self { inner, login, token: None, refused: 0, is_renewed: false }
+        Self { inner, login, token: None, rejected: 0, is_refreshed: false }
     }
 
     /// Returns the cached token without logging in. A request to a specific server must not wait
     /// for other servers.
-    pub(crate) fn at_hand(&mut self) -> Option<&Token> {
-        self.token = self.login.and_then(Login::at_hand);
+    pub(crate) fn cached(&mut self) -> Option<&Token> {
+        self.token = self.login.and_then(Login::cached);
         self.token.as_ref()
     }
 
     /// The token to send, if the client has a user. Waits for a login until `deadline`.
-    pub(crate) async fn get(&mut self, deadline: Instant) -> Result<Option<&Token>, Failed> {
+    pub(crate) async fn get(&mut self, deadline: Instant) -> Result<Option<&Token>, AttemptError> {
         if let Some(login) = self.login
             && self.token.is_none()
         {
             let client = Client { inner: Arc::clone(self.inner) };
-            let asked = login.ask(&client, self.refused);
-            let answer = tokio::time::timeout_at(deadline.into(), asked).await;
+            let pending = login.get_or_start(&client, self.rejected);
+            let answer = tokio::time::timeout_at(deadline.into(), pending).await;
             let late = |_| Error::Unavailable {
                 endpoint: String::new(),
-                cause: "no answer to the login in time".to_owned(),
+                cause: "login timed out".to_owned(),
             };
             let token = answer.map_err(late).and_then(|answer| answer);
             self.token = Some(token.map_err(|error| self.failed(error))?);
@@ -211,29 +211,29 @@ impl<'a> Pass<'a> {
 
     /// Returns whether the call was rejected because of its token and should be retried with a new
     /// one. If so, discards the token.
-    pub(crate) fn renews(&mut self, message: &str) -> bool {
+    pub(crate) fn should_refresh(&mut self, message: &str) -> bool {
         let sent = self.token.as_ref().map_or(0, |token| token.number);
         // Without a token, the server authenticates the client as the user in its certificate.
         let has_token = self.token.as_ref().is_some_and(|token| token.value.is_some());
         let is_unknown = !has_token && message == "etcdserver: permission denied";
-        let wants_token = WANTS_TOKEN.contains(&message) || is_unknown;
-        if self.login.is_none() || self.is_renewed || !wants_token {
+        let wants_token = TOKEN_ERRORS.contains(&message) || is_unknown;
+        if self.login.is_none() || self.is_refreshed || !wants_token {
             return false;
         }
         self.token = None;
-        self.refused = sent;
-        self.is_renewed = true;
+        self.rejected = sent;
+        self.is_refreshed = true;
         true
     }
 
     /// Converts a login error into the failure of a call that was never sent.
-    fn failed(&self, error: Error) -> Failed {
+    fn failed(&self, error: Error) -> AttemptError {
         let (failure, code, cause) = match error {
             Error::Refused { code, message } => (Failure::Denied, code, message),
             Error::Unavailable { cause, .. } => (Failure::NotSent, Code::Unavailable, cause),
             error => (Failure::NotSent, Code::Unavailable, error.to_string()),
         };
-        Failed { failure, endpoint: self.inner.session().preferred(), code, cause }
+        AttemptError { failure, endpoint: self.inner.session().preferred(), code, cause }
     }
 }
 

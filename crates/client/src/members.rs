@@ -50,7 +50,7 @@ impl Client {
     pub async fn member_list_of(&self, endpoint: EndpointId) -> Result<MemberListResponse, Error> {
         let request = MemberListRequest { linearizable: false };
         let rpc = rpc!(ClusterClient::new, member_list);
-        self.inner.ask(Kind::Repeatable, endpoint, request, rpc).await
+        self.inner.call_on(Kind::Repeatable, endpoint, request, rpc).await
     }
 
     /// Adds a member that other servers will reach at these addresses: `host:port` or
@@ -126,7 +126,7 @@ impl Client {
     ) -> Result<MoveLeaderResponse, Error> {
         let request = MoveLeaderRequest { target_id: target };
         let rpc = rpc!(MaintenanceClient::new, move_leader);
-        self.inner.ask(Kind::Once, endpoint, request, rpc).await
+        self.inner.call_on(Kind::Once, endpoint, request, rpc).await
     }
 }
 

@@ -13,7 +13,7 @@
 //! Limitation: operations on different keys are unordered. To order them, wait for the first
 //! result.
 
-mod turns;
+mod order;
 
 use std::{
     num::NonZeroUsize,
@@ -35,7 +35,7 @@ use kvraft_session::Kind;
 use parking_lot::Mutex;
 use tokio::{sync::mpsc, task::JoinSet};
 
-use self::turns::{Turns, keys_of};
+use self::order::{Sequencer, keys_of};
 use crate::{
     call::rpc,
     client::{Client, is_read_only, kv},
@@ -54,7 +54,7 @@ pub struct Pipeline {
 #[derive(Debug)]
 struct Running {
     last: OpId,
-    turns: Turns,
+    sequencer: Sequencer,
     tasks: JoinSet<()>,
 }
 
@@ -88,7 +88,7 @@ pub enum Outcome {
 
 /// The result receiver was dropped, so no more operations can start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("nobody takes the results of this pipeline any more")]
+#[error("the pipeline's result receiver was dropped")]
 pub struct Closed;
 
 impl Client {
@@ -125,10 +125,11 @@ impl Client {
     pub async fn pipeline(&self, capacity: NonZeroUsize) -> Result<(Pipeline, Results), Error> {
         self.open_session(self.inner.now()).await?;
         let capacity = capacity.get().min(tokio::sync::Semaphore::MAX_PERMITS);
-        let (results, taken) = mpsc::channel(capacity);
-        let running = Running { last: OpId::ZERO, turns: Turns::default(), tasks: JoinSet::new() };
+        let (results, receiver) = mpsc::channel(capacity);
+        let running =
+            Running { last: OpId::ZERO, sequencer: Sequencer::default(), tasks: JoinSet::new() };
         let running = Mutex::new(running);
-        Ok((Pipeline { client: self.clone(), results, running }, Results(taken)))
+        Ok((Pipeline { client: self.clone(), results, running }, Results(receiver)))
     }
 }
 
@@ -169,8 +170,8 @@ impl Pipeline {
         self.start(Some(vec![key]), |client| {
             let pending = client.begin_range(&request, true);
             async move {
-                let mut answer = client.finish_range(pending, request).await?;
-                Ok(Outcome::Get(answer.kvs.pop()))
+                let mut response = client.finish_range(pending, request).await?;
+                Ok(Outcome::Get(response.kvs.pop()))
             }
         })
         .await
@@ -219,18 +220,18 @@ impl Pipeline {
     where
         F: Future<Output = Result<Outcome, Error>> + Send + 'static,
     {
-        let room = self.results.clone().reserve_owned().await.map_err(|_| Closed)?;
+        let permit = self.results.clone().reserve_owned().await.map_err(|_| Closed)?;
         let mut running = self.running.lock();
         while running.tasks.try_join_next().is_some() {}
         running.last = running.last.next();
         let op = running.last;
         // Begin in call order, so that the session's numbers match the pipeline's.
-        let carried_out = begin(self.client.clone());
-        let mut turn = running.turns.take(keys.as_deref());
+        let execution = begin(self.client.clone());
+        let mut turn = running.sequencer.take(keys.as_deref());
         running.tasks.spawn(async move {
-            turn.comes().await;
-            let result = carried_out.await;
-            room.send(Completed { op, result });
+            turn.wait().await;
+            let result = execution.await;
+            permit.send(Completed { op, result });
             // Unblock the next operation only after sending this result.
             drop(turn);
         });

@@ -19,14 +19,14 @@ use crate::{
 const RECORD_COUNT_MIN: i64 = 64;
 
 /// The record limit of a streamed page. For each page, the server counts all remaining keys.
-const PARTS_RECORD_COUNT_MAX: i64 = 10_000;
+const STREAM_RECORD_COUNT_MAX: i64 = 10_000;
 
 /// The record limit of a page in a single response. Servers do not truncate it if the records are
 /// large.
-const WHOLE_RECORD_COUNT_MAX: i64 = 1_000;
+const UNARY_RECORD_COUNT_MAX: i64 = 1_000;
 
 /// The size limit of a single response. If it is exceeded, the scan requests fewer records.
-const WHOLE_SIZE_BYTES_MAX: usize = 64 << 20;
+const UNARY_SIZE_BYTES_MAX: usize = 64 << 20;
 
 /// The initial target size of a page.
 const PAGE_SIZE_BYTES: usize = 4 << 20;
@@ -65,28 +65,28 @@ impl Client {
         let request =
             RangeRequest { key, range_end, limit: RECORD_COUNT_MIN, ..RangeRequest::default() };
         let client = self.clone();
-        let rest = Rest { client, request, page_size_bytes: PAGE_SIZE_BYTES, has_parts: true };
-        let pages = stream::try_unfold(Some(rest), |rest| async {
-            let Some(rest) = rest else { return Ok(None) };
-            let (page, rest) = rest.read().await?;
-            Ok(Some((stream::iter(page.into_iter().map(Ok)), rest)))
+        let cursor = Cursor { client, request, page_size_bytes: PAGE_SIZE_BYTES, can_stream: true };
+        let pages = stream::try_unfold(Some(cursor), |cursor| async {
+            let Some(cursor) = cursor else { return Ok(None) };
+            let (page, cursor) = cursor.read().await?;
+            Ok(Some((stream::iter(page.into_iter().map(Ok)), cursor)))
         });
         futures::TryStreamExt::try_flatten(pages)
     }
 }
 
 /// The unread remainder of a range.
-struct Rest {
+struct Cursor {
     client: Client,
     /// The request for the next page.
     request: RangeRequest,
     /// The target size of a page.
     page_size_bytes: usize,
     /// Whether the servers are assumed to support streamed ranges.
-    has_parts: bool,
+    can_stream: bool,
 }
 
-impl Rest {
+impl Cursor {
     /// Returns the next page and the remainder after it.
     async fn read(mut self) -> Result<(Vec<KeyValue>, Option<Self>), Error> {
         let page = self.read_page().await?;
@@ -104,15 +104,15 @@ impl Rest {
     }
 
     fn record_count_max(&self) -> i64 {
-        if self.has_parts { PARTS_RECORD_COUNT_MAX } else { WHOLE_RECORD_COUNT_MAX }
+        if self.can_stream { STREAM_RECORD_COUNT_MAX } else { UNARY_RECORD_COUNT_MAX }
     }
 
     async fn read_page(&mut self) -> Result<RangeResponse, Error> {
         while RECORD_COUNT_MIN < self.request.limit {
             match self.read_large_page().await {
                 // etcd before 3.7 has no streamed ranges.
-                Err(Error::Refused { code: Code::Unimplemented, .. }) if self.has_parts => {
-                    self.has_parts = false;
+                Err(Error::Refused { code: Code::Unimplemented, .. }) if self.can_stream => {
+                    self.can_stream = false;
                     self.request.limit = self.request.limit.min(self.record_count_max());
                 }
                 // The connection may be too slow for this page size, or the records may have become
@@ -129,26 +129,26 @@ impl Rest {
 
     async fn read_large_page(&self) -> Result<RangeResponse, Error> {
         let request = self.request.clone();
-        if !self.has_parts {
-            return self.client.call(Kind::Repeatable, request, read_whole).await;
+        if !self.can_stream {
+            return self.client.call(Kind::Repeatable, request, read_unary).await;
         }
         let size_bytes_max = 2 * self.page_size_bytes;
-        let rpc = |channel, request| read_parts(channel, request, size_bytes_max);
+        let rpc = |channel, request| read_streamed(channel, request, size_bytes_max);
         self.client.call(Kind::Repeatable, request, rpc).await
     }
 }
 
-async fn read_whole(
+async fn read_unary(
     channel: Channel,
     request: Request<RangeRequest>,
 ) -> Result<Response<RangeResponse>, Status> {
-    let mut client = kv(channel).max_decoding_message_size(WHOLE_SIZE_BYTES_MAX);
+    let mut client = kv(channel).max_decoding_message_size(UNARY_SIZE_BYTES_MAX);
     client.range(request).await
 }
 
 /// Reads a streamed page. Stops early if the records are larger than expected, so that the page
 /// stays near its target size.
-async fn read_parts(
+async fn read_streamed(
     channel: Channel,
     request: Request<RangeRequest>,
     size_bytes_max: usize,

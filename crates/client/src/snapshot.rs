@@ -25,7 +25,7 @@ impl Client {
     /// See [`Error`].
     pub async fn snapshot(&self, endpoint: EndpointId) -> Result<Snapshot, Error> {
         let rpc = rpc!(MaintenanceClient::new, snapshot);
-        let parts = self.inner.ask(Kind::Repeatable, endpoint, SnapshotRequest {}, rpc).await?;
+        let parts = self.inner.call_on(Kind::Repeatable, endpoint, SnapshotRequest {}, rpc).await?;
         Ok(Snapshot { parts, endpoint: self.inner.server(endpoint).name.clone() })
     }
 

@@ -42,23 +42,23 @@ pub(crate) fn serve(router: Router) -> String {
 
 /// The server's scripted response to one request.
 #[derive(Clone, Debug)]
-enum Act {
+enum Reply {
     /// Succeeds.
-    Answer,
+    Success,
     /// Returns this error.
-    Say(Code, &'static str),
+    Fail(Code, &'static str),
     /// Returns this error, with metadata that states whether the put was applied.
-    SayOutcome(Code, &'static str, &'static str),
+    FailWithOutcome(Code, &'static str, &'static str),
     /// Never responds.
     Hang,
 }
 
-impl Act {
-    async fn perform<R>(self, answer: R) -> Result<Response<R>, Status> {
+impl Reply {
+    async fn perform<R>(self, response: R) -> Result<Response<R>, Status> {
         match self {
-            Self::Answer => Ok(Response::new(answer)),
-            Self::Say(code, text) => Err(Status::new(code, text)),
-            Self::SayOutcome(code, text, outcome) => Err(with_outcome(code, text, outcome)),
+            Self::Success => Ok(Response::new(response)),
+            Self::Fail(code, text) => Err(Status::new(code, text)),
+            Self::FailWithOutcome(code, text, outcome) => Err(with_outcome(code, text, outcome)),
             Self::Hang => std::future::pending().await,
         }
     }
@@ -67,7 +67,7 @@ impl Act {
 /// The received requests and the remaining responses, shared by all servers of a test.
 #[derive(Debug, Default)]
 struct Script {
-    acts: VecDeque<Act>,
+    replies: VecDeque<Reply>,
     /// The `(client, op, acked)` metadata of each put, in arrival order.
     puts: Vec<[Option<String>; 3]>,
     session_count: u64,
@@ -78,8 +78,8 @@ struct Script {
 struct Fake(Arc<Mutex<Script>>);
 
 impl Fake {
-    fn with(acts: impl IntoIterator<Item = Act>) -> Self {
-        let script = Script { acts: acts.into_iter().collect(), ..Script::default() };
+    fn with(replies: impl IntoIterator<Item = Reply>) -> Self {
+        let script = Script { replies: replies.into_iter().collect(), ..Script::default() };
         Self(Arc::new(Mutex::new(script)))
     }
 
@@ -108,34 +108,34 @@ impl Fake {
     }
 
     /// Waits for the first request.
-    async fn asked(&self) {
+    async fn wait_for_request(&self) {
         kvraft_wait::until(async || !self.puts().is_empty()).await;
     }
 
-    fn note(&self, metadata: &MetadataMap) -> Act {
+    fn record(&self, metadata: &MetadataMap) -> Reply {
         let text = |key| metadata.get(key).map(|value| value.to_str().unwrap().to_owned());
         let stamp = ["kvraft-client", "kvraft-op", "kvraft-acked"].map(text);
         self.0.lock().puts.push(stamp);
-        self.next_act()
+        self.next_reply()
     }
 
-    fn next_act(&self) -> Act {
-        self.0.lock().acts.pop_front().unwrap_or(Act::Answer)
+    fn next_reply(&self) -> Reply {
+        self.0.lock().replies.pop_front().unwrap_or(Reply::Success)
     }
 }
 
 #[tonic::async_trait]
 impl Kv for Fake {
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        self.note(request.metadata()).perform(PutResponse::default()).await
+        self.record(request.metadata()).perform(PutResponse::default()).await
     }
 
     async fn range(
         &self,
         request: Request<RangeRequest>,
     ) -> Result<Response<RangeResponse>, Status> {
-        let answer = RangeResponse { count: 5, ..Default::default() };
-        self.note(request.metadata()).perform(answer).await
+        let response = RangeResponse { count: 5, ..Default::default() };
+        self.record(request.metadata()).perform(response).await
     }
 }
 
@@ -149,7 +149,7 @@ impl Session for Fake {
     }
 
     async fn close(&self, _: Request<CloseRequest>) -> Result<Response<CloseResponse>, Status> {
-        self.next_act().perform(CloseResponse::default()).await
+        self.next_reply().perform(CloseResponse::default()).await
     }
 }
 
@@ -177,7 +177,7 @@ fn retry() -> RetryPolicy {
 }
 
 /// A short attempt timeout, for unresponsive servers.
-fn impatient() -> RetryPolicy {
+fn short_retry() -> RetryPolicy {
     RetryPolicy { attempt_timeout: Duration::from_secs(2), ..retry() }
 }
 
@@ -195,14 +195,14 @@ fn exactly_once(endpoints: &[&str]) -> Client {
 }
 
 /// An address that always refuses connections, because the OS never assigns this port.
-fn nobody() -> String {
+fn closed_port() -> String {
     "127.0.0.1:1".to_owned()
 }
 
 /// A put with an unknown outcome is retried with the same number, and later puts acknowledge it.
 #[tokio::test]
-async fn put_of_unknown_fate_is_resent_under_its_number() {
-    let fake = Fake::with([Act::Say(Code::Unavailable, "etcdserver: leader changed")]);
+async fn unknown_outcome_is_retried_with_same_number() {
+    let fake = Fake::with([Reply::Fail(Code::Unavailable, "etcdserver: leader changed")]);
     let (address, _task) = fake.start();
     let client = exactly_once(&[&address]);
     client.put("k", "v").await.unwrap();
@@ -215,11 +215,11 @@ async fn put_of_unknown_fate_is_resent_under_its_number() {
 
 /// The client fails over after the attempt timeout, and keeps the operation's number.
 #[tokio::test]
-async fn silent_server_is_left() {
-    let (silent, good) = (Fake::with([Act::Hang]), Fake::default());
+async fn fails_over_from_unresponsive_server() {
+    let (silent, good) = (Fake::with([Reply::Hang]), Fake::default());
     let (first, _first_task) = silent.start();
     let (second, _second_task) = good.start();
-    let builder = builder(&[&first, &second]).retry(impatient());
+    let builder = builder(&[&first, &second]).retry(short_retry());
     let client = builder.exactly_once().build().unwrap();
     client.put("k", "v").await.unwrap();
     assert_eq!((silent.puts(), good.puts()), (vec![stamp(7, 1, 0)], vec![stamp(7, 1, 0)]));
@@ -228,8 +228,8 @@ async fn silent_server_is_left() {
 
 /// Without a session, an unknown outcome is returned, and no kvraft metadata is sent.
 #[tokio::test]
-async fn plain_put_of_unknown_fate_is_not_resent() {
-    let fake = Fake::with([Act::Say(Code::Unavailable, "etcdserver: request timed out")]);
+async fn unknown_outcome_is_not_retried_without_session() {
+    let fake = Fake::with([Reply::Fail(Code::Unavailable, "etcdserver: request timed out")]);
     let (address, _task) = fake.start();
     let error = plain(&[&address]).put("k", "v").await.unwrap_err();
     assert!(matches!(error, Error::Unknown { .. }) && !error.is_certain(), "{error}");
@@ -239,10 +239,10 @@ async fn plain_put_of_unknown_fate_is_not_resent() {
 
 /// A refused connection is a definite failure, so even a put without a session fails over.
 #[tokio::test]
-async fn dead_server_is_passed_over() {
+async fn fails_over_from_closed_port() {
     let fake = Fake::default();
     let (address, _task) = fake.start();
-    let client = plain(&[&nobody(), &address]);
+    let client = plain(&[&closed_port(), &address]);
     client.put("k", "v").await.unwrap();
     assert_eq!(fake.puts(), [NO_STAMP]);
     assert_eq!(client.preferred(), address);
@@ -251,16 +251,16 @@ async fn dead_server_is_passed_over() {
 /// A stopping server accepts no new requests on its open connections, so no put has an unknown
 /// outcome.
 #[tokio::test]
-async fn stopping_server_is_passed_over() {
+async fn fails_over_from_stopping_server() {
     // The first request keeps the connection open.
-    let (stopping, next) = (Fake::with([Act::Hang]), Fake::default());
+    let (stopping, next) = (Fake::with([Reply::Hang]), Fake::default());
     let (stop, stopped) = oneshot::channel::<()>();
     let (first, _first_task) = stopping.start_until(async { drop(stopped.await) });
     let (second, _second_task) = next.start();
     let client = plain(&[&first, &second]);
     let reader = client.clone();
     tokio::spawn(async move { reader.range(RangeRequest::default()).await });
-    stopping.asked().await;
+    stopping.wait_for_request().await;
     drop(stop);
     while next.puts().is_empty() {
         client.put("k", "v").await.unwrap();
@@ -270,7 +270,7 @@ async fn stopping_server_is_passed_over() {
 /// An unresponsive host costs all queued requests one shared connection attempt, and causes no
 /// unknown outcome.
 #[tokio::test]
-async fn silent_machine_is_passed_over() {
+async fn fails_over_from_unresponsive_host() {
     // The kernel accepts connections, but the server never responds.
     let silent = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let silent = format!("https://{}", silent.local_addr().unwrap());
@@ -302,14 +302,18 @@ fn client_outlives_its_runtime() {
 
 /// The outcome metadata overrides the error message, in both directions.
 #[tokio::test]
-async fn outcome_metadata_is_believed() {
-    let fake =
-        Fake::with([Act::SayOutcome(Code::Unavailable, "etcdserver: leader changed", "failed")]);
+async fn outcome_metadata_overrides_message() {
+    let fake = Fake::with([Reply::FailWithOutcome(
+        Code::Unavailable,
+        "etcdserver: leader changed",
+        "failed",
+    )]);
     let (address, _task) = fake.start();
     plain(&[&address]).put("k", "v").await.unwrap();
     assert_eq!(fake.puts(), [NO_STAMP, NO_STAMP]);
 
-    let fake = Fake::with([Act::SayOutcome(Code::Unavailable, "etcdserver: no leader", "unknown")]);
+    let fake =
+        Fake::with([Reply::FailWithOutcome(Code::Unavailable, "etcdserver: no leader", "unknown")]);
     let (address, _task) = fake.start();
     let error = plain(&[&address]).put("k", "v").await.unwrap_err();
     assert!(matches!(error, Error::Unknown { .. }), "{error}");
@@ -318,15 +322,15 @@ async fn outcome_metadata_is_believed() {
 /// etcd returns the same error for a put that it rejects at the quota and for the last one that it
 /// applies. The failure is definite only if the outcome metadata confirms it.
 #[tokio::test]
-async fn a_put_beyond_the_quota_may_be_made() {
+async fn put_over_quota_has_unknown_outcome() {
     const FULL: &str = "etcdserver: mvcc: database space exceeded";
-    let fake = Fake::with([Act::Say(Code::ResourceExhausted, FULL)]);
+    let fake = Fake::with([Reply::Fail(Code::ResourceExhausted, FULL)]);
     let (address, _task) = fake.start();
     let error = plain(&[&address]).put("k", "v").await.unwrap_err();
     assert!(matches!(error, Error::Unknown { .. }) && error.to_string().contains(FULL), "{error}");
-    assert_eq!(fake.puts().len(), 1, "a put that may be made is not sent again");
+    assert_eq!(fake.puts().len(), 1, "an unknown outcome must not be retried");
 
-    let fake = Fake::with([Act::SayOutcome(Code::ResourceExhausted, FULL, "failed")]);
+    let fake = Fake::with([Reply::FailWithOutcome(Code::ResourceExhausted, FULL, "failed")]);
     let (address, _task) = fake.start();
     let error = plain(&[&address]).put("k", "v").await.unwrap_err();
     assert!(matches!(error, Error::Refused { .. }) && error.is_certain(), "{error}");
@@ -335,23 +339,23 @@ async fn a_put_beyond_the_quota_may_be_made() {
 
 /// Returns the error of a write that definitely failed. Retries on an unknown outcome, which occurs
 /// if the machine stalls for a whole attempt.
-async fn certainly_not_done(mut ask: impl AsyncFnMut() -> Result<PutResponse, Error>) -> Error {
+async fn definite_failure(mut write: impl AsyncFnMut() -> Result<PutResponse, Error>) -> Error {
     for _ in 0..20 {
-        let error = ask().await.unwrap_err();
+        let error = write().await.unwrap_err();
         if error.is_certain() {
             return error;
         }
     }
-    panic!("it is always in doubt");
+    panic!("every attempt had an unknown outcome");
 }
 
 /// With no reachable server, a write fails definitely, and the error names the server and cause.
 #[tokio::test]
-async fn nobody_to_ask_is_certain() {
-    let address = nobody();
+async fn write_fails_definitely_without_reachable_server() {
+    let address = closed_port();
     let builder = Client::builder().endpoints([address.as_str()]).retry(retry());
     let client = builder.request_timeout(Duration::from_millis(500)).build().unwrap();
-    let error = certainly_not_done(async || client.put("k", "v").await).await;
+    let error = definite_failure(async || client.put("k", "v").await).await;
     assert!(matches!(error, Error::Unavailable { .. }), "{error}");
     assert!(error.to_string().contains(&address), "{error}");
     assert!(error.to_string().contains("refused"), "{error}");
@@ -360,21 +364,21 @@ async fn nobody_to_ask_is_certain() {
 /// An attempt that starts just before the deadline still sees the refused connection, even if its
 /// thread is blocked until after the deadline.
 #[tokio::test]
-async fn the_last_attempt_has_time_to_be_refused() {
-    let builder = Client::builder().endpoints([nobody()]).retry(retry());
+async fn last_attempt_sees_refused_connection() {
+    let builder = Client::builder().endpoints([closed_port()]).retry(retry());
     let client = builder.request_timeout(Duration::from_millis(1)).build().unwrap();
-    let ask = async || {
+    let write = async || {
         let busy = async { std::thread::sleep(Duration::from_millis(3)) };
         tokio::join!(client.put("k", "v"), busy).0
     };
-    let error = certainly_not_done(ask).await;
+    let error = definite_failure(write).await;
     assert!(matches!(error, Error::Unavailable { .. }), "{error}");
 }
 
 /// A rejection keeps the server's code and message, and is not retried.
 #[tokio::test]
-async fn refusal_is_passed_on() {
-    let fake = Fake::with([Act::Say(Code::InvalidArgument, "etcdserver: key is not provided")]);
+async fn rejection_is_returned_without_retry() {
+    let fake = Fake::with([Reply::Fail(Code::InvalidArgument, "etcdserver: key is not provided")]);
     let (address, _task) = fake.start();
     let error = exactly_once(&[&address]).put("", "v").await.unwrap_err();
     assert!(matches!(error, Error::Refused { code: Code::InvalidArgument, .. }));
@@ -384,20 +388,20 @@ async fn refusal_is_passed_on() {
 
 /// Reads are retried after any failure, with or without a session.
 #[tokio::test]
-async fn read_is_repeated() {
-    let fake = Fake::with([Act::Say(Code::Unavailable, "huh"), Act::Hang]);
+async fn read_is_retried() {
+    let fake = Fake::with([Reply::Fail(Code::Unavailable, "huh"), Reply::Hang]);
     let (address, _task) = fake.start();
-    let client = builder(&[&address]).retry(impatient()).build().unwrap();
-    let answer = client.range(RangeRequest::default()).await.unwrap();
-    assert_eq!((answer.count, fake.puts().len()), (5, 3));
+    let client = builder(&[&address]).retry(short_retry()).build().unwrap();
+    let response = client.range(RangeRequest::default()).await.unwrap();
+    assert_eq!((response.count, fake.puts().len()), (5, 3));
 }
 
 /// A session that expired before the write was applied is replaced transparently.
 #[tokio::test]
 async fn expired_session_is_replaced() {
     let fake = Fake::with([
-        Act::Answer,
-        Act::Say(Code::FailedPrecondition, "kvraft: session unknown or expired"),
+        Reply::Success,
+        Reply::Fail(Code::FailedPrecondition, "kvraft: session unknown or expired"),
     ]);
     let (address, _task) = fake.start();
     let client = exactly_once(&[&address]);
@@ -410,8 +414,8 @@ async fn expired_session_is_replaced() {
 #[tokio::test]
 async fn expired_session_is_closed() {
     let fake = Fake::with([
-        Act::Answer,
-        Act::Say(Code::FailedPrecondition, "kvraft: session unknown or expired"),
+        Reply::Success,
+        Reply::Fail(Code::FailedPrecondition, "kvraft: session unknown or expired"),
     ]);
     let (address, _task) = fake.start();
     let client = exactly_once(&[&address]);
@@ -422,8 +426,8 @@ async fn expired_session_is_closed() {
 
 /// The request timeout includes waiting for other tasks that are opening a session.
 #[tokio::test]
-async fn nobody_waits_long_for_a_session() {
-    let builder = Client::builder().endpoints([nobody()]).retry(retry()).exactly_once();
+async fn request_timeout_covers_opening_session() {
+    let builder = Client::builder().endpoints([closed_port()]).retry(retry()).exactly_once();
     let client = builder.request_timeout(Duration::from_millis(500)).build().unwrap();
     // Sequential timeouts would take twice the limit below.
     let puts = join_all((0..240).map(|_| client.put("k", "v")));
@@ -434,10 +438,10 @@ async fn nobody_waits_long_for_a_session() {
 
 /// If the session expires after an attempt with an unknown outcome, the outcome stays unknown.
 #[tokio::test]
-async fn expired_session_after_doubt_is_unknown() {
+async fn outcome_stays_unknown_after_session_expires() {
     let fake = Fake::with([
-        Act::Say(Code::Unavailable, "etcdserver: leader changed"),
-        Act::Say(Code::FailedPrecondition, "kvraft: session unknown or expired"),
+        Reply::Fail(Code::Unavailable, "etcdserver: leader changed"),
+        Reply::Fail(Code::FailedPrecondition, "kvraft: session unknown or expired"),
     ]);
     let (address, _task) = fake.start();
     let error = exactly_once(&[&address]).put("k", "v").await.unwrap_err();
@@ -446,13 +450,13 @@ async fn expired_session_after_doubt_is_unknown() {
 
 /// A cancelled put does not block the acknowledged sequence number forever.
 #[tokio::test]
-async fn dropped_put_gives_its_number_back() {
-    let fake = Fake::with([Act::Hang]);
+async fn cancelled_put_releases_its_number() {
+    let fake = Fake::with([Reply::Hang]);
     let (address, _task) = fake.start();
     let client = exactly_once(&[&address]);
     tokio::select! {
-        answer = client.put("k", "v") => panic!("{answer:?}"),
-        () = fake.asked() => {}
+        response = client.put("k", "v") => panic!("{response:?}"),
+        () = fake.wait_for_request() => {}
     }
     client.put("k", "w").await.unwrap();
     assert_eq!(fake.puts().last(), Some(&stamp(7, 2, 1)));
@@ -460,7 +464,7 @@ async fn dropped_put_gives_its_number_back() {
 
 /// An HTTP/1 port, such as etcd's peer port, is not mistaken for one that requires TLS.
 #[tokio::test]
-async fn a_port_without_grpc_is_named() {
+async fn error_identifies_port_without_grpc() {
     let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let address = listener.local_addr().unwrap().to_string();
     std::thread::spawn(move || {
@@ -482,9 +486,9 @@ async fn a_port_without_grpc_is_named() {
 
 /// Explicit durations are kept in any call order, and the defaults adapt to them.
 #[test]
-fn times_fit_together() {
+fn default_timeouts_adapt_to_explicit_ones() {
     let [short, second, hour] = [100, 1_000, 3_600_000].map(Duration::from_millis);
-    let builder = || Client::builder().endpoints([nobody()]);
+    let builder = || Client::builder().endpoints([closed_port()]);
     for builder in [builder().session_ttl(hour).only_session(), builder().session_ttl(hour)] {
         assert_eq!(builder.exactly_once().build().unwrap().inner.session_ttl, Some(hour));
     }
@@ -498,7 +502,7 @@ fn times_fit_together() {
 
 /// An invalid endpoint is rejected before anything is sent.
 #[tokio::test]
-async fn bad_endpoints_are_named() {
+async fn invalid_endpoints_are_rejected() {
     let refused =
         |endpoint: &str| Client::builder().endpoints([endpoint]).build().unwrap_err().to_string();
     assert!(refused("ftp://127.0.0.1:2379").contains("ftp is not supported"));

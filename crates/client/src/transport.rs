@@ -40,7 +40,7 @@ struct RuntimeChannel {
     runtime: runtime::Id,
     channel: Channel,
     /// Dead once the runtime has shut down, after which its id may be reused.
-    life: Weak<LastFailure>,
+    liveness: Weak<LastFailure>,
 }
 
 impl Server {
@@ -82,16 +82,16 @@ impl Server {
     pub(crate) fn channel(&self) -> Channel {
         let runtime = Handle::try_current().ok().map(|runtime| runtime.id());
         let mut channels = self.channels.lock();
-        channels.retain(|known| 0 < known.life.strong_count());
+        channels.retain(|known| 0 < known.liveness.strong_count());
         let is_ours = |known: &&RuntimeChannel| runtime.is_none_or(|id| id == known.runtime);
         if let Some(known) = channels.iter().find(is_ours) {
             return known.channel.clone();
         }
         let dialer =
             Dialer::new(self.connect_timeout, self.tls.clone()).with_socket(self.socket.clone());
-        let life = dialer.life();
+        let liveness = dialer.liveness();
         let channel = self.endpoint.connect_with_connector_lazy(dialer);
-        let known = |runtime| RuntimeChannel { runtime, channel: channel.clone(), life };
+        let known = |runtime| RuntimeChannel { runtime, channel: channel.clone(), liveness };
         channels.extend(runtime.map(known));
         channel
     }
@@ -122,7 +122,7 @@ pub(crate) fn needs_tls(endpoint: &str, has_settings: bool) -> bool {
 }
 
 /// The numeric value of gRPC's `ResourceExhausted`.
-const NO_ROOM: u32 = Code::ResourceExhausted as u32;
+const RESOURCE_EXHAUSTED: u32 = Code::ResourceExhausted as u32;
 
 /// Classifies a failed call by whether the request may have been applied.
 pub(crate) fn classify(status: &Status) -> Failure {
@@ -135,7 +135,9 @@ pub(crate) fn classify(status: &Status) -> Failure {
         return match status.metadata().get(METADATA_OUTCOME).map(MetadataValue::as_bytes) {
             // The server is out of space, so an immediate retry would fail too. It returns this
             // error before checking whether an earlier attempt was applied.
-            Some(b"failed") if failure == Failure::Unknown && code == NO_ROOM => Failure::Denied,
+            Some(b"failed") if failure == Failure::Unknown && code == RESOURCE_EXHAUSTED => {
+                Failure::Denied
+            }
             Some(b"failed") if failure == Failure::Unknown => Failure::NotSent,
             Some(b"unknown") => Failure::Unknown,
             _ => failure,

@@ -55,7 +55,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Settings of a watch; see [`Client::watch`].
 #[derive(Clone, Debug)]
-#[must_use = "nothing is watched before `open`"]
+#[must_use = "the watch does not start until `open` is called"]
 pub struct WatchBuilder {
     client: Client,
     request: WatchCreateRequest,
@@ -168,20 +168,20 @@ impl WatchBuilder {
     /// See [`Error`]. If the start revision is compacted, that error is the first item of the
     /// stream.
     pub async fn open(self) -> Result<Watch, Error> {
-        let mut follower = Follower {
+        let mut cursor = WatchCursor {
             client: self.client,
             request: self.request,
             wants_progress: self.wants_progress,
             progress_interval: self.progress_interval,
             seen: 0,
-            answered: 0,
+            last_progress: 0,
             opened_at: Instant::now(),
             live: None,
         };
-        follower.open().await?;
-        let responses = stream::try_unfold(follower, async |mut follower| {
-            let response = follower.next().await?;
-            Ok(Some((response, follower)))
+        cursor.open().await?;
+        let responses = stream::try_unfold(cursor, async |mut cursor| {
+            let response = cursor.next().await?;
+            Ok(Some((response, cursor)))
         });
         Ok(Watch { responses: responses.boxed() })
     }
@@ -198,16 +198,16 @@ impl WatchBuilder {
 }
 
 /// A stream to one server.
-struct Live {
+struct OpenStream {
     endpoint: EndpointId,
     responses: Streaming<WatchResponse>,
     /// Each message triggers a progress request. Dropping this ends the request stream and thus the
     /// watch; dropping only `responses` does not.
-    questions: mpsc::Sender<()>,
+    progress_requests: mpsc::Sender<()>,
 }
 
 /// A watch's position in the history, and its current stream.
-struct Follower {
+struct WatchCursor {
     client: Client,
     /// The request for the next stream, which starts at the first unseen revision.
     request: WatchCreateRequest,
@@ -216,12 +216,12 @@ struct Follower {
     /// The last revision that the caller has seen, or 0.
     seen: i64,
     /// The revision in this stream's last progress response, or 0.
-    answered: i64,
+    last_progress: i64,
     opened_at: Instant,
-    live: Option<Live>,
+    live: Option<OpenStream>,
 }
 
-impl Follower {
+impl WatchCursor {
     /// Returns the next response that is new to the caller.
     async fn next(&mut self) -> Result<WatchResponse, Error> {
         loop {
@@ -234,7 +234,7 @@ impl Follower {
             let response = tokio::time::timeout(self.progress_interval, live.responses.message());
             let Ok(response) = response.await else {
                 // If the channel is full, a request is already pending.
-                let _ = live.questions.try_send(());
+                let _ = live.progress_requests.try_send(());
                 continue;
             };
             match response {
@@ -246,7 +246,7 @@ impl Follower {
                 Err(status) if self.is_refused(&status) => {
                     return Err(Error::Refused { code: status.code(), message: describe(&status) });
                 }
-                Ok(None) | Err(_) => self.leave(),
+                Ok(None) | Err(_) => self.fail_over(),
             }
         }
     }
@@ -280,9 +280,9 @@ impl Follower {
             }
             outcome => outcome?,
         };
-        self.answered = 0;
-        if let Some(refusal) = refusal(&created) {
-            return Err(refusal);
+        self.last_progress = 0;
+        if let Some(cancel_error) = cancel_error(&created) {
+            return Err(cancel_error);
         }
         if self.request.start_revision == 0 {
             self.request.start_revision = revision(&created) + 1;
@@ -294,7 +294,7 @@ impl Follower {
     }
 
     /// Drops the ended stream, so that the next one uses another server.
-    fn leave(&mut self) {
+    fn fail_over(&mut self) {
         if let Some(live) = self.live.take() {
             self.client.inner.session().avoid(live.endpoint);
         }
@@ -302,20 +302,20 @@ impl Follower {
 
     /// Returns the part of a response that the caller has not seen yet.
     fn take(&mut self, mut response: WatchResponse) -> Result<Option<WatchResponse>, Error> {
-        if let Some(refusal) = refusal(&response) {
-            return Err(refusal);
+        if let Some(cancel_error) = cancel_error(&response) {
+            return Err(cancel_error);
         }
         if response.canceled {
             // The client did not cause this cancellation.
-            self.leave();
+            self.fail_over();
             return Ok(None);
         }
         let is_progress = response.events.is_empty();
         if is_progress && response.watch_id == WATCH_ID_OF_ALL {
             // etcd before 3.4.25 and 3.5.8 sends this response ahead of pending events. Those
             // events have arrived by the next progress response.
-            let answered = std::mem::replace(&mut self.answered, revision(&response));
-            self.see(answered);
+            let last_progress = std::mem::replace(&mut self.last_progress, revision(&response));
+            self.mark_seen(last_progress);
             return Ok(None);
         }
         // A server that lags behind the previous one may send older events.
@@ -328,13 +328,13 @@ impl Follower {
             None if is_progress => revision(&response),
             None => return Ok(None),
         };
-        let is_news = self.see(newest) && (!is_progress || self.wants_progress);
-        Ok(Some(response).filter(|_| is_news))
+        let is_new = self.mark_seen(newest) && (!is_progress || self.wants_progress);
+        Ok(Some(response).filter(|_| is_new))
     }
 
     /// Marks all revisions up to `revision` as seen. Returns `false` if the watch is already past
     /// it.
-    fn see(&mut self, revision: i64) -> bool {
+    fn mark_seen(&mut self, revision: i64) -> bool {
         if revision < self.seen {
             return false;
         }
@@ -348,35 +348,35 @@ impl Follower {
 async fn create(
     channel: Channel,
     request: Request<WatchCreateRequest>,
-) -> Result<Response<(Live, WatchResponse)>, Status> {
+) -> Result<Response<(OpenStream, WatchResponse)>, Status> {
     let (mut metadata, extensions, create) = request.into_parts();
     // Makes a server without a leader end the stream instead of stalling it.
     metadata.insert("hasleader", MetadataValue::from_static("true"));
-    let endpoint = extensions.get().copied().expect("every attempt says whom it asks");
+    let endpoint = extensions.get().copied().expect("every attempt sets its endpoint");
     let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let (questions, asked) = mpsc::channel(1);
-    let asked = stream::unfold(asked, |mut asked| async move {
+    let (progress_requests, ticks) = mpsc::channel(1);
+    let ticks = stream::unfold(ticks, |mut ticks| async move {
         let progress = RequestUnion::ProgressRequest(WatchProgressRequest {});
-        asked.recv().await.map(|()| (WatchRequest { request_union: Some(progress) }, asked))
+        ticks.recv().await.map(|()| (WatchRequest { request_union: Some(progress) }, ticks))
     });
-    let requests = stream::iter([create]).chain(asked);
+    let requests = stream::iter([create]).chain(ticks);
     let request = Request::from_parts(metadata, extensions, requests);
     let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
     let mut responses = client.watch(request).await?.into_inner();
     let created = responses.message().await?;
-    let created = created.ok_or_else(|| Status::unavailable("the stream ended at once"))?;
-    if let Some((code, message)) = denial(&created.cancel_reason) {
+    let created = created.ok_or_else(|| Status::unavailable("stream ended without a response"))?;
+    if let Some((code, message)) = parse_auth_error(&created.cancel_reason) {
         return Err(Status::new(code, message));
     }
-    Ok(Response::new((Live { endpoint, responses, questions }, created)))
+    Ok(Response::new((OpenStream { endpoint, responses, progress_requests }, created)))
 }
 
 /// The error with which the server cancelled the watch, if any.
-fn refusal(response: &WatchResponse) -> Option<Error> {
+fn cancel_error(response: &WatchResponse) -> Option<Error> {
     match (response.compact_revision, response.cancel_reason.as_str()) {
         (0, "") => None,
         (0, reason) => {
-            let (code, message) = denial(reason).unwrap_or((Code::Cancelled, reason));
+            let (code, message) = parse_auth_error(reason).unwrap_or((Code::Cancelled, reason));
             Some(Error::Refused { code, message: message.to_owned() })
         }
         (revision, _) => Some(Error::Compacted { revision }),
@@ -384,7 +384,7 @@ fn refusal(response: &WatchResponse) -> Option<Error> {
 }
 
 /// Parses the gRPC error in the cancel reason of an unauthorized watch.
-fn denial(reason: &str) -> Option<(Code, &str)> {
+fn parse_auth_error(reason: &str) -> Option<(Code, &str)> {
     let (code, message) = reason.strip_prefix("rpc error: code = ")?.split_once(" desc = ")?;
     let code = match code {
         "InvalidArgument" => Code::InvalidArgument,

@@ -17,7 +17,7 @@ use crate::{Client, Error, tests::serve};
 enum Renewals {
     /// Renewals succeed. The TTL is one minute, so that a late renewal is harmless.
     #[default]
-    Answered,
+    Succeed,
     /// Renewals succeed, and without them the lease would expire during the test.
     Needed,
     /// The lease is gone.
@@ -27,7 +27,7 @@ enum Renewals {
     /// The server does not respond.
     Ignored,
     /// Renewals succeed, but the grant takes longer than the TTL.
-    AnsweredLate,
+    SlowGrant,
 }
 
 /// A server with one lease, whose id is 7.
@@ -55,7 +55,7 @@ impl Fake {
 
 impl Renewals {
     fn ttl_s(self) -> i64 {
-        if self == Self::Answered { 60 } else { 1 }
+        if self == Self::Succeed { 60 } else { 1 }
     }
 }
 
@@ -65,7 +65,7 @@ impl Lease for Fake {
         &self,
         _: Request<LeaseGrantRequest>,
     ) -> Result<Response<LeaseGrantResponse>, Status> {
-        if self.renewals == Renewals::AnsweredLate {
+        if self.renewals == Renewals::SlowGrant {
             // The latency under test.
             tokio::time::sleep(SECOND * 11 / 10).await;
         }
@@ -97,7 +97,7 @@ impl Lease for Fake {
             return Err(Status::permission_denied("etcdserver: permission denied"));
         }
         let ttl = if self.renewals == Renewals::Refused { 0 } else { self.renewals.ttl_s() };
-        let answers = request.into_inner().then(move |request| {
+        let responses = request.into_inner().then(move |request| {
             let fake = fake.clone();
             async move {
                 if fake.renewals == Renewals::Ignored {
@@ -107,7 +107,7 @@ impl Lease for Fake {
                 Ok(LeaseKeepAliveResponse { id: request?.id, ttl, header: None })
             }
         });
-        Ok(Response::new(answers.boxed()))
+        Ok(Response::new(responses.boxed()))
     }
 }
 
@@ -142,7 +142,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// The lease outlives its TTL. Closing it revokes it, and its clones report the loss.
 #[tokio::test]
-async fn a_lease_keeps_itself_alive_until_it_is_closed() {
+async fn lease_is_renewed_until_closed() {
     let (fake, client) = Fake::client(Renewals::Needed);
     let mut renewed = fake.renewed_count.subscribe();
     // On a busy machine a renewal may be too late. In that case, retry with a new lease.
@@ -162,18 +162,16 @@ async fn a_lease_keeps_itself_alive_until_it_is_closed() {
     clone.lost().await;
 }
 
-/// A slow grant does not use up the TTL.
 #[tokio::test]
-async fn a_lease_that_was_granted_slowly_is_alive() {
-    let (_fake, client) = Fake::client(Renewals::AnsweredLate);
+async fn slow_grant_does_not_use_up_ttl() {
+    let (_fake, client) = Fake::client(Renewals::SlowGrant);
     let lease = client.lease(SECOND).await.unwrap();
     assert!(!lease.is_lost());
 }
 
-/// Dropping the last clone revokes the lease.
 #[tokio::test]
-async fn a_lease_that_is_dropped_is_revoked() {
-    let (fake, client) = Fake::client(Renewals::Answered);
+async fn dropping_last_clone_revokes_lease() {
+    let (fake, client) = Fake::client(Renewals::Succeed);
     let lease = client.lease(SECOND).await.unwrap();
     drop((lease.clone(), lease));
     fake.revoked.subscribe().wait_for(|revoked| *revoked).await.unwrap();
@@ -181,7 +179,7 @@ async fn a_lease_that_is_dropped_is_revoked() {
 
 /// The first attempt revokes the lease but times out, so the retry does not find it.
 #[tokio::test]
-async fn a_revoke_that_was_not_answered_is_done() {
+async fn revoke_succeeds_after_lost_response() {
     let (_fake, client) = Fake::client(Renewals::Ignored);
     client.lease_revoke(7).await.unwrap();
     let error = client.lease_revoke(7).await.unwrap_err();
@@ -191,14 +189,14 @@ async fn a_revoke_that_was_not_answered_is_done() {
 /// A lease that the servers no longer know is lost immediately, and one that cannot be renewed is
 /// lost after its TTL. A rejected client retries only a few times.
 #[tokio::test]
-async fn a_lease_says_when_it_is_lost() {
+async fn lease_reports_its_loss() {
     for renewals in [Renewals::Refused, Renewals::Ignored, Renewals::Denied] {
-        let asked_at = Instant::now();
+        let started_at = Instant::now();
         let (fake, client) = Fake::client(renewals);
         let lease = client.lease(SECOND).await.unwrap();
         lease.lost().await;
         assert!(lease.is_lost());
-        assert!(renewals == Renewals::Refused || asked_at + SECOND <= Instant::now());
+        assert!(renewals == Renewals::Refused || started_at + SECOND <= Instant::now());
         assert!(*fake.renewed_count.borrow() <= 5);
     }
 }
@@ -213,10 +211,10 @@ async fn a_missing_lease_cannot_be_renewed() {
 
 /// This must work outside a runtime too: the lease stays alive, so the lock would never be freed.
 #[test]
-fn a_lock_that_is_dropped_is_released() {
+fn dropped_lock_is_released() {
     let runtime = Runtime::new().unwrap();
     let (fake, lease, lock) = runtime.block_on(async {
-        let (fake, client) = Fake::client(Renewals::Answered);
+        let (fake, client) = Fake::client(Renewals::Succeed);
         let lease = client.lease(SECOND).await.unwrap();
         let lock = lease.lock("name").await.unwrap();
         (fake, lease, lock)
@@ -229,8 +227,8 @@ fn a_lock_that_is_dropped_is_released() {
 
 /// The error lets the caller know that it needs a new lease.
 #[tokio::test]
-async fn a_lock_with_a_revoked_lease_says_so() {
-    let (fake, client) = Fake::client(Renewals::Answered);
+async fn lock_with_revoked_lease_returns_lease_lost() {
+    let (fake, client) = Fake::client(Renewals::Succeed);
     let lease = client.lease(SECOND).await.unwrap();
     fake.revoked.send_replace(true);
     let error = lease.lock("name").await.unwrap_err();

@@ -11,7 +11,7 @@ use crate::{Client, Error, tests::serve};
 
 /// A server that accepts only its newest token.
 #[derive(Clone, Debug, Default)]
-struct Door(Arc<Mutex<State>>);
+struct Fake(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
@@ -23,12 +23,12 @@ struct State {
 }
 
 #[tonic::async_trait]
-impl Auth for Door {
+impl Auth for Fake {
     async fn authenticate(
         &self,
         request: Request<AuthenticateRequest>,
     ) -> Result<Response<AuthenticateResponse>, Status> {
-        assert!(request.metadata().get("token").is_none(), "nobody needs a token to log in");
+        assert!(request.metadata().get("token").is_none(), "a login must not carry a token");
         let request = request.into_inner();
         let number = {
             let mut state = self.0.lock();
@@ -47,7 +47,7 @@ impl Auth for Door {
 }
 
 #[tonic::async_trait]
-impl Kv for Door {
+impl Kv for Fake {
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let token = request.metadata().get("token").and_then(|token| token.to_str().ok());
         let token: u64 = token.and_then(|token| token.parse().ok()).unwrap_or(0);
@@ -60,7 +60,7 @@ impl Kv for Door {
 }
 
 #[tonic::async_trait]
-impl Watch for Door {
+impl Watch for Fake {
     async fn watch(
         &self,
         request: Request<Streaming<WatchRequest>>,
@@ -77,7 +77,7 @@ impl Watch for Door {
     }
 }
 
-impl Door {
+impl Fake {
     fn start(&self, password: &str) -> Client {
         let address = serve(
             Server::builder()
@@ -102,58 +102,57 @@ impl Door {
 
 /// Concurrent calls share one login, both initially and whenever the token becomes invalid.
 #[tokio::test]
-async fn many_calls_log_in_once() {
-    let door = Door::default();
-    let client = door.start("secret");
+async fn concurrent_calls_share_one_login() {
+    let fake = Fake::default();
+    let client = fake.start("secret");
     for (refusal, first) in [
         ("", 1),
         ("etcdserver: invalid auth token", 2),
         ("etcdserver: revision of auth store is old", 3),
         ("etcdserver: user name is empty", 4),
     ] {
-        door.expire(refusal, first);
+        fake.expire(refusal, first);
         let puts = (0..100).map(|_| client.put("k", "v"));
         for put in join_all(puts).await {
             put.unwrap();
         }
-        assert_eq!(door.login_count(), first);
+        assert_eq!(fake.login_count(), first);
     }
     assert!(!format!("{client:?}").contains("secret"));
 }
 
-/// A call refreshes its token only once.
 #[tokio::test]
-async fn a_call_gives_up_after_one_new_token() {
-    let door = Door::default();
-    let client = door.start("secret");
-    door.expire("etcdserver: invalid auth token", u64::MAX);
+async fn call_refreshes_token_only_once() {
+    let fake = Fake::default();
+    let client = fake.start("secret");
+    fake.expire("etcdserver: invalid auth token", u64::MAX);
     let error = client.put("k", "v").await.unwrap_err();
     assert!(matches!(error, Error::Refused { code: Code::Unauthenticated, .. }), "{error:?}");
-    assert_eq!(door.login_count(), 2);
+    assert_eq!(fake.login_count(), 2);
 }
 
 /// Old etcd versions reject a watch with "permission denied" if they no longer know its token.
 #[tokio::test]
-async fn a_watch_that_is_denied_logs_in_once_more() {
-    let door = Door::default();
-    let client = door.start("secret");
+async fn denied_watch_logs_in_again_once() {
+    let fake = Fake::default();
+    let client = fake.start("secret");
     client.watch("k").open().await.unwrap();
-    door.expire("", 2);
+    fake.expire("", 2);
     client.watch("k").open().await.unwrap();
-    assert_eq!(door.login_count(), 2);
-    door.expire("", u64::MAX);
+    assert_eq!(fake.login_count(), 2);
+    fake.expire("", u64::MAX);
     let error = client.watch("k").open().await.unwrap_err();
     assert!(matches!(error, Error::Refused { code: Code::PermissionDenied, .. }), "{error:?}");
-    assert_eq!(door.login_count(), 3);
+    assert_eq!(fake.login_count(), 3);
 }
 
 /// With a wrong password, the request is not sent, and the error contains the server's message.
 #[tokio::test]
 async fn a_wrong_password_is_refused() {
-    let door = Door::default();
-    let client = door.start("wrong");
+    let fake = Fake::default();
+    let client = fake.start("wrong");
     let error = client.put("k", "v").await.unwrap_err();
     assert!(matches!(error, Error::Refused { code: Code::InvalidArgument, .. }), "{error:?}");
     assert!(error.to_string().contains("authentication failed"), "{error}");
-    assert_eq!(door.login_count(), 1);
+    assert_eq!(fake.login_count(), 1);
 }

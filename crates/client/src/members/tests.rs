@@ -29,7 +29,7 @@ impl Fake {
         Client::builder().endpoints([address]).exactly_once().build().unwrap()
     }
 
-    fn note(&self, text: String) -> Result<(), Status> {
+    fn record(&self, text: String) -> Result<(), Status> {
         let mut seen = self.0.lock();
         seen.0.push(text);
         seen.1.pop_front().map_or(Ok(()), Err)
@@ -47,7 +47,7 @@ impl Cluster for Fake {
         let (promote, op) = (text("kvraft-promote"), text("kvraft-op"));
         assert_eq!(op, None, "sessions do not cover this");
         let MemberAddRequest { peer_ur_ls, is_learner } = request.get_ref();
-        self.note(format!("add {} {is_learner} {promote:?}", peer_ur_ls.join(",")))?;
+        self.record(format!("add {} {is_learner} {promote:?}", peer_ur_ls.join(",")))?;
         let member = Member { id: 9, peer_ur_ls: peer_ur_ls.clone(), ..Member::default() };
         let members = vec![member.clone()];
         Ok(Response::new(MemberAddResponse { header: None, member: Some(member), members }))
@@ -57,7 +57,7 @@ impl Cluster for Fake {
         &self,
         request: Request<MemberRemoveRequest>,
     ) -> Answer<MemberRemoveResponse> {
-        self.note(format!("remove {}", request.get_ref().id))?;
+        self.record(format!("remove {}", request.get_ref().id))?;
         Ok(Response::new(MemberRemoveResponse::default()))
     }
 
@@ -66,7 +66,7 @@ impl Cluster for Fake {
         request: Request<MemberUpdateRequest>,
     ) -> Answer<MemberUpdateResponse> {
         let MemberUpdateRequest { id, peer_ur_ls } = request.get_ref();
-        self.note(format!("update {id} {}", peer_ur_ls.join(",")))?;
+        self.record(format!("update {id} {}", peer_ur_ls.join(",")))?;
         Ok(Response::new(MemberUpdateResponse::default()))
     }
 
@@ -74,12 +74,12 @@ impl Cluster for Fake {
         &self,
         request: Request<MemberPromoteRequest>,
     ) -> Answer<MemberPromoteResponse> {
-        self.note(format!("promote {}", request.get_ref().id))?;
+        self.record(format!("promote {}", request.get_ref().id))?;
         Ok(Response::new(MemberPromoteResponse::default()))
     }
 
     async fn member_list(&self, request: Request<MemberListRequest>) -> Answer<MemberListResponse> {
-        self.note(format!("list {}", request.get_ref().linearizable))?;
+        self.record(format!("list {}", request.get_ref().linearizable))?;
         Ok(Response::new(MemberListResponse::default()))
     }
 }
@@ -87,24 +87,24 @@ impl Cluster for Fake {
 #[tonic::async_trait]
 impl Maintenance for Fake {
     async fn status(&self, _: Request<StatusRequest>) -> Answer<StatusResponse> {
-        self.note("status".to_owned())?;
+        self.record("status".to_owned())?;
         Ok(Response::new(StatusResponse { leader: 1, ..StatusResponse::default() }))
     }
 
     async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Answer<MoveLeaderResponse> {
-        self.note(format!("move {}", request.get_ref().target_id))?;
+        self.record(format!("move {}", request.get_ref().target_id))?;
         Ok(Response::new(MoveLeaderResponse::default()))
     }
 
     async fn alarm(&self, request: Request<AlarmRequest>) -> Answer<AlarmResponse> {
-        self.note(format!("alarm {}", request.get_ref().action))?;
+        self.record(format!("alarm {}", request.get_ref().action))?;
         Ok(Response::new(AlarmResponse::default()))
     }
 }
 
 /// Addresses become URLs, automatic promotion is sent as metadata, and ids are unchanged.
 #[tokio::test]
-async fn changes_arrive_as_they_are_meant() {
+async fn membership_requests_are_encoded_correctly() {
     let fake = Fake::default();
     let client = fake.client();
     let added = client.member_add(["h:1", "http://i:2"], NewMember::Voter).await.unwrap();
@@ -136,7 +136,7 @@ async fn changes_arrive_as_they_are_meant() {
 /// A rejection keeps the server's message, and a request that was not accepted is retried. An
 /// unknown outcome is returned without a retry.
 #[tokio::test]
-async fn refusals_and_doubt_are_told_apart() {
+async fn rejection_differs_from_unknown_outcome() {
     let refusals = [
         Status::failed_precondition("etcdserver: Peer URLs already exists"),
         Status::unavailable("etcdserver: no leader"),
@@ -149,7 +149,7 @@ async fn refusals_and_doubt_are_told_apart() {
     assert_eq!(error.to_string(), "etcdserver: Peer URLs already exists");
     let error = client.member_remove(3).await.unwrap_err();
     assert!(matches!(error, Error::Unknown { .. }), "{error:?}");
-    assert_eq!(fake.seen()[1..], ["remove 3", "remove 3"], "the first was certainly not done");
+    assert_eq!(fake.seen()[1..], ["remove 3", "remove 3"], "only the definite failure is retried");
     let (endpoint, _) = client.endpoints().next().unwrap();
     fake.0.lock().1.push_back(Status::failed_precondition("etcdserver: not leader"));
     let error = client.move_leader(endpoint, 7).await.unwrap_err();
@@ -162,7 +162,7 @@ async fn refusals_and_doubt_are_told_apart() {
 
 /// An attempt that timed out may have activated or deactivated an alarm. Listing has no effect.
 #[tokio::test]
-async fn a_refused_alarm_can_be_in_doubt() {
+async fn alarm_rejected_after_timeout_has_unknown_outcome() {
     for (action, is_certain) in
         [(alarm_request::AlarmAction::Get, true), (alarm_request::AlarmAction::Activate, false)]
     {
@@ -179,7 +179,7 @@ async fn a_refused_alarm_can_be_in_doubt() {
 
 /// `wait_for_all` retries after server failures, but not after an authentication error.
 #[tokio::test]
-async fn waiting_for_all_ends_with_a_refusal() {
+async fn wait_for_all_stops_at_auth_error() {
     let refusals = [
         Status::unavailable("etcdserver: server stopped"),
         Status::invalid_argument("etcdserver: user name is empty"),

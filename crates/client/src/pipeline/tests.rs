@@ -26,19 +26,19 @@ struct Fake {
     ops: Arc<Mutex<Vec<u64>>>,
     /// The response to status requests.
     status: StatusResponse,
-    parts: Parts,
+    parts: Streaming,
     /// The kind of each range request. The revision advances after each.
     ranges: Arc<Mutex<Vec<&'static str>>>,
 }
 
 /// The server's support for streamed ranges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Parts {
-    Sent,
+enum Streaming {
+    Supported,
     /// The method is unimplemented.
     Unknown,
     /// The first streamed request fails.
-    SentLater,
+    FailsOnce,
 }
 
 const KEY_COUNT: usize = 150;
@@ -49,7 +49,7 @@ impl Fake {
         let status = StatusResponse { header, leader: 1, ..StatusResponse::default() };
         let permits = Arc::new(Semaphore::new(permit_count));
         let (ops, ranges) = Default::default();
-        Self { permits, ops, status, parts: Parts::Unknown, ranges }
+        Self { permits, ops, status, parts: Streaming::Unknown, ranges }
     }
 
     fn start(&self) -> String {
@@ -75,7 +75,7 @@ impl Fake {
             .filter(|it| key <= *it && (it.as_bytes() < &range_end[..] || *it == key))
             .map(|key| KeyValue { key: key.into(), ..KeyValue::default() })
             .collect();
-        assert!(revision == 0 || revision == 77, "later pages are of the first one's revision");
+        assert!(revision == 0 || revision == 77, "later pages must use the first page's revision");
         let limit = if limit == 0 { usize::MAX } else { usize::try_from(limit).unwrap() };
         let more = limit < kvs.len();
         kvs.truncate(limit);
@@ -106,9 +106,9 @@ impl Kv for Fake {
         let is_first = !self.ranges.lock().contains(&"parts");
         self.ranges.lock().push("parts");
         match self.parts {
-            Parts::Unknown => return Err(Status::unimplemented("unknown method RangeStream")),
-            Parts::SentLater if is_first => return Err(Status::out_of_range("not now")),
-            Parts::Sent | Parts::SentLater => {}
+            Streaming::Unknown => return Err(Status::unimplemented("unknown method RangeStream")),
+            Streaming::FailsOnce if is_first => return Err(Status::out_of_range("not now")),
+            Streaming::Supported | Streaming::FailsOnce => {}
         }
         let mut last = self.find(request.into_inner())?;
         let kvs = last.kvs.drain(..last.kvs.len() / 2).collect();
@@ -154,7 +154,7 @@ const BRIEF: Duration = Duration::from_millis(50);
 
 /// Each result carries its operation's number. A missing key yields `None`.
 #[tokio::test]
-async fn results_come_over_the_channel() {
+async fn results_arrive_on_channel() {
     let client = Fake::new(9).client();
     let (pipeline, mut results) = client.pipeline(NonZeroUsize::new(5).unwrap()).await.unwrap();
     assert_eq!(pipeline.put("k", "v").await, Ok(OpId(1)));
@@ -172,13 +172,13 @@ async fn results_come_over_the_channel() {
     assert_eq!(put.1, Outcome::Put(PutResponse::default()));
     assert_eq!(missing.1, Outcome::Get(None));
     assert!(matches!(&found.1, Outcome::Get(Some(record)) if record.key == "key007"));
-    assert!(matches!(&deleted.1, Outcome::Delete(answer) if answer.deleted == 3));
-    assert!(matches!(&txn.1, Outcome::Txn(answer) if answer.succeeded));
+    assert!(matches!(&deleted.1, Outcome::Delete(response) if response.deleted == 3));
+    assert!(matches!(&txn.1, Outcome::Txn(response) if response.succeeded));
 }
 
 /// In-flight operations are limited to the capacity, and reading a result frees a slot.
 #[tokio::test]
-async fn what_is_under_way_is_bounded() {
+async fn in_flight_operations_are_bounded() {
     let fake = Fake::new(0);
     let client = fake.client();
     let (pipeline, mut results) = client.pipeline(two()).await.unwrap();
@@ -188,7 +188,7 @@ async fn what_is_under_way_is_bounded() {
     let third = tokio::time::timeout(BRIEF, pipeline.put("c", "3")).await;
     assert!(third.is_err());
     assert_eq!(results.recv().await.unwrap().op, OpId(2));
-    assert_eq!(pipeline.put("c", "3").await, Ok(OpId(3)), "a put that waited took no number");
+    assert_eq!(pipeline.put("c", "3").await, Ok(OpId(3)), "a cancelled put uses no number");
     fake.permits.add_permits(2);
     let rest: Vec<_> = (&mut results).take(2).map(|completed| completed.op.0).collect().await;
     assert_eq!(rest.iter().sum::<u64>(), 1 + 3);
@@ -215,7 +215,7 @@ async fn operations_on_one_key_keep_their_order() {
 
 /// No operation starts after the result receiver is dropped.
 #[tokio::test]
-async fn nobody_listens() {
+async fn dropping_results_closes_pipeline() {
     let client = Fake::new(9).client();
     let (pipeline, results) = client.pipeline(two()).await.unwrap();
     drop(results);
@@ -226,11 +226,11 @@ async fn nobody_listens() {
 /// A multi-page scan reads one revision in few requests, with or without streamed ranges. After a
 /// failure, one page is small and the next is large again.
 #[tokio::test]
-async fn scans_go_over_pages() {
+async fn scan_reads_multiple_pages() {
     for (parts, ranges) in [
-        (Parts::Sent, &["whole", "parts"][..]),
-        (Parts::Unknown, &["whole", "parts", "whole"]),
-        (Parts::SentLater, &["whole", "parts", "whole", "parts"]),
+        (Streaming::Supported, &["whole", "parts"][..]),
+        (Streaming::Unknown, &["whole", "parts", "whole"]),
+        (Streaming::FailsOnce, &["whole", "parts", "whole", "parts"]),
     ] {
         let fake = Fake { parts, ..Fake::new(0) };
         let client = fake.client();
@@ -264,8 +264,8 @@ async fn waits_until_all_have_joined() {
     let client = connect([fake.start(), fake.start()]).await.unwrap();
     assert!(client.session().is_some(), "the session is open");
     assert!(tokio::time::timeout(BRIEF, connect([fake.start(), alone.start()])).await.is_err());
-    let nobody = "127.0.0.1:1".to_owned();
-    assert!(tokio::time::timeout(BRIEF, connect([fake.start(), nobody])).await.is_err());
+    let closed_port = "127.0.0.1:1".to_owned();
+    assert!(tokio::time::timeout(BRIEF, connect([fake.start(), closed_port])).await.is_err());
     let mut other = fake.clone();
     other.status.header = None;
     let client = Client::builder().endpoints([fake.start(), other.start()]).build().unwrap();

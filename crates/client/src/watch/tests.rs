@@ -18,7 +18,7 @@ use crate::{Client, Error, Watch, tests::serve};
 struct Script {
     responses: Vec<Result<WatchResponse, Status>>,
     /// The revisions to return for progress requests.
-    answers: Vec<i64>,
+    replies: Vec<i64>,
     stays_open: bool,
 }
 
@@ -26,7 +26,7 @@ struct Script {
 #[derive(Clone, Debug, Default)]
 struct Fake {
     scripts: Arc<Mutex<VecDeque<Script>>>,
-    asked: Arc<Mutex<Vec<WatchCreateRequest>>>,
+    received: Arc<Mutex<Vec<WatchCreateRequest>>>,
     /// Notified when a stream ends, for any reason.
     ended: Arc<Notify>,
 }
@@ -62,7 +62,7 @@ impl Fake {
 
     /// The requested start revisions.
     fn starts(&self) -> Vec<i64> {
-        self.asked.lock().iter().map(|request| request.start_revision).collect()
+        self.received.lock().iter().map(|request| request.start_revision).collect()
     }
 }
 
@@ -79,23 +79,23 @@ impl watch_server::Watch for Fake {
         else {
             panic!("the first request creates the watch")
         };
-        self.asked.lock().push(create);
+        self.received.lock().push(create);
         let script = self.scripts.lock().pop_front().unwrap();
         let responses = stream::iter(script.responses);
         // The requests must stay open as long as the watch.
         let ending = Ending(Arc::clone(&self.ended));
-        let state = (requests, script.answers.into_iter(), ending);
+        let state = (requests, script.replies.into_iter(), ending);
         let rest =
-            stream::try_unfold(state, move |(mut requests, mut answers, ending)| async move {
-                let answer = answers.next();
-                if answer.is_none() && !script.stays_open {
+            stream::try_unfold(state, move |(mut requests, mut replies, ending)| async move {
+                let next = replies.next();
+                if next.is_none() && !script.stays_open {
                     return Ok(None);
                 }
-                let asked = requests.message().await?.and_then(|request| request.request_union);
-                Ok(match (asked, answer) {
+                let received = requests.message().await?.and_then(|request| request.request_union);
+                Ok(match (received, next) {
                     (Some(RequestUnion::ProgressRequest(_)), Some(revision)) => {
-                        let answer = WatchResponse { watch_id: -1, ..progress(revision) };
-                        Some((answer, (requests, answers, ending)))
+                        let next = WatchResponse { watch_id: -1, ..progress(revision) };
+                        Some((next, (requests, replies, ending)))
                     }
                     _ => None,
                 })
@@ -130,7 +130,7 @@ async fn next(watch: &mut Watch) -> Vec<i64> {
 
 /// A lost stream resumes after the last event, even if the next server repeats some events.
 #[tokio::test]
-async fn a_lost_watch_goes_on_after_the_last_event() {
+async fn watch_resumes_after_last_event() {
     let (fake, client) = Fake::client([
         vec![created(9), events(&[10, 11])],
         vec![created(9), events(&[11, 11, 12]), Err(Status::unavailable("etcdserver: no leader"))],
@@ -151,9 +151,9 @@ async fn a_dropped_watch_ends_at_the_server() {
     tokio::time::timeout(Duration::from_secs(20), fake.ended.notified()).await.unwrap();
 }
 
-/// A watch "from now" keeps its beginning when it is lost before the first event.
+/// The stream is lost before the first event.
 #[tokio::test]
-async fn a_watch_from_now_keeps_its_beginning() {
+async fn watch_from_now_keeps_its_start_revision() {
     let (fake, client) = Fake::client([vec![created(9)], vec![created(20), events(&[10])]]);
     let mut watch = client.watch("k").open().await.unwrap();
     assert_eq!(next(&mut watch).await, [10]);
@@ -163,7 +163,7 @@ async fn a_watch_from_now_keeps_its_beginning() {
 /// Progress advances the resume revision, and never moves it back. Callers see progress only if
 /// they enabled it.
 #[tokio::test]
-async fn progress_moves_the_beginning_of_the_next_stream() {
+async fn progress_advances_resume_revision() {
     let script = || {
         [
             vec![created(9), Ok(progress(50))],
@@ -185,9 +185,9 @@ async fn progress_moves_the_beginning_of_the_next_stream() {
 /// An idle watch requests progress and resumes from there. The latest response does not count yet,
 /// because old etcd versions send it ahead of pending events.
 #[tokio::test]
-async fn a_quiet_watch_asks_how_far_it_is() {
+async fn idle_watch_requests_progress() {
     let (fake, client) = Fake::client([vec![created(9)], vec![created(90), events(&[61])]]);
-    fake.scripts.lock()[0].answers = vec![50, 60, 70];
+    fake.scripts.lock()[0].replies = vec![50, 60, 70];
     let mut watch = client.watch("k").progress();
     watch.progress_interval = Duration::from_millis(1);
     let mut watch = watch.open().await.unwrap();
@@ -219,7 +219,7 @@ async fn a_refusal_ends_a_watch() {
     let (fake, client) = Fake::client([vec![Ok(refused)]]);
     let error = client.watch("k").range_end("a").open().await.unwrap_err();
     assert_eq!(error.to_string(), reason);
-    assert_eq!(fake.starts().len(), 1, "it is not asked again");
+    assert_eq!(fake.starts().len(), 1, "a rejected watch must not be retried");
 
     let denied = Status::permission_denied("etcdserver: permission denied");
     let (_fake, client) = Fake::client([vec![created(9), Err(denied)]]);

@@ -114,7 +114,7 @@ async fn refusal(url: &str, tls: &TlsSettings) -> String {
     loop {
         let error = try_to_put(url, tls, REFUSAL_TIME).await.unwrap_err().to_string();
         // Retry after a timeout, which only means that the machine is busy.
-        if !error.contains("no answer in time") {
+        if !error.contains("timed out waiting for a response") {
             return error;
         }
     }

@@ -25,7 +25,7 @@ use tonic::metadata::MetadataMap;
 
 /// A client's tracer.
 #[derive(Debug)]
-pub(crate) struct Traced {
+pub(crate) struct Tracer {
     /// The client's name in traces.
     identity: String,
     outbox: Arc<Outbox>,
@@ -59,7 +59,7 @@ impl TraceContext {
     }
 }
 
-impl Traced {
+impl Tracer {
     /// Starts tracing as `identity`, and sends the records to `address`.
     pub(crate) fn start(
         identity: &str,
@@ -73,9 +73,9 @@ impl Traced {
         outbox.with(|buffer| buffer.create_trace(trace));
         let identity = identity.to_owned();
         let sender = Mutex::new(Some(sender));
-        let traced = Self { identity, outbox, trace, sender };
-        traced.record(&Action::KvslibStart { client_id: traced.identity.clone() });
-        traced
+        let tracer = Self { identity, outbox, trace, sender };
+        tracer.record(&Action::KvslibStart { client_id: tracer.identity.clone() });
+        tracer
     }
 
     /// Records an action that is not part of an operation.
@@ -84,7 +84,7 @@ impl Traced {
     }
 
     /// Records the start of an operation, before its first attempt.
-    pub(crate) fn on_asked(&self, context: &mut TraceContext, number: (ClientId, OpId)) {
+    pub(crate) fn on_begin(&self, context: &mut TraceContext, number: (ClientId, OpId)) {
         let (client_id, op_id) = (number.0.0.to_string(), number.1.0);
         let key = context.key.clone();
         let action = match context.value.clone() {
@@ -106,7 +106,7 @@ impl Traced {
     }
 
     /// Receives a response's token, which is present if the server traces.
-    pub(crate) fn on_answer(&self, metadata: &MetadataMap) {
+    pub(crate) fn on_response(&self, metadata: &MetadataMap) {
         self.take_token(metadata.get(METADATA_TRACE).and_then(|value| value.to_str().ok()));
     }
 
@@ -143,12 +143,12 @@ impl Traced {
     }
 
     /// Records a leader query.
-    pub(crate) fn on_leader_asked(&self) {
+    pub(crate) fn on_leader_request(&self) {
         self.record(&Action::LeaderReq { client_id: self.identity.clone() });
     }
 
     /// Records the response to a leader query.
-    pub(crate) fn on_leader_told(&self, server_id: u64) {
+    pub(crate) fn on_leader_response(&self, server_id: u64) {
         let client_id = self.identity.clone();
         self.record(&Action::LeaderResRecvd { client_id, server_id });
     }

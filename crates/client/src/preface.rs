@@ -23,23 +23,23 @@ use tokio::{
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// How long to wait for the server's response to the preface.
-const ANSWER_TIME_MAX: Duration = Duration::from_millis(500);
+const RESPONSE_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// A connection whose preface has been sent. The HTTP library's own preface is discarded.
 #[derive(Debug)]
-pub(crate) struct Greeted<S> {
+pub(crate) struct PrefaceSent<S> {
     /// Buffers only the first byte of the server's response. Larger reads bypass the buffer.
     stream: BufReader<S>,
     /// The number of preface bytes from the library that remain to be discarded.
     to_discard: usize,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Greeted<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> PrefaceSent<S> {
     pub(crate) async fn new(mut stream: S) -> io::Result<Self> {
         stream.write_all(PREFACE).await?;
         stream.flush().await?;
         let mut stream = BufReader::with_capacity(1, stream);
-        if let Ok(read) = timeout(ANSWER_TIME_MAX, stream.fill_buf()).await
+        if let Ok(read) = timeout(RESPONSE_TIME_MAX, stream.fill_buf()).await
             && read?.is_empty()
         {
             let text = "closed by the server after the TLS handshake";
@@ -49,7 +49,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Greeted<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Greeted<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for PrefaceSent<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -59,7 +59,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Greeted<S> {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Greeted<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for PrefaceSent<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -6,17 +6,17 @@ use kvraft_session::{EndpointId, Failure, Kind};
 use tonic::{Request, Response, Status, transport::Channel};
 
 use crate::{
-    call::Failed,
+    call::AttemptError,
     client::Inner,
     error::Error,
-    login::Pass,
+    login::AuthToken,
     transport::{classify, describe},
 };
 
 impl Inner {
     /// Sends a request to `endpoint`, and retries only if the server requires a new token. Only
     /// [`Kind::Once`] requests can have an unknown outcome.
-    pub(crate) async fn ask<Q, R, F, Fut>(
+    pub(crate) async fn call_on<Q, R, F, Fut>(
         self: &Arc<Self>,
         kind: Kind,
         endpoint: EndpointId,
@@ -30,7 +30,7 @@ impl Inner {
     {
         let server = self.server(endpoint);
         let is_in_doubt = |failure| kind == Kind::Once && failure == Failure::Unknown;
-        let unanswered = |failure, cause: String| {
+        let no_response = |failure, cause: String| {
             let endpoint = server.name.clone();
             match is_in_doubt(failure) {
                 true => Error::Unknown { endpoint, cause },
@@ -38,8 +38,8 @@ impl Inner {
             }
         };
         let deadline = self.real(self.now() + self.request_timeout);
-        let mut pass = Pass::new(self, false);
-        let mut token = pass.at_hand().cloned();
+        let mut auth = AuthToken::new(self, false);
+        let mut token = auth.cached().cloned();
         loop {
             let mut request = Request::new(message.clone());
             if let Some(token) = &token {
@@ -50,22 +50,25 @@ impl Inner {
                 Ok(Ok(response)) => return Ok(response.into_inner()),
                 Ok(Err(status)) => status,
                 Err(_elapsed) => {
-                    return Err(unanswered(Failure::Unknown, "no answer in time".to_owned()));
+                    return Err(no_response(
+                        Failure::Unknown,
+                        "timed out waiting for a response".to_owned(),
+                    ));
                 }
             };
             let failure = classify(&status);
             if status.source().is_some() || is_in_doubt(failure) {
-                return Err(unanswered(failure, server.describe(&status)));
+                return Err(no_response(failure, server.describe(&status)));
             }
-            if !pass.renews(status.message()) {
+            if !auth.should_refresh(status.message()) {
                 return Err(Error::Refused { code: status.code(), message: describe(&status) });
             }
-            token = match pass.get(deadline).await {
+            token = match auth.get(deadline).await {
                 Ok(token) => token.cloned(),
-                Err(Failed { failure: Failure::Denied, code, cause, .. }) => {
+                Err(AttemptError { failure: Failure::Denied, code, cause, .. }) => {
                     return Err(Error::Refused { code, message: cause });
                 }
-                Err(failed) => return Err(unanswered(Failure::NotSent, failed.cause)),
+                Err(failed) => return Err(no_response(Failure::NotSent, failed.cause)),
             };
         }
     }

@@ -14,9 +14,9 @@ type Ended = CancellationToken;
 
 /// Tracks the operations that later ones must wait for.
 #[derive(Debug, Default)]
-pub(super) struct Turns {
-    /// The last operation on each key, by the key's hash. Keys with the same hash wait for each
-    /// other, which does no harm.
+pub(super) struct Sequencer {
+    /// The last operation on each key, by the key's hash. A hash collision only causes an
+    /// unnecessary wait.
     keys: HashMap<u64, Ended>,
     /// The last range operation.
     range: Option<Ended>,
@@ -31,7 +31,7 @@ pub(super) struct Turn {
     _ends: DropGuard,
 }
 
-impl Turns {
+impl Sequencer {
     /// Enqueues an operation on `keys`, or on a range if `keys` is `None`.
     pub(super) fn take(&mut self, keys: Option<&[Bytes]>) -> Turn {
         let ended = Ended::new();
@@ -56,7 +56,7 @@ impl Turns {
 
 impl Turn {
     /// Waits until all earlier conflicting operations have completed.
-    pub(super) async fn comes(&mut self) {
+    pub(super) async fn wait(&mut self) {
         while let Some(ended) = self.earlier.last() {
             ended.cancelled().await;
             self.earlier.pop();
@@ -90,39 +90,39 @@ mod tests {
 
     /// Operations conflict only on the same key, except that a range conflicts with all.
     #[test]
-    fn turns_come_in_order() {
-        let mut turns = Turns::default();
+    fn conflicting_operations_run_in_order() {
+        let mut sequencer = Sequencer::default();
         let mut on = |keys: &[&'static str]| {
-            turns.take(Some(&keys.iter().copied().map(Bytes::from).collect::<Vec<_>>()))
+            sequencer.take(Some(&keys.iter().copied().map(Bytes::from).collect::<Vec<_>>()))
         };
-        let has_come = |turn: &mut Turn| turn.comes().now_or_never().is_some();
+        let is_ready = |turn: &mut Turn| turn.wait().now_or_never().is_some();
         let (mut a, mut b, mut both) = (on(&["a"]), on(&["b"]), on(&["a", "b", "b"]));
-        assert!(has_come(&mut a) && has_come(&mut b) && !has_come(&mut both));
-        let mut range = turns.take(None);
-        let mut last = turns.take(Some(&["c".into()]));
+        assert!(is_ready(&mut a) && is_ready(&mut b) && !is_ready(&mut both));
+        let mut range = sequencer.take(None);
+        let mut last = sequencer.take(Some(&["c".into()]));
         drop(a);
-        assert!(!has_come(&mut both));
+        assert!(!is_ready(&mut both));
         drop(b);
-        assert!(has_come(&mut both) && !has_come(&mut range));
+        assert!(is_ready(&mut both) && !is_ready(&mut range));
         drop(both);
-        assert!(has_come(&mut range) && !has_come(&mut last));
+        assert!(is_ready(&mut range) && !is_ready(&mut last));
         drop(range);
-        assert!(has_come(&mut last));
+        assert!(is_ready(&mut last));
     }
 
     /// Completed operations are evicted, however many keys were used.
     #[test]
     fn completed_operations_are_evicted() {
-        let mut turns = Turns::default();
+        let mut sequencer = Sequencer::default();
         for number in 0..1000 {
-            drop(turns.take(Some(&[format!("key {number}").into()])));
+            drop(sequencer.take(Some(&[format!("key {number}").into()])));
         }
-        assert!(turns.keys.len() < 10);
+        assert!(sequencer.keys.len() < 10);
     }
 
     /// A transaction on single keys does not block operations on other keys.
     #[test]
-    fn a_transaction_names_its_keys() {
+    fn transaction_conflicts_only_on_its_keys() {
         let op = |request| RequestOp { request: Some(request) };
         let put = |key| op(Op::RequestPut(PutRequest { key, ..PutRequest::default() }));
         let delete = |range_end| {
