@@ -14,7 +14,7 @@ use kvraft_proto::{
     kvraft::v1::{CloseRequest, CloseResponse, OpenRequest, OpenResponse, session_server::*},
 };
 use parking_lot::Mutex;
-use tokio::{runtime::Runtime, sync::oneshot, task::JoinHandle};
+use tokio::{runtime::Runtime, sync::oneshot};
 use tonic::{
     Code, Request, Response, Status,
     metadata::{MetadataMap, MetadataValue},
@@ -25,6 +25,8 @@ use tonic::{
 };
 
 use crate::{Builder, Client, Error, RetryPolicy, TlsSettings, prefix_end};
+
+pub(crate) type RpcResult<R> = Result<Response<R>, Status>;
 
 /// Binds a free loopback port, and returns the listener and its address.
 fn listen() -> (TcpIncoming, String) {
@@ -54,7 +56,7 @@ enum Reply {
 }
 
 impl Reply {
-    async fn perform<R>(self, response: R) -> Result<Response<R>, Status> {
+    async fn perform<R>(self, response: R) -> RpcResult<R> {
         match self {
             Self::Success => Ok(Response::new(response)),
             Self::Fail(code, text) => Err(Status::new(code, text)),
@@ -83,24 +85,19 @@ impl Fake {
         Self(Arc::new(Mutex::new(script)))
     }
 
-    /// Starts the server. Returns its address and its task, which a test can abort to kill it.
-    fn start(&self) -> (String, JoinHandle<()>) {
+    /// Starts the server and returns its address.
+    fn start(&self) -> String {
         self.start_until(std::future::pending())
     }
 
     /// Like `start`, with a graceful shutdown when `stopped` completes.
-    fn start_until(
-        &self,
-        stopped: impl Future<Output = ()> + Send + 'static,
-    ) -> (String, JoinHandle<()>) {
+    fn start_until(&self, stopped: impl Future<Output = ()> + Send + 'static) -> String {
         let (incoming, address) = listen();
         let server = Server::builder()
             .add_service(KvServer::new(self.clone()))
             .add_service(SessionServer::new(self.clone()));
-        let task = tokio::spawn(async move {
-            server.serve_with_incoming_shutdown(incoming, stopped).await.unwrap();
-        });
-        (address, task)
+        tokio::spawn(server.serve_with_incoming_shutdown(incoming, stopped));
+        address
     }
 
     fn puts(&self) -> Vec<[Option<String>; 3]> {
@@ -126,14 +123,11 @@ impl Fake {
 
 #[tonic::async_trait]
 impl Kv for Fake {
-    async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+    async fn put(&self, request: Request<PutRequest>) -> RpcResult<PutResponse> {
         self.record(request.metadata()).perform(PutResponse::default()).await
     }
 
-    async fn range(
-        &self,
-        request: Request<RangeRequest>,
-    ) -> Result<Response<RangeResponse>, Status> {
+    async fn range(&self, request: Request<RangeRequest>) -> RpcResult<RangeResponse> {
         let response = RangeResponse { count: 5, ..Default::default() };
         self.record(request.metadata()).perform(response).await
     }
@@ -141,14 +135,14 @@ impl Kv for Fake {
 
 #[tonic::async_trait]
 impl Session for Fake {
-    async fn open(&self, _: Request<OpenRequest>) -> Result<Response<OpenResponse>, Status> {
+    async fn open(&self, _: Request<OpenRequest>) -> RpcResult<OpenResponse> {
         let mut script = self.0.lock();
         script.session_count += 1;
         let client_id = 6 + script.session_count;
         Ok(Response::new(OpenResponse { header: None, client_id }))
     }
 
-    async fn close(&self, _: Request<CloseRequest>) -> Result<Response<CloseResponse>, Status> {
+    async fn close(&self, _: Request<CloseRequest>) -> RpcResult<CloseResponse> {
         self.next_reply().perform(CloseResponse::default()).await
     }
 }
@@ -163,6 +157,9 @@ fn stamp(client: u64, op: u64, acked: u64) -> [Option<String>; 3] {
     [client, op, acked].map(|number| Some(number.to_string()))
 }
 
+const SESSION_EXPIRED: Reply =
+    Reply::Fail(Code::FailedPrecondition, "kvraft: session unknown or expired");
+const LEADER_CHANGED: Reply = Reply::Fail(Code::Unavailable, "etcdserver: leader changed");
 const NO_STAMP: [Option<String>; 3] = [None, None, None];
 
 /// Long enough to fail only tests that hang, not slow ones.
@@ -202,9 +199,8 @@ fn closed_port() -> String {
 /// A put with an unknown outcome is retried with the same number, and later puts acknowledge it.
 #[tokio::test]
 async fn unknown_outcome_is_retried_with_same_number() {
-    let fake = Fake::with([Reply::Fail(Code::Unavailable, "etcdserver: leader changed")]);
-    let (address, _task) = fake.start();
-    let client = exactly_once(&[&address]);
+    let fake = Fake::with([LEADER_CHANGED]);
+    let client = exactly_once(&[&fake.start()]);
     client.put("k", "v").await.unwrap();
     client.put("k", "w").await.unwrap();
     assert_eq!(fake.puts(), [stamp(7, 1, 0), stamp(7, 1, 0), stamp(7, 2, 1)]);
@@ -217,8 +213,7 @@ async fn unknown_outcome_is_retried_with_same_number() {
 #[tokio::test]
 async fn fails_over_from_unresponsive_server() {
     let (silent, good) = (Fake::with([Reply::Hang]), Fake::default());
-    let (first, _first_task) = silent.start();
-    let (second, _second_task) = good.start();
+    let (first, second) = (silent.start(), good.start());
     let builder = builder(&[&first, &second]).retry(short_retry());
     let client = builder.exactly_once().build().unwrap();
     client.put("k", "v").await.unwrap();
@@ -230,8 +225,7 @@ async fn fails_over_from_unresponsive_server() {
 #[tokio::test]
 async fn unknown_outcome_is_not_retried_without_session() {
     let fake = Fake::with([Reply::Fail(Code::Unavailable, "etcdserver: request timed out")]);
-    let (address, _task) = fake.start();
-    let error = plain(&[&address]).put("k", "v").await.unwrap_err();
+    let error = plain(&[&fake.start()]).put("k", "v").await.unwrap_err();
     assert!(matches!(error, Error::Unknown { .. }) && !error.is_certain(), "{error}");
     assert!(error.to_string().ends_with("etcdserver: request timed out"), "{error}");
     assert_eq!(fake.puts(), [NO_STAMP]);
@@ -241,7 +235,7 @@ async fn unknown_outcome_is_not_retried_without_session() {
 #[tokio::test]
 async fn fails_over_from_closed_port() {
     let fake = Fake::default();
-    let (address, _task) = fake.start();
+    let address = fake.start();
     let client = plain(&[&closed_port(), &address]);
     client.put("k", "v").await.unwrap();
     assert_eq!(fake.puts(), [NO_STAMP]);
@@ -255,8 +249,8 @@ async fn fails_over_from_stopping_server() {
     // The first request keeps the connection open.
     let (stopping, next) = (Fake::with([Reply::Hang]), Fake::default());
     let (stop, stopped) = oneshot::channel::<()>();
-    let (first, _first_task) = stopping.start_until(async { drop(stopped.await) });
-    let (second, _second_task) = next.start();
+    let first = stopping.start_until(async { drop(stopped.await) });
+    let second = next.start();
     let client = plain(&[&first, &second]);
     let reader = client.clone();
     tokio::spawn(async move { reader.range(RangeRequest::default()).await });
@@ -274,7 +268,7 @@ async fn fails_over_from_unresponsive_host() {
     // The kernel accepts connections, but the server never responds.
     let silent = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let silent = format!("https://{}", silent.local_addr().unwrap());
-    let (good, _task) = Fake::default().start();
+    let good = Fake::default().start();
     let client = Client::builder()
         .endpoints([silent, format!("http://{good}")])
         .tls(TlsSettings { skip_verify: true, ..TlsSettings::default() })
@@ -293,7 +287,7 @@ async fn fails_over_from_unresponsive_host() {
 fn client_outlives_its_runtime() {
     let servers = Runtime::new().unwrap();
     let fake = Fake::default();
-    let (address, _task) = servers.block_on(async { fake.start() });
+    let address = servers.block_on(async { fake.start() });
     let client = plain(&[&address]);
     for _ in 0..2 {
         Runtime::new().unwrap().block_on(client.put("k", "v")).unwrap();
@@ -308,14 +302,12 @@ async fn outcome_metadata_overrides_message() {
         "etcdserver: leader changed",
         "failed",
     )]);
-    let (address, _task) = fake.start();
-    plain(&[&address]).put("k", "v").await.unwrap();
+    plain(&[&fake.start()]).put("k", "v").await.unwrap();
     assert_eq!(fake.puts(), [NO_STAMP, NO_STAMP]);
 
     let fake =
         Fake::with([Reply::FailWithOutcome(Code::Unavailable, "etcdserver: no leader", "unknown")]);
-    let (address, _task) = fake.start();
-    let error = plain(&[&address]).put("k", "v").await.unwrap_err();
+    let error = plain(&[&fake.start()]).put("k", "v").await.unwrap_err();
     assert!(matches!(error, Error::Unknown { .. }), "{error}");
 }
 
@@ -325,14 +317,12 @@ async fn outcome_metadata_overrides_message() {
 async fn put_over_quota_has_unknown_outcome() {
     const FULL: &str = "etcdserver: mvcc: database space exceeded";
     let fake = Fake::with([Reply::Fail(Code::ResourceExhausted, FULL)]);
-    let (address, _task) = fake.start();
-    let error = plain(&[&address]).put("k", "v").await.unwrap_err();
+    let error = plain(&[&fake.start()]).put("k", "v").await.unwrap_err();
     assert!(matches!(error, Error::Unknown { .. }) && error.to_string().contains(FULL), "{error}");
     assert_eq!(fake.puts().len(), 1, "an unknown outcome must not be retried");
 
     let fake = Fake::with([Reply::FailWithOutcome(Code::ResourceExhausted, FULL, "failed")]);
-    let (address, _task) = fake.start();
-    let error = plain(&[&address]).put("k", "v").await.unwrap_err();
+    let error = plain(&[&fake.start()]).put("k", "v").await.unwrap_err();
     assert!(matches!(error, Error::Refused { .. }) && error.is_certain(), "{error}");
     assert_eq!(fake.puts().len(), 1);
 }
@@ -379,8 +369,7 @@ async fn last_attempt_sees_refused_connection() {
 #[tokio::test]
 async fn rejection_is_returned_without_retry() {
     let fake = Fake::with([Reply::Fail(Code::InvalidArgument, "etcdserver: key is not provided")]);
-    let (address, _task) = fake.start();
-    let error = exactly_once(&[&address]).put("", "v").await.unwrap_err();
+    let error = exactly_once(&[&fake.start()]).put("", "v").await.unwrap_err();
     assert!(matches!(error, Error::Refused { code: Code::InvalidArgument, .. }));
     assert_eq!(error.to_string(), "etcdserver: key is not provided");
     assert_eq!(fake.puts().len(), 1);
@@ -390,8 +379,7 @@ async fn rejection_is_returned_without_retry() {
 #[tokio::test]
 async fn read_is_retried() {
     let fake = Fake::with([Reply::Fail(Code::Unavailable, "huh"), Reply::Hang]);
-    let (address, _task) = fake.start();
-    let client = builder(&[&address]).retry(short_retry()).build().unwrap();
+    let client = builder(&[&fake.start()]).retry(short_retry()).build().unwrap();
     let response = client.range(RangeRequest::default()).await.unwrap();
     assert_eq!((response.count, fake.puts().len()), (5, 3));
 }
@@ -399,12 +387,8 @@ async fn read_is_retried() {
 /// A session that expired before the write was applied is replaced transparently.
 #[tokio::test]
 async fn expired_session_is_replaced() {
-    let fake = Fake::with([
-        Reply::Success,
-        Reply::Fail(Code::FailedPrecondition, "kvraft: session unknown or expired"),
-    ]);
-    let (address, _task) = fake.start();
-    let client = exactly_once(&[&address]);
+    let fake = Fake::with([Reply::Success, SESSION_EXPIRED]);
+    let client = exactly_once(&[&fake.start()]);
     client.put("k", "v").await.unwrap();
     client.put("k", "w").await.unwrap();
     assert_eq!(fake.puts(), [stamp(7, 1, 0), stamp(7, 2, 1), stamp(8, 1, 0)]);
@@ -413,12 +397,8 @@ async fn expired_session_is_replaced() {
 /// Closing an expired session succeeds without opening a new one.
 #[tokio::test]
 async fn expired_session_is_closed() {
-    let fake = Fake::with([
-        Reply::Success,
-        Reply::Fail(Code::FailedPrecondition, "kvraft: session unknown or expired"),
-    ]);
-    let (address, _task) = fake.start();
-    let client = exactly_once(&[&address]);
+    let fake = Fake::with([Reply::Success, SESSION_EXPIRED]);
+    let client = exactly_once(&[&fake.start()]);
     client.put("k", "v").await.unwrap();
     client.close().await.unwrap();
     assert_eq!((client.session(), fake.0.lock().session_count), (None, 1));
@@ -439,12 +419,8 @@ async fn request_timeout_covers_opening_session() {
 /// If the session expires after an attempt with an unknown outcome, the outcome stays unknown.
 #[tokio::test]
 async fn outcome_stays_unknown_after_session_expires() {
-    let fake = Fake::with([
-        Reply::Fail(Code::Unavailable, "etcdserver: leader changed"),
-        Reply::Fail(Code::FailedPrecondition, "kvraft: session unknown or expired"),
-    ]);
-    let (address, _task) = fake.start();
-    let error = exactly_once(&[&address]).put("k", "v").await.unwrap_err();
+    let fake = Fake::with([LEADER_CHANGED, SESSION_EXPIRED]);
+    let error = exactly_once(&[&fake.start()]).put("k", "v").await.unwrap_err();
     assert!(matches!(error, Error::Unknown { .. }), "{error}");
 }
 
@@ -452,8 +428,7 @@ async fn outcome_stays_unknown_after_session_expires() {
 #[tokio::test]
 async fn cancelled_put_releases_its_number() {
     let fake = Fake::with([Reply::Hang]);
-    let (address, _task) = fake.start();
-    let client = exactly_once(&[&address]);
+    let client = exactly_once(&[&fake.start()]);
     tokio::select! {
         response = client.put("k", "v") => panic!("{response:?}"),
         () = fake.wait_for_request() => {}

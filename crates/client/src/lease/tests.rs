@@ -10,7 +10,10 @@ use kvraft_proto::{
 use tokio::{runtime::Runtime, sync::watch, time::Instant};
 use tonic::{Request, Response, Status, Streaming, codegen::BoxStream, transport::Server};
 
-use crate::{Client, Error, tests::serve};
+use crate::{
+    Client, Error,
+    tests::{RpcResult, serve},
+};
 
 /// The server's response to renewals. The TTL is one second unless stated otherwise.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -61,10 +64,7 @@ impl Renewals {
 
 #[tonic::async_trait]
 impl Lease for Fake {
-    async fn lease_grant(
-        &self,
-        _: Request<LeaseGrantRequest>,
-    ) -> Result<Response<LeaseGrantResponse>, Status> {
+    async fn lease_grant(&self, _: Request<LeaseGrantRequest>) -> RpcResult<LeaseGrantResponse> {
         if self.renewals == Renewals::SlowGrant {
             // The latency under test.
             tokio::time::sleep(SECOND * 11 / 10).await;
@@ -76,7 +76,7 @@ impl Lease for Fake {
     async fn lease_revoke(
         &self,
         request: Request<LeaseRevokeRequest>,
-    ) -> Result<Response<LeaseRevokeResponse>, Status> {
+    ) -> RpcResult<LeaseRevokeResponse> {
         assert_eq!(request.get_ref().id, 7);
         if self.revoked.send_replace(true) {
             return Err(Status::not_found("etcdserver: requested lease not found"));
@@ -90,7 +90,7 @@ impl Lease for Fake {
     async fn lease_keep_alive(
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
-    ) -> Result<Response<BoxStream<LeaseKeepAliveResponse>>, Status> {
+    ) -> RpcResult<BoxStream<LeaseKeepAliveResponse>> {
         let fake = self.clone();
         if self.renewals == Renewals::Denied {
             fake.renewed_count.send_modify(|count| *count += 1);
@@ -117,7 +117,7 @@ const CREATED: i64 = 5;
 /// Serves an uncontended lock.
 #[tonic::async_trait]
 impl Kv for Fake {
-    async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
+    async fn txn(&self, request: Request<TxnRequest>) -> RpcResult<TxnResponse> {
         if *self.revoked.borrow() {
             return Err(Status::not_found("etcdserver: requested lease not found"));
         }
@@ -128,10 +128,7 @@ impl Kv for Fake {
         Ok(Response::new(TxnResponse { header, succeeded: true, ..TxnResponse::default() }))
     }
 
-    async fn range(
-        &self,
-        request: Request<RangeRequest>,
-    ) -> Result<Response<RangeResponse>, Status> {
+    async fn range(&self, request: Request<RangeRequest>) -> RpcResult<RangeResponse> {
         let own = KeyValue { create_revision: CREATED, ..KeyValue::default() };
         let kvs = if request.get_ref().range_end.is_empty() { vec![own] } else { Vec::new() };
         Ok(Response::new(RangeResponse { kvs, ..RangeResponse::default() }))

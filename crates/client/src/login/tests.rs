@@ -7,7 +7,10 @@ use kvraft_proto::etcdserverpb::{auth_server::*, kv_server::*, watch_server::*, 
 use parking_lot::Mutex;
 use tonic::{Code, Request, Response, Status, Streaming, codegen::BoxStream, transport::Server};
 
-use crate::{Client, Error, tests::serve};
+use crate::{
+    Client, Error,
+    tests::{RpcResult, serve},
+};
 
 /// A server that accepts only its newest token.
 #[derive(Clone, Debug, Default)]
@@ -27,7 +30,7 @@ impl Auth for Fake {
     async fn authenticate(
         &self,
         request: Request<AuthenticateRequest>,
-    ) -> Result<Response<AuthenticateResponse>, Status> {
+    ) -> RpcResult<AuthenticateResponse> {
         assert!(request.metadata().get("token").is_none(), "a login must not carry a token");
         let request = request.into_inner();
         let number = {
@@ -48,7 +51,7 @@ impl Auth for Fake {
 
 #[tonic::async_trait]
 impl Kv for Fake {
-    async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+    async fn put(&self, request: Request<PutRequest>) -> RpcResult<PutResponse> {
         let token = request.metadata().get("token").and_then(|token| token.to_str().ok());
         let token: u64 = token.and_then(|token| token.parse().ok()).unwrap_or(0);
         let state = self.0.lock();
@@ -64,7 +67,7 @@ impl Watch for Fake {
     async fn watch(
         &self,
         request: Request<Streaming<WatchRequest>>,
-    ) -> Result<Response<BoxStream<WatchResponse>>, Status> {
+    ) -> RpcResult<BoxStream<WatchResponse>> {
         let is_denied = self.put(request.map(|_| PutRequest::default())).await.is_err();
         let reason = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
         let created = WatchResponse {

@@ -6,9 +6,10 @@ use kvraft_proto::etcdserverpb::{cluster_server::*, maintenance_server::*, *};
 use parking_lot::Mutex;
 use tonic::{Code, Request, Response, Status, transport::Server};
 
-use crate::{Client, Error, NewMember, tests::serve};
-
-type Answer<R> = Result<Response<R>, Status>;
+use crate::{
+    Client, Error, NewMember,
+    tests::{RpcResult, serve},
+};
 
 /// The received requests, and the errors to return for the next ones.
 #[derive(Clone, Debug, Default)]
@@ -42,7 +43,7 @@ impl Fake {
 
 #[tonic::async_trait]
 impl Cluster for Fake {
-    async fn member_add(&self, request: Request<MemberAddRequest>) -> Answer<MemberAddResponse> {
+    async fn member_add(&self, request: Request<MemberAddRequest>) -> RpcResult<MemberAddResponse> {
         let text = |key| request.metadata().get(key).map(|value| value.to_str().unwrap());
         let (promote, op) = (text("kvraft-promote"), text("kvraft-op"));
         assert_eq!(op, None, "sessions do not cover this");
@@ -56,7 +57,7 @@ impl Cluster for Fake {
     async fn member_remove(
         &self,
         request: Request<MemberRemoveRequest>,
-    ) -> Answer<MemberRemoveResponse> {
+    ) -> RpcResult<MemberRemoveResponse> {
         self.record(format!("remove {}", request.get_ref().id))?;
         Ok(Response::new(MemberRemoveResponse::default()))
     }
@@ -64,7 +65,7 @@ impl Cluster for Fake {
     async fn member_update(
         &self,
         request: Request<MemberUpdateRequest>,
-    ) -> Answer<MemberUpdateResponse> {
+    ) -> RpcResult<MemberUpdateResponse> {
         let MemberUpdateRequest { id, peer_ur_ls } = request.get_ref();
         self.record(format!("update {id} {}", peer_ur_ls.join(",")))?;
         Ok(Response::new(MemberUpdateResponse::default()))
@@ -73,12 +74,15 @@ impl Cluster for Fake {
     async fn member_promote(
         &self,
         request: Request<MemberPromoteRequest>,
-    ) -> Answer<MemberPromoteResponse> {
+    ) -> RpcResult<MemberPromoteResponse> {
         self.record(format!("promote {}", request.get_ref().id))?;
         Ok(Response::new(MemberPromoteResponse::default()))
     }
 
-    async fn member_list(&self, request: Request<MemberListRequest>) -> Answer<MemberListResponse> {
+    async fn member_list(
+        &self,
+        request: Request<MemberListRequest>,
+    ) -> RpcResult<MemberListResponse> {
         self.record(format!("list {}", request.get_ref().linearizable))?;
         Ok(Response::new(MemberListResponse::default()))
     }
@@ -86,17 +90,20 @@ impl Cluster for Fake {
 
 #[tonic::async_trait]
 impl Maintenance for Fake {
-    async fn status(&self, _: Request<StatusRequest>) -> Answer<StatusResponse> {
+    async fn status(&self, _: Request<StatusRequest>) -> RpcResult<StatusResponse> {
         self.record("status".to_owned())?;
         Ok(Response::new(StatusResponse { leader: 1, ..StatusResponse::default() }))
     }
 
-    async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Answer<MoveLeaderResponse> {
+    async fn move_leader(
+        &self,
+        request: Request<MoveLeaderRequest>,
+    ) -> RpcResult<MoveLeaderResponse> {
         self.record(format!("move {}", request.get_ref().target_id))?;
         Ok(Response::new(MoveLeaderResponse::default()))
     }
 
-    async fn alarm(&self, request: Request<AlarmRequest>) -> Answer<AlarmResponse> {
+    async fn alarm(&self, request: Request<AlarmRequest>) -> RpcResult<AlarmResponse> {
         self.record(format!("alarm {}", request.get_ref().action))?;
         Ok(Response::new(AlarmResponse::default()))
     }

@@ -13,9 +13,10 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, codegen::BoxStream, transport::Server};
 
-use crate::{Client, Closed, Completed, Error, Outcome, tests::serve};
-
-type Answer<R> = Result<Response<R>, Status>;
+use crate::{
+    Client, Closed, Completed, Error, Outcome,
+    tests::{RpcResult, serve},
+};
 
 /// A mock store with consecutive keys from `key000`. Puts block until the test adds permits.
 #[derive(Clone)]
@@ -87,14 +88,14 @@ impl Fake {
 
 #[tonic::async_trait]
 impl Kv for Fake {
-    async fn put(&self, request: Request<PutRequest>) -> Answer<PutResponse> {
+    async fn put(&self, request: Request<PutRequest>) -> RpcResult<PutResponse> {
         let op = request.metadata().get("kvraft-op").unwrap().to_str().unwrap();
         self.ops.lock().push(op.parse().unwrap());
         self.permits.acquire().await.unwrap().forget();
         Ok(Response::new(PutResponse::default()))
     }
 
-    async fn range(&self, request: Request<RangeRequest>) -> Answer<RangeResponse> {
+    async fn range(&self, request: Request<RangeRequest>) -> RpcResult<RangeResponse> {
         self.ranges.lock().push("whole");
         self.find(request.into_inner()).map(Response::new)
     }
@@ -102,7 +103,7 @@ impl Kv for Fake {
     async fn range_stream(
         &self,
         request: Request<RangeRequest>,
-    ) -> Answer<BoxStream<RangeStreamResponse>> {
+    ) -> RpcResult<BoxStream<RangeStreamResponse>> {
         let is_first = !self.ranges.lock().contains(&"parts");
         self.ranges.lock().push("parts");
         match self.parts {
@@ -118,29 +119,29 @@ impl Kv for Fake {
         Ok(Response::new(stream::iter(parts).boxed()))
     }
 
-    async fn delete_range(&self, _: Request<DeleteRangeRequest>) -> Answer<DeleteRangeResponse> {
+    async fn delete_range(&self, _: Request<DeleteRangeRequest>) -> RpcResult<DeleteRangeResponse> {
         Ok(Response::new(DeleteRangeResponse { deleted: 3, ..DeleteRangeResponse::default() }))
     }
 
-    async fn txn(&self, _: Request<TxnRequest>) -> Answer<TxnResponse> {
+    async fn txn(&self, _: Request<TxnRequest>) -> RpcResult<TxnResponse> {
         Ok(Response::new(TxnResponse { succeeded: true, ..TxnResponse::default() }))
     }
 }
 
 #[tonic::async_trait]
 impl Session for Fake {
-    async fn open(&self, _: Request<OpenRequest>) -> Answer<OpenResponse> {
+    async fn open(&self, _: Request<OpenRequest>) -> RpcResult<OpenResponse> {
         Ok(Response::new(OpenResponse { header: None, client_id: 7 }))
     }
 
-    async fn close(&self, _: Request<CloseRequest>) -> Answer<CloseResponse> {
+    async fn close(&self, _: Request<CloseRequest>) -> RpcResult<CloseResponse> {
         Ok(Response::new(CloseResponse::default()))
     }
 }
 
 #[tonic::async_trait]
 impl Maintenance for Fake {
-    async fn status(&self, _: Request<StatusRequest>) -> Answer<StatusResponse> {
+    async fn status(&self, _: Request<StatusRequest>) -> RpcResult<StatusResponse> {
         Ok(Response::new(self.status.clone()))
     }
 }

@@ -11,7 +11,10 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tonic::{Code, Request, Response, Status, Streaming, codegen::BoxStream, transport::Server};
 
-use crate::{Client, Error, Watch, tests::serve};
+use crate::{
+    Client, Error, Watch,
+    tests::{RpcResult, serve},
+};
 
 /// The responses on one stream, which then ends unless `stays_open` is set.
 #[derive(Debug, Default)]
@@ -71,7 +74,7 @@ impl watch_server::Watch for Fake {
     async fn watch(
         &self,
         request: Request<Streaming<WatchRequest>>,
-    ) -> Result<Response<BoxStream<WatchResponse>>, Status> {
+    ) -> RpcResult<BoxStream<WatchResponse>> {
         assert_eq!(request.metadata().get("hasleader").unwrap(), "true");
         let mut requests = request.into_inner();
         let Some(RequestUnion::CreateRequest(create)) =
