@@ -22,7 +22,7 @@ use crate::{
     request_error::RequestError,
     response::{CompactResponse, Response, ResponseOp},
     rev_key::RevKey,
-    revoking::Revoking,
+    revocation::Revoking,
     sessions::OpState,
     txn::{RevisionWriter, TxnExecution},
     version::StateError,

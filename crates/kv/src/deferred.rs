@@ -21,7 +21,7 @@ use kvraft_base::Damage;
 use crate::{
     index::IndexedChange,
     key_value::KeyValue,
-    range_reading::pair_size,
+    range_cursor::pair_size,
     removed::RecordPin,
     request_error::RequestError,
     rev_key::RevKey,

@@ -20,7 +20,7 @@
 mod alarms;
 mod applying;
 mod auth;
-mod beginning;
+mod backup_rows;
 mod changes;
 mod check;
 mod command;
@@ -41,8 +41,8 @@ mod meta;
 mod metadata;
 mod overlay;
 mod pending_checkpoint;
-mod range_reading;
-mod reading;
+mod range_cursor;
+mod read_cursor;
 mod redact;
 mod removed;
 mod request;
@@ -51,7 +51,7 @@ mod request_error;
 mod response;
 mod response_codec;
 mod rev_key;
-mod revoking;
+mod revocation;
 mod rows;
 mod sessions;
 mod sorted_pairs;
@@ -72,7 +72,7 @@ pub use auth::{
     AUTH_SIZE_BYTES_MAX, Accounts, Action, AuthAnswer, AuthQuery, AuthRequest, AuthStatus, Login,
     Password, Permission, PermissionKind, Requester,
 };
-pub use beginning::{Record, Values, lease_row, read_lease_row, record_key};
+pub use backup_rows::{Record, Values, lease_row, read_lease_row, record_key};
 pub use changes::{ChangePage, ChangesFound, ChangesWanted, Cursor, Feed, KeyChange};
 pub use command::{Command, Origin, SessionOp, set_time};
 pub use deferred::{DeferredPairs, DeferredSizes, INLINE_SIZE_BYTES_MAX, PairBatch};
@@ -85,8 +85,8 @@ pub use limits::RequestLimits;
 pub use meta::META_STATE;
 pub use metadata::{Metadata, MetadataChange, MetadataContent, MetadataEdit, MetadataUpdate};
 pub use pending_checkpoint::PendingCheckpoint;
-pub use range_reading::PART_SIZE_BYTES;
-pub use reading::{ANSWER_SIZE_BYTES_MAX, Reading};
+pub use range_cursor::PART_SIZE_BYTES;
+pub use read_cursor::{ANSWER_SIZE_BYTES_MAX, Reading};
 pub use redact::Redaction;
 pub use removed::{Removed, Removing};
 pub use request::{

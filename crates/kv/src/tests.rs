@@ -16,4 +16,4 @@ mod sessions;
 mod slices;
 mod table;
 mod versions;
-mod watching;
+mod watch;

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use kvraft_base::{Index, Revision, TableId, TableOp};
 
 use super::{Metadata, MetadataChange, MetadataContent, MetadataEdit, MetadataUpdate};
-use crate::{auth::Accounts, beginning::read_lease_row, kv::Kv};
+use crate::{auth::Accounts, backup_rows::read_lease_row, kv::Kv};
 
 /// Holds about 40,000 lease changes.
 const SIZE_BYTES_MAX: usize = 4 << 20;

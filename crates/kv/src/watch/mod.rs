@@ -10,10 +10,10 @@
 //! - the queue of a stream that does not read is bounded, and delays only other streams' large
 //!   responses, until it is evicted.
 
-mod behind;
 mod delivery;
 mod encode;
 mod interests;
+mod lagging;
 mod large;
 mod messages;
 mod ranges;
@@ -28,16 +28,16 @@ use std::{
 use bytes::Bytes;
 use kvraft_base::Instant;
 
-use self::{
-    behind::Behind,
-    interests::{Interest, Interests},
-    large::LargeBuffers,
-    source::Source,
-    stream::{State, Stream, Watcher},
-};
 pub use self::{
     encode::{Event, decode_events},
     messages::{WatchIn, WatchOptions, WatchOut, WatchRequest, WatchResponse},
+};
+use self::{
+    interests::{Interest, Interests},
+    lagging::Behind,
+    large::LargeBuffers,
+    source::Source,
+    stream::{State, Stream, Watcher},
 };
 use crate::changes::{ChangesFound, ChangesWanted, Cursor, Feed};
 

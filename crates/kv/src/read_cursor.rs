@@ -20,7 +20,7 @@ use crate::{
     deferred::{self, InlineAllowance, PairRef},
     hash::{HashReading, hash_kv_response},
     kv::Kv,
-    range_reading::{CompareReading, RangeReading},
+    range_cursor::{CompareReading, RangeReading},
     request::{Compare, CompareTarget, Query, RangeRequest, RequestOp, TxnRequest},
     request_error::RequestError,
     response::{Answer, LeaseAnswer, RangeResponse, ResponseOp, TxnResponse},
