@@ -22,11 +22,11 @@ use crate::{
     request_error::RequestError,
     response::{CompactResponse, Response, ResponseOp},
     rev_key::RevKey,
-    revocation::Revoking,
+    revocation::Revocation,
     sessions::OpState,
     txn::{RevisionWriter, TxnExecution},
     version::StateError,
-    view::Stop,
+    view::ReadError,
     work_budget::WorkBudget,
 };
 
@@ -57,8 +57,8 @@ pub(crate) struct EntryInProgress {
 #[derive(Clone, Debug)]
 enum Work {
     Txn(TxnExecution),
-    Compact(Compacting),
-    Revoke(Revoking, Response),
+    Compact(Compaction),
+    Revoke(Revocation, Response),
     Finished(Outcome),
 }
 
@@ -77,7 +77,7 @@ impl Kv {
     ) -> Result<Option<Applied>, StateError> {
         match self.apply_within(records, entry, &mut WorkBudget::UNLIMITED.clone())? {
             Progress::Done(applied) => Ok(applied),
-            Progress::Unfinished => unreachable!("an unlimited budget is enough for every entry"),
+            Progress::Unfinished => unreachable!("an unlimited budget is never exhausted"),
         }
     }
 
@@ -104,7 +104,7 @@ impl Kv {
             None => {
                 let before = self.meta.applied;
                 assert!(before.index.next() == entry.index, "entries are applied in order");
-                assert!(before.term <= entry.term, "terms never go back along the log");
+                assert!(before.term <= entry.term, "terms never decrease along the log");
                 budget.spend_changes(1);
                 match entry.kind {
                     EntryKind::Noop => return Ok(self.finish(entry, None, None)),
@@ -113,13 +113,13 @@ impl Kv {
                 }
             }
         };
-        assert!(applying.position == entry.position(), "an entry is finished before the next");
+        assert!(applying.position == entry.position(), "the previous entry is unfinished");
         let result = match &mut applying.work {
             Work::Finished(result) => {
                 Some(std::mem::replace(result, Err(RequestError::Undecodable)))
             }
             Work::Txn(execution) => {
-                Stop::split(execution.advance(self, records, budget))?.transpose().map(answer)
+                ReadError::split(execution.advance(self, records, budget))?.transpose().map(answer)
             }
             Work::Compact(compacting) => compacting.advance(self, entry.index, budget).map(Ok),
             Work::Revoke(revoking, response) => {
@@ -167,7 +167,7 @@ impl Kv {
         applied: Option<Applied>,
     ) -> Progress {
         let before = self.summary.meta.revision;
-        assert!(self.meta.revision - before <= 1, "an entry is at most one revision");
+        assert!(self.meta.revision - before <= 1, "an entry creates at most one revision");
         self.meta.applied = entry.position();
         self.metadata_log.record(entry.index, self.revision(), self.overlay.open_ops());
         self.overlay.seal(self.meta, members);
@@ -210,19 +210,19 @@ impl Kv {
         if let Some(op) = command.session {
             let clock_ms = self.meta.clock_ms;
             match self.sessions.admit(entry.index, op, owner, clock_ms, &mut self.overlay) {
-                Err(refused) => return known(Err(refused), false),
+                Err(rejected) => return known(Err(rejected), false),
                 Ok(OpState::Done(kept)) => {
                     return known(self.sessions.result(&self.overlay, records, op, kept)?, true);
                 }
                 Ok(OpState::New) => {}
             }
         }
-        if let Err(refused) =
+        if let Err(rejected) =
             self.auth.permit(&self.leases, &by, Operation::Request(&command.request))
         {
             // Do not store the result, so that the client can retry the operation after
             // authenticating again.
-            return known(Err(refused), false);
+            return known(Err(rejected), false);
         }
         let session = command.session;
         let work = self.execute(records, entry, command, budget)?;
@@ -238,8 +238,8 @@ impl Kv {
         budget: &mut WorkBudget,
     ) -> Result<Work, Damage> {
         let checked = command.request.check(self.limits.txn_ops_max);
-        if let Err(refused) = checked.and_then(|()| self.alarms.check(&command.request)) {
-            return Ok(Work::Finished(Err(refused)));
+        if let Err(rejected) = checked.and_then(|()| self.alarms.check(&command.request)) {
+            return Ok(Work::Finished(Err(rejected)));
         }
         let at = entry.index;
         let clock_ms = self.meta.clock_ms;
@@ -247,8 +247,8 @@ impl Kv {
         let owner = self.auth.status().enabled.then_some(&command.user);
         let result = match command.request {
             Request::Put(put) => {
-                let done = RevisionWriter::begin(self, records).put_alone(&put, budget);
-                Stop::split(done.map(Response::Put))?
+                let done = RevisionWriter::begin(self, records).put_standalone(&put, budget);
+                ReadError::split(done.map(Response::Put))?
             }
             Request::DeleteRange(delete) => {
                 return Ok(Work::Txn(TxnExecution::new(RequestOp::DeleteRange(delete))));
@@ -256,7 +256,7 @@ impl Kv {
             Request::Txn(txn) => return Ok(Work::Txn(TxnExecution::new(RequestOp::Txn(txn)))),
             Request::Compact(compact) => match self.admit_compaction(&compact) {
                 Ok(compacting) => return Ok(Work::Compact(compacting)),
-                Err(refused) => Err(refused),
+                Err(rejected) => Err(rejected),
             },
             Request::GrantLease { lease, ttl_s } => {
                 let granted = self.leases.grant(at, lease, ttl_s, &mut self.overlay);
@@ -264,7 +264,7 @@ impl Kv {
             }
             Request::RevokeLease { lease } if self.leases.contains(lease) => {
                 let response = Response::LeaseRevoked { revision, lease };
-                return Ok(Work::Revoke(Revoking::new(vec![lease]), response));
+                return Ok(Work::Revoke(Revocation::new(vec![lease]), response));
             }
             Request::RevokeLease { .. } => Err(RequestError::LeaseNotFound),
             Request::TendLeases { left, ended } => {
@@ -273,7 +273,7 @@ impl Kv {
                 }
                 let leases = left.iter().map(|(lease, _)| *lease).chain(ended.iter().copied());
                 let response = Response::LeasesTended { revision, leases: leases.collect() };
-                return Ok(Work::Revoke(Revoking::new(ended), response));
+                return Ok(Work::Revoke(Revocation::new(ended), response));
             }
             Request::OpenSession { ttl_ms } => self
                 .sessions
@@ -305,7 +305,7 @@ impl Kv {
         Ok(Work::Finished(result))
     }
 
-    fn admit_compaction(&self, compact: &CompactRequest) -> Result<Compacting, RequestError> {
+    fn admit_compaction(&self, compact: &CompactRequest) -> Result<Compaction, RequestError> {
         let revision = compact.revision.0;
         if revision <= self.meta.compacted {
             return Err(RequestError::Compacted);
@@ -313,7 +313,7 @@ impl Kv {
         if self.meta.revision < revision {
             return Err(RequestError::FutureRevision);
         }
-        Ok(Compacting { revision, after: None, removed: Vec::new() })
+        Ok(Compaction { revision, after: None, removed: Vec::new() })
     }
 }
 
@@ -322,21 +322,21 @@ fn answer(result: Result<ResponseOp, RequestError>) -> Outcome {
         ResponseOp::DeleteRange(response) => Response::DeleteRange(response),
         ResponseOp::Txn(response) => Response::Txn(response),
         ResponseOp::Range(_) | ResponseOp::Put(_) => {
-            unreachable!("only deletes and transactions are done in slices")
+            unreachable!("only deletes and transactions are sliced")
         }
     })
 }
 
 /// A compaction in progress. It visits every key and collects the records that it drops.
 #[derive(Clone, Debug)]
-struct Compacting {
+struct Compaction {
     revision: i64,
     /// The last key visited.
     after: Option<Box<[u8]>>,
     removed: Vec<Vec<RevKey>>,
 }
 
-impl Compacting {
+impl Compaction {
     fn advance(&mut self, kv: &mut Kv, at: Index, budget: &mut WorkBudget) -> Option<Response> {
         let (after, mut removed) = (self.after.take(), Vec::new());
         self.after = kv.index.compact(self.revision, after, budget, &mut removed);

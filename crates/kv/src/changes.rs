@@ -60,7 +60,7 @@ pub struct ChangesWanted {
 /// One change to one key, as sent to watchers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyChange {
-    /// Its revision.
+    /// The revision of the change.
     pub revision: i64,
     /// The key.
     pub key: Bytes,

@@ -22,7 +22,7 @@ impl Request {
     /// Validates the request; `txn_ops_max` is the cluster's limit on operations.
     ///
     /// # Errors
-    /// The refusal that etcd gives for it.
+    /// The error that etcd returns for this request.
     pub fn check(&self, txn_ops_max: usize) -> Result<(), RequestError> {
         match self {
             Self::Put(put) => put.check(),
@@ -85,7 +85,7 @@ impl TxnRequest {
     /// Validates the transaction.
     ///
     /// # Errors
-    /// The refusal that etcd gives for it: empty keys, too many operations, keys written twice.
+    /// The error that etcd returns for empty keys, too many operations, keys written twice.
     pub fn check_within(&self, ops_max: usize) -> Result<(), RequestError> {
         self.check_ops(ops_max)?;
         for branch in [&self.success, &self.failure] {

@@ -158,7 +158,7 @@ impl Command {
 pub fn set_time(payload: &Bytes, time_ms: u64) -> Result<Bytes, DecodeError> {
     let header = Header::decode(&mut Reader::new(payload.clone()))?;
     if matches!(header.kind, KIND_RAISE_VERSION | KIND_SET_LIMITS | KIND_TEND_LEASES) {
-        let (what, value) = ("kind of a client's command", u64::from(header.kind));
+        let (what, value) = ("client command kind", u64::from(header.kind));
         return Err(DecodeError::Unknown { what, value });
     }
     let mut bytes = BytesMut::from(payload.as_ref());

@@ -26,7 +26,7 @@ use crate::{
     request_error::RequestError,
     rev_key::RevKey,
     sessions::RESULT_SIZE_BYTES_MAX,
-    view::{Stop, View},
+    view::{ReadError, View},
     work_budget::WorkBudget,
 };
 
@@ -53,7 +53,7 @@ impl PairRef {
 
     /// Refers to a record whose value is omitted. `head` is that record without its value.
     pub(crate) fn record_without_value(change: &IndexedChange, head: &KeyValue) -> Self {
-        Self::sized(change, u32::try_from(head.encode().len()).expect("it is part of a record"))
+        Self::sized(change, u32::try_from(head.encode().len()).expect("a record is below 4 GiB"))
     }
 
     pub(crate) fn head(head: &KeyValue) -> Self {
@@ -90,9 +90,11 @@ impl PairRef {
     fn read(&self, view: &View<'_>, budget: &mut WorkBudget) -> Result<KeyValue, Damage> {
         if let Self::Head(head) = self {
             budget.spend_key();
-            return Ok(KeyValue::decode(Bytes::copy_from_slice(head)).expect("it was encoded here"));
+            return Ok(
+                KeyValue::decode(Bytes::copy_from_slice(head)).expect("this build encoded it")
+            );
         }
-        let change = self.change().expect("it is not a head");
+        let change = self.change().expect("the pair refers to a record");
         let kv = view.record(&change)?;
         budget.spend_record(pair_size(&kv));
         let omits_value = self.encoded_size() != change.size_bytes as usize;
@@ -219,7 +221,7 @@ impl PairBatch {
         view: &View<'_>,
         rows: &mut Vec<Bytes>,
         budget: &mut WorkBudget,
-    ) -> Result<bool, Stop> {
+    ) -> Result<bool, ReadError> {
         for pair in &self.pairs[rows.len()..] {
             match pair.read_encoded(view, budget) {
                 Ok(row) => rows.push(row),

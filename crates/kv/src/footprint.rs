@@ -30,7 +30,7 @@ impl Footprint {
     pub(crate) fn of_request(request: &Request) -> Self {
         match request {
             Request::Put(_) | Request::GrantLease { .. } => Self::Grows,
-            // The leader only notes how long leases still live.
+            // The command only records the remaining time of leases.
             Request::TendLeases { ended, .. } if ended.is_empty() => Self::Stays,
             Request::DeleteRange(_)
             | Request::Compact(_)
@@ -78,7 +78,7 @@ mod tests {
 
     /// A transaction is classified by the worst case of either branch, at any depth.
     #[test]
-    fn what_may_write_a_value_grows() {
+    fn command_that_may_put_grows_the_state() {
         let put = || RequestOp::Put(PutRequest::default());
         let delete = || RequestOp::DeleteRange(DeleteRangeRequest::default());
         let range = || RequestOp::Range(RangeRequest::default());

@@ -21,7 +21,7 @@ use crate::{
 
 /// A hash computation in progress.
 #[derive(Clone, Debug)]
-pub(crate) struct HashReading {
+pub(crate) struct HashCursor {
     /// The last key visited by the index scan that precedes reading the records.
     after_key: Option<Box<[u8]>>,
     /// The last record visited.
@@ -35,7 +35,7 @@ pub(crate) struct HashReading {
 enum Rule {
     /// etcd's `HashKV` up to this revision.
     Revision {
-        asked: i64,
+        revision: i64,
         /// Whether a compaction at that revision would keep anything, once that is known.
         keeps_any: Option<bool>,
     },
@@ -43,20 +43,22 @@ enum Rule {
     Everything,
 }
 
-impl HashReading {
+impl HashCursor {
     /// Starts the hash up to `revision`, where 0 means the newest. It reads every record.
     pub(crate) fn of_revision(view: &View<'_>, revision: Revision) -> Result<Self, RequestError> {
-        let asked = match revision.0 {
+        let revision = match revision.0 {
             0 => view.revision,
-            asked if 0 < asked && asked < view.compacted => return Err(RequestError::Compacted),
-            asked if view.revision < asked => return Err(RequestError::FutureRevision),
-            asked => asked,
+            revision if 0 < revision && revision < view.compacted => {
+                return Err(RequestError::Compacted);
+            }
+            revision if view.revision < revision => return Err(RequestError::FutureRevision),
+            revision => revision,
         };
-        Ok(Self::new(Rule::Revision { asked, keeps_any: None }))
+        Ok(Self::new(Rule::Revision { revision, keeps_any: None }))
     }
 
     /// Starts a hash over all records. It reads every record.
-    pub(crate) fn of_everything() -> Self {
+    pub(crate) fn of_all_records() -> Self {
         Self::new(Rule::Everything)
     }
 
@@ -75,13 +77,13 @@ impl HashReading {
         budget: &mut WorkBudget,
     ) -> Result<bool, Damage> {
         let Self { after_key, after, sum, rule } = self;
-        if let Rule::Revision { asked, keeps_any: keeps_any @ None } = rule {
-            *keeps_any = view.index.any_at(*asked, after_key, budget);
+        if let Rule::Revision { revision, keeps_any: keeps_any @ None } = rule {
+            *keeps_any = view.index.any_at(*revision, after_key, budget);
             if keeps_any.is_none() {
                 return Ok(false);
             }
         }
-        let mut wrong: Option<DecodeError> = None;
+        let mut failure: Option<DecodeError> = None;
         let mut is_done = true;
         let first = after.map_or((0, 0), |rev| (rev.main, rev.sub + 1));
         view.overlay.scan_records(view.records, first, &mut |row_key, row| {
@@ -91,26 +93,28 @@ impl HashReading {
                 // scan.
                 Ok((rev, _)) if rule.last(view) < rev.main => return ControlFlow::Break(()),
                 Ok((rev, fields)) => {
-                    if rule.counts(view, rev, fields.key) && is_there(view, rev, fields.key) {
+                    if rule.counts(view, rev, fields.key)
+                        && survives_compaction(view, rev, fields.key)
+                    {
                         sum.add(row_key);
                         sum.add(row);
                     }
                     *after = Some(rev);
                 }
                 Err(error) => {
-                    wrong = Some(error);
+                    failure = Some(error);
                     return ControlFlow::Break(());
                 }
             }
             is_done = !budget.is_spent();
             if is_done { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
-        wrong.map_or(Ok(is_done), |error| Err(undecodable("records", &error)))
+        failure.map_or(Ok(is_done), |error| Err(undecodable("records", &error)))
     }
 }
 
 /// Whether the record has survived compaction. A compacted record may still be in the table.
-fn is_there(view: &View<'_>, rev: RevKey, key: &[u8]) -> bool {
+fn survives_compaction(view: &View<'_>, rev: RevKey, key: &[u8]) -> bool {
     view.compacted < rev.main || view.index.history(key).is_some_and(|history| history.has(rev))
 }
 
@@ -119,16 +123,16 @@ impl Rule {
     fn last(self, view: &View<'_>) -> i64 {
         match self {
             Self::Everything => view.revision,
-            Self::Revision { asked, .. } => asked,
+            Self::Revision { revision, .. } => revision,
         }
     }
 
     fn counts(self, view: &View<'_>, rev: RevKey, key: &[u8]) -> bool {
         match self {
             Self::Everything => true,
-            Self::Revision { asked, keeps_any } => {
+            Self::Revision { revision, keeps_any } => {
                 let is_kept = || {
-                    let kept = view.index.history(key).and_then(|history| history.at(asked));
+                    let kept = view.index.history(key).and_then(|history| history.at(revision));
                     kept.is_some_and(|change| change.rev == rev)
                 };
                 let is_dropped =
@@ -141,7 +145,7 @@ impl Rule {
 }
 
 /// Builds the response from a finished hash.
-pub(crate) fn hash_kv_response(view: &View<'_>, reading: &HashReading) -> HashKvResponse {
+pub(crate) fn hash_kv_response(view: &View<'_>, reading: &HashCursor) -> HashKvResponse {
     HashKvResponse {
         revision: Revision(view.revision),
         hash: reading.sum(),

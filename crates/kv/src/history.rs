@@ -1,8 +1,7 @@
 //! The changes of one key.
 //!
-//! Invariant: a history is never empty and ascends by (main, sub); a tombstone ends a generation,
-//! and the next change starts another (etcd's `treeIndex`, with generations read off the
-//! tombstones).
+//! Invariant: a history is non-empty and sorted by `(main, sub)`. A tombstone ends a generation and
+//! the next change starts another, as in etcd's `treeIndex`.
 
 use serde::{Deserialize, Serialize};
 
@@ -35,7 +34,7 @@ impl History {
     /// Adds the newest change.
     pub(crate) fn push(&mut self, change: IndexedChange, generation: Option<Generation>) {
         let place = |change: &IndexedChange| (change.rev.main, change.rev.sub);
-        assert!(place(&self.last) < place(&change), "changes of a key ascend");
+        assert!(place(&self.last) < place(&change), "a key's changes are added in revision order");
         self.newest = generation.unwrap_or(self.newest);
         let before = std::mem::replace(&mut self.last, change);
         match &mut self.older {
@@ -146,15 +145,15 @@ mod tests {
                 None => history = Some(History::new(change, generation)),
             }
         }
-        (history.expect("there is a change"), totals)
+        (history.expect("at least one change"), totals)
     }
 
     /// A compaction may be meant to free memory.
     #[test]
-    fn a_compacted_history_gives_its_memory_back() {
+    fn compaction_frees_memory() {
         let (mut history, mut totals) = history_of((1..=1000).map(|main| change(main, false)));
         assert!(history.compact(998, &mut totals, &mut Vec::new()));
-        let older = history.older.as_ref().expect("three are left");
+        let older = history.older.as_ref().expect("three changes remain");
         assert_eq!((older.len(), older.capacity()), (2, 2));
         assert!(history.compact(1000, &mut totals, &mut Vec::new()));
         assert_eq!(history.older, None);
@@ -162,7 +161,7 @@ mod tests {
 
     /// Covers every pattern of deletions.
     #[test]
-    fn a_compaction_changes_no_read_from_its_revision_on() {
+    fn compaction_preserves_reads_from_its_revision_on() {
         for deleted in 0..64_u32 {
             let (before, totals) =
                 history_of((0..6).map(|at| change(2 + at, deleted >> at & 1 == 1)));

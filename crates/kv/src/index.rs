@@ -171,7 +171,7 @@ impl Index {
             budget.spend_key();
             if history.is_live() {
                 let change = tombstone(key, history.last(), budget)?;
-                assert!(change.rev.tombstone, "a tombstone ends a key");
+                assert!(change.rev.tombstone, "a delete must write a tombstone");
                 totals.add(&change);
                 totals.live_count -= 1;
                 history.push(change, None);
@@ -222,7 +222,7 @@ fn last_within_budget<'a>(
 ) -> Option<Box<[u8]>> {
     for (key, history) in histories {
         match history.count() {
-            1 if history.is_live() => budget.spend_glance(),
+            1 if history.is_live() => budget.spend_skip(),
             count => budget.spend_changes(count),
         }
         if budget.is_spent() {

@@ -76,7 +76,7 @@ impl<V> KeyMap<V> {
             return;
         }
         let (_, block) = (self.blocks.range_mut::<[u8], _>(upto(key)).next_back())
-            .expect("the block with the empty bound is there");
+            .expect("the block with the empty bound always exists");
         if let Some(at) = block.find(key) {
             let value = &mut block.entries[at].1;
             if let Some(other) = change(Some(&mut *value)) {
@@ -90,7 +90,7 @@ impl<V> KeyMap<V> {
             return block.insert(at, key, value);
         }
         if at == BLOCK_COUNT_MAX {
-            return self.add_behind_full_block(key, value);
+            return self.insert_after_full_block(key, value);
         }
         let mut upper = block.split();
         let middle = block.entries.len();
@@ -104,7 +104,7 @@ impl<V> KeyMap<V> {
 
     /// Inserts a key that sorts after a full block. Ascending keys leave full blocks behind, and
     /// descending keys fill the next block from its front.
-    fn add_behind_full_block(&mut self, key: &[u8], value: V) {
+    fn insert_after_full_block(&mut self, key: &[u8], value: V) {
         let next = self.blocks.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded)).next();
         let next = next.filter(|(_, block)| block.entries.len() < BLOCK_COUNT_MAX);
         let next = next.map(|(bound, _)| bound.clone());
@@ -331,7 +331,7 @@ mod tests {
         for (bound, block) in &ours.blocks {
             assert!(block.entries.len() <= BLOCK_COUNT_MAX);
             let is_empty = block.entries.is_empty();
-            assert!(bound.is_empty() || !is_empty, "no other block is empty: {bound:?}");
+            assert!(bound.is_empty() || !is_empty, "empty block at {bound:?}");
             let mut marked = block.entries.iter().zip(&block.marks);
             assert!(marked.all(|((key, _), found)| mark(key) == *found), "{bound:?}");
         }
@@ -339,14 +339,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn does_what_a_sorted_map_does(steps in vec((any::<u8>(), 0..1_000_u16, 0..1_000_u16), 0..1_500)) {
+        fn behaves_like_a_btree_map(steps in vec((any::<u8>(), 0..1_000_u16, 0..1_000_u16), 0..1_500)) {
             agrees(&steps);
         }
     }
 
-    /// Sequential inserts fill their blocks.
     #[test]
-    fn blocks_of_keys_in_order_are_full() {
+    fn sequential_inserts_fill_their_blocks() {
         let mut map = KeyMap::default();
         for number in 0..10_000_u32 {
             map.update(&number.to_be_bytes(), |_| Some(number));
@@ -354,7 +353,7 @@ mod tests {
         assert_eq!(map.blocks.len(), 10_000_usize.div_ceil(BLOCK_COUNT_MAX));
     }
 
-    /// This holds even if the preceding block is already full.
+    /// The descending keys follow a block that is already full.
     #[test]
     fn blocks_of_descending_keys_are_half_full() {
         let mut map = KeyMap::default();

@@ -97,7 +97,7 @@ impl<'a> Fields<'a> {
         }
         let wrong = |what, value: i64| DecodeError::Unknown { what, value: value.cast_unsigned() };
         if fields.key.is_empty() {
-            return Err(wrong("key of a record, empty at revision", rev.main));
+            return Err(wrong("revision of a record with an empty key", rev.main));
         }
         if !rev.tombstone && fields.mod_revision != rev.main {
             return Err(wrong("mod_revision of a record", fields.mod_revision));

@@ -233,7 +233,7 @@ impl Kv {
     /// Records that the checkpoint at `applied` is durable. Its changes are read from the table
     /// from now on.
     pub fn on_checkpointed(&mut self, applied: Position) {
-        assert!(applied.index <= self.meta.applied.index, "a checkpoint holds what was applied");
+        assert!(applied.index <= self.meta.applied.index, "checkpointed <= applied");
         self.overlay.drop_upto(applied);
     }
 

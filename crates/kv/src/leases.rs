@@ -176,7 +176,7 @@ impl Leases {
         }
         // Copy the key, so that it does not keep its request's buffer alive.
         let key = Bytes::copy_from_slice(key);
-        let found = self.leases.get_mut(&lease).expect("a put names a lease that is there");
+        let found = self.leases.get_mut(&lease).expect("the put's lease was validated");
         found.keys.insert(key.clone());
         self.attached.insert(key, lease);
     }
@@ -187,7 +187,7 @@ impl Leases {
             return;
         }
         if let Some(lease) = self.attached.remove(key) {
-            let found = self.leases.get_mut(&lease).expect("a key is attached to a lease");
+            let found = self.leases.get_mut(&lease).expect("an attached key's lease exists");
             found.keys.remove(key);
         }
     }

@@ -1,19 +1,20 @@
-//! The etcd v3 key-value state machine, deterministic.
+//! The deterministic state machine behind the etcd v3 key-value API.
 //!
-//! Log entries go in, one after the other; results come out, and changes to the table are queued
-//! in an overlay until a checkpoint carries them there. A put waits for no disk; only reading an
-//! old value that is in the table does.
+//! It applies log entries in order and returns their results. Changes are queued in an overlay
+//! until a checkpoint writes them to the table. A put never waits for the disk, unless it reads an
+//! old value from the table.
 //!
 //! Invariants:
-//! - the state is a function of the entries: no clock, no randomness, no order but that of keys;
-//!   time arrives inside commands;
-//! - a refusal is a value, the same on every member; damage is an error; bad input never panics;
-//! - records have etcd's bytes, so that `HashKV` can be compared with a real etcd;
-//! - what an entry does is chosen by the cluster version in the state, never by the build;
-//! - no entry, and no query, has to be done in one go;
-//! - nothing grows without bound but the keys themselves: the overlay is bounded by who applies,
-//!   the sessions by the numbers here;
-//! - whether somebody may do something is decided by the state at the entry that asks for it.
+//! - the state depends only on the entries: there is no clock, randomness or unordered iteration,
+//!   and commands carry the time;
+//! - a rejection is a result that is equal on all members, storage damage is an error, and invalid
+//!   input never panics;
+//! - records are encoded exactly as in etcd, so `HashKV` results are comparable with etcd's;
+//! - the cluster version in the state determines an entry's effect, never the build;
+//! - every entry and query can be executed in bounded slices;
+//! - only the key space grows without bound: the caller bounds the overlay, and constants in this
+//!   crate bound the sessions;
+//! - permissions are checked at apply time, against the state at that entry.
 //!
 //! Quotas and free disk space are local to a member, and are checked before a proposal.
 

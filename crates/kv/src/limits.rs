@@ -45,7 +45,7 @@ impl RequestLimits {
         )
     }
 
-    /// Returns the size of the greatest log entry that may be proposed under these limits.
+    /// Returns the size of the largest log entry that may be proposed under these limits.
     #[must_use]
     pub fn entry_size_bytes_max(self) -> usize {
         let (size_bytes, ops) = self.above_default();

@@ -53,7 +53,7 @@ impl Kv {
         let mut leases = Leases::default();
         scan(records, TableId::Leases, &mut |key, value| leases.load(key, value))?;
         let mut index = Index::default();
-        let mut pile = Pile::new(meta.compacted);
+        let mut buffer = IndexBuffer::new(meta.compacted);
         let mut attached = BTreeMap::new();
         let mut after = (0, 0);
         scan(records, TableId::Records, &mut |key, value| {
@@ -63,11 +63,11 @@ impl Kv {
             }
             after = (rev.main, rev.sub);
             let (key, change, generation) = read_record(&mut attached, meta.revision, rev, value)?;
-            pile.push(&mut index, key, change, generation);
+            buffer.push(&mut index, key, change, generation);
             Ok(())
         })?;
         let loaded = meta.applied;
-        let removed = Vec::from_iter(pile.finish(&mut index, loaded));
+        let removed = Vec::from_iter(buffer.finish(&mut index, loaded));
         leases.load_attached(attached)?;
         let mut sessions = Sessions::default();
         scan(records, TableId::Sessions, &mut |key, value| sessions.load(key, value))?;
@@ -101,14 +101,14 @@ fn check_empty(records: &dyn Records) -> Result<(), Damage> {
     for table in TableId::ALL {
         let what = format!("table {table:?}");
         scan(records, table, &mut |_, _| Err(DecodeError::Trailing { count: 1 }))
-            .map_err(|_| lost(what, "it has rows without an applied position"))?;
+            .map_err(|_| lost(what, "the table has rows but no applied position"))?;
     }
     Ok(())
 }
 
 /// A buffer of changes for the index. They arrive in revision order and are inserted in key order
 /// for locality, because cache misses dominate the load time with a million keys.
-struct Pile {
+struct IndexBuffer {
     /// The keys, concatenated.
     keys: Vec<u8>,
     changes: Vec<(Range<usize>, IndexedChange, Option<Generation>)>,
@@ -117,7 +117,7 @@ struct Pile {
     removed: Vec<RevKey>,
 }
 
-impl Pile {
+impl IndexBuffer {
     fn new(compacted: i64) -> Self {
         Self { keys: Vec::new(), changes: Vec::new(), compacted, removed: Vec::new() }
     }
@@ -132,7 +132,7 @@ impl Pile {
         let start = self.keys.len();
         self.keys.extend_from_slice(key);
         self.changes.push((start..self.keys.len(), change, generation));
-        if self.changes.len() == PILE_COUNT_MAX || PILE_SIZE_BYTES_MAX <= self.keys.len() {
+        if self.changes.len() == BUFFER_COUNT_MAX || BUFFER_SIZE_BYTES_MAX <= self.keys.len() {
             self.flush(index);
         }
     }
@@ -165,8 +165,8 @@ impl Pile {
 }
 
 /// Limits the buffer to 20 MiB of changes. Its keys may slightly exceed their own limit.
-const PILE_COUNT_MAX: usize = 1 << 18;
-const PILE_SIZE_BYTES_MAX: usize = 16 << 20;
+const BUFFER_COUNT_MAX: usize = 1 << 18;
+const BUFFER_SIZE_BYTES_MAX: usize = 16 << 20;
 
 /// Decodes a record and updates `attached`, which maps each key to the lease of its newest record
 /// so far.
@@ -200,13 +200,13 @@ fn wrong(what: &'static str, value: i64) -> DecodeError {
     DecodeError::Unknown { what, value: value.cast_unsigned() }
 }
 
-pub(crate) type Take<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), DecodeError> + 'a;
+pub(crate) type RowDecoder<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), DecodeError> + 'a;
 
 /// Visits each row of a table, and stops at the first error.
 pub(crate) fn scan(
     records: &dyn Records,
     table: TableId,
-    take: &mut Take<'_>,
+    take: &mut RowDecoder<'_>,
 ) -> Result<(), Damage> {
     let mut outcome = Ok(());
     records.scan(table, &[], None, &mut |key, value| match take(key, value) {

@@ -160,7 +160,7 @@ impl Overlay {
         records: &dyn Records,
         rev: RevKey,
     ) -> Result<Option<Bytes>, Damage> {
-        let rows = self.batches.get(self.place_of(rev.main));
+        let rows = self.batches.get(self.batch_index(rev.main));
         let rows = rows.map_or(&self.open, |batch| &batch.changes);
         match rows.records.get(rev) {
             Some(row) => Ok(Some(row)),
@@ -212,7 +212,7 @@ impl Overlay {
     }
 
     fn records_from(&self, main: i64, sub: u32) -> impl Iterator<Item = (RevKey, Bytes)> {
-        self.batches.range(self.place_of(main)..).flat_map(move |batch| {
+        self.batches.range(self.batch_index(main)..).flat_map(move |batch| {
             let first = if batch.meta.revision == main { sub } else { 0 };
             batch.changes.records.iter_from(first)
         })
@@ -220,7 +220,7 @@ impl Overlay {
 
     /// The index of the first batch at revision `main`, which wrote its records, or else of the
     /// next later batch.
-    fn place_of(&self, main: i64) -> usize {
+    fn batch_index(&self, main: i64) -> usize {
         // An entry creates at most one revision, so this is a lower bound and usually exact.
         let first = self.batches.front().map_or(main, |batch| batch.meta.revision);
         let least = usize::try_from(main.saturating_sub(first)).unwrap_or(0);

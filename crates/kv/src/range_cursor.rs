@@ -19,7 +19,7 @@ use crate::{
 
 /// The progress of evaluating a transaction's comparisons.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct CompareReading {
+pub(crate) struct CompareCursor {
     /// The number of comparisons known to hold.
     done: usize,
     /// The last key checked for the current comparison, and whether any key existed.
@@ -27,7 +27,7 @@ pub(crate) struct CompareReading {
     found: bool,
 }
 
-impl CompareReading {
+impl CompareCursor {
     /// Continues the evaluation. Returns whether all comparisons hold, once that is known.
     pub(crate) fn advance(
         &mut self,
@@ -42,7 +42,7 @@ impl CompareReading {
                 if let Some(change) = history.at(view.revision) {
                     self.found = true;
                     let head = view.head(key, history, change);
-                    let kv = match head.filter(|_| !compare.is_of_value()) {
+                    let kv = match head.filter(|_| !compare.compares_value()) {
                         Some(head) => head,
                         None => read(view, change, budget)?,
                     };
@@ -55,7 +55,7 @@ impl CompareReading {
                     return Ok(None);
                 }
             }
-            if !self.found && !compare.holds_for_nothing() {
+            if !self.found && !compare.holds_for_missing_key() {
                 return Ok(Some(false));
             }
             *self = Self { done: self.done + 1, ..Self::default() };
@@ -66,10 +66,10 @@ impl CompareReading {
 
 /// A range in progress. It first selects its pairs from the index, and then reads or defers them.
 ///
-/// As in etcd, the limit is applied while reading if the natural order is asked for and nothing is
-/// filtered. Else everything is read, and of a limited range only the best pairs so far are kept.
+/// As in etcd, the scan stops collecting at the limit if the request uses key order and no filter.
+/// Otherwise it visits all pairs, and a limited range keeps only the top pairs so far.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RangeReading {
+pub(crate) struct RangeCursor {
     /// The revision being read.
     pub(crate) at: i64,
     /// The last key visited.
@@ -86,7 +86,7 @@ pub(crate) struct RangeReading {
     loader: Option<PairLoader>,
 }
 
-impl RangeReading {
+impl RangeCursor {
     /// An unstarted read at `revision`.
     pub(crate) fn at(revision: i64) -> Self {
         Self { at: revision, ..Self::default() }
@@ -187,8 +187,8 @@ impl RangeReading {
             return Ok(None);
         }
         let rank = Rank::of(request, &kv);
-        // The lease stays, as in etcd 3.6. etcd 3.7 leaves it out as well, but not when it sorts by
-        // value: an answer should not depend on the order in which it is wanted.
+        // Keep the lease, as etcd 3.6 does. etcd 3.7 omits it unless the range is sorted by value,
+        // but a pair's fields should not depend on the sort order.
         let head = KeyValue { value: Bytes::new(), ..kv };
         let pair = match (request.keys_only, stores_head) {
             (false, _) => PairRef::record(change),
@@ -198,7 +198,7 @@ impl RangeReading {
         Ok(Some((rank, pair)))
     }
 
-    /// Adds the table keys of the records that [`RangeReading::advance`] reads next. Before the
+    /// Adds the table keys of the records that [`RangeCursor::advance`] reads next. Before the
     /// pairs are selected, it adds them only if they follow from the order of keys.
     pub(crate) fn upcoming_records(
         &self,

@@ -18,13 +18,13 @@ use kvraft_base::{Damage, Index, Records, Revision};
 use crate::{
     auth::{Action, Operation, Requester},
     deferred::{self, InlineAllowance, PairRef},
-    hash::{HashReading, hash_kv_response},
+    hash::{HashCursor, hash_kv_response},
     kv::Kv,
-    range_cursor::{CompareReading, RangeReading},
+    range_cursor::{CompareCursor, RangeCursor},
     request::{Compare, CompareTarget, Query, RangeRequest, RequestOp, TxnRequest},
     request_error::RequestError,
     response::{Answer, LeaseAnswer, RangeResponse, ResponseOp, TxnResponse},
-    view::{Stop, View},
+    view::{ReadError, View},
     work_budget::WorkBudget,
 };
 
@@ -61,11 +61,11 @@ struct Progress {
 #[derive(Clone, Debug)]
 enum Current {
     /// The comparisons of a transaction, before its branch is known.
-    Compare(CompareReading),
-    Range(RangeReading),
+    Compare(CompareCursor),
+    Range(RangeCursor),
     /// The pairs of a batch that have been read.
     Pairs(Vec<Bytes>),
-    Hash(HashReading),
+    Hash(HashCursor),
     /// All ranges are done.
     Nothing,
 }
@@ -76,8 +76,8 @@ impl Reading {
     pub fn new(query: impl Into<Box<Query>>) -> Self {
         let mut by = Requester::default();
         let mut query: Box<Query> = query.into();
-        while let Query::OnBehalfOf { by: asks, query: asked } = *query {
-            (by, query) = (asks, asked);
+        while let Query::OnBehalfOf { by: requester, query: inner } = *query {
+            (by, query) = (requester, inner);
         }
         Self { by, query, index: Index::ZERO, progress: None }
     }
@@ -198,7 +198,7 @@ impl Kv {
     ) -> Result<Result<Answer, RequestError>, Damage> {
         let mut reading = Reading::new(query.clone());
         let answer = self.read_within(records, &mut reading, &mut WorkBudget::UNLIMITED.clone())?;
-        Ok(answer.expect("an unlimited budget is enough for every query"))
+        Ok(answer.expect("an unlimited budget is never exhausted"))
     }
 
     /// Whether a query can proceed now. While a compaction is being applied, only ranges that it
@@ -206,7 +206,7 @@ impl Kv {
     #[must_use]
     pub fn can_read(&self, reading: &Reading) -> bool {
         match *reading.query {
-            // The entry may be about to end some leases.
+            // The partially applied entry may be revoking leases.
             Query::Lease { .. } | Query::Leases | Query::Metadata { .. } => {
                 return !self.is_applying();
             }
@@ -233,7 +233,7 @@ impl Kv {
         reading: &mut Reading,
         budget: &mut WorkBudget,
     ) -> Result<Option<Result<Answer, RequestError>>, Damage> {
-        let answer = Stop::split(self.advance(records, reading, budget))?;
+        let answer = ReadError::split(self.advance(records, reading, budget))?;
         Ok(answer.transpose())
     }
 
@@ -254,7 +254,7 @@ impl Kv {
             return deferred::upcoming_records(&batch.pairs[read_count..], budget, keys);
         }
         let (Query::Range(request) | Query::RangePage(request)) = &*reading.query else { return };
-        let not_started = RangeReading::at(match request.revision.0 {
+        let not_started = RangeCursor::at(match request.revision.0 {
             revision @ 1.. => revision,
             _ => self.meta.revision,
         });
@@ -270,7 +270,7 @@ impl Kv {
         records: &dyn Records,
         reading: &mut Reading,
         budget: &mut WorkBudget,
-    ) -> Result<Option<Answer>, Stop> {
+    ) -> Result<Option<Answer>, ReadError> {
         let progress = reading.progress.take();
         let mut progress = match progress.filter(|it| it.outlives(self.meta.compacted)) {
             Some(progress) => progress,
@@ -278,7 +278,7 @@ impl Kv {
             None => {
                 reading.index = self.meta.applied.index;
                 self.auth.permit(&self.leases, &reading.by, Operation::Query(&reading.query))?;
-                if let Some(answer) = self.answer_at_once(&reading.by, &reading.query)? {
+                if let Some(answer) = self.answer_from_memory(&reading.by, &reading.query)? {
                     return Ok(Some(answer));
                 }
                 self.begin(records, &reading.query)?
@@ -300,7 +300,7 @@ impl Kv {
                 }
                 Current::Range(range) => {
                     let request = reading.ranges(progress.succeeded).nth(progress.done.len());
-                    let request = request.expect("the current range is one of the branch's");
+                    let request = request.expect("the branch contains the current range");
                     if range.advance(&view, request, &mut progress.allowance, budget)? {
                         let range = std::mem::take(range);
                         if progress.succeeded.is_none() {
@@ -337,7 +337,7 @@ impl Kv {
     }
 
     /// Answers a query about leases, users or roles, which are all in memory.
-    fn answer_at_once(
+    fn answer_from_memory(
         &self,
         by: &Requester,
         query: &Query,
@@ -371,7 +371,7 @@ impl Kv {
     }
 
     /// Validates a query against the current state and sets up its first range.
-    fn begin(&self, records: &dyn Records, query: &Query) -> Result<Progress, Stop> {
+    fn begin(&self, records: &dyn Records, query: &Query) -> Result<Progress, ReadError> {
         let view = self.view_at(records, self.meta.revision);
         let (succeeded, current) = match query {
             Query::Range(range) => {
@@ -380,28 +380,28 @@ impl Kv {
             }
             Query::RangePage(range) => {
                 range.check()?;
-                (None, Current::Range(RangeReading::begin_part(&view, range)?))
+                (None, Current::Range(RangeCursor::begin_part(&view, range)?))
             }
             Query::Txn(txn) => {
                 txn.check_within(self.limits.txn_ops_max)?;
                 if !txn.is_readonly() {
                     return Err(RequestError::NotReadonly.into());
                 }
-                (None, Current::Compare(CompareReading::default()))
+                (None, Current::Compare(CompareCursor::default()))
             }
             Query::HashKv { revision } => {
-                (None, Current::Hash(HashReading::of_revision(&view, *revision)?))
+                (None, Current::Hash(HashCursor::of_revision(&view, *revision)?))
             }
             Query::Pairs(batch) => (None, Current::Pairs(Vec::with_capacity(batch.pairs.len()))),
-            Query::Hash => (None, Current::Hash(HashReading::of_everything())),
+            Query::Hash => (None, Current::Hash(HashCursor::of_all_records())),
             Query::Lease { .. }
             | Query::Leases
             | Query::Metadata { .. }
             | Query::Auth(_)
             | Query::CheckAccess(_) => {
-                unreachable!("they are answered at once")
+                unreachable!("this query needs no cursor")
             }
-            Query::OnBehalfOf { .. } => unreachable!("it was taken apart"),
+            Query::OnBehalfOf { .. } => unreachable!("the cursor has unwrapped the query"),
         };
         let (revision, compacted) = (self.meta.revision, self.meta.compacted);
         let (done, done_size_bytes, allowance) = (Vec::new(), 0, InlineAllowance::default());
@@ -418,7 +418,7 @@ fn first_range(txn: &TxnRequest, succeeded: bool) -> Option<&RangeRequest> {
 
 fn current(view: &View<'_>, request: Option<&RangeRequest>) -> Result<Current, RequestError> {
     Ok(match request {
-        Some(request) => Current::Range(RangeReading::begin(view, request)?),
+        Some(request) => Current::Range(RangeCursor::begin(view, request)?),
         None => Current::Nothing,
     })
 }
@@ -438,13 +438,13 @@ impl Progress {
     fn finish(self) -> Answer {
         Answer::Txn(TxnResponse {
             revision: Revision(self.revision),
-            succeeded: self.succeeded.expect("it has taken a branch"),
+            succeeded: self.succeeded.expect("the branch was chosen"),
             responses: self.done.into_iter().map(ResponseOp::Range).collect(),
         })
     }
 }
 
-impl HashReading {
+impl HashCursor {
     fn finish(&self, view: &View<'_>, query: &Query) -> Answer {
         match query {
             Query::HashKv { .. } => Answer::HashKv(hash_kv_response(view, self)),

@@ -1,15 +1,16 @@
-//! Records that compactions have removed from the state, on their way out of the table.
+//! Deferred deletion of compacted records from the table.
 //!
-//! Why not with the compaction's checkpoint: that may be millions of them, and all writes would wait
-//! for it. The table drops them afterwards, a part at a time, as etcd does.
+//! A compaction may drop millions of records, and deleting them in its checkpoint would block all
+//! writes. As in etcd, the table deletes them later, in batches.
 //!
 //! Invariants:
-//! - none leaves the table before that says what is compacted: until then a crash needs them;
-//! - of each key the oldest leaves first. What a crash leaves behind is then a history without gaps,
-//!   of which [`Kv::load`](crate::Kv::load) finds again what has to go;
+//! - a record is deleted only after its compaction is checkpointed, because recovery needs it until
+//!   then;
+//! - each key's records are deleted oldest first. A crash therefore leaves a history without gaps,
+//!   from which [`Kv::load`](crate::Kv::load) recomputes the remaining deletions;
 //! - a record stays while a response that was selected before its compaction is being sent, but for
 //!   at most [`PIN_TIME_MAX`];
-//! - what the state of a replaced table has removed says nothing of the table that came after it.
+//! - deletions computed for a table are ignored once a snapshot has replaced that table.
 
 use std::{
     cmp::Reverse,
@@ -109,7 +110,7 @@ impl Removing {
         Self { loaded: applied, ..Self::default() }
     }
 
-    /// These are to be removed, too.
+    /// Queues a compaction's records, unless they belong to a replaced table.
     pub fn add(&mut self, now: Instant, removed: Removed) {
         if removed.loaded != self.loaded {
             return;

@@ -83,7 +83,7 @@ fn pick<T: Copy>(all: &[T], number: i32) -> Option<T> {
 pub struct RangeRequest {
     /// First key.
     pub key: Bytes,
-    /// Exclusive end; see the module.
+    /// The exclusive end. Empty selects only `key`, and `"\0"` is unbounded.
     pub range_end: Bytes,
     /// The maximum number of pairs to return. 0 or less means no limit.
     pub limit: i64,
@@ -115,7 +115,7 @@ pub struct RangeRequest {
 pub struct PutRequest {
     /// The key to write.
     pub key: Bytes,
-    /// Its new value.
+    /// The new value.
     pub value: Bytes,
     /// The lease to attach; 0 is none.
     pub lease: i64,
@@ -132,7 +132,7 @@ pub struct PutRequest {
 pub struct DeleteRangeRequest {
     /// First key.
     pub key: Bytes,
-    /// Exclusive end; see the module.
+    /// The exclusive end. Empty selects only `key`, and `"\0"` is unbounded.
     pub range_end: Bytes,
     /// Return the deleted pairs.
     pub prev_kv: bool,
@@ -196,7 +196,7 @@ pub struct Compare {
     pub target: CompareTarget,
     /// First key.
     pub key: Bytes,
-    /// Exclusive end; see the module.
+    /// The exclusive end. Empty selects only `key`, and `"\0"` is unbounded.
     pub range_end: Bytes,
 }
 
@@ -236,7 +236,7 @@ impl TxnRequest {
         self.ops().all(|op| matches!(op, RequestOp::Range(_)))
     }
 
-    /// Whether every operation is a serializable range, so that any member may answer alone.
+    /// Whether every operation is a serializable range, so that any member may serve it locally.
     #[must_use]
     pub fn is_serializable(&self) -> bool {
         self.ops().all(|op| matches!(op, RequestOp::Range(range) if range.serializable))

@@ -47,7 +47,7 @@ pub enum RequestError {
     /// More than [`crate::RequestLimits::txn_ops_max`] comparisons or operations.
     #[error("etcdserver: too many operations in txn request")]
     TooManyOps,
-    /// A transaction writes one key twice, or writes what it also deletes.
+    /// A transaction puts a key twice, or both puts and deletes it.
     #[error("etcdserver: duplicate key given in txn request")]
     DuplicateKey,
     /// Sort order or target is not a known number.
@@ -161,7 +161,7 @@ pub enum RequestError {
     PermissionDenied,
     /// Users and roles would exceed [`crate::AUTH_SIZE_BYTES_MAX`], or one of them would exceed its
     /// row limit.
-    #[error("kvraft: users and roles take too much; delete some, or grant ranges instead of keys")]
+    #[error("kvraft: users and roles are too large; delete some, or grant ranges instead of keys")]
     AuthFull,
     /// A `NOSPACE` alarm is raised.
     #[error("etcdserver: mvcc: database space exceeded")]
@@ -225,7 +225,7 @@ impl RequestError {
         }
     }
 
-    /// Those without fields, each at the place of its number in the encoding.
+    /// The variants without fields, indexed by their tag in the encoding.
     const PLAIN: [Self; 39] = [
         Self::EmptyKey,
         Self::KeyNotFound,
@@ -282,7 +282,7 @@ impl RequestError {
             }
             plain => {
                 let tag = Self::PLAIN.iter().position(|other| other == plain);
-                let tag = tag.expect("every refusal without fields is in PLAIN: tested");
+                let tag = tag.expect("PLAIN lists every variant without fields");
                 writer.u8(u8::try_from(tag).expect("PLAIN is short"));
             }
         }
@@ -293,7 +293,7 @@ impl RequestError {
     /// # Errors
     /// Any [`DecodeError`].
     pub fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let tag = reader.u8("refusal")?;
+        let tag = reader.u8("error tag")?;
         match tag {
             TAG_OP_ACKNOWLEDGED => Ok(Self::OpAcknowledged {
                 client: ClientId(reader.u64("client")?),
@@ -307,7 +307,7 @@ impl RequestError {
             plain => Self::PLAIN
                 .get(usize::from(plain))
                 .cloned()
-                .ok_or_else(|| DecodeError::Unknown { what: "refusal", value: u64::from(plain) }),
+                .ok_or_else(|| DecodeError::Unknown { what: "error tag", value: u64::from(plain) }),
         }
     }
 }

@@ -189,7 +189,7 @@ impl Response {
             Self::LeasesTended { leases, .. } => {
                 Self::LeasesTended { revision, leases: leases.clone() }
             }
-            other => unreachable!("{other:?} ends no lease"),
+            other => unreachable!("{other:?} revokes no lease"),
         }
     }
 

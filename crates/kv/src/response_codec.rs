@@ -21,7 +21,7 @@ pub(crate) fn encode_result(result: &Result<Response, RequestError>) -> Bytes {
     writer.u8(VERSION);
     match result {
         Ok(response) => response.encode(writer.u8(RESULT_OK)),
-        Err(refused) => refused.encode(writer.u8(RESULT_REFUSED)),
+        Err(rejected) => rejected.encode(writer.u8(RESULT_REJECTED)),
     }
     writer.finish()
 }
@@ -35,7 +35,7 @@ pub(crate) fn decode_result(bytes: Bytes) -> Result<Result<Response, RequestErro
     }
     let result = match reader.u8("result kind")? {
         RESULT_OK => Ok(Response::decode(&mut reader)?),
-        RESULT_REFUSED => Err(RequestError::decode(&mut reader)?),
+        RESULT_REJECTED => Err(RequestError::decode(&mut reader)?),
         other => return Err(unknown("result kind", other)),
     };
     reader.finish()?;
@@ -224,4 +224,4 @@ fn unknown(what: &'static str, value: u8) -> DecodeError {
 
 const VERSION: u8 = 1;
 const RESULT_OK: u8 = 0;
-const RESULT_REFUSED: u8 = 1;
+const RESULT_REJECTED: u8 = 1;

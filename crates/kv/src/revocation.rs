@@ -6,7 +6,7 @@ use crate::{kv::Kv, work_budget::WorkBudget};
 
 /// A revocation in progress.
 #[derive(Clone, Debug)]
-pub(crate) struct Revoking {
+pub(crate) struct Revocation {
     leases: Vec<i64>,
     /// The index of the current lease.
     place: usize,
@@ -14,7 +14,7 @@ pub(crate) struct Revoking {
     has_changed: bool,
 }
 
-impl Revoking {
+impl Revocation {
     pub(crate) fn new(leases: Vec<i64>) -> Self {
         Self { leases, place: 0, has_changed: false }
     }

@@ -65,7 +65,7 @@ impl Rows {
         encode_tombstone(key, &mut tail.writer);
         let change = self.change(main, true, &tail.writer.as_slice()[begin..]);
         let end = tail.writer.len();
-        tail.ends.push(u32::try_from(end).expect("a key is bounded, and so is a piece"));
+        tail.ends.push(u32::try_from(end).expect("a piece is below 4 GiB"));
         self.tail = tail;
         if PIECE_SIZE_BYTES <= end {
             self.close();
@@ -112,7 +112,7 @@ impl Rows {
 
     /// The number of records.
     pub(crate) fn count(&self) -> usize {
-        usize::try_from(self.count).expect("a count of 32 bits")
+        usize::try_from(self.count).expect("u32 fits in usize")
     }
 
     /// The records' size in memory.
@@ -127,7 +127,7 @@ impl Piece {
         let only = (!tombstone).then(|| self.bytes.clone());
         let mut begin = 0;
         let tombstones = self.ends.iter().map(move |end| {
-            let end = usize::try_from(*end).expect("an offset of 32 bits");
+            let end = usize::try_from(*end).expect("u32 fits in usize");
             self.bytes.slice(std::mem::replace(&mut begin, end)..end)
         });
         (self.first..)

@@ -61,12 +61,12 @@ const EXPIRE_COUNT_MAX: usize = 16;
 
 /// A result in the window. The bytes are in overlay or table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Kept {
+pub(crate) struct StoredResult {
     size_bytes: u32,
     checksum: u32,
 }
 
-impl Kept {
+impl StoredResult {
     fn of(row: &[u8]) -> Self {
         let size_bytes = u32::try_from(row.len()).expect("results are bounded");
         Self { size_bytes, checksum: checksum(row) }
@@ -96,13 +96,13 @@ pub(crate) struct Totals {
 }
 
 impl Totals {
-    fn add_result(&mut self, client: ClientId, op: OpId, kept: Kept) {
+    fn add_result(&mut self, client: ClientId, op: OpId, kept: StoredResult) {
         self.result_count += 1;
         self.results_size_bytes += kept.cost();
         self.digest = self.digest.wrapping_add(kept.digest(client, op));
     }
 
-    fn remove_result(&mut self, client: ClientId, op: OpId, kept: Kept) {
+    fn remove_result(&mut self, client: ClientId, op: OpId, kept: StoredResult) {
         self.result_count -= 1;
         self.results_size_bytes -= kept.cost();
         self.digest = self.digest.wrapping_sub(kept.digest(client, op));
@@ -129,7 +129,7 @@ struct Session {
     /// All operations up to and including this one are acknowledged. Never decreases.
     acked: OpId,
     /// Unacknowledged results. Invariant: all above `acked`.
-    results: BTreeMap<OpId, Kept>,
+    results: BTreeMap<OpId, StoredResult>,
     /// Sum of the costs of `results`.
     results_size_bytes: u64,
 }
@@ -140,7 +140,7 @@ pub(crate) enum OpState {
     /// The operation has not been executed.
     New,
     /// The operation was executed, and its result is stored.
-    Done(Kept),
+    Done(StoredResult),
 }
 
 /// All sessions.
@@ -181,7 +181,7 @@ impl Sessions {
         self.expiries.insert((session.expires_ms, client));
         self.totals.add_session(client, &session);
         let before = self.sessions.insert(client, session);
-        assert!(before.is_none(), "an index names one session");
+        assert!(before.is_none(), "session ids are unique");
         Ok(client)
     }
 
@@ -218,7 +218,7 @@ impl Sessions {
     fn remove(&mut self, index: Index, client: ClientId, overlay: &mut Overlay) {
         let session = self.sessions.remove(&client).expect("only sessions that exist are removed");
         let listed = self.expiries.remove(&(session.expires_ms, client));
-        assert!(listed, "every session has its expiry");
+        assert!(listed, "every session is in the expiry queue");
         self.totals.remove_session(client, &session);
         for (op, kept) in &session.results {
             self.totals.remove_result(client, *op, *kept);
@@ -280,10 +280,10 @@ impl Sessions {
         let row = row.filter(|row| row.len() <= RESULT_SIZE_BYTES_MAX);
         let row =
             row.unwrap_or_else(|| encode_result(&Err(RequestError::ResultDropped { client, op })));
-        let kept = Kept::of(&row);
+        let kept = StoredResult::of(&row);
         assert!(session.acked < op, "only unacknowledged results are kept");
         let before = session.results.insert(op, kept);
-        assert!(before.is_none(), "an operation is done once");
+        assert!(before.is_none(), "an operation is executed only once");
         session.results_size_bytes += kept.cost();
         self.totals.add_result(client, op, kept);
         overlay.put(index, TableId::Sessions, result_key(client, op), row);
@@ -295,13 +295,13 @@ impl Sessions {
         overlay: &Overlay,
         records: &dyn Records,
         done: SessionOp,
-        kept: Kept,
+        kept: StoredResult,
     ) -> Result<Result<Response, RequestError>, Damage> {
         let what = || format!("result of operation {} of session {}", done.op, done.client);
         let key = result_key(done.client, done.op);
         let row = overlay.read(records, TableId::Sessions, &key)?;
         let row = row.ok_or_else(|| lost(what(), "missing"))?;
-        if Kept::of(&row) != kept {
+        if StoredResult::of(&row) != kept {
             return Err(lost(what(), "checksum mismatch"));
         }
         decode_result(row).map_err(|error| undecodable(what(), &error))
@@ -325,7 +325,7 @@ impl Sessions {
         if op <= session.acked {
             return Err(DecodeError::Unknown { what: "op of a result", value: op.0 });
         }
-        let kept = Kept::of(value);
+        let kept = StoredResult::of(value);
         session.results.insert(op, kept);
         session.results_size_bytes += kept.cost();
         self.totals.add_result(client, op, kept);

@@ -24,7 +24,7 @@ pub(crate) enum Rank {
 }
 
 impl Rank {
-    /// `None` if the answer is in the order of keys.
+    /// The pair's sort key, or `None` if the range is sorted by key.
     pub(crate) fn of(request: &RangeRequest, kv: &KeyValue) -> Option<Self> {
         let descends = request.sort_order == SortOrder::Descend;
         let number = match request.sort_target {
@@ -56,7 +56,7 @@ impl Rank {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SortedPairs {
     by_key: VecDeque<PairRef>,
-    /// Equals are in the order in which they were added.
+    /// Ties keep their insertion order.
     by_rank: BTreeMap<(Rank, u64), PairRef>,
     added_count: u64,
     memory_size: usize,
@@ -83,7 +83,7 @@ impl SortedPairs {
         while self.len() > count {
             let (rank_size, last) = match self.by_rank.pop_last() {
                 Some(((rank, _), last)) => (rank.memory_size(), last),
-                None => (0, self.by_key.pop_back().expect("there are more")),
+                None => (0, self.by_key.pop_back().expect("len > count")),
             };
             self.memory_size -= last.memory_size() + rank_size;
             self.encoded_size -= last.encoded_size();

@@ -9,7 +9,7 @@ pub(crate) struct Span<'a> {
     end: End<'a>,
 }
 
-/// Where an interval begins and ends.
+/// The lower and upper bound of an interval.
 pub(crate) type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
 #[derive(Clone, Copy, Debug)]

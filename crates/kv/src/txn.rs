@@ -19,14 +19,14 @@ use crate::{
     index::Generation,
     key_value::KeyValue,
     kv::Kv,
-    range_cursor::{CompareReading, PAIR_OVERHEAD_BYTES, RangeReading, pair_size},
+    range_cursor::{CompareCursor, PAIR_OVERHEAD_BYTES, RangeCursor, pair_size},
     read_cursor::ANSWER_SIZE_BYTES_MAX,
     request::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, SortTarget, TxnRequest},
     request_error::RequestError,
     response::{DeleteRangeResponse, PutResponse, ResponseOp, TxnResponse},
     span::Span,
-    version::{VERSION_LIMITS, VERSION_TXN_REFUSALS},
-    view::{Stop, View},
+    version::{VERSION_LIMITS, VERSION_TXN_CHECKS},
+    view::{ReadError, View},
     work_budget::WorkBudget,
 };
 
@@ -73,7 +73,7 @@ enum Stage {
 struct BranchPicker {
     /// A stack of the steps not yet visited.
     todo: Vec<Step>,
-    comparing: Option<(TxnRequest, CompareReading)>,
+    comparing: Option<(TxnRequest, CompareCursor)>,
 }
 
 impl BranchPicker {
@@ -97,7 +97,7 @@ impl BranchPicker {
             }
             match self.todo.pop() {
                 Some(Step::Do(RequestOp::Txn(txn))) => {
-                    self.comparing = Some((txn, CompareReading::default()));
+                    self.comparing = Some((txn, CompareCursor::default()));
                 }
                 Some(step) => steps.push(step),
                 None => return Ok(true),
@@ -131,7 +131,7 @@ impl StepChecker {
                 self.reserve_answer(view, range, budget)
             }
             Step::Do(RequestOp::Put(put)) => {
-                if view.cluster_version < VERSION_TXN_REFUSALS {
+                if view.cluster_version < VERSION_TXN_CHECKS {
                     put.check_exists(view)?;
                 }
                 put.check_state(view)?;
@@ -143,7 +143,7 @@ impl StepChecker {
                 let deleted = RangeRequest { key, range_end, count_only, ..Default::default() };
                 self.reserve_answer(view, &deleted, budget)
             }
-            Step::Do(RequestOp::Txn(_)) => unreachable!("its operations are steps"),
+            Step::Do(RequestOp::Txn(_)) => unreachable!("nested transactions are flattened"),
             Step::End { .. } => Ok(true),
         }
     }
@@ -158,8 +158,8 @@ impl StepChecker {
     ) -> Result<bool, RequestError> {
         // Earlier versions count all visited pairs, with their values.
         let (kept_max, has_values) = match view.cluster_version {
-            ..VERSION_TXN_REFUSALS => (usize::MAX, true),
-            VERSION_TXN_REFUSALS.. => (range.kept_max(), range.needs_values()),
+            ..VERSION_TXN_CHECKS => (usize::MAX, true),
+            VERSION_TXN_CHECKS.. => (range.kept_max(), range.needs_values()),
         };
         let is_streamed = view.cluster_version >= VERSION_LIMITS
             && range.sort_target != SortTarget::Value
@@ -216,7 +216,7 @@ impl PairsRead {
 #[derive(Clone, Debug, Default)]
 struct StepProgress {
     answers: Vec<ResponseOp>,
-    range: Option<RangeReading>,
+    range: Option<RangeCursor>,
     delete: DeleteProgress,
     allowance: InlineAllowance,
 }
@@ -246,7 +246,7 @@ impl TxnExecution {
         kv: &mut Kv,
         records: &dyn Records,
         budget: &mut WorkBudget,
-    ) -> Result<Option<ResponseOp>, Stop> {
+    ) -> Result<Option<ResponseOp>, ReadError> {
         let mut writer = RevisionWriter::begin(kv, records);
         writer.count = self.count;
         if let Stage::PickBranches(picker) = &mut self.stage {
@@ -267,7 +267,7 @@ impl TxnExecution {
             self.stage = Stage::Execute(Box::default());
         }
         let Stage::Execute(progress) = &mut self.stage else {
-            unreachable!("it is the last stage");
+            unreachable!("the earlier stages are complete");
         };
         while let Some(step) = self.steps.get(self.place) {
             let is_done = writer.step(step, progress, budget)?;
@@ -278,7 +278,7 @@ impl TxnExecution {
             }
         }
         let revision = writer.commit();
-        let mut response = progress.answers.pop().expect("every step leaves an answer");
+        let mut response = progress.answers.pop().expect("every step adds a response");
         if let ResponseOp::Txn(txn) = &mut response {
             txn.revision = revision;
         }
@@ -302,8 +302,8 @@ impl PutRequest {
     }
 
     fn check_lease(&self, view: &View<'_>) -> Result<(), RequestError> {
-        let is_there = self.lease == 0 || view.leases.contains(self.lease);
-        if is_there { Ok(()) } else { Err(RequestError::LeaseNotFound) }
+        let exists = self.lease == 0 || view.leases.contains(self.lease);
+        if exists { Ok(()) } else { Err(RequestError::LeaseNotFound) }
     }
 }
 
@@ -355,11 +355,11 @@ impl<'a> RevisionWriter<'a> {
     }
 
     /// Executes a put outside a transaction.
-    pub(crate) fn put_alone(
+    pub(crate) fn put_standalone(
         mut self,
         put: &PutRequest,
         budget: &mut WorkBudget,
-    ) -> Result<PutResponse, Stop> {
+    ) -> Result<PutResponse, ReadError> {
         put.check_state(&self.view())?;
         let response = self.put(put, &mut InlineAllowance::default(), budget)?;
         self.commit();
@@ -378,7 +378,7 @@ impl<'a> RevisionWriter<'a> {
             Step::Do(RequestOp::Range(request)) => {
                 let view = self.view();
                 let reading = range.get_or_insert_with(|| {
-                    let begun = RangeReading::begin(&view, request);
+                    let begun = RangeCursor::begin(&view, request);
                     begun.expect("revisions were checked before any change")
                 });
                 if !reading.advance(&view, request, allowance, budget)? {
@@ -402,7 +402,7 @@ impl<'a> RevisionWriter<'a> {
                 let response = std::mem::take(delete).response;
                 ResponseOp::DeleteRange(DeleteRangeResponse { prev_kvs, deferred, ..response })
             }
-            Step::Do(RequestOp::Txn(_)) => unreachable!("its operations are steps"),
+            Step::Do(RequestOp::Txn(_)) => unreachable!("nested transactions are flattened"),
             Step::End { succeeded, count } => {
                 let responses = answers.split_off(answers.len() - count);
                 let (revision, succeeded) = (Revision(0), *succeeded);
@@ -431,7 +431,7 @@ impl<'a> RevisionWriter<'a> {
         let before = newest.filter(|_| keeps_part).map(|change| self.view().record(change));
         let before = before.transpose()?;
         before.iter().for_each(|kv| budget.spend_record(pair_size(kv)));
-        let kept = || before.as_ref().expect("a put that keeps something was checked to find it");
+        let kept = || before.as_ref().expect("validation found the key");
         let value = if put.ignore_value { kept().value.clone() } else { put.value.clone() };
         let lease = if put.ignore_lease { kept().lease } else { put.lease };
         let main = self.begin + 1;

@@ -1,27 +1,28 @@
-//! Cluster versions: which rules apply follows.
+//! Cluster versions, which select the rules for applying entries.
 //!
-//! Servers of different builds replay one log, so what an entry does is chosen by a number in the
-//! replicated state and never by the build that applies it. The number begins at 1 and is raised by
-//! an entry, [`crate::Request::RaiseVersion`], once all members know the rules of the next one.
+//! Servers of different builds replay the same log, so an entry's effect depends on a replicated
+//! version number and never on the build. The version starts at 1. The leader raises it with
+//! [`crate::Request::RaiseVersion`] once all members support the next one.
 //!
-//! | version | what it changes |
+//! | version | change |
 //! |--:|---|
 //! | 1 | the replicated clock is the greatest wall clock that any leader has stamped |
-//! | 2 | it goes on from where the last leader left it: only the time within a term moves it |
-//! | 3 | the state has a founding id, which tells it from every other state that ever began |
-//! | 4 | there are leases; before, a request for one is a command that nobody can decode |
-//! | 5 | there are users and roles, likewise |
-//! | 6 | transactions check leases before keys, and may read more than they may answer |
+//! | 2 | the replicated clock advances only by the time elapsed within each term |
+//! | 3 | the state has a founding id, which distinguishes it from other clusters' states |
+//! | 4 | leases; earlier versions reject lease commands as undecodable |
+//! | 5 | users and roles; earlier versions reject their commands as undecodable |
+//! | 6 | transactions check leases before keys, and only returned pairs count toward the size limit
+//! |
 //! | 7 | request limits and alarms are part of the state; entries may exceed the default size; writes may return more than 256 MiB |
 //!
 //! In version 1 a leader whose wall clock is ahead expires all sessions, and one whose clock is
 //! behind keeps them alive. From version 2 on the time between two leaders does not count, so that
 //! sessions live a little longer when the leader changes.
 //!
-//! Invariants: the version never goes down; a server in whose state or log there is a version that
-//! its build does not know stops, with everything as it was.
+//! Invariants: the version never decreases. A server that finds an unsupported version in its state
+//! or log stops without changing anything.
 //!
-//! What it lacks: a way back. A cluster that was raised cannot be served by older builds any more.
+//! There is no downgrade: once the version is raised, older builds cannot serve the cluster.
 
 use kvraft_base::Damage;
 use serde::{Deserialize, Serialize};
@@ -63,8 +64,8 @@ impl Default for Versions {
 /// The cluster has a version that this build does not support.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the cluster has version {version}, and this build knows versions {} to {}: install a build \
-     that knows it",
+    "the cluster has version {version}, but this build supports versions {} to {}; install a \
+     build that supports it",
     known.oldest,
     known.newest
 )]
@@ -102,7 +103,7 @@ pub const VERSION_LEASES: u32 = 4;
 pub const VERSION_AUTH: u32 = 5;
 
 /// The first version that rejects transactions as etcd does.
-pub(crate) const VERSION_TXN_REFUSALS: u32 = 6;
+pub(crate) const VERSION_TXN_CHECKS: u32 = 6;
 
 /// First version in which request limits can be changed and alarms can be raised.
 pub const VERSION_LIMITS: u32 = 7;

@@ -19,29 +19,29 @@ use crate::{
 
 /// The reason why a read stopped.
 #[derive(Debug)]
-pub(crate) enum Stop {
-    Refused(RequestError),
+pub(crate) enum ReadError {
+    Rejected(RequestError),
     Damage(Damage),
 }
 
-impl From<RequestError> for Stop {
-    fn from(refused: RequestError) -> Self {
-        Self::Refused(refused)
+impl From<RequestError> for ReadError {
+    fn from(rejected: RequestError) -> Self {
+        Self::Rejected(rejected)
     }
 }
 
-impl From<Damage> for Stop {
+impl From<Damage> for ReadError {
     fn from(damage: Damage) -> Self {
         Self::Damage(damage)
     }
 }
 
-impl Stop {
+impl ReadError {
     /// Separates the two kinds: a rejection becomes a result, and damage an error.
     pub(crate) fn split<T>(result: Result<T, Self>) -> Result<Result<T, RequestError>, Damage> {
         match result {
             Ok(value) => Ok(Ok(value)),
-            Err(Self::Refused(refused)) => Ok(Err(refused)),
+            Err(Self::Rejected(rejected)) => Ok(Err(rejected)),
             Err(Self::Damage(damage)) => Err(damage),
         }
     }
@@ -163,11 +163,11 @@ impl RangeRequest {
 impl Compare {
     /// Whether the comparison holds for a missing key. A value comparison never holds, because a
     /// missing value is not an empty value. All other fields count as zero.
-    pub(crate) fn holds_for_nothing(&self) -> bool {
-        !self.is_of_value() && self.holds(&KeyValue::default())
+    pub(crate) fn holds_for_missing_key(&self) -> bool {
+        !self.compares_value() && self.holds(&KeyValue::default())
     }
 
-    pub(crate) fn is_of_value(&self) -> bool {
+    pub(crate) fn compares_value(&self) -> bool {
         matches!(self.target, CompareTarget::Value(_))
     }
 

@@ -50,8 +50,8 @@ impl WorkBudget {
     }
 
     /// Charges for a key that a compaction leaves unchanged.
-    pub(crate) fn spend_glance(&mut self) {
-        self.left = self.left.saturating_sub(GLANCE_WORK_BYTES);
+    pub(crate) fn spend_skip(&mut self) {
+        self.left = self.left.saturating_sub(SKIP_WORK_BYTES);
     }
 
     pub(crate) fn spend_record(&mut self, size_bytes: usize) {
@@ -72,7 +72,7 @@ impl WorkBudget {
 const SHARE_COUNT_MAX: usize = 4;
 
 /// The cost, in bytes, of checking that a key has only one change.
-const GLANCE_WORK_BYTES: usize = 8;
+const SKIP_WORK_BYTES: usize = 8;
 /// The cost, in bytes, of visiting one key in the index.
 const KEY_WORK_BYTES: usize = 64;
 /// The cost, in bytes, of one change to the index and the overlay.

@@ -18,7 +18,7 @@ pub const AUTH_SIZE_BYTES_MAX: usize = 16 << 20;
 const ROW_SIZE_BYTES_MAX: usize = 1 << 20;
 
 /// The index of the entry being applied, and the overlay that receives its rows.
-struct To<'a> {
+struct RowSink<'a> {
     index: Index,
     overlay: &'a mut Overlay,
 }
@@ -31,30 +31,32 @@ impl Auth {
         request: AuthRequest,
         overlay: &mut Overlay,
     ) -> Result<(), RequestError> {
-        let to = &mut To { index, overlay };
+        let sink = &mut RowSink { index, overlay };
         let before = encode_state(self.status, &self.token_key);
-        let was_there = self.size_bytes != 0;
+        let has_state_row = self.size_bytes != 0;
         let has_changed = match request {
             AuthRequest::Enable { token_key } => self.enable(&token_key)?,
             AuthRequest::Disable => std::mem::replace(&mut self.status.enabled, false),
-            AuthRequest::AddUser { name, password } => self.add_user(&name, password, to)?,
-            AuthRequest::DeleteUser { name } => self.delete_user(&name, to)?,
-            AuthRequest::ChangePassword { name, hash } => self.change_password(&name, &hash, to)?,
-            AuthRequest::GrantRole { user, role } => self.grant_role(&user, &role, to)?,
-            AuthRequest::RevokeRole { user, role } => self.revoke_role(&user, &role, to)?,
-            AuthRequest::AddRole { name } => self.add_role(&name, to)?,
-            AuthRequest::DeleteRole { name } => self.delete_role(&name, to)?,
+            AuthRequest::AddUser { name, password } => self.add_user(&name, password, sink)?,
+            AuthRequest::DeleteUser { name } => self.delete_user(&name, sink)?,
+            AuthRequest::ChangePassword { name, hash } => {
+                self.change_password(&name, &hash, sink)?
+            }
+            AuthRequest::GrantRole { user, role } => self.grant_role(&user, &role, sink)?,
+            AuthRequest::RevokeRole { user, role } => self.revoke_role(&user, &role, sink)?,
+            AuthRequest::AddRole { name } => self.add_role(&name, sink)?,
+            AuthRequest::DeleteRole { name } => self.delete_role(&name, sink)?,
             AuthRequest::GrantPermission { role, permission } => {
-                self.grant_permission(&role, permission, to)?
+                self.grant_permission(&role, permission, sink)?
             }
             AuthRequest::RevokePermission { role, key, range_end } => {
-                self.revoke_permission(&role, (key, range_end), to)?
+                self.revoke_permission(&role, (key, range_end), sink)?
             }
         };
         self.status.revision = self.status.revision.saturating_add(has_changed.into());
         let state = encode_state(self.status, &self.token_key);
         if state != before {
-            self.put(index, state_key(), was_there.then_some(&before), state, overlay);
+            self.put(index, state_key(), has_state_row.then_some(&before), state, overlay);
         }
         Ok(())
     }
@@ -75,7 +77,12 @@ impl Auth {
         Ok(false)
     }
 
-    fn add_user(&mut self, name: &Bytes, password: Password, to: &mut To<'_>) -> RevisionMoves {
+    fn add_user(
+        &mut self,
+        name: &Bytes,
+        password: Password,
+        sink: &mut RowSink<'_>,
+    ) -> ChangeResult {
         if name.is_empty() {
             return Err(RequestError::UserEmpty);
         }
@@ -84,64 +91,69 @@ impl Auth {
         }
         let password = Password { hash: Bytes::copy_from_slice(&password.hash), ..password };
         let since = self.status.revision.saturating_add(1);
-        self.put_user(name, User { password, since, ..User::default() }, to)
+        self.put_user(name, User { password, since, ..User::default() }, sink)
     }
 
-    fn delete_user(&mut self, name: &Bytes, to: &mut To<'_>) -> RevisionMoves {
+    fn delete_user(&mut self, name: &Bytes, sink: &mut RowSink<'_>) -> ChangeResult {
         self.check_root(name == ROOT)?;
         let user = self.users.remove(name).ok_or(RequestError::UserNotFound)?;
-        self.delete(to.index, user_key(name), &user.encode(), to.overlay);
+        self.delete(sink.index, user_key(name), &user.encode(), sink.overlay);
         Ok(true)
     }
 
-    fn change_password(&mut self, name: &Bytes, hash: &[u8], to: &mut To<'_>) -> RevisionMoves {
+    fn change_password(
+        &mut self,
+        name: &Bytes,
+        hash: &[u8],
+        sink: &mut RowSink<'_>,
+    ) -> ChangeResult {
         let mut user = self.user(name)?;
         if !user.password.none {
             user.password.hash = Bytes::copy_from_slice(hash);
         }
         user.since = self.status.revision.saturating_add(1);
-        self.put_user(name, user, to)
+        self.put_user(name, user, sink)
     }
 
-    fn grant_role(&mut self, name: &Bytes, role: &Bytes, to: &mut To<'_>) -> RevisionMoves {
+    fn grant_role(&mut self, name: &Bytes, role: &Bytes, sink: &mut RowSink<'_>) -> ChangeResult {
         let mut user = self.user(name)?;
         if role != ROOT && !self.roles.contains_key(role) {
             return Err(RequestError::RoleNotFound);
         }
         match user.roles.insert(Bytes::copy_from_slice(role)) {
-            true => self.put_user(name, user, to),
+            true => self.put_user(name, user, sink),
             false => Ok(false),
         }
     }
 
-    fn revoke_role(&mut self, name: &Bytes, role: &Bytes, to: &mut To<'_>) -> RevisionMoves {
+    fn revoke_role(&mut self, name: &Bytes, role: &Bytes, sink: &mut RowSink<'_>) -> ChangeResult {
         self.check_root(name == ROOT && role == ROOT)?;
         let mut user = self.user(name)?;
         match user.roles.remove(role) {
-            true => self.put_user(name, user, to),
+            true => self.put_user(name, user, sink),
             false => Err(RequestError::RoleNotGranted),
         }
     }
 
-    fn add_role(&mut self, name: &Bytes, to: &mut To<'_>) -> RevisionMoves {
+    fn add_role(&mut self, name: &Bytes, sink: &mut RowSink<'_>) -> ChangeResult {
         if name.is_empty() {
             return Err(RequestError::RoleEmpty);
         }
         match self.roles.contains_key(name) {
             true => Err(RequestError::RoleExists),
-            false => self.put_role(name, Role::default(), to),
+            false => self.put_role(name, Role::default(), sink),
         }
     }
 
-    fn delete_role(&mut self, name: &Bytes, to: &mut To<'_>) -> RevisionMoves {
+    fn delete_role(&mut self, name: &Bytes, sink: &mut RowSink<'_>) -> ChangeResult {
         self.check_root(name == ROOT)?;
         let role = self.roles.remove(name).ok_or(RequestError::RoleNotFound)?;
-        self.delete(to.index, role_key(name), &role.encode(), to.overlay);
+        self.delete(sink.index, role_key(name), &role.encode(), sink.overlay);
         let users = self.users.iter().filter(|(_, user)| user.roles.contains(name));
         let users: Vec<_> = users.map(|(name, user)| (name.clone(), user.clone())).collect();
         for (user_name, mut user) in users {
             user.roles.remove(name);
-            self.put_user(&user_name, user, to).expect("a user takes less than before");
+            self.put_user(&user_name, user, sink).expect("a smaller row is never rejected");
         }
         Ok(true)
     }
@@ -150,8 +162,8 @@ impl Auth {
         &mut self,
         name: &Bytes,
         permission: Option<Permission>,
-        to: &mut To<'_>,
-    ) -> RevisionMoves {
+        sink: &mut RowSink<'_>,
+    ) -> ChangeResult {
         let permission = permission.ok_or(RequestError::PermissionNotGiven)?;
         if !permission.is_valid() {
             return Err(RequestError::InvalidAuthChange);
@@ -162,19 +174,19 @@ impl Auth {
             key: Bytes::copy_from_slice(&permission.key),
             range_end: Bytes::copy_from_slice(&permission.range_end),
         });
-        self.put_role(name, role, to)
+        self.put_role(name, role, sink)
     }
 
     fn revoke_permission(
         &mut self,
         name: &Bytes,
         range: (Bytes, Bytes),
-        to: &mut To<'_>,
-    ) -> RevisionMoves {
+        sink: &mut RowSink<'_>,
+    ) -> ChangeResult {
         let mut role = self.roles.get(name).cloned().ok_or(RequestError::RoleNotFound)?;
         role.permissions.remove(&range).ok_or(RequestError::PermissionNotGranted)?;
         role.merge();
-        self.put_role(name, role, to)
+        self.put_role(name, role, sink)
     }
 
     fn user(&self, name: &Bytes) -> Result<User, RequestError> {
@@ -186,20 +198,20 @@ impl Auth {
         if self.status.enabled && is_root { Err(RequestError::InvalidAuthChange) } else { Ok(()) }
     }
 
-    fn put_user(&mut self, name: &Bytes, user: User, to: &mut To<'_>) -> RevisionMoves {
+    fn put_user(&mut self, name: &Bytes, user: User, sink: &mut RowSink<'_>) -> ChangeResult {
         let before = self.users.get(name).map(User::encode);
         let (key, row) = (user_key(name), user.encode());
         self.check_size(&key, before.as_ref(), &row)?;
-        self.put(to.index, key.clone(), before.as_ref(), row, to.overlay);
+        self.put(sink.index, key.clone(), before.as_ref(), row, sink.overlay);
         self.users.insert(key.slice(1..), user);
         Ok(true)
     }
 
-    fn put_role(&mut self, name: &Bytes, role: Role, to: &mut To<'_>) -> RevisionMoves {
+    fn put_role(&mut self, name: &Bytes, role: Role, sink: &mut RowSink<'_>) -> ChangeResult {
         let before = self.roles.get(name).map(Role::encode);
         let (key, row) = (role_key(name), role.encode());
         self.check_size(&key, before.as_ref(), &row)?;
-        self.put(to.index, key.clone(), before.as_ref(), row, to.overlay);
+        self.put(sink.index, key.clone(), before.as_ref(), row, sink.overlay);
         self.roles.insert(key.slice(1..), role);
         Ok(true)
     }
@@ -214,8 +226,8 @@ impl Auth {
         let size_bytes = key.len() + row.len();
         let all = self.size_bytes - before + size_bytes;
         // A change that shrinks a row is never rejected.
-        let is_more = before < size_bytes;
-        match is_more && (ROW_SIZE_BYTES_MAX < size_bytes || AUTH_SIZE_BYTES_MAX < all) {
+        let is_growing = before < size_bytes;
+        match is_growing && (ROW_SIZE_BYTES_MAX < size_bytes || AUTH_SIZE_BYTES_MAX < all) {
             true => Err(RequestError::AuthFull),
             false => Ok(()),
         }
@@ -223,7 +235,7 @@ impl Auth {
 }
 
 /// Whether a change increments the auth revision.
-type RevisionMoves = Result<bool, RequestError>;
+type ChangeResult = Result<bool, RequestError>;
 
 impl Role {
     pub(super) fn permissions(&self) -> impl Iterator<Item = Permission> {

@@ -80,7 +80,7 @@ impl Permission {
     }
 
     pub(super) fn encode(&self, writer: &mut Writer) {
-        let kind = u8::try_from(self.kind.number()).expect("there are three");
+        let kind = u8::try_from(self.kind.number()).expect("the number is at most 2");
         writer.u8(kind).bytes(&self.key).bytes(&self.range_end);
     }
 

@@ -144,22 +144,22 @@ impl Auth {
         row: Bytes,
         to: &mut Overlay,
     ) {
-        self.forget(&key, before);
-        self.account(&key, &row);
+        self.remove_from_totals(&key, before);
+        self.add_to_totals(&key, &row);
         to.put(index, TableId::Auth, key, row);
     }
 
     fn delete(&mut self, index: Index, key: Bytes, before: &Bytes, to: &mut Overlay) {
-        self.forget(&key, Some(before));
+        self.remove_from_totals(&key, Some(before));
         to.delete(index, TableId::Auth, key);
     }
 
-    fn account(&mut self, key: &[u8], row: &[u8]) {
+    fn add_to_totals(&mut self, key: &[u8], row: &[u8]) {
         self.size_bytes += key.len() + row.len();
         self.digest = self.digest.wrapping_add(digest(key, row));
     }
 
-    fn forget(&mut self, key: &[u8], row: Option<&Bytes>) {
+    fn remove_from_totals(&mut self, key: &[u8], row: Option<&Bytes>) {
         if let Some(row) = row {
             self.size_bytes -= key.len() + row.len();
             self.digest = self.digest.wrapping_sub(digest(key, row));
@@ -175,7 +175,7 @@ impl Auth {
             rows::Row::User(name, user) => drop(self.users.insert(name, user)),
             rows::Row::Role(name, role) => drop(self.roles.insert(name, role)),
         }
-        self.account(key, row);
+        self.add_to_totals(key, row);
         Ok(())
     }
 }

@@ -81,7 +81,7 @@ impl AccessCheck<'_> {
                 self.logged_in()?;
                 self.lease(Access::Write, *lease)
             }
-            // Only a leader asks for these, and no client can.
+            // Only the leader proposes these. `set_time` rejects them from clients.
             Request::TendLeases { .. } | Request::RaiseVersion { .. } | Request::SetLimits(_) => {
                 Ok(())
             }
@@ -119,7 +119,7 @@ impl AccessCheck<'_> {
                 self.logged_in()?;
                 self.lease(Access::Write, *lease)
             }
-            Query::OnBehalfOf { .. } => unreachable!("it was taken apart"),
+            Query::OnBehalfOf { .. } => unreachable!("the cursor has unwrapped the query"),
         }
     }
 
@@ -130,7 +130,7 @@ impl AccessCheck<'_> {
             {
                 Ok(())
             }
-            judged => judged,
+            result => result,
         };
         match query {
             AuthQuery::Status => Ok(()),

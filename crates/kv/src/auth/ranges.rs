@@ -61,7 +61,7 @@ pub(super) fn cover<'a>(reach: impl Fn(&[u8]) -> Option<End<'a>>, span: &Span<'_
             None => return false,
             Some(reached) if wanted <= reached => return true,
             Some(End::Before(end)) => at = end,
-            Some(End::Open) => unreachable!("nothing is wanted beyond the last key"),
+            Some(End::Open) => unreachable!("an open end covers every span"),
         }
     }
 }

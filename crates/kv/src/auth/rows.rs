@@ -78,9 +78,9 @@ impl Role {
 
 pub(super) fn decode(key: &[u8], row: &[u8]) -> Result<Row, DecodeError> {
     let mut reader = Reader::new(Bytes::copy_from_slice(row));
-    let version = reader.u8("version of a row")?;
+    let version = reader.u8("auth row version")?;
     if version != VERSION {
-        return Err(DecodeError::Unknown { what: "version of a row", value: version.into() });
+        return Err(DecodeError::Unknown { what: "auth row version", value: version.into() });
     }
     let (kind, name) = key.split_first().unwrap_or((&0, &[]));
     let name = Bytes::copy_from_slice(name);
@@ -92,7 +92,7 @@ pub(super) fn decode(key: &[u8], row: &[u8]) -> Result<Row, DecodeError> {
         }
         USER => Row::User(name, User::decode(&mut reader)?),
         ROLE => Row::Role(name, Role::decode(&mut reader)?),
-        other => return Err(DecodeError::Unknown { what: "kind of a row", value: other.into() }),
+        other => return Err(DecodeError::Unknown { what: "auth row kind", value: other.into() }),
     };
     reader.finish()?;
     Ok(row)

@@ -57,7 +57,7 @@ fn deleted(applied: Option<Applied>) -> (i64, usize) {
 /// A large deletion takes several slices, and readers see all keys until the last one. Keep-alives
 /// proceed in the meantime.
 #[test]
-fn a_large_deletion_is_done_in_slices() {
+fn large_delete_is_sliced_and_atomic() {
     let mut machine = filled();
     let queries = [Query::Range(range_all()), Query::HashKv { revision: Revision(0) }];
     let before = queries.clone().map(|query| machine.query(&query));
@@ -67,7 +67,7 @@ fn a_large_deletion_is_done_in_slices() {
     let (applied, count) = machine.apply_in_slices(&entry, 16 << 10, |machine| {
         assert!(machine.kv.can_read(&keep_alive));
         assert_eq!(queries.clone().map(|query| machine.query(&query)), before);
-        assert_eq!(machine.checkpoint(usize::MAX), queued, "half an entry is in no checkpoint");
+        assert_eq!(machine.checkpoint(usize::MAX), queued, "a partial entry was queued");
     });
     assert_eq!(deleted(applied), (KEY_COUNT as i64, 0));
     assert!((5..20).contains(&count), "{count} slices");
@@ -75,9 +75,8 @@ fn a_large_deletion_is_done_in_slices() {
     assert_eq!(range.count, 0);
 }
 
-/// Reading the deleted pairs counts against the budget.
 #[test]
-fn reading_what_is_deleted_takes_more_slices() {
+fn reading_previous_pairs_counts_against_the_budget() {
     let mut machine = filled();
     let entry = next(&machine, Request::DeleteRange(delete_all(true)));
     let (applied, count) = machine.apply_in_slices(&entry, 16 << 10, |_| ());
@@ -88,7 +87,7 @@ fn reading_what_is_deleted_takes_more_slices() {
 /// A transaction's counts, comparisons and deletes are sliced too, as are many operations that
 /// match nothing.
 #[test]
-fn a_transaction_of_many_ranges_is_done_in_slices() {
+fn transaction_with_many_ranges_is_sliced() {
     let mut machine = filled();
     let count_all = RangeRequest { count_only: true, ..range_all() };
     let ranges = (0..64).map(|_| RequestOp::Range(count_all.clone()));
@@ -137,11 +136,11 @@ fn only_old_revisions_wait_for_a_compaction() {
 
 /// An interrupted entry leaves no trace and is reapplied to the checkpointed state.
 #[test]
-fn a_crash_in_an_entry_begins_it_anew() {
+fn crash_during_an_entry_reapplies_it() {
     let mut machine = filled();
-    let mut unhurt = machine.clone();
+    let mut uninterrupted = machine.clone();
     let entry = next(&machine, Request::DeleteRange(delete_all(true)));
-    let (expected, _) = unhurt.apply_in_slices(&entry, usize::MAX, |_| ());
+    let (expected, _) = uninterrupted.apply_in_slices(&entry, usize::MAX, |_| ());
     for slices in 1..20 {
         for _ in 0..slices {
             let mut budget = WorkBudget::of_bytes(1 << 10);
@@ -157,6 +156,6 @@ fn a_crash_in_an_entry_begins_it_anew() {
     }
     let (applied, _) = machine.apply_in_slices(&entry, 1 << 10, |_| ());
     assert_eq!(applied, expected);
-    assert_eq!(machine.kv.state_hash(), unhurt.kv.state_hash());
+    assert_eq!(machine.kv.state_hash(), uninterrupted.kv.state_hash());
     assert_eq!(machine.kv.applied().index, Index(KEY_COUNT as u64 + 1));
 }

@@ -87,9 +87,8 @@ fn identity(machine: &Machine, user: &str) -> Requester {
     Requester { user: text(user), auth_revision: machine.kv.auth_status().revision }
 }
 
-/// Before `VERSION_AUTH`, an auth change is an undecodable command.
 #[test]
-fn older_clusters_have_no_users() {
+fn auth_changes_are_undecodable_before_version_5() {
     let mut machine = Machine::default();
     assert_eq!(add_user(&mut machine, "root"), Err(RequestError::Undecodable));
     assert_eq!(machine.kv.auth_status(), AuthStatus { enabled: false, revision: 1 });
@@ -106,10 +105,10 @@ fn changes_follow_etcds_rules() {
     assert_eq!(enable(machine), Err(RequestError::RootRoleMissing));
     assert_eq!(grant_role(machine, "x", "y"), Err(RequestError::UserNotFound));
     assert_eq!(grant_role(machine, "root", "y"), Err(RequestError::RoleNotFound));
-    assert_eq!(grant_role(machine, "root", "root"), Ok(()), "that role need not be there");
+    assert_eq!(grant_role(machine, "root", "root"), Ok(()), "the root role need not exist");
     let revision = machine.kv.auth_status().revision;
     assert_eq!(grant_role(machine, "root", "root"), Ok(()));
-    assert_eq!(machine.kv.auth_status().revision, revision, "nothing has changed");
+    assert_eq!(machine.kv.auth_status().revision, revision, "a repeated grant is a no-op");
     assert_eq!(add_role(machine, ""), Err(RequestError::RoleEmpty));
     assert_eq!(add_role(machine, "r"), Ok(()));
     assert_eq!(add_role(machine, "r"), Err(RequestError::RoleExists));
@@ -150,7 +149,7 @@ fn changes_follow_etcds_rules() {
 /// A deleted role is revoked from all users, and a grant replaces the existing permission for the
 /// same range.
 #[test]
-fn roles_change_for_everybody() {
+fn role_changes_apply_to_their_users() {
     let machine = &mut machine_with_users();
     let names = |machine: &Machine, query| {
         let query =
@@ -165,7 +164,7 @@ fn roles_change_for_everybody() {
     let by = identity(machine, "u");
     let put = Request::Put(PutRequest { key: text("a1"), ..PutRequest::default() });
     let denied = machine.request_by(by, None, put).result;
-    assert_eq!(denied, Err(RequestError::PermissionDenied), "it may only be read now");
+    assert_eq!(denied, Err(RequestError::PermissionDenied), "the permission is now read-only");
     change(machine, AuthRequest::DeleteRole { name: text("r") }).unwrap();
     assert_eq!(names(machine, AuthQuery::User { name: text("u") }), [""; 0]);
     assert_eq!(names(machine, AuthQuery::Roles), ["root"]);
@@ -175,7 +174,7 @@ fn roles_change_for_everybody() {
 
 /// Checks each kind of request as `u`, as an anonymous client and as the server.
 #[test]
-fn every_entry_is_judged() {
+fn every_request_kind_is_authorized() {
     let range = |key: &str, end: &str| RangeRequest {
         key: text(key),
         range_end: text(end),
@@ -240,7 +239,7 @@ fn every_entry_is_judged() {
 
 /// Reads and watchers are authorized by the same rules.
 #[test]
-fn every_query_is_judged() {
+fn every_query_kind_is_authorized() {
     let machine = &machine_with_users();
     let range = |key: &str, end: &str| {
         let (key, range_end) = (text(key), text(end));
@@ -298,7 +297,7 @@ fn every_query_is_judged() {
 /// A request with an old auth revision is rejected. The session does not store the rejection, so
 /// the operation can be retried.
 #[test]
-fn old_revisions_are_refused_and_not_kept() {
+fn stale_auth_revision_is_rejected_but_retryable() {
     let machine = &mut machine_with_users();
     let old = identity(machine, "u");
     let opened = machine.request_by(old.clone(), None, Request::OpenSession { ttl_ms: 0 }).result;
@@ -306,16 +305,16 @@ fn old_revisions_are_refused_and_not_kept() {
     let session = Some(SessionOp { client, op: OpId(1), acked: OpId(0) });
     let put = Request::Put(PutRequest { key: text("a"), ..PutRequest::default() });
     add_role(machine, "other").unwrap();
-    let refused = machine.request_by(old, session, put.clone());
-    assert_eq!(refused.result, Err(RequestError::AuthRevisionOld));
+    let rejected = machine.request_by(old, session, put.clone());
+    assert_eq!(rejected.result, Err(RequestError::AuthRevisionOld));
     let now = identity(machine, "u");
     let done = machine.request_by(now.clone(), session, put.clone());
     assert!(done.result.is_ok() && !done.duplicate);
     assert!(machine.request_by(now, session, put.clone()).duplicate);
     // No other user may access the session's results.
     for by in [identity(machine, "nobody"), Requester::server(), Requester::default()] {
-        let refused = machine.request_by(by, session, put.clone()).result;
-        assert_eq!(refused, Err(RequestError::SessionUnknown));
+        let rejected = machine.request_by(by, session, put.clone()).result;
+        assert_eq!(rejected, Err(RequestError::SessionUnknown));
     }
     while machine.write_checkpoint(1) {}
     machine.crash();
@@ -324,7 +323,7 @@ fn old_revisions_are_refused_and_not_kept() {
 /// A session opened before authentication was enabled is unusable afterwards, even by an anonymous
 /// client.
 #[test]
-fn older_sessions_end_with_authentication() {
+fn enabling_auth_invalidates_existing_sessions() {
     let machine = &mut new_machine();
     let opened = machine.request(Request::OpenSession { ttl_ms: 0 }).result;
     let Ok(Response::SessionOpened { client, .. }) = opened else { panic!("{opened:?}") };
@@ -336,14 +335,14 @@ fn older_sessions_end_with_authentication() {
     grant_role(machine, "root", "root").unwrap();
     enable(machine).unwrap();
     for by in [Requester::default(), Requester::server()] {
-        let refused = machine.request_by(by, session, put.clone()).result;
-        assert_eq!(refused, Err(RequestError::SessionUnknown));
+        let rejected = machine.request_by(by, session, put.clone()).result;
+        assert_eq!(rejected, Err(RequestError::SessionUnknown));
     }
 }
 
 /// Auth requests round-trip through their encoding, and redaction leaves no name or hash.
 #[test]
-fn everything_about_users_round_trips() {
+fn auth_messages_round_trip() {
     let name = || text("secret");
     let password = Password { hash: name(), none: true };
     let permission = Some(permission(PermissionKind::Write, "secret", "secret1"));
@@ -393,7 +392,7 @@ fn everything_about_users_round_trips() {
 
 /// The size of users and roles is bounded, and a change that frees space is never rejected.
 #[test]
-fn a_role_cannot_grow_without_end() {
+fn role_size_is_bounded() {
     let machine = &mut new_machine();
     add_role(machine, "r").unwrap();
     let key = |number: u8| "k".repeat(400_000) + &number.to_string();
@@ -412,9 +411,8 @@ fn span() -> impl Strategy<Value = (String, String)> {
     ("[abc]{1,2}", end)
 }
 
-/// A read that restarts after a compaction is authorized again.
 #[test]
-fn a_read_that_begins_anew_needs_its_right_again() {
+fn read_restarted_by_compaction_is_authorized_again() {
     let machine = &mut machine_with_users();
     let put = |machine: &mut Machine, key| {
         let put = PutRequest { key: text(key), ..PutRequest::default() };
@@ -427,7 +425,7 @@ fn a_read_that_begins_anew_needs_its_right_again() {
     let read = |machine: &Machine, reading: &mut Reading| {
         machine.kv.read_within(&machine.memory, reading, &mut WorkBudget::of_bytes(1)).unwrap()
     };
-    assert_eq!(read(machine, &mut reading), None, "there is more to read");
+    assert_eq!(read(machine, &mut reading), None, "the read is unfinished");
     revoke(machine, "r", "a", "b").unwrap();
     let revision = put(machine, "x").revision();
     let compact = Request::Compact(CompactRequest { revision, physical: false });
@@ -437,7 +435,7 @@ fn a_read_that_begins_anew_needs_its_right_again() {
 
 /// Backups from older versions of etcd can contain permissions for empty ranges.
 #[test]
-fn a_restored_permission_for_no_key_hides_no_other() {
+fn restored_empty_range_does_not_hide_other_permissions() {
     let machine = &mut machine_with_users();
     while machine.write_checkpoint(usize::MAX) {}
     let mut accounts = Accounts::read(&machine.memory).unwrap();
@@ -482,7 +480,7 @@ proptest! {
 
     /// A range is readable if each of its keys is covered by a permission of some role.
     #[test]
-    fn ranges_are_allowed_as_a_naive_model_says(
+    fn range_permissions_match_a_naive_model(
         permissions in proptest::collection::vec((span(), 0..2_usize, 0..3_i32), 0..6),
         asked in proptest::collection::vec(span(), 1..12),
     ) {

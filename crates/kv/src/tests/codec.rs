@@ -36,7 +36,7 @@ proptest! {
         let payload = command.encode();
         prop_assert_eq!(&Command::decode(payload.clone()).unwrap(), &command);
         if matches!(command.request, Request::RaiseVersion { .. } | Request::TendLeases { .. }) {
-            prop_assert!(set_time(&payload, 99).is_err(), "no client may give it");
+            prop_assert!(set_time(&payload, 99).is_err(), "clients must not send this command");
         } else {
             let stamped = Command::decode(set_time(&payload, 99).unwrap()).unwrap();
             prop_assert_eq!(stamped, Command { time_ms: 99, ..command });
@@ -46,9 +46,8 @@ proptest! {
         }
     }
 
-    /// Decoding arbitrary bytes never panics.
     #[test]
-    fn any_bytes_decode_or_fail(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn decoding_arbitrary_bytes_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         let bytes = Bytes::from(bytes);
         drop((Command::decode(bytes.clone()), set_time(&bytes, 1), decode_result(bytes.clone())));
         drop((RevKey::decode(&bytes), describe(&bytes)));
@@ -59,7 +58,7 @@ proptest! {
 
     /// A corrupted command or query is either rejected or decodes to a value that round-trips.
     #[test]
-    fn damaged_requests_are_refused_or_read(request in random::request()) {
+    fn corrupt_requests_fail_or_round_trip(request in random::request()) {
         let mut question = Writer::new();
         if let Request::Txn(txn) = &request {
             Query::Txn(txn.clone()).encode(&mut question);
@@ -80,7 +79,7 @@ proptest! {
 
     /// Redaction preserves a payload's length and whether it decodes, and commutes with `set_time`.
     #[test]
-    fn redaction_keeps_what_consensus_sees(
+    fn redaction_preserves_length_and_envelope(
         request in random::request(), bytes in proptest::collection::vec(any::<u8>(), 0..200),
     ) {
         for payload in [command(request).encode(), bytes.into()] {
@@ -97,7 +96,7 @@ proptest! {
 
     /// Every member handles a corrupted command in the log identically.
     #[test]
-    fn damaged_commands_are_refused(
+    fn corrupt_commands_apply_deterministically(
         request in random::request(), at in any::<u16>(), bit in 0..8_u8,
     ) {
         let mut payload = command(request).encode().to_vec();
@@ -116,7 +115,7 @@ proptest! {
 
 /// Corrupted session results and events are either rejected or decoded.
 #[test]
-fn damaged_answers_are_refused_or_read() {
+fn corrupt_results_fail_or_round_trip() {
     let pair = KeyValue { key: "k".into(), value: "v".into(), version: 3, ..KeyValue::default() };
     let revision = Revision(7);
     let range = RangeResponse {
@@ -150,9 +149,8 @@ fn damaged_answers_are_refused_or_read() {
     });
 }
 
-/// The bytes that etcd writes for a record.
 #[test]
-fn record_has_etcds_bytes() {
+fn record_encoding_matches_etcd() {
     let kv = KeyValue {
         key: "foo".into(),
         create_revision: Revision(2),
@@ -185,7 +183,7 @@ fn unknown_fields_are_skipped() {
 
 /// Every error round-trips through its encoding and has etcd's message.
 #[test]
-fn refusals_round_trip() {
+fn errors_round_trip() {
     let (client, op) = (ClientId(1), OpId(2));
     let mut with_fields = vec![
         RequestError::OpAcknowledged { client, op },
@@ -198,11 +196,11 @@ fn refusals_round_trip() {
     with_fields.extend(plain);
     assert_eq!(with_fields.len(), 42);
     let mut text = String::new();
-    for refused in with_fields {
+    for rejected in with_fields {
         let mut writer = Writer::new();
-        refused.encode(&mut writer);
-        assert_eq!(RequestError::decode(&mut Reader::new(writer.finish())).unwrap(), refused);
-        text += &format!("{} {refused}\n", refused.code() as u8);
+        rejected.encode(&mut writer);
+        assert_eq!(RequestError::decode(&mut Reader::new(writer.finish())).unwrap(), rejected);
+        text += &format!("{} {rejected}\n", rejected.code() as u8);
     }
     expect![[r#"
         9 kvraft: operation 2 of session 1 was already acknowledged
@@ -243,7 +241,7 @@ fn refusals_round_trip() {
         9 etcdserver: role is not granted to the user
         9 etcdserver: permission is not granted to the role
         7 etcdserver: permission denied
-        8 kvraft: users and roles take too much; delete some, or grant ranges instead of keys
+        8 kvraft: users and roles are too large; delete some, or grant ranges instead of keys
         8 etcdserver: mvcc: database space exceeded
         15 etcdserver: corrupt cluster
         8 kvraft: too many alarms are raised; disarm some
@@ -251,9 +249,8 @@ fn refusals_round_trip() {
     .assert_eq(&text);
 }
 
-/// Transactions are decoded to a bounded depth.
 #[test]
-fn deep_transactions_are_refused() {
+fn deeply_nested_transactions_are_rejected() {
     let mut txn = TxnRequest::default();
     for _ in 0..200 {
         txn = TxnRequest { success: vec![RequestOp::Txn(txn)], ..TxnRequest::default() };
@@ -296,7 +293,7 @@ fn undecodable_command_is_answered() {
 
 /// Configurations survive a restart. No-ops only advance the applied position.
 #[test]
-fn members_are_remembered() {
+fn configuration_survives_restart() {
     let mut machine = Machine::default();
     assert_eq!(machine.entry(EntryKind::Noop, Bytes::new()), None);
     assert_eq!(machine.kv.members(), None);
@@ -308,9 +305,8 @@ fn members_are_remembered() {
     assert_eq!(machine.kv.members(), Some(&members));
 }
 
-/// Human-readable descriptions of commands.
 #[test]
-fn descriptions() {
+fn commands_have_readable_descriptions() {
     let long: &'static [u8] = &[b'x'; 100];
     let txn = TxnRequest {
         compare: vec![Compare {
@@ -378,7 +374,7 @@ fn descriptions_contain_every_key_in_full() {
 
 /// Redaction removes all values and, optionally, all keys, and preserves everything else.
 #[test]
-fn redacted_commands_say_what_was_done() {
+fn redaction_removes_only_client_data() {
     let compare = Compare {
         target: CompareTarget::Value("secret1".into()),
         key: "k1".into(),

@@ -1,4 +1,4 @@
-//! Large responses: their pairs are deferred, and read back unchanged whatever happens meanwhile.
+//! Deferred pairs of large responses are unaffected by later writes and compactions.
 
 use bytes::Bytes;
 use kvraft_base::{ClientId, Damage, Instant, OpId, Revision, TableId};
@@ -64,7 +64,7 @@ fn delete_all(prev_kv: bool) -> Request {
     Request::DeleteRange(DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv })
 }
 
-/// Compacts at a new revision, and lets the table remove all that it may.
+/// Compacts at a new revision, and removes all unpinned records from the table.
 fn compact(machine: &mut Machine) {
     put(machine, "\0".into(), Vec::new());
     let compact = CompactRequest { revision: machine.kv.revision(), physical: false };

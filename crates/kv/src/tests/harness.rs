@@ -1,4 +1,4 @@
-//! A state machine with a table in memory, to which entries are fed one by one.
+//! A state machine with an in-memory table, and shared request builders.
 
 use std::{collections::BTreeMap, ops::ControlFlow};
 
@@ -94,8 +94,8 @@ impl Machine {
         let mut whole = self.kv.clone();
         let applied = whole.apply(&self.memory, &entry).unwrap();
         let (sliced, _) = self.apply_in_slices(&entry, 1, |_| ());
-        assert_eq!(sliced, applied, "an answer does not depend on the slices");
-        assert_eq!(self.kv.state_hash(), whole.state_hash(), "nor does the state");
+        assert_eq!(sliced, applied, "slicing changed the response");
+        assert_eq!(self.kv.state_hash(), whole.state_hash(), "slicing changed the state");
         assert_eq!(self.kv.stats(), whole.stats());
         sliced
     }
@@ -119,7 +119,7 @@ impl Machine {
             assert_eq!((self.kv.state_hash(), self.kv.stats(), self.kv.revision()), before);
             meanwhile(self);
         }
-        unreachable!("an endless loop does not end")
+        unreachable!("the loop exits only by returning")
     }
 
     pub(super) fn query(&self, query: &Query) -> Result<Answer, RequestError> {
@@ -147,7 +147,7 @@ impl Machine {
         let removed = self.removing.next_key(Instant::ZERO, applied.index);
         if let Some(key) = &removed {
             let row = self.memory.0.remove(&(TableId::Records, key.clone()));
-            assert!(row.is_some(), "only what is there is removed");
+            assert!(row.is_some(), "the record to remove is missing");
         }
         has_written || removed.is_some()
     }

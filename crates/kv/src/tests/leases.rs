@@ -7,7 +7,7 @@ use super::script::check;
 /// Revoking a lease deletes its keys at one revision. A key that was overwritten without the lease
 /// remains.
 #[test]
-fn keys_go_with_their_lease() {
+fn revoking_a_lease_deletes_its_keys() {
     check(expect![[r#"
         raise 4
             version=4
@@ -36,7 +36,7 @@ fn keys_go_with_their_lease() {
 
 /// Expiring an unknown lease has no effect, and expiring one without keys creates no revision.
 #[test]
-fn time_is_up() {
+fn expiry_creates_a_revision_only_if_it_deletes_keys() {
     check(expect![[r#"
         raise 4
             version=4
@@ -59,7 +59,6 @@ fn time_is_up() {
     "#]]);
 }
 
-/// Leases and their attached keys survive restarts.
 #[test]
 fn leases_survive_restarts() {
     check(expect![[r#"
@@ -92,7 +91,7 @@ fn leases_survive_restarts() {
 
 /// Before cluster version 4, a lease request is undecodable, as it is for older builds.
 #[test]
-fn older_clusters_have_no_leases() {
+fn lease_requests_are_undecodable_before_version_4() {
     check(expect![[r#"
         grant 1 10
             Internal: kvraft: command cannot be decoded

@@ -139,7 +139,7 @@ impl Model {
         session: Option<SessionOp>,
         request: &Request,
     ) -> (Outcome, bool) {
-        if self.version < 4 && is_of_leases(request) {
+        if self.version < 4 && is_lease_request(request) {
             return (Err(RequestError::Undecodable), false);
         }
         match &mut self.leader_ms {
@@ -220,7 +220,7 @@ impl Model {
             Request::GrantLease { .. }
             | Request::RevokeLease { .. }
             | Request::TendLeases { .. } => self.execute_for_leases(request),
-            Request::Auth(_) => unreachable!("users have tests of their own"),
+            Request::Auth(_) => unreachable!("auth is tested separately"),
             Request::SetLimits(_) | Request::SetAlarm { .. } => unreachable!("tested separately"),
             Request::RaiseVersion { version } => {
                 if self.version < 2 && 2 <= *version {
@@ -291,8 +291,8 @@ impl Model {
     }
 
     fn check_lease(&self, put: &PutRequest) -> Result<(), RequestError> {
-        let is_there = put.lease == 0 || self.leases.contains_key(&put.lease);
-        is_there.then_some(()).ok_or(RequestError::LeaseNotFound)
+        let exists = put.lease == 0 || self.leases.contains_key(&put.lease);
+        exists.then_some(()).ok_or(RequestError::LeaseNotFound)
     }
 
     fn end_leases(&mut self, ended: &[i64]) -> Revision {
@@ -497,7 +497,7 @@ enum Step {
     Range(RangeRequest),
     HashKv(i64),
     Noop,
-    Settle(usize),
+    Checkpoint(usize),
     Crash,
 }
 
@@ -515,7 +515,7 @@ fn step() -> impl Strategy<Value = Step> {
         4 => random::range().prop_map(Step::Range),
         3 => prop_oneof![Just(0), -1..30_i64].prop_map(Step::HashKv),
         1 => Just(Step::Noop),
-        3 => (0..2000_usize).prop_map(Step::Settle),
+        3 => (0..2000_usize).prop_map(Step::Checkpoint),
         2 => Just(Step::Crash),
     ]
 }
@@ -550,7 +550,7 @@ fn run(steps: Vec<Step>) {
                 assert_eq!(answer, model.hash_kv(revision).map(Answer::HashKv));
             }
             Step::Noop => assert_eq!(machine.entry(EntryKind::Noop, Bytes::new()), None),
-            Step::Settle(size_bytes) => {
+            Step::Checkpoint(size_bytes) => {
                 machine.write_checkpoint(size_bytes);
             }
             Step::Crash => machine.crash(),
@@ -559,7 +559,7 @@ fn run(steps: Vec<Step>) {
     checkpoint_all(machine, &model);
 }
 
-fn is_of_leases(request: &Request) -> bool {
+fn is_lease_request(request: &Request) -> bool {
     matches!(
         request,
         Request::GrantLease { .. } | Request::RevokeLease { .. } | Request::TendLeases { .. }
@@ -569,7 +569,7 @@ fn is_of_leases(request: &Request) -> bool {
 /// Asserts that a lease's keys are exactly those whose pairs reference it.
 fn check_keys(machine: &Machine, model: &Model, lease: i64) {
     let Ok(Answer::Lease(answer)) = machine.query(&Query::Lease { lease }) else {
-        panic!("a question about a lease is always answered");
+        panic!("a lease query never fails");
     };
     let named = model.newest().values().filter(|kv| kv.lease == lease).map(|kv| &kv.key);
     assert!(answer.keys.iter().eq(named), "keys of lease {lease}");

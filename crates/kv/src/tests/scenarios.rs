@@ -4,7 +4,6 @@ use expect_test::expect;
 
 use super::script::check;
 
-/// A fresh store is at revision 1, the first write gets 2.
 #[test]
 fn fresh_store_is_at_revision_one() {
     check(expect![[r#"
@@ -48,9 +47,8 @@ fn nothing_changed_keeps_revision() {
     "#]]);
 }
 
-/// Writing the same value again still counts.
 #[test]
-fn same_value_is_a_write() {
+fn putting_the_same_value_creates_a_revision() {
     check(expect![[r#"
         put a 1
             rev=2
@@ -61,9 +59,8 @@ fn same_value_is_a_write() {
     "#]]);
 }
 
-/// A key's version restarts with each generation.
 #[test]
-fn delete_ends_a_generation() {
+fn delete_resets_the_key_version() {
     check(expect![[r#"
         put a 1
             rev=2
@@ -82,7 +79,6 @@ fn delete_ends_a_generation() {
     "#]]);
 }
 
-/// The header has the store's revision, not the requested one.
 #[test]
 fn historical_range_has_current_header() {
     check(expect![[r#"
@@ -99,7 +95,7 @@ fn historical_range_has_current_header() {
 
 /// A put checks the lease before the key. Inside a transaction, it does so from version 6 on.
 #[test]
-fn put_with_lease_is_refused() {
+fn put_with_unknown_lease_is_rejected() {
     check(expect![[r#"
         put a 1 lease=7
             NotFound: etcdserver: requested lease not found
@@ -121,7 +117,7 @@ fn put_with_lease_is_refused() {
 /// An empty end selects one key, "\0" selects all keys from the start on, and an end before the
 /// start selects none.
 #[test]
-fn range_ends() {
+fn range_end_selects_keys_as_in_etcd() {
     check(expect![[r#"
         put a 1
             rev=2
@@ -188,7 +184,7 @@ fn count_ignores_limit_and_filters() {
 /// A target other than the key sorts ascending even without a sort order, but the limit is then
 /// applied in key order first.
 #[test]
-fn sort_orders() {
+fn ranges_are_sorted_as_in_etcd() {
     check(expect![[r#"
         put a 3
             rev=2
@@ -253,9 +249,8 @@ fn compaction_bounds_history() {
     "#]]);
 }
 
-/// Within a transaction a negative revision is checked.
 #[test]
-fn negative_revision_in_transaction() {
+fn negative_revision_is_checked_in_a_transaction() {
     check(expect![[r#"
         put a 1
             rev=2
@@ -279,7 +274,7 @@ fn negative_revision_in_transaction() {
 /// Putting a key twice, or both putting and deleting it, is rejected. The two branches may write
 /// the same key.
 #[test]
-fn duplicate_keys() {
+fn transaction_cannot_write_a_key_twice() {
     check(expect![[r#"
         txn if then ( put a 1 ) ( put a 2 )
             InvalidArgument: etcdserver: duplicate key given in txn request
@@ -306,7 +301,7 @@ fn duplicate_keys() {
 
 /// A nested transaction may delete a key that an earlier sibling wrote, at the same main revision.
 #[test]
-fn sibling_deletes_what_sibling_wrote() {
+fn nested_transaction_can_delete_a_siblings_put() {
     check(expect![[r#"
         txn if then ( txn if then ( put a 1 ) ) ( txn if then ( del a ) )
             rev=2 then (rev=0 then (rev=2)) (rev=0 then (rev=2 deleted=1))
@@ -341,7 +336,7 @@ fn nested_comparisons_see_the_state_before() {
 /// A missing key's fields count as zero, but no value comparison holds for it. A range comparison
 /// must hold for every key.
 #[test]
-fn comparisons() {
+fn comparisons_follow_etcds_rules() {
     check(expect![[r#"
         put a 1
             rev=2
@@ -430,7 +425,6 @@ fn tombstone_at_compaction_stays() {
     "#]]);
 }
 
-/// The revision survives even if no record of it does.
 #[test]
 fn revision_survives_without_records() {
     check(expect![[r#"
@@ -462,7 +456,7 @@ fn revision_survives_without_records() {
 /// A store that was never compacted reports -1, as etcd does. The hash at a past revision equals
 /// the hash computed at that time.
 #[test]
-fn hash_of_the_past_is_that_of_then() {
+fn hash_at_a_past_revision_is_stable() {
     check(expect![[r#"
         hashkv
             rev=1 hash=1084519789 compacted=-1 upto=1

@@ -1,17 +1,17 @@
-//! Scenarios as text: one request a line, and the answers as text.
+//! A text format for test scenarios, with one request per line.
 //!
 //! ```text
 //! put KEY VALUE [prev] [ignore_value] [ignore_lease] [lease=N]
 //! get KEY [END] [limit=N] [rev=N] [sort=TARGET] [asc|desc] [keys] [count]
 //!               [min_mod=N] [max_mod=N] [min_create=N] [max_create=N]
 //! del KEY [END] [prev]
-//! txn if FIELD:KEY[..END](=|!=|<|>)VALUE … then (OP) … else (OP) …     also within an OP
+//! txn if FIELD:KEY[..END](=|!=|<|>)VALUE … then (OP) … else (OP) …     can be nested
 //! compact N | hashkv [N] | open TTL_MS | close CLIENT | raise VERSION
 //! grant LEASE TTL | revoke LEASE | expire LEASE … | lease LEASE | leases
 //! time MS | term N | checkpoint | crash | stats
 //! @CLIENT/OP/ACKED REQUEST
 //! ```
-//! `''` is the empty string, `\0` the zero byte. `read` before a txn asks it as a query.
+//! `''` is the empty string, `\0` the zero byte. `read` before a txn runs it as a query.
 
 use std::fmt::Write as _;
 
@@ -89,13 +89,13 @@ fn query(machine: &Machine, query: &Query) -> String {
         Answer::Lease(LeaseAnswer { ttl_s, keys, .. }) => format!("ttl={ttl_s:?} keys={keys:?}"),
         Answer::Leases { leases, .. } => format!("{leases:?}"),
         Answer::Auth { .. } | Answer::Metadata(_) | Answer::Allowed { .. } => {
-            unreachable!("no script asks for users")
+            unreachable!("scripts have no auth queries")
         }
     }))
 }
 
 fn show(result: Result<String, RequestError>) -> String {
-    result.unwrap_or_else(|refused| format!("{:?}: {refused}", refused.code()))
+    result.unwrap_or_else(|rejected| format!("{:?}: {rejected}", rejected.code()))
 }
 
 fn show_stats(stats: Stats) -> String {

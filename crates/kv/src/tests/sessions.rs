@@ -44,7 +44,7 @@ fn retry_gets_the_first_result() {
 /// A rejection is stored like any result: a retry returns it even if the operation would now
 /// succeed.
 #[test]
-fn refusals_are_kept() {
+fn retry_returns_the_stored_rejection() {
     check(expect![[r#"
         open 0
             client=1
@@ -63,7 +63,7 @@ fn refusals_are_kept() {
 
 /// An unknown, closed or expired session is rejected and never revived.
 #[test]
-fn sessions_do_not_come_back() {
+fn ended_sessions_are_never_revived() {
     check(expect![[r#"
         @9/1/0 put a 1
             FailedPrecondition: kvraft: session unknown or expired
@@ -134,7 +134,7 @@ fn put(key: &str, prev_kv: bool) -> Request {
 /// A full window rejects new operations without executing them, still answers retries, and drains
 /// on acknowledgement.
 #[test]
-fn full_window_refuses() {
+fn full_window_rejects_new_operations() {
     let mut machine = Machine::default();
     machine.request(put("k", false));
     machine.request(Request::OpenSession { ttl_ms: 0 });

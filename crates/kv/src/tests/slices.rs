@@ -119,18 +119,18 @@ fn read(
         assert!(count < 10_000, "a slice makes progress: {query:?}");
         meanwhile(machine, count);
     }
-    unreachable!("an endless loop does not end")
+    unreachable!("the loop exits only by returning")
 }
 
 #[test]
-fn a_sliced_query_answers_as_a_whole_one() {
+fn sliced_query_matches_unsliced_query() {
     let mut machine = filled();
     for query in queries() {
         let whole = machine.query(&query);
         let (sliced, slices) = read(&mut machine, &query, |_, _| ());
         assert_eq!(sliced, whole, "{query:?}");
         if query == Query::Range(all()) {
-            assert!(40 <= slices, "a slice is a step: {slices}");
+            assert!(40 <= slices, "only {slices} slices");
         }
     }
 }
@@ -156,7 +156,7 @@ fn a_sliced_query_sees_one_revision() {
 
 /// A compaction during a query restarts it, so the response reflects the current state.
 #[test]
-fn a_compaction_makes_a_query_begin_again() {
+fn compaction_restarts_a_query() {
     for query in queries() {
         let mut machine = filled();
         let (sliced, slices) = read(&mut machine, &query, |machine, count| {
@@ -169,7 +169,7 @@ fn a_compaction_makes_a_query_begin_again() {
         });
         let after = machine.query(&query);
         // An unfinished query that was reading at the newest revision restarts.
-        let began_again = match &query {
+        let has_restarted = match &query {
             Query::Range(range) => range.revision == Revision(0),
             Query::Txn(txn) => txn.success.len() < 5,
             Query::HashKv { .. }
@@ -180,9 +180,9 @@ fn a_compaction_makes_a_query_begin_again() {
             | Query::Auth(_)
             | Query::CheckAccess(_)
             | Query::OnBehalfOf { .. } => true,
-            Query::RangePage(_) | Query::Pairs(_) => unreachable!("it is not among them"),
+            Query::RangePage(_) | Query::Pairs(_) => unreachable!("not one of the test queries"),
         };
-        if 3 <= slices && began_again {
+        if 3 <= slices && has_restarted {
             assert_eq!(sliced, after, "{query:?}");
         }
         if query == (Query::HashKv { revision: Revision(30) }) {
@@ -218,7 +218,7 @@ fn a_huge_response_is_deferred_unless_it_is_sorted_by_value() {
     let delete = DeleteRangeRequest { key: zero.clone(), range_end: zero, prev_kv: true };
     let applied = machine.request(Request::DeleteRange(delete.clone()));
     assert_eq!(applied.result, Err(RequestError::AnswerTooLarge));
-    assert_eq!(machine.kv.revision(), before, "nothing was changed");
+    assert_eq!(machine.kv.revision(), before, "a rejected request changed the store");
     let part = RangeRequest { limit: 100, ..all() };
     let (answer, _) = read(&mut machine, &Query::Range(part), |_, _| ());
     assert!(answer.is_ok());
@@ -244,7 +244,7 @@ fn a_huge_response_is_deferred_unless_it_is_sorted_by_value() {
 /// A page of a stream stays within the size that clients accept, however small the stream's first
 /// keys were.
 #[test]
-fn a_part_is_bounded_in_bytes() {
+fn range_page_is_bounded_in_bytes() {
     let mut machine = Machine::default();
     for n in 0..4 {
         machine.request(put(n, "v".repeat(1 << 20)));
@@ -261,9 +261,9 @@ fn a_part_is_bounded_in_bytes() {
 }
 
 /// A table that records which rows are read.
-struct Noting<'a>(&'a Memory, RefCell<Vec<Bytes>>);
+struct RecordingTable<'a>(&'a Memory, RefCell<Vec<Bytes>>);
 
-impl Records for Noting<'_> {
+impl Records for RecordingTable<'_> {
     fn read(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, Damage> {
         self.1.borrow_mut().push(Bytes::copy_from_slice(key));
         self.0.read(table, key)
@@ -281,7 +281,7 @@ impl Records for Noting<'_> {
 }
 
 #[test]
-fn the_upcoming_records_are_those_that_the_next_slice_reads() {
+fn upcoming_records_predict_the_next_slice() {
     let mut machine = filled();
     while machine.write_checkpoint(usize::MAX) {}
     let slice = || WorkBudget::of_bytes(30_000);
@@ -297,7 +297,7 @@ fn the_upcoming_records_are_those_that_the_next_slice_reads() {
         while !is_done {
             let mut upcoming = Vec::new();
             machine.kv.upcoming_records(&reading, &mut slice(), &mut upcoming);
-            let table = Noting(&machine.memory, RefCell::default());
+            let table = RecordingTable(&machine.memory, RefCell::default());
             let answer = machine.kv.read_within(&table, &mut reading, &mut slice()).unwrap();
             let read = table.1.into_inner();
             // The forecast ignores a pair's size in memory, so it may list one extra record.

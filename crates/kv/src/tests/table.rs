@@ -46,7 +46,7 @@ fn checkpoints_are_whole_entries() {
     assert_eq!(first.ops.iter().filter(marks).count(), 1);
     let all = machine.checkpoint(usize::MAX).unwrap();
     assert_eq!(all.applied, machine.kv.applied());
-    assert_eq!(all.ops.len(), 5 + 2, "five records and two rows of single values");
+    assert_eq!(all.ops.len(), 5 + 2, "five records and two meta rows");
     assert!(machine.write_checkpoint(1));
     assert_eq!(machine.checkpoint(1).unwrap().applied.index.0, 2);
     while machine.write_checkpoint(1) {}
@@ -69,7 +69,7 @@ fn compacted_records_are_masked() {
 
 /// A row that a later entry deleted stays masked when the entry that wrote it is checkpointed.
 #[test]
-fn settling_a_write_does_not_undo_a_later_delete() {
+fn checkpointing_a_write_does_not_undo_a_later_delete() {
     let mut machine = filled();
     let compact = CompactRequest { revision: Revision(6), physical: false };
     machine.request(Request::Compact(compact));
@@ -95,7 +95,6 @@ fn missing_and_wrong_records_are_damage() {
     assert!(matches!(query(&memory), Err(Damage::Lost { .. })));
 }
 
-/// A session result that is missing from the table is damage too.
 #[test]
 fn missing_result_is_damage() {
     let mut machine = Machine::default();
@@ -122,7 +121,7 @@ fn missing_result_is_damage() {
 
 /// A table with inconsistent rows fails to load, and no row makes loading panic.
 #[test]
-fn contradicting_tables_are_damage() {
+fn inconsistent_tables_fail_to_load() {
     let mut machine = filled();
     machine.request(Request::OpenSession { ttl_ms: 0 });
     while machine.write_checkpoint(usize::MAX) {}
@@ -140,7 +139,7 @@ fn contradicting_tables_are_damage() {
             drop(Kv::load(&memory, Versions::OF_BUILD));
         }
         memory.0.insert(place.clone(), Bytes::from_static(b"\xff"));
-        assert!(Kv::load(&memory, Versions::OF_BUILD).is_err(), "{place:?} is nonsense");
+        assert!(Kv::load(&memory, Versions::OF_BUILD).is_err(), "{place:?} is garbage");
     }
     let mut memory = machine.memory.clone();
     let future = RevKey { main: 99, sub: 0, tombstone: true }.encode();
@@ -152,9 +151,8 @@ fn contradicting_tables_are_damage() {
     assert!(Kv::load(&memory, Versions::OF_BUILD).is_err());
 }
 
-/// An empty table is a fresh store.
 #[test]
-fn empty_table_is_fresh() {
+fn empty_table_loads_as_a_new_store() {
     let kv = Kv::load(&Memory::default(), Versions::OF_BUILD).unwrap();
     assert_eq!(kv.state_hash(), Kv::new().state_hash());
     assert_eq!(kv.revision(), Revision(1));
@@ -163,7 +161,7 @@ fn empty_table_is_fresh() {
 /// A foreign state is either rejected or usable. A restored backup can contain rows with valid
 /// checksums that kvraft never wrote.
 #[test]
-fn damaged_states_are_refused_or_served() {
+fn corrupt_states_are_rejected_or_usable() {
     let mut machine = Machine::default();
     machine.request(Request::RaiseVersion { version: VERSION_AUTH });
     machine.request(Request::GrantLease { lease: 7, ttl_s: 60 });
@@ -191,8 +189,8 @@ fn damaged_states_are_refused_or_served() {
     let is_record = |place: &&(TableId, Bytes)| place.0 == TableId::Records;
     let record = places.iter().find(is_record).unwrap();
     let newest = KeyValue::decode(machine.memory.0[record].clone()).unwrap();
-    let often_written = KeyValue { version: i64::MAX, ..newest };
-    machine.memory.0.insert(record.clone(), often_written.encode());
+    let max_version = KeyValue { version: i64::MAX, ..newest };
+    machine.memory.0.insert(record.clone(), max_version.encode());
     serve(&machine.memory).unwrap();
 }
 

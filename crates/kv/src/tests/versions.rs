@@ -101,9 +101,8 @@ fn only_time_within_a_term_counts_in_version_two() {
     "#]]);
 }
 
-/// The version never decreases, and survives a restart.
 #[test]
-fn version_never_goes_down() {
+fn version_never_decreases_and_survives_restart() {
     check(expect![[r#"
         raise 1
             version=1
@@ -133,9 +132,9 @@ fn raise_to_an_unknown_version_is_not_applied() {
     let before = machine.kv.state_hash();
     let error = machine.kv.apply(&machine.memory, &raise(1, 2)).unwrap_err();
     assert!(matches!(error, StateError::Unsupported(_)));
-    let said = "the cluster has version 2, and this build knows versions 1 to 1: install a build \
-                that knows it";
-    assert_eq!(error.to_string(), said);
+    let expected = "the cluster has version 2, but this build supports versions 1 to 1; install a build \
+         that supports it";
+    assert_eq!(error.to_string(), expected);
     assert_eq!(machine.kv.state_hash(), before);
     assert!(machine.kv.apply(&machine.memory, &raise(1, 1)).is_ok());
 }
@@ -143,20 +142,20 @@ fn raise_to_an_unknown_version_is_not_applied() {
 /// A table with an unsupported version is rejected with that version instead of as damage, whatever
 /// follows the row's common prefix.
 #[test]
-fn table_of_an_unknown_version_is_refused() {
+fn table_with_an_unsupported_version_is_rejected() {
     let mut machine = Machine::default();
     machine.request(Request::RaiseVersion { version: 2 });
     while machine.write_checkpoint(usize::MAX) {}
     assert!(Kv::load(&machine.memory, Versions::OF_BUILD).is_ok());
-    let refused = Kv::load(&machine.memory, OLD).unwrap_err();
-    assert!(matches!(refused, StateError::Unsupported(_)), "{refused}");
+    let rejected = Kv::load(&machine.memory, OLD).unwrap_err();
+    assert!(matches!(rejected, StateError::Unsupported(_)), "{rejected}");
     let place = (TableId::Meta, Bytes::from_static(META_STATE));
     let mut row = machine.memory.0[&place].to_vec();
     (row[0], row[25]) = (9, 77);
     row.push(0);
     machine.memory.0.insert(place, row.into());
-    let refused = Kv::load(&machine.memory, Versions::OF_BUILD).unwrap_err();
-    let said = "the cluster has version 77, and this build knows versions 1 to 7: install a build \
-                that knows it";
-    assert_eq!(refused.to_string(), said);
+    let rejected = Kv::load(&machine.memory, Versions::OF_BUILD).unwrap_err();
+    let expected = "the cluster has version 77, but this build supports versions 1 to 7; install a build \
+         that supports it";
+    assert_eq!(rejected.to_string(), expected);
 }

@@ -112,7 +112,7 @@ impl Run {
         }
         let events = decode_events(&response.events).unwrap();
         if let Some(first) = events.first() {
-            assert!(client.upto < first.kv.mod_revision.0, "no step back, no half revision");
+            assert!(client.upto < first.kv.mod_revision.0, "a revision was repeated or split");
             client.upto = response.revision;
         }
         assert!(events.iter().all(|event| event.kv.mod_revision.0 <= client.upto));
@@ -183,9 +183,9 @@ impl Run {
 enum Step {
     Request(Request),
     Watch(WatchRequest),
-    Settle(usize),
+    Checkpoint(usize),
     Slow,
-    Take,
+    RowDecoder,
 }
 
 fn watch() -> impl Strategy<Value = WatchRequest> {
@@ -208,9 +208,9 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         10 => random::request().prop_map(Step::Request),
         3 => watch().prop_map(Step::Watch),
-        2 => (0..2000_usize).prop_map(Step::Settle),
+        2 => (0..2000_usize).prop_map(Step::Checkpoint),
         1 => Just(Step::Slow),
-        1 => Just(Step::Take),
+        1 => Just(Step::RowDecoder),
     ]
 }
 
@@ -244,11 +244,11 @@ fn run(steps: Vec<Step>, slice_size_bytes: usize) {
                 run.step(Vec::new(), slice_size_bytes);
             }
             Step::Watch(request) => run.watch(request, slice_size_bytes),
-            Step::Settle(size_bytes) => {
+            Step::Checkpoint(size_bytes) => {
                 run.machine.write_checkpoint(size_bytes);
             }
             Step::Slow => run.is_slow = true,
-            Step::Take => run.take_all(slice_size_bytes),
+            Step::RowDecoder => run.take_all(slice_size_bytes),
         }
     }
     run.take_all(slice_size_bytes);
@@ -334,9 +334,9 @@ fn watched_keys_are_bounded_in_bytes() {
         let (mut inbox, mut out) = (inputs, Vec::new());
         inbox.push(create);
         watching.step(Instant::ZERO, &mut inbox, &mut out);
-        let refused =
+        let rejected =
             |it: &WatchOut| matches!(it, WatchOut::Tell { response, .. } if response.canceled);
-        !out.iter().any(refused)
+        !out.iter().any(rejected)
     };
     assert!((0..256).all(|stream| create(stream, Vec::new())));
     assert!(!create(256, Vec::new()));

@@ -24,7 +24,8 @@ impl WatchHub {
             for &(id, watch_id) in matched.members {
                 let stream = streams.get_mut(&id).expect("a watcher has a stream");
                 let has_room = stream.has_room(*waiting_size_bytes, options);
-                let watcher = stream.watchers.get_mut(&watch_id).expect("a member is there");
+                let watcher =
+                    stream.watchers.get_mut(&watch_id).expect("a group member is a watcher");
                 let Some(from) = watcher.wants_from(feed, begin) else { continue };
                 let Some(first) = events.first_from(from) else { continue };
                 let is_shared = !watcher.fragment && events.is_whole_from(from);
@@ -46,7 +47,7 @@ impl WatchHub {
                         behind.push((id, watch_id));
                     }
                     watcher.state = State::Behind { next: first };
-                    watcher.is_passed_over = feed == Feed::CatchUp || catch_up.is_amid(first);
+                    watcher.skips_page = feed == Feed::CatchUp || catch_up.is_partially_read(first);
                     continue;
                 }
                 watcher.is_idle = false;

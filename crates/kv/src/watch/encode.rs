@@ -135,7 +135,7 @@ fn event_size(change: &KeyChange, with_prev: bool) -> usize {
 /// The encoded size of a field with this content size: tag, length and content.
 fn field_size(content_size: usize) -> usize {
     let bits = usize::BITS - (content_size | 1).leading_zeros();
-    1 + usize::try_from(bits.div_ceil(7)).expect("a few bytes") + content_size
+    1 + usize::try_from(bits.div_ceil(7)).expect("at most 10 bytes") + content_size
 }
 
 /// An event as a client reads it.

@@ -70,7 +70,7 @@ impl Interests {
             Some(id) => *id,
             None => self.add_group(interest),
         };
-        let group = self.groups.get_mut(&id).expect("an id names a group");
+        let group = self.groups.get_mut(&id).expect("the id belongs to a group");
         group.members.insert(watcher);
         group.interest.clone()
     }
@@ -99,7 +99,7 @@ impl Interests {
 
     pub(super) fn remove(&mut self, interest: &Interest, watcher: WatcherId) {
         let id = self.ids[interest];
-        let group = self.groups.get_mut(&id).expect("an id names a group");
+        let group = self.groups.get_mut(&id).expect("the id belongs to a group");
         group.members.remove(&watcher);
         if !group.members.is_empty() {
             return;
@@ -112,7 +112,7 @@ impl Interests {
             self.ranges.remove(&interest.key, id);
             return;
         }
-        let of_key = self.of_key.get_mut(&interest.key).expect("a single key is listed");
+        let of_key = self.of_key.get_mut(&interest.key).expect("the key is indexed");
         of_key.retain(|other| *other != id);
         if of_key.is_empty() {
             self.of_key.remove(&interest.key);
@@ -123,12 +123,12 @@ impl Interests {
     /// changes, because a rebuild takes linear time.
     pub(super) fn with_prev(&mut self) -> Arc<SpanSet<Bytes>> {
         if self.with_prev_count < 2 * self.with_prev_change_count {
-            self.renew_with_prev();
+            self.rebuild_with_prev();
         }
         Arc::clone(&self.with_prev)
     }
 
-    pub(super) fn renew_with_prev(&mut self) {
+    pub(super) fn rebuild_with_prev(&mut self) {
         let mut keys = SpanSet::default();
         let interests = self.groups.values().map(|group| &group.interest);
         for interest in interests.filter(|interest| interest.with_prev) {

@@ -8,17 +8,17 @@ use super::WatcherId;
 
 /// The watchers that are catching up from history, and the scheduling state.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Behind {
+pub(super) struct LaggingWatchers {
     watchers: Vec<WatcherId>,
     /// The next revision of the shared scan.
     history_next: i64,
     /// Whether the next page is for the watcher that is least behind.
-    is_turn_of_nearest: bool,
+    serves_nearest: bool,
     /// Whether the last page ended without completing a revision.
-    is_amid_revision: bool,
+    is_mid_revision: bool,
 }
 
-impl Behind {
+impl LaggingWatchers {
     pub(super) fn push(&mut self, watcher: WatcherId) {
         self.watchers.push(watcher);
     }
@@ -37,7 +37,7 @@ impl Behind {
 
     /// Records that the revisions in `begin..end` were read.
     pub(super) fn on_read(&mut self, begin: i64, end: i64) {
-        self.is_amid_revision = begin == end;
+        self.is_mid_revision = begin == end;
         if self.history_next == begin {
             self.history_next = end;
         }
@@ -53,11 +53,11 @@ impl Behind {
         let is_needed = |revision| self.watchers.iter().any(|it| needed(it) == Some(revision));
         // A revision that spans several pages would never complete if other pages were read in
         // between.
-        if self.is_amid_revision && is_needed(read_upto) {
+        if self.is_mid_revision && is_needed(read_upto) {
             return Some(read_upto);
         }
-        self.is_turn_of_nearest = !self.is_turn_of_nearest;
-        if self.is_turn_of_nearest {
+        self.serves_nearest = !self.serves_nearest;
+        if self.serves_nearest {
             return self.watchers.iter().filter_map(needed).max();
         }
         if !is_needed(self.history_next) {

@@ -157,11 +157,11 @@ pub struct WatchOptions {
 }
 
 /// Shorter batching delays save too little and are skipped.
-const GATHERING_TIME_MIN: Duration = Duration::from_millis(3);
-const GATHERING_TIME_MAX: Duration = Duration::from_millis(10);
+const BATCH_DELAY_MIN: Duration = Duration::from_millis(3);
+const BATCH_DELAY_MAX: Duration = Duration::from_millis(10);
 /// The maximum batching delay after responses with many changes. Under such load, writers are
 /// already waiting for the CPU.
-const GATHERING_TIME_MAX_BUSY: Duration = Duration::from_millis(30);
+const BATCH_DELAY_MAX_BUSY: Duration = Duration::from_millis(30);
 const BUSY_CHANGE_COUNT: usize = 50;
 
 impl WatchOptions {
@@ -173,10 +173,10 @@ impl WatchOptions {
         let count = u32::try_from(response_count).unwrap_or(u32::MAX);
         let time = self.gathering_time.saturating_mul(count);
         let time_max = match change_count < BUSY_CHANGE_COUNT {
-            true => GATHERING_TIME_MAX,
-            false => GATHERING_TIME_MAX_BUSY,
+            true => BATCH_DELAY_MAX,
+            false => BATCH_DELAY_MAX_BUSY,
         };
-        if time < GATHERING_TIME_MIN { Duration::ZERO } else { time.min(time_max) }
+        if time < BATCH_DELAY_MIN { Duration::ZERO } else { time.min(time_max) }
     }
 }
 

@@ -1,12 +1,13 @@
-//! WatchHub: who wants to know of changes, and how far each of them has been told.
+//! The watch hub, which tracks all watchers of a server and delivers their events.
 //!
-//! A value like the others. It asks the state machine for changes ([`ChangesWanted`]) and tells
-//! streams. Watchers that are in step share one feed. Who is behind, because it began in the past
-//! or does not read, catches up from history, of which nothing is read for nobody.
+//! The hub performs no IO. It requests changes from the state machine ([`ChangesWanted`]) and emits
+//! responses for streams. Up-to-date watchers share one live feed. A watcher that starts at an old
+//! revision or reads slowly catches up from history, which is read only on demand.
 //!
 //! Invariants:
-//! - a watcher gets every change that it wants, once, in order, whole revisions at a time;
-//! - progress is said to a stream only when all its watchers have everything up to it;
+//! - a watcher receives every matching change exactly once, in order and in whole revisions;
+//! - a stream gets a progress notification for a revision only after all its watchers have received
+//!   their events up to that revision;
 //! - the queue of a stream that does not read is bounded, and delays only other streams' large
 //!   responses, until it is evicted.
 
@@ -34,7 +35,7 @@ pub use self::{
 };
 use self::{
     interests::{Interest, Interests},
-    lagging::Behind,
+    lagging::LaggingWatchers,
     large::LargeBuffers,
     source::Source,
     stream::{State, Stream, Watcher},
@@ -63,9 +64,9 @@ pub struct WatchHub {
     /// When to request the next live changes. They accumulate until then.
     live_due: Instant,
     catch_up: Source,
-    behind: Behind,
+    behind: LaggingWatchers,
     /// Streams with a pending progress request.
-    asking: BTreeSet<u64>,
+    progress_streams: BTreeSet<u64>,
     /// When each stream's idle watchers get their next progress notification.
     progress_due: BTreeSet<(Instant, u64)>,
     waiting_size_bytes: usize,
@@ -74,8 +75,8 @@ pub struct WatchHub {
     evicted: BTreeSet<u64>,
 }
 
-impl WatchHub {
-    /// Creates a lane without watchers.
+impl Watching {
+    /// Creates a hub without watchers.
     #[must_use]
     pub fn new(options: WatchOptions) -> Self {
         Self { options, ..Self::default() }
@@ -114,8 +115,8 @@ impl WatchHub {
     /// The time of the next step without input.
     #[must_use]
     pub fn deadline(&self) -> Instant {
-        let is_gathering = self.live.asked.is_none() && 0 < self.watcher_count;
-        let live_due = if is_gathering { self.live_due } else { Instant::NEVER };
+        let is_batching = self.live.requested.is_none() && 0 < self.watcher_count;
+        let live_due = if is_batching { self.live_due } else { Instant::NEVER };
         let progress_due = self.progress_due.first().map_or(Instant::NEVER, |(due, _)| *due);
         live_due.min(progress_due).min(self.large.deadline())
     }
@@ -133,7 +134,7 @@ impl WatchHub {
                     if let Some(found) = self.streams.get_mut(&stream) {
                         let oldest = found.progress_wanted.map_or(revision.0, |wanted| wanted.0);
                         found.progress_wanted = Some((oldest, revision.0));
-                        self.asking.insert(stream);
+                        self.progress_streams.insert(stream);
                     }
                 }
                 WatchIn::Taken { stream, size_bytes } => {
@@ -152,9 +153,9 @@ impl WatchHub {
             self.evicted.insert(stream);
             out.push(WatchOut::Evict(stream));
         }
-        self.tell_idle(now, out);
-        self.tell_progress(out);
-        self.ask(now, out);
+        self.notify_idle(now, out);
+        self.notify_progress(out);
+        self.request_changes(now, out);
     }
 
     fn create(
@@ -171,14 +172,14 @@ impl WatchHub {
             self.live = Source::at(revision + 1);
         }
         // The live feed may be ahead of the revision that the edge saw.
-        let revision = revision.max(self.live.untouched() - 1);
+        let revision = revision.max(self.live.first_unread() - 1);
         if request.key.is_empty() {
             request.key = Bytes::from_static(b"\0");
         }
         let created = WatchResponse { revision, created: true, ..WatchResponse::default() };
-        if let Some(cancel_reason) = self.refusal(stream, &request) {
+        if let Some(cancel_reason) = self.rejection_reason(stream, &request) {
             let response = WatchResponse { watch_id: -1, canceled: true, cancel_reason, ..created };
-            return self.tell(stream, response, out);
+            return self.send(stream, response, out);
         }
         let found = self.streams.get_mut(&stream).expect("opened above");
         let watch_id = found.id_for(request.watch_id);
@@ -186,7 +187,7 @@ impl WatchHub {
             0 => revision + 1,
             start => start,
         };
-        let is_live = self.live.untouched() <= next;
+        let is_live = self.live.first_unread() <= next;
         let interest = Interest {
             key: request.key,
             range_end: request.range_end,
@@ -209,19 +210,19 @@ impl WatchHub {
                 start_revision: request.start_revision,
                 state,
                 progress_notify: request.progress_notify,
-                is_passed_over: self.catch_up.is_amid(next),
+                skips_page: self.catch_up.is_partially_read(next),
                 is_idle: true,
                 fragment: request.fragment,
             },
         );
-        self.tell(stream, WatchResponse { watch_id, ..created }, out);
+        self.send(stream, WatchResponse { watch_id, ..created }, out);
     }
 
     /// The first request of a stream opens it.
     fn open_stream(&mut self, now: Instant, stream: u64) {
         if !self.streams.contains_key(&stream) {
             // Stagger the notifications of streams that open at the same time.
-            let stagger = self.options.progress_interval / 100 * stream_share(stream);
+            let stagger = self.options.progress_interval / 100 * stagger_slot(stream);
             let due = now + self.options.progress_interval + stagger;
             self.progress_due.insert((due, stream));
             self.streams.insert(stream, Stream::new(due));
@@ -229,7 +230,7 @@ impl WatchHub {
     }
 
     /// The reason to reject a watcher, if any. Uses etcd's message where etcd rejects it too.
-    fn refusal(&self, stream: u64, request: &WatchRequest) -> Option<&'static str> {
+    fn rejection_reason(&self, stream: u64, request: &WatchRequest) -> Option<&'static str> {
         let WatchRequest { key, range_end, watch_id, .. } = request;
         let is_empty = !matches!(range_end.as_ref(), [] | [0]) && range_end <= key;
         if request.start_revision < 0 {
@@ -252,10 +253,10 @@ impl WatchHub {
             if removed.is_behind() {
                 self.behind.retain(|other| *other != (stream, watch_id));
             }
-            let revision = self.told_upto();
+            let revision = self.notified_revision();
             let canceled =
                 WatchResponse { watch_id, revision, canceled: true, ..WatchResponse::default() };
-            self.tell(stream, canceled, out);
+            self.send(stream, canceled, out);
         }
     }
 
@@ -272,7 +273,7 @@ impl WatchHub {
         self.evicted.remove(&id);
         let Some(stream) = self.streams.remove(&id) else { return };
         self.large.on_closed(id);
-        self.asking.remove(&id);
+        self.progress_streams.remove(&id);
         self.progress_due.remove(&(stream.progress_due, id));
         self.waiting_size_bytes -= stream.waiting_size_bytes;
         self.watcher_count -= stream.watchers.len();
@@ -286,7 +287,7 @@ impl WatchHub {
     }
 
     /// The revision up to which all live watchers have been notified.
-    fn told_upto(&self) -> i64 {
+    fn notified_revision(&self) -> i64 {
         self.live.next.revision - 1
     }
 
@@ -302,10 +303,10 @@ impl WatchHub {
     fn on_changes(&mut self, now: Instant, changes: ChangesFound, out: &mut Vec<WatchOut>) {
         let ChangesFound { wanted, found } = changes;
         let source = self.source(wanted.feed);
-        if source.asked != Some(wanted.from) {
-            return; // The answer to a question that has been replaced.
+        if source.requested != Some(wanted.from) {
+            return; // The request was superseded.
         }
-        source.asked = None;
+        source.requested = None;
         let begin = source.next.revision;
         let mut page = match found {
             Ok(found) => found,
@@ -317,7 +318,7 @@ impl WatchHub {
         {
             // A watcher that needs previous values was added after the request. Reread from this
             // revision.
-            self.interests.renew_with_prev();
+            self.interests.rebuild_with_prev();
             page.changes.retain(|change| change.revision < revision);
             page.next = wanted.from.max(Cursor::at(revision));
             has_more = true;
@@ -327,18 +328,18 @@ impl WatchHub {
             Feed::Live => self.live.take(page, &self.interests),
             Feed::CatchUp => self.catch_up.take(page, &self.interests),
         };
-        let told_before = out.len();
+        let queued_before = out.len();
         self.deliver(now, wanted.feed, (begin, end), &whole, out);
         match wanted.feed {
             Feed::Live if has_more => self.live_due = now,
             Feed::Live => {
-                let response_count = out.len() - told_before;
+                let response_count = out.len() - queued_before;
                 self.live_due = now + self.options.gathering_time(response_count, whole.len());
             }
             Feed::CatchUp => {
                 self.behind.on_read(begin, end);
                 if begin < end {
-                    self.go_on_behind(begin, end);
+                    self.advance_lagging(begin, end);
                 }
             }
         }
@@ -347,7 +348,7 @@ impl WatchHub {
     /// Cancels the watchers of a feed whose next revision has been compacted.
     fn on_compacted(&mut self, wanted: &ChangesWanted, compacted: i64, out: &mut Vec<WatchOut>) {
         let from = wanted.from.revision;
-        let mut lost = BTreeSet::new();
+        let mut compacted_watchers = BTreeSet::new();
         for (stream, found) in &self.streams {
             for (watch_id, watcher) in &found.watchers {
                 let next = match (wanted.feed, watcher.state) {
@@ -356,13 +357,13 @@ impl WatchHub {
                     (Feed::Live | Feed::CatchUp, _) => continue,
                 };
                 if next < compacted {
-                    lost.insert((*stream, *watch_id));
+                    compacted_watchers.insert((*stream, *watch_id));
                 }
             }
         }
         *self.source(wanted.feed) = Source::at(compacted);
-        self.behind.retain(|watcher| !lost.contains(watcher));
-        for (stream, watch_id) in lost {
+        self.behind.retain(|watcher| !compacted_watchers.contains(watcher));
+        for (stream, watch_id) in compacted_watchers {
             self.remove((stream, watch_id));
             let canceled = WatchResponse {
                 watch_id,
@@ -370,17 +371,17 @@ impl WatchHub {
                 compact_revision: compacted,
                 ..WatchResponse::default()
             };
-            self.tell(stream, canceled, out);
+            self.send(stream, canceled, out);
         }
     }
 
     /// Advances lagging watchers to `end`, except those whose stream was full.
-    fn go_on_behind(&mut self, begin: i64, end: i64) {
-        let (live, streams) = (self.live.untouched(), &mut self.streams);
+    fn advance_lagging(&mut self, begin: i64, end: i64) {
+        let (live, streams) = (self.live.first_unread(), &mut self.streams);
         self.behind.retain(|(stream, watch_id)| {
             let stream = streams.get_mut(stream).expect("a watcher has a stream");
-            let watcher = stream.watchers.get_mut(watch_id).expect("who is behind is there");
-            if std::mem::take(&mut watcher.is_passed_over) {
+            let watcher = stream.watchers.get_mut(watch_id).expect("a lagging watcher exists");
+            if std::mem::take(&mut watcher.skips_page) {
                 return true;
             }
             if let State::Behind { next } = &mut watcher.state
@@ -396,19 +397,19 @@ impl WatchHub {
     }
 
     /// Requests the next changes for both feeds.
-    fn ask(&mut self, now: Instant, out: &mut Vec<WatchOut>) {
+    fn request_changes(&mut self, now: Instant, out: &mut Vec<WatchOut>) {
         if self.watcher_count == 0 {
             return;
         }
         let with_prev = self.interests.with_prev();
         let wanted = |feed, from| ChangesWanted { feed, from, with_prev: Arc::clone(&with_prev) };
         // A pending progress request needs the newest changes, so skip the batching delay.
-        let is_due = self.live_due <= now || !self.asking.is_empty();
-        if is_due && self.live.asked != Some(self.live.next) {
-            self.live.asked = Some(self.live.next);
+        let is_due = self.live_due <= now || !self.progress_streams.is_empty();
+        if is_due && self.live.requested != Some(self.live.next) {
+            self.live.requested = Some(self.live.next);
             out.push(WatchOut::Ask(wanted(Feed::Live, self.live.next)));
         }
-        if self.catch_up.asked.is_some() {
+        if self.catch_up.requested.is_some() {
             return;
         }
         if self.behind.is_empty() {
@@ -426,40 +427,44 @@ impl WatchHub {
         if self.catch_up.next.revision != next {
             self.catch_up = Source::at(next);
         }
-        self.catch_up.asked = Some(self.catch_up.next);
+        self.catch_up.requested = Some(self.catch_up.next);
         out.push(WatchOut::Ask(wanted(Feed::CatchUp, self.catch_up.next)));
     }
 
     // Progress.
 
-    fn tell_progress(&mut self, out: &mut Vec<WatchOut>) {
-        let revision = self.told_upto();
-        let is_in_step = |stream: &Stream| {
+    fn notify_progress(&mut self, out: &mut Vec<WatchOut>) {
+        let revision = self.notified_revision();
+        let is_synced = |stream: &Stream| {
             stream.progress_wanted.is_some_and(|(oldest, _)| oldest <= revision)
-                && stream.watchers.values().all(|watcher| watcher.is_in_step(revision))
+                && stream.watchers.values().all(|watcher| watcher.is_synced(revision))
         };
-        let told: Vec<u64> =
-            self.asking.iter().copied().filter(|id| is_in_step(&self.streams[id])).collect();
-        for id in told {
-            let stream = self.streams.get_mut(&id).expect("it was looked at");
+        let notified: Vec<u64> = self
+            .progress_streams
+            .iter()
+            .copied()
+            .filter(|id| is_synced(&self.streams[id]))
+            .collect();
+        for id in notified {
+            let stream = self.streams.get_mut(&id).expect("the stream is open");
             let newest = stream.progress_wanted.map(|(_, newest)| newest);
             let left = newest.filter(|newest| revision < *newest);
             stream.progress_wanted = left.map(|newest| (newest, newest));
             if left.is_none() {
-                self.asking.remove(&id);
+                self.progress_streams.remove(&id);
             }
             if !stream.watchers.is_empty() {
                 let progress = WatchResponse { watch_id: -1, revision, ..Default::default() };
-                self.tell(id, progress, out);
+                self.send(id, progress, out);
             }
         }
     }
 
-    fn tell_idle(&mut self, now: Instant, out: &mut Vec<WatchOut>) {
-        let revision = self.told_upto();
+    fn notify_idle(&mut self, now: Instant, out: &mut Vec<WatchOut>) {
+        let revision = self.notified_revision();
         while let Some(&(due, id)) = self.progress_due.first().filter(|(due, _)| *due <= now) {
             self.progress_due.remove(&(due, id));
-            let stream = self.streams.get_mut(&id).expect("a stream that ends is taken off");
+            let stream = self.streams.get_mut(&id).expect("a closed stream has no timer");
             stream.progress_due = now + self.options.progress_interval;
             self.progress_due.insert((stream.progress_due, id));
             let has_room = stream.has_room(self.waiting_size_bytes, &self.options);
@@ -467,25 +472,25 @@ impl WatchHub {
             for (watch_id, watcher) in &mut stream.watchers {
                 let was_idle = std::mem::replace(&mut watcher.is_idle, true);
                 let is_due = has_room && watcher.progress_notify && was_idle;
-                if is_due && watcher.is_in_step(revision) {
+                if is_due && watcher.is_synced(revision) {
                     idle.push(*watch_id);
                 }
             }
             for watch_id in idle {
                 let progress = WatchResponse { watch_id, revision, ..Default::default() };
-                self.tell(id, progress, out);
+                self.send(id, progress, out);
             }
         }
     }
 
-    fn tell(&mut self, stream: u64, response: WatchResponse, out: &mut Vec<WatchOut>) {
-        let found = self.streams.get_mut(&stream).expect("who is told has a stream");
+    fn send(&mut self, stream: u64, response: WatchResponse, out: &mut Vec<WatchOut>) {
+        let found = self.streams.get_mut(&stream).expect("the stream is open");
         self.waiting_size_bytes += found.add(&response);
         out.push(WatchOut::Tell { stream, response });
     }
 }
 
 /// A value from 0 to 9 that spreads streams over a tenth of an interval.
-fn stream_share(stream: u64) -> u32 {
-    u32::try_from(stream % 10).expect("a digit")
+fn stagger_slot(stream: u64) -> u32 {
+    u32::try_from(stream % 10).expect("the value is below 10")
 }

@@ -31,7 +31,7 @@ pub(super) struct Ranges {
     /// Sorted by first key.
     sorted: Vec<Range>,
     /// The maximum end in each subtree of `sorted`, stored at the subtree's middle.
-    last_ends: Vec<Option<Bytes>>,
+    max_ends: Vec<Option<Bytes>>,
     recent: Vec<Range>,
     removed_count: usize,
 }
@@ -68,32 +68,32 @@ impl Ranges {
         self.sorted.retain(|range| range.id.is_some());
         self.sorted.sort_by(|one, other| one.first.cmp(&other.first));
         self.removed_count = 0;
-        self.last_ends = vec![None; self.sorted.len()];
-        note_ends(&self.sorted, &mut self.last_ends);
+        self.max_ends = vec![None; self.sorted.len()];
+        fill_max_ends(&self.sorted, &mut self.max_ends);
     }
 
     /// Visits the ranges that contain a key.
     pub(super) fn of_key(&self, key: &[u8], visit: &mut dyn FnMut(usize)) {
         let recent = self.recent.iter().filter(|range| range.contains(key));
         recent.filter_map(|range| range.id).for_each(&mut *visit);
-        search(&self.sorted, &self.last_ends, key, visit);
+        search(&self.sorted, &self.max_ends, key, visit);
     }
 }
 
 /// Fills in the maximum ends of a subtree and returns that of its root. The recursion depth is
 /// logarithmic.
-fn note_ends(part: &[Range], ends: &mut [Option<Bytes>]) -> Option<Option<Bytes>> {
+fn fill_max_ends(part: &[Range], ends: &mut [Option<Bytes>]) -> Option<Option<Bytes>> {
     let middle = part.len() / 2;
     let range = part.get(middle)?;
     let (left, right) = ends.split_at_mut(middle);
-    let before = note_ends(&part[..middle], left);
-    let after = note_ends(&part[middle + 1..], &mut right[1..]);
+    let before = fill_max_ends(&part[..middle], left);
+    let after = fill_max_ends(&part[middle + 1..], &mut right[1..]);
     let all = [Some(range.end.clone()), before, after];
     let last = all.into_iter().flatten().reduce(|one, other| match (one, other) {
         (Some(one), Some(other)) => Some(one.max(other)),
         (None, _) | (_, None) => None,
     });
-    ends[middle].clone_from(last.as_ref().expect("the middle has an end"));
+    ends[middle].clone_from(last.as_ref().expect("the subtree is not empty"));
     last
 }
 
@@ -118,9 +118,8 @@ mod tests {
 
     use super::*;
 
-    /// The result matches a linear scan after any sequence of inserts and removals.
     #[test]
-    fn finds_what_a_loop_finds() {
+    fn lookup_matches_a_linear_scan() {
         let mut prng = Prng::new(7);
         let mut ranges = Ranges::default();
         let mut all: Vec<(Bytes, Option<Bytes>, usize)> = Vec::new();

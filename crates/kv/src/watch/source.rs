@@ -14,7 +14,7 @@ pub(super) struct Source {
     /// The buffered start of that revision.
     part: Vec<KeyChange>,
     /// The position of the outstanding request.
-    pub(super) asked: Option<Cursor>,
+    pub(super) requested: Option<Cursor>,
 }
 
 impl Source {
@@ -23,12 +23,12 @@ impl Source {
     }
 
     /// The first revision of which nothing has been read.
-    pub(super) fn untouched(&self) -> i64 {
+    pub(super) fn first_unread(&self) -> i64 {
         self.next.revision + i64::from(0 < self.next.sub)
     }
 
     /// Whether this revision is partially read.
-    pub(super) fn is_amid(&self, revision: i64) -> bool {
+    pub(super) fn is_partially_read(&self, revision: i64) -> bool {
         0 < self.next.sub && self.next.revision == revision
     }
 

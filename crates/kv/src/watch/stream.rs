@@ -75,7 +75,7 @@ pub(super) struct Watcher {
     pub(super) state: State,
     /// Whether the watcher skips the current page of history, because its stream was full or it
     /// arrived while a revision that it needs was partially read.
-    pub(super) is_passed_over: bool,
+    pub(super) skips_page: bool,
     pub(super) progress_notify: bool,
     /// Whether the watcher has received no events since the last progress check.
     pub(super) is_idle: bool,
@@ -100,7 +100,7 @@ impl Watcher {
     pub(super) fn wants_from(&self, feed: Feed, begin: i64) -> Option<i64> {
         match (feed, self.state) {
             (Feed::Live, State::Live { from }) => Some(from),
-            (Feed::CatchUp, State::Behind { next }) if begin <= next && !self.is_passed_over => {
+            (Feed::CatchUp, State::Behind { next }) if begin <= next && !self.skips_page => {
                 Some(next)
             }
             (Feed::Live | Feed::CatchUp, _) => None,
@@ -109,7 +109,7 @@ impl Watcher {
 
     /// Whether the watcher has received everything up to `revision` and may be sent a progress
     /// notification for it.
-    pub(super) fn is_in_step(&self, revision: i64) -> bool {
+    pub(super) fn is_synced(&self, revision: i64) -> bool {
         // A watcher that has just caught up may be ahead of the live feed.
         let has_no_more = matches!(self.state, State::Live { from } if from <= revision + 1);
         has_no_more && self.start_revision <= revision
