@@ -11,7 +11,7 @@ use kvraft_base::{Damage, DecodeError, Index, MemberId, Reader, Records, TableId
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    damage::undecodable, footprint::Footprint, overlay::Overlay, request::Request,
+    codec::unknown, damage::undecodable, footprint::Footprint, overlay::Overlay, request::Request,
     request_error::RequestError,
 };
 
@@ -62,8 +62,7 @@ impl Alarm {
         let member = MemberId(reader.u64("alarm member")?);
         let number = reader.u8("alarm kind")?;
         let kind = AlarmKind::ALL.into_iter().find(|kind| *kind as u8 == number);
-        let unknown = DecodeError::Unknown { what: "alarm kind", value: number.into() };
-        Ok(Self { member, kind: kind.ok_or(unknown)? })
+        Ok(Self { member, kind: kind.ok_or_else(|| unknown("alarm kind", number))? })
     }
 }
 

@@ -17,14 +17,15 @@
 //! Little-endian, fixed width. `time_ms` has a fixed offset so that [`set_time`] can replace it.
 
 use bytes::{Bytes, BytesMut};
-pub use kvraft_base::SessionOp;
 use kvraft_base::{ClientId, DecodeError, MemberId, OpId, Reader, Ticket, Writer};
 
 use crate::{
     auth::Requester,
+    codec::{check_version, unknown},
     request::Request,
     request_codec::{KIND_RAISE_VERSION, KIND_SET_LIMITS, KIND_TEND_LEASES},
 };
+pub use kvraft_base::SessionOp;
 
 /// The size of an encoded put beyond its key and value, used to preallocate the buffer.
 const USUAL_OVERHEAD_BYTES: usize = 96;
@@ -68,13 +69,7 @@ pub(crate) struct Header {
 
 impl Header {
     pub(crate) fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let version = reader.u8("command version")?;
-        if version != VERSION {
-            return Err(DecodeError::Unknown {
-                what: "command version",
-                value: u64::from(version),
-            });
-        }
+        check_version(reader, "command version", VERSION)?;
         let kind = reader.u8("command kind")?;
         let time_ms = reader.u64("command time")?;
         let origin = Origin {
@@ -158,8 +153,7 @@ impl Command {
 pub fn set_time(payload: &Bytes, time_ms: u64) -> Result<Bytes, DecodeError> {
     let header = Header::decode(&mut Reader::new(payload.clone()))?;
     if matches!(header.kind, KIND_RAISE_VERSION | KIND_SET_LIMITS | KIND_TEND_LEASES) {
-        let (what, value) = ("client command kind", u64::from(header.kind));
-        return Err(DecodeError::Unknown { what, value });
+        return Err(unknown("client command kind", header.kind));
     }
     let mut bytes = BytesMut::from(payload.as_ref());
     bytes[TIME_OFFSET..TIME_OFFSET + 8].copy_from_slice(&time_ms.to_le_bytes());

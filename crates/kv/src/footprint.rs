@@ -62,37 +62,3 @@ impl Footprint {
         })
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{CompactRequest, DeleteRangeRequest, Origin, PutRequest, RangeRequest};
-
-    fn of(request: Request) -> Footprint {
-        Footprint::of(&Command::new(Origin::default(), 1, request).encode())
-    }
-
-    fn txn(success: Vec<RequestOp>, failure: Vec<RequestOp>) -> TxnRequest {
-        TxnRequest { compare: Vec::new(), success, failure }
-    }
-
-    /// A transaction is classified by the worst case of either branch, at any depth.
-    #[test]
-    fn command_that_may_put_grows_the_state() {
-        let put = || RequestOp::Put(PutRequest::default());
-        let delete = || RequestOp::DeleteRange(DeleteRangeRequest::default());
-        let range = || RequestOp::Range(RangeRequest::default());
-        assert_eq!(of(Request::Put(PutRequest::default())), Footprint::Grows);
-        assert_eq!(of(Request::DeleteRange(DeleteRangeRequest::default())), Footprint::Shrinks);
-        assert_eq!(of(Request::Compact(CompactRequest::default())), Footprint::Shrinks);
-        assert_eq!(of(Request::OpenSession { ttl_ms: 0 }), Footprint::Stays);
-        let tend = |ended| Request::TendLeases { left: Vec::new(), ended };
-        assert_eq!(of(tend(Vec::new())), Footprint::Stays);
-        assert_eq!(of(tend(vec![1])), Footprint::Shrinks);
-        assert_eq!(of(Request::Txn(txn(vec![delete()], vec![range()]))), Footprint::Shrinks);
-        assert_eq!(of(Request::Txn(txn(vec![delete()], vec![put()]))), Footprint::Grows);
-        let inner = RequestOp::Txn(txn(vec![range(), put()], Vec::new()));
-        assert_eq!(of(Request::Txn(txn(vec![delete(), inner], Vec::new()))), Footprint::Grows);
-        assert_eq!(Footprint::of(&Bytes::from_static(b"no command")), Footprint::Stays);
-    }
-}

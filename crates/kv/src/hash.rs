@@ -15,8 +15,8 @@ use std::ops::ControlFlow;
 use kvraft_base::{Damage, DecodeError, Revision, checksum, checksum_append};
 
 use crate::{
-    damage::undecodable, key_value::Fields, request_error::RequestError, response::HashKvResponse,
-    rev_key::RevKey, view::View, work_budget::WorkBudget,
+    Answer, damage::undecodable, key_value::Fields, request_error::RequestError,
+    response::HashKvResponse, rev_key::RevKey, view::View, work_budget::WorkBudget,
 };
 
 /// A hash computation in progress.
@@ -26,7 +26,8 @@ pub(crate) struct HashCursor {
     after_key: Option<Box<[u8]>>,
     /// The last record visited.
     after: Option<RevKey>,
-    sum: Sum,
+    /// The running CRC-32C.
+    sum: u32,
     rule: Rule,
 }
 
@@ -63,11 +64,21 @@ impl HashCursor {
     }
 
     fn new(rule: Rule) -> Self {
-        Self { after_key: None, after: None, sum: Sum::default(), rule }
+        Self { after_key: None, after: None, sum: checksum(BUCKET), rule }
     }
 
-    pub(crate) fn sum(&self) -> u32 {
-        self.sum.0
+    /// Builds the response once [`Self::advance`] has returned true.
+    pub(crate) fn finish(&self, view: &View<'_>) -> Answer {
+        let (revision, hash) = (Revision(view.revision), self.sum);
+        match self.rule {
+            Rule::Everything => Answer::Hash { revision, hash },
+            Rule::Revision { revision: last, .. } => Answer::HashKv(HashKvResponse {
+                revision,
+                hash,
+                compact_revision: Revision(view.compacted),
+                hash_revision: Revision(last),
+            }),
+        }
     }
 
     /// Continues hashing. Returns true after the last record.
@@ -96,8 +107,7 @@ impl HashCursor {
                     if rule.counts(view, rev, fields.key)
                         && survives_compaction(view, rev, fields.key)
                     {
-                        sum.add(row_key);
-                        sum.add(row);
+                        *sum = checksum_append(checksum_append(*sum, row_key), row);
                     }
                     *after = Some(rev);
                 }
@@ -141,32 +151,6 @@ impl Rule {
                 !is_dropped && !is_boundary
             }
         }
-    }
-}
-
-/// Builds the response from a finished hash.
-pub(crate) fn hash_kv_response(view: &View<'_>, reading: &HashCursor) -> HashKvResponse {
-    HashKvResponse {
-        revision: Revision(view.revision),
-        hash: reading.sum(),
-        compact_revision: Revision(view.compacted),
-        hash_revision: Revision(reading.rule.last(view)),
-    }
-}
-
-/// A running CRC-32C.
-#[derive(Clone, Debug)]
-struct Sum(u32);
-
-impl Default for Sum {
-    fn default() -> Self {
-        Self(checksum(BUCKET))
-    }
-}
-
-impl Sum {
-    fn add(&mut self, bytes: &[u8]) {
-        self.0 = checksum_append(self.0, bytes);
     }
 }
 

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use kvraft_base::{Damage, DecodeError, Index, Reader, TableId, Writer, mix};
 use serde::{Deserialize, Serialize};
 
-use crate::{damage::lost, overlay::Overlay, request_error::RequestError};
+use crate::{codec::check_version, damage::lost, overlay::Overlay, request_error::RequestError};
 
 /// The maximum TTL of a lease, in seconds. Matches etcd's.
 pub const LEASE_TTL_S_MAX: i64 = 9_000_000_000;
@@ -238,10 +238,7 @@ pub(crate) fn decode(key: Bytes, value: Bytes) -> Result<(i64, LeaseTime), Decod
     reader.finish()?;
     let lease = i64::from_be_bytes(id.as_ref().try_into().expect("eight bytes were taken"));
     let mut reader = Reader::new(value);
-    let version = reader.u8("lease version")?;
-    if version != VERSION {
-        return Err(DecodeError::Unknown { what: "lease version", value: version.into() });
-    }
+    check_version(&mut reader, "lease version", VERSION)?;
     let time = LeaseTime { ttl_s: reader.i64("lease ttl")?, left_ms: reader.u64("time left")? };
     reader.finish()?;
     Ok((lease, time))

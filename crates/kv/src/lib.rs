@@ -24,6 +24,7 @@ mod auth;
 mod backup_rows;
 mod changes;
 mod check;
+mod codec;
 mod command;
 mod damage;
 mod deferred;

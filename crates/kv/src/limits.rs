@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kvraft_base::{Damage, DecodeError, Index, Reader, Records, TableId, Writer, limits, mix};
 use serde::{Deserialize, Serialize};
 
-use crate::{damage::undecodable, overlay::Overlay};
+use crate::{codec::unknown, damage::undecodable, overlay::Overlay};
 
 const ROW_KEY: &[u8] = b"limits";
 
@@ -65,7 +65,7 @@ impl RequestLimits {
         let mut read = |what, ceiling: usize| {
             let value = reader.u32(what)?;
             let limit = usize::try_from(value).ok().filter(|limit| (1..=ceiling).contains(limit));
-            limit.ok_or_else(|| DecodeError::Unknown { what, value: value.into() })
+            limit.ok_or_else(|| unknown(what, value))
         };
         Ok(Self {
             size_bytes_max: read("request size limit", limits::REQUEST_SIZE_BYTES_CEILING)?,

@@ -24,9 +24,7 @@ use crate::{
     leases::Leases,
     limits::RequestLimits,
     meta::Meta,
-    metadata::MetadataLog,
-    overlay::Overlay,
-    removed::{PinSource, Removed},
+    removed::Removed,
     rev_key::RevKey,
     sessions::Sessions,
     version::{StateError, VERSION_FIRST, Versions},
@@ -72,7 +70,6 @@ impl Kv {
         let mut sessions = Sessions::default();
         scan(records, TableId::Sessions, &mut |key, value| sessions.load(key, value))?;
         let summary = Summary::of(meta, &index, &sessions, &leases);
-        let (overlay, applying) = (Overlay::default(), None);
         let mut auth = Auth::default();
         scan(records, TableId::Auth, &mut |key, row| auth.load(key, row))?;
         Ok(Self {
@@ -84,14 +81,10 @@ impl Kv {
             auth,
             limits: RequestLimits::load(records)?,
             alarms: Alarms::load(records)?,
-            overlay,
-            versions,
             summary,
-            applying,
             loaded,
             removed,
-            pins: PinSource::default(),
-            metadata_log: MetadataLog::default(),
+            ..Self::of_versions(versions)
         })
     }
 }

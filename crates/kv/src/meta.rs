@@ -16,6 +16,7 @@ use kvraft_base::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    codec::unknown,
     damage::{lost, undecodable},
     version::{StateError, VERSION_FIRST, VERSION_FOUNDING, VERSION_TERM_CLOCK, Versions},
 };
@@ -157,7 +158,7 @@ impl Meta {
         };
         let has_leader_clock = VERSION_TERM_CLOCK <= meta.cluster_version;
         if row != row_version(meta.cluster_version) {
-            return Err(DecodeError::Unknown { what: "state version", value: row.into() });
+            return Err(unknown("state version", row));
         }
         if REVISION_MAX < meta.revision {
             let (value, limit) = (meta.revision.cast_unsigned(), REVISION_MAX.cast_unsigned());

@@ -13,7 +13,10 @@ use bytes::Bytes;
 use kvraft_base::{DecodeError, Index, Reader, Revision, TableOp, Writer};
 
 pub(crate) use self::log::MetadataLog;
-use crate::auth::{Accounts, AuthStatus};
+use crate::{
+    auth::{Accounts, AuthStatus},
+    codec::{check_version, unknown},
+};
 
 /// Version of the encoding of a [`MetadataUpdate`].
 const VERSION: u8 = 1;
@@ -206,9 +209,7 @@ impl MetadataEdit {
                 Self::Auth { key, row: Some(copy(reader.bytes("auth row")?)) }
             }
             4 => Self::Auth { key: copy(reader.bytes("auth key")?), row: None },
-            other => {
-                return Err(DecodeError::Unknown { what: "metadata edit", value: other.into() });
-            }
+            other => return Err(unknown("metadata edit", other)),
         })
     }
 }
@@ -237,10 +238,7 @@ impl MetadataUpdate {
     /// [`DecodeError`].
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes);
-        let version = reader.u8("metadata version")?;
-        if version != VERSION {
-            return Err(DecodeError::Unknown { what: "metadata version", value: version.into() });
-        }
+        check_version(&mut reader, "metadata version", VERSION)?;
         let position = |reader: &mut Reader| {
             Ok::<_, DecodeError>((Index(reader.u64("index")?), Revision(reader.i64("revision")?)))
         };

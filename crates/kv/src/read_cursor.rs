@@ -18,10 +18,10 @@ use kvraft_base::{Damage, Index, Records, Revision};
 use crate::{
     auth::{Action, Operation, Requester},
     deferred::{self, InlineAllowance, PairRef},
-    hash::{HashCursor, hash_kv_response},
+    hash::HashCursor,
     kv::Kv,
     range_cursor::{CompareCursor, RangeCursor},
-    request::{Compare, CompareTarget, Query, RangeRequest, RequestOp, TxnRequest},
+    request::{Compare, CompareTarget, Query, RangeRequest, RequestOp},
     request_error::RequestError,
     response::{Answer, LeaseAnswer, RangeResponse, ResponseOp, TxnResponse},
     view::{ReadError, View},
@@ -121,29 +121,13 @@ impl Reading {
         current + progress.done_size_bytes
     }
 
-    /// The ranges of the branch that was taken.
-    fn ranges(&self, succeeded: Option<bool>) -> impl Iterator<Item = &RangeRequest> {
-        let (alone, branch) = match (&*self.query, succeeded) {
-            (Query::Range(range) | Query::RangePage(range), _) => (Some(range), [].as_slice()),
-            (Query::Txn(txn), Some(succeeded)) => (None, txn.branch(succeeded)),
-            (
-                Query::Txn(_)
-                | Query::Pairs(_)
-                | Query::HashKv { .. }
-                | Query::Hash
-                | Query::Lease { .. }
-                | Query::Leases
-                | Query::Metadata { .. }
-                | Query::Auth(_)
-                | Query::CheckAccess(_)
-                | Query::OnBehalfOf { .. },
-                _,
-            ) => (None, [].as_slice()),
-        };
-        alone.into_iter().chain(branch.iter().filter_map(|op| match op {
-            RequestOp::Range(range) => Some(range),
-            RequestOp::Put(_) | RequestOp::DeleteRange(_) | RequestOp::Txn(_) => None,
-        }))
+    /// The query's range, or the range at `index` in the branch that a transaction took.
+    fn range(&self, succeeded: Option<bool>, index: usize) -> Option<&RangeRequest> {
+        match &*self.query {
+            Query::Range(range) | Query::RangePage(range) => Some(range).filter(|_| index == 0),
+            Query::Txn(txn) => txn.ranges(succeeded?).nth(index),
+            _ => None,
+        }
     }
 }
 
@@ -292,14 +276,15 @@ impl Kv {
                         unreachable!("only transactions compare");
                     };
                     if let Some(succeeded) = comparing.advance(&view, txn, budget)? {
-                        view.check_ranges(txn, succeeded)?;
+                        txn.ranges(succeeded)
+                            .try_for_each(|it| view.check_revision(it.revision))?;
                         progress.succeeded = Some(succeeded);
-                        progress.current = current(&view, first_range(txn, succeeded))?;
+                        progress.current = current(&view, txn.ranges(succeeded).next())?;
                         continue;
                     }
                 }
                 Current::Range(range) => {
-                    let request = reading.ranges(progress.succeeded).nth(progress.done.len());
+                    let request = reading.range(progress.succeeded, progress.done.len());
                     let request = request.expect("the branch contains the current range");
                     if range.advance(&view, request, &mut progress.allowance, budget)? {
                         let range = std::mem::take(range);
@@ -308,7 +293,7 @@ impl Kv {
                         }
                         progress.done_size_bytes += range.size_bytes();
                         progress.done.push(range.finish(&view));
-                        let next = reading.ranges(progress.succeeded).nth(progress.done.len());
+                        let next = reading.range(progress.succeeded, progress.done.len());
                         progress.current = current(&view, next)?;
                         continue;
                     }
@@ -323,7 +308,7 @@ impl Kv {
                 }
                 Current::Hash(hash) => {
                     if hash.advance(&view, budget)? {
-                        return Ok(Some(hash.finish(&view, &reading.query)));
+                        return Ok(Some(hash.finish(&view)));
                     }
                 }
                 Current::Nothing => return Ok(Some(progress.finish())),
@@ -409,13 +394,6 @@ impl Kv {
     }
 }
 
-fn first_range(txn: &TxnRequest, succeeded: bool) -> Option<&RangeRequest> {
-    txn.branch(succeeded).iter().find_map(|op| match op {
-        RequestOp::Range(range) => Some(range),
-        RequestOp::Put(_) | RequestOp::DeleteRange(_) | RequestOp::Txn(_) => None,
-    })
-}
-
 fn current(view: &View<'_>, request: Option<&RangeRequest>) -> Result<Current, RequestError> {
     Ok(match request {
         Some(request) => Current::Range(RangeCursor::begin(view, request)?),
@@ -441,14 +419,5 @@ impl Progress {
             succeeded: self.succeeded.expect("the branch was chosen"),
             responses: self.done.into_iter().map(ResponseOp::Range).collect(),
         })
-    }
-}
-
-impl HashCursor {
-    fn finish(&self, view: &View<'_>, query: &Query) -> Answer {
-        match query {
-            Query::HashKv { .. } => Answer::HashKv(hash_kv_response(view, self)),
-            _ => Answer::Hash { revision: Revision(view.revision), hash: self.sum() },
-        }
     }
 }

@@ -115,8 +115,7 @@ impl Removing {
         if removed.loaded != self.loaded {
             return;
         }
-        let count = removed.records.iter().map(Vec::len).sum();
-        let mut records = Vec::with_capacity(count);
+        let mut records = Vec::with_capacity(removed.record_count());
         records.extend(removed.records.into_iter().flatten().map(Reverse));
         self.is_behind = !self.is_empty();
         let Removed { at, pins, .. } = removed;

@@ -10,6 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use crate::{
     alarms::Alarm,
     auth::{Action, AuthQuery, AuthRequest, Requester},
+    codec::unknown,
     deferred::PairBatch,
     limits::RequestLimits,
     request::{
@@ -43,24 +44,12 @@ impl Request {
             Self::Put(put) => put.encode(writer),
             Self::DeleteRange(delete) => delete.encode(writer),
             Self::Txn(txn) => txn.encode(writer),
-            Self::Compact(compact) => {
-                writer.i64(compact.revision.0).bool(compact.physical);
-            }
-            Self::OpenSession { ttl_ms } => {
-                writer.u64(*ttl_ms);
-            }
-            Self::CloseSession { client } => {
-                writer.u64(client.0);
-            }
-            Self::RaiseVersion { version } => {
-                writer.u32(*version);
-            }
-            Self::GrantLease { lease, ttl_s } => {
-                writer.i64(*lease).i64(*ttl_s);
-            }
-            Self::RevokeLease { lease } => {
-                writer.i64(*lease);
-            }
+            Self::Compact(compact) => _ = writer.i64(compact.revision.0).bool(compact.physical),
+            Self::OpenSession { ttl_ms } => _ = writer.u64(*ttl_ms),
+            Self::CloseSession { client } => _ = writer.u64(client.0),
+            Self::RaiseVersion { version } => _ = writer.u32(*version),
+            Self::GrantLease { lease, ttl_s } => _ = writer.i64(*lease).i64(*ttl_s),
+            Self::RevokeLease { lease } => _ = writer.i64(*lease),
             Self::TendLeases { left, ended } => {
                 writer.count(left.len());
                 left.iter().for_each(|(lease, left_ms)| _ = writer.i64(*lease).u64(*left_ms));
@@ -112,24 +101,14 @@ impl Query {
         match self {
             Self::Range(range) => range.encode(writer.u8(1)),
             Self::Txn(txn) => txn.encode(writer.u8(2)),
-            Self::HashKv { revision } => {
-                writer.u8(3).i64(revision.0);
-            }
-            Self::Hash => {
-                writer.u8(4);
-            }
-            Self::Lease { lease } => {
-                writer.u8(5).i64(*lease);
-            }
-            Self::Leases => {
-                writer.u8(6);
-            }
+            Self::HashKv { revision } => _ = writer.u8(3).i64(revision.0),
+            Self::Hash => _ = writer.u8(4),
+            Self::Lease { lease } => _ = writer.u8(5).i64(*lease),
+            Self::Leases => _ = writer.u8(6),
             Self::Metadata { after } => _ = writer.u8(21).u64(after.0),
             Self::RangePage(range) => range.encode(writer.u8(7)),
             // A replay reads nothing, so the batch is omitted.
-            Self::Pairs(_) => {
-                writer.u8(QUERY_PAIRS);
-            }
+            Self::Pairs(_) => _ = writer.u8(QUERY_PAIRS),
             Self::Auth(query) => query.encode(writer.u8(8)),
             Self::CheckAccess(action) => action.encode(writer.u8(9)),
             Self::OnBehalfOf { by, query } => {
@@ -353,10 +332,6 @@ fn number<T: PartialEq>(all: &[T], one: &T) -> u8 {
 fn choice<T: Copy>(all: &[T], what: &'static str, reader: &mut Reader) -> Result<T, DecodeError> {
     let number = reader.u8(what)?;
     all.get(usize::from(number)).copied().ok_or_else(|| unknown(what, number))
-}
-
-fn unknown(what: &'static str, value: u8) -> DecodeError {
-    DecodeError::Unknown { what, value: u64::from(value) }
 }
 
 /// Deepest nesting of transactions. The protobuf decoder rejects deeper requests, whatever the

@@ -5,6 +5,8 @@
 
 use kvraft_base::{ClientId, DecodeError, OpId, Reader, Writer};
 
+use crate::codec::unknown;
+
 /// gRPC status codes, with their numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
@@ -274,9 +276,7 @@ impl RequestError {
             Self::OpAcknowledged { client, op } => {
                 writer.u8(TAG_OP_ACKNOWLEDGED).u64(client.0).u64(op.0);
             }
-            Self::WindowFull { client } => {
-                writer.u8(TAG_WINDOW_FULL).u64(client.0);
-            }
+            Self::WindowFull { client } => _ = writer.u8(TAG_WINDOW_FULL).u64(client.0),
             Self::ResultDropped { client, op } => {
                 writer.u8(TAG_RESULT_DROPPED).u64(client.0).u64(op.0);
             }
@@ -307,7 +307,7 @@ impl RequestError {
             plain => Self::PLAIN
                 .get(usize::from(plain))
                 .cloned()
-                .ok_or_else(|| DecodeError::Unknown { what: "error tag", value: u64::from(plain) }),
+                .ok_or_else(|| unknown("error tag", plain)),
         }
     }
 }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use kvraft_base::{ClientId, DecodeError, Reader, Revision, Writer};
 
 use crate::{
+    codec::{check_version, unknown},
     key_value::KeyValue,
     request_codec::{check_depth, decode_leases, encode_leases},
     request_error::RequestError,
@@ -29,10 +30,7 @@ pub(crate) fn encode_result(result: &Result<Response, RequestError>) -> Bytes {
 /// Decodes a result.
 pub(crate) fn decode_result(bytes: Bytes) -> Result<Result<Response, RequestError>, DecodeError> {
     let mut reader = Reader::new(bytes);
-    let version = reader.u8("result version")?;
-    if version != VERSION {
-        return Err(unknown("result version", version));
-    }
+    check_version(&mut reader, "result version", VERSION)?;
     let result = match reader.u8("result kind")? {
         RESULT_OK => Ok(Response::decode(&mut reader)?),
         RESULT_REJECTED => Err(RequestError::decode(&mut reader)?),
@@ -49,30 +47,22 @@ impl Response {
             Self::Put(response) => response.encode(writer.u8(1)),
             Self::DeleteRange(response) => response.encode(writer.u8(2)),
             Self::Txn(response) => response.encode(writer.u8(3)),
-            Self::Compact(response) => {
-                writer.u8(4).i64(response.revision.0);
-            }
+            Self::Compact(response) => _ = writer.u8(4).i64(response.revision.0),
             Self::SessionOpened { revision, client } => {
                 writer.u8(5).i64(revision.0).u64(client.0);
             }
-            Self::SessionClosed { revision } => {
-                writer.u8(6).i64(revision.0);
-            }
+            Self::SessionClosed { revision } => _ = writer.u8(6).i64(revision.0),
             Self::VersionRaised { revision, version } => {
                 writer.u8(7).i64(revision.0).u32(*version);
             }
             Self::LeaseGranted { revision, lease, ttl_s } => {
                 writer.u8(8).i64(revision.0).i64(*lease).i64(*ttl_s);
             }
-            Self::LeaseRevoked { revision, lease } => {
-                writer.u8(9).i64(revision.0).i64(*lease);
-            }
+            Self::LeaseRevoked { revision, lease } => _ = writer.u8(9).i64(revision.0).i64(*lease),
             Self::LeasesTended { revision, leases } => {
                 encode_leases(leases, writer.u8(10).i64(revision.0));
             }
-            Self::Auth { revision } => {
-                writer.u8(11).i64(revision.0);
-            }
+            Self::Auth { revision } => _ = writer.u8(11).i64(revision.0),
             Self::Set { revision, has_changed } => {
                 writer.u8(12).i64(revision.0).bool(*has_changed);
             }
@@ -216,10 +206,6 @@ fn decode_kv(reader: &mut Reader) -> Result<KeyValue, DecodeError> {
 
 fn revision(reader: &mut Reader) -> Result<Revision, DecodeError> {
     reader.i64("revision").map(Revision)
-}
-
-fn unknown(what: &'static str, value: u8) -> DecodeError {
-    DecodeError::Unknown { what, value: u64::from(value) }
 }
 
 const VERSION: u8 = 1;

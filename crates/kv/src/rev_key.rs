@@ -13,6 +13,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use kvraft_base::DecodeError;
 use serde::{Deserialize, Serialize};
 
+use crate::codec::unknown;
+
 /// Identifies one change by its transaction's main revision and its sub-revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct RevKey {
@@ -48,15 +50,13 @@ impl RevKey {
         };
         let (main, separator, sub) = (big_endian(&head[..8]), head[8], big_endian(&head[9..]));
         if separator != b'_' {
-            let value = u64::from(separator);
-            return Err(DecodeError::Unknown { what: "revision separator", value });
+            return Err(unknown("revision separator", separator));
         }
         let tombstone = match tail {
             [] => false,
             [b't'] => true,
             other => return Err(DecodeError::Trailing { count: other.len() }),
         };
-        let unknown = |what, value| DecodeError::Unknown { what, value };
         let main = i64::try_from(main).map_err(|_| unknown("main revision", main))?;
         let sub = u32::try_from(sub).map_err(|_| unknown("sub-revision", sub))?;
         Ok(Self { main, sub, tombstone })

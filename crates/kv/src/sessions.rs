@@ -30,6 +30,7 @@ use kvraft_base::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    codec::unknown,
     command::SessionOp,
     damage::{lost, undecodable},
     overlay::Overlay,
@@ -320,10 +321,10 @@ impl Sessions {
         }
         let op = OpId(big_endian(&reader.take("session op", 8)?));
         reader.finish()?;
-        let orphan = DecodeError::Unknown { what: "session of a result", value: client.0 };
+        let orphan = unknown("session of a result", client.0);
         let session = self.sessions.get_mut(&client).ok_or(orphan)?;
         if op <= session.acked {
-            return Err(DecodeError::Unknown { what: "op of a result", value: op.0 });
+            return Err(unknown("op of a result", op.0));
         }
         let kept = StoredResult::of(value);
         session.results.insert(op, kept);
@@ -391,7 +392,7 @@ impl Session {
         let mut reader = Reader::new(Bytes::copy_from_slice(value));
         let version = reader.u8("session version")?;
         if !matches!(version, VERSION | VERSION_OWNED) {
-            return Err(DecodeError::Unknown { what: "session version", value: version.into() });
+            return Err(unknown("session version", version));
         }
         let mut session = Self {
             owner: Bytes::new(),

@@ -38,6 +38,14 @@ impl TxnRequest {
     pub(crate) fn branch(&self, succeeded: bool) -> &[RequestOp] {
         if succeeded { &self.success } else { &self.failure }
     }
+
+    /// The range operations of a branch, excluding those of nested transactions.
+    pub(crate) fn ranges(&self, succeeded: bool) -> impl Iterator<Item = &RangeRequest> {
+        self.branch(succeeded).iter().filter_map(|op| match op {
+            RequestOp::Range(range) => Some(range),
+            RequestOp::Put(_) | RequestOp::DeleteRange(_) | RequestOp::Txn(_) => None,
+        })
+    }
 }
 
 /// A transaction in progress. A delete runs as a transaction with one operation.
@@ -289,7 +297,9 @@ impl TxnExecution {
 impl PutRequest {
     /// Validates the put against the state. As in etcd, the lease is checked first.
     fn check_state(&self, view: &View<'_>) -> Result<(), RequestError> {
-        self.check_lease(view)?;
+        if self.lease != 0 && !view.leases.contains(self.lease) {
+            return Err(RequestError::LeaseNotFound);
+        }
         self.check_exists(view)
     }
 
@@ -299,26 +309,6 @@ impl PutRequest {
             return Err(RequestError::KeyNotFound);
         }
         Ok(())
-    }
-
-    fn check_lease(&self, view: &View<'_>) -> Result<(), RequestError> {
-        let exists = self.lease == 0 || view.leases.contains(self.lease);
-        if exists { Ok(()) } else { Err(RequestError::LeaseNotFound) }
-    }
-}
-
-impl View<'_> {
-    /// Checks that every range in the chosen branch of a read-only transaction has a readable
-    /// revision.
-    pub(crate) fn check_ranges(
-        &self,
-        txn: &TxnRequest,
-        succeeded: bool,
-    ) -> Result<(), RequestError> {
-        txn.branch(succeeded).iter().try_for_each(|op| match op {
-            RequestOp::Range(range) => self.check_revision(range.revision),
-            RequestOp::Put(_) | RequestOp::DeleteRange(_) | RequestOp::Txn(_) => Ok(()),
-        })
     }
 }
 

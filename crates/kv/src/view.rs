@@ -18,22 +18,12 @@ use crate::{
 };
 
 /// The reason why a read stopped.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum ReadError {
-    Rejected(RequestError),
-    Damage(Damage),
-}
-
-impl From<RequestError> for ReadError {
-    fn from(rejected: RequestError) -> Self {
-        Self::Rejected(rejected)
-    }
-}
-
-impl From<Damage> for ReadError {
-    fn from(damage: Damage) -> Self {
-        Self::Damage(damage)
-    }
+    #[error(transparent)]
+    Rejected(#[from] RequestError),
+    #[error(transparent)]
+    Damage(#[from] Damage),
 }
 
 impl ReadError {

@@ -5,6 +5,7 @@ use kvraft_base::{DecodeError, Reader, Writer};
 use serde::{Deserialize, Serialize};
 
 use super::{AuthStatus, ROOT};
+use crate::codec::unknown;
 
 /// The identity behind a request, as authenticated by the server that the client is connected to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -46,11 +47,7 @@ impl PermissionKind {
     /// etcd's number.
     #[must_use]
     pub fn number(self) -> i32 {
-        match self {
-            Self::Read => 0,
-            Self::Write => 1,
-            Self::ReadWrite => 2,
-        }
+        self as i32
     }
 }
 
@@ -365,7 +362,7 @@ pub enum Action {
     Any,
     /// An action restricted to `root`.
     Admin,
-    /// Watching ranges. The response reports for each range whether it is permitted.
+    /// WatchHub ranges. The response reports for each range whether it is permitted.
     Watch(Spans),
     /// Keeping a lease alive, and with it all of its keys.
     KeepAlive {
@@ -401,8 +398,4 @@ impl Action {
             other => return Err(unknown("action", other)),
         })
     }
-}
-
-fn unknown(what: &'static str, value: u8) -> DecodeError {
-    DecodeError::Unknown { what, value: value.into() }
 }

@@ -142,16 +142,16 @@ impl Auth {
         key: Bytes,
         before: Option<&Bytes>,
         row: Bytes,
-        to: &mut Overlay,
+        overlay: &mut Overlay,
     ) {
         self.remove_from_totals(&key, before);
         self.add_to_totals(&key, &row);
-        to.put(index, TableId::Auth, key, row);
+        overlay.put(index, TableId::Auth, key, row);
     }
 
-    fn delete(&mut self, index: Index, key: Bytes, before: &Bytes, to: &mut Overlay) {
+    fn delete(&mut self, index: Index, key: Bytes, before: &Bytes, overlay: &mut Overlay) {
         self.remove_from_totals(&key, Some(before));
-        to.delete(index, TableId::Auth, key);
+        overlay.delete(index, TableId::Auth, key);
     }
 
     fn add_to_totals(&mut self, key: &[u8], row: &[u8]) {

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use kvraft_base::{DecodeError, Reader, Writer};
 
 use super::{AuthStatus, Password, Permission, Role, User};
+use crate::codec::{check_version, unknown};
 
 /// One row of the table.
 pub(super) enum Row {
@@ -78,10 +79,7 @@ impl Role {
 
 pub(super) fn decode(key: &[u8], row: &[u8]) -> Result<Row, DecodeError> {
     let mut reader = Reader::new(Bytes::copy_from_slice(row));
-    let version = reader.u8("auth row version")?;
-    if version != VERSION {
-        return Err(DecodeError::Unknown { what: "auth row version", value: version.into() });
-    }
+    check_version(&mut reader, "auth row version", VERSION)?;
     let (kind, name) = key.split_first().unwrap_or((&0, &[]));
     let name = Bytes::copy_from_slice(name);
     let row = match *kind {
@@ -92,7 +90,7 @@ pub(super) fn decode(key: &[u8], row: &[u8]) -> Result<Row, DecodeError> {
         }
         USER => Row::User(name, User::decode(&mut reader)?),
         ROLE => Row::Role(name, Role::decode(&mut reader)?),
-        other => return Err(DecodeError::Unknown { what: "auth row kind", value: other.into() }),
+        other => return Err(unknown("auth row kind", other)),
     };
     reader.finish()?;
     Ok(row)

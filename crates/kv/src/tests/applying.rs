@@ -1,38 +1,21 @@
 //! Entries that are too large for one slice. `harness` checks for every entry in every test that
 //! slicing does not affect the result.
 
-use bytes::Bytes;
 use kvraft_base::{Entry, EntryKind, Index, Revision, Term};
 
-use super::harness::Machine;
+use super::harness::{Machine, compact, delete_all, put, range_all};
 use crate::{
-    Action, Answer, Applied, Command, CompactRequest, DeleteRangeRequest, Kv, Origin, Progress,
-    PutRequest, Query, RangeRequest, Reading, Request, RequestOp, Response, ResponseOp, TxnRequest,
-    Versions, WorkBudget,
+    Action, Applied, Command, Kv, Origin, Progress, Query, RangeRequest, Reading, Request,
+    RequestOp, Response, ResponseOp, TxnRequest, Versions, WorkBudget,
 };
 
 const KEY_COUNT: usize = 500;
-
-fn all() -> (Bytes, Bytes) {
-    (Bytes::from_static(b"\0"), Bytes::from_static(b"\0"))
-}
-
-fn delete_all(prev_kv: bool) -> DeleteRangeRequest {
-    let (key, range_end) = all();
-    DeleteRangeRequest { key, range_end, prev_kv }
-}
-
-fn range_all() -> RangeRequest {
-    let (key, range_end) = all();
-    RangeRequest { key, range_end, ..RangeRequest::default() }
-}
 
 /// A machine with `KEY_COUNT` keys, half of them checkpointed.
 fn filled() -> Machine {
     let mut machine = Machine::default();
     for n in 0..KEY_COUNT {
-        let (key, value) = (format!("k{n:04}").into(), "v".into());
-        machine.request(Request::Put(PutRequest { key, value, ..PutRequest::default() }));
+        machine.request(put(format!("k{n:04}"), "v"));
         if n == KEY_COUNT / 2 {
             while machine.write_checkpoint(usize::MAX) {}
         }
@@ -71,8 +54,7 @@ fn large_delete_is_sliced_and_atomic() {
     });
     assert_eq!(deleted(applied), (KEY_COUNT as i64, 0));
     assert!((5..20).contains(&count), "{count} slices");
-    let Ok(Answer::Range(range)) = machine.query(&queries[0]) else { panic!("it is a range") };
-    assert_eq!(range.count, 0);
+    assert_eq!(machine.range(range_all()).count, 0);
 }
 
 #[test]
@@ -95,7 +77,7 @@ fn transaction_with_many_ranges_is_sliced() {
     let success = ranges.chain(deletes).collect();
     let entry = next(&machine, Request::Txn(TxnRequest { success, ..TxnRequest::default() }));
     let (applied, count) = machine.apply_in_slices(&entry, 16 << 10, |_| ());
-    let Ok(Response::Txn(txn)) = applied.unwrap().result else { panic!("it is a transaction") };
+    let Ok(Response::Txn(txn)) = applied.unwrap().result else { panic!("wrong response") };
     let counts = txn.responses.iter().map(|response| match response {
         ResponseOp::Range(range) => range.count,
         ResponseOp::DeleteRange(delete) => delete.deleted,
@@ -113,16 +95,14 @@ fn only_old_revisions_wait_for_a_compaction() {
     let mut machine = filled();
     machine.request(Request::DeleteRange(delete_all(false)));
     let revision = machine.kv.revision();
-    let compact = Request::Compact(CompactRequest { revision, physical: false });
     let old = Query::Range(RangeRequest { revision: Revision(revision.0 - 1), ..range_all() });
     let mut begun = Reading::new(old.clone());
     let mut budget = WorkBudget::of_bytes(1);
     assert_eq!(machine.kv.read_within(&machine.memory, &mut begun, &mut budget).unwrap(), None);
-    let entry = next(&machine, compact);
+    let entry = next(&machine, compact(revision));
     let (_, count) = machine.apply_in_slices(&entry, 4 << 10, |machine| {
-        let newest = Query::Range(range_all());
-        assert!(machine.kv.can_read(&Reading::new(newest.clone())));
-        let Ok(Answer::Range(range)) = machine.query(&newest) else { panic!("it is a range") };
+        assert!(machine.kv.can_read(&Reading::new(Query::Range(range_all()))));
+        let range = machine.range(range_all());
         assert_eq!((range.revision, range.count), (revision, 0));
         assert!(!machine.kv.can_read(&begun));
         for query in [old.clone(), Query::Hash, Query::HashKv { revision: Revision(0) }] {

@@ -1,15 +1,17 @@
 //! Users and roles: etcd's rules, one per line, and a reference model of range permissions.
 
 use bytes::Bytes;
-use kvraft_base::{Checkpoint, OpId, Reader, Revision, Writer};
+use kvraft_base::{Checkpoint, Reader, Writer};
 use proptest::prelude::*;
 
-use super::harness::Machine;
+use super::{
+    harness::{Machine, compact, put, session},
+    script::{parse_query, parse_request},
+};
 use crate::{
-    Accounts, Action, Answer, AuthAnswer, AuthQuery, AuthRequest, AuthStatus, Command,
-    CompactRequest, Compare, DeleteRangeRequest, Kv, Origin, Password, Permission, PermissionKind,
-    PutRequest, Query, RangeRequest, Reading, Redaction, Request, RequestError, RequestOp,
-    Requester, Response, SessionOp, TxnRequest, VERSION_AUTH, Versions, WorkBudget, describe,
+    Accounts, Action, Answer, AuthAnswer, AuthQuery, AuthRequest, AuthStatus, Command, Kv, Origin,
+    Password, Permission, PermissionKind, Query, RangeRequest, Reading, Redaction, Request,
+    RequestError, Requester, TxnRequest, VERSION_AUTH, Versions, WorkBudget, describe,
 };
 
 type Outcome = Result<(), RequestError>;
@@ -54,16 +56,10 @@ fn enable(machine: &mut Machine) -> Outcome {
     change(machine, AuthRequest::Enable { token_key: text("key") })
 }
 
-fn new_machine() -> Machine {
-    let mut machine = Machine::default();
-    machine.request(Request::RaiseVersion { version: VERSION_AUTH }).result.unwrap();
-    machine
-}
-
 /// A machine with `root` and a user `u`, whose role may read and write `a..b`, read `c` and write
 /// `d`.
 fn machine_with_users() -> Machine {
-    let machine = &mut new_machine();
+    let machine = &mut Machine::at_version(VERSION_AUTH);
     for (user, role) in [("root", "root"), ("u", "r"), ("nobody", "")] {
         add_user(machine, user).unwrap();
         if !role.is_empty() {
@@ -75,12 +71,15 @@ fn machine_with_users() -> Machine {
     grant(machine, "r", permission(PermissionKind::Read, "c", "")).unwrap();
     grant(machine, "r", permission(PermissionKind::Write, "d", "")).unwrap();
     for (lease, key) in [(1, "a1"), (2, "c"), (3, "x")] {
-        machine.request(Request::GrantLease { lease, ttl_s: 60 }).result.unwrap();
-        let put = PutRequest { key: text(key), lease, ..PutRequest::default() };
-        machine.request(Request::Put(put)).result.unwrap();
+        machine.run(&format!("grant {lease} 60")).result.unwrap();
+        machine.run(&format!("put {key} '' lease={lease}")).result.unwrap();
     }
     enable(machine).unwrap();
     machine.clone()
+}
+
+fn on_behalf_of(by: Requester, query: Query) -> Query {
+    Query::OnBehalfOf { by, query: Box::new(query) }
 }
 
 fn identity(machine: &Machine, user: &str) -> Requester {
@@ -97,7 +96,7 @@ fn auth_changes_are_undecodable_before_version_5() {
 /// The errors and the order of the checks match etcd's.
 #[test]
 fn changes_follow_etcds_rules() {
-    let machine = &mut new_machine();
+    let machine = &mut Machine::at_version(VERSION_AUTH);
     assert_eq!(enable(machine), Err(RequestError::RootUserMissing));
     assert_eq!(add_user(machine, ""), Err(RequestError::UserEmpty));
     assert_eq!(add_user(machine, "root"), Ok(()));
@@ -116,11 +115,8 @@ fn changes_follow_etcds_rules() {
     assert_eq!(change(machine, nothing), Err(RequestError::PermissionNotGiven));
     for (key, end) in [("", ""), ("", "\0"), ("b", "a"), ("b", "b")] {
         let invalid = permission(PermissionKind::Read, key, end);
-        assert_eq!(
-            grant(machine, "x", invalid),
-            Err(RequestError::InvalidAuthChange),
-            "{key}..{end}"
-        );
+        let result = grant(machine, "x", invalid);
+        assert_eq!(result, Err(RequestError::InvalidAuthChange), "{key}..{end}");
     }
     let read = permission(PermissionKind::Read, "b", "\0");
     assert_eq!(grant(machine, "x", read.clone()), Err(RequestError::RoleNotFound));
@@ -152,8 +148,7 @@ fn changes_follow_etcds_rules() {
 fn role_changes_apply_to_their_users() {
     let machine = &mut machine_with_users();
     let names = |machine: &Machine, query| {
-        let query =
-            Query::OnBehalfOf { by: Requester::server(), query: Box::new(Query::Auth(query)) };
+        let query = on_behalf_of(Requester::server(), Query::Auth(query));
         match machine.query(&query) {
             Ok(Answer::Auth { answer: AuthAnswer::Names(names), .. }) => names,
             other => panic!("{other:?}"),
@@ -162,8 +157,7 @@ fn role_changes_apply_to_their_users() {
     assert_eq!(names(machine, AuthQuery::User { name: text("u") }), ["r"]);
     grant(machine, "r", permission(PermissionKind::Read, "a", "b")).unwrap();
     let by = identity(machine, "u");
-    let put = Request::Put(PutRequest { key: text("a1"), ..PutRequest::default() });
-    let denied = machine.request_by(by, None, put).result;
+    let denied = machine.request_by(by, None, put("a1", "")).result;
     assert_eq!(denied, Err(RequestError::PermissionDenied), "the permission is now read-only");
     change(machine, AuthRequest::DeleteRole { name: text("r") }).unwrap();
     assert_eq!(names(machine, AuthQuery::User { name: text("u") }), [""; 0]);
@@ -175,54 +169,36 @@ fn role_changes_apply_to_their_users() {
 /// Checks each kind of request as `u`, as an anonymous client and as the server.
 #[test]
 fn every_request_kind_is_authorized() {
-    let range = |key: &str, end: &str| RangeRequest {
-        key: text(key),
-        range_end: text(end),
-        ..RangeRequest::default()
-    };
-    let put = |key: &str, lease, prev_kv| PutRequest {
-        key: text(key),
-        lease,
-        prev_kv,
-        ..PutRequest::default()
-    };
-    let delete = |key: &str, end: &str, prev_kv| DeleteRangeRequest {
-        key: text(key),
-        range_end: text(end),
-        prev_kv,
-    };
-    let txn = |op| TxnRequest { success: vec![op], ..TxnRequest::default() };
-    let compare = Compare { key: text("x"), ..Compare::default() };
-    let within = |op| Request::Txn(txn(RequestOp::Txn(txn(op))));
     let (allowed, denied) = (Ok(()), Err(RequestError::PermissionDenied));
-    for (request, expected) in [
-        (Request::Put(put("a1", 0, true)), &allowed),
-        (Request::Put(put("b", 0, false)), &denied),
-        (Request::Put(put("c", 0, false)), &denied),
-        (Request::Put(put("d", 0, false)), &allowed),
-        (Request::Put(put("d", 0, true)), &denied),
-        (Request::Put(put("a1", 1, false)), &allowed),
-        (Request::Put(put("a1", 3, false)), &denied),
-        (Request::DeleteRange(delete("a", "b", true)), &allowed),
-        (Request::DeleteRange(delete("a", "b0", false)), &denied),
-        (Request::DeleteRange(delete("a", "\0", false)), &denied),
-        (Request::DeleteRange(delete("d", "", false)), &allowed),
-        (Request::DeleteRange(delete("d", "", true)), &denied),
-        (Request::Txn(TxnRequest::default()), &allowed),
-        (Request::Txn(TxnRequest { compare: vec![compare], ..TxnRequest::default() }), &denied),
-        (within(RequestOp::Range(range("c", ""))), &allowed),
-        (within(RequestOp::Range(range("x", ""))), &denied),
-        (within(RequestOp::Put(put("d", 0, true))), &denied),
-        (within(RequestOp::Put(put("a1", 3, false))), &denied),
-        (within(RequestOp::DeleteRange(delete("d", "", true))), &denied),
-        (Request::Compact(CompactRequest { revision: Revision(2), physical: false }), &denied),
-        (Request::GrantLease { lease: 9, ttl_s: 5 }, &allowed),
-        (Request::RevokeLease { lease: 1 }, &allowed),
-        (Request::RevokeLease { lease: 2 }, &denied),
-        (Request::RevokeLease { lease: 8 }, &Err(RequestError::LeaseNotFound)),
-        (Request::Auth(AuthRequest::Disable), &denied),
-        (Request::OpenSession { ttl_ms: 0 }, &allowed),
-    ] {
+    let scripted = [
+        ("put a1 1 prev", &allowed),
+        ("put b 1", &denied),
+        ("put c 1", &denied),
+        ("put d 1", &allowed),
+        ("put d 1 prev", &denied),
+        ("put a1 1 lease=1", &allowed),
+        ("put a1 1 lease=3", &denied),
+        ("del a b prev", &allowed),
+        ("del a b0", &denied),
+        (r"del a \0", &denied),
+        ("del d", &allowed),
+        ("del d prev", &denied),
+        ("txn if then", &allowed),
+        ("txn if version:x=0 then", &denied),
+        ("txn if then ( txn if then ( get c ) )", &allowed),
+        ("txn if then ( txn if then ( get x ) )", &denied),
+        ("txn if then ( txn if then ( put d 1 prev ) )", &denied),
+        ("txn if then ( txn if then ( put a1 1 lease=3 ) )", &denied),
+        ("txn if then ( txn if then ( del d prev ) )", &denied),
+        ("compact 2", &denied),
+        ("grant 9 5", &allowed),
+        ("revoke 1", &allowed),
+        ("revoke 2", &denied),
+        ("revoke 8", &Err(RequestError::LeaseNotFound)),
+        ("open 0", &allowed),
+    ];
+    let cases = scripted.into_iter().map(|(line, expected)| (parse_request(line), expected));
+    for (request, expected) in cases.chain([(Request::Auth(AuthRequest::Disable), &denied)]) {
         let ask = |by: &dyn Fn(&Machine) -> Requester| {
             let mut machine = machine_with_users();
             let by = by(&machine);
@@ -241,13 +217,10 @@ fn every_request_kind_is_authorized() {
 #[test]
 fn every_query_kind_is_authorized() {
     let machine = &machine_with_users();
-    let range = |key: &str, end: &str| {
-        let (key, range_end) = (text(key), text(end));
-        Query::Range(RangeRequest { key, range_end, ..RangeRequest::default() })
-    };
+    let range = |key: &str, end: &str| parse_query(&format!("get {key} {end}"));
     let ask = |user: &str, query: &Query| {
         let by = if user.is_empty() { Requester::default() } else { identity(machine, user) };
-        machine.query(&Query::OnBehalfOf { by, query: Box::new(query.clone()) }).map(drop)
+        machine.query(&on_behalf_of(by, query.clone())).map(drop)
     };
     let (allowed, denied) = (Ok(()), Err(RequestError::PermissionDenied));
     let user = |name| Query::Auth(AuthQuery::User { name: text(name) });
@@ -282,10 +255,8 @@ fn every_query_kind_is_authorized() {
     }
     assert_eq!(ask("", &Query::Auth(AuthQuery::Status)), allowed);
     assert_eq!(ask("stranger", &Query::CheckAccess(Action::Any)), allowed);
-    assert_eq!(
-        ask("stranger", &Query::CheckAccess(Action::Admin)),
-        Err(RequestError::UserNotFound)
-    );
+    let admin = Query::CheckAccess(Action::Admin);
+    assert_eq!(ask("stranger", &admin), Err(RequestError::UserNotFound));
     assert_eq!(ask("stranger", &Query::Lease { lease: 2 }), denied);
     let spans = vec![(text("a"), text("b")), (text("a"), text("\0")), (text("c"), text(""))];
     let query = Box::new(Query::CheckAccess(Action::Watch(spans)));
@@ -300,10 +271,8 @@ fn every_query_kind_is_authorized() {
 fn stale_auth_revision_is_rejected_but_retryable() {
     let machine = &mut machine_with_users();
     let old = identity(machine, "u");
-    let opened = machine.request_by(old.clone(), None, Request::OpenSession { ttl_ms: 0 }).result;
-    let Ok(Response::SessionOpened { client, .. }) = opened else { panic!("{opened:?}") };
-    let session = Some(SessionOp { client, op: OpId(1), acked: OpId(0) });
-    let put = Request::Put(PutRequest { key: text("a"), ..PutRequest::default() });
+    let opened = machine.request_by(old.clone(), None, Request::OpenSession { ttl_ms: 0 });
+    let (session, put) = (session(opened.position.index.0, 1, 0), put("a", ""));
     add_role(machine, "other").unwrap();
     let rejected = machine.request_by(old, session, put.clone());
     assert_eq!(rejected.result, Err(RequestError::AuthRevisionOld));
@@ -324,11 +293,9 @@ fn stale_auth_revision_is_rejected_but_retryable() {
 /// client.
 #[test]
 fn enabling_auth_invalidates_existing_sessions() {
-    let machine = &mut new_machine();
-    let opened = machine.request(Request::OpenSession { ttl_ms: 0 }).result;
-    let Ok(Response::SessionOpened { client, .. }) = opened else { panic!("{opened:?}") };
-    let session = Some(SessionOp { client, op: OpId(1), acked: OpId(0) });
-    let put = Request::Put(PutRequest { key: text("a"), ..PutRequest::default() });
+    let machine = &mut Machine::at_version(VERSION_AUTH);
+    let opened = machine.request(Request::OpenSession { ttl_ms: 0 });
+    let (session, put) = (session(opened.position.index.0, 1, 0), put("a", ""));
     machine.request_by(Requester::default(), session, put.clone()).result.unwrap();
     add_user(machine, "root").unwrap();
     add_role(machine, "root").unwrap();
@@ -368,8 +335,7 @@ fn auth_messages_round_trip() {
         assert!(!redacted.escape_ascii().to_string().contains("secret"));
         assert!(!describe(&payload).contains("secret"));
     }
-    let query =
-        |query: Query| Query::OnBehalfOf { by: Requester::server(), query: Box::new(query) };
+    let query = |query| on_behalf_of(Requester::server(), query);
     for query in [
         query(Query::Auth(AuthQuery::Status)),
         query(Query::Auth(AuthQuery::Users)),
@@ -393,7 +359,7 @@ fn auth_messages_round_trip() {
 /// The size of users and roles is bounded, and a change that frees space is never rejected.
 #[test]
 fn role_size_is_bounded() {
-    let machine = &mut new_machine();
+    let machine = &mut Machine::at_version(VERSION_AUTH);
     add_role(machine, "r").unwrap();
     let key = |number: u8| "k".repeat(400_000) + &number.to_string();
     for number in 0..2 {
@@ -414,22 +380,19 @@ fn span() -> impl Strategy<Value = (String, String)> {
 #[test]
 fn read_restarted_by_compaction_is_authorized_again() {
     let machine = &mut machine_with_users();
-    let put = |machine: &mut Machine, key| {
-        let put = PutRequest { key: text(key), ..PutRequest::default() };
-        machine.request_by(Requester::server(), None, Request::Put(put)).result.unwrap()
+    let as_server = |machine: &mut Machine, request| {
+        machine.request_by(Requester::server(), None, request).result.unwrap().revision()
     };
-    ["a2", "a3"].into_iter().for_each(|key| drop(put(machine, key)));
-    let range = RangeRequest { key: text("a"), range_end: text("b"), ..RangeRequest::default() };
-    let query = Box::new(Query::Range(range));
-    let mut reading = Reading::new(Query::OnBehalfOf { by: identity(machine, "u"), query });
+    as_server(machine, put("a2", ""));
+    as_server(machine, put("a3", ""));
+    let mut reading = Reading::new(on_behalf_of(identity(machine, "u"), parse_query("get a b")));
     let read = |machine: &Machine, reading: &mut Reading| {
         machine.kv.read_within(&machine.memory, reading, &mut WorkBudget::of_bytes(1)).unwrap()
     };
     assert_eq!(read(machine, &mut reading), None, "the read is unfinished");
     revoke(machine, "r", "a", "b").unwrap();
-    let revision = put(machine, "x").revision();
-    let compact = Request::Compact(CompactRequest { revision, physical: false });
-    machine.request_by(Requester::server(), None, compact).result.unwrap();
+    let revision = as_server(machine, put("x", ""));
+    as_server(machine, compact(revision));
     assert_eq!(read(machine, &mut reading), Some(Err(RequestError::AuthRevisionOld)));
 }
 
@@ -446,25 +409,15 @@ fn restored_empty_range_does_not_hide_other_permissions() {
     machine.kv = Kv::load(&machine.memory, Versions::OF_BUILD).unwrap();
     let by = identity(machine, "u");
     for key in ["f", "m", "n", "y"] {
-        let range = Query::Range(RangeRequest { key: text(key), ..RangeRequest::default() });
-        let query = Query::OnBehalfOf { by: by.clone(), query: Box::new(range) };
+        let query = on_behalf_of(by.clone(), parse_query(&format!("get {key}")));
         assert!(machine.query(&query).is_ok(), "{key}");
     }
 }
 
 /// All keys of at most three letters.
 fn all_keys() -> Vec<String> {
-    let letters = ["", "a", "b", "c"];
-    let mut keys = Vec::new();
-    for (one, two, three) in letters
-        .iter()
-        .flat_map(|one| letters.iter().map(move |two| (one, two)))
-        .flat_map(|(one, two)| letters.iter().map(move |three| (one, two, three)))
-    {
-        keys.push(format!("{one}{two}{three}"));
-    }
-    keys.retain(|key| !key.is_empty());
-    keys
+    let extend = |key: String| ["", "a", "b", "c"].map(|letter| format!("{key}{letter}"));
+    ["a", "b", "c"].map(String::from).into_iter().flat_map(extend).flat_map(extend).collect()
 }
 
 fn holds((key, end): &(String, String), one: &str) -> bool {
@@ -484,7 +437,7 @@ proptest! {
         permissions in proptest::collection::vec((span(), 0..2_usize, 0..3_i32), 0..6),
         asked in proptest::collection::vec(span(), 1..12),
     ) {
-        let machine = &mut new_machine();
+        let machine = &mut Machine::at_version(VERSION_AUTH);
         add_user(machine, "root").unwrap();
         grant_role(machine, "root", "root").unwrap();
         add_user(machine, "u").unwrap();
@@ -525,7 +478,7 @@ proptest! {
             let (key, range_end) = (text(&span.0), text(&span.1));
             let range = Query::Range(RangeRequest { key, range_end, ..RangeRequest::default() });
             let by = identity(machine, "u");
-            let found = machine.query(&Query::OnBehalfOf { by, query: Box::new(range) }).is_ok();
+            let found = machine.query(&on_behalf_of(by, range)).is_ok();
             prop_assert_eq!(found, expected, "{:?} of {:?}", span, readable);
         }
     }

@@ -6,11 +6,15 @@ use kvraft_base::{ClientId, EntryKind, MemberId, Members, OpId, Reader, Revision
 use kvraft_fuzzing::read_mutated;
 use proptest::prelude::*;
 
-use super::{harness::Machine, random};
+use super::{
+    harness::{Machine, put, txn},
+    random,
+    script::parse_request,
+};
 use crate::{
-    Command, CompactRequest, Compare, CompareTarget, DeleteRangeRequest, KeyValue, Origin,
-    PutRequest, PutResponse, Query, RangeResponse, Redaction, Request, RequestError, RequestOp,
-    Response, ResponseOp, SessionOp, TxnRequest, TxnResponse, decode_events, describe,
+    Command, CompactRequest, Footprint, KeyValue, Origin, PutRequest, PutResponse, Query,
+    RangeResponse, Redaction, Request, RequestError, RequestOp, Response, ResponseOp, SessionOp,
+    TxnRequest, TxnResponse, decode_events, describe,
     response_codec::{decode_result, encode_result},
     rev_key::RevKey,
     set_time,
@@ -20,10 +24,6 @@ fn command(request: Request) -> Command {
     let origin = Origin { member: MemberId(3), incarnation: 4, ticket: Ticket(5) };
     let session = Some(SessionOp { client: ClientId(6), op: OpId(7), acked: OpId(5) });
     Command { origin, time_ms: 8, session, user: "root".into(), auth_revision: 9, request }
-}
-
-fn put(key: &'static [u8], value: &'static [u8]) -> PutRequest {
-    PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() }
 }
 
 proptest! {
@@ -118,13 +118,8 @@ proptest! {
 fn corrupt_results_fail_or_round_trip() {
     let pair = KeyValue { key: "k".into(), value: "v".into(), version: 3, ..KeyValue::default() };
     let revision = Revision(7);
-    let range = RangeResponse {
-        kvs: vec![pair.clone(); 3],
-        deferred: None,
-        more: true,
-        count: 5,
-        revision,
-    };
+    let kvs = vec![pair.clone(); 3];
+    let range = RangeResponse { kvs, deferred: None, more: true, count: 5, revision };
     let put = PutResponse { prev_kv: Some(pair.clone()), deferred: None, revision };
     let responses = vec![ResponseOp::Range(range), ResponseOp::Put(put)];
     let inner = TxnResponse { succeeded: true, responses, revision };
@@ -262,16 +257,10 @@ fn deeply_nested_transactions_are_rejected() {
 /// A nested transaction gets the share of the 128 operations that its parent leaves.
 #[test]
 fn nested_transactions_share_the_limit() {
-    let puts = |count| TxnRequest {
-        success: (0..count)
-            .map(|n: u32| {
-                let key = n.to_string().into();
-                RequestOp::Put(PutRequest { key, ..PutRequest::default() })
-            })
-            .collect(),
-        ..TxnRequest::default()
-    };
-    let nest = |txn| TxnRequest { success: vec![RequestOp::Txn(txn)], ..TxnRequest::default() };
+    let put =
+        |n: u32| RequestOp::Put(PutRequest { key: n.to_string().into(), ..PutRequest::default() });
+    let puts = |count| txn((0..count).map(put).collect());
+    let nest = |inner| txn(vec![RequestOp::Txn(inner)]);
     assert_eq!(puts(128).check(), Ok(()));
     assert_eq!(puts(129).check(), Err(RequestError::TooManyOps));
     assert_eq!(nest(puts(127)).check(), Ok(()));
@@ -282,7 +271,7 @@ fn nested_transactions_share_the_limit() {
 #[test]
 fn undecodable_command_is_answered() {
     let mut machine = Machine::default();
-    let mut payload = command(Request::Put(put(b"k", b"v"))).encode().to_vec();
+    let mut payload = command(put("k", "v")).encode().to_vec();
     payload[1] = 99;
     let applied = machine.entry(EntryKind::Command, payload.into()).unwrap();
     assert_eq!(applied.result, Err(RequestError::Undecodable));
@@ -307,39 +296,22 @@ fn configuration_survives_restart() {
 
 #[test]
 fn commands_have_readable_descriptions() {
-    let long: &'static [u8] = &[b'x'; 100];
-    let txn = TxnRequest {
-        compare: vec![Compare {
-            target: CompareTarget::Mod(Revision(3)),
-            key: "k".into(),
-            ..Compare::default()
-        }],
-        success: vec![RequestOp::Put(put(b"k", b"v")), RequestOp::Txn(TxnRequest::default())],
-        failure: vec![RequestOp::Range(crate::RangeRequest {
-            key: "k".into(),
-            ..Default::default()
-        })],
-    };
     let requests = [
-        Request::Put(put(b"k12", b"val12")),
-        Request::Put(put(b"\0\xff\n", long)),
-        Request::DeleteRange(DeleteRangeRequest {
-            key: "a".into(),
-            range_end: Bytes::from_static(b"\0"),
-            prev_kv: false,
-        }),
-        Request::Txn(txn),
+        put("k12", "val12"),
+        put(b"\0\xff\n", [b'x'; 100]),
+        parse_request(r"del a \0"),
+        parse_request("txn if mod:k=3 then ( put k v ) ( txn if then ) else ( get k )"),
         Request::Compact(CompactRequest { revision: Revision(5), physical: true }),
-        Request::OpenSession { ttl_ms: 5000 },
-        Request::CloseSession { client: ClientId(7) },
-        Request::RaiseVersion { version: 2 },
+        parse_request("open 5000"),
+        parse_request("close 7"),
+        parse_request("raise 2"),
     ];
     let origin = Origin::default();
     let mut text = String::new();
     for request in requests {
         text += &(describe(&Command::new(origin, 0, request).encode()) + "\n");
     }
-    text += &(describe(&command(Request::Put(put(b"k", b"v"))).encode()) + "\n");
+    text += &(describe(&command(put("k", "v")).encode()) + "\n");
     text += &(describe(&Bytes::from_static(b"\x02")) + "\n");
     expect![[r#"
         Put(k12,val12)
@@ -363,10 +335,9 @@ fn descriptions_contain_every_key_in_full() {
         let value = format!("a{}", "ü".repeat(20)).into();
         RequestOp::Put(PutRequest { key: key(n).into(), value, ..PutRequest::default() })
     };
-    let inner = RequestOp::Txn(TxnRequest { success: vec![put(9)], ..TxnRequest::default() });
+    let inner = RequestOp::Txn(txn(vec![put(9)]));
     let success = (0..9).map(put).chain([inner]).collect();
-    let text =
-        describe(&command(Request::Txn(TxnRequest { success, ..Default::default() })).encode());
+    let text = describe(&command(Request::Txn(txn(success))).encode());
     for n in 0..10 {
         assert!(text.contains(&format!("Put({},a{}… 41 bytes)", key(n), "ü".repeat(15))), "{text}");
     }
@@ -375,25 +346,9 @@ fn descriptions_contain_every_key_in_full() {
 /// Redaction removes all values and, optionally, all keys, and preserves everything else.
 #[test]
 fn redaction_removes_only_client_data() {
-    let compare = Compare {
-        target: CompareTarget::Value("secret1".into()),
-        key: "k1".into(),
-        ..Compare::default()
-    };
-    let delete = DeleteRangeRequest {
-        key: "k2".into(),
-        range_end: Bytes::from_static(b"\0"),
-        ..DeleteRangeRequest::default()
-    };
-    let inner = TxnRequest {
-        failure: vec![RequestOp::Put(put(b"k3", b"secret2"))],
-        ..TxnRequest::default()
-    };
-    let txn = TxnRequest {
-        compare: vec![compare],
-        success: vec![RequestOp::Put(put(b"k4", b"secret3")), RequestOp::Txn(inner)],
-        failure: vec![RequestOp::DeleteRange(delete)],
-    };
+    let script = "txn if value:k1=secret1 then ( put k4 secret3 ) \
+        ( txn if then else ( put k3 secret2 ) ) else ( del k2 \\0 )";
+    let Request::Txn(txn) = parse_request(script) else { panic!("not a transaction") };
     let payload = command(Request::Txn(txn.clone())).encode();
     let values = Redaction::Values.command(&payload);
     let both = Redaction::KeysAndValues.command(&payload);
@@ -412,4 +367,23 @@ fn redaction_removes_only_client_data() {
         .assert_eq(&describe(&values));
     expect!["Txn(if value(xx)=xxxxxxx then Put(xx,xxxxxxx); Txn( else Put(xx,xxxxxxx)) else DeleteRange(xx..)) session=6 op=7"]
         .assert_eq(&describe(&both));
+}
+
+/// A transaction is classified by the worst case of either branch, at any depth.
+#[test]
+fn command_that_may_put_grows_the_state() {
+    for (line, expected) in [
+        ("put k 1", Footprint::Grows),
+        ("del k", Footprint::Shrinks),
+        ("compact 0", Footprint::Shrinks),
+        ("open 0", Footprint::Stays),
+        ("expire", Footprint::Stays),
+        ("expire 1", Footprint::Shrinks),
+        ("txn if then ( del k ) else ( get k )", Footprint::Shrinks),
+        ("txn if then ( del k ) else ( put k 1 )", Footprint::Grows),
+        ("txn if then ( del k ) ( txn if then ( get k ) ( put k 1 ) )", Footprint::Grows),
+    ] {
+        assert_eq!(Footprint::of(&command(parse_request(line)).encode()), expected, "{line}");
+    }
+    assert_eq!(Footprint::of(&Bytes::from_static(b"no command")), Footprint::Stays);
 }

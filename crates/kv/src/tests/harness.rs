@@ -4,13 +4,15 @@ use std::{collections::BTreeMap, ops::ControlFlow};
 
 use bytes::Bytes;
 use kvraft_base::{
-    Checkpoint, Damage, Entry, EntryKind, Index, Instant, MemberId, Records, RowVisitor, TableId,
-    TableOp, Term, Ticket,
+    Checkpoint, ClientId, Damage, Entry, EntryKind, Index, Instant, MemberId, OpId, Records,
+    Revision, RowVisitor, TableId, TableOp, Term, Ticket,
 };
 
+use super::script::parse_request;
 use crate::{
-    Answer, Applied, Command, Kv, Origin, Progress, Query, Removing, Request, RequestError,
-    Requester, SessionOp, Versions, WorkBudget,
+    Answer, Applied, Command, CompactRequest, DeleteRangeRequest, Kv, Origin, Progress, PutRequest,
+    Query, RangeRequest, RangeResponse, Removing, Request, RequestError, RequestOp, Requester,
+    SessionOp, TxnRequest, Versions, WorkBudget,
 };
 
 /// The tables, in memory.
@@ -64,6 +66,29 @@ pub(super) struct Machine {
 }
 
 impl Machine {
+    /// An empty store whose cluster version has been raised to `version`.
+    pub(super) fn at_version(version: u32) -> Self {
+        let mut machine = Self::default();
+        machine.request(Request::RaiseVersion { version }).result.unwrap();
+        machine
+    }
+
+    /// Applies a request in script syntax.
+    pub(super) fn run(&mut self, line: &str) -> Applied {
+        self.request(parse_request(line))
+    }
+
+    pub(super) fn range(&self, range: RangeRequest) -> RangeResponse {
+        match self.query(&Query::Range(range)) {
+            Ok(Answer::Range(range)) => range,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    pub(super) fn row_count(&self, table: TableId) -> usize {
+        self.memory.0.keys().filter(|(other, _)| *other == table).count()
+    }
+
     pub(super) fn request(&mut self, request: Request) -> Applied {
         self.request_as(None, request)
     }
@@ -167,4 +192,30 @@ impl Machine {
         let overlay_size_bytes = self.kv.overlay_size_bytes();
         assert_eq!(self.kv.stats(), crate::Stats { overlay_size_bytes, ..stats });
     }
+}
+
+pub(super) fn put(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Request {
+    let (key, value) = (key.as_ref().to_vec().into(), value.as_ref().to_vec().into());
+    Request::Put(PutRequest { key, value, ..PutRequest::default() })
+}
+
+pub(super) fn range_all() -> RangeRequest {
+    RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() }
+}
+
+pub(super) fn delete_all(prev_kv: bool) -> DeleteRangeRequest {
+    DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv }
+}
+
+pub(super) fn compact(revision: Revision) -> Request {
+    Request::Compact(CompactRequest { revision, physical: false })
+}
+
+/// A transaction without comparisons.
+pub(super) fn txn(success: Vec<RequestOp>) -> TxnRequest {
+    TxnRequest { success, ..TxnRequest::default() }
+}
+
+pub(super) fn session(client: u64, op: u64, acked: u64) -> Option<SessionOp> {
+    Some(SessionOp { client: ClientId(client), op: OpId(op), acked: OpId(acked) })
 }

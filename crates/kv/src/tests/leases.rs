@@ -69,19 +69,15 @@ fn leases_survive_restarts() {
         put a 1 lease=1
             rev=2
         checkpoint
-            done
         put b 1 lease=1
             rev=3
         put a 2 ignore_lease
             rev=4
         crash
-            done
         lease 1
             ttl=Some(10) keys=[b"a", b"b"]
         checkpoint
-            done
         crash
-            done
         expire 1
             tended rev=5
         get a z

@@ -26,19 +26,17 @@ fn encode(request: Request) -> bytes::Bytes {
 
 #[test]
 fn limits_change_nothing_before_version_7() {
-    let mut machine = Machine::default();
-    machine.request(Request::RaiseVersion { version: VERSION_LIMITS - 1 });
+    let mut machine = Machine::at_version(VERSION_LIMITS - 1);
     let result = machine.request(Request::SetLimits(HIGHEST)).result;
     assert_eq!(result, Err(RequestError::Undecodable));
     assert_eq!(machine.kv.limits(), RequestLimits::DEFAULT);
     while machine.write_checkpoint(1) {}
-    assert_eq!(machine.memory.0.keys().filter(|(table, _)| *table == TableId::Meta).count(), 2);
+    assert_eq!(machine.row_count(TableId::Meta), 2);
 }
 
 #[test]
 fn operation_limit_applies_to_entries_and_queries_and_survives_restart() {
-    let mut machine = Machine::default();
-    machine.request(Request::RaiseVersion { version: VERSION_LIMITS });
+    let mut machine = Machine::at_version(VERSION_LIMITS);
     for txn_ops_max in [200, 3, 128] {
         let limits = RequestLimits { txn_ops_max, ..RequestLimits::DEFAULT };
         machine.request(Request::SetLimits(limits)).result.unwrap();

@@ -314,7 +314,6 @@ fn nested_transaction_can_delete_a_siblings_put() {
         compact 2
             rev=3
         crash
-            done
         get a
             rev=3 count=1 a=2[3,3,1]
     "#]]);
@@ -407,9 +406,7 @@ fn tombstone_at_compaction_stays() {
         stats
             keys=1 changes=2 records=15B clock=0 sessions=0 results=0B
         checkpoint
-            done
         crash
-            done
         stats
             keys=1 changes=2 records=15B clock=0 sessions=0 results=0B
         hashkv
@@ -441,9 +438,7 @@ fn revision_survives_without_records() {
         compact 6
             rev=6
         checkpoint
-            done
         crash
-            done
         put d 1
             rev=7
         compact 7
@@ -479,7 +474,6 @@ fn hash_at_a_past_revision_is_stable() {
         hashkv 3
             rev=4 hash=1483641527 compacted=3 upto=3
         checkpoint
-            done
         hashkv 3
             rev=4 hash=1483641527 compacted=3 upto=3
         hashkv 4

@@ -17,17 +17,16 @@ use std::fmt::Write as _;
 
 use bytes::Bytes;
 use expect_test::Expect;
-use kvraft_base::{ClientId, OpId, Revision, Term};
+use kvraft_base::{ClientId, Revision, Term};
 
-use super::harness::Machine;
+use super::harness::{Machine, compact, session};
 use crate::{
-    Answer, CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, KeyValue,
-    LeaseAnswer, PutRequest, PutResponse, Query, RangeRequest, RangeResponse, Request,
-    RequestError, RequestOp, Response, ResponseOp, SessionOp, SortOrder, SortTarget, Stats,
-    TxnRequest, TxnResponse,
+    Answer, Compare, CompareResult, CompareTarget, DeleteRangeRequest, KeyValue, LeaseAnswer,
+    PutRequest, PutResponse, Query, RangeRequest, RangeResponse, Request, RequestError, RequestOp,
+    Response, ResponseOp, SortOrder, SortTarget, Stats, TxnRequest, TxnResponse,
 };
 
-/// Runs a script on a fresh store. Each command is followed by its expected response, indented.
+/// Runs a script on a fresh store. Each request is followed by its expected response, indented.
 /// `UPDATE_EXPECT=1` rewrites the responses.
 pub(super) fn check(script: Expect) {
     let indent = |line: &str| line.len() - line.trim_start().len();
@@ -36,44 +35,49 @@ pub(super) fn check(script: Expect) {
     let mut machine = Machine::default();
     let mut output = String::new();
     for line in lines().filter(|line| Some(indent(line)) == least).map(str::trim) {
-        let answer = run(&mut machine, line);
-        writeln!(output, "{line}\n    {answer}").unwrap();
+        writeln!(output, "{line}").unwrap();
+        if let Some(response) = run(&mut machine, line) {
+            writeln!(output, "    {response}").unwrap();
+        }
     }
     script.assert_eq(&output);
 }
 
-fn run(machine: &mut Machine, line: &str) -> String {
-    let mut words = Words { words: line.split_whitespace().collect(), place: 0 };
-    let mut session = None;
-    let mut word = words.next();
-    if let Some(numbers) = word.strip_prefix('@') {
-        let numbers: Vec<u64> = numbers.split('/').map(|number| number.parse().unwrap()).collect();
-        let [client, op, acked] = numbers[..] else { panic!("@CLIENT/OP/ACKED") };
-        session = Some(SessionOp { client: ClientId(client), op: OpId(op), acked: OpId(acked) });
-        word = words.next();
-    }
-    match word {
+/// Parses a request, such as `put a 1 lease=7`.
+pub(super) fn parse_request(line: &str) -> Request {
+    Words::new(line).request()
+}
+
+/// Parses a query, such as `get a z limit=1`.
+pub(super) fn parse_query(line: &str) -> Query {
+    Words::new(line).query()
+}
+
+/// Executes one line, and returns its response if it has one.
+fn run(machine: &mut Machine, line: &str) -> Option<String> {
+    let mut words = Words::new(line);
+    match words.next() {
         "time" => machine.time_ms = words.number(),
         "term" => machine.term = Term(words.number()),
         "checkpoint" => while machine.write_checkpoint(1) {},
         "crash" => machine.crash(),
-        "stats" => return show_stats(machine.kv.stats()),
-        "get" => return query(machine, &Query::Range(words.range())),
-        "read" => return query(machine, &Query::Txn(words.skip("txn").txn())),
-        "lease" => return query(machine, &Query::Lease { lease: words.number() }),
-        "leases" => return query(machine, &Query::Leases),
-        "hashkv" => {
-            let revision = if words.at_end() { 0 } else { words.number() };
-            return query(machine, &Query::HashKv { revision: Revision(revision) });
+        "stats" => return Some(show_stats(machine.kv.stats())),
+        "get" | "read" | "lease" | "leases" | "hashkv" => {
+            return Some(query(machine, &parse_query(line)));
         }
-        _ => {
-            words.place -= 1;
-            let applied = machine.request_as(session, words.request());
+        word => {
+            let applied = match word.strip_prefix('@') {
+                Some(ids) => {
+                    let ids: Vec<u64> = ids.split('/').map(|id| id.parse().unwrap()).collect();
+                    machine.request_as(session(ids[0], ids[1], ids[2]), words.request())
+                }
+                None => machine.run(line),
+            };
             let duplicate = if applied.duplicate { " (duplicate)" } else { "" };
-            return show(applied.result.map(|response| show_response(&response))) + duplicate;
+            return Some(show(applied.result.map(|response| show_response(&response))) + duplicate);
         }
     }
-    "done".to_owned()
+    None
 }
 
 fn query(machine: &Machine, query: &Query) -> String {
@@ -162,6 +166,22 @@ struct Words<'a> {
 }
 
 impl<'a> Words<'a> {
+    fn new(line: &'a str) -> Self {
+        Self { words: line.split_whitespace().collect(), place: 0 }
+    }
+
+    fn query(&mut self) -> Query {
+        match self.next() {
+            "get" => Query::Range(self.range()),
+            "read" => Query::Txn(self.skip("txn").txn()),
+            "lease" => Query::Lease { lease: self.number() },
+            "leases" => Query::Leases,
+            "hashkv" if self.at_end() => Query::HashKv { revision: Revision(0) },
+            "hashkv" => Query::HashKv { revision: Revision(self.number()) },
+            other => panic!("unknown query {other}"),
+        }
+    }
+
     fn next(&mut self) -> &'a str {
         self.place += 1;
         self.words[self.place - 1]
@@ -189,26 +209,16 @@ impl<'a> Words<'a> {
         while !self.at_end() {
             let word = self.next();
             let (name, value) = word.split_once('=').unwrap_or((word, "0"));
-            options.push((
-                name,
-                value.parse().unwrap_or(match value {
-                    "version" => 1,
-                    "create" => 2,
-                    "mod" => 3,
-                    "value" => 4,
-                    _ => 0,
-                }),
-            ));
+            let targets = ["key", "version", "create", "mod", "value"];
+            let target = targets.iter().zip(0..).find(|(target, _)| **target == value);
+            options.push((name, target.map_or_else(|| value.parse().unwrap(), |(_, index)| index)));
         }
         options
     }
 
     /// A second key, if the next word is not an option.
     fn end(&mut self) -> Bytes {
-        let is_key = |word: &&str| {
-            let name = word.split('=').next().unwrap_or_default();
-            !OPTIONS.contains(&name)
-        };
+        let is_key = |word: &str| !word.contains('=') && !FLAGS.contains(&word);
         match self.words.get(self.place) {
             Some(word) if !self.at_end() && is_key(word) => self.bytes(),
             _ => Bytes::new(),
@@ -220,10 +230,7 @@ impl<'a> Words<'a> {
             "put" => Request::Put(self.put()),
             "del" => Request::DeleteRange(self.delete()),
             "txn" => Request::Txn(self.txn()),
-            "compact" => Request::Compact(CompactRequest {
-                revision: Revision(self.number()),
-                physical: false,
-            }),
+            "compact" => compact(Revision(self.number())),
             "raise" => Request::RaiseVersion { version: self.number() },
             "grant" => Request::GrantLease { lease: self.number(), ttl_s: self.number() },
             "revoke" => Request::RevokeLease { lease: self.number() },
@@ -344,17 +351,5 @@ fn bytes(word: &str) -> Bytes {
     }
 }
 
-const OPTIONS: &[&str] = &[
-    "prev",
-    "limit",
-    "rev",
-    "sort",
-    "asc",
-    "desc",
-    "keys",
-    "count",
-    "min_mod",
-    "max_mod",
-    "min_create",
-    "max_create",
-];
+/// The options without a value that can follow a key.
+const FLAGS: [&str; 5] = ["prev", "asc", "desc", "keys", "count"];

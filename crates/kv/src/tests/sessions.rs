@@ -1,14 +1,13 @@
 //! Exactly-once execution: the result window, its limits, and expiry.
 
-use bytes::Bytes;
 use expect_test::expect;
-use kvraft_base::{ClientId, OpId};
+use kvraft_base::{ClientId, OpId, TableId};
 
-use super::{harness::Machine, script::check};
-use crate::{
-    DeleteRangeRequest, PutRequest, Request, RequestError, SESSION_RESULTS_SIZE_BYTES_MAX,
-    SessionOp,
+use super::{
+    harness::{Machine, session},
+    script::{check, parse_request},
 };
+use crate::{PutRequest, Request, RequestError, SESSION_RESULTS_SIZE_BYTES_MAX};
 
 /// A retry returns the original result. An acknowledged operation is rejected, not executed again.
 #[test]
@@ -21,9 +20,7 @@ fn retry_gets_the_first_result() {
         @1/1/0 put a 1
             rev=2 (duplicate)
         checkpoint
-            done
         crash
-            done
         @1/1/0 put a 1
             rev=2 (duplicate)
         @1/2/1 put a 2
@@ -68,23 +65,19 @@ fn ended_sessions_are_never_revived() {
         @9/1/0 put a 1
             FailedPrecondition: kvraft: session unknown or expired
         time 1000
-            done
         open 5000
             client=2
         @2/1/0 put a 1
             rev=2
         time 5999
-            done
         @2/2/1 put a 2
             rev=3
         time 10998
-            done
         put other 1
             rev=4
         @2/3/2 put a 3
             rev=5
         time 15998
-            done
         stats
             keys=2 changes=4 records=52B clock=10998 sessions=1 results=76B
         @2/4/3 put a 4
@@ -92,7 +85,6 @@ fn ended_sessions_are_never_revived() {
         stats
             keys=2 changes=4 records=52B clock=15998 sessions=0 results=0B
         time 1
-            done
         @2/4/3 put a 4
             FailedPrecondition: kvraft: session unknown or expired
         open 0
@@ -117,8 +109,7 @@ fn many_sessions_expire_at_once() {
     machine.time_ms = 2000;
     let mut counts = Vec::new();
     for client in [40, 39, 38, 1] {
-        let session = SessionOp { client: ClientId(client), op: OpId(1), acked: OpId(0) };
-        let applied = machine.request_as(Some(session), put("k", false));
+        let applied = machine.request_as(session(client, 1, 0), large_put("k", false));
         assert_eq!(applied.result, Err(RequestError::SessionUnknown));
         counts.push(machine.kv.stats().session_count);
     }
@@ -126,8 +117,8 @@ fn many_sessions_expire_at_once() {
     machine.crash();
 }
 
-fn put(key: &str, prev_kv: bool) -> Request {
-    let (key, value) = (Bytes::copy_from_slice(key.as_bytes()), Bytes::from(vec![7; 400_000]));
+fn large_put(key: &'static str, prev_kv: bool) -> Request {
+    let (key, value) = (key.into(), vec![7; 400_000].into());
     Request::Put(PutRequest { key, value, prev_kv, ..PutRequest::default() })
 }
 
@@ -136,28 +127,26 @@ fn put(key: &str, prev_kv: bool) -> Request {
 #[test]
 fn full_window_rejects_new_operations() {
     let mut machine = Machine::default();
-    machine.request(put("k", false));
+    machine.request(large_put("k", false));
     machine.request(Request::OpenSession { ttl_ms: 0 });
     let client = ClientId(2);
-    let session = |op, acked| Some(SessionOp { client, op: OpId(op), acked: OpId(acked) });
+    let session = |op, acked| session(client.0, op, acked);
     for op in 1..=3 {
-        machine.request_as(session(op, 0), put("k", true)).result.unwrap();
+        machine.request_as(session(op, 0), large_put("k", true)).result.unwrap();
     }
     assert!(SESSION_RESULTS_SIZE_BYTES_MAX <= machine.kv.stats().results_size_bytes);
     let revision = machine.kv.revision();
-    let full = machine.request_as(session(4, 0), put("k", true));
+    let full = machine.request_as(session(4, 0), large_put("k", true));
     assert_eq!(full.result, Err(RequestError::WindowFull { client }));
     assert_eq!(machine.kv.revision(), revision);
-    assert!(machine.request_as(session(1, 0), put("k", true)).duplicate);
-    assert!(machine.request_as(session(4, 2), put("k", true)).result.is_ok());
+    assert!(machine.request_as(session(1, 0), large_put("k", true)).duplicate);
+    assert!(machine.request_as(session(4, 2), large_put("k", true)).result.is_ok());
     while machine.write_checkpoint(1) {}
     machine.crash();
     machine.request(Request::CloseSession { client }).result.unwrap();
     assert_eq!(machine.kv.stats().results_size_bytes, 0);
     while machine.write_checkpoint(1) {}
-    let left =
-        machine.memory.0.keys().filter(|(table, _)| *table == kvraft_base::TableId::Sessions);
-    assert_eq!(left.count(), 0);
+    assert_eq!(machine.row_count(TableId::Sessions), 0);
 }
 
 /// An operation whose result was too large to store is not executed again, and its retry reports
@@ -166,16 +155,11 @@ fn full_window_rejects_new_operations() {
 fn large_result_is_not_kept() {
     let mut machine = Machine::default();
     for key in ["a", "b", "c"] {
-        machine.request(put(key, false));
+        machine.request(large_put(key, false));
     }
     machine.request(Request::OpenSession { ttl_ms: 0 });
     let (client, op) = (ClientId(4), OpId(1));
-    let session = Some(SessionOp { client, op, acked: OpId(0) });
-    let delete = Request::DeleteRange(DeleteRangeRequest {
-        key: Bytes::from_static(b"a"),
-        range_end: Bytes::from_static(b"z"),
-        prev_kv: true,
-    });
+    let (session, delete) = (session(4, 1, 0), parse_request("del a z prev"));
     let first = machine.request_as(session, delete.clone());
     assert!(first.result.is_ok());
     let again = machine.request_as(session, delete);

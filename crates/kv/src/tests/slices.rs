@@ -7,101 +7,55 @@ use kvraft_base::{Damage, Prng, Records, Revision, RowVisitor, TableId};
 
 use super::{
     deferred::read_all,
-    harness::{Machine, Memory},
+    harness::{Machine, Memory, compact, delete_all, put, range_all},
+    script::{parse_query, parse_request},
 };
-use crate::{
-    Answer, CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest,
-    Query, RangeRequest, Reading, Request, RequestError, RequestOp, SortOrder, SortTarget,
-    TxnRequest, WorkBudget,
-};
-
-/// The smallest budget, which allows one step.
-fn step() -> WorkBudget {
-    WorkBudget::of_bytes(1)
-}
+use crate::{Answer, Query, RangeRequest, Reading, Request, RequestError, SortTarget, WorkBudget};
 
 fn key(n: u64) -> Bytes {
     Bytes::from(format!("k{n:02}"))
-}
-
-fn put(n: u64, value: String) -> Request {
-    Request::Put(PutRequest { key: key(n), value: value.into(), ..PutRequest::default() })
-}
-
-fn compact(revision: i64) -> Request {
-    Request::Compact(CompactRequest { revision: Revision(revision), physical: false })
 }
 
 /// 40 keys, half of them checkpointed, some deleted, some written twice.
 fn filled() -> Machine {
     let mut machine = Machine::default();
     for n in 0..40 {
-        machine.request(put(n, format!("first {n}")));
+        machine.request(put(key(n), format!("first {n}")));
     }
     while machine.write_checkpoint(usize::MAX) {}
     for n in (0..40).step_by(3) {
-        machine.request(put(n, format!("second {n}")));
+        machine.request(put(key(n), format!("second {n}")));
     }
-    let delete = DeleteRangeRequest { key: key(7), range_end: key(11), prev_kv: false };
-    machine.request(Request::DeleteRange(delete));
+    machine.run("del k07 k11");
     machine
 }
 
-fn all() -> RangeRequest {
-    let zero = Bytes::from_static(b"\0");
-    RangeRequest { key: zero.clone(), range_end: zero, ..RangeRequest::default() }
-}
-
 fn queries() -> Vec<Query> {
-    let range = |change: fn(&mut RangeRequest)| {
-        let mut range = all();
-        change(&mut range);
-        range
-    };
-    let ranges = vec![
-        all(),
-        range(|range| range.limit = 5),
-        range(|range| range.count_only = true),
-        range(|range| range.keys_only = true),
-        range(|range| range.revision = Revision(30)),
-        range(|range| range.min_mod_revision = Revision(20)),
-        range(|range| {
-            range.sort_target = SortTarget::Mod;
-            range.sort_order = SortOrder::Descend;
-            range.limit = 3;
-        }),
-        range(|range| range.sort_target = SortTarget::Value),
-        range(|range| {
-            range.sort_order = SortOrder::Descend;
-            range.limit = 3;
-        }),
-        RangeRequest { key: key(5), range_end: key(15), ..RangeRequest::default() },
-        RangeRequest { key: key(5), ..RangeRequest::default() },
-        RangeRequest { key: key(9), range_end: key(2), ..RangeRequest::default() },
+    let ranges = [
+        r"\0 \0",
+        r"\0 \0 limit=5",
+        r"\0 \0 count",
+        r"\0 \0 keys",
+        r"\0 \0 rev=30",
+        r"\0 \0 min_mod=20",
+        r"\0 \0 sort=mod desc limit=3",
+        r"\0 \0 sort=value",
+        r"\0 \0 desc limit=3",
+        "k05 k15",
+        "k05",
+        "k09 k02",
     ];
     let txn = |count: usize| {
-        let success = ranges.iter().take(count).cloned().map(RequestOp::Range).collect();
-        Query::Txn(TxnRequest { success, ..TxnRequest::default() })
+        let ops: Vec<_> = ranges[..count].iter().map(|range| format!("( get {range} )")).collect();
+        format!("read txn if then {}", ops.join(" "))
     };
-    let compare = |target: CompareTarget| Compare {
-        result: CompareResult::Greater,
-        target,
-        key: Bytes::from_static(b"\0"),
-        range_end: Bytes::from_static(b"\0"),
+    let comparing = |second: &str| {
+        format!(r"read txn if version:\0..\0>0 {second} then ( get \0 \0 ) else ( get k01 \0 )")
     };
-    let comparing = |targets: [CompareTarget; 2]| {
-        Query::Txn(TxnRequest {
-            compare: targets.map(compare).into(),
-            success: vec![RequestOp::Range(all())],
-            failure: vec![RequestOp::Range(RangeRequest { key: key(1), ..all() })],
-        })
-    };
-    let mut queries = vec![txn(0), txn(1), txn(10), Query::Hash];
-    queries.push(comparing([CompareTarget::Version(0), CompareTarget::Create(Revision(0))]));
-    queries.push(comparing([CompareTarget::Version(0), CompareTarget::Version(1)]));
-    queries.extend([0, 30].map(|revision| Query::HashKv { revision: Revision(revision) }));
-    queries.extend(ranges.into_iter().map(Query::Range));
-    queries
+    let mut lines = vec![txn(0), txn(1), txn(10), "hashkv".to_owned(), "hashkv 30".to_owned()];
+    lines.extend([r"create:\0..\0>0", r"version:\0..\0>1"].map(comparing));
+    lines.extend(ranges.map(|range| format!("get {range}")));
+    lines.iter().map(|line| parse_query(line)).chain([Query::Hash]).collect()
 }
 
 /// Runs a query in minimal slices, and calls `meanwhile` between them to change the state.
@@ -112,7 +66,8 @@ fn read(
 ) -> (Result<Answer, RequestError>, usize) {
     let mut reading = Reading::new(query.clone());
     for count in 1.. {
-        let answer = machine.kv.read_within(&machine.memory, &mut reading, &mut step()).unwrap();
+        let mut budget = WorkBudget::of_bytes(1);
+        let answer = machine.kv.read_within(&machine.memory, &mut reading, &mut budget).unwrap();
         if let Some(answer) = answer {
             return (answer, count);
         }
@@ -129,7 +84,7 @@ fn sliced_query_matches_unsliced_query() {
         let whole = machine.query(&query);
         let (sliced, slices) = read(&mut machine, &query, |_, _| ());
         assert_eq!(sliced, whole, "{query:?}");
-        if query == Query::Range(all()) {
+        if query == Query::Range(range_all()) {
             assert!(40 <= slices, "only {slices} slices");
         }
     }
@@ -143,11 +98,9 @@ fn a_sliced_query_sees_one_revision() {
         let mut prng = Prng::new(seed as u64);
         let before = machine.query(&query);
         let (sliced, _) = read(&mut machine, &query, |machine, _| {
-            machine.request(put(prng.below(60), "meanwhile".into()));
+            machine.request(put(key(prng.below(60)), "meanwhile"));
             let (first, end) = (prng.below(60), prng.below(60));
-            let delete =
-                DeleteRangeRequest { key: key(first), range_end: key(end), prev_kv: false };
-            machine.request(Request::DeleteRange(delete));
+            machine.run(&format!("del k{first:02} k{end:02}"));
             machine.write_checkpoint(1 + usize::try_from(prng.below(2000)).unwrap());
         });
         assert_eq!(sliced, before, "{query:?}");
@@ -161,9 +114,8 @@ fn compaction_restarts_a_query() {
         let mut machine = filled();
         let (sliced, slices) = read(&mut machine, &query, |machine, count| {
             if count == 2 {
-                machine.request(put(50, "newer".into()));
-                let revision = machine.kv.revision().0;
-                machine.request(compact(revision));
+                machine.request(put(key(50), "newer"));
+                machine.request(compact(machine.kv.revision()));
                 while machine.write_checkpoint(usize::MAX) {}
             }
         });
@@ -172,15 +124,7 @@ fn compaction_restarts_a_query() {
         let has_restarted = match &query {
             Query::Range(range) => range.revision == Revision(0),
             Query::Txn(txn) => txn.success.len() < 5,
-            Query::HashKv { .. }
-            | Query::Hash
-            | Query::Lease { .. }
-            | Query::Leases
-            | Query::Metadata { .. }
-            | Query::Auth(_)
-            | Query::CheckAccess(_)
-            | Query::OnBehalfOf { .. } => true,
-            Query::RangePage(_) | Query::Pairs(_) => unreachable!("not one of the test queries"),
+            _ => true,
         };
         if 3 <= slices && has_restarted {
             assert_eq!(sliced, after, "{query:?}");
@@ -198,43 +142,35 @@ fn a_huge_response_is_deferred_unless_it_is_sorted_by_value() {
     let value = "x".repeat(1 << 20);
     let count = crate::ANSWER_SIZE_BYTES_MAX as u64 / (1 << 20) + 1;
     for n in 0..count {
-        machine.request(put(n, value.clone()));
+        machine.request(put(key(n), &value));
     }
     for keys_only in [false, true] {
-        let query = Query::Range(RangeRequest { keys_only, ..all() });
+        let query = Query::Range(RangeRequest { keys_only, ..range_all() });
         let Ok(Answer::Range(range)) = read(&mut machine, &query, |_, _| ()).0 else { panic!() };
         let kvs = range.deferred.map_or(range.kvs, |mut it| read_all(&machine, &mut it).unwrap());
         assert_eq!(kvs.len() as u64, count);
     }
-    let by_value = RangeRequest { sort_target: SortTarget::Value, ..all() };
+    let by_value = RangeRequest { sort_target: SortTarget::Value, ..range_all() };
     let (answer, _) = read(&mut machine, &Query::Range(by_value), |_, _| ());
     assert_eq!(answer, Err(RequestError::AnswerTooLarge));
     let before = machine.kv.revision();
-    let ops = vec![RequestOp::Put(PutRequest { key: key(1), ..PutRequest::default() })];
-    let success = ops.into_iter().chain([RequestOp::Range(all())]).collect();
-    let txn = Request::Txn(TxnRequest { success, ..TxnRequest::default() });
-    assert_eq!(machine.request(txn).result, Err(RequestError::AnswerTooLarge));
-    let zero = Bytes::from_static(b"\0");
-    let delete = DeleteRangeRequest { key: zero.clone(), range_end: zero, prev_kv: true };
+    let put_and_read = parse_request(r"txn if then ( put k01 '' ) ( get \0 \0 )");
+    assert_eq!(machine.request(put_and_read).result, Err(RequestError::AnswerTooLarge));
+    let delete = delete_all(true);
     let applied = machine.request(Request::DeleteRange(delete.clone()));
     assert_eq!(applied.result, Err(RequestError::AnswerTooLarge));
     assert_eq!(machine.kv.revision(), before, "a rejected request changed the store");
-    let part = RangeRequest { limit: 100, ..all() };
+    let part = RangeRequest { limit: 100, ..range_all() };
     let (answer, _) = read(&mut machine, &Query::Range(part), |_, _| ());
     assert!(answer.is_ok());
 
     // Once all members support version 6, only the pairs that a transaction returns count toward
     // the limit, not all that it visits.
-    let keys = RangeRequest { keys_only: true, ..all() };
-    let (sort_target, sort_order) = (SortTarget::Mod, SortOrder::Descend);
-    let newest = RangeRequest { sort_target, sort_order, limit: 1, ..all() };
     for version in [5, 6] {
         machine.request(Request::RaiseVersion { version });
-        for range in [&keys, &newest] {
-            let put = PutRequest { key: key(count), ..PutRequest::default() };
-            let success = vec![RequestOp::Put(put), RequestOp::Range(range.clone())];
-            let txn = Request::Txn(TxnRequest { success, ..TxnRequest::default() });
-            assert_eq!(machine.request(txn).result.is_ok(), version == 6, "{range:?}");
+        for options in ["keys", "sort=mod desc limit=1"] {
+            let line = format!(r"txn if then ( put k{count} '' ) ( get \0 \0 {options} )");
+            assert_eq!(machine.run(&line).result.is_ok(), version == 6, "{line}");
         }
     }
     machine.request(Request::RaiseVersion { version: 7 });
@@ -247,10 +183,10 @@ fn a_huge_response_is_deferred_unless_it_is_sorted_by_value() {
 fn range_page_is_bounded_in_bytes() {
     let mut machine = Machine::default();
     for n in 0..4 {
-        machine.request(put(n, "v".repeat(1 << 20)));
+        machine.request(put(key(n), "v".repeat(1 << 20)));
     }
     let part = |first: u64| {
-        let range = RangeRequest { key: key(first), limit: 10_000, ..all() };
+        let range = RangeRequest { key: key(first), limit: 10_000, ..range_all() };
         let Ok(Answer::Range(part)) = machine.query(&Query::RangePage(range)) else {
             panic!("a range")
         };

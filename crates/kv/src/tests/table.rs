@@ -6,29 +6,21 @@ use kvraft_base::{
 };
 use kvraft_fuzzing::{mutated, read_bounded};
 
-use super::harness::{Machine, Memory};
-use crate::{
-    AuthRequest, Command, CompactRequest, DeleteRangeRequest, KeyValue, Kv, Origin, Password,
-    PutRequest, Query, RangeRequest, Request, Requester, SessionOp, StateError, VERSION_AUTH,
-    Versions, rev_key::RevKey,
+use super::{
+    harness::{Machine, Memory, put, range_all, session},
+    script::{parse_query, parse_request},
 };
-
-fn put(key: &str, value: &str) -> Request {
-    let (key, value) = (Bytes::from(key.to_owned()), Bytes::from(value.to_owned()));
-    Request::Put(PutRequest { key, value, ..PutRequest::default() })
-}
+use crate::{
+    AuthRequest, Command, KeyValue, Kv, Origin, Password, Query, Request, Requester, StateError,
+    VERSION_AUTH, Versions, rev_key::RevKey,
+};
 
 fn filled() -> Machine {
     let mut machine = Machine::default();
     for n in 0..5 {
-        machine.request(put("k", &n.to_string()));
+        machine.request(put("k", n.to_string()));
     }
     machine
-}
-
-fn all() -> Query {
-    let zero = Bytes::from_static(b"\0");
-    Query::Range(RangeRequest { key: zero.clone(), range_end: zero, ..RangeRequest::default() })
 }
 
 /// A checkpoint holds at least one entry and only whole ones, records its applied position, and is
@@ -58,12 +50,10 @@ fn checkpoints_are_whole_entries() {
 fn compacted_records_are_masked() {
     let mut machine = filled();
     machine.write_checkpoint(1);
-    let compact = CompactRequest { revision: Revision(6), physical: false };
-    machine.request(Request::Compact(compact));
+    machine.run("compact 6");
     let hash = machine.query(&Query::HashKv { revision: Revision(0) });
     while machine.write_checkpoint(usize::MAX) {}
-    let records = machine.memory.0.keys().filter(|(table, _)| *table == TableId::Records);
-    assert_eq!(records.count(), 1);
+    assert_eq!(machine.row_count(TableId::Records), 1);
     assert_eq!(machine.query(&Query::HashKv { revision: Revision(0) }), hash);
 }
 
@@ -71,8 +61,7 @@ fn compacted_records_are_masked() {
 #[test]
 fn checkpointing_a_write_does_not_undo_a_later_delete() {
     let mut machine = filled();
-    let compact = CompactRequest { revision: Revision(6), physical: false };
-    machine.request(Request::Compact(compact));
+    machine.run("compact 6");
     let hash = machine.query(&Query::Hash);
     while machine.write_checkpoint(1) {
         assert_eq!(machine.query(&Query::Hash), hash);
@@ -86,7 +75,7 @@ fn missing_and_wrong_records_are_damage() {
     while machine.write_checkpoint(usize::MAX) {}
     let key = RevKey { main: 6, sub: 0, tombstone: false }.encode();
     let place = (TableId::Records, key);
-    let query = |memory: &Memory| machine.kv.query(memory, &all());
+    let query = |memory: &Memory| machine.kv.query(memory, &Query::Range(range_all()));
     let mut memory = machine.memory.clone();
     let mut row = memory.0.remove(&place).unwrap().to_vec();
     assert!(matches!(query(&memory), Err(Damage::Lost { .. })));
@@ -99,22 +88,13 @@ fn missing_and_wrong_records_are_damage() {
 fn missing_result_is_damage() {
     let mut machine = Machine::default();
     machine.request(Request::OpenSession { ttl_ms: 0 });
-    let session = SessionOp {
-        client: kvraft_base::ClientId(1),
-        op: kvraft_base::OpId(1),
-        acked: kvraft_base::OpId(0),
-    };
-    machine.request_as(Some(session), put("k", "v"));
+    machine.request_as(session(1, 1, 0), put("k", "v"));
     while machine.write_checkpoint(usize::MAX) {}
     machine.memory.0.retain(|(table, key), _| *table != TableId::Sessions || key.len() == 8);
     let mut command = Command::decode(machine.log[1].payload.clone()).unwrap();
     command.time_ms += 1;
-    let entry = Entry::new(
-        machine.log[1].term,
-        machine.kv.applied().index.next(),
-        EntryKind::Command,
-        command.encode(),
-    );
+    let Position { term, index } = machine.kv.applied();
+    let entry = Entry::new(term, index.next(), EntryKind::Command, command.encode());
     let applied = machine.kv.apply(&machine.memory, &entry);
     assert!(matches!(applied, Err(StateError::Damage(Damage::Lost { .. }))));
 }
@@ -162,13 +142,10 @@ fn empty_table_loads_as_a_new_store() {
 /// checksums that kvraft never wrote.
 #[test]
 fn corrupt_states_are_rejected_or_usable() {
-    let mut machine = Machine::default();
-    machine.request(Request::RaiseVersion { version: VERSION_AUTH });
-    machine.request(Request::GrantLease { lease: 7, ttl_s: 60 });
-    let leased = PutRequest { key: "k".into(), lease: 7, ..PutRequest::default() };
-    machine.request(Request::Put(leased));
-    machine.request(put("l", "1"));
-    machine.request(Request::OpenSession { ttl_ms: 0 });
+    let mut machine = Machine::at_version(VERSION_AUTH);
+    for line in ["grant 7 60", "put k '' lease=7", "put l 1", "open 0"] {
+        machine.run(line);
+    }
     let name = Bytes::from_static(b"alice");
     let request = AuthRequest::AddUser { name, password: Password::default() };
     machine.request_by(Requester::server(), None, Request::Auth(request));
@@ -196,13 +173,10 @@ fn corrupt_states_are_rejected_or_usable() {
 
 fn serve(memory: &Memory) -> Result<(), StateError> {
     let mut kv = Kv::load(memory, Versions::OF_BUILD)?;
-    for query in [all(), Query::Hash, Query::HashKv { revision: Revision(0) }, Query::Leases] {
+    for query in [Query::Range(range_all()), Query::Hash, parse_query("hashkv"), Query::Leases] {
         drop(kv.query(memory, &query)?);
     }
-    let zero = Bytes::from_static(b"\0");
-    let delete = DeleteRangeRequest { key: zero.clone(), range_end: zero, prev_kv: true };
-    for request in [put("k", "2"), Request::RevokeLease { lease: 7 }, Request::DeleteRange(delete)]
-    {
+    for request in ["put k 2", "revoke 7", r"del \0 \0 prev"].map(parse_request) {
         let command = Command::new(Origin::default(), 1, request).encode();
         let Position { term, index } = kv.applied();
         kv.apply(memory, &Entry::new(term, index.next(), EntryKind::Command, command))?;

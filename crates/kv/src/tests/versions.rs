@@ -15,25 +15,19 @@ const OLD: Versions = Versions { oldest: 1, newest: 1 };
 fn leader_that_is_ahead_expires_sessions_in_version_one() {
     check(expect![[r#"
         time 1000
-            done
         open 5000
             client=1
         term 2
-            done
         time 100000
-            done
         put a 1
             rev=2
         @1/1/0 put a 2
             FailedPrecondition: kvraft: session unknown or expired
         term 3
-            done
         time 2000
-            done
         open 5000
             client=4
         time 99000
-            done
         put a 3
             rev=3
         stats
@@ -47,55 +41,43 @@ fn leader_that_is_ahead_expires_sessions_in_version_one() {
 fn only_time_within_a_term_counts_in_version_two() {
     check(expect![[r#"
         time 1000
-            done
         open 5000
             client=1
         raise 2
             version=2
         term 2
-            done
         time 100000
-            done
         put a 1
             rev=2
         @1/1/0 put a 2
             rev=3
         time 104000
-            done
         @1/2/1 put a 3
             rev=4
         time 50000
-            done
         put a 4
             rev=5
         time 105000
-            done
         stats
             keys=1 changes=4 records=48B clock=5000 sessions=1 results=76B
         checkpoint
-            done
         crash
-            done
         put a 5
             rev=6
         stats
             keys=1 changes=5 records=60B clock=6000 sessions=1 results=76B
         term 3
-            done
         time 7
-            done
         put a 6
             rev=7
         stats
             keys=1 changes=6 records=72B clock=6000 sessions=1 results=76B
         time 5006
-            done
         put a 7
             rev=8
         stats
             keys=1 changes=7 records=84B clock=10999 sessions=0 results=0B
         time 5008
-            done
         @1/3/2 put a 8
             FailedPrecondition: kvraft: session unknown or expired
     "#]]);
@@ -111,9 +93,7 @@ fn version_never_decreases_and_survives_restart() {
         raise 1
             version=2
         checkpoint
-            done
         crash
-            done
         raise 0
             version=2
     "#]]);
@@ -143,8 +123,7 @@ fn raise_to_an_unknown_version_is_not_applied() {
 /// follows the row's common prefix.
 #[test]
 fn table_with_an_unsupported_version_is_rejected() {
-    let mut machine = Machine::default();
-    machine.request(Request::RaiseVersion { version: 2 });
+    let mut machine = Machine::at_version(2);
     while machine.write_checkpoint(usize::MAX) {}
     assert!(Kv::load(&machine.memory, Versions::OF_BUILD).is_ok());
     let rejected = Kv::load(&machine.memory, OLD).unwrap_err();

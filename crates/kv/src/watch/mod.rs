@@ -75,7 +75,7 @@ pub struct WatchHub {
     evicted: BTreeSet<u64>,
 }
 
-impl Watching {
+impl WatchHub {
     /// Creates a hub without watchers.
     #[must_use]
     pub fn new(options: WatchOptions) -> Self {

@@ -8,7 +8,7 @@ use super::{WatchOptions, WatchResponse, interests::Interest};
 use crate::changes::Feed;
 
 /// One client's stream and its watchers.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Stream {
     pub(super) watchers: BTreeMap<i64, Watcher>,
     /// The next watch id that the server assigns.
@@ -23,13 +23,7 @@ pub(super) struct Stream {
 
 impl Stream {
     pub(super) fn new(progress_due: Instant) -> Self {
-        Self {
-            watchers: BTreeMap::new(),
-            id_next: 0,
-            waiting_size_bytes: 0,
-            progress_wanted: None,
-            progress_due,
-        }
+        Self { progress_due, ..Self::default() }
     }
 
     /// The id for a new watcher: `wanted`, or the next free id if that is 0.

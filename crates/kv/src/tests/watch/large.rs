@@ -5,23 +5,17 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 use kvraft_base::Instant;
 
-use crate::{
-    ChangesWanted, PutRequest, Request, WatchHub, WatchIn, WatchOptions, WatchOut, WatchRequest,
-    WorkBudget, tests::harness::Machine,
-};
+use super::fixture::{Fixture, watch_key};
+use crate::{WatchIn, WatchOptions, WatchRequest, tests::harness::put};
 
 const VALUE_SIZE_BYTES: usize = 100_000;
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A store whose limit admits two large buffers.
 struct Store {
-    machine: Machine,
-    watching: WatchHub,
-    wanted: Vec<ChangesWanted>,
-    now: Instant,
+    fixture: Fixture,
     /// The size and events of each stream's unread responses.
     unread: BTreeMap<u64, Vec<(usize, Bytes)>>,
-    evicted: Vec<u64>,
 }
 
 impl Store {
@@ -32,27 +26,17 @@ impl Store {
             gathering_time: Duration::ZERO,
             ..WatchOptions::default()
         };
-        Self {
-            machine: Machine::default(),
-            watching: WatchHub::new(options),
-            wanted: Vec::new(),
-            now: Instant::ZERO,
-            unread: BTreeMap::new(),
-            evicted: Vec::new(),
-        }
+        Self { fixture: Fixture::new(options), unread: BTreeMap::new() }
     }
 
     fn put(&mut self, key: &'static str, size_bytes: usize) {
-        let (key, value) = (key.into(), vec![7; size_bytes].into());
-        self.machine.request(Request::Put(PutRequest { key, value, ..PutRequest::default() }));
+        self.fixture.machine.request(put(key, vec![7; size_bytes]));
         self.run(Vec::new());
     }
 
     fn watch(&mut self, stream: u64, key: &'static str, start_revision: i64) {
-        let fragment = stream % 2 == 1;
-        let request =
-            WatchRequest { key: key.into(), start_revision, fragment, ..WatchRequest::default() };
-        self.run(vec![WatchIn::Create { stream, request, revision: self.machine.kv.revision() }]);
+        let request = WatchRequest { start_revision, fragment: stream % 2 == 1, ..watch_key(key) };
+        self.run(vec![self.fixture.create(stream, request)]);
     }
 
     fn read(&mut self, stream: u64) {
@@ -61,36 +45,25 @@ impl Store {
     }
 
     fn advance(&mut self, time: Duration) {
-        self.now = self.now + time;
+        self.fixture.now = self.fixture.now + time;
         self.run(Vec::new());
     }
 
     /// Steps until idle. Only responses without events are read automatically.
     fn run(&mut self, mut inbox: Vec<WatchIn>) {
         for _ in 0..100 {
-            let mut out = Vec::new();
-            self.watching.step(self.now, &mut inbox, &mut out);
-            for output in out {
-                match output {
-                    WatchOut::Ask(wanted) => self.wanted.push(wanted),
-                    WatchOut::Evict(stream) => {
-                        self.unread.remove(&stream);
-                        self.evicted.push(stream);
-                    }
-                    WatchOut::Tell { stream, response } if response.events.is_empty() => {
-                        inbox.push(WatchIn::Taken { stream, size_bytes: response.size_bytes() });
-                    }
-                    WatchOut::Tell { stream, response } => {
-                        let unread = (response.size_bytes(), response.events);
-                        self.unread.entry(stream).or_default().push(unread);
+            let evicted_count = self.fixture.evicted.len();
+            for (stream, response) in self.fixture.step(std::mem::take(&mut inbox)) {
+                let size_bytes = response.size_bytes();
+                match response.events.is_empty() {
+                    true => inbox.push(WatchIn::Taken { stream, size_bytes }),
+                    false => {
+                        self.unread.entry(stream).or_default().push((size_bytes, response.events))
                     }
                 }
             }
-            self.wanted.retain(|wanted| {
-                let mut budget = WorkBudget::of_bytes(1 << 20);
-                let found = self.machine.kv.changes(&self.machine.memory, wanted, &mut budget);
-                found.unwrap().map(|found| inbox.push(WatchIn::Changes(found))).is_none()
-            });
+            self.unread.retain(|stream, _| !self.fixture.evicted[evicted_count..].contains(stream));
+            inbox.extend(self.fixture.read(1 << 20));
             if inbox.is_empty() {
                 return;
             }
@@ -118,8 +91,8 @@ fn slow_watchers_wait_for_memory_instead_of_copying_a_large_revision() {
     store.read(0);
     assert_eq!(store.streams_with_events(), [1, 2, 3, 4], "the waiting streams share one buffer");
     (1..5).for_each(|stream| store.read(stream));
-    assert_eq!(store.watching.large_buffers_size_bytes(), 0);
-    assert!(store.evicted.is_empty());
+    assert_eq!(store.fixture.hub.large_buffers_size_bytes(), 0);
+    assert!(store.fixture.evicted.is_empty());
 }
 
 #[test]
@@ -129,7 +102,7 @@ fn live_watchers_share_one_large_buffer() {
     store.put("large", VALUE_SIZE_BYTES);
     let addresses: Vec<_> = store.unread.values().map(|unread| unread[0].1.as_ptr()).collect();
     assert_eq!(addresses, [addresses[0]; 50]);
-    assert!(store.watching.large_buffers_size_bytes() < 2 * VALUE_SIZE_BYTES);
+    assert!(store.fixture.hub.large_buffers_size_bytes() < 2 * VALUE_SIZE_BYTES);
 }
 
 #[test]
@@ -153,17 +126,17 @@ fn small_events_do_not_wait_for_memory() {
 #[test]
 fn stalled_stream_is_evicted_only_while_others_wait() {
     let mut store = store_at_limit();
-    assert_eq!(store.watching.deadline(), Instant::ZERO + STALL_TIMEOUT);
+    assert_eq!(store.fixture.hub.deadline(), Instant::ZERO + STALL_TIMEOUT);
     store.advance(STALL_TIMEOUT / 2);
     // Stream 0 is slow, but still sends.
     store.run(vec![WatchIn::Taken { stream: 0, size_bytes: 0 }]);
     store.advance(STALL_TIMEOUT / 2);
-    assert_eq!(store.evicted, [1]);
+    assert_eq!(store.fixture.evicted, [1]);
     assert_eq!(store.streams_with_events(), [0, 2, 3, 4]);
 
     // Messages that were sent before the eviction must not reopen the stream.
     store.watch(1, "large", 2);
     store.run(vec![WatchIn::Taken { stream: 1, size_bytes: VALUE_SIZE_BYTES }]);
     store.advance(10 * STALL_TIMEOUT);
-    assert_eq!((store.evicted.len(), store.watching.watcher_count()), (1, 4));
+    assert_eq!((store.fixture.evicted.len(), store.fixture.hub.watcher_count()), (1, 4));
 }

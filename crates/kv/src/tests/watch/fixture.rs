@@ -1,0 +1,82 @@
+//! A watch hub connected to a state machine.
+
+use kvraft_base::Instant;
+
+use crate::{
+    ChangesWanted, WatchHub, WatchIn, WatchOptions, WatchOut, WatchRequest, WatchResponse,
+    WorkBudget,
+    tests::harness::{Machine, put},
+};
+
+/// Responses, each with its stream.
+pub(super) type Responses = Vec<(u64, WatchResponse)>;
+
+/// A budget for about 15 changes.
+pub(super) const PAGE_SIZE_BYTES: usize = 3000;
+
+#[derive(Debug, Default)]
+pub(super) struct Fixture {
+    pub(super) machine: Machine,
+    pub(super) hub: WatchHub,
+    pub(super) now: Instant,
+    /// The hub's pending requests for changes, at most one per feed.
+    pub(super) requests: Vec<ChangesWanted>,
+    pub(super) evicted: Vec<u64>,
+    /// The number of changes read so far.
+    pub(super) read_count: usize,
+}
+
+pub(super) fn watch_key(key: &'static str) -> WatchRequest {
+    WatchRequest { key: key.into(), ..WatchRequest::default() }
+}
+
+impl Fixture {
+    pub(super) fn new(options: WatchOptions) -> Self {
+        Self { hub: WatchHub::new(options), ..Self::default() }
+    }
+
+    pub(super) fn put(&mut self, key: &str) {
+        self.machine.request(put(key, ""));
+    }
+
+    /// The input that creates a watcher at the store's current revision.
+    pub(super) fn create(&self, stream: u64, request: WatchRequest) -> WatchIn {
+        WatchIn::Create { stream, request, revision: self.machine.kv.revision() }
+    }
+
+    /// Steps the hub once.
+    pub(super) fn step(&mut self, inputs: impl IntoIterator<Item = WatchIn>) -> Responses {
+        let (mut out, mut responses) = (Vec::new(), Vec::new());
+        self.hub.step(self.now, &mut inputs.into_iter().collect(), &mut out);
+        for output in out {
+            match output {
+                WatchOut::Ask(request) => {
+                    self.requests.retain(|other| other.feed != request.feed);
+                    self.requests.push(request);
+                }
+                WatchOut::Tell { stream, response } => responses.push((stream, response)),
+                WatchOut::Evict(stream) => self.evicted.push(stream),
+            }
+        }
+        responses
+    }
+
+    /// Reads one page for each pending request that has changes.
+    pub(super) fn read(&mut self, page_size_bytes: usize) -> Vec<WatchIn> {
+        let (Machine { kv, memory, .. }, mut pages) = (&self.machine, Vec::new());
+        self.requests.retain(|request| {
+            let mut budget = WorkBudget::of_bytes(page_size_bytes);
+            let Some(page) = kv.changes(memory, request, &mut budget).unwrap() else { return true };
+            self.read_count += page.found.as_ref().map_or(0, |page| page.changes.len());
+            pages.push(WatchIn::Changes(page));
+            false
+        });
+        pages
+    }
+
+    /// Reads the pending pages and passes them to the hub.
+    pub(super) fn serve(&mut self, page_size_bytes: usize) -> Responses {
+        let pages = self.read(page_size_bytes);
+        self.step(pages)
+    }
+}
