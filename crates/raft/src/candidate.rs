@@ -126,14 +126,9 @@ impl Raft {
             return;
         };
         // A voter that is known to be down counts as a rejection, to avoid waiting for a timeout.
-        let down = &self.core.down;
-        let answers = &campaign.answers;
         let tally = quorum::tally(self.core.members(), |member| {
-            let gone = down.contains(&member) && member != id;
-            match answers.get(&member) {
-                Some(answer) => Some(*answer),
-                None => gone.then_some(false),
-            }
+            let is_down = self.core.down.contains(&member) && member != id;
+            campaign.answers.get(&member).copied().or_else(|| is_down.then_some(false))
         });
         match (tally, &self.role) {
             (Tally::Won, Role::PreCandidate(_)) => self.become_candidate(false),

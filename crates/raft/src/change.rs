@@ -288,14 +288,10 @@ pub(crate) fn leave(joint: &Members) -> Members {
 
 /// Drops the names and addresses of removed members.
 fn forget_infos(mut draft: MembersDraft) -> MembersDraft {
-    let MembersDraft { voters, voters_outgoing, learners, .. } = &draft;
-    let gone = |id: &MemberId| {
-        !voters.contains(id) && !voters_outgoing.contains(id) && !learners.contains_key(id)
-    };
-    let gone: Vec<MemberId> = draft.infos.keys().copied().filter(gone).collect();
-    for id in gone {
-        draft.infos.remove(&id);
-    }
+    let MembersDraft { voters, voters_outgoing, learners, infos, .. } = &mut draft;
+    infos.retain(|id, _| {
+        voters.contains(id) || voters_outgoing.contains(id) || learners.contains_key(id)
+    });
     draft
 }
 

@@ -423,19 +423,10 @@ impl Core {
     /// Completes an installation that replaced only the table. Applying resumes after `position`.
     pub(crate) fn install_keeping_log(&mut self, position: Position, members: Members) {
         assert!(self.keeps_log(position), "only an expected snapshot is installed");
-        self.state_missing = false;
-        self.applied = position.index;
-        self.delivered = position.index;
-        self.commit = self.commit.max(position.index);
         let before = self.members().clone();
         self.configurations.retain(|(index, _)| position.index < *index);
         self.configurations.insert(0, (position.index, Arc::new(members)));
-        self.installing = None;
-        self.event(Event::SnapshotInstalled { position });
-        self.members_changed = true;
-        if *self.members() != before {
-            self.note_members();
-        }
+        self.finish_install(position, &before);
     }
 
     /// Completes an installation that replaced table and journal, as if restarting from `position`.
@@ -443,20 +434,25 @@ impl Core {
         assert!(self.commit < position.index, "a snapshot never takes back what is committed");
         self.log = Log::at(position);
         self.disk_progress.restart(position.index);
-        self.commit = position.index;
+        self.unapplied_size_bytes = 0;
+        let before = self.members().clone();
+        self.configurations = vec![(position.index, Arc::new(members))];
+        self.finish_install(position, &before);
+        self.check_repair();
+    }
+
+    /// Resumes applying after `position`. `before` is the configuration before the installation.
+    fn finish_install(&mut self, position: Position, before: &Members) {
+        self.commit = self.commit.max(position.index);
         self.applied = position.index;
         self.delivered = position.index;
-        self.unapplied_size_bytes = 0;
         self.state_missing = false;
-        let same = *self.members() == members;
-        self.configurations = vec![(position.index, Arc::new(members))];
         self.installing = None;
         self.event(Event::SnapshotInstalled { position });
         self.members_changed = true;
-        if !same {
+        if self.members() != before {
             self.note_members();
         }
-        self.check_repair();
     }
 
     /// Whether the log window is full of entries that wait for the local disk or state machine.

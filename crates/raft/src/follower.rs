@@ -280,9 +280,7 @@ impl Raft {
         }
         let received = match &self.role {
             Role::Follower(follower) if follower.leader == Some(from) => follower.received,
-            Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) | Role::Leader(_) => {
-                Index::ZERO
-            }
+            _ => Index::ZERO,
         };
         let index = received.min(core.disk_progress.durable());
         let matched = match core.log.term_at(index) {

@@ -173,12 +173,8 @@ impl Leader {
 
 impl Raft {
     pub(crate) fn change_members(&mut self, changes: &[Change]) -> Result<Position, Refusal> {
-        match &mut self.role {
-            Role::Leader(leader) => leader.change_members(&mut self.core, changes),
-            Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => {
-                Err(self.not_leader())
-            }
-        }
+        let Role::Leader(leader) = &mut self.role else { return Err(self.not_leader()) };
+        leader.change_members(&mut self.core, changes)
     }
 
     /// Whether a message from this sender is processed. Leaders and candidates are accepted even if
@@ -200,8 +196,7 @@ impl Raft {
             | Body::SnapshotNotice { .. }
             | Body::TimeoutNow => true,
             Body::AppendAnswer { .. } | Body::HeartbeatAnswer { .. } | Body::SnapshotWanted => {
-                let leader = |leader: &Leader| leader.progress.contains_key(&from);
-                !is_later && matches!(&self.role, Role::Leader(it) if leader(it))
+                !is_later && self.as_leader().is_some_and(|it| it.progress.contains_key(&from))
             }
             Body::ReadAnswer { .. } => !is_later && self.leader() == Some(from),
             Body::PreVoteAnswer { .. } | Body::VoteAnswer { .. } | Body::ReadRequest { .. } => {

@@ -228,8 +228,8 @@ impl Body {
             }
             Self::Append { prev, commit, entries } => {
                 prev.encode(writer.u8(5));
-                writer.u64(commit.0);
-                encode_entries(writer, entries);
+                writer.u64(commit.0).count(entries.len());
+                entries.iter().for_each(|entry| entry.encode(writer));
             }
             Self::AppendAnswer { outcome } => outcome.encode(writer.u8(6)),
             Self::Heartbeat { round, commit } => {
@@ -306,10 +306,8 @@ impl Body {
 
     fn decode_read_answer(reader: &mut Reader) -> Result<Self, DecodeError> {
         let context = reader.u64("context")?;
-        let index = match reader.bool("read index present")? {
-            true => Some(Index(reader.u64("read index")?)),
-            false => None,
-        };
+        let is_present = reader.bool("read index present")?;
+        let index = is_present.then(|| reader.u64("read index").map(Index)).transpose()?;
         Ok(Self::ReadAnswer { context, index })
     }
 }
@@ -340,14 +338,7 @@ impl AppendOutcome {
     }
 }
 
-pub(crate) fn encode_entries(writer: &mut Writer, entries: &[Entry]) {
-    writer.count(entries.len());
-    for entry in entries {
-        entry.encode(writer);
-    }
-}
-
-pub(crate) fn decode_entries(reader: &mut Reader) -> Result<Vec<Entry>, DecodeError> {
+fn decode_entries(reader: &mut Reader) -> Result<Vec<Entry>, DecodeError> {
     let count = reader.count("entry count", Entry::OVERHEAD_BYTES)?;
     (0..count).map(|_| Entry::decode(reader)).collect()
 }

@@ -111,7 +111,7 @@ pub enum Refusal {
     },
     /// The leadership transfer was rejected or failed.
     #[error(transparent)]
-    Transfer(TransferError),
+    Transfer(#[from] TransferError),
 }
 
 /// An event for logs and traces.

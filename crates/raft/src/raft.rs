@@ -13,8 +13,8 @@ use kvraft_base::{EntryKind, Index, Instant, MemberId, Members, Position, Term, 
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Config, Input, Output, PeerStatus, Refusal, RoleName, Start, StartError, Status,
-    candidate::Campaign, core::Core, follower::Follower, leader::Leader, log::Log, reads::Reader,
+    Config, Input, Output, Refusal, RoleName, Start, StartError, Status, candidate::Campaign,
+    core::Core, follower::Follower, leader::Leader, log::Log, reads::Reader,
 };
 
 /// One server of a Raft group, without IO.
@@ -261,12 +261,8 @@ impl Raft {
     /// The current status.
     #[must_use]
     pub fn status(&self) -> Status {
-        let peers = match &self.role {
-            Role::Leader(leader) => leader.peer_statuses(&self.core),
-            Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => {
-                Vec::<PeerStatus>::new()
-            }
-        };
+        let peers =
+            self.as_leader().map_or_else(Vec::new, |leader| leader.peer_statuses(&self.core));
         Status { peers, ..self.own_status() }
     }
 
@@ -274,12 +270,7 @@ impl Raft {
     #[must_use]
     pub fn own_status(&self) -> Status {
         let core = &self.core;
-        let lease_until = match &self.role {
-            Role::Leader(leader) if leader.may_read_by_lease(core) => Some(leader.lease.until()),
-            Role::Leader(_) | Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => {
-                None
-            }
-        };
+        let lease_holder = self.as_leader().filter(|leader| leader.may_read_by_lease(core));
         Status {
             id: core.id(),
             term: core.term,
@@ -295,7 +286,7 @@ impl Raft {
             state_missing: core.is_state_missing(),
             membership: core.membership(),
             transfer: core.transfer.as_ref().map(|transfer| transfer.to),
-            lease_until,
+            lease_until: lease_holder.map(|leader| leader.lease.until()),
             peers: Vec::new(),
         }
     }
@@ -348,28 +339,21 @@ impl Raft {
         }
     }
 
+    /// The leader's state, if this server is the leader.
+    pub(crate) fn as_leader(&self) -> Option<&Leader> {
+        if let Role::Leader(leader) = &self.role { Some(leader) } else { None }
+    }
+
     fn propose(&mut self, kind: EntryKind, payload: Bytes) -> Result<Position, Refusal> {
-        match &mut self.role {
-            Role::Leader(leader) => leader.propose(&mut self.core, kind, payload),
-            Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => {
-                Err(self.not_leader())
-            }
-        }
+        let Role::Leader(leader) = &mut self.role else { return Err(self.not_leader()) };
+        leader.propose(&mut self.core, kind, payload)
     }
 
     /// The rejection for a request that only a leader can serve.
     pub(crate) fn not_leader(&self) -> Refusal {
         match self.leader() {
-            Some(leader) => Refusal::NotLeader { leader: Some(leader) },
-            None => self.leaderless(),
-        }
-    }
-
-    fn leaderless(&self) -> Refusal {
-        if self.core.is_log_incomplete() {
-            Refusal::LogIncomplete
-        } else {
-            Refusal::NotLeader { leader: None }
+            None if self.core.is_log_incomplete() => Refusal::LogIncomplete,
+            leader => Refusal::NotLeader { leader },
         }
     }
 
@@ -384,7 +368,7 @@ impl Raft {
                 return;
             }
             Role::Leader(_) | Role::Follower(Follower { leader: Some(_), .. }) => Refusal::Busy,
-            Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => self.leaderless(),
+            Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => self.not_leader(),
         };
         self.core.outbox.reads.push((ticket, Err(refusal)));
     }

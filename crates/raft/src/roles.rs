@@ -99,10 +99,7 @@ impl Raft {
     /// Starts a pre-vote. Changes neither term nor vote.
     pub(crate) fn become_pre_candidate(&mut self) {
         let eligibility = self.core.eligibility();
-        assert!(
-            eligibility != Eligibility::Never,
-            "a server without a whole log asks for no votes"
-        );
+        assert!(eligibility != Eligibility::Never, "an ineligible server must not pre-vote");
         let campaign = self.new_campaign();
         self.transition(Role::PreCandidate(campaign));
         self.core.event(Event::BecamePreCandidate { term: self.core.term });
@@ -113,10 +110,7 @@ impl Raft {
     /// transfer.
     pub(crate) fn become_candidate(&mut self, transfer: bool) {
         let eligibility = self.core.eligibility();
-        assert!(
-            eligibility != Eligibility::Never,
-            "a server without a whole log does not campaign"
-        );
+        assert!(eligibility != Eligibility::Never, "an ineligible server must not campaign");
         assert!(
             !transfer || eligibility == Eligibility::Always,
             "a server without its state does not take over"

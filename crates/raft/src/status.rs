@@ -6,8 +6,6 @@ use kvraft_base::{HardState, Index, Instant, MemberId, MemberRole, Position, Ter
 
 use crate::Membership;
 
-use crate::raft::Role;
-
 /// A snapshot of a server's Raft state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Status {
@@ -95,20 +93,14 @@ impl crate::Raft {
     /// they are never in flight together with new entries.
     #[must_use]
     pub fn is_catching_up(&self, peer: MemberId) -> bool {
-        match &self.role {
-            Role::Leader(leader) => leader.is_catching_up(peer),
-            Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => false,
-        }
+        self.as_leader().is_some_and(|leader| leader.is_catching_up(peer))
     }
 
     /// Whether this server leads and the follower has durably stored the log as of a recent
     /// heartbeat, so it needs no older entries.
     #[must_use]
     pub fn is_up_to_date(&self, peer: MemberId) -> bool {
-        match &self.role {
-            Role::Leader(leader) => leader.is_up_to_date(&self.core, peer),
-            Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => false,
-        }
+        self.as_leader().is_some_and(|leader| leader.is_up_to_date(&self.core, peer))
     }
 
     /// Whether this server has a log but not the applied state before it. It must not serve clients
@@ -128,7 +120,7 @@ impl crate::Raft {
     /// entries.
     #[must_use]
     pub fn leads_from_the_beginning(&self) -> bool {
-        matches!(&self.role, Role::Leader(leader) if leader.first_of_term == Index::ZERO.next())
+        self.as_leader().is_some_and(|leader| leader.first_of_term == Index::ZERO.next())
     }
 
     /// Whether a peer is the leader or a member of the current configuration.

@@ -207,9 +207,3 @@ impl Raft {
         }
     }
 }
-
-impl From<TransferError> for Refusal {
-    fn from(error: TransferError) -> Self {
-        Self::Transfer(error)
-    }
-}

@@ -90,12 +90,6 @@ impl Group {
         self.table.read().counts()
     }
 
-    /// The bounds of the search.
-    #[must_use]
-    pub fn bounds(&self) -> &Bounds {
-        &self.bounds
-    }
-
     fn locals(&self, state: &State, look: &Look, add: &mut impl FnMut(Local)) {
         let bounds = &self.bounds;
         if 0 < look.write_count {

@@ -186,8 +186,6 @@ impl Node {
     #[must_use]
     pub(crate) fn look(&self) -> Look {
         let status = self.raft.status();
-        let mut log = self.disk.clone();
-        self.writes.iter().for_each(|write| log.take(write));
         let ahead = status.peers.iter().filter(|peer| peer.state == PeerState::Replicate);
         let tags = |disk: &Disk| disk.entries.iter().map(Tag::of).collect();
         Look {
@@ -196,7 +194,7 @@ impl Node {
             follows: status.role == RoleName::Follower && status.leader.is_some(),
             disk_term: self.disk.hard_state.term.0,
             vote: status.vote,
-            log: tags(&log),
+            log: tags(&self.log()),
             disk_log: tags(&self.disk),
             commit: status.commit,
             members: self.raft.members().clone(),

@@ -4,13 +4,12 @@ use std::fmt;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use stateright::{Checker, HasDiscoveries, Model, Path};
+use stateright::{Checker, HasDiscoveries, Model};
 
 use crate::{
     bounds::Bounds,
     model::{Action, Group, SOMETIMES},
     rules::Rule,
-    state::State,
 };
 
 /// The order in which states are explored.
@@ -119,6 +118,7 @@ fn watch(
     let exhausted = broken.is_none() && !stopped;
     let missing = SOMETIMES.into_iter().filter(|name| !found.contains_key(name)).collect();
     let group = checker.model();
+    let format = |action: &Action| group.format_action(action);
     Verdict {
         bounds,
         state_count: checker.state_count(),
@@ -127,7 +127,7 @@ fn watch(
         local_counts: group.counts(),
         elapsed,
         exhausted,
-        broken: broken.map(|(rule, path)| (rule, tell_steps(group, path))),
+        broken: broken.map(|(rule, path)| (rule, path.into_actions().iter().map(format).collect())),
         missing,
     }
 }
@@ -143,10 +143,6 @@ fn tell_progress(checker: &impl Checker<Group>, start: Instant) -> String {
         elapsed.as_secs(),
         checker.max_depth()
     )
-}
-
-fn tell_steps(group: &Group, path: Path<State, Action>) -> Vec<String> {
-    path.into_actions().iter().map(|action| group.format_action(action)).collect()
 }
 
 const LOOK_EVERY: Duration = Duration::from_millis(10);

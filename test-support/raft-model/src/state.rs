@@ -111,12 +111,11 @@ impl Server {
         digest
     }
 
-    /// Adds a message to the inbox unless it is present. Returns whether it was added.
-    pub fn put(&mut self, message: MessageId, digest: Digest) -> bool {
-        let Err(at) = self.inbox.binary_search(&message) else { return false };
+    /// Adds a message to the inbox unless it is present.
+    pub fn put(&mut self, message: MessageId, digest: Digest) {
+        let Err(at) = self.inbox.binary_search(&message) else { return };
         self.inbox.insert(at, message);
         self.inbox_digest = self.inbox_digest.plus(digest);
-        true
     }
 
     /// Filters the inbox. `keep` returns whether to keep a message, and its digest.

@@ -86,7 +86,7 @@ pub(crate) struct Outcome {
 pub(crate) struct Tables {
     nodes: Vec<Arc<NodeRecord>>,
     node_ids: HashMap<(u64, u64), NodeId>,
-    messages: Vec<Arc<MessageRecord>>,
+    messages: Vec<MessageRecord>,
     message_ids: HashMap<Message, MessageId>,
     outcomes: HashMap<(NodeId, Event), Arc<Outcome>>,
 }
@@ -114,28 +114,23 @@ impl Table {
 
     /// Returns the result of `event` in state `id`, computing it on first use.
     pub(crate) fn outcome(&self, id: NodeId, event: Event) -> Arc<Outcome> {
-        let (record, message) = {
-            let tables = self.read();
-            if let Some(outcome) = tables.outcomes.get(&(id, event)) {
-                return Arc::clone(outcome);
+        let tables = self.read();
+        if let Some(outcome) = tables.outcomes.get(&(id, event)) {
+            return Arc::clone(outcome);
+        }
+        let record = Arc::clone(&tables.nodes[id.index()]);
+        let (effect, refused) = match event {
+            Event::Receive(message) => {
+                let message = &tables.message(message).message;
+                let effect = record.node.receive(&self.bounds, message);
+                let refused = is_refused(message, &effect);
+                (effect, refused)
             }
-            let message = match event {
-                Event::Receive(message) => Some(Arc::clone(&tables.messages[message.index()])),
-                Event::Local(_) => None,
-            };
-            (Arc::clone(&tables.nodes[id.index()]), message)
+            Event::Local(local) => (record.node.happen(&self.bounds, local), false),
         };
-        let effect = match (event, &message) {
-            (Event::Receive(_), Some(record_of)) => {
-                record.node.receive(&self.bounds, &record_of.message)
-            }
-            (Event::Local(local), _) => record.node.happen(&self.bounds, local),
-            (Event::Receive(_), None) => unreachable!("the message of a receipt was looked up"),
-        };
-        let pointless = effect.broken.is_none()
-            && message.is_some_and(|record| is_refused(&record.message, &effect));
+        drop(tables);
         let mut tables = self.tables.write().expect("no step panics while it holds the lock");
-        let outcome = if pointless {
+        let outcome = if refused && effect.broken.is_none() {
             Outcome { node: id, sent: Vec::new(), votes: Vec::new(), broken: None }
         } else {
             tables.learn(id, &record, effect)
@@ -205,7 +200,7 @@ impl Tables {
         let digest = Digest { as_is: digest(3, &message), mirrored: digest(3, &mirrored) };
         let count = u32::try_from(self.messages.len());
         let id = MessageId(count.expect("memory ends before 2^32 messages"));
-        self.messages.push(Arc::new(MessageRecord { message: message.clone(), digest }));
+        self.messages.push(MessageRecord { message: message.clone(), digest });
         self.message_ids.insert(message, id);
         id
     }

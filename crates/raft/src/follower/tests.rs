@@ -38,17 +38,17 @@ fn a_read_is_not_served_before_what_was_committed_when_it_came() {
     start.hard_state.term = Term(1);
     (start.applied, start.released, start.last) = (position, position, position);
     let mut raft = Raft::new(Config::new(ME), start, 7, now).unwrap();
-    let hear = |raft: &mut Raft, body: Body| {
-        let message = Message { from: MemberId(2), to: ME, term: Term(2), body };
-        raft.step(now, Input::Receive(message));
+    let turn = |raft: &mut Raft, input: Input| {
+        raft.step(now, input);
         let mut out = Output::default();
         raft.finish(now, &mut out);
         out
     };
+    let hear = |raft: &mut Raft, body: Body| {
+        turn(raft, Input::Receive(Message { from: MemberId(2), to: ME, term: Term(2), body }))
+    };
     hear(&mut raft, Body::Heartbeat { round: 1, commit: Index::ZERO });
-    raft.step(now, Input::Read { ticket: Ticket(1) });
-    let mut out = Output::default();
-    raft.finish(now, &mut out);
+    let out = turn(&mut raft, Input::Read { ticket: Ticket(1) });
     let context = out.messages.iter().find_map(|message| match message.body {
         Body::ReadRequest { context } => Some(context),
         _ => None,

@@ -1,7 +1,7 @@
 //! Queues are bounded: excess requests are rejected, and queued ones are not lost.
 
-use kvraft_base::{Instant, MemberId, Ticket};
-use kvraft_raft::{Input, Output, Refusal, RoleName};
+use kvraft_base::Ticket;
+use kvraft_raft::{Input, Output, Refusal};
 
 use crate::world::World;
 
@@ -14,14 +14,10 @@ fn reads_that_wait_are_bounded_at_leader_and_follower() {
     for id in world.ids() {
         world.start(id, 0).unwrap();
     }
-    world.run(Instant(5_000_000_000));
-    let leads = |world: &mut World, id| {
-        world.node(id).status().is_some_and(|status| status.role == RoleName::Leader)
-    };
-    let (leaders, followers): (Vec<MemberId>, Vec<MemberId>) =
-        world.ids().into_iter().partition(|id| leads(&mut world, *id));
-    assert_eq!((leaders.len(), followers.len()), (1, 2));
-    for id in [leaders[0], followers[0]] {
+    world.run_for(5000);
+    let leader = world.leader().unwrap();
+    let follower = world.ids().into_iter().find(|id| *id != leader).unwrap();
+    for id in [leader, follower] {
         let now = world.clock(id);
         let raft = world.node(id).raft.as_mut().unwrap();
         for number in 0..READS_MAX + 10 {

@@ -16,15 +16,6 @@ use crate::{
     world::World,
 };
 
-/// The coordinator's behaviour.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Manner {
-    /// Sends only the hints that follow from the reports it receives.
-    Honest,
-    /// Also sends false hints to random servers.
-    Lying,
-}
-
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
@@ -38,12 +29,11 @@ proptest! {
         lease in any::<bool>(),
         lies in any::<bool>(),
     ) {
-        let manner = if lies { Manner::Lying } else { Manner::Honest };
         let climate = Climate::rough(servers, seed, steps, lease);
         let mut harness = Harness::new(servers, seed);
         let mut world = climate.play_with(|world, prng| {
             step(world, &climate, prng);
-            harness.take_part(world, manner);
+            harness.take_part(world, lies);
         });
         heal(&mut world);
     }
@@ -78,12 +68,16 @@ impl Harness {
         })
     }
 
-    fn take_part(&mut self, world: &mut World, manner: Manner) {
+    /// Runs one step. With `lies`, the coordinator also sends false hints to random servers.
+    fn take_part(&mut self, world: &mut World, lies: bool) {
         match self.prng.below(100) {
             0 => self.is_cut_off = true,
             1..5 => self.is_cut_off = false,
             5 => self.coordinator = Self::fresh(self.servers),
-            6..10 => self.forget_a_link(world),
+            6..10 => {
+                let id = *self.prng.pick(&world.ids()).unwrap();
+                self.hear(world, News::Closed(LinkId(id.0)));
+            }
             _ => {}
         }
         for id in world.ids() {
@@ -98,7 +92,7 @@ impl Harness {
             }
         }
         self.hear(world, News::Tick);
-        if manner == Manner::Lying && self.prng.chance(1, 2) {
+        if lies && self.prng.chance(1, 2) {
             self.hints.push(*self.prng.pick(&world.ids()).unwrap());
         }
         if self.prng.chance(2, 3) {
@@ -106,11 +100,6 @@ impl Harness {
                 world.turn(id, vec![Input::LeaderSuspected]);
             }
         }
-    }
-
-    fn forget_a_link(&mut self, world: &mut World) {
-        let id = *self.prng.pick(&world.ids()).unwrap();
-        self.hear(world, News::Closed(LinkId(id.0)));
     }
 
     /// Queues a server's status report, unless it is down or the coordinator is partitioned.

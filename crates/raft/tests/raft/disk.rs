@@ -3,7 +3,7 @@
 use kvraft_base::{Entry, HardState, Index, Position, Write};
 
 /// A server's durable state.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Disk {
     pub(crate) hard_state: HardState,
     pub(crate) released: Position,

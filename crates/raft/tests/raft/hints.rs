@@ -3,12 +3,10 @@
 
 use std::time::Duration;
 
-use kvraft_base::{Instant, MemberId};
+use kvraft_base::MemberId;
 use kvraft_raft::{Input, LeaseReads, RoleName};
 
-use crate::world::World;
-
-const LEADER: MemberId = MemberId(1);
+use crate::world::{LEADER, World};
 
 /// Starts three servers, with the first as leader.
 fn led(seed: u64, lease: bool) -> World {
@@ -16,14 +14,7 @@ fn led(seed: u64, lease: bool) -> World {
         let leases = LeaseReads { drift_ppm_max: 10_000, margin: Duration::ZERO };
         config.lease = lease.then_some(leases);
     });
-    for id in world.ids() {
-        world.start(id, 0).unwrap();
-    }
-    world.now = world.due(LEADER).unwrap();
-    world.turn(LEADER, Vec::new());
-    world.settle_network();
-    world.run(world.now + Duration::from_millis(500));
-    assert_eq!(world.leader(), Some(LEADER));
+    world.start_with_leader();
     world
 }
 
@@ -37,10 +28,8 @@ fn lies_move_nobody_who_hears_the_leader() {
     for (seed, lease) in [(1, false), (2, true), (3, false), (4, true)] {
         let mut world = led(seed, lease);
         let before = term(&mut world);
-        let end = world.now + Duration::from_secs(10);
-        while world.now < end {
-            let next = world.now + Duration::from_millis(1);
-            world.run(next);
+        for _ in 0..10_000 {
+            world.run_for(1);
             for id in world.ids() {
                 world.turn(id, vec![Input::LeaderSuspected]);
                 let role = world.node(id).status().unwrap().role;
@@ -60,11 +49,10 @@ fn silent_for(seed: u64, told: Option<MemberId>) -> Duration {
         world.blocked.extend([(LEADER, *id), (*id, LEADER)]);
     }
     let began = world.now;
-    let mut next_hint: Instant = began + Duration::from_millis(300);
+    let mut next_hint = began + Duration::from_millis(300);
     while others.iter().all(|id| world.leader() != Some(*id)) {
-        let next = world.now + Duration::from_millis(1);
-        assert!(next.since(began) < Duration::from_secs(30), "somebody leads in the end");
-        world.run(next);
+        world.run_for(1);
+        assert!(world.now.since(began) < Duration::from_secs(30), "no new leader was elected");
         if let Some(told) = told.filter(|_| next_hint <= world.now) {
             next_hint = world.now + Duration::from_millis(50);
             world.turn(told, vec![Input::LeaderSuspected]);

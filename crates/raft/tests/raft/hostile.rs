@@ -18,8 +18,9 @@ proptest! {
     /// Decoding garbage gives an error or a message, never a panic.
     #[test]
     fn garbage_decodes_to_an_error(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-        let decoded = Input::decode(&mut Reader::new(Bytes::from(bytes)));
-        prop_assert!(decoded.is_ok() || decoded.is_err());
+        let bytes = Bytes::from(bytes);
+        drop(Message::decode(&mut Reader::new(bytes.clone())));
+        drop(kvraft_raft::Change::decode(&mut Reader::new(bytes)));
     }
 
     /// A corrupt message is either rejected or decodes to another message that round-trips.

@@ -126,26 +126,11 @@ fn no_interleaving_breaks_a_rule() {
         panic!("{error}");
     }
     let seen = seen.into_inner();
-    let wanted = [
-        "AppendLost",
-        "BecameCandidate",
-        "BecameLeader",
-        "CommitAdvanced",
-        "ConflictFound",
-        "LearnerPromoted",
-        "LogTruncated",
-        "MembersChanged",
-        "MembersCommitted",
-        "QuorumLost",
-        "SnapshotInstalled",
-        "SnapshotNeeded",
-        "TransferDone",
-        "TransferFailed",
-        "applied",
-        "fetch",
-        "read",
-    ];
-    let missed: Vec<&str> = wanted.into_iter().filter(|name| !seen.contains(*name)).collect();
+    let wanted = "AppendLost BecameCandidate BecameLeader CommitAdvanced ConflictFound \
+        LearnerPromoted LogTruncated MembersChanged MembersCommitted QuorumLost \
+        SnapshotInstalled SnapshotNeeded TransferDone TransferFailed applied fetch read";
+    let missed: Vec<&str> =
+        wanted.split_whitespace().filter(|name| !seen.contains(*name)).collect();
     assert!(missed.is_empty(), "no interleaving has come to: {}", missed.join(", "));
 }
 
@@ -210,14 +195,10 @@ fn take(world: &mut World, number: u64, step: &Step) {
         Step::Read(who) => drop(world.read(id(who))),
         Step::Sync(who, count) => {
             if world.node(id(who)).installing.is_none() {
-                let durable = world.complete_writes(id(who), count.into());
-                world.turn(id(who), durable.into_iter().collect());
+                world.sync(id(who), count.into());
             }
         }
-        Step::Apply(who, count) => {
-            let applied = world.apply(id(who), count.into());
-            world.turn(id(who), applied.into_iter().collect());
-        }
+        Step::Apply(who, count) => world.apply(id(who), count.into()),
         Step::Settle(who, kept) => settle(world, id(who), kept.into()),
         Step::Crash(who) => world.crash(id(who)),
         Step::Start(who, extra) => {

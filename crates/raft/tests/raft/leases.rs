@@ -3,12 +3,11 @@
 
 use std::time::Duration;
 
-use kvraft_base::{Instant, MemberId};
+use kvraft_base::MemberId;
 use kvraft_raft::{Input, LeaseReads};
 
-use crate::world::World;
+use crate::world::{LEADER, World};
 
-const LEADER: MemberId = MemberId(1);
 const VOTERS: [MemberId; 2] = [MemberId(2), MemberId(3)];
 
 /// However late its last confirmation arrives, a partitioned leader serves no lease read once
@@ -16,16 +15,15 @@ const VOTERS: [MemberId; 2] = [MemberId(2), MemberId(3)];
 #[test]
 fn lease_ends_before_another_leader_commits() {
     let mut read_by_lease = 0;
-    let mut succeeded = 0;
+
     for seed in 1..=5 {
         for delay_ms in [0, 300, 600, 900] {
             let (reads, successor) = run(seed, delay_ms);
             read_by_lease += reads;
-            succeeded += usize::from(successor);
+            assert!(successor, "no new leader committed: seed {seed}, delay {delay_ms} ms");
         }
     }
     assert!(1000 < read_by_lease, "leases are used");
-    assert_eq!(succeeded, 20, "the others go on without the leader");
 }
 
 /// Returns the number of reads that the partitioned leader served, and whether another leader has
@@ -34,23 +32,17 @@ fn run(seed: u64, delay_ms: u64) -> (usize, bool) {
     let mut world = World::new(3, seed, |config| {
         config.lease = Some(LeaseReads { drift_ppm_max: 100_000, margin: Duration::ZERO });
     });
-    world.node(LEADER).drift_ppm = -49_000;
     for id in world.ids() {
-        world.node(id).drift_ppm += if id == LEADER { 0 } else { 49_000 };
-        world.start(id, 0).unwrap();
+        world.node(id).drift_ppm = if id == LEADER { -49_000 } else { 49_000 };
     }
-    world.now = world.due(LEADER).unwrap();
-    world.turn(LEADER, Vec::new());
-    world.settle_network();
-    world.run(world.now + Duration::from_millis(500));
-    assert_eq!(world.leader(), Some(LEADER));
+    world.start_with_leader();
     // Deliver one more heartbeat, hold back its responses, and then partition the leader.
     world.now = world.due(LEADER).unwrap();
     world.turn(LEADER, Vec::new());
     for heartbeat in std::mem::take(&mut world.network) {
         world.deliver(heartbeat);
     }
-    let answers = std::mem::take(&mut world.network);
+    let mut answers = std::mem::take(&mut world.network);
     for voter in VOTERS {
         world.blocked.extend([(LEADER, voter), (voter, LEADER)]);
         world.turn(voter, vec![Input::Disconnected { peer: LEADER }]);
@@ -59,10 +51,10 @@ fn run(seed: u64, delay_ms: u64) -> (usize, bool) {
     let end = world.now + Duration::from_millis(1700);
     let before = world.reads.len();
     let commit = world.commit_max();
-    let mut answers = Some(answers);
+
     while world.now < end {
         if answered_at <= world.now {
-            for answer in answers.take().unwrap_or_default() {
+            for answer in answers.drain(..) {
                 world.turn(LEADER, vec![Input::Receive(answer)]);
             }
         }
@@ -74,8 +66,7 @@ fn run(seed: u64, delay_ms: u64) -> (usize, bool) {
 
 /// Advances time by 1 ms, proposes at any new leader, and sends a read to the old leader.
 fn pass_a_millisecond(world: &mut World) {
-    let next: Instant = world.now + Duration::from_millis(1);
-    world.run(next);
+    world.run_for(1);
     for voter in VOTERS {
         if world.leader() == Some(voter) {
             world.propose(voter, b"new");

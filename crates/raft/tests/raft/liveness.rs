@@ -1,7 +1,7 @@
 //! Liveness under permanent faults: a connected majority makes progress, regardless of what the
 //! other servers send or receive.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use kvraft_base::{MemberId, Prng};
 use kvraft_raft::{Input, RoleName};
@@ -24,15 +24,7 @@ enum Fault {
     Hung,
 }
 
-fn fault() -> impl Strategy<Value = Fault> {
-    prop_oneof![
-        Just(Fault::Deaf),
-        Just(Fault::Mute),
-        Just(Fault::OneWay),
-        Just(Fault::Flapping),
-        Just(Fault::Hung),
-    ]
-}
+const FAULTS: [Fault; 5] = [Fault::Deaf, Fault::Mute, Fault::OneWay, Fault::Flapping, Fault::Hung];
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(150))]
@@ -45,7 +37,7 @@ proptest! {
         seed in any::<u64>(),
         steps in 0u64..600,
         lease in any::<bool>(),
-        faults in proptest::collection::vec(fault(), 2),
+        faults in proptest::collection::vec(prop::sample::select(FAULTS.to_vec()), 2),
     ) {
         run(servers, seed, steps, lease, &faults);
     }
@@ -110,7 +102,7 @@ fn live(world: &mut World, broken: &[(MemberId, Fault)], count: u64, prng: &mut 
                 world.propose(id, b"life");
             }
         }
-        world.run(world.now + Duration::from_millis(100));
+        world.run_for(100);
         for shipment in std::mem::take(&mut world.shipments) {
             world.ship(&shipment);
         }

@@ -12,11 +12,10 @@ impl World {
         self.turn(id, vec![Input::Transfer { ticket, to }]);
     }
 
-    /// Requests a membership change and returns its ticket.
-    pub(crate) fn change(&mut self, id: MemberId, changes: Vec<Change>) -> u64 {
-        let ticket = self.ticket();
-        self.turn(id, vec![Input::ChangeMembers { ticket: Ticket(ticket), changes }]);
-        ticket
+    /// Requests a membership change.
+    pub(crate) fn change(&mut self, id: MemberId, changes: Vec<Change>) {
+        let ticket = Ticket(self.ticket());
+        self.turn(id, vec![Input::ChangeMembers { ticket, changes }]);
     }
 
     /// The configuration of a state machine that has applied everything up to `index`.

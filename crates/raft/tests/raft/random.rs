@@ -32,18 +32,8 @@ fn climate() -> impl Strategy<Value = Climate> {
     let weather = (0u64..20, 0u64..20, 0u64..5, any::<bool>(), 5u64..80);
     (shape, weather).prop_map(|((servers, seed, steps), weather)| {
         let (loss, duplication, crashes, small_window, pace_ms) = weather;
-        Climate {
-            servers,
-            spares: 0,
-            seed,
-            steps,
-            loss,
-            duplication,
-            crashes,
-            small_window,
-            lease: false,
-            pace_ms,
-        }
+        let base = Climate::rough(servers, seed, steps, false);
+        Climate { loss, duplication, crashes, small_window, pace_ms, ..base }
     })
 }
 
@@ -55,7 +45,7 @@ proptest! {
     /// makes progress.
     #[test]
     fn rules_hold_in_any_weather(climate in climate()) {
-        run(&climate);
+        heal(&mut climate.play());
     }
 }
 
@@ -65,13 +55,13 @@ proptest! {
     /// The invariants hold while any number of servers are added, removed, promoted and demoted.
     #[test]
     fn rules_hold_while_members_change(climate in climate(), spares in 1u64..=4) {
-        run(&Climate { spares, ..climate });
+        heal(&mut Climate { spares, ..climate }.play());
     }
 
     /// Lease reads are never stale while clock drift stays within its bound.
     #[test]
     fn rules_hold_with_leases(climate in climate(), spares in 0u64..=2) {
-        run(&Climate { spares, lease: true, ..climate });
+        heal(&mut Climate { spares, lease: true, ..climate }.play());
     }
 }
 
@@ -130,10 +120,6 @@ impl Climate {
     }
 }
 
-fn run(climate: &Climate) {
-    heal(&mut climate.play());
-}
-
 pub(crate) fn step(world: &mut World, climate: &Climate, prng: &mut Prng) {
     let ids = world.ids();
     world.now = world.now + prng.duration(Duration::ZERO, Duration::from_millis(climate.pace_ms));
@@ -143,7 +129,7 @@ pub(crate) fn step(world: &mut World, climate: &Climate, prng: &mut Prng) {
             world.turn(*id, Vec::new());
         }
         if prng.chance(1, 3) {
-            sync_some(world, *id, prng);
+            world.sync(*id, usize::try_from(prng.between(1, 3)).unwrap());
         }
     }
     for _ in 0..prng.below(2 * climate.servers) {
@@ -202,13 +188,6 @@ fn change_members(world: &mut World, leader: MemberId, prng: &mut Prng) {
     };
     let changes = ids.into_iter().map(|id| wish(id, prng)).collect();
     world.change(leader, changes);
-}
-
-fn sync_some(world: &mut World, id: MemberId, prng: &mut Prng) {
-    let durable = world.complete_writes(id, usize::try_from(prng.between(1, 3)).unwrap());
-    if world.node(id).raft.is_some() {
-        world.turn(id, durable.into_iter().collect());
-    }
 }
 
 fn toggle_connection(world: &mut World, id: MemberId, prng: &mut Prng) {
@@ -282,10 +261,8 @@ pub(crate) fn mend_servers(world: &mut World) {
         if world.node(id).raft.is_none() {
             world.start(id, 0).unwrap();
         }
-        let durable = world.complete_writes(id, usize::MAX);
-        world.turn(id, durable.into_iter().collect());
-        let applied = world.apply(id, usize::MAX);
-        world.turn(id, applied.into_iter().collect());
+        world.sync(id, usize::MAX);
+        world.apply(id, usize::MAX);
         for peer in world.ids() {
             if peer != id {
                 world.turn(id, vec![Input::Connected { peer }]);
@@ -298,7 +275,7 @@ pub(crate) fn mend_servers(world: &mut World) {
 pub(crate) fn heal(world: &mut World) {
     mend_servers(world);
     for _ in 0..40 {
-        world.run(world.now + Duration::from_millis(500));
+        world.run_for(500);
         for shipment in std::mem::take(&mut world.shipments) {
             world.ship(&shipment);
         }
@@ -306,7 +283,7 @@ pub(crate) fn heal(world: &mut World) {
     let leader = world.leader().expect("a healed group has a leader");
     let ticket = world.propose(leader, b"healed");
     let read = world.read(leader);
-    world.run(world.now + Duration::from_millis(500));
+    world.run_for(500);
     let position = world.proposed[&ticket].expect("a healed leader takes proposals");
     assert!(position.index <= world.commit_max(), "a healed group commits");
     assert!(world.reads[&read].is_ok(), "a healed group reads");

@@ -168,21 +168,14 @@ impl Script {
             "cut" => self.world.node(args.id(0)?).cut = true,
             "heal" => self.world.node(args.id(0)?).cut = false,
             "close" => {
-                let input = Input::Disconnected { peer: args.id(1)? };
-                self.world.turn(args.id(0)?, vec![input]);
+                self.world.turn(args.id(0)?, vec![Input::Disconnected { peer: args.id(1)? }])
             }
-            "open" => {
-                let input = Input::Connected { peer: args.id(1)? };
-                self.world.turn(args.id(0)?, vec![input]);
-            }
+            "open" => self.world.turn(args.id(0)?, vec![Input::Connected { peer: args.id(1)? }]),
             "suspect" => self.world.turn(args.id(0)?, vec![Input::LeaderSuspected]),
             "due" => {
                 let id = args.id(0)?;
-                let deadline = self.world.node(id).raft.as_ref().ok_or("it is down")?.deadline();
-                return Ok(format!(
-                    "{id}: due in {} ms\n",
-                    deadline.since(self.world.now).as_millis()
-                ));
+                let wait = self.world.due(id).ok_or("it is down")?.since(self.world.now);
+                return Ok(format!("{id}: due in {} ms\n", wait.as_millis()));
             }
             "verbose" => self.world.verbose = true,
             "status" => return self.status(args),
@@ -201,10 +194,7 @@ impl Script {
             "change" => self.change(args)?,
             "transfer" => self.world.transfer(args.id(0)?, args.id(1).ok()),
             "ship" => return self.ship(args),
-            "inject" => {
-                let message = inject::message(args)?;
-                self.world.deliver(message);
-            }
+            "inject" => self.world.deliver(inject::message(args)?),
             other => return Err(format!("there is no command {other}").into()),
         }
         Ok(String::new())
@@ -214,11 +204,10 @@ impl Script {
     fn pass_time(&mut self, name: &str, args: &Args<'_>) -> Result<String> {
         if let "run" | "pause" = name {
             let span: u64 = args.plain().first().ok_or("how long?")?.parse()?;
-            let until = self.world.now + Duration::from_millis(span);
             if name == "run" {
-                self.world.run(until);
+                self.world.run_for(span);
             } else {
-                self.world.now = until;
+                self.world.now = self.world.now + Duration::from_millis(span);
             }
             return Ok(String::new());
         }
@@ -230,7 +219,7 @@ impl Script {
                 }
             }
         }
-        let deadline = self.world.node(id).raft.as_ref().ok_or("it is down")?.deadline();
+        let deadline = self.world.due(id).ok_or("it is down")?;
         self.world.now = self.world.now.max(deadline);
         self.world.turn(id, Vec::new());
         if name == "timeout" {
@@ -256,18 +245,19 @@ impl Script {
         if name == "free" {
             self.world.node(id).manual_disk = false;
             self.world.node(id).manual_machine = false;
-            let inputs =
-                [self.world.complete_writes(id, usize::MAX), self.world.apply(id, usize::MAX)];
+            let inputs = [
+                self.world.complete_writes(id, usize::MAX),
+                self.world.apply_entries(id, usize::MAX),
+            ];
             self.world.turn(id, inputs.into_iter().flatten().collect());
             return Ok(());
         }
         let count = args.plain().get(1).map(|count| count.parse()).transpose()?;
         let count = count.unwrap_or(usize::MAX);
-        let input = match name {
-            "sync" => self.world.complete_writes(id, count),
+        match name {
+            "sync" => self.world.sync(id, count),
             _ => self.world.apply(id, count),
-        };
-        self.world.turn(id, input.into_iter().collect());
+        }
         Ok(())
     }
 

@@ -1,9 +1,10 @@
 //! A minimal simulator for one Raft group. The network is a list of messages, disks lose unsynced
 //! writes on a crash, and Raft's invariants are checked at every step.
 //!
-//! Every input is encoded and decoded before a server receives it, which also tests the encoding.
+//! Every delivered message also tests the message encoding.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use bytes::Bytes;
 use kvraft_base::{
@@ -19,6 +20,9 @@ use crate::{
     disk::Disk,
     text::{compact, describe},
 };
+
+/// The server that [`World::start_with_leader`] elects.
+pub(crate) const LEADER: MemberId = MemberId(1);
 
 /// One server, with its disk and state machine.
 pub(crate) struct Node {
@@ -108,6 +112,18 @@ impl World {
         Self::with_spares(count, 0, seed, configure)
     }
 
+    /// Starts all servers, elects server 1, and runs for half a second.
+    pub(crate) fn start_with_leader(&mut self) {
+        for id in self.ids() {
+            self.start(id, 0).unwrap();
+        }
+        self.now = self.due(LEADER).unwrap();
+        self.turn(LEADER, Vec::new());
+        self.settle_network();
+        self.run_for(500);
+        assert_eq!(self.leader(), Some(LEADER));
+    }
+
     /// Creates `count` members and `spare_count` servers that are not members yet. The spares start
     /// with the members' configuration.
     pub(crate) fn with_spares(
@@ -120,18 +136,11 @@ impl World {
         let node = |id| {
             let mut config = Config::new(MemberId(id));
             configure(&mut config);
-            let disk = Disk {
-                hard_state: HardState::default(),
-                released: Position::ZERO,
-                entries: Vec::new(),
-                attested: Index::ZERO,
-                table: Position::ZERO,
-                names_members: false,
-            };
+
             let node = Node {
                 config,
                 raft: None,
-                disk,
+                disk: Disk::default(),
                 writes: VecDeque::new(),
                 manual_disk: false,
                 machine: VecDeque::new(),
@@ -235,13 +244,15 @@ impl World {
 
     /// Feeds inputs to a server, finishes the turn, and executes its outputs. Repeats as long as
     /// its own disk and state machine produce new inputs.
-    pub(crate) fn turn(&mut self, id: MemberId, inputs: Vec<Input>) {
-        let mut inputs = inputs;
+    pub(crate) fn turn(&mut self, id: MemberId, mut inputs: Vec<Input>) {
         for _ in 0..TURNS_MAX {
             let now = self.clock(id);
             let Some(raft) = &mut self.node(id).raft else { return };
             for input in inputs.drain(..) {
-                raft.step(now, recode(&input));
+                if let Input::Receive(message) = &input {
+                    check_round_trip(message);
+                }
+                raft.step(now, input);
             }
             let mut out = Output::default();
             raft.finish(now, &mut out);
@@ -287,8 +298,7 @@ impl World {
             });
             self.proposed.insert(ticket.0, result);
             if let (Ok(position), Some(payload)) = (result, self.payloads.get(&ticket.0)) {
-                let payload = payload.clone();
-                let before = self.accepted.insert(position, payload);
+                let before = self.accepted.insert(position, payload.clone());
                 assert_eq!(before, None, "a position is given to one proposal");
             }
         }
@@ -307,7 +317,7 @@ impl World {
             let node = self.node(id);
             node.machine.extend(out.committed);
             if !node.manual_machine {
-                inputs.extend(self.apply(id, usize::MAX));
+                inputs.extend(self.apply_entries(id, usize::MAX));
             }
         }
         for fetch in out.fetches {
@@ -355,7 +365,7 @@ impl World {
     }
 
     /// Applies up to `count` of the oldest entries queued for the state machine.
-    pub(crate) fn apply(&mut self, id: MemberId, count: usize) -> Option<Input> {
+    pub(crate) fn apply_entries(&mut self, id: MemberId, count: usize) -> Option<Input> {
         let node = self.node(id);
         let count = count.min(node.machine.len());
         let entries: Vec<Entry> = node.machine.drain(..count).collect();
@@ -408,6 +418,18 @@ impl World {
             last = Some(write.id);
         }
         last.map(|write| Input::Durable { write })
+    }
+
+    /// Makes up to `count` of the oldest writes durable, and notifies the server.
+    pub(crate) fn sync(&mut self, id: MemberId, count: usize) {
+        let durable = self.complete_writes(id, count);
+        self.turn(id, durable.into_iter().collect());
+    }
+
+    /// Applies up to `count` queued entries, and notifies the server.
+    pub(crate) fn apply(&mut self, id: MemberId, count: usize) {
+        let applied = self.apply_entries(id, count);
+        self.turn(id, applied.into_iter().collect());
     }
 
     /// Checkpoints the applied state, and optionally releases the journal up to `release`.
@@ -554,8 +576,9 @@ impl World {
         panic!("messages follow messages without end");
     }
 
-    /// Advances time to `until`, delivering all messages immediately and firing every deadline.
-    pub(crate) fn run(&mut self, until: Instant) {
+    /// Advances time by `millis`, delivering all messages immediately and firing every deadline.
+    pub(crate) fn run_for(&mut self, millis: u64) {
+        let until = self.now + Duration::from_millis(millis);
         loop {
             self.settle_network();
             let deadlines = self.nodes.keys().filter_map(|id| self.due(*id));
@@ -589,9 +612,8 @@ impl World {
             _ => None,
         };
         if let Some(vote) = vote {
-            let hard_state = disk.hard_state;
-            assert_eq!(hard_state.term, message.term, "a vote is durable before it is told");
-            assert_eq!(hard_state.vote, Some(vote), "a vote is durable before it is told");
+            let durable = (disk.hard_state.term, disk.hard_state.vote);
+            assert_eq!(durable, (message.term, Some(vote)), "a vote is durable before it is sent");
             let key = (message.from, message.term);
             let before = *self.rules.votes.entry(key).or_insert(vote);
             assert_eq!(before, vote, "one vote per server and term, over all its lives");
@@ -670,13 +692,11 @@ impl World {
 /// Far more consecutive turns than a server's own disk and state machine should ever cause.
 const TURNS_MAX: usize = 10_000;
 
-/// Round-trips an input through its encoding.
-fn recode(input: &Input) -> Input {
+/// Checks that a message survives encoding and decoding.
+fn check_round_trip(message: &Message) {
     let mut writer = Writer::new();
-    input.encode(&mut writer);
+    message.encode(&mut writer);
     let mut reader = Reader::new(writer.finish());
-    let decoded = Input::decode(&mut reader).expect("what was encoded decodes");
-    reader.finish().expect("decoding takes everything");
-    assert_eq!(&decoded, input);
-    decoded
+    assert_eq!(Message::decode(&mut reader).as_ref(), Ok(message));
+    assert_eq!(reader.finish(), Ok(()));
 }
