@@ -22,13 +22,13 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Campaign {
     /// Votes received so far, including the own vote once it counts.
-    pub(crate) answers: BTreeMap<MemberId, bool>,
+    pub(crate) votes: BTreeMap<MemberId, bool>,
     /// The time at which the campaign restarts.
     pub(crate) deadline: Instant,
 }
 
 impl Raft {
-    pub(crate) fn ask_pre_votes(&mut self) {
+    pub(crate) fn request_pre_votes(&mut self) {
         let campaign = self.core.term.next();
         let last = self.core.log.last();
         for peer in self.core.other_voters() {
@@ -39,7 +39,7 @@ impl Raft {
 
     /// Requests votes once the own vote is durable. `transfer` marks a leadership transfer, in
     /// which voters respond although they have a live leader.
-    pub(crate) fn ask_votes(&mut self, transfer: bool) {
+    pub(crate) fn request_votes(&mut self, transfer: bool) {
         let last = self.core.log.last();
         for peer in self.core.other_voters() {
             self.core.promise(peer, Body::VoteRequest { last, transfer }, Index::ZERO);
@@ -54,7 +54,7 @@ impl Raft {
             return self.core.ignore(from, "PreVoteRequest", IgnoreReason::LogIncomplete);
         }
         if let Role::Leader(leader) = &mut self.role {
-            leader.tell_removed(&self.core, from);
+            leader.notify_removed(&self.core, from);
         }
         let granted = self.core.term < campaign
             && self.core.log.last() <= last
@@ -65,12 +65,12 @@ impl Raft {
         }
         self.core.promise(from, Body::PreVoteAnswer { campaign, granted }, Index::ZERO);
         if last < self.core.log.last() {
-            self.note_shorter_log();
+            self.record_shorter_log();
         }
     }
 
     pub(crate) fn on_vote_request(&mut self, from: MemberId, last: Position, transfer: bool) {
-        if self.core.is_bound_by_lease() && !transfer {
+        if self.core.is_bound_by_read_lease() && !transfer {
             return self.core.ignore(from, "VoteRequest", IgnoreReason::HasLeader);
         }
         if self.core.is_log_incomplete() {
@@ -115,7 +115,7 @@ impl Raft {
             return;
         };
         // A granted vote is never revoked.
-        let answer = campaign.answers.entry(voter).or_insert(granted);
+        let answer = campaign.votes.entry(voter).or_insert(granted);
         *answer = *answer || granted;
         if matches!(self.role, Role::Candidate(_))
             && !self.core.disk_progress.hard_state_is_durable()
@@ -128,7 +128,7 @@ impl Raft {
         // A voter that is known to be down counts as a rejection, to avoid waiting for a timeout.
         let tally = quorum::tally(self.core.members(), |member| {
             let is_down = self.core.down.contains(&member) && member != id;
-            campaign.answers.get(&member).copied().or_else(|| is_down.then_some(false))
+            campaign.votes.get(&member).copied().or_else(|| is_down.then_some(false))
         });
         match (tally, &self.role) {
             (Tally::Won, Role::PreCandidate(_)) => self.become_candidate(false),

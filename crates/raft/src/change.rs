@@ -71,19 +71,19 @@ pub const CHANGES_MAX: usize = 2 * (limits::VOTERS_MAX + limits::LEARNERS_MAX);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum ChangeError {
     /// The list of changes is empty.
-    #[error("nothing is to be changed")]
+    #[error("the list of changes is empty")]
     Empty,
     /// More than [`CHANGES_MAX`].
-    #[error("{0} changes at once are too many")]
+    #[error("too many changes in one request: {0}")]
     TooMany(usize),
     /// Two changes name the same member.
-    #[error("member {0:x} is named twice")]
+    #[error("member {0:x} appears in more than one change")]
     Repeated(MemberId),
     /// The member already exists.
-    #[error("member {0:x} is a member already")]
+    #[error("member {0:x} already exists")]
     AlreadyMember(MemberId),
     /// The id may have been used before. A new id must exceed all earlier ones.
-    #[error("member id {id:x} was used before; the next is above {id_max:x}")]
+    #[error("member id {id:x} may have been used before; a new id must be greater than {id_max:x}")]
     IdReused {
         /// The requested id.
         id: MemberId,
@@ -94,13 +94,13 @@ pub enum ChangeError {
     #[error("member {0:x} is unknown")]
     UnknownMember(MemberId),
     /// Only a learner can be promoted.
-    #[error("member {0:x} is no learner")]
+    #[error("member {0:x} is not a learner")]
     NotALearner(MemberId),
     /// Only a voter can be demoted.
-    #[error("member {0:x} is no voter")]
+    #[error("member {0:x} is not a voter")]
     NotAVoter(MemberId),
     /// The learner is too far behind the leader to vote.
-    #[error("learner {0:x} is not in step: it is behind the leader, or not connected")]
+    #[error("learner {0:x} has not caught up with the leader, or is not connected")]
     NotInStep(MemberId),
     /// The resulting configuration is invalid.
     #[error(transparent)]
@@ -186,7 +186,7 @@ impl Change {
         &self,
         before: &Members,
         draft: &mut MembersDraft,
-        in_step: impl Fn(MemberId) -> bool,
+        is_caught_up: impl Fn(MemberId) -> bool,
     ) -> Result<(), ChangeError> {
         let id = self.id();
         match self {
@@ -222,7 +222,7 @@ impl Change {
                 draft.voters.remove(&id);
                 draft.learners.remove(&id);
             }
-            Self::Promote { .. } if !in_step(id) => return Err(ChangeError::NotInStep(id)),
+            Self::Promote { .. } if !is_caught_up(id) => return Err(ChangeError::NotInStep(id)),
             Self::Promote { .. } => {
                 draft.learners.remove(&id);
                 draft.voters.insert(id);
@@ -239,13 +239,13 @@ impl Change {
 }
 
 /// Returns the configuration that results from `changes`. It is joint if more than one voter is
-/// added or removed. `in_step` returns whether a learner has caught up.
+/// added or removed. `is_caught_up` returns whether a learner has caught up.
 pub(crate) fn change(
     before: &Members,
     changes: &[Change],
-    in_step: impl Fn(MemberId) -> bool,
+    is_caught_up: impl Fn(MemberId) -> bool,
 ) -> Result<Members, ChangeError> {
-    assert!(!before.is_joint(), "one change at a time");
+    assert!(!before.is_joint(), "a joint configuration must be left before the next change");
     if changes.is_empty() {
         return Err(ChangeError::Empty);
     }
@@ -258,36 +258,36 @@ pub(crate) fn change(
         if changes[..at].iter().any(|earlier| earlier.id() == id) {
             return Err(ChangeError::Repeated(id));
         }
-        change.apply(before, &mut draft, &in_step)?;
+        change.apply(before, &mut draft, &is_caught_up)?;
     }
     let before = before.draft();
     // Reject this now: a later automatic promotion would fail without a caller to report to.
-    let to_vote = voters_to_come(&draft);
-    if limits::VOTERS_MAX < to_vote && voters_to_come(&before) < to_vote {
+    let to_vote = future_voter_count(&draft);
+    if limits::VOTERS_MAX < to_vote && future_voter_count(&before) < to_vote {
         return Err(MembersError::TooManyVoters(to_vote).into());
     }
     if 1 < draft.voters.symmetric_difference(&before.voters).count() {
         draft.voters_outgoing = before.voters;
     }
-    Ok(forget_infos(draft).finish()?)
+    Ok(drop_removed_infos(draft).finish()?)
 }
 
 /// The number of voters after all pending promotions.
-fn voters_to_come(draft: &MembersDraft) -> usize {
+fn future_voter_count(draft: &MembersDraft) -> usize {
     draft.voters.len() + draft.learners.values().filter(|promote| **promote).count()
 }
 
 /// The configuration that follows a joint one.
 pub(crate) fn leave(joint: &Members) -> Members {
-    assert!(joint.is_joint(), "only a joint configuration is left");
+    assert!(joint.is_joint(), "the configuration must be joint");
     let mut draft = joint.draft();
     draft.voters_outgoing.clear();
-    let members = forget_infos(draft).finish();
-    members.expect("the new half of a joint configuration can stand alone")
+    let members = drop_removed_infos(draft).finish();
+    members.expect("the incoming half of a joint configuration is valid on its own")
 }
 
 /// Drops the names and addresses of removed members.
-fn forget_infos(mut draft: MembersDraft) -> MembersDraft {
+fn drop_removed_infos(mut draft: MembersDraft) -> MembersDraft {
     let MembersDraft { voters, voters_outgoing, learners, infos, .. } = &mut draft;
     infos.retain(|id, _| {
         voters.contains(id) || voters_outgoing.contains(id) || learners.contains_key(id)

@@ -40,8 +40,9 @@ pub struct Config {
     pub apply_bytes_max: usize,
     /// The maximum size of uncommitted proposals. Further ones are rejected as busy.
     pub uncommitted_bytes_max: usize,
-    /// Enables lease reads. Like the election timeout, this must be equal on all servers. While a
-    /// lease may hold, no voter elects another leader, even if the leader's connection closes.
+    /// Enables the read lease. Like the election timeout, this must be equal on all servers. While
+    /// a read lease may hold, no voter elects another leader, even if the leader's connection
+    /// closes.
     pub lease: Option<LeaseReads>,
 }
 
@@ -65,9 +66,9 @@ impl Config {
         }
     }
 
-    /// The duration of a read lease, or `None` if lease reads are off.
+    /// The duration of a read lease, or `None` if it is disabled.
     #[must_use]
-    pub fn lease_length(&self) -> Option<Duration> {
+    pub fn read_lease_duration(&self) -> Option<Duration> {
         self.lease.and_then(|lease| lease.length(self.election_timeout))
     }
 
@@ -92,7 +93,7 @@ impl Config {
             return Err(ConfigError::AppendTooLarge(self.append_size_bytes_max));
         }
         if let Some(lease) = self.lease
-            && self.lease_length().is_none_or(|length| length < self.heartbeat_interval * 2)
+            && self.read_lease_duration().is_none_or(|length| length < self.heartbeat_interval * 2)
         {
             return Err(ConfigError::Lease(lease, self.election_timeout));
         }
@@ -116,22 +117,22 @@ impl Config {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     /// Member ids start at 1.
-    #[error("member id 0 names nobody")]
+    #[error("member id must not be 0")]
     NoId,
     /// Three heartbeats must fit into an election timeout, or one lost message deposes a leader.
     #[error(
-        "heartbeat interval {0:?} and election timeout {1:?}: the first must not be zero, \
-         at most a third of the second, and the second at most an hour"
+        "heartbeat interval {0:?} and election timeout {1:?}: the interval must be positive \
+         and at most a third of the timeout, and the timeout at most an hour"
     )]
     Timing(Duration, Duration),
     /// The jitter exists to speed up failover, so it must not exceed the election timeout.
-    #[error("fail-over jitter {0:?} is longer than the election timeout {1:?}")]
+    #[error("failover jitter {0:?} is longer than the election timeout {1:?}")]
     Jitter(Duration, Duration),
     /// An Append with one more entry must still fit into a frame.
-    #[error("append_size_bytes_max {0} is over the size of the greatest entry")]
+    #[error("append_size_bytes_max {0} exceeds the maximum entry size")]
     AppendTooLarge(usize),
-    /// A lease must last longer than it takes to renew it.
-    #[error("of the election timeout {1:?} too little is left for a lease with {0:?}")]
+    /// A read lease must last longer than it takes to renew it.
+    #[error("the election timeout {1:?} is too short for a read lease with {0:?}")]
     Lease(LeaseReads, Duration),
     /// A limit of zero would block all progress.
     #[error("{0} must not be 0")]
@@ -153,7 +154,7 @@ pub struct Start {
     /// is missing: the server needs a snapshot before it can apply or serve, and campaigns only to
     /// replicate its log.
     pub applied: Position,
-    /// Just before the journal's first entry.
+    /// The position just before the journal's first entry.
     pub released: Position,
     /// The journal's last entry, or `released` if it has none.
     pub last: Position,
@@ -253,7 +254,7 @@ pub enum StartError {
          has the state"
     )]
     Gap {
-        /// Just before the journal's first entry.
+        /// The position just before the journal's first entry.
         released: Position,
         /// End of the table.
         applied: Position,
@@ -267,7 +268,10 @@ pub enum StartError {
         last: Position,
     },
     /// The tail does not connect the applied position with the last one.
-    #[error("the log's tail runs from {first} to {last} and does not fit")]
+    #[error(
+        "the log's tail runs from {first} to {last} and does not connect the applied position \
+         to the end of the log"
+    )]
     TailElsewhere {
         /// First index of the tail.
         first: Index,

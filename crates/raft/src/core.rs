@@ -31,7 +31,8 @@ pub(crate) struct Core {
     pub(crate) vote: Option<MemberId>,
     pub(crate) log: Log,
     pub(crate) disk_progress: DiskProgress,
-    /// Since when the disk has finished none of its outstanding writes and fetches.
+    /// The start of the current wait for the disk: its last completion, or the first request since
+    /// it was idle.
     disk_silent_since: Instant,
     pub(crate) commit: Index,
     /// The last entry delivered to the state machine.
@@ -59,7 +60,7 @@ pub(crate) struct Core {
     pub(crate) fail_over_until: Instant,
     /// Until this time the server casts no vote, even for itself, because a leader may hold a read
     /// lease. It is kept across role changes and restarts.
-    pub(crate) bound_by_lease_until: Instant,
+    pub(crate) read_lease_bound_until: Instant,
     /// The pending leadership transfer. It is kept across role changes until a leader is known.
     pub(crate) transfer: Option<Transfer>,
     next_fetch: u64,
@@ -103,7 +104,7 @@ impl Core {
             installing: None,
             down: BTreeSet::new(),
             fail_over_until: Instant::ZERO,
-            bound_by_lease_until: Instant::ZERO,
+            read_lease_bound_until: Instant::ZERO,
             transfer: None,
             next_fetch: 1,
             completed_fetch: 1,
@@ -112,7 +113,7 @@ impl Core {
             log: Log::new(start.released, base, start.tail),
         };
         if Term::ZERO < core.term {
-            core.bind_to_lease();
+            core.bind_to_read_lease();
         }
         let mut index = core.applied.next();
         while let Some(entry) = core.log.entry(index).cloned() {
@@ -146,7 +147,7 @@ impl Core {
             installing: _,
             down: _,
             fail_over_until: _,
-            bound_by_lease_until: _,
+            read_lease_bound_until: _,
             transfer: _,
             next_fetch: _,
             completed_fetch: _,
@@ -199,15 +200,15 @@ impl Core {
 
     /// Blocks voting for an election timeout, because a leader has just sent a message, or may have
     /// done so just before this server started.
-    pub(crate) fn bind_to_lease(&mut self) {
+    pub(crate) fn bind_to_read_lease(&mut self) {
         if self.config.lease.is_some() {
-            self.bound_by_lease_until = self.now + self.config.election_timeout;
+            self.read_lease_bound_until = self.now + self.config.election_timeout;
         }
     }
 
-    /// Whether a leader may hold a lease that this server has confirmed.
-    pub(crate) fn is_bound_by_lease(&self) -> bool {
-        self.now < self.bound_by_lease_until
+    /// Whether a leader may hold a read lease that this server has confirmed.
+    pub(crate) fn is_bound_by_read_lease(&self) -> bool {
+        self.now < self.read_lease_bound_until
     }
 
     /// The last committed configuration and all later ones, any of which may end up in effect.
@@ -270,7 +271,7 @@ impl Core {
         self.next_fetch
     }
 
-    /// The journal has completed this fetch and all before it.
+    /// Records that the journal has completed fetch `id` and all earlier ones.
     pub(crate) fn on_fetched(&mut self, id: u64) {
         self.disk_silent_since = self.now;
         self.completed_fetch = self.completed_fetch.max(id);
@@ -286,16 +287,16 @@ impl Core {
         self.next_context
     }
 
-    /// Sends at once.
+    /// Sends a message in this turn, without waiting for the disk.
     pub(crate) fn send(&mut self, to: MemberId, body: Body) {
-        assert!(to != self.id(), "a server does not write to itself");
+        assert!(to != self.id(), "a server must not send a message to itself");
         self.outbox.messages.push(Message { from: self.id(), to, term: self.term, body });
     }
 
-    /// Sends once term, vote and the log up to `last` are durable.
+    /// Sends a promise: a message that waits until term, vote and the log up to `last` are durable.
     pub(crate) fn promise(&mut self, to: MemberId, body: Body, last: Index) {
-        assert!(to != self.id(), "a server does not write to itself");
-        assert!(last <= self.log.last().index, "a promise is about what is in the log");
+        assert!(to != self.id(), "a server must not send a message to itself");
+        assert!(last <= self.log.last().index, "a promise must not extend past the log");
         self.disk_progress.hold_back(Message { from: self.id(), to, term: self.term, body }, last);
     }
 
@@ -309,7 +310,7 @@ impl Core {
 
     /// Enters a later term without a vote, and drops the pending promises of the earlier term.
     pub(crate) fn set_term(&mut self, term: Term) {
-        assert!(self.term < term, "the term never goes back");
+        assert!(self.term < term, "the term must increase");
         self.term = term;
         self.vote = None;
         self.disk_progress.hard_state_changed(true);
@@ -321,16 +322,16 @@ impl Core {
             return;
         }
         assert!(self.vote.is_none(), "one vote per term");
-        assert!(!self.is_log_incomplete(), "a server that misses a part of its log does not vote");
-        assert!(!self.awaits_admission, "who may have voted before does not vote");
+        assert!(!self.is_log_incomplete(), "a server with an incomplete log must not vote");
+        assert!(!self.awaits_admission, "a server must not vote before it is admitted");
         self.vote = Some(candidate);
         self.disk_progress.hard_state_changed(false);
         self.event(Event::VoteGranted { term: self.term, candidate });
     }
 
     pub(crate) fn append(&mut self, entry: Entry) {
-        assert!(entry.term <= self.term, "no entry is of a later term than its server");
-        assert!(self.installing.is_none(), "the log does not move during an installation");
+        assert!(entry.term <= self.term, "an entry's term exceeds the current term");
+        assert!(self.installing.is_none(), "the log changed during a snapshot installation");
         self.adopt_members(&entry);
         self.log.append(entry);
     }
@@ -340,32 +341,32 @@ impl Core {
             let members = Members::decode(entry.payload.clone())
                 .expect("configurations are decoded before they are appended");
             self.configurations.push((entry.index, Arc::new(members)));
-            self.note_members();
+            self.report_members_changed();
         }
     }
 
     /// Reports that the current configuration has changed.
-    fn note_members(&mut self) {
+    fn report_members_changed(&mut self) {
         self.members_changed = true;
         self.event(Event::MembersChanged { index: self.members_index() });
     }
 
     /// Removes the entries from `first` on, which conflict with the leader's log.
     pub(crate) fn truncate(&mut self, first: Index) {
-        assert!(self.commit < first, "what is committed is never truncated");
-        assert!(self.installing.is_none(), "the log does not move during an installation");
+        assert!(self.commit < first, "committed entries must not be truncated");
+        assert!(self.installing.is_none(), "the log changed during a snapshot installation");
         self.log.truncate(first);
         let promises_dropped = self.disk_progress.truncate(first);
         self.event(Event::LogTruncated { first, promises_dropped });
         let count = self.configurations.len();
         self.configurations.retain(|(index, _)| *index < first);
         if self.configurations.len() < count {
-            self.note_members();
+            self.report_members_changed();
         }
     }
 
     pub(crate) fn advance_commit(&mut self, commit: Index) {
-        assert!(commit <= self.log.last().index, "commit ran past the log");
+        assert!(commit <= self.log.last().index, "the commit index is past the end of the log");
         if commit <= self.commit {
             return;
         }
@@ -379,26 +380,26 @@ impl Core {
         }
     }
 
-    /// The machine has applied up to `index`.
+    /// Records that the state machine has applied entries up to `index`.
     pub(crate) fn on_applied(&mut self, index: Index) {
-        assert!(self.applied <= index, "the machine never goes back");
-        assert!(index <= self.delivered, "the machine applies only what it was given");
+        assert!(self.applied <= index, "the applied index must not decrease");
+        assert!(index <= self.delivered, "applied is past delivered");
         while self.applied < index {
             self.applied = self.applied.next();
-            let entry = self.log.entry(self.applied).expect("what is not applied is in memory");
+            let entry = self.log.entry(self.applied).expect("unapplied entries are in memory");
             self.unapplied_size_bytes -= entry.size_bytes();
         }
         let base = self.configurations.partition_point(|(at, _)| *at <= index).saturating_sub(1);
         self.configurations.drain(..base);
     }
 
-    /// The journal has released up to `position`.
+    /// Records that the journal has released entries up to `position`.
     pub(crate) fn on_released(&mut self, position: Position) {
-        assert!(position.index <= self.applied, "what is not applied is never released");
+        assert!(position.index <= self.applied, "unapplied entries must not be released");
         self.log.release(position);
     }
 
-    /// The write and all before it are durable.
+    /// Records that `write` and all earlier writes are durable.
     pub(crate) fn on_durable(&mut self, write: WriteId) {
         self.disk_silent_since = self.now;
         self.disk_progress.complete(write);
@@ -407,8 +408,8 @@ impl Core {
 
     /// Whether the disk has stalled. The server then applies nothing and cannot serve clients.
     pub(crate) fn disk_hangs(&self) -> bool {
-        let patience = self.config.election_timeout * DISK_PATIENCE_ELECTION_TIMEOUTS;
-        !self.is_disk_idle() && patience <= self.now.since(self.disk_silent_since)
+        let timeout = self.config.election_timeout * DISK_STALL_ELECTION_TIMEOUTS;
+        !self.is_disk_idle() && timeout <= self.now.since(self.disk_silent_since)
     }
 
     /// Ends the log repair once the lost entries are durable again.
@@ -422,7 +423,7 @@ impl Core {
 
     /// Completes an installation that replaced only the table. Applying resumes after `position`.
     pub(crate) fn install_keeping_log(&mut self, position: Position, members: Members) {
-        assert!(self.keeps_log(position), "only an expected snapshot is installed");
+        assert!(self.keeps_log(position), "an unexpected snapshot is being installed");
         let before = self.members().clone();
         self.configurations.retain(|(index, _)| position.index < *index);
         self.configurations.insert(0, (position.index, Arc::new(members)));
@@ -431,7 +432,7 @@ impl Core {
 
     /// Completes an installation that replaced table and journal, as if restarting from `position`.
     pub(crate) fn install_replacing_log(&mut self, position: Position, members: Members) {
-        assert!(self.commit < position.index, "a snapshot never takes back what is committed");
+        assert!(self.commit < position.index, "the snapshot must be past the commit index");
         self.log = Log::at(position);
         self.disk_progress.restart(position.index);
         self.unapplied_size_bytes = 0;
@@ -451,7 +452,7 @@ impl Core {
         self.event(Event::SnapshotInstalled { position });
         self.members_changed = true;
         if self.members() != before {
-            self.note_members();
+            self.report_members_changed();
         }
     }
 
@@ -502,32 +503,29 @@ impl Core {
         let end = self.commit.min(self.disk_progress.durable());
         while self.delivered < end && self.unapplied_size_bytes < self.config.apply_bytes_max {
             let index = self.delivered.next();
-            let entry = self.log.entry(index).expect("what is not applied is in memory").clone();
+            let entry = self.log.entry(index).expect("unapplied entries are in memory").clone();
             self.unapplied_size_bytes += entry.size_bytes();
             self.delivered = index;
             committed.push(entry);
         }
         let floor = self.applied.min(self.disk_progress.durable());
-        self.log.evict(self.config.window_bytes_max / APPLIED_PART, floor);
+        self.log.evict(self.config.window_bytes_max / APPLIED_DIVISOR, floor);
     }
 
     pub(crate) fn check(&self) {
         let last = self.log.last();
         self.disk_progress.check(last.index);
-        assert!(self.applied <= self.delivered, "the machine applies only what it was given");
-        assert!(self.delivered <= self.commit, "only what is committed is delivered");
-        assert!(
-            self.delivered <= self.disk_progress.durable(),
-            "only what is durable is delivered"
-        );
-        assert!(self.commit <= last.index, "commit ran past the log");
-        assert!(last.term <= self.term, "no entry is of a later term than its server");
-        assert!(self.log.released().index <= self.applied, "only what is applied is released");
+        assert!(self.applied <= self.delivered, "applied is past delivered");
+        assert!(self.delivered <= self.commit, "delivered is past the commit index");
+        assert!(self.delivered <= self.disk_progress.durable(), "delivered is past durable");
+        assert!(self.commit <= last.index, "the commit index is past the end of the log");
+        assert!(last.term <= self.term, "an entry's term exceeds the current term");
+        assert!(self.log.released().index <= self.applied, "released is past applied");
     }
 }
 
-/// Applied entries may fill `1 / APPLIED_PART` of the window, to serve slightly lagging followers.
-const APPLIED_PART: usize = 4;
+/// Applied entries may fill `1 / APPLIED_DIVISOR` of the window, to serve slightly lagging followers.
+const APPLIED_DIVISOR: usize = 4;
 
 /// A disk has stalled if it completes no write for this many election timeouts.
-const DISK_PATIENCE_ELECTION_TIMEOUTS: u32 = 2;
+const DISK_STALL_ELECTION_TIMEOUTS: u32 = 2;

@@ -55,14 +55,14 @@ struct Promise {
 }
 
 /// The required content of the next write.
-pub(crate) struct Due {
+pub(crate) struct PendingWrite {
     pub(crate) id: WriteId,
     pub(crate) truncate_from: Option<Index>,
     pub(crate) first: Index,
 }
 
 impl DiskProgress {
-    /// Everything up to `last` is on disk.
+    /// Starts with a log that is durable up to `last`.
     pub(crate) fn new(last: Index) -> Self {
         Self {
             issued: WriteId::ZERO,
@@ -131,7 +131,7 @@ impl DiskProgress {
             return self.issued.next();
         }
         let covering = self.outstanding.iter().find(|write| index <= write.last);
-        covering.expect("what is written and not durable is in an outstanding write").id
+        covering.expect("a written entry that is not durable is in an outstanding write").id
     }
 
     /// Removes and returns the promises whose writes are durable, in order.
@@ -155,8 +155,8 @@ impl DiskProgress {
         count - self.held.len()
     }
 
-    /// A snapshot replaced the log, durably; it ends at `last`. The hard state is written again, so
-    /// that it is certain to be in the new journal.
+    /// Records that a snapshot has durably replaced the log, which now ends at `last`. The hard
+    /// state is written again, so that it is certain to be in the new journal.
     pub(crate) fn restart(&mut self, last: Index) {
         self.held.retain(|promise| promise.last == Index::ZERO);
         for write in &mut self.outstanding {
@@ -182,7 +182,7 @@ impl DiskProgress {
     }
 
     /// Issues a write of only the hard state, if that has changed.
-    pub(crate) fn issue_hard_state(&mut self) -> Option<Due> {
+    pub(crate) fn issue_hard_state(&mut self) -> Option<PendingWrite> {
         let truncate_from = self.truncate_from.take();
         let due = if self.hard_changed { self.issue(self.written()) } else { None };
         self.truncate_from = truncate_from;
@@ -190,13 +190,13 @@ impl DiskProgress {
     }
 
     /// The next write, if one is due for a log that ends at `last`.
-    pub(crate) fn issue(&mut self, last: Index) -> Option<Due> {
+    pub(crate) fn issue(&mut self, last: Index) -> Option<PendingWrite> {
         let entries_due = self.unwritten_from <= last;
         if !entries_due && !self.hard_changed && self.truncate_from.is_none() {
             return None;
         }
         self.issued = self.issued.next();
-        let due = Due {
+        let due = PendingWrite {
             id: self.issued,
             truncate_from: self.truncate_from.take(),
             first: self.unwritten_from,
@@ -207,29 +207,26 @@ impl DiskProgress {
         Some(due)
     }
 
-    /// The write and all before it are durable.
+    /// Records that `write` and all earlier writes are durable.
     pub(crate) fn complete(&mut self, write: WriteId) {
-        assert!(write <= self.issued, "only what was asked for completes");
+        assert!(write <= self.issued, "a write completed that was never issued");
         self.done = self.done.max(write);
         while let Some(done) = self.outstanding.pop_front_if(|first| first.id <= write) {
             self.durable = self.durable.max(done.last);
         }
-        assert!(self.durable < self.unwritten_from, "only what was written is durable");
+        assert!(self.durable < self.unwritten_from, "an unwritten entry is marked durable");
         for promise in &self.held {
-            assert!(promise.needs <= self.issued.next(), "promises wait for a write that comes");
+            assert!(promise.needs <= self.issued.next(), "a promise waits beyond the next write");
         }
     }
 
     /// Asserts the invariants at the end of a turn. `last` is the end of the log.
     pub(crate) fn check(&self, last: Index) {
-        assert!(self.durable <= last, "durable ran past the log");
-        assert!(self.unwritten_from <= last.next(), "writes ran past the log");
-        assert!(
-            self.hard_write <= self.issued,
-            "term and vote are written in the turn they change"
-        );
+        assert!(self.durable <= last, "the durable index is past the end of the log");
+        assert!(self.unwritten_from <= last.next(), "a write is past the end of the log");
+        assert!(self.hard_write <= self.issued, "a changed term or vote was not written");
         if let Some(last_held) = self.held.last() {
-            assert!(last_held.needs <= self.issued, "promises wait for a write that was issued");
+            assert!(last_held.needs <= self.issued, "a promise waits for an unissued write");
         }
     }
 }

@@ -32,7 +32,7 @@ pub(crate) enum Eligibility {
     /// Standard Raft.
     Always,
     /// The applied state is missing: occasionally, to replicate its log.
-    AtTimes,
+    Occasionally,
     /// A learner: only after a candidate with a shorter log has requested its vote.
     WhenAsked,
     /// The server is not a voter, or could break a promise.
@@ -51,7 +51,7 @@ impl Core {
         match (self.may_vote(), self.is_state_missing()) {
             (true, false) => Eligibility::Always,
             (true, true) if knows_members && !self.other_voters().is_empty() => {
-                Eligibility::AtTimes
+                Eligibility::Occasionally
             }
             (false, _) if knows_members && is_learner => Eligibility::WhenAsked,
             (true | false, _) => Eligibility::Never,
@@ -72,7 +72,7 @@ impl Raft {
     pub(crate) fn decides_to_campaign(&mut self, is_leaderless: bool, is_asked: bool) -> bool {
         match self.core.eligibility() {
             Eligibility::Always => true,
-            Eligibility::AtTimes => is_leaderless && self.core.prng.chance(1, CAMPAIGN_ONE_IN),
+            Eligibility::Occasionally => is_leaderless && self.core.prng.chance(1, CAMPAIGN_ONE_IN),
             Eligibility::WhenAsked => is_asked,
             Eligibility::Never => false,
         }
@@ -97,9 +97,9 @@ impl Raft {
     /// cannot commit, and another server might succeed.
     pub(crate) fn decides_to_step_down(&mut self) -> bool {
         let Config { election_timeout, heartbeat_interval, .. } = self.core.config;
-        let patience = election_timeout * STEP_DOWN_TIMEOUTS;
+        let timeout = election_timeout * STEP_DOWN_TIMEOUTS;
         let stuck = self.core.is_state_missing() && self.core.transfer.is_none();
-        stuck && self.core.prng.duration(Duration::ZERO, patience) < heartbeat_interval
+        stuck && self.core.prng.duration(Duration::ZERO, timeout) < heartbeat_interval
     }
 }
 

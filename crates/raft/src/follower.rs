@@ -24,7 +24,7 @@ use crate::{
 pub(crate) struct Follower {
     pub(crate) leader: Option<MemberId>,
     /// The time of the leader's last message.
-    heard: Instant,
+    last_contact: Instant,
     /// The election timeout, drawn when this server became a follower.
     timeout: Duration,
     /// The time at which this server campaigns.
@@ -43,7 +43,7 @@ impl Follower {
     pub(crate) fn new(leader: Option<MemberId>, now: Instant, timeout: Duration) -> Self {
         Self {
             leader,
-            heard: now,
+            last_contact: now,
             timeout,
             deadline: now + timeout,
             has_deferred: false,
@@ -53,8 +53,8 @@ impl Follower {
         }
     }
 
-    pub(crate) fn hear(&mut self, now: Instant) {
-        self.heard = now;
+    pub(crate) fn record_contact(&mut self, now: Instant) {
+        self.last_contact = now;
         self.deadline = now + self.timeout;
         self.has_deferred = false;
     }
@@ -66,7 +66,7 @@ impl Follower {
     /// Forwards this turn's reads to the leader, and resends those that have no response.
     pub(crate) fn forward_reads(&mut self, core: &mut Core) {
         let Some(leader) = self.leader else {
-            assert!(self.reads.is_empty(), "without a leader no read waits");
+            assert!(self.reads.is_empty(), "reads are pending without a known leader");
             return;
         };
         if self.reads.is_due(core.now, core.config.heartbeat_interval) {
@@ -80,7 +80,7 @@ impl Follower {
 impl Raft {
     /// Records that a candidate's log is shorter. This is ignored while a leader is known, since
     /// the candidate may catch up from that leader.
-    pub(crate) fn note_shorter_log(&mut self) {
+    pub(crate) fn record_shorter_log(&mut self) {
         if let Role::Follower(follower) = &mut self.role {
             follower.is_ahead |= follower.leader.is_none();
         }
@@ -99,7 +99,7 @@ impl Raft {
     /// is the target of a transfer, the transfer fails.
     pub(crate) fn on_disconnected(&mut self, peer: MemberId) {
         self.core.down.insert(peer);
-        self.forget_strangers();
+        self.prune_down_peers();
         if self.core.transfer.as_ref().is_some_and(|transfer| transfer.to == peer) {
             self.fail_transfer();
         }
@@ -132,7 +132,7 @@ impl Raft {
     }
 
     /// Forgets closed connections to peers that are no longer relevant.
-    pub(crate) fn forget_strangers(&mut self) {
+    pub(crate) fn prune_down_peers(&mut self) {
         let mut down = std::mem::take(&mut self.core.down);
         down.retain(|peer| self.knows(*peer));
         self.core.down = down;
@@ -141,14 +141,14 @@ impl Raft {
     /// Whether this server is the leader or has a live one, and therefore rejects `candidate`
     /// (Ongaro 2014, §6.2, §9.6). Only a local observation ends this: a closed connection, missed
     /// heartbeats, or a vote request from the leader. Nothing ends it while the leader may hold a
-    /// lease.
+    /// read lease.
     pub(crate) fn has_leader_other_than(&self, candidate: MemberId) -> bool {
         match &self.role {
-            _ if self.core.is_bound_by_lease() => true,
+            _ if self.core.is_bound_by_read_lease() => true,
             Role::Leader(_) => true,
             Role::PreCandidate(_) | Role::Candidate(_) => false,
             Role::Follower(follower) => follower.leader.is_some_and(|leader| {
-                let missed = self.core.now.since(follower.heard);
+                let missed = self.core.now.since(follower.last_contact);
                 leader != candidate
                     && !self.core.down.contains(&leader)
                     && missed < self.core.config.heartbeat_interval * HEARTBEATS_MISSED_MAX
@@ -174,7 +174,7 @@ impl Raft {
         commit: Index,
         entries: Vec<Entry>,
     ) {
-        if let Some(reason) = self.refuse_append(prev, &entries) {
+        if let Some(reason) = self.check_append(prev, &entries) {
             return self.core.ignore(from, "Append", reason);
         }
         let matches = prev.index <= self.core.commit || self.core.log.contains(prev);
@@ -187,12 +187,12 @@ impl Raft {
     }
 
     /// Returns the reason to ignore an Append that is invalid or cannot be accepted now.
-    fn refuse_append(&self, prev: Position, entries: &[Entry]) -> Option<IgnoreReason> {
+    fn check_append(&self, prev: Position, entries: &[Entry]) -> Option<IgnoreReason> {
         let core = &self.core;
         if core.installing.is_some() {
             return Some(IgnoreReason::Installing);
         }
-        if INDEX_MAX < prev.index || !entries_are_sound(prev, entries, core.term) {
+        if INDEX_MAX < prev.index || !entries_are_valid(prev, entries, core.term) {
             return Some(IgnoreReason::Malformed);
         }
         let positions = entries.iter().map(Entry::position);
@@ -239,7 +239,7 @@ impl Raft {
             Some(_) | None => end,
         };
         let Role::Follower(follower) = &mut self.role else {
-            unreachable!("a server that hears a leader follows it")
+            unreachable!("a leader's message makes the receiver a follower")
         };
         follower.received = follower.received.max(matched.index);
         core.advance_commit(commit.min(matched.index).max(core.commit));
@@ -249,7 +249,7 @@ impl Raft {
 
     fn answer_conflict(&mut self, from: MemberId, rejected: Position) {
         let core = &mut self.core;
-        assert!(core.commit < rejected.index, "what is committed conflicts with no leader");
+        assert!(core.commit < rejected.index, "a committed entry conflicts with the leader");
         let bound = core.log.index_not_above(rejected.index.prev(), rejected.term);
         let index = bound.max(core.commit);
         let term = core.log.term_at(index).expect("terms are known from the commit index on");
@@ -261,9 +261,9 @@ impl Raft {
     }
 
     /// Adopts the leader's commit index, as far as the logs are known to match.
-    pub(crate) fn on_commit_told(&mut self, commit: Index) {
+    pub(crate) fn on_leader_commit(&mut self, commit: Index) {
         let Role::Follower(follower) = &self.role else {
-            unreachable!("a server that hears a leader follows it")
+            unreachable!("a leader's message makes the receiver a follower")
         };
         let commit = commit.min(follower.received).max(self.core.commit);
         self.core.advance_commit(commit);
@@ -292,7 +292,7 @@ impl Raft {
     }
 
     /// Requests a snapshot at every heartbeat while the applied state is missing.
-    pub(crate) fn want_snapshot(&mut self, from: MemberId) {
+    pub(crate) fn request_missing_state(&mut self, from: MemberId) {
         if self.core.is_state_missing() && self.core.installing.is_none() {
             self.core.send(from, Body::SnapshotWanted);
         }
@@ -321,7 +321,7 @@ impl Raft {
             Role::PreCandidate(_) | Role::Candidate(_) => {
                 self.become_follower(self.core.term, None);
             }
-            Role::Leader(_) => panic!("a leader installs no snapshot"),
+            Role::Leader(_) => panic!("a leader must not install a snapshot"),
         }
         if let Some(leader) = self.leader() {
             let outcome = AppendOutcome::Accepted { matched: position };
@@ -353,7 +353,7 @@ impl Raft {
 
 /// Whether the entries are intact and follow `prev` without a gap, with terms that never decrease
 /// or exceed `term`.
-pub(crate) fn entries_are_sound(prev: Position, entries: &[Entry], term: Term) -> bool {
+pub(crate) fn entries_are_valid(prev: Position, entries: &[Entry], term: Term) -> bool {
     let mut before = prev;
     entries.iter().all(|entry| {
         let follows = entry.index == before.index.next() && before.term <= entry.term;

@@ -21,12 +21,12 @@ use serde::{Deserialize, Serialize};
 use crate::{
     AppendOutcome, Body, Event, IgnoreReason, PeerStatus, Refusal, SnapshotRequest,
     core::Core,
-    follower::entries_are_sound,
-    lease::Lease,
+    follower::entries_are_valid,
     progress::{Next, Progress, State},
     quorum,
+    read_lease::ReadLease,
     reads::{LeaderReads, Reader},
-    replicate::{aim, on_conflict, request_snapshot, send_appends},
+    replicate::{move_probe, on_conflict, request_snapshot, send_appends},
 };
 
 /// The state of a leader.
@@ -38,7 +38,7 @@ pub(crate) struct Leader {
     /// The number of the last heartbeat round.
     round: u64,
     pub(crate) reads: LeaderReads,
-    pub(crate) lease: Lease,
+    pub(crate) read_lease: ReadLease,
     /// The first entry of this term.
     pub(crate) first_of_term: Index,
     /// The end of the log at the second-to-last regular heartbeat. A peer that has it is up to
@@ -68,7 +68,7 @@ impl Leader {
             heartbeat_at: core.now + core.config.heartbeat_interval,
             round: 0,
             reads: LeaderReads::default(),
-            lease: Lease::default(),
+            read_lease: ReadLease::default(),
             handover_tried: false,
             first_of_term: last.index.next(),
             up_to_date_from: last.index.next(),
@@ -103,12 +103,12 @@ impl Leader {
         if payload.len() > limits::ENTRY_SIZE_BYTES_CEILING {
             return Err(Refusal::TooLarge);
         }
-        self.refuse_proposal(core)?;
+        self.check_can_append(core)?;
         Ok(self.append(core, kind, payload))
     }
 
     /// Returns an error if no entry can be appended now.
-    pub(crate) fn refuse_proposal(&self, core: &Core) -> Result<(), Refusal> {
+    pub(crate) fn check_can_append(&self, core: &Core) -> Result<(), Refusal> {
         if let Some(transfer) = &core.transfer {
             return Err(Refusal::Transferring { to: transfer.to });
         }
@@ -122,14 +122,14 @@ impl Leader {
     /// The time at which this leader steps down unless more followers respond (Ongaro 2014, §6.2).
     pub(crate) fn quorum_deadline(&self, core: &Core) -> Instant {
         let own = Instant::NEVER;
-        let heard = self.reached(core, own, |progress| progress.heard);
-        heard + core.config.election_timeout
+        let last_contact = self.reached(core, own, |progress| progress.last_contact);
+        last_contact + core.config.election_timeout
     }
 
     /// Whether the responsive followers form a quorum without this server.
-    pub(crate) fn is_dispensable(&self, core: &Core) -> bool {
-        let heard = self.reached(core, Instant::ZERO, |progress| progress.heard);
-        core.now < heard + core.config.election_timeout
+    pub(crate) fn has_quorum_without_self(&self, core: &Core) -> bool {
+        let last_contact = self.reached(core, Instant::ZERO, |progress| progress.last_contact);
+        core.now < last_contact + core.config.election_timeout
     }
 
     pub(crate) fn deadline(&self, core: &Core) -> Instant {
@@ -166,7 +166,7 @@ impl Leader {
         matches!(state, Some(State::Replicate { inflight, .. }) if inflight.is_catching_up())
     }
 
-    /// Commits what a majority holds durably, if it is of this term (Raft §5.4.2).
+    /// Commits the last entry that is durable on a majority, if it is of this term (Raft §5.4.2).
     pub(crate) fn advance_commit(&mut self, core: &mut Core) {
         let durable = core.disk_progress.durable();
         let reached = self.reached(core, durable, |progress| progress.matched.index);
@@ -176,7 +176,7 @@ impl Leader {
         let mut index = core.commit;
         while index < reached {
             index = index.next();
-            let entry = core.log.entry(index).expect("what is not applied is in memory");
+            let entry = core.log.entry(index).expect("unapplied entries are in memory");
             self.uncommitted_size_bytes -= entry.size_bytes();
         }
         core.advance_commit(reached);
@@ -202,7 +202,7 @@ impl Leader {
         for (peer, progress) in &mut self.progress {
             send_appends(core, *peer, progress, self.round);
         }
-        if self.may_read_by_lease(core) {
+        if self.holds_read_lease(core) {
             let index = core.commit;
             for reader in self.reads.take_waiting() {
                 serve(core, reader, index);
@@ -211,10 +211,10 @@ impl Leader {
         if heartbeat_due || (self.has_committed(core) && self.reads.wants_round()) {
             self.broadcast_heartbeat(core);
         }
-        self.tell_commit(core);
+        self.send_commit_notices(core);
         self.push_transfer(core, heartbeat_due);
         if heartbeat_due {
-            self.forget_told_members(core);
+            self.forget_notified_members(core);
         }
     }
 
@@ -223,9 +223,9 @@ impl Leader {
         self.first_of_term <= core.commit
     }
 
-    /// Whether no other leader can have committed anything.
-    pub(crate) fn may_read_by_lease(&self, core: &Core) -> bool {
-        core.now < self.lease.until() && self.has_committed(core) && core.transfer.is_none()
+    /// Whether the read lease holds, so no other leader can have committed anything.
+    pub(crate) fn holds_read_lease(&self, core: &Core) -> bool {
+        core.now < self.read_lease.until() && self.has_committed(core) && core.transfer.is_none()
     }
 
     fn broadcast_heartbeat(&mut self, core: &mut Core) {
@@ -235,22 +235,22 @@ impl Leader {
             self.reads.start_round(round, core.commit);
         }
         if core.config.lease.is_some() {
-            self.lease.start_round(round, core.now);
+            self.read_lease.start_round(round, core.now);
         }
         for (peer, progress) in &mut self.progress {
             let commit = core.commit.min(progress.matched.index);
-            progress.told_commit = commit;
+            progress.sent_commit = commit;
             core.send(*peer, Body::Heartbeat { round, commit });
         }
         self.confirm_reads(core);
     }
 
     /// Sends the new commit index, so that followers can apply without waiting for a heartbeat.
-    fn tell_commit(&mut self, core: &mut Core) {
+    fn send_commit_notices(&mut self, core: &mut Core) {
         for (peer, progress) in &mut self.progress {
             let commit = core.commit.min(progress.matched.index);
-            if progress.told_commit < commit {
-                progress.told_commit = commit;
+            if progress.sent_commit < commit {
+                progress.sent_commit = commit;
                 core.send(*peer, Body::CommitNotice { commit });
             }
         }
@@ -261,8 +261,8 @@ impl Leader {
         for (reader, index) in self.reads.confirm(confirmed) {
             serve(core, reader, index);
         }
-        if let Some(length) = core.config.lease_length() {
-            self.lease.confirm(confirmed, length);
+        if let Some(length) = core.config.read_lease_duration() {
+            self.read_lease.confirm(confirmed, length);
         }
     }
 
@@ -289,7 +289,7 @@ impl Leader {
             return;
         }
         let known = |entry: &Entry| core.log.term_at(entry.index).is_none_or(|t| t == entry.term);
-        let whole = entries_are_sound(prev, &entries, core.term) && entries.iter().all(known);
+        let whole = entries_are_valid(prev, &entries, core.term) && entries.iter().all(known);
         let Some(last) = entries.last().map(Entry::position).filter(|_| whole) else {
             return request_snapshot(core, *peer, progress);
         };
@@ -332,8 +332,8 @@ impl Leader {
         let State::Snapshot { retry_at } = &mut progress.state else { return };
         match position {
             Some(position) => {
-                assert!(position.index <= last, "a leader's log reaches as far as its snapshots");
-                progress.note_match(position, self.round);
+                assert!(position.index <= last, "a snapshot is past the end of the leader's log");
+                progress.record_match(position, self.round);
                 progress.become_replicating(progress.matched);
                 self.advance_commit(core);
             }
@@ -368,7 +368,7 @@ impl Leader {
         if core.log.last().index < claimed.index || known.is_some_and(|t| t != claimed.term) {
             return core.ignore(from, name, IgnoreReason::Absurd);
         }
-        progress.heard = core.now;
+        progress.last_contact = core.now;
         match body {
             Body::AppendAnswer { outcome: AppendOutcome::Accepted { matched } } => {
                 self.on_accepted(core, from, matched);
@@ -386,21 +386,21 @@ impl Leader {
                 }
                 self.confirm_reads(core);
             }
-            _ => unreachable!("only answers are given here"),
+            _ => unreachable!("the caller passes only Append and heartbeat responses"),
         }
     }
 
     fn on_accepted(&mut self, core: &mut Core, from: MemberId, matched: Position) {
         let round = self.round;
-        let progress = self.progress.get_mut(&from).expect("the sender was found before");
-        progress.note_match(matched, round);
+        let progress = self.progress.get_mut(&from).expect("the caller has looked up the sender");
+        progress.record_match(matched, round);
         match &mut progress.state {
             State::Probe(search) => {
                 // A response to an earlier Append is not the result of the current probe.
                 if progress.sent.index <= matched.index {
                     match search.on_match(matched.index) {
                         Next::Found => progress.become_replicating(progress.matched),
-                        Next::Probe(target) => aim(core, from, progress, target),
+                        Next::Probe(target) => move_probe(core, from, progress, target),
                     }
                 }
             }
@@ -429,12 +429,12 @@ impl Leader {
         last: Index,
     ) {
         let end = core.log.last();
-        let progress = self.progress.get_mut(&from).expect("the sender was found before");
+        let progress = self.progress.get_mut(&from).expect("the caller has looked up the sender");
         progress.answered_round = progress.answered_round.max(round);
         let matched = progress.matched.index;
         if progress.matched_round < round && last < matched {
             core.event(Event::FollowerRegressed { peer: from, matched, last });
-            return progress.forget(end);
+            return progress.reset(end);
         }
         // A restarted follower has its log, but no longer knows how far it matches this leader's.
         let restarted = progress.matched_round < round && received < matched;
@@ -444,8 +444,8 @@ impl Leader {
                 false
             }
             State::Replicate { inflight, .. } => {
-                let patience = core.config.election_timeout;
-                restarted || inflight.is_lost(round, received, core.now, patience)
+                let timeout = core.config.election_timeout;
+                restarted || inflight.is_lost(round, received, core.now, timeout)
             }
             State::Snapshot { .. } => false,
         };
@@ -457,16 +457,19 @@ impl Leader {
 
     pub(crate) fn check(&self, core: &Core) {
         let last = core.log.last().index;
-        assert!(core.log.term_at(last) == Some(core.term), "a leader's log ends in its own term");
+        assert!(
+            core.log.term_at(last) == Some(core.term),
+            "a leader's last entry must be of its term"
+        );
         let members = core.members();
         for voter in members.voters().iter().chain(members.voters_outgoing()) {
             let known = *voter == core.id() || self.progress.contains_key(voter);
-            assert!(known, "a leader follows the progress of every voter");
+            assert!(known, "a leader must track the progress of every voter");
         }
-        assert!(!self.progress.contains_key(&core.id()), "a leader does not follow itself");
+        assert!(!self.progress.contains_key(&core.id()), "a leader must not track itself");
         for progress in self.progress.values() {
-            assert!(progress.matched.index <= last, "match ran past the log");
-            assert!(progress.sent.index <= last, "nothing is sent that is not in the log");
+            assert!(progress.matched.index <= last, "a match index is past the end of the log");
+            assert!(progress.sent.index <= last, "a sent index is past the end of the log");
         }
     }
 }

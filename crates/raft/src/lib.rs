@@ -54,9 +54,9 @@ mod change;
 mod membership;
 mod transfer;
 
-mod lease;
 mod progress;
 mod quorum;
+mod read_lease;
 mod reads;
 
 mod disk_progress;
@@ -74,10 +74,10 @@ mod status;
 pub use change::{CHANGES_MAX, Change, ChangeError, InfoUpdate};
 pub use config::{Config, ConfigError, Start, StartError};
 pub use input::Input;
-pub use lease::LeaseReads;
 pub use membership::Membership;
 pub use message::{AppendOutcome, Body, Message};
 pub use output::{Event, Fetch, IgnoreReason, Output, Refusal, SnapshotRequest};
 pub use raft::Raft;
+pub use read_lease::LeaseReads;
 pub use status::{PeerState, PeerStatus, RoleName, Status};
 pub use transfer::TransferError;

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 /// Recent entries in memory, and terms for as much of the log as is known.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Log {
-    /// Just before the journal's first entry.
+    /// The position just before the journal's first entry.
     released: Position,
     /// First position of each run of equal terms. Invariant: never empty, both parts increase.
     runs: VecDeque<Position>,
@@ -172,7 +172,7 @@ impl Log {
 
     /// Entries in memory from `first` to `last`, at most `size_bytes_max` but at least one.
     pub(crate) fn slice(&self, first: Index, last: Index, size_bytes_max: usize) -> Vec<Entry> {
-        assert!(self.window_first() <= first, "entries before the window are fetched");
+        assert!(self.window_first() <= first, "entries before the window must be fetched");
         let mut size_bytes = 0;
         let mut entries = Vec::new();
         let mut index = first;
@@ -215,8 +215,8 @@ impl Log {
 
     /// Removes the entries from `first` on.
     pub(crate) fn truncate(&mut self, first: Index) {
-        assert!(self.known_from() < first, "what is applied is never truncated");
-        assert!(self.window_first() <= first, "what is not applied is in memory");
+        assert!(self.known_from() < first, "applied entries must not be truncated");
+        assert!(self.window_first() <= first, "unapplied entries are in memory");
         while let Some(entry) = self.window.pop_back_if(|entry| first <= entry.index) {
             self.window_size_bytes -= entry.size_bytes();
         }
@@ -224,16 +224,16 @@ impl Log {
             self.runs.pop_back();
         }
         let index = first.prev();
-        let term = self.term_at(index).expect("the first run starts before what is truncated");
+        let term = self.term_at(index).expect("the first run starts before the truncated entries");
         self.last = Position::new(term, index);
     }
 
-    /// The journal now starts after `position`.
+    /// Records that the journal now starts after `position`.
     pub(crate) fn release(&mut self, position: Position) {
-        assert!(self.released.index <= position.index, "the journal's start never goes back");
-        assert!(position.index <= self.last.index, "the journal releases only what it has");
+        assert!(self.released.index <= position.index, "the released index must not decrease");
+        assert!(position.index <= self.last.index, "the released index is past the end of the log");
         if let Some(term) = self.term_at(position.index) {
-            assert!(term == position.term, "the journal holds the log that consensus knows");
+            assert!(term == position.term, "the journal and the log disagree on a term");
         }
         self.released = position;
         while self.runs.get(1).is_some_and(|run| run.index <= position.index) {

@@ -58,7 +58,7 @@ impl Leader {
         core: &mut Core,
         changes: &[Change],
     ) -> Result<Position, Refusal> {
-        self.refuse_proposal(core)?;
+        self.check_can_append(core)?;
         if core.is_state_missing() {
             // This leader may lack names and addresses, and would erase them on the other servers.
             return Err(Refusal::Busy);
@@ -76,15 +76,15 @@ impl Leader {
     fn append_members(&mut self, core: &mut Core, members: &Members) -> Position {
         let before = core.members().clone();
         let position = self.append(core, EntryKind::Config, members.encode());
-        self.follow_members(core, &before);
-        // The lease was confirmed by a majority of the old configuration.
-        self.lease.doubt();
+        self.track_members(core, &before);
+        // The read lease was confirmed by a majority of the old configuration.
+        self.read_lease.invalidate();
         position
     }
 
     /// Tracks the progress of all members of the new configuration. Removed members keep receiving
     /// entries until they have learned of their removal.
-    fn follow_members(&mut self, core: &Core, before: &Members) {
+    fn track_members(&mut self, core: &Core, before: &Members) {
         let last = core.log.last();
         let send_until = core.now + core.config.election_timeout * 2;
         for (id, progress) in &mut self.progress {
@@ -98,7 +98,7 @@ impl Leader {
                 let progress = progress.or_insert_with(|| Progress::new(last, core.now));
                 // A new voter gets a full election timeout before it counts as unresponsive.
                 if !before.is_voter(id) {
-                    progress.heard = core.now;
+                    progress.last_contact = core.now;
                 }
             }
         }
@@ -117,7 +117,7 @@ impl Leader {
 
     /// Handles a campaign by a non-member. A removed member has missed its removal, so it is sent
     /// the log until it learns of it.
-    pub(crate) fn tell_removed(&mut self, core: &Core, id: MemberId) {
+    pub(crate) fn notify_removed(&mut self, core: &Core, id: MemberId) {
         let removed = self.progress.values().filter(|progress| progress.send_until.is_some());
         if core.members().has_removed(id) && removed.count() < limits::VOTERS_MAX {
             let mut progress = Progress::new(core.log.last(), core.now);
@@ -156,10 +156,10 @@ impl Leader {
     }
 
     /// Stops tracking removed members that have the last configuration and its commit index.
-    pub(crate) fn forget_told_members(&mut self, core: &Core) {
+    pub(crate) fn forget_notified_members(&mut self, core: &Core) {
         let index = core.members_index();
         self.progress
-            .retain(|_, progress| progress.send_until.is_none() || progress.told_commit < index);
+            .retain(|_, progress| progress.send_until.is_none() || progress.sent_commit < index);
     }
 
     /// Whether this leader has committed both a configuration in which it does not vote and an
@@ -180,7 +180,7 @@ impl Raft {
     /// Whether a message from this sender is processed. Leaders and candidates are accepted even if
     /// they are not in the local configuration, which may be stale (Raft §6). Responses from
     /// non-members are not, so they cannot depose a leader with a later term.
-    pub(crate) fn listens_to(&self, from: MemberId, body: &Body, is_later: bool) -> bool {
+    pub(crate) fn accepts_sender(&self, from: MemberId, body: &Body, is_later: bool) -> bool {
         if from == self.core.id() || from == MemberId::ZERO {
             return false;
         }

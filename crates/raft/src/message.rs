@@ -58,7 +58,7 @@ pub enum Body {
     },
     /// Entries to append after `prev`; none when only the match is probed.
     Append {
-        /// What the receiver's log must contain.
+        /// The position that the receiver's log must contain.
         prev: Position,
         /// The leader's commit index.
         commit: Index,
@@ -99,7 +99,7 @@ pub enum Body {
     SnapshotWanted,
     /// A follower's request for a read index.
     ReadRequest {
-        /// Never used twice by the sender.
+        /// Identifies the request. The sender never reuses it.
         context: u64,
     },
     /// Answer to a [`Body::ReadRequest`].

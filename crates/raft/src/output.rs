@@ -76,35 +76,35 @@ pub enum Refusal {
         leader: Option<MemberId>,
     },
     /// The queue of proposals or reads is full.
-    #[error("too much is waiting already")]
+    #[error("request queue is full")]
     Busy,
     /// The payload does not fit into an entry.
     #[error("the request is too large for an entry")]
     TooLarge,
     /// This server has lost part of its log and knows no leader.
-    #[error("this server is being repaired")]
+    #[error("this server's log is incomplete and is being repaired")]
     LogIncomplete,
     /// The leader changed while the read was waiting. It can be retried.
     #[error("the leader changed")]
     LeaderChanged,
-    /// Only commands and no-ops are proposed; members are changed by their own input.
-    #[error("a configuration is not proposed as a plain entry")]
+    /// A configuration entry was proposed directly, instead of with `Input::ChangeMembers`.
+    #[error("a configuration cannot be proposed as a plain entry")]
     Unsupported,
     /// Another membership change is uncommitted or joint.
-    #[error("the change of members at {index} is not finished")]
+    #[error("the membership change at index {index} is not finished")]
     ChangePending {
         /// Its entry.
         index: Index,
     },
     /// This leader has not yet committed an entry of its own term, and so does not know whether its
     /// configuration will stay.
-    #[error("the leader has only just been elected")]
+    #[error("the leader has not yet committed an entry in its term")]
     TermNotCommitted,
     /// The requested configuration is invalid.
     #[error(transparent)]
     Change(ChangeError),
     /// A leadership transfer is in progress. Retry at the next leader.
-    #[error("leadership is being handed over to member {to:x}")]
+    #[error("leadership is being transferred to member {to:x}")]
     Transferring {
         /// The successor.
         to: MemberId,
@@ -286,7 +286,7 @@ pub enum IgnoreReason {
     StaleAnswer,
     /// It does not apply to the current role.
     WrongRole,
-    /// This server has another live leader, or may have confirmed that leader's lease.
+    /// This server has another live leader, or may have confirmed that leader's read lease.
     HasLeader,
     /// This server has lost a part of its log and does not vote.
     LogIncomplete,

@@ -28,9 +28,9 @@ pub(crate) struct Progress {
     /// The `prev` position of the next Append.
     pub(crate) sent: Position,
     /// The highest commit index sent to the follower.
-    pub(crate) told_commit: Index,
+    pub(crate) sent_commit: Index,
     /// The time of its last response in this term.
-    pub(crate) heard: Instant,
+    pub(crate) last_contact: Instant,
     /// Highest heartbeat round that it answered.
     pub(crate) answered_round: u64,
     /// The heartbeat round in which `matched` last advanced. Responses to later rounds cannot
@@ -55,8 +55,8 @@ impl Progress {
         Self {
             matched: Position::ZERO,
             sent: last,
-            told_commit: Index::ZERO,
-            heard: now,
+            sent_commit: Index::ZERO,
+            last_contact: now,
             answered_round: 0,
             matched_round: 0,
             send_until: None,
@@ -73,7 +73,7 @@ impl Progress {
     }
 
     /// Records that the follower has the log up to `matched`, as of heartbeat `round`.
-    pub(crate) fn note_match(&mut self, matched: Position, round: u64) {
+    pub(crate) fn record_match(&mut self, matched: Position, round: u64) {
         if self.matched.index < matched.index {
             self.matched = matched;
             self.matched_round = round;
@@ -101,12 +101,12 @@ impl Progress {
     }
 
     /// Resets the progress of a follower that has lost entries.
-    pub(crate) fn forget(&mut self, last: Position) {
+    pub(crate) fn reset(&mut self, last: Position) {
         *self = Self {
-            heard: self.heard,
+            last_contact: self.last_contact,
             answered_round: self.answered_round,
             send_until: self.send_until,
-            ..Self::new(last, self.heard)
+            ..Self::new(last, self.last_contact)
         };
     }
 }
@@ -118,14 +118,14 @@ impl Progress {
 /// the gap is halved until it is small enough to be sent.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Search {
-    /// Known to match.
+    /// An index that is known to match.
     low: Index,
-    /// Known not to match, here and after. Invariant: `low < high`.
+    /// An index from which the logs are known to differ. Invariant: `low < high`.
     high: Index,
     conflict_count: u32,
     /// A probe of this search has matched, so the end is bracketed.
     bracketed: bool,
-    /// The heartbeat round in which the probe under way was sent.
+    /// The heartbeat round in which the pending probe was sent.
     waiting_since: Option<u64>,
     /// Whether a probe was lost. Later probes then carry no entries, to stay small.
     lossy: bool,
@@ -136,18 +136,18 @@ pub(crate) struct Search {
 pub(crate) enum Next {
     /// Probe here.
     Probe(Index),
-    /// The known match is near enough to the end: send from there.
+    /// The known match is close enough to the divergence point: replicate from there.
     Found,
 }
 
 impl Search {
     pub(crate) fn new(low: Index, high: Index) -> Self {
-        assert!(low < high, "a search has somewhere to look");
+        assert!(low < high, "the search range is empty");
         Self { low, high, conflict_count: 0, bracketed: false, waiting_since: None, lossy: false }
     }
 
     /// Whether the probe at `index` should carry entries: when it probably, or surely, matches.
-    pub(crate) fn is_hopeful(&self, index: Index) -> bool {
+    pub(crate) fn should_carry_entries(&self, index: Index) -> bool {
         !self.lossy && (self.conflict_count == 0 || index <= self.low)
     }
 
@@ -160,7 +160,7 @@ impl Search {
         self.waiting_since = Some(round);
     }
 
-    /// The follower answers heartbeat `round`. If the probe was sent before, it may be lost.
+    /// Handles the response to heartbeat `round`. A probe sent before that round is presumed lost.
     pub(crate) fn on_heartbeat_answer(&mut self, round: u64) {
         if self.waiting_since.is_some_and(|since| since < round) {
             self.on_probe_lost();
@@ -188,7 +188,7 @@ impl Search {
         commit: Index,
         matched: Index,
     ) -> Index {
-        assert!(matched < rejected, "what is matched is not rejected");
+        assert!(matched < rejected, "a matched index was rejected");
         self.waiting_since = None;
         self.conflict_count += 1;
         self.high = self.high.min(rejected).min(bound.next()).max(matched.next());
@@ -196,10 +196,10 @@ impl Search {
             self.low = matched;
         }
         self.low = self.low.max(commit.min(self.high.prev()));
-        assert!(self.low < self.high, "a search has somewhere to look");
+        assert!(self.low < self.high, "the search range is empty");
         let step = 1u64.checked_shl(self.conflict_count - 1).unwrap_or(u64::MAX) - 1;
         let target = Index(self.high.prev().0.saturating_sub(step));
-        // Stepping back past all that is known to match brackets the end, too.
+        // Stepping back to or below the known match also brackets the divergence point.
         self.bracketed |= target <= self.low;
         match self.bracketed {
             true if self.is_narrow() => self.low,
@@ -208,7 +208,7 @@ impl Search {
         }
     }
 
-    /// The follower's log matches at `index`.
+    /// Records that the follower's log matches at `index`, and returns the next step.
     pub(crate) fn on_match(&mut self, index: Index) -> Next {
         self.waiting_since = None;
         self.bracketed = true;
@@ -260,7 +260,7 @@ impl Inflight {
 
     /// Selects the connection for the next Append. Returns false while Appends are in flight on the
     /// other one, since a follower rejects Appends that arrive out of order.
-    pub(crate) fn turn_to(&mut self, catch_up: bool, now: Instant) -> bool {
+    pub(crate) fn select_connection(&mut self, catch_up: bool, now: Instant) -> bool {
         if self.catch_up.is_some() == catch_up {
             return true;
         }
@@ -292,13 +292,13 @@ impl Inflight {
     /// heartbeat responses also carry the durable index.
     ///
     /// Heartbeats overtake the bulk connection, so during catch-up an Append counts as lost only
-    /// after `patience` without progress.
+    /// after `timeout` without progress.
     pub(crate) fn is_lost(
         &mut self,
         round: u64,
         received: Index,
         now: Instant,
-        patience: Duration,
+        timeout: Duration,
     ) -> bool {
         let Some(oldest) = self.appends.front() else { return false };
         let missing = oldest.round < round && received < oldest.last;
@@ -308,8 +308,8 @@ impl Inflight {
         }
         // A follower reports no progress while one large Append is in transit.
         let periods = 1 + oldest.size_bytes / TRANSFER_BYTES_PER_PERIOD;
-        let patience = patience.saturating_mul(u32::try_from(periods).unwrap_or(u32::MAX));
-        missing && patience <= now.since(*moved_at)
+        let timeout = timeout.saturating_mul(u32::try_from(periods).unwrap_or(u32::MAX));
+        missing && timeout <= now.since(*moved_at)
     }
 }
 

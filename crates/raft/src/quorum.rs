@@ -45,8 +45,8 @@ pub(crate) enum Tally {
     Open,
 }
 
-/// Counts answers: `Some(true)` for, `Some(false)` against, `None` not yet given. While joint, an
-/// election is won in both halves, and lost in either.
+/// Counts votes: `Some(true)` is granted, `Some(false)` rejected and `None` pending. In a joint
+/// configuration, winning takes both halves, and losing either half loses the election.
 pub(crate) fn tally(members: &Members, answer: impl Fn(MemberId) -> Option<bool>) -> Tally {
     let incoming = tally_half(members.voters(), &answer);
     if !members.is_joint() {

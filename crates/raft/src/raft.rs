@@ -54,7 +54,7 @@ impl Raft {
     /// Stops this server from voting and responding until [`Raft::admit`]. Its disk is empty, so it
     /// may have lost earlier promises.
     pub fn await_admission(&mut self) {
-        assert!(self.core.term == Term::ZERO, "who has seen a term remembers its promises");
+        assert!(self.core.term == Term::ZERO, "only a server without a term awaits admission");
         self.core.awaits_admission = true;
     }
 
@@ -104,7 +104,7 @@ impl Raft {
     /// If an input other than a peer's message contradicts this server's state. Local components
     /// are trusted.
     pub fn step(&mut self, now: Instant, input: Input) {
-        self.pass_time(now);
+        self.advance_clock(now);
         match input {
             Input::Receive(message) => self.on_message(message),
             Input::Propose { ticket, kind, payload } => {
@@ -127,7 +127,7 @@ impl Raft {
             Input::SnapshotInstalling { position } => {
                 assert!(
                     self.core.commit < position.index || self.core.keeps_log(position),
-                    "only an expected snapshot is installed"
+                    "an unexpected snapshot is being installed"
                 );
                 self.core.installing = Some(position);
                 self.core.disk_progress.stop_at_written();
@@ -161,7 +161,7 @@ impl Raft {
     /// # Panics
     /// If an invariant is violated, which is a bug.
     pub fn finish(&mut self, now: Instant, out: &mut Output) {
-        self.pass_time(now);
+        self.advance_clock(now);
         self.fire_deadlines();
         match &mut self.role {
             Role::Leader(leader) => leader.finish(&mut self.core),
@@ -171,7 +171,7 @@ impl Raft {
         self.stop_if_dismissed();
         self.hand_over_if_state_missing();
         self.hand_over_if_disk_hangs();
-        assert!(out.write.is_none(), "a turn's write is taken before the next turn ends");
+        assert!(out.write.is_none(), "the caller must take the previous turn's write");
         out.write = self.core.issue_write();
         let promises = self.core.disk_progress.take_due_promises();
         self.core.outbox.messages.extend(promises);
@@ -186,21 +186,21 @@ impl Raft {
         core.deliver_committed(&mut out.committed);
         if let Some(membership) = core.take_membership() {
             out.members = Some(membership);
-            self.forget_strangers();
+            self.prune_down_peers();
         }
         self.check();
     }
 
     /// Advances the time. A leader is called at least once per heartbeat; after a longer gap, its
     /// clock may have been paused with it. Such a gap, or a clock that goes back, invalidates its
-    /// lease.
-    fn pass_time(&mut self, now: Instant) {
+    /// read lease.
+    fn advance_clock(&mut self, now: Instant) {
         let pause = now.since(self.core.now);
         let jumps = now < self.core.now || self.core.config.heartbeat_interval * 2 < pause;
         if let Role::Leader(leader) = &mut self.role
             && jumps
         {
-            leader.lease.doubt();
+            leader.read_lease.invalidate();
         }
         self.core.now = self.core.now.max(now);
     }
@@ -270,7 +270,7 @@ impl Raft {
     #[must_use]
     pub fn own_status(&self) -> Status {
         let core = &self.core;
-        let lease_holder = self.as_leader().filter(|leader| leader.may_read_by_lease(core));
+        let lease_holder = self.as_leader().filter(|leader| leader.holds_read_lease(core));
         Status {
             id: core.id(),
             term: core.term,
@@ -286,7 +286,7 @@ impl Raft {
             state_missing: core.is_state_missing(),
             membership: core.membership(),
             transfer: core.transfer.as_ref().map(|transfer| transfer.to),
-            lease_until: lease_holder.map(|leader| leader.lease.until()),
+            lease_until: lease_holder.map(|leader| leader.read_lease.until()),
             peers: Vec::new(),
         }
     }
@@ -311,8 +311,8 @@ impl Raft {
     #[must_use]
     pub fn wants_snapshot(&self, term: Term, position: Position) -> bool {
         let core = &self.core;
-        // A log that contains the snapshot's end may hold entries after it that were acknowledged;
-        // the snapshot would take them away, and is not needed.
+        // If the log contains the snapshot's last entry, the snapshot is not needed, and would
+        // discard later entries that may have been acknowledged.
         let replaces = position.term <= core.term
             && core.commit < position.index
             && !core.log.contains(position);

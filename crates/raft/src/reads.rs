@@ -11,7 +11,7 @@
 //! - a follower's contexts only grow, and a response serves only reads that arrived before its
 //!   context was created.
 //!
-//! `lease` decides whether a round is needed at all.
+//! `read_lease` decides whether a round is needed at all.
 
 use std::collections::VecDeque;
 
@@ -70,8 +70,8 @@ impl LeaderReads {
             return;
         }
         if let Some(newest) = self.rounds.back() {
-            assert!(newest.number < number, "a round's number is never used twice");
-            assert!(newest.index <= index, "the commit index never goes back");
+            assert!(newest.number < number, "round numbers must increase");
+            assert!(newest.index <= index, "the commit index must not decrease");
         }
         let readers = std::mem::take(&mut self.waiting);
         self.rounds.push_back(Round { number, index, readers });
@@ -132,7 +132,7 @@ impl ForwardedReads {
 
     /// Assigns the waiting reads to a request with `context`. `commit` is the local commit index.
     pub(crate) fn ask(&mut self, now: Instant, context: u64, commit: Index) {
-        assert!(self.last_context < context, "a context is never used twice");
+        assert!(self.last_context < context, "read contexts must increase");
         self.last_context = context;
         self.asked_at = now;
         if !self.waiting.is_empty() {

@@ -17,7 +17,7 @@ impl Raft {
         if self.core.awaits_admission {
             return self.core.ignore(from, body.name(), IgnoreReason::NotAdmitted);
         }
-        if !self.listens_to(from, &body, self.core.term < term) {
+        if !self.accepts_sender(from, &body, self.core.term < term) {
             return self.core.ignore(from, body.name(), IgnoreReason::UnknownMember);
         }
         if TERM_MAX < term {
@@ -97,29 +97,29 @@ impl Raft {
             Body::VoteRequest { last, transfer } => self.on_vote_request(from, last, transfer),
             Body::VoteAnswer { granted } => self.on_vote_answer(from, granted),
             Body::Append { prev, commit, entries } => {
-                if self.hear_leader(from, name) {
+                if self.follow_sender(from, name) {
                     self.on_append(from, prev, commit, entries);
                 }
             }
             Body::Heartbeat { round, commit } => {
-                if self.hear_leader(from, name) {
-                    self.on_commit_told(commit);
+                if self.follow_sender(from, name) {
+                    self.on_leader_commit(commit);
                     self.answer_heartbeat(from, round);
-                    self.want_snapshot(from);
+                    self.request_missing_state(from);
                 }
             }
             Body::CommitNotice { commit } => {
-                if self.hear_leader(from, name) {
-                    self.on_commit_told(commit);
+                if self.follow_sender(from, name) {
+                    self.on_leader_commit(commit);
                 }
             }
             Body::SnapshotNotice { position } => {
-                if self.hear_leader(from, name) {
+                if self.follow_sender(from, name) {
                     self.on_snapshot_notice(from, position);
                 }
             }
             Body::TimeoutNow => {
-                if self.hear_leader(from, name) {
+                if self.follow_sender(from, name) {
                     self.on_timeout_now();
                 }
             }
@@ -147,7 +147,7 @@ impl Raft {
 
     /// Follows the sender of a leader's message in the current term. Returns false if this term has
     /// another leader.
-    fn hear_leader(&mut self, from: MemberId, name: &'static str) -> bool {
+    fn follow_sender(&mut self, from: MemberId, name: &'static str) -> bool {
         if self.leader().is_some_and(|leader| leader != from) {
             self.core.ignore(from, name, IgnoreReason::SecondLeader);
             return false;
@@ -157,10 +157,10 @@ impl Raft {
         }
         self.core.fail_over_until = Instant::ZERO;
         let Role::Follower(follower) = &mut self.role else {
-            unreachable!("a leader's message from itself was refused as from an unknown member")
+            unreachable!("a message from this server itself was ignored earlier")
         };
-        follower.hear(self.core.now);
-        self.core.bind_to_lease();
+        follower.record_contact(self.core.now);
+        self.core.bind_to_read_lease();
         true
     }
 }

@@ -35,19 +35,19 @@ pub(crate) fn on_conflict(
     let matched = progress.matched.index;
     let target = search.on_conflict(rejected.index, bound, commit, matched);
     core.event(Event::ConflictFound { rejected, hint });
-    aim(core, from, progress, target);
+    move_probe(core, from, progress, target);
 }
 
 /// Moves the probe to `target`, or the nearest earlier index with a known term. Requests a snapshot
 /// if every possible match is before the journal's start.
-pub(crate) fn aim(core: &mut Core, peer: MemberId, progress: &mut Progress, target: Index) {
+pub(crate) fn move_probe(core: &mut Core, peer: MemberId, progress: &mut Progress, target: Index) {
     let State::Probe(search) = &progress.state else { return };
     let released = core.log.released().index;
     if search.high().prev() < released {
         return request_snapshot(core, peer, progress);
     }
-    let aimed = core.log.known_at_or_before(target.max(released));
-    let position = aimed.expect("terms are known at the place where the journal starts");
+    let known = core.log.known_at_or_before(target.max(released));
+    let position = known.expect("the term at the journal's start is known");
     if position.index <= progress.matched.index && released <= progress.matched.index {
         progress.become_replicating(progress.matched);
     } else {
@@ -62,14 +62,14 @@ pub(crate) fn send_appends(core: &mut Core, peer: MemberId, progress: &mut Progr
         State::Probe(search) if search.is_waiting() => {}
         State::Probe(search) if progress.sent.index < released => {
             let target = search.high().prev();
-            aim(core, peer, progress, target);
+            move_probe(core, peer, progress, target);
             send_probe(core, peer, progress, round);
         }
         State::Probe(_) => send_probe(core, peer, progress, round),
         State::Replicate { .. } if progress.sent.index < released => {
             request_snapshot(core, peer, progress);
         }
-        State::Replicate { .. } => send_ahead(core, peer, progress, round),
+        State::Replicate { .. } => send_pipelined(core, peer, progress, round),
     }
 }
 
@@ -78,8 +78,8 @@ fn send_probe(core: &mut Core, peer: MemberId, progress: &mut Progress, round: u
     let prev = progress.sent;
     let first = prev.index.next();
     let last = core.log.last().index;
-    let hopeful = search.is_hopeful(prev.index) && core.log.window_first() <= first;
-    let mut entries = if hopeful {
+    let with_entries = search.should_carry_entries(prev.index) && core.log.window_first() <= first;
+    let mut entries = if with_entries {
         core.log.slice(first, last, core.config.append_size_bytes_max)
     } else {
         Vec::new()
@@ -94,14 +94,14 @@ fn send_probe(core: &mut Core, peer: MemberId, progress: &mut Progress, round: u
 
 /// Sends missing entries until the in-flight window is full. Entries that are no longer in memory
 /// are fetched first.
-fn send_ahead(core: &mut Core, peer: MemberId, progress: &mut Progress, round: u64) {
+fn send_pipelined(core: &mut Core, peer: MemberId, progress: &mut Progress, round: u64) {
     let State::Replicate { inflight, fetch } = &mut progress.state else { return };
     let last = core.log.last().index;
     let size_bytes_max = core.config.append_size_bytes_max;
     while progress.sent.index < last && inflight.has_room(&core.config) && fetch.is_none() {
         let prev = progress.sent;
         let first = prev.index.next();
-        if !inflight.turn_to(is_far_behind(core, inflight, first), core.now) {
+        if !inflight.select_connection(is_far_behind(core, inflight, first), core.now) {
             return;
         }
         if first < core.log.window_first() {
@@ -112,11 +112,11 @@ fn send_ahead(core: &mut Core, peer: MemberId, progress: &mut Progress, round: u
             return;
         }
         let entries = core.log.slice(first, last, size_bytes_max);
-        let end = entries.last().map(Entry::position).expect("the window reaches to the end");
+        let end = entries.last().map(Entry::position).expect("the window includes the last entry");
         let size_bytes = entries.iter().map(Entry::size_bytes).sum();
         inflight.add(end.index, size_bytes, round, core.now);
         progress.sent = end;
-        progress.told_commit = core.commit;
+        progress.sent_commit = core.commit;
         core.send(peer, Body::Append { prev, commit: core.commit, entries });
     }
 }

@@ -34,9 +34,9 @@ impl Raft {
                 }
             }
             Role::Follower(follower)
-                if follower.deadline <= now && self.core.is_bound_by_lease() =>
+                if follower.deadline <= now && self.core.is_bound_by_read_lease() =>
             {
-                let deadline = self.core.bound_by_lease_until + self.core.draw_jitter();
+                let deadline = self.core.read_lease_bound_until + self.core.draw_jitter();
                 if let Role::Follower(follower) = &mut self.role {
                     follower.deadline = deadline;
                 }
@@ -69,7 +69,7 @@ impl Raft {
     /// Follows `leader` in `term`, or waits there for one.
     pub(crate) fn become_follower(&mut self, term: Term, leader: Option<MemberId>) {
         let same = term == self.core.term && leader.is_some() && self.leader() == leader;
-        assert!(!same, "following anew would forget what this leader has matched");
+        assert!(!same, "already following this leader; a reset would lose the match index");
         if self.core.term < term {
             self.core.set_term(term);
         }
@@ -103,7 +103,7 @@ impl Raft {
         let campaign = self.new_campaign();
         self.transition(Role::PreCandidate(campaign));
         self.core.event(Event::BecamePreCandidate { term: self.core.term });
-        self.ask_pre_votes();
+        self.request_pre_votes();
     }
 
     /// Starts an election in the next term, after a successful pre-vote or for a leadership
@@ -113,20 +113,23 @@ impl Raft {
         assert!(eligibility != Eligibility::Never, "an ineligible server must not campaign");
         assert!(
             !transfer || eligibility == Eligibility::Always,
-            "a server without its state does not take over"
+            "the target of a transfer must be fully eligible"
         );
-        assert!(transfer || !self.core.is_bound_by_lease(), "nobody is elected during a lease");
+        assert!(
+            transfer || !self.core.is_bound_by_read_lease(),
+            "an election must wait until the read lease expires"
+        );
         let campaign = self.new_campaign();
         self.core.set_term(self.core.term.next());
         self.core.set_vote(self.core.id());
         self.transition(Role::Candidate(campaign));
         self.core.event(Event::BecameCandidate { term: self.core.term });
-        self.ask_votes(transfer);
+        self.request_votes(transfer);
     }
 
     fn new_campaign(&mut self) -> Campaign {
         let timeout = self.core.draw_campaign();
-        Campaign { answers: BTreeMap::new(), deadline: self.core.now + timeout }
+        Campaign { votes: BTreeMap::new(), deadline: self.core.now + timeout }
     }
 
     /// Becomes the leader of the current term.

@@ -25,7 +25,7 @@ pub struct Status {
     pub commit: Index,
     /// Highest index durable here.
     pub durable: Index,
-    /// Highest index its machine has applied.
+    /// Highest index that its state machine has applied.
     pub applied: Index,
     /// The entry before its journal's first.
     pub released: Position,

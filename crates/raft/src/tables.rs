@@ -18,13 +18,12 @@ use kvraft_base::{MemberId, Members, MembersDraft};
 
 use crate::change::{change, leave, tests::changes};
 
-/// Every row produces its recorded result.
 #[test]
-fn tables_say_what_is_recorded() {
+fn tables_match_their_golden_output() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/tables");
     let mut paths: Vec<_> = dir.read_dir().unwrap().map(|entry| entry.unwrap().path()).collect();
     paths.sort();
-    assert!(4 <= paths.len(), "the tables are there");
+    assert!(4 <= paths.len(), "table files are missing");
     let mut failed = Vec::new();
     for path in paths {
         let run = || {
@@ -36,7 +35,7 @@ fn tables_say_what_is_recorded() {
             failed.push(format!("tables/{}", path.file_stem().unwrap().to_string_lossy()));
         }
     }
-    assert!(failed.is_empty(), "other than recorded: {}", failed.join(" "));
+    assert!(failed.is_empty(), "output differs from the golden file: {}", failed.join(" "));
 }
 
 struct Table {
@@ -52,7 +51,7 @@ impl Runner for Table {
 
     fn run(&mut self, command: &Command, _context: &Context) -> Result<String> {
         let row: Vec<String> = command.args.iter().map(describe).collect();
-        let row = if row.is_empty() { "nobody".to_owned() } else { row.join(" ") };
+        let row = if row.is_empty() { "(none)".to_owned() } else { row.join(" ") };
         match command.name.as_str() {
             "voters" => {
                 self.members = configuration(&command.args)?;
@@ -60,9 +59,9 @@ impl Runner for Table {
                 Ok(format!("voters {row}\n"))
             }
             "change" => {
-                let in_step = |id| !self.behind.contains(&id);
-                let wishes = if command.args.is_empty() { "" } else { &row };
-                let text = match change(&self.members, &changes(wishes), in_step) {
+                let is_caught_up = |id| !self.behind.contains(&id);
+                let requested = if command.args.is_empty() { "" } else { &row };
+                let text = match change(&self.members, &changes(requested), is_caught_up) {
                     Ok(members) => {
                         self.members = members;
                         self.members.to_string()
@@ -75,7 +74,7 @@ impl Runner for Table {
                 self.members = leave(&self.members);
                 Ok(format!("left → {}\n", self.members))
             }
-            other => Err(format!("there is no row {other}").into()),
+            other => Err(format!("unknown command {other}").into()),
         }
     }
 }

@@ -34,17 +34,17 @@ pub(crate) struct Transfer {
     /// The time at which the transfer fails.
     pub(crate) deadline: Instant,
     /// Whether the successor was asked to campaign.
-    told: bool,
+    timeout_now_sent: bool,
 }
 
 /// The reason why a leadership transfer was rejected or failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum TransferError {
     /// The successor must be another server.
-    #[error("member {0:x} leads already")]
+    #[error("member {0:x} is already the leader")]
     AlreadyLeads(MemberId),
     /// The successor must be a voter of the new configuration.
-    #[error("member {0:x} has no vote, or is about to lose it")]
+    #[error("member {0:x} is not a voter, or is being removed or demoted")]
     NotAVoter(MemberId),
     /// The successor's connection is closed.
     #[error("member {0:x} cannot be reached")]
@@ -53,13 +53,13 @@ pub enum TransferError {
     #[error("member {0:x} is too far behind")]
     Behind(MemberId),
     /// There is no other voter that could lead.
-    #[error("nobody else can lead")]
+    #[error("no other voter can take over leadership")]
     Nobody,
     /// Another transfer is in progress.
-    #[error("leadership is being handed over to member {0:x}")]
+    #[error("leadership is being transferred to member {0:x}")]
     Pending(MemberId),
     /// The transfer timed out, or another server became leader.
-    #[error("member {0:x} has not taken over")]
+    #[error("member {0:x} did not take over leadership")]
     Failed(MemberId),
 }
 
@@ -75,10 +75,10 @@ impl Leader {
     /// The voters that could take over immediately.
     pub(crate) fn successors(&self, core: &Core) -> impl Iterator<Item = MemberId> {
         let others = core.members().voters().iter().copied().filter(|id| *id != core.id());
-        others.filter(|id| self.refuse_successor(core, *id).is_none())
+        others.filter(|id| self.check_successor(core, *id).is_none())
     }
 
-    fn refuse_successor(&self, core: &Core, to: MemberId) -> Option<TransferError> {
+    fn check_successor(&self, core: &Core, to: MemberId) -> Option<TransferError> {
         if to == core.id() {
             return Some(TransferError::AlreadyLeads(to));
         }
@@ -100,16 +100,16 @@ impl Leader {
         let Some(transfer) = &mut core.transfer else { return };
         let to = transfer.to;
         let has_all = self.progress.get(&to).is_some_and(|progress| progress.matched == last);
-        if has_all && (again || !transfer.told) {
-            transfer.told = true;
-            self.lease.give_up();
+        if has_all && (again || !transfer.timeout_now_sent) {
+            transfer.timeout_now_sent = true;
+            self.read_lease.disable();
             core.send(to, Body::TimeoutNow);
         }
     }
 }
 
 impl Raft {
-    /// Begins to hand over to `to`, or to the most up-to-date voter that is reachable.
+    /// Starts a leadership transfer to `to`, or to the most up-to-date voter that is reachable.
     pub(crate) fn on_transfer(&mut self, ticket: Ticket, to: Option<MemberId>) {
         if let Err(refusal) = self.begin_transfer(Some(ticket), to) {
             self.core.outbox.transfers.push((ticket, Err(refusal)));
@@ -127,11 +127,11 @@ impl Raft {
         }
         let best = || leader.best_successor(&self.core).ok_or(TransferError::Nobody);
         let to = to.map_or_else(best, Ok)?;
-        if let Some(error) = leader.refuse_successor(&self.core, to) {
+        if let Some(error) = leader.check_successor(&self.core, to) {
             return Err(error.into());
         }
         let deadline = self.core.now + self.core.config.election_timeout;
-        self.core.transfer = Some(Transfer { ticket, to, deadline, told: false });
+        self.core.transfer = Some(Transfer { ticket, to, deadline, timeout_now_sent: false });
         self.core.event(Event::TransferBegun { to });
         Ok(())
     }
@@ -170,7 +170,7 @@ impl Raft {
     /// leader still sends heartbeats, so it would otherwise never be replaced.
     pub(crate) fn hand_over_if_disk_hangs(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
-        let due = self.core.disk_hangs() && leader.is_dispensable(&self.core);
+        let due = self.core.disk_hangs() && leader.has_quorum_without_self(&self.core);
         if !due || self.core.transfer.is_some() {
             return;
         }

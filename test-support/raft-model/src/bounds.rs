@@ -140,7 +140,7 @@ impl Bounds {
                 "writes" => bounds.write_count_max = number.into(),
                 "whole" => bounds.whole_elections = number == 1,
                 "idle" => bounds.idle_crashes = number == 1,
-                _ => return Err(format!("{part}: no such bound")),
+                _ => return Err(format!("{part}: unknown bound")),
             }
         }
         Ok(bounds)
@@ -185,11 +185,11 @@ impl fmt::Display for Bounds {
         let crashes = if self.idle_crashes { "crashes" } else { "crashes that lose a write" };
         write!(
             f,
-            "3 servers, {term_max} terms, {proposal_count_max} proposals beside no-ops, \
-             {} changes of members, {crash_total_max} {crashes} ({crash_count_max} of one server), \
-             {heartbeat_count_max} heartbeats of a leader, {write_count_max} writes under way, \
-             {append_size_bytes_max} bytes in an Append, \
-             {elections}, any loss, repetition and order of messages",
+            "3 servers, {term_max} terms, {proposal_count_max} proposals besides no-ops, {} \
+             membership changes, {crash_total_max} {crashes} ({crash_count_max} per server), \
+             {heartbeat_count_max} heartbeats per leader, {write_count_max} pending writes, \
+             {append_size_bytes_max} bytes per Append, {elections}, any message loss, \
+             duplication and reordering",
             self.change_count_max
         )
     }

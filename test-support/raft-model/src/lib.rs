@@ -74,7 +74,7 @@
 //!
 //! # Limitations
 //!
-//! The model has no snapshots, reads, corruption, clock-dependent behaviour (leases), closed
+//! The model has no snapshots, reads, corruption, clock-dependent behaviour (read leases), closed
 //! connections, or logs larger than memory. The simulator covers those.
 
 mod bounds;
@@ -89,7 +89,7 @@ mod tree;
 
 pub use bounds::{Bounds, Search};
 pub use model::{Action, Group, Voters};
-pub use node::{Local, Removed, Tag};
+pub use node::{EntryTag, Local, Removed};
 pub use rules::Rule;
 pub use run::{Order, Verdict, explore};
 pub use state::{Committed, SERVER_COUNT, Server, State};

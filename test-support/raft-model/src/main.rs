@@ -9,29 +9,29 @@ use std::time::Duration;
 use clap::{Parser, ValueEnum};
 use kvraft_raft_model::{Bounds, Order, Search, explore};
 
-/// Model checking of the production consensus value, within bounds.
+/// Bounded model checking of the production Raft implementation.
 #[derive(Parser)]
 #[command(name = "raft-model")]
 struct Arguments {
-    /// Which list of searches
+    /// The list of searches to run
     #[arg(long, value_enum, default_value_t = List::Small)]
     list: List,
-    /// Bounds of one own search, instead of a list, as in
+    /// Bounds of a single custom search, instead of a list, such as
     /// `terms=3,proposals=1,changes=0,crashes=3,heartbeats=0,writes=1,whole,idle`
     #[arg(long, conflicts_with = "list")]
     bounds: Option<String>,
-    /// Longest time for each search, in seconds
+    /// Time limit for each search, in seconds
     #[arg(long, default_value_t = 3600)]
     seconds: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum List {
-    /// What the tests exhaust
+    /// The searches that the tests run
     Small,
-    /// What takes minutes to an hour each
+    /// Searches that take minutes to an hour each
     Large,
-    /// Where planted bugs are looked for, in breadth
+    /// Breadth-first searches for planted bugs
     Hunt,
 }
 
@@ -41,9 +41,9 @@ fn main() -> ExitCode {
     std::panic::set_hook(Box::new(|_| {}));
     let own = bounds.map(|text| Bounds::parse(&text));
     let (searches, order) = match (list, own) {
-        (_, Some(Ok(bounds))) => (vec![Search { name: "own bounds", bounds }], Order::Depth),
-        (_, Some(Err(wrong))) => {
-            eprintln!("{wrong}");
+        (_, Some(Ok(bounds))) => (vec![Search { name: "custom bounds", bounds }], Order::Depth),
+        (_, Some(Err(error))) => {
+            eprintln!("{error}");
             return ExitCode::FAILURE;
         }
         (List::Small, None) => (Bounds::small(), Order::Depth),
@@ -53,19 +53,19 @@ fn main() -> ExitCode {
     let mut code = ExitCode::SUCCESS;
     for search in searches {
         println!("── {}", search.name);
-        let patience = Duration::from_secs(seconds);
-        let verdict = explore(search.bounds, order, patience, |line| println!("{line}"));
+        let time_limit = Duration::from_secs(seconds);
+        let verdict = explore(search.bounds, order, time_limit, |line| println!("{line}"));
         println!("{verdict}");
-        if let Some((rule, _)) = &verdict.broken {
+        if let Some((rule, _)) = &verdict.violated {
             println!("FAIL {}", rule.name());
-            return ExitCode::from(BROKEN);
+            return ExitCode::from(EXIT_VIOLATION);
         }
         if !verdict.exhausted {
-            code = ExitCode::from(TOO_LONG);
+            code = ExitCode::from(EXIT_TIMEOUT);
         }
     }
     code
 }
 
-const BROKEN: u8 = 100;
-const TOO_LONG: u8 = 101;
+const EXIT_VIOLATION: u8 = 100;
+const EXIT_TIMEOUT: u8 = 101;

@@ -10,7 +10,7 @@ use stateright::{Model, Property};
 
 use crate::{
     bounds::Bounds,
-    node::{LEFT, Local, Look, ME, RIGHT, Removed, Tag},
+    node::{EntryTag, LEFT, Local, ME, RIGHT, Removed, View},
     rules::Rule,
     state::{Committed, SERVER_COUNT, Server, State},
     table::{Digest, Event, MessageId, NodeId, Outcome, Table, Tables},
@@ -90,48 +90,48 @@ impl Group {
         self.table.read().counts()
     }
 
-    fn locals(&self, state: &State, look: &Look, add: &mut impl FnMut(Local)) {
+    fn locals(&self, state: &State, view: &View, add: &mut impl FnMut(Local)) {
         let bounds = &self.bounds;
-        if 0 < look.write_count {
+        if 0 < view.write_count {
             add(Local::Sync);
         }
         if !bounds.whole_elections {
-            self.next_terms(state, look).for_each(|term| add(Local::Campaign(term)));
+            self.next_terms(state, view).for_each(|term| add(Local::Campaign(term)));
         }
-        if look.follows && 0 < bounds.heartbeat_count_max {
-            add(Local::Doubt);
+        if view.follows && 0 < bounds.heartbeat_count_max {
+            add(Local::LeaderTimeout);
         }
-        if look.role == RoleName::Leader {
+        if view.role == RoleName::Leader {
             if state.proposal_count < bounds.proposal_count_max {
                 add(Local::Propose);
             }
             if state.change_count < bounds.change_count_max {
                 Removed::ALL.into_iter().for_each(|removed| add(Local::Remove(removed)));
             }
-            if look.heartbeat_count < bounds.heartbeat_count_max {
+            if view.heartbeat_count < bounds.heartbeat_count_max {
                 add(Local::Heartbeat);
             }
         }
-        if self.may_crash(state, look) {
+        if self.may_crash(state, view) {
             add(Local::Crash);
         }
     }
 
     /// The terms in which a server may campaign. Terms are only compared, so unused ones are never
     /// skipped.
-    fn next_terms(&self, state: &State, look: &Look) -> RangeInclusive<u64> {
-        look.term + 1..=self.bounds.term_max.min(state.term_seen + 1)
+    fn next_terms(&self, state: &State, view: &View) -> RangeInclusive<u64> {
+        view.term + 1..=self.bounds.term_max.min(state.term_seen + 1)
     }
 
-    fn may_crash(&self, state: &State, look: &Look) -> bool {
+    fn may_crash(&self, state: &State, view: &View) -> bool {
         state.crash_count < self.bounds.crash_total_max
-            && (0 < look.write_count || self.bounds.idle_crashes)
-            && look.crash_count < self.bounds.crash_count_max
+            && (0 < view.write_count || self.bounds.idle_crashes)
+            && view.crash_count < self.bounds.crash_count_max
     }
 
-    fn elections(&self, state: &State, look: &Look, candidate: usize, actions: &mut Vec<Action>) {
+    fn elections(&self, state: &State, view: &View, candidate: usize, actions: &mut Vec<Action>) {
         let voters = if 0 < state.change_count { &Voters::ALL[..] } else { &Voters::ALL[..2] };
-        for term in self.next_terms(state, look) {
+        for term in self.next_terms(state, view) {
             for voters in voters {
                 actions.push(Action::Elect { candidate, voters: *voters, term });
             }
@@ -144,7 +144,7 @@ impl Group {
             state.servers[receiver].inbox.binary_search(message).is_ok()
         };
         state.servers[place].node == outcome.node
-            && outcome.broken.is_none()
+            && outcome.violated.is_none()
             && outcome.sent.iter().all(has)
     }
 
@@ -174,16 +174,16 @@ impl Group {
             self.receive_first(state, candidate, *right, term, answers);
         }
         let tables = self.table.read();
-        let look = &tables.node(state.servers[candidate].node).look;
-        state.broken.is_some() || (look.role == RoleName::Leader && look.term == term)
+        let view = &tables.node(state.servers[candidate].node).view;
+        state.violated.is_some() || (view.role == RoleName::Leader && view.term == term)
     }
 
     fn sync_all(&self, state: &mut State, place: usize) {
         let busy = |state: &State| {
             let tables = self.table.read();
-            0 < tables.node(state.servers[place].node).look.write_count
+            0 < tables.node(state.servers[place].node).view.write_count
         };
-        while state.broken.is_none() && busy(state) {
+        while state.violated.is_none() && busy(state) {
             self.step(state, place, Event::Local(Local::Sync));
         }
     }
@@ -207,7 +207,7 @@ impl Group {
             };
             state.servers[place].inbox.iter().find(fits).copied()
         };
-        if let (Some(message), None) = (first, state.broken) {
+        if let (Some(message), None) = (first, state.violated) {
             self.step(state, place, Event::Receive(message));
         }
     }
@@ -221,13 +221,13 @@ impl Group {
             Event::Local(_) | Event::Receive(_) => {}
         }
         let record = tables.node(outcome.node);
-        withdraw_requests(&tables, state, place, &record.look);
+        withdraw_requests(&tables, state, place, &record.view);
         let server = &mut state.servers[place];
         server.node = outcome.node;
         server.digest = record.digest;
-        state.term_seen = state.term_seen.max(record.look.term);
+        state.term_seen = state.term_seen.max(record.view.term);
         self.deliver(&tables, state, place, outcome, event == Event::Local(Local::Crash));
-        state.broken = outcome.broken.or_else(|| judge(&tables, state, place, outcome));
+        state.violated = outcome.violated.or_else(|| check_rules(&tables, state, place, outcome));
     }
 
     /// Adds sent messages to the inboxes, and drops those that can have no more effect.
@@ -241,19 +241,19 @@ impl Group {
     ) {
         for (right, message) in &outcome.sent {
             let receiver = neighbour(place, *right);
-            let look = &tables.node(state.servers[receiver].node).look;
+            let view = &tables.node(state.servers[receiver].node).view;
             let record = tables.message(*message);
-            if !look.is_deaf_to(&record.message, self.may_crash(state, look)) {
+            if !view.ignores(&record.message, self.may_crash(state, view)) {
                 state.servers[receiver].put(*message, record.digest);
             }
         }
         // Any crash may have used up the crash budget of all servers.
         for at in (0..SERVER_COUNT).filter(|at| crashed || *at == place) {
-            let look = &tables.node(state.servers[at].node).look;
-            let may_crash = self.may_crash(state, look);
+            let view = &tables.node(state.servers[at].node).view;
+            let may_crash = self.may_crash(state, view);
             state.servers[at].retain(|message| {
                 let record = tables.message(message);
-                (!look.is_deaf_to(&record.message, may_crash), record.digest)
+                (!view.ignores(&record.message, may_crash), record.digest)
             });
         }
     }
@@ -272,7 +272,7 @@ impl Model for Group {
             inbox_digest: Digest::default(),
             votes: Vec::new(),
         };
-        let terms = usize::try_from(self.bounds.term_max).expect("few terms");
+        let terms = usize::try_from(self.bounds.term_max).expect("terms are small");
         vec![State {
             servers: [server.clone(), server.clone(), server],
             committed: Vec::new(),
@@ -281,23 +281,23 @@ impl Model for Group {
             proposal_count: 0,
             change_count: 0,
             crash_count: 0,
-            broken: None,
+            violated: None,
         }]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
-        if state.broken.is_some() || self.stopped.load(Ordering::Relaxed) {
+        if state.violated.is_some() || self.stopped.load(Ordering::Relaxed) {
             return;
         }
         let tables = self.table.read();
         for (place, server) in state.servers.iter().enumerate() {
             if self.bounds.whole_elections {
-                self.elections(state, &tables.node(server.node).look, place, actions);
+                self.elections(state, &tables.node(server.node).view, place, actions);
             }
             let events = server.inbox.iter().map(|message| Event::Receive(*message));
             actions.extend(events.map(|event| Action::One(place, event)));
-            let look = &tables.node(server.node).look;
-            self.locals(state, look, &mut |local| {
+            let view = &tables.node(server.node).view;
+            self.locals(state, view, &mut |local| {
                 actions.push(Action::One(place, Event::Local(local)));
             });
         }
@@ -320,7 +320,7 @@ impl Model for Group {
             Property::sometimes(SOMETIMES[0], |group: &Self, state: &State| {
                 let tables = group.table.read();
                 let leads =
-                    |server: &Server| tables.node(server.node).look.role == RoleName::Leader;
+                    |server: &Server| tables.node(server.node).view.role == RoleName::Leader;
                 state.servers.iter().any(leads)
             }),
             Property::sometimes(SOMETIMES[1], |_: &Self, state: &State| {
@@ -362,10 +362,10 @@ fn neighbour(place: usize, right: bool) -> usize {
 
 /// Removes the vote requests of a former candidate. It no longer needs votes in that term, and
 /// granting one would only make the voter reject more.
-fn withdraw_requests(tables: &Tables, state: &mut State, place: usize, look: &Look) {
-    let before = &tables.node(state.servers[place].node).look;
-    let candidate = |look: &Look| look.role == RoleName::Candidate;
-    if !candidate(before) || (candidate(look) && look.term == before.term) {
+fn withdraw_requests(tables: &Tables, state: &mut State, place: usize, view: &View) {
+    let before = &tables.node(state.servers[place].node).view;
+    let candidate = |view: &View| view.role == RoleName::Candidate;
+    if !candidate(before) || (candidate(view) && view.term == before.term) {
         return;
     }
     for right in [true, false] {
@@ -380,17 +380,22 @@ fn withdraw_requests(tables: &Tables, state: &mut State, place: usize, look: &Lo
 }
 
 /// Updates the history variables, and returns the first violated rule.
-fn judge(tables: &Tables, state: &mut State, place: usize, outcome: &Outcome) -> Option<Rule> {
+fn check_rules(
+    tables: &Tables,
+    state: &mut State,
+    place: usize,
+    outcome: &Outcome,
+) -> Option<Rule> {
     let nodes: [NodeId; SERVER_COUNT] = state.servers.each_ref().map(|server| server.node);
-    let looks = nodes.map(|node| &tables.node(node).look);
-    judge_votes(&mut state.servers[place], looks[place], outcome)
-        .or_else(|| judge_leaders(state, &looks, place))
-        .or_else(|| judge_commits(state, &looks, place))
-        .or_else(|| judge_logs(state, &looks, place))
+    let views = nodes.map(|node| &tables.node(node).view);
+    check_votes(&mut state.servers[place], views[place], outcome)
+        .or_else(|| check_leaders(state, &views, place))
+        .or_else(|| check_commits(state, &views, place))
+        .or_else(|| check_logs(state, &views, place))
 }
 
-fn judge_votes(server: &mut Server, look: &Look, outcome: &Outcome) -> Option<Rule> {
-    server.votes.retain(|(term, _)| look.disk_term <= *term);
+fn check_votes(server: &mut Server, view: &View, outcome: &Outcome) -> Option<Rule> {
+    server.votes.retain(|(term, _)| view.disk_term <= *term);
     for (term, name) in &outcome.votes {
         let at = server.votes.partition_point(|(other, _)| other < term);
         if server.votes.get(at).is_none_or(|(other, _)| other != term) {
@@ -402,13 +407,13 @@ fn judge_votes(server: &mut Server, look: &Look, outcome: &Outcome) -> Option<Ru
     twice.then_some(Rule::OneVotePerTerm)
 }
 
-fn judge_leaders(state: &mut State, looks: &[&Look], place: usize) -> Option<Rule> {
-    let look = looks[place];
-    if look.role == RoleName::Leader {
-        state.leaders[usize::try_from(look.term - 1).expect("few terms")] |= 1 << place;
+fn check_leaders(state: &mut State, views: &[&View], place: usize) -> Option<Rule> {
+    let view = views[place];
+    if view.role == RoleName::Leader {
+        state.leaders[usize::try_from(view.term - 1).expect("terms are small")] |= 1 << place;
     }
     let twice = state.leaders.iter().any(|places| 1 < places.count_ones());
-    let left = looks.iter().map(|look| look.disk_term).min().unwrap_or(0);
+    let left = views.iter().map(|view| view.disk_term).min().unwrap_or(0);
     for (term, places) in (1..).zip(&mut state.leaders) {
         if term < left {
             *places = 0;
@@ -417,10 +422,10 @@ fn judge_leaders(state: &mut State, looks: &[&Look], place: usize) -> Option<Rul
     twice.then_some(Rule::OneLeaderPerTerm)
 }
 
-fn judge_commits(state: &mut State, looks: &[&Look], place: usize) -> Option<Rule> {
-    let look = looks[place];
-    let commit = usize::try_from(look.commit.0).expect("logs of a model are short");
-    let known = look.log.iter().take(commit);
+fn check_commits(state: &mut State, views: &[&View], place: usize) -> Option<Rule> {
+    let view = views[place];
+    let commit = usize::try_from(view.commit.0).expect("the model's logs are short");
+    let known = view.log.iter().take(commit);
     if known.clone().zip(&state.committed).any(|(tag, committed)| *tag != committed.tag) {
         return Some(Rule::CommittedNeverChanges);
     }
@@ -428,34 +433,34 @@ fn judge_commits(state: &mut State, looks: &[&Look], place: usize) -> Option<Rul
         let at = state.committed.len();
         let holds = |id| {
             let holder = if id == ME { place } else { neighbour(place, id == RIGHT) };
-            looks[holder].disk_log.get(at) == Some(tag)
+            views[holder].disk_log.get(at) == Some(tag)
         };
         // Count by the committing leader's configuration. The leader used a different one only if
         // it committed and replaced a configuration in the same step.
-        if look.role == RoleName::Leader && !look.members.is_quorum(holds) {
+        if view.role == RoleName::Leader && !view.members.is_quorum(holds) {
             return Some(Rule::CommittedIsDurable);
         }
-        state.committed.push(Committed { tag: tag.clone(), term: look.term });
+        state.committed.push(Committed { tag: tag.clone(), term: view.term });
     }
     None
 }
 
-fn judge_logs(state: &State, looks: &[&Look], place: usize) -> Option<Rule> {
-    let others = looks.iter().enumerate().filter(|(at, _)| *at != place);
-    if others.into_iter().any(|(_, other)| !match_each_other(&looks[place].log, &other.log)) {
+fn check_logs(state: &State, views: &[&View], place: usize) -> Option<Rule> {
+    let others = views.iter().enumerate().filter(|(at, _)| *at != place);
+    if others.into_iter().any(|(_, other)| !logs_match(&views[place].log, &other.log)) {
         return Some(Rule::LogMatching);
     }
     for (at, committed) in state.committed.iter().enumerate() {
-        let lacks = |look: &&&Look| {
-            look.role == RoleName::Leader
-                && committed.term < look.term
-                && look.log.get(at) != Some(&committed.tag)
+        let lacks = |view: &&&View| {
+            view.role == RoleName::Leader
+                && committed.term < view.term
+                && view.log.get(at) != Some(&committed.tag)
         };
-        if looks.iter().any(|look| lacks(&look)) {
+        if views.iter().any(|view| lacks(&view)) {
             return Some(Rule::LeaderCompleteness);
         }
-        let holds = |look: &&&Look| look.disk_log.get(at) == Some(&committed.tag);
-        if state.change_count == 0 && 2 * looks.iter().filter(holds).count() <= SERVER_COUNT {
+        let holds = |view: &&&View| view.disk_log.get(at) == Some(&committed.tag);
+        if state.change_count == 0 && 2 * views.iter().filter(holds).count() <= SERVER_COUNT {
             return Some(Rule::CommittedIsDurable);
         }
     }
@@ -463,7 +468,7 @@ fn judge_logs(state: &State, looks: &[&Look], place: usize) -> Option<Rule> {
 }
 
 /// Terms never decrease along a log, so the last common term decides what must be equal.
-fn match_each_other(left: &[Tag], right: &[Tag]) -> bool {
+fn logs_match(left: &[EntryTag], right: &[EntryTag]) -> bool {
     let both = || left.iter().zip(right);
     let last = both().rposition(|(left, right)| left.term == right.term);
     last.is_none_or(|last| both().take(last + 1).all(|(left, right)| left == right))

@@ -21,7 +21,7 @@ pub(crate) const TO_LEFT: Renaming = [0, 2, 3, 1];
 
 /// Renames a server.
 pub(crate) fn member(id: MemberId, renaming: &Renaming) -> MemberId {
-    let index = usize::try_from(id.0).expect("names of servers are small");
+    let index = usize::try_from(id.0).expect("server ids are small");
     MemberId(renaming[index])
 }
 
@@ -40,7 +40,8 @@ pub(crate) fn message(mut message: Message, renaming: &Renaming) -> Message {
 
 /// Renames all servers in an encoded configuration. All other payloads are empty.
 pub(crate) fn payload(bytes: &[u8], renaming: &Renaming) -> Vec<u8> {
-    let members = Members::decode(Bytes::copy_from_slice(bytes)).expect("only members are named");
+    let members = Members::decode(Bytes::copy_from_slice(bytes))
+        .expect("only configuration entries have a payload");
     let MembersDraft { voters, voters_outgoing, learners, id_max, infos } = members.draft();
     let renamed = MembersDraft {
         voters: voters.into_iter().map(|id| member(id, renaming)).collect(),
@@ -49,5 +50,5 @@ pub(crate) fn payload(bytes: &[u8], renaming: &Renaming) -> Vec<u8> {
         id_max,
         infos: infos.into_iter().map(|(id, info)| (member(id, renaming), info)).collect(),
     };
-    renamed.finish().expect("other names change nothing").encode().to_vec()
+    renamed.finish().expect("renaming keeps a configuration valid").encode().to_vec()
 }

@@ -41,7 +41,7 @@ pub(crate) struct Node {
     heartbeat_count: u8,
     clock: Instant,
     /// The latest time at which the server may have received a message from a leader.
-    heard: Instant,
+    last_contact: Instant,
 }
 
 /// The state that survives a crash.
@@ -62,7 +62,7 @@ pub enum Local {
     /// pre-votes.
     Campaign(u64),
     /// The election timeout fires, and the server stops following its leader.
-    Doubt,
+    LeaderTimeout,
     /// A client proposes an entry.
     Propose,
     /// The heartbeat timer fires.
@@ -107,12 +107,12 @@ pub(crate) struct Effect {
     /// The sent messages, in the sender's names.
     pub messages: Vec<Message>,
     /// A rule that this server violated on its own.
-    pub broken: Option<Rule>,
+    pub violated: Option<Rule>,
 }
 
 /// The parts of an entry on which servers must agree.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Tag {
+pub struct EntryTag {
     /// Its term.
     pub term: u64,
     kind: EntryKind,
@@ -121,10 +121,11 @@ pub struct Tag {
     counts: [usize; 2],
 }
 
-impl Tag {
+impl EntryTag {
     fn of(entry: &Entry) -> Self {
-        let members = (entry.kind == EntryKind::Config)
-            .then(|| Members::decode(entry.payload.clone()).expect("what was appended is sound"));
+        let members = (entry.kind == EntryKind::Config).then(|| {
+            Members::decode(entry.payload.clone()).expect("configuration entries are valid")
+        });
         let counts = members.map_or([0; 2], |m| [m.voters().len(), m.voters_outgoing().len()]);
         Self { term: entry.term.0, kind: entry.kind, counts }
     }
@@ -132,7 +133,7 @@ impl Tag {
 
 /// The view of a server that the rules and the model use.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Look {
+pub(crate) struct View {
     /// Its role.
     pub role: RoleName,
     /// Its term.
@@ -144,9 +145,9 @@ pub(crate) struct Look {
     /// Vote in its term.
     pub vote: Option<MemberId>,
     /// Its log, from index 1.
-    pub log: Vec<Tag>,
+    pub log: Vec<EntryTag>,
     /// Its log as it would be after a crash.
-    pub disk_log: Vec<Tag>,
+    pub disk_log: Vec<EntryTag>,
     /// Its commit index.
     pub commit: Index,
     /// The configuration in force, in the server's own names.
@@ -161,12 +162,12 @@ pub(crate) struct Look {
     pub heartbeat_count: u8,
 }
 
-impl Look {
+impl View {
     /// Whether the log on disk has this entry.
     #[must_use]
     pub(crate) fn disk_holds(&self, position: Position) -> bool {
         let Some(at) = position.index.0.checked_sub(1) else { return true };
-        let at = usize::try_from(at).expect("logs of a model are short");
+        let at = usize::try_from(at).expect("the model's logs are short");
         self.disk_log.get(at).is_some_and(|tag| tag.term == position.term.0)
     }
 }
@@ -179,16 +180,16 @@ impl Node {
         let clock = Instant(CLOCK_START);
         let raft = start(bounds, &disk, clock);
         let writes = VecDeque::new();
-        Self { raft, disk, writes, crash_count: 0, heartbeat_count: 0, clock, heard: clock }
+        Self { raft, disk, writes, crash_count: 0, heartbeat_count: 0, clock, last_contact: clock }
     }
 
     /// Builds the view for the rules and the model.
     #[must_use]
-    pub(crate) fn look(&self) -> Look {
+    pub(crate) fn view(&self) -> View {
         let status = self.raft.status();
         let ahead = status.peers.iter().filter(|peer| peer.state == PeerState::Replicate);
-        let tags = |disk: &Disk| disk.entries.iter().map(Tag::of).collect();
-        Look {
+        let tags = |disk: &Disk| disk.entries.iter().map(EntryTag::of).collect();
+        View {
             role: status.role,
             term: status.term.0,
             follows: status.role == RoleName::Follower && status.leader.is_some(),
@@ -208,7 +209,7 @@ impl Node {
     /// The disk's contents once all pending writes complete.
     fn log(&self) -> Disk {
         let mut log = self.disk.clone();
-        self.writes.iter().for_each(|write| log.take(write));
+        self.writes.iter().for_each(|write| log.apply_write(write));
         log
     }
 
@@ -217,7 +218,7 @@ impl Node {
         let log = self.log();
         let last = log.entries.iter().rfind(|entry| entry.kind == EntryKind::Config);
         let members = last.map(|entry| Members::decode(entry.payload.clone()));
-        *self.raft.members() == members.and_then(Result::ok).unwrap_or_else(everyone)
+        *self.raft.members() == members.and_then(Result::ok).unwrap_or_else(all_members)
     }
 
     /// Whether the two states are identical.
@@ -235,8 +236,8 @@ impl Node {
     pub(crate) fn receive(&self, bounds: &Bounds, message: &Message) -> Effect {
         self.run(bounds, |turn| {
             match message.body {
-                Body::VoteRequest { .. } => turn.be_persuaded(message.term),
-                _ => turn.node.heard = turn.node.clock,
+                Body::VoteRequest { .. } => turn.prepare_to_vote(message.term),
+                _ => turn.node.last_contact = turn.node.clock,
             }
             turn.step(Input::Receive(message.clone()));
         })
@@ -244,7 +245,7 @@ impl Node {
 
     /// Applies a local event.
     #[must_use]
-    pub(crate) fn happen(&self, bounds: &Bounds, local: Local) -> Effect {
+    pub(crate) fn apply_local(&self, bounds: &Bounds, local: Local) -> Effect {
         self.run(bounds, |turn| match local {
             Local::Sync => turn.sync(),
             Local::Crash => turn.crash(),
@@ -256,7 +257,7 @@ impl Node {
                     turn.messages.clear();
                 }
             }
-            Local::Doubt => turn.expire(),
+            Local::LeaderTimeout => turn.expire(),
             Local::Propose => turn.step(Input::Propose {
                 ticket: Ticket(0),
                 kind: EntryKind::Command,
@@ -275,7 +276,7 @@ impl Node {
     fn run(&self, bounds: &Bounds, event: impl FnOnce(&mut Turn<'_>)) -> Effect {
         let led = self.raft.status().role == RoleName::Leader;
         let before = self.raft.status().commit;
-        let mut turn = Turn { bounds, node: self.clone(), messages: Vec::new(), broken: None };
+        let mut turn = Turn { bounds, node: self.clone(), messages: Vec::new(), violated: None };
         let done = catch_unwind(AssertUnwindSafe(|| {
             event(&mut turn);
             while turn.bounds.write_count_max < turn.node.writes.len() {
@@ -284,10 +285,10 @@ impl Node {
         }));
         if done.is_err() {
             let node = self.clone();
-            return Effect { node, messages: Vec::new(), broken: Some(Rule::Assertion) };
+            return Effect { node, messages: Vec::new(), violated: Some(Rule::Assertion) };
         }
         if !turn.node.follows_log() {
-            turn.broken = turn.broken.or(Some(Rule::MembersWhenAppended));
+            turn.violated = turn.violated.or(Some(Rule::MembersWhenAppended));
         }
         let status = turn.node.raft.status();
         if status.role != RoleName::Leader {
@@ -296,9 +297,9 @@ impl Node {
             && before < status.commit
             && turn.node.raft.term_at(status.commit) != Some(status.term)
         {
-            turn.broken = turn.broken.or(Some(Rule::CommitsOwnTerm));
+            turn.violated = turn.violated.or(Some(Rule::CommitsOwnTerm));
         }
-        Effect { node: turn.node, messages: turn.messages, broken: turn.broken }
+        Effect { node: turn.node, messages: turn.messages, violated: turn.violated }
     }
 }
 
@@ -307,7 +308,7 @@ struct Turn<'a> {
     bounds: &'a Bounds,
     node: Node,
     messages: Vec<Message>,
-    broken: Option<Rule>,
+    violated: Option<Rule>,
 }
 
 impl Turn<'_> {
@@ -316,7 +317,10 @@ impl Turn<'_> {
         self.node.raft.step(self.node.clock, input);
         self.finish();
         let campaigns = self.node.raft.status().role == RoleName::PreCandidate;
-        assert!(!campaigns || role == RoleName::PreCandidate, "no timer fires by itself");
+        assert!(
+            !campaigns || role == RoleName::PreCandidate,
+            "an election timer fired outside a timeout action"
+        );
     }
 
     /// Ends the turn, and applies committed entries immediately. Applying affects only the memory
@@ -333,22 +337,22 @@ impl Turn<'_> {
             }
             let Some(last) = out.committed.last() else { return };
             if !out.committed.iter().all(|entry| self.node.disk.entries.contains(entry)) {
-                self.broken = self.broken.or(Some(Rule::AppliedIsDurable));
+                self.violated = self.violated.or(Some(Rule::AppliedIsDurable));
             }
             self.node.raft.step(self.node.clock, Input::Applied { index: last.index });
         }
     }
 
     fn send(&mut self, message: Message) {
-        if !self.node.disk.backs(&message) {
-            self.broken = self.broken.or(Some(Rule::PromiseIsDurable));
+        if !self.node.disk.survives_crash(&message) {
+            self.violated = self.violated.or(Some(Rule::PromiseIsDurable));
         }
         self.messages.push(message);
     }
 
     fn sync(&mut self) {
-        let write = self.node.writes.pop_front().expect("a write is under way");
-        self.node.disk.take(&write);
+        let write = self.node.writes.pop_front().expect("a write is pending");
+        self.node.disk.apply_write(&write);
         self.step(Input::Durable { write: write.id });
     }
 
@@ -356,7 +360,7 @@ impl Turn<'_> {
         self.node.writes.clear();
         self.node.crash_count += 1;
         self.node.raft = start(self.bounds, &self.node.disk, self.node.clock);
-        self.node.heard = self.node.clock;
+        self.node.last_contact = self.node.clock;
     }
 
     /// Fires the next timer.
@@ -368,12 +372,13 @@ impl Turn<'_> {
     /// Advances time so that the server can grant a vote: a leader loses its quorum, and a
     /// follower's contact with its leader expires. Otherwise the server would ignore the vote
     /// request, which is equivalent to delaying it.
-    fn be_persuaded(&mut self, term: Term) {
+    fn prepare_to_vote(&mut self, term: Term) {
         let status = self.node.raft.status();
         match status.role {
             RoleName::Leader if status.term < term => self.lose_quorum(),
             RoleName::Follower if status.term < term => {
-                self.node.clock = self.node.clock.max(self.node.heard + DISLOYAL_AFTER);
+                self.node.clock =
+                    self.node.clock.max(self.node.last_contact + LEADER_CONTACT_TIMEOUT);
             }
             RoleName::Follower if status.leader.is_some() && status.vote.is_none() => self.expire(),
             _ => {}
@@ -383,7 +388,7 @@ impl Turn<'_> {
     fn lose_quorum(&mut self) {
         self.node.clock = self.node.clock + QUORUM_LOST_AFTER;
         self.finish();
-        self.node.heard = self.node.clock;
+        self.node.last_contact = self.node.clock;
     }
 
     /// Makes the server a candidate in `term`, from any role. Pre-votes are granted without a
@@ -407,18 +412,18 @@ impl Turn<'_> {
                 self.step(Input::Receive(Message { from: peer, to: ME, term: before, body }));
             }
         }
-        self.node.heard = self.node.clock;
+        self.node.last_contact = self.node.clock;
     }
 }
 
 impl Disk {
-    fn take(&mut self, write: &Write) {
+    fn apply_write(&mut self, write: &Write) {
         if let Some(first) = write.truncate_from {
             self.entries.retain(|entry| entry.index < first);
         }
         for entry in &write.entries {
             let next = self.last().index.next();
-            assert!(entry.index == next, "a write follows what is on disk");
+            assert!(entry.index == next, "a write must continue the log on disk");
             self.entries.push(entry.clone());
         }
         self.hard_state = write.hard_state;
@@ -434,7 +439,7 @@ impl Disk {
     }
 
     /// Whether what the message promises would survive a crash of its sender.
-    fn backs(&self, message: &Message) -> bool {
+    fn survives_crash(&self, message: &Message) -> bool {
         let HardState { term, vote, .. } = self.hard_state;
         let in_term = term == message.term;
         match &message.body {
@@ -454,7 +459,7 @@ impl Disk {
     }
 }
 
-fn everyone() -> Members {
+fn all_members() -> Members {
     Members::new([ME, RIGHT, LEFT]).expect("three distinct ids")
 }
 
@@ -467,14 +472,14 @@ fn start(bounds: &Bounds, disk: &Disk, clock: Instant) -> Raft {
         last,
         tail: disk.entries.clone(),
         attested: last.index,
-        ..Start::fresh(everyone())
+        ..Start::fresh(all_members())
     };
     Raft::new(config, start, SEED, clock)
-        .expect("a disk that only lost its end can be started from")
+        .expect("a disk that lost only pending writes is a valid start state")
 }
 
 /// Heartbeats are 100 ms apart, and three may be missed.
-const DISLOYAL_AFTER: Duration = Duration::from_millis(300);
+const LEADER_CONTACT_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The longest time for which a leader stays leader, or a follower waits, without receiving a
 /// message.

@@ -30,7 +30,7 @@ macro_rules! rules {
             /// One `always` property per rule, for the checker.
             pub(crate) fn properties() -> Vec<Property<Group>> {
                 vec![$(Property::always($name, |_: &Group, state: &State| {
-                    state.broken != Some(Self::$rule)
+                    state.violated != Some(Self::$rule)
                 }),)*]
             }
         }
@@ -48,7 +48,7 @@ rules! {
     LeaderCompleteness: "leader-completeness",
     /// No two servers commit different entries at one index.
     CommittedNeverChanges: "committed-never-changes",
-    /// A majority of disks holds what is committed.
+    /// Committed entries are durable on a majority.
     CommittedIsDurable: "committed-is-durable",
     /// The state that a message promises is durable on the sender before it is sent.
     PromiseIsDurable: "promise-is-durable",

@@ -39,7 +39,7 @@ pub struct Verdict {
     /// Whether every state within the bounds was explored.
     pub exhausted: bool,
     /// The first violated rule and its counterexample, with one step per line.
-    pub broken: Option<(Rule, Vec<String>)>,
+    pub violated: Option<(Rule, Vec<String>)>,
     /// The reachability properties that were never satisfied.
     pub missing: Vec<&'static str>,
 }
@@ -51,8 +51,8 @@ impl fmt::Display for Verdict {
         writeln!(f, "bounded: {}", self.bounds)?;
         writeln!(
             f,
-            "{how}: {} states, {} of them different, depth {}, {:.1} s; \
-             one server: {nodes} states, {messages} messages, {steps} steps",
+            "{how}: {} states, {} unique, depth {}, {:.1} s; one server: {nodes} states, \
+             {messages} messages, {steps} steps",
             self.state_count,
             self.unique_count,
             self.depth,
@@ -61,7 +61,7 @@ impl fmt::Display for Verdict {
         for name in &self.missing {
             writeln!(f, "never: {name}")?;
         }
-        if let Some((rule, steps)) = &self.broken {
+        if let Some((rule, steps)) = &self.violated {
             writeln!(f, "BROKEN: {}", rule.name())?;
             for (number, step) in (1..).zip(steps) {
                 writeln!(f, "  {number:2}. {step}")?;
@@ -71,18 +71,18 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// Explores every state within `bounds`, until a rule is violated or `patience` elapses.
+/// Explores every state within `bounds`, until a rule is violated or `time_limit` elapses.
 pub fn explore(
     bounds: Bounds,
     order: Order,
-    patience: Duration,
+    time_limit: Duration,
     progress: impl FnMut(String),
 ) -> Verdict {
     let checker = Group::new(bounds).checker().finish_when(HasDiscoveries::AnyFailures);
     let start = Instant::now();
     match order {
-        Order::Depth => watch(checker.spawn_dfs(), bounds, start, patience, progress),
-        Order::Breadth => watch(checker.spawn_bfs(), bounds, start, patience, progress),
+        Order::Depth => watch(checker.spawn_dfs(), bounds, start, time_limit, progress),
+        Order::Breadth => watch(checker.spawn_bfs(), bounds, start, time_limit, progress),
     }
 }
 
@@ -90,32 +90,32 @@ fn watch(
     mut checker: impl Checker<Group>,
     bounds: Bounds,
     start: Instant,
-    patience: Duration,
+    time_limit: Duration,
     mut progress: impl FnMut(String),
 ) -> Verdict {
     let handles = checker.handles();
-    let mut told = start;
+    let mut reported_at = start;
     let mut stopped = false;
     while !handles.iter().all(JoinHandle::is_finished) {
-        std::thread::sleep(LOOK_EVERY);
-        if patience < start.elapsed() {
+        std::thread::sleep(POLL_INTERVAL);
+        if time_limit < start.elapsed() {
             stopped = true;
             checker.model().stop(true);
         }
-        if PROGRESS_EVERY < told.elapsed() {
-            told = Instant::now();
-            progress(tell_progress(&checker, start));
+        if PROGRESS_INTERVAL < reported_at.elapsed() {
+            reported_at = Instant::now();
+            progress(format_progress(&checker, start));
         }
     }
     for handle in handles {
-        handle.join().expect("panics of production code are caught, and the model has none");
+        handle.join().expect("panics in production code are caught, and the model does not panic");
     }
     let elapsed = start.elapsed();
     // Enable transitions again, because reporting a counterexample replays its path.
     checker.model().stop(false);
     let mut found = checker.discoveries();
-    let broken = Rule::ALL.iter().find_map(|rule| Some((*rule, found.remove(rule.name())?)));
-    let exhausted = broken.is_none() && !stopped;
+    let violated = Rule::ALL.iter().find_map(|rule| Some((*rule, found.remove(rule.name())?)));
+    let exhausted = violated.is_none() && !stopped;
     let missing = SOMETIMES.into_iter().filter(|name| !found.contains_key(name)).collect();
     let group = checker.model();
     let format = |action: &Action| group.format_action(action);
@@ -127,23 +127,24 @@ fn watch(
         local_counts: group.counts(),
         elapsed,
         exhausted,
-        broken: broken.map(|(rule, path)| (rule, path.into_actions().iter().map(format).collect())),
+        violated: violated
+            .map(|(rule, path)| (rule, path.into_actions().iter().map(format).collect())),
         missing,
     }
 }
 
-fn tell_progress(checker: &impl Checker<Group>, start: Instant) -> String {
+fn format_progress(checker: &impl Checker<Group>, start: Instant) -> String {
     let elapsed = start.elapsed();
     let (states, unique) = (checker.state_count(), checker.unique_state_count());
     let rate = states as u128 * 1000 / elapsed.as_millis().max(1);
     let [nodes, messages, _] = checker.model().counts();
     format!(
-        "{:6} s  {states} states, {unique} different, {rate}/s, depth {}; \
-         one server: {nodes} states, {messages} messages",
+        "{:6} s  {states} states, {unique} unique, {rate}/s, depth {}; one server: {nodes} \
+         states, {messages} messages",
         elapsed.as_secs(),
         checker.max_depth()
     )
 }
 
-const LOOK_EVERY: Duration = Duration::from_millis(10);
-const PROGRESS_EVERY: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);

@@ -8,7 +8,7 @@ use std::hash::{Hash, Hasher};
 use kvraft_base::mix;
 
 use crate::{
-    node::Tag,
+    node::EntryTag,
     rules::Rule,
     table::{Digest, MessageId, NodeId},
 };
@@ -35,7 +35,7 @@ pub struct State {
     /// Crashes so far.
     pub crash_count: u8,
     /// A rule that the last step violated. Such a state has no successors.
-    pub broken: Option<Rule>,
+    pub violated: Option<Rule>,
 }
 
 /// One position in the ring.
@@ -58,7 +58,7 @@ pub struct Server {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Committed {
     /// The entry.
-    pub tag: Tag,
+    pub tag: EntryTag,
     /// The term of the leader that committed it.
     pub term: u64,
 }
@@ -75,7 +75,7 @@ impl Hash for State {
             least = least.min(self.arranged(|at| (reflected(at), mirrored[reflected(at)])));
         }
         least.hash(state);
-        (self.term_seen, self.proposal_count, self.change_count, self.crash_count, self.broken)
+        (self.term_seen, self.proposal_count, self.change_count, self.crash_count, self.violated)
             .hash(state);
         self.committed.hash(state);
     }

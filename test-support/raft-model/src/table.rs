@@ -17,7 +17,7 @@ use kvraft_raft::{AppendOutcome, Body, Message, RoleName};
 use crate::{
     bounds::Bounds,
     names::{self, AS_IS, MIRRORED, TO_LEFT, TO_RIGHT},
-    node::{Effect, Local, Look, ME, Node, RIGHT},
+    node::{Effect, Local, ME, Node, RIGHT, View},
     rules::Rule,
     tree::Tree,
 };
@@ -54,7 +54,7 @@ pub(crate) struct NodeRecord {
     /// The production `Raft` and its disk.
     node: Node,
     /// The view that the rules use.
-    pub look: Look,
+    pub view: View,
     /// The digest of the normal form.
     pub digest: Digest,
 }
@@ -78,7 +78,7 @@ pub(crate) struct Outcome {
     /// The sent votes, as term and candidate, in the voter's names.
     pub votes: Vec<(u64, u64)>,
     /// A rule that the server violated.
-    pub broken: Option<Rule>,
+    pub violated: Option<Rule>,
 }
 
 /// All discovered server states, messages and transitions.
@@ -126,14 +126,14 @@ impl Table {
                 let refused = is_refused(message, &effect);
                 (effect, refused)
             }
-            Event::Local(local) => (record.node.happen(&self.bounds, local), false),
+            Event::Local(local) => (record.node.apply_local(&self.bounds, local), false),
         };
         drop(tables);
         let mut tables = self.tables.write().expect("no step panics while it holds the lock");
-        let outcome = if refused && effect.broken.is_none() {
-            Outcome { node: id, sent: Vec::new(), votes: Vec::new(), broken: None }
+        let outcome = if refused && effect.violated.is_none() {
+            Outcome { node: id, sent: Vec::new(), votes: Vec::new(), violated: None }
         } else {
-            tables.learn(id, &record, effect)
+            tables.record_outcome(id, &record, effect)
         };
         let outcome = Arc::new(outcome);
         tables.outcomes.insert((id, event), Arc::clone(&outcome));
@@ -160,11 +160,11 @@ impl Tables {
         [self.nodes.len(), self.messages.len(), self.outcomes.len()]
     }
 
-    fn learn(&mut self, before: NodeId, record: &NodeRecord, effect: Effect) -> Outcome {
-        let Effect { node, messages, broken } = effect;
+    fn record_outcome(&mut self, before: NodeId, record: &NodeRecord, effect: Effect) -> Outcome {
+        let Effect { node, messages, violated } = effect;
         let votes = messages.iter().filter_map(vote_of).collect();
         let mut sent: Vec<(bool, MessageId)> = Vec::new();
-        for message in messages.into_iter().filter(matters) {
+        for message in messages.into_iter().filter(must_be_delivered) {
             let right = message.to == RIGHT;
             let renaming = if right { &TO_RIGHT } else { &TO_LEFT };
             sent.push((right, self.message_id(names::message(message, renaming))));
@@ -173,7 +173,7 @@ impl Tables {
         sent.dedup();
         let same = node.is_same(&record.node);
         let node = if same { before } else { self.node_id(node) };
-        Outcome { node, sent, votes, broken }
+        Outcome { node, sent, votes, violated }
     }
 
     fn node_id(&mut self, node: Node) -> NodeId {
@@ -185,9 +185,10 @@ impl Tables {
         }
         let mirrored = tree.normal(&MIRRORED, names::payload);
         let digest = Digest { as_is: key.0, mirrored: digest(1, &mirrored) };
-        let id = NodeId(u32::try_from(self.nodes.len()).expect("memory ends before 2^32 states"));
-        let look = node.look();
-        self.nodes.push(Arc::new(NodeRecord { node, look, digest }));
+        let id =
+            NodeId(u32::try_from(self.nodes.len()).expect("fewer than 2^32 states fit in memory"));
+        let view = node.view();
+        self.nodes.push(Arc::new(NodeRecord { node, view, digest }));
         self.node_ids.insert(key, id);
         id
     }
@@ -199,7 +200,7 @@ impl Tables {
         let mirrored = names::message(message.clone(), &MIRRORED);
         let digest = Digest { as_is: digest(3, &message), mirrored: digest(3, &mirrored) };
         let count = u32::try_from(self.messages.len());
-        let id = MessageId(count.expect("memory ends before 2^32 messages"));
+        let id = MessageId(count.expect("fewer than 2^32 messages fit in memory"));
         self.messages.push(MessageRecord { message: message.clone(), digest });
         self.message_ids.insert(message, id);
         id
@@ -208,17 +209,17 @@ impl Tables {
 
 impl NodeId {
     fn index(self) -> usize {
-        usize::try_from(self.0).expect("an index fits")
+        usize::try_from(self.0).expect("a u32 fits in a usize")
     }
 }
 
 impl MessageId {
     fn index(self) -> usize {
-        usize::try_from(self.0).expect("an index fits")
+        usize::try_from(self.0).expect("a u32 fits in a usize")
     }
 }
 
-impl Look {
+impl View {
     /// Whether a server in this state will always ignore the message, or react only in ways that
     /// other steps of the model cover. `may_crash` is whether it can still crash.
     ///
@@ -231,7 +232,7 @@ impl Look {
     /// - After voting for another candidate, the server rejects every vote request, unless a crash
     ///   erases the vote. Whether a crash can do so is for the model to check.
     #[must_use]
-    pub(crate) fn is_deaf_to(&self, message: &Message, may_crash: bool) -> bool {
+    pub(crate) fn ignores(&self, message: &Message, may_crash: bool) -> bool {
         let term = message.term.0;
         let floor = if may_crash { self.disk_term } else { self.term };
         match &message.body {
@@ -265,7 +266,7 @@ impl Look {
 
 /// Whether the model must deliver this message. It grants pre-votes itself. Rejections and
 /// `TimeoutNow` change only timers and terms, which other steps can change at any time.
-fn matters(message: &Message) -> bool {
+fn must_be_delivered(message: &Message) -> bool {
     !matches!(
         message.body,
         Body::PreVoteRequest { .. }
@@ -279,7 +280,7 @@ fn matters(message: &Message) -> bool {
 /// reject more.
 fn is_refused(message: &Message, effect: &Effect) -> bool {
     matches!(message.body, Body::VoteRequest { .. })
-        && effect.node.look().vote != Some(message.from)
+        && effect.node.view().vote != Some(message.from)
 }
 
 fn vote_of(message: &Message) -> Option<(u64, u64)> {

@@ -77,7 +77,7 @@ impl Tree {
     fn number(&self) -> u64 {
         match self {
             Self::Tuple(_, values) if values.len() == 1 => values[0].number(),
-            Self::Atom(text) => text.parse().expect("a newtype of a number prints one"),
+            Self::Atom(text) => text.parse().expect("a numeric newtype prints a number"),
             other => panic!("not a number: {other:?}"),
         }
     }
@@ -93,7 +93,7 @@ impl Tree {
             Self::Tuple(name, _) if name == "Instant" => out.push('~'),
             Self::Tuple(name, _) if name == "MemberId" => {
                 let name = usize::try_from(self.number()).unwrap_or(usize::MAX);
-                let renamed = context.renaming.get(name).expect("names of servers are small");
+                let renamed = context.renaming.get(name).expect("server ids are small");
                 write!(out, "#{renamed}").expect("writing to a string succeeds");
             }
             Self::Tuple(name, _) if name == "WriteId" => {
@@ -196,7 +196,8 @@ fn unquoted(text: &str) -> Vec<u8> {
     let mut rest = inner.expect("bytes print as a byte string").bytes();
     let mut bytes = Vec::new();
     while let Some(byte) = rest.next() {
-        let escaped = (byte == b'\\').then(|| rest.next().expect("an escape goes on"));
+        let escaped =
+            (byte == b'\\').then(|| rest.next().expect("a character follows a backslash"));
         bytes.push(match escaped {
             None => byte,
             Some(b'n') => b'\n',
@@ -205,8 +206,8 @@ fn unquoted(text: &str) -> Vec<u8> {
             Some(b'0') => 0,
             Some(b'x') => {
                 let digits = [rest.next(), rest.next()].map(|digit| digit.expect("two digits"));
-                let digits = str::from_utf8(&digits).expect("digits are text");
-                u8::from_str_radix(digits, 16).expect("digits of a byte")
+                let digits = str::from_utf8(&digits).expect("hex digits are UTF-8");
+                u8::from_str_radix(digits, 16).expect("valid hex digits")
             }
             Some(other) => other,
         });
@@ -273,7 +274,7 @@ impl Parser<'_> {
             escaped = c == '\\' && !escaped;
             ends
         });
-        let end = end.expect("a string ends") + 2;
+        let end = end.expect("a string has a closing quote") + 2;
         let (text, rest) = self.rest.split_at(end);
         self.rest = rest;
         text.to_owned()
@@ -322,9 +323,8 @@ mod tests {
         Tree::parse(text).normal(renaming, |bytes, _| bytes.to_vec())
     }
 
-    /// Times, random state and absolute write ids are removed, and everything else is kept.
     #[test]
-    fn what_is_abstracted_is_gone_and_nothing_else() {
+    fn normal_form_drops_only_times_random_state_and_absolute_write_ids() {
         let text = "Core { prng: Prng { state: [1, 2] }, now: Instant(7), wait: 1.5s, \
                     term: Term(3), done: WriteId(4), needs: [WriteId(3), WriteId(6)], \
                     payload: b\"a\\\"}\", none: None }";
@@ -333,9 +333,8 @@ mod tests {
         assert_eq!(normal(text, &AS_IS), expected);
     }
 
-    /// Payloads are decoded to bytes before they are renamed.
     #[test]
-    fn bytes_are_read_back() {
+    fn byte_string_literals_round_trip() {
         let bytes: Vec<u8> = (0..=255).collect();
         let printed = format!("{:?}", bytes::Bytes::from(bytes.clone()));
         assert_eq!(unquoted(&printed), bytes);

@@ -22,9 +22,8 @@ pub(crate) fn changes(text: &str) -> Vec<Change> {
     text.split_whitespace().map(change).collect()
 }
 
-/// A member's name is kept while it is a member or an outgoing voter.
 #[test]
-fn infos_follow_their_members() {
+fn info_is_kept_until_a_member_has_left_both_halves() {
     let before = Members::new([1, 2, 3].map(MemberId)).unwrap();
     let named = change(&before, &changes("u1 u2 u3"), |_| true).unwrap();
     let joint = change(&named, &changes("v4 r3 u1"), |_| true).unwrap();

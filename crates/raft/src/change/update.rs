@@ -114,9 +114,8 @@ mod tests {
         change(members, &[Change::Update { id: ID, info: update }], |_| true).unwrap()
     }
 
-    /// Setting one field does not restore stale values of the others.
     #[test]
-    fn what_is_not_set_stays() {
+    fn update_keeps_fields_that_are_not_set() {
         let info = MemberInfo {
             name: "b".into(),
             peer_addresses: list("old:1"),

@@ -13,7 +13,7 @@ fn members(ids: &[u64]) -> Members {
 
 /// Ids are never reused, so entries for former members would accumulate without bound.
 #[test]
-fn closed_connections_of_strangers_are_forgotten() {
+fn closed_connections_of_non_members_are_forgotten() {
     let now = Instant::ZERO + Duration::from_secs(1);
     let mut start = Start::fresh(members(&[1, 2, 3]));
     start.hard_state.term = Term(1);
@@ -31,7 +31,7 @@ fn closed_connections_of_strangers_are_forgotten() {
 
 /// A read index below the follower's commit index at the time of the request is invalid.
 #[test]
-fn a_read_is_not_served_before_what_was_committed_when_it_came() {
+fn read_index_below_the_known_commit_is_ignored() {
     let now = Instant::ZERO + Duration::from_secs(1);
     let position = Position { term: Term(1), index: Index(5) };
     let mut start = Start::fresh(members(&[1, 2, 3]));
@@ -44,10 +44,10 @@ fn a_read_is_not_served_before_what_was_committed_when_it_came() {
         raft.finish(now, &mut out);
         out
     };
-    let hear = |raft: &mut Raft, body: Body| {
+    let receive = |raft: &mut Raft, body: Body| {
         turn(raft, Input::Receive(Message { from: MemberId(2), to: ME, term: Term(2), body }))
     };
-    hear(&mut raft, Body::Heartbeat { round: 1, commit: Index::ZERO });
+    receive(&mut raft, Body::Heartbeat { round: 1, commit: Index::ZERO });
     let out = turn(&mut raft, Input::Read { ticket: Ticket(1) });
     let context = out.messages.iter().find_map(|message| match message.body {
         Body::ReadRequest { context } => Some(context),
@@ -55,12 +55,12 @@ fn a_read_is_not_served_before_what_was_committed_when_it_came() {
     });
     let context = context.unwrap();
     // This responds to an earlier process run, when less was committed.
-    let out = hear(&mut raft, Body::ReadAnswer { context: context + 1, index: Some(Index(4)) });
+    let out = receive(&mut raft, Body::ReadAnswer { context: context + 1, index: Some(Index(4)) });
     assert!(out.reads.is_empty() && out.events.is_empty(), "{:?}", out.events);
-    let out = hear(&mut raft, Body::ReadAnswer { context, index: Some(Index(4)) });
+    let out = receive(&mut raft, Body::ReadAnswer { context, index: Some(Index(4)) });
     let reason = IgnoreReason::ContradictsCommit;
     let refused = Event::Ignored { from: MemberId(2), message: "ReadAnswer", reason };
     assert!(out.reads.is_empty() && out.events.contains(&refused), "{:?}", out.events);
-    let out = hear(&mut raft, Body::ReadAnswer { context, index: Some(Index(5)) });
+    let out = receive(&mut raft, Body::ReadAnswer { context, index: Some(Index(5)) });
     assert_eq!(out.reads, [(Ticket(1), Ok(Index(5)))]);
 }

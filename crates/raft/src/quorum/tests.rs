@@ -23,7 +23,7 @@ fn members(text: &str) -> Members {
 #[test]
 fn commit_needs_a_majority_of_each_half() {
     let table: &[(&str, &[u64], u64)] = &[
-        // One half.
+        // Not joint.
         ("1", &[7], 7),
         ("1 2", &[7, 3], 3),
         ("1 2 3", &[7, 3, 5], 5),
@@ -34,7 +34,7 @@ fn commit_needs_a_majority_of_each_half() {
         ("1 2 3 4 5 6 7", &[1, 2, 3, 4, 5, 6, 7], 4),
         // A non-voter does not count, whatever its match index.
         ("2 3 4", &[99, 1, 2, 3], 2),
-        // Both halves: the lesser of the two.
+        // Joint: the lower index of the two halves.
         ("1 & 1", &[7], 7),
         ("1 & 2", &[7, 3], 3),
         ("1 2 3 & 1 2 3", &[7, 3, 5], 5),
@@ -52,7 +52,7 @@ fn commit_needs_a_majority_of_each_half() {
     }
 }
 
-/// Elections: `+` for, `-` against, `?` no answer yet, of servers 1, 2, 3, …
+/// Each row lists the votes (`+` granted, `-` rejected, `?` pending) of servers 1, 2, 3, …
 #[test]
 fn elections_are_won_in_both_halves_and_lost_in_either() {
     let table = [
@@ -81,13 +81,13 @@ fn elections_are_won_in_both_halves_and_lost_in_either() {
         ("1 & 2", "+?", Tally::Open),
         ("1 & 2", "?-", Tally::Lost),
     ];
-    for (text, answers, expected) in table {
-        let answer = |id: MemberId| match answers.as_bytes()[usize::try_from(id.0).unwrap() - 1] {
+    for (text, votes, expected) in table {
+        let answer = |id: MemberId| match votes.as_bytes()[usize::try_from(id.0).unwrap() - 1] {
             b'+' => Some(true),
             b'-' => Some(false),
             _ => None,
         };
-        assert_eq!(tally(&members(text), answer), expected, "{text} with {answers}");
+        assert_eq!(tally(&members(text), answer), expected, "{text} with {votes}");
     }
 }
 
@@ -98,7 +98,7 @@ fn half(bits: u32) -> String {
 /// Compares `reached` and `tally` with the definition of a quorum, for every pair of halves of five
 /// servers and every subset of them.
 #[test]
-fn every_small_configuration_keeps_to_the_definition() {
+fn small_configurations_match_the_quorum_definition() {
     for incoming in 1u32..32 {
         for outgoing in 0u32..32 {
             let members = members(&format!("{}&{}", half(incoming), half(outgoing)));

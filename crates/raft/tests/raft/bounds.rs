@@ -9,7 +9,7 @@ use crate::world::World;
 const READS_MAX: u64 = 65_536;
 
 #[test]
-fn reads_that_wait_are_bounded_at_leader_and_follower() {
+fn pending_reads_are_bounded_at_leader_and_follower() {
     let mut world = World::new(3, 1, |_| {});
     for id in world.ids() {
         world.start(id, 0).unwrap();

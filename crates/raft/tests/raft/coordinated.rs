@@ -4,15 +4,15 @@
 
 use kvraft_base::{MemberId, Prng};
 use kvraft_coord::{
-    Coordinator, Hello, Input as News, LinkId, LogEnd, Output as Says, Report, Settings,
-    ToCoordinator, ToServer,
+    Coordinator, Hello, Input as CoordInput, LinkId, LogEnd, Output as CoordOutput, Report,
+    Settings, ToCoordinator, ToServer,
 };
 use kvraft_raft::{Input, RoleName};
 use proptest::prelude::*;
 use std::time::Duration;
 
 use crate::{
-    random::{Climate, heal, step},
+    random::{RunConfig, heal, step},
     world::World,
 };
 
@@ -20,20 +20,20 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
     /// Loss, delay, partitions, restarts and false hints of the coordinator never violate Raft's
-    /// invariants, with or without leases.
+    /// invariants, with or without read leases.
     #[test]
-    fn no_coordinator_breaks_raft(
+    fn coordinator_faults_violate_no_invariant(
         servers in 1u64..=5,
         seed in any::<u64>(),
         steps in 100u64..1500,
         lease in any::<bool>(),
         lies in any::<bool>(),
     ) {
-        let climate = Climate::rough(servers, seed, steps, lease);
+        let params = RunConfig::with_many_faults(servers, seed, steps, lease);
         let mut harness = Harness::new(servers, seed);
-        let mut world = climate.play_with(|world, prng| {
-            step(world, &climate, prng);
-            harness.take_part(world, lies);
+        let mut world = params.play_with(|world, prng| {
+            step(world, &params, prng);
+            harness.advance(world, lies);
         });
         heal(&mut world);
     }
@@ -69,14 +69,14 @@ impl Harness {
     }
 
     /// Runs one step. With `lies`, the coordinator also sends false hints to random servers.
-    fn take_part(&mut self, world: &mut World, lies: bool) {
+    fn advance(&mut self, world: &mut World, lies: bool) {
         match self.prng.below(100) {
             0 => self.is_cut_off = true,
             1..5 => self.is_cut_off = false,
             5 => self.coordinator = Self::fresh(self.servers),
             6..10 => {
                 let id = *self.prng.pick(&world.ids()).unwrap();
-                self.hear(world, News::Closed(LinkId(id.0)));
+                self.step_coordinator(world, CoordInput::Closed(LinkId(id.0)));
             }
             _ => {}
         }
@@ -85,13 +85,16 @@ impl Harness {
         }
         while let Some((link, report)) = self.reports.pop() {
             if !self.prng.chance(1, 10) {
-                self.hear(world, News::Message(link, ToCoordinator::Report(report)));
+                self.step_coordinator(
+                    world,
+                    CoordInput::Message(link, ToCoordinator::Report(report)),
+                );
             }
             if self.prng.chance(1, 3) {
                 break;
             }
         }
-        self.hear(world, News::Tick);
+        self.step_coordinator(world, CoordInput::Tick);
         if lies && self.prng.chance(1, 2) {
             self.hints.push(*self.prng.pick(&world.ids()).unwrap());
         }
@@ -109,7 +112,7 @@ impl Harness {
         if self.prng.chance(1, 10) {
             let (member, cluster) = (Some(id.0), Some(1));
             let hello = Hello { member, cluster, ..Hello::default() };
-            self.hear(world, News::Message(link, ToCoordinator::Join(hello)));
+            self.step_coordinator(world, CoordInput::Message(link, ToCoordinator::Join(hello)));
         }
         let last = LogEnd { term: status.last.term.0, index: status.last.index.0 };
         let leads = status.role == RoleName::Leader;
@@ -118,11 +121,11 @@ impl Harness {
         self.reports.push((link, Report { term: status.term.0, leads, leader, last, voters }));
     }
 
-    fn hear(&mut self, world: &World, news: News) {
+    fn step_coordinator(&mut self, world: &World, input: CoordInput) {
         let mut out = Vec::new();
-        self.coordinator.step(world.now, news, &mut out);
-        for says in out {
-            if let Says::Server(link, ToServer::LeaderLost { .. }) = says
+        self.coordinator.step(world.now, input, &mut out);
+        for output in out {
+            if let CoordOutput::Server(link, ToServer::LeaderLost { .. }) = output
                 && !self.is_cut_off
             {
                 self.hints.push(MemberId(link.0));

@@ -12,7 +12,7 @@ pub(crate) struct Disk {
     /// Applied position of the table.
     pub(crate) table: Position,
     /// Whether the journal records the configuration in effect at `released`.
-    pub(crate) names_members: bool,
+    pub(crate) records_members: bool,
 }
 
 impl Disk {
@@ -31,10 +31,13 @@ impl Disk {
             self.entries.retain(|entry| entry.index < first);
         }
         for entry in &write.entries {
-            assert_eq!(entry.index, self.last().index.next(), "writes follow the journal");
+            assert_eq!(entry.index, self.last().index.next(), "a write must continue the journal");
             self.entries.push(entry.clone());
         }
-        assert!(self.hard_state.term <= write.hard_state.term, "the written term never goes back");
+        assert!(
+            self.hard_state.term <= write.hard_state.term,
+            "the persisted term must not decrease"
+        );
         if self.hard_state.term == write.hard_state.term && self.hard_state.vote.is_some() {
             assert_eq!(self.hard_state.vote, write.hard_state.vote, "one vote per term");
         }

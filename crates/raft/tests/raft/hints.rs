@@ -9,7 +9,7 @@ use kvraft_raft::{Input, LeaseReads, RoleName};
 use crate::world::{LEADER, World};
 
 /// Starts three servers, with the first as leader.
-fn led(seed: u64, lease: bool) -> World {
+fn cluster_with_leader(seed: u64, lease: bool) -> World {
     let mut world = World::new(3, seed, |config| {
         let leases = LeaseReads { drift_ppm_max: 10_000, margin: Duration::ZERO };
         config.lease = lease.then_some(leases);
@@ -24,26 +24,29 @@ fn term(world: &mut World) -> u64 {
 
 /// With false hints to every server each millisecond, the leader stays and no pre-vote starts.
 #[test]
-fn lies_move_nobody_who_hears_the_leader() {
+fn false_hints_do_not_disturb_a_live_leader() {
     for (seed, lease) in [(1, false), (2, true), (3, false), (4, true)] {
-        let mut world = led(seed, lease);
+        let mut world = cluster_with_leader(seed, lease);
         let before = term(&mut world);
         for _ in 0..10_000 {
             world.run_for(1);
             for id in world.ids() {
                 world.turn(id, vec![Input::LeaderSuspected]);
                 let role = world.node(id).status().unwrap().role;
-                assert!(id == LEADER || role == RoleName::Follower, "whoever hears it stays");
+                assert!(
+                    id == LEADER || role == RoleName::Follower,
+                    "a false hint started a pre-vote"
+                );
             }
         }
         assert_eq!((world.leader(), term(&mut world)), (Some(LEADER), before));
     }
 }
 
-/// Partitions the leader and returns the time until another server leads. The server `told`, if
+/// Partitions the leader and returns the time until another server leads. The server `hinted`, if
 /// any, receives a hint every 50 ms.
-fn silent_for(seed: u64, told: Option<MemberId>) -> Duration {
-    let mut world = led(seed, false);
+fn failover_time(seed: u64, hinted: Option<MemberId>) -> Duration {
+    let mut world = cluster_with_leader(seed, false);
     let others: Vec<MemberId> = world.ids().into_iter().filter(|id| *id != LEADER).collect();
     for id in &others {
         world.blocked.extend([(LEADER, *id), (*id, LEADER)]);
@@ -53,9 +56,9 @@ fn silent_for(seed: u64, told: Option<MemberId>) -> Duration {
     while others.iter().all(|id| world.leader() != Some(*id)) {
         world.run_for(1);
         assert!(world.now.since(began) < Duration::from_secs(30), "no new leader was elected");
-        if let Some(told) = told.filter(|_| next_hint <= world.now) {
+        if let Some(hinted) = hinted.filter(|_| next_hint <= world.now) {
             next_hint = world.now + Duration::from_millis(50);
-            world.turn(told, vec![Input::LeaderSuspected]);
+            world.turn(hinted, vec![Input::LeaderSuspected]);
         }
     }
     world.now.since(began)
@@ -64,11 +67,11 @@ fn silent_for(seed: u64, told: Option<MemberId>) -> Duration {
 /// With hints about a silent leader, a server takes over within half an election timeout. Without
 /// them, it takes more than a full one.
 #[test]
-fn the_truth_makes_an_election_sooner() {
+fn true_hints_speed_up_the_election() {
     for seed in 1..=20 {
-        let alone = silent_for(seed, None);
-        let told = silent_for(seed, Some(MemberId(2)));
+        let alone = failover_time(seed, None);
+        let hinted = failover_time(seed, Some(MemberId(2)));
         assert!(Duration::from_millis(900) <= alone, "{alone:?}");
-        assert!(told < Duration::from_millis(600), "{told:?}");
+        assert!(hinted < Duration::from_millis(600), "{hinted:?}");
     }
 }

@@ -15,9 +15,8 @@ use proptest::prelude::*;
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
-    /// Decoding garbage gives an error or a message, never a panic.
     #[test]
-    fn garbage_decodes_to_an_error(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn decoding_garbage_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         let bytes = Bytes::from(bytes);
         drop(Message::decode(&mut Reader::new(bytes.clone())));
         drop(kvraft_raft::Change::decode(&mut Reader::new(bytes)));
@@ -25,7 +24,7 @@ proptest! {
 
     /// A corrupt message is either rejected or decodes to another message that round-trips.
     #[test]
-    fn damaged_messages_are_refused_or_read(seed in any::<u64>()) {
+    fn corrupt_messages_are_rejected_or_round_trip(seed in any::<u64>()) {
         let mut writer = Writer::new();
         forge(&mut Prng::new(seed), Term(3), Index(5)).encode(&mut writer);
         read_mutated(&[writer.finish()], 20, |bytes| {
@@ -38,9 +37,8 @@ proptest! {
         });
     }
 
-    /// A server that receives forged messages keeps all its local invariants.
     #[test]
-    fn lies_break_no_invariant(seed in any::<u64>()) {
+    fn forged_messages_violate_no_local_invariant(seed in any::<u64>()) {
         let mut prng = Prng::new(seed);
         let mut server = Server::new(seed);
         for _ in 0..300 {

@@ -16,11 +16,11 @@ use crate::scripts::{Args, Result, make_entries};
 
 /// The message that the arguments describe.
 pub(crate) fn message(args: &Args<'_>) -> Result<Message> {
-    let kind = *args.plain().get(2).ok_or("which message?")?;
+    let kind = *args.positional().get(2).ok_or("missing message kind")?;
     Ok(Message {
         from: args.id(0)?,
         to: args.id(1)?,
-        term: Term(args.number("term")?.ok_or("which term?")?),
+        term: Term(args.number("term")?.ok_or("missing term")?),
         body: body(kind, args)?,
     })
 }
@@ -65,7 +65,7 @@ fn body(kind: &str, args: &Args<'_>) -> Result<Body> {
         }
         "timeout" => Body::TimeoutNow,
         "voted" => Body::VoteAnswer { granted },
-        other => return Err(format!("there is no message {other}").into()),
+        other => return Err(format!("unknown message kind {other}").into()),
     })
 }
 
@@ -74,6 +74,6 @@ fn position(args: &Args<'_>, name: &str) -> Result<Position> {
     match args.terms(name)?[..] {
         [] => Ok(Position::ZERO),
         [term, index] => Ok(Position::new(Term(term), Index(index))),
-        _ => Err(format!("{name} is a term and an index").into()),
+        _ => Err(format!("{name} must be a term and an index").into()),
     }
 }

@@ -34,7 +34,7 @@ enum Step {
     Sync(u8, u8),
     Apply(u8, u8),
     /// The server checkpoints its table, and keeps this many applied entries in its journal.
-    Settle(u8, u8),
+    Checkpoint(u8, u8),
     Crash(u8),
     Start(u8, u8),
     Cut(u8),
@@ -64,14 +64,14 @@ fn step() -> impl Strategy<Value = Step> {
         2 => id().prop_map(Step::Read),
         10 => (id(), 1u8..4).prop_map(|(id, count)| Step::Sync(id, count)),
         5 => (id(), 1u8..4).prop_map(|(id, count)| Step::Apply(id, count)),
-        5 => (id(), 0u8..3).prop_map(|(id, kept)| Step::Settle(id, kept)),
+        5 => (id(), 0u8..3).prop_map(|(id, kept)| Step::Checkpoint(id, kept)),
         1 => id().prop_map(Step::Crash),
         3 => (id(), 0u8..3).prop_map(|(id, extra)| Step::Start(id, extra)),
         2 => id().prop_map(Step::Cut),
         2 => id().prop_map(Step::Heal),
         1 => (id(), id()).prop_map(|(id, peer)| Step::Close(id, peer)),
         1 => (id(), id()).prop_map(|(id, peer)| Step::Open(id, peer)),
-        3 => (id(), id(), 0u8..8).prop_map(|(id, whom, wish)| Step::Change(id, whom, wish)),
+        3 => (id(), id(), 0u8..8).prop_map(|(id, target, kind)| Step::Change(id, target, kind)),
         2 => (id(), id()).prop_map(|(id, to)| Step::Transfer(id, to)),
         5 => prop::bool::weighted(0.8).prop_map(Step::Ship),
         5 => id().prop_map(Step::Installed),
@@ -80,11 +80,11 @@ fn step() -> impl Strategy<Value = Step> {
 
 /// The initial setup of a run.
 #[derive(Clone, Debug)]
-struct Shape {
+struct Setup {
     servers: u64,
     /// Servers that may become members.
     spares: u64,
-    /// Whether lease reads are enabled.
+    /// Whether the read lease is enabled.
     lease: bool,
     /// Whether disks and state machines wait for explicit steps instead of responding immediately.
     slow: bool,
@@ -92,8 +92,8 @@ struct Shape {
     small: bool,
 }
 
-fn shape() -> impl Strategy<Value = Shape> {
-    let shape = |(servers, spares, lease, slow, small)| Shape {
+fn setup() -> impl Strategy<Value = Setup> {
+    let setup = |(servers, spares, lease, slow, small)| Setup {
         servers,
         spares: if servers < 5 { spares } else { 0 },
         lease,
@@ -101,13 +101,13 @@ fn shape() -> impl Strategy<Value = Shape> {
         small,
     };
     let spares = prop_oneof![Just(0u64), Just(1), Just(2)];
-    (1u64..=5, spares, any::<bool>(), any::<bool>(), any::<bool>()).prop_map(shape)
+    (1u64..=5, spares, any::<bool>(), any::<bool>(), any::<bool>()).prop_map(setup)
 }
 
 /// No interleaving violates an invariant, every group heals, and the runs together cover all
 /// expected events.
 #[test]
-fn no_interleaving_breaks_a_rule() {
+fn no_interleaving_violates_an_invariant() {
     let config = ProptestConfig {
         cases: 1000,
         failure_persistence: None,
@@ -117,9 +117,9 @@ fn no_interleaving_breaks_a_rule() {
     let rng = TestRng::deterministic_rng(RngAlgorithm::ChaCha);
     let mut runner = TestRunner::new_with_rng(config, rng);
     let seen = std::cell::RefCell::new(BTreeSet::new());
-    let steps = (shape(), proptest::collection::vec(step(), 1..400));
-    let run = |(shape, steps): (Shape, Vec<Step>)| {
-        seen.borrow_mut().extend(run(&shape, &steps));
+    let steps = (setup(), proptest::collection::vec(step(), 1..400));
+    let run = |(setup, steps): (Setup, Vec<Step>)| {
+        seen.borrow_mut().extend(run(&setup, &steps));
         Ok(())
     };
     if let Err(error) = runner.run(&steps, run) {
@@ -131,12 +131,12 @@ fn no_interleaving_breaks_a_rule() {
         SnapshotInstalled SnapshotNeeded TransferDone TransferFailed applied fetch read";
     let missed: Vec<&str> =
         wanted.split_whitespace().filter(|name| !seen.contains(*name)).collect();
-    assert!(missed.is_empty(), "no interleaving has come to: {}", missed.join(", "));
+    assert!(missed.is_empty(), "events that no run produced: {}", missed.join(", "));
 }
 
 /// Executes the steps and returns the names of the events that occurred.
-fn run(shape: &Shape, steps: &[Step]) -> BTreeSet<String> {
-    let Shape { small, lease, .. } = *shape;
+fn run(setup: &Setup, steps: &[Step]) -> BTreeSet<String> {
+    let Setup { small, lease, .. } = *setup;
     let configure = move |config: &mut Config| {
         let leases = LeaseReads { drift_ppm_max: 1000, margin: Duration::ZERO };
         config.lease = lease.then_some(leases);
@@ -148,17 +148,17 @@ fn run(shape: &Shape, steps: &[Step]) -> BTreeSet<String> {
             config.apply_bytes_max = 60;
         }
     };
-    let mut world = World::with_spares(shape.servers, shape.spares, 1, configure);
+    let mut world = World::with_spares(setup.servers, setup.spares, 1, configure);
     let mut reference = Reference::default();
     let mut seen = BTreeSet::new();
     for id in world.ids() {
-        world.node(id).manual_disk = shape.slow;
-        world.node(id).manual_machine = shape.slow;
+        world.node(id).manual_disk = setup.slow;
+        world.node(id).manual_machine = setup.slow;
         world.start(id, 0).unwrap();
     }
     reference.check(&world);
     for (number, step) in steps.iter().enumerate() {
-        take(&mut world, number as u64, step);
+        execute(&mut world, number as u64, step);
         reference.check(&world);
         let name = |line: &String| line.split_whitespace().nth(1).unwrap_or_default().to_owned();
         seen.extend(world.trace.drain(..).map(|line| name(&line)));
@@ -166,21 +166,21 @@ fn run(shape: &Shape, steps: &[Step]) -> BTreeSet<String> {
     heal(&mut world);
     reference.check(&world);
     for id in world.ids() {
-        let status = world.node(id).status().expect("everyone is up");
-        assert_eq!(status.transfer, None, "a transfer ends");
+        let status = world.node(id).status().expect("all servers are running");
+        assert_eq!(status.transfer, None, "a transfer is still pending");
     }
     seen
 }
 
-fn take(world: &mut World, number: u64, step: &Step) {
+fn execute(world: &mut World, number: u64, step: &Step) {
     let count = u8::try_from(world.ids().len()).unwrap();
     let id = |number: u8| MemberId(u64::from(number % count) + 1);
     match *step {
-        Step::Timeout(who) => {
-            let Some(raft) = &world.node(id(who)).raft else { return };
+        Step::Timeout(server) => {
+            let Some(raft) = &world.node(id(server)).raft else { return };
             let deadline = raft.deadline();
             world.now = world.now.max(deadline);
-            world.turn(id(who), Vec::new());
+            world.turn(id(server), Vec::new());
         }
         Step::Pause(span) => world.now = world.now + Duration::from_millis(span.into()),
         Step::Deliver(count) => {
@@ -191,36 +191,36 @@ fn take(world: &mut World, number: u64, step: &Step) {
         Step::Overtake(at) => move_message(world, at, true, false),
         Step::Drop(at) => move_message(world, at, false, false),
         Step::Repeat(at) => move_message(world, at, true, true),
-        Step::Propose(who) => drop(world.propose(id(who), &number.to_le_bytes())),
-        Step::Read(who) => drop(world.read(id(who))),
-        Step::Sync(who, count) => {
-            if world.node(id(who)).installing.is_none() {
-                world.sync(id(who), count.into());
+        Step::Propose(server) => drop(world.propose(id(server), &number.to_le_bytes())),
+        Step::Read(server) => drop(world.read(id(server))),
+        Step::Sync(server, count) => {
+            if world.node(id(server)).installing.is_none() {
+                world.sync(id(server), count.into());
             }
         }
-        Step::Apply(who, count) => world.apply(id(who), count.into()),
-        Step::Settle(who, kept) => settle(world, id(who), kept.into()),
-        Step::Crash(who) => world.crash(id(who)),
-        Step::Start(who, extra) => {
-            if world.node(id(who)).raft.is_none() {
-                world.start(id(who), extra.into()).unwrap();
+        Step::Apply(server, count) => world.apply(id(server), count.into()),
+        Step::Checkpoint(server, kept) => settle(world, id(server), kept.into()),
+        Step::Crash(server) => world.crash(id(server)),
+        Step::Start(server, extra) => {
+            if world.node(id(server)).raft.is_none() {
+                world.start(id(server), extra.into()).unwrap();
             }
         }
-        Step::Cut(who) => world.node(id(who)).cut = true,
-        Step::Heal(who) => world.node(id(who)).cut = false,
-        Step::Close(who, peer) if id(who) != id(peer) => {
-            world.turn(id(who), vec![Input::Disconnected { peer: id(peer) }]);
+        Step::Cut(server) => world.node(id(server)).cut = true,
+        Step::Heal(server) => world.node(id(server)).cut = false,
+        Step::Close(server, peer) if id(server) != id(peer) => {
+            world.turn(id(server), vec![Input::Disconnected { peer: id(peer) }]);
         }
-        Step::Open(who, peer) if id(who) != id(peer) => {
-            world.turn(id(who), vec![Input::Connected { peer: id(peer) }]);
+        Step::Open(server, peer) if id(server) != id(peer) => {
+            world.turn(id(server), vec![Input::Connected { peer: id(peer) }]);
         }
         Step::Close(..) | Step::Open(..) => {}
-        Step::Change(who, whom, wish) => change(world, id(who), id(whom), wish),
-        Step::Transfer(who, to) => {
-            world.transfer(id(who), (who % count != to % count).then(|| id(to)));
+        Step::Change(server, target, kind) => change(world, id(server), id(target), kind),
+        Step::Transfer(server, to) => {
+            world.transfer(id(server), (server % count != to % count).then(|| id(to)));
         }
         Step::Ship(arrives) => ship(world, arrives),
-        Step::Installed(who) => world.finish_shipment(id(who)),
+        Step::Installed(server) => world.finish_snapshot(id(server)),
     }
 }
 
@@ -236,10 +236,10 @@ fn move_message(world: &mut World, at: u8, arrives: bool, stays: bool) {
 }
 
 /// Requests one or two membership changes at once, which may be invalid.
-fn change(world: &mut World, leader: MemberId, id: MemberId, wish: u8) {
+fn change(world: &mut World, leader: MemberId, id: MemberId, kind: u8) {
     let info = || MemberInfo { name: format!("server {id}"), ..MemberInfo::default() };
     let next = MemberId(id.0 % world.ids().len() as u64 + 1);
-    let changes = match wish {
+    let changes = match kind {
         0 => vec![Change::AddVoter { id, info: info() }],
         1 => vec![Change::AddLearner { id, info: info(), promote: true }],
         2 => vec![Change::AddLearner { id, info: info(), promote: false }],
@@ -260,12 +260,12 @@ fn settle(world: &mut World, id: MemberId, kept: u64) {
 }
 
 fn ship(world: &mut World, arrives: bool) {
-    if world.shipments.is_empty() {
+    if world.pending_snapshots.is_empty() {
         return;
     }
-    let shipment = world.shipments.remove(0);
-    let idle = world.node(shipment.to).installing.is_none();
-    if !(arrives && idle && world.begin_install(&shipment)) {
-        world.report(&shipment, None);
+    let snapshot = world.pending_snapshots.remove(0);
+    let idle = world.node(snapshot.to).installing.is_none();
+    if !(arrives && idle && world.begin_install(&snapshot)) {
+        world.report(&snapshot, None);
     }
 }

@@ -22,7 +22,7 @@ fn members() -> Members {
 
 /// The role of a server with a one-entry log, long after a voter with an empty log requested its
 /// pre-vote.
-fn role_when_needed(kind: EntryKind, payload: Bytes) -> RoleName {
+fn role_after_pre_vote_request(kind: EntryKind, payload: Bytes) -> RoleName {
     let mut start = Start::fresh(members());
     start.hard_state.term = Term(1);
     start.tail = vec![Entry::new(Term(1), Index(1), kind, payload)];
@@ -40,9 +40,9 @@ fn role_when_needed(kind: EntryKind, payload: Bytes) -> RoleName {
 /// The startup configuration lists the server as a learner, whatever its future role, and never
 /// makes it campaign. The same configuration in its log does.
 #[test]
-fn learner_helps_by_a_configuration_of_its_log_alone() {
-    let in_log = role_when_needed(EntryKind::Config, members().encode());
+fn learner_campaigns_only_with_a_configuration_from_its_log() {
+    let in_log = role_after_pre_vote_request(EntryKind::Config, members().encode());
     assert_eq!(in_log, RoleName::PreCandidate);
-    let before_the_log = role_when_needed(EntryKind::Noop, Bytes::new());
+    let before_the_log = role_after_pre_vote_request(EntryKind::Noop, Bytes::new());
     assert_eq!(before_the_log, RoleName::Follower);
 }

@@ -7,7 +7,7 @@ use kvraft_base::{MemberId, Prng};
 use kvraft_raft::{Input, RoleName};
 use proptest::prelude::*;
 
-use crate::{random::Climate, world::World};
+use crate::{random::RunConfig, world::World};
 
 /// A permanent fault of a server outside the majority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ proptest! {
     /// After any history, and with any permanent faults in a minority, a leader commits within ten
     /// seconds. It remains leader unless a server is flapping.
     #[test]
-    fn majority_that_can_talk_goes_on(
+    fn connected_majority_makes_progress(
         servers in 3u64..=5,
         seed in any::<u64>(),
         steps in 0u64..600,
@@ -45,9 +45,9 @@ proptest! {
 
 fn run(servers: u64, seed: u64, steps: u64, lease: bool, faults: &[Fault]) {
     let mut prng = Prng::new(seed).fork("liveness");
-    let climate = Climate::rough(servers, seed, steps, lease);
-    let mut world = climate.play();
-    crate::random::mend_servers(&mut world);
+    let params = RunConfig::with_many_faults(servers, seed, steps, lease);
+    let mut world = params.play();
+    crate::random::repair_servers(&mut world);
     world.blocked.clear();
     let mut ids = world.ids();
     let minority = usize::try_from((servers - 1) / 2).unwrap();
@@ -62,26 +62,26 @@ fn run(servers: u64, seed: u64, steps: u64, lease: bool, faults: &[Fault]) {
         world.node(*id).manual_disk = *fault == Fault::Hung;
         break_links(&mut world, *id, *fault, &mut prng);
     }
-    live(&mut world, &broken, 100, &mut prng);
+    run_with_faults(&mut world, &broken, 100, &mut prng);
     let before = (world.commit_max(), terms(&world, &majority));
-    live(&mut world, &broken, 100, &mut prng);
+    run_with_faults(&mut world, &broken, 100, &mut prng);
     let after = (world.commit_max(), terms(&world, &majority));
-    assert!(before.0 < after.0, "a majority that can talk commits: {broken:?}");
+    assert!(before.0 < after.0, "a connected majority must commit: {broken:?}");
     if broken.iter().all(|(_, fault)| *fault != Fault::Flapping) {
-        assert_eq!(before.1, after.1, "a leader that works is not deposed: {broken:?}");
+        assert_eq!(before.1, after.1, "a healthy leader must not be deposed: {broken:?}");
     }
     world.check_log_matching();
 }
 
 fn break_links(world: &mut World, id: MemberId, fault: Fault, prng: &mut Prng) {
     for peer in world.ids().into_iter().filter(|peer| *peer != id) {
-        let (hears, is_heard) = match fault {
+        let (can_receive, can_send) = match fault {
             Fault::Deaf => (false, true),
             Fault::Mute => (true, false),
             Fault::OneWay => (prng.chance(1, 2), prng.chance(1, 2)),
             Fault::Flapping | Fault::Hung => (true, true),
         };
-        for (link, works) in [((peer, id), hears), ((id, peer), is_heard)] {
+        for (link, works) in [((peer, id), can_receive), ((id, peer), can_send)] {
             if !works {
                 world.blocked.insert(link);
             }
@@ -90,7 +90,7 @@ fn break_links(world: &mut World, id: MemberId, fault: Fault, prng: &mut Prng) {
 }
 
 /// Advances time in `count` steps of 100 ms, proposing at every leader in each step.
-fn live(world: &mut World, broken: &[(MemberId, Fault)], count: u64, prng: &mut Prng) {
+fn run_with_faults(world: &mut World, broken: &[(MemberId, Fault)], count: u64, prng: &mut Prng) {
     for _ in 0..count {
         for (id, fault) in broken {
             if *fault == Fault::Flapping {
@@ -103,8 +103,8 @@ fn live(world: &mut World, broken: &[(MemberId, Fault)], count: u64, prng: &mut 
             }
         }
         world.run_for(100);
-        for shipment in std::mem::take(&mut world.shipments) {
-            world.ship(&shipment);
+        for snapshot in std::mem::take(&mut world.pending_snapshots) {
+            world.ship(&snapshot);
         }
         world.trace.clear();
     }

@@ -20,7 +20,7 @@ impl World {
 
     /// The configuration of a state machine that has applied everything up to `index`.
     pub(crate) fn members_at(&self, index: Index) -> Members {
-        let mut entries = self.rules.committed.range(..=index).rev().map(|(_, entry)| entry);
+        let mut entries = self.history.committed.range(..=index).rev().map(|(_, entry)| entry);
         let last = entries.find(|entry| entry.kind == EntryKind::Config);
         last.map_or_else(|| self.members.clone(), decode_members)
     }
@@ -29,9 +29,9 @@ impl World {
         let Membership { index, members, committed } = membership;
         let text = format!("{members}{}", if *committed { " committed" } else { "" });
         let node = self.node(id);
-        if node.members_told != text {
+        if node.traced_members != text {
             let line = format!("{id}: members {text} at {index}");
-            node.members_told = text;
+            node.traced_members = text;
             self.trace.push(line);
         }
     }
@@ -45,12 +45,12 @@ impl World {
         if let Some(entry) = last
             && node.installing.is_none()
         {
-            assert_eq!(decode_members(entry), *members, "the last configuration is in force");
+            assert_eq!(decode_members(entry), *members, "the last configuration must be in effect");
         }
         node.members.clone_from(members);
     }
 }
 
 pub(crate) fn decode_members(entry: &Entry) -> Members {
-    Members::decode(entry.payload.clone()).expect("configurations in a log are whole")
+    Members::decode(entry.payload.clone()).expect("configuration entries are valid")
 }

@@ -11,7 +11,7 @@ use crate::world::World;
 
 /// The parameters of a run. Fault rates are percentages of its steps.
 #[derive(Clone, Debug)]
-pub(crate) struct Climate {
+pub(crate) struct RunConfig {
     servers: u64,
     /// Servers that may become members.
     spares: u64,
@@ -21,19 +21,19 @@ pub(crate) struct Climate {
     duplication: u64,
     crashes: u64,
     small_window: bool,
-    /// Whether to use lease reads, with clock drift near the allowed maximum.
+    /// Whether to use the read lease, with clock drift near the allowed maximum.
     lease: bool,
     /// Longest time between two steps.
     pace_ms: u64,
 }
 
-fn climate() -> impl Strategy<Value = Climate> {
-    let shape = (1u64..=5, any::<u64>(), 100u64..3000);
-    let weather = (0u64..20, 0u64..20, 0u64..5, any::<bool>(), 5u64..80);
-    (shape, weather).prop_map(|((servers, seed, steps), weather)| {
-        let (loss, duplication, crashes, small_window, pace_ms) = weather;
-        let base = Climate::rough(servers, seed, steps, false);
-        Climate { loss, duplication, crashes, small_window, pace_ms, ..base }
+fn params() -> impl Strategy<Value = RunConfig> {
+    let setup = (1u64..=5, any::<u64>(), 100u64..3000);
+    let rates = (0u64..20, 0u64..20, 0u64..5, any::<bool>(), 5u64..80);
+    (setup, rates).prop_map(|((servers, seed, steps), rates)| {
+        let (loss, duplication, crashes, small_window, pace_ms) = rates;
+        let base = RunConfig::with_many_faults(servers, seed, steps, false);
+        RunConfig { loss, duplication, crashes, small_window, pace_ms, ..base }
     })
 }
 
@@ -44,8 +44,8 @@ proptest! {
     /// committed entries and linearizable read indexes hold under all faults, and a healed group
     /// makes progress.
     #[test]
-    fn rules_hold_in_any_weather(climate in climate()) {
-        heal(&mut climate.play());
+    fn invariants_hold_under_random_faults(params in params()) {
+        heal(&mut params.play());
     }
 }
 
@@ -54,20 +54,20 @@ proptest! {
 
     /// The invariants hold while any number of servers are added, removed, promoted and demoted.
     #[test]
-    fn rules_hold_while_members_change(climate in climate(), spares in 1u64..=4) {
-        heal(&mut Climate { spares, ..climate }.play());
+    fn invariants_hold_during_membership_changes(params in params(), spares in 1u64..=4) {
+        heal(&mut RunConfig { spares, ..params }.play());
     }
 
-    /// Lease reads are never stale while clock drift stays within its bound.
+    /// Reads served by the read lease are never stale while clock drift stays within its bound.
     #[test]
-    fn rules_hold_with_leases(climate in climate(), spares in 0u64..=2) {
-        heal(&mut Climate { spares, lease: true, ..climate }.play());
+    fn invariants_hold_with_read_leases(params in params(), spares in 0u64..=2) {
+        heal(&mut RunConfig { spares, lease: true, ..params }.play());
     }
 }
 
-impl Climate {
+impl RunConfig {
     /// A short run with high fault rates.
-    pub(crate) fn rough(servers: u64, seed: u64, steps: u64, lease: bool) -> Self {
+    pub(crate) fn with_many_faults(servers: u64, seed: u64, steps: u64, lease: bool) -> Self {
         Self {
             servers,
             spares: 0,
@@ -120,9 +120,9 @@ impl Climate {
     }
 }
 
-pub(crate) fn step(world: &mut World, climate: &Climate, prng: &mut Prng) {
+pub(crate) fn step(world: &mut World, params: &RunConfig, prng: &mut Prng) {
     let ids = world.ids();
-    world.now = world.now + prng.duration(Duration::ZERO, Duration::from_millis(climate.pace_ms));
+    world.now = world.now + prng.duration(Duration::ZERO, Duration::from_millis(params.pace_ms));
     for id in &ids {
         let deadline = world.due(*id);
         if deadline.is_some_and(|at| at <= world.now) && prng.chance(3, 4) {
@@ -132,8 +132,8 @@ pub(crate) fn step(world: &mut World, climate: &Climate, prng: &mut Prng) {
             world.sync(*id, usize::try_from(prng.between(1, 3)).unwrap());
         }
     }
-    for _ in 0..prng.below(2 * climate.servers) {
-        deliver_any(world, climate, prng);
+    for _ in 0..prng.below(2 * params.servers) {
+        deliver_any(world, params, prng);
     }
     let id = *prng.pick(&ids).unwrap();
     let leader = world.leader().unwrap_or(id);
@@ -146,15 +146,15 @@ pub(crate) fn step(world: &mut World, climate: &Climate, prng: &mut Prng) {
         60..62 => toggle_connection(world, id, prng),
         62..64 => {
             let node = world.node(id);
-            node.cut = !node.cut && prng.chance(climate.crashes, 5);
+            node.cut = !node.cut && prng.chance(params.crashes, 5);
         }
-        64..70 => crash_or_start(world, climate, id, prng),
+        64..70 => crash_or_start(world, params, id, prng),
         70..71 => {
             // Simulate a process pause, during which the server does not observe time passing.
             world.now = world.now + prng.duration(Duration::ZERO, Duration::from_millis(1500));
         }
-        71..76 if 0 < climate.spares => change_members(world, leader, prng),
-        76..79 if 0 < climate.spares => {
+        71..76 if 0 < params.spares => change_members(world, leader, prng),
+        76..79 if 0 < params.spares => {
             let to = prng.pick(&ids).copied().filter(|_| prng.chance(3, 4));
             world.transfer(leader, to);
         }
@@ -171,7 +171,7 @@ fn change_members(world: &mut World, leader: MemberId, prng: &mut Prng) {
     let ids: BTreeSet<MemberId> = (0..count).map(|_| *prng.pick(&all).unwrap()).collect();
     let Some(status) = world.node(leader).status() else { return };
     let members = status.membership.members;
-    let wish = |id: MemberId, prng: &mut Prng| {
+    let kind = |id: MemberId, prng: &mut Prng| {
         let info = MemberInfo { name: format!("server {id}"), ..MemberInfo::default() };
         if members.contains(id) {
             return match prng.below(4) {
@@ -186,7 +186,7 @@ fn change_members(world: &mut World, leader: MemberId, prng: &mut Prng) {
             promote => Change::AddLearner { id, info, promote: promote == 1 },
         }
     };
-    let changes = ids.into_iter().map(|id| wish(id, prng)).collect();
+    let changes = ids.into_iter().map(|id| kind(id, prng)).collect();
     world.change(leader, changes);
 }
 
@@ -199,7 +199,7 @@ fn toggle_connection(world: &mut World, id: MemberId, prng: &mut Prng) {
     }
 }
 
-fn deliver_any(world: &mut World, climate: &Climate, prng: &mut Prng) {
+fn deliver_any(world: &mut World, params: &RunConfig, prng: &mut Prng) {
     if world.network.is_empty() {
         return;
     }
@@ -207,9 +207,9 @@ fn deliver_any(world: &mut World, climate: &Climate, prng: &mut Prng) {
     let count = world.network.len() as u64;
     let at = if prng.chance(9, 10) { 0 } else { prng.below(count.min(50)) };
     let at = usize::try_from(at).unwrap();
-    if prng.chance(climate.loss, 100) {
+    if prng.chance(params.loss, 100) {
         world.network.remove(at);
-    } else if prng.chance(climate.duplication, 100) {
+    } else if prng.chance(params.duplication, 100) {
         let message = world.network[at].clone();
         world.deliver(message);
     } else {
@@ -231,32 +231,32 @@ fn settle_any(world: &mut World, id: MemberId, prng: &mut Prng) {
 fn ship_any(world: &mut World, prng: &mut Prng) {
     let installing = world.ids().into_iter().find(|id| world.nodes[id].installing.is_some());
     if let Some(id) = installing {
-        return world.finish_shipment(id);
+        return world.finish_snapshot(id);
     }
-    let Some(shipment) = world.shipments.pop() else { return };
-    if prng.chance(1, 4) || !world.begin_install_after(&shipment) {
-        world.report(&shipment, None);
+    let Some(snapshot) = world.pending_snapshots.pop() else { return };
+    if prng.chance(1, 4) || !world.begin_install_after(&snapshot) {
+        world.report(&snapshot, None);
     } else if prng.chance(1, 2) {
-        world.finish_shipment(shipment.to);
+        world.finish_snapshot(snapshot.to);
     }
 }
 
-fn crash_or_start(world: &mut World, climate: &Climate, id: MemberId, prng: &mut Prng) {
+fn crash_or_start(world: &mut World, params: &RunConfig, id: MemberId, prng: &mut Prng) {
     if world.node(id).raft.is_none() {
         world.start(id, prng.below(3)).unwrap();
-    } else if prng.chance(climate.crashes, 10) {
+    } else if prng.chance(params.crashes, 10) {
         world.crash(id);
     }
 }
 
 /// Brings every server up with a working disk and state machine. Blocked links stay blocked.
-pub(crate) fn mend_servers(world: &mut World) {
+pub(crate) fn repair_servers(world: &mut World) {
     for id in world.ids() {
         world.node(id).manual_disk = false;
         world.node(id).manual_machine = false;
         world.node(id).cut = false;
         if world.node(id).installing.is_some() {
-            world.finish_shipment(id);
+            world.finish_snapshot(id);
         }
         if world.node(id).raft.is_none() {
             world.start(id, 0).unwrap();
@@ -273,24 +273,24 @@ pub(crate) fn mend_servers(world: &mut World) {
 
 /// Repairs all servers, and checks that every member catches up within a few seconds.
 pub(crate) fn heal(world: &mut World) {
-    mend_servers(world);
+    repair_servers(world);
     for _ in 0..40 {
         world.run_for(500);
-        for shipment in std::mem::take(&mut world.shipments) {
-            world.ship(&shipment);
+        for snapshot in std::mem::take(&mut world.pending_snapshots) {
+            world.ship(&snapshot);
         }
     }
     let leader = world.leader().expect("a healed group has a leader");
     let ticket = world.propose(leader, b"healed");
     let read = world.read(leader);
     world.run_for(500);
-    let position = world.proposed[&ticket].expect("a healed leader takes proposals");
+    let position = world.proposed[&ticket].expect("a healed leader accepts proposals");
     assert!(position.index <= world.commit_max(), "a healed group commits");
-    assert!(world.reads[&read].is_ok(), "a healed group reads");
-    let members = world.node(leader).status().expect("it leads").membership.members;
+    assert!(world.reads[&read].is_ok(), "a healed group serves reads");
+    let members = world.node(leader).status().expect("the leader is running").membership.members;
     assert!(!members.is_joint(), "a healed group leaves a joint configuration");
     for id in world.ids().into_iter().filter(|id| members.contains(*id)) {
-        assert!(position.index <= world.node(id).applied.index, "everyone catches up: {id}");
+        assert!(position.index <= world.node(id).applied.index, "member {id} did not catch up");
     }
     world.check_log_matching();
 }

@@ -2,7 +2,7 @@
 //! - a position holds the same entry on every server, at all times;
 //! - the committed entries form a single append-only list;
 //! - each committed configuration is a valid successor of the previous one;
-//! - a lease holder knows all committed entries.
+//! - the holder of a read lease knows all committed entries.
 //!
 //! The servers' own assertions cover one server at a time, while this model covers the whole group.
 
@@ -36,7 +36,7 @@ impl Reference {
                 && node.installing.is_none()
             {
                 self.check_commit(&journal, &status);
-                self.check_own(*id, node.lives, &journal, status);
+                self.check_own(*id, node.start_count, &journal, status);
             }
         }
         self.check_members(world);
@@ -71,7 +71,10 @@ impl Reference {
         for (id, node) in &world.nodes {
             let Some(status) = node.status() else { continue };
             let holds = status.lease_until.is_some_and(|until| world.clock(*id) < until);
-            assert!(!holds || last <= status.term, "{id} holds a lease that another has outrun");
+            assert!(
+                !holds || last <= status.term,
+                "{id} has a read lease, but a later term committed"
+            );
         }
     }
 
@@ -80,9 +83,12 @@ impl Reference {
         for entry in &journal.entries {
             let known = self.entries.entry(entry.position()).or_insert_with(|| entry.clone());
             assert_eq!(known, entry, "a position holds one entry");
-            let told = world.accepted.get(&entry.position());
+            let accepted = world.accepted.get(&entry.position());
             let wanted = (entry.kind == EntryKind::Command).then_some(&entry.payload);
-            assert_eq!(told, wanted, "a log holds what was accepted at its position, and no more");
+            assert_eq!(
+                accepted, wanted,
+                "a command must match the proposal accepted at its position"
+            );
         }
     }
 
@@ -91,7 +97,7 @@ impl Reference {
         for entry in journal.entries.iter().filter(|entry| entry.index <= status.commit) {
             let at = usize::try_from(entry.index.0 - 1).unwrap();
             match self.committed.get(at) {
-                Some(known) => assert_eq!(known, entry, "what is committed is never replaced"),
+                Some(known) => assert_eq!(known, entry, "a committed entry was replaced"),
                 None => {
                     assert_eq!(at, self.committed.len(), "commitment has no gaps");
                     self.committed.push(entry.clone());
@@ -101,35 +107,35 @@ impl Reference {
     }
 
     /// Checks one server's invariants against its current and previous status.
-    fn check_own(&mut self, id: MemberId, life: u64, journal: &Disk, status: Status) {
-        assert!(status.applied <= status.commit, "only what is committed is applied");
-        assert!(status.applied <= status.durable, "only what is durable is applied");
+    fn check_own(&mut self, id: MemberId, incarnation: u64, journal: &Disk, status: Status) {
+        assert!(status.applied <= status.commit, "applied is past the commit index");
+        assert!(status.applied <= status.durable, "applied is past durable");
         assert!(status.commit <= status.last.index, "commit is within the log");
         assert!(status.durable <= status.last.index, "durable is within the log");
-        assert!(status.last.term <= status.term, "no entry is of a later term");
-        assert_eq!(status.last, journal.last(), "the log is what the journal holds");
+        assert!(status.last.term <= status.term, "an entry's term exceeds the current term");
+        assert_eq!(status.last, journal.last(), "the log and the journal must end together");
         let leads = status.role == RoleName::Leader;
         if leads {
             assert_eq!(status.vote, Some(id), "a leader has voted for itself");
         }
         let (term, vote) = *self.votes.entry(id).or_insert((status.term, status.vote));
-        if self.before.contains_key(&(id, life)) {
-            assert!(term <= status.term, "the term never goes back");
+        if self.before.contains_key(&(id, incarnation)) {
+            assert!(term <= status.term, "the term must not decrease");
             let changed = term == status.term && vote.is_some() && vote != status.vote;
             assert!(!changed, "one vote per term");
         }
         self.votes.insert(id, (status.term, status.vote));
-        if let Some((before, entries)) = self.before.get(&(id, life)) {
-            assert!(before.commit <= status.commit, "the commit index never goes back");
-            assert!(before.applied <= status.applied, "the machine never goes back");
-            assert!(before.released <= status.released, "the journal's start never goes back");
+        if let Some((before, entries)) = self.before.get(&(id, incarnation)) {
+            assert!(before.commit <= status.commit, "the commit index must not decrease");
+            assert!(before.applied <= status.applied, "the applied index must not decrease");
+            assert!(before.released <= status.released, "the released index must not decrease");
             if leads && before.role == RoleName::Leader && before.term == status.term {
                 let kept = entries.iter().filter(|entry| status.released.index < entry.index);
                 let all = kept.clone().all(|entry| journal.contains(entry.position()));
                 assert!(all, "a leader's log only grows");
             }
         }
-        self.before.insert((id, life), (status, journal.entries.clone()));
+        self.before.insert((id, incarnation), (status, journal.entries.clone()));
     }
 
     /// Checks that committed entries are durable on a quorum, including servers that are down. The
@@ -145,7 +151,7 @@ impl Reference {
         for entry in &self.committed {
             let holder = |id| world.nodes[&id].disk.contains(entry.position());
             let held = open.iter().any(|members| members.is_quorum(holder));
-            assert!(held, "{} is on a quorum", entry.position());
+            assert!(held, "{} must be durable on a quorum", entry.position());
         }
     }
 }

@@ -62,17 +62,17 @@ use crate::{inject, text::describe, world::World};
 
 /// Runs every scenario file. Each must begin with a comment that states the rule it demonstrates.
 #[test]
-fn scenarios_print_what_is_recorded() {
+fn scenarios_match_their_golden_output() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata");
     let mut paths: Vec<_> = dir.read_dir().unwrap().map(|entry| entry.unwrap().path()).collect();
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "txt"));
     paths.sort();
-    assert!(12 <= paths.len(), "the scenarios are there");
+    assert!(12 <= paths.len(), "scenario files are missing");
     let mut failed = Vec::new();
     for path in paths {
         let name = path.file_stem().unwrap().to_string_lossy().into_owned();
         let text = std::fs::read_to_string(&path).unwrap();
-        assert!(text.starts_with("# "), "{name} names its rule first");
+        assert!(text.starts_with("# "), "{name} must start with a comment that states its rule");
         let run = || {
             let mut script = Script { world: World::new(1, 1, |_| {}) };
             goldenscript::run(&mut script, &path).unwrap();
@@ -82,7 +82,7 @@ fn scenarios_print_what_is_recorded() {
             failed.push(name);
         }
     }
-    assert!(failed.is_empty(), "other than recorded: {}", failed.join(" "));
+    assert!(failed.is_empty(), "output differs from the golden file: {}", failed.join(" "));
 }
 
 struct Script {
@@ -122,16 +122,16 @@ impl<'a> Args<'a> {
         Ok(terms)
     }
 
-    pub(crate) fn plain(&self) -> Vec<&'a str> {
-        let plain = |argument: &'a Argument| match argument {
+    pub(crate) fn positional(&self) -> Vec<&'a str> {
+        let positional = |argument: &'a Argument| match argument {
             Argument::Positional(value) => Some(value.as_str()),
             _ => None,
         };
-        self.0.iter().filter_map(plain).collect()
+        self.0.iter().filter_map(positional).collect()
     }
 
     pub(crate) fn id(&self, at: usize) -> Result<MemberId> {
-        Ok(MemberId(self.plain().get(at).ok_or("an id is missing")?.parse()?))
+        Ok(MemberId(self.positional().get(at).ok_or("an id is missing")?.parse()?))
     }
 }
 
@@ -160,7 +160,7 @@ impl Script {
             }
             "crash" => self.world.crash(args.id(0)?),
             "damage" => {
-                let keep = Index(args.number("keep")?.ok_or("what is left?")?);
+                let keep = Index(args.number("keep")?.ok_or("missing keep=INDEX")?);
                 self.world.node(args.id(0)?).disk.entries.retain(|entry| entry.index <= keep);
             }
             "block" => drop(self.world.blocked.insert((args.id(0)?, args.id(1)?))),
@@ -174,7 +174,7 @@ impl Script {
             "suspect" => self.world.turn(args.id(0)?, vec![Input::LeaderSuspected]),
             "due" => {
                 let id = args.id(0)?;
-                let wait = self.world.due(id).ok_or("it is down")?.since(self.world.now);
+                let wait = self.world.due(id).ok_or("the server is down")?.since(self.world.now);
                 return Ok(format!("{id}: due in {} ms\n", wait.as_millis()));
             }
             "verbose" => self.world.verbose = true,
@@ -183,7 +183,7 @@ impl Script {
             "members" => return self.members(args),
             "elect" | "timeout" | "run" | "pause" => return self.pass_time(name, args),
             "deliver" | "drop" | "repeat" | "together" => self.move_messages(name, args)?,
-            "stabilize" => self.world.settle_network(),
+            "stabilize" => self.world.deliver_all(),
             "pending" => {
                 return Ok(self.world.network.iter().map(|m| describe(m) + "\n").collect());
             }
@@ -195,7 +195,7 @@ impl Script {
             "transfer" => self.world.transfer(args.id(0)?, args.id(1).ok()),
             "ship" => return self.ship(args),
             "inject" => self.world.deliver(inject::message(args)?),
-            other => return Err(format!("there is no command {other}").into()),
+            other => return Err(format!("unknown command {other}").into()),
         }
         Ok(String::new())
     }
@@ -203,7 +203,7 @@ impl Script {
     /// Commands that move the clock.
     fn pass_time(&mut self, name: &str, args: &Args<'_>) -> Result<String> {
         if let "run" | "pause" = name {
-            let span: u64 = args.plain().first().ok_or("how long?")?.parse()?;
+            let span: u64 = args.positional().first().ok_or("missing duration")?.parse()?;
             if name == "run" {
                 self.world.run_for(span);
             } else {
@@ -219,15 +219,15 @@ impl Script {
                 }
             }
         }
-        let deadline = self.world.due(id).ok_or("it is down")?;
+        let deadline = self.world.due(id).ok_or("the server is down")?;
         self.world.now = self.world.now.max(deadline);
         self.world.turn(id, Vec::new());
         if name == "timeout" {
             return Ok(String::new());
         }
-        self.world.settle_network();
+        self.world.deliver_all();
         self.world.trace.clear();
-        let status = self.world.node(id).status().ok_or("it is down")?;
+        let status = self.world.node(id).status().ok_or("the server is down")?;
         match status.role {
             RoleName::Leader => Ok(format!("{id} leads term {}\n", status.term)),
             other => Err(format!("{id} was not elected, it is {other:?}").into()),
@@ -252,7 +252,7 @@ impl Script {
             self.world.turn(id, inputs.into_iter().flatten().collect());
             return Ok(());
         }
-        let count = args.plain().get(1).map(|count| count.parse()).transpose()?;
+        let count = args.positional().get(1).map(|count| count.parse()).transpose()?;
         let count = count.unwrap_or(usize::MAX);
         match name {
             "sync" => self.world.sync(id, count),
@@ -264,7 +264,7 @@ impl Script {
     fn request(&mut self, name: &str, args: &Args<'_>) -> Result<()> {
         let id = args.id(0)?;
         let values: Vec<&[u8]> =
-            args.plain().into_iter().skip(1).map(|value| value.as_bytes()).collect();
+            args.positional().into_iter().skip(1).map(|value| value.as_bytes()).collect();
         match name {
             "read" => drop(self.world.read(id)),
             "batch" => drop(self.world.propose_batch(id, &values)),
@@ -280,10 +280,10 @@ impl Script {
     fn change(&mut self, args: &Args<'_>) -> Result<()> {
         let mut changes = Vec::new();
         for argument in args.0 {
-            let Argument::KeyValue(wish, id) = argument else { continue };
+            let Argument::KeyValue(kind, id) = argument else { continue };
             let id = MemberId(id.parse()?);
             let info = MemberInfo { name: format!("server {id}"), ..MemberInfo::default() };
-            changes.push(match wish.as_str() {
+            changes.push(match kind.as_str() {
                 "voter" => Change::AddVoter { id, info },
                 "learner" => Change::AddLearner { id, info, promote: false },
                 "auto" => Change::AddLearner { id, info, promote: true },
@@ -291,7 +291,7 @@ impl Script {
                 "promote" => Change::Promote { id },
                 "demote" => Change::Demote { id },
                 "update" => Change::Update { id, info: info.into() },
-                other => return Err(format!("nobody can be {other}d").into()),
+                other => return Err(format!("unknown change {other}").into()),
             });
         }
         self.world.change(args.id(0)?, changes);
@@ -299,15 +299,16 @@ impl Script {
     }
 
     fn ids(&self, args: &Args<'_>) -> Result<Vec<MemberId>> {
-        let plain = args.plain();
-        if plain.is_empty() {
+        let positional = args.positional();
+        if positional.is_empty() {
             return Ok(self.world.ids());
         }
-        (0..plain.len()).map(|at| args.id(at)).collect()
+        (0..positional.len()).map(|at| args.id(at)).collect()
     }
 
-    /// Settings: `spare`, `lease` (drift in parts per million), `append`, `inflight`,
-    /// `inflight_bytes`, `window`, `catch_up`, `apply` and `uncommitted`.
+    /// Settings: `spare`, `lease` (enables the read lease, with this clock drift in parts per
+    /// million), `append`, `inflight`, `inflight_bytes`, `window`, `catch_up`, `apply` and
+    /// `uncommitted`.
     fn cluster(&mut self, args: &Args<'_>) -> Result<()> {
         let mut config = Config::new(MemberId(1));
         let settings = [
@@ -352,7 +353,7 @@ impl Script {
         disk.table = at(args.number("applied")?.unwrap_or(0));
         disk.released = at(args.number("released")?.unwrap_or(0));
         disk.attested = Index(args.number("attested")?.unwrap_or(0));
-        disk.names_members = args.number("members")?.is_some();
+        disk.records_members = args.number("members")?.is_some();
         disk.hard_state.commit = Index(args.number("commit")?.unwrap_or(0));
         let last = terms.last().copied().unwrap_or(0);
         disk.hard_state.term = Term(args.number("term")?.unwrap_or(last));
@@ -388,33 +389,33 @@ impl Script {
     }
 
     fn ship(&mut self, args: &Args<'_>) -> Result<String> {
-        let how = args.plain().first().copied().unwrap_or_default();
+        let how = args.positional().first().copied().unwrap_or_default();
         let mut text = String::new();
         if how == "end" {
             for id in self.world.ids() {
-                self.world.finish_shipment(id);
+                self.world.finish_snapshot(id);
             }
             return Ok(text);
         }
-        let shipments = std::mem::take(&mut self.world.shipments);
+        let pending_snapshots = std::mem::take(&mut self.world.pending_snapshots);
         if how == "repeat" {
-            self.world.shipments.extend(shipments.iter().cloned());
+            self.world.pending_snapshots.extend(pending_snapshots.iter().cloned());
         }
-        for shipment in shipments {
+        for snapshot in pending_snapshots {
             let begun = match how {
-                "start" | "unreported" => self.world.begin_install(&shipment),
-                _ => self.world.ship(&shipment),
+                "start" | "unreported" => self.world.begin_install(&snapshot),
+                _ => self.world.ship(&snapshot),
             };
             let taken = match (begun, how) {
                 (true, "start") => "begun",
                 (true, "unreported") => {
-                    self.world.install(shipment.to);
+                    self.world.install(snapshot.to);
                     "installed"
                 }
                 (true, _) => "installed",
                 (false, _) => "not wanted",
             };
-            writeln!(text, "snapshot {} for {}: {taken}", shipment.position, shipment.to)?;
+            writeln!(text, "snapshot {} for {}: {taken}", snapshot.position, snapshot.to)?;
         }
         Ok(text)
     }

@@ -8,13 +8,13 @@ pub(crate) fn compact(event: &Event) -> String {
     let mut text = format!("{event:?}");
     for wrapper in ["Term(", "Index(", "MemberId(", "Some("] {
         while let Some((before, after)) = text.split_once(wrapper) {
-            let (inner, rest) = after.split_once(')').expect("what is opened is closed");
+            let (inner, rest) = after.split_once(')').expect("brackets are balanced");
             text = format!("{before}{inner}{rest}");
         }
     }
     while let Some((before, after)) = text.split_once("Position { term: ") {
-        let (position, rest) = after.split_once(" }").expect("what is opened is closed");
-        let (term, index) = position.split_once(", index: ").expect("it has two fields");
+        let (position, rest) = after.split_once(" }").expect("brackets are balanced");
+        let (term, index) = position.split_once(", index: ").expect("a position has two fields");
         text = format!("{before}{index}@{term}{rest}");
     }
     text.replace("None", "-")

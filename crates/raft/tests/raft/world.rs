@@ -36,14 +36,14 @@ pub(crate) struct Node {
     machine: VecDeque<Entry>,
     pub(crate) manual_machine: bool,
     pub(crate) applied: Position,
-    pub(crate) installing: Option<Shipment>,
+    pub(crate) installing: Option<PendingSnapshot>,
     pub(crate) cut: bool,
-    pub(crate) lives: u64,
+    pub(crate) start_count: u64,
     /// The clock's drift relative to the world's clock, in parts per million. Positive is faster.
     pub(crate) drift_ppm: i64,
-    /// The configuration at the end of the last turn. `members_told` is the last one traced.
+    /// The configuration at the end of the last turn. `traced_members` is the last one traced.
     pub(crate) members: Members,
-    pub(crate) members_told: String,
+    pub(crate) traced_members: String,
 }
 
 impl Node {
@@ -63,7 +63,7 @@ impl Node {
 
 /// A snapshot that a leader has requested to be sent.
 #[derive(Clone, Debug)]
-pub(crate) struct Shipment {
+pub(crate) struct PendingSnapshot {
     pub(crate) from: MemberId,
     pub(crate) to: MemberId,
     pub(crate) term: Term,
@@ -77,7 +77,7 @@ pub(crate) struct World {
     pub(crate) network: Vec<Message>,
     /// Directed links that drop all messages, as (sender, receiver).
     pub(crate) blocked: BTreeSet<(MemberId, MemberId)>,
-    pub(crate) shipments: Vec<Shipment>,
+    pub(crate) pending_snapshots: Vec<PendingSnapshot>,
     pub(crate) now: Instant,
     /// Lines that describe the events since the trace was last drained.
     pub(crate) trace: Vec<String>,
@@ -90,12 +90,12 @@ pub(crate) struct World {
     pub(crate) reads: BTreeMap<u64, Result<Index, Refusal>>,
     next_ticket: u64,
     seed: u64,
-    pub(crate) rules: Rules,
+    pub(crate) history: History,
 }
 
 /// The history against which Raft's safety properties are checked (Raft figure 3).
 #[derive(Default)]
-pub(crate) struct Rules {
+pub(crate) struct History {
     leaders: BTreeMap<Term, MemberId>,
     votes: BTreeMap<(MemberId, Term), MemberId>,
     pub(crate) committed: BTreeMap<Index, Entry>,
@@ -119,7 +119,7 @@ impl World {
         }
         self.now = self.due(LEADER).unwrap();
         self.turn(LEADER, Vec::new());
-        self.settle_network();
+        self.deliver_all();
         self.run_for(500);
         assert_eq!(self.leader(), Some(LEADER));
     }
@@ -148,10 +148,10 @@ impl World {
                 applied: Position::ZERO,
                 installing: None,
                 cut: false,
-                lives: 0,
+                start_count: 0,
                 drift_ppm: 0,
                 members: members.clone(),
-                members_told: format!("{members} committed"),
+                traced_members: format!("{members} committed"),
             };
             (MemberId(id), node)
         };
@@ -160,7 +160,7 @@ impl World {
             members,
             network: Vec::new(),
             blocked: BTreeSet::new(),
-            shipments: Vec::new(),
+            pending_snapshots: Vec::new(),
             now: Instant::ZERO,
             trace: Vec::new(),
             verbose: false,
@@ -170,7 +170,7 @@ impl World {
             reads: BTreeMap::new(),
             next_ticket: 1,
             seed,
-            rules: Rules::default(),
+            history: History::default(),
         }
     }
 
@@ -201,19 +201,20 @@ impl World {
         self.nodes.keys().copied().collect()
     }
 
-    /// Starts a server from its disk. The tail begins `extra` entries before what is needed.
+    /// Starts a server from its disk. The log tail includes `extra` entries that are already
+    /// applied.
     pub(crate) fn start(&mut self, id: MemberId, extra: u64) -> Result<(), StartError> {
         let members = self.members_at(self.nodes[&id].disk.table.index);
         let (now, seed) = (self.clock(id), self.seed);
         let node = self.node(id);
-        node.lives += 1;
+        node.start_count += 1;
         let disk = &node.disk;
         let first = disk.table.index.0.saturating_sub(extra) + 1;
         let tail = disk.entries.iter().filter(|e| first <= e.index.0).cloned().collect();
         let start = Start {
             hard_state: disk.hard_state,
             members,
-            members_are_old: disk.table.index < disk.released.index && !disk.names_members,
+            members_are_old: disk.table.index < disk.released.index && !disk.records_members,
             applied: disk.table,
             released: disk.released,
             last: disk.last(),
@@ -224,9 +225,9 @@ impl World {
         // Entries that a script marks as committed or applied before the first start count as
         // committed.
         let given = disk.hard_state.commit.min(disk.last().index).max(disk.table.index);
-        let seed = seed.wrapping_mul(1000) + node.lives;
+        let seed = seed.wrapping_mul(1000) + node.start_count;
         node.raft = Some(Raft::new(node.config.clone(), start, seed, now)?);
-        self.rules.commit_max = self.rules.commit_max.max(given);
+        self.history.commit_max = self.history.commit_max.max(given);
         self.turn(id, Vec::new());
         Ok(())
     }
@@ -237,8 +238,8 @@ impl World {
         node.raft = None;
         node.writes.clear();
         node.machine.clear();
-        if let Some(shipment) = node.installing.take() {
-            self.report(&shipment, None);
+        if let Some(snapshot) = node.installing.take() {
+            self.report(&snapshot, None);
         }
     }
 
@@ -256,16 +257,16 @@ impl World {
             }
             let mut out = Output::default();
             raft.finish(now, &mut out);
-            assert!(now < raft.deadline(), "a fired deadline moves on");
-            inputs = self.carry_out(id, out);
+            assert!(now < raft.deadline(), "the next deadline must be in the future");
+            inputs = self.execute_output(id, out);
             if inputs.is_empty() {
                 return self.check_node(id);
             }
         }
-        panic!("{id} and its disk and machine do not come to rest");
+        panic!("the disk or state machine of {id} never becomes idle");
     }
 
-    fn carry_out(&mut self, id: MemberId, out: Output) -> Vec<Input> {
+    fn execute_output(&mut self, id: MemberId, out: Output) -> Vec<Input> {
         let mut inputs = Vec::new();
         for event in &out.events {
             self.on_event(id, event);
@@ -283,8 +284,8 @@ impl World {
         if let Some(write) = out.write {
             let node = self.node(id);
             if node.installing.is_some() {
-                assert!(write.entries.is_empty(), "nothing is added to a journal being replaced");
-                assert!(write.truncate_from.is_none(), "nor is it cut");
+                assert!(write.entries.is_empty(), "append during a snapshot installation");
+                assert!(write.truncate_from.is_none(), "truncation during a snapshot installation");
             }
             node.writes.push_back(write);
             if !node.manual_disk && node.installing.is_none() {
@@ -299,12 +300,12 @@ impl World {
             self.proposed.insert(ticket.0, result);
             if let (Ok(position), Some(payload)) = (result, self.payloads.get(&ticket.0)) {
                 let before = self.accepted.insert(position, payload.clone());
-                assert_eq!(before, None, "a position is given to one proposal");
+                assert_eq!(before, None, "two proposals got the same position");
             }
         }
         for (ticket, result) in out.transfers {
-            let led = |leader| self.rules.leaders.values().any(|id| *id == leader);
-            assert!(result.is_ok_and(led) || result.is_err(), "who took over has led");
+            let led = |leader| self.history.leaders.values().any(|id| *id == leader);
+            assert!(result.is_ok_and(led) || result.is_err(), "a transfer's target must have led");
             self.trace.push(match result {
                 Ok(leader) => format!("{id}: transfer {ticket} done, {leader} leads"),
                 Err(refusal) => format!("{id}: transfer {ticket} refused: {refusal}"),
@@ -328,9 +329,10 @@ impl World {
             let (from, to, term) = (id, request.to, request.term);
             // A state-only snapshot is requested with every heartbeat until it arrives, so skip
             // duplicates.
-            let waits = |other: &Shipment| (other.from, other.to, other.term) == (from, to, term);
-            if !request.state_only || !self.shipments.iter().any(waits) {
-                self.shipments.push(Shipment { from, to, term, position });
+            let waits =
+                |other: &PendingSnapshot| (other.from, other.to, other.term) == (from, to, term);
+            if !request.state_only || !self.pending_snapshots.iter().any(waits) {
+                self.pending_snapshots.push(PendingSnapshot { from, to, term, position });
             }
         }
         inputs
@@ -339,13 +341,14 @@ impl World {
     fn on_event(&mut self, id: MemberId, event: &Event) {
         self.trace.push(format!("{id}: {}", compact(event)));
         if let Event::BecameLeader { term } = event {
-            let leader = *self.rules.leaders.entry(*term).or_insert(id);
+            let leader = *self.history.leaders.entry(*term).or_insert(id);
             assert_eq!(leader, id, "election safety: one leader per term");
             let journal = self.nodes[&id].journal();
             // A candidate with delayed votes may become leader after a later term has already
             // committed.
-            let is_earlier = |(index, _): &(&Index, &Entry)| self.rules.committed_by[index] < *term;
-            for (index, entry) in self.rules.committed.iter().filter(is_earlier) {
+            let is_earlier =
+                |(index, _): &(&Index, &Entry)| self.history.committed_by[index] < *term;
+            for (index, entry) in self.history.committed.iter().filter(is_earlier) {
                 let has = *index <= journal.released.index || journal.entries.contains(entry);
                 assert!(has, "leader completeness: leader {id} lacks {}", entry.position());
             }
@@ -354,8 +357,8 @@ impl World {
 
     fn on_read(&mut self, id: MemberId, ticket: Ticket, result: Result<Index, Refusal>) {
         if let Ok(index) = result {
-            let floor = self.rules.reads[&ticket.0];
-            assert!(floor <= index, "a read at {index} misses what was committed at {floor}");
+            let floor = self.history.reads[&ticket.0];
+            assert!(floor <= index, "read index {index} is below the earlier commit index {floor}");
         }
         self.trace.push(match result {
             Ok(index) => format!("{id}: read {ticket} at {index}"),
@@ -379,12 +382,12 @@ impl World {
 
     fn apply_one(&mut self, id: MemberId, entry: &Entry) {
         let term = self.nodes[&id].status().map_or(Term(u64::MAX), |status| status.term);
-        self.rules.committed_by.entry(entry.index).or_insert(term);
-        let agreed = self.rules.committed.entry(entry.index).or_insert_with(|| entry.clone());
+        self.history.committed_by.entry(entry.index).or_insert(term);
+        let agreed = self.history.committed.entry(entry.index).or_insert_with(|| entry.clone());
         assert_eq!(agreed, entry, "state machine safety: one entry per committed index");
         let node = self.node(id);
-        assert_eq!(entry.index, node.applied.index.next(), "the machine gets every entry once");
-        assert!(node.disk.contains(entry.position()), "the machine never outruns its journal");
+        assert_eq!(entry.index, node.applied.index.next(), "entries are applied once, in order");
+        assert!(node.disk.contains(entry.position()), "applied entries must be durable");
         node.applied = entry.position();
     }
 
@@ -436,7 +439,7 @@ impl World {
     pub(crate) fn settle(&mut self, id: MemberId, release: Option<Index>) {
         let node = self.node(id);
         let Some(durable) = node.status().map(|status| status.durable) else { return };
-        assert!(node.applied.index <= durable, "the machine never outruns its journal");
+        assert!(node.applied.index <= durable, "applied entries must be durable");
         node.disk.table = node.applied;
         let Some(index) = release.map(|index| index.min(node.applied.index)) else { return };
         let Some(at) = node.disk.entries.iter().find(|entry| entry.index == index) else { return };
@@ -447,41 +450,41 @@ impl World {
     }
 
     /// Delivers a complete snapshot. Returns whether its install has started.
-    pub(crate) fn begin_install(&mut self, shipment: &Shipment) -> bool {
-        let Shipment { from, to, term, position } = *shipment;
+    pub(crate) fn begin_install(&mut self, snapshot: &PendingSnapshot) -> bool {
+        let PendingSnapshot { from, to, term, position } = *snapshot;
         let node = self.node(to);
         let Some(raft) = &node.raft else { return false };
         if !raft.expects_snapshot(from, term, position) {
             return false;
         }
-        node.installing = Some(shipment.clone());
+        node.installing = Some(snapshot.clone());
         self.turn(to, vec![Input::SnapshotInstalling { position }]);
         true
     }
 
     /// Like `begin_install`, but first delivers a pending message in the same turn.
-    pub(crate) fn begin_install_after(&mut self, shipment: &Shipment) -> bool {
-        let found = self.network.iter().position(|message| message.to == shipment.to);
-        let now = self.clock(shipment.to);
+    pub(crate) fn begin_install_after(&mut self, snapshot: &PendingSnapshot) -> bool {
+        let found = self.network.iter().position(|message| message.to == snapshot.to);
+        let now = self.clock(snapshot.to);
         if let Some(at) = found {
             let message = self.network.remove(at);
-            let Some(raft) = &mut self.node(shipment.to).raft else { return false };
+            let Some(raft) = &mut self.node(snapshot.to).raft else { return false };
             raft.step(now, Input::Receive(message));
         }
-        self.begin_install(shipment)
+        self.begin_install(snapshot)
     }
 
     /// Completes a snapshot install and notifies the sender.
-    pub(crate) fn finish_shipment(&mut self, id: MemberId) {
-        if let Some(shipment) = self.install(id) {
-            self.report(&shipment, Some(shipment.position));
+    pub(crate) fn finish_snapshot(&mut self, id: MemberId) {
+        if let Some(snapshot) = self.install(id) {
+            self.report(&snapshot, Some(snapshot.position));
         }
     }
 
     /// Completes a snapshot install by replacing the table and the journal.
-    pub(crate) fn install(&mut self, id: MemberId) -> Option<Shipment> {
-        let shipment = self.node(id).installing.take()?;
-        let position = shipment.position;
+    pub(crate) fn install(&mut self, id: MemberId) -> Option<PendingSnapshot> {
+        let snapshot = self.node(id).installing.take()?;
+        let position = snapshot.position;
         let members = self.members_at(position.index);
         let durable = self.complete_writes(id, usize::MAX);
         let node = self.node(id);
@@ -495,21 +498,21 @@ impl World {
         let mut inputs: Vec<Input> = durable.into_iter().collect();
         inputs.push(Input::SnapshotInstalled { position, members });
         self.turn(id, inputs);
-        Some(shipment)
+        Some(snapshot)
     }
 
-    pub(crate) fn report(&mut self, shipment: &Shipment, position: Option<Position>) {
-        let report = Input::SnapshotReport { to: shipment.to, position };
-        self.turn(shipment.from, vec![report]);
+    pub(crate) fn report(&mut self, snapshot: &PendingSnapshot, position: Option<Position>) {
+        let report = Input::SnapshotReport { to: snapshot.to, position };
+        self.turn(snapshot.from, vec![report]);
     }
 
     /// Sends a pending snapshot, installs it and reports the result to the sender.
-    pub(crate) fn ship(&mut self, shipment: &Shipment) -> bool {
-        let begun = self.begin_install(shipment);
+    pub(crate) fn ship(&mut self, snapshot: &PendingSnapshot) -> bool {
+        let begun = self.begin_install(snapshot);
         if begun {
-            self.finish_shipment(shipment.to);
+            self.finish_snapshot(snapshot.to);
         } else {
-            self.report(shipment, None);
+            self.report(snapshot, None);
         }
         begun
     }
@@ -518,7 +521,7 @@ impl World {
         self.propose_batch(id, &[payload])
     }
 
-    /// Proposes all in one turn; returns the last ticket.
+    /// Proposes all payloads in one turn, and returns the last ticket.
     pub(crate) fn propose_batch(&mut self, id: MemberId, payloads: &[&[u8]]) -> u64 {
         let mut inputs = Vec::new();
         for payload in payloads {
@@ -534,7 +537,7 @@ impl World {
 
     pub(crate) fn read(&mut self, id: MemberId) -> u64 {
         let ticket = self.ticket();
-        self.rules.reads.insert(ticket, self.rules.commit_max);
+        self.history.reads.insert(ticket, self.history.commit_max);
         self.turn(id, vec![Input::Read { ticket: Ticket(ticket) }]);
         ticket
     }
@@ -565,7 +568,7 @@ impl World {
     }
 
     /// Delivers messages until none are in flight, without advancing time.
-    pub(crate) fn settle_network(&mut self) {
+    pub(crate) fn deliver_all(&mut self) {
         for _ in 0..100_000 {
             if self.network.is_empty() {
                 return;
@@ -573,14 +576,14 @@ impl World {
             let message = self.network.remove(0);
             self.deliver(message);
         }
-        panic!("messages follow messages without end");
+        panic!("the network never becomes idle");
     }
 
     /// Advances time by `millis`, delivering all messages immediately and firing every deadline.
     pub(crate) fn run_for(&mut self, millis: u64) {
         let until = self.now + Duration::from_millis(millis);
         loop {
-            self.settle_network();
+            self.deliver_all();
             let deadlines = self.nodes.keys().filter_map(|id| self.due(*id));
             let next = deadlines.min().unwrap_or(Instant::NEVER).min(until);
             self.now = self.now.max(next);
@@ -588,7 +591,7 @@ impl World {
                 self.turn(id, Vec::new());
             }
             if until <= next {
-                return self.settle_network();
+                return self.deliver_all();
             }
         }
     }
@@ -601,12 +604,12 @@ impl World {
             Body::VoteRequest { .. } => Some(message.from),
             Body::VoteAnswer { granted: true } => Some(message.to),
             Body::AppendAnswer { outcome: AppendOutcome::Accepted { matched } } => {
-                assert!(message.term <= disk.hard_state.term, "an answer's term is durable");
-                assert!(disk.contains(*matched), "what is acknowledged is durable");
+                assert!(message.term <= disk.hard_state.term, "a response's term is durable");
+                assert!(disk.contains(*matched), "acknowledged entries must be durable");
                 None
             }
             Body::HeartbeatAnswer { matched, .. } => {
-                assert!(disk.contains(*matched), "what is acknowledged is durable");
+                assert!(disk.contains(*matched), "acknowledged entries must be durable");
                 None
             }
             _ => None,
@@ -615,8 +618,8 @@ impl World {
             let durable = (disk.hard_state.term, disk.hard_state.vote);
             assert_eq!(durable, (message.term, Some(vote)), "a vote is durable before it is sent");
             let key = (message.from, message.term);
-            let before = *self.rules.votes.entry(key).or_insert(vote);
-            assert_eq!(before, vote, "one vote per server and term, over all its lives");
+            let before = *self.history.votes.entry(key).or_insert(vote);
+            assert_eq!(before, vote, "one vote per server and term, across restarts");
         }
     }
 
@@ -624,18 +627,18 @@ impl World {
         let node = &self.nodes[&id];
         let Some(status) = node.status() else { return };
         if node.installing.is_none() {
-            assert_eq!(status.last, node.journal().last(), "the journal is what consensus knows");
+            assert_eq!(status.last, node.journal().last(), "the log and the journal differ");
         }
-        if self.rules.commit_max < status.commit {
-            self.rules.commit_max = status.commit;
+        if self.history.commit_max < status.commit {
+            self.history.commit_max = status.commit;
             let journal = node.journal();
             let entry = journal.entries.iter().find(|e| e.index == status.commit).unwrap();
-            assert_eq!(entry.term, status.term, "only entries of the own term are counted");
+            assert_eq!(entry.term, status.term, "only current-term entries commit by counting");
             let holds = |id| self.nodes[&id].disk.contains(entry.position());
             // This commit may have allowed the leader to append the next configuration.
             let agreed =
                 node.members.is_quorum(holds) || status.membership.members.is_quorum(holds);
-            assert!(agreed, "committed is durable on a majority");
+            assert!(agreed, "committed entries must be durable on a majority");
         }
         self.check_members(id, &status.membership.members);
         self.check_digest(id, &status);
@@ -643,7 +646,7 @@ impl World {
 
     /// Checks that the digest values that recordings compare match the server's state.
     fn check_digest(&self, id: MemberId, status: &Status) {
-        let raft = self.nodes[&id].raft.as_ref().expect("who has a status runs");
+        let raft = self.nodes[&id].raft.as_ref().expect("a server with a status is running");
         let number = |id: Option<MemberId>| id.map_or(0, |id| id.0);
         let HardState { term, vote, commit } = raft.hard_state();
         let parts = [
@@ -657,7 +660,7 @@ impl World {
             status.applied.0,
             raft.deadline().0,
         ];
-        assert_eq!(raft.digest_parts(), parts, "the digest follows the state");
+        assert_eq!(raft.digest_parts(), parts, "the digest must match the state");
     }
 
     /// Log matching: logs that share a position share everything before it (Raft §5.3).
@@ -679,7 +682,7 @@ impl World {
     }
 
     pub(crate) fn commit_max(&self) -> Index {
-        self.rules.commit_max
+        self.history.commit_max
     }
 
     pub(crate) fn leader(&self) -> Option<MemberId> {
