@@ -330,7 +330,7 @@ impl Core {
     }
 
     pub(crate) fn append(&mut self, entry: Entry) {
-        assert!(entry.term <= self.term, "an entry's term exceeds the current term");
+        assert!(entry.term <= self.term, "an entry is from a future term");
         assert!(self.installing.is_none(), "the log changed during a snapshot installation");
         self.adopt_members(&entry);
         self.log.append(entry);
@@ -519,12 +519,12 @@ impl Core {
         assert!(self.delivered <= self.commit, "delivered is past the commit index");
         assert!(self.delivered <= self.disk_progress.durable(), "delivered is past durable");
         assert!(self.commit <= last.index, "the commit index is past the end of the log");
-        assert!(last.term <= self.term, "an entry's term exceeds the current term");
+        assert!(last.term <= self.term, "an entry is from a future term");
         assert!(self.log.released().index <= self.applied, "released is past applied");
     }
 }
 
-/// Applied entries may fill `1 / APPLIED_DIVISOR` of the window, to serve slightly lagging followers.
+/// Applied entries may fill `1 / APPLIED_DIVISOR` of the window, for slightly lagging followers.
 const APPLIED_DIVISOR: usize = 4;
 
 /// A disk has stalled if it completes no write for this many election timeouts.

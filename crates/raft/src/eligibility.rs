@@ -87,9 +87,8 @@ impl Raft {
             return;
         }
         let able: Vec<MemberId> = leader.successors(&self.core).collect();
-        let to = self.core.prng.pick(&able).copied();
-        if to.is_some() && self.begin_transfer(None, to).is_ok() {
-            self.push_transfer(false);
+        if let Some(&to) = self.core.prng.pick(&able) {
+            self.try_transfer(Some(to));
         }
     }
 

@@ -57,12 +57,7 @@ impl Leader {
         let last = core.log.last();
         let progress = |peer| (peer, Progress::new(last, core.now));
         let others = core.members().ids().into_iter().filter(|id| *id != core.id());
-        let mut index = core.commit.next();
-        let mut uncommitted_size_bytes = 0;
-        while let Some(entry) = core.log.entry(index) {
-            uncommitted_size_bytes += entry.size_bytes();
-            index = index.next();
-        }
+        let uncommitted = core.log.entries_from(core.commit.next());
         Self {
             progress: others.map(progress).collect(),
             heartbeat_at: core.now + core.config.heartbeat_interval,
@@ -73,7 +68,7 @@ impl Leader {
             first_of_term: last.index.next(),
             up_to_date_from: last.index.next(),
             up_to_date_from_next: last.index.next(),
-            uncommitted_size_bytes,
+            uncommitted_size_bytes: uncommitted.map(Entry::size_bytes).sum(),
         }
     }
 
@@ -276,7 +271,10 @@ impl Leader {
 
     /// Sends fetched entries, if they still follow the last entry sent to the follower.
     pub(crate) fn on_fetched(&mut self, core: &mut Core, id: u64, entries: Option<Vec<Entry>>) {
-        let asked = |progress: &Progress| matches!(progress.state, State::Replicate { fetch: Some(fetch), .. } if fetch == id);
+        let asked = |progress: &Progress| match progress.state {
+            State::Replicate { fetch, .. } => fetch == Some(id),
+            _ => false,
+        };
         let Some((peer, progress)) = self.progress.iter_mut().find(|(_, p)| asked(p)) else {
             return;
         };

@@ -170,36 +170,33 @@ impl Log {
         self.window.get(offset)
     }
 
+    /// The entries from `first` on. Empty if `first` is not in memory.
+    pub(crate) fn entries_from(&self, first: Index) -> impl Iterator<Item = &Entry> {
+        (first.0..).map_while(|index| self.entry(Index(index)))
+    }
+
     /// Entries in memory from `first` to `last`, at most `size_bytes_max` but at least one.
     pub(crate) fn slice(&self, first: Index, last: Index, size_bytes_max: usize) -> Vec<Entry> {
         assert!(self.window_first() <= first, "entries before the window must be fetched");
         let mut size_bytes = 0;
         let mut entries = Vec::new();
-        let mut index = first;
-        while let Some(entry) = self.entry(index)
-            && index <= last
-        {
+        for entry in self.entries_from(first).take_while(|entry| entry.index <= last) {
             size_bytes += entry.size_bytes();
             if !entries.is_empty() && size_bytes_max < size_bytes {
                 break;
             }
             entries.push(entry.clone());
-            index = index.next();
         }
         entries
     }
 
     /// Whether the entries in memory from `first` on are more than `size_bytes`.
     pub(crate) fn exceeds(&self, first: Index, size_bytes: usize) -> bool {
-        let (mut index, mut sum) = (first, 0);
-        while let Some(entry) = self.entry(index) {
+        let mut sum = 0;
+        self.entries_from(first).any(|entry| {
             sum += entry.size_bytes();
-            if size_bytes < sum {
-                return true;
-            }
-            index = index.next();
-        }
-        false
+            sum > size_bytes
+        })
     }
 
     pub(crate) fn append(&mut self, entry: Entry) {

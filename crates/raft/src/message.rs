@@ -295,20 +295,19 @@ impl Body {
             9 => Self::CommitNotice { commit: Index(reader.u64("commit")?) },
             14 => Self::SnapshotWanted,
             10 => Self::ReadRequest { context: reader.u64("context")? },
-            11 => Self::decode_read_answer(reader)?,
+            11 => Self::ReadAnswer {
+                context: reader.u64("context")?,
+                index: match reader.bool("read index present")? {
+                    true => Some(Index(reader.u64("read index")?)),
+                    false => None,
+                },
+            },
             12 => Self::SnapshotNotice { position: Position::decode(reader)? },
             13 => Self::TimeoutNow,
             other => {
                 return Err(DecodeError::Unknown { what: "message kind", value: u64::from(other) });
             }
         })
-    }
-
-    fn decode_read_answer(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let context = reader.u64("context")?;
-        let is_present = reader.bool("read index present")?;
-        let index = is_present.then(|| reader.u64("read index").map(Index)).transpose()?;
-        Ok(Self::ReadAnswer { context, index })
     }
 }
 

@@ -116,7 +116,7 @@ impl Raft {
         }
     }
 
-    pub(crate) fn begin_transfer(
+    fn begin_transfer(
         &mut self,
         ticket: Option<Ticket>,
         to: Option<MemberId>,
@@ -158,8 +158,7 @@ impl Raft {
             return;
         }
         let first = !std::mem::replace(&mut leader.handover_tried, true);
-        if first && self.begin_transfer(None, None).is_ok() {
-            self.push_transfer(false);
+        if first && self.try_transfer(None) {
             return;
         }
         self.core.event(Event::Dismissed { term: self.core.term });
@@ -175,9 +174,7 @@ impl Raft {
             return;
         }
         self.core.event(Event::DiskHangs { term: self.core.term });
-        if self.begin_transfer(None, None).is_ok() {
-            self.push_transfer(false);
-        } else {
+        if !self.try_transfer(None) {
             self.become_follower(self.core.term, None);
         }
     }
@@ -193,10 +190,13 @@ impl Raft {
         }
     }
 
-    pub(crate) fn push_transfer(&mut self, again: bool) {
-        if let Role::Leader(leader) = &mut self.role {
-            leader.push_transfer(&mut self.core, again);
+    /// Starts a transfer that no client waits for. Returns whether it has started.
+    pub(crate) fn try_transfer(&mut self, to: Option<MemberId>) -> bool {
+        let started = self.begin_transfer(None, to).is_ok();
+        if started && let Role::Leader(leader) = &mut self.role {
+            leader.push_transfer(&mut self.core, false);
         }
+        started
     }
 
     /// Campaigns at the leader's request. A pre-vote would fail, since the voters have a live

@@ -47,9 +47,11 @@ impl Bounds {
         append_size_bytes_max: 4096,
     };
 
+    /// Atomic elections, and one pending write per server.
+    const REDUCED: Self = Self { whole_elections: true, write_count_max: 1, ..Self::ELECTIONS };
+
     /// The leader of the first term removes members, and another leader may take over.
-    const MEMBERS: Self =
-        Self { change_count_max: 1, whole_elections: true, write_count_max: 1, ..Self::ELECTIONS };
+    const MEMBERS: Self = Self { change_count_max: 1, ..Self::REDUCED };
 
     /// The searches that the default test run exhausts.
     #[must_use]
@@ -60,26 +62,11 @@ impl Bounds {
                 "a write and a crash in one term",
                 Self { term_max: 1, proposal_count_max: 1, crash_total_max: 1, ..Self::ELECTIONS },
             ),
-            Search::new(
-                "a write over two terms",
-                Self {
-                    proposal_count_max: 1,
-                    whole_elections: true,
-                    write_count_max: 1,
-                    ..Self::ELECTIONS
-                },
-            ),
+            Search::new("a write over two terms", Self { proposal_count_max: 1, ..Self::REDUCED }),
             Search::new("members change", Self { term_max: 1, ..Self::MEMBERS }),
             Search::new(
                 "three terms, an entry in each, a crash",
-                Self {
-                    term_max: 3,
-                    crash_total_max: 1,
-                    idle_crashes: false,
-                    whole_elections: true,
-                    write_count_max: 1,
-                    ..Self::ELECTIONS
-                },
+                Self { term_max: 3, crash_total_max: 1, idle_crashes: false, ..Self::REDUCED },
             ),
         ]
     }

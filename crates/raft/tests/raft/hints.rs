@@ -11,8 +11,8 @@ use crate::world::{LEADER, World};
 /// Starts three servers, with the first as leader.
 fn cluster_with_leader(seed: u64, lease: bool) -> World {
     let mut world = World::new(3, seed, |config| {
-        let leases = LeaseReads { drift_ppm_max: 10_000, margin: Duration::ZERO };
-        config.lease = lease.then_some(leases);
+        let settings = LeaseReads { drift_ppm_max: 10_000, margin: Duration::ZERO };
+        config.lease = lease.then_some(settings);
     });
     world.start_with_leader();
     world

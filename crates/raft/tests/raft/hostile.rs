@@ -98,21 +98,17 @@ impl Server {
         self.now = self.now.max(self.raft.deadline());
         self.turn(Input::Connected { peer: MemberId(2) });
         let term = self.raft.status().term;
-        let answers = [
-            (term, Body::PreVoteAnswer { campaign: term.next(), granted: true }),
-            (term.next(), Body::VoteAnswer { granted: true }),
-        ];
-        for (term, body) in answers {
-            let message = Message { from: MemberId(2), to: MemberId(1), term, body };
-            self.turn(Input::Receive(message));
+        self.receive(term, Body::PreVoteAnswer { campaign: term.next(), granted: true });
+        self.receive(term.next(), Body::VoteAnswer { granted: true });
+        let status = self.raft.status();
+        if status.role == RoleName::Leader && prng.chance(1, 2) {
+            let outcome = AppendOutcome::Accepted { matched: status.last };
+            self.receive(status.term, Body::AppendAnswer { outcome });
         }
-        if self.raft.status().role == RoleName::Leader && prng.chance(1, 2) {
-            let last = self.raft.status().last;
-            let outcome = AppendOutcome::Accepted { matched: last };
-            let body = Body::AppendAnswer { outcome };
-            let term = self.raft.status().term;
-            self.turn(Input::Receive(Message { from: MemberId(2), to: MemberId(1), term, body }));
-        }
+    }
+
+    fn receive(&mut self, term: Term, body: Body) {
+        self.turn(Input::Receive(Message { from: MemberId(2), to: MemberId(1), term, body }));
     }
 }
 

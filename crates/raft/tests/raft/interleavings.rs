@@ -93,12 +93,9 @@ struct Setup {
 }
 
 fn setup() -> impl Strategy<Value = Setup> {
-    let setup = |(servers, spares, lease, slow, small)| Setup {
-        servers,
-        spares: if servers < 5 { spares } else { 0 },
-        lease,
-        slow,
-        small,
+    let setup = |(servers, spares, lease, slow, small)| {
+        let spares = if servers < 5 { spares } else { 0 };
+        Setup { servers, spares, lease, slow, small }
     };
     let spares = prop_oneof![Just(0u64), Just(1), Just(2)];
     (1u64..=5, spares, any::<bool>(), any::<bool>(), any::<bool>()).prop_map(setup)
@@ -138,8 +135,8 @@ fn no_interleaving_violates_an_invariant() {
 fn run(setup: &Setup, steps: &[Step]) -> BTreeSet<String> {
     let Setup { small, lease, .. } = *setup;
     let configure = move |config: &mut Config| {
-        let leases = LeaseReads { drift_ppm_max: 1000, margin: Duration::ZERO };
-        config.lease = lease.then_some(leases);
+        let settings = LeaseReads { drift_ppm_max: 1000, margin: Duration::ZERO };
+        config.lease = lease.then_some(settings);
         if small {
             config.window_bytes_max = 100;
             config.append_size_bytes_max = 80;

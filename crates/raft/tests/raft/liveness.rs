@@ -63,9 +63,9 @@ fn run(servers: u64, seed: u64, steps: u64, lease: bool, faults: &[Fault]) {
         break_links(&mut world, *id, *fault, &mut prng);
     }
     run_with_faults(&mut world, &broken, 100, &mut prng);
-    let before = (world.commit_max(), terms(&world, &majority));
+    let before = (world.history.commit_max, terms(&world, &majority));
     run_with_faults(&mut world, &broken, 100, &mut prng);
-    let after = (world.commit_max(), terms(&world, &majority));
+    let after = (world.history.commit_max, terms(&world, &majority));
     assert!(before.0 < after.0, "a connected majority must commit: {broken:?}");
     if broken.iter().all(|(_, fault)| *fault != Fault::Flapping) {
         assert_eq!(before.1, after.1, "a healthy leader must not be deposed: {broken:?}");

@@ -91,8 +91,8 @@ impl RunConfig {
     pub(crate) fn play_with(&self, mut step: impl FnMut(&mut World, &mut Prng)) -> World {
         let (small, lease) = (self.small_window, self.lease);
         let configure = move |config: &mut Config| {
-            let leases = LeaseReads { drift_ppm_max: 20_000, margin: Duration::ZERO };
-            config.lease = lease.then_some(leases);
+            let settings = LeaseReads { drift_ppm_max: 20_000, margin: Duration::ZERO };
+            config.lease = lease.then_some(settings);
             if small {
                 config.window_bytes_max = 200;
                 config.append_size_bytes_max = 100;
@@ -285,7 +285,7 @@ pub(crate) fn heal(world: &mut World) {
     let read = world.read(leader);
     world.run_for(500);
     let position = world.proposed[&ticket].expect("a healed leader accepts proposals");
-    assert!(position.index <= world.commit_max(), "a healed group commits");
+    assert!(position.index <= world.history.commit_max, "a healed group commits");
     assert!(world.reads[&read].is_ok(), "a healed group serves reads");
     let members = world.node(leader).status().expect("the leader is running").membership.members;
     assert!(!members.is_joint(), "a healed group leaves a joint configuration");

@@ -50,7 +50,7 @@ fn run(seed: u64, delay_ms: u64) -> (usize, bool) {
     let answered_at = world.now + Duration::from_millis(delay_ms);
     let end = world.now + Duration::from_millis(1700);
     let before = world.reads.len();
-    let commit = world.commit_max();
+    let commit = world.history.commit_max;
 
     while world.now < end {
         if answered_at <= world.now {
@@ -61,7 +61,7 @@ fn run(seed: u64, delay_ms: u64) -> (usize, bool) {
         pass_a_millisecond(&mut world);
     }
     let answered = world.reads.values().skip(before).filter(|read| read.is_ok()).count();
-    (answered, commit < world.commit_max())
+    (answered, commit < world.history.commit_max)
 }
 
 /// Advances time by 1 ms, proposes at any new leader, and sends a read to the old leader.

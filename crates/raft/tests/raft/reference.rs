@@ -41,7 +41,7 @@ impl Reference {
         }
         self.check_members(world);
         self.check_durability(world);
-        self.check_leases(world);
+        self.check_read_leases(world);
     }
 
     /// Consecutive committed configurations differ by at most one voter, or go through a joint
@@ -66,7 +66,7 @@ impl Reference {
     }
 
     /// While a server holds a read lease, no later leader has committed anything.
-    fn check_leases(&self, world: &World) {
+    fn check_read_leases(&self, world: &World) {
         let last = self.committed.last().map_or(Term::ZERO, |entry| entry.term);
         for (id, node) in &world.nodes {
             let Some(status) = node.status() else { continue };

@@ -102,7 +102,7 @@ pub(crate) struct History {
     /// The term of the server that first applied each entry: an upper bound on the term in which it
     /// was committed.
     committed_by: BTreeMap<Index, Term>,
-    commit_max: Index,
+    pub(crate) commit_max: Index,
     /// The group's commit index when each read was issued.
     reads: BTreeMap<u64, Index>,
 }
@@ -679,10 +679,6 @@ impl World {
                 }
             }
         }
-    }
-
-    pub(crate) fn commit_max(&self) -> Index {
-        self.history.commit_max
     }
 
     pub(crate) fn leader(&self) -> Option<MemberId> {
