@@ -1,4 +1,4 @@
-//! Process-wide resources: blocking threads, memory pages, open files, output and randomness.
+//! OS resources: threads, memory pages, open files, output, randomness and the wall clock.
 
 pub(crate) mod blocking;
 pub(crate) mod memory;
@@ -10,4 +10,14 @@ pub(crate) mod output;
 pub fn random_u64() -> u64 {
     let bytes = ring::rand::generate(&ring::rand::SystemRandom::new());
     u64::from_le_bytes(bytes.expect("the operating system has random numbers").expose())
+}
+
+/// The wall clock, as the time since the Unix epoch.
+pub(crate) fn wall_time() -> std::time::Duration {
+    std::time::UNIX_EPOCH.elapsed().unwrap_or_default()
+}
+
+/// The wall clock, in milliseconds since the Unix epoch.
+pub(crate) fn wall_ms() -> u64 {
+    u64::try_from(wall_time().as_millis()).unwrap_or(u64::MAX)
 }

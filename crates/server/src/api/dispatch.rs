@@ -48,8 +48,9 @@ use crate::{
 #[derive(Clone)]
 pub(super) struct Dispatcher {
     routes: Routes,
-    service: Service,
-    client: ClientName,
+    /// Health checks use it directly, so that they are not counted as calls.
+    pub(super) service: Service,
+    pub(super) client: ClientName,
 }
 
 /// The response to a call.
@@ -76,15 +77,6 @@ impl Dispatcher {
 
     pub(super) fn for_client(self, client: ClientName) -> Self {
         Self { client, ..self }
-    }
-
-    pub(super) fn client(&self) -> &ClientName {
-        &self.client
-    }
-
-    /// The services, for health checks, which are not counted as calls.
-    pub(super) fn service(&self) -> &Service {
-        &self.service
     }
 
     pub(super) fn state(&self) -> &ServiceState {

@@ -30,14 +30,16 @@ use crate::{
 
 /// The bound ports and the token keys, acquired before anything else starts.
 pub(crate) struct Ports {
-    client_address: SocketAddr,
+    /// The first client address, with the port that the OS has assigned.
+    pub(crate) client_address: SocketAddr,
     clients: Vec<(Port, TlsMode)>,
     metrics: Vec<(Port, TlsMode)>,
-    tokens: Arc<Tokens>,
+    /// The token provider, which also handles peers' token usage frames.
+    pub(crate) tokens: Arc<Tokens>,
 }
 
 impl Ports {
-    pub(crate) fn take(config: &ServerConfig) -> Result<Self, StartError> {
+    pub(crate) fn bind(config: &ServerConfig) -> Result<Self, StartError> {
         let mut client_address = config.listen_client;
         let mut clients = Vec::new();
         for (address, mode) in config.client_listeners() {
@@ -54,16 +56,6 @@ impl Ports {
         Ok(Self { client_address, clients, metrics, tokens })
     }
 
-    /// The token provider, which also handles peers' token usage frames.
-    pub(crate) fn tokens(&self) -> Arc<Tokens> {
-        Arc::clone(&self.tokens)
-    }
-
-    /// The first client address, with the port that the OS has assigned.
-    pub(crate) fn client_address(&self) -> SocketAddr {
-        self.client_address
-    }
-
     /// Serves until the server stops.
     pub(crate) fn serve(
         self,
@@ -75,8 +67,8 @@ impl Ports {
         stopping: &CancellationToken,
     ) -> JoinHandle<()> {
         let (reporter, health) = tonic_health::server::health_reporter();
-        tokio::spawn(self.tokens().broadcast_usage(Arc::clone(edge), stopping.clone()));
-        let service = services::Service::new(services::ServiceState {
+        tokio::spawn(Arc::clone(&self.tokens).broadcast_usage(Arc::clone(edge), stopping.clone()));
+        let service = services::Service(Arc::new(services::ServiceState {
             driver: Arc::clone(driver),
             edge: Arc::clone(edge),
             cluster: config.cluster,
@@ -93,7 +85,7 @@ impl Ports {
             snapshot_files: Arc::default(),
             passwords: Passwords::new(config.bcrypt_cost),
             tokens: self.tokens,
-        });
+        }));
         let catching_up = service.catching_up();
         tokio::spawn(report_health(
             reporter,

@@ -30,7 +30,7 @@ impl Endpoint {
             return self.dispatcher.call(request).await;
         }
         // As in etcd, a certificate does not authenticate a gateway client.
-        let client = self.dispatcher.client().without_certificate();
+        let client = self.dispatcher.client.without_certificate();
         gateway::serve(&self.dispatcher.for_client(client), &self.gateway, request).await
     }
 }

@@ -6,15 +6,10 @@
 //!
 //! Settings cannot be changed at runtime.
 
-use std::{
-    net::SocketAddr,
-    path::Path,
-    sync::Arc,
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
 use kvraft_base::{Disk, DiskErrorKind, Instant};
-use kvraft_kv::{Versions, WatchOptions};
+use kvraft_kv::{Origin, Versions, WatchOptions};
 use kvraft_replica::{
     BACKUP_PATH, ClientRequest, Fatal, NodeOptions, Now, OpenOptions, Outcome, Replica,
     SNAPSHOT_CHUNK_BYTES,
@@ -34,11 +29,11 @@ use crate::{
         listener::{Port, check_socket_path},
     },
     observe::{logs::hex, tracer::Tracer},
-    os::{output::flush_output, random_u64},
+    os::{output::flush_output, random_u64, wall_ms, wall_time},
     peers::{LeaseTerms, PeerConfig, PeerNet, PeerTls},
     runtime::{
         announce::announce,
-        compactor::Compactor,
+        compactor::compaction_loop,
         driver::Driver,
         edge::{FatalHandler, ServerEdge},
         flight::{self, Flight, FlightConfig},
@@ -97,7 +92,7 @@ impl Server {
         config.validate()?;
         let tls = start_tls(&config)?;
         late_address::wait_for(config.listen_addresses().map(|address| address.ip())).await;
-        let ports = Ports::take(&config)?;
+        let ports = Ports::bind(&config)?;
         let peers = Port::bind_peers(&config)?;
         let incarnation = new_incarnation();
         let opening = config.clone();
@@ -113,12 +108,12 @@ impl Server {
         let edge = Arc::new(ServerEdge::new(&config, tracer, on_fatal));
         let identity = replica.identity.clone();
         let driver = start_driver(replica, &config, incarnation, &edge)?;
-        let events = PeerEvents::new(&driver, ports.tokens(), &edge, identity);
+        let events = PeerEvents::new(&driver, Arc::clone(&ports.tokens), &edge, identity);
         if let Err(error) = start_peers(&config, incarnation, peers, tls.peers, events, &edge) {
             driver.stop();
             return Err(error);
         }
-        let client_address = ports.client_address();
+        let client_address = ports.client_address;
         let stopping = CancellationToken::new();
         let serving = ports.serve(&config, incarnation, tls.clients, &driver, &edge, &stopping);
         tracing::info!(
@@ -138,8 +133,10 @@ impl Server {
             config.own_info(),
             client_address,
         ));
-        if let Some(it) = Compactor::new(&config, incarnation, &driver, &edge.status_cache) {
-            tasks.spawn(it.compaction_loop());
+        if let Some(retention) = config.auto_compaction {
+            let origin = Origin { member: config.member, incarnation, ..Origin::default() };
+            let status_cache = Arc::clone(&edge.status_cache);
+            tasks.spawn(compaction_loop(retention, origin, Arc::clone(&driver), status_cache));
         }
         tasks.spawn(security_check::monitor(config.clone()));
         tasks.spawn(abandon_when_removed(Arc::clone(&driver), Arc::clone(&edge.status_cache)));
@@ -291,8 +288,7 @@ fn open(config: &ServerConfig, incarnation: u64) -> Result<Replica, StartError> 
         incarnation,
         seed: random_u64(),
     };
-    let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let wall_ms = u64::try_from(wall.as_millis()).unwrap_or(u64::MAX);
+    let wall_ms = wall_ms();
     // The lanes' clock starts when the driver does.
     Ok(kvraft_replica::open(disk.as_ref(), options, Now { instant: Instant::ZERO, wall_ms })?)
 }
@@ -431,7 +427,6 @@ fn start_peers(
 /// random bits make it unique even if not.
 fn new_incarnation() -> u64 {
     const RANDOM_BITS: u64 = (1 << 10) - 1;
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let now = u64::try_from(now.as_nanos()).unwrap_or(u64::MAX);
+    let now = u64::try_from(wall_time().as_nanos()).unwrap_or(u64::MAX);
     now & !RANDOM_BITS | random_u64() & RANDOM_BITS
 }

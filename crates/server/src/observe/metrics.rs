@@ -24,7 +24,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use kvraft_base::MemberId;
@@ -60,7 +60,8 @@ pub(crate) struct Metrics {
     pub(crate) watch: Arc<WatchCounts>,
     peers: PeerMetrics,
     heartbeat_interval: Duration,
-    started_at: SystemTime,
+    /// The start time, since the Unix epoch.
+    started_at: Duration,
     /// Its file system's free space limits the table's size.
     data_dir: PathBuf,
     /// The table's quota. 0 means unlimited.
@@ -99,7 +100,7 @@ impl Metrics {
             watch: Arc::new(WatchCounts::new(&mut r)),
             peers: PeerMetrics::default(),
             heartbeat_interval: config.heartbeat_interval,
-            started_at: SystemTime::now(),
+            started_at: crate::os::wall_time(),
             data_dir: config.data_dir.clone(),
             quota: config.limits.quota,
             leader: AtomicU64::new(0),

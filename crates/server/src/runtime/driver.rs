@@ -31,7 +31,7 @@ use std::{
         mpsc::{Sender, channel},
     },
     thread::JoinHandle,
-    time::{Instant as StdInstant, SystemTime, UNIX_EPOCH},
+    time::Instant as StdInstant,
 };
 
 use bytes::Bytes;
@@ -109,16 +109,11 @@ struct Clock {
 
 impl Clock {
     fn now(self) -> Now {
-        Now { instant: self.instant(), wall_ms: self.wall_ms() }
+        Now { instant: self.instant(), wall_ms: crate::os::wall_ms() }
     }
 
     fn instant(self) -> Instant {
         Instant(u64::try_from(self.origin.elapsed().as_nanos()).unwrap_or(u64::MAX))
-    }
-
-    fn wall_ms(self) -> u64 {
-        let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        u64::try_from(wall.as_millis()).unwrap_or(u64::MAX)
     }
 }
 
@@ -277,11 +272,6 @@ impl Driver {
             watchers,
             metrics,
         })
-    }
-
-    /// The wall clock, in milliseconds since 1970.
-    pub(crate) fn wall_ms(&self) -> u64 {
-        self.clock.wall_ms()
     }
 
     /// The lanes' monotonic time.

@@ -281,20 +281,10 @@ impl Flight {
         }
     }
 
-    /// Records that the lanes have stopped, and waits until that is written.
+    /// Records that the lanes have stopped, and waits until that is written, by dropping `self`.
     pub(crate) fn finish(mut self) {
         if self.turns.take().is_some() {
             self.sink.push(Item::Cut(Cut::Stopped));
-        }
-        self.stop();
-    }
-
-    fn stop(&mut self) {
-        self.sink.state.lock().is_stopping = true;
-        self.sink.filled.notify_one();
-        if let Some(writer) = self.writer.take() {
-            // A panic in the writer would have ended the process.
-            drop(writer.join());
         }
     }
 }
@@ -307,7 +297,10 @@ fn is_urgent(output: &LaneOutput) -> bool {
 
 impl Drop for Flight {
     fn drop(&mut self) {
-        self.stop();
+        self.sink.state.lock().is_stopping = true;
+        self.sink.filled.notify_one();
+        // A panic in the writer would have ended the process.
+        drop(self.writer.take().map(JoinHandle::join));
     }
 }
 

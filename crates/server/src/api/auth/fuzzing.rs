@@ -73,10 +73,10 @@ fn read_jwt(text: &[u8]) -> Option<Requester> {
 /// Forwarded frames are recognized, and are no larger than the received frame.
 fn read_in_use(frame: &[u8]) {
     let [first, second] = [TIME_TO_LIVE; 2].map(SimpleTokens::new);
-    first.peer_usage().on_frame(&Bytes::copy_from_slice(frame));
+    first.peer_usage.on_frame(&Bytes::copy_from_slice(frame));
     for usage in first.usage_frames() {
         assert!(usage.len() <= frame.len());
-        assert!(second.peer_usage().on_frame(&usage));
+        assert!(second.peer_usage.on_frame(&usage));
     }
 }
 

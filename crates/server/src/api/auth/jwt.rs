@@ -159,7 +159,7 @@ mod tests {
             let public = write(&format!("{name}.pub"), &key.public_key_pem());
             all.push(settings(name, public, write(name, &key.serialize_pem())));
         }
-        let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() * 1000;
+        let now_ms = crate::os::wall_time().as_secs() * 1000;
         let tokens: Vec<_> = all.iter().map(|settings| Jwt::new(settings).unwrap()).collect();
         for (queued, jwt) in tokens.iter().enumerate() {
             let token = jwt.issue("alice", 7, now_ms).unwrap();

@@ -56,13 +56,13 @@ impl Tokens {
     /// Handles a new peer connection.
     pub(crate) fn on_peer(&self) {
         if let Self::Simple(tokens) = self {
-            tokens.peer_usage().on_peer();
+            tokens.peer_usage.on_peer();
         }
     }
 
     /// Consumes a peer frame if it is about tokens, and returns whether it was.
     pub(crate) fn on_frame(&self, frame: &Bytes) -> bool {
-        matches!(self, Self::Simple(tokens) if tokens.peer_usage().on_frame(frame))
+        matches!(self, Self::Simple(tokens) if tokens.peer_usage.on_frame(frame))
     }
 
     /// Broadcasts the tokens in use to the peers until the server stops.
@@ -74,7 +74,7 @@ impl Tokens {
         let Self::Simple(tokens) = &*self else { return };
         let broadcasting = async {
             loop {
-                tokens.peer_usage().due().await;
+                tokens.peer_usage.due().await;
                 if let Some(peers) = edge.peers.get() {
                     in_use::broadcast(peers, &tokens.usage_frames());
                 }

@@ -66,7 +66,8 @@ struct VerifiedToken {
 pub(crate) struct SimpleTokens {
     time_to_live: Duration,
     known: Mutex<HashMap<Bytes, VerifiedToken>>,
-    peer_usage: InUse,
+    /// Token usage reported by other servers.
+    pub(super) peer_usage: InUse,
 }
 
 impl SimpleTokens {
@@ -161,11 +162,6 @@ impl SimpleTokens {
         Some(identity)
     }
 
-    /// Token usage reported by other servers.
-    pub(super) fn peer_usage(&self) -> &InUse {
-        &self.peer_usage
-    }
-
     /// Returns the usage frames to send to peers.
     pub(super) fn usage_frames(&self) -> Vec<Bytes> {
         let known = self.known.lock();
@@ -222,7 +218,7 @@ mod tests {
         };
         assert!(!is_admitted(&second));
         let on_frame = |tokens: &SimpleTokens, frames: Vec<Bytes>| {
-            assert!(frames.iter().all(|frame| tokens.peer_usage().on_frame(frame)));
+            assert!(frames.iter().all(|frame| tokens.peer_usage.on_frame(frame)));
         };
         on_frame(&second, first.usage_frames());
         // A server that was offline learns of the token from any peer.
@@ -234,7 +230,7 @@ mod tests {
         on_frame(&idle, InUse::new(time_to_live).frames(vec![(token.id(), long_ago)]));
         assert!(!is_admitted(&idle) && idle.usage_frames().is_empty());
         let broken = first.usage_frames()[0].slice(..20);
-        assert!(idle.peer_usage().on_frame(&broken) && !idle.peer_usage().on_frame(&Bytes::new()));
+        assert!(idle.peer_usage.on_frame(&broken) && !idle.peer_usage.on_frame(&Bytes::new()));
     }
 
     #[test]

@@ -29,7 +29,7 @@ impl Dispatcher {
         // Without authentication, the claimed user is unverified.
         let is_verified = state.edge.status_cache.auth_status().enabled;
         let user = if is_verified { state.tokens.user(&Caller::current()) } else { Bytes::new() };
-        let (revision, time_ms) = (header.unwrap_or_default().revision, state.driver.wall_ms());
+        let (revision, time_ms) = (header.unwrap_or_default().revision, crate::os::wall_ms());
         state.edge.metrics.activity.changed(changes.into_iter().map(|change| Changed {
             revision,
             time_ms,

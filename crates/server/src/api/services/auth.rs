@@ -115,7 +115,7 @@ impl Auth for Service {
             tracing::info!(user = %name, "authentication failed: wrong password");
             return Err(errors::auth_failed());
         }
-        let now_ms = self.0.driver.wall_ms();
+        let now_ms = crate::os::wall_ms();
         // If the password has changed in the meantime, the token is invalid.
         let token = match &*self.0.tokens {
             Tokens::Simple(tokens) => tokens.create(name.as_bytes(), since, &login, now_ms),

@@ -29,8 +29,7 @@ impl Kv for Service {
             let seen = TracedGet::new(session, &range.key);
             (tracer, tracer.on_request(trace_token(&metadata), &seen.received()), seen)
         });
-        let range = convert::range_request(range);
-        let range = range.map_err(errors::refused)?;
+        let range = convert::range_request(range).map_err(errors::refused)?;
         range.check().map_err(errors::refused)?;
         let linearizable = !range.serializable;
         let query = Query::Range(range);
@@ -185,20 +184,14 @@ fn mismatch(response: &Response) -> Status {
 
 /// Parses the request's session from its metadata, if present.
 fn session_of(metadata: &MetadataMap) -> Result<Option<SessionOp>, Status> {
-    let Some(client) = number(metadata, METADATA_CLIENT)? else {
-        return Ok(None);
-    };
-    let Some(op) = number(metadata, METADATA_OP)? else {
-        return Err(errors::bad_metadata(METADATA_OP));
-    };
+    let Some(client) = number(metadata, METADATA_CLIENT)? else { return Ok(None) };
+    let op = number(metadata, METADATA_OP)?.ok_or_else(|| errors::bad_metadata(METADATA_OP))?;
     let acked = number(metadata, METADATA_ACKED)?.unwrap_or(0);
     Ok(Some(SessionOp { client: ClientId(client), op: OpId(op), acked: OpId(acked) }))
 }
 
 fn number(metadata: &MetadataMap, key: &str) -> Result<Option<u64>, Status> {
-    let Some(value) = metadata.get(key) else {
-        return Ok(None);
-    };
+    let Some(value) = metadata.get(key) else { return Ok(None) };
     let parsed = value.to_str().ok().and_then(|text| text.parse().ok());
     parsed.map(Some).ok_or_else(|| errors::bad_metadata(key))
 }

@@ -26,15 +26,10 @@ impl Service {
         }
         let until = Instant::now() + self.0.request_timeout;
         loop {
-            let (in_force, configured) =
-                (self.status_cache().request_limits(), self.published().configured_limits);
-            match check_limits(
-                check,
-                in_force,
-                configured,
-                until - Instant::now(),
-                self.status_cache().is_led(),
-            ) {
+            let (cache, configured) = (self.status_cache(), self.published().configured_limits);
+            let time_left = until - Instant::now();
+            match check_limits(check, cache.request_limits(), configured, time_left, cache.is_led())
+            {
                 None => return Ok(()),
                 Some(LimitCheck::Wait(delay)) => tokio::time::sleep(delay).await,
                 Some(LimitCheck::Reject(error)) => return Err(errors::refused(error)),

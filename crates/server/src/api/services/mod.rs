@@ -176,10 +176,6 @@ fn unknown_service(path: &str) -> Status {
 }
 
 impl Service {
-    pub(crate) fn new(inner: ServiceState) -> Self {
-        Self(Arc::new(inner))
-    }
-
     /// The core's last published status.
     fn published(&self) -> ServerStatus {
         self.status_cache().snapshot()
@@ -285,7 +281,7 @@ impl Service {
         let _turn = turn.map_err(|_| errors::timed_out(Certainty::Failed))?;
         let mut pause = BUSY_RETRY_INTERVAL;
         loop {
-            command.time_ms = self.0.driver.wall_ms();
+            command.time_ms = crate::os::wall_ms();
             let pending = self.0.driver.request(size_bytes, |ticket| {
                 command.origin.ticket = ticket;
                 ClientRequest::Propose(command.encode())

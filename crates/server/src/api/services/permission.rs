@@ -109,7 +109,7 @@ impl Service {
         let Some(token) = SimpleTokens::read(text) else { return Ok(None) };
         // Boxed, because few requests need this future, and it would enlarge all of them.
         let login = Box::pin(self.login(token.user.clone(), urgency)).await?;
-        Ok(tokens.admit(text, &token, &login, self.0.driver.wall_ms()))
+        Ok(tokens.admit(text, &token, &login, crate::os::wall_ms()))
     }
 
     /// Accepts a JSON Web Token with an old revision unless the password has changed since. The

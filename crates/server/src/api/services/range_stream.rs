@@ -37,8 +37,7 @@ impl Service {
         request: tonic::Request<pb::RangeRequest>,
     ) -> Result<BoxStream<pb::RangeStreamResponse>, Status> {
         self.check_member()?;
-        let range = convert::range_request(request.into_inner());
-        let range = range.map_err(errors::refused)?;
+        let range = convert::range_request(request.into_inner()).map_err(errors::refused)?;
         range.check().map_err(errors::refused)?;
         check_order(&range)?;
         let left = Some(range.limit).filter(|limit| *limit > 0);

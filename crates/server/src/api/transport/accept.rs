@@ -88,34 +88,31 @@ pub(crate) fn clients(
     gate: Option<Arc<ClientGate>>,
     permits: &ConnectionPermits,
 ) -> impl futures::Stream<Item = Connection> + use<> {
-    let ConnectionPermits { free: permits, limit } = permits.clone();
-    let listener = Listener::new(vec![port], "clients");
     let gate = gate.filter(|_| mode != TlsMode::Off);
-    futures::stream::unfold((listener, LogThrottle::default()), move |(mut listener, mut full)| {
-        let (permits, gate, limit) = (Arc::clone(&permits), gate.clone(), Arc::clone(&limit));
-        async move {
-            loop {
-                let (stream, address) = listener.accept().await;
-                if let Ok(permit) = permits.clone().try_acquire_owned() {
-                    let name = ClientName::at(address);
-                    let stream = match stream {
-                        Socket::Left(stream) => {
-                            // An error means that the connection is closed; reading shows it.
-                            drop(set_options(&stream, WRITE_TIMEOUT));
-                            handshake(gate, mode, stream, address, name.clone())
-                        }
-                        Socket::Right(stream) => {
-                            let stream = with_write_timeout(stream, WRITE_TIMEOUT);
-                            handshake(gate, mode, stream, address, name.clone())
-                        }
-                    };
-                    let stream = AuthorityRewriter::new(stream, FIRST_BYTE_TIMEOUT);
-                    return Some((Connection { stream, client: name, permit }, (listener, full)));
+    let state =
+        (Listener::new(vec![port], "clients"), LogThrottle::default(), permits.clone(), gate);
+    futures::stream::unfold(state, move |mut state| async move {
+        let (listener, throttle, permits, gate) = &mut state;
+        loop {
+            let (stream, address) = listener.accept().await;
+            let Ok(permit) = Arc::clone(&permits.free).try_acquire_owned() else {
+                throttle.add().inspect(|count| tracing::warn!(count, "{}", permits.limit));
+                continue;
+            };
+            let client = ClientName::at(address);
+            let stream = match stream {
+                Socket::Left(stream) => {
+                    // An error means that the connection is closed; the first read reports it.
+                    drop(set_options(&stream, WRITE_TIMEOUT));
+                    handshake(gate.clone(), mode, stream, address, client.clone())
                 }
-                if let Some(count) = full.add() {
-                    tracing::warn!(count, "{limit}");
+                Socket::Right(stream) => {
+                    let stream = with_write_timeout(stream, WRITE_TIMEOUT);
+                    handshake(gate.clone(), mode, stream, address, client.clone())
                 }
-            }
+            };
+            let stream = AuthorityRewriter::new(stream, FIRST_BYTE_TIMEOUT);
+            return Some((Connection { stream, client, permit }, state));
         }
     })
 }

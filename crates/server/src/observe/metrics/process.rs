@@ -1,9 +1,6 @@
 //! Process metrics from the OS. Those read from `/proc` are available only on Linux.
 
-use std::{
-    fs,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::{fs, time::Duration};
 
 use prometheus_client::metrics::counter::ConstCounter;
 
@@ -13,8 +10,8 @@ use crate::os::open_files::open_files_max;
 /// The clock tick rate of `/proc/self/stat`, which is the same on all supported systems.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-pub(super) fn collect(scrape: &mut Registry, started_at: SystemTime) {
-    let started_at = started_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+pub(super) fn collect(scrape: &mut Registry, started_at: Duration) {
+    let started_at = started_at.as_secs_f64();
     scrape.gauge("process_start_time_seconds", "Start time since the Unix epoch", started_at);
     // Counting is slow with many connections, so it is done once.
     let open_count = open_files();

@@ -27,16 +27,17 @@ fn membership(index: u64, voters: &[u64], committed: bool) -> Membership {
     Membership { index: Index(index), members, committed }
 }
 
-fn edge() -> ServerEdge {
+fn edge(other_members: Option<MemberConfig>) -> ServerEdge {
     let at: SocketAddr = "127.0.0.1:1".parse().unwrap();
-    let config = ServerConfig { member: ME, ..ServerConfig::alone(PathBuf::new(), at, at) };
+    let mut config = ServerConfig { member: ME, ..ServerConfig::alone(PathBuf::new(), at, at) };
+    config.members.extend(other_members);
     ServerEdge::new(&config, None, Arc::new(|_| {}))
 }
 
 /// During an uncommitted change, both the removed and the added member are peers.
 #[test]
 fn uncommitted_change_removes_no_peer() {
-    let edge = edge();
+    let edge = edge(None);
     let peers = || edge.peers_of(&edge.status_cache.members().borrow());
     let ids = || peers().addresses.into_keys().map(|id| id.0).collect::<Vec<_>>();
     edge.status_cache.set_first_members(&membership(0, &[1, 2, 3], true));
@@ -55,7 +56,7 @@ fn uncommitted_change_removes_no_peer() {
 /// address even if the change removes it.
 #[test]
 fn uncommitted_first_membership_removes_no_member() {
-    let edge = edge();
+    let edge = edge(None);
     edge.status_cache.set_first_members(&membership(7, &[2, 3], false));
     let peers = edge.peers_of(&edge.status_cache.members().borrow());
     assert_eq!(peers.settled, None);
@@ -65,12 +66,9 @@ fn uncommitted_first_membership_removes_no_member() {
 /// The id of a member that joined later differs from the id derived from its name.
 #[test]
 fn configured_members_are_known_by_their_names() {
-    let at: SocketAddr = "127.0.0.1:1".parse().unwrap();
-    let mut config = ServerConfig { member: ME, ..ServerConfig::alone(PathBuf::new(), at, at) };
     let moved =
         MemberConfig { id: MemberId(99), name: "b".into(), peer: "b:9".into(), client: "".into() };
-    config.members.push(moved);
-    let edge = ServerEdge::new(&config, None, Arc::new(|_| {}));
+    let edge = edge(Some(moved));
     let mut membership = membership(5, &[1, 2, 3], true);
     let mut draft = membership.members.draft();
     draft.infos.get_mut(&MemberId(2)).unwrap().name = "b".to_owned();

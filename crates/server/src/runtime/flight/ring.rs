@@ -9,7 +9,6 @@ use std::{
     io::{self, Write as _},
     os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
-    time::{SystemTime, UNIX_EPOCH},
 };
 
 use kvraft_replica::flight::{
@@ -73,14 +72,13 @@ impl Ring {
         self.number += 1;
         self.size_bytes = 0;
         self.make_room(self.segment_size_bytes())?;
-        let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let header = header_bytes(&Header {
             software: env!("CARGO_PKG_VERSION").to_owned(),
             cluster: self.config.cluster,
             member: self.config.member,
             incarnation: self.config.incarnation,
             number: self.number,
-            wall_ms: u64::try_from(wall.as_millis()).unwrap_or(u64::MAX),
+            wall_ms: crate::os::wall_ms(),
             follows,
             is_redacted: false,
         });
@@ -204,22 +202,20 @@ mod tests {
     use super::*;
     use crate::runtime::flight::{Item, Sink, write};
 
+    fn open(directory: &Path) -> Ring {
+        let (directory, cluster, member) = (directory.to_owned(), ClusterId(1), MemberId(1));
+        let config = FlightConfig { directory, size_bytes: 4000, cluster, member, incarnation: 1 };
+        Ring::open(config).unwrap()
+    }
+
     /// Neither new nor existing files are readable by other users.
     #[test]
     fn recordings_are_private() {
         let parent = tempfile::tempdir().unwrap();
         let directory = parent.path().join("flight");
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
-        let (cluster, member) = (ClusterId(1), MemberId(1));
-        let config = FlightConfig {
-            directory: directory.clone(),
-            size_bytes: 4000,
-            cluster,
-            member,
-            incarnation: 1,
-        };
         make_private(&directory).unwrap();
-        drop(Ring::open(config).unwrap());
+        drop(open(&directory));
         let file = path_of(&directory, 1);
         drop(create(&file).unwrap());
         assert_eq!((mode(&directory), mode(&file)), (0o700, 0o600));
@@ -237,10 +233,7 @@ mod tests {
         for number in 1..=4 {
             fs::write(path_of(path, number), vec![0; 1000]).unwrap();
         }
-        let (cluster, member) = (ClusterId(1), MemberId(1));
-        let directory = path.to_owned();
-        let config = FlightConfig { directory, size_bytes: 4000, cluster, member, incarnation: 1 };
-        let mut ring = Ring::open(config).unwrap();
+        let mut ring = open(path);
         // The fourth file is being written when the disk fills up.
         (ring.number, ring.size_bytes) = ring.kept.pop_back().unwrap();
         ring.file = Some(File::options().write(true).open("/dev/full").unwrap());

@@ -54,11 +54,8 @@ struct Cluster(Arc<Mutex<World>>);
 
 impl Cluster {
     fn new(seed: u64) -> Self {
-        let cluster = Self(Arc::new(Mutex::new(World {
-            kv: Kv::new(),
-            prng: Prng::new(seed),
-            holder: None,
-        })));
+        let world = World { kv: Kv::new(), prng: Prng::new(seed), holder: None };
+        let cluster = Self(Arc::new(Mutex::new(world)));
         cluster.apply(Request::RaiseVersion { version: VERSION_LEASES }).unwrap();
         cluster
     }
@@ -108,11 +105,8 @@ impl Store for Cluster {
     async fn commit(&self, txn: TxnRequest) -> Result<TxnResponse, Status> {
         let cluster = self.clone();
         // The request takes effect even if the caller stops waiting.
-        let done =
-            tokio::spawn(
-                async move { cluster.ask(|cluster| cluster.apply(Request::Txn(txn))).await },
-            );
-        match done.await.unwrap()?? {
+        let commit = async move { cluster.ask(|it| it.apply(Request::Txn(txn))).await };
+        match tokio::spawn(commit).await.unwrap()?? {
             Response::Txn(done) => Ok(done),
             other => panic!("{other:?}"),
         }

@@ -42,7 +42,8 @@ struct WriteBuffer<S> {
 }
 
 pub(super) fn buffered<S>(stream: S) -> (BufferedStream<S>, Flusher<S>) {
-    let buffer = Arc::new(Mutex::new(WriteBuffer::new(stream)));
+    let buffer = WriteBuffer { stream, bytes: Vec::new(), written: 0, is_flushing: false };
+    let buffer = Arc::new(Mutex::new(buffer));
     (BufferedStream(Arc::clone(&buffer)), Flusher(buffer))
 }
 
@@ -50,12 +51,6 @@ impl<S: AsyncWrite + Unpin> Flusher<S> {
     /// Writes until the buffer is empty or the socket is full.
     pub(super) fn poll_drain(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.0.lock().poll_drain(context)
-    }
-}
-
-impl<S> WriteBuffer<S> {
-    fn new(stream: S) -> Self {
-        Self { stream, bytes: Vec::new(), written: 0, is_flushing: false }
     }
 }
 
@@ -188,7 +183,8 @@ mod tests {
     #[tokio::test]
     async fn drain_flushes_the_inner_stream() {
         let stream = FlushOnlyStream { pending: Vec::new(), sent: Vec::new(), attempts: 0 };
-        let mut buffer = WriteBuffer::new(stream);
+        let (_, flusher) = buffered(stream);
+        let mut buffer = Arc::into_inner(flusher.0).unwrap().into_inner();
         let parts = [IoSlice::new(b"answer")];
         poll_fn(|context| buffer.poll_append(context, &parts)).await.unwrap();
         poll_fn(|context| buffer.poll_drain(context)).await.unwrap();

@@ -50,7 +50,7 @@ impl Check {
             // The missing state must come from a peer, so a restart would not help.
             Self::Alive if raft.state_missing => Ok(()),
             // A restart would not reduce the load.
-            Self::Alive => match dispatcher.service().read_state(false).await {
+            Self::Alive => match dispatcher.service.read_state(false).await {
                 Err(status) if status.code() != Code::ResourceExhausted => {
                     Err(status.message().to_owned())
                 }
@@ -138,7 +138,7 @@ pub(super) async fn health(dispatcher: &Dispatcher, query: &str) -> Response<Bod
 async fn read(dispatcher: &Dispatcher, serializable: bool) -> Result<(), Status> {
     let key = b"health".as_slice().into();
     let range = RangeRequest { key, serializable, count_only: true, ..RangeRequest::default() };
-    Caller::Server.run(dispatcher.service().range(tonic::Request::new(range))).await.map(drop)
+    Caller::Server.run(dispatcher.service.range(tonic::Request::new(range))).await.map(drop)
 }
 
 /// Whether the query string contains `key=value`.

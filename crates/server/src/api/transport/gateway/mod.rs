@@ -70,7 +70,7 @@ pub(super) async fn serve(
     request: Request<Body>,
 ) -> Response<Body> {
     let host = host(&request);
-    if !dispatcher.client().is_secure() && !settings.allow(host) {
+    if !dispatcher.client.is_secure() && !settings.allow(host) {
         let text = format!("kvraft: {host:?} is not in host-whitelist: add it, or use TLS\n");
         return respond(StatusCode::MISDIRECTED_REQUEST, TEXT, text);
     }
