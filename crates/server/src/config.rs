@@ -62,7 +62,7 @@ pub struct ServerConfig {
     pub cluster: ClusterId,
     /// The data directory.
     pub data_dir: PathBuf,
-    /// Where clients are served. Port 0 lets the system choose. May be [`LISTEN_OFF`].
+    /// The main listen address for clients. Port 0 lets the system choose. May be [`LISTEN_OFF`].
     pub listen_client: SocketAddr,
     /// Additional listen addresses for clients, with the same settings.
     pub listen_client_also: Vec<SocketAddr>,
@@ -357,8 +357,8 @@ impl ServerConfig {
              listen-peer = \"{listen_peer}\"\n\
              members = [{{ id = 1, peer = \"{listen_peer}\" }}]"
         );
-        let file = ConfigFile::parse(&text).expect("it has all keys that a file needs");
-        Self { data_dir, ..file.resolve_with(None).expect("the defaults fit together") }
+        let file = ConfigFile::parse(&text).expect("the text has all required keys");
+        Self { data_dir, ..file.resolve_with(None).expect("the defaults are consistent") }
     }
 
     /// Checks that the settings are valid and consistent.

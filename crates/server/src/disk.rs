@@ -26,7 +26,7 @@ use std::{
 
 use kvraft_base::{Disk, DiskError, DiskErrorKind, DiskFile, write_zeroes};
 
-use crate::{disk::guard::GUARD_FILE, os::blocking::off_the_runtime};
+use crate::{disk::guard::GUARD_FILE, os::blocking::run_blocking};
 
 /// The name of the data directory's lock file. It contains the holder's process id.
 pub const LOCK_FILE: &str = "LOCK";
@@ -240,7 +240,7 @@ impl DiskFile for RealFile {
         if page_cache::try_read(&self.file, offset, buffer) {
             return Ok(());
         }
-        let read = off_the_runtime(|| self.file.read_exact_at(buffer, offset));
+        let read = run_blocking(|| self.file.read_exact_at(buffer, offset));
         read.map_err(|error| {
             let mut failed = failure("read", &self.path, &error);
             if error.kind() == io::ErrorKind::UnexpectedEof {

@@ -31,7 +31,7 @@ pub(super) use self::kv::KvMethod;
 use self::kv::KvRequest;
 use crate::{
     api::{
-        auth::{Caller, ClientName},
+        auth::{Caller, ClientIdentity},
         errors::{self, Certainty},
         message::{self, PREFIX_SIZE, reserve},
         response_budget::Reservation,
@@ -50,7 +50,7 @@ pub(super) struct Dispatcher {
     routes: Routes,
     /// Health checks use it directly, so that they are not counted as calls.
     pub(super) service: Service,
-    pub(super) client: ClientName,
+    pub(super) client: ClientIdentity,
 }
 
 /// The response to a call.
@@ -72,10 +72,10 @@ enum Payload {
 impl Dispatcher {
     /// `routes` leads to all services, most of which `service` implements.
     pub(super) fn new(routes: Routes, service: Service) -> Self {
-        Self { routes: routes.prepare(), service, client: ClientName::default() }
+        Self { routes: routes.prepare(), service, client: ClientIdentity::default() }
     }
 
-    pub(super) fn for_client(self, client: ClientName) -> Self {
+    pub(super) fn for_client(self, client: ClientIdentity) -> Self {
         Self { client, ..self }
     }
 
@@ -129,7 +129,7 @@ impl Dispatcher {
     /// instead, because clients give up permanently if such a stream is rejected.
     fn check_leader(&self, path: &str, headers: &HeaderMap) -> Result<(), Status> {
         let is_required = needs_leader(headers) && !ends_without_leader(path);
-        if is_required && !self.state().edge.status_cache.is_led() {
+        if is_required && !self.state().edge.status_cache.has_leader() {
             return Err(errors::failed(Failure::NoLeader));
         }
         Ok(())
@@ -200,7 +200,7 @@ impl Dispatcher {
         permit: MemoryPermit,
     ) -> Result<Reply, Status> {
         let Ok(response) = self.routes.clone().call(Request::from_parts(head, body)).await;
-        if let Some(status) = response.extensions().get().and_then(errors::of_library) {
+        if let Some(status) = response.extensions().get().and_then(errors::from_tonic_error) {
             return Err(status);
         }
         Ok(Reply::Http(Caller::current().scope_body(message::hold_until_sent(permit, response))))

@@ -63,7 +63,7 @@ pub(crate) fn failed(failure: Failure) -> Status {
 }
 
 /// There is no memory for the response. The request may have taken effect.
-pub(crate) fn too_many_unread() -> Status {
+pub(crate) fn budget_exhausted() -> Status {
     let text =
         "kvraft: too many responses are waiting for clients to read them (limits.unread-size)";
     with_certainty(Status::resource_exhausted(text), Certainty::Unknown)
@@ -90,7 +90,7 @@ pub(crate) fn timed_out(certainty: Certainty) -> Status {
 
 /// Replaces the library's error for a message over the size limit. Its code, `OutOfRange`, means
 /// a compacted revision to etcd's clients.
-pub(crate) fn of_library(status: &Status) -> Option<Status> {
+pub(crate) fn from_tonic_error(status: &Status) -> Option<Status> {
     let is_too_large = match status.code() {
         Code::OutOfRange => status.message().contains("message length too large"),
         Code::ResourceExhausted => status.message().contains("exceeded while decompressing"),
@@ -133,7 +133,7 @@ pub(crate) fn backup_failed(error: &BackupError) -> Status {
 
 /// There is no leader, and the client has not set `hasleader`. The message differs from etcd's "no
 /// leader", which makes etcd's clients cancel their watches permanently.
-pub(crate) fn no_leader_now() -> Status {
+pub(crate) fn leader_unknown() -> Status {
     with_certainty(Status::unavailable("kvraft: no leader is currently known"), Certainty::Failed)
 }
 
@@ -204,7 +204,7 @@ pub(crate) fn permission_denied() -> Status {
 }
 
 /// The stream was opened before authentication was enabled.
-pub(crate) fn auth_turned_on() -> Status {
+pub(crate) fn auth_enabled_since_open() -> Status {
     let text = "kvraft: authentication was enabled; reopen the stream";
     with_certainty(Status::unavailable(text), Certainty::Unknown)
 }

@@ -89,7 +89,7 @@ impl Ports {
         let catching_up = service.catching_up();
         tokio::spawn(report_health(
             reporter,
-            edge.status_cache.led(),
+            edge.status_cache.leader_known(),
             catching_up,
             stopping.clone(),
         ));
@@ -125,7 +125,7 @@ impl Ports {
 /// known, and this server has caught up.
 async fn report_health(
     mut reporter: HealthReporter,
-    mut led: watch::Receiver<bool>,
+    mut leader_known: watch::Receiver<bool>,
     mut catching_up: watch::Receiver<CatchingUp>,
     stopping: CancellationToken,
 ) {
@@ -134,7 +134,7 @@ async fn report_health(
     let mut was_ready = false;
     loop {
         let has_caught_up = *catching_up.borrow_and_update() == CatchingUp::Done;
-        let ready = *led.borrow_and_update() && has_caught_up;
+        let ready = *leader_known.borrow_and_update() && has_caught_up;
         if ready && !was_ready {
             // Programs that launch etcd wait for this exact message.
             tracing::info!("ready to serve client requests");
@@ -143,7 +143,7 @@ async fn report_health(
         let status = if ready { ServingStatus::Serving } else { ServingStatus::NotServing };
         reporter.set_service_status("etcdserverpb.KV", status).await;
         tokio::select! {
-            changed = led.changed() => if changed.is_err() { return },
+            changed = leader_known.changed() => if changed.is_err() { return },
             changed = catching_up.changed() => if changed.is_err() { return },
             () = stopping.cancelled() => break,
         }

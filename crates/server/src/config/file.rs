@@ -1,9 +1,8 @@
 //! The TOML form of the configuration, in which most keys are optional.
 //!
-//! Ids may be left out where names stand. An id is then a function of the cluster's token and the
-//! member's name alone (see [`derived_id`]), so that every server computes the same ids from the
-//! same list, nobody numbers servers by hand, and another cluster's token gives other ids. A
-//! member that lost its disk comes back under a new name, since an id is never given again.
+//! A member with a name needs no id. Its id then depends only on the cluster token and the name
+//! (see [`derived_id`]), so all servers compute the same ids from the same list, and another token
+//! gives other ids. Ids are never reused, so a member that lost its disk rejoins under a new name.
 //! `kvraft server` also mixes in the peer addresses, see [`IdSalt`](super::IdSalt).
 
 use std::{
@@ -43,7 +42,7 @@ pub struct ConfigFile {
     pub cluster_token: Option<String>,
     /// The data directory, relative to the configuration file.
     pub data_dir: PathBuf,
-    /// Where clients are served.
+    /// The main listen address for clients.
     #[serde(with = "address_or_off")]
     pub listen_client: SocketAddr,
     /// Additional listen addresses for clients, with the same settings.
@@ -79,7 +78,7 @@ pub struct ConfigFile {
     /// The host names accepted in plaintext HTTP requests. If empty, all are accepted.
     #[serde(default)]
     pub host_whitelist: Vec<String>,
-    /// Where peers are listened for.
+    /// The main listen address for peers.
     #[serde(with = "address_or_off")]
     pub listen_peer: SocketAddr,
     /// Further addresses for peers.

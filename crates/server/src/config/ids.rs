@@ -1,6 +1,6 @@
 //! Makes the ids of a new cluster depend on its peer addresses, as in etcd.
 //!
-//! Ids that the settings leave out are derived from the token and the member names. That alone gives
+//! Ids that the settings omit are derived from the token and the member names. That alone gives
 //! equal ids to two clusters from one template, so the upper bits of each derived id are XORed with
 //! a salt: a hash of the initial members' addresses.
 //!
@@ -56,7 +56,7 @@ impl IdSalt {
         Self(mix(derived_id(&entries.join(","), "")) & SALT_MASK)
     }
 
-    /// The salt with which these settings yield the ids of a data directory, or else 0.
+    /// Returns the salt with which these settings yield the ids of a data directory, or else 0.
     #[must_use]
     pub fn of_directory(file: &ConfigFile, identity: &Identity) -> Self {
         // A restored or recovered cluster has an unrelated cluster id, and an added member has an
@@ -75,7 +75,7 @@ impl IdSalt {
         id ^ self.0
     }
 
-    /// Fills in the ids that `file` leaves out.
+    /// Fills in the ids that `file` omits.
     pub fn apply(self, file: &mut ConfigFile) {
         if self == Self::default() {
             return;

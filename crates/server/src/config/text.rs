@@ -19,7 +19,9 @@ pub fn read_settings(path: &Path) -> io::Result<String> {
 fn decode(bytes: Vec<u8>) -> Result<String, String> {
     let is_utf_16 = matches!(bytes[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, ..] | [_, 0, ..]);
     if is_utf_16 {
-        return Err("it is saved as UTF-16 (\"Unicode\" in some editors): save it as UTF-8".into());
+        return Err(
+            "the file is saved as UTF-16 (\"Unicode\" in some editors): save it as UTF-8".into()
+        );
     }
     let text = String::from_utf8(bytes).map_err(|error| {
         let (before, rest) = error.as_bytes().split_at(error.utf8_error().valid_up_to());

@@ -45,9 +45,9 @@ pub struct CollectorConfig {
     /// The listen address for nodes.
     #[serde(deserialize_with = "listen_address")]
     pub listen: SocketAddr,
-    /// The trace, as JSON lines.
+    /// The output file for the trace as JSON lines.
     pub output_file: PathBuf,
-    /// The trace, for ShiViz.
+    /// The output file for the trace in ShiViz's format.
     pub shiviz_output_file: PathBuf,
 }
 

@@ -60,7 +60,7 @@ pub struct CoordConfig {
     pub listen_clients: SocketAddr,
     /// The tracing server's address, as `host:port`. Without it, tracing is disabled.
     pub tracing_server: Option<String>,
-    /// Its name in traces.
+    /// The coordinator's name in traces.
     pub tracing_identity: String,
     /// For tests: the interval in milliseconds at which every server receives a leader failure
     /// hint, whether or not it is true.
@@ -308,7 +308,7 @@ impl CoordTask {
     }
 }
 
-/// Even numbers are given to servers, odd ones to clients.
+/// Server connections have even numbers, and client connections odd ones.
 fn is_server(link: LinkId) -> bool {
     link.0.is_multiple_of(2)
 }

@@ -1,4 +1,4 @@
-//! Lets an initial member that starts late take the ids of its existing cluster.
+//! Lets an initial member that starts late adopt the ids of its existing cluster.
 //!
 //! A server with an empty data directory derives its ids from its settings, but its cluster may
 //! already run with another [`IdSalt`], for example because an older build founded it. The server
@@ -26,7 +26,7 @@ use crate::{
     runtime::start_error::StartError,
 };
 
-/// Longest delay of the start. Slower members are asked again while the server runs.
+/// Maximum startup delay. Slower members are queried again while the server runs.
 const FIRST_ROUND_MAX: Duration = Duration::from_millis(500);
 
 /// Pause between two requests to one member.
@@ -72,7 +72,7 @@ impl Founder {
         let search = Search::new(self, config, config.first_members()?)?;
         let listed = search.listed();
         let rounds = listed.iter().map(|(id, address)| {
-            time::timeout(FIRST_ROUND_MAX, search.ask(*id, address, Contact::Dialed))
+            time::timeout(FIRST_ROUND_MAX, search.query(*id, address, Contact::Dialed))
         });
         let found = join_all(rounds).await.into_iter().find_map(|round| round.ok()?);
         if let Some(cluster) = found {
@@ -99,8 +99,8 @@ impl Founder {
             Box::pin(async move {
                 while server.edge().status_cache.is_new_founder() {
                     let found = match target {
-                        Some((id, address)) => search.ask(*id, address, Contact::Dialed).await,
-                        None => search.ask_caller(server).await,
+                        Some((id, address)) => search.query(*id, address, Contact::Dialed).await,
+                        None => search.query_rejected_caller(server).await,
                     };
                     if found.is_some() {
                         return found;
@@ -221,26 +221,26 @@ impl<'a> Search<'a> {
     }
 
     /// The cluster of the server at `address`, if it has other ids and lists this server.
-    async fn ask(&self, member: MemberId, address: &str, contact: Contact) -> Option<ClusterId> {
+    async fn query(&self, member: MemberId, address: &str, contact: Contact) -> Option<ClusterId> {
         let mut peer = try_describe(address, member, self.tls.as_ref()).await?;
         let salt = IdSalt::between(self.config.cluster.0, peer.cluster.0)?;
-        // Two empty servers must not swap their salts. Salt 0 wins, since older builds know no other.
+        // Two empty servers must not swap their salts. Salt 0 wins, as older builds have no other.
         let has_priority =
             !peer.identity.is_empty || peer.cluster.0 == self.founder.unsalted_cluster;
         if salt == IdSalt::default() || !has_priority {
             return None;
         }
         if peer.identity.is_list_only() {
-            // An older build does not name itself.
+            // An older build does not send its member id.
             peer.identity.member = self.founder.salt_member(&self.members, member, salt);
         }
         self.own_identity(salt)?.is_listed_by(&peer.identity, contact).then_some(peer.cluster)
     }
 
-    /// As [`Self::ask`], for the last server that was refused because of its cluster id.
-    async fn ask_caller(&self, server: &Server) -> Option<ClusterId> {
-        let (member, addresses) = server.edge().peers.get()?.take_refused_caller()?;
-        let asks = addresses.iter().map(|address| self.ask(member, address, Contact::Inbound));
+    /// As [`Self::query`], for the last server that was refused because of its cluster id.
+    async fn query_rejected_caller(&self, server: &Server) -> Option<ClusterId> {
+        let (member, addresses) = server.edge().peers.get()?.take_rejected_caller()?;
+        let asks = addresses.iter().map(|address| self.query(member, address, Contact::Inbound));
         join_all(asks).await.into_iter().flatten().next()
     }
 }

@@ -23,7 +23,7 @@ use crate::{
     api::{auth::Tokens, serving::Ports},
     config::{ServerConfig, describe_listen},
     daemons::{coord::CoordinatorLink, peer_events::PeerEvents, security_check},
-    disk::{FLIGHT_DIRECTORY, RealDisk, guard::keep_etcd_out, volatile::VolatileDisk},
+    disk::{FLIGHT_DIRECTORY, RealDisk, guard::write_etcd_guard, volatile::VolatileDisk},
     net::{
         late_address,
         listener::{Port, check_socket_path},
@@ -46,7 +46,7 @@ use crate::{
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Timeout for the leadership transfer at shutdown, which usually takes milliseconds.
-const HAND_OVER_TIME_MAX: Duration = Duration::from_secs(3);
+const TRANSFER_TIMEOUT_MAX: Duration = Duration::from_secs(3);
 
 /// How long a removed server still waits for the results of pending requests.
 const REMOVED_GRACE: Duration = Duration::from_millis(100);
@@ -58,7 +58,7 @@ pub struct Server {
     edge: Arc<ServerEdge>,
     /// The timeout for the leadership transfer: one election timeout, since a new election would
     /// not be faster, capped so that it does not delay shutdown for long.
-    hand_over_time_max: Duration,
+    transfer_timeout: Duration,
     stopping: DropGuard,
     serving: JoinHandle<()>,
     /// Background tasks that are aborted at shutdown.
@@ -143,12 +143,12 @@ impl Server {
         CoordinatorLink::new(&config, &driver, &edge).map(|link| tasks.spawn(link.run()));
         let traced = edge.tracer.as_deref().zip(config.tracing_server.clone());
         let traces = traced.map(|(tracer, at)| tracer.start_sender(at, config.outward_tls()));
-        let hand_over_time_max = config.election_timeout.min(HAND_OVER_TIME_MAX);
+        let transfer_timeout = config.election_timeout.min(TRANSFER_TIMEOUT_MAX);
         Ok(Self {
             client_address,
             driver,
             edge,
-            hand_over_time_max,
+            transfer_timeout,
             stopping: stopping.drop_guard(),
             serving,
             tasks,
@@ -176,7 +176,7 @@ impl Server {
     /// flight, then stops the peer transport and the lanes.
     pub async fn stop(mut self) {
         tracing::info!("stopping");
-        self.hand_over().await;
+        self.transfer_leadership().await;
         drop(self.stopping);
         self.tasks.abort_all();
         let abort = self.serving.abort_handle();
@@ -198,12 +198,12 @@ impl Server {
 
     /// Transfers leadership, so that the cluster does not wait for an election timeout. Best
     /// effort.
-    async fn hand_over(&self) {
+    async fn transfer_leadership(&self) {
         if !self.is_leader() {
             return;
         }
         let transfer = self.driver.ask(|_| ClientRequest::Transfer { to: None });
-        match tokio::time::timeout(self.hand_over_time_max, transfer).await {
+        match tokio::time::timeout(self.transfer_timeout, transfer).await {
             Ok(Some(Outcome::Transferred(Ok(leader)))) => {
                 tracing::info!(leader = %hex(leader), "transferred leadership");
             }
@@ -265,7 +265,7 @@ fn open(config: &ServerConfig, incarnation: u64) -> Result<Replica, StartError> 
         };
         kvraft_store::format(disk.as_ref(), &identity)?;
     }
-    keep_etcd_out(&config.data_dir);
+    write_etcd_guard(&config.data_dir);
     let options = OpenOptions {
         raft: config.raft(),
         store: config.limits.store(),

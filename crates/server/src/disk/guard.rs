@@ -18,7 +18,7 @@ const TEXT: &[u8] =
 with an empty store.\n";
 
 /// Creates the guard file if it is missing. A failure is only logged.
-pub(crate) fn keep_etcd_out(directory: &Path) {
+pub(crate) fn write_etcd_guard(directory: &Path) {
     let path = directory.join(GUARD_FILE);
     let made = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
     match made.and_then(|mut file| file.write_all(TEXT)) {
@@ -45,12 +45,12 @@ mod tests {
     fn guard_file_occupies_etcds_directory_name() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("member");
-        keep_etcd_out(folder.path());
+        write_etcd_guard(folder.path());
         assert!(path.is_file());
         assert!(RealDisk::inspect(folder.path()).unwrap().list("").unwrap().is_empty());
         std::fs::remove_file(&path).unwrap();
         std::fs::create_dir(&path).unwrap();
-        keep_etcd_out(folder.path());
+        write_etcd_guard(folder.path());
         assert!(path.is_dir());
     }
 }

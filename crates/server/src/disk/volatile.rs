@@ -48,8 +48,8 @@ struct Shared {
 }
 
 impl VolatileDisk {
-    /// Opens a directory as [`RealDisk::open`] does, which removes what an earlier process had
-    /// hidden.
+    /// Opens a directory as [`RealDisk::open`] does, which removes an earlier process's hidden
+    /// files.
     ///
     /// # Errors
     /// As [`RealDisk::open`].
@@ -341,7 +341,7 @@ impl Names {
         }
     }
 
-    /// Gives a file its durable name, replacing atomically what was there.
+    /// Gives a file its durable name, and atomically replaces any file with that name.
     fn put(&mut self, path: String, node: &Arc<Node>) -> Result<(), DiskError> {
         self.preserve_if_open(&path)?;
         let location = self.real_path(&path);

@@ -32,7 +32,7 @@ pub(crate) struct Tracer {
     state: Mutex<State>,
 }
 
-/// State for detecting what is new since the last record.
+/// State for detecting changes since the last record.
 #[derive(Default)]
 struct State {
     /// The last token from each peer, for deduplication: a frame that does not fit is offered
@@ -46,7 +46,7 @@ struct State {
     received_matches: describe::Matched,
 }
 
-/// The first byte of a frame with a token. No other frame starts with it.
+/// The first byte of a frame with a token. No other frame kind uses this value.
 const KIND_TRACED: u8 = 0xf5;
 
 impl Tracer {

@@ -8,7 +8,7 @@ use tokio::{
     sync::Semaphore,
 };
 
-/// Less is converted within milliseconds.
+/// Smaller responses are converted within milliseconds.
 const LARGE_SIZE_BYTES: usize = 512 << 10;
 
 /// Background conversions use at most half of the cores, so that consensus keeps the others.
@@ -16,7 +16,7 @@ static CONVERTERS: LazyLock<Semaphore> =
     LazyLock::new(|| Semaphore::new(available_parallelism().map_or(1, NonZero::get).div_ceil(2)));
 
 /// Runs work that may block on disk IO.
-pub(crate) fn off_the_runtime<R>(work: impl FnOnce() -> R) -> R {
+pub(crate) fn run_blocking<R>(work: impl FnOnce() -> R) -> R {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
         _ => work(),
@@ -25,7 +25,7 @@ pub(crate) fn off_the_runtime<R>(work: impl FnOnce() -> R) -> R {
 
 /// Encodes or converts a response, off the runtime if it is large.
 pub(crate) fn convert<R>(size_bytes: usize, work: impl FnOnce() -> R) -> R {
-    if size_bytes < LARGE_SIZE_BYTES { work() } else { off_the_runtime(work) }
+    if size_bytes < LARGE_SIZE_BYTES { work() } else { run_blocking(work) }
 }
 
 /// Runs CPU-bound work on the blocking pool, in order of arrival.

@@ -21,7 +21,7 @@ use super::{
         ConnectionKind, FEATURES, Hello, HelloError, HelloResponse, LeaseTerms,
         MESSAGE_SIZE_BYTES_MAX, PROTOCOL_LEASE, PROTOCOL_MAX, PROTOCOL_MEMBERS, seal, unseal,
     },
-    identity::{note_refused_caller, verify_caller},
+    identity::{record_rejected_caller, verify_caller},
     link::Peer,
     probe::ask_if_replaced,
     roster::Admission,
@@ -141,7 +141,7 @@ async fn handshake(net: &Arc<Net>, stream: listener::Socket) -> Result<Connectio
         Err(error) => return refuse(socket, error.to_string()).await,
     };
     if let Err(reason) = check_recipient(net, &hello) {
-        note_refused_caller(net, &hello);
+        record_rejected_caller(net, &hello);
         let refused = refuse(socket, reason).await;
         ask_if_replaced(net, &hello).await;
         return refused;

@@ -1,8 +1,8 @@
 //! The peer wire format: the handshake (a greeting and its answer) and checksummed frames.
 //!
 //! Every WebSocket message is one binary frame: a CRC-32C, then the payload. The checksum is seeded
-//! with the frame's number on its connection, so a frame that is lost, repeated or out of place is
-//! seen like a flipped bit. Number 0 in each direction is the greeting and its answer.
+//! with the frame's number on its connection, so a lost, repeated or reordered frame fails its
+//! checksum. Number 0 in each direction is the greeting and its answer.
 //!
 //! ```text
 //! frame    u32 crc32c(number, payload) | payload
@@ -76,7 +76,7 @@ pub(super) struct Hello {
     pub(super) addresses: Vec<String>,
     /// The lease read settings, if enabled. `None` before [`PROTOCOL_LEASE`].
     pub(super) lease: Option<LeaseTerms>,
-    /// The dialer's evidence of its cluster. `None` before [`PROTOCOL_IDENTITY`].
+    /// The data that identifies the dialer's cluster. `None` before [`PROTOCOL_IDENTITY`].
     pub(super) identity: Option<Box<PeerIdentity>>,
 }
 

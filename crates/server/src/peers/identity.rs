@@ -1,6 +1,6 @@
-//! Gathers the evidence with which [`PeerIdentity`] judges a connection.
+//! Exchanges and checks [`PeerIdentity`], to reject peers of another cluster with the same ids.
 //!
-//! Older builds send no identity. Their member list takes its place.
+//! Older builds send no identity, so their member list is checked instead.
 
 use futures::{StreamExt, stream::FuturesUnordered};
 use kvraft_base::{ClusterId, Index, MemberId};
@@ -65,8 +65,8 @@ fn rejection(mismatch: Mismatch) -> String {
     format!("the peer belongs to another cluster with the same ids: {mismatch}")
 }
 
-/// Checks the server at `address` before this server introduces itself there. An older build of
-/// another cluster would take the introduction for that of its own member.
+/// Checks the server at `address` before this server introduces itself there. An older build in
+/// another cluster would mistake this server for its own member.
 pub(super) async fn check_callee(
     net: &Net,
     member: MemberId,
@@ -95,10 +95,10 @@ pub(super) fn is_foreign_cluster(
     matches!(verdict, Some(Verdict::Reject(_)))
 }
 
-/// Remembers a caller with another cluster id, which a lone founder may want to ask.
-pub(super) fn note_refused_caller(net: &Net, hello: &Hello) {
+/// Stores a caller with another cluster id, so that a sole founding member can query it.
+pub(super) fn record_rejected_caller(net: &Net, hello: &Hello) {
     if hello.cluster != net.config.cluster {
-        *net.refused_caller.lock() = Some((hello.from, hello.addresses.clone()));
+        *net.rejected_caller.lock() = Some((hello.from, hello.addresses.clone()));
     }
 }
 
@@ -116,7 +116,7 @@ pub(super) async fn verify_caller(net: &Net, hello: &Hello) -> Result<(), String
     }
 }
 
-/// Judges the sender of `hello`, and dials it back if that is necessary.
+/// Checks the sender of `hello`, and dials it back if that is necessary.
 async fn check_caller(net: &Net, hello: &Hello) -> Verdict {
     let Some(own) = net.events.identity() else { return Verdict::Accept };
     let known = net.peer(hello.from).map(|peer| peer.known_addresses()).unwrap_or_default();

@@ -281,7 +281,7 @@ pub(crate) trait PeerListener: Send + Sync + 'static {
     /// Called after frames are delivered. Unlike `on_event`, it holds none of this module's locks.
     fn delivered(&self) {}
 
-    /// This server's evidence of its cluster. Without it, peers are judged by their ids alone.
+    /// The data that identifies this server's cluster. Without it, only ids are compared.
     fn identity(&self) -> Option<PeerIdentity> {
         None
     }
@@ -311,7 +311,7 @@ struct Net {
     events: Events,
     roster: RwLock<Roster>,
     /// Id and addresses of the last caller that was refused because of its cluster id.
-    refused_caller: Mutex<Option<(MemberId, Vec<String>)>>,
+    rejected_caller: Mutex<Option<(MemberId, Vec<String>)>>,
     stop: CancellationToken,
     runtime: Handle,
     /// `None` once the server stops.
@@ -414,7 +414,7 @@ impl PeerNet {
             config,
             events: Arc::new(events),
             roster: RwLock::default(),
-            refused_caller: Mutex::default(),
+            rejected_caller: Mutex::default(),
             stop: CancellationToken::new(),
             runtime,
             tasks: Mutex::new(Some(JoinSet::new())),
@@ -480,8 +480,8 @@ impl PeerNet {
     }
 
     /// Id and addresses of the last caller that was refused because of its cluster id, once.
-    pub(crate) fn take_refused_caller(&self) -> Option<(MemberId, Vec<String>)> {
-        self.net.refused_caller.lock().take()
+    pub(crate) fn take_rejected_caller(&self) -> Option<(MemberId, Vec<String>)> {
+        self.net.rejected_caller.lock().take()
     }
 
     /// The round-trip time histogram of each peer.

@@ -1,11 +1,11 @@
 //! The bounded, non-blocking send queue of a connection.
 //!
 //! Invariants:
-//! - at most [`limits::PEER_QUEUE_SIZE_BYTES_MAX`] wait, whatever the peer does, and a reserve
-//!   beyond for small frames: the newest heartbeat is sent when data has filled the queue;
+//! - at most [`limits::PEER_QUEUE_SIZE_BYTES_MAX`] is queued, regardless of the peer, plus a
+//!   reserve for small frames, so that heartbeats are sent even when data has filled the queue;
 //! - a frame above the default size may exceed that bound by its own size;
-//! - nothing waits while there is no connection: a frame goes out on the connection that is up, or
-//!   it is dropped and counted. Stale frames would only delay new ones after a reconnect.
+//! - nothing is queued without a connection: such frames are dropped and counted. Stale frames
+//!   would only delay new ones after a reconnect.
 
 use std::collections::VecDeque;
 

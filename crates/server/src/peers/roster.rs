@@ -7,7 +7,7 @@
 //! Invariants:
 //! - a removed member keeps its connections for [`PeerConfig::linger`]. After that, every greeting
 //!   gets only the answer that it was removed;
-//! - a peer is removed or told of its removal only on the basis of a committed, non-joint
+//! - a peer is removed, or notified of its removal, only on the basis of a committed, non-joint
 //!   configuration. Such a configuration is never undone, and its used ids are never reused. Any
 //!   other could cut off the legitimate leader, whose log lacks the change;
 //! - a guest is a server of this cluster that is not known to be removed. It is trusted no more

@@ -21,15 +21,15 @@ pub(crate) async fn announce(
     own: MemberInfo,
     bound: SocketAddr,
 ) {
-    let (mut led, mut members) = (status_cache.led(), status_cache.members());
+    let (mut leader_known, mut members) = (status_cache.leader_known(), status_cache.members());
     let mut announcer = Announcer::new(me, is_of_this_machine);
     loop {
         let membership = members.borrow_and_update().in_force().clone();
         let own = with_client_address(&own, membership.members.info(me), bound);
-        let is_led = *led.borrow_and_update();
+        let has_leader = *leader_known.borrow_and_update();
         match announcer.next(&membership.members, &own) {
             Some((_, at)) if driver.now() < at => driver.sleep_until(at).await,
-            Some((change, _)) if is_led => {
+            Some((change, _)) if has_leader => {
                 let outcome = driver.ask(|_| ClientRequest::ChangeMembers(vec![change])).await;
                 let is_committed = matches!(outcome, Some(Outcome::Changed(Ok(_))));
                 announcer.on_outcome(driver.now(), is_committed);
@@ -39,7 +39,7 @@ pub(crate) async fn announce(
             }
             _ => {
                 let changed = tokio::select! {
-                    changed = led.changed() => changed,
+                    changed = leader_known.changed() => changed,
                     changed = members.changed() => changed,
                 };
                 if changed.is_err() {

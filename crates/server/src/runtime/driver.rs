@@ -61,7 +61,7 @@ use crate::{
     runtime::{
         edge::ServerEdge,
         flight::Flight,
-        request_memory::{Admitted, RequestMemory, Urgency},
+        request_memory::{AdmissionPermit, RequestMemory, Urgency},
         watch::{WatchStream, Watchers, watchers},
     },
 };
@@ -79,7 +79,7 @@ pub(crate) struct ServerStatus {
     pub(crate) cluster_version: u32,
     /// Members that are out of space. While there are any, requests that write a value are
     /// rejected.
-    pub(crate) refusing_growth: Vec<MemberId>,
+    pub(crate) out_of_space: Vec<MemberId>,
     pub(crate) condition: Condition,
     /// Alarms raised through the API.
     pub(crate) raised_alarms: Vec<Alarm>,
@@ -93,7 +93,7 @@ impl ServerStatus {
     /// Returns all alarms in order: those raised through the API, and those of full disks.
     pub(crate) fn alarms(&self) -> Vec<Alarm> {
         let of_disk = |member: &MemberId| Alarm { member: *member, kind: AlarmKind::NoSpace };
-        let mut alarms: Vec<_> = self.refusing_growth.iter().map(of_disk).collect();
+        let mut alarms: Vec<_> = self.out_of_space.iter().map(of_disk).collect();
         alarms.extend(&self.raised_alarms);
         alarms.sort();
         alarms.dedup();
@@ -131,7 +131,7 @@ enum CoreIn {
 /// The reply channel of a request, and its memory reservation.
 struct Waiter {
     reply: oneshot::Sender<Reply>,
-    _admission: Admitted,
+    _admission: AdmissionPermit,
 }
 
 impl Waiter {
@@ -142,7 +142,7 @@ impl Waiter {
 }
 
 /// The replies of one turn, with their waiters.
-type Answers = Vec<(Waiter, Reply)>;
+type Replies = Vec<(Waiter, Reply)>;
 
 /// The edge's handle to the lanes. It is cheap to share and never blocks.
 pub(crate) struct Driver {
@@ -207,8 +207,8 @@ impl Driver {
         let clock = Clock { origin: StdInstant::now() };
         let (journal_tx, journal_rx) = channel();
         let (table_tx, table_rx) = channel();
-        let (answers, answered) = unbounded_channel();
-        tokio::spawn(send_replies(answered));
+        let (replies, reply_batches) = unbounded_channel();
+        tokio::spawn(send_replies(reply_batches));
         let (watchers, watch, watch_task) = watchers(replica.watch);
         let peer_frames_size = Arc::new(AtomicUsize::new(0));
         let request_memory = RequestMemory::new(waiting_size_max);
@@ -225,10 +225,10 @@ impl Driver {
             node_inbox: Vec::new(),
             machine_inbox: Vec::new(),
             outputs: Vec::new(),
-            answering: Vec::new(),
+            pending_replies: Vec::new(),
             waiters: HashMap::new(),
-            crowded_at: Instant::ZERO,
-            answers,
+            concurrent_at: Instant::ZERO,
+            replies,
             arrived: VecDeque::new(),
             journal: journal_tx,
             table: table_tx.clone(),
@@ -336,7 +336,10 @@ impl Driver {
     }
 
     /// Waits until the table has completed `request`. Returns `None` if the server is stopping.
-    pub(crate) async fn ask_table(&self, request: TableRequest) -> Option<Result<(), DiskError>> {
+    pub(crate) async fn request_from_table(
+        &self,
+        request: TableRequest,
+    ) -> Option<Result<(), DiskError>> {
         // Wait instead of rejecting, because the originating request may already have taken effect.
         let _admission = self.request_memory.wait().await?;
         let (waiter, outcome) = oneshot::channel();
@@ -398,8 +401,8 @@ impl Driver {
 }
 
 /// Delivers replies on a runtime thread, where waking a task is cheap.
-async fn send_replies(mut answers: UnboundedReceiver<Answers>) {
-    while let Some(batch) = answers.recv().await {
+async fn send_replies(mut replies: UnboundedReceiver<Replies>) {
+    while let Some(batch) = replies.recv().await {
         batch.into_iter().for_each(Waiter::answer);
     }
 }

@@ -27,7 +27,7 @@ use crate::{
 /// Called once on a fatal error. Ends the process, or notifies a test.
 pub type FatalHandler = Arc<dyn Fn(&Fatal) + Send + Sync>;
 
-/// The edge of one server.
+/// The IO side of one server, shared by the lanes' threads and the API.
 pub(crate) struct ServerEdge {
     pub(crate) status_cache: Arc<StatusCache>,
     /// Set once the transport is running. The transport needs the driver, which needs the edge.
@@ -44,7 +44,7 @@ pub(crate) struct ServerEdge {
     /// The same by name, because the id of a member that joined later is not derived from its name.
     configured_names: BTreeMap<String, Vec<String>>,
     /// The members last logged as out of space.
-    refusing_growth: Mutex<Vec<MemberId>>,
+    out_of_space: Mutex<Vec<MemberId>>,
     /// Serializes updates to the transport, so that the latest configuration is applied last.
     peers_update: Mutex<()>,
 }
@@ -73,7 +73,7 @@ impl ServerEdge {
             cluster: config.cluster,
             configured,
             configured_names: named.map(|it| (it.name.clone(), it.info().peer_addresses)).collect(),
-            refusing_growth: Mutex::default(),
+            out_of_space: Mutex::default(),
             peers_update: Mutex::default(),
         }
     }
@@ -110,7 +110,8 @@ impl ServerEdge {
         }
     }
 
-    /// This server's evidence of its cluster, for handshakes. `stored` is its directory's identity.
+    /// The data that identifies this server's cluster, for handshakes. `stored` is its directory's
+    /// identity.
     pub(crate) fn peer_identity(&self, stored: &Identity) -> PeerIdentity {
         let known = self.status_cache.members().borrow().clone();
         let is_empty = self.status_cache.snapshot().raft.last == Position::ZERO;
@@ -157,8 +158,9 @@ impl ServerEdge {
     /// belong to another cluster that has the same name and was given one of this cluster's
     /// addresses.
     pub(crate) fn on_removal_claim(&self, peer: MemberId, index: Index) {
-        let led = self.status_cache.snapshot().raft.leader.is_some();
-        if led || is_member(self.status_cache.members().borrow().settled(), self.me, index) {
+        let leader_known = self.status_cache.snapshot().raft.leader.is_some();
+        if leader_known || is_member(self.status_cache.members().borrow().settled(), self.me, index)
+        {
             tracing::error!(
                 peer = %hex(peer),
                 %index,
@@ -174,22 +176,22 @@ impl ServerEdge {
     }
 
     /// Logs when a member runs out of space, and when it recovers.
-    fn log_disk_space(&self, refusing_growth: &[MemberId]) {
-        let mut logged = self.refusing_growth.lock();
-        if *logged == refusing_growth {
+    fn log_disk_space(&self, out_of_space: &[MemberId]) {
+        let mut logged = self.out_of_space.lock();
+        if *logged == out_of_space {
             return;
         }
-        for id in refusing_growth.iter().filter(|id| !logged.contains(id)) {
+        for id in out_of_space.iter().filter(|id| !logged.contains(id)) {
             tracing::warn!(
                 member = %hex(id),
                 "member is low on disk space or over its quota; writes of values are rejected. Delete \
                  keys and compact, free disk space, or raise the quota"
             );
         }
-        for id in logged.iter().filter(|id| !refusing_growth.contains(id)) {
+        for id in logged.iter().filter(|id| !out_of_space.contains(id)) {
             tracing::info!(member = %hex(id), "member has enough space again");
         }
-        *logged = refusing_growth.to_vec();
+        *logged = out_of_space.to_vec();
     }
 
     /// Whether `id` is this server or a connected peer.
@@ -255,7 +257,7 @@ impl ServerEdge {
 
     /// Called after each turn of the core.
     pub(crate) fn on_status(&self, status: ServerStatus) {
-        self.log_disk_space(&status.refusing_growth);
+        self.log_disk_space(&status.out_of_space);
         self.metrics.on_leader(status.raft.leader);
         self.status_cache.publish(status);
     }

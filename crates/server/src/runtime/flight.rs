@@ -47,7 +47,7 @@ const SPARE_SIZE_BYTES_MAX: usize = 1 << 20;
 
 /// The writer's batching delay, which is also the amount that a killed process loses. A quarter of
 /// this delay would double the cost.
-const GATHER_TIME: Duration = Duration::from_millis(40);
+const BATCH_DELAY: Duration = Duration::from_millis(40);
 
 /// Maximum write delay while there are only heartbeats.
 const QUIET_TIME_MAX: Duration = Duration::from_secs(1);
@@ -55,8 +55,8 @@ const QUIET_TIME_MAX: Duration = Duration::from_secs(1);
 /// Timeout for flushing the buffer before the process exits.
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Pause after an image that did not fit, usually because of large requests in progress. It doubles
-/// while the next images do not fit either, since each costs a copy of the state.
+/// Pause after a state image that did not fit, usually because of large requests in progress. It
+/// doubles while the next images do not fit either, since each costs a copy of the state.
 const IMAGE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The flight recorder's settings.
@@ -102,7 +102,7 @@ struct Sink {
     drained: Condvar,
     /// The current file is full.
     wants_image: AtomicBool,
-    /// The last image did not fit into the ring, so the turns after it are discarded.
+    /// The last state image did not fit into the ring, so the turns after it are discarded.
     has_skipped_image: AtomicBool,
     /// Recording has stopped after an error. Set while `state` is locked.
     has_failed: AtomicBool,
@@ -363,13 +363,13 @@ impl Sink {
     /// few milliseconds and needs no wake-up.
     fn take(&self) -> Option<VecDeque<Item>> {
         let mut state = self.state.lock();
-        self.gather(&mut state);
+        self.wait_for_batch(&mut state);
         let until = Instant::now() + QUIET_TIME_MAX;
         while !(state.is_urgent || state.is_flushing || state.is_stopping) && Instant::now() < until
         {
             state.is_idle = true;
             self.filled.wait_until(&mut state, until);
-            self.gather(&mut state);
+            self.wait_for_batch(&mut state);
         }
         if state.is_stopping && state.items.is_empty() {
             return None;
@@ -383,8 +383,8 @@ impl Sink {
     }
 
     /// Waits briefly for more data, unless a flush or a stop is pending.
-    fn gather(&self, state: &mut MutexGuard<'_, State>) {
-        self.filled.wait_while_for(state, |it| !it.is_flushing && !it.is_stopping, GATHER_TIME);
+    fn wait_for_batch(&self, state: &mut MutexGuard<'_, State>) {
+        self.filled.wait_while_for(state, |it| !it.is_flushing && !it.is_stopping, BATCH_DELAY);
     }
 
     /// Keeps a written block's allocation for reuse.

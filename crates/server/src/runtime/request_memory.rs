@@ -70,7 +70,7 @@ pub(crate) enum Urgency {
 }
 
 /// The memory reservation of one request.
-pub(crate) type Admitted = OwnedSemaphorePermit;
+pub(crate) type AdmissionPermit = OwnedSemaphorePermit;
 
 /// The memory reservation for the received part of a request, released on drop.
 #[derive(Debug, Default)]
@@ -114,7 +114,7 @@ impl RequestMemory {
     }
 
     /// Reserves memory for a request of approximately `size_bytes`, if available.
-    pub(crate) fn admit(&self, size_bytes: usize, urgency: Urgency) -> Option<Admitted> {
+    pub(crate) fn admit(&self, size_bytes: usize, urgency: Urgency) -> Option<AdmissionPermit> {
         let take = |from| Semaphore::try_acquire_many_owned(from, cost(size_bytes)).ok();
         take(Arc::clone(&self.all)).or_else(|| match urgency {
             Urgency::Ordinary => None,
@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn large_writes_take_turns_and_small_ones_do_not_wait() {
+    async fn large_writes_queue_and_small_ones_do_not() {
         let memory = RequestMemory::new(1);
         let until = Instant::now() + Duration::from_secs(3600);
         let begins = |size_bytes| memory.turn(size_bytes, until).now_or_never();
@@ -196,7 +196,7 @@ mod tests {
         assert!(first.is_some());
         let mut second = Box::pin(memory.turn(half, until));
         assert!(second.as_mut().now_or_never().is_none());
-        assert!(begins(half / 2).is_none(), "there is room, but it is not its turn");
+        assert!(begins(half / 2).is_none(), "it must not overtake the queue");
         assert!(begins(SMALL_WRITE_SIZE_BYTES).is_some());
         drop(first);
         assert!(second.now_or_never().is_some());

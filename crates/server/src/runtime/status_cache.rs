@@ -31,11 +31,11 @@ pub(crate) struct StatusCache {
     request_size_bytes_max: AtomicUsize,
     txn_ops_max: AtomicUsize,
     /// Whether a leader is known. Health checks depend on this.
-    led: watch::Sender<bool>,
+    leader_known: watch::Sender<bool>,
     /// The time at which the leader was lost, or the start time. `None` while a leader is known.
     leaderless_since: Mutex<Option<Instant>>,
     /// Whether a leader has been known since the server started.
-    has_been_led: AtomicBool,
+    has_had_leader: AtomicBool,
     members: watch::Sender<KnownMembers>,
     /// Whether this server was removed from the cluster, and so cannot serve requests.
     removed: AtomicBool,
@@ -86,7 +86,7 @@ impl KnownMembers {
     }
 }
 
-const MEMBERS_ARE_KNOWN: &str = "members are told before anything is served";
+const MEMBERS_ARE_KNOWN: &str = "the membership is published before serving starts";
 
 impl StatusCache {
     /// Stores the table's space usage.
@@ -116,12 +116,13 @@ impl StatusCache {
         self.term.store(snapshot.raft.term.0, Ordering::Relaxed);
         self.request_size_bytes_max.store(snapshot.limits.size_bytes_max, Ordering::Release);
         self.txn_ops_max.store(snapshot.limits.txn_ops_max, Ordering::Release);
-        let led = snapshot.raft.leader.is_some();
-        self.has_been_led.fetch_or(led, Ordering::Relaxed);
+        let leader_known = snapshot.raft.leader.is_some();
+        self.has_had_leader.fetch_or(leader_known, Ordering::Relaxed);
         let mut since = self.leaderless_since.lock();
-        *since = if led { None } else { since.or_else(|| Some(Instant::now())) };
+        *since = if leader_known { None } else { since.or_else(|| Some(Instant::now())) };
         drop(since);
-        self.led.send_if_modified(|known| std::mem::replace(known, led) != led);
+        self.leader_known
+            .send_if_modified(|known| std::mem::replace(known, leader_known) != leader_known);
         let mut published = self.snapshot.lock();
         self.publish_count.fetch_add(1, Ordering::Relaxed);
         if published.as_ref().is_none_or(|before| before.condition != snapshot.condition) {
@@ -232,8 +233,8 @@ impl StatusCache {
     }
 
     /// Whether a leader is known.
-    pub(crate) fn is_led(&self) -> bool {
-        *self.led.borrow()
+    pub(crate) fn has_leader(&self) -> bool {
+        *self.leader_known.borrow()
     }
 
     /// The time since which no leader has been known. `None` while one is known.
@@ -242,8 +243,8 @@ impl StatusCache {
     }
 
     /// Whether a leader has been known since the server started.
-    pub(crate) fn has_been_led(&self) -> bool {
-        self.has_been_led.load(Ordering::Relaxed)
+    pub(crate) fn has_had_leader(&self) -> bool {
+        self.has_had_leader.load(Ordering::Relaxed)
     }
 
     /// Whether this server joined a cluster and has not received its state yet. Joining servers
@@ -260,7 +261,7 @@ impl StatusCache {
     }
 
     /// Subscribes to whether a leader is known.
-    pub(crate) fn led(&self) -> watch::Receiver<bool> {
-        self.led.subscribe()
+    pub(crate) fn leader_known(&self) -> watch::Receiver<bool> {
+        self.leader_known.subscribe()
     }
 }

@@ -26,7 +26,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use crate::{
     observe::metrics::{PendingEvents, WatchCounts},
-    os::blocking::{convert, off_the_runtime},
+    os::blocking::{convert, run_blocking},
 };
 
 /// Maximum inputs per turn.
@@ -55,7 +55,7 @@ pub(crate) struct Watchers {
 /// The task, before it runs.
 pub(crate) struct WatchTask {
     inbox: UnboundedReceiver<Message>,
-    watching: WatchHub,
+    hub: WatchHub,
 }
 
 /// The host of the watch lane.
@@ -66,10 +66,10 @@ struct Streams<D> {
 }
 
 /// Creates the handles and the task.
-pub(crate) fn watchers(watching: WatchHub) -> (Watchers, UnboundedSender<Message>, WatchTask) {
+pub(crate) fn watchers(hub: WatchHub) -> (Watchers, UnboundedSender<Message>, WatchTask) {
     let (sender, inbox) = unbounded_channel();
     let watchers = Watchers { inbox: sender.clone(), stream_next: AtomicU64::new(0) };
-    (watchers, sender, WatchTask { inbox, watching })
+    (watchers, sender, WatchTask { inbox, hub })
 }
 
 impl WatchTask {
@@ -83,7 +83,7 @@ impl WatchTask {
         let mut streams = Streams { open: HashMap::new(), counts, deliver };
         let (mut inputs, mut outputs) = (Vec::new(), Vec::new());
         loop {
-            let sleep = tokio::time::sleep(self.watching.deadline().since(now()));
+            let sleep = tokio::time::sleep(self.hub.deadline().since(now()));
             tokio::select! {
                 message = self.inbox.recv() => match message {
                     Some(message) => streams.accept(message, &mut inputs),
@@ -97,15 +97,15 @@ impl WatchTask {
                 streams.accept(message, &mut inputs);
             }
             // Encoding a large revision must not delay the heartbeats on this thread.
-            let is_partial = self.watching.has_partial_revision();
+            let is_partial = self.hub.has_partial_revision();
             let size_bytes = inputs.iter().map(changes_size_bytes).sum();
-            let step = || self.watching.step(now(), &mut inputs, &mut outputs);
+            let step = || self.hub.step(now(), &mut inputs, &mut outputs);
             if is_partial {
-                off_the_runtime(step)
+                run_blocking(step)
             } else {
                 convert(size_bytes, step)
             }
-            streams.counts.set_slow_watchers(self.watching.behind_count());
+            streams.counts.set_slow_watchers(self.hub.behind_count());
             outputs.drain(..).for_each(|output| route(output.into(), &mut streams));
         }
     }
@@ -160,7 +160,7 @@ impl Watchers {
         let id = self.stream_next.fetch_add(1, Ordering::Relaxed);
         let (sender, responses) = unbounded_channel();
         let inbox = self.inbox.clone();
-        let queue = Queue { responses, begun: None, sending: Bytes::new() };
+        let queue = Queue { responses, partial: None, sending: Bytes::new() };
         let queue = Arc::new(Mutex::new(Some(queue)));
         let stream = WatchStream { id, inbox, queue: queue.clone(), taken: 0, is_large: false };
         stream.send(Message::Open(id, sender, queue));
@@ -180,7 +180,7 @@ pub(crate) enum StreamEnd {
 pub(crate) struct Queue {
     responses: UnboundedReceiver<Queued>,
     /// The current response, until it has been returned for each of its watchers.
-    begun: Option<WatchResponse>,
+    partial: Option<WatchResponse>,
     /// The unsent events of a large response.
     sending: Bytes,
 }
@@ -282,7 +282,7 @@ impl WatchStream {
         };
         let mut queue = queue.lock();
         let queue = queue.as_mut().ok_or(StreamEnd::Evicted)?;
-        let mut response = match queue.begun.take() {
+        let mut response = match queue.partial.take() {
             Some(response) => response,
             None => {
                 if std::mem::take(is_large) {
@@ -302,7 +302,7 @@ impl WatchStream {
         let Some(part) = response.split_off(PART_SIZE_BYTES) else {
             return Poll::Ready(Ok(response));
         };
-        queue.begun = Some(response);
+        queue.partial = Some(response);
         Poll::Ready(Ok(part))
     }
 }

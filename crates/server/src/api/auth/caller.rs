@@ -45,7 +45,7 @@ pub(crate) enum Caller {
 
 /// The identity of a client connection.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ClientName {
+pub(crate) struct ClientIdentity {
     address: Arc<str>,
     /// Set when the TLS handshake has succeeded.
     is_secure: Arc<AtomicBool>,
@@ -53,7 +53,7 @@ pub(crate) struct ClientName {
     certificate: Arc<OnceLock<Arc<str>>>,
 }
 
-impl ClientName {
+impl ClientIdentity {
     pub(crate) fn at(address: impl std::fmt::Display) -> Self {
         Self { address: address.to_string().into(), ..Self::default() }
     }
@@ -83,7 +83,7 @@ impl ClientName {
 
 impl Caller {
     /// As in etcd, a token takes precedence over a certificate.
-    pub(crate) fn of(headers: &HeaderMap, client: &ClientName) -> Self {
+    pub(crate) fn of(headers: &HeaderMap, client: &ClientIdentity) -> Self {
         if let Some(token) = token(headers) {
             return Self::Token(token);
         }

@@ -65,7 +65,7 @@ fn read_simple(text: &[u8]) -> Option<Requester> {
 
 /// An accepted token belongs to the user that it names.
 fn read_jwt(text: &[u8]) -> Option<Requester> {
-    let jwt = Jwt::of_keys(Algorithm::HS256, None, DecodingKey::from_secret(KEY), TIME_TO_LIVE);
+    let jwt = Jwt::from_keys(Algorithm::HS256, None, DecodingKey::from_secret(KEY), TIME_TO_LIVE);
     let user = Jwt::user(text);
     jwt.read(text).inspect(|found| assert_eq!(user.as_ref(), Some(&found.user)))
 }

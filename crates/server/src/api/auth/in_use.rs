@@ -44,14 +44,14 @@ pub(super) type TokenId = [u8; ID_SIZE_BYTES];
 pub(super) type Use = (TokenId, Instant);
 
 #[derive(Debug)]
-pub(super) struct InUse {
+pub(super) struct PeerTokenUsage {
     time_to_live: Duration,
     seen: Mutex<HashMap<TokenId, Instant>>,
     /// Notified when a peer connects, since it may not know any tokens.
     peer_connected: Notify,
 }
 
-impl InUse {
+impl PeerTokenUsage {
     pub(super) fn new(time_to_live: Duration) -> Self {
         Self { time_to_live, seen: Mutex::default(), peer_connected: Notify::new() }
     }

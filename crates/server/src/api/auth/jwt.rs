@@ -16,8 +16,8 @@ use crate::config::JwtSettings;
 
 /// Verifies tokens, and issues them if it has a signing key.
 pub(crate) struct Jwt {
-    signs: Option<(Header, EncodingKey)>,
-    checks: DecodingKey,
+    signing_key: Option<(Header, EncodingKey)>,
+    verifying_key: DecodingKey,
     validation: Validation,
     time_to_live_s: u64,
 }
@@ -41,7 +41,7 @@ fn number<'de, D: Deserializer<'de>, T: From<u64>>(from: D) -> Result<T, D::Erro
     let number = serde_json::Number::deserialize(from)?;
     let whole = number.as_f64().and_then(|number| Duration::try_from_secs_f64(number).ok());
     let whole = number.as_u64().or_else(|| whole.map(|whole| whole.as_secs()));
-    whole.map(T::from).ok_or_else(|| D::Error::custom("it is no number from 0 up"))
+    whole.map(T::from).ok_or_else(|| D::Error::custom("expected a non-negative number"))
 }
 
 impl Jwt {
@@ -51,19 +51,19 @@ impl Jwt {
         let algorithm = algorithm.map_err(|error| error.to_string())?;
         let private = settings.private_key.as_deref();
         let private = private.map(|path| read(path, |pem| keys::private(algorithm, pem)));
-        let (signs, own) = private.transpose()?.unzip();
+        let (signing_key, own) = private.transpose()?.unzip();
         // A secret has no public half.
         let public = settings.public_key.as_deref().filter(|_| !keys::is_secret(algorithm));
         let public = public.map(|path| read(path, |pem| keys::public(algorithm, pem)));
-        let checks = public.transpose()?.or(own).ok_or("a key is missing")?;
-        let jwt = Self::of_keys(algorithm, signs, checks, settings.time_to_live);
+        let verifying_key = public.transpose()?.or(own).ok_or("a key is missing")?;
+        let jwt = Self::from_keys(algorithm, signing_key, verifying_key, settings.time_to_live);
         jwt.check_pair(settings).map(|()| jwt)
     }
 
-    pub(super) fn of_keys(
+    pub(super) fn from_keys(
         algorithm: Algorithm,
-        signs: Option<EncodingKey>,
-        checks: DecodingKey,
+        signing_key: Option<EncodingKey>,
+        verifying_key: DecodingKey,
         time_to_live: Duration,
     ) -> Self {
         let mut validation = Validation::new(algorithm);
@@ -71,21 +71,22 @@ impl Jwt {
         validation.validate_nbf = true;
         validation.validate_aud = false;
         validation.required_spec_claims.clear();
-        let signs = signs.map(|key| (Header::new(algorithm), key));
-        Self { signs, checks, validation, time_to_live_s: time_to_live.as_secs() }
+        let signing_key = signing_key.map(|key| (Header::new(algorithm), key));
+        Self { signing_key, verifying_key, validation, time_to_live_s: time_to_live.as_secs() }
     }
 
     /// Checks that the keys match. Otherwise every login would succeed and every later request
     /// would fail.
     fn check_pair(&self, settings: &JwtSettings) -> Result<(), String> {
-        let (Some(private), Some(_)) = (&settings.private_key, &self.signs) else { return Ok(()) };
+        let (Some(private), Some(_)) = (&settings.private_key, &self.signing_key) else {
+            return Ok(());
+        };
         let private = private.display();
         let token = self.sign(&Claims::default());
         let token = token.ok_or_else(|| format!("{private}: this key cannot sign"))?;
         match (&settings.public_key, self.read(token.as_bytes())) {
             (Some(public), None) => Err(format!(
-                "{} is not the public key of {private}: name the one that belongs to it, or leave \
-                 pub-key out",
+                "{} is not the public key of {private}: set the matching key, or omit pub-key",
                 public.display()
             )),
             _ => Ok(()),
@@ -99,14 +100,14 @@ impl Jwt {
     }
 
     fn sign(&self, claims: &Claims) -> Option<String> {
-        let (header, key) = self.signs.as_ref()?;
+        let (header, key) = self.signing_key.as_ref()?;
         let token = encode(header, claims, key);
         token.inspect_err(|error| tracing::warn!("cannot sign a token: {error}")).ok()
     }
 
     pub(crate) fn read(&self, token: &[u8]) -> Option<Requester> {
         let token = std::str::from_utf8(token).ok()?;
-        let claims = decode::<Claims>(token, &self.checks, &self.validation).ok()?.claims;
+        let claims = decode::<Claims>(token, &self.verifying_key, &self.validation).ok()?.claims;
         Some(Requester { user: Bytes::from(claims.username), auth_revision: claims.revision })
     }
 
@@ -126,7 +127,7 @@ fn read<T>(path: &Path, key: impl Fn(&[u8]) -> Result<T, String>) -> Result<T, S
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, SystemTime, UNIX_EPOCH};
+    use std::time::Duration;
 
     use kvraft_fuzzing::read_mutated;
     use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ED25519};
@@ -161,12 +162,12 @@ mod tests {
         }
         let now_ms = crate::os::wall_time().as_secs() * 1000;
         let tokens: Vec<_> = all.iter().map(|settings| Jwt::new(settings).unwrap()).collect();
-        for (queued, jwt) in tokens.iter().enumerate() {
+        for (index, jwt) in tokens.iter().enumerate() {
             let token = jwt.issue("alice", 7, now_ms).unwrap();
             assert_eq!(Jwt::user(token.as_bytes()), Some("alice".into()));
-            for (other_place, other) in tokens.iter().enumerate() {
+            for (other_index, other) in tokens.iter().enumerate() {
                 let alice = Requester { user: "alice".into(), auth_revision: 7 };
-                let expected = Some(alice).filter(|_| queued == other_place);
+                let expected = Some(alice).filter(|_| index == other_index);
                 assert_eq!(other.read(token.as_bytes()), expected);
             }
             assert_eq!(jwt.read(&token.as_bytes()[1..]), None);
@@ -179,11 +180,11 @@ mod tests {
             // A request may be recorded after its token has expired.
             assert_eq!(Jwt::user(old.as_bytes()), Some("alice".into()));
         }
-        let checks = Jwt::new(&JwtSettings { private_key: None, ..all[1].clone() }).unwrap();
-        assert_eq!(checks.issue("alice", 7, now_ms), None);
-        let (header, key) = tokens[1].signs.as_ref().unwrap();
+        let verifying_key = Jwt::new(&JwtSettings { private_key: None, ..all[1].clone() }).unwrap();
+        assert_eq!(verifying_key.issue("alice", 7, now_ms), None);
+        let (header, key) = tokens[1].signing_key.as_ref().unwrap();
         let now = now_ms / 1000;
-        for (times, is_believed) in [
+        for (times, is_accepted) in [
             (json!({}), true),
             (json!({ "exp": 60.25 + now as f64, "nbf": now - 1, "revision": 7.0 }), true),
             (json!({ "nbf": now + 60 }), false),
@@ -193,8 +194,8 @@ mod tests {
             let mut claims = json!({ "username": "alice", "revision": 7 });
             claims.as_object_mut().unwrap().extend(times.as_object().unwrap().clone());
             let token = encode(header, &claims, key).unwrap();
-            let found = checks.read(token.as_bytes()).map(|alice| alice.auth_revision);
-            assert_eq!(found, is_believed.then_some(7), "{claims}");
+            let found = verifying_key.read(token.as_bytes()).map(|alice| alice.auth_revision);
+            assert_eq!(found, is_accepted.then_some(7), "{claims}");
         }
         let mixed = JwtSettings { public_key: write("other", &other_key()), ..all[1].clone() };
         let error = Jwt::new(&mixed).err().unwrap();

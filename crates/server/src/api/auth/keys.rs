@@ -29,8 +29,9 @@ pub(super) fn private(
         }
         return Ok((EncodingKey::from_secret(file), DecodingKey::from_secret(file)));
     }
-    let key = PrivateKeyDer::from_pem_slice(file)
-        .map_err(|_| "it holds no private key in PEM, or one with a password".to_owned())?;
+    let key = PrivateKeyDer::from_pem_slice(file).map_err(|_| {
+        "the file contains no private key in PEM format, or the key is encrypted".to_owned()
+    })?;
     let wrong = |why: &dyn std::fmt::Display| format!("invalid key for this sign-method: {why}");
     match algorithm {
         Algorithm::ES256 | Algorithm::ES384 => {
@@ -60,8 +61,8 @@ pub(super) fn private(
             };
             let pair = pair.map_err(|error| wrong(&error))?;
             let PublicKeyComponents::<Vec<u8>> { n, e } = pair.public().into();
-            let signs = EncodingKey::from_rsa_pem(file).map_err(|error| wrong(&error))?;
-            Ok((signs, DecodingKey::from_rsa_raw_components(&n, &e)))
+            let signing_key = EncodingKey::from_rsa_pem(file).map_err(|error| wrong(&error))?;
+            Ok((signing_key, DecodingKey::from_rsa_raw_components(&n, &e)))
         }
     }
 }
@@ -105,15 +106,16 @@ mod tests {
 
     /// Every openssl key format is parsed, and its public key is derived.
     #[test]
-    fn a_private_key_is_enough() {
+    fn public_key_is_derived_from_private_key() {
         let samples = include_str!("../../../tests/keys.txt");
         let mut count = 0;
         for sample in samples.split("\n\n") {
             let (name, pem) = sample.split_once('\n').unwrap();
             let algorithm: Algorithm = name.split(' ').next().unwrap().parse().unwrap();
-            let (signs, checks) = private(algorithm, pem.as_bytes()).expect(name);
-            let token = encode(&Header::new(algorithm), &json!({"exp": u32::MAX}), &signs).unwrap();
-            decode::<Value>(&token, &checks, &Validation::new(algorithm)).expect(name);
+            let (signing_key, verifying_key) = private(algorithm, pem.as_bytes()).expect(name);
+            let token =
+                encode(&Header::new(algorithm), &json!({"exp": u32::MAX}), &signing_key).unwrap();
+            decode::<Value>(&token, &verifying_key, &Validation::new(algorithm)).expect(name);
             count += 1;
         }
         assert_eq!(count, 6);

@@ -23,7 +23,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::{
-    caller::{Caller, ClientName},
+    caller::{Caller, ClientIdentity},
     jwt::Jwt,
     simple::SimpleTokens,
 };

@@ -24,7 +24,7 @@ use kvraft_kv::{Login, Requester};
 use parking_lot::Mutex;
 use ring::hmac;
 
-use super::in_use::{InUse, TokenId};
+use super::in_use::{PeerTokenUsage, TokenId};
 
 /// Maximum number of cached tokens. If more are in use, the cache is cleared, and their TTLs count
 /// from the issue time again.
@@ -67,12 +67,16 @@ pub(crate) struct SimpleTokens {
     time_to_live: Duration,
     known: Mutex<HashMap<Bytes, VerifiedToken>>,
     /// Token usage reported by other servers.
-    pub(super) peer_usage: InUse,
+    pub(super) peer_usage: PeerTokenUsage,
 }
 
 impl SimpleTokens {
     pub(crate) fn new(time_to_live: Duration) -> Self {
-        Self { time_to_live, known: Mutex::default(), peer_usage: InUse::new(time_to_live) }
+        Self {
+            time_to_live,
+            known: Mutex::default(),
+            peer_usage: PeerTokenUsage::new(time_to_live),
+        }
     }
 
     /// Issues and caches a token for a user whose password was verified against `login`.
@@ -227,7 +231,7 @@ mod tests {
 
         let idle = SimpleTokens::new(time_to_live);
         let Some(long_ago) = Instant::now().checked_sub(time_to_live) else { return };
-        on_frame(&idle, InUse::new(time_to_live).frames(vec![(token.id(), long_ago)]));
+        on_frame(&idle, PeerTokenUsage::new(time_to_live).frames(vec![(token.id(), long_ago)]));
         assert!(!is_admitted(&idle) && idle.usage_frames().is_empty());
         let broken = first.usage_frames()[0].slice(..20);
         assert!(idle.peer_usage.on_frame(&broken) && !idle.peer_usage.on_frame(&Bytes::new()));

@@ -110,7 +110,7 @@ fn encode(
         return Ok(Reply::Http(large.into_http(head)));
     }
     let size = message.encoded_len();
-    let reservation = budget.try_reserve(size).ok_or_else(errors::too_many_unread)?;
+    let reservation = budget.try_reserve(size).ok_or_else(errors::budget_exhausted)?;
     let mut encoded = Vec::<u8>::with_capacity(PREFIX_SIZE + size);
     put_prefix(size, &mut encoded)?;
     convert(size, || {

@@ -51,7 +51,7 @@ impl Service {
     }
 
     async fn list_alarms(&self, kind: Option<AlarmKind>) -> Vec<Alarm> {
-        if self.status_cache().is_led() {
+        if self.status_cache().has_leader() {
             drop(tokio::time::timeout(LIST_WAIT_MAX, self.barrier()).await);
         }
         let alarms = self.published().alarms().into_iter();

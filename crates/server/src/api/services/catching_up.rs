@@ -10,7 +10,7 @@ use tonic::Status;
 use super::{Certainty, Service, errors};
 
 /// Services that report on the servers themselves.
-const OF_SERVERS: [&str; 4] =
+const STATUS_SERVICES: [&str; 4] =
     ["/etcdserverpb.Maintenance/", "/etcdserverpb.Cluster/", "/kvraft.v1.Activity/", "/grpc."];
 
 impl Service {
@@ -26,7 +26,7 @@ impl Service {
             }
         };
         let takes_long = async {
-            drop(self.status_cache().led().wait_for(|led| *led).await);
+            drop(self.status_cache().leader_known().wait_for(|leader_known| *leader_known).await);
             let (now, timeout) = (self.0.driver.now(), self.0.request_timeout);
             self.0.catching_up.send_modify(|it| it.on_leader_known(now, timeout));
             let progress = *self.0.catching_up.borrow();
@@ -58,9 +58,9 @@ impl Service {
     /// Whether a call has to wait until this server is [`ready`](Self::ready).
     pub(crate) fn needs_state(&self, path: &str) -> bool {
         // The leader serves keep-alives. This server only checks permissions.
-        let is_leaders =
+        let is_leader_call =
             path == "/etcdserverpb.Lease/LeaseKeepAlive" && !self.auth_status().enabled;
-        !is_leaders && !OF_SERVERS.iter().any(|service| path.starts_with(service))
+        !is_leader_call && !STATUS_SERVICES.iter().any(|service| path.starts_with(service))
     }
 
     /// Delays a request of about this size until this server has caught up with the leader.

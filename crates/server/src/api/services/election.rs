@@ -26,7 +26,7 @@ impl Election for Service {
         request: GrpcRequest<CampaignRequest>,
     ) -> GrpcResult<CampaignResponse> {
         let CampaignRequest { name, lease, value } = request.into_inner();
-        let lease = self.given_or_new_lease(lease).await?;
+        let lease = self.lease_or_new(lease).await?;
         let won = lock_queue::wait_for_turn(self, &name, lease, value).await?;
         let expired = || Status::unknown("election: session is expired");
         let (entry, revision) = won.ok_or_else(expired)?;

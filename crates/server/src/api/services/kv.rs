@@ -22,12 +22,12 @@ use crate::{
 impl Kv for Service {
     async fn range(&self, request: GrpcRequest<pb::RangeRequest>) -> GrpcResult<pb::RangeResponse> {
         let (metadata, _, range) = request.into_parts();
-        let seen = self.0.edge.tracer.as_deref().filter(|_| range.range_end.is_empty());
-        let seen = seen.map(|tracer| {
+        let traced = self.0.edge.tracer.as_deref().filter(|_| range.range_end.is_empty());
+        let traced = traced.map(|tracer| {
             // A read needs no session. A client that sends one does so only for tracing.
             let session = session_of(&metadata).ok().flatten();
-            let seen = TracedGet::new(session, &range.key);
-            (tracer, tracer.on_request(trace_token(&metadata), &seen.received()), seen)
+            let traced = TracedGet::new(session, &range.key);
+            (tracer, tracer.on_request(trace_token(&metadata), &traced.received()), traced)
         });
         let range = convert::range_request(range).map_err(errors::refused)?;
         range.check().map_err(errors::refused)?;
@@ -36,14 +36,15 @@ impl Kv for Service {
         let answer = self.read_keys(query.clone(), linearizable).await?;
         expect_reply!(Answer::Range(mut response) = answer);
         // A trace needs the value, so a traced read of one key is never streamed.
-        if response.deferred.is_some() && seen.is_none() {
-            return Box::pin(self.large_answer(Answer::Range(response), query, linearizable)).await;
+        if response.deferred.is_some() && traced.is_none() {
+            return Box::pin(self.stream_answer(Answer::Range(response), query, linearizable))
+                .await;
         }
         self.load_range(&mut response).await?;
         let header = self.header(response.revision);
-        let token = seen.and_then(|(tracer, trace, seen)| {
+        let token = traced.and_then(|(tracer, trace, traced)| {
             let value = response.kvs.first().map(|kv| kv.value.as_ref());
-            tracer.on_response(trace, &seen.answered(value))
+            tracer.on_response(trace, &traced.answered(value))
         });
         let response = convert::range_response(response, header);
         Ok(with_token(tonic::Response::new(response), token))
@@ -60,17 +61,17 @@ impl Kv for Service {
         let session = session_of(request.metadata())?;
         let (metadata, _, put) = request.into_parts();
         let size_bytes = put.encoded_len();
-        let seen = self.0.edge.tracer.as_deref().map(|tracer| {
-            let seen = TracedPut::new(session, &put.key, &put.value);
-            (tracer, tracer.on_request(trace_token(&metadata), &seen.received()), seen)
+        let traced = self.0.edge.tracer.as_deref().map(|tracer| {
+            let traced = TracedPut::new(session, &put.key, &put.value);
+            (tracer, tracer.on_request(trace_token(&metadata), &traced.received()), traced)
         });
         let put = Request::Put(convert::put_request(put));
         let mut response = self.propose(put, size_bytes, session).await?;
         let large = self.take_large(&mut response).await?;
         let Response::Put(response) = response else { return Err(mismatch(&response)) };
         let header = self.header(response.revision);
-        let token = seen.and_then(|(tracer, trace, seen)| {
-            tracer.on_response(trace, &seen.committed(response.revision.0))
+        let token = traced.and_then(|(tracer, trace, traced)| {
+            tracer.on_response(trace, &traced.committed(response.revision.0))
         });
         let response = convert::put_response(response, header);
         Ok(with_token(with_large(response, large), token))
@@ -103,7 +104,7 @@ impl Kv for Service {
             let answer = self.read_keys(query.clone(), linearizable).await?;
             expect_reply!(Answer::Txn(response) = answer);
             if response.has_deferred() {
-                return Box::pin(self.large_answer(Answer::Txn(response), query, linearizable))
+                return Box::pin(self.stream_answer(Answer::Txn(response), query, linearizable))
                     .await;
             }
             (response, None)

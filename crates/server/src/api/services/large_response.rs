@@ -29,7 +29,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Status, body::Body, codegen::http};
 
 use super::{
-    BUSY_RETRY_INTERVAL, READING_TIME_MAX, Service, convert,
+    BUSY_RETRY_INTERVAL, LONG_READ_TIMEOUT, Service, convert,
     errors::{self, Certainty},
 };
 use crate::{
@@ -235,7 +235,7 @@ impl LargeResponse {
 impl Service {
     /// Prepares the response to a query whose answer has deferred pairs. If memory is short, drops
     /// the answer, waits, and repeats the query, so that waiting requests hold no memory.
-    pub(super) async fn large_answer<T: Default>(
+    pub(super) async fn stream_answer<T: Default>(
         &self,
         mut answer: Answer,
         query: Query,
@@ -283,7 +283,7 @@ impl Service {
             None => {
                 // A write cannot be repeated, so its layout is charged while it waits.
                 let held = budget.try_reserve(2 * layout.memory_size());
-                let _held = held.ok_or_else(errors::too_many_unread)?;
+                let _held = held.ok_or_else(errors::budget_exhausted)?;
                 self.wait_for_memory(size, Instant::now() + QUEUE_TIME_MAX).await?
             }
         };
@@ -293,7 +293,7 @@ impl Service {
     async fn wait_for_memory(&self, size: usize, until: Instant) -> Result<Reservation, Status> {
         tokio::select! {
             reserved = timeout_at(until, self.0.response_budget.reserve_streamed(size)) => {
-                reserved.map_err(|_| errors::too_many_unread())
+                reserved.map_err(|_| errors::budget_exhausted())
             }
             () = self.0.stopping.cancelled() => Err(errors::stopped(Certainty::Unknown)),
         }
@@ -327,7 +327,7 @@ impl Service {
         let sizes = pairs.sizes();
         let size = sizes.encoded.min(PART_SIZE_BYTES + sizes.largest);
         let _reservation =
-            self.0.response_budget.try_reserve(size).ok_or_else(errors::too_many_unread)?;
+            self.0.response_budget.try_reserve(size).ok_or_else(errors::budget_exhausted)?;
         let (mut kvs, mut left) = (Vec::new(), PART_SIZE_BYTES);
         while left > 0
             && let Some(batch) = pairs.next_batch(left)
@@ -348,7 +348,7 @@ impl Service {
         let until = Instant::now() + QUEUE_TIME_MAX;
         loop {
             let asked =
-                self.submit_query(Urgency::Ordinary, query.clone(), false, READING_TIME_MAX);
+                self.submit_query(Urgency::Ordinary, query.clone(), false, LONG_READ_TIMEOUT);
             let cause = match asked.await {
                 Ok(Ok(Answer::Pairs(rows))) => return Ok(rows),
                 Ok(Ok(_)) => return Err(errors::unexpected_reply()),

@@ -89,7 +89,7 @@ impl Lease for Service {
     ) -> GrpcResult<pb::LeaseLeasesResponse> {
         // In etcd, each server answers from its local state.
         let ask = |linearizable| self.query(Query::Leases, linearizable);
-        let answer = self.read_even_without_leader(ask).await?;
+        let answer = self.read_or_fall_back(ask).await?;
         expect_reply!(Answer::Leases { revision, leases } = answer);
         let leases = leases.into_iter().map(|id| pb::LeaseStatus { id }).collect();
         let header = self.header(revision);

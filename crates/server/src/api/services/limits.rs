@@ -28,8 +28,13 @@ impl Service {
         loop {
             let (cache, configured) = (self.status_cache(), self.published().configured_limits);
             let time_left = until - Instant::now();
-            match check_limits(check, cache.request_limits(), configured, time_left, cache.is_led())
-            {
+            match check_limits(
+                check,
+                cache.request_limits(),
+                configured,
+                time_left,
+                cache.has_leader(),
+            ) {
                 None => return Ok(()),
                 Some(LimitCheck::Wait(delay)) => tokio::time::sleep(delay).await,
                 Some(LimitCheck::Reject(error)) => return Err(errors::refused(error)),

@@ -12,7 +12,7 @@ use super::{GrpcRequest, GrpcResult, Service, lock_queue};
 impl Lock for Service {
     async fn lock(&self, request: GrpcRequest<LockRequest>) -> GrpcResult<LockResponse> {
         let LockRequest { name, lease } = request.into_inner();
-        let lease = self.given_or_new_lease(lease).await?;
+        let lease = self.lease_or_new(lease).await?;
         let won = lock_queue::wait_for_turn(self, &name, lease, Bytes::new()).await?;
         let (entry, revision) = won.ok_or_else(|| Status::unknown("mutex: session is expired"))?;
         let response = LockResponse { header: self.header(revision), key: entry.key.clone() };

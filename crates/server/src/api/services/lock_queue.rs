@@ -243,7 +243,7 @@ impl Service {
     }
 
     /// Returns `lease`, or grants a new lease if it is 0.
-    pub(super) async fn given_or_new_lease(&self, lease: i64) -> Result<i64, Status> {
+    pub(super) async fn lease_or_new(&self, lease: i64) -> Result<i64, Status> {
         if lease != 0 {
             return Ok(lease);
         }

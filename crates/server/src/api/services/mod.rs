@@ -130,13 +130,13 @@ type GrpcResult<T> = Result<tonic::Response<T>, Status>;
 const LEASE_MESSAGE_SIZE_BYTES_MAX: usize = 4 << 10;
 
 /// Timeout for a long read once its read index is known. etcd has no such limit.
-const READING_TIME_MAX: Duration = Duration::from_secs(600);
+const LONG_READ_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The delay before a write that was rejected as busy is retried. Each retry adds this amount.
 const BUSY_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A range over more keys is treated as a long read.
-const KEY_COUNT_QUICK: i64 = 1000;
+const QUICK_KEY_COUNT_MAX: i64 = 1000;
 
 /// All services, ready to be served.
 pub(crate) fn routes(service: &Service) -> Routes {
@@ -190,7 +190,7 @@ impl Service {
         // A server that only lags behind can still be backed up and defragmented.
         let blocks_table = |stall| !matches!(stall, Stall::DiskFull | Stall::Snapshot);
         let outcome = tokio::select! {
-            outcome = self.0.driver.ask_table(request) => outcome,
+            outcome = self.0.driver.request_from_table(request) => outcome,
             cause = self.status_cache().stepping_aside(blocks_table) => {
                 return Err(errors::stalled(cause));
             }
@@ -341,7 +341,7 @@ impl Service {
             let quick = Box::new(cheapest_query());
             self.submit_query(urgency, quick, true, self.0.request_timeout).await?.ok();
         }
-        self.submit_query(urgency, query, false, READING_TIME_MAX).await
+        self.submit_query(urgency, query, false, LONG_READ_TIMEOUT).await
     }
 
     async fn submit_query(
@@ -462,7 +462,7 @@ fn is_long(query: &Query) -> bool {
 }
 
 fn is_long_range(range: &RangeRequest) -> bool {
-    let is_limited = (1..=KEY_COUNT_QUICK).contains(&range.limit);
+    let is_limited = (1..=QUICK_KEY_COUNT_MAX).contains(&range.limit);
     !range.range_end.is_empty() && !is_limited
 }
 

@@ -140,17 +140,14 @@ impl Service {
         let ask = |linearizable| {
             self.submit_query(urgency, query.clone(), linearizable, self.0.request_timeout)
         };
-        let answer = self.read_even_without_leader(ask).await?.map_err(errors::refused)?;
+        let answer = self.read_or_fall_back(ask).await?.map_err(errors::refused)?;
         expect_reply!(Answer::Auth { answer: AuthAnswer::Login(login), .. } = answer);
         Ok(login)
     }
 
     /// Performs a linearizable read with `ask(true)`. If there is no leader, falls back to a local
     /// read with `ask(false)`.
-    pub(super) async fn read_even_without_leader<T, F>(
-        &self,
-        ask: impl Fn(bool) -> F,
-    ) -> Result<T, Status>
+    pub(super) async fn read_or_fall_back<T, F>(&self, ask: impl Fn(bool) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,
     {
@@ -165,10 +162,11 @@ impl Service {
 
     /// Waits until no leader has been known for `time_max`.
     pub(super) async fn leaderless(&self, time_max: Duration) {
-        let mut led = self.status_cache().led();
+        let mut leader_known = self.status_cache().leader_known();
         loop {
-            drop(led.wait_for(|led| !led).await);
-            let found = tokio::time::timeout(time_max, led.wait_for(|led| *led));
+            drop(leader_known.wait_for(|leader_known| !leader_known).await);
+            let found =
+                tokio::time::timeout(time_max, leader_known.wait_for(|leader_known| *leader_known));
             if found.await.is_err() {
                 return;
             }

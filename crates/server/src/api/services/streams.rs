@@ -41,7 +41,7 @@ pub(crate) fn ends_without_leader(path: &str) -> bool {
 /// The end conditions of one stream.
 pub(super) struct EndConditions {
     service: Service,
-    led: watch::Receiver<bool>,
+    leader_known: watch::Receiver<bool>,
     /// The maximum time without a leader. `None` means unlimited.
     leaderless_time_max: Option<Duration>,
     /// The time at which the leader was lost.
@@ -57,7 +57,7 @@ impl Service {
         let headers = metadata.as_ref();
         EndConditions {
             service: self.clone(),
-            led: self.status_cache().led(),
+            leader_known: self.status_cache().leader_known(),
             leaderless_time_max: needs_leader(headers).then_some(leaderless_time_max),
             lost_at: None,
             deadline: timeout_of(headers).map(|timeout| Instant::now() + timeout),
@@ -71,10 +71,10 @@ impl Service {
 
     /// The error that ends a stream that requires a leader.
     fn leaderless_status(&self) -> Status {
-        match self.status_cache().has_been_led() {
+        match self.status_cache().has_had_leader() {
             true => errors::failed(kvraft_replica::Failure::NoLeader),
             // A newly started etcd serves no requests until there is a leader.
-            false => errors::no_leader_now(),
+            false => errors::leader_unknown(),
         }
     }
 }
@@ -103,13 +103,13 @@ impl EndConditions {
 
     /// Waits until the stream must end, and returns the reason. Cancel-safe.
     pub(super) async fn reached(&mut self) -> Status {
-        let Self { service, led, leaderless_time_max, lost_at, deadline } = self;
+        let Self { service, leader_known, leaderless_time_max, lost_at, deadline } = self;
         tokio::select! {
             // A stall takes priority, because etcd's clients do not retry after "no leader".
             biased;
             () = service.0.stopping.cancelled() => errors::stopped(Certainty::Unknown),
             status = service.stalled() => status,
-            () = leader_lost(led, *leaderless_time_max, lost_at) => service.leaderless_status(),
+            () = leader_lost(leader_known, *leaderless_time_max, lost_at) => service.leaderless_status(),
             Some(()) = OptionFuture::from(deadline.map(sleep_until)) => {
                 Status::deadline_exceeded("context deadline exceeded")
             }
@@ -118,20 +118,23 @@ impl EndConditions {
 }
 
 async fn leader_lost(
-    led: &mut watch::Receiver<bool>,
+    leader_known: &mut watch::Receiver<bool>,
     time_max: Option<Duration>,
     lost_at: &mut Option<Instant>,
 ) {
     let Some(time_max) = time_max else { return std::future::pending().await };
     loop {
-        if *led.borrow_and_update() {
+        if *leader_known.borrow_and_update() {
             *lost_at = None;
-            if led.changed().await.is_err() {
+            if leader_known.changed().await.is_err() {
                 return;
             }
         } else {
             let until = *lost_at.get_or_insert_with(Instant::now) + time_max;
-            if tokio::time::timeout_at(until, led.wait_for(|led| *led)).await.is_err() {
+            if tokio::time::timeout_at(until, leader_known.wait_for(|leader_known| *leader_known))
+                .await
+                .is_err()
+            {
                 return;
             }
         }

@@ -268,7 +268,7 @@ fn ended(end: StreamEnd) -> Status {
 fn as_retryable(status: Status) -> Status {
     match status.code() {
         Code::ResourceExhausted => Status::unavailable(status.message()),
-        Code::Unavailable if status.message() == errors::NO_LEADER => errors::no_leader_now(),
+        Code::Unavailable if status.message() == errors::NO_LEADER => errors::leader_unknown(),
         _ => status,
     }
 }

@@ -110,7 +110,7 @@ impl WatchPermissions {
             return Ok(Vec::new());
         }
         if !self.status.enabled {
-            return Err(errors::auth_turned_on());
+            return Err(errors::auth_enabled_since_open());
         }
         if self.creating.is_empty() {
             // Otherwise the watchers being created are checked with the next response.

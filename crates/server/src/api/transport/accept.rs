@@ -16,7 +16,7 @@ use tokio::{
 use tokio_io_timeout::TimeoutWriter;
 
 use crate::{
-    api::{auth::ClientName, transport::authority::AuthorityRewriter},
+    api::{auth::ClientIdentity, transport::authority::AuthorityRewriter},
     config::TlsMode,
     net::listener::{Listener, LogThrottle, Port, RejectionLog, Remote, Socket},
     os::open_files::{PROBES_MAX, clients_max, open_files_max},
@@ -26,8 +26,8 @@ use crate::{
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEP_ALIVE_RETRIES: u32 = 3;
 
-/// A suspended client's kernel still answers keepalive probes, while its
-/// responses occupy memory that all clients share.
+/// Needed because a suspended client's kernel still answers keepalive probes, while its responses
+/// occupy memory that all clients share.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long a new connection may stay silent, as in gRPC for Go.
@@ -40,7 +40,7 @@ const TLS_HANDSHAKE: u8 = 22;
 pub(crate) struct Connection {
     pub(super) stream: AuthorityRewriter<Stream>,
     /// The client's identity, which the TLS handshake completes.
-    pub(super) client: ClientName,
+    pub(super) client: ClientIdentity,
     /// Counts the connection against its limit.
     pub(super) permit: OwnedSemaphorePermit,
 }
@@ -59,18 +59,16 @@ impl ConnectionPermits {
         let count_max = clients_max(open_files_max);
         let others = open_files_max - count_max;
         let limit = format!(
-            "too many client connections, closed new ones: {count_max} are open, and the other \
-             {others} open files are reserved for the server (ulimit -n)"
+            "too many client connections; closing new ones: {count_max} are open, and the \
+             other {others} open files are reserved for the server (ulimit -n)"
         );
         Self::of(count_max, limit)
     }
 
     /// A separate limit for monitoring connections, so that clients cannot exhaust it.
     pub(crate) fn of_probes() -> Self {
-        let limit = format!(
-            "too many connections to the addresses for metrics, closed new ones: {PROBES_MAX} are \
-             served at a time"
-        );
+        let limit =
+            format!("too many metrics connections; closing new ones: the limit is {PROBES_MAX}");
         Self::of(PROBES_MAX, limit)
     }
 
@@ -99,7 +97,7 @@ pub(crate) fn clients(
                 throttle.add().inspect(|count| tracing::warn!(count, "{}", permits.limit));
                 continue;
             };
-            let client = ClientName::at(address);
+            let client = ClientIdentity::at(address);
             let stream = match stream {
                 Socket::Left(stream) => {
                     // An error means that the connection is closed; the first read reports it.
@@ -137,7 +135,7 @@ fn handshake(
     mode: TlsMode,
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     address: Remote,
-    client: ClientName,
+    client: ClientIdentity,
 ) -> Stream {
     let Some(gate) = gate else { return Stream::open(stream) };
     Stream::opening(async move {

@@ -95,7 +95,7 @@ impl<S> AuthorityRewriter<S> {
 impl<S: AsyncRead + Unpin> AuthorityRewriter<S> {
     /// Waits for the client's first bytes, and returns whether it uses HTTP/2. The bytes are not
     /// consumed.
-    pub(crate) async fn speaks_http2(&mut self) -> io::Result<bool> {
+    pub(crate) async fn detect_http2(&mut self) -> io::Result<bool> {
         poll_fn(|context| {
             loop {
                 if let Some(is_http2) = self.is_http2 {

@@ -46,7 +46,7 @@ pub(in crate::api) async fn serve_probes(
     dispatcher: Dispatcher,
     stopping: CancellationToken,
 ) {
-    let serve = |connection| serve_prober(connection, dispatcher.clone(), stopping.clone());
+    let serve = |connection| serve_metrics_client(connection, dispatcher.clone(), stopping.clone());
     spawn_each(connections.map(serve), &stopping).await;
 }
 
@@ -76,7 +76,7 @@ async fn serve_client(
     stopping: CancellationToken,
 ) -> anyhow::Result<()> {
     let Connection { mut stream, client, permit: _permit } = connection;
-    let Some(Ok(is_http2)) = stopping.run_until_cancelled(stream.speaks_http2()).await else {
+    let Some(Ok(is_http2)) = stopping.run_until_cancelled(stream.detect_http2()).await else {
         return Ok(());
     };
     endpoint.dispatcher = endpoint.dispatcher.for_client(client);
@@ -87,13 +87,13 @@ async fn serve_client(
     Ok(serve_http1(stream, move |request| endpoint.clone().serve(request), stopping).await?)
 }
 
-async fn serve_prober(
+async fn serve_metrics_client(
     connection: Connection,
     dispatcher: Dispatcher,
     stopping: CancellationToken,
 ) -> anyhow::Result<()> {
     let Connection { mut stream, permit: _permit, .. } = connection;
-    let Some(Ok(is_http2)) = stopping.run_until_cancelled(stream.speaks_http2()).await else {
+    let Some(Ok(is_http2)) = stopping.run_until_cancelled(stream.detect_http2()).await else {
         return Ok(());
     };
     let probe = move |request: Request<Body>| {

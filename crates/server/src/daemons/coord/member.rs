@@ -239,13 +239,13 @@ impl CoordinatorLink {
         let mut is_leading = first.leads;
         let token = self.record_with_token(&Action::ServerJoined { server_id });
         send(&mut writer, token, &ToCoordinator::Report(first)).await?;
-        let mut led = self.status_cache.led();
+        let mut leader_known = self.status_cache.leader_known();
         let mut ticks = tokio::time::interval(self.report_interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let is_requested = tokio::select! {
                 _ = ticks.tick() => false,
-                changed = led.changed() => if changed.is_ok() { false } else { return Ok(()) },
+                changed = leader_known.changed() => if changed.is_ok() { false } else { return Ok(()) },
                 () = pending.log_state_requested.notified() => true,
             };
             let report = self.report();
@@ -269,8 +269,8 @@ impl CoordinatorLink {
     /// Records a failure as handled once another server is leader.
     fn trace_failover(&self, pending: &Pending, report: &Report) {
         let failed_server_id = pending.failed.load(Ordering::Relaxed);
-        let is_led = report.leader.is_some_and(|leader| leader != failed_server_id);
-        if failed_server_id != 0 && is_led {
+        let has_leader = report.leader.is_some_and(|leader| leader != failed_server_id);
+        if failed_server_id != 0 && has_leader {
             pending.failed.store(0, Ordering::Relaxed);
             self.tracer.record(&Action::ServerFailHandled { failed_server_id });
         }

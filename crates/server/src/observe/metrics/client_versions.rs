@@ -13,7 +13,7 @@ use super::Registry;
 static VERSION: HeaderName = HeaderName::from_static("client-api-version");
 
 const UNKNOWN: &str = "unknown";
-/// More than there are releases of etcd 3.
+/// Exceeds the number of minor releases of etcd 3.
 const VERSION_COUNT_MAX: usize = 16;
 const VERSION_SIZE_BYTES_MAX: usize = 16;
 

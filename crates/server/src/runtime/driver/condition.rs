@@ -1,4 +1,4 @@
-//! This server's own faults, as the core reports them, and the log lines about them.
+//! This server's health as reported by the core: stalls and low disk space. Changes are logged.
 
 use kvraft_replica::Stall;
 

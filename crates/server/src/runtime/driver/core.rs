@@ -20,7 +20,7 @@ use kvraft_replica::{
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::{
-    Answers, Clock, Condition, CoreIn, ServerStatus, Waiter,
+    Clock, Condition, CoreIn, Replies, ServerStatus, Waiter,
     disk_lanes::{JournalMsg, TableMsg},
     limits_observer::LimitsObserver,
 };
@@ -40,11 +40,11 @@ pub(super) struct Core {
     pub(super) machine_inbox: Vec<MachineIn>,
     pub(super) outputs: Vec<LaneOutput>,
     /// Replies of this turn.
-    pub(super) answering: Answers,
+    pub(super) pending_replies: Replies,
     pub(super) waiters: HashMap<Ticket, Waiter>,
     /// The last time that several clients were waiting at once, on this or another server.
-    pub(super) crowded_at: Instant,
-    pub(super) answers: UnboundedSender<Answers>,
+    pub(super) concurrent_at: Instant,
+    pub(super) replies: UnboundedSender<Replies>,
     /// Inputs taken from the inbox but not yet processed.
     pub(super) arrived: VecDeque<CoreIn>,
     pub(super) journal: Sender<JournalMsg>,
@@ -140,7 +140,7 @@ impl Core {
         }
         self.route();
         if self.waiters.len() > 1 || self.machine_inbox.iter().any(commits_several) {
-            self.crowded_at = now.instant;
+            self.concurrent_at = now.instant;
         }
         let machine_began = self.clock.instant();
         self.machine.step(now, &mut self.machine_inbox, &mut self.outputs);
@@ -173,11 +173,11 @@ impl Core {
 
     /// Sends all replies of a turn to the edge in one batch.
     fn answer(&mut self) {
-        if self.answering.len() == 1 {
-            self.answering.drain(..).for_each(Waiter::answer);
-        } else if !self.answering.is_empty() {
+        if self.pending_replies.len() == 1 {
+            self.pending_replies.drain(..).for_each(Waiter::answer);
+        } else if !self.pending_replies.is_empty() {
             // A closed channel means that the runtime is gone, and with it all waiters.
-            drop(self.answers.send(std::mem::take(&mut self.answering)));
+            drop(self.replies.send(std::mem::take(&mut self.pending_replies)));
         }
     }
 
@@ -203,7 +203,7 @@ impl Core {
             key_count: kv.stats().key_count,
             operation_counts: self.machine.operation_counts(),
             cluster_version: kv.cluster_version(),
-            refusing_growth: self.node.members_refusing_growth(),
+            out_of_space: self.node.members_refusing_growth(),
             condition: Condition {
                 stall: self.node.stall(),
                 is_stepping_aside: self.node.is_stepping_aside(),
@@ -235,7 +235,7 @@ impl Host for Core {
     fn on_reply(&mut self, reply: Reply) {
         // A missing waiter means that the request was cancelled.
         if let Some(waiter) = self.waiters.remove(&reply.ticket) {
-            self.answering.push((waiter, reply));
+            self.pending_replies.push((waiter, reply));
         }
     }
 

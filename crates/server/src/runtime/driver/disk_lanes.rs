@@ -158,7 +158,7 @@ pub(super) fn run_table(mut lane: TableLane, inputs: &Receiver<TableMsg>, host: 
             let status = edge.status_cache.snapshot();
             let is_needed = waiting.iter().any(|(request, _)| request.needs_upkeep())
                 || quota_warning.is_raised()
-                || !status.refusing_growth.is_empty();
+                || !status.out_of_space.is_empty();
             let (took, counts) = (began.elapsed(), status.operation_counts);
             let rest = pace.next_slice(&mut lane, clock.instant(), took, counts, is_needed);
             slice_due = Some(StdInstant::now() + rest.unwrap_or_default());

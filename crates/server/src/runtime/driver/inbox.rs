@@ -21,7 +21,7 @@ use super::{Clock, Condvar, Core, CoreIn, Mutex, MutexGuard};
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
 /// How long concurrent clients are expected after they were last seen.
-const CROWD_TIME: Duration = Duration::from_millis(10);
+const CONCURRENCY_WINDOW: Duration = Duration::from_millis(10);
 
 /// Maximum number of turns that a thread other than the core thread runs before it returns.
 const CALLER_TURN_COUNT_MAX: usize = 2;
@@ -85,7 +85,7 @@ impl CoreInbox {
     pub(super) fn put_read(&self, input: CoreIn) {
         let mut state = self.state.lock();
         state.put(input);
-        if state.core.as_ref().is_none_or(|core| self.is_crowded(core)) {
+        if state.core.as_ref().is_none_or(|core| self.is_concurrent(core)) {
             return self.wake(state);
         }
         drop(state);
@@ -104,8 +104,8 @@ impl CoreInbox {
         }
     }
 
-    fn is_crowded(&self, core: &Core) -> bool {
-        self.clock.instant().since(core.crowded_at) < CROWD_TIME
+    fn is_concurrent(&self, core: &Core) -> bool {
+        self.clock.instant().since(core.concurrent_at) < CONCURRENCY_WINDOW
     }
 
     fn step_if_idle<'a>(&'a self, mut state: MutexGuard<'a, State>) {
@@ -113,7 +113,7 @@ impl CoreInbox {
         let Some(core) = state.core.as_ref().filter(|_| !state.inputs.is_empty()) else {
             return;
         };
-        if !self.is_crowded(core) {
+        if !self.is_concurrent(core) {
             state = self.run_turns(state, CALLER_TURN_COUNT_MAX);
         }
         if state.sleeps_until.is_some_and(|until| state.due() < until) {

@@ -90,7 +90,7 @@ struct Progress {
 }
 
 struct Core {
-    crowded_at: Instant,
+    concurrent_at: Instant,
     arrived: VecDeque<CoreIn>,
     turns_left: usize,
     is_timer_set: bool,
@@ -139,12 +139,12 @@ fn spawn(body: impl FnOnce() + Send + 'static) {
 
 /// Checks that both inputs complete and the core thread stops, when one thread calls `deliver` and
 /// another `put_and_step`.
-fn check(is_crowded: bool, deliver: fn(&Arc<CoreInbox>)) {
+fn check(is_concurrent: bool, deliver: fn(&Arc<CoreInbox>)) {
     let scenario = move || {
         let (completed, changed) = (Mutex::new(0), Condvar::new());
         let progress = Arc::new(Progress { completed, changed, is_stepping: false.into() });
         let core = Core {
-            crowded_at: if is_crowded { NOW } else { Instant::ZERO },
+            concurrent_at: if is_concurrent { NOW } else { Instant::ZERO },
             arrived: VecDeque::new(),
             turns_left: 0,
             is_timer_set: false,
@@ -169,13 +169,13 @@ fn check(is_crowded: bool, deliver: fn(&Arc<CoreInbox>)) {
 
 #[test]
 fn every_way_of_delivery_wakes_the_core() {
-    for is_crowded in [false, true] {
-        check(is_crowded, |inbox| inbox.send(CoreIn::Long));
-        check(is_crowded, |inbox| {
+    for is_concurrent in [false, true] {
+        check(is_concurrent, |inbox| inbox.send(CoreIn::Long));
+        check(is_concurrent, |inbox| {
             inbox.put(CoreIn::Long);
             inbox.step();
         });
-        check(is_crowded, |inbox| {
+        check(is_concurrent, |inbox| {
             inbox.put_read(CoreIn::Long);
             let task = pin!(Arc::clone(inbox).step_for_readers());
             _ = task.poll(&mut Context::from_waker(Waker::noop()));

@@ -10,7 +10,7 @@ use kvraft_base::{Damage, Records as _, TableId};
 use kvraft_replica::ReadAhead;
 use kvraft_store::TableView;
 
-use crate::{disk::page_cache, os::blocking::off_the_runtime};
+use crate::{disk::page_cache, os::blocking::run_blocking};
 
 /// Bounds the concurrent disk reads. The calling thread counts as one.
 const THREAD_COUNT_MAX: usize = 16;
@@ -35,7 +35,7 @@ impl ReadAhead for ParallelReads {
         if keys.len() <= keys_per_thread {
             return Ok(());
         }
-        off_the_runtime(|| read_in_parallel(table, &keys, keys_per_thread))
+        run_blocking(|| read_in_parallel(table, &keys, keys_per_thread))
     }
 }
 
@@ -107,7 +107,7 @@ mod tests {
         for key in &keys {
             assert_eq!(view.read(TableId::Records, key).unwrap().unwrap(), [7; 1_000][..]);
         }
-        // The greatest key goes to another thread, whose error must come back.
+        // The greatest key is read by another thread, whose error must be returned.
         keys.push(key(750));
         assert!(ParallelReads.fetch(&view, keys).is_err());
     }

@@ -22,7 +22,7 @@ use crate::disk::give_to_owner;
 const SEGMENT_COUNT: u64 = 4;
 
 /// The file name extension.
-const FILE_ENDING: &str = "flight";
+const FILE_EXTENSION: &str = "flight";
 
 pub(super) struct Ring {
     config: FlightConfig,
@@ -174,7 +174,7 @@ fn path_of(directory: &Path, number: u64) -> PathBuf {
 /// Returns the file name of segment `number`.
 #[must_use]
 pub fn flight_file_name(number: u64) -> String {
-    format!("{number:012}.{FILE_ENDING}")
+    format!("{number:012}.{FILE_EXTENSION}")
 }
 
 /// Returns the numbers and paths of a recording's files, oldest first.
@@ -185,7 +185,7 @@ pub fn flight_files(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
-        let is_ours = path.extension().is_some_and(|ending| ending == FILE_ENDING);
+        let is_ours = path.extension().is_some_and(|ending| ending == FILE_EXTENSION);
         let number = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok());
         if let Some(number) = number.filter(|_| is_ours) {
             found.push((number, path));

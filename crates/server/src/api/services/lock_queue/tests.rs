@@ -77,7 +77,7 @@ impl Cluster {
     /// One request in ten goes to a server that is temporarily partitioned.
     async fn pause(&self) {
         let bound = if self.below(10) == 0 { 300 } else { 10 };
-        turns(self.below(bound)).await;
+        yield_times(self.below(bound)).await;
     }
 
     /// Runs `work` as a server call whose request or response may be lost.
@@ -95,7 +95,7 @@ impl Cluster {
     }
 }
 
-async fn turns(count: u64) {
+async fn yield_times(count: u64) {
     for _ in 0..count {
         yield_now().await;
     }
@@ -132,15 +132,15 @@ impl Store for Cluster {
     }
 }
 
-/// Returns the first successful result within the client's timeout. Unless `is_noticed` is set, the
+/// Returns the first successful result within the client's timeout. Unless `aborts_others` is set, the
 /// remaining calls keep running.
 async fn first_of_calls<T: Send + 'static>(
     cluster: &Cluster,
-    is_noticed: bool,
+    aborts_others: bool,
     calls: impl IntoIterator<Item = impl Future<Output = Option<T>> + Send + 'static>,
 ) -> Option<T> {
-    let patience = if cluster.below(2) == 0 { 40 } else { 400 };
-    let patience = turns(cluster.below(patience));
+    let deadline = if cluster.below(2) == 0 { 40 } else { 400 };
+    let deadline = yield_times(cluster.below(deadline));
     let mut calls: FuturesUnordered<_> = calls.into_iter().map(tokio::spawn).collect();
     let answer = async {
         while let Some(answer) = calls.next().await {
@@ -153,9 +153,9 @@ async fn first_of_calls<T: Send + 'static>(
     let answer = tokio::select! {
         biased;
         answer = answer => answer,
-        () = patience => None,
+        () = deadline => None,
     };
-    if is_noticed {
+    if aborts_others {
         calls.iter().for_each(JoinHandle::abort);
     }
     answer
@@ -171,14 +171,14 @@ async fn compete(cluster: Cluster, lease: i64) {
                     won.ok().flatten().map(|(entry, _)| entry.key.clone())
                 }
             };
-            let (is_noticed, count) = (cluster.below(3) != 0, 1 + cluster.below(2));
-            if let Some(key) = first_of_calls(&cluster, is_noticed, (0..count).map(lock)).await {
+            let (aborts_others, count) = (cluster.below(3) != 0, 1 + cluster.below(2));
+            if let Some(key) = first_of_calls(&cluster, aborts_others, (0..count).map(lock)).await {
                 break key;
             }
         };
         let before = cluster.0.lock().holder.replace(lease);
-        assert_eq!(before, None, "{lease} was given the lock, too");
-        turns(cluster.below(100)).await;
+        assert_eq!(before, None, "lease {lease} acquired a lock that is held");
+        yield_times(cluster.below(100)).await;
         cluster.0.lock().holder = None;
         let unlock = || {
             let (store, key) = (cluster.clone(), key.clone());
@@ -227,7 +227,7 @@ async fn cancelled_waiter_does_not_block_the_queue() {
         assert!(!entry.is_first);
         drop(entry);
         // Longer than any request and its retries take.
-        turns(10_000).await;
+        yield_times(10_000).await;
         let left = Query::Lease { lease: 2 };
         let left = cluster.0.lock().kv.query(&NoTable, &left).unwrap().unwrap();
         let Answer::Lease(left) = left else { panic!("{left:?}") };

@@ -66,7 +66,7 @@ pub(super) async fn serve(
 ) -> Result<(), h2::Error> {
     let (socket, flusher) = buffered(socket);
     let mut connection: Connection<_, Bytes> = settings().handshake(socket).await?;
-    let pings = connection.ping_pong().expect("it is taken only here");
+    let pings = connection.ping_pong().expect("the ping handle is taken only here");
     let mut signals = FuturesUnordered::<BoxFuture<'_, Signal>>::new();
     signals.push(ping_timeout(pings).boxed());
     signals.push(stopping.cancelled().map(|()| Signal::Stop).boxed());

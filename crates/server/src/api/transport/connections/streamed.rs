@@ -130,7 +130,7 @@ pub(super) async fn send(
                     None => Some(data),
                 };
                 let Some(data) = kept else {
-                    if is_grpc && let Ok(trailers) = errors::trailers(&errors::too_many_unread()) {
+                    if is_grpc && let Ok(trailers) = errors::trailers(&errors::budget_exhausted()) {
                         return stream.send_trailers(trailers);
                     }
                     stream.send_reset(Reason::INTERNAL_ERROR);

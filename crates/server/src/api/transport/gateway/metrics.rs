@@ -99,7 +99,7 @@ fn collect_health(r: &mut Registry, status: &ServerStatus) {
     let me = status.raft.id;
     let help =
         "1 if this server is below its disk reserve, or its quota makes the cluster reject puts";
-    let is_full = status.condition.is_disk_low || status.refusing_growth.contains(&me);
+    let is_full = status.condition.is_disk_low || status.out_of_space.contains(&me);
     r.flag("kvraft_disk_nearly_full", help, is_full);
     let help = "1 if this server makes no progress. The log and /readyz name the cause";
     r.flag("kvraft_stalled", help, status.condition.stall.is_some());

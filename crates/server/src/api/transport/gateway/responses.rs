@@ -100,7 +100,7 @@ impl JsonResponses {
         // The estimate is too low for messages that consist of many tiny fields.
         drop(estimate);
         json.shrink_to_fit();
-        self.budget.keep(json.into()).ok_or_else(errors::too_many_unread).map(Some)
+        self.budget.keep(json.into()).ok_or_else(errors::budget_exhausted).map(Some)
     }
 
     /// Reserves memory for sending a message as one chunk. `None`: it is sent in several.
@@ -112,7 +112,7 @@ impl JsonResponses {
             Ok(None)
         } else {
             // The whole message is in memory already, and a slow client would keep it there.
-            reserve().ok_or_else(errors::too_many_unread).map(Some)
+            reserve().ok_or_else(errors::budget_exhausted).map(Some)
         }
     }
 
