@@ -158,3 +158,21 @@ fn folders_depend_only_on_earlier_folders() {
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
+
+/// Lists the libraries of a build, each with its enabled features.
+fn libraries(selection: &[&str]) -> BTreeSet<String> {
+    let mut cargo = std::process::Command::new(env!("CARGO"));
+    cargo.args(["tree", "--locked", "--prefix=none", "--format={p} {f}", "--edges=no-proc-macro"]);
+    let output = cargo.args(selection).output().expect("cargo runs");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let text = String::from_utf8_lossy(&output.stdout);
+    text.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
+}
+
+#[test]
+fn tests_reuse_the_libraries_built_for_the_program() {
+    let program = libraries(&["--package=kvraft", "--edges=normal"]);
+    let tests = libraries(&["--workspace", "--edges=normal,dev"]);
+    let rebuilt: Vec<_> = program.difference(&tests).collect();
+    assert!(rebuilt.is_empty(), "enable the tests' features in crates/cli/Cargo.toml: {rebuilt:?}");
+}
