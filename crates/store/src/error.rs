@@ -220,12 +220,7 @@ impl ImportError {
     /// Whether the disk lacks space for the snapshot. The existing data is unchanged.
     #[must_use]
     pub fn is_want_of_room(&self) -> bool {
-        match self {
-            Self::Table(TableError::Damage(Damage::Disk(error))) => error.is_want_of_room(),
-            Self::Table(_) | Self::Chunk { .. } | Self::Order { .. } | Self::Incomplete { .. } => {
-                false
-            }
-        }
+        matches!(self, Self::Table(TableError::Damage(Damage::Disk(it))) if it.is_want_of_room())
     }
 }
 

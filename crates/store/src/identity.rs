@@ -50,6 +50,25 @@ impl Identity {
     }
 }
 
+/// Checks that the owner `found` in the file at `path` is the expected one.
+pub(crate) fn check_owner(
+    path: &str,
+    found: (ClusterId, MemberId),
+    expected: (ClusterId, MemberId),
+) -> Result<(), OpenError> {
+    if found == expected {
+        return Ok(());
+    }
+    let ((cluster, member), (expected_cluster, expected_member)) = (found, expected);
+    Err(OpenError::Foreign {
+        path: path.into(),
+        cluster,
+        member,
+        expected_cluster,
+        expected_member,
+    })
+}
+
 /// Creates a data directory: an empty journal, an empty table, and finally the identity file.
 ///
 /// # Errors
@@ -61,8 +80,7 @@ pub fn format(disk: &dyn Disk, identity: &Identity) -> Result<(), OpenError> {
     prepare(disk)?;
     journal::create_first(disk, identity, Position::ZERO, HardState::default())?;
     table::create(disk)?;
-    write_identity(disk, identity)?;
-    Ok(())
+    Ok(write_identity(disk, identity)?)
 }
 
 /// Gives another identity to a directory that has stored no vote, entry or state. After a crash the
@@ -149,9 +167,7 @@ pub fn read_identity(disk: &dyn Disk) -> Result<Identity, OpenError> {
         let detail = "has an impossible size".into();
         return Err(OpenError::IdentityLost { path: IDENTITY_PATH.into(), detail });
     };
-    let mut buffer = vec![0; size];
-    file.read_at(0, &mut buffer)?;
-    parse(&buffer, IDENTITY_PATH)
+    parse(&file.read_vec(0, size)?, IDENTITY_PATH)
 }
 
 /// Validates and decodes an identity file. Errors refer to `path`.

@@ -11,7 +11,7 @@
 //!   journal is reset;
 //! - a marker whose position differs from the table's is ignored.
 
-use kvraft_base::{Disk, DiskError, Position, Reader, Writer};
+use kvraft_base::{Disk, DiskError, Position, Writer};
 
 use crate::{OpenError, error::found, small_file};
 
@@ -46,18 +46,9 @@ pub(crate) fn read_mark(disk: &dyn Disk) -> Result<Mark, OpenError> {
     if file.size()? != MARK_BYTES as u64 {
         return Ok(Mark::Damaged);
     }
-    let mut bytes = vec![0; MARK_BYTES];
-    file.read_at(0, &mut bytes)?;
-    Ok(decode(&bytes).map_or(Mark::Damaged, Mark::At))
-}
-
-fn decode(bytes: &[u8]) -> Option<Position> {
-    let body = small_file::checked_body(bytes)?;
-    let mut reader = Reader::new(bytes::Bytes::copy_from_slice(body));
-    if reader.u64("mark magic").ok()? != MARK_MAGIC {
-        return None;
-    }
-    Position::decode(&mut reader).ok()
+    let reader = small_file::checked_reader(&file.read_vec(0, MARK_BYTES)?, MARK_MAGIC);
+    let position = reader.and_then(|mut reader| Position::decode(&mut reader).ok());
+    Ok(position.map_or(Mark::Damaged, Mark::At))
 }
 
 /// Durably removes the marker, if it exists.

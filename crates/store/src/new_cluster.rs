@@ -19,8 +19,7 @@
 //! - nothing that recovery uses changes before the marker is renamed;
 //! - the marker is renamed only once the segment is durable, and removed only once the identity is.
 
-use bytes::Bytes;
-use kvraft_base::{Disk, DiskError, Entry, HardState, Reader, Writer};
+use kvraft_base::{Disk, DiskError, Entry, HardState, Writer};
 
 use crate::{
     Identity, OpenError, Opened,
@@ -95,16 +94,9 @@ pub(crate) fn read_mark(disk: &dyn Disk) -> Result<Option<(u64, Identity)>, Open
     let bounds = FIXED_BYTES..=FIXED_BYTES + IDENTITY_SIZE_BYTES_MAX;
     let size = usize::try_from(file.size()?).ok().filter(|size| bounds.contains(size));
     let Some(size) = size else { return Err(damaged("has an impossible size")) };
-    let mut bytes = vec![0; size];
-    file.read_at(0, &mut bytes)?;
-    let body = small_file::checked_body(&bytes).ok_or_else(|| damaged("checksum mismatch"))?;
-    let mut reader = Reader::new(Bytes::copy_from_slice(body));
-    let mut fields = || {
-        let magic = reader.u64("mark magic").ok()?;
-        let segment = reader.u64("mark segment").ok()?;
-        let identity = reader.bytes("mark identity").ok()?;
-        (magic == NEW_CLUSTER_MAGIC).then_some((segment, identity))
-    };
-    let (segment, identity) = fields().ok_or_else(|| damaged("cannot be decoded"))?;
+    let reader = small_file::checked_reader(&file.read_vec(0, size)?, NEW_CLUSTER_MAGIC);
+    let mut reader = reader.ok_or_else(|| damaged("wrong checksum or magic"))?;
+    let fields = reader.u64("segment").ok().zip(reader.bytes("identity").ok());
+    let (segment, identity) = fields.ok_or_else(|| damaged("cannot be decoded"))?;
     Ok(Some((segment, parse(&identity, NEW_CLUSTER_PATH)?)))
 }

@@ -252,7 +252,8 @@ pub fn open(
     // This must come before any other read, because a conversion may be only partly applied.
     let is_new_cluster = new_cluster::finish(disk)?;
     let identity = read_identity(disk)?;
-    check_expected(&identity, expected)?;
+    let owner = (identity.cluster, identity.member);
+    crate::identity::check_owner(IDENTITY_PATH, owner, expected.unwrap_or(owner))?;
     let mut notes = Vec::new();
     match rebuild::marked_damage(disk)? {
         Some(Damage::Lost { what, detail }) if options.accepts_damaged_table => {
@@ -272,12 +273,14 @@ pub fn open(
         PEERS_TEMP_PATH,
         FILLING_PATH,
     ] {
-        remove_leftover(disk, path, &mut notes)?;
+        if found(disk.remove(path))?.is_some() {
+            notes.push(Note::LeftoverRemoved { path: path.into() });
+        }
     }
     // A killed process may have renamed a table without making the rename durable. The journal must
     // not be reset to that table until it is.
     disk.sync_dir("")?;
-    disk.open(TABLE_PATH).map_err(|error| table_missing(error.kind, error))?.sync()?;
+    disk.open(TABLE_PATH).map_err(table_missing)?.sync()?;
     let table = Table::open(disk, options)?;
     match recover(disk, options, &identity, &table, notes) {
         Ok((journal, recovered)) => Ok(Opened { identity, journal, table, recovered }),
@@ -332,35 +335,8 @@ fn members_at_base(journal: &Journal, identity: &Identity) -> Option<Members> {
     draft.finish().ok()
 }
 
-fn check_expected(
-    identity: &Identity,
-    expected: Option<(ClusterId, MemberId)>,
-) -> Result<(), OpenError> {
-    match expected {
-        Some((expected_cluster, expected_member))
-            if (expected_cluster, expected_member) != (identity.cluster, identity.member) =>
-        {
-            Err(OpenError::Foreign {
-                path: IDENTITY_PATH.into(),
-                cluster: identity.cluster,
-                member: identity.member,
-                expected_cluster,
-                expected_member,
-            })
-        }
-        Some(_) | None => Ok(()),
-    }
-}
-
-fn remove_leftover(disk: &dyn Disk, path: &str, notes: &mut Vec<Note>) -> Result<(), OpenError> {
-    if found(disk.remove(path))?.is_some() {
-        notes.push(Note::LeftoverRemoved { path: path.into() });
-    }
-    Ok(())
-}
-
-fn table_missing(kind: DiskErrorKind, error: kvraft_base::DiskError) -> OpenError {
-    if kind == DiskErrorKind::NotFound {
+fn table_missing(error: kvraft_base::DiskError) -> OpenError {
+    if error.kind == DiskErrorKind::NotFound {
         let detail = "the file is missing".into();
         return TableError::from(Damage::Lost { what: error.path, detail }).into();
     }

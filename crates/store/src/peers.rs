@@ -10,7 +10,6 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use kvraft_base::{ClusterId, Disk, DiskError, MemberId, Reader, Writer};
 
 use crate::{error::found, small_file};
@@ -49,12 +48,10 @@ pub(crate) fn read_peers(disk: &dyn Disk, cluster: ClusterId) -> Result<Director
 }
 
 fn decode(bytes: &[u8], cluster: ClusterId) -> Option<Directories> {
-    let body = small_file::checked_body(bytes)?;
-    let mut reader = Reader::new(Bytes::copy_from_slice(body));
-    let magic = reader.u64("peers magic").ok()?;
+    let mut reader = small_file::checked_reader(bytes, PEERS_MAGIC)?;
     let version = reader.u32("peers version").ok()?;
     let owner = reader.u64("peers cluster").ok()?;
-    if (magic, version, owner) != (PEERS_MAGIC, PEERS_VERSION, cluster.0) {
+    if (version, owner) != (PEERS_VERSION, cluster.0) {
         return None;
     }
     let count = reader.count("peers", 16).ok()?;

@@ -30,8 +30,7 @@ const TEXT_BYTES_MAX: u64 = 1024;
 pub(crate) fn marked_damage(disk: &dyn Disk) -> Result<Option<Damage>, DiskError> {
     let Some(file) = found(disk.open(REBUILD_PATH))? else { return Ok(None) };
     let size = usize::try_from(file.size()?.min(TEXT_BYTES_MAX)).expect("a small number");
-    let mut text = vec![0; size];
-    file.read_at(0, &mut text)?;
+    let text = file.read_vec(0, size)?;
     let text = String::from_utf8_lossy(&text);
     let detail = format!("found while it was in use: {}", text.trim_end());
     Ok(Some(Damage::Lost { what: TABLE_PATH.into(), detail }))

@@ -3,7 +3,7 @@
 //! Invariant: after a crash, the path holds either the old file or the new one.
 
 use bytes::Bytes;
-use kvraft_base::{Disk, DiskError, Writer, checksum};
+use kvraft_base::{Disk, DiskError, Reader, Writer, checksum};
 
 /// Returns the written bytes followed by their CRC-32C.
 pub(crate) fn finish_checked(mut writer: Writer) -> Bytes {
@@ -12,10 +12,11 @@ pub(crate) fn finish_checked(mut writer: Writer) -> Bytes {
     writer.finish()
 }
 
-/// Returns the bytes before the checksum, or `None` on a mismatch.
-pub(crate) fn checked_body(bytes: &[u8]) -> Option<&[u8]> {
+/// Returns a reader for the bytes after `magic`, or `None` if the checksum or the magic is wrong.
+pub(crate) fn checked_reader(bytes: &[u8], magic: u64) -> Option<Reader> {
     let (body, sum) = bytes.split_last_chunk::<4>()?;
-    (checksum(body).to_le_bytes() == *sum).then_some(body)
+    let fields = body.strip_prefix(&magic.to_le_bytes())?;
+    (checksum(body).to_le_bytes() == *sum).then(|| Reader::new(Bytes::copy_from_slice(fields)))
 }
 
 /// Durably replaces the file at `path` in the data directory, by writing and renaming `temp_path`.

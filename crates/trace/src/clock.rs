@@ -8,7 +8,7 @@
 
 use std::{fmt, sync::Arc};
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser::SerializeMap as _};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// A node's name, shared by all clocks that contain it.
 pub type Identity = Arc<str>;
@@ -71,12 +71,6 @@ impl VectorClock {
         }
     }
 
-    /// Whether this clock has reached every component of the other.
-    #[must_use]
-    pub fn covers(&self, other: &Self) -> bool {
-        other.iter().all(|(identity, count)| count <= self.get(identity))
-    }
-
     /// Visits each name, so that it can be replaced with an equal, interned one.
     pub(crate) fn each_name(&mut self, mut exchange: impl FnMut(&mut Identity)) {
         self.0.iter_mut().for_each(|(identity, _)| exchange(identity));
@@ -112,11 +106,7 @@ impl fmt::Display for VectorClock {
 
 impl Serialize for VectorClock {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut map = serializer.serialize_map(Some(self.0.len()))?;
-        for (identity, count) in &self.0 {
-            map.serialize_entry(identity.as_ref(), count)?;
-        }
-        map.end()
+        serializer.collect_map(self.0.iter().map(|(identity, count)| (identity.as_ref(), count)))
     }
 }
 

@@ -117,12 +117,8 @@ impl Writer<'_> {
                     }
                     Change::Role(_) | Change::Power(_) => {
                         if let Some((from, term)) = since.remove(&event.node) {
-                            self.span(
-                                event.node,
-                                "leader",
-                                (from, event.at),
-                                &format!("leads in term {term}"),
-                            );
+                            let name = format!("leads in term {term}");
+                            self.span(event.node, "leader", (from, event.at), &name);
                         }
                     }
                     _ => {}

@@ -1,6 +1,6 @@
 //! Trace records and trace logs.
 
-use std::{fmt, sync::Arc};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -38,7 +38,8 @@ pub struct Log {
 }
 
 /// A parse error in a trace file.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("line {line}, column {column}: {what}")]
 pub struct LogError {
     /// The 1-based line.
     pub line: u64,
@@ -47,14 +48,6 @@ pub struct LogError {
     /// The error message.
     pub what: String,
 }
-
-impl fmt::Display for LogError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "line {}, column {}: {}", self.line, self.column, self.what)
-    }
-}
-
-impl std::error::Error for LogError {}
 
 /// A line of `trace_output.log`, with the field order of KVRaft (Go).
 #[derive(Serialize, Deserialize)]
@@ -192,12 +185,7 @@ impl Log {
     /// Formats the log as `trace_output.log`.
     #[must_use]
     pub fn to_json_lines(&self) -> String {
-        let mut text = String::new();
-        for record in &self.records {
-            text.push_str(&record.to_json());
-            text.push('\n');
-        }
-        text
+        self.records.iter().map(|record| record.to_json() + "\n").collect()
     }
 
     /// Interns names, so that each clock does not hold its own copies.

@@ -50,14 +50,18 @@ pub fn write_log(log: &Log) -> String {
 pub fn windows(log: &Log, events_max: usize) -> Result<Vec<String>, WindowError> {
     assert!(0 < events_max, "a window has room for an event");
     let history = History::new(log);
-    if let Some(place) = history.out_of_order() {
-        return Err(WindowError::Clocks { line: log.lines[place as usize] });
-    }
-    let order = history
-        .causal_order()
-        .map_err(|Cycle { place }| WindowError::Cycle { line: log.lines[place as usize] })?;
+    let order = checked_order(&history)?;
     let hosts = host_names(&history)?;
     Ok(order.chunks(events_max).map(|window| write_window(&history, &hosts, window)).collect())
+}
+
+/// Sorts the records causally, or reports the line at which that fails.
+pub(crate) fn checked_order(history: &History<'_>) -> Result<Vec<u32>, WindowError> {
+    let line = |place: u32| history.log().lines[place as usize];
+    if let Some(place) = history.out_of_order() {
+        return Err(WindowError::Clocks { line: line(place) });
+    }
+    history.causal_order().map_err(|Cycle { place }| WindowError::Cycle { line: line(place) })
 }
 
 /// Why a log cannot be shown by ShiViz.

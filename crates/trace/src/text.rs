@@ -37,16 +37,9 @@ pub fn write(run: &Run) -> String {
             Outcome::Unknown => "unknown",
         };
         let name = &run.nodes[usize::from(operation.client.0)].name;
-        put(
-            &mut text,
-            format_args!(
-                "{} to {to}  {name}  {}. {}: {outcome} {}\n",
-                time(run, operation.from),
-                operation.number,
-                operation.text,
-                operation.answer
-            ),
-        );
+        let crate::run::Operation { number, text: request, answer, .. } = operation;
+        let when = format!("{} to {to}", time(run, operation.from));
+        put(&mut text, format_args!("{when}  {name}  {number}. {request}: {outcome} {answer}\n"));
     }
     text
 }

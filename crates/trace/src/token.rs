@@ -114,12 +114,6 @@ impl Token {
     }
 }
 
-/// Decodes base64 text, such as a cluster view in KVRaft's logs. Returns `None` if it is invalid.
-#[must_use]
-pub fn bytes_of_base64(text: &str) -> Option<Vec<u8>> {
-    STANDARD.decode(text).ok()
-}
-
 fn put_text(bytes: &mut Vec<u8>, text: &str) {
     match u8::try_from(text.len()) {
         Ok(size @ ..=31) => bytes.push(0xa0 | size),

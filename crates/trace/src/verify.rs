@@ -3,7 +3,7 @@
 //! ShiViz accepts clocks with decreasing components or causal cycles, and silently draws a wrong
 //! diagram. This module reports each such problem with its line.
 
-use std::{collections::BTreeMap, fmt};
+use std::collections::BTreeMap;
 
 use crate::{
     clock::VectorClock,
@@ -12,7 +12,8 @@ use crate::{
 };
 
 /// A problem with a record's clock.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("line {line}: {what}")]
 pub struct Problem {
     /// The line on which the record starts.
     pub line: u64,
@@ -21,63 +22,33 @@ pub struct Problem {
 }
 
 /// The kind of a clock problem.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of each is its Display")]
 pub enum Fault {
     /// The node is missing from its own clock.
+    #[error("{host} is missing from its own clock")]
     NotInOwn { host: String },
     /// Records of a node are missing.
+    #[error("hole: {host} counts {found} where {expected} comes next; {} missing", records(found - expected))]
     Hole { host: String, expected: u64, found: u64 },
     /// A node's own count does not grow.
+    #[error("clock decreased: {host} counts {found} after {before}")]
     StepBack { host: String, before: u64, found: u64 },
     /// A node's component for another node decreased.
+    #[error("clock decreased: the count of {of} at {host} went from {before} to {found}")]
     Forgotten { host: String, of: String, before: u64, found: u64 },
     /// The clock names a node that has no records.
+    #[error("the clock of {host} includes {of}, which has no records")]
     UnknownHost { host: String, of: String },
     /// The clock names a record that does not exist.
+    #[error("the clock of {host} includes record {found} of {of}, whose last record is {last}")]
     AheadOfEvents { host: String, of: String, found: u64, last: u64 },
     /// The clock includes a record, but not that record's causal past.
+    #[error("the clock of {host} includes record {count} of {of}, but not its causes on {lacks}")]
     NotTransitive { host: String, of: String, count: u64, lacks: String },
     /// The record happened before itself.
+    #[error("cycle: this record of {host} happened before itself")]
     Cycle { host: String },
-}
-
-impl fmt::Display for Problem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "line {}: {}", self.line, self.what)
-    }
-}
-
-impl fmt::Display for Fault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NotInOwn { host } => write!(f, "{host} does not stand in its own clock"),
-            Self::Hole { host, expected, found } => write!(
-                f,
-                "hole: {host} counts {found} where {expected} comes next; {} missing",
-                records(found - expected)
-            ),
-            Self::StepBack { host, before, found } => {
-                write!(f, "step back: {host} counts {found} after {before}")
-            }
-            Self::Forgotten { host, of, before, found } => {
-                write!(f, "step back: {host} knew {before} of {of} and now knows {found}")
-            }
-            Self::UnknownHost { host, of } => {
-                write!(f, "{host} knows of {of}, who has no record")
-            }
-            Self::AheadOfEvents { host, of, found, last } => {
-                write!(f, "{host} knows record {found} of {of}, whose last one is {last}")
-            }
-            Self::NotTransitive { host, of, count, lacks } => write!(
-                f,
-                "{host} knows record {count} of {of}, but not what that one knew of {lacks}"
-            ),
-            Self::Cycle { host } => {
-                write!(f, "cycle: this record of {host} happened before itself")
-            }
-        }
-    }
 }
 
 fn records(count: u64) -> String {
@@ -167,15 +138,10 @@ fn check_together(history: &History<'_>, problems: &mut Vec<Problem>) {
             let lacks = history.all_known(source).iter();
             let lacks = lacks.filter(|(of, count)| history.known(place, *of) < *count);
             if let Some((of, _)) = lacks.copied().next() {
-                report(
-                    place,
-                    Fault::NotTransitive {
-                        host: host_of(place),
-                        of: host_of(source),
-                        count: log.records[source as usize].own(),
-                        lacks: history.hosts()[usize::from(of)].to_owned(),
-                    },
-                );
+                let count = log.records[source as usize].own();
+                let lacks = history.hosts()[usize::from(of)].to_owned();
+                let (host, of) = (host_of(place), host_of(source));
+                report(place, Fault::NotTransitive { host, of, count, lacks });
             }
         }
     }

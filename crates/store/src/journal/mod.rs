@@ -210,9 +210,7 @@ impl Journal {
     /// When the entries do not follow the log, the truncation reaches released entries, or the hard
     /// state regresses.
     pub fn append(&mut self, write: &Write) -> Result<(), DiskError> {
-        self.refuse_if_failed("append")?;
-        let result = self.try_append(write);
-        self.remember_failure(result)
+        self.guarded("append", |journal| journal.try_append(write))
     }
 
     fn try_append(&mut self, write: &Write) -> Result<(), DiskError> {
@@ -297,12 +295,7 @@ impl Journal {
             }
             Some(_) | None => self.last,
         };
-        let mut before = prev;
-        for entry in &write.entries {
-            assert!(entry.index == before.index.next(), "entries follow the log without a gap");
-            assert!(before.term <= entry.term, "terms in the log only grow");
-            before = entry.position();
-        }
+        check_contiguous(prev, &write.entries);
         Ok(prev)
     }
 
@@ -312,9 +305,7 @@ impl Journal {
     /// Disk errors. It is then unknown what is durable, the journal rejects all further use, and
     /// the process must exit.
     pub fn sync(&mut self) -> Result<(), DiskError> {
-        self.refuse_if_failed("sync")?;
-        let result = self.try_sync();
-        self.remember_failure(result)
+        self.guarded("sync", Self::try_sync)
     }
 
     fn try_sync(&mut self) -> Result<(), DiskError> {
@@ -388,28 +379,19 @@ impl Journal {
         hard_state: HardState,
         members: Option<Members>,
     ) -> Result<(), DiskError> {
-        self.refuse_if_failed("reset")?;
-        self.check_hard_state(hard_state);
-        let result = self.try_reset(position, hard_state, members);
-        self.remember_failure(result)
-    }
-
-    fn try_reset(
-        &mut self,
-        position: Position,
-        hard_state: HardState,
-        members: Option<Members>,
-    ) -> Result<(), DiskError> {
-        let attested = self.attested_after_reset(position);
-        let known = members.clone();
-        self.begin_segment(SegmentKind::Reset, position, attested, hard_state, known)?;
-        self.forget_log(position, attested, hard_state, members);
-        let old = self.segments.len() - 1;
-        for segment in self.segments.drain(..old) {
-            self.disk.remove(&segment_path(segment.number))?;
-        }
-        self.disk.sync_dir(DIR)?;
-        clear_mark(&*self.disk)
+        self.guarded("reset", |journal| {
+            journal.check_hard_state(hard_state);
+            let attested = journal.attested_after_reset(position);
+            let known = members.clone();
+            journal.begin_segment(SegmentKind::Reset, position, attested, hard_state, known)?;
+            journal.forget_log(position, attested, hard_state, members);
+            let old = journal.segments.len() - 1;
+            for segment in journal.segments.drain(..old) {
+                journal.disk.remove(&segment_path(segment.number))?;
+            }
+            journal.disk.sync_dir(DIR)?;
+            clear_mark(&*journal.disk)
+        })
     }
 
     /// Marks the tail as lost, based on evidence from outside the journal.
@@ -456,9 +438,7 @@ impl Journal {
     /// # Errors
     /// Disk errors, after which the journal rejects all further use.
     pub fn remember(&mut self, peers: &Directories) -> Result<(), DiskError> {
-        self.refuse_if_failed("remember")?;
-        let result = write_peers(&*self.disk, self.cluster, peers);
-        self.remember_failure(result)
+        self.guarded("write peers", |journal| write_peers(&*journal.disk, journal.cluster, peers))
     }
 
     /// Reads the entries `first..=last`, which must follow `prev`. Returns at least one entry, and
@@ -522,8 +502,8 @@ impl Journal {
     fn read_run(&self, run: &Run) -> Result<Vec<Entry>, Damage> {
         let at = self.segments.partition_point(|segment| segment.number < run.segment);
         let segment = &self.segments[at];
-        let mut buffer = vec![0; usize::try_from(run.size).expect("batches fit in memory")];
-        segment.file.read_at(run.offset, &mut buffer)?;
+        let size = usize::try_from(run.size).expect("batches fit in memory");
+        let buffer = segment.file.read_vec(run.offset, size)?;
         let lost = |detail: &str| Damage::Lost {
             what: format!("{} at offset {}", segment_path(run.segment), run.offset),
             detail: detail.into(),
@@ -542,26 +522,30 @@ impl Journal {
         }
     }
 
-    fn refuse_if_failed(&self, operation: &'static str) -> Result<(), DiskError> {
-        assert!(!self.has_lost_end, "a journal that has lost its end is only read");
-        match &self.failure {
-            None => Ok(()),
-            Some(first) => Err(DiskError {
-                kind: DiskErrorKind::Failed,
-                operation,
-                path: first.path.clone(),
-                detail: format!("refused after an earlier failure: {first}"),
-            }),
+    /// Runs a modification, unless an earlier one has failed.
+    fn guarded<T>(
+        &mut self,
+        operation: &'static str,
+        run: impl FnOnce(&mut Self) -> Result<T, DiskError>,
+    ) -> Result<T, DiskError> {
+        assert!(!self.has_lost_end, "a journal that has lost its tail is read-only");
+        if let Some(first) = &self.failure {
+            let detail = format!("refused after an earlier failure: {first}");
+            let (kind, path) = (DiskErrorKind::Failed, first.path.clone());
+            return Err(DiskError { kind, operation, path, detail });
         }
+        run(self).inspect_err(|error| self.failure = Some(error.clone()))
     }
+}
 
-    /// Records a failure, after which the journal rejects all further use.
-    fn remember_failure<T>(&mut self, result: Result<T, DiskError>) -> Result<T, DiskError> {
-        if let Err(error) = &result {
-            self.failure = Some(error.clone());
-        }
-        result
+/// Asserts that `entries` continue a log that ends at `last`. Returns the new end.
+fn check_contiguous(mut last: Position, entries: &[Entry]) -> Position {
+    for entry in entries {
+        assert!(entry.index == last.index.next(), "log indexes must be contiguous");
+        assert!(last.term <= entry.term, "log terms must not decrease");
+        last = entry.position();
     }
+    last
 }
 
 /// Drops all entries after `index` from `runs`.

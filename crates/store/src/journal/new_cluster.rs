@@ -53,23 +53,31 @@ impl Journal {
         };
         let file = self.disk.create(&new_cluster_segment_path(segment))?;
         file.write_at(0, &header.encode())?;
-        let mut batches = Batches {
-            segment,
-            offset: SECTOR,
-            sequence: self.sequence,
-            prev: log.prev,
-            hard_state: log.hard_state,
-            bytes: Writer::new(),
-        };
-        let mut rest = log.entries;
-        while !rest.is_empty() {
-            let (now, later) = rest.split_at(batch_length(rest));
-            let offset = batches.offset;
-            file.write_at(offset, batches.next(now))?;
-            rest = later;
+        let (mut offset, mut sequence, mut prev) = (SECTOR, self.sequence, log.prev);
+        let (mut rest, mut bytes) = (log.entries, Writer::new());
+        loop {
+            let (entries, later) = rest.split_at(batch_length(rest).min(rest.len()));
+            let mut header = BatchHeader {
+                body_size: 0,
+                body_sum: 0,
+                sequence: sequence + 1,
+                // The file is synced before its rename, so each batch attests the earlier ones.
+                synced: sequence,
+                attested: prev.index,
+                hard_state: log.hard_state,
+                truncate_from: None,
+                prev,
+                entry_count: u32::try_from(entries.len()).expect("a batch has few entries"),
+                file_size: 0,
+            };
+            encode_batch(segment, offset, &mut header, entries, &mut bytes);
+            file.write_at(offset, bytes.as_slice())?;
+            // The final batch is empty, and exists only to attest the others.
+            let Some(last) = entries.last() else { break };
+            (prev, rest) = (last.position(), later);
+            offset += bytes.len() as u64;
+            sequence += 1;
         }
-        let offset = batches.offset;
-        file.write_at(offset, batches.next(&[]))?;
         file.sync()?;
         self.disk.sync_dir(DIR)?;
         Ok(segment)
@@ -87,40 +95,6 @@ pub(crate) fn name_new_cluster_segment(disk: &dyn Disk, segment: u64) -> Result<
     newest::write(disk, segment)
 }
 
-/// Encodes consecutive batches, tracking the next offset and the preceding position.
-struct Batches {
-    segment: u64,
-    offset: u64,
-    sequence: u64,
-    prev: Position,
-    hard_state: HardState,
-    /// The most recently encoded batch.
-    bytes: Writer,
-}
-
-impl Batches {
-    fn next(&mut self, entries: &[Entry]) -> &[u8] {
-        let mut header = BatchHeader {
-            body_size: 0,
-            body_sum: 0,
-            sequence: self.sequence + 1,
-            // The file is synced before its rename, so each batch attests the earlier ones.
-            synced: self.sequence,
-            attested: self.prev.index,
-            hard_state: self.hard_state,
-            truncate_from: None,
-            prev: self.prev,
-            entry_count: u32::try_from(entries.len()).expect("a batch has few entries"),
-            file_size: 0,
-        };
-        encode_batch(self.segment, self.offset, &mut header, entries, &mut self.bytes);
-        self.sequence += 1;
-        self.offset += self.bytes.len() as u64;
-        self.prev = entries.last().map_or(self.prev, Entry::position);
-        self.bytes.as_slice()
-    }
-}
-
 /// Number of entries for the next batch: as many as fit the size limit, but at least one.
 fn batch_length(entries: &[Entry]) -> usize {
     let mut size = 0;
@@ -136,15 +110,10 @@ fn batch_length(entries: &[Entry]) -> usize {
 /// # Panics
 /// When they do not.
 pub(crate) fn check_log(prev: Position, hard_state: HardState, entries: &[Entry]) {
-    let mut before = prev;
-    for entry in entries {
-        assert!(entry.index == before.index.next(), "entries follow the log without a gap");
-        assert!(before.term <= entry.term, "terms in the log only grow");
-        before = entry.position();
-    }
-    assert!(before.term <= hard_state.term, "no entry is of a later term than its server");
-    assert!(hard_state.commit <= before.index, "what is committed is in the log");
-    assert!(Index::ZERO < before.index, "the log of a new cluster has at least its configuration");
+    let last = super::check_contiguous(prev, entries);
+    assert!(last.term <= hard_state.term, "no entry is of a later term than its server");
+    assert!(hard_state.commit <= last.index, "what is committed is in the log");
+    assert!(Index::ZERO < last.index, "the log of a new cluster has at least its configuration");
 }
 
 /// Maximum size of the entries in one batch, like the limit on a server's turn.

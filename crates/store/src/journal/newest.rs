@@ -8,13 +8,12 @@
 //!
 //! Invariant: the recorded segment exists durably. A crash may leave the previous segment's number.
 
-use bytes::Bytes;
-use kvraft_base::{Disk, DiskError, Reader, Writer};
+use kvraft_base::{Disk, DiskError, Writer};
 
 use super::DIR;
 use crate::{
     error::found,
-    small_file::{checked_body, finish_checked},
+    small_file::{checked_reader, finish_checked},
 };
 
 const NAME: &str = "newest";
@@ -44,12 +43,6 @@ pub(super) fn read(disk: &dyn Disk) -> Result<u64, DiskError> {
     if file.size()? != SIZE_BYTES as u64 {
         return Ok(0);
     }
-    Ok(decode(&file.read_vec(0, SIZE_BYTES)?).unwrap_or(0))
-}
-
-fn decode(bytes: &[u8]) -> Option<u64> {
-    let body = checked_body(bytes)?;
-    let mut reader = Reader::new(Bytes::copy_from_slice(body));
-    let (magic, segment) = (reader.u64("magic").ok()?, reader.u64("segment").ok()?);
-    (magic == MAGIC).then_some(segment)
+    let reader = checked_reader(&file.read_vec(0, SIZE_BYTES)?, MAGIC);
+    Ok(reader.and_then(|mut reader| reader.u64("segment").ok()).unwrap_or(0))
 }

@@ -18,7 +18,7 @@
 //! are valid. Thus nothing is overwritten, truncated or damaged data is never accepted later, and a
 //! crash during recovery changes nothing.
 
-use kvraft_base::{ClusterId, Disk, DiskError, DiskErrorKind, Index, MemberId};
+use kvraft_base::{Disk, DiskError, DiskErrorKind, Index};
 
 use super::{
     DIR, Journal, Part, Scan,
@@ -100,10 +100,7 @@ fn check_newest(
 /// it.
 fn check_size(found: &Scan, options: &Options, notes: &mut Vec<Note>) -> Result<(), OpenError> {
     let of_header = found.header.as_ref().map_or(0, |header| header.file_size);
-    let of_batches = found.parts.iter().map(|part| match part {
-        Part::Batch { header, .. } | Part::Broken { header, .. } => header.file_size,
-        Part::Unknown { .. } => 0,
-    });
+    let of_batches = found.parts.iter().filter_map(Part::header).map(|header| header.file_size);
     let size = of_batches.max().unwrap_or(0).max(of_header);
     if size <= found.size {
         return Ok(());
@@ -143,9 +140,7 @@ fn write_again(journal: &Journal, offset: Option<u64>) -> Result<(), DiskError> 
     let Some(offset) = offset else { return Ok(()) };
     let size = usize::try_from(journal.end - offset).expect("segments fit in memory");
     let file = &journal.active().file;
-    let mut bytes = vec![0; size];
-    file.read_at(offset, &mut bytes)?;
-    file.write_at(offset, &bytes)
+    file.write_at(offset, &file.read_vec(offset, size)?)
 }
 
 /// Removes files that an interrupted step left in the journal's directory; returns their paths.
@@ -208,12 +203,11 @@ fn read_header(
     identity: &Identity,
 ) -> Result<Option<SegmentHeader>, OpenError> {
     let path = segment_path(number);
-    let mut sector = vec![0; SECTOR_BYTES];
     let file = disk.open(&path)?;
     if file.size()? < SECTOR {
         return Ok(None);
     }
-    file.read_at(0, &mut sector)?;
+    let sector = file.read_vec(0, SECTOR_BYTES)?;
     let header = match SegmentHeader::decode(number, &sector.into()) {
         Ok(header) => header,
         Err(HeaderFault::Damaged(_)) => return Ok(None),
@@ -221,24 +215,7 @@ fn read_header(
             return Err(OpenError::Newer { path, needed, supported: FORMAT_VERSION });
         }
     };
-    check_owner(&path, identity, header.cluster, header.member)?;
+    let expected = (identity.cluster, identity.member);
+    crate::identity::check_owner(&path, (header.cluster, header.member), expected)?;
     Ok(Some(header))
-}
-
-fn check_owner(
-    path: &str,
-    identity: &Identity,
-    cluster: ClusterId,
-    member: MemberId,
-) -> Result<(), OpenError> {
-    if (cluster, member) == (identity.cluster, identity.member) {
-        return Ok(());
-    }
-    Err(OpenError::Foreign {
-        path: path.into(),
-        cluster,
-        member,
-        expected_cluster: identity.cluster,
-        expected_member: identity.member,
-    })
 }

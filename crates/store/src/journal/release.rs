@@ -34,9 +34,7 @@ impl Journal {
     /// # Errors
     /// Disk errors, after which the journal rejects all further use.
     pub fn trim(&mut self, needs: Needs) -> Result<Position, DiskError> {
-        self.refuse_if_failed("release")?;
-        let result = self.try_trim(needs);
-        self.remember_failure(result)
+        self.guarded("release", |journal| journal.try_trim(needs))
     }
 
     fn try_trim(&mut self, needs: Needs) -> Result<Position, DiskError> {

@@ -386,9 +386,5 @@ impl JournalReplay {
 
 /// The highest sequence that the batches in `parts` attest as durable.
 fn last_synced(parts: &[Part]) -> u64 {
-    let synced = parts.iter().map(|part| match part {
-        Part::Batch { header, .. } | Part::Broken { header, .. } => header.synced,
-        Part::Unknown { .. } => 0,
-    });
-    synced.max().unwrap_or(0)
+    parts.iter().filter_map(Part::header).map(|header| header.synced).max().unwrap_or(0)
 }

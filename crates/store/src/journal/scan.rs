@@ -19,6 +19,16 @@ pub(crate) enum Part {
     Unknown { offset: u64, size: u64 },
 }
 
+impl Part {
+    /// The batch header, if it is valid.
+    pub(super) fn header(&self) -> Option<&BatchHeader> {
+        match self {
+            Self::Batch { header, .. } | Self::Broken { header, .. } => Some(header),
+            Self::Unknown { .. } => None,
+        }
+    }
+}
+
 /// The contents of a segment.
 #[derive(Debug)]
 pub(crate) struct Scan {
@@ -58,12 +68,8 @@ fn scan_parts(segment: u64, bytes: &Bytes) -> Vec<Part> {
             Parsed::Broken(header, detail) => Some(Part::Broken { offset, header, detail }),
             Parsed::Nothing => None,
         };
-        at += match &part {
-            Some(Part::Batch { header, .. } | Part::Broken { header, .. }) => {
-                usize::try_from(header.padded_size()).unwrap_or(usize::MAX - at)
-            }
-            Some(Part::Unknown { .. }) | None => SECTOR_BYTES,
-        };
+        let size = part.as_ref().and_then(Part::header).map_or(SECTOR, BatchHeader::padded_size);
+        at += usize::try_from(size).unwrap_or(usize::MAX - at);
         match (part, parts.last_mut()) {
             (Some(part), _) => parts.push(part),
             (None, Some(Part::Unknown { offset: start, size })) if *start + *size == offset => {

@@ -164,8 +164,13 @@ impl Store {
     }
 
     fn applied(&self) -> Result<Position, Damage> {
-        let value = self.read(TableId::Meta, META_APPLIED)?;
-        value.map_or(Ok(Position::ZERO), |value| decode_position(self.blocks.path(), value))
+        let Some(value) = self.read(TableId::Meta, META_APPLIED)? else {
+            return Ok(Position::ZERO);
+        };
+        Position::decode(&mut Reader::new(value)).map_err(|error| Damage::Lost {
+            what: format!("{}, applied position", self.blocks.path()),
+            detail: error.to_string(),
+        })
     }
 
     fn members(&self) -> Result<Option<Members>, Damage> {
@@ -194,21 +199,6 @@ fn fault(blocks: &Blocks, error: &dyn fmt::Display) -> Damage {
         .unwrap_or_else(|| Damage::Lost { what: blocks.path().into(), detail: error.to_string() })
 }
 
-fn decode_position(path: &str, value: Bytes) -> Result<Position, Damage> {
-    let mut reader = Reader::new(value);
-    Position::decode(&mut reader).map_err(|error| Damage::Lost {
-        what: format!("{path}, applied position"),
-        detail: error.to_string(),
-    })
-}
-
-/// The value of [`META_APPLIED`].
-fn encode_position(position: Position) -> Bytes {
-    let mut writer = Writer::new();
-    position.encode(&mut writer);
-    writer.finish()
-}
-
 /// Approximate memory use of an op in bytes.
 fn size_in_memory(op: &TableOp) -> usize {
     /// Overhead in addition to the key and value.
@@ -227,15 +217,13 @@ pub(crate) fn is_used(disk: &dyn Disk) -> Result<bool, TableError> {
 
 /// Creates an empty table.
 pub(crate) fn create(disk: &dyn Disk) -> Result<(), TableError> {
-    let store = create_temp(disk)?;
-    close_temp(disk, store)?;
+    close_temp(disk, create_temp(disk)?)?;
     name_temp(disk)
 }
 
 /// Renames the existing table to `aside` and creates an empty one in its place.
 pub(crate) fn create_over(disk: &dyn Disk, aside: &str) -> Result<(), TableError> {
-    let store = create_temp(disk)?;
-    close_temp(disk, store)?;
+    close_temp(disk, create_temp(disk)?)?;
     if found(disk.rename(TABLE_PATH, aside))?.is_some() {
         // Without this sync, a crash could persist only the second rename, which would destroy the
         // old table.
@@ -448,12 +436,13 @@ impl Table {
 }
 
 fn records_its_position(checkpoint: &Checkpoint) -> bool {
-    let expected = encode_position(checkpoint.applied);
+    let mut expected = Writer::new();
+    checkpoint.applied.encode(&mut expected);
     let recorded = checkpoint.ops.iter().rev().find_map(|op| match op {
         TableOp::Put { table: TableId::Meta, key, value } if key == META_APPLIED => Some(value),
         TableOp::Put { .. } | TableOp::Delete { .. } => None,
     });
-    recorded == Some(&expected)
+    recorded == Some(&expected.finish())
 }
 
 /// Read access to the newest committed state; cheap to clone, usable from any lane.

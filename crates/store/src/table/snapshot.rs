@@ -287,8 +287,7 @@ impl Import {
         if marked {
             write_mark(&*disk, self.position)?;
         }
-        name_temp(&*disk)?;
-        Ok(())
+        Ok(name_temp(&*disk)?)
     }
 }
 

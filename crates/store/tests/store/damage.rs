@@ -8,8 +8,8 @@ use kvraft_store::{Note, OpenError, Opened, Table, open};
 use crate::{
     disk::{DiskExt, Loss},
     world::{
-        OPTIONS, Rows, append_all, applied_row, checkpoint, entry, formatted, hard_state,
-        open_with_flipped_bytes, opened, release, rows, write,
+        OPTIONS, Rows, append_all, append_synced, applied_row, checkpoint, entry, formatted,
+        hard_state, open_error, open_with_flipped_bytes, opened, release, rows,
     },
 };
 
@@ -30,8 +30,7 @@ fn small_journal() -> (SimDisk, Vec<Entry>, Vec<HardState>) {
             (first..first + count).map(|index| entry(term, index, 600)).collect();
         log.extend(entries.clone());
         let state = hard_state(term, 1 + term % 2, first - 1);
-        at.journal.append(&write(state, truncate, entries)).unwrap();
-        at.journal.sync().unwrap();
+        append_synced(&mut at, state, truncate, entries);
         states.push(state);
     }
     drop(at);
@@ -123,8 +122,7 @@ fn a_damaged_log_is_repaired_by_appending() {
         let mut at = opened(&disk);
         assert_eq!(at.recovered.attested, Index(log.len() as u64), "still owed");
         assert_eq!(at.recovered.last.index, entry.index.prev());
-        at.journal.append(&write(states[9], None, vec![entry.clone()])).unwrap();
-        at.journal.sync().unwrap();
+        append_synced(&mut at, states[9], None, vec![entry.clone()]);
         drop(at);
         disk = disk.after_crash(Loss::All);
     }
@@ -143,8 +141,7 @@ fn what_a_missing_batch_may_have_replaced_is_dropped() {
     let mut at = opened(&disk);
     assert_eq!(at.recovered.tail, [], "not even 2@1, which the damaged batch has replaced");
     let state = at.recovered.hard_state;
-    at.journal.append(&write(state, None, log[..3].to_vec())).unwrap();
-    at.journal.sync().unwrap();
+    append_synced(&mut at, state, None, log[..3].to_vec());
     drop(at);
     let at = opened(&disk.after_crash(Loss::All));
     assert_eq!(at.recovered.last, log[2].position());
@@ -171,15 +168,16 @@ fn what_a_missing_batch_cannot_have_replaced_stays() {
 #[test]
 fn a_truncation_forgives_nothing_while_a_part_is_missing() {
     let disk = formatted();
-    let mut at = opened(&disk);
-    append_all(&mut at, hard_state(1, 1, 0), (1..=4).map(|index| vec![entry(1, index, 600)]));
-    drop(at);
+    append_all(
+        &mut opened(&disk),
+        hard_state(1, 1, 0),
+        (1..=4).map(|index| vec![entry(1, index, 600)]),
+    );
     disk.flip(&disk.segments()[0], 512 + 2048 + 100, 1);
     let mut at = opened(&disk);
     assert_eq!((at.recovered.last.index, at.recovered.attested), (Index(2), Index(4)));
     let entries = vec![entry(2, 2, 600)];
-    at.journal.append(&write(hard_state(2, 1, 0), Some(2), entries)).unwrap();
-    at.journal.sync().unwrap();
+    append_synced(&mut at, hard_state(2, 1, 0), Some(2), entries);
     assert_eq!(at.journal.attested(), Index(4));
     drop(at);
     let at = opened(&disk.after_crash(Loss::All));
@@ -197,14 +195,12 @@ fn a_damaged_vote_between_segments_is_told() {
     for term in 1..=20 {
         let before = disk.segments();
         let state = hard_state(term, 2, term - 1);
-        at.journal.append(&write(state, None, vec![entry(term, term, 600)])).unwrap();
-        at.journal.sync().unwrap();
+        append_synced(&mut at, state, None, vec![entry(term, term, 600)]);
         if disk.segments() != before {
             path = before.last().cloned();
             break;
         }
-        at.journal.append(&write(hard_state(term + 1, 2, term), None, Vec::new())).unwrap();
-        at.journal.sync().unwrap();
+        append_synced(&mut at, hard_state(term + 1, 2, term), None, Vec::new());
     }
     let (last, voted) = (at.journal.last(), at.journal.hard_state());
     let path = path.expect("a vote came last in a segment");
@@ -223,7 +219,7 @@ fn lost_hard_state_is_refused() {
     let disk = formatted();
     let path = "journal/0000000000000001.seg";
     disk.flip(path, 100, 4);
-    let error = open(&disk, &OPTIONS, None).unwrap_err();
+    let error = open_error(&disk);
     assert!(matches!(error, OpenError::HardStateLost { .. }));
     assert!(error.to_string().contains("as a new member"), "{error}");
 }
@@ -233,8 +229,7 @@ fn lost_hard_state_is_refused() {
 fn a_recorded_commit_is_owed() {
     let disk = formatted();
     let mut at = opened(&disk);
-    at.journal.append(&write(hard_state(1, 1, 2), None, vec![entry(1, 1, 5)])).unwrap();
-    at.journal.sync().unwrap();
+    append_synced(&mut at, hard_state(1, 1, 2), None, vec![entry(1, 1, 5)]);
     drop(at);
     let at = opened(&disk);
     assert_eq!(at.recovered.last.index, Index(1));
@@ -291,11 +286,11 @@ fn a_mangled_table_file_is_named() {
     for size in [0, 100, 4096, whole.len() - 1, whole.len() - 4096] {
         let disk = disk.copy();
         disk.set_contents("table", &whole[..size]);
-        let error = open(&disk, &OPTIONS, None).unwrap_err();
+        let error = open_error(&disk);
         assert!(error.to_string().contains("table"), "{size}: {error}");
     }
     kvraft_base::Disk::remove(&disk, "table").unwrap();
-    let error = open(&disk, &OPTIONS, None).unwrap_err();
+    let error = open_error(&disk);
     assert!(error.to_string().contains("table: the file is missing"), "{error}");
 }
 

@@ -8,7 +8,7 @@ use crate::{
     disk::{DiskExt, losses},
     world::{
         OPTIONS, append_all, checkpoint, configuration, cut_anywhere, entry, formatted, hard_state,
-        identity, opened, write,
+        identity, open_error, opened, release, write,
     },
 };
 
@@ -33,7 +33,7 @@ fn a_foreign_segment_is_refused() {
     let disk = formatted();
     let path = "journal/0000000000000001.seg";
     disk.set_contents(path, &other.contents(path));
-    let error = open(&disk, &OPTIONS, None).unwrap_err();
+    let error = open_error(&disk);
     assert!(matches!(&error, OpenError::Foreign { path: named, .. } if named == path), "{error}");
 }
 
@@ -47,7 +47,7 @@ fn newer_formats_are_refused() {
     let sum = checksum(&bytes[..body]).to_le_bytes();
     bytes[body..].copy_from_slice(&sum);
     disk.set_contents("identity", &bytes);
-    let error = open(&disk, &OPTIONS, None).unwrap_err();
+    let error = open_error(&disk);
     let newer = OpenError::Newer { path: "identity".into(), needed: 9, supported: 1 };
     assert_eq!(error, newer);
 
@@ -58,7 +58,7 @@ fn newer_formats_are_refused() {
     let sum = checksum_seeded(1, &bytes[..508]).to_le_bytes();
     bytes[508..512].copy_from_slice(&sum);
     disk.set_contents(path, &bytes);
-    let error = open(&disk, &OPTIONS, None).unwrap_err();
+    let error = open_error(&disk);
     assert_eq!(error, OpenError::Newer { path: path.into(), needed: 9, supported: 1 });
 }
 
@@ -70,11 +70,11 @@ fn a_damaged_identity_is_named() {
     for at in 0..size {
         let disk = whole.copy();
         disk.flip("identity", at, 16);
-        let error = open(&disk, &OPTIONS, None).unwrap_err();
+        let error = open_error(&disk);
         assert!(matches!(error, OpenError::IdentityLost { .. }), "byte {at}: {error}");
         let disk = whole.copy();
         disk.set_contents("identity", &whole.contents("identity")[..at]);
-        let error = open(&disk, &OPTIONS, None).unwrap_err();
+        let error = open_error(&disk);
         assert!(error.to_string().contains("identity"), "cut at {at}: {error}");
     }
 }
@@ -85,7 +85,7 @@ fn a_damaged_identity_is_named() {
 fn formatting_refuses_what_is_used() {
     let empty = SimDisk::default();
     assert!(!is_formatted(&empty).unwrap());
-    let error = open(&empty, &OPTIONS, None).unwrap_err();
+    let error = open_error(&empty);
     assert!(matches!(error, OpenError::NotFormatted { .. }), "{error}");
 
     let disk = formatted();
@@ -123,7 +123,7 @@ fn with_a_gap(founders: &[u64], members: Option<&[u64]>, commit: u64) -> SimDisk
         at.journal.append(&write(hard_state(1, 1, commit), None, vec![entry])).unwrap();
     }
     at.journal.sync().unwrap();
-    let released = crate::world::release(&mut at.journal, Index(15)).unwrap();
+    let released = release(&mut at.journal, Index(15)).unwrap();
     assert!(Index(0) < released.index);
     disk
 }
@@ -133,7 +133,7 @@ fn with_a_gap(founders: &[u64], members: Option<&[u64]>, commit: u64) -> SimDisk
 #[test]
 fn a_gap_between_table_and_journal_is_refused() {
     for founders in [&[1][..], &[1, 2, 3]] {
-        let error = open(&with_a_gap(founders, Some(&[1]), 20), &OPTIONS, None).unwrap_err();
+        let error = open_error(&with_a_gap(founders, Some(&[1]), 20));
         assert!(matches!(error, OpenError::Gap { .. }), "{founders:?}: {error}");
         let cases = [(Some(&[1, 2, 3][..]), 20), (Some(&[1]), 18), (None, 20)];
         for (members, commit) in cases {

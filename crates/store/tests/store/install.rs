@@ -10,8 +10,9 @@ use kvraft_store::{Import, Note, OpenError, Opened, Table, open};
 use crate::{
     disk::{DiskExt, Loss, losses},
     world::{
-        OPTIONS, SNAPSHOT, append_all, checkpoint, cut_anywhere, entry, formatted, hard_state,
-        identity, open_with_flipped_bytes, opened, snapshot, write,
+        Failed, OPTIONS, SNAPSHOT, append_all, append_synced, checkpoint, cut_anywhere, entry,
+        formatted, hard_state, identity, import, open_error, open_with_flipped_bytes, opened,
+        snapshot, write,
     },
 };
 
@@ -28,22 +29,15 @@ fn before_install() -> SimDisk {
     for entries in log.chunks(2) {
         at.journal.append(&write(hard_state(1, 1, 10), None, entries.to_vec())).unwrap();
     }
-    at.journal.append(&write(voted(), None, Vec::new())).unwrap();
-    at.journal.sync().unwrap();
+    append_synced(&mut at, voted(), None, Vec::new());
     at.table.commit(&checkpoint(&log[..10])).unwrap();
     drop(at);
     disk.after_crash(Loss::All)
 }
 
-type Failed = Box<dyn std::error::Error>;
-
 fn install(disk: &SimDisk, chunks: &[Bytes]) -> Result<(), Failed> {
     let mut at = open(disk, &OPTIONS, None)?;
-    let mut import = Import::begin(disk, SNAPSHOT)?;
-    for chunk in chunks {
-        import.push(chunk.clone())?;
-    }
-    import.install()?;
+    import(disk, SNAPSHOT, chunks)?.install()?;
     at.table = Table::open(disk, &OPTIONS)?;
     at.journal.reset(SNAPSHOT, voted(), None)?;
     assert!(!disk.has_lost_power(), "a disk error was swallowed");
@@ -81,16 +75,12 @@ fn an_install_may_be_cut_anywhere() {
             let context = format!("operation {at}, {loss:?}");
             let crashed = disk.after_crash(loss);
             let rolled = open(&crashed.copy(), &OPTIONS, None).unwrap().recovered.notes;
-            forward += u64::from(
-                rolled.iter().any(|note| matches!(note, Note::InstallRolledForward { .. })),
-            );
+            let is_forward = |note: &Note| matches!(note, Note::InstallRolledForward { .. });
+            forward += u64::from(rolled.iter().any(is_forward));
             let installed = check(&crashed, &context);
             assert!(installed || !done, "{context}: a finished install is gone");
-            assert_eq!(
-                check(&crashed.after_crash(loss), &context),
-                installed,
-                "{context}, once more"
-            );
+            let again = check(&crashed.after_crash(loss), &context);
+            assert_eq!(again, installed, "{context}, once more");
             *(if installed { &mut new } else { &mut old }) += 1;
         }
     }
@@ -149,7 +139,7 @@ fn a_journal_that_lost_its_end_is_refused() {
         for path in &segments[kept..] {
             kvraft_base::Disk::remove(&disk, path).unwrap();
         }
-        let error = open(&disk, &OPTIONS, None).map(drop).unwrap_err();
+        let error = open_error(&disk);
         assert!(matches!(error, OpenError::HardStateLost { .. }), "{error}");
         assert!(error.to_string().contains(segments.last().unwrap()), "{error}");
         assert!(error.to_string().contains("as a new member"), "{error}");
@@ -169,8 +159,7 @@ fn an_old_mark_completes_nothing() {
     for path in disk.segments().into_iter().filter(|path| *path != kept) {
         kvraft_base::Disk::remove(&disk, &path).unwrap();
     }
-    let error = open(&disk, &OPTIONS, None).map(drop).unwrap_err();
-    assert!(matches!(error, OpenError::HardStateLost { .. }), "{error}");
+    assert!(matches!(open_error(&disk), OpenError::HardStateLost { .. }));
 }
 
 fn debt(at: &Opened) -> (Position, Position, Index) {
@@ -205,9 +194,11 @@ fn damage_below_the_table_is_no_install() {
 #[test]
 fn a_cut_journal_owes_what_came_later() {
     let (disk, log) = settled();
-    let mut at = opened(&disk);
-    append_all(&mut at, hard_state(2, 3, 20), (21..=25).map(|index| vec![entry(1, index, 600)]));
-    drop(at);
+    append_all(
+        &mut opened(&disk),
+        hard_state(2, 3, 20),
+        (21..=25).map(|index| vec![entry(1, index, 600)]),
+    );
     // Corrupt entries 20 and 21.
     for offset in [512 + 1024 + 100, 512 + 2048 + 100] {
         disk.flip(&disk.segments()[6], offset, 1);

@@ -1,25 +1,22 @@
 //! The journal without faults: reading back, truncation, rotation, release, reset, poison.
 
-use kvraft_base::{Entry, HardState, Index, MemberId, Position, Term};
+use kvraft_base::{Entry, HardState, Index, MemberId, Position};
 use kvraft_simdisk::SimDisk;
 use kvraft_store::{DumpItem, Needs, Note, OpenError, Options, dump, open};
 
 use crate::{
     disk::{DiskExt, Loss},
-    world::{OPTIONS, append_all, checkpoint, entry, formatted, hard_state, opened, write},
+    world::{
+        OPTIONS, append_all, append_synced, checkpoint, entry, formatted, hard_state, open_error,
+        opened, position, release, write,
+    },
 };
-
-fn position(term: u64, index: u64) -> Position {
-    Position::new(Term(term), Index(index))
-}
 
 /// A journal with entries 1..=count of term 1, one batch and one sync each.
 fn filled(disk: &SimDisk, count: u64) -> kvraft_store::Opened {
     let mut at = opened(disk);
     for index in 1..=count {
-        let write = write(hard_state(1, 1, index - 1), None, vec![entry(1, index, 300)]);
-        at.journal.append(&write).unwrap();
-        at.journal.sync().unwrap();
+        append_synced(&mut at, hard_state(1, 1, index - 1), None, vec![entry(1, index, 300)]);
     }
     at
 }
@@ -54,8 +51,7 @@ fn truncation_cuts_within_a_batch() {
     let first: Vec<Entry> = (1..=6).map(|index| entry(1, index, 10)).collect();
     at.journal.append(&write(hard_state(1, 1, 0), None, first)).unwrap();
     let second = vec![entry(2, 4, 10), entry(2, 5, 10)];
-    at.journal.append(&write(hard_state(2, 2, 0), Some(4), second.clone())).unwrap();
-    at.journal.sync().unwrap();
+    append_synced(&mut at, hard_state(2, 2, 0), Some(4), second.clone());
     drop(at);
     let at = opened(&disk.after_crash(Loss::All));
     assert_eq!(at.recovered.last, position(2, 5));
@@ -93,15 +89,17 @@ fn a_growing_segment_may_end_anywhere() {
 #[test]
 fn a_segment_that_was_cut_is_refused() {
     let disk = formatted();
-    let mut at = opened(&disk);
-    append_all(&mut at, hard_state(1, 1, 0), (1..=3).map(|index| vec![entry(1, index, 10)]));
-    drop(at);
+    append_all(
+        &mut opened(&disk),
+        hard_state(1, 1, 0),
+        (1..=3).map(|index| vec![entry(1, index, 10)]),
+    );
     let path = "journal/0000000000000001.seg";
     let whole = disk.contents(path);
     for size in (0..whole.len()).step_by(100) {
         let disk = disk.copy();
         disk.set_contents(path, &whole[..size]);
-        let error = open(&disk, &OPTIONS, None).map(drop).unwrap_err();
+        let error = open_error(&disk);
         assert!(matches!(error, OpenError::HardStateLost { .. }), "{size}: {error}");
     }
     // Truncate in the middle of the second batch, and between two batches.
@@ -111,7 +109,7 @@ fn a_segment_that_was_cut_is_refused() {
         assert_eq!(opened.recovered.last, position(1, last));
         assert!(matches!(opened.recovered.notes[0], Note::EndLost { .. }));
         drop(opened);
-        let error = open(&disk, &OPTIONS, None).map(drop).unwrap_err();
+        let error = open_error(&disk);
         assert!(matches!(error, OpenError::HardStateLost { .. }), "once accepted: {error}");
     }
 }
@@ -123,7 +121,7 @@ fn a_journal_without_its_newest_segment_is_refused() {
     drop(filled(&disk, 20));
     let newest = disk.segments().pop().unwrap();
     kvraft_base::Disk::remove(&disk, &newest).unwrap();
-    let error = open(&disk, &OPTIONS, None).map(drop).unwrap_err();
+    let error = open_error(&disk);
     assert!(error.to_string().contains(&newest), "{error}");
 }
 
@@ -134,7 +132,7 @@ fn released_segments_are_used_again() {
     let disk = formatted();
     let mut at = filled(&disk, 20);
     let before = disk.segments().len();
-    let released = crate::world::release(&mut at.journal, Index(12)).unwrap();
+    let released = release(&mut at.journal, Index(12)).unwrap();
     assert!(position(1, 1) < released && released <= position(1, 12));
     assert!(disk.segments().len() < before);
     let is_one_kept = || disk.paths().iter().any(|path| path.ends_with(".old"));
@@ -147,9 +145,7 @@ fn released_segments_are_used_again() {
     let mut last = 20;
     while is_one_kept() {
         last += 1;
-        let write = write(hard_state(1, 1, 0), None, vec![entry(1, last, 300)]);
-        at.journal.append(&write).unwrap();
-        at.journal.sync().unwrap();
+        append_synced(&mut at, hard_state(1, 1, 0), None, vec![entry(1, last, 300)]);
     }
     drop(at);
     let disk = disk.after_crash(Loss::All);
@@ -173,9 +169,8 @@ fn release_respects_truncation_across_segments() {
     let disk = formatted();
     let mut at = filled(&disk, 8);
     let first: Vec<Entry> = (5..=8).map(|index| entry(2, index, 300)).collect();
-    at.journal.append(&write(hard_state(2, 2, 0), Some(5), first)).unwrap();
-    at.journal.sync().unwrap();
-    let released = crate::world::release(&mut at.journal, Index(8)).unwrap();
+    append_synced(&mut at, hard_state(2, 2, 0), Some(5), first);
+    let released = release(&mut at.journal, Index(8)).unwrap();
     assert!(released.index <= Index(4), "{released}");
     let released = at.journal.released();
     let left = at.journal.read(released, released.index.next(), Index(8), usize::MAX).unwrap();
@@ -213,7 +208,7 @@ fn failure_poisons_the_journal() {
     let later = at.journal.sync().unwrap_err();
     assert!(later.to_string().contains("refused after an earlier failure"), "{later}");
     assert!(at.journal.append(&write(hard_state(1, 1, 0), None, Vec::new())).is_err());
-    assert!(crate::world::release(&mut at.journal, Index(1)).is_err());
+    assert!(release(&mut at.journal, Index(1)).is_err());
     assert!(at.journal.reset(position(1, 9), HardState::default(), None).is_err());
     let read = at.journal.read(position(1, 1), Index(2), Index(3), 9).unwrap();
     assert_eq!(indexes(read), Some(vec![2]));
@@ -261,7 +256,7 @@ fn dump_passes_over_what_was_released() {
     dump(&disk, &mut |item| match item {
         DumpItem::Entry { entry, .. } => {
             if last == Position::ZERO {
-                crate::world::release(&mut at.journal, Index(30)).unwrap();
+                release(&mut at.journal, Index(30)).unwrap();
             }
             last = entry.position();
         }
@@ -291,9 +286,7 @@ fn cut_batches_stay_cut() {
     let mut again = opened(&disk);
     assert_eq!(again.recovered.last, position(1, 1));
     assert!(matches!(again.recovered.notes[..], [Note::TornTail { offset: 1536, .. }]));
-    let other = write(hard_state(2, 2, 0), None, vec![entry(2, 2, 300)]);
-    again.journal.append(&other).unwrap();
-    again.journal.sync().unwrap();
+    append_synced(&mut again, hard_state(2, 2, 0), None, vec![entry(2, 2, 300)]);
     let third = open(&disk.after_crash(Loss::All), &OPTIONS, None).unwrap();
     assert_eq!(third.recovered.last, position(2, 2));
     assert_eq!(third.recovered.notes, []);
@@ -308,8 +301,7 @@ fn what_is_merely_useful_is_bounded_in_bytes() {
     let mut at = open(&disk, &options, None).unwrap();
     for index in 1..=100 {
         let entries = vec![entry(1, index, 900)];
-        at.journal.append(&write(hard_state(1, 1, 0), None, entries)).unwrap();
-        at.journal.sync().unwrap();
+        append_synced(&mut at, hard_state(1, 1, 0), None, entries);
         let needs = Needs {
             after: Index(index.saturating_sub(4)),
             useful_after: Index::ZERO,

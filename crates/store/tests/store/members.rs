@@ -3,15 +3,15 @@
 
 use std::collections::BTreeMap;
 
-use kvraft_base::{
-    Entry, Index, MemberId, MemberInfo, Members, MembersDraft, Position, Prng, Term,
-};
+use kvraft_base::{Entry, Index, MemberId, MemberInfo, Members, MembersDraft, Prng};
 use kvraft_simdisk::SimDisk;
 use kvraft_store::{Identity, Opened, format};
 
 use crate::{
     disk::{DiskExt, Loss},
-    world::{configuration, entry, formatted, hard_state, identity, opened, write},
+    world::{
+        configuration, entry, formatted, hard_state, identity, opened, position, release, write,
+    },
 };
 
 /// A model of the expected log and its configurations.
@@ -57,14 +57,12 @@ fn step(at: &mut Opened, model: &mut Model, prng: &mut Prng) {
             let hard_state = hard_state(model.term, 1, 0);
             at.journal.append(&write(hard_state, Some(from), entries)).unwrap();
         }
-        1 => drop(
-            crate::world::release(&mut at.journal, Index(prng.between(released, last))).unwrap(),
-        ),
+        1 => _ = release(&mut at.journal, Index(prng.between(released, last))).unwrap(),
         2 if prng.chance(1, 4) => {
-            let position = Position::new(Term(model.term), Index(last + 5));
+            let snapshot = position(model.term, last + 5);
             (model.base, model.named) = (some_members(prng), BTreeMap::new());
             let members = Some(model.base.clone());
-            at.journal.reset(position, hard_state(model.term, 1, 0), members).unwrap();
+            at.journal.reset(snapshot, hard_state(model.term, 1, 0), members).unwrap();
         }
         _ => {
             let entries = model.entries(last, prng);
@@ -112,7 +110,7 @@ fn who_joins_does_not_know() {
     format(&disk, &Identity { member: MemberId(4), members, ..identity() }).unwrap();
     let mut at = opened(&disk);
     assert_eq!(at.recovered.members_at_base, None);
-    let snapshot = Position::new(Term(1), Index(9));
+    let snapshot = position(1, 9);
     let named = Members::new([MemberId(1), MemberId(4)]).unwrap();
     at.journal.reset(snapshot, hard_state(1, 0, 9), Some(named.clone())).unwrap();
     assert_eq!(at.journal.base_members(), Some(&named));
@@ -132,7 +130,7 @@ fn a_large_configuration_fits_into_a_header() {
     let voters = Members::new(ids.clone()).unwrap();
     let infos = ids.map(|id| (id, info.clone())).collect();
     let members = MembersDraft { infos, ..voters.draft() }.finish().unwrap();
-    let snapshot = Position::new(Term(1), Index(9));
+    let snapshot = position(1, 9);
     at.journal.reset(snapshot, hard_state(1, 0, 9), Some(members)).unwrap();
     drop(at);
     let at = opened(&disk.after_crash(Loss::All));

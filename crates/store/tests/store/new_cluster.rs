@@ -1,8 +1,6 @@
 //! Converting a directory to a new cluster is atomic under power loss.
 
-use kvraft_base::{
-    ClusterId, Disk as _, Entry, EntryKind, HardState, Index, MemberId, Members, Position, Term,
-};
+use kvraft_base::{ClusterId, Disk as _, Entry, EntryKind, HardState, Index, MemberId, Members};
 use kvraft_simdisk::SimDisk;
 use kvraft_store::{
     Identity, Note, OpenError, Opened, Options, form_new_cluster, open, read_identity,
@@ -11,8 +9,8 @@ use kvraft_store::{
 use crate::{
     disk::{DiskExt, Loss, losses},
     world::{
-        OPTIONS, append_all, checkpoint, cut_anywhere, entry, formatted, hard_state, identity,
-        opened, rows, write,
+        OPTIONS, append_all, append_synced, checkpoint, cut_anywhere, entry, formatted, hard_state,
+        identity, open_error, opened, position, release, rows, write,
     },
 };
 
@@ -26,7 +24,7 @@ fn used() -> SimDisk {
     let log: Vec<Entry> = (1..=40).map(|index| entry(3, index, 300)).collect();
     append_all(&mut at, hard_state(5, 2, 20), log.chunks(3).map(<[Entry]>::to_vec));
     at.table.commit(&checkpoint(&log[..20])).unwrap();
-    crate::world::release(&mut at.journal, Index(5)).unwrap();
+    release(&mut at.journal, Index(5)).unwrap();
     drop(at);
     disk.after_crash(Loss::All)
 }
@@ -89,12 +87,11 @@ fn a_directory_becomes_another_clusters() {
     // The directory then works like any other.
     let mut at = opened(&disk);
     let next = entry(6, 42, 10);
-    at.journal.append(&write(at.recovered.hard_state, None, vec![next.clone()])).unwrap();
-    at.journal.sync().unwrap();
+    append_synced(&mut at, at.recovered.hard_state, None, vec![next.clone()]);
     drop(at);
     let at = opened(&disk.after_crash(Loss::All));
     assert_eq!(at.recovered.tail.last(), Some(&next));
-    assert_eq!(at.recovered.last, Position::new(Term(6), Index(42)));
+    assert_eq!(at.recovered.last, position(6, 42));
 }
 
 /// After a power loss at any point, with any data loss, the directory is either old or new, and a
@@ -162,7 +159,7 @@ fn a_table_goes_on_without_its_journal() {
     let accepting = Options { accepts_lost_end: true, ..OPTIONS };
     for (number, disk) in cases.iter().enumerate() {
         for _ in 0..2 {
-            let error = open(disk, &OPTIONS, None).map(drop).unwrap_err();
+            let error = open_error(disk);
             assert!(matches!(error, OpenError::HardStateLost { .. }), "case {number}: {error}");
             let at = open(disk, &accepting, None).unwrap();
             assert!(at.journal.has_lost_end(), "case {number}");
@@ -176,12 +173,8 @@ fn a_table_goes_on_without_its_journal() {
         let mut at = opened(&disk);
         assert_eq!((&at.identity, at.recovered.last.index), (&alone(), Index(41)), "case {number}");
         assert_eq!(rows(&at.table.reader()), expected, "case {number}");
-        let next = write(
-            at.recovered.hard_state,
-            None,
-            vec![entry(at.recovered.hard_state.term.0, 42, 10)],
-        );
-        at.journal.append(&next).unwrap();
+        let state = at.recovered.hard_state;
+        at.journal.append(&write(state, None, vec![entry(state.term.0, 42, 10)])).unwrap();
     }
 }
 
@@ -230,7 +223,7 @@ fn a_directory_without_its_state_is_refused() {
     let disk = formatted();
     let mut at = opened(&disk);
     append_all(&mut at, hard_state(5, 2, 20), (1..=40).map(|index| vec![entry(3, index, 300)]));
-    crate::world::release(&mut at.journal, Index(20)).unwrap();
+    release(&mut at.journal, Index(20)).unwrap();
     drop(at);
     let error = made_new(&disk).unwrap_err();
     assert!(matches!(error, OpenError::Gap { .. }), "{error}");

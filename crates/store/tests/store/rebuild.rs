@@ -8,8 +8,8 @@ use kvraft_store::{Identity, Note, OpenError, Options, format, open, rebuild};
 use crate::{
     disk::{DiskExt, Loss, losses},
     world::{
-        OPTIONS, append_all, checkpoint, configuration, cut_anywhere, entry, formatted, hard_state,
-        identity, opened, rows,
+        Failed, OPTIONS, append_all, checkpoint, chunks, configuration, cut_anywhere, entry,
+        formatted, hard_state, import, open_error, opened, release, rows,
     },
 };
 
@@ -31,7 +31,7 @@ fn used_by(members: &[u64], later: Option<&[u64]>, released: u64) -> (SimDisk, V
     append_all(&mut at, hard_state(4, 2, 20), log.chunks(3).map(<[Entry]>::to_vec));
     at.table.commit(&checkpoint(&log[..10])).unwrap();
     at.table.commit(&checkpoint(&log[10..20])).unwrap();
-    crate::world::release(&mut at.journal, Index(released)).unwrap();
+    release(&mut at.journal, Index(released)).unwrap();
     drop(at);
     (disk.after_crash(Loss::All), log)
 }
@@ -44,6 +44,11 @@ fn open_and_read(disk: &SimDisk) -> Result<kvraft_store::Opened, Damage> {
     let table = kvraft_base::TableId::Records;
     kvraft_base::Records::scan(&at.table.reader(), table, &[], None, visit)?;
     Ok(at)
+}
+
+fn corrupt_and_rebuild(disk: &SimDisk) {
+    disk.flip("table", 40, 1);
+    rebuild(disk, &OPTIONS, &open_and_read(disk).unwrap_err()).unwrap();
 }
 
 /// After a flipped byte in the table, either reads are correct, or the table is discarded and the
@@ -87,7 +92,7 @@ fn what_is_found_in_use_is_remembered() {
     at.table.reader().mark_damaged(&gone);
     drop(at);
     let disk = disk.after_crash(Loss::All);
-    let error = open(&disk, &OPTIONS, None).map(drop).unwrap_err();
+    let error = open_error(&disk);
     assert!(error.to_string().contains("revision 7"), "{error}");
     let accepting = Options { accepts_damaged_table: true, ..OPTIONS };
     let notes = open(&disk, &accepting, None).unwrap().recovered.notes;
@@ -157,9 +162,7 @@ fn one_damaged_table_is_kept() {
 #[test]
 fn a_peer_must_help_where_the_journal_is_short() {
     let (disk, log) = used(&[1, 2, 3], 15);
-    disk.flip("table", 40, 1);
-    let damage = open_and_read(&disk).map(drop).unwrap_err();
-    rebuild(&disk, &OPTIONS, &damage).unwrap();
+    corrupt_and_rebuild(&disk);
     for _ in 0..2 {
         let at = opened(&disk);
         let released = at.recovered.released;
@@ -176,9 +179,7 @@ fn a_peer_must_help_where_the_journal_is_short() {
     // without its state.
     for later in [Some(&[1, 2, 3][..]), None] {
         let (disk, _) = used_by(&[1], later, 15);
-        disk.flip("table", 40, 1);
-        let damage = open_and_read(&disk).map(drop).unwrap_err();
-        rebuild(&disk, &OPTIONS, &damage).unwrap();
+        corrupt_and_rebuild(&disk);
         assert_eq!(opened(&disk).recovered.applied, Position::ZERO, "{later:?}");
     }
 }
@@ -247,20 +248,14 @@ fn a_rebuild_may_be_cut_anywhere() {
 #[test]
 fn a_snapshot_below_the_log_needs_no_reset() {
     let (source, log) = used(&[1, 2, 3], 0);
-    let mut export = opened(&source).table.export().unwrap();
-    let at = export.position();
-    let chunks: Vec<_> = std::iter::from_fn(|| export.next_chunk(2000).unwrap()).collect();
+    let table = opened(&source).table;
+    let (at, chunks) = (table.applied(), chunks(&table, 2000));
     let (disk, _) = used(&[1, 2, 3], 15);
-    disk.flip("table", 40, 1);
-    let damage = open_and_read(&disk).map(drop).unwrap_err();
-    rebuild(&disk, &OPTIONS, &damage).unwrap();
+    corrupt_and_rebuild(&disk);
     let state_missing = disk.after_crash(Loss::All);
-    let install = |disk: &SimDisk| -> Result<(), Box<dyn std::error::Error>> {
+    let install = |disk: &SimDisk| -> Result<(), Failed> {
         let opened = open(disk, &OPTIONS, None)?;
-        let mut import = kvraft_store::Import::begin(disk, at)?;
-        for chunk in &chunks {
-            import.push(chunk.clone())?;
-        }
+        let import = import(disk, at, &chunks)?;
         drop(opened);
         Ok(import.install_keeping_log()?)
     };
@@ -278,8 +273,6 @@ fn a_snapshot_below_the_log_needs_no_reset() {
 #[test]
 fn a_fresh_table_is_rebuilt_like_any_other() {
     let disk = formatted();
-    disk.flip("table", 40, 1);
-    let damage = open_and_read(&disk).map(drop).unwrap_err();
-    rebuild(&disk, &OPTIONS, &damage).unwrap();
+    corrupt_and_rebuild(&disk);
     assert_eq!(opened(&disk).recovered.applied, Position::ZERO);
 }

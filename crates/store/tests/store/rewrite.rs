@@ -8,7 +8,8 @@ use kvraft_store::{Opened, Rewrite, Table, open};
 use crate::{
     disk::{DiskExt, Loss, losses},
     world::{
-        OPTIONS, Rows, applied_row, checkpoint, entry, formatted, hard_state, opened, rows, write,
+        Failed, OPTIONS, Rows, append_synced, applied_row, checkpoint, entry, formatted,
+        hard_state, key, opened, rows,
     },
 };
 
@@ -20,8 +21,7 @@ fn filled(count: u64, size: usize) -> SimDisk {
     let disk = formatted();
     let mut at = opened(&disk);
     let entries: Vec<Entry> = (1..=count).map(|index| entry(1, index, size)).collect();
-    at.journal.append(&write(hard_state(1, 1, count), None, entries.clone())).unwrap();
-    at.journal.sync().unwrap();
+    append_synced(&mut at, hard_state(1, 1, count), None, entries.clone());
     at.table.commit(&checkpoint(&entries[..entries.len() / 2])).unwrap();
     drop(at);
     disk.after_crash(Loss::Nothing)
@@ -32,7 +32,6 @@ fn change(at: &Opened, upto: u64) -> Checkpoint {
     let first = at.table.applied().index.0 + 1;
     let entries: Vec<Entry> = (first..=upto).map(|index| entry(1, index, 100)).collect();
     let mut checkpoint = checkpoint(&entries);
-    let key = |index: u64| Bytes::copy_from_slice(&index.to_be_bytes());
     let (table, value) = (TableId::Records, Bytes::from(format!("changed at {upto}")));
     checkpoint.ops.push(TableOp::Put { table, key: key(1), value });
     let removed = (upto % 10..upto).step_by(10).filter(|index| 1 < *index);
@@ -43,8 +42,6 @@ fn change(at: &Opened, upto: u64) -> Checkpoint {
 
 /// The valid table states after a crash: the last acknowledged one, and one in progress.
 type States = Vec<(Position, Rows)>;
-
-type Failed = Box<dyn std::error::Error>;
 
 fn commit(at: &mut Opened, upto: u64, states: &mut States) -> Result<Checkpoint, Failed> {
     let checkpoint = change(at, upto);
@@ -115,7 +112,6 @@ fn the_room_of_what_was_removed_comes_back() {
     let disk = filled(200, 20_000);
     let mut at = opened(&disk);
     let before = at.table.space();
-    let key = |index: u64| Bytes::copy_from_slice(&index.to_be_bytes());
     let remove = |index| TableOp::Delete { table: TableId::Records, key: key(index) };
     let applied = entry(1, 150, 0).position();
     let ops = (1..=90).map(remove).chain([applied_row(applied)]).collect();
@@ -156,7 +152,6 @@ fn the_need_of_rows_is_near_what_they_take() {
         assert!(taken * 3 < in_use * 4, "rows of {size}: {in_use} of {taken}");
 
         let applied = entry(1, count + 1, 0).position();
-        let key = |index: u64| Bytes::copy_from_slice(&index.to_be_bytes());
         let remove = |index| TableOp::Delete { table: TableId::Records, key: key(index) };
         let ops = (1..=count).step_by(2).map(remove).chain([applied_row(applied)]).collect();
         table.commit(&Checkpoint { applied, ops }).unwrap();

@@ -4,20 +4,17 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use kvraft_base::{
-    Checkpoint, Damage, Entry, Index, META_MEMBERS, MemberId, Members, Position, Records, TableId,
-    TableOp, Term,
+    Checkpoint, Damage, Entry, META_MEMBERS, MemberId, Members, Records, TableId, TableOp,
 };
 use kvraft_simdisk::SimDisk;
 use kvraft_store::{Import, ImportError, Table, TableError};
 
 use crate::{
     disk::{DiskExt, Loss},
-    world::{OPTIONS, applied_row, checkpoint, entry, formatted, opened, rows},
+    world::{
+        OPTIONS, applied_row, checkpoint, chunks, entry, formatted, key, opened, position, rows,
+    },
 };
-
-fn position(term: u64, index: u64) -> Position {
-    Position::new(Term(term), Index(index))
-}
 
 /// Builds a table with rows in every redb table, a deletion and a configuration.
 fn filled(disk: &SimDisk) -> Table {
@@ -30,12 +27,12 @@ fn filled(disk: &SimDisk) -> Table {
         key: Bytes::from_static(key),
         value: Bytes::from_static(value),
     };
-    let key = Bytes::copy_from_slice(&7_u64.to_be_bytes());
+
     let ops = vec![
         put(TableId::Sessions, b"s", b"window"),
         put(TableId::Leases, b"l", b""),
         put(TableId::Leases, b"l", b"lease"),
-        TableOp::Delete { table: TableId::Records, key },
+        TableOp::Delete { table: TableId::Records, key: key(7) },
         TableOp::Put {
             table: TableId::Meta,
             key: Bytes::from_static(META_MEMBERS),
@@ -87,11 +84,6 @@ fn scans_are_bounded() {
     assert_eq!(scan(1, None, 2), [1, 2]);
     assert_eq!(scan(9, Some(9), 100), [0_u64; 0]);
     assert_eq!(scan(9, Some(2), 100), [0_u64; 0]);
-}
-
-fn chunks(table: &Table, size: usize) -> Vec<Bytes> {
-    let mut export = table.export().unwrap();
-    std::iter::from_fn(|| export.next_chunk(size).unwrap()).collect()
 }
 
 /// A snapshot includes every table at any chunk size, and is unaffected by later commits.

@@ -2,11 +2,13 @@
 
 use bytes::Bytes;
 use kvraft_base::{
-    Checkpoint, ClusterId, Disk, Entry, EntryKind, HardState, Index, META_APPLIED, MemberId,
-    Members, Position, Prng, Records, TableId, TableOp, Term, Write, WriteId, Writer,
+    Checkpoint, ClusterId, Disk, DiskError, Entry, EntryKind, HardState, Index, META_APPLIED,
+    MemberId, Members, Position, Prng, Records, TableId, TableOp, Term, Write, WriteId, Writer,
 };
 use kvraft_simdisk::SimDisk;
-use kvraft_store::{Identity, Import, OpenError, Opened, Options, Table, format, open};
+use kvraft_store::{
+    Identity, Import, Journal, Needs, OpenError, Opened, Options, Table, format, open,
+};
 
 use crate::disk::{DiskExt, Loss};
 
@@ -37,6 +39,21 @@ pub(crate) fn opened(disk: &SimDisk) -> Opened {
     open(disk, &OPTIONS, None).unwrap()
 }
 
+pub(crate) type Failed = Box<dyn std::error::Error>;
+
+pub(crate) fn open_error(disk: &SimDisk) -> OpenError {
+    open(disk, &OPTIONS, None).unwrap_err()
+}
+
+pub(crate) fn position(term: u64, index: u64) -> Position {
+    Position::new(Term(term), Index(index))
+}
+
+/// The key of the row for the entry at `index`.
+pub(crate) fn key(index: u64) -> Bytes {
+    Bytes::copy_from_slice(&index.to_be_bytes())
+}
+
 pub(crate) fn entry(term: u64, index: u64, size: usize) -> Entry {
     let mut payload = format!("{index}@{term} ").into_bytes();
     payload.resize(size.max(payload.len()), b'.');
@@ -56,6 +73,16 @@ pub(crate) fn write(hard_state: HardState, truncate: Option<u64>, entries: Vec<E
     Write { id: WriteId(1), hard_state, truncate_from: truncate.map(Index), entries }
 }
 
+pub(crate) fn append_synced(
+    at: &mut Opened,
+    state: HardState,
+    truncate: Option<u64>,
+    entries: Vec<Entry>,
+) {
+    at.journal.append(&write(state, truncate, entries)).unwrap();
+    at.journal.sync().unwrap();
+}
+
 /// Appends and syncs each batch in turn.
 pub(crate) fn append_all(
     at: &mut Opened,
@@ -63,8 +90,7 @@ pub(crate) fn append_all(
     batches: impl IntoIterator<Item = Vec<Entry>>,
 ) {
     for entries in batches {
-        at.journal.append(&write(state, None, entries)).unwrap();
-        at.journal.sync().unwrap();
+        append_synced(at, state, None, entries);
     }
 }
 
@@ -96,8 +122,7 @@ pub(crate) fn checkpoint(entries: &[Entry]) -> Checkpoint {
 }
 
 fn row(entry: &Entry) -> TableOp {
-    let key = Bytes::copy_from_slice(&entry.index.0.to_be_bytes());
-    TableOp::Put { table: TableId::Records, key, value: entry.payload.clone() }
+    TableOp::Put { table: TableId::Records, key: key(entry.index.0), value: entry.payload.clone() }
 }
 
 pub(crate) fn applied_row(applied: Position) -> TableOp {
@@ -163,6 +188,12 @@ impl Model {
         self.moments.push(next);
     }
 
+    fn sync(&mut self, at: &mut Opened) -> Result<(), Failed> {
+        at.journal.sync()?;
+        self.settle_writes();
+        Ok(())
+    }
+
     fn settle_writes(&mut self) {
         self.moments.drain(..self.moments.len() - 1);
     }
@@ -218,8 +249,6 @@ impl Model {
     }
 }
 
-type Failed = Box<dyn std::error::Error>;
-
 /// Runs the deterministic workload. If the disk fails, stops and leaves the model at that point.
 pub(crate) fn run(disk: &SimDisk, snapshot: &[Bytes], model: &mut Model) -> Result<(), Failed> {
     let mut at = open(disk, &OPTIONS, None)?;
@@ -228,24 +257,20 @@ pub(crate) fn run(disk: &SimDisk, snapshot: &[Bytes], model: &mut Model) -> Resu
     for turn in 0..30_u64 {
         append(&mut at, model, &mut prng, turn)?;
         if turn % 3 != 1 {
-            at.journal.sync()?;
-            model.settle_writes();
+            model.sync(&mut at)?;
         }
         if turn % 5 == 4 {
-            at.journal.sync()?;
-            model.settle_writes();
+            model.sync(&mut at)?;
             let release = settled;
             settled = settle(&mut at, model)?;
-            crate::world::release(&mut at.journal, release)?;
+            release(&mut at.journal, release)?;
         }
     }
-    at.journal.sync()?;
-    model.settle_writes();
+    model.sync(&mut at)?;
     install(disk, &mut at, snapshot, model)?;
     for turn in 30..35 {
         append(&mut at, model, &mut prng, turn)?;
-        at.journal.sync()?;
-        model.settle_writes();
+        model.sync(&mut at)?;
     }
     settle(&mut at, model)?;
     Ok(())
@@ -278,9 +303,7 @@ fn settle(at: &mut Opened, model: &mut Model) -> Result<Index, Failed> {
     }
     let checkpoint = checkpoint(&log);
     let mut next = rows;
-    next.extend(
-        log.iter().map(|entry| (entry.index.0.to_be_bytes().to_vec(), entry.payload.to_vec())),
-    );
+    next.extend(rows_of(&log));
     model.tables.push((checkpoint.applied, next));
     at.table.commit(&checkpoint)?;
     model.settle_tables();
@@ -300,14 +323,10 @@ fn install(
     let learned = write(HardState { commit: Index::ZERO, ..kept }, None, Vec::new());
     model.begin_write(&learned);
     at.journal.append(&learned)?;
-    at.journal.sync()?;
-    model.settle_writes();
-    let mut import = Import::begin(disk, SNAPSHOT)?;
-    for chunk in chunks {
-        import.push(chunk.clone())?;
-    }
+    model.sync(at)?;
+    let import = import(disk, SNAPSHOT, chunks)?;
     model.snapshot = Some(SNAPSHOT);
-    model.tables.push((SNAPSHOT, snapshot_rows()));
+    model.tables.push((SNAPSHOT, rows_of(&snapshot_entries())));
     model.moments.push(Moment { hard_state: kept, start: SNAPSHOT, log: Vec::new() });
     import.install()?;
     model.settle_tables();
@@ -317,11 +336,8 @@ fn install(
     Ok(())
 }
 
-fn snapshot_rows() -> Rows {
-    snapshot_entries()
-        .iter()
-        .map(|entry| (entry.index.0.to_be_bytes().to_vec(), entry.payload.to_vec()))
-        .collect()
+fn rows_of(entries: &[Entry]) -> Rows {
+    entries.iter().map(|entry| (key(entry.index.0).to_vec(), entry.payload.to_vec())).collect()
 }
 
 fn snapshot_entries() -> Vec<Entry> {
@@ -333,8 +349,18 @@ pub(crate) fn snapshot() -> Vec<Bytes> {
     let disk = formatted();
     let mut at = opened(&disk);
     at.table.commit(&checkpoint(&snapshot_entries())).unwrap();
-    let mut export = at.table.export().unwrap();
-    std::iter::from_fn(|| export.next_chunk(300).unwrap()).collect()
+    chunks(&at.table, 300)
+}
+
+pub(crate) fn chunks(table: &Table, size: usize) -> Vec<Bytes> {
+    let mut export = table.export().unwrap();
+    std::iter::from_fn(|| export.next_chunk(size).unwrap()).collect()
+}
+
+pub(crate) fn import(disk: &SimDisk, at: Position, chunks: &[Bytes]) -> Result<Import, Failed> {
+    let mut import = Import::begin(disk, at)?;
+    chunks.iter().try_for_each(|chunk| import.push(chunk.clone()))?;
+    Ok(import)
 }
 
 /// Checks that a directory opens to a state that the model allows, and that a new entry persists.
@@ -349,8 +375,7 @@ pub(crate) fn check_and_use(disk: &SimDisk, model: &mut Model, context: &str) ->
     let write = write(now.hard_state, None, vec![next]);
     model.begin_write(&write);
     at.journal.append(&write).unwrap();
-    at.journal.sync().unwrap();
-    model.settle_writes();
+    model.sync(&mut at).unwrap();
     disk.after_crash(Loss::All)
 }
 
@@ -380,10 +405,6 @@ pub(crate) fn open_with_flipped_bytes(
 }
 
 /// Releases the whole segments up to `upto`.
-pub(crate) fn release(
-    journal: &mut kvraft_store::Journal,
-    upto: Index,
-) -> Result<Position, kvraft_base::DiskError> {
-    let needs = kvraft_store::Needs { after: upto, useful_after: upto, is_scarce: false };
-    journal.trim(needs)
+pub(crate) fn release(journal: &mut Journal, upto: Index) -> Result<Position, DiskError> {
+    journal.trim(Needs { after: upto, useful_after: upto, is_scarce: false })
 }

@@ -8,7 +8,7 @@ use serde_json::Value as Json;
 use super::states::States;
 use crate::{
     action::Action,
-    history::{Cycle, History, Host},
+    history::{History, Host},
     record::{Log, Record},
     rules::{self, Verdict},
     run::{
@@ -25,13 +25,7 @@ use crate::{
 /// [`WindowError`] if the trace's clocks cannot be ordered.
 pub fn run_of_log(log: &Log, title: &str) -> Result<Run, WindowError> {
     let history = History::new(log);
-    let line = |place: u32| log.lines[place as usize];
-    if let Some(place) = history.out_of_order() {
-        return Err(WindowError::Clocks { line: line(place) });
-    }
-    let order = history
-        .causal_order()
-        .map_err(|Cycle { place }| WindowError::Cycle { line: line(place) })?;
+    let order = crate::shiviz::checked_order(&history)?;
     let mut run = Run::new(title, Clock::Logical);
     let nodes = add_nodes(&mut run, &history);
     let mut maker = Maker::new(&history, nodes, &run);

@@ -64,9 +64,13 @@ impl Scene {
     }
 
     fn verdict(&self, rule: Rule) -> Verdict {
-        let log = Log::from_records(self.records.clone());
-        assert_eq!(crate::verify::verify(&log), []);
-        rule.verdict(&Facts::new(&log).unwrap())
+        assert_eq!(crate::verify::verify(&Log::from_records(self.records.clone())), []);
+        self.verdict_with_gaps(rule)
+    }
+
+    /// Like `verdict`, but does not require complete clocks.
+    fn verdict_with_gaps(&self, rule: Rule) -> Verdict {
+        rule.verdict(&Facts::new(&Log::from_records(self.records.clone())).unwrap())
     }
 
     /// Simulates a killed node, which loses all but its first `after` records.
@@ -92,8 +96,7 @@ impl Scene {
     /// Asserts that the verdict is unknown, with these counts of missing records per node.
     #[track_caller]
     fn leaves_open(&self, rule: Rule, missing: &[(&str, u64)]) {
-        let log = Log::from_records(self.records.clone());
-        let Verdict::Unknown(findings) = rule.verdict(&Facts::new(&log).unwrap()) else {
+        let Verdict::Unknown(findings) = self.verdict_with_gaps(rule) else {
             panic!("{} is not left open", rule.name);
         };
         assert_eq!(findings.len(), 1, "{findings:?}");
@@ -104,8 +107,7 @@ impl Scene {
     /// Asserts that the rule is violated, and that missing records cannot explain it.
     #[track_caller]
     fn breaks_all_the_same(&self, rule: Rule) {
-        let log = Log::from_records(self.records.clone());
-        let verdict = rule.verdict(&Facts::new(&log).unwrap());
+        let verdict = self.verdict_with_gaps(rule);
         assert!(matches!(verdict, Verdict::Broken(_)), "{} is {verdict:?}", rule.name);
     }
 
@@ -169,8 +171,7 @@ fn right() -> Scene {
     scene.at(CLIENT, &put_result(1));
     let next = AppendRequest { leader_commit: 1, ..request(1, 1, (1, 1), &[]) };
     scene.append(0, 2, &next);
-    let (key, value) = ("k".to_owned(), "v".to_owned());
-    scene.at(CLIENT, &Action::GetResultRecvd { op_id: 2, key, value, client_id: None });
+    scene.at(CLIENT, &read(2, "v"));
     scene
 }
 
@@ -294,9 +295,9 @@ fn a_retry_is_told_from_a_second_effect() {
     scene.breaks(operations::COMMITTED_ONCE, "operation 5 of client 1 is committed twice");
 }
 
-fn read(value: &str) -> Action {
+fn read(op_id: u64, value: &str) -> Action {
     let (key, value) = ("k".to_owned(), value.to_owned());
-    Action::GetResultRecvd { op_id: 3, key, value, client_id: None }
+    Action::GetResultRecvd { op_id, key, value, client_id: None }
 }
 
 /// A value without a put may be older than the trace, but a read cannot see a put outside its
@@ -304,7 +305,7 @@ fn read(value: &str) -> Action {
 #[test]
 fn a_value_from_nowhere_is_found() {
     let mut scene = right();
-    scene.at(CLIENT, &read("ghost"));
+    scene.at(CLIENT, &read(3, "ghost"));
     scene.leaves_open(operations::READ_OF_A_PUT, &[]);
     scene.at(OTHER_CLIENT, &put(1, "ghost"));
     scene.breaks(operations::READ_OF_A_PUT, "\"ghost\" is read from \"k\"");
@@ -313,7 +314,7 @@ fn a_value_from_nowhere_is_found() {
     let (client_id, key, value) = (String::new(), "k".to_owned(), "other".to_owned());
     scene.at(0, &Action::PutRecvd { client_id, op_id: 0, key, value });
     scene.pass(0, CLIENT);
-    scene.at(CLIENT, &read("other"));
+    scene.at(CLIENT, &read(3, "other"));
     assert_eq!(scene.verdict(operations::READ_OF_A_PUT), Verdict::Held);
 }
 
@@ -372,8 +373,7 @@ fn answers_that_are_older_than_the_trace_are_left_open() {
     scene.append(0, 2, &AppendRequest { leader_commit: 1, ..first });
     scene.records.drain(..older);
     scene.at(1, &start(2, None));
-    let log = Log::from_records(scene.records.clone());
-    let verdict = log::COMMIT_NEEDS_MAJORITY.verdict(&Facts::new(&log).unwrap());
+    let verdict = scene.verdict_with_gaps(log::COMMIT_NEEDS_MAJORITY);
     assert!(matches!(verdict, Verdict::Unknown(_)), "{verdict:?}");
 }
 
@@ -521,8 +521,7 @@ fn puts_that_a_killed_client_took_along_are_left_open() {
     let after = scene.nodes[CLIENT].clock().get("client1");
     scene.at(CLIENT, &put(3, "w"));
     scene.pass(CLIENT, 1);
-    let (key, value) = ("k".to_owned(), "w".to_owned());
-    scene.at(1, &Action::GetResultRecvd { op_id: 1, key, value, client_id: None });
+    scene.at(1, &read(1, "w"));
     assert_eq!(scene.verdict(operations::READ_OF_A_PUT), Verdict::Held);
     scene.lose("client1", after);
     scene.leaves_open(operations::READ_OF_A_PUT, &[("client1", 2)]);
@@ -539,8 +538,7 @@ fn puts_that_a_killed_server_had_heard_of_are_left_open() {
     scene.restart(0, &clock);
     scene.nodes[CLIENT] = Tracer::new("client3");
     scene.pass(0, CLIENT);
-    let (key, value) = ("k".to_owned(), "w".to_owned());
-    scene.at(CLIENT, &Action::GetResultRecvd { op_id: 1, key, value, client_id: None });
+    scene.at(CLIENT, &read(1, "w"));
     scene.leaves_open(operations::READ_OF_A_PUT, &[("server1", 2)]);
 }
 

@@ -1,23 +1,24 @@
 //! Validates the invariants that readers of a run rely on.
 
-use std::fmt;
-
 use super::{Change, EventId, NodeId, Run};
 
 /// A violated invariant of a run.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RunError {
     /// An event has an earlier time than its predecessor.
+    #[error("event {} has an earlier time than the previous event", .event.0)]
     TimeGoesBack {
         /// The event that comes later in the list.
         event: EventId,
     },
     /// An event's cause does not come before it.
+    #[error("event {} comes before its cause", .event.0)]
     CauseAfter {
         /// The event.
         event: EventId,
     },
     /// A referenced node does not exist.
+    #[error("{place} refers to unknown node {}", .node.0)]
     UnknownNode {
         /// The node's id.
         node: NodeId,
@@ -25,11 +26,13 @@ pub enum RunError {
         place: &'static str,
     },
     /// A referenced event does not exist.
+    #[error("there is no event {}", .event.0)]
     UnknownEvent {
         /// The event's id.
         event: EventId,
     },
     /// An interval ends before it begins.
+    #[error("{place} {number} ends before it begins")]
     EndsBeforeItBegins {
         /// The kind of item.
         place: &'static str,
@@ -37,26 +40,6 @@ pub enum RunError {
         number: usize,
     },
 }
-
-impl fmt::Display for RunError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::TimeGoesBack { event } => {
-                write!(f, "event {} happened before the one above it", event.0)
-            }
-            Self::CauseAfter { event } => {
-                write!(f, "event {} comes before its cause", event.0)
-            }
-            Self::UnknownNode { node, place } => write!(f, "{place} names no node {}", node.0),
-            Self::UnknownEvent { event } => write!(f, "there is no event {}", event.0),
-            Self::EndsBeforeItBegins { place, number } => {
-                write!(f, "{place} {number} ends before it begins")
-            }
-        }
-    }
-}
-
-impl std::error::Error for RunError {}
 
 impl Run {
     /// Checks every invariant of the module.

@@ -1,7 +1,7 @@
 //! Decodes a run from its columns. The input is untrusted: corruption causes an error, never a
 //! panic, and allocations are bounded by the size of the columns.
 
-use std::{borrow::Cow, collections::BTreeMap, fmt, io::Read, sync::Arc};
+use std::{borrow::Cow, collections::BTreeMap, io::Read, sync::Arc};
 
 use flate2::read::GzDecoder;
 
@@ -17,36 +17,27 @@ use super::{
 const SIZE_BYTES_MAX: u64 = 1 << 30;
 
 /// The reason why a recorded run cannot be decoded.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RunDecodeError {
     /// The input is not compressed, or is truncated.
+    #[error("the recorded run cannot be decompressed")]
     Compression,
     /// The magic bytes or the version do not match.
+    #[error("not a recorded run of this version")]
     Magic,
     /// The header is invalid, or lacks the named part.
+    #[error("the header of the recorded run has no {0}")]
     Header(&'static str),
     /// A column cannot be read.
+    #[error("column {0} of the recorded run cannot be read")]
     Column(String),
     /// The decoded run violates an invariant.
+    #[error("the recorded run is invalid: {0}")]
     Run(RunError),
     /// The page holds no run.
+    #[error("there is no recorded run in this page")]
     NoRun,
 }
-
-impl fmt::Display for RunDecodeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Compression => f.write_str("the recorded run cannot be decompressed"),
-            Self::Magic => f.write_str("not a recorded run of this version"),
-            Self::Header(what) => write!(f, "the header of the recorded run has no {what}"),
-            Self::Column(name) => write!(f, "column {name} of the recorded run cannot be read"),
-            Self::Run(error) => write!(f, "the recorded run is none: {error}"),
-            Self::NoRun => f.write_str("there is no recorded run in this page"),
-        }
-    }
-}
-
-impl std::error::Error for RunDecodeError {}
 
 impl Run {
     /// Reads what [`Run::encode`] has written.
@@ -83,8 +74,7 @@ impl<'a> Decoder<'a> {
     fn new(header: &Header, mut rest: &'a [u8]) -> Decoded<Self> {
         let (mut columns, mut counts) = (BTreeMap::new(), BTreeMap::new());
         for ColumnSize { name, bytes: size, count } in &header.columns {
-            let (bytes, after) =
-                rest.split_at_checked(*size).ok_or_else(|| RunDecodeError::Column(name.clone()))?;
+            let (bytes, after) = rest.split_at_checked(*size).ok_or_else(|| bad_column(name))?;
             rest = after;
             columns.insert(name.clone(), ColumnReader::new(bytes));
             // Each number takes at least one byte.
@@ -101,7 +91,7 @@ impl<'a> Decoder<'a> {
             let size = usize_of(self.plain("string.size")?)?;
             let name = "string.bytes";
             let bytes = self.columns.get_mut(name).and_then(|column| column.take(size));
-            let bytes = bytes.ok_or_else(|| RunDecodeError::Column(name.to_owned()))?;
+            let bytes = bytes.ok_or_else(|| bad_column(name))?;
             self.strings.push(String::from_utf8_lossy(bytes).into());
         }
         Ok(())
@@ -117,7 +107,7 @@ impl<'a> Decoder<'a> {
         read: impl Fn(&mut ColumnReader<'a>) -> Option<T>,
     ) -> Decoded<T> {
         let value = self.columns.get_mut(name).and_then(read);
-        value.ok_or_else(|| RunDecodeError::Column(name.to_owned()))
+        value.ok_or_else(|| bad_column(name))
     }
 
     fn plain(&mut self, name: &str) -> Decoded<u64> {
@@ -134,12 +124,12 @@ impl<'a> Decoder<'a> {
 
     fn node(&mut self, name: &str) -> Decoded<NodeId> {
         let number = self.plain(name)?;
-        u16::try_from(number).map(NodeId).map_err(|_| RunDecodeError::Column(name.to_owned()))
+        u16::try_from(number).map(NodeId).map_err(|_| bad_column(name))
     }
 
     fn string(&self, number: u64, name: &str) -> Decoded<Arc<str>> {
         let string = usize::try_from(number).ok().and_then(|place| self.strings.get(place));
-        string.cloned().ok_or_else(|| RunDecodeError::Column(name.to_owned()))
+        string.cloned().ok_or_else(|| bad_column(name))
     }
 
     fn run(&mut self, header: Header) -> Decoded<Run> {
@@ -172,7 +162,7 @@ impl<'a> Decoder<'a> {
             let back = usize_of(self.plain("event.cause")?)?;
             let fate = fate(self.byte("event.fate")?);
             let (kind, fields) = self.fields(shape, node)?;
-            let wrong = || RunDecodeError::Column("event.cause".to_owned());
+            let wrong = || bad_column("event.cause");
             let cause = match back {
                 0 => None,
                 back => {
@@ -186,7 +176,7 @@ impl<'a> Decoder<'a> {
     }
 
     fn fields(&mut self, shape: usize, node: NodeId) -> Decoded<(super::Name, Vec<Field>)> {
-        let wrong = || RunDecodeError::Column("event.shape".to_owned());
+        let wrong = || bad_column("event.shape");
         let Shape { kind, fields } = self.shapes.get(shape).ok_or_else(wrong)?;
         let (kind, named) = (kind.clone(), fields.clone());
         let mut fields = Vec::with_capacity(named.len());
@@ -206,7 +196,7 @@ impl<'a> Decoder<'a> {
     fn changes(&mut self, events: &mut [Event]) -> Decoded<()> {
         for _ in 0..self.count("change.kind") {
             let number = usize_of(self.difference("change.event", NodeId(0))?)?;
-            let wrong = || RunDecodeError::Column("change.event".to_owned());
+            let wrong = || bad_column("change.event");
             let event = events.get_mut(number).ok_or_else(wrong)?;
             let change = self.change(event.node)?;
             event.changes.push(change);
@@ -216,10 +206,10 @@ impl<'a> Decoder<'a> {
 
     fn change(&mut self, owner: NodeId) -> Decoded<Change> {
         let kind = self.byte("change.kind")?;
-        let wrong = || RunDecodeError::Column("change.kind".to_owned());
+        let wrong = || bad_column("change.kind");
         let mut one = |name: &str| self.difference(name, owner);
         Ok(match kind {
-            1 => Change::Role(role(one("change.role")?).ok_or_else(wrong)?),
+            1 => Change::Role(variant(&ROLES, one("change.role")?, "change.role")?),
             2 => Change::Term(one("change.term")?),
             3 => Change::Vote(optional(one("change.vote")?)?),
             4 => Change::Leader(optional(one("change.leader")?)?),
@@ -242,14 +232,13 @@ impl<'a> Decoder<'a> {
                 Change::Progress { peer, matched, next: one("progress.next")? }
             }
             12 => Change::ProgressEnd,
-            13 => Change::Power(power(one("change.power")?).ok_or_else(wrong)?),
+            13 => Change::Power(variant(&POWERS, one("change.power")?, "change.power")?),
             _ => return Err(wrong()),
         })
     }
 
     fn band(&mut self) -> Decoded<Band> {
-        let kind = band_kind(self.byte("band.kind")?)
-            .ok_or_else(|| RunDecodeError::Column("band.kind".to_owned()))?;
+        let kind = variant(&BAND_KINDS, self.byte("band.kind")?, "band.kind")?;
         let from = self.difference("band.from", NodeId(0))?;
         let to = from.saturating_add(self.plain("band.length")?);
         let text = self.plain("band.text")?;
@@ -265,8 +254,7 @@ impl<'a> Decoder<'a> {
         let (text, answer) = (self.plain("operation.text")?, self.plain("operation.answer")?);
         let from = self.difference("operation.from", NodeId(0))?;
         let to = self.plain("operation.to")?;
-        let outcome = outcome(self.byte("operation.outcome")?)
-            .ok_or_else(|| RunDecodeError::Column("operation.outcome".to_owned()))?;
+        let outcome = variant(&OUTCOMES, self.byte("operation.outcome")?, "operation.outcome")?;
         let point = self.plain("operation.point")?;
         let index = self.difference("operation.index", NodeId(0))?;
         let count = self.plain("operation.key-count")?;
@@ -290,6 +278,10 @@ impl<'a> Decoder<'a> {
     }
 }
 
+fn bad_column(name: &str) -> RunDecodeError {
+    RunDecodeError::Column(name.to_owned())
+}
+
 fn usize_of(number: u64) -> Decoded<usize> {
     usize::try_from(number).map_err(|_| RunDecodeError::Header("number that fits"))
 }
@@ -297,7 +289,7 @@ fn usize_of(number: u64) -> Decoded<usize> {
 /// Decodes an optional node: 0 is `None`, and `n + 1` is node `n`.
 fn optional(number: u64) -> Decoded<Option<NodeId>> {
     let Some(node) = number.checked_sub(1) else { return Ok(None) };
-    let wrong = |_| RunDecodeError::Column("of nodes".to_owned());
+    let wrong = |_| bad_column("of nodes");
     u16::try_from(node).map(|node| Some(NodeId(node))).map_err(wrong)
 }
 
@@ -310,28 +302,20 @@ fn fate(byte: u8) -> Option<Fate> {
     }
 }
 
-fn role(number: u64) -> Option<Role> {
-    [Role::Follower, Role::PreCandidate, Role::Candidate, Role::Leader]
-        .get(usize::try_from(number).ok()?)
-        .copied()
+/// Decodes an enum that is stored as the index of its variant.
+fn variant<T: Copy>(variants: &[T], index: impl Into<u64>, column: &str) -> Decoded<T> {
+    let found = usize::try_from(index.into()).ok().and_then(|index| variants.get(index));
+    found.copied().ok_or_else(|| bad_column(column))
 }
 
-fn power(number: u64) -> Option<Power> {
-    [Power::Up, Power::Down, Power::Paused].get(usize::try_from(number).ok()?).copied()
-}
-
-fn band_kind(byte: u8) -> Option<BandKind> {
-    let kinds = [
-        BandKind::Crash,
-        BandKind::Pause,
-        BandKind::Partition,
-        BandKind::Link,
-        BandKind::Disk,
-        BandKind::Clock,
-    ];
-    kinds.get(usize::from(byte)).copied()
-}
-
-fn outcome(byte: u8) -> Option<Outcome> {
-    [Outcome::Ok, Outcome::Failed, Outcome::Unknown].get(usize::from(byte)).copied()
-}
+const ROLES: [Role; 4] = [Role::Follower, Role::PreCandidate, Role::Candidate, Role::Leader];
+const POWERS: [Power; 3] = [Power::Up, Power::Down, Power::Paused];
+const OUTCOMES: [Outcome; 3] = [Outcome::Ok, Outcome::Failed, Outcome::Unknown];
+const BAND_KINDS: [BandKind; 6] = [
+    BandKind::Crash,
+    BandKind::Pause,
+    BandKind::Partition,
+    BandKind::Link,
+    BandKind::Disk,
+    BandKind::Clock,
+];

@@ -115,18 +115,26 @@ fn great_numbers_are_text() {
     assert_eq!(read.events[0].fields[1].value, Value::Text(u64::MAX.to_string().into()));
 }
 
+fn decompressed(run: &Run) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    GzDecoder::new(&run.encode()[..]).read_to_end(&mut bytes).unwrap();
+    bytes
+}
+
+fn compress_and_decode(bytes: &[u8]) -> Result<Run, RunDecodeError> {
+    let mut gzip = GzEncoder::new(Vec::new(), Compression::none());
+    gzip.write_all(bytes).unwrap();
+    Run::decode(&gzip.finish().unwrap())
+}
+
 /// Corruption at any byte yields an error or a different run, never a panic.
 #[test]
 fn damage_is_no_panic() {
-    use std::io::{Read, Write};
-    let mut bytes = Vec::new();
-    GzDecoder::new(&full().encode()[..]).read_to_end(&mut bytes).unwrap();
+    let bytes = decompressed(&full());
     for at in 0..bytes.len() {
         let mut damaged = bytes.clone();
         damaged[at] ^= 0x55;
-        let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
-        gzip.write_all(&damaged).unwrap();
-        let _whatever_it_says = Run::decode(&gzip.finish().unwrap());
+        drop(compress_and_decode(&damaged));
     }
     assert_eq!(Run::decode(b"rubbish"), Err(RunDecodeError::Compression));
 }
@@ -144,15 +152,8 @@ fn page_asks_for_nothing() {
 /// A run that is corrupted before compression is rejected, or decodes to a valid run.
 #[test]
 fn damaged_runs_are_refused_or_read() {
-    let unpack = |run: &Run| {
-        let mut bytes = Vec::new();
-        GzDecoder::new(&run.encode()[..]).read_to_end(&mut bytes).unwrap();
-        bytes
-    };
-    read_mutated(&[unpack(&small()), unpack(&full())], 1000, |bytes| {
-        let mut packed = GzEncoder::new(Vec::new(), Compression::none());
-        packed.write_all(bytes).unwrap();
-        if let Ok(run) = Run::decode(&packed.finish().unwrap()) {
+    read_mutated(&[decompressed(&small()), decompressed(&full())], 1000, |bytes| {
+        if let Ok(run) = compress_and_decode(bytes) {
             assert_eq!(run.check(), Ok(()));
         }
     });

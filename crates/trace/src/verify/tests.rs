@@ -22,48 +22,22 @@ fn right_clocks_have_no_fault() {
 }
 
 #[test]
-fn holes_are_found() {
-    let lines = [r#"a {"a":1}"#, r#"a {"a":4}"#];
-    assert_eq!(
-        problems(&lines),
-        ["line 5: hole: a counts 4 where 2 comes next; 2 records are missing"]
-    );
-    let lines = [r#"a {"a":2}"#];
-    assert_eq!(
-        problems(&lines),
-        ["line 3: hole: a counts 2 where 1 comes next; 1 record is missing"]
-    );
-}
-
-#[test]
-fn steps_back_are_found() {
-    let lines = [r#"a {"a":1}"#, r#"a {"a":1}"#];
-    assert_eq!(problems(&lines), ["line 5: step back: a counts 1 after 1"]);
-    let lines = [r#"b {"b":1}"#, r#"a {"a":1,"b":1}"#, r#"a {"a":2}"#];
-    assert_eq!(problems(&lines), ["line 7: step back: a knew 1 of b and now knows 0"]);
-}
-
-#[test]
-fn strangers_are_found() {
-    assert_eq!(problems(&[r#"a {"b":1}"#])[0], "line 3: a does not stand in its own clock");
-    let lines = [r#"a {"a":1,"b":1}"#];
-    assert_eq!(problems(&lines), ["line 3: a knows of b, who has no record"]);
-    let lines = [r#"b {"b":1}"#, r#"a {"a":1,"b":2}"#];
-    assert_eq!(problems(&lines), ["line 5: a knows record 2 of b, whose last one is 1"]);
-}
-
-#[test]
-fn cycles_are_found() {
-    let lines = [r#"a {"a":1,"b":1}"#, r#"b {"a":1,"b":1}"#];
-    assert_eq!(problems(&lines), ["line 3: cycle: this record of a happened before itself"]);
-}
-
-/// A clock that includes a record must include that record's causal past.
-#[test]
-fn knowledge_that_did_not_travel_is_found() {
-    let lines = [r#"c {"c":1}"#, r#"b {"b":1,"c":1}"#, r#"a {"a":1,"b":1}"#];
-    assert_eq!(
-        problems(&lines),
-        ["line 7: a knows record 1 of b, but not what that one knew of c"]
-    );
+fn each_kind_of_problem_is_reported_with_its_line() {
+    let reports = |lines: &[&str], problem: &str| assert_eq!(problems(lines), [problem]);
+    let (a1, b1, c1) = (r#"a {"a":1}"#, r#"b {"b":1}"#, r#"c {"c":1}"#);
+    let (a2, a1_after_b1) = (r#"a {"a":2}"#, r#"a {"a":1,"b":1}"#);
+    let a4 = r#"a {"a":4}"#;
+    reports(&[a1, a4], "line 5: hole: a counts 4 where 2 comes next; 2 records are missing");
+    reports(&[a2], "line 3: hole: a counts 2 where 1 comes next; 1 record is missing");
+    reports(&[a1, a1], "line 5: clock decreased: a counts 1 after 1");
+    let decreased = "line 7: clock decreased: the count of b at a went from 1 to 0";
+    reports(&[b1, a1_after_b1, a2], decreased);
+    assert_eq!(problems(&[r#"a {"b":1}"#])[0], "line 3: a is missing from its own clock");
+    reports(&[a1_after_b1], "line 3: the clock of a includes b, which has no records");
+    let ahead = "line 5: the clock of a includes record 2 of b, whose last record is 1";
+    reports(&[b1, r#"a {"a":1,"b":2}"#], ahead);
+    let cycle = "line 3: cycle: this record of a happened before itself";
+    reports(&[a1_after_b1, r#"b {"a":1,"b":1}"#], cycle);
+    let not_transitive = "line 7: the clock of a includes record 1 of b, but not its causes on c";
+    reports(&[c1, r#"b {"b":1,"c":1}"#, a1_after_b1], not_transitive);
 }
