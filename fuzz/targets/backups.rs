@@ -25,19 +25,19 @@ fuzz_target!(|data: &[u8]| {
         }
     }
     let disk = SimDisk::new("disk", DiskCosts::FREE);
-    let file = disk.create("file").expect("the disk works");
+    let file = disk.create("file").expect("no fault is injected");
     let mut writer = BoltWriter::new(&*file);
     for (name, rows) in BUCKETS.into_iter().zip(&buckets) {
-        writer.bucket(name).expect("the disk works");
-        rows.iter().for_each(|(key, row)| writer.put(key, row).expect("the disk works"));
+        writer.bucket(name).expect("no fault is injected");
+        rows.iter().for_each(|(key, row)| writer.put(key, row).expect("no fault is injected"));
     }
-    writer.finish().expect("the disk works");
+    writer.finish().expect("no fault is injected");
     let members = Members::new([MemberId(1)]).expect("one member");
     let new = NewCluster { token: "test".into(), member: MemberId(1), members, directory: 1 };
     let Ok(file) = EtcdFile::open(&*file) else { return };
     let disk = SimDisk::new("restored", DiskCosts::FREE);
     if let Ok(restored) = restore(&disk, &file, &new, RestoreOptions::default(), &mut |_| true) {
-        verify(&disk, &restored).expect("what was restored can be served");
+        verify(&disk, &restored).expect("restored data must be servable");
     }
 });
 

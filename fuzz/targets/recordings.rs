@@ -17,7 +17,7 @@ fn read(bytes: &[u8]) {
     match bytes.split_first() {
         Some((0, image)) => drop(Image::decode(image)),
         Some((_, turns)) => {
-            let segment = Segment::read(&file(turns).into()).expect("its checksums are right");
+            let segment = Segment::read(&file(turns).into()).expect("the checksums are valid");
             segment.steps().for_each(drop);
         }
         None => {}

@@ -12,7 +12,7 @@ use crate::codec::{DecodeError, Reader, Writer};
 
 static ZEROES: [u8; 64 * 1024] = [0; 64 * 1024];
 
-/// The longest that is believed, in bytes: longer than any entry or part of a snapshot.
+/// Maximum accepted length in bytes. Exceeds any entry or snapshot chunk.
 const SIZE_BYTES_MAX: usize = crate::limits::FRAME_SIZE_BYTES_CEILING;
 
 /// Allocated lazily, because it is too large to embed in the binary.
@@ -92,7 +92,7 @@ pub mod field {
         match usize::try_from(size) {
             Ok(0) => Ok(bytes),
             Ok(size) if size <= SIZE_BYTES_MAX => Ok(super::zeroes(size)),
-            _ => Err(serde::de::Error::custom("a payload of more bytes than any")),
+            _ => Err(serde::de::Error::custom("payload length exceeds the limit")),
         }
     }
 }

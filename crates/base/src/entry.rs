@@ -21,7 +21,7 @@ pub struct Position {
 }
 
 impl Position {
-    /// Before the first entry.
+    /// The position before the first entry.
     pub const ZERO: Self = Self { term: Term::ZERO, index: Index::ZERO };
 
     /// Creates a position.
@@ -146,7 +146,7 @@ impl Entry {
     pub fn replace_command(&mut self, replace: &mut dyn FnMut(&Bytes) -> Bytes) {
         if self.kind == EntryKind::Command {
             let payload = replace(&self.payload);
-            assert!(payload.len() == self.payload.len(), "what stands in is as long");
+            assert!(payload.len() == self.payload.len(), "the replacement must have the same length");
             *self = Self::new(self.term, self.index, self.kind, payload);
         }
     }
@@ -213,7 +213,6 @@ pub struct Write {
 mod tests {
     use super::*;
 
-    /// A flipped bit anywhere in an encoded entry is detected.
     #[test]
     fn damaged_entry_is_refused() {
         let entry = Entry::new(Term(3), Index(7), EntryKind::Command, Bytes::from_static(b"put"));
@@ -225,7 +224,7 @@ mod tests {
             let mut damaged = bytes.to_vec();
             damaged[at] ^= 0x10;
             let result = Entry::decode(&mut Reader::new(damaged.into()));
-            assert!(result.is_err(), "a flip at byte {at} went unseen");
+            assert!(result.is_err(), "a flip at byte {at} was not detected");
         }
     }
 }

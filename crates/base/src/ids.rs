@@ -33,7 +33,7 @@ macro_rules! id {
             /// On overflow, which takes centuries at a million steps a second.
             #[must_use]
             pub fn next(self) -> Self {
-                Self(self.0.checked_add(1).expect("64-bit counters do not run out"))
+                Self(self.0.checked_add(1).expect("a 64-bit counter cannot overflow"))
             }
 
             /// The preceding value, or zero.

@@ -4,11 +4,11 @@
 /// version 7.
 pub const REQUEST_SIZE_BYTES_MAX: usize = 1_572_864;
 
-/// Greatest entry payload under the default limits: a request and its envelope.
+/// Largest entry payload under the default limits: a request and its envelope.
 pub const ENTRY_SIZE_BYTES_MAX: usize = REQUEST_SIZE_BYTES_MAX + 64 * 1024;
 
-/// Greatest frame between peers under the default limits: a batch of appends, or one snapshot
-/// chunk, and headers. Twice the greatest entry, so that one entry always fits.
+/// Largest frame between peers under the default limits: a batch of appends, or one snapshot chunk,
+/// and headers. Twice the largest entry, so that one entry always fits.
 pub const FRAME_SIZE_BYTES_MAX: usize = 2 * ENTRY_SIZE_BYTES_MAX;
 
 /// Default limit of the operations in one branch of a transaction, as etcd's `--max-txn-ops`.
@@ -25,11 +25,11 @@ pub const TXN_OPS_CEILING: usize = 65_536;
 /// whose fields have a fixed width, than in protobuf.
 pub const TXN_OP_OVERHEAD_BYTES: usize = 160;
 
-/// Greatest entry payload under any limits.
+/// Largest entry payload under any limits.
 pub const ENTRY_SIZE_BYTES_CEILING: usize =
     REQUEST_SIZE_BYTES_CEILING + 64 * 1024 + TXN_OPS_CEILING * TXN_OP_OVERHEAD_BYTES;
 
-/// Greatest frame under any limits: the greatest entry or row on top of an ordinary frame.
+/// Largest frame under any limits: the largest entry or row on top of an ordinary frame.
 pub const FRAME_SIZE_BYTES_CEILING: usize = ENTRY_SIZE_BYTES_CEILING + FRAME_SIZE_BYTES_MAX;
 
 /// Maximum number of voters in each half of a joint configuration. Seven tolerate three failures,
@@ -67,12 +67,12 @@ pub const PEER_RESERVE_SIZE_BYTES: usize = 1 << 20;
 
 const _: () = assert!(
     2 * FRAME_SIZE_BYTES_MAX <= PEER_QUEUE_SIZE_BYTES_MAX,
-    "the greatest frame must find room"
+    "the largest frame must fit in the queue"
 );
 
 const _: () = assert!(
     FRAME_SIZE_BYTES_CEILING + PEER_QUEUE_SIZE_BYTES_MAX <= PEER_INBOX_SIZE_BYTES_MAX,
-    "the greatest frame must leave room for ordinary traffic"
+    "the largest frame must leave room for ordinary traffic"
 );
 
 /// The bytes that a frame of this size counts against a queue's limit.

@@ -1,7 +1,7 @@
 //! Cluster membership, as stored in a configuration entry.
 //!
 //! It is defined here because consensus computes quorums from it, the store persists it, and the
-//! edge connects to its addresses.
+//! server connects to its addresses.
 //!
 //! Invariants, enforced only by [`MembersDraft::finish`]:
 //! - there is at least one voter, no member has id 0, no list has duplicates, and every list is
@@ -10,7 +10,7 @@
 //!   an outgoing voter and a learner;
 //! - `id_max` is at least every id and never decreases between configurations, so an id from a
 //!   committed configuration is never reused;
-//! - only members have an info.
+//! - only members have a [`MemberInfo`].
 //!
 //! The rules for which configuration may follow which belong to consensus.
 //!
@@ -88,28 +88,28 @@ pub enum MembersError {
     #[error("no voter is left")]
     NoVoters,
     /// More than [`limits::VOTERS_MAX`].
-    #[error("{0} voters are too many")]
+    #[error("too many voters: {0}")]
     TooManyVoters(usize),
     /// More than [`limits::LEARNERS_MAX`].
-    #[error("{0} learners are too many")]
+    #[error("too many learners: {0}")]
     TooManyLearners(usize),
     /// A member has the reserved id 0.
-    #[error("member id 0 names nobody")]
+    #[error("member id 0 is reserved")]
     NoId,
     /// A member is both a voter and a learner.
-    #[error("member {0:x} is voter and learner")]
+    #[error("member {0:x} is both a voter and a learner")]
     VoterAndLearner(MemberId),
     /// The member ids are exhausted.
-    #[error("no member id is left")]
+    #[error("member ids are exhausted")]
     NoIdLeft,
     /// An id exceeds `id_max`.
-    #[error("member {0:x} is above the greatest id in use")]
+    #[error("member {0:x} exceeds the highest assigned id")]
     IdAboveMax(MemberId),
-    /// An info belongs to a non-member.
-    #[error("member {0:x} has an info and is no member")]
+    /// A [`MemberInfo`] belongs to a non-member.
+    #[error("{0:x} has a name or addresses but is not a member")]
     InfoOfNobody(MemberId),
     /// A name or an address is too long, or there are too many addresses.
-    #[error("the info of member {0:x} is too large")]
+    #[error("the name or addresses of member {0:x} exceed the limits")]
     InfoTooLarge(MemberId),
 }
 
@@ -202,7 +202,7 @@ impl MemberInfo {
         }
     }
 
-    /// Decodes an info. Its limits are checked later, with the configuration.
+    /// Decodes a name and addresses. Its limits are checked later, with the configuration.
     ///
     /// # Errors
     /// Any [`DecodeError`].

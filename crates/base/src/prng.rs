@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// xoshiro256** (Blackman and Vigna 2018), seeded through SplitMix64. Not for secrets.
 ///
 /// One stream per concern: [`Prng::fork`] derives streams that do not disturb each other, so adding
-/// a draw in one place leaves the others as they were.
+/// a draw in one place does not change the others.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Prng {
     state: [u64; 4],
@@ -68,7 +68,7 @@ impl Prng {
     /// # Panics
     /// When `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
-        assert!(0 < bound, "cannot draw below zero");
+        assert!(0 < bound, "the bound must be positive");
         // Lemire's multiply-shift; its bias is under 2^-32 for every bound used here.
         let product = u128::from(self.next_u64()) * u128::from(bound);
         u64::try_from(product >> 64).expect("the upper half of 128 bits fits in 64")
@@ -111,8 +111,8 @@ impl Prng {
 
     /// Picks an item uniformly from a non-empty array.
     pub fn one_of<T: Copy, const N: usize>(&mut self, items: &[T; N]) -> T {
-        const { assert!(0 < N, "there is something to choose from") };
-        *self.pick(items).expect("there is something to choose from")
+        const { assert!(0 < N, "the array must not be empty") };
+        *self.pick(items).expect("the array must not be empty")
     }
 
     /// Fills `bytes` with random data.
@@ -149,7 +149,6 @@ mod tests {
         assert_eq!(parent.next_u64(), Prng::new(7).next_u64());
     }
 
-    /// Bounds are respected at both ends.
     #[test]
     fn draws_stay_within_bounds() {
         let mut prng = Prng::new(1);

@@ -18,7 +18,7 @@ pub struct Instant(pub u64);
 impl Instant {
     /// The origin.
     pub const ZERO: Self = Self(0);
-    /// Later than every other: "no deadline".
+    /// The latest possible instant, meaning "no deadline".
     pub const NEVER: Self = Self(u64::MAX);
 
     /// Time since `earlier`, or zero if that is not earlier.

@@ -6,13 +6,13 @@ use kvraft_base::DiskError;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BoltError {
     /// Neither meta page is valid.
-    #[error("not a database of etcd, or its beginning is damaged: {detail}")]
+    #[error("not an etcd database, or its header is damaged: {detail}")]
     Foreign {
         /// Description of the problem.
         detail: String,
     },
     /// The file is shorter than its meta page states.
-    #[error("the file has {found} bytes, and should have {wanted}: a part of it is missing")]
+    #[error("the file is truncated: it has {found} bytes, expected {wanted}")]
     Short {
         /// The actual size in bytes.
         found: u64,

@@ -1,14 +1,14 @@
-//! The bytes of pages. All numbers are little-endian.
+//! The page layout. All numbers are little-endian.
 //!
 //! ```text
-//! page header   id u64, flags u16, count u16, further pages u32
+//! page header   id u64, flags u16, count u16, overflow pages u32
 //! meta          magic, version, page size, flags u32; root, sequence, free list, end,
 //!               transaction u64; FNV-1a of all that
 //! leaf element  flags, position, key size, value size u32
 //! branch element  position, key size u32; child u64
 //! bucket        root page or 0, sequence u64; with 0, a whole leaf page follows
 //! ```
-//! A position counts from the beginning of its element.
+//! A position is relative to the start of its element.
 
 pub(crate) const HEADER_SIZE: usize = 16;
 pub(crate) const ELEMENT_SIZE: usize = 16;
@@ -68,18 +68,18 @@ pub(crate) struct Meta {
 impl Meta {
     /// Decodes the meta data that follows a page header.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
-        let meta = bytes.get(..META_SIZE).ok_or("it is too short")?;
+        let meta = bytes.get(..META_SIZE).ok_or("the meta page is too short")?;
         let (body, sum) = meta.split_at(META_SIZE - 8);
-        let number = |at| u32_at(body, at).ok_or("it is too short");
-        let long = |at| u64_at(body, at).ok_or("it is too short");
+        let number = |at| u32_at(body, at).ok_or("the meta page is too short");
+        let long = |at| u64_at(body, at).ok_or("the meta page is too short");
         if number(0)? != MAGIC {
             return Err("the magic number is missing");
         }
         if number(4)? != VERSION {
-            return Err("the format has another version");
+            return Err("unsupported format version");
         }
         if fnv(body).to_le_bytes() != sum {
-            return Err("a meta page has a wrong checksum");
+            return Err("meta page checksum mismatch");
         }
         Ok(Self {
             page_size: number(8)?,

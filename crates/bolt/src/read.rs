@@ -91,7 +91,7 @@ impl<'f> Bolt<'f> {
         let mut buckets = BTreeMap::new();
         bolt.walk(&Place::Root(meta.root), &mut |page, element| {
             if !element.is_bucket {
-                return Err(page.damaged("a value stands where only buckets do"));
+                return Err(page.damaged("the root tree contains a value instead of a bucket"));
             }
             if BUCKET_COUNT_MAX <= buckets.len() {
                 return Err(page.damaged("there are too many buckets"));
@@ -135,7 +135,7 @@ impl<'f> Bolt<'f> {
     pub fn scan(&self, bucket: &Bucket, visit: &mut Visitor<'_>) -> Result<(), BoltError> {
         self.walk(&bucket.0, &mut |page, element| {
             if element.is_bucket {
-                return Err(page.damaged("there is a bucket within a bucket"));
+                return Err(page.damaged("nested buckets are not supported"));
             }
             Ok(visit(element.key, element.value))
         })
@@ -193,7 +193,7 @@ impl<'f> Bolt<'f> {
                 *next += 1;
                 let child = self.page(child, &mut pages_left)?;
                 if child.header.count == 0 || child.first_key()? < key {
-                    return Err(child.damaged("it does not begin with the key it is found by"));
+                    return Err(child.damaged("the page is empty or its first key is below its parent's key"));
                 }
                 if path.len() == DEPTH_MAX {
                     return Err(child.damaged("the tree is too deep"));
@@ -211,24 +211,24 @@ impl<'f> Bolt<'f> {
         let offset = id.saturating_mul(self.page_size);
         let wrong = |detail: &str| BoltError::Damaged { page: id, offset, detail: detail.into() };
         if !(2..self.end).contains(&id) {
-            return Err(wrong("a tree names this page, which holds no data"));
+            return Err(wrong("a tree references a page outside the data area"));
         }
         let mut bytes = self.file.read_vec(offset, to_size(self.page_size))?;
-        let header = Header::decode(&bytes).ok_or_else(|| wrong("it has no header"))?;
+        let header = Header::decode(&bytes).ok_or_else(|| wrong("the page has no header"))?;
         if header.id != id {
-            return Err(wrong(&format!("it says that it is page {}", header.id)));
+            return Err(wrong(&format!("its header has the page number {}", header.id)));
         }
         let size_max = match header.flags {
             FLAG_BRANCH => BRANCH_SIZE_BYTES_MAX,
             FLAG_LEAF => VALUE_SIZE_BYTES_MAX as u64 + self.page_size,
-            _ => return Err(wrong("it is neither a branch nor a leaf")),
+            _ => return Err(wrong("the page is neither a branch nor a leaf")),
         };
         let more = u64::from(header.overflow) * self.page_size;
         if self.end - id <= u64::from(header.overflow) || size_max < more {
-            return Err(wrong("it is too large"));
+            return Err(wrong("the page is too large"));
         }
         let used = 1 + u64::from(header.overflow);
-        *pages_left = pages_left.checked_sub(used).ok_or_else(|| wrong("it is in a loop"))?;
+        *pages_left = pages_left.checked_sub(used).ok_or_else(|| wrong("the tree contains a cycle"))?;
         if 0 < more {
             bytes.extend(self.file.read_vec(offset + self.page_size, to_size(more))?);
         }
@@ -239,7 +239,7 @@ impl<'f> Bolt<'f> {
 impl Bucket {
     /// Decodes a bucket from an element's value.
     fn decode(page: &Page, value: &[u8]) -> Result<Self, BoltError> {
-        let cut = || page.damaged("a bucket is cut off");
+        let cut = || page.damaged("a bucket header is truncated");
         let root = u64_at(value, 0).ok_or_else(cut)?;
         if root != 0 {
             return Ok(Self(Place::Root(root)));
@@ -247,7 +247,7 @@ impl Bucket {
         let bytes = value.get(BUCKET_SIZE..).ok_or_else(cut)?;
         let header = Header::decode(bytes).ok_or_else(cut)?;
         if header.flags != FLAG_LEAF {
-            return Err(page.damaged("a bucket in it is no leaf"));
+            return Err(page.damaged("an inline bucket is not a leaf"));
         }
         let (id, offset) = (page.id, page.offset);
         Ok(Self(Place::Inline(Page { header, bytes: bytes.to_vec(), id, offset })))
@@ -276,7 +276,7 @@ impl Page {
             let value = rest.get(..usize::try_from(field(3)?).ok()?)?;
             Some(Element { is_bucket, key, value })
         };
-        parts().ok_or_else(|| self.damaged(&format!("its element {number} lies outside of it")))
+        parts().ok_or_else(|| self.damaged(&format!("element {number} extends beyond the page")))
     }
 
     /// An element of a branch: the child's smallest key and its page number.
@@ -286,7 +286,7 @@ impl Page {
             let (key, _) = self.part(at, u32_at(&self.bytes, at)?, u32_at(&self.bytes, at + 4)?)?;
             Some((key, u64_at(&self.bytes, at + 8)?))
         };
-        parts().ok_or_else(|| self.damaged(&format!("its element {number} lies outside of it")))
+        parts().ok_or_else(|| self.damaged(&format!("element {number} extends beyond the page")))
     }
 
     /// Returns the `size` bytes at `at + position`, and the bytes after them.
@@ -331,7 +331,7 @@ fn read_meta(file: &dyn DiskFile, size: u64, offset: u64) -> Result<Meta, BoltEr
     header.ok_or_else(|| foreign("there is no meta page"))?;
     let meta = Meta::decode(&bytes[HEADER_SIZE..]).map_err(foreign)?;
     let is_size = PAGE_SIZES.contains(&meta.page_size) && meta.page_size.is_power_of_two();
-    if is_size { Ok(meta) } else { Err(foreign("its pages have an impossible size")) }
+    if is_size { Ok(meta) } else { Err(foreign("invalid page size")) }
 }
 
 /// Converts a size that the caller has already bounded.

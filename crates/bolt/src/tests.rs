@@ -34,7 +34,7 @@ fn write(buckets: &BTreeMap<String, Rows>) -> Box<dyn DiskFile> {
 
 fn rows(bolt: &Bolt<'_>, name: &str) -> Result<Rows, BoltError> {
     let mut rows = Rows::new();
-    bolt.scan(bolt.bucket(name).expect("the bucket is there"), &mut |key, value| {
+    bolt.scan(bolt.bucket(name).expect("the bucket exists"), &mut |key, value| {
         rows.insert(key.to_vec(), value.to_vec());
         ControlFlow::Continue(())
     })?;
@@ -144,7 +144,6 @@ fn damage_ends_in_an_error() {
     assert!(1000 < refused && 0 < read, "{refused} were refused and {read} were read");
 }
 
-/// Truncated files and files of another format are reported as such.
 #[test]
 fn incomplete_and_foreign_files_are_refused() {
     let whole = contents(&*sample());
@@ -157,7 +156,6 @@ fn incomplete_and_foreign_files_are_refused() {
     assert!(matches!(read_all(&*text), Err(BoltError::Foreign { .. })));
 }
 
-/// If one meta page is damaged, the other is used.
 #[test]
 fn either_meta_page_is_enough() {
     let all: Rows = [(b"key".to_vec(), b"value".to_vec())].into();
@@ -170,7 +168,6 @@ fn either_meta_page_is_enough() {
     }
 }
 
-/// A cycle in the tree does not hang the reader.
 #[test]
 fn a_loop_ends() {
     let all: Rows = (0..2000_u32).map(|key| (key.to_be_bytes().to_vec(), vec![0; 50])).collect();

@@ -58,7 +58,7 @@ impl<'f> BoltWriter<'f> {
     /// # Panics
     /// When there is no bucket, or the key is empty or does not sort after the previous one.
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), DiskError> {
-        let (_, tree) = self.open.as_mut().expect("a key belongs to a bucket");
+        let (_, tree) = self.open.as_mut().expect("a bucket must be started before its keys");
         tree.put(&mut self.pages, key, value, 0)
     }
 
@@ -73,7 +73,7 @@ impl<'f> BoltWriter<'f> {
         self.pages.add(FLAG_FREE_LIST, 0, &[])?;
         self.pages.flush()?;
         let end = self.pages.next;
-        let page_size = u32::try_from(PAGE_SIZE).expect("a small number");
+        let page_size = u32::try_from(PAGE_SIZE).expect("the page size fits in u32");
         for id in [0, 1] {
             let mut page = Vec::with_capacity(PAGE_SIZE);
             Header { id, flags: FLAG_META, count: 0, overflow: 0 }.encode(&mut page);
@@ -163,7 +163,7 @@ impl Tree {
         value: &[u8],
         flags: u32,
     ) -> Result<(), DiskError> {
-        assert!(self.last_key.as_slice() < key, "keys ascend, and none is empty");
+        assert!(self.last_key.as_slice() < key, "keys must be ascending and non-empty");
         self.last_key.clear();
         self.last_key.extend(key);
         if !self.leaf.is_empty() && !self.leaf.has_room(key.len() + value.len()) {

@@ -18,7 +18,7 @@ const READ_SIZE_BYTES: usize = 1024 * 1024;
 /// configuration, the one in `table` is used, provided that the table could be opened.
 pub(crate) fn is_alone(identity: &Identity, journal: &Journal, table: Option<&Table>) -> bool {
     if journal.last().index < journal.attested() {
-        return false; // What is missing may be a configuration.
+        return false; // The missing entries may include a configuration.
     }
     let members = match last_config(journal) {
         Ok(Some(entry)) if journal.hard_state().commit < entry.index => return false,
@@ -39,7 +39,7 @@ fn last_config(journal: &Journal) -> Result<Option<Entry>, Damage> {
     let mut newest = None;
     while prev.index < last {
         let entries = journal.read(prev, prev.index.next(), last, READ_SIZE_BYTES)?;
-        let entries = entries.expect("what follows the last entry read is in the journal");
+        let entries = entries.expect("the range is within the journal");
         prev = entries.last().expect("at least one entry is read").position();
         newest = entries.into_iter().rfind(|entry| entry.kind == EntryKind::Config).or(newest);
     }

@@ -115,7 +115,7 @@ fn dump_header(found: &Scan, visit: &mut dyn FnMut(DumpItem)) {
             });
         }
         Err(HeaderFault::Damaged(detail)) => (*detail).to_owned(),
-        Err(HeaderFault::Newer { needed }) => format!("needs a reader of format {needed}"),
+        Err(HeaderFault::Newer { needed }) => format!("requires format version {needed}"),
     };
     visit(DumpItem::Unreadable { path, offset: 0, size_bytes: journal::layout::SECTOR, detail });
 }

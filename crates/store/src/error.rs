@@ -32,10 +32,11 @@ pub enum OpenError {
     },
     /// The directory holds a member's data, but its identity file is missing or damaged.
     #[error(
-        "{path}: {detail}. Put this file back from a copy of the data directory; or bring this \
-         server back as a new member: 'kvraft member remove', then 'kvraft server --join' with an \
-         empty data directory. If it is the only member, start a server with the same settings and \
-         an empty data directory, stop it, and copy its file identity to this one"
+        "{path}: {detail}. Restore this file from a copy of the data directory, or rejoin \
+         this server as a new member: 'kvraft member remove', then 'kvraft server --join' with \
+         an empty data directory. If it is the only member, start a server with the same \
+         settings and an empty data directory, stop it, and copy its 'identity' file into this \
+         data directory"
     )]
     IdentityLost {
         /// The identity file.
@@ -70,7 +71,8 @@ pub enum OpenError {
         expected_member: MemberId,
     },
     /// A file was written by a newer version and requires a newer reader.
-    #[error("{path}: needs a reader of format {needed} or newer; this one reads up to {supported}")]
+    #[error("{path}: requires format version {needed} or newer; this build supports up to \
+         {supported}")]
     Newer {
         /// The file.
         path: String,
@@ -89,10 +91,10 @@ pub enum OpenError {
     },
     /// Term and vote are lost or unreliable, so this member might vote twice in one term.
     #[error(
-        "{path}: {detail}: term and vote are lost, and perhaps acknowledged entries; bring this \
-         server back as a new member: 'kvraft member remove', then 'kvraft server --join' with an \
-         empty data directory; if there is no other member, 'kvraft recover --force-new-cluster' \
-         goes on with what is left"
+        "{path}: {detail}: term and vote are lost, and possibly acknowledged entries; rejoin \
+         this server as a new member: 'kvraft member remove', then 'kvraft server --join' with \
+         an empty data directory; if there is no other member, 'kvraft recover \
+         --force-new-cluster' continues with the remaining data"
     )]
     HardStateLost {
         /// The file.
@@ -117,9 +119,9 @@ pub enum OpenError {
     /// The table is damaged and cannot be rebuilt: the journal has released its first entries, and
     /// there is no other voter.
     #[error(
-        "{path}: {detail}; the journal begins after {released}, and this is the only voter. The \
-         disk may have answered wrongly only once: try 'kvraft export', and restore what that \
-         saves. If it fails, only a backup helps"
+        "{path}: {detail}; the journal begins after {released}, and this is the only voter. \
+         The read error may be transient: try 'kvraft export' and restore its output. If that \
+         fails, restore from a backup"
     )]
     TableLost {
         /// The table's file.
@@ -159,8 +161,9 @@ pub enum TableError {
     /// Another build wrote the table in a different format. The table is intact and is left
     /// unchanged.
     #[error(
-        "{path}: has format {format}, and this build reads {supported}; go back to the build that \
-         wrote it, or move the file away on one server at a time and let the others fill it again"
+        "{path}: has format version {format}, but this build supports {supported}; run the \
+         build that wrote it, or move the file away on one server at a time so that its peers \
+         send a snapshot"
     )]
     Format {
         /// The table's file.

@@ -23,10 +23,10 @@ pub struct Filling {
 }
 
 impl Filling {
-    /// Begins in a directory that holds no data. The caller may have created the mark already.
+    /// Starts a restore into a directory without data. The marker file may already exist.
     ///
     /// # Errors
-    /// As of [`crate::format`].
+    /// The same as [`crate::format`].
     pub fn begin(disk: &dyn Disk) -> Result<Self, OpenError> {
         if disk.list("")?.iter().any(|name| name != FILLING_PATH) {
             prepare(disk)?;

@@ -164,7 +164,7 @@ pub fn read_identity(disk: &dyn Disk) -> Result<Identity, OpenError> {
     };
     let size = usize::try_from(file.size()?).ok().filter(|size| *size <= IDENTITY_SIZE_BYTES_MAX);
     let Some(size) = size else {
-        let detail = "has an impossible size".into();
+        let detail = "invalid file size".into();
         return Err(OpenError::IdentityLost { path: IDENTITY_PATH.into(), detail });
     };
     parse(&file.read_vec(0, size)?, IDENTITY_PATH)
@@ -174,7 +174,7 @@ pub fn read_identity(disk: &dyn Disk) -> Result<Identity, OpenError> {
 pub(crate) fn parse(bytes: &[u8], path: &str) -> Result<Identity, OpenError> {
     let damaged = |detail: String| OpenError::IdentityLost { path: path.into(), detail };
     let Some((body, sum)) = bytes.split_last_chunk::<4>() else {
-        return Err(damaged("has an impossible size".into()));
+        return Err(damaged("invalid file size".into()));
     };
     if !body.starts_with(&IDENTITY_MAGIC.to_le_bytes()) {
         return Err(damaged("not a kvraft identity file".into()));

@@ -89,11 +89,11 @@ pub(crate) fn read_mark(disk: &dyn Disk) -> Result<Option<(u64, Identity)>, Open
     let Some(file) = found(disk.open(NEW_CLUSTER_PATH))? else { return Ok(None) };
     let damaged = |detail: &str| OpenError::Damaged {
         path: NEW_CLUSTER_PATH.into(),
-        detail: format!("the mark of a recovery under way: {detail}"),
+        detail: format!("marker of an unfinished recovery: {detail}"),
     };
     let bounds = FIXED_BYTES..=FIXED_BYTES + IDENTITY_SIZE_BYTES_MAX;
     let size = usize::try_from(file.size()?).ok().filter(|size| bounds.contains(size));
-    let Some(size) = size else { return Err(damaged("has an impossible size")) };
+    let Some(size) = size else { return Err(damaged("invalid file size")) };
     let reader = small_file::checked_reader(&file.read_vec(0, size)?, NEW_CLUSTER_MAGIC);
     let mut reader = reader.ok_or_else(|| damaged("wrong checksum or magic"))?;
     let fields = reader.u64("segment").ok().zip(reader.bytes("identity").ok());

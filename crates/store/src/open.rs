@@ -193,7 +193,8 @@ impl std::fmt::Display for Note {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::TornTail { path, offset, detail } => {
-                write!(f, "{path} at offset {offset}: torn tail cut: {detail}")
+                write!(f, "{path} at offset {offset}: discarded a torn write at the end of the \
+                     journal: {detail}")
             }
             Self::EndLost { path, detail } => {
                 write!(f, "{path}: {detail}: entries that were acknowledged may be lost")
@@ -203,34 +204,35 @@ impl std::fmt::Display for Note {
             }
             Self::LogIncomplete { last, attested } => write!(
                 f,
-                "the log ends at {last} but was durable up to {attested}: no vote until another \
-                 member has sent the rest. If there is no other, stop this server, and go on with \
-                 what is left: 'kvraft recover --force-new-cluster'"
+                "the log ends at {last} but was durable up to {attested}: this server does \
+                 not vote until another member has replicated the rest. If there is no other \
+                 member, stop this server and continue with the remaining data: 'kvraft \
+                 recover --force-new-cluster'"
             ),
             Self::InstallRolledForward { position } => {
                 write!(f, "snapshot install completed: the log begins after {position}")
             }
             Self::JournalCut { applied } => write!(
                 f,
-                "the journal is damaged about {applied}, where the table ends: it begins anew \
-                 there, and peers must send what came later"
+                "the journal is damaged near {applied}, where the table ends: the log \
+                 restarts there, and peers must replicate the later entries"
             ),
             Self::StateMissing { applied, released } => write!(
                 f,
-                "the table ends at {applied} but the journal begins after {released}: nothing is \
-                 applied or served before a peer has sent a snapshot"
+                "the table ends at {applied} but the journal begins after {released}: nothing \
+                 is applied or served until a peer has sent a snapshot"
             ),
             Self::TableSetAside { path, detail, released } => {
                 let source = match released.index {
-                    Index::ZERO => "the journal fills a new one",
-                    _ => "a peer has to fill a new one",
+                    Index::ZERO => "a new table is rebuilt from the journal",
+                    _ => "a peer must send a snapshot",
                 };
                 write!(f, "the table is damaged ({detail}); it is kept as {path}, and {source}")
             }
             Self::NewCluster { cluster } => {
-                write!(f, "recovery completed: this is a server of cluster {cluster:x} now")
+                write!(f, "recovery completed: this server now belongs to cluster {cluster:x}")
             }
-            Self::LeftoverRemoved { path } => write!(f, "{path}: leftover removed"),
+            Self::LeftoverRemoved { path } => write!(f, "{path}: removed a leftover temporary file"),
         }
     }
 }
@@ -383,7 +385,7 @@ fn reconcile(
             return reset_to_table(journal, table, identity);
         }
         Mark::Damaged => {
-            let detail = "the mark of a snapshot install cannot be read".into();
+            let detail = "the snapshot install marker is corrupt".into();
             return Err(OpenError::Damaged { path: MARK_PATH.into(), detail });
         }
     };
@@ -430,5 +432,5 @@ fn read_tail(journal: &Journal, applied: Position) -> Result<Vec<Entry>, OpenErr
     }
     let tail = journal.read(base, base.index.next(), last, usize::MAX);
     let tail = tail.map_err(OpenError::of_journal)?;
-    Ok(tail.expect("the table ends within the journal or before it: just checked"))
+    Ok(tail.expect("the table ends within or before the journal"))
 }

@@ -1,7 +1,8 @@
 //! Replaces a damaged table with an empty one, to be refilled from the journal or from a peer.
 //!
 //! Damage found while serving is immediately recorded in a marker file, because opening the table
-//! may not detect it again. For example, a lost row goes unnoticed once nothing refers to it.
+//! may not detect it again. For example, a lost row goes unnoticed once block 3 is not part of that
+//! commit.
 //!
 //! Invariants:
 //! - the journal and the hard state are not modified, so votes and acknowledgements remain valid;
@@ -29,17 +30,17 @@ const TEXT_BYTES_MAX: u64 = 1024;
 /// Returns the damage recorded in the marker, if there is one.
 pub(crate) fn marked_damage(disk: &dyn Disk) -> Result<Option<Damage>, DiskError> {
     let Some(file) = found(disk.open(REBUILD_PATH))? else { return Ok(None) };
-    let size = usize::try_from(file.size()?.min(TEXT_BYTES_MAX)).expect("a small number");
+    let size = usize::try_from(file.size()?.min(TEXT_BYTES_MAX)).expect("the size is bounded");
     let text = file.read_vec(0, size)?;
     let text = String::from_utf8_lossy(&text);
-    let detail = format!("found while it was in use: {}", text.trim_end());
+    let detail = format!("damage detected at runtime: {}", text.trim_end());
     Ok(Some(Damage::Lost { what: TABLE_PATH.into(), detail }))
 }
 
 /// Writes the marker, unless one exists.
 pub(crate) fn mark_damaged(disk: &dyn Disk, damage: &Damage) -> Result<(), DiskError> {
     if found(disk.open(REBUILD_PATH))?.is_some() {
-        return Ok(()); // The first finding is the one to know.
+        return Ok(()); // Keep the first report.
     }
     let file = disk.create(REBUILD_PATH)?;
     file.write_at(0, format!("{damage}\n").as_bytes())?;
@@ -68,8 +69,8 @@ pub fn rebuild(
 ) -> Result<Vec<Note>, OpenError> {
     let identity = read_identity(disk)?;
     let mut notes = Vec::new();
-    // A partly damaged table may still provide the members, and the index that the journal may lack
-    // entries up to.
+    // A partly damaged table may still provide the members, and the index up to which the journal
+    // may lack entries.
     let (released, is_lost) = look(disk, options, |table| {
         let covered = table.map_or(Index::ZERO, |table| table.applied().index);
         let journal = journal::recover(disk, &identity, options, covered, &mut notes)?;

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 /// An action of a node. Field names match the JSON body.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all_fields = "PascalCase")]
-#[expect(missing_docs, reason = "the fields are those of a format, described in its page")]
+#[expect(missing_docs, reason = "the trace format's documentation describes the fields")]
 pub enum Action {
     // Actions of the tracing library.
     /// A trace begins.
@@ -145,7 +145,7 @@ pub enum Action {
     /// The end of a server's log.
     ServerLogState { server_id: u64, term: u64, log_idx: u64, token: Option<String> },
 
-    // Ours.
+    // Actions added by this implementation.
     /// A server starts a pre-vote.
     BecamePreCandidate { server_id: u64, term: u64 },
     /// A server campaigns.
@@ -221,7 +221,8 @@ pub struct Entry {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Command {
-    /// 0: nothing, 1: put, 2: get; ours are 3: delete, 4: another command, 5: members.
+    /// 0: no-op, 1: put, 2: get. This implementation adds 3: delete, 4: other command, 5:
+    /// configuration.
     pub kind: u64,
     /// The key.
     pub key: String,

@@ -13,7 +13,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 /// A node's name, shared by all clocks that contain it.
 pub type Identity = Arc<str>;
 
-/// How many records of each node are known.
+/// A vector clock: the number of known records per node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VectorClock(Vec<(Identity, u64)>);
 
@@ -24,7 +24,7 @@ impl VectorClock {
         Self::default()
     }
 
-    /// How many records of this node are known.
+    /// The component for `identity`, or 0 if there is none.
     #[must_use]
     pub fn get(&self, identity: &str) -> u64 {
         self.place(identity).map_or(0, |place| self.0[place].1)
@@ -130,13 +130,13 @@ impl<'de> de::Visitor<'de> for ClockVisitor {
         while let Some((identity, count)) = map.next_entry::<String, u64>()? {
             if CLOCK_NODES_MAX == components.len() {
                 return Err(de::Error::custom(format_args!(
-                    "a clock names at most {CLOCK_NODES_MAX} nodes"
+                    "a clock may have at most {CLOCK_NODES_MAX} nodes"
                 )));
             }
             components.push((Identity::from(identity), count));
         }
         from_components(components).map_err(|name| {
-            de::Error::custom(format_args!("{name:?} stands twice in one vector clock"))
+            de::Error::custom(format_args!("{name:?} appears twice in one vector clock"))
         })
     }
 }

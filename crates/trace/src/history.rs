@@ -11,7 +11,7 @@ use crate::record::{Log, Record};
 /// The tag of [`crate::action::Action::RecordsLost`].
 const STAND_IN: &str = "RecordsLost";
 
-/// Number of a host among those with records.
+/// An index into [`History::hosts`].
 pub type Host = u16;
 
 /// The records of a log, by host and rank.
@@ -19,11 +19,11 @@ pub type Host = u16;
 pub struct History<'a> {
     log: &'a Log,
     hosts: Vec<&'a str>,
-    /// The number of each of them.
+    /// The index of each host, by name.
     numbers: BTreeMap<&'a str, Host>,
     /// The host and rank of each record. Ranks start at 1.
     places: Vec<(Host, u64)>,
-    /// Numbers of each host's records, in the log's order.
+    /// The indexes of each host's records, in log order.
     by_host: Vec<Vec<u32>>,
     /// The own counts of each host's placeholders for lost records, in log order.
     lost: Vec<Vec<u64>>,
@@ -32,7 +32,7 @@ pub struct History<'a> {
     out_of_order: Option<u32>,
 }
 
-/// Records that happened before themselves.
+/// A cycle in the happens-before relation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cycle {
     /// The log position of one record in the cycle.
@@ -227,6 +227,6 @@ impl Order<'_, '_> {
     /// Returns a record that is still blocked.
     fn stuck(&self) -> u32 {
         let waiting = self.waiting.iter().flat_map(BTreeMap::values).flatten();
-        waiting.copied().min().expect("what is not taken waits")
+        waiting.copied().min().expect("an unsorted record must be blocked")
     }
 }

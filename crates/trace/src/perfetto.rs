@@ -41,13 +41,13 @@ impl Writer<'_> {
         self.text.push_str(&line.to_string());
     }
 
-    /// Microseconds, with three digits of nanoseconds.
+    /// Converts a time to microseconds with three decimals.
     fn time(&self, at: u64) -> Json {
         match self.run.clock {
             Clock::Logical => json!(at.saturating_mul(10)),
             Clock::Virtual | Clock::Wall => {
                 let text = format!("{}.{:03}", at / 1000, at % 1000);
-                serde_json::from_str(&text).expect("digits and a point are a number")
+                serde_json::from_str(&text).expect("a decimal is valid JSON")
             }
         }
     }

@@ -97,7 +97,7 @@ impl Record {
     /// Reads one line of `trace_output.log`.
     ///
     /// # Errors
-    /// [`LogError`] in this line.
+    /// [`LogError`] if the line is malformed.
     pub fn from_json(text: &str, line: u64) -> Result<Self, LogError> {
         let read: Result<JsonRecord<'_>, _> = serde_json::from_str(text);
         let JsonRecord { identity, trace_id, tag, body, clock } = read.map_err(|error| {
@@ -169,7 +169,7 @@ impl Log {
         Ok(log)
     }
 
-    /// Adds a record that begins in this line.
+    /// Adds a record that starts on `line`.
     pub(crate) fn push(&mut self, record: Record, line: u64) {
         self.records.push(record);
         self.lines.push(line);
@@ -207,7 +207,7 @@ fn at_byte(bytes: &[u8], place: usize) -> LogError {
     let before = &bytes[..place];
     let line = 1 + before.iter().filter(|byte| **byte == b'\n').count() as u64;
     let column = 1 + before.iter().rev().take_while(|byte| **byte != b'\n').count() as u64;
-    LogError { line, column, what: "not text in UTF-8".to_owned() }
+    LogError { line, column, what: "invalid UTF-8".to_owned() }
 }
 
 #[cfg(test)]

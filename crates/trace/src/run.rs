@@ -150,7 +150,7 @@ pub enum Fate {
     Delivered,
     /// Dropped, and never received.
     Lost,
-    /// Still undecided when the run ended.
+    /// Still in flight when the run ended.
     Pending,
 }
 

@@ -48,7 +48,7 @@ pub fn write_log(log: &Log) -> String {
 /// # Errors
 /// [`WindowError`] if the clocks contain a cycle or cannot be ordered.
 pub fn windows(log: &Log, events_max: usize) -> Result<Vec<String>, WindowError> {
-    assert!(0 < events_max, "a window has room for an event");
+    assert!(0 < events_max, "the window size must be positive");
     let history = History::new(log);
     let order = checked_order(&history)?;
     let hosts = host_names(&history)?;
@@ -64,23 +64,24 @@ pub(crate) fn checked_order(history: &History<'_>) -> Result<Vec<u32>, WindowErr
     history.causal_order().map_err(|Cycle { place }| WindowError::Cycle { line: line(place) })
 }
 
-/// Why a log cannot be shown by ShiViz.
+/// The reason why a log cannot be exported to ShiViz.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WindowError {
-    /// A node's own count does not grow from record to record.
-    #[error("line {line}: this node's own clock does not grow; `kvraft trace verify` says more")]
+    /// A node's own count does not increase from record to record.
+    #[error("line {line}: this node's own clock does not increase; run `kvraft trace verify` for \
+         details")]
     Clocks {
         /// The record's line.
         line: u64,
     },
     /// Two records happened before each other.
-    #[error("line {line}: this happened before itself; `kvraft trace verify` says more")]
+    #[error("line {line}: this record happened before itself; run `kvraft trace verify` for details")]
     Cycle {
         /// The record's line.
         line: u64,
     },
     /// Two names collide after replacing spaces, at which ShiViz would end a name.
-    #[error("two nodes are called {0:?} once spaces are taken out of their names")]
+    #[error("two nodes are named {0:?} after replacing the spaces in their names")]
     Names(String),
 }
 
@@ -133,7 +134,7 @@ pub(crate) fn read(text: &str) -> Result<Log, LogError> {
             HEADER => false,
             HEADER_EVENT_FIRST => true,
             _ => {
-                let what = format!("only logs that begin with {HEADER} are read");
+                let what = format!("unsupported header; expected {HEADER}");
                 return Err(LogError { line: header.number, column: 1, what });
             }
         };
@@ -164,7 +165,8 @@ fn read_record(host: Line<'_>, event: Line<'_>) -> Result<Record, LogError> {
         what: what.to_owned(),
     };
     let (identity, clock) = host.text.split_once(' ').ok_or_else(|| {
-        failed(1, "a record begins with a line of its host and its clock, as in: a {\"a\":1}")
+        failed(1, "a record must start with a line that has its host and its clock, such as: a \
+             {\"a\":1}")
     })?;
     let clock: VectorClock = serde_json::from_str(clock).map_err(|error| {
         let text = error.to_string();

@@ -9,10 +9,10 @@ use crate::run::{Clock, Event, Fate, Outcome, Run};
 pub fn write(run: &Run) -> String {
     let mut text = format!("{}\n", run.title);
     if !run.command.is_empty() {
-        put(&mut text, format_args!("again with: {}\n", run.command));
+        put(&mut text, format_args!("reproduce with: {}\n", run.command));
     }
     if let Some(why) = &run.truncated {
-        put(&mut text, format_args!("not everything is here: {why}\n"));
+        put(&mut text, format_args!("incomplete: {why}\n"));
     }
     for violation in &run.violations {
         let at = time(run, violation.at);
@@ -72,5 +72,5 @@ fn time(run: &Run, at: u64) -> String {
 }
 
 fn put(text: &mut String, what: std::fmt::Arguments<'_>) {
-    text.write_fmt(what).expect("a string takes everything");
+    text.write_fmt(what).expect("writing to a string cannot fail");
 }

@@ -30,10 +30,10 @@ pub struct Token {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// The input is truncated.
-    #[error("the token ends within {0}")]
+    #[error("the token is truncated in {0}")]
     Short(&'static str),
     /// A value has an unexpected MessagePack type.
-    #[error("{what}: the byte {byte:#04x} does not begin one")]
+    #[error("{what}: unexpected MessagePack type {byte:#04x}")]
     Type {
         /// The expected value.
         what: &'static str,
@@ -41,13 +41,13 @@ pub enum TokenError {
         byte: u8,
     },
     /// A name is not UTF-8, empty or too long.
-    #[error("a name of a node is not text of 1 to {IDENTITY_SIZE_BYTES_MAX} bytes")]
+    #[error("a node name must be 1 to {IDENTITY_SIZE_BYTES_MAX} bytes of UTF-8")]
     Name,
     /// A node appears twice in the clock.
-    #[error("{0:?} stands twice in the clock")]
+    #[error("{0:?} appears twice in the clock")]
     Twice(Identity),
     /// The clock names too many nodes.
-    #[error("the clock names {0} nodes; {CLOCK_NODES_MAX} are allowed")]
+    #[error("the clock has {0} nodes; the limit is {CLOCK_NODES_MAX}")]
     Nodes(usize),
     /// The input has trailing bytes.
     #[error("{0} bytes after the end")]
@@ -82,7 +82,7 @@ impl Token {
         STANDARD.encode(self.encode())
     }
 
-    /// Reads what [`Token::encode`], or GoVector, has written.
+    /// Decodes the output of [`Token::encode`] or of GoVector.
     ///
     /// # Errors
     /// [`TokenError`].
@@ -118,7 +118,7 @@ fn put_text(bytes: &mut Vec<u8>, text: &str) {
     match u8::try_from(text.len()) {
         Ok(size @ ..=31) => bytes.push(0xa0 | size),
         Ok(size) => bytes.extend_from_slice(&[0xd9, size]),
-        Err(_) => panic!("names of nodes are short"),
+        Err(_) => panic!("a node name must be shorter than 256 bytes"),
     }
     bytes.extend_from_slice(text.as_bytes());
 }
@@ -178,7 +178,7 @@ impl<'a> Input<'a> {
     }
 
     fn size(&mut self, bytes: usize, what: &'static str) -> Result<usize, TokenError> {
-        // At most four bytes, which fit.
+        // Sizes have at most four bytes, so the conversion cannot fail.
         Ok(usize::try_from(self.big_endian(bytes, what)?).unwrap_or(usize::MAX))
     }
 

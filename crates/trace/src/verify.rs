@@ -23,7 +23,7 @@ pub struct Problem {
 
 /// The kind of a clock problem.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of each is its Display")]
+#[expect(missing_docs, reason = "the error message describes the fields")]
 pub enum Fault {
     /// The node is missing from its own clock.
     #[error("{host} is missing from its own clock")]
@@ -31,7 +31,7 @@ pub enum Fault {
     /// Records of a node are missing.
     #[error("hole: {host} counts {found} where {expected} comes next; {} missing", records(found - expected))]
     Hole { host: String, expected: u64, found: u64 },
-    /// A node's own count does not grow.
+    /// A node's own count does not increase.
     #[error("clock decreased: {host} counts {found} after {before}")]
     StepBack { host: String, before: u64, found: u64 },
     /// A node's component for another node decreased.
@@ -127,7 +127,7 @@ fn check_together(history: &History<'_>, problems: &mut Vec<Problem>) {
     for place in (0_u32..).take(log.records.len()) {
         let (own, rank) = history.place(place);
         for (host, known) in history.all_known(place).iter().filter(|(host, _)| *host != own) {
-            let at = |rank: u64| usize::try_from(rank - 1).expect("ranks are places in a list");
+            let at = |rank: u64| usize::try_from(rank - 1).expect("a rank fits in usize");
             // Check each dependency only where it first appears.
             let earlier = rank.checked_sub(1).filter(|rank| *rank != 0);
             let earlier = earlier.map(|rank| history.of_host(own)[at(rank)]);

@@ -27,7 +27,7 @@ const MEMORY_SIZE_BYTES_MIN: u64 = 4 << 20;
 pub fn read_mutated(samples: &[impl AsRef<[u8]>], count: u64, read: impl Fn(&[u8])) {
     for seed in 0..count {
         let mut prng = Prng::new(seed);
-        let sample = prng.pick(samples).expect("there is a sample");
+        let sample = prng.pick(samples).expect("the samples must not be empty");
         read_bounded(&mutated(sample.as_ref(), &mut prng), &read);
     }
 }

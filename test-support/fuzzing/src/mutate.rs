@@ -85,5 +85,5 @@ fn below(bound: usize, prng: &mut Prng) -> usize {
 }
 
 fn below_u64(bound: u64, prng: &mut Prng) -> usize {
-    usize::try_from(prng.below(bound)).expect("smaller than what is in memory")
+    usize::try_from(prng.below(bound)).expect("the bound fits in usize")
 }

@@ -46,7 +46,7 @@ static CLAIMED: Mutex<Vec<Block>> = Mutex::new(Vec::new());
 /// # Panics
 /// If `count` exceeds the usable ports of a block.
 pub fn free_ports(count: u16) -> io::Result<u16> {
-    assert!(count < BLOCK_SIZE, "a block has {BLOCK_SIZE} ports, and one is its claim");
+    assert!(count < BLOCK_SIZE, "a block has {BLOCK_SIZE} ports, and the first is reserved");
     let mut claimed = CLAIMED.lock();
     loop {
         if let Some(first) = claimed.last_mut().and_then(|block| block.take(count)) {
@@ -122,7 +122,6 @@ mod tests {
         assert_eq!(different.len(), given.len());
     }
 
-    /// Ports that another process has claimed or listens on are skipped.
     #[test]
     fn taken_ports_are_passed_over() {
         let first = free_ports(1).unwrap();

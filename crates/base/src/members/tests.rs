@@ -21,7 +21,6 @@ fn joint() -> Members {
     .unwrap()
 }
 
-/// Majorities are strict for odd and even sizes.
 #[test]
 fn majority_is_strict() {
     assert_eq!([1, 2, 3, 4, 5, 6, 7].map(majority), [1, 2, 2, 3, 3, 4, 4]);
@@ -41,7 +40,6 @@ fn members_round_trip() {
     }
 }
 
-/// The version 1 format is still readable.
 #[test]
 fn version_1_is_read() {
     let mut writer = Writer::new();
@@ -69,7 +67,6 @@ fn damaged_configurations_do_not_panic() {
     }
 }
 
-/// An invalid configuration cannot be constructed.
 #[test]
 fn impossible_configurations_are_refused() {
     assert_eq!(Members::new([]), None);
@@ -95,7 +92,6 @@ fn impossible_configurations_are_refused() {
     assert_eq!(error, MembersError::InfoTooLarge(MemberId(1)));
 }
 
-/// Checks each member's role in a joint configuration.
 #[test]
 fn roles_are_told_apart() {
     let members = joint();

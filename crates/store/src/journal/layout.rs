@@ -97,7 +97,7 @@ impl SegmentHeader {
 
     pub(super) fn decode(segment: u64, sector: &Bytes) -> Result<Self, HeaderFault> {
         if sector.len() < SECTOR_BYTES {
-            return Err(HeaderFault::Damaged("header is cut short"));
+            return Err(HeaderFault::Damaged("header is truncated"));
         }
         let (body, sum) = sector[..SECTOR_BYTES].split_at(SECTOR_BYTES - 4);
         if checksum_seeded(segment, body).to_le_bytes() != sum {
@@ -217,7 +217,7 @@ impl BatchHeader {
         let fields = writer.finish();
         let mut header = Writer::with_capacity(BATCH_HEADER_BYTES);
         header.u32(BATCH_MAGIC).u32(checksum_seeded(place, &fields)).raw(&fields);
-        assert!(header.len() == BATCH_HEADER_BYTES, "the body begins where it is looked for");
+        assert!(header.len() == BATCH_HEADER_BYTES, "a batch header has a fixed size");
         header.finish()
     }
 
@@ -311,7 +311,7 @@ pub(super) fn parse_batch(segment: u64, offset: u64, bytes: &Bytes) -> Parsed {
     // Require the padding too: a file may end anywhere after a power loss, and later reads and
     // rewrites of this batch use whole sectors.
     if (bytes.len() as u64) < header.padded_size() {
-        return Parsed::Broken(header, "batch is cut short");
+        return Parsed::Broken(header, "batch is truncated");
     }
     let body = bytes.slice(BATCH_HEADER_BYTES..end);
     if checksum_seeded(place, &body) != header.body_sum {

@@ -239,7 +239,7 @@ impl Journal {
         };
         let active = self.segments.last_mut().expect("segments are never empty");
         encode_batch(active.number, self.end, &mut header, &write.entries, &mut self.batch);
-        assert!(self.batch.len() as u64 == size, "the size of a batch is known beforehand");
+        assert!(self.batch.len() as u64 == size, "the batch must have its computed size");
         // Preallocate with zeroes in the same write. Later turns then do not change the file size,
         // which makes their syncs cheaper, and the bytes after the last batch are known.
         if self.filled < self.end + size {
@@ -278,7 +278,7 @@ impl Journal {
 
     fn check_hard_state(&self, next: HardState) {
         let now = self.hard_state;
-        assert!(now.term <= next.term, "the term never goes back");
+        assert!(now.term <= next.term, "the term must not decrease");
         if now.term == next.term && now.vote.is_some() {
             assert!(now.vote == next.vote, "a vote never changes within its term");
         }
@@ -288,7 +288,7 @@ impl Journal {
     fn follow(&self, write: &Write) -> Result<Position, DiskError> {
         let prev = match write.truncate_from {
             Some(from) if from <= self.last.index => {
-                assert!(self.released.index < from, "what is released cannot be truncated");
+                assert!(self.released.index < from, "released entries cannot be truncated");
                 let index = from.prev();
                 let term = self.term_at(index).map_err(|damage| disk_error(damage, "truncate"))?;
                 Position::new(term, index)
@@ -512,11 +512,11 @@ impl Journal {
             Parsed::Batch(header, mut entries) if header.last() == run.batch_last => {
                 entries.retain(|entry| entry.index <= run.last);
                 if entries.first().map(|entry| entry.index) != Some(run.first) {
-                    return Err(lost("another batch is in its place"));
+                    return Err(lost("a different batch is at this offset"));
                 }
                 Ok(entries)
             }
-            Parsed::Batch(..) => Err(lost("another batch is in its place")),
+            Parsed::Batch(..) => Err(lost("a different batch is at this offset")),
             Parsed::Broken(_, detail) => Err(lost(detail)),
             Parsed::Nothing => Err(lost("batch header checksum mismatch")),
         }

@@ -87,7 +87,7 @@ impl Journal {
 /// Durably renames the staged segment into place, unless that was already done.
 pub(crate) fn name_new_cluster_segment(disk: &dyn Disk, segment: u64) -> Result<(), DiskError> {
     let aside = new_cluster_segment_path(segment);
-    let name = aside.rsplit('/').next().expect("a path has a last part");
+    let name = aside.rsplit('/').next().expect("a path has a file name");
     if disk.list(DIR)?.iter().any(|found| found == name) {
         disk.rename(&aside, &segment_path(segment))?;
     }
@@ -111,9 +111,9 @@ fn batch_length(entries: &[Entry]) -> usize {
 /// When they do not.
 pub(crate) fn check_log(prev: Position, hard_state: HardState, entries: &[Entry]) {
     let last = super::check_contiguous(prev, entries);
-    assert!(last.term <= hard_state.term, "no entry is of a later term than its server");
-    assert!(hard_state.commit <= last.index, "what is committed is in the log");
-    assert!(Index::ZERO < last.index, "the log of a new cluster has at least its configuration");
+    assert!(last.term <= hard_state.term, "no entry's term may exceed the current term");
+    assert!(hard_state.commit <= last.index, "the commit index must be within the log");
+    assert!(Index::ZERO < last.index, "a new cluster's log must contain its configuration");
 }
 
 /// Maximum size of the entries in one batch, like the limit on a server's turn.

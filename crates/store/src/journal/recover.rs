@@ -32,7 +32,7 @@ use super::{
 };
 use crate::{Identity, Note, OpenError, Options, identity::FORMAT_VERSION};
 
-/// Opens the journal of a data directory, whose table has everything up to `covered`.
+/// Opens the journal of a data directory whose table contains all entries up to `covered`.
 pub(crate) fn recover(
     disk: &dyn Disk,
     identity: &Identity,
@@ -105,7 +105,7 @@ fn check_size(found: &Scan, options: &Options, notes: &mut Vec<Note>) -> Result<
     if size <= found.size {
         return Ok(());
     }
-    let detail = format!("the file was cut short: it had {size} bytes, and has {}", found.size);
+    let detail = format!("the file was truncated from {size} to {} bytes", found.size);
     accept_loss(end_lost(found.path.clone(), detail), options, notes)
 }
 

@@ -100,7 +100,7 @@ impl Journal {
     }
 
     fn give_up(&mut self, count: usize, released: Position) -> Result<(), DiskError> {
-        assert!(self.released.index <= released.index, "what is released stays so");
+        assert!(self.released.index <= released.index, "the released index must not decrease");
         let first_kept = self.segments[count].number;
         self.released = released;
         self.configurations.release(released.index);

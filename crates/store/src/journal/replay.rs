@@ -104,7 +104,7 @@ impl JournalReplay {
             self.stop = None;
         } else {
             if self.seen < header.sequence {
-                let detail = format!("{} earlier batches are gone", header.sequence - self.seen);
+                let detail = format!("{} earlier batches are missing", header.sequence - self.seen);
                 self.on_gap(path, 0, detail);
             }
             if self.follow(path, 0, header.prev) {
@@ -165,7 +165,7 @@ impl JournalReplay {
                     if self.seen + 1 < header.sequence {
                         if synced <= self.seen {
                             strange.get_or_insert_with(|| {
-                                (offset, "what came before it is gone".into())
+                                (offset, "the preceding batch is missing".into())
                             });
                             is_torn = true;
                             break;
@@ -187,7 +187,7 @@ impl JournalReplay {
                 }
                 Part::Broken { .. } => {}
                 Part::Unknown { offset, size } => {
-                    strange.get_or_insert_with(|| (offset, format!("{size} bytes are unknown")));
+                    strange.get_or_insert_with(|| (offset, format!("{size} bytes are unrecognized")));
                 }
             }
         }

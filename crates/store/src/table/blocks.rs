@@ -137,7 +137,7 @@ impl Blocks {
         let mut state = self.lock();
         state.header = self.read_sector()?;
         let word = |at: Range<usize>| {
-            u64::from_le_bytes(state.header[at].try_into().expect("8 bytes are 8 bytes"))
+            u64::from_le_bytes(state.header[at].try_into().expect("the slice has 8 bytes"))
         };
         let seal = Seal { number: word(HEADER_NUMBER), total: word(HEADER_TOTAL) };
         let least = word(HEADER_LEN);
@@ -148,7 +148,7 @@ impl Blocks {
         let (blocks, sealed) = (block_count(state.len), block_count(least));
         let sums = Sums::read(&*self.file, blocks, seal, sealed).map_err(Damage::from)?;
         state.sums = sums.ok_or_else(|| {
-            self.lost(0, "the checksums are not those that the header names: a write was lost")
+            self.lost(0, "the block checksums do not match the header: a write was lost")
         })?;
         state.len_least = least;
         state.seal_durable = None;
@@ -165,7 +165,7 @@ impl Blocks {
         self.lock().len
     }
 
-    /// Bytes that the file takes on the disk.
+    /// Disk space used by the file, in bytes.
     pub(super) fn size_bytes(&self) -> u64 {
         self.lock().sums.size_bytes()
     }
@@ -221,7 +221,7 @@ impl Blocks {
         let first = usize::try_from(offset).unwrap_or(usize::MAX);
         let end = first.saturating_add(out.len());
         if HEADER_BYTES_MAX < end {
-            return Err(self.lost(offset, "a read beyond the header"));
+            return Err(self.lost(offset, "read beyond the end of the header"));
         }
         out.copy_from_slice(&self.lock().header[first..end]);
         Ok(())
@@ -238,7 +238,7 @@ impl Blocks {
             return Err(self.lost(0, "header checksum mismatch").into());
         }
         if sector[HEADER_MAGIC_AT] != HEADER_MAGIC {
-            return Err(self.lost(0, "the header is not that of a table").into());
+            return Err(self.lost(0, "not a kvraft table header").into());
         }
         let format = u32::from_le_bytes(sector[HEADER_FORMAT].try_into().expect("4 bytes"));
         if format != FORMAT_VERSION {
@@ -250,7 +250,7 @@ impl Blocks {
 
     fn write_header(&self, offset: u64, bytes: &[u8]) -> Result<(), Damage> {
         if offset != 0 || HEADER_BYTES_MAX < bytes.len() {
-            return Err(self.lost(offset, "a write beyond the header"));
+            return Err(self.lost(offset, "write beyond the end of the header"));
         }
         let _change = self.begin_change();
         let mut state = self.lock();
@@ -286,7 +286,7 @@ impl Blocks {
     ) -> Result<(), Damage> {
         let aligned = offset.is_multiple_of(BLOCK_SIZE) && size.is_multiple_of(BLOCK_BYTES);
         if !aligned || self.lock().len < offset + size as u64 {
-            return Err(self.lost(offset, "an access outside of the blocks"));
+            return Err(self.lost(offset, "unaligned or out-of-range block access"));
         }
         let mut at = 0;
         while at < size {
@@ -335,7 +335,7 @@ impl Blocks {
 
     fn resize(&self, len: u64) -> Result<(), Damage> {
         if !len.is_multiple_of(BLOCK_SIZE) {
-            return Err(self.lost(len, "a length that is not a number of blocks"));
+            return Err(self.lost(len, "the length is not a multiple of the block size"));
         }
         let _change = self.begin_change();
         let mut state = self.lock();

@@ -105,7 +105,7 @@ impl FileState {
         for change in std::mem::take(&mut self.pending) {
             let left = match &change {
                 Change::Len(_) => &mut lengths_left,
-                Change::Write(index, _) => left.get_mut(index).expect("it was counted"),
+                Change::Write(index, _) => left.get_mut(index).expect("the write was counted above"),
             };
             if 0 < *left {
                 *left -= 1;
@@ -271,16 +271,16 @@ fn what_was_committed_is_there_whatever_happens() {
             let opened = open(&file);
             assert!(
                 opened.is_ok() || file.lock().is_dead(),
-                "seed {seed}, life {life}: {opened:?}"
+                "seed {seed}, restart {life}: {opened:?}"
             );
             if let Ok(database) = opened {
                 let found = rows(&database);
                 if let Ok(found) = found {
                     let is_known = found == acknowledged || Some(&found) == under_way.as_ref();
-                    assert!(is_known, "seed {seed}, life {life}: {:?}", found.get(&COMMIT));
+                    assert!(is_known, "seed {seed}, restart {life}: {:?}", found.get(&COMMIT));
                     (acknowledged, under_way) = (found, None);
                 } else {
-                    assert!(file.lock().is_dead(), "seed {seed}, life {life}: {found:?}");
+                    assert!(file.lock().is_dead(), "seed {seed}, restart {life}: {found:?}");
                 }
                 for _ in 0..prng.below(8) {
                     commit_count += 1;
@@ -291,7 +291,7 @@ fn what_was_committed_is_there_whatever_happens() {
                     }
                     let done = commit(&database, &acknowledged, &next, prng.chance(1, 2));
                     if done.is_err() {
-                        assert!(file.lock().is_dead(), "seed {seed}, life {life}: {done:?}");
+                        assert!(file.lock().is_dead(), "seed {seed}, restart {life}: {done:?}");
                         under_way = Some(next);
                         break;
                     }

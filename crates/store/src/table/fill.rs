@@ -47,12 +47,12 @@ impl Fill {
     /// Installs the file as the table. Its rows must be at `position`.
     pub(crate) fn finish(mut self, position: Position) -> Result<(), TableError> {
         self.flush(Some(position))?;
-        assert_eq!(self.store.applied()?, position, "the rows say of which position they are");
+        assert_eq!(self.store.applied()?, position, "the rows must record this position");
         close_temp(&*self.disk, self.store)?;
         name_temp(&*self.disk)
     }
 
-    /// Writes what is pending; from then on the table is of `position`, if that is given.
+    /// Commits the buffered rows. If `position` is given, also stores the space estimate for it.
     pub(super) fn flush(&mut self, position: Option<Position>) -> Result<(), Damage> {
         let ops = std::mem::take(&mut self.pending);
         self.pending_bytes = 0;

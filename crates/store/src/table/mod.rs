@@ -308,7 +308,7 @@ impl Table {
     /// # Panics
     /// When a reader still exists.
     pub fn close(self) -> Result<(), DiskError> {
-        let store = Arc::into_inner(self.store).expect("a table is closed after its readers");
+        let store = Arc::into_inner(self.store).expect("readers must be dropped before closing");
         match store.close() {
             Err(Damage::Disk(error)) => Err(error),
             Err(Damage::Lost { .. }) | Ok(()) => Ok(()),
@@ -345,8 +345,8 @@ impl Table {
     /// When the checkpoint does not advance the applied position, or does not record it.
     pub fn commit(&mut self, checkpoint: &Checkpoint) -> Result<(), TableError> {
         self.refuse_if_failed()?;
-        assert!(self.applied.index < checkpoint.applied.index, "a checkpoint only goes forward");
-        assert!(self.applied.term <= checkpoint.applied.term, "terms in the log only grow");
+        assert!(self.applied.index < checkpoint.applied.index, "the applied index must increase");
+        assert!(self.applied.term <= checkpoint.applied.term, "the applied term must not decrease");
         assert!(records_its_position(checkpoint), "a checkpoint must record its position");
         self.write(checkpoint.applied, |transaction, space| {
             apply(transaction, &checkpoint.ops, space)
@@ -419,7 +419,7 @@ impl Table {
         }
     }
 
-    /// Read access for other lanes.
+    /// Creates a reader for use by other lanes.
     #[must_use]
     pub fn reader(&self) -> TableReader {
         TableReader { store: Arc::clone(&self.store) }
@@ -454,7 +454,7 @@ pub struct TableReader {
 }
 
 impl TableReader {
-    /// The newest committed state, for many reads.
+    /// Returns a view of the newest committed state, which makes repeated reads cheap.
     ///
     /// # Errors
     /// [`Damage`].

@@ -88,9 +88,9 @@ impl Rewrite {
         if self.next.table < ORDER.len() {
             return Ok(false);
         }
-        let store = self.store.take().expect("a copy is made once");
+        let store = self.store.take().expect("the copy is not complete yet");
         let applied = store.applied()?;
-        assert_eq!(applied, table.applied(), "the copy is of the same position");
+        assert_eq!(applied, table.applied(), "the copy must be at the table's position");
         store.write(|transaction| self.space.record(transaction, applied))?;
         close_temp(&*self.disk, store)?;
         Ok(true)
@@ -100,7 +100,7 @@ impl Rewrite {
         if ops.is_empty() {
             return Ok(());
         }
-        let store = self.store.as_ref().expect("a copy that is whole is installed");
+        let store = self.store.as_ref().expect("a complete copy must not be modified");
         Ok(store.write(|transaction| apply(transaction, ops, &mut self.space))?)
     }
 
@@ -115,7 +115,7 @@ impl Rewrite {
     /// # Panics
     /// When the copy is incomplete.
     pub fn install(self, disk: &dyn Disk, options: &Options) -> Result<Table, TableError> {
-        assert!(self.store.is_none(), "only a whole copy takes the table's place");
+        assert!(self.store.is_none(), "only a complete copy can be installed");
         name_temp(disk)?;
         Table::open(disk, options)
     }

@@ -20,7 +20,7 @@ use redb::{ReadTransaction, ReadableDatabase};
 use super::{Fill, Store, close_temp, definition, name_temp, remove_temp};
 use crate::{ImportError, TableError, install::write_mark};
 
-/// A consistent view of a table being sent.
+/// The source of an outgoing snapshot: a consistent view of the table.
 pub struct Export {
     store: Arc<Store>,
     transaction: ReadTransaction,
@@ -129,7 +129,7 @@ impl Export {
     }
 }
 
-/// A table being received.
+/// An incoming snapshot, which is written to a temporary table.
 #[derive(Debug)]
 pub struct Import {
     fill: Fill,
@@ -200,11 +200,11 @@ impl Import {
         }
         let chunk = decode(chunk).map_err(|error| ImportError::Chunk { number, error })?;
         if chunk.number != number {
-            return Err(order(format!("chunk {} came instead", chunk.number)));
+            return Err(order(format!("received chunk {} instead", chunk.number)));
         }
         match chunk.head {
             Some((position, _)) if position != self.position => {
-                return Err(order(format!("is of {position}, not of {}", self.position)));
+                return Err(order(format!("has position {position}, expected {}", self.position)));
             }
             Some((_, members)) => self.members = members,
             None => {}
@@ -212,7 +212,7 @@ impl Import {
         self.row_count += chunk.ops.len() as u64;
         self.rows_sum = checksum_seeded(self.rows_sum.into(), &chunk.rows);
         if chunk.totals.is_some_and(|totals| totals != (self.row_count, self.rows_sum)) {
-            return Err(order("the totals do not match what came".into()));
+            return Err(order("the totals do not match the received rows".into()));
         }
         self.number += 1;
         self.complete = chunk.last;
@@ -280,7 +280,7 @@ impl Import {
         let Fill { disk, store, .. } = self.fill;
         let applied = store.applied().map_err(TableError::from)?;
         if applied != self.position {
-            let detail = format!("its rows are of {applied}, not of {}", self.position);
+            let detail = format!("its rows are at {applied}, expected {}", self.position);
             return Err(ImportError::Incomplete { detail });
         }
         close_temp(&*disk, store)?;

@@ -26,8 +26,8 @@ pub(super) const GROUP_BLOCKS: u64 = (PAGE_SECTORS * SECTOR_SUMS) as u64;
 pub(super) const SECTOR_BYTES: usize = 512;
 const PAGE_SECTORS: usize = 8;
 const COPY_COUNT: usize = 2;
-/// Checksums in a sector, which ends with the number of the write; few in unit tests, so that small
-/// tables have many groups.
+/// Checksums per sector, which ends with its write number. Unit tests use few, so that small tables
+/// have many groups.
 const SECTOR_SUMS: usize = if cfg!(test) { 3 } else { (SECTOR_BYTES - 8) / 4 };
 
 /// The header's summary of the checksums.
@@ -228,7 +228,7 @@ impl Sums {
     /// # Panics
     /// When a change is not yet durable.
     pub(super) fn seal(&mut self) {
-        assert!(self.is_settled(), "a seal covers what is on the disk");
+        assert!(self.is_settled(), "a seal may cover only durable checksums");
         if self.changed.is_empty() {
             return;
         }
@@ -256,7 +256,7 @@ impl Sector {
     }
 }
 
-/// One copy of a sector as it was read.
+/// One copy of a checksum sector, as read from the file.
 #[derive(Clone, Copy)]
 struct StoredCopy<'a> {
     bytes: &'a [u8],
@@ -266,7 +266,7 @@ struct StoredCopy<'a> {
 impl<'a> StoredCopy<'a> {
     fn of(pages: &'a [u8], sector: usize) -> Self {
         let bytes = &pages[sector * SECTOR_BYTES..][..SECTOR_BYTES];
-        let number = bytes[SECTOR_BYTES - 8..].try_into().expect("8 bytes are 8 bytes");
+        let number = bytes[SECTOR_BYTES - 8..].try_into().expect("the slice has 8 bytes");
         Self { bytes, number: u64::from_le_bytes(number) }
     }
 
@@ -282,7 +282,7 @@ fn digest(index: usize, bytes: &[u8]) -> u64 {
 
 /// The sector index and slot of a block's checksum.
 fn place(block: u64) -> (usize, usize) {
-    let block = usize::try_from(block).expect("a block's number fits");
+    let block = usize::try_from(block).expect("a block number fits in usize");
     (block / SECTOR_SUMS, block % SECTOR_SUMS)
 }
 

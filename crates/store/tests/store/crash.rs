@@ -21,12 +21,12 @@ fn every_operation_may_be_the_last() {
         disk.lose_power_after(at);
         let mut model = Model::new();
         let result = run(&disk, &chunks, &mut model);
-        assert!(result.is_ok() || disk.has_lost_power(), "fails only with the disk: {result:?}");
+        assert!(result.is_ok() || disk.has_lost_power(), "failed without a disk fault: {result:?}");
         for loss in losses(at, 3) {
             let context = format!("operation {at}, {loss:?}");
             let mut model = model.clone();
             let next = check_and_use(&disk.after_crash(loss), &mut model, &context);
-            check_and_use(&next, &mut model, &format!("{context}, used once more"));
+            check_and_use(&next, &mut model, &format!("{context}, second restart"));
         }
         if !disk.has_lost_power() {
             break;
@@ -36,7 +36,6 @@ fn every_operation_may_be_the_last() {
     assert!(300 < at, "the workload has shrunk to {at} operations");
 }
 
-/// State recovered after a process crash survives a subsequent power loss.
 #[test]
 fn what_recovery_believed_stays() {
     let chunks = snapshot();
@@ -56,11 +55,10 @@ fn what_recovery_believed_stays() {
         }
         drop(opened);
         let next = check_and_use(&alive, &mut model, &context);
-        check_and_use(&next, &mut model, &format!("{context}, used once more"));
+        check_and_use(&next, &mut model, &format!("{context}, second restart"));
     }
 }
 
-/// Recovery can be interrupted at any point and repeated.
 #[test]
 fn recovery_may_be_cut_short() {
     let chunks = snapshot();

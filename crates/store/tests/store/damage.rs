@@ -53,7 +53,7 @@ fn every_flipped_byte_of_the_journal_is_seen() {
         let found = log_of(&at);
         let last = at.recovered.last.index;
         if at.recovered.attested <= last {
-            assert_eq!(found, log, "{context}: lost without a word");
+            assert_eq!(found, log, "{context}: entries were lost silently");
             let state = at.recovered.hard_state;
             assert!(states[8..].contains(&state), "{context}: {state:?}");
             whole += 1;
@@ -61,7 +61,7 @@ fn every_flipped_byte_of_the_journal_is_seen() {
         } else {
             // An entry that a lost batch replaced must not reappear: it is uncommitted, but the
             // hard state marks its index as committed.
-            assert!(log.starts_with(&found), "{context}: something else was there");
+            assert!(log.starts_with(&found), "{context}: the log has unexpected entries");
             assert_eq!(at.recovered.hard_state, states[9], "{context}");
             assert_eq!(at.recovered.attested, Index(log.len() as u64), "{context}");
             incomplete += 1;
@@ -87,7 +87,7 @@ fn damage_of_what_the_table_has_costs_nothing() {
         let (last, attested) = (at.recovered.last, at.recovered.attested);
         let tail = at.recovered.tail.clone();
         assert_eq!(at.recovered.applied, applied, "{context}");
-        assert!(log[11..].starts_with(&tail), "{context}: something else was there");
+        assert!(log[11..].starts_with(&tail), "{context}: the log has unexpected entries");
         let is_whole = attested <= last.index;
         assert_eq!(tail.len() == log[11..].len(), is_whole, "{context}: {last}, {attested}");
         assert!(is_whole || !covered.iter().any(|path| context.starts_with(path)), "{context}");
@@ -120,7 +120,7 @@ fn a_damaged_log_is_repaired_by_appending() {
     drop(first);
     for entry in &log[kept..] {
         let mut at = opened(&disk);
-        assert_eq!(at.recovered.attested, Index(log.len() as u64), "still owed");
+        assert_eq!(at.recovered.attested, Index(log.len() as u64), "the attested index must be kept");
         assert_eq!(at.recovered.last.index, entry.index.prev());
         append_synced(&mut at, states[9], None, vec![entry.clone()]);
         drop(at);
@@ -139,7 +139,7 @@ fn what_a_missing_batch_may_have_replaced_is_dropped() {
     let (disk, log, _) = small_journal();
     disk.flip(&disk.segments()[0], 512 + 1536 + 100, 1);
     let mut at = opened(&disk);
-    assert_eq!(at.recovered.tail, [], "not even 2@1, which the damaged batch has replaced");
+    assert_eq!(at.recovered.tail, [], "the damaged batch replaced 2@1");
     let state = at.recovered.hard_state;
     append_synced(&mut at, state, None, log[..3].to_vec());
     drop(at);
@@ -203,17 +203,16 @@ fn a_damaged_vote_between_segments_is_told() {
         append_synced(&mut at, hard_state(term + 1, 2, term), None, Vec::new());
     }
     let (last, voted) = (at.journal.last(), at.journal.hard_state());
-    let path = path.expect("a vote came last in a segment");
+    let path = path.expect("a segment ends with a vote");
     drop(at);
     let contents = disk.contents(&path);
-    let end = contents.iter().rposition(|byte| *byte != 0).expect("a batch is there");
+    let end = contents.iter().rposition(|byte| *byte != 0).expect("the segment has a batch");
     disk.flip(&path, end, 1);
     let at = opened(&disk);
     assert_eq!((at.recovered.last, at.recovered.hard_state), (last, voted));
     assert!(matches!(&at.recovered.notes[..], [Note::Damaged { .. }]), "{:?}", at.recovered.notes);
 }
 
-/// If the vote cannot be recovered, the server must rejoin as a new member.
 #[test]
 fn lost_hard_state_is_refused() {
     let disk = formatted();
@@ -224,7 +223,6 @@ fn lost_hard_state_is_refused() {
     assert!(error.to_string().contains("as a new member"), "{error}");
 }
 
-/// A recorded commit index raises the attested index, even without other evidence.
 #[test]
 fn a_recorded_commit_is_owed() {
     let disk = formatted();
@@ -262,7 +260,7 @@ fn flipped_bytes_of_the_table_are_seen() {
             Err(_) => seen += 1,
         }
     }
-    assert!(300 < seen && 0 < same, "{seen} seen, {same} without effect");
+    assert!(300 < seen && 0 < same, "{seen} detected, {same} without effect");
 }
 
 fn read_all(disk: &SimDisk) -> Result<Rows, Box<dyn std::error::Error>> {
@@ -278,7 +276,6 @@ fn read_all(disk: &SimDisk) -> Result<Rows, Box<dyn std::error::Error>> {
     Ok(rows)
 }
 
-/// The error for a truncated, empty or missing table names the file.
 #[test]
 fn a_mangled_table_file_is_named() {
     let disk = formatted();
@@ -294,7 +291,6 @@ fn a_mangled_table_file_is_named() {
     assert!(error.to_string().contains("table: the file is missing"), "{error}");
 }
 
-/// The row that records the position is part of every checkpoint.
 #[test]
 fn positions_are_recorded() {
     let disk = formatted();

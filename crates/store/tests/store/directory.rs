@@ -12,7 +12,6 @@ use crate::{
     },
 };
 
-/// A directory of another cluster or member is rejected, and the error names both.
 #[test]
 fn a_foreign_directory_is_refused() {
     let disk = formatted();
@@ -25,7 +24,6 @@ fn a_foreign_directory_is_refused() {
     }
 }
 
-/// A segment of another member is rejected, and the error names the file.
 #[test]
 fn a_foreign_segment_is_refused() {
     let other = SimDisk::default();
@@ -37,7 +35,6 @@ fn a_foreign_segment_is_refused() {
     assert!(matches!(&error, OpenError::Foreign { path: named, .. } if named == path), "{error}");
 }
 
-/// Files of a newer format are rejected with the version that they require.
 #[test]
 fn newer_formats_are_refused() {
     let disk = formatted();
@@ -62,7 +59,6 @@ fn newer_formats_are_refused() {
     assert_eq!(error, OpenError::Newer { path: path.into(), needed: 9, supported: 1 });
 }
 
-/// Every flipped or missing byte of the identity is an error that names the file.
 #[test]
 fn a_damaged_identity_is_named() {
     let whole = formatted();

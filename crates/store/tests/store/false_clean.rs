@@ -19,7 +19,7 @@ fn open(disk: &SimDisk) -> Opened {
     kvraft_store::open(disk, &Options::default(), None).expect("the directory can be opened")
 }
 
-/// One entry, in a term of its own with a vote.
+/// A write with one entry and a vote, in a new term.
 fn write(index: u64) -> Write {
     world::write(hard_state(index, 2, index - 1), None, vec![entry(index, index, 1)])
 }
@@ -32,18 +32,18 @@ fn what_is_recovered_of_the_journal_is_on_the_disk() {
         let disk = formatted();
         let mut journal = open(&disk).journal;
         for index in 1..=synced {
-            journal.append(&write(index)).expect("the disk works");
-            journal.sync().expect("the disk works");
+            journal.append(&write(index)).expect("no fault is injected");
+            journal.sync().expect("no fault is injected");
         }
         for index in synced + 1..=synced + unsynced {
-            journal.append(&write(index)).expect("the disk works");
+            journal.append(&write(index)).expect("no fault is injected");
         }
         disk.arm_sync_failure(1, true);
         journal.sync().expect_err("the sync fails");
         drop(journal);
         let disk = disk.after_restart();
         let found = open(&disk).recovered;
-        assert_eq!(found.last.index, Index(synced + unsynced), "the cache shows it");
+        assert_eq!(found.last.index, Index(synced + unsynced), "the page cache still has the batches");
         let disk = disk.after_crash(Loss::Nothing);
         let after = open(&disk).recovered;
         assert_eq!((after.last, after.hard_state), (found.last, found.hard_state));
@@ -57,8 +57,8 @@ fn what_is_recovered_of_the_table_is_on_the_disk() {
     for sync_count in 1..=2 {
         let disk = formatted();
         let mut opened = open(&disk);
-        opened.journal.append(&write(1)).expect("the disk works");
-        opened.journal.sync().expect("the disk works");
+        opened.journal.append(&write(1)).expect("no fault is injected");
+        opened.journal.sync().expect("no fault is injected");
         disk.arm_sync_failure(sync_count, true);
         opened.table.commit(&checkpoint(&write(1).entries)).expect_err("a sync fails");
         drop(opened);

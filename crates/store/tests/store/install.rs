@@ -50,7 +50,7 @@ fn check(disk: &SimDisk, context: &str) -> bool {
     let found = &at.recovered;
     let installed = found.applied == SNAPSHOT;
     assert_eq!(found.hard_state.term, voted().term, "{context}");
-    assert_eq!(found.hard_state.vote, voted().vote, "{context}: a vote is forgotten");
+    assert_eq!(found.hard_state.vote, voted().vote, "{context}: the vote was lost");
     if installed {
         assert_eq!((found.released, found.last), (SNAPSHOT, SNAPSHOT), "{context}");
     } else {
@@ -61,7 +61,7 @@ fn check(disk: &SimDisk, context: &str) -> bool {
     assert!(found.attested <= found.last.index, "{context}: log incomplete");
     // A snapshot without a configuration implies the initial one.
     assert_eq!(found.members_at_base, Some(identity().members), "{context}");
-    assert!(!disk.paths().contains(&"install".into()), "{context}: the mark is left");
+    assert!(!disk.paths().contains(&"install".into()), "{context}: the marker was not removed");
     installed
 }
 
@@ -78,16 +78,15 @@ fn an_install_may_be_cut_anywhere() {
             let is_forward = |note: &Note| matches!(note, Note::InstallRolledForward { .. });
             forward += u64::from(rolled.iter().any(is_forward));
             let installed = check(&crashed, &context);
-            assert!(installed || !done, "{context}: a finished install is gone");
+            assert!(installed || !done, "{context}: a finished install was lost");
             let again = check(&crashed.after_crash(loss), &context);
-            assert_eq!(again, installed, "{context}, once more");
+            assert_eq!(again, installed, "{context}, second crash");
             *(if installed { &mut new } else { &mut old }) += 1;
         }
     }
     assert!(100 < old && 50 < new && 20 < forward, "{old} old, {new} new, {forward} completed");
 }
 
-/// Cuts the power at every operation of the recovery that completes an install.
 #[test]
 fn completing_an_install_may_be_cut_anywhere() {
     let (before, chunks) = (before_install(), snapshot());
@@ -97,7 +96,7 @@ fn completing_an_install_may_be_cut_anywhere() {
             disk.lose_power_after(*at);
             install(&disk, &chunks).is_ok()
         })
-        .expect("an install ends");
+        .expect("the install eventually succeeds");
     // These operations include the renames, the journal reset and the removal of the marker.
     for at in total - 30..total {
         let disk = before.copy();
@@ -146,7 +145,6 @@ fn a_journal_that_lost_its_end_is_refused() {
     }
 }
 
-/// A stale install marker is ignored if the table is at another position.
 #[test]
 fn an_old_mark_completes_nothing() {
     let (disk, _) = settled();
@@ -210,7 +208,7 @@ fn a_cut_journal_owes_what_came_later() {
         assert!(at.recovered.notes.contains(&Note::JournalCut { applied: end }));
         assert_eq!(at.recovered.hard_state, hard_state(2, 3, 20));
         drop(at);
-        assert_eq!(debt(&opened(&disk)), (end, end, Index(25)), "still owed");
+        assert_eq!(debt(&opened(&disk)), (end, end, Index(25)), "the attested index must be kept");
     }
 }
 
@@ -231,5 +229,5 @@ fn damaged_chunks_are_refused_or_taken() {
         read_bounded(&chunk, |chunk| taken_count += u64::from(push(chunk)));
         import.abandon().unwrap();
     }
-    assert!(10 < taken_count && taken_count < 290, "{taken_count} were taken");
+    assert!(10 < taken_count && taken_count < 290, "{taken_count} were accepted");
 }

@@ -1,4 +1,4 @@
-//! The journal without faults: reading back, truncation, rotation, release, reset, poison.
+//! Journal reads, truncation, rotation, release, reset, and behaviour after a failure.
 
 use kvraft_base::{Entry, HardState, Index, MemberId, Position};
 use kvraft_simdisk::SimDisk;
@@ -39,11 +39,10 @@ fn reads_are_checked_against_what_they_follow() {
     assert_eq!(read(position(1, 4), 5, 14, 700), Some(vec![5, 6]), "bounded by bytes");
     assert_eq!(read(position(1, 4), 5, 14, 1), Some(vec![5]), "at least one");
     assert_eq!(read(position(2, 4), 5, 14, 700), None, "another term");
-    assert_eq!(read(position(1, 4), 5, 21, 700), None, "over the end");
-    assert_eq!(read(position(1, 4), 6, 14, 700), None, "a hole");
+    assert_eq!(read(position(1, 4), 5, 21, 700), None, "beyond the end");
+    assert_eq!(read(position(1, 4), 6, 14, 700), None, "a gap");
 }
 
-/// A truncation in the middle of a batch takes effect, before and after reopening.
 #[test]
 fn truncation_cuts_within_a_batch() {
     let disk = formatted();
@@ -110,7 +109,7 @@ fn a_segment_that_was_cut_is_refused() {
         assert!(matches!(opened.recovered.notes[0], Note::EndLost { .. }));
         drop(opened);
         let error = open_error(&disk);
-        assert!(matches!(error, OpenError::HardStateLost { .. }), "once accepted: {error}");
+        assert!(matches!(error, OpenError::HardStateLost { .. }), "after accepting the loss: {error}");
     }
 }
 
@@ -154,7 +153,7 @@ fn released_segments_are_used_again() {
         unreadable += u64::from(matches!(item, DumpItem::Unreadable { .. }));
     })
     .unwrap();
-    assert!(0 < unreadable, "the file's earlier life is behind the log");
+    assert!(0 < unreadable, "the recycled file still has stale batches");
     let at = opened(&disk);
     assert_eq!(at.recovered.notes, []);
     assert_eq!(at.recovered.last, position(1, last));
@@ -245,7 +244,6 @@ fn dump_names_damage() {
     assert_eq!(disk.contents("journal/0000000000000001.seg"), before);
 }
 
-/// A running server releases segments while its journal is being dumped.
 #[test]
 fn dump_passes_over_what_was_released() {
     let disk = formatted();
@@ -278,7 +276,7 @@ fn cut_batches_stay_cut() {
     let batch = |index| write(hard_state(1, 1, 0), None, vec![entry(1, index, 300)]);
     at.journal.append(&batch(2)).unwrap();
     at.journal.append(&batch(3)).unwrap();
-    // Of two batches that were not synced, only the second reached the medium.
+    // Of two batches that were not synced, only the second reached the disk.
     let path = "journal/0000000000000001.seg";
     let mut bytes = disk.contents(path);
     bytes[1024..1536].fill(0);
@@ -314,7 +312,7 @@ fn what_is_merely_useful_is_bounded_in_bytes() {
         // begin.
         assert!(size <= (3 + 2 + 1) * 4096, "{size} bytes after {index}");
     }
-    assert!(at.journal.released().index < Index(92), "some of what is useful stays");
+    assert!(at.journal.released().index < Index(92), "some optional entries are retained");
     let needs = Needs { after: Index(96), useful_after: Index(96), is_scarce: true };
     let released = at.journal.trim(needs).unwrap();
     assert!(Index(92) < released.index && released.index <= Index(96), "{released}");

@@ -93,7 +93,7 @@ fn the_journal_knows_who_took_part_where_it_begins() {
             named_count += usize::from(in_force != model.base);
         }
     }
-    assert!(100 < named_count, "released entries have named configurations");
+    assert!(100 < named_count, "too few configuration entries were released");
 }
 
 /// The members that a joining server received may differ from those at the log's start. The base

@@ -105,7 +105,7 @@ fn every_operation_may_be_the_last() {
             let context = format!("operation {at}, {loss:?}");
             let crashed = disk.after_crash(loss);
             let is_new = check(&crashed, &whole, &context);
-            assert!(is_new || !done, "{context}: what was done is there");
+            assert!(is_new || !done, "{context}: a finished conversion was lost");
             *if is_new { &mut new_count } else { &mut old_count } += 1;
             if !is_new {
                 made_new(&crashed).unwrap();
@@ -178,7 +178,6 @@ fn a_table_goes_on_without_its_journal() {
     }
 }
 
-/// Completing an interrupted conversion can itself be interrupted at any point.
 #[test]
 fn ending_it_may_be_cut_short() {
     let whole = used();
@@ -217,7 +216,6 @@ fn the_new_log_attests_itself() {
     }
 }
 
-/// A directory whose table ends before its journal begins cannot be converted.
 #[test]
 fn a_directory_without_its_state_is_refused() {
     let disk = formatted();

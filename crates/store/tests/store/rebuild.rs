@@ -121,7 +121,6 @@ fn an_empty_table_is_not_trusted_twice() {
     }
 }
 
-/// A failing or full disk does not mark the table as damaged.
 #[test]
 fn a_failing_disk_is_no_damage() {
     let (disk, _) = used(&[1, 2, 3], 0);
@@ -143,7 +142,6 @@ fn a_missing_table_is_rebuilt() {
     assert_eq!(opened(&disk).recovered.tail, log);
 }
 
-/// Only the newest damaged table is kept.
 #[test]
 fn one_damaged_table_is_kept() {
     let (disk, _) = used(&[1, 2, 3], 0);
@@ -234,7 +232,7 @@ fn a_rebuild_may_be_cut_anywhere() {
                     }
                 }
             };
-            assert!(!done || rebuilds == 0, "{context}: a finished rebuild is done again");
+            assert!(!done || rebuilds == 0, "{context}: a finished rebuild was repeated");
             assert_eq!(opened.recovered.tail, log, "{context}");
             assert_eq!(opened.recovered.hard_state, hard_state(4, 2, 20), "{context}");
             assert_eq!(disk.contents("table.damaged"), damaged, "{context}");
@@ -269,7 +267,6 @@ fn a_snapshot_below_the_log_needs_no_reset() {
     }
 }
 
-/// The table of an unused directory is rebuilt to the empty state.
 #[test]
 fn a_fresh_table_is_rebuilt_like_any_other() {
     let disk = formatted();

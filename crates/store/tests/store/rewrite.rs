@@ -67,7 +67,7 @@ fn run(disk: &SimDisk, states: &mut States) -> Result<(), Failed> {
     let mut at = open(disk, &OPTIONS, None)?;
     let mut rewrite = Rewrite::begin(disk)?;
     for upto in [42, 47, 51] {
-        assert!(!rewrite.copy_slice(&at.table, SLICE_BYTES)?, "there is more");
+        assert!(!rewrite.copy_slice(&at.table, SLICE_BYTES)?, "the copy finished too early");
         rewrite.follow(&commit(&mut at, upto, states)?.ops)?;
     }
     while !rewrite.copy_slice(&at.table, SLICE_BYTES)? {}
@@ -89,7 +89,7 @@ fn every_operation_may_be_the_last() {
         disk.lose_power_after(at);
         let mut states = vec![before.clone()];
         let result = run(&disk, &mut states);
-        assert!(result.is_ok() || disk.has_lost_power(), "fails only with the disk: {result:?}");
+        assert!(result.is_ok() || disk.has_lost_power(), "failed without a disk fault: {result:?}");
         for loss in losses(at, 2) {
             let disk = disk.after_crash(loss);
             let mut opened = opened(&disk);
@@ -117,7 +117,7 @@ fn the_room_of_what_was_removed_comes_back() {
     let ops = (1..=90).map(remove).chain([applied_row(applied)]).collect();
     at.table.commit(&Checkpoint { applied, ops }).unwrap();
     let kept = at.table.space();
-    assert!(before.size_bytes / 2 < kept.size_bytes, "redb keeps it: {kept:?}");
+    assert!(before.size_bytes / 2 < kept.size_bytes, "redb does not shrink the file: {kept:?}");
     assert!(kept.in_use_bytes * 8 < before.in_use_bytes, "{before:?}, then {kept:?}");
 
     let reader = at.table.reader();
@@ -132,7 +132,7 @@ fn the_room_of_what_was_removed_comes_back() {
     drop((view, reader));
     drop(at.table);
     let again = Table::open(&disk.after_crash(Loss::All), &OPTIONS).unwrap();
-    assert_eq!(again.space().in_use_bytes, kept.in_use_bytes, "it is kept with the rows");
+    assert_eq!(again.space().in_use_bytes, kept.in_use_bytes, "the estimate is persisted");
 }
 
 /// The space estimate is accurate enough for every row size. A freshly written table never triggers

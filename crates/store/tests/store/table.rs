@@ -1,4 +1,4 @@
-//! The table and its snapshots without crashes, and with a disk that goes away.
+//! Table commits, scans and snapshots, and the table's behaviour when its disk fails.
 
 use std::ops::ControlFlow;
 
@@ -63,7 +63,6 @@ fn a_commit_is_durable_and_whole() {
     }
 }
 
-/// Scans respect both bounds and stop when the visitor breaks.
 #[test]
 fn scans_are_bounded() {
     let disk = formatted();
@@ -113,14 +112,12 @@ fn snapshots_carry_everything() {
     }
 }
 
-/// The same state gives the same bytes.
 #[test]
 fn snapshots_are_deterministic() {
     let (left, right) = (formatted(), formatted());
     assert_eq!(chunks(&filled(&left), 500), chunks(&filled(&right), 500));
 }
 
-/// Chunks that are missing, duplicated, corrupt, or for another position are rejected.
 #[test]
 fn wrong_chunks_are_refused() {
     let source = formatted();
@@ -173,7 +170,6 @@ fn a_severed_disk_is_survived() {
     assert_eq!(again.applied(), position(2, 60));
 }
 
-/// Large values and growth of the file over several groups of checksums.
 #[test]
 fn large_values_are_kept() {
     let disk = formatted();

@@ -231,7 +231,7 @@ impl Model {
             let found: Vec<Position> = log.iter().map(Entry::position).collect();
             let allowed: String = self.moments.iter().map(brief).collect();
             panic!(
-                "{context}: {:?} {} {found:?} {:?} is none of\n{allowed}",
+                "{context}: {:?} {} {found:?} {:?} is not one of\n{allowed}",
                 recovered.hard_state, recovered.released, recovered.notes
             )
         });

@@ -4,7 +4,7 @@ use super::*;
 
 fn written(action: &Action) -> String {
     let (tag, body) = action.to_parts();
-    assert_eq!(Action::from_parts(&tag, &body).as_ref(), Some(action), "{tag} comes back");
+    assert_eq!(Action::from_parts(&tag, &body).as_ref(), Some(action), "{tag} must round-trip");
     format!("{tag} {body}")
 }
 
@@ -55,14 +55,13 @@ fn other_spellings_are_read() {
     let Some(Action::AppendEntriesRequestRecvd(request)) =
         Action::from_parts("AppendEntriesRequestRecvd", body)
     else {
-        panic!("it is one");
+        panic!("the request was not parsed");
     };
     assert_eq!((request.leader_id, request.entries.len()), (2, 0));
     let leader = Action::from_parts("BecameLeader", r#"{"ServerId":2}"#);
     assert_eq!(leader, Some(Action::BecameLeader { server_id: 2, term: None }));
 }
 
-/// Unknown or malformed actions parse as `None`.
 #[test]
 fn strangers_are_none() {
     assert_eq!(Action::from_parts("Unheard", "{}"), None);

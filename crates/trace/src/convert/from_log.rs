@@ -34,7 +34,7 @@ pub fn run_of_log(log: &Log, title: &str) -> Result<Run, WindowError> {
     }
     maker.finish(&mut run);
     if log.cut_short {
-        run.truncated = Some("the last line of the trace ends in the middle".to_owned());
+        run.truncated = Some("the last line of the trace is truncated".to_owned());
     }
     Ok(run)
 }
@@ -119,7 +119,7 @@ impl<'h, 'a> Maker<'h, 'a> {
         let action = record.action();
         let cause = self.cause(place, action.as_ref());
         let previous = rank.checked_sub(2).map(|above| {
-            self.history.of_host(host)[usize::try_from(above).expect("ranks are places in a list")]
+            self.history.of_host(host)[usize::try_from(above).expect("a rank fits in usize")]
         });
         let step = |of: &u32| run.events[self.events[of].0 as usize].at;
         let at = 1 + previous.iter().chain(&cause).map(step).max().unwrap_or_default();
@@ -166,7 +166,7 @@ impl<'h, 'a> Maker<'h, 'a> {
         }
         // Among the newly known records, pick one that did not happen before any of the others.
         let (own, rank) = history.place(place);
-        let number = |rank: u64| usize::try_from(rank - 1).expect("ranks are places in a list");
+        let number = |rank: u64| usize::try_from(rank - 1).expect("a rank fits in usize");
         let before = (rank != 1).then(|| history.of_host(own)[number(rank - 1)]);
         let news = history.all_known(place).iter().filter(|(host, known)| {
             *host != own && before.is_none_or(|before| history.known(before, *host) < *known)
@@ -244,7 +244,7 @@ impl<'h, 'a> Maker<'h, 'a> {
         }
         let log = self.history.log();
         let judged = rules::judge(log).unwrap_or_else(|error| {
-            run.truncated = Some(format!("no rule is judged: {error}"));
+            run.truncated = Some(format!("no rule was checked: {error}"));
             Vec::new()
         });
         let places: BTreeMap<_, _> = log.lines.iter().zip(0_u32..).collect();

@@ -10,7 +10,7 @@ use crate::{
     run::{Change, Event, LogEntry, NodeId, Run, Value},
 };
 
-/// Names events, and tracks the servers' logs while doing so.
+/// Maps events to actions, and tracks the servers' logs while doing so.
 pub(super) struct Names<'a> {
     run: &'a Run,
     logs: BTreeMap<NodeId, BTreeMap<u64, &'a LogEntry>>,

@@ -25,7 +25,7 @@ struct Server {
     commit: u64,
     leader: Option<NodeId>,
     role: Option<Role>,
-    /// Terms by index: without holes.
+    /// The term of each log index, without gaps.
     log: BTreeMap<u64, u64>,
 }
 
@@ -48,7 +48,7 @@ impl States {
         vanished.map(|(node, _)| *node).collect()
     }
 
-    /// The process at this node has ended.
+    /// Records that the node's process has exited.
     pub(super) fn end(&mut self, node: NodeId) {
         self.servers.entry(node).or_default().role = None;
     }

@@ -9,7 +9,8 @@ use crate::{
     verify::verify,
 };
 
-/// A client's put through a leader and one of its followers, a lost message, and the answer.
+/// A trace of one put: the request, its replication to a follower, a lost message, and the
+/// response.
 fn trace() -> Log {
     let mut client = Tracer::new("client1");
     let mut leader = Tracer::new("server1");
@@ -71,7 +72,6 @@ fn traces_become_runs() {
     assert!(run.violations.is_empty(), "{:?}", run.violations);
 }
 
-/// Without tokens, causes follow from clocks.
 #[test]
 fn clocks_alone_give_causes() {
     let text = "(?<host>\\S*) (?<clock>{.*})\\n(?<event>.*)\n\na {\"a\":1}\nasks\nb {\"a\":1, \
@@ -84,7 +84,6 @@ fn clocks_alone_give_causes() {
     assert_eq!(depths, [1, 2, 3]);
 }
 
-/// A broken rule becomes a violation at the event that shows it.
 #[test]
 fn broken_rules_become_violations() {
     let mut log = trace();
@@ -109,7 +108,7 @@ fn a_killed_leader_leads_no_more() {
     let down = |records: &[Record]| {
         let run = run_of_log(&Log::from_records(records.to_vec()), "").unwrap();
         assert_eq!(run.check(), Ok(()));
-        assert_eq!(run.events.len(), records.len(), "nothing is made up");
+        assert_eq!(run.events.len(), records.len(), "no event is added");
         let is_down = |event: &Event| event.changes.contains(&Change::Power(Power::Down));
         run.events.iter().position(is_down)
     };
@@ -118,10 +117,10 @@ fn a_killed_leader_leads_no_more() {
     records.extend([1, 2, 3].map(|term| other.record(1, &leads(2, term))));
     assert_eq!(down(&records), Some(1));
     records.extend([server.create_trace(2), server.record(2, &start)]);
-    assert_eq!(down(&records), Some(1), "it was down until it started again");
+    assert_eq!(down(&records), Some(1), "the server is down until its restart");
 }
 
-/// A run becomes a trace whose clocks are right, with a token for each message.
+/// The resulting trace has valid clocks, and a token for each message.
 #[test]
 fn runs_become_traces() {
     let mut run = Run::new("a run", Clock::Virtual);
@@ -151,12 +150,11 @@ fn runs_become_traces() {
     );
     assert_eq!(log.records[0].body.as_ref(), r#"{"What":"all \"links\""}"#);
     assert_eq!(log.records[1].clock.to_string(), r#"{"server1":1, "world":1}"#);
-    assert_eq!(log, log_of_run(&run), "always the same");
+    assert_eq!(log, log_of_run(&run), "the conversion is deterministic");
     let again = run_of_log(&Log::read(log.to_json_lines().as_bytes()).unwrap(), "").unwrap();
     assert_eq!(again.check(), Ok(()));
 }
 
-/// The Perfetto export is valid JSON, with an arrow for each message.
 #[test]
 fn perfetto_gets_json() {
     let run = run_of_log(&trace(), "a \"trace\"").unwrap();
@@ -169,7 +167,6 @@ fn perfetto_gets_json() {
     assert!(events.iter().any(|event| event["name"] == "put k v" && event["ph"] == "b"));
 }
 
-/// Text has a line for each event.
 #[test]
 fn text_has_a_line_for_each_event() {
     let run = run_of_log(&trace(), "a trace").unwrap();

@@ -28,16 +28,15 @@ fn errors_say_where() {
     let error = Log::read(format!("{LINE}\nab\u{ff}\n").as_bytes()).unwrap_err();
     assert_eq!((error.line, error.column), (2, 1));
     let error = Log::read(&[LINE.as_bytes(), b"\nab\xff"].concat()).unwrap_err();
-    assert_eq!(error.to_string(), "line 2, column 3: not text in UTF-8");
+    assert_eq!(error.to_string(), "line 2, column 3: invalid UTF-8");
 
     let cut = format!("{LINE}\r\n\n{}", &LINE[..40]);
     let log = Log::read(cut.as_bytes()).unwrap();
     assert_eq!((log.records.len(), log.cut_short), (1, true));
-    assert!(!Log::read(LINE.as_bytes()).unwrap().cut_short, "the last line end may be missing");
+    assert!(!Log::read(LINE.as_bytes()).unwrap().cut_short, "the final newline is optional");
     assert_eq!(Log::read(b"").unwrap(), Log::default());
 }
 
-/// Both log formats parse to the same records.
 #[test]
 fn both_formats_say_the_same() {
     let (mut coord, mut server) = (Tracer::new("coord"), Tracer::new("server1"));
@@ -53,12 +52,11 @@ fn both_formats_say_the_same() {
     assert_eq!((read.records, read.lines), (log.records, vec![3, 5, 7]));
 }
 
-/// Deep nesting, duplicate names and oversized clocks are errors.
 #[test]
 fn rubbish_is_refused() {
     let with = |clock: &str| LINE.replace("{\"server1\":2}", clock);
     let failed = |text: &str| Log::read(text.as_bytes()).unwrap_err().what;
-    assert!(failed(&with(r#"{"a":1,"a":2}"#)).contains("\"a\" stands twice"));
+    assert!(failed(&with(r#"{"a":1,"a":2}"#)).contains("\"a\" appears twice"));
     assert!(failed(&with(r#"{"a":-1}"#)).contains("invalid value: integer `-1`"));
     let many: Vec<_> = (0..2_000).map(|n| format!("\"n{n}\":1")).collect();
     assert!(failed(&with(&format!("{{{}}}", many.join(",")))).contains("at most 1024 nodes"));

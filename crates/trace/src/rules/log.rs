@@ -11,7 +11,8 @@ use crate::{
 /// Raft's log matching.
 pub(super) const LOG_MATCHING: Rule = Rule {
     name: "log-matching",
-    says: "entries of one index and term are the same everywhere, and so is what comes before them",
+    says: "entries with the same index and term are identical on all servers, and so are all \
+         earlier entries",
     needs: &["AppendEntriesRequestSent"],
     unless: None,
     judge: |facts, findings| {
@@ -71,7 +72,7 @@ fn last_of(request: &AppendRequest) -> u64 {
 /// Raft's leader completeness.
 pub(super) const LEADER_COMPLETENESS: Rule = Rule {
     name: "leader-completeness",
-    says: "what was committed in one term is in the logs of the leaders of all later terms",
+    says: "a committed entry is in the log of every leader of a later term",
     needs: &["AppendEntriesRequestSent"],
     unless: None,
     judge: |facts, findings| {
@@ -99,8 +100,8 @@ pub(super) const LEADER_COMPLETENESS: Rule = Rule {
             });
             if let Some((index, was, by, since, term)) = lost {
                 let what = format!(
-                    "entry {index} of term {was} was committed in term {by}, but the leader of \
-                     term {} has one of term {term} there",
+                    "entry {index} of term {was} was committed in term {by}, but the leader \
+                     of term {} has an entry of term {term} at that index",
                     request.term
                 );
                 findings.push(facts.finding(&[since, place], what));
@@ -112,7 +113,7 @@ pub(super) const LEADER_COMPLETENESS: Rule = Rule {
 /// Raft's commit rule: a committed entry is on a majority.
 pub(super) const COMMIT_NEEDS_MAJORITY: Rule = Rule {
     name: "commit-needs-majority",
-    says: "a leader commits entries only after a majority has answered that it holds them",
+    says: "a leader commits entries only after a majority has acknowledged them",
     needs: &["AppendEntriesRequestSent", "AppendEntriesResponseSent", "ServerStart"],
     // After a membership change, the trace does not show whose acknowledgements count.
     unless: Some("MembersChanged"),
@@ -146,8 +147,8 @@ pub(super) const COMMIT_NEEDS_MAJORITY: Rule = Rule {
             let hold: BTreeSet<Host> = hold.collect();
             if hold.len() * 2 <= server_count {
                 let what = format!(
-                    "{} says in term {} that {} is committed, but knows of {} of {} servers that \
-                     hold it",
+                    "{} in term {} reports index {} as committed, but has acknowledgements \
+                     from {} of {} servers",
                     facts.name(place),
                     request.term,
                     request.leader_commit,
@@ -157,7 +158,7 @@ pub(super) const COMMIT_NEEDS_MAJORITY: Rule = Rule {
                 let missing = led.missing_answers(facts, place, request, &servers, &hold);
                 let may_hold = server_count < (hold.len() + silent_count) * 2;
                 let doubt = (missing.is_empty() && may_hold)
-                    .then_some("servers that do not trace may hold it");
+                    .then_some("servers without tracing may have acknowledged it");
                 findings.push(Finding { missing, doubt, ..facts.finding(&[place], what) });
             }
         }

@@ -73,16 +73,17 @@ pub enum Verdict {
 /// The reason why a trace cannot be checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JudgeError {
-    /// A node's own count does not grow.
-    #[error("line {line}: the clocks of this trace have no order; `kvraft trace verify` says more")]
+    /// A node's own count does not increase.
+    #[error("line {line}: the clocks of this trace cannot be ordered; run `kvraft trace verify` \
+         for details")]
     Clocks {
         /// A record's line.
         line: u64,
     },
     /// The trace contains servers of more than one cluster.
     #[error(
-        "line {line}: a server of another cluster starts here, and rules hold within one: start \
-         the tracing server anew for each cluster"
+        "line {line}: a server of another cluster starts here, but rules apply to a single \
+         cluster: restart the tracing server for each cluster"
     )]
     Clusters {
         /// The line of the start.
@@ -97,7 +98,7 @@ impl fmt::Display for Finding {
         write!(f, "line{} {lines}: {}", if self.lines.len() == 1 { "" } else { "s" }, self.what)?;
         for (who, count) in &self.missing {
             let plural = if *count == 1 { " is" } else { "s are" };
-            write!(f, "; {count} record{plural} missing of {who}")?;
+            write!(f, "; {count} record{plural} missing from {who}")?;
         }
         self.doubt.map_or(Ok(()), |doubt| write!(f, "; {doubt}"))
     }

@@ -11,7 +11,7 @@ type Id = (String, u64);
 /// A client receives a result only after the operation is committed.
 pub(super) const RESULT_AFTER_COMMIT: Rule = Rule {
     name: "result-after-commit",
-    says: "a client has the result of an operation only after it was committed",
+    says: "a client receives a result only after the operation is committed",
     needs: &["PutResultRecvd", "PutCommitted"],
     unless: None,
     judge: |facts, findings| {
@@ -42,8 +42,8 @@ pub(super) const RESULT_AFTER_COMMIT: Rule = Rule {
             let commits = committed.get(id).map_or(&[][..], Vec::as_slice);
             if !commits.iter().any(|commit| facts.before(*commit, place)) {
                 let what = format!(
-                    "client {} has the result of its operation {op_id}, which no server had \
-                     committed before",
+                    "client {} received the result of its operation {op_id}, which no server \
+                     had committed before",
                     id.0
                 );
                 // The commit cannot precede the request, and clients do not commit.
@@ -71,7 +71,7 @@ fn asked(facts: &Facts<'_>) -> BTreeMap<(u16, u64), Vec<(u32, Id)>> {
 /// Exactly-once semantics. A deduplicated retry has the revision of the first attempt.
 pub(super) const COMMITTED_ONCE: Rule = Rule {
     name: "committed-once",
-    says: "a put takes effect once, however often it is tried",
+    says: "a put takes effect once, however often it is retried",
     needs: &["PutCommitted"],
     unless: None,
     judge: |facts, findings| {
@@ -95,7 +95,7 @@ pub(super) const COMMITTED_ONCE: Rule = Rule {
 /// Every value that is read was written before.
 pub(super) const READ_OF_A_PUT: Rule = Rule {
     name: "read-of-a-put",
-    says: "a value that is read was put before, and no missing key has one",
+    says: "a read returns only a value that an earlier put wrote to that key",
     needs: &["Put", "GetResultRecvd"],
     unless: None,
     judge: |facts, findings| {
@@ -115,7 +115,7 @@ pub(super) const READ_OF_A_PUT: Rule = Rule {
             if value.is_empty() || puts.iter().any(|put| facts.before(*put, place)) {
                 continue;
             }
-            let what = format!("{value:?} is read from {key:?}, and no put had brought it there");
+            let what = format!("{value:?} is read from {key:?}, but no earlier put wrote it");
             let missing = facts.missing(None, place, |_| true);
             // A later put cannot be the source of the value.
             let is_known = puts.iter().any(|put| !facts.before(place, *put));

@@ -108,7 +108,6 @@ impl<'a> ColumnReader<'a> {
 mod tests {
     use super::*;
 
-    /// Numbers and deltas of all sizes round-trip.
     #[test]
     fn numbers_read_back() {
         let numbers = [0, 1, 127, 128, 5, 16_384, 3, 1 << 40, 7, NUMBER_MAX, 0, NUMBER_MAX - 1];
@@ -127,12 +126,11 @@ mod tests {
         assert_eq!((read.plain(), plain.count), (None, numbers.len()));
     }
 
-    /// Invalid input is rejected.
     #[test]
     fn rubbish_is_refused() {
         assert_eq!(ColumnReader::new(&[0x80]).plain(), None);
         assert_eq!(ColumnReader::new(&[0xff; 9]).plain(), None);
-        assert_eq!(ColumnReader::new(&[1]).difference(0), None, "nothing is below 0");
+        assert_eq!(ColumnReader::new(&[1]).difference(0), None, "the delta would be negative");
         assert_eq!(ColumnReader::new(&[1, 2]).take(3), None);
     }
 }

@@ -40,10 +40,10 @@ pub enum RunDecodeError {
 }
 
 impl Run {
-    /// Reads what [`Run::encode`] has written.
+    /// Decodes the output of [`Run::encode`].
     ///
     /// # Errors
-    /// Any [`RunDecodeError`] but the last.
+    /// Any [`RunDecodeError`] except `NoRun`.
     pub fn decode(compressed: &[u8]) -> Result<Self, RunDecodeError> {
         let mut bytes = Vec::new();
         let mut gzip = GzDecoder::new(compressed).take(SIZE_BYTES_MAX);
@@ -52,7 +52,7 @@ impl Run {
         let (size, rest) = rest.split_first_chunk::<4>().ok_or(RunDecodeError::Magic)?;
         let size = u32::from_le_bytes(*size) as usize;
         let (header, rest) = rest.split_at_checked(size).ok_or(RunDecodeError::Header("end"))?;
-        let wrong = |_| RunDecodeError::Header("JSON of this version");
+        let wrong = |_| RunDecodeError::Header("valid JSON for this version");
         let header: Header = serde_json::from_slice(header).map_err(wrong)?;
         let mut decoder = Decoder::new(&header, rest)?;
         let run = decoder.run(header)?;
@@ -283,7 +283,7 @@ fn bad_column(name: &str) -> RunDecodeError {
 }
 
 fn usize_of(number: u64) -> Decoded<usize> {
-    usize::try_from(number).map_err(|_| RunDecodeError::Header("number that fits"))
+    usize::try_from(number).map_err(|_| RunDecodeError::Header("size within range"))
 }
 
 /// Decodes an optional node: 0 is `None`, and `n + 1` is node `n`.

@@ -111,7 +111,7 @@ impl Encoder {
         if !self.columns.contains_key(name) {
             self.columns.insert(name.to_owned(), Column::default());
         }
-        self.columns.get_mut(name).expect("it was inserted if it was not there")
+        self.columns.get_mut(name).expect("the column exists or was just inserted")
     }
 
     fn string(&mut self, text: &Arc<str>) -> u64 {

@@ -84,7 +84,7 @@ fn page_with(runs: &[&Run], head: &str, reach: &str) -> String {
 const BEFORE: &str = "<script type=\"application/x-kvraft-run\">";
 const AFTER: &str = "</script>";
 
-/// The runs in a page that [`page`] has made.
+/// Extracts the runs from a page rendered by [`page`].
 ///
 /// # Errors
 /// Any [`RunDecodeError`].

@@ -31,13 +31,13 @@ fn broken_invariants_are_named() {
         run.check().unwrap_err().to_string()
     };
     let back = broken(&|run| run.events[1].at = 999);
-    assert_eq!(back, "event 1 happened before the one above it");
+    assert_eq!(back, "event 1 has an earlier time than the previous event");
     let cause = broken(&|run| run.events[1].cause = Some(EventId(1)));
     assert_eq!(cause, "event 1 comes before its cause");
     let node = broken(&|run| run.events[0].node = NodeId(2));
-    assert_eq!(node, "an event names no node 2");
+    assert_eq!(node, "an event refers to unknown node 2");
     let change = broken(&|run| run.events[0].changes = vec![Change::Vote(Some(NodeId(9)))]);
-    assert_eq!(change, "a change names no node 9");
+    assert_eq!(change, "a change refers to unknown node 9");
 }
 
 /// A run with every kind of content.
@@ -95,7 +95,6 @@ fn full() -> Run {
     run
 }
 
-/// A run round-trips through encoding, and through a page.
 #[test]
 fn run_reads_back() {
     for run in [small(), full(), Run::new("nothing", Clock::Logical)] {
@@ -106,7 +105,6 @@ fn run_reads_back() {
     assert_eq!(runs_of("<html>"), Err(RunDecodeError::NoRun));
 }
 
-/// Numbers that are too large for a browser are decoded as text.
 #[test]
 fn great_numbers_are_text() {
     let mut run = small();
@@ -139,7 +137,6 @@ fn damage_is_no_panic() {
     assert_eq!(Run::decode(b"rubbish"), Err(RunDecodeError::Compression));
 }
 
-/// The page is self-contained, and references no external resource.
 #[test]
 fn page_asks_for_nothing() {
     let page = page(&[&full()]);

@@ -13,7 +13,6 @@ coord {\"coord\":3, \"server1\":4}
 8421746193027290841 ReceiveTokenTrace {\"Token\":\"p3NlcnZlcjHPdOANis/j1tmBp3NlcnZlcjEE\"}
 ";
 
-/// A log of KVRaft (Go) round-trips byte for byte.
 #[test]
 fn logs_come_back() {
     let log = Log::read(GOLDEN.as_bytes()).unwrap();
@@ -34,7 +33,6 @@ fn a_body_is_one_line() {
     assert_eq!(again.records, log.records);
 }
 
-/// Events of other programs are kept as text, and written as they were.
 #[test]
 fn other_programs_events_are_kept() {
     let text = format!("{HEADER_EVENT_FIRST}\n\nsent \"x\"\na {{\"a\":1}}\n");
@@ -43,7 +41,6 @@ fn other_programs_events_are_kept() {
     assert_eq!(write_log(&log), format!("{HEADER}\n\na {{\"a\":1}}\nsent \"x\"\n"));
 }
 
-/// Errors report their position.
 #[test]
 fn errors_say_where() {
     let error = Log::read(GOLDEN.replace("\"coord\":3", "coord:3").as_bytes()).unwrap_err();
@@ -105,7 +102,6 @@ fn windows_are_in_causal_order() {
     windows(&log, 3).unwrap().iter().for_each(|window| shiviz_accepts(window));
 }
 
-/// Spaces in names are replaced for ShiViz.
 #[test]
 fn names_become_words() {
     let mut tracer = Tracer::new("server one");
@@ -119,7 +115,6 @@ fn names_become_words() {
     assert_eq!(windows(&log, 10), Err(WindowError::Names("server_one".into())));
 }
 
-/// A trace without an order is refused.
 #[test]
 fn cycles_are_refused() {
     let text = format!("{HEADER}\n\na {{\"a\":1, \"b\":1}}\nx\nb {{\"a\":1, \"b\":1}}\ny\n");

@@ -25,7 +25,6 @@ fn govectors_tokens_are_read_in_any_order() {
     assert_eq!(Token::from_base64(&token.to_base64()).unwrap(), token);
 }
 
-/// Numbers of every encoded size round-trip.
 #[test]
 fn numbers_of_every_size_come_back() {
     for count in [1, 127, 128, 255, 256, 65_535, 65_536, u64::from(u32::MAX), 1 << 32, u64::MAX] {

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Each line is a host and its clock.
+/// Verifies a log in which each line is a host and its clock.
 fn problems(lines: &[&str]) -> Vec<String> {
     let mut text = String::from("(?<host>\\S*) (?<clock>{.*})\\n(?<event>.*)\n\n");
     for line in lines {
@@ -12,7 +12,6 @@ fn problems(lines: &[&str]) -> Vec<String> {
     verify(&log).iter().map(ToString::to_string).collect()
 }
 
-/// A correct trace has no problems, in any collection order.
 #[test]
 fn right_clocks_have_no_fault() {
     let lines = [r#"a {"a":1}"#, r#"b {"a":1,"b":1}"#, r#"a {"a":2}"#, r#"a {"a":3,"b":1}"#];

@@ -110,7 +110,7 @@ fn blocks_cut_off_come_back_empty() {
     assert_eq!(block, [0; 4096]);
     backend.read(2 * BLOCK_SIZE, &mut block).unwrap();
     assert_eq!(block, [5; 4096]);
-    assert!(backend.read(8 * BLOCK_SIZE, &mut block).is_err(), "beyond the end");
+    assert!(backend.read(8 * BLOCK_SIZE, &mut block).is_err(), "read beyond the end");
     assert!(backend.read(2 * BLOCK_SIZE, &mut block).is_err(), "after a failure");
 }
 
@@ -170,7 +170,7 @@ fn a_lost_header_leaves_the_commit_before_or_none() {
     let before = [&second[..SECTOR_BYTES], &third[SECTOR_BYTES..]].concat();
     let table = opened(&before).unwrap();
     assert_eq!((read(&table, 1), read(&table, 2)), (Ok(1), Ok(2)));
-    assert!(read(&table, 3).is_err(), "nothing refers to it");
+    assert!(read(&table, 3).is_err(), "block 3 is not part of that commit");
     let stale = [&first[..SECTOR_BYTES], &third[SECTOR_BYTES..]].concat();
     let text = opened(&stale).unwrap_err();
     assert!(text.contains("a write was lost"), "{text}");
@@ -206,12 +206,11 @@ fn a_header_that_was_found_is_made_durable_first() {
     table.sync_data().unwrap();
     let changes: Vec<Change> = changes.try_iter().filter(|it| *it != Change::SetLen).collect();
     let [_, Change::Write(0), Change::Sync, Change::Write(sums), Change::Sync] = changes[..] else {
-        panic!("the block, the header alone, then the checksums: {changes:?}")
+        panic!("expected the block, the header, then the checksums: {changes:?}")
     };
     assert!((BLOCK_SIZE..3 * BLOCK_SIZE).contains(&sums), "two pages of checksums");
 }
 
-/// A header with a different format version is reported as such.
 #[test]
 fn another_format_is_refused() {
     let [_, _, mut table] = three_commits();
@@ -220,7 +219,7 @@ fn another_format_is_refused() {
     let sum = header_sum(sector).to_le_bytes();
     sector[SECTOR_BYTES - 4..].copy_from_slice(&sum);
     let text = opened(&table).unwrap_err();
-    assert!(text.contains("table: has format 1, and this build reads 2"), "{text}");
+    assert!(text.contains("table: has format version 1, but this build supports 2"), "{text}");
 }
 
 /// The header does not require an unsynced length, because a crash may lose the extension but keep
