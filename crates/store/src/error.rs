@@ -71,8 +71,10 @@ pub enum OpenError {
         expected_member: MemberId,
     },
     /// A file was written by a newer version and requires a newer reader.
-    #[error("{path}: requires format version {needed} or newer; this build supports up to \
-         {supported}")]
+    #[error(
+        "{path}: requires format version {needed} or newer; this build supports up to \
+         {supported}"
+    )]
     Newer {
         /// The file.
         path: String,

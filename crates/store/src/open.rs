@@ -193,8 +193,11 @@ impl std::fmt::Display for Note {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::TornTail { path, offset, detail } => {
-                write!(f, "{path} at offset {offset}: discarded a torn write at the end of the \
-                     journal: {detail}")
+                write!(
+                    f,
+                    "{path} at offset {offset}: discarded a torn write at the end of the \
+                     journal: {detail}"
+                )
             }
             Self::EndLost { path, detail } => {
                 write!(f, "{path}: {detail}: entries that were acknowledged may be lost")
@@ -232,7 +235,9 @@ impl std::fmt::Display for Note {
             Self::NewCluster { cluster } => {
                 write!(f, "recovery completed: this server now belongs to cluster {cluster:x}")
             }
-            Self::LeftoverRemoved { path } => write!(f, "{path}: removed a leftover temporary file"),
+            Self::LeftoverRemoved { path } => {
+                write!(f, "{path}: removed a leftover temporary file")
+            }
         }
     }
 }

@@ -187,7 +187,8 @@ impl JournalReplay {
                 }
                 Part::Broken { .. } => {}
                 Part::Unknown { offset, size } => {
-                    strange.get_or_insert_with(|| (offset, format!("{size} bytes are unrecognized")));
+                    strange
+                        .get_or_insert_with(|| (offset, format!("{size} bytes are unrecognized")));
                 }
             }
         }

@@ -105,7 +105,9 @@ impl FileState {
         for change in std::mem::take(&mut self.pending) {
             let left = match &change {
                 Change::Len(_) => &mut lengths_left,
-                Change::Write(index, _) => left.get_mut(index).expect("the write was counted above"),
+                Change::Write(index, _) => {
+                    left.get_mut(index).expect("the write was counted above")
+                }
             };
             if 0 < *left {
                 *left -= 1;

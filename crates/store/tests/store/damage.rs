@@ -120,7 +120,11 @@ fn a_damaged_log_is_repaired_by_appending() {
     drop(first);
     for entry in &log[kept..] {
         let mut at = opened(&disk);
-        assert_eq!(at.recovered.attested, Index(log.len() as u64), "the attested index must be kept");
+        assert_eq!(
+            at.recovered.attested,
+            Index(log.len() as u64),
+            "the attested index must be kept"
+        );
         assert_eq!(at.recovered.last.index, entry.index.prev());
         append_synced(&mut at, states[9], None, vec![entry.clone()]);
         drop(at);

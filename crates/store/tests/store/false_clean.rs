@@ -43,7 +43,11 @@ fn what_is_recovered_of_the_journal_is_on_the_disk() {
         drop(journal);
         let disk = disk.after_restart();
         let found = open(&disk).recovered;
-        assert_eq!(found.last.index, Index(synced + unsynced), "the page cache still has the batches");
+        assert_eq!(
+            found.last.index,
+            Index(synced + unsynced),
+            "the page cache still has the batches"
+        );
         let disk = disk.after_crash(Loss::Nothing);
         let after = open(&disk).recovered;
         assert_eq!((after.last, after.hard_state), (found.last, found.hard_state));

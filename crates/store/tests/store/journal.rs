@@ -109,7 +109,10 @@ fn a_segment_that_was_cut_is_refused() {
         assert!(matches!(opened.recovered.notes[0], Note::EndLost { .. }));
         drop(opened);
         let error = open_error(&disk);
-        assert!(matches!(error, OpenError::HardStateLost { .. }), "after accepting the loss: {error}");
+        assert!(
+            matches!(error, OpenError::HardStateLost { .. }),
+            "after accepting the loss: {error}"
+        );
     }
 }
 

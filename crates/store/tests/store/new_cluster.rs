@@ -87,7 +87,8 @@ fn a_directory_becomes_another_clusters() {
     // The directory then works like any other.
     let mut at = opened(&disk);
     let next = entry(6, 42, 10);
-    append_synced(&mut at, at.recovered.hard_state, None, vec![next.clone()]);
+    let state = at.recovered.hard_state;
+    append_synced(&mut at, state, None, vec![next.clone()]);
     drop(at);
     let at = opened(&disk.after_crash(Loss::All));
     assert_eq!(at.recovered.tail.last(), Some(&next));

@@ -9,7 +9,7 @@ use crate::{
     disk::{DiskExt, Loss, losses},
     world::{
         Failed, OPTIONS, append_all, checkpoint, chunks, configuration, cut_anywhere, entry,
-        formatted, hard_state, import, open_error, opened, release, rows,
+        formatted, hard_state, identity, import, open_error, opened, release, rows,
     },
 };
 

@@ -261,9 +261,9 @@ pub(crate) fn run(disk: &SimDisk, snapshot: &[Bytes], model: &mut Model) -> Resu
         }
         if turn % 5 == 4 {
             model.sync(&mut at)?;
-            let release = settled;
+            let upto = settled;
             settled = settle(&mut at, model)?;
-            release(&mut at.journal, release)?;
+            release(&mut at.journal, upto)?;
         }
     }
     model.sync(&mut at)?;
