@@ -16,7 +16,7 @@ static ZEROES: [u8; 64 * 1024] = [0; 64 * 1024];
 const SIZE_BYTES_MAX: usize = crate::limits::FRAME_SIZE_BYTES_CEILING;
 
 /// Allocated lazily, because it is too large to embed in the binary.
-static LONG: LazyLock<Bytes> = LazyLock::new(|| vec![0; SIZE_BYTES_MAX].into());
+static LARGE_ZEROES: LazyLock<Bytes> = LazyLock::new(|| vec![0; SIZE_BYTES_MAX].into());
 
 /// Returns `size_bytes` zeroes. They share one buffer, so decoding a length allocates nothing.
 #[must_use]
@@ -24,7 +24,7 @@ pub fn zeroes(size_bytes: usize) -> Bytes {
     if size_bytes <= ZEROES.len() {
         Bytes::from_static(&ZEROES[..size_bytes])
     } else if size_bytes <= SIZE_BYTES_MAX {
-        LONG.slice(..size_bytes)
+        LARGE_ZEROES.slice(..size_bytes)
     } else {
         vec![0; size_bytes].into()
     }

@@ -74,7 +74,7 @@ impl Reader {
         self.bytes.len()
     }
 
-    fn need(&self, what: &'static str, size: usize) -> Result<(), DecodeError> {
+    fn require(&self, what: &'static str, size: usize) -> Result<(), DecodeError> {
         if self.bytes.len() < size {
             return Err(DecodeError::Short { what, missing: size - self.bytes.len() });
         }
@@ -86,7 +86,7 @@ impl Reader {
     /// # Errors
     /// [`DecodeError::Short`] at the end of the input, as for all methods below.
     pub fn u8(&mut self, what: &'static str) -> Result<u8, DecodeError> {
-        self.need(what, 1)?;
+        self.require(what, 1)?;
         Ok(self.bytes.get_u8())
     }
 
@@ -107,7 +107,7 @@ impl Reader {
     /// # Errors
     /// [`DecodeError::Short`].
     pub fn u32(&mut self, what: &'static str) -> Result<u32, DecodeError> {
-        self.need(what, 4)?;
+        self.require(what, 4)?;
         Ok(self.bytes.get_u32_le())
     }
 
@@ -116,7 +116,7 @@ impl Reader {
     /// # Errors
     /// [`DecodeError::Short`].
     pub fn u64(&mut self, what: &'static str) -> Result<u64, DecodeError> {
-        self.need(what, 8)?;
+        self.require(what, 8)?;
         Ok(self.bytes.get_u64_le())
     }
 
@@ -125,7 +125,7 @@ impl Reader {
     /// # Errors
     /// [`DecodeError::Short`].
     pub fn i64(&mut self, what: &'static str) -> Result<i64, DecodeError> {
-        self.need(what, 8)?;
+        self.require(what, 8)?;
         Ok(self.bytes.get_i64_le())
     }
 
@@ -157,7 +157,7 @@ impl Reader {
     /// # Errors
     /// [`DecodeError::Short`].
     pub fn take(&mut self, what: &'static str, size: usize) -> Result<Bytes, DecodeError> {
-        self.need(what, size)?;
+        self.require(what, size)?;
         Ok(self.bytes.split_to(size))
     }
 

@@ -146,7 +146,10 @@ impl Entry {
     pub fn replace_command(&mut self, replace: &mut dyn FnMut(&Bytes) -> Bytes) {
         if self.kind == EntryKind::Command {
             let payload = replace(&self.payload);
-            assert!(payload.len() == self.payload.len(), "the replacement must have the same length");
+            assert!(
+                payload.len() == self.payload.len(),
+                "the replacement must have the same length"
+            );
             *self = Self::new(self.term, self.index, self.kind, payload);
         }
     }
@@ -214,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn damaged_entry_is_refused() {
+    fn flipped_bit_in_an_entry_is_detected() {
         let entry = Entry::new(Term(3), Index(7), EntryKind::Command, Bytes::from_static(b"put"));
         let mut writer = Writer::new();
         entry.encode(&mut writer);

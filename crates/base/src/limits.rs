@@ -81,11 +81,11 @@ pub const fn peer_frame_cost(size_bytes: usize) -> usize {
     PEER_FRAME_OVERHEAD_BYTES + size_bytes
 }
 
-/// Whether a frame of this size fits in a queue with a limit of `most` bytes, excluding the
-/// reserve. `waiting` is the total [`peer_frame_cost`] of the queued frames.
+/// Whether a frame of this size fits in a queue with a limit of `limit` bytes, excluding the
+/// reserve. `queued` is the total [`peer_frame_cost`] of the queued frames.
 #[must_use]
-pub const fn peer_frame_finds_room(size_bytes: usize, waiting: usize, most: usize) -> bool {
+pub const fn peer_frame_finds_room(size_bytes: usize, queued: usize, limit: usize) -> bool {
     let small = size_bytes <= PEER_SMALL_FRAME_SIZE_BYTES_MAX;
     let reserve = if small { PEER_RESERVE_SIZE_BYTES } else { 0 };
-    waiting + peer_frame_cost(size_bytes) <= most + reserve
+    queued + peer_frame_cost(size_bytes) <= limit + reserve
 }

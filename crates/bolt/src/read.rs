@@ -47,10 +47,10 @@ pub struct Bolt<'f> {
 
 /// The location of a bucket's keys.
 #[derive(Clone, Debug)]
-pub struct Bucket(Place);
+pub struct Bucket(BucketRoot);
 
 #[derive(Clone, Debug)]
-enum Place {
+enum BucketRoot {
     /// The root page of the bucket's tree.
     Root(u64),
     /// A page stored inline in its parent leaf.
@@ -89,7 +89,7 @@ impl<'f> Bolt<'f> {
         let Meta { end, transaction, .. } = meta;
         let mut bolt = Self { file, page_size, end, transaction, buckets: BTreeMap::new() };
         let mut buckets = BTreeMap::new();
-        bolt.walk(&Place::Root(meta.root), &mut |page, element| {
+        bolt.walk(&BucketRoot::Root(meta.root), &mut |page, element| {
             if !element.is_bucket {
                 return Err(page.damaged("the root tree contains a value instead of a bucket"));
             }
@@ -148,8 +148,8 @@ impl<'f> Bolt<'f> {
     pub fn last(&self, bucket: &Bucket) -> Result<Option<Row>, BoltError> {
         let mut pages_left = self.end;
         let mut page = match &bucket.0 {
-            Place::Root(id) => self.page(*id, &mut pages_left)?,
-            Place::Inline(page) => page.clone(),
+            BucketRoot::Root(id) => self.page(*id, &mut pages_left)?,
+            BucketRoot::Inline(page) => page.clone(),
         };
         // The loop terminates because `pages_left` limits the number of reads.
         while let Some(last) = page.header.count.checked_sub(1) {
@@ -164,11 +164,11 @@ impl<'f> Bolt<'f> {
     }
 
     /// Visits all leaf elements below `place`, in order.
-    fn walk(&self, place: &Place, visit: &mut ElementVisitor<'_>) -> Result<(), BoltError> {
+    fn walk(&self, place: &BucketRoot, visit: &mut ElementVisitor<'_>) -> Result<(), BoltError> {
         let mut pages_left = self.end;
         let first = match place {
-            Place::Root(id) => self.page(*id, &mut pages_left)?,
-            Place::Inline(page) => page.clone(),
+            BucketRoot::Root(id) => self.page(*id, &mut pages_left)?,
+            BucketRoot::Inline(page) => page.clone(),
         };
         let mut last_key: Option<Vec<u8>> = None;
         // The pages on the current path, each with the index of its next element.
@@ -193,7 +193,8 @@ impl<'f> Bolt<'f> {
                 *next += 1;
                 let child = self.page(child, &mut pages_left)?;
                 if child.header.count == 0 || child.first_key()? < key {
-                    return Err(child.damaged("the page is empty or its first key is below its parent's key"));
+                    return Err(child
+                        .damaged("the page is empty or its first key is below its parent's key"));
                 }
                 if path.len() == DEPTH_MAX {
                     return Err(child.damaged("the tree is too deep"));
@@ -228,7 +229,8 @@ impl<'f> Bolt<'f> {
             return Err(wrong("the page is too large"));
         }
         let used = 1 + u64::from(header.overflow);
-        *pages_left = pages_left.checked_sub(used).ok_or_else(|| wrong("the tree contains a cycle"))?;
+        *pages_left =
+            pages_left.checked_sub(used).ok_or_else(|| wrong("the tree contains a cycle"))?;
         if 0 < more {
             bytes.extend(self.file.read_vec(offset + self.page_size, to_size(more))?);
         }
@@ -242,7 +244,7 @@ impl Bucket {
         let cut = || page.damaged("a bucket header is truncated");
         let root = u64_at(value, 0).ok_or_else(cut)?;
         if root != 0 {
-            return Ok(Self(Place::Root(root)));
+            return Ok(Self(BucketRoot::Root(root)));
         }
         let bytes = value.get(BUCKET_SIZE..).ok_or_else(cut)?;
         let header = Header::decode(bytes).ok_or_else(cut)?;
@@ -250,7 +252,7 @@ impl Bucket {
             return Err(page.damaged("an inline bucket is not a leaf"));
         }
         let (id, offset) = (page.id, page.offset);
-        Ok(Self(Place::Inline(Page { header, bytes: bytes.to_vec(), id, offset })))
+        Ok(Self(BucketRoot::Inline(Page { header, bytes: bytes.to_vec(), id, offset })))
     }
 }
 

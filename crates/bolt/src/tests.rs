@@ -52,15 +52,15 @@ proptest! {
     /// Buckets round-trip: empty, inline, single-page, multi-page, and with values larger than a
     /// page.
     #[test]
-    fn what_is_written_is_read(
+    fn buckets_round_trip(
         sizes in prop::collection::vec((0_usize..600, 0_usize..120, 0_usize..9000), 0..5),
         seed: u64,
     ) {
-        let mut draw = Prng::new(seed);
+        let mut prng = Prng::new(seed);
         let mut buckets = BTreeMap::new();
         for (number, (count, value_size, large)) in sizes.into_iter().enumerate() {
             let mut all: Rows = (0..count)
-                .map(|_| (draw.next_u64().to_be_bytes().to_vec(), vec![b'v'; value_size]))
+                .map(|_| (prng.next_u64().to_be_bytes().to_vec(), vec![b'v'; value_size]))
                 .collect();
             all.insert(b"large".to_vec(), vec![b'L'; large]);
             buckets.insert(format!("bucket {number}"), all);
@@ -89,7 +89,7 @@ fn long_keys_make_a_deep_tree() {
 
 /// All buckets of a real etcd snapshot are readable, and the SHA-256 follows the database.
 #[test]
-fn a_file_of_etcd_is_read() {
+fn etcd_snapshot_is_readable() {
     let file = sample();
     let bolt = Bolt::open(&*file).unwrap();
     assert_eq!(file.size().unwrap(), bolt.size_bytes() + 32);
@@ -117,11 +117,11 @@ fn read_all(file: &dyn DiskFile) -> Result<usize, BoltError> {
 
 /// With any corruption, reading terminates with an error or a bounded number of rows.
 #[test]
-fn damage_ends_in_an_error() {
+fn reading_a_corrupt_file_terminates() {
     let whole = contents(&*sample());
     let count = read_all(&*sample()).unwrap();
-    let mut draw = Prng::new(1);
-    let mut below = |limit: usize| usize::try_from(draw.next_u64() % limit as u64).unwrap();
+    let mut prng = Prng::new(1);
+    let mut below = |limit: usize| usize::try_from(prng.next_u64() % limit as u64).unwrap();
     let (mut refused, mut read) = (0, 0);
     for _ in 0..3000 {
         let mut bytes = whole.clone();
@@ -145,7 +145,7 @@ fn damage_ends_in_an_error() {
 }
 
 #[test]
-fn incomplete_and_foreign_files_are_refused() {
+fn truncated_and_foreign_files_are_rejected() {
     let whole = contents(&*sample());
     for size in [0, 10, 4095, 8192, whole.len() / 2] {
         let error = read_all(&*file_of(&whole[..size])).unwrap_err();
@@ -157,7 +157,7 @@ fn incomplete_and_foreign_files_are_refused() {
 }
 
 #[test]
-fn either_meta_page_is_enough() {
+fn one_damaged_meta_page_is_tolerated() {
     let all: Rows = [(b"key".to_vec(), b"value".to_vec())].into();
     for page in [0, 1] {
         let file = write(&[("one".to_owned(), all.clone())].into());
@@ -169,7 +169,7 @@ fn either_meta_page_is_enough() {
 }
 
 #[test]
-fn a_loop_ends() {
+fn cycle_in_the_tree_is_reported_as_damage() {
     let all: Rows = (0..2000_u32).map(|key| (key.to_be_bytes().to_vec(), vec![0; 50])).collect();
     let file = write(&[("many".to_owned(), all)].into());
     let mut bytes = contents(&*file);

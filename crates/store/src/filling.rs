@@ -9,7 +9,7 @@ use kvraft_base::{Disk, HardState, Position, TableOp};
 
 use crate::{
     Identity, OpenError, TableError, error::found, identity::prepare, identity::write_identity,
-    journal, table::Fill,
+    journal, table::TableBuilder,
 };
 
 /// Name of the restore marker file.
@@ -19,7 +19,7 @@ pub const FILLING_PATH: &str = "restore";
 #[derive(Debug)]
 pub struct Filling {
     disk: Box<dyn Disk>,
-    fill: Fill,
+    fill: TableBuilder,
 }
 
 impl Filling {
@@ -35,7 +35,7 @@ impl Filling {
         disk.sync_dir("")?;
         disk.create_dir(journal::DIR)?;
         disk.sync_dir("")?;
-        Ok(Self { disk: disk.handle(), fill: Fill::begin(disk)? })
+        Ok(Self { disk: disk.handle(), fill: TableBuilder::begin(disk)? })
     }
 
     /// Adds a row. Any order works, but key order is fastest.

@@ -89,7 +89,7 @@ pub fn format(disk: &dyn Disk, identity: &Identity) -> Result<(), OpenError> {
 /// # Errors
 /// [`OpenError::InUse`] if the directory has been used, which leaves it unchanged; disk failures.
 pub fn reformat(disk: &dyn Disk, identity: &Identity) -> Result<(), OpenError> {
-    journal::refuse_used(disk)?;
+    journal::check_unused(disk)?;
     if table::is_used(disk)? {
         return Err(OpenError::InUse { path: table::TABLE_PATH.into() });
     }
@@ -152,7 +152,7 @@ pub(crate) fn encode(identity: &Identity) -> Bytes {
 /// # Errors
 /// [`OpenError`] if the directory is unformatted, damaged, of a newer version, or unreadable.
 pub fn read_identity(disk: &dyn Disk) -> Result<Identity, OpenError> {
-    if let Some((_, identity)) = new_cluster::read_mark(disk)? {
+    if let Some((_, identity)) = new_cluster::read_marker(disk)? {
         return Ok(identity);
     }
     let file = match disk.open(IDENTITY_PATH) {

@@ -16,15 +16,15 @@ use kvraft_base::{Disk, DiskError, Position, Writer};
 use crate::{OpenError, error::found, small_file};
 
 /// Name of the marker file.
-pub(crate) const MARK_PATH: &str = "install";
+pub(crate) const MARKER_PATH: &str = "install";
 /// Temporary name of the marker while it is being written.
-pub(crate) const MARK_TEMP_PATH: &str = "install.new";
-const MARK_MAGIC: u64 = u64::from_le_bytes(*b"kvraftIN");
-const MARK_BYTES: usize = 8 + 8 + 8 + 4;
+pub(crate) const MARKER_TEMP_PATH: &str = "install.new";
+const MARKER_MAGIC: u64 = u64::from_le_bytes(*b"kvraftIN");
+const MARKER_BYTES: usize = 8 + 8 + 8 + 4;
 
 /// The state of a data directory's install marker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mark {
+pub(crate) enum InstallMarker {
     /// No install was in progress.
     Absent,
     /// An install of a snapshot at this position was in progress.
@@ -34,26 +34,26 @@ pub(crate) enum Mark {
 }
 
 /// Durably records that a table at `position` is about to replace the current table.
-pub(crate) fn write_mark(disk: &dyn Disk, position: Position) -> Result<(), DiskError> {
-    let mut writer = Writer::with_capacity(MARK_BYTES);
-    position.encode(writer.u64(MARK_MAGIC));
+pub(crate) fn write_marker(disk: &dyn Disk, position: Position) -> Result<(), DiskError> {
+    let mut writer = Writer::with_capacity(MARKER_BYTES);
+    position.encode(writer.u64(MARKER_MAGIC));
     let bytes = small_file::finish_checked(writer);
-    small_file::replace(disk, MARK_PATH, MARK_TEMP_PATH, &bytes)
+    small_file::replace(disk, MARKER_PATH, MARKER_TEMP_PATH, &bytes)
 }
 
-pub(crate) fn read_mark(disk: &dyn Disk) -> Result<Mark, OpenError> {
-    let Some(file) = found(disk.open(MARK_PATH))? else { return Ok(Mark::Absent) };
-    if file.size()? != MARK_BYTES as u64 {
-        return Ok(Mark::Damaged);
+pub(crate) fn read_marker(disk: &dyn Disk) -> Result<InstallMarker, OpenError> {
+    let Some(file) = found(disk.open(MARKER_PATH))? else { return Ok(InstallMarker::Absent) };
+    if file.size()? != MARKER_BYTES as u64 {
+        return Ok(InstallMarker::Damaged);
     }
-    let reader = small_file::checked_reader(&file.read_vec(0, MARK_BYTES)?, MARK_MAGIC);
+    let reader = small_file::checked_reader(&file.read_vec(0, MARKER_BYTES)?, MARKER_MAGIC);
     let position = reader.and_then(|mut reader| Position::decode(&mut reader).ok());
-    Ok(position.map_or(Mark::Damaged, Mark::At))
+    Ok(position.map_or(InstallMarker::Damaged, InstallMarker::At))
 }
 
 /// Durably removes the marker, if it exists.
-pub(crate) fn clear_mark(disk: &dyn Disk) -> Result<(), DiskError> {
-    if found(disk.remove(MARK_PATH))?.is_some() {
+pub(crate) fn clear_marker(disk: &dyn Disk) -> Result<(), DiskError> {
+    if found(disk.remove(MARKER_PATH))?.is_some() {
         disk.sync_dir("")?;
     }
     Ok(())

@@ -27,7 +27,6 @@
 //!
 //! The crate deliberately has no threads and no clock, and treats entries and rows as opaque.
 
-mod alone;
 mod dump;
 mod error;
 mod filling;
@@ -40,6 +39,7 @@ mod peers;
 mod rebuild;
 mod reserve;
 mod small_file;
+mod sole_voter;
 mod table;
 
 pub use dump::{DumpItem, dump};

@@ -25,7 +25,7 @@ use crate::{
     Identity, OpenError, Opened,
     error::found,
     identity::{IDENTITY_SIZE_BYTES_MAX, encode, parse, write_identity},
-    journal::{NewLog, check_log, name_new_cluster_segment},
+    journal::{NewLog, check_log, publish_new_cluster_segment},
     small_file,
 };
 
@@ -61,23 +61,23 @@ pub fn form_new_cluster(
     let log = NewLog { cluster, member, prev, hard_state, entries };
     let segment = opened.journal.write_new_cluster_segment(log)?;
     drop(opened);
-    write_mark(disk, segment, identity)?;
+    write_marker(disk, segment, identity)?;
     finish(disk).map(drop)
 }
 
 /// Completes a conversion whose marker is in place. Returns whether there was a marker.
 pub(crate) fn finish(disk: &dyn Disk) -> Result<bool, OpenError> {
-    let Some((segment, identity)) = read_mark(disk)? else { return Ok(false) };
+    let Some((segment, identity)) = read_marker(disk)? else { return Ok(false) };
     // A killed process may have renamed the marker without making the rename durable.
     disk.sync_dir("")?;
-    name_new_cluster_segment(disk, segment)?;
+    publish_new_cluster_segment(disk, segment)?;
     write_identity(disk, &identity)?;
     disk.remove(NEW_CLUSTER_PATH)?;
     disk.sync_dir("")?;
     Ok(true)
 }
 
-fn write_mark(disk: &dyn Disk, segment: u64, identity: &Identity) -> Result<(), DiskError> {
+fn write_marker(disk: &dyn Disk, segment: u64, identity: &Identity) -> Result<(), DiskError> {
     let mut writer = Writer::new();
     writer.u64(NEW_CLUSTER_MAGIC).u64(segment).bytes(&encode(identity));
     let bytes = small_file::finish_checked(writer);
@@ -85,7 +85,7 @@ fn write_mark(disk: &dyn Disk, segment: u64, identity: &Identity) -> Result<(), 
 }
 
 /// Reads the segment number and the identity from the marker, if it exists.
-pub(crate) fn read_mark(disk: &dyn Disk) -> Result<Option<(u64, Identity)>, OpenError> {
+pub(crate) fn read_marker(disk: &dyn Disk) -> Result<Option<(u64, Identity)>, OpenError> {
     let Some(file) = found(disk.open(NEW_CLUSTER_PATH))? else { return Ok(None) };
     let damaged = |detail: &str| OpenError::Damaged {
         path: NEW_CLUSTER_PATH.into(),

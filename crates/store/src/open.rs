@@ -16,15 +16,15 @@ use kvraft_base::{
 
 use crate::{
     Identity, Journal, OpenError, Table, TableError,
-    alone::is_alone,
     error::found,
     filling::FILLING_PATH,
     identity::{IDENTITY_PATH, IDENTITY_TEMP_PATH, read_identity},
-    install::{MARK_PATH, MARK_TEMP_PATH, Mark, clear_mark, read_mark},
+    install::{InstallMarker, MARKER_PATH, MARKER_TEMP_PATH, clear_marker, read_marker},
     journal,
     new_cluster::{self, NEW_CLUSTER_TEMP_PATH},
     peers::{Directories, PEERS_TEMP_PATH, read_peers},
     rebuild,
+    sole_voter::is_sole_voter,
     table::{TABLE_PATH, TABLE_TEMP_PATH},
 };
 
@@ -275,7 +275,7 @@ pub fn open(
     for path in [
         TABLE_TEMP_PATH,
         IDENTITY_TEMP_PATH,
-        MARK_TEMP_PATH,
+        MARKER_TEMP_PATH,
         NEW_CLUSTER_TEMP_PATH,
         PEERS_TEMP_PATH,
         FILLING_PATH,
@@ -363,35 +363,39 @@ fn reconcile(
 ) -> Result<(), OpenError> {
     let (applied, released) = (table.applied(), journal.released());
     if applied.index < released.index {
-        if is_alone(identity, journal, Some(table)) {
+        if is_sole_voter(identity, journal, Some(table)) {
             return Err(OpenError::Gap { applied, released });
         }
         if journal.is_base_committed() {
             notes.push(Note::StateMissing { applied, released });
-            return Ok(clear_mark(disk)?);
+            return Ok(clear_marker(disk)?);
         }
         // Beginning after `released` would claim that everything before it is committed.
         reset_to_table(journal, table, identity)?;
         notes.push(Note::JournalCut { applied });
         return Ok(());
     }
-    let mark = read_mark(disk)?;
-    if journal.holds(applied).map_err(OpenError::of_journal)? {
-        return Ok(clear_mark(disk)?);
+    let mark = read_marker(disk)?;
+    if journal.contains(applied).map_err(OpenError::of_journal)? {
+        return Ok(clear_marker(disk)?);
     }
     let note = match mark {
-        Mark::At(position) if position == applied => Note::InstallRolledForward { position },
-        Mark::At(_) | Mark::Absent if journal.misses(applied.index) => Note::JournalCut { applied },
-        Mark::At(_) | Mark::Absent => {
+        InstallMarker::At(position) if position == applied => {
+            Note::InstallRolledForward { position }
+        }
+        InstallMarker::At(_) | InstallMarker::Absent if journal.is_missing_from(applied.index) => {
+            Note::JournalCut { applied }
+        }
+        InstallMarker::At(_) | InstallMarker::Absent => {
             let detail =
                 format!("the log ends at {}, but the table holds {applied}", journal.last());
             journal::accept_loss(journal::end_lost(journal.path(), detail), options, notes)?;
             journal.set_end_lost();
             return reset_to_table(journal, table, identity);
         }
-        Mark::Damaged => {
+        InstallMarker::Damaged => {
             let detail = "the snapshot install marker is corrupt".into();
-            return Err(OpenError::Damaged { path: MARK_PATH.into(), detail });
+            return Err(OpenError::Damaged { path: MARKER_PATH.into(), detail });
         }
     };
     reset_to_table(journal, table, identity)?;
@@ -409,7 +413,7 @@ fn reset_to_table(
     let members = certain_members(table, identity)?;
     if journal.has_lost_end() {
         // On disk, the new log is created only with the new cluster.
-        journal.forget_log(applied, applied.index, hard_state, members);
+        journal.clear_log(applied, applied.index, hard_state, members);
         return Ok(());
     }
     Ok(journal.reset(applied, hard_state, members)?)

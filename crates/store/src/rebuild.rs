@@ -13,17 +13,17 @@ use kvraft_base::{Damage, Disk, DiskError, DiskErrorKind, Index};
 
 use crate::{
     Note, OpenError, Options, Table, TableError,
-    alone::is_alone,
     error::found,
     identity::read_identity,
     journal,
+    sole_voter::is_sole_voter,
     table::{TABLE_PATH, create, create_over},
 };
 
 /// Name of the marker file, which contains a description of the damage.
 pub(crate) const REBUILD_PATH: &str = "table.rebuild";
 /// Path at which the damaged table is kept.
-pub(crate) const ASIDE_PATH: &str = "table.damaged";
+pub(crate) const DAMAGED_TABLE_PATH: &str = "table.damaged";
 /// Limits how much of a marker is read, in case it is itself damaged.
 const TEXT_BYTES_MAX: u64 = 1024;
 
@@ -48,7 +48,7 @@ pub(crate) fn mark_damaged(disk: &dyn Disk, damage: &Damage) -> Result<(), DiskE
     disk.sync_dir("")
 }
 
-fn forget(disk: &dyn Disk) -> Result<(), DiskError> {
+fn remove_marker(disk: &dyn Disk) -> Result<(), DiskError> {
     disk.remove(REBUILD_PATH)?;
     disk.sync_dir("")
 }
@@ -71,11 +71,11 @@ pub fn rebuild(
     let mut notes = Vec::new();
     // A partly damaged table may still provide the members, and the index up to which the journal
     // may lack entries.
-    let (released, is_lost) = look(disk, options, |table| {
+    let (released, is_lost) = with_table(disk, options, |table| {
         let covered = table.map_or(Index::ZERO, |table| table.applied().index);
         let journal = journal::recover(disk, &identity, options, covered, &mut notes)?;
         let released = journal.released();
-        let is_lost = Index::ZERO < released.index && is_alone(&identity, &journal, table);
+        let is_lost = Index::ZERO < released.index && is_sole_voter(&identity, &journal, table);
         Ok::<_, OpenError>((released, is_lost))
     })??;
     if is_lost {
@@ -87,14 +87,14 @@ pub fn rebuild(
         // Either an earlier attempt got this far, or this empty table is itself damaged. The cases
         // are indistinguishable, so recreate it and keep the table that was moved aside.
         create(disk)?;
-        forget(disk)?;
+        remove_marker(disk)?;
         return Ok(notes);
     }
     mark_damaged(disk, damage)?;
-    create_over(disk, ASIDE_PATH)?;
-    forget(disk)?;
+    create_over(disk, DAMAGED_TABLE_PATH)?;
+    remove_marker(disk)?;
     let detail = damage.to_string();
-    notes.push(Note::TableSetAside { path: ASIDE_PATH.into(), detail, released });
+    notes.push(Note::TableSetAside { path: DAMAGED_TABLE_PATH.into(), detail, released });
     Ok(notes)
 }
 
@@ -102,15 +102,15 @@ pub fn rebuild(
 fn is_empty(disk: &dyn Disk, options: &Options) -> Result<bool, OpenError> {
     let is_empty =
         |table: Option<&Table>| table.is_some_and(|it| it.applied().index == Index::ZERO);
-    Ok(look(disk, options, is_empty)? && disk.open(ASIDE_PATH).is_ok())
+    Ok(with_table(disk, options, is_empty)? && disk.open(DAMAGED_TABLE_PATH).is_ok())
 }
 
-/// Calls `look` with the table, or with `None` if it is missing or corrupt. A disk failure is
+/// Calls `with_table` with the table, or with `None` if it is missing or corrupt. A disk failure is
 /// fatal, because a process must not sync again after a failed sync.
-fn look<T>(
+fn with_table<T>(
     disk: &dyn Disk,
     options: &Options,
-    look: impl FnOnce(Option<&Table>) -> T,
+    with_table: impl FnOnce(Option<&Table>) -> T,
 ) -> Result<T, OpenError> {
     let table = match Table::open(disk, options) {
         Ok(table) => Some(table),
@@ -120,7 +120,7 @@ fn look<T>(
         }
         Err(error) => return Err(error.into()),
     };
-    let seen = look(table.as_ref());
+    let seen = with_table(table.as_ref());
     table.map_or(Ok(()), Table::close)?;
     Ok(seen)
 }

@@ -11,13 +11,13 @@
 
 use kvraft_base::{Disk, DiskError, DiskFile};
 
-use crate::{error::found, rebuild::ASIDE_PATH};
+use crate::{error::found, rebuild::DAMAGED_TABLE_PATH};
 
 /// Name of the file.
 pub(crate) const RESERVE_PATH: &str = "reserve";
 
 /// The file's size is the nearly-full threshold divided by this number.
-const FILE_PART: u64 = 4;
+const FILE_SIZE_DIVISOR: u64 = 4;
 
 /// Measures a server's free disk space and maintains its reserve file.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ impl Room {
     /// reserve.
     #[must_use]
     pub fn new(disk: &dyn Disk, reserve: u64) -> Self {
-        Self { disk: disk.handle(), file_size: reserve / FILE_PART }
+        Self { disk: disk.handle(), file_size: reserve / FILE_SIZE_DIVISOR }
     }
 
     /// Returns the number of bytes that this server can still write, including the reserve. Returns
@@ -45,9 +45,9 @@ impl Room {
         if self.file_size == 0 {
             return None;
         }
-        let held = self.held();
-        let left = self.disk.free_bytes().ok()?.saturating_add(held);
-        if held < self.file_size && self.file_size.saturating_mul(2) < left {
+        let reserved = self.reserved();
+        let left = self.disk.free_bytes().ok()?.saturating_add(reserved);
+        if reserved < self.file_size && self.file_size.saturating_mul(2) < left {
             drop(self.refill());
         }
         Some(left)
@@ -57,10 +57,10 @@ impl Room {
     /// disk.
     pub fn remove_damaged_table(&self) {
         // Ignore errors: the file usually does not exist, and otherwise it simply stays.
-        drop(self.disk.remove(ASIDE_PATH));
+        drop(self.disk.remove(DAMAGED_TABLE_PATH));
     }
 
-    fn held(&self) -> u64 {
+    fn reserved(&self) -> u64 {
         self.disk.open(RESERVE_PATH).and_then(|file| file.size()).unwrap_or(0)
     }
 
@@ -88,7 +88,10 @@ impl ReservedDisk {
 }
 
 /// Runs `act`. If the disk is full, removes the reserve and retries once.
-fn with_room<T>(disk: &dyn Disk, act: impl Fn() -> Result<T, DiskError>) -> Result<T, DiskError> {
+fn retry_when_full<T>(
+    disk: &dyn Disk,
+    act: impl Fn() -> Result<T, DiskError>,
+) -> Result<T, DiskError> {
     match act() {
         Err(error) if error.is_want_of_room() => {}
         done => return done,
@@ -111,15 +114,15 @@ impl Disk for ReservedDisk {
     }
 
     fn create(&self, path: &str) -> Result<Box<dyn DiskFile>, DiskError> {
-        with_room(&*self.disk, || self.disk.create(path)).map(|file| self.file(file))
+        retry_when_full(&*self.disk, || self.disk.create(path)).map(|file| self.file(file))
     }
 
     fn create_dir(&self, path: &str) -> Result<(), DiskError> {
-        with_room(&*self.disk, || self.disk.create_dir(path))
+        retry_when_full(&*self.disk, || self.disk.create_dir(path))
     }
 
     fn rename(&self, source: &str, target: &str) -> Result<(), DiskError> {
-        with_room(&*self.disk, || self.disk.rename(source, target))
+        retry_when_full(&*self.disk, || self.disk.rename(source, target))
     }
 
     fn remove(&self, path: &str) -> Result<(), DiskError> {
@@ -155,7 +158,7 @@ impl DiskFile for ReservedFile {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
-        with_room(&*self.disk, || self.file.write_at(offset, bytes))
+        retry_when_full(&*self.disk, || self.file.write_at(offset, bytes))
     }
 
     fn size(&self) -> Result<u64, DiskError> {
@@ -163,7 +166,7 @@ impl DiskFile for ReservedFile {
     }
 
     fn set_len(&self, size: u64) -> Result<(), DiskError> {
-        with_room(&*self.disk, || self.file.set_len(size))
+        retry_when_full(&*self.disk, || self.file.set_len(size))
     }
 
     fn allocate(&self, size: u64) -> Result<(), DiskError> {

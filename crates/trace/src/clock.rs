@@ -72,7 +72,7 @@ impl VectorClock {
     }
 
     /// Visits each name, so that it can be replaced with an equal, interned one.
-    pub(crate) fn each_name(&mut self, mut exchange: impl FnMut(&mut Identity)) {
+    pub(crate) fn for_each_name(&mut self, mut exchange: impl FnMut(&mut Identity)) {
         self.0.iter_mut().for_each(|(identity, _)| exchange(identity));
     }
 

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 use crate::record::{Log, Record};
 
 /// The tag of [`crate::action::Action::RecordsLost`].
-const STAND_IN: &str = "RecordsLost";
+const LOST_RECORDS_TAG: &str = "RecordsLost";
 
 /// An index into [`History::hosts`].
 pub type Host = u16;
@@ -64,7 +64,7 @@ impl<'a> History<'a> {
                 out_of_order = out_of_order.or(Some(place));
             }
             own.push(place);
-            if *record.tag == *STAND_IN {
+            if *record.tag == *LOST_RECORDS_TAG {
                 lost[usize::from(host)].push(record.own());
             }
             places.push((host, own.len() as u64));
@@ -172,7 +172,7 @@ impl<'a> History<'a> {
             ready: BinaryHeap::new(),
         };
         for own in &self.by_host {
-            order.look_at(own[0]);
+            order.schedule(own[0]);
         }
         let mut sorted = Vec::with_capacity(self.places.len());
         while let Some(std::cmp::Reverse(place)) = order.ready.pop() {
@@ -198,7 +198,7 @@ struct Order<'h, 'a> {
 }
 
 impl Order<'_, '_> {
-    fn look_at(&mut self, place: u32) {
+    fn schedule(&mut self, place: u32) {
         let (own, _) = self.history.place(place);
         let missing = self
             .history
@@ -217,10 +217,10 @@ impl Order<'_, '_> {
         let (host, rank) = self.history.place(place);
         self.taken[usize::from(host)] = rank;
         if let Some(next) = self.history.of_host(host).get(usize::try_from(rank).unwrap_or(0)) {
-            self.look_at(*next);
+            self.schedule(*next);
         }
         for waited in self.waiting[usize::from(host)].remove(&rank).unwrap_or_default() {
-            self.look_at(waited);
+            self.schedule(waited);
         }
     }
 

@@ -136,7 +136,7 @@ impl Log {
             false => crate::shiviz::read(text)?,
         };
         log.check_hosts()?;
-        log.share_names();
+        log.intern_names();
         Ok(log)
     }
 
@@ -189,7 +189,7 @@ impl Log {
     }
 
     /// Interns names, so that each clock does not hold its own copies.
-    fn share_names(&mut self) {
+    fn intern_names(&mut self) {
         let mut names = std::collections::BTreeSet::<Arc<str>>::new();
         let mut share = |name: &mut Arc<str>| match names.get(name) {
             Some(known) => *name = Arc::clone(known),
@@ -198,7 +198,7 @@ impl Log {
         for record in &mut self.records {
             share(&mut record.identity);
             share(&mut record.tag);
-            record.clock.each_name(&mut share);
+            record.clock.for_each_name(&mut share);
         }
     }
 }

@@ -68,14 +68,18 @@ pub(crate) fn checked_order(history: &History<'_>) -> Result<Vec<u32>, WindowErr
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WindowError {
     /// A node's own count does not increase from record to record.
-    #[error("line {line}: this node's own clock does not increase; run `kvraft trace verify` for \
-         details")]
+    #[error(
+        "line {line}: this node's own clock does not increase; run `kvraft trace verify` for \
+         details"
+    )]
     Clocks {
         /// The record's line.
         line: u64,
     },
     /// Two records happened before each other.
-    #[error("line {line}: this record happened before itself; run `kvraft trace verify` for details")]
+    #[error(
+        "line {line}: this record happened before itself; run `kvraft trace verify` for details"
+    )]
     Cycle {
         /// The record's line.
         line: u64,
@@ -165,8 +169,11 @@ fn read_record(host: Line<'_>, event: Line<'_>) -> Result<Record, LogError> {
         what: what.to_owned(),
     };
     let (identity, clock) = host.text.split_once(' ').ok_or_else(|| {
-        failed(1, "a record must start with a line that has its host and its clock, such as: a \
-             {\"a\":1}")
+        failed(
+            1,
+            "a record must start with a line that has its host and its clock, such as: a \
+             {\"a\":1}",
+        )
     })?;
     let clock: VectorClock = serde_json::from_str(clock).map_err(|error| {
         let text = error.to_string();

@@ -73,7 +73,7 @@ pub fn verify(log: &Log) -> Vec<Problem> {
     }
     let history = History::new(log);
     if history.out_of_order().is_none() {
-        check_together(&history, &mut problems);
+        check_across_hosts(&history, &mut problems);
     }
     problems.sort_by_key(|problem| problem.line);
     problems
@@ -115,7 +115,7 @@ fn check_others(record: &Record, lasts: &BTreeMap<&str, u64>, report: &mut impl 
 }
 
 /// Checks the properties that span several nodes: acyclicity and transitivity.
-fn check_together(history: &History<'_>, problems: &mut Vec<Problem>) {
+fn check_across_hosts(history: &History<'_>, problems: &mut Vec<Problem>) {
     let log = history.log();
     let mut report = |place: u32, what| {
         problems.push(Problem { line: log.lines[place as usize], what });

@@ -37,15 +37,15 @@ pub fn read_mutated(samples: &[impl AsRef<[u8]>], count: u64, read: impl Fn(&[u8
 /// # Panics
 /// If `read` panics or uses much more memory than the size of the input. Prints the input.
 pub fn read_bounded(input: &[u8], read: impl FnOnce(&[u8])) {
-    let _shown = ShownOnPanic(input);
+    let _shown = PrintOnPanic(input);
     let used = allocation_counter::measure(|| read(input)).bytes_max;
     let limit = MEMORY_SIZE_BYTES_MIN + MEMORY_FACTOR * input.len() as u64;
     assert!(used <= limit, "{} bytes of input took {used} bytes of memory", input.len());
 }
 
-struct ShownOnPanic<'a>(&'a [u8]);
+struct PrintOnPanic<'a>(&'a [u8]);
 
-impl Drop for ShownOnPanic<'_> {
+impl Drop for PrintOnPanic<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("the input was b\"{}\"", self.0.escape_ascii());
@@ -59,7 +59,7 @@ mod tests {
 
     /// Copies differ from each other and, nearly always, from the sample.
     #[test]
-    fn copies_are_damaged() {
+    fn mutations_are_varied() {
         let sample = b"{\"count\": 17, \"names\": [\"one\", \"two\"]}";
         let copies = (0..1000).map(|seed| mutated(sample, &mut Prng::new(seed)));
         let copies: std::collections::BTreeSet<_> = copies.collect();
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "4 bytes of input took 5000000 bytes of memory")]
-    fn a_length_that_is_believed_is_noticed() {
+    fn excessive_allocation_is_detected() {
         read_bounded(b"\0\0\0\0", |_| {
             drop(std::hint::black_box(Vec::<u8>::with_capacity(5_000_000)))
         });

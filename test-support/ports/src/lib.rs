@@ -112,7 +112,7 @@ mod tests {
     /// Ports are unique across concurrent callers, even before any server listens, and when a
     /// request exceeds the remainder of a block.
     #[test]
-    fn no_port_is_given_twice() {
+    fn no_port_is_allocated_twice() {
         let ask = || (0..20).map(|_| free_ports(7).unwrap()).collect::<Vec<_>>();
         let asking = [(); 4].map(|()| std::thread::spawn(ask));
         let given = asking.into_iter().flat_map(|thread| thread.join().unwrap());
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn taken_ports_are_passed_over() {
+    fn claimed_and_occupied_ports_are_skipped() {
         let first = free_ports(1).unwrap();
         let block = first - (first - FIRST) % BLOCK_SIZE;
         assert!(TcpListener::bind(("127.0.0.1", block)).is_err(), "the block is claimed");

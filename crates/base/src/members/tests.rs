@@ -22,7 +22,7 @@ fn joint() -> Members {
 }
 
 #[test]
-fn majority_is_strict() {
+fn majority_is_strict_for_odd_and_even_sizes() {
     assert_eq!([1, 2, 3, 4, 5, 6, 7].map(majority), [1, 2, 2, 3, 3, 4, 4]);
 }
 
@@ -41,7 +41,7 @@ fn members_round_trip() {
 }
 
 #[test]
-fn version_1_is_read() {
+fn version_1_encoding_is_still_decoded() {
     let mut writer = Writer::new();
     writer.u8(1).count(2).u64(1).u64(3).count(0).count(0);
     let expected = Members::new([MemberId(1), MemberId(3)]).unwrap();
@@ -68,7 +68,7 @@ fn damaged_configurations_do_not_panic() {
 }
 
 #[test]
-fn impossible_configurations_are_refused() {
+fn invalid_configurations_are_rejected() {
     assert_eq!(Members::new([]), None);
     assert_eq!(Members::new([MemberId(1), MemberId(1)]), None);
     assert_eq!(Members::new([MemberId(0)]), None);
@@ -93,7 +93,7 @@ fn impossible_configurations_are_refused() {
 }
 
 #[test]
-fn roles_are_told_apart() {
+fn joint_configuration_reports_roles_and_quorums() {
     let members = joint();
     let roles: Vec<_> = (1..=6).map(|id| members.role(MemberId(id))).collect();
     let voter = Some(MemberRole::Voter);

@@ -14,13 +14,13 @@ use kvraft_base::{Entry, EntryKind, Index, Members};
 pub(super) struct Configurations {
     base: Option<Members>,
     /// The configurations in the log, in order. `None` means that this build cannot decode one.
-    named: Vec<(Index, Option<Members>)>,
+    changes: Vec<(Index, Option<Members>)>,
 }
 
 impl Configurations {
     /// Creates the state for an empty log.
     pub(super) fn at(base: Option<Members>) -> Self {
-        Self { base, named: Vec::new() }
+        Self { base, changes: Vec::new() }
     }
 
     /// The configuration in effect at the start of the log, if known.
@@ -30,13 +30,13 @@ impl Configurations {
 
     /// The configuration in effect at the end of the log, if known.
     pub(super) fn newest(&self) -> Option<&Members> {
-        self.named.last().map_or_else(|| self.base(), |(_, members)| members.as_ref())
+        self.changes.last().map_or_else(|| self.base(), |(_, members)| members.as_ref())
     }
 
     /// Records that `members` is in effect at `index`, which must not precede the log. If there is
     /// no configuration entry up to `index`, `members` is also the base configuration.
     pub(super) fn learn(&mut self, index: Index, members: &Members) {
-        if self.base.is_none() && self.named.first().is_none_or(|(at, _)| index < *at) {
+        if self.base.is_none() && self.changes.first().is_none_or(|(at, _)| index < *at) {
             self.base = Some(members.clone());
         }
     }
@@ -44,19 +44,19 @@ impl Configurations {
     /// Records the configurations among the appended `entries`.
     pub(super) fn append(&mut self, entries: &[Entry]) {
         for entry in entries.iter().filter(|entry| entry.kind == EntryKind::Config) {
-            self.named.push((entry.index, Members::decode(entry.payload.clone()).ok()));
+            self.changes.push((entry.index, Members::decode(entry.payload.clone()).ok()));
         }
     }
 
     /// Drops the configurations after `index`.
     pub(super) fn truncate(&mut self, index: Index) {
-        self.named.retain(|(at, _)| *at <= index);
+        self.changes.retain(|(at, _)| *at <= index);
     }
 
     /// Advances the start of the log past `index`.
     pub(super) fn release(&mut self, index: Index) {
-        let count = self.named.partition_point(|(at, _)| *at <= index);
-        if let Some((_, members)) = self.named.drain(..count).next_back() {
+        let count = self.changes.partition_point(|(at, _)| *at <= index);
+        if let Some((_, members)) = self.changes.drain(..count).next_back() {
             self.base = members;
         }
     }

@@ -234,8 +234,8 @@ impl BatchHeader {
             return None;
         }
         let header = Self::decode_fields(&mut reader).ok()?;
-        let is_counted = (1..=NUMBER_MAX).contains(&header.sequence);
-        (is_counted && header.prev.index.0 <= NUMBER_MAX).then_some(header)
+        let has_valid_sequence = (1..=NUMBER_MAX).contains(&header.sequence);
+        (has_valid_sequence && header.prev.index.0 <= NUMBER_MAX).then_some(header)
     }
 
     fn decode_fields(reader: &mut Reader) -> Result<Self, DecodeError> {

@@ -46,13 +46,13 @@ pub use self::release::Needs;
 use self::segment_files::{FILL_BYTES, create_segment, recycle_segment};
 pub(crate) use self::{
     layout::DIR,
-    new_cluster::{NewLog, check_log, name_new_cluster_segment},
+    new_cluster::{NewLog, check_log, publish_new_cluster_segment},
     recover::{accept_loss, end_lost, list_segments, recover},
     scan::{Part, Scan, scan},
-    segment_files::{clear_unused, create_first, refuse_used},
+    segment_files::{check_unused, clear_unused, create_first},
 };
 use crate::{
-    install::clear_mark,
+    install::clear_marker,
     peers::{Directories, write_peers},
 };
 
@@ -89,7 +89,7 @@ pub struct Journal {
     /// Size of the last segment's file.
     filled: u64,
     /// The durable part of `filled`.
-    filled_durably: u64,
+    durable_file_size: u64,
     /// Buffer for the last batch and its trailing zeroes. Reused for the next batch.
     batch: Writer,
     /// Whether the disk is nearly full, in which case no optional data is retained.
@@ -185,12 +185,12 @@ impl Journal {
 
     /// Whether entries at or after `index` are known to be missing. If so, later batches have
     /// supplied the hard state.
-    pub(crate) fn misses(&self, index: Index) -> bool {
+    pub(crate) fn is_missing_from(&self, index: Index) -> bool {
         self.last.index < self.attested && index <= self.attested
     }
 
     /// Whether the log contains this position or begins directly after it.
-    pub(crate) fn holds(&self, position: Position) -> Result<bool, Damage> {
+    pub(crate) fn contains(&self, position: Position) -> Result<bool, Damage> {
         let index = position.index;
         let within = self.released.index <= index && index <= self.last.index;
         Ok(within && self.term_at(index)? == position.term)
@@ -216,10 +216,10 @@ impl Journal {
     fn try_append(&mut self, write: &Write) -> Result<(), DiskError> {
         self.check_hard_state(write.hard_state);
         let size = batch_size(&write.entries);
-        if SECTOR < self.end && self.segment_size_now() < self.end + size {
+        if SECTOR < self.end && self.segment_size_limit() < self.end + size {
             self.rotate()?;
         }
-        let prev = self.follow(write)?;
+        let prev = self.prev_position(write)?;
         // A leader only truncates uncommitted entries. But while part of the log is missing, the
         // truncated entries may be ones that the missing part had already replaced.
         let truncates = prev.index < self.last.index && !self.is_incomplete();
@@ -235,7 +235,7 @@ impl Journal {
             truncate_from: write.truncate_from,
             prev,
             entry_count,
-            file_size: self.filled_durably,
+            file_size: self.durable_file_size,
         };
         let active = self.segments.last_mut().expect("segments are never empty");
         encode_batch(active.number, self.end, &mut header, &write.entries, &mut self.batch);
@@ -285,7 +285,7 @@ impl Journal {
     }
 
     /// Returns the position that precedes the entries of `write`, and checks that they follow it.
-    fn follow(&self, write: &Write) -> Result<Position, DiskError> {
+    fn prev_position(&self, write: &Write) -> Result<Position, DiskError> {
         let prev = match write.truncate_from {
             Some(from) if from <= self.last.index => {
                 assert!(self.released.index < from, "released entries cannot be truncated");
@@ -312,7 +312,7 @@ impl Journal {
         if self.synced < self.sequence {
             self.active().file.sync()?;
             self.synced = self.sequence;
-            self.filled_durably = self.filled;
+            self.durable_file_size = self.filled;
             self.attested = self.attested.max(self.last.index);
         }
         Ok(())
@@ -325,10 +325,10 @@ impl Journal {
     /// Syncs the active segment and starts a new one at the end of the log.
     fn rotate(&mut self) -> Result<(), DiskError> {
         self.try_sync()?;
-        self.go_on_in_new_segment()
+        self.continue_in_new_segment()
     }
 
-    fn go_on_in_new_segment(&mut self) -> Result<(), DiskError> {
+    fn continue_in_new_segment(&mut self) -> Result<(), DiskError> {
         let members = self.configurations.newest().cloned();
         let (prev, attested, hard_state) = (self.last, self.attested, self.hard_state);
         self.begin_segment(SegmentKind::Continue, prev, attested, hard_state, members)
@@ -361,7 +361,7 @@ impl Journal {
         };
         newest::write(&*self.disk, number)?;
         self.filled = file.size()?;
-        self.filled_durably = self.filled;
+        self.durable_file_size = self.filled;
         self.end = SECTOR;
         self.segments.push(Segment { number, file, prev: Some(prev), floor: prev.index });
         Ok(())
@@ -384,13 +384,13 @@ impl Journal {
             let attested = journal.attested_after_reset(position);
             let known = members.clone();
             journal.begin_segment(SegmentKind::Reset, position, attested, hard_state, known)?;
-            journal.forget_log(position, attested, hard_state, members);
+            journal.clear_log(position, attested, hard_state, members);
             let old = journal.segments.len() - 1;
             for segment in journal.segments.drain(..old) {
                 journal.disk.remove(&segment_path(segment.number))?;
             }
             journal.disk.sync_dir(DIR)?;
-            clear_mark(&*journal.disk)
+            clear_marker(&*journal.disk)
         })
     }
 
@@ -400,7 +400,7 @@ impl Journal {
     }
 
     /// Empties the log in memory, so that it begins after `position`. Does not write to disk.
-    pub(crate) fn forget_log(
+    pub(crate) fn clear_log(
         &mut self,
         position: Position,
         attested: Index,
@@ -428,9 +428,9 @@ impl Journal {
             return position.index;
         }
         // If the whole log is discarded, its last entry was durable, whether attested or not.
-        let given_up =
+        let discarded =
             if position.index < self.released.index { self.last.index } else { Index::ZERO };
-        self.attested.max(position.index).max(given_up)
+        self.attested.max(position.index).max(discarded)
     }
 
     /// Persists the data directory ids of known peers.

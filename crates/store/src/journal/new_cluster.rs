@@ -33,7 +33,7 @@ pub(crate) struct NewLog<'a> {
 
 impl Journal {
     /// Writes all of `log` to a segment with a staging name, and returns the segment number. The
-    /// segment is durable, but has no effect until [`name_new_cluster_segment`] is called.
+    /// segment is durable, but has no effect until [`publish_new_cluster_segment`] is called.
     pub(crate) fn write_new_cluster_segment(&self, log: NewLog<'_>) -> Result<u64, DiskError> {
         let last = self.segments.last().map_or(0, |last| last.number);
         // Segments later than the remaining ones may have existed.
@@ -85,7 +85,7 @@ impl Journal {
 }
 
 /// Durably renames the staged segment into place, unless that was already done.
-pub(crate) fn name_new_cluster_segment(disk: &dyn Disk, segment: u64) -> Result<(), DiskError> {
+pub(crate) fn publish_new_cluster_segment(disk: &dyn Disk, segment: u64) -> Result<(), DiskError> {
     let aside = new_cluster_segment_path(segment);
     let name = aside.rsplit('/').next().expect("a path has a file name");
     if disk.list(DIR)?.iter().any(|found| found == name) {

@@ -69,12 +69,12 @@ pub(crate) fn recover(
     }
     replay.finish();
     let mut journal = replay.open_journal(disk, identity, options, &plan)?;
-    write_again(&journal, replay.unproven)?;
+    rewrite_unattested(&journal, replay.unattested)?;
     journal.segments.last().map_or(Ok(()), |active| active.file.sync())?;
     journal.has_lost_end = notes.iter().any(|note| matches!(note, Note::EndLost { .. }));
     // A new segment would be intact, and would hide the loss from the next start.
     if replay.needs_segment && !journal.has_lost_end {
-        journal.go_on_in_new_segment()?;
+        journal.continue_in_new_segment()?;
     }
     notes.append(&mut replay.notes);
     Ok(journal)
@@ -83,7 +83,7 @@ pub(crate) fn recover(
 /// Checks that the newest segment exists. If not, the log's tail and possibly a vote are lost.
 fn check_newest(
     disk: &dyn Disk,
-    plan: &[Planned],
+    plan: &[SegmentPlan],
     options: &Options,
     notes: &mut Vec<Note>,
 ) -> Result<(), OpenError> {
@@ -136,7 +136,7 @@ pub(crate) fn accept_loss(
 /// then return them although they are not on disk, and another sync would do nothing. Rewriting
 /// makes the pages dirty again. The write covers whole sectors with their existing bytes, so it can
 /// safely be interrupted anywhere.
-fn write_again(journal: &Journal, offset: Option<u64>) -> Result<(), DiskError> {
+fn rewrite_unattested(journal: &Journal, offset: Option<u64>) -> Result<(), DiskError> {
     let Some(offset) = offset else { return Ok(()) };
     let size = usize::try_from(journal.end - offset).expect("segments fit in memory");
     let file = &journal.active().file;
@@ -165,7 +165,7 @@ pub(crate) fn list_segments(disk: &dyn Disk) -> Result<Vec<u64>, DiskError> {
 }
 
 /// The replay plan for one segment.
-pub(super) struct Planned {
+pub(super) struct SegmentPlan {
     pub(super) number: u64,
     /// Whether the whole segment is ignored.
     void: bool,
@@ -175,7 +175,7 @@ pub(super) struct Planned {
 
 /// Reads the segment headers to check their owner, find the newest reset, and determine how much of
 /// each segment is valid.
-fn plan(disk: &dyn Disk, identity: &Identity) -> Result<Vec<Planned>, OpenError> {
+fn plan(disk: &dyn Disk, identity: &Identity) -> Result<Vec<SegmentPlan>, OpenError> {
     let mut planned = Vec::new();
     let mut bound = u64::MAX;
     let mut reset = false;
@@ -186,7 +186,7 @@ fn plan(disk: &dyn Disk, identity: &Identity) -> Result<Vec<Planned>, OpenError>
         }
         let header = read_header(disk, number, identity)?;
         let void = header.as_ref().is_some_and(|header| bound < header.sequence);
-        planned.push(Planned { number, void, bound });
+        planned.push(SegmentPlan { number, void, bound });
         if let Some(header) = header.filter(|_| !void) {
             bound = bound.min(header.sequence);
             reset = header.kind == SegmentKind::Reset;

@@ -40,22 +40,22 @@ impl Journal {
     fn try_trim(&mut self, needs: Needs) -> Result<Position, DiskError> {
         self.is_scarce = needs.is_scarce;
         if needs.is_scarce {
-            self.close_surplus(needs.after)?;
+            self.rotate_if_obsolete(needs.after)?;
             self.drop_spares()?;
         }
-        if let Some((count, released)) = self.surplus(needs)? {
-            self.give_up(count, released)?;
+        if let Some((count, released)) = self.releasable(needs)? {
+            self.release_segments(count, released)?;
         }
         Ok(self.released)
     }
 
     /// Returns the number of oldest segments to release, and the position before the remaining log.
-    fn surplus(&self, needs: Needs) -> Result<Option<(usize, Position)>, DiskError> {
+    fn releasable(&self, needs: Needs) -> Result<Option<(usize, Position)>, DiskError> {
         // `behind` is the number of optional bytes retained if the journal begins with segment
         // `first`.
-        let (mut first, mut behind) = self.place_after(needs.after);
+        let (mut first, mut behind) = self.location_after(needs.after);
         let mut chosen = None;
-        for (count, prev) in self.borders(needs.after) {
+        for (count, prev) in self.boundaries(needs.after) {
             behind += self.size_between(count, first)?;
             first = first.min(count);
             if chosen.is_some() && self.retained_size < behind {
@@ -73,7 +73,7 @@ impl Journal {
     /// Segment boundaries at or before `upto` at which the log may begin, newest first. Excludes a
     /// boundary below which a later segment truncated the log. Also excludes any boundary before
     /// the current start, which may be in the middle of a damaged segment.
-    fn borders(&self, upto: Index) -> impl Iterator<Item = (usize, Position)> {
+    fn boundaries(&self, upto: Index) -> impl Iterator<Item = (usize, Position)> {
         let mut floor = Index(u64::MAX);
         self.segments.iter().enumerate().skip(1).rev().filter_map(move |(at, segment)| {
             floor = floor.min(segment.floor);
@@ -91,7 +91,7 @@ impl Journal {
 
     /// The segment and offset of the first entry after `index`, or the journal's end if there is
     /// none.
-    fn place_after(&self, index: Index) -> (usize, u64) {
+    fn location_after(&self, index: Index) -> (usize, u64) {
         let at = self.runs.partition_point(|run| run.last <= index);
         let Some(run) = self.runs.get(at) else {
             return (self.segments.len() - 1, self.end);
@@ -99,7 +99,7 @@ impl Journal {
         (self.segments.partition_point(|segment| segment.number < run.segment), run.offset)
     }
 
-    fn give_up(&mut self, count: usize, released: Position) -> Result<(), DiskError> {
+    fn release_segments(&mut self, count: usize, released: Position) -> Result<(), DiskError> {
         assert!(self.released.index <= released.index, "the released index must not decrease");
         let first_kept = self.segments[count].number;
         self.released = released;
@@ -127,10 +127,10 @@ impl Journal {
 
     /// Rotates the active segment if much of it is obsolete, since only whole segments can be
     /// released.
-    fn close_surplus(&mut self, upto: Index) -> Result<(), DiskError> {
-        let (segment, offset) = self.place_after(upto);
+    fn rotate_if_obsolete(&mut self, upto: Index) -> Result<(), DiskError> {
+        let (segment, offset) = self.location_after(upto);
         let is_active = segment + 1 == self.segments.len();
-        if is_active && self.segment_size_now() < offset { self.rotate() } else { Ok(()) }
+        if is_active && self.segment_size_limit() < offset { self.rotate() } else { Ok(()) }
     }
 
     fn drop_spares(&mut self) -> Result<(), DiskError> {
@@ -144,8 +144,8 @@ impl Journal {
     }
 
     /// The current size limit of the active segment.
-    pub(super) fn segment_size_now(&self) -> u64 {
-        let most = if self.is_scarce { SEGMENT_BYTES_SCARCE } else { u64::MAX };
+    pub(super) fn segment_size_limit(&self) -> u64 {
+        let most = if self.is_scarce { LOW_SPACE_SEGMENT_BYTES } else { u64::MAX };
         self.segment_size.min(most)
     }
 
@@ -158,6 +158,6 @@ impl Journal {
 }
 
 /// Size of a segment while the disk is nearly full.
-const SEGMENT_BYTES_SCARCE: u64 = 4 * 1024 * 1024;
+const LOW_SPACE_SEGMENT_BYTES: u64 = 4 * 1024 * 1024;
 /// Maximum number of released segments kept for reuse. Only one segment is started at a time.
 const SPARES_MAX: usize = 1;

@@ -8,7 +8,7 @@ use super::{
     Journal, Part, Run, Scan, Segment,
     configurations::Configurations,
     layout::{BatchHeader, HeaderFault, SECTOR, SegmentHeader, SegmentKind, segment_path},
-    recover::{Planned, end_lost},
+    recover::{SegmentPlan, end_lost},
     truncate_runs,
 };
 use crate::{Identity, Note, OpenError, Options};
@@ -54,7 +54,7 @@ pub(super) struct JournalReplay {
     /// Offset of the log's end in the newest segment.
     end: u64,
     /// Offset in the newest segment of the first batch that no later batch attests as durable.
-    pub(super) unproven: Option<u64>,
+    pub(super) unattested: Option<u64>,
     pub(super) needs_segment: bool,
     pub(super) notes: Vec<Note>,
 }
@@ -154,7 +154,7 @@ impl JournalReplay {
         // The last sequence that any batch, even after a gap, attests as durable. In an older
         // segment, every batch was durable.
         let synced = if newest { last_synced(&parts) } else { u64::MAX };
-        let mut strange: Option<(u64, String)> = None;
+        let mut anomaly: Option<(u64, String)> = None;
         let mut is_torn = false;
         for part in parts {
             match part {
@@ -164,30 +164,30 @@ impl JournalReplay {
                     }
                     if self.seen + 1 < header.sequence {
                         if synced <= self.seen {
-                            strange.get_or_insert_with(|| {
+                            anomaly.get_or_insert_with(|| {
                                 (offset, "the preceding batch is missing".into())
                             });
                             is_torn = true;
                             break;
                         }
-                        let (at, detail) = strange
+                        let (at, detail) = anomaly
                             .take()
                             .unwrap_or_else(|| (self.end, "batches are missing".to_owned()));
                         self.on_gap(&path, at, detail);
                     }
-                    (strange, is_torn) = (None, false);
+                    (anomaly, is_torn) = (None, false);
                     if synced < header.sequence {
-                        self.unproven.get_or_insert(offset);
+                        self.unattested.get_or_insert(offset);
                     }
                     self.apply_batch(segment, &path, offset, header, &entries);
                 }
                 Part::Broken { offset, header, detail } if self.seen < header.sequence => {
-                    strange.get_or_insert_with(|| (offset, detail.into()));
+                    anomaly.get_or_insert_with(|| (offset, detail.into()));
                     is_torn = true;
                 }
                 Part::Broken { .. } => {}
                 Part::Unknown { offset, size } => {
-                    strange
+                    anomaly
                         .get_or_insert_with(|| (offset, format!("{size} bytes are unrecognized")));
                 }
             }
@@ -195,7 +195,7 @@ impl JournalReplay {
         if bound != u64::MAX || !newest {
             return;
         }
-        if let Some((offset, detail)) = strange {
+        if let Some((offset, detail)) = anomaly {
             // Bytes without a batch header may be stale data in a recycled file, not a torn write.
             self.notes.extend(is_torn.then_some(Note::TornTail { path, offset, detail }));
             self.needs_segment = true;
@@ -344,7 +344,7 @@ impl JournalReplay {
         disk: &dyn Disk,
         identity: &Identity,
         options: &Options,
-        plan: &[Planned],
+        plan: &[SegmentPlan],
     ) -> Result<Journal, OpenError> {
         let mut segments = Vec::new();
         for planned in plan {
@@ -376,7 +376,7 @@ impl JournalReplay {
             end: self.end,
             filled,
             // The file is synced before anything is appended.
-            filled_durably: filled,
+            durable_file_size: filled,
             batch: Writer::new(),
             is_scarce: false,
             has_lost_end: false,

@@ -36,7 +36,7 @@ pub(crate) fn create_first(
 /// Removes the leftovers of an interrupted format. Fails if the journal has been written to since.
 pub(crate) fn clear_unused(disk: &dyn Disk) -> Result<(), OpenError> {
     clear_leftovers(disk)?;
-    refuse_used(disk)?;
+    check_unused(disk)?;
     for number in list_segments(disk)? {
         disk.remove(&segment_path(number))?;
     }
@@ -44,7 +44,7 @@ pub(crate) fn clear_unused(disk: &dyn Disk) -> Result<(), OpenError> {
 }
 
 /// Fails with [`OpenError::InUse`] if anything was written since the journal was created.
-pub(crate) fn refuse_used(disk: &dyn Disk) -> Result<(), OpenError> {
+pub(crate) fn check_unused(disk: &dyn Disk) -> Result<(), OpenError> {
     for number in list_segments(disk)? {
         let found = scan(disk, number)?;
         let untouched = number == 1 && found.header.is_ok() && found.parts.is_empty();
@@ -69,7 +69,7 @@ pub(super) fn create_segment(
     let file = disk.create(&temp)?;
     file.write_at(0, &bytes)?;
     file.sync()?;
-    name_segment(disk, header.segment, &temp)
+    publish_segment(disk, header.segment, &temp)
 }
 
 /// Reuses a released file as a new segment. The checksums of its old batches are seeded with
@@ -83,10 +83,14 @@ pub(super) fn recycle_segment(
     header.file_size = file.size()?;
     file.write_at(0, &header.encode())?;
     file.sync()?;
-    name_segment(disk, header.segment, spare)
+    publish_segment(disk, header.segment, spare)
 }
 
-fn name_segment(disk: &dyn Disk, number: u64, from: &str) -> Result<Box<dyn DiskFile>, DiskError> {
+fn publish_segment(
+    disk: &dyn Disk,
+    number: u64,
+    from: &str,
+) -> Result<Box<dyn DiskFile>, DiskError> {
     let path = segment_path(number);
     disk.rename(from, &path)?;
     disk.sync_dir(DIR)?;

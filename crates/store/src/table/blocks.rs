@@ -93,7 +93,7 @@ struct State {
     /// Logical length as of the last sync, in bytes.
     len_synced: u64,
     /// The minimum logical length that the header requires.
-    len_least: u64,
+    len_required: u64,
     sums: Sums,
     /// The newest header.
     header: [u8; SECTOR_BYTES],
@@ -116,7 +116,7 @@ impl Blocks {
         let state = State {
             len,
             len_synced: len,
-            len_least: 0,
+            len_required: 0,
             sums: Sums::empty(),
             header: [0; SECTOR_BYTES],
             seal_written: None,
@@ -150,7 +150,7 @@ impl Blocks {
         state.sums = sums.ok_or_else(|| {
             self.lost(0, "the block checksums do not match the header: a write was lost")
         })?;
-        state.len_least = least;
+        state.len_required = least;
         state.seal_durable = None;
         Ok(())
     }
@@ -255,9 +255,9 @@ impl Blocks {
         let _change = self.begin_change();
         let mut state = self.lock();
         state.header[..bytes.len()].copy_from_slice(bytes);
-        if state.sums.is_settled() {
+        if state.sums.is_durable() {
             state.sums.seal();
-            state.len_least = state.len_synced.min(state.len);
+            state.len_required = state.len_synced.min(state.len);
         }
         drop(state);
         self.write_sector()
@@ -278,7 +278,7 @@ impl Blocks {
 
     /// Calls `run` for each run of blocks within one group, with the physical offset, the first
     /// block, and the range in the caller's buffer.
-    fn each_run(
+    fn for_each_run(
         &self,
         offset: u64,
         size: usize,
@@ -302,7 +302,7 @@ impl Blocks {
     }
 
     fn read_blocks(&self, offset: u64, out: &mut [u8]) -> Result<(), Damage> {
-        self.each_run(offset, out.len(), |physical, first, range| {
+        self.for_each_run(offset, out.len(), |physical, first, range| {
             let out = &mut out[range];
             self.file.read_at(physical, out)?;
             let state = self.lock();
@@ -322,7 +322,7 @@ impl Blocks {
 
     fn write_blocks(&self, offset: u64, bytes: &[u8]) -> Result<(), Damage> {
         let _change = self.begin_change();
-        self.each_run(offset, bytes.len(), |physical, first, range| {
+        self.for_each_run(offset, bytes.len(), |physical, first, range| {
             let bytes = &bytes[range];
             self.file.write_at(physical, bytes)?;
             let mut state = self.lock();
@@ -341,12 +341,12 @@ impl Blocks {
         let mut state = self.lock();
         if len != state.len {
             let kept = block_count(len.min(state.len));
-            state.sums.cut(kept);
+            state.sums.truncate(kept);
             state.sums.grow(block_count(len));
         }
         state.len = state.len.min(len);
-        let is_below_header = len < state.len_least;
-        state.len_least = state.len_least.min(len);
+        let is_below_header = len < state.len_required;
+        state.len_required = state.len_required.min(len);
         drop(state);
         if is_below_header {
             self.write_sector()?;
@@ -389,7 +389,7 @@ impl State {
     fn next_sector(&mut self) -> [u8; SECTOR_BYTES] {
         let Seal { number, total } = self.sums.sealed();
         let sector = &mut self.header;
-        sector[HEADER_LEN].copy_from_slice(&self.len_least.to_le_bytes());
+        sector[HEADER_LEN].copy_from_slice(&self.len_required.to_le_bytes());
         sector[HEADER_NUMBER].copy_from_slice(&number.to_le_bytes());
         sector[HEADER_TOTAL].copy_from_slice(&total.to_le_bytes());
         sector[HEADER_MAGIC_AT].copy_from_slice(&HEADER_MAGIC);

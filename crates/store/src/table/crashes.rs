@@ -43,7 +43,7 @@ struct FileState {
 
 /// How a process ends.
 #[derive(Clone, Copy, Debug)]
-enum End {
+enum Crash {
     /// Power loss. Any subset of the unsynced sectors survives, each as left by one of its writes.
     Power,
     /// The process is killed, and the machine keeps running.
@@ -85,7 +85,7 @@ impl FileState {
     }
 
     /// Persists a random prefix of each sector's writes, and all or some of the length changes.
-    fn keep_some(&mut self, prng: &mut Prng, loses_lengths: bool) {
+    fn persist_some(&mut self, prng: &mut Prng, loses_lengths: bool) {
         let mut writes: BTreeMap<usize, u64> = BTreeMap::new();
         for change in &self.pending {
             if let Change::Write(index, _) = change {
@@ -116,14 +116,14 @@ impl FileState {
         }
     }
 
-    fn end(&mut self, end: End, prng: &mut Prng) {
+    fn end(&mut self, end: Crash, prng: &mut Prng) {
         match end {
-            End::Power => {
-                self.keep_some(prng, true);
+            Crash::Power => {
+                self.persist_some(prng, true);
                 self.cache.clone_from(&self.durable);
             }
-            End::Kill => {}
-            End::FalseClean => self.keep_some(prng, false),
+            Crash::Kill => {}
+            Crash::FalseClean => self.persist_some(prng, false),
         }
     }
 }
@@ -260,29 +260,29 @@ fn created(file: &File) -> Rows {
 /// After any kind of crash at any point, the table holds exactly the rows of the last acknowledged
 /// commit or of the one in progress.
 #[test]
-fn what_was_committed_is_there_whatever_happens() {
+fn committed_rows_survive_any_crash() {
     let mut commit_count = 0;
     for seed in 0..40 {
         let mut prng = Prng::new(seed);
         let file = File::default();
         let mut acknowledged = created(&file);
-        let mut under_way = None;
-        for life in 0..8 {
+        let mut in_progress = None;
+        for restart in 0..8 {
             let crashes_after = [Some(prng.between(1, 60)), Some(prng.between(1, 4000)), None];
             file.lock().crashes_after = *prng.pick(&crashes_after).unwrap();
             let opened = open(&file);
             assert!(
                 opened.is_ok() || file.lock().is_dead(),
-                "seed {seed}, restart {life}: {opened:?}"
+                "seed {seed}, restart {restart}: {opened:?}"
             );
             if let Ok(database) = opened {
                 let found = rows(&database);
                 if let Ok(found) = found {
-                    let is_known = found == acknowledged || Some(&found) == under_way.as_ref();
-                    assert!(is_known, "seed {seed}, restart {life}: {:?}", found.get(&COMMIT));
-                    (acknowledged, under_way) = (found, None);
+                    let is_known = found == acknowledged || Some(&found) == in_progress.as_ref();
+                    assert!(is_known, "seed {seed}, restart {restart}: {:?}", found.get(&COMMIT));
+                    (acknowledged, in_progress) = (found, None);
                 } else {
-                    assert!(file.lock().is_dead(), "seed {seed}, restart {life}: {found:?}");
+                    assert!(file.lock().is_dead(), "seed {seed}, restart {restart}: {found:?}");
                 }
                 for _ in 0..prng.below(8) {
                     commit_count += 1;
@@ -293,8 +293,8 @@ fn what_was_committed_is_there_whatever_happens() {
                     }
                     let done = commit(&database, &acknowledged, &next, prng.chance(1, 2));
                     if done.is_err() {
-                        assert!(file.lock().is_dead(), "seed {seed}, restart {life}: {done:?}");
-                        under_way = Some(next);
+                        assert!(file.lock().is_dead(), "seed {seed}, restart {restart}: {done:?}");
+                        in_progress = Some(next);
                         break;
                     }
                     acknowledged = next;
@@ -305,7 +305,10 @@ fn what_was_committed_is_there_whatever_happens() {
             }
             let mut state = file.lock();
             state.crashes_after = None;
-            state.end(*prng.pick(&[End::Power, End::Kill, End::FalseClean]).unwrap(), &mut prng);
+            state.end(
+                *prng.pick(&[Crash::Power, Crash::Kill, Crash::FalseClean]).unwrap(),
+                &mut prng,
+            );
         }
     }
     assert!(500 < commit_count, "{commit_count}");
@@ -314,7 +317,7 @@ fn what_was_committed_is_there_whatever_happens() {
 /// If the disk loses some writes of its last sync, the table either holds the rows of some commit
 /// or is unreadable. Nothing panics.
 #[test]
-fn lost_writes_show_no_rows_that_never_were() {
+fn lost_writes_never_expose_uncommitted_rows() {
     let mut outcomes = BTreeMap::new();
     for seed in 0..150 {
         let mut prng = Prng::new(seed);
@@ -334,7 +337,7 @@ fn lost_writes_show_no_rows_that_never_were() {
         drop(database);
         let mut state = file.lock();
         state.crashes_after = None;
-        state.end(End::Power, &mut prng);
+        state.end(Crash::Power, &mut prng);
         for _ in 0..prng.between(1, 8) {
             if let Some(lost) = prng.pick(&state.previous).cloned() {
                 apply(&mut state.durable, &lost);

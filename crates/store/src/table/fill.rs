@@ -2,12 +2,12 @@
 
 use kvraft_base::{Damage, Disk, Position, TableOp};
 
-use super::{Store, apply, begin_temp, close_temp, name_temp, size_in_memory, space::RowSpace};
+use super::{Store, apply, begin_temp, close_temp, publish_temp, size_in_memory, space::RowSpace};
 use crate::TableError;
 
 /// A table that is being built under the temporary name.
 #[derive(Debug)]
-pub(crate) struct Fill {
+pub(crate) struct TableBuilder {
     pub(super) disk: Box<dyn Disk>,
     pub(super) store: Store,
     space: RowSpace,
@@ -15,7 +15,7 @@ pub(crate) struct Fill {
     pending_bytes: usize,
 }
 
-impl Fill {
+impl TableBuilder {
     /// Creates an empty table, removing the leftovers of an earlier attempt.
     pub(crate) fn begin(disk: &dyn Disk) -> Result<Self, TableError> {
         Ok(Self {
@@ -29,12 +29,12 @@ impl Fill {
 
     pub(crate) fn add(&mut self, row: TableOp) -> Result<(), TableError> {
         let size_bytes = size_in_memory(&row);
-        if BATCH_BYTES <= self.hold([row], size_bytes) { Ok(self.flush(None)?) } else { Ok(()) }
+        if BATCH_BYTES <= self.buffer([row], size_bytes) { Ok(self.flush(None)?) } else { Ok(()) }
     }
 
-    /// Buffers rows of `size_bytes` until the next [`Fill::flush`]. Returns the total bytes
+    /// Buffers rows of `size_bytes` until the next [`TableBuilder::flush`]. Returns the total bytes
     /// buffered.
-    pub(super) fn hold(
+    pub(super) fn buffer(
         &mut self,
         rows: impl IntoIterator<Item = TableOp>,
         size_bytes: usize,
@@ -49,7 +49,7 @@ impl Fill {
         self.flush(Some(position))?;
         assert_eq!(self.store.applied()?, position, "the rows must record this position");
         close_temp(&*self.disk, self.store)?;
-        name_temp(&*self.disk)
+        publish_temp(&*self.disk)
     }
 
     /// Commits the buffered rows. If `position` is given, also stores the space estimate for it.

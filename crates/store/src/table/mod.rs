@@ -33,7 +33,7 @@ use kvraft_base::{
 };
 use redb::{Database, Durability, ReadableDatabase, TableDefinition, WriteTransaction};
 
-pub(crate) use self::fill::Fill;
+pub(crate) use self::fill::TableBuilder;
 use self::{
     blocks::{Backend, Blocks},
     changes::apply,
@@ -135,7 +135,7 @@ impl Store {
     }
 
     /// Creates the table of users and roles, which earlier builds did not have.
-    fn complete(&self) -> Result<(), Damage> {
+    fn add_auth_table(&self) -> Result<(), Damage> {
         let auth = definition(TableId::Auth);
         let reading = self.database.begin_read().map_err(|error| self.fault(&error))?;
         match reading.open_table(auth) {
@@ -218,7 +218,7 @@ pub(crate) fn is_used(disk: &dyn Disk) -> Result<bool, TableError> {
 /// Creates an empty table.
 pub(crate) fn create(disk: &dyn Disk) -> Result<(), TableError> {
     close_temp(disk, create_temp(disk)?)?;
-    name_temp(disk)
+    publish_temp(disk)
 }
 
 /// Renames the existing table to `aside` and creates an empty one in its place.
@@ -229,7 +229,7 @@ pub(crate) fn create_over(disk: &dyn Disk, aside: &str) -> Result<(), TableError
         // old table.
         disk.sync_dir("")?;
     }
-    name_temp(disk)
+    publish_temp(disk)
 }
 
 /// Creates an empty database under the temporary name.
@@ -265,7 +265,7 @@ fn close_temp(disk: &dyn Disk, store: Store) -> Result<(), TableError> {
 }
 
 /// Renames the closed temporary database into place as the table.
-fn name_temp(disk: &dyn Disk) -> Result<(), TableError> {
+fn publish_temp(disk: &dyn Disk) -> Result<(), TableError> {
     disk.rename(TABLE_TEMP_PATH, TABLE_PATH)?;
     Ok(disk.sync_dir("")?)
 }
@@ -286,7 +286,7 @@ impl Table {
     /// [`TableError::Damage`] when the table is unreadable or corrupt.
     pub fn open(disk: &dyn Disk, options: &Options) -> Result<Self, TableError> {
         let store = Arc::new(Store::open(disk, TABLE_PATH, options, false)?);
-        let found = store.complete().and_then(|()| store.applied());
+        let found = store.add_auth_table().and_then(|()| store.applied());
         let found = found.and_then(|at| Ok((at, RowSpace::of(&store, at)?)));
         let (applied, space) = found.as_ref().copied().unwrap_or_default();
         let table = Self { store, applied, space, failure: None };
@@ -344,7 +344,7 @@ impl Table {
     /// # Panics
     /// When the checkpoint does not advance the applied position, or does not record it.
     pub fn commit(&mut self, checkpoint: &Checkpoint) -> Result<(), TableError> {
-        self.refuse_if_failed()?;
+        self.check_not_failed()?;
         assert!(self.applied.index < checkpoint.applied.index, "the applied index must increase");
         assert!(self.applied.term <= checkpoint.applied.term, "the applied term must not decrease");
         assert!(records_its_position(checkpoint), "a checkpoint must record its position");
@@ -364,7 +364,7 @@ impl Table {
         next: &mut dyn FnMut() -> Option<Bytes>,
         size_bytes: usize,
     ) -> Result<Vec<TableOp>, TableError> {
-        self.refuse_if_failed()?;
+        self.check_not_failed()?;
         let (mut ops, mut removed_bytes) = (Vec::new(), 0);
         self.write(self.applied, |transaction, space| {
             let mut rows = transaction.open_table(definition(table))?;
@@ -409,7 +409,7 @@ impl Table {
         Space { size_bytes, in_use_bytes: self.space.0.min(size_bytes) }
     }
 
-    fn refuse_if_failed(&self) -> Result<(), TableError> {
+    fn check_not_failed(&self) -> Result<(), TableError> {
         match &self.failure {
             None => Ok(()),
             Some(detail) => Err(TableError::Poisoned {
@@ -430,7 +430,7 @@ impl Table {
     /// # Errors
     /// [`TableError::Damage`].
     pub fn export(&self) -> Result<Export, TableError> {
-        self.refuse_if_failed()?;
+        self.check_not_failed()?;
         Export::begin(Arc::clone(&self.store))
     }
 }

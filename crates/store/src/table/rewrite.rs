@@ -19,7 +19,7 @@ use bytes::Bytes;
 use kvraft_base::{Disk, Records, TableId, TableOp};
 
 use super::{
-    Store, Table, apply, begin_temp, changes::table_of, close_temp, name_temp, remove_temp,
+    Store, Table, apply, begin_temp, changes::table_of, close_temp, publish_temp, remove_temp,
     size_in_memory, space::RowSpace,
 };
 use crate::{Options, TableError};
@@ -31,7 +31,7 @@ pub struct Rewrite {
     /// `None` once the copy is complete and closed.
     store: Option<Store>,
     /// The first row not yet copied.
-    next: Next,
+    next: Cursor,
     space: RowSpace,
     /// Bytes committed to the table since the last slice.
     committed_bytes: usize,
@@ -39,7 +39,7 @@ pub struct Rewrite {
 
 /// A cursor over all rows: an index into [`ORDER`], and a key in that table.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Next {
+struct Cursor {
     table: usize,
     key: Vec<u8>,
 }
@@ -53,7 +53,7 @@ impl Rewrite {
         Ok(Self {
             disk: disk.handle(),
             store: Some(begin_temp(disk)?),
-            next: Next { table: 0, key: Vec::new() },
+            next: Cursor { table: 0, key: Vec::new() },
             space: RowSpace::default(),
             committed_bytes: 0,
         })
@@ -116,7 +116,7 @@ impl Rewrite {
     /// When the copy is incomplete.
     pub fn install(self, disk: &dyn Disk, options: &Options) -> Result<Table, TableError> {
         assert!(self.store.is_none(), "only a complete copy can be installed");
-        name_temp(disk)?;
+        publish_temp(disk)?;
         Table::open(disk, options)
     }
 
@@ -134,28 +134,32 @@ impl Rewrite {
 /// Reads about `size_bytes` of rows starting at `next`, and returns them with the next cursor.
 fn rows_from(
     rows: &dyn Records,
-    mut next: Next,
+    mut next: Cursor,
     size_bytes: usize,
-) -> Result<(Vec<TableOp>, Next), TableError> {
-    let (mut ops, mut gathered) = (Vec::new(), 0);
+) -> Result<(Vec<TableOp>, Cursor), TableError> {
+    let (mut ops, mut read_bytes) = (Vec::new(), 0);
     while let Some(&table) = ORDER.get(next.table) {
         let mut last = None;
         rows.scan(table, &next.key, None, &mut |key, value| {
             let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
             last = Some(key.clone());
             let op = TableOp::Put { table, key, value };
-            gathered += size_in_memory(&op);
+            read_bytes += size_in_memory(&op);
             ops.push(op);
-            if size_bytes <= gathered { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            if size_bytes <= read_bytes {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
         })?;
-        if size_bytes <= gathered
+        if size_bytes <= read_bytes
             && let Some(last) = last
         {
             // The smallest key greater than `last`.
             next.key = [&last[..], &[0]].concat();
             return Ok((ops, next));
         }
-        next = Next { table: next.table + 1, key: Vec::new() };
+        next = Cursor { table: next.table + 1, key: Vec::new() };
     }
     Ok((ops, next))
 }

@@ -17,8 +17,8 @@ use kvraft_base::{
 };
 use redb::{ReadTransaction, ReadableDatabase};
 
-use super::{Fill, Store, close_temp, definition, name_temp, remove_temp};
-use crate::{ImportError, TableError, install::write_mark};
+use super::{Store, TableBuilder, close_temp, definition, publish_temp, remove_temp};
+use crate::{ImportError, TableError, install::write_marker};
 
 /// The source of an outgoing snapshot: a consistent view of the table.
 pub struct Export {
@@ -132,7 +132,7 @@ impl Export {
 /// An incoming snapshot, which is written to a temporary table.
 #[derive(Debug)]
 pub struct Import {
-    fill: Fill,
+    fill: TableBuilder,
     position: Position,
     members: Option<Members>,
     number: u32,
@@ -159,7 +159,7 @@ impl Import {
     /// [`TableError::Damage`] when the disk fails.
     pub fn begin(disk: &dyn Disk, position: Position) -> Result<Self, TableError> {
         Ok(Self {
-            fill: Fill::begin(disk)?,
+            fill: TableBuilder::begin(disk)?,
             position,
             members: None,
             number: 0,
@@ -216,7 +216,7 @@ impl Import {
         }
         self.number += 1;
         self.complete = chunk.last;
-        if IMPORT_BATCH_BYTES <= self.fill.hold(chunk.ops, chunk.rows.len()) {
+        if IMPORT_BATCH_BYTES <= self.fill.buffer(chunk.ops, chunk.rows.len()) {
             self.fill.flush(Some(self.position)).map_err(TableError::from)?;
         }
         Ok(())
@@ -227,7 +227,7 @@ impl Import {
     /// # Errors
     /// [`TableError::Damage`] when the disk fails.
     pub fn abandon(self) -> Result<(), TableError> {
-        let Fill { disk, store, .. } = self.fill;
+        let TableBuilder { disk, store, .. } = self.fill;
         drop(store);
         remove_temp(&*disk)
     }
@@ -277,7 +277,7 @@ impl Import {
             return Err(ImportError::Incomplete { detail });
         }
         self.fill.flush(Some(self.position)).map_err(TableError::from)?;
-        let Fill { disk, store, .. } = self.fill;
+        let TableBuilder { disk, store, .. } = self.fill;
         let applied = store.applied().map_err(TableError::from)?;
         if applied != self.position {
             let detail = format!("its rows are at {applied}, expected {}", self.position);
@@ -285,9 +285,9 @@ impl Import {
         }
         close_temp(&*disk, store)?;
         if marked {
-            write_mark(&*disk, self.position)?;
+            write_marker(&*disk, self.position)?;
         }
-        Ok(name_temp(&*disk)?)
+        Ok(publish_temp(&*disk)?)
     }
 }
 

@@ -56,7 +56,7 @@ impl RowSpace {
         let mut writer = Writer::new();
         applied.encode(&mut writer);
         writer.u64(self.0);
-        transaction.open_table(SPACE)?.insert(NEED, writer.as_slice())?;
+        transaction.open_table(SPACE)?.insert(ESTIMATE_KEY, writer.as_slice())?;
         Ok(())
     }
 
@@ -86,7 +86,7 @@ fn recorded(store: &Store) -> Result<Option<(Position, RowSpace)>, redb::Error> 
         Err(redb::TableError::TableDoesNotExist(_)) => return Ok(None),
         Err(error) => return Err(error.into()),
     };
-    let Some(value) = table.get(NEED)? else { return Ok(None) };
+    let Some(value) = table.get(ESTIMATE_KEY)? else { return Ok(None) };
     let mut reader = Reader::new(bytes::Bytes::copy_from_slice(value.value()));
     // A value in another format was written by another build, so the rows are recounted.
     let read = Position::decode(&mut reader).and_then(|at| Ok((at, reader.u64("row space")?)));
@@ -107,7 +107,7 @@ fn row_space(size: usize) -> u64 {
 /// A redb table that is local to this file. It is not part of the state or of any snapshot.
 const SPACE: Definition = TableDefinition::new("space");
 /// The key is not "rows", where earlier builds stored an estimate that is up to twice as high.
-const NEED: &[u8] = b"need";
+const ESTIMATE_KEY: &[u8] = b"need";
 /// Size of a redb page.
 pub(super) const PAGE_BYTES: u64 = super::sums::BLOCK_SIZE;
 const PAGE_OVERHEAD_BYTES: u64 = 4;

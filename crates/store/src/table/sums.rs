@@ -101,7 +101,7 @@ impl Sums {
             for place in 0..PAGE_SECTORS {
                 let copies: [StoredCopy<'_>; COPY_COUNT] =
                     std::array::from_fn(|copy| StoredCopy::of(&pages, copy * PAGE_SECTORS + place));
-                let sector = sums.adopt(copies, limit);
+                let sector = sums.select_copy(copies, limit);
                 total = total.wrapping_add(sector.digest);
                 sums.written_count += sector.written_count();
                 sums.sectors.push(sector);
@@ -113,10 +113,10 @@ impl Sums {
     }
 
     /// Builds the next sector from its copies, ignoring any copy whose number exceeds `limit`.
-    fn adopt(&mut self, copies: [StoredCopy<'_>; COPY_COUNT], limit: u64) -> Sector {
+    fn select_copy(&mut self, copies: [StoredCopy<'_>; COPY_COUNT], limit: u64) -> Sector {
         let index = self.sectors.len();
-        let in_force = |copy: &usize| (1..=limit).contains(&copies[*copy].number);
-        let found = (0..COPY_COUNT).filter(in_force).max_by_key(|copy| copies[*copy].number);
+        let is_eligible = |copy: &usize| (1..=limit).contains(&copies[*copy].number);
+        let found = (0..COPY_COUNT).filter(is_eligible).max_by_key(|copy| copies[*copy].number);
         let mut sector = Sector::never_written();
         if let Some(copy) = found {
             sector.copy = copy;
@@ -154,7 +154,7 @@ impl Sums {
     }
 
     /// Drops the blocks from `blocks` on. If the file grows again, they count as never written.
-    pub(super) fn cut(&mut self, blocks: u64) {
+    pub(super) fn truncate(&mut self, blocks: u64) {
         let group_end = blocks.next_multiple_of(GROUP_BLOCKS);
         (blocks..group_end).for_each(|block| self.set(block, 0));
         let (end, _) = place(group_end);
@@ -214,7 +214,7 @@ impl Sums {
     }
 
     /// Whether all changes are durable.
-    pub(super) fn is_settled(&self) -> bool {
+    pub(super) fn is_durable(&self) -> bool {
         self.is_synced && !self.is_unwritten()
     }
 
@@ -228,7 +228,7 @@ impl Sums {
     /// # Panics
     /// When a change is not yet durable.
     pub(super) fn seal(&mut self) {
-        assert!(self.is_settled(), "a seal may cover only durable checksums");
+        assert!(self.is_durable(), "a seal may cover only durable checksums");
         if self.changed.is_empty() {
             return;
         }

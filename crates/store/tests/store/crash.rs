@@ -6,13 +6,15 @@ use kvraft_store::open;
 
 use crate::{
     disk::{DiskExt, Loss, losses},
-    world::{Model, OPTIONS, check_and_use, cut_anywhere, formatted, identity, run, snapshot},
+    world::{
+        Model, OPTIONS, check_and_use, crash_at_each_step, formatted, identity, run, snapshot,
+    },
 };
 
 /// For any failing operation and any loss of unsynced data: all synced data survives, no unwritten
 /// data appears, and the directory remains usable.
 #[test]
-fn every_operation_may_be_the_last() {
+fn synced_data_survives_power_loss_at_any_operation() {
     let chunks = snapshot();
     let formatted = formatted().after_crash(Loss::All);
     let mut at = 0;
@@ -37,7 +39,7 @@ fn every_operation_may_be_the_last() {
 }
 
 #[test]
-fn what_recovery_believed_stays() {
+fn recovered_state_survives_a_later_power_loss() {
     let chunks = snapshot();
     let formatted = formatted().after_crash(Loss::All);
     for at in 0..450 {
@@ -60,7 +62,7 @@ fn what_recovery_believed_stays() {
 }
 
 #[test]
-fn recovery_may_be_cut_short() {
+fn interrupted_recovery_can_be_repeated() {
     let chunks = snapshot();
     let formatted = formatted().after_crash(Loss::All);
     let mut prng = Prng::new(11);
@@ -88,9 +90,9 @@ fn recovery_may_be_cut_short() {
 
 /// An interrupted format is not mistaken for a member's directory, and can be repeated.
 #[test]
-fn format_may_be_cut_short() {
+fn interrupted_format_can_be_repeated() {
     let format = |disk: &SimDisk| kvraft_store::format(disk, &identity());
-    for (at, disk, done) in cut_anywhere(&SimDisk::default(), |disk| format(disk).is_ok()) {
+    for (at, disk, done) in crash_at_each_step(&SimDisk::default(), |disk| format(disk).is_ok()) {
         for loss in losses(at, 3) {
             let disk = disk.after_crash(loss);
             if !kvraft_store::is_formatted(&disk).unwrap() {

@@ -46,7 +46,7 @@ fn log_of(at: &Opened) -> Vec<Entry> {
 /// After a flipped byte in any segment, the log is either complete or reported as incomplete. Only
 /// the last batch, which is not attested yet, may be mistaken for a torn write.
 #[test]
-fn every_flipped_byte_of_the_journal_is_seen() {
+fn every_flipped_journal_byte_is_detected() {
     let (disk, log, states) = small_journal();
     let (mut whole, mut torn, mut incomplete) = (0, 0, 0);
     let refused = open_with_flipped_bytes(&disk, 7, |_, at, context| {
@@ -76,7 +76,7 @@ fn every_flipped_byte_of_the_journal_is_seen() {
 
 /// Journal damage that the table covers loses nothing, either at recovery or after later releases.
 #[test]
-fn damage_of_what_the_table_has_costs_nothing() {
+fn damage_to_checkpointed_entries_loses_nothing() {
     let (disk, log, _) = small_journal();
     let applied = log[10].position();
     opened(&disk).table.commit(&checkpoint(&log[..11])).unwrap();
@@ -139,7 +139,7 @@ fn a_damaged_log_is_repaired_by_appending() {
 /// The missing batch may have replaced the tail of a damaged log, so that tail is dropped. The
 /// attested index stays until all missing entries are restored.
 #[test]
-fn what_a_missing_batch_may_have_replaced_is_dropped() {
+fn possibly_replaced_entries_are_dropped() {
     let (disk, log, _) = small_journal();
     disk.flip(&disk.segments()[0], 512 + 1536 + 100, 1);
     let mut at = opened(&disk);
@@ -155,7 +155,7 @@ fn what_a_missing_batch_may_have_replaced_is_dropped() {
 /// If the term has not changed, no entry can have been replaced, so everything before the missing
 /// batch is kept.
 #[test]
-fn what_a_missing_batch_cannot_have_replaced_stays() {
+fn same_term_entries_before_a_missing_batch_are_kept() {
     let disk = formatted();
     let mut at = opened(&disk);
     let log: Vec<Entry> = (1..=6).map(|index| entry(1, index, 600)).collect();
@@ -170,7 +170,7 @@ fn what_a_missing_batch_cannot_have_replaced_stays() {
 /// While part of the log is missing, a truncation does not lower the attested index, because the
 /// missing part may already have replaced the truncated entries.
 #[test]
-fn a_truncation_forgives_nothing_while_a_part_is_missing() {
+fn truncating_an_incomplete_log_keeps_the_attested_index() {
     let disk = formatted();
     append_all(
         &mut opened(&disk),
@@ -191,7 +191,7 @@ fn a_truncation_forgives_nothing_while_a_part_is_missing() {
 /// If only a vote at the end of a segment is damaged, it is recovered from the next segment, and
 /// the damage is still reported.
 #[test]
-fn a_damaged_vote_between_segments_is_told() {
+fn damaged_vote_between_segments_is_reported() {
     let disk = formatted();
     let mut at = opened(&disk);
     let mut path = None;
@@ -218,7 +218,7 @@ fn a_damaged_vote_between_segments_is_told() {
 }
 
 #[test]
-fn lost_hard_state_is_refused() {
+fn lost_hard_state_requires_rejoining_as_a_new_member() {
     let disk = formatted();
     let path = "journal/0000000000000001.seg";
     disk.flip(path, 100, 4);
@@ -228,7 +228,7 @@ fn lost_hard_state_is_refused() {
 }
 
 #[test]
-fn a_recorded_commit_is_owed() {
+fn recorded_commit_index_raises_the_attested_index() {
     let disk = formatted();
     let mut at = opened(&disk);
     append_synced(&mut at, hard_state(1, 1, 2), None, vec![entry(1, 1, 5)]);
@@ -241,7 +241,7 @@ fn a_recorded_commit_is_owed() {
 /// A flipped byte in the table causes an error or has no effect. It never yields a wrong value or
 /// "not found".
 #[test]
-fn flipped_bytes_of_the_table_are_seen() {
+fn flipped_table_bytes_never_yield_wrong_rows() {
     let disk = formatted();
     let mut at = opened(&disk);
     for round in 0..3_u64 {
@@ -281,7 +281,7 @@ fn read_all(disk: &SimDisk) -> Result<Rows, Box<dyn std::error::Error>> {
 }
 
 #[test]
-fn a_mangled_table_file_is_named() {
+fn error_for_a_truncated_or_missing_table_names_the_file() {
     let disk = formatted();
     let whole = disk.contents("table");
     for size in [0, 100, 4096, whole.len() - 1, whole.len() - 4096] {
@@ -296,7 +296,7 @@ fn a_mangled_table_file_is_named() {
 }
 
 #[test]
-fn positions_are_recorded() {
+fn checkpoint_records_its_applied_position() {
     let disk = formatted();
     let mut at = opened(&disk);
     let checkpoint = checkpoint(&[entry(3, 7, 1)]);

@@ -7,13 +7,13 @@ use kvraft_store::{Identity, Note, OpenError, format, is_formatted, open, reform
 use crate::{
     disk::{DiskExt, losses},
     world::{
-        OPTIONS, append_all, checkpoint, configuration, cut_anywhere, entry, formatted, hard_state,
-        identity, open_error, opened, release, write,
+        OPTIONS, append_all, checkpoint, configuration, crash_at_each_step, entry, formatted,
+        hard_state, identity, open_error, opened, release, write,
     },
 };
 
 #[test]
-fn a_foreign_directory_is_refused() {
+fn directory_of_another_cluster_or_member_is_rejected() {
     let disk = formatted();
     let right = (ClusterId(77), MemberId(1));
     assert!(open(&disk, &OPTIONS, Some(right)).is_ok());
@@ -25,7 +25,7 @@ fn a_foreign_directory_is_refused() {
 }
 
 #[test]
-fn a_foreign_segment_is_refused() {
+fn segment_of_another_member_is_rejected() {
     let other = SimDisk::default();
     format(&other, &Identity { member: MemberId(2), ..identity() }).unwrap();
     let disk = formatted();
@@ -36,7 +36,7 @@ fn a_foreign_segment_is_refused() {
 }
 
 #[test]
-fn newer_formats_are_refused() {
+fn newer_formats_are_rejected_with_the_required_version() {
     let disk = formatted();
     let mut bytes = disk.contents("identity");
     bytes[12] = 9;
@@ -60,7 +60,7 @@ fn newer_formats_are_refused() {
 }
 
 #[test]
-fn a_damaged_identity_is_named() {
+fn error_for_a_damaged_identity_names_the_file() {
     let whole = formatted();
     let size = whole.contents("identity").len();
     for at in 0..size {
@@ -78,7 +78,7 @@ fn a_damaged_identity_is_named() {
 /// An empty directory cannot be opened. A used one cannot be formatted again, even without its
 /// identity file.
 #[test]
-fn formatting_refuses_what_is_used() {
+fn format_rejects_a_used_directory() {
     let empty = SimDisk::default();
     assert!(!is_formatted(&empty).unwrap());
     let error = open_error(&empty);
@@ -166,7 +166,7 @@ fn reformat_survives_a_crash_at_any_point() {
     let other = Identity { cluster: ClusterId(78), ..identity() };
     let unused = formatted();
     drop(opened(&unused));
-    for (at, disk, is_done) in cut_anywhere(&unused, |disk| reformat(disk, &other).is_ok()) {
+    for (at, disk, is_done) in crash_at_each_step(&unused, |disk| reformat(disk, &other).is_ok()) {
         for loss in losses(at, 1) {
             let disk = disk.after_crash(loss);
             if !is_formatted(&disk).unwrap() {

@@ -27,7 +27,7 @@ fn write(index: u64) -> Write {
 /// The recovered vote and entries are durable: with one unattested batch, with several, and with
 /// attested batches before them.
 #[test]
-fn what_is_recovered_of_the_journal_is_on_the_disk() {
+fn recovered_journal_is_durable() {
     for (synced, unsynced) in [(0, 1), (0, 3), (3, 1), (3, 3)] {
         let disk = formatted();
         let mut journal = open(&disk).journal;
@@ -56,7 +56,7 @@ fn what_is_recovered_of_the_journal_is_on_the_disk() {
 
 /// A recovered checkpoint is durable, whichever of its syncs failed.
 #[test]
-fn what_is_recovered_of_the_table_is_on_the_disk() {
+fn recovered_checkpoint_is_durable() {
     let mut found_positions = BTreeSet::new();
     for sync_count in 1..=2 {
         let disk = formatted();

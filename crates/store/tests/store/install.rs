@@ -10,9 +10,9 @@ use kvraft_store::{Import, Note, OpenError, Opened, Table, open};
 use crate::{
     disk::{DiskExt, Loss, losses},
     world::{
-        Failed, OPTIONS, SNAPSHOT, append_all, append_synced, checkpoint, cut_anywhere, entry,
-        formatted, hard_state, identity, import, open_error, open_with_flipped_bytes, opened,
-        snapshot, write,
+        Failed, OPTIONS, SNAPSHOT, append_all, append_synced, checkpoint, crash_at_each_step,
+        entry, formatted, hard_state, identity, import, open_error, open_with_flipped_bytes,
+        opened, snapshot, write,
     },
 };
 
@@ -67,10 +67,10 @@ fn check(disk: &SimDisk, context: &str) -> bool {
 
 /// Cuts the power at every operation of an install, with unsynced data lost, kept or torn.
 #[test]
-fn an_install_may_be_cut_anywhere() {
+fn install_is_atomic_under_power_loss() {
     let (before, chunks) = (before_install(), snapshot());
     let (mut old, mut new, mut forward) = (0, 0, 0);
-    for (at, disk, done) in cut_anywhere(&before, |disk| install(disk, &chunks).is_ok()) {
+    for (at, disk, done) in crash_at_each_step(&before, |disk| install(disk, &chunks).is_ok()) {
         for loss in losses(at, 12) {
             let context = format!("operation {at}, {loss:?}");
             let crashed = disk.after_crash(loss);
@@ -88,7 +88,7 @@ fn an_install_may_be_cut_anywhere() {
 }
 
 #[test]
-fn completing_an_install_may_be_cut_anywhere() {
+fn completing_an_install_survives_power_loss() {
     let (before, chunks) = (before_install(), snapshot());
     let total = (0..)
         .find(|at| {
@@ -106,7 +106,7 @@ fn completing_an_install_may_be_cut_anywhere() {
             let crashed = disk.after_crash(loss);
             let expected = check(&crashed.copy(), "whole");
             let complete = |disk: &SimDisk| open(disk, &OPTIONS, None).is_ok();
-            for (cut, again, _) in cut_anywhere(&crashed, complete) {
+            for (cut, again, _) in crash_at_each_step(&crashed, complete) {
                 for loss in losses(cut, 1) {
                     let context = format!("operation {at}, recovery cut at {cut}, {loss:?}");
                     assert_eq!(check(&again.after_crash(loss), &context), expected, "{context}");
@@ -117,7 +117,7 @@ fn completing_an_install_may_be_cut_anywhere() {
 }
 
 /// Builds a log of 20 entries in several segments, all of them checkpointed.
-fn settled() -> (SimDisk, Vec<Entry>) {
+fn checkpointed() -> (SimDisk, Vec<Entry>) {
     let disk = formatted();
     let mut at = opened(&disk);
     let log: Vec<Entry> = (1..=20).map(|index| entry(1, index, 600)).collect();
@@ -131,7 +131,7 @@ fn settled() -> (SimDisk, Vec<Entry>) {
 /// Losing the last segments, and possibly a vote, is not mistaken for an install in progress.
 #[test]
 fn a_journal_that_lost_its_end_is_refused() {
-    let (disk, _) = settled();
+    let (disk, _) = checkpointed();
     let segments = disk.segments();
     for kept in 1..segments.len() {
         let disk = disk.copy();
@@ -146,10 +146,10 @@ fn a_journal_that_lost_its_end_is_refused() {
 }
 
 #[test]
-fn an_old_mark_completes_nothing() {
-    let (disk, _) = settled();
+fn stale_install_marker_is_ignored() {
+    let (disk, _) = checkpointed();
     let (before, chunks) = (before_install(), snapshot());
-    let (_, marked, _) = cut_anywhere(&before, |disk| install(disk, &chunks).is_ok())
+    let (_, marked, _) = crash_at_each_step(&before, |disk| install(disk, &chunks).is_ok())
         .find(|(_, disk, _)| disk.paths().contains(&"install".into()))
         .expect("an install writes its marker");
     disk.set_contents("install", &marked.contents("install"));
@@ -160,15 +160,15 @@ fn an_old_mark_completes_nothing() {
     assert!(matches!(open_error(&disk), OpenError::HardStateLost { .. }));
 }
 
-fn debt(at: &Opened) -> (Position, Position, Index) {
+fn log_bounds(at: &Opened) -> (Position, Position, Index) {
     (at.recovered.released, at.recovered.last, at.recovered.attested)
 }
 
 /// After a flipped byte in a fully checkpointed journal, either the hard state is intact and no
 /// entry is missing, or the directory is rejected.
 #[test]
-fn damage_below_the_table_is_no_install() {
-    let (disk, log) = settled();
+fn damage_below_the_table_does_not_reset_the_journal() {
+    let (disk, log) = checkpointed();
     let end = log[19].position();
     let mut whole = 0;
     // No later batch attests the last one, but the table shows that it was durable, so damage to it
@@ -190,8 +190,8 @@ fn damage_below_the_table_is_no_install() {
 /// When a journal that is damaged at the table's position restarts there, the later entries remain
 /// attested.
 #[test]
-fn a_cut_journal_owes_what_came_later() {
-    let (disk, log) = settled();
+fn restarted_journal_still_attests_later_entries() {
+    let (disk, log) = checkpointed();
     append_all(
         &mut opened(&disk),
         hard_state(2, 3, 20),
@@ -204,18 +204,22 @@ fn a_cut_journal_owes_what_came_later() {
     let end = log[19].position();
     for disk in [disk.copy(), disk.after_crash(Loss::All)] {
         let at = opened(&disk);
-        assert_eq!(debt(&at), (end, end, Index(25)));
+        assert_eq!(log_bounds(&at), (end, end, Index(25)));
         assert!(at.recovered.notes.contains(&Note::JournalCut { applied: end }));
         assert_eq!(at.recovered.hard_state, hard_state(2, 3, 20));
         drop(at);
-        assert_eq!(debt(&opened(&disk)), (end, end, Index(25)), "the attested index must be kept");
+        assert_eq!(
+            log_bounds(&opened(&disk)),
+            (end, end, Index(25)),
+            "the attested index must be kept"
+        );
     }
 }
 
 /// A leader may send arbitrary data. A snapshot that was corrupted before it was checksummed is
 /// either rejected or accepted as a different snapshot.
 #[test]
-fn damaged_chunks_are_refused_or_taken() {
+fn mutated_chunks_are_rejected_or_accepted_without_panic() {
     let disk = formatted();
     let whole = snapshot().remove(0);
     let mut taken_count = 0;

@@ -27,7 +27,7 @@ fn indexes(entries: Option<Vec<Entry>>) -> Option<Vec<u64>> {
 
 /// Reads span segments, respect the byte limit, and require a matching preceding position.
 #[test]
-fn reads_are_checked_against_what_they_follow() {
+fn reads_check_their_range_and_preceding_position() {
     let disk = formatted();
     let at = filled(&disk, 20);
     assert!(2 < disk.segments().len(), "the log spans segments");
@@ -44,7 +44,7 @@ fn reads_are_checked_against_what_they_follow() {
 }
 
 #[test]
-fn truncation_cuts_within_a_batch() {
+fn truncation_within_a_batch_survives_reopening() {
     let disk = formatted();
     let mut at = opened(&disk);
     let first: Vec<Entry> = (1..=6).map(|index| entry(1, index, 10)).collect();
@@ -86,7 +86,7 @@ fn a_growing_segment_may_end_anywhere() {
 /// Only external truncation makes a file shorter than at its last sync, and term and vote may then
 /// be lost. A server that continues alone may accept that.
 #[test]
-fn a_segment_that_was_cut_is_refused() {
+fn truncated_segment_is_rejected() {
     let disk = formatted();
     append_all(
         &mut opened(&disk),
@@ -130,7 +130,7 @@ fn a_journal_without_its_newest_segment_is_refused() {
 /// Release removes whole segments and keeps the rest readable. A released file is reused, and its
 /// old batches are ignored.
 #[test]
-fn released_segments_are_used_again() {
+fn released_segment_files_are_reused() {
     let disk = formatted();
     let mut at = filled(&disk, 20);
     let before = disk.segments().len();
@@ -182,7 +182,7 @@ fn release_respects_truncation_across_segments() {
 /// A reset restarts the log. Later entries remain attested unless the old log had a different term
 /// at the reset position.
 #[test]
-fn reset_remembers_what_was_acknowledged() {
+fn reset_keeps_the_attested_index_unless_terms_conflict() {
     for (snapshot, attested) in
         [(position(2, 10), 10), (position(1, 10), 20), (position(3, 30), 30)]
     {
@@ -218,7 +218,7 @@ fn failure_poisons_the_journal() {
 
 /// A dump shows every entry, reports damage, and modifies nothing.
 #[test]
-fn dump_names_damage() {
+fn dump_reports_damage() {
     let disk = formatted();
     drop(filled(&disk, 3));
     disk.flip("journal/0000000000000001.seg", 512 + 1024 + 200, 1);
@@ -248,7 +248,7 @@ fn dump_names_damage() {
 }
 
 #[test]
-fn dump_passes_over_what_was_released() {
+fn dump_skips_segments_released_concurrently() {
     let disk = formatted();
     let mut at = filled(&disk, 40);
     let listed = disk.segments().len();
@@ -273,7 +273,7 @@ fn dump_passes_over_what_was_released() {
 
 /// Batches discarded as torn never reappear, even if new batches end just before them.
 #[test]
-fn cut_batches_stay_cut() {
+fn discarded_batches_never_reappear() {
     let disk = formatted();
     let mut at = filled(&disk, 1);
     let batch = |index| write(hard_state(1, 1, 0), None, vec![entry(1, index, 300)]);
@@ -296,7 +296,7 @@ fn cut_batches_stay_cut() {
 /// Optional entries are limited in bytes, however few entries that allows, and required entries are
 /// always kept. A nearly full disk keeps no optional entries and no spare file.
 #[test]
-fn what_is_merely_useful_is_bounded_in_bytes() {
+fn optional_entries_are_limited_in_bytes() {
     let disk = formatted();
     let options = Options { retained_size_bytes: 3 * 4096, ..OPTIONS };
     let mut at = open(&disk, &options, None).unwrap();

@@ -22,7 +22,7 @@ struct Model {
 }
 
 impl Model {
-    fn in_force(&self, index: Index) -> &Members {
+    fn members_at(&self, index: Index) -> &Members {
         self.named.range(..=index.0).next_back().map_or(&self.base, |(_, members)| members)
     }
 
@@ -73,7 +73,7 @@ fn step(at: &mut Opened, model: &mut Model, prng: &mut Prng) {
 }
 
 #[test]
-fn the_journal_knows_who_took_part_where_it_begins() {
+fn journal_tracks_its_base_configuration() {
     let mut named_count = 0;
     for seed in 0..200 {
         let mut prng = Prng::new(seed);
@@ -88,9 +88,9 @@ fn the_journal_knows_who_took_part_where_it_begins() {
                 at = opened(&disk);
             }
             let base = at.journal.released().index;
-            let in_force = model.in_force(base).clone();
-            assert_eq!(at.journal.base_members(), Some(&in_force), "seed {seed}, {base}");
-            named_count += usize::from(in_force != model.base);
+            let members_at = model.members_at(base).clone();
+            assert_eq!(at.journal.base_members(), Some(&members_at), "seed {seed}, {base}");
+            named_count += usize::from(members_at != model.base);
         }
     }
     assert!(100 < named_count, "too few configuration entries were released");
@@ -99,7 +99,7 @@ fn the_journal_knows_who_took_part_where_it_begins() {
 /// The members that a joining server received may differ from those at the log's start. The base
 /// configuration is unknown until the log or a snapshot provides one.
 #[test]
-fn who_joins_does_not_know() {
+fn joining_server_has_no_base_configuration() {
     let disk = SimDisk::default();
     let draft = MembersDraft {
         learners: BTreeMap::from([(MemberId(4), true)]),

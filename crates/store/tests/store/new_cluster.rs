@@ -9,8 +9,8 @@ use kvraft_store::{
 use crate::{
     disk::{DiskExt, Loss, losses},
     world::{
-        OPTIONS, append_all, append_synced, checkpoint, cut_anywhere, entry, formatted, hard_state,
-        identity, open_error, opened, position, release, rows, write,
+        OPTIONS, append_all, append_synced, checkpoint, crash_at_each_step, entry, formatted,
+        hard_state, identity, open_error, opened, position, release, rows, write,
     },
 };
 
@@ -29,7 +29,7 @@ fn used() -> SimDisk {
     disk.after_crash(Loss::All)
 }
 
-fn alone() -> Identity {
+fn new_identity() -> Identity {
     Identity { cluster: NEW, members: Members::new([MemberId(1)]).unwrap(), ..identity() }
 }
 
@@ -37,28 +37,28 @@ fn alone() -> Identity {
 fn new_log(opened: &Opened) -> (HardState, Vec<Entry>) {
     let term = opened.recovered.hard_state.term.next();
     let mut entries = opened.recovered.tail.clone();
-    let payload = alone().members.encode();
+    let payload = new_identity().members.encode();
     let index = opened.recovered.last.index.next();
     entries.push(Entry::new(term, index, EntryKind::Config, payload));
     let commit = opened.recovered.hard_state.commit;
     (HardState { term, vote: Some(MemberId(1)), commit }, entries)
 }
 
-fn made_new(disk: &SimDisk) -> Result<(), OpenError> {
+fn convert(disk: &SimDisk) -> Result<(), OpenError> {
     let at = open(disk, &OPTIONS, Some((OLD, MemberId(1))))?;
     let (hard_state, entries) = new_log(&at);
-    form_new_cluster(disk, at, &alone(), hard_state, &entries)
+    form_new_cluster(disk, at, &new_identity(), hard_state, &entries)
 }
 
 /// Asserts that the directory is entirely old or entirely new. Returns whether it is new.
 fn check(disk: &SimDisk, whole: &SimDisk, context: &str) -> bool {
     let expected = opened(&whole.copy());
     // `read_identity` must agree with the identity that `open` recovers.
-    let whose = read_identity(disk).unwrap_or_else(|error| panic!("{context}: {error}"));
-    let at = open(disk, &OPTIONS, Some((whose.cluster, whose.member)));
+    let owner = read_identity(disk).unwrap_or_else(|error| panic!("{context}: {error}"));
+    let at = open(disk, &OPTIONS, Some((owner.cluster, owner.member)));
     let at = at.unwrap_or_else(|error| panic!("{context}: {error}"));
-    assert_eq!(at.identity, whose, "{context}");
-    let is_new = at.identity == alone();
+    assert_eq!(at.identity, owner, "{context}");
+    let is_new = at.identity == new_identity();
     let (hard_state, entries) = if is_new {
         new_log(&expected)
     } else {
@@ -76,10 +76,10 @@ fn check(disk: &SimDisk, whole: &SimDisk, context: &str) -> bool {
 /// The converted directory has the new identity, the old table, and the old log with a new tail.
 /// This server and the old cluster's servers reject each other from the start.
 #[test]
-fn a_directory_becomes_another_clusters() {
+fn conversion_keeps_the_table_and_the_log() {
     let whole = used();
     let disk = whole.copy();
-    made_new(&disk).unwrap();
+    convert(&disk).unwrap();
     let disk = disk.after_crash(Loss::All);
     let error = open(&disk, &OPTIONS, Some((OLD, MemberId(1)))).unwrap_err();
     assert!(matches!(error, OpenError::Foreign { cluster: NEW, .. }), "{error}");
@@ -98,10 +98,10 @@ fn a_directory_becomes_another_clusters() {
 /// After a power loss at any point, with any data loss, the directory is either old or new, and a
 /// retry completes the conversion.
 #[test]
-fn every_operation_may_be_the_last() {
+fn conversion_is_atomic_under_power_loss() {
     let whole = used();
     let (mut old_count, mut new_count) = (0, 0);
-    for (at, disk, done) in cut_anywhere(&whole, |disk| made_new(disk).is_ok()) {
+    for (at, disk, done) in crash_at_each_step(&whole, |disk| convert(disk).is_ok()) {
         for loss in losses(at, 2) {
             let context = format!("operation {at}, {loss:?}");
             let crashed = disk.after_crash(loss);
@@ -109,7 +109,7 @@ fn every_operation_may_be_the_last() {
             assert!(is_new || !done, "{context}: a finished conversion was lost");
             *if is_new { &mut new_count } else { &mut old_count } += 1;
             if !is_new {
-                made_new(&crashed).unwrap();
+                convert(&crashed).unwrap();
                 assert!(check(&crashed.after_crash(Loss::All), &whole, &context));
             }
         }
@@ -127,7 +127,7 @@ fn without(whole: &SimDisk, lose: impl Fn(&SimDisk, &[String])) -> SimDisk {
 /// An idle server's table holds everything. After any loss in its journal, a normal start fails,
 /// but a caller that accepts the loss can continue from the table.
 #[test]
-fn a_table_goes_on_without_its_journal() {
+fn table_can_be_recovered_without_its_journal() {
     let whole = used();
     let mut at = opened(&whole);
     let rest: Vec<Entry> = (21..=40).map(|index| entry(3, index, 300)).collect();
@@ -169,10 +169,14 @@ fn a_table_goes_on_without_its_journal() {
         }
         let at = open(disk, &accepting, None).unwrap();
         let (hard_state, entries) = new_log(&at);
-        form_new_cluster(disk, at, &alone(), hard_state, &entries).unwrap();
+        form_new_cluster(disk, at, &new_identity(), hard_state, &entries).unwrap();
         let disk = disk.after_crash(Loss::All);
         let mut at = opened(&disk);
-        assert_eq!((&at.identity, at.recovered.last.index), (&alone(), Index(41)), "case {number}");
+        assert_eq!(
+            (&at.identity, at.recovered.last.index),
+            (&new_identity(), Index(41)),
+            "case {number}"
+        );
         assert_eq!(rows(&at.table.reader()), expected, "case {number}");
         let state = at.recovered.hard_state;
         at.journal.append(&write(state, None, vec![entry(state.term.0, 42, 10)])).unwrap();
@@ -180,13 +184,13 @@ fn a_table_goes_on_without_its_journal() {
 }
 
 #[test]
-fn ending_it_may_be_cut_short() {
+fn completing_a_conversion_survives_power_loss() {
     let whole = used();
-    let marked = cut_anywhere(&whole, |disk| made_new(disk).is_ok())
+    let marked = crash_at_each_step(&whole, |disk| convert(disk).is_ok())
         .map(|(_, disk, _)| disk.after_crash(Loss::All))
         .find(|disk| disk.paths().contains(&"refound".into()))
         .unwrap();
-    for (at, disk, _) in cut_anywhere(&marked, |disk| open(disk, &OPTIONS, None).is_ok()) {
+    for (at, disk, _) in crash_at_each_step(&marked, |disk| open(disk, &OPTIONS, None).is_ok()) {
         for loss in losses(at, 1) {
             let context = format!("operation {at}, {loss:?}");
             assert!(check(&disk.after_crash(loss), &whole, &context), "{context}");
@@ -202,7 +206,7 @@ fn ending_it_may_be_cut_short() {
 #[test]
 fn the_new_log_attests_itself() {
     let whole = used();
-    made_new(&whole).unwrap();
+    convert(&whole).unwrap();
     drop(opened(&whole));
     let segments = whole.segments();
     let [segment] = &segments[..] else { panic!("{segments:?}") };
@@ -218,13 +222,13 @@ fn the_new_log_attests_itself() {
 }
 
 #[test]
-fn a_directory_without_its_state_is_refused() {
+fn conversion_rejects_a_gap_between_table_and_journal() {
     let disk = formatted();
     let mut at = opened(&disk);
     append_all(&mut at, hard_state(5, 2, 20), (1..=40).map(|index| vec![entry(3, index, 300)]));
     release(&mut at.journal, Index(20)).unwrap();
     drop(at);
-    let error = made_new(&disk).unwrap_err();
+    let error = convert(&disk).unwrap_err();
     assert!(matches!(error, OpenError::Gap { .. }), "{error}");
     assert_eq!(opened(&disk).identity, identity());
 }

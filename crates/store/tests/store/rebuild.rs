@@ -8,7 +8,7 @@ use kvraft_store::{Identity, Note, OpenError, Options, format, open, rebuild};
 use crate::{
     disk::{DiskExt, Loss, losses},
     world::{
-        Failed, OPTIONS, append_all, checkpoint, chunks, configuration, cut_anywhere, entry,
+        Failed, OPTIONS, append_all, checkpoint, chunks, configuration, crash_at_each_step, entry,
         formatted, hard_state, identity, import, open_error, opened, release, rows,
     },
 };
@@ -85,7 +85,7 @@ fn a_damaged_table_is_set_aside() {
 /// Damage found at runtime is persisted, so the next start rejects the table even if it would not
 /// detect the damage itself.
 #[test]
-fn what_is_found_in_use_is_remembered() {
+fn damage_detected_at_runtime_is_persisted() {
     let (disk, _) = used(&[1, 2, 3], 0);
     let at = opened(&disk);
     let gone = Damage::Lost { what: "revision 7".into(), detail: "not in the table".into() };
@@ -106,7 +106,7 @@ fn what_is_found_in_use_is_remembered() {
 /// The new empty table may be damaged too, before its first checkpoint. It must not be reused
 /// repeatedly as if an earlier attempt had left it.
 #[test]
-fn an_empty_table_is_not_trusted_twice() {
+fn damaged_empty_table_is_recreated() {
     let (disk, log) = used(&[1, 2, 3], 0);
     let gone = Damage::Lost { what: "revision 7".into(), detail: "not in the table".into() };
     rebuild(&disk, &OPTIONS, &gone).unwrap();
@@ -122,7 +122,7 @@ fn an_empty_table_is_not_trusted_twice() {
 }
 
 #[test]
-fn a_failing_disk_is_no_damage() {
+fn write_failure_does_not_mark_the_table_as_damaged() {
     let (disk, _) = used(&[1, 2, 3], 0);
     let mut at = opened(&disk);
     disk.arm_write_failure(1);
@@ -143,7 +143,7 @@ fn a_missing_table_is_rebuilt() {
 }
 
 #[test]
-fn one_damaged_table_is_kept() {
+fn only_the_newest_damaged_table_is_kept() {
     let (disk, _) = used(&[1, 2, 3], 0);
     for mask in [1, 2] {
         disk.flip("table", 40, mask);
@@ -158,7 +158,7 @@ fn one_damaged_table_is_kept() {
 
 /// If the journal has released its first entries, the server opens without its state.
 #[test]
-fn a_peer_must_help_where_the_journal_is_short() {
+fn rebuild_with_released_entries_waits_for_a_snapshot() {
     let (disk, log) = used(&[1, 2, 3], 15);
     corrupt_and_rebuild(&disk);
     for _ in 0..2 {
@@ -185,7 +185,7 @@ fn a_peer_must_help_where_the_journal_is_short() {
 /// If there is certainly no other voter, no peer can help, so nothing is modified. The founding
 /// members are irrelevant.
 #[test]
-fn a_table_is_lost_where_nobody_else_votes() {
+fn sole_voter_cannot_rebuild_without_the_full_log() {
     // Neither the journal nor the table, which can be opened, contains a configuration.
     let (disk, log) = used(&[1], 15);
     let found = Damage::Lost { what: "revision 7".into(), detail: "not in the table".into() };
@@ -212,12 +212,14 @@ fn a_table_is_lost_where_nobody_else_votes() {
 /// Cuts the power at every operation of a rebuild. The rebuild is repeated, and the damaged file is
 /// kept.
 #[test]
-fn a_rebuild_may_be_cut_anywhere() {
+fn rebuild_survives_power_loss() {
     let (whole, log) = used(&[1, 2, 3], 0);
     whole.flip("table", 40, 1);
     let damaged = whole.contents("table");
     let damage = open_and_read(&whole.copy()).map(drop).unwrap_err();
-    for (at, disk, done) in cut_anywhere(&whole, |disk| rebuild(disk, &OPTIONS, &damage).is_ok()) {
+    for (at, disk, done) in
+        crash_at_each_step(&whole, |disk| rebuild(disk, &OPTIONS, &damage).is_ok())
+    {
         for loss in losses(at, 2) {
             let context = format!("operation {at}, {loss:?}");
             let disk = disk.after_crash(loss);
@@ -257,7 +259,7 @@ fn a_snapshot_below_the_log_needs_no_reset() {
         drop(opened);
         Ok(import.install_keeping_log()?)
     };
-    for (cut, disk, done) in cut_anywhere(&state_missing, |disk| install(disk).is_ok()) {
+    for (cut, disk, done) in crash_at_each_step(&state_missing, |disk| install(disk).is_ok()) {
         for loss in losses(cut, 1) {
             let opened = opened(&disk.after_crash(loss));
             let applied = opened.recovered.applied;
@@ -268,7 +270,7 @@ fn a_snapshot_below_the_log_needs_no_reset() {
 }
 
 #[test]
-fn a_fresh_table_is_rebuilt_like_any_other() {
+fn table_of_an_unused_directory_is_rebuilt_empty() {
     let disk = formatted();
     corrupt_and_rebuild(&disk);
     assert_eq!(opened(&disk).recovered.applied, Position::ZERO);

@@ -79,7 +79,7 @@ fn run(disk: &SimDisk, states: &mut States) -> Result<(), Failed> {
 /// After a crash at any operation, every acknowledged checkpoint is intact in the old or the new
 /// file, and no temporary copy remains.
 #[test]
-fn every_operation_may_be_the_last() {
+fn rewrite_survives_power_loss_at_any_operation() {
     let filled = filled(80, 100);
     let before = opened(&filled.copy()).table;
     let before = (before.applied(), rows(&before.reader()));
@@ -108,7 +108,7 @@ fn every_operation_may_be_the_last() {
 
 /// The file shrinks to the size of its rows, and existing readers can still read the old file.
 #[test]
-fn the_room_of_what_was_removed_comes_back() {
+fn rewrite_reclaims_the_space_of_deleted_rows() {
     let disk = filled(200, 20_000);
     let mut at = opened(&disk);
     let before = at.table.space();
@@ -138,7 +138,7 @@ fn the_room_of_what_was_removed_comes_back() {
 /// The space estimate is accurate enough for every row size. A freshly written table never triggers
 /// another rewrite, and deleting half of the rows roughly halves the estimate.
 #[test]
-fn the_need_of_rows_is_near_what_they_take() {
+fn space_estimate_is_close_to_actual_use() {
     for size in [10, 100, 700, 1400, 2100, 4000, 5000, 20_000, 70_000] {
         let count = 4_000_000 / (size as u64 + 30);
         let disk = formatted();
@@ -175,7 +175,7 @@ fn small_checkpoints_fill_their_pages() {
 
 /// A large run of new rows takes the append path, and the ops after it take the normal path.
 #[test]
-fn a_large_checkpoint_is_whole_or_not_there() {
+fn large_checkpoint_is_atomic() {
     let filled = filled(2000, 100);
     let before = opened(&filled.copy()).table;
     let before = (before.applied(), rows(&before.reader()));

@@ -46,7 +46,7 @@ fn filled(disk: &SimDisk) -> Table {
 
 /// Ops are applied in order to their tables, and survive a power loss.
 #[test]
-fn a_commit_is_durable_and_whole() {
+fn commit_is_durable_and_complete() {
     let disk = formatted();
     let table = filled(&disk);
     let reader = table.reader();
@@ -64,7 +64,7 @@ fn a_commit_is_durable_and_whole() {
 }
 
 #[test]
-fn scans_are_bounded() {
+fn scans_respect_bounds_and_stop_on_break() {
     let disk = formatted();
     let reader = filled(&disk).reader();
     let scan = |first: u64, end: Option<u64>, most: usize| {
@@ -87,7 +87,7 @@ fn scans_are_bounded() {
 
 /// A snapshot includes every table at any chunk size, and is unaffected by later commits.
 #[test]
-fn snapshots_carry_everything() {
+fn snapshot_includes_every_table() {
     let source = formatted();
     let mut table = filled(&source);
     let expected = rows(&table.reader());
@@ -119,7 +119,7 @@ fn snapshots_are_deterministic() {
 }
 
 #[test]
-fn wrong_chunks_are_refused() {
+fn missing_duplicate_and_corrupt_chunks_are_rejected() {
     let source = formatted();
     let chunks = chunks(&filled(&source), 700);
     assert!(3 < chunks.len());
@@ -153,7 +153,7 @@ fn wrong_chunks_are_refused() {
 /// When the disk disappears, a commit fails, later ones are rejected, and readers report it.
 /// Dropping everything neither panics nor writes.
 #[test]
-fn a_severed_disk_is_survived() {
+fn disk_loss_poisons_the_table_without_panic() {
     let disk = formatted();
     let mut table = filled(&disk);
     let reader = table.reader();
@@ -171,7 +171,7 @@ fn a_severed_disk_is_survived() {
 }
 
 #[test]
-fn large_values_are_kept() {
+fn large_values_span_several_checksum_groups() {
     let disk = formatted();
     let mut table = Table::open(&disk, &OPTIONS).unwrap();
     for round in 1..=4_u64 {

@@ -96,7 +96,7 @@ pub(crate) fn append_all(
 
 /// Runs `act` on copies of `disk`, cutting the power at each operation in turn. Yields the
 /// operation number, the disk, and whether `act` completed.
-pub(crate) fn cut_anywhere(
+pub(crate) fn crash_at_each_step(
     disk: &SimDisk,
     act: impl Fn(&SimDisk) -> bool,
 ) -> impl Iterator<Item = (u64, SimDisk, bool)> {
@@ -148,7 +148,7 @@ pub(crate) fn rows(records: &dyn Records) -> Rows {
 
 /// The log and the hard state at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Moment {
+pub(crate) struct LogState {
     pub(crate) hard_state: HardState,
     /// The position before the first entry.
     pub(crate) start: Position,
@@ -159,7 +159,7 @@ pub(crate) struct Moment {
 #[derive(Clone, Debug)]
 pub(crate) struct Model {
     /// Log states, from the last durable one to the last one started.
-    pub(crate) moments: Vec<Moment>,
+    pub(crate) log_states: Vec<LogState>,
     /// Table states over the same range, each as a position and rows.
     pub(crate) tables: Vec<(Position, Rows)>,
     /// Tables from this position on came from a snapshot, and require the log that was reset for
@@ -170,12 +170,12 @@ pub(crate) struct Model {
 impl Model {
     pub(crate) fn new() -> Self {
         let start =
-            Moment { hard_state: HardState::default(), start: Position::ZERO, log: Vec::new() };
-        Self { moments: vec![start], tables: vec![(Position::ZERO, Vec::new())], snapshot: None }
+            LogState { hard_state: HardState::default(), start: Position::ZERO, log: Vec::new() };
+        Self { log_states: vec![start], tables: vec![(Position::ZERO, Vec::new())], snapshot: None }
     }
 
-    pub(crate) fn now(&self) -> &Moment {
-        self.moments.last().unwrap()
+    pub(crate) fn now(&self) -> &LogState {
+        self.log_states.last().unwrap()
     }
 
     fn begin_write(&mut self, write: &Write) {
@@ -185,20 +185,20 @@ impl Model {
             next.log.retain(|entry| entry.index < from);
         }
         next.log.extend(write.entries.clone());
-        self.moments.push(next);
+        self.log_states.push(next);
     }
 
     fn sync(&mut self, at: &mut Opened) -> Result<(), Failed> {
         at.journal.sync()?;
-        self.settle_writes();
+        self.mark_log_durable();
         Ok(())
     }
 
-    fn settle_writes(&mut self) {
-        self.moments.drain(..self.moments.len() - 1);
+    fn mark_log_durable(&mut self) {
+        self.log_states.drain(..self.log_states.len() - 1);
     }
 
-    fn settle_tables(&mut self) {
+    fn mark_table_durable(&mut self) {
         self.tables.drain(..self.tables.len() - 1);
     }
 
@@ -215,27 +215,27 @@ impl Model {
             "{context}: log incomplete: {recovered:?}"
         );
         let log = self.log_of(opened);
-        let fits = |moment: &Moment| {
-            let kept = moment.log.iter().filter(|entry| recovered.released.index < entry.index);
-            moment.hard_state == recovered.hard_state
+        let fits = |log_state: &LogState| {
+            let kept = log_state.log.iter().filter(|entry| recovered.released.index < entry.index);
+            log_state.hard_state == recovered.hard_state
                 && kept.eq(log.iter())
-                && (!by_snapshot || moment.start == recovered.applied)
-                && moment.start <= recovered.released
+                && (!by_snapshot || log_state.start == recovered.applied)
+                && log_state.start <= recovered.released
         };
-        let found = self.moments.iter().rposition(fits);
+        let found = self.log_states.iter().rposition(fits);
         let found = found.unwrap_or_else(|| {
-            let brief = |moment: &Moment| {
-                let log: Vec<Position> = moment.log.iter().map(Entry::position).collect();
-                format!("{:?} {} {log:?}\n", moment.hard_state, moment.start)
+            let brief = |log_state: &LogState| {
+                let log: Vec<Position> = log_state.log.iter().map(Entry::position).collect();
+                format!("{:?} {} {log:?}\n", log_state.hard_state, log_state.start)
             };
             let found: Vec<Position> = log.iter().map(Entry::position).collect();
-            let allowed: String = self.moments.iter().map(brief).collect();
+            let allowed: String = self.log_states.iter().map(brief).collect();
             panic!(
                 "{context}: {:?} {} {found:?} {:?} is not one of\n{allowed}",
                 recovered.hard_state, recovered.released, recovered.notes
             )
         });
-        self.moments = vec![self.moments[found].clone()];
+        self.log_states = vec![self.log_states[found].clone()];
         self.tables = vec![self.tables[table].clone()];
     }
 
@@ -253,7 +253,7 @@ impl Model {
 pub(crate) fn run(disk: &SimDisk, snapshot: &[Bytes], model: &mut Model) -> Result<(), Failed> {
     let mut at = open(disk, &OPTIONS, None)?;
     let mut prng = Prng::new(5);
-    let mut settled = Index::ZERO;
+    let mut checkpointed = Index::ZERO;
     for turn in 0..30_u64 {
         append(&mut at, model, &mut prng, turn)?;
         if turn % 3 != 1 {
@@ -261,8 +261,8 @@ pub(crate) fn run(disk: &SimDisk, snapshot: &[Bytes], model: &mut Model) -> Resu
         }
         if turn % 5 == 4 {
             model.sync(&mut at)?;
-            let upto = settled;
-            settled = settle(&mut at, model)?;
+            let upto = checkpointed;
+            checkpointed = checkpoint_log(&mut at, model)?;
             release(&mut at.journal, upto)?;
         }
     }
@@ -272,7 +272,7 @@ pub(crate) fn run(disk: &SimDisk, snapshot: &[Bytes], model: &mut Model) -> Resu
         append(&mut at, model, &mut prng, turn)?;
         model.sync(&mut at)?;
     }
-    settle(&mut at, model)?;
+    checkpoint_log(&mut at, model)?;
     Ok(())
 }
 
@@ -294,7 +294,7 @@ fn append(at: &mut Opened, model: &mut Model, prng: &mut Prng, turn: u64) -> Res
 }
 
 /// Checkpoints all durable entries into the table.
-fn settle(at: &mut Opened, model: &mut Model) -> Result<Index, Failed> {
+fn checkpoint_log(at: &mut Opened, model: &mut Model) -> Result<Index, Failed> {
     let (applied, rows) = model.tables.last().unwrap().clone();
     let log: Vec<Entry> =
         model.now().log.iter().filter(|entry| applied.index < entry.index).cloned().collect();
@@ -306,7 +306,7 @@ fn settle(at: &mut Opened, model: &mut Model) -> Result<Index, Failed> {
     next.extend(rows_of(&log));
     model.tables.push((checkpoint.applied, next));
     at.table.commit(&checkpoint)?;
-    model.settle_tables();
+    model.mark_table_durable();
     Ok(checkpoint.applied.index)
 }
 
@@ -327,12 +327,12 @@ fn install(
     let import = import(disk, SNAPSHOT, chunks)?;
     model.snapshot = Some(SNAPSHOT);
     model.tables.push((SNAPSHOT, rows_of(&snapshot_entries())));
-    model.moments.push(Moment { hard_state: kept, start: SNAPSHOT, log: Vec::new() });
+    model.log_states.push(LogState { hard_state: kept, start: SNAPSHOT, log: Vec::new() });
     import.install()?;
-    model.settle_tables();
+    model.mark_table_durable();
     at.table = Table::open(disk, &OPTIONS)?;
     at.journal.reset(SNAPSHOT, kept, None)?;
-    model.settle_writes();
+    model.mark_log_durable();
     Ok(())
 }
 

@@ -10,7 +10,7 @@ fn written(action: &Action) -> String {
 
 /// Names and fields match older traces, including the token quirks.
 #[test]
-fn bodies_have_the_older_shape() {
+fn bodies_match_the_go_format() {
     assert_eq!(written(&Action::CoordStart {}), "CoordStart {}");
     assert_eq!(written(&Action::NoOpRequest {}), "NoOpRequest {}");
     let start = |cluster_id| written(&Action::ServerStart { server_id: 1, cluster_id });
@@ -49,7 +49,7 @@ fn bodies_have_the_older_shape() {
 
 /// Go writes an empty list as `null`, and new fields are optional.
 #[test]
-fn other_spellings_are_read() {
+fn null_lists_and_missing_fields_are_accepted() {
     let body = r#"{"Term":1,"LeaderId":2,"PrevLogIndex":0,"PrevLogTerm":0,"Entries":null,
                    "LeaderCommit":0,"Token":"","Unheard":[1]}"#;
     let Some(Action::AppendEntriesRequestRecvd(request)) =
@@ -63,7 +63,7 @@ fn other_spellings_are_read() {
 }
 
 #[test]
-fn strangers_are_none() {
+fn unknown_or_malformed_actions_parse_as_none() {
     assert_eq!(Action::from_parts("Unheard", "{}"), None);
     assert_eq!(Action::from_parts("Put", "[]"), None);
     assert_eq!(Action::from_parts("Put", &"[".repeat(100_000)), None);

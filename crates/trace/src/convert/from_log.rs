@@ -28,11 +28,11 @@ pub fn run_of_log(log: &Log, title: &str) -> Result<Run, WindowError> {
     let order = crate::shiviz::checked_order(&history)?;
     let mut run = Run::new(title, Clock::Logical);
     let nodes = add_nodes(&mut run, &history);
-    let mut maker = Maker::new(&history, nodes, &run);
+    let mut converter = Converter::new(&history, nodes, &run);
     for place in order {
-        maker.add(place, &mut run);
+        converter.add(place, &mut run);
     }
-    maker.finish(&mut run);
+    converter.finish(&mut run);
     if log.cut_short {
         run.truncated = Some("the last line of the trace is truncated".to_owned());
     }
@@ -77,10 +77,10 @@ fn kind_of(history: &History<'_>, host: Host) -> NodeKind {
 }
 
 /// The simulator's tags for the end of a server process. Real servers cannot record their own end.
-const ENDS: [&str; 3] = ["Crash", "Kill", "DiskFailed"];
+const EXIT_TAGS: [&str; 3] = ["Crash", "Kill", "DiskFailed"];
 
 /// Turns records into events, in a causal order.
-struct Maker<'h, 'a> {
+struct Converter<'h, 'a> {
     history: &'h History<'a>,
     nodes: Vec<NodeId>,
     states: States,
@@ -91,10 +91,10 @@ struct Maker<'h, 'a> {
     /// Indexes into the run's operations, by client node and operation number.
     operations: BTreeMap<(NodeId, u64), usize>,
     /// Indexes into the run's operations, by client name and operation number.
-    asked: BTreeMap<(String, u64), usize>,
+    by_client_name: BTreeMap<(String, u64), usize>,
 }
 
-impl<'h, 'a> Maker<'h, 'a> {
+impl<'h, 'a> Converter<'h, 'a> {
     fn new(history: &'h History<'a>, nodes: Vec<NodeId>, run: &Run) -> Self {
         let mut states = States::default();
         for (number, node) in (0..).zip(&run.nodes) {
@@ -108,8 +108,8 @@ impl<'h, 'a> Maker<'h, 'a> {
             }
         }
         let (events, tokens) = (BTreeMap::new(), BTreeMap::new());
-        let (operations, asked) = (BTreeMap::new(), BTreeMap::new());
-        Self { history, nodes, states, events, tokens, operations, asked }
+        let (operations, by_client_name) = (BTreeMap::new(), BTreeMap::new());
+        Self { history, nodes, states, events, tokens, operations, by_client_name }
     }
 
     fn add(&mut self, place: u32, run: &mut Run) {
@@ -143,12 +143,12 @@ impl<'h, 'a> Maker<'h, 'a> {
                     self.tokens.insert(token.clone(), place);
                     event.fate = Some(Fate::Lost);
                 }
-                Action::ServerStart { .. } => end_after_last(run, node),
+                Action::ServerStart { .. } => mark_down_after_last(run, node),
                 _ => {}
             }
             event.changes = self.states.changes(node, action);
-            self.operate(run, node, at, action);
-        } else if ENDS.contains(&record.tag.as_ref()) {
+            self.update_operations(run, node, at, action);
+        } else if EXIT_TAGS.contains(&record.tag.as_ref()) {
             event.changes.push(Change::Power(Power::Down));
             self.states.end(node);
         }
@@ -178,13 +178,25 @@ impl<'h, 'a> Maker<'h, 'a> {
     }
 
     /// Updates the run's client operations from an action.
-    fn operate(&mut self, run: &mut Run, client: NodeId, at: u64, action: &Action) {
+    fn update_operations(&mut self, run: &mut Run, client: NodeId, at: u64, action: &Action) {
         match action {
             Action::Put { client_id, op_id, key, value } => {
-                self.ask(run, (client, *op_id), client_id, at, (key, format!("put {key} {value}")));
+                self.start_operation(
+                    run,
+                    (client, *op_id),
+                    client_id,
+                    at,
+                    (key, format!("put {key} {value}")),
+                );
             }
             Action::Get { client_id, op_id, key } => {
-                self.ask(run, (client, *op_id), client_id, at, (key, format!("get {key}")));
+                self.start_operation(
+                    run,
+                    (client, *op_id),
+                    client_id,
+                    at,
+                    (key, format!("get {key}")),
+                );
             }
             Action::PutResultRecvd { op_id, .. } => {
                 self.answer(run, (client, *op_id), at, "");
@@ -195,7 +207,7 @@ impl<'h, 'a> Maker<'h, 'a> {
             Action::PutCommitted { client_id, op_id, .. }
             | Action::GetCommitted { client_id, op_id, .. } => {
                 let index = self.states.index_of(client_id, *op_id);
-                if let Some(number) = self.asked.get(&(client_id.clone(), *op_id))
+                if let Some(number) = self.by_client_name.get(&(client_id.clone(), *op_id))
                     && let Some(index) = index
                 {
                     let point = &mut run.operations[*number].point;
@@ -206,7 +218,7 @@ impl<'h, 'a> Maker<'h, 'a> {
         }
     }
 
-    fn ask(
+    fn start_operation(
         &mut self,
         run: &mut Run,
         id: (NodeId, u64),
@@ -215,7 +227,7 @@ impl<'h, 'a> Maker<'h, 'a> {
         (key, text): (&str, String),
     ) {
         self.operations.insert(id, run.operations.len());
-        self.asked.insert((client_id.to_owned(), id.1), run.operations.len());
+        self.by_client_name.insert((client_id.to_owned(), id.1), run.operations.len());
         run.operations.push(Operation {
             client: id.0,
             number: id.1,
@@ -239,8 +251,8 @@ impl<'h, 'a> Maker<'h, 'a> {
 
     /// Adds the facts that depend on the whole trace, and the rule violations.
     fn finish(self, run: &mut Run) {
-        for node in self.states.vanished() {
-            end_after_last(run, node);
+        for node in self.states.stale_leaders() {
+            mark_down_after_last(run, node);
         }
         let log = self.history.log();
         let judged = rules::judge(log).unwrap_or_else(|error| {
@@ -270,9 +282,9 @@ impl<'h, 'a> Maker<'h, 'a> {
 
 /// Marks a server as down from its last record on, because a killed server cannot record its end.
 /// Skips `CreateTrace`, which a restarted server may record before its start.
-fn end_after_last(run: &mut Run, node: NodeId) {
-    let is_of_life = |event: &&mut Event| event.node == node && event.kind != "CreateTrace";
-    if let Some(last) = run.events.iter_mut().rfind(is_of_life) {
+fn mark_down_after_last(run: &mut Run, node: NodeId) {
+    let is_own_record = |event: &&mut Event| event.node == node && event.kind != "CreateTrace";
+    if let Some(last) = run.events.iter_mut().rfind(is_own_record) {
         last.changes.push(Change::Power(Power::Down));
     }
 }
@@ -329,13 +341,13 @@ fn value_of(value: Json) -> Value {
         Json::Number(number) if number.is_u64() => {
             Value::Number(number.as_u64().unwrap_or_default())
         }
-        Json::String(text) => Value::Text(cut(&text)),
-        other => Value::Text(cut(&other.to_string())),
+        Json::String(text) => Value::Text(truncate(&text)),
+        other => Value::Text(truncate(&other.to_string())),
     }
 }
 
 /// Truncates values that are too long to display.
-fn cut(text: &str) -> Arc<str> {
+fn truncate(text: &str) -> Arc<str> {
     match text.char_indices().nth(VALUE_CHARS_MAX) {
         Some((end, _)) => format!("{}…", &text[..end]).into(),
         None => text.into(),

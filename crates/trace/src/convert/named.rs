@@ -11,14 +11,14 @@ use crate::{
 };
 
 /// Maps events to actions, and tracks the servers' logs while doing so.
-pub(super) struct Names<'a> {
+pub(super) struct ActionMapper<'a> {
     run: &'a Run,
     logs: BTreeMap<NodeId, BTreeMap<u64, &'a LogEntry>>,
     /// The number of events whose changes have been applied to `logs`.
     taken: usize,
 }
 
-impl<'a> Names<'a> {
+impl<'a> ActionMapper<'a> {
     pub(super) fn new(run: &'a Run) -> Self {
         Self { run, logs: BTreeMap::new(), taken: 0 }
     }
@@ -27,7 +27,7 @@ impl<'a> Names<'a> {
     ///
     /// `token` is the token that the event's message carried.
     pub(super) fn name(&mut self, event: &Event, token: Option<String>) -> (String, String) {
-        self.take_changes(event.at);
+        self.apply_changes(event.at);
         let sent = event.cause.map(|cause| &self.run.events[cause.0 as usize]);
         // A receive event has no fields of its own, so use those of its send event.
         let shown = match sent {
@@ -48,7 +48,7 @@ impl<'a> Names<'a> {
 
     /// Applies all changes up to time `at`, because a message is sent in the same turn that creates
     /// its entries.
-    fn take_changes(&mut self, at: u64) {
+    fn apply_changes(&mut self, at: u64) {
         let events = &self.run.events[self.taken..];
         for event in events.iter().take_while(|event| event.at <= at) {
             self.taken += 1;

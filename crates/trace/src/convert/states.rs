@@ -16,7 +16,7 @@ pub(super) struct States {
     /// The log index of each client operation.
     indexes: BTreeMap<(String, u64), u64>,
     /// The highest term that had a leader.
-    led_last: u64,
+    last_leader_term: u64,
 }
 
 #[derive(Debug, Default)]
@@ -42,10 +42,11 @@ impl States {
 
     /// Returns the servers that are still leader at their last record, although a later term has a
     /// leader. A live server would have recorded stepping down.
-    pub(super) fn vanished(&self) -> Vec<NodeId> {
+    pub(super) fn stale_leaders(&self) -> Vec<NodeId> {
         let leads = |server: &Server| server.role == Some(Role::Leader);
-        let vanished = self.servers.iter().filter(|(_, it)| leads(it) && it.term < self.led_last);
-        vanished.map(|(node, _)| *node).collect()
+        let stale_leaders =
+            self.servers.iter().filter(|(_, it)| leads(it) && it.term < self.last_leader_term);
+        stale_leaders.map(|(node, _)| *node).collect()
     }
 
     /// Records that the node's process has exited.
@@ -68,7 +69,7 @@ impl States {
                 server.set_term(term.unwrap_or(server.term), &mut changes);
                 server.set_role(Role::Leader, &mut changes);
                 server.set_leader(Some(node), &mut changes);
-                self.led_last = self.led_last.max(server.term);
+                self.last_leader_term = self.last_leader_term.max(server.term);
             }
             Action::BecameFollower { term, leader_id, .. } => {
                 server.set_term(term.unwrap_or(server.term), &mut changes);
@@ -88,7 +89,7 @@ impl States {
                 server.set_term(request.term, &mut changes);
                 server.set_role(Role::Leader, &mut changes);
                 server.append(request, &mut changes);
-                self.led_last = self.led_last.max(request.term);
+                self.last_leader_term = self.last_leader_term.max(request.term);
                 self.place(&request.entries);
             }
             Action::AppendEntriesRequestRecvd(request) if server.term <= request.term => {
@@ -173,7 +174,7 @@ impl Server {
                 _ => {}
             }
             self.log.insert(entry.index, entry.term);
-            changes.push(Change::LogAppend(shown(entry)));
+            changes.push(Change::LogAppend(display_entry(entry)));
         }
         let last = self.log.last_key_value().map_or(prev.0, |(index, _)| *index);
         self.set_commit(request.leader_commit.min(last), changes);
@@ -181,7 +182,7 @@ impl Server {
 }
 
 /// Formats an entry as KVRaft (Go) does.
-fn shown(entry: &Entry) -> LogEntry {
+fn display_entry(entry: &Entry) -> LogEntry {
     let command = &entry.command;
     let text: Arc<str> = match command.kind {
         0 => "No-Op".into(),

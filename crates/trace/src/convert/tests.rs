@@ -73,7 +73,7 @@ fn traces_become_runs() {
 }
 
 #[test]
-fn clocks_alone_give_causes() {
+fn causes_are_derived_from_clocks_without_tokens() {
     let text = "(?<host>\\S*) (?<clock>{.*})\\n(?<event>.*)\n\na {\"a\":1}\nasks\nb {\"a\":1, \
                 \"b\":1}\nanswers\nc {\"a\":1, \"b\":1, \"c\":1}\nhears\n";
     let log = Log::read(text.as_bytes()).unwrap();
@@ -100,7 +100,7 @@ fn broken_rules_become_violations() {
 /// A killed leader records no end. It counts as down from its last record on, once another server
 /// leads or it restarts.
 #[test]
-fn a_killed_leader_leads_no_more() {
+fn killed_leader_is_shown_as_down() {
     let leads = |server_id, term| Action::BecameLeader { server_id, term: Some(term) };
     let start = Action::ServerStart { server_id: 1, cluster_id: None };
     let mut server = Tracer::new("server1");
@@ -156,7 +156,7 @@ fn runs_become_traces() {
 }
 
 #[test]
-fn perfetto_gets_json() {
+fn perfetto_export_is_json_with_an_arrow_per_message() {
     let run = run_of_log(&trace(), "a \"trace\"").unwrap();
     let text = crate::perfetto::write(&run);
     let json: serde_json::Value = serde_json::from_str(&text).unwrap();

@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use super::named::Names;
+use super::named::ActionMapper;
 use crate::{
     clock::VectorClock,
     record::{Log, Record},
@@ -22,18 +22,18 @@ use crate::{
 #[must_use]
 pub fn log_of_run(run: &Run) -> Log {
     let causes: BTreeSet<_> = run.events.iter().filter_map(|event| event.cause).collect();
-    let mut maker = Maker {
+    let mut converter = Converter {
         run,
-        names: Names::new(run),
+        names: ActionMapper::new(run),
         tracers: tracers(run),
         tokens: BTreeMap::new(),
         clocks: BTreeMap::new(),
         records: Vec::new(),
     };
     for (number, event) in (0..).zip(&run.events) {
-        maker.add(EventId(number), event, causes.contains(&EventId(number)));
+        converter.add(EventId(number), event, causes.contains(&EventId(number)));
     }
-    Log::from_records(maker.records)
+    Log::from_records(converter.records)
 }
 
 /// Creates one tracer per node, each with a unique one-word name.
@@ -52,9 +52,9 @@ fn tracers(run: &Run) -> Vec<Tracer> {
     tracers
 }
 
-struct Maker<'a> {
+struct Converter<'a> {
     run: &'a Run,
-    names: Names<'a>,
+    names: ActionMapper<'a>,
     tracers: Vec<Tracer>,
     /// The token of each sent message.
     tokens: BTreeMap<EventId, Token>,
@@ -63,7 +63,7 @@ struct Maker<'a> {
     records: Vec<Record>,
 }
 
-impl Maker<'_> {
+impl Converter<'_> {
     fn add(&mut self, id: EventId, event: &Event, is_cause: bool) {
         let trace_id = self.trace_id(event.node);
         let tracer = &mut self.tracers[usize::from(event.node.0)];

@@ -8,7 +8,7 @@ const LINE: &str = r#"{"TracerIdentity":"server1","TraceID":8421746193027290841,
 
 /// A line round-trips byte for byte, even with an id that JavaScript cannot represent.
 #[test]
-fn lines_come_back() {
+fn json_lines_round_trip() {
     let record = Record::from_json(LINE, 1).unwrap();
     assert_eq!(record.trace_id, 8_421_746_193_027_290_841);
     assert_eq!(record.action(), Some(Action::ServerStart { server_id: 1, cluster_id: None }));
@@ -20,7 +20,7 @@ fn lines_come_back() {
 
 /// Errors report the line and column. The last line may be truncated.
 #[test]
-fn errors_say_where() {
+fn errors_report_line_and_column() {
     let text = format!("{LINE}\n{{\"TracerIdentity\":7}}\n");
     let error = Log::read(text.as_bytes()).unwrap_err();
     assert_eq!((error.line, error.column), (2, 19));
@@ -38,7 +38,7 @@ fn errors_say_where() {
 }
 
 #[test]
-fn both_formats_say_the_same() {
+fn both_formats_parse_to_the_same_records() {
     let (mut coord, mut server) = (Tracer::new("coord"), Tracer::new("server1"));
     let mut records = vec![coord.create_trace(7)];
     let (token, sent) = coord.generate_token(7);
@@ -53,7 +53,7 @@ fn both_formats_say_the_same() {
 }
 
 #[test]
-fn rubbish_is_refused() {
+fn malformed_input_is_rejected() {
     let with = |clock: &str| LINE.replace("{\"server1\":2}", clock);
     let failed = |text: &str| Log::read(text.as_bytes()).unwrap_err().what;
     assert!(failed(&with(r#"{"a":1,"a":2}"#)).contains("\"a\" appears twice"));

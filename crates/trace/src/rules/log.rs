@@ -17,7 +17,7 @@ pub(super) const LOG_MATCHING: Rule = Rule {
     unless: None,
     judge: |facts, findings| {
         let mut known = BTreeMap::<(u64, u64), (u32, &Command, u64)>::new();
-        let mut told = BTreeSet::new();
+        let mut reported = BTreeSet::new();
         for (place, request) in requests(facts) {
             let mut before = request.prev_log_term;
             for entry in &request.entries {
@@ -29,7 +29,7 @@ pub(super) const LOG_MATCHING: Rule = Rule {
                 } else {
                     (prev != before).then_some("follows entries of different terms")
                 };
-                if let Some(differs) = differs.filter(|_| told.insert(at)) {
+                if let Some(differs) = differs.filter(|_| reported.insert(at)) {
                     let what = format!("entry {} of term {} {differs}", entry.index, entry.term);
                     findings.push(facts.finding(&[first, place], what));
                 }
@@ -58,7 +58,7 @@ fn sent<'a>(facts: &'a Facts<'_>) -> impl Iterator<Item = (u32, &'a AppendReques
 }
 
 /// The `(index, term)` pairs of the leader's log that a request reveals.
-fn shown(request: &AppendRequest) -> impl Iterator<Item = (u64, u64)> {
+fn revealed(request: &AppendRequest) -> impl Iterator<Item = (u64, u64)> {
     let prev = (request.prev_log_index, request.prev_log_term);
     let entries = request.entries.iter().map(|entry| (entry.index, entry.term));
     std::iter::once(prev).chain(entries).filter(|(index, _)| *index != 0)
@@ -83,7 +83,7 @@ pub(super) const LEADER_COMPLETENESS: Rule = Rule {
         let mut committed = BTreeMap::<u64, (u64, u64, u32)>::new();
         for (place, request) in sent(facts) {
             let log = logs.entry(request.term).or_default();
-            log.extend(shown(request));
+            log.extend(revealed(request));
             let done = until.entry(request.term).or_default();
             if *done < request.leader_commit {
                 let new = log.range(*done + 1..=request.leader_commit);
@@ -94,7 +94,7 @@ pub(super) const LEADER_COMPLETENESS: Rule = Rule {
             }
         }
         for (place, request) in sent(facts) {
-            let lost = shown(request).find_map(|(index, term)| {
+            let lost = revealed(request).find_map(|(index, term)| {
                 let (was, by, since) = *committed.get(&index)?;
                 (by < request.term && was != term).then_some((index, was, by, since, term))
             });
@@ -120,18 +120,18 @@ pub(super) const COMMIT_NEEDS_MAJORITY: Rule = Rule {
     judge: |facts, findings| {
         let named = named(facts);
         let servers = members(facts, &named);
-        let silent_count = named.len().saturating_sub(servers.len());
-        let server_count = servers.len() + silent_count;
+        let untraced_count = named.len().saturating_sub(servers.len());
+        let server_count = servers.len() + untraced_count;
         let holds = acknowledged(facts);
         let elected = elected(facts);
-        let mut terms = BTreeMap::<u64, Led>::new();
+        let mut terms = BTreeMap::<u64, LeaderTerm>::new();
         for (place, request) in sent(facts) {
-            let led = terms.entry(request.term).or_insert_with(|| Led {
+            let led = terms.entry(request.term).or_insert_with(|| LeaderTerm {
                 since: elected.get(&request.term).copied(),
                 commit: 0,
                 log: BTreeMap::new(),
             });
-            led.log.extend(shown(request));
+            led.log.extend(revealed(request));
             if request.leader_commit <= led.commit {
                 continue;
             }
@@ -155,8 +155,8 @@ pub(super) const COMMIT_NEEDS_MAJORITY: Rule = Rule {
                     hold.len(),
                     server_count
                 );
-                let missing = led.missing_answers(facts, place, request, &servers, &hold);
-                let may_hold = server_count < (hold.len() + silent_count) * 2;
+                let missing = led.missing_responses(facts, place, request, &servers, &hold);
+                let may_hold = server_count < (hold.len() + untraced_count) * 2;
                 let doubt = (missing.is_empty() && may_hold)
                     .then_some("servers without tracing may have acknowledged it");
                 findings.push(Finding { missing, doubt, ..facts.finding(&[place], what) });
@@ -166,7 +166,7 @@ pub(super) const COMMIT_NEEDS_MAJORITY: Rule = Rule {
 };
 
 /// The known state of a term that has a leader.
-struct Led {
+struct LeaderTerm {
     /// The record of the leader's election, or `None` if the trace starts later.
     since: Option<u32>,
     /// The highest commit index in the leader's requests.
@@ -175,10 +175,10 @@ struct Led {
     log: BTreeMap<u64, u64>,
 }
 
-impl Led {
+impl LeaderTerm {
     /// Returns the hosts whose missing records may contain the acknowledgements that a commit
     /// lacks. Empty if they could not complete a majority.
-    fn missing_answers(
+    fn missing_responses(
         &self,
         facts: &Facts<'_>,
         place: u32,
@@ -198,8 +198,8 @@ impl Led {
         let hosts = missing.iter().map(|(who, _)| facts.history.host(who));
         // The leader's own lost records may include any acknowledgement.
         let has_lost = hosts.clone().any(|host| host == Some(leader));
-        let strangers = hosts.clone().filter(Option::is_none).count();
-        let is_enough = servers.len() + strangers < (hold.len() + hosts.count()) * 2;
+        let unknown_hosts = hosts.clone().filter(Option::is_none).count();
+        let is_enough = servers.len() + unknown_hosts < (hold.len() + hosts.count()) * 2;
         if has_lost || is_enough { missing } else { Vec::new() }
     }
 }

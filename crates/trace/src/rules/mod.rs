@@ -74,8 +74,10 @@ pub enum Verdict {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JudgeError {
     /// A node's own count does not increase.
-    #[error("line {line}: the clocks of this trace cannot be ordered; run `kvraft trace verify` \
-         for details")]
+    #[error(
+        "line {line}: the clocks of this trace cannot be ordered; run `kvraft trace verify` \
+         for details"
+    )]
     Clocks {
         /// A record's line.
         line: u64,

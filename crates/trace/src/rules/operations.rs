@@ -25,20 +25,21 @@ pub(super) const RESULT_AFTER_COMMIT: Rule = Rule {
                 _ => {}
             }
         }
-        let asked = asked(facts);
-        let clients: BTreeSet<_> = asked.keys().map(|(host, _)| facts.host_name(*host)).collect();
+        let requests = requests(facts);
+        let clients: BTreeSet<_> =
+            requests.keys().map(|(host, _)| facts.host_name(*host)).collect();
         for (place, action) in facts.each() {
             let (Action::PutResultRecvd { op_id, client_id, .. }
             | Action::GetResultRecvd { op_id, client_id, .. }) = action
             else {
                 continue;
             };
-            let questions = asked.get(&(facts.host(place), *op_id)).into_iter().flatten().rev();
+            let candidates = requests.get(&(facts.host(place), *op_id)).into_iter().flatten().rev();
             // The older format has no client id in results, so match the latest request.
-            let is_answered = |(question, id): &&(u32, Id)| {
-                client_id.as_ref().is_none_or(|it| *it == id.0) && facts.before(*question, place)
+            let is_answered = |(request, id): &&(u32, Id)| {
+                client_id.as_ref().is_none_or(|it| *it == id.0) && facts.before(*request, place)
             };
-            let Some((question, id)) = questions.into_iter().find(is_answered) else { continue };
+            let Some((request, id)) = candidates.into_iter().find(is_answered) else { continue };
             let commits = committed.get(id).map_or(&[][..], Vec::as_slice);
             if !commits.iter().any(|commit| facts.before(*commit, place)) {
                 let what = format!(
@@ -47,8 +48,8 @@ pub(super) const RESULT_AFTER_COMMIT: Rule = Rule {
                     id.0
                 );
                 // The commit cannot precede the request, and clients do not commit.
-                let missing = facts.missing(Some(*question), place, |who| !clients.contains(who));
-                findings.push(Finding { missing, ..facts.finding(&[*question, place], what) });
+                let missing = facts.missing(Some(*request), place, |who| !clients.contains(who));
+                findings.push(Finding { missing, ..facts.finding(&[*request, place], what) });
             }
         }
     },
@@ -56,16 +57,16 @@ pub(super) const RESULT_AFTER_COMMIT: Rule = Rule {
 
 /// Client operations by host and number, each with its session id. A restarted client has a new
 /// session, and numbers from 1 again.
-fn asked(facts: &Facts<'_>) -> BTreeMap<(u16, u64), Vec<(u32, Id)>> {
-    let mut asked = BTreeMap::<_, Vec<_>>::new();
+fn requests(facts: &Facts<'_>) -> BTreeMap<(u16, u64), Vec<(u32, Id)>> {
+    let mut requests = BTreeMap::<_, Vec<_>>::new();
     for (place, action) in facts.each() {
         if let Action::Put { client_id, op_id, .. } | Action::Get { client_id, op_id, .. } = action
         {
             let id = (client_id.clone(), *op_id);
-            asked.entry((facts.host(place), *op_id)).or_default().push((place, id));
+            requests.entry((facts.host(place), *op_id)).or_default().push((place, id));
         }
     }
-    asked
+    requests
 }
 
 /// Exactly-once semantics. A deduplicated retry has the revision of the first attempt.

@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// A few tracing nodes and their records.
-struct Scene {
+struct Scenario {
     nodes: Vec<Tracer>,
     records: Vec<Record>,
 }
@@ -20,14 +20,14 @@ struct Scene {
 const CLIENT: usize = 3;
 const OTHER_CLIENT: usize = 4;
 
-impl Scene {
+impl Scenario {
     fn new() -> Self {
         let names = ["server1", "server2", "server3", "client1", "client2"];
-        let mut scene = Self { nodes: names.map(Tracer::new).into(), records: Vec::new() };
+        let mut scenario = Self { nodes: names.map(Tracer::new).into(), records: Vec::new() };
         for server in 1..=3 {
-            scene.at(server - 1, &start(server as u64, None));
+            scenario.at(server - 1, &start(server as u64, None));
         }
-        scene
+        scenario
     }
 
     fn at(&mut self, node: usize, action: &Action) -> &mut Self {
@@ -95,7 +95,7 @@ impl Scene {
 
     /// Asserts that the verdict is unknown, with these counts of missing records per node.
     #[track_caller]
-    fn leaves_open(&self, rule: Rule, missing: &[(&str, u64)]) {
+    fn assert_unknown(&self, rule: Rule, missing: &[(&str, u64)]) {
         let Verdict::Unknown(findings) = self.verdict_with_gaps(rule) else {
             panic!("{} does not have an unknown verdict", rule.name);
         };
@@ -106,17 +106,17 @@ impl Scene {
 
     /// Asserts that the rule is violated, and that missing records cannot explain it.
     #[track_caller]
-    fn breaks_all_the_same(&self, rule: Rule) {
+    fn assert_still_broken(&self, rule: Rule) {
         let verdict = self.verdict_with_gaps(rule);
         assert!(matches!(verdict, Verdict::Broken(_)), "{} is {verdict:?}", rule.name);
     }
 
     #[track_caller]
-    fn breaks(&self, rule: Rule, says: &str) {
+    fn assert_broken(&self, rule: Rule, expected: &str) {
         match self.verdict(rule) {
             Verdict::Broken(findings) => {
                 assert_eq!(findings.len(), 1, "{findings:?}");
-                assert!(findings[0].what.contains(says), "{:?}", findings[0].what);
+                assert!(findings[0].what.contains(expected), "{:?}", findings[0].what);
             }
             other => panic!("{} is {other:?}", rule.name),
         }
@@ -160,25 +160,25 @@ fn put_result(op_id: u64) -> Action {
 }
 
 /// A correct trace: a put from request to result, and a get of its value.
-fn right() -> Scene {
-    let mut scene = Scene::new();
-    scene.at(CLIENT, &put(1, "v"));
-    scene.pass(CLIENT, 0);
+fn correct_trace() -> Scenario {
+    let mut scenario = Scenario::new();
+    scenario.at(CLIENT, &put(1, "v"));
+    scenario.pass(CLIENT, 0);
     let first = request(1, 1, (0, 0), &[entry(1, 1, "v")]);
-    scene.append(0, 1, &first);
-    scene.at(0, &committed(1, "v"));
-    scene.pass(0, CLIENT);
-    scene.at(CLIENT, &put_result(1));
+    scenario.append(0, 1, &first);
+    scenario.at(0, &committed(1, "v"));
+    scenario.pass(0, CLIENT);
+    scenario.at(CLIENT, &put_result(1));
     let next = AppendRequest { leader_commit: 1, ..request(1, 1, (1, 1), &[]) };
-    scene.append(0, 2, &next);
-    scene.at(CLIENT, &read(2, "v"));
-    scene
+    scenario.append(0, 2, &next);
+    scenario.at(CLIENT, &read(2, "v"));
+    scenario
 }
 
 /// All rules hold for a correct trace, and none applies to a trace without its actions.
 #[test]
-fn right_traces_keep_every_rule() {
-    let log = Log::from_records(right().records);
+fn correct_trace_satisfies_every_rule() {
+    let log = Log::from_records(correct_trace().records);
     for (rule, verdict) in judge(&log).unwrap() {
         assert_eq!(verdict, Verdict::Held, "{}", rule.name);
     }
@@ -192,106 +192,109 @@ fn right_traces_keep_every_rule() {
 
 #[test]
 fn two_leaders_of_a_term_are_found() {
-    let mut scene = right();
-    scene.append(1, 2, &request(1, 2, (1, 1), &[]));
-    scene.breaks(terms::ONE_LEADER_PER_TERM, "servers 1 and 2 both lead in term 1");
+    let mut scenario = correct_trace();
+    scenario.append(1, 2, &request(1, 2, (1, 1), &[]));
+    scenario.assert_broken(terms::ONE_LEADER_PER_TERM, "servers 1 and 2 both lead in term 1");
 }
 
 #[test]
-fn a_term_that_goes_back_is_found() {
-    let mut scene = right();
+fn decreasing_term_is_found() {
+    let mut scenario = correct_trace();
     let response = AppendResponse { term: 5, ..AppendResponse::default() };
-    scene.at(2, &Action::AppendEntriesResponseSent(response.clone()));
+    scenario.at(2, &Action::AppendEntriesResponseSent(response.clone()));
     let response = AppendResponse { term: 4, ..response };
-    scene.at(2, &Action::AppendEntriesResponseSent(response));
-    scene.breaks(terms::TERM_MONOTONIC, "server3 goes from term 5 back to 4");
+    scenario.at(2, &Action::AppendEntriesResponseSent(response));
+    scenario.assert_broken(terms::TERM_MONOTONIC, "server3 goes from term 5 back to 4");
 }
 
 #[test]
-fn a_commit_index_that_goes_back_is_found() {
-    let mut scene = right();
-    scene.append(0, 2, &request(1, 1, (1, 1), &[]));
-    scene.breaks(terms::COMMIT_MONOTONIC, "goes from commit index 1 back to 0");
+fn decreasing_commit_index_is_found() {
+    let mut scenario = correct_trace();
+    scenario.append(0, 2, &request(1, 1, (1, 1), &[]));
+    scenario.assert_broken(terms::COMMIT_MONOTONIC, "goes from commit index 1 back to 0");
 }
 
 #[test]
 fn entries_that_differ_are_found() {
-    let mut scene = right();
-    scene.append(0, 2, &request(1, 1, (0, 0), &[entry(1, 1, "another")]));
-    scene.breaks(log::LOG_MATCHING, "entry 1 of term 1 is not the same command");
-    let mut scene = right();
-    scene.append(0, 2, &request(3, 1, (1, 1), &[entry(2, 3, "x")]));
-    scene.append(0, 2, &request(3, 1, (1, 2), &[entry(2, 3, "x")]));
-    scene.breaks(log::LOG_MATCHING, "entry 2 of term 3 follows entries of different terms");
+    let mut scenario = correct_trace();
+    scenario.append(0, 2, &request(1, 1, (0, 0), &[entry(1, 1, "another")]));
+    scenario.assert_broken(log::LOG_MATCHING, "entry 1 of term 1 is not the same command");
+    let mut scenario = correct_trace();
+    scenario.append(0, 2, &request(3, 1, (1, 1), &[entry(2, 3, "x")]));
+    scenario.append(0, 2, &request(3, 1, (1, 2), &[entry(2, 3, "x")]));
+    scenario
+        .assert_broken(log::LOG_MATCHING, "entry 2 of term 3 follows entries of different terms");
 }
 
 #[test]
 fn a_leader_without_a_committed_entry_is_found() {
-    let mut scene = right();
-    scene.append(1, 2, &request(2, 2, (0, 0), &[entry(1, 2, "lost")]));
-    scene.breaks(log::LEADER_COMPLETENESS, "entry 1 of term 1 was committed in term 1");
+    let mut scenario = correct_trace();
+    scenario.append(1, 2, &request(2, 2, (0, 0), &[entry(1, 2, "lost")]));
+    scenario.assert_broken(log::LEADER_COMPLETENESS, "entry 1 of term 1 was committed in term 1");
 }
 
 #[test]
 fn a_commit_without_a_majority_is_found() {
-    let mut scene = Scene::new();
+    let mut scenario = Scenario::new();
     let request = request(1, 1, (0, 0), &[entry(1, 1, "v")]);
-    scene.append(0, 1, &AppendRequest { leader_commit: 1, ..request.clone() });
-    scene.breaks(log::COMMIT_NEEDS_MAJORITY, "from 1 of 3 servers");
+    scenario.append(0, 1, &AppendRequest { leader_commit: 1, ..request.clone() });
+    scenario.assert_broken(log::COMMIT_NEEDS_MAJORITY, "from 1 of 3 servers");
     // An acknowledgement that has not reached the leader does not count, however early it was sent.
-    let mut scene = Scene::new();
-    scene.at(0, &Action::AppendEntriesRequestSent(request.clone()));
-    scene.pass(0, 1);
-    scene.at(1, &Action::AppendEntriesRequestRecvd(request.clone()));
+    let mut scenario = Scenario::new();
+    scenario.at(0, &Action::AppendEntriesRequestSent(request.clone()));
+    scenario.pass(0, 1);
+    scenario.at(1, &Action::AppendEntriesRequestRecvd(request.clone()));
     let response = AppendResponse { term: 1, success: true, ..AppendResponse::default() };
-    scene.at(1, &Action::AppendEntriesResponseSent(response));
-    scene.append(0, 2, &AppendRequest { leader_commit: 1, ..request });
-    scene.breaks(log::COMMIT_NEEDS_MAJORITY, "from 1 of 3 servers");
+    scenario.at(1, &Action::AppendEntriesResponseSent(response));
+    scenario.append(0, 2, &AppendRequest { leader_commit: 1, ..request });
+    scenario.assert_broken(log::COMMIT_NEEDS_MAJORITY, "from 1 of 3 servers");
 }
 
 #[test]
-fn who_is_no_member_does_not_count() {
-    let mut scene = Scene::new();
-    scene.at(CLIENT, &start(4, None)).at(OTHER_CLIENT, &start(5, None));
+fn non_members_do_not_count_toward_the_majority() {
+    let mut scenario = Scenario::new();
+    scenario.at(CLIENT, &start(4, None)).at(OTHER_CLIENT, &start(5, None));
     let request = request(1, 1, (0, 0), &[entry(1, 1, "v")]);
-    scene.append(0, 1, &AppendRequest { to: Some(2), ..request.clone() });
-    scene.append(0, 2, &AppendRequest { to: Some(3), leader_commit: 1, ..request });
-    assert!(matches!(scene.verdict(log::COMMIT_NEEDS_MAJORITY), Verdict::Held));
+    scenario.append(0, 1, &AppendRequest { to: Some(2), ..request.clone() });
+    scenario.append(0, 2, &AppendRequest { to: Some(3), leader_commit: 1, ..request });
+    assert!(matches!(scenario.verdict(log::COMMIT_NEEDS_MAJORITY), Verdict::Held));
 }
 
 #[test]
 fn a_result_without_a_commit_is_found() {
-    let mut scene = right();
-    scene.at(CLIENT, &put(3, "w"));
-    scene.pass(CLIENT, 0);
+    let mut scenario = correct_trace();
+    scenario.at(CLIENT, &put(3, "w"));
+    scenario.pass(CLIENT, 0);
     // The put is committed, but only after the response is sent.
-    scene.pass(0, CLIENT);
-    scene.at(0, &committed(3, "w"));
-    scene.at(CLIENT, &put_result(3));
-    scene.breaks(operations::RESULT_AFTER_COMMIT, "no server had committed");
+    scenario.pass(0, CLIENT);
+    scenario.at(0, &committed(3, "w"));
+    scenario.at(CLIENT, &put_result(3));
+    scenario.assert_broken(operations::RESULT_AFTER_COMMIT, "no server had committed");
 }
 
 #[test]
 fn a_put_that_is_committed_twice_is_found() {
-    let mut scene = right();
-    scene.at(1, &committed(1, "v"));
-    scene.breaks(operations::COMMITTED_ONCE, "operation 1 of client 1 is committed twice");
+    let mut scenario = correct_trace();
+    scenario.at(1, &committed(1, "v"));
+    scenario
+        .assert_broken(operations::COMMITTED_ONCE, "operation 1 of client 1 is committed twice");
 }
 
 /// A retry that returns the first attempt's revision is not a second commit. One with a different
 /// revision is.
 #[test]
-fn a_retry_is_told_from_a_second_effect() {
+fn retry_is_distinguished_from_a_second_commit() {
     let commit = |revision| {
         let (client_id, key, value) = ("1".to_owned(), "k".to_owned(), "w".to_owned());
         Action::PutCommitted { client_id, op_id: 5, key, value, revision: Some(revision) }
     };
-    let mut scene = right();
-    scene.at(0, &commit(7));
-    scene.at(1, &commit(7));
-    assert_eq!(scene.verdict(operations::COMMITTED_ONCE), Verdict::Held);
-    scene.at(2, &commit(8));
-    scene.breaks(operations::COMMITTED_ONCE, "operation 5 of client 1 is committed twice");
+    let mut scenario = correct_trace();
+    scenario.at(0, &commit(7));
+    scenario.at(1, &commit(7));
+    assert_eq!(scenario.verdict(operations::COMMITTED_ONCE), Verdict::Held);
+    scenario.at(2, &commit(8));
+    scenario
+        .assert_broken(operations::COMMITTED_ONCE, "operation 5 of client 1 is committed twice");
 }
 
 fn read(op_id: u64, value: &str) -> Action {
@@ -302,44 +305,47 @@ fn read(op_id: u64, value: &str) -> Action {
 /// A value without a put may be older than the trace, but a read cannot see a put outside its
 /// causal past.
 #[test]
-fn a_value_from_nowhere_is_found() {
-    let mut scene = right();
-    scene.at(CLIENT, &read(3, "ghost"));
-    scene.leaves_open(operations::READ_OF_A_PUT, &[]);
-    scene.at(OTHER_CLIENT, &put(1, "ghost"));
-    scene.breaks(operations::READ_OF_A_PUT, "\"ghost\" is read from \"k\"");
+fn read_of_an_unwritten_value_is_found() {
+    let mut scenario = correct_trace();
+    scenario.at(CLIENT, &read(3, "ghost"));
+    scenario.assert_unknown(operations::READ_OF_A_PUT, &[]);
+    scenario.at(OTHER_CLIENT, &put(1, "ghost"));
+    scenario.assert_broken(operations::READ_OF_A_PUT, "\"ghost\" is read from \"k\"");
     // A server received the put from a client that does not trace.
-    let mut scene = right();
+    let mut scenario = correct_trace();
     let (client_id, key, value) = (String::new(), "k".to_owned(), "other".to_owned());
-    scene.at(0, &Action::PutRecvd { client_id, op_id: 0, key, value });
-    scene.pass(0, CLIENT);
-    scene.at(CLIENT, &read(3, "other"));
-    assert_eq!(scene.verdict(operations::READ_OF_A_PUT), Verdict::Held);
+    scenario.at(0, &Action::PutRecvd { client_id, op_id: 0, key, value });
+    scenario.pass(0, CLIENT);
+    scenario.at(CLIENT, &read(3, "other"));
+    assert_eq!(scenario.verdict(operations::READ_OF_A_PUT), Verdict::Held);
 }
 
 /// A restarted client has a new session, and numbers from 1 again.
 #[test]
-fn a_client_may_run_twice() {
-    let mut scene = right();
+fn restarted_client_may_reuse_operation_ids() {
+    let mut scenario = correct_trace();
     let client_id = || "2".to_owned();
     let (key, value) = ("k".to_owned(), "w".to_owned());
-    scene.at(CLIENT, &Action::Put { client_id: client_id(), op_id: 1, key, value });
-    assert_eq!(scene.verdict(operations::RESULT_AFTER_COMMIT), Verdict::Held);
+    scenario.at(CLIENT, &Action::Put { client_id: client_id(), op_id: 1, key, value });
+    assert_eq!(scenario.verdict(operations::RESULT_AFTER_COMMIT), Verdict::Held);
     let key = "k".to_owned();
-    scene.at(CLIENT, &Action::PutResultRecvd { op_id: 1, key, client_id: Some(client_id()) });
-    scene.breaks(operations::RESULT_AFTER_COMMIT, "client 2 received the result of its operation 1");
+    scenario.at(CLIENT, &Action::PutResultRecvd { op_id: 1, key, client_id: Some(client_id()) });
+    scenario.assert_broken(
+        operations::RESULT_AFTER_COMMIT,
+        "client 2 received the result of its operation 1",
+    );
 }
 
 /// Two correct clusters would violate the rules if checked together.
 #[test]
 fn a_trace_of_two_clusters_is_not_judged() {
     let judged = |clusters: [u64; 2]| {
-        let mut scene = right();
+        let mut scenario = correct_trace();
         for cluster in clusters {
-            scene.at(0, &start(1, Some(cluster)));
+            scenario.at(0, &start(1, Some(cluster)));
         }
-        let line = scene.records.len() as u64;
-        (judge(&Log::from_records(scene.records)).err(), line)
+        let line = scenario.records.len() as u64;
+        (judge(&Log::from_records(scenario.records)).err(), line)
     };
     assert_eq!(judged([7, 7]).0, None);
     let (error, line) = judged([7, 8]);
@@ -348,205 +354,212 @@ fn a_trace_of_two_clusters_is_not_judged() {
 
 /// The third server responds, but does not trace.
 #[test]
-fn answers_of_a_server_that_does_not_trace_are_left_open() {
-    let mut scene = Scene::new();
-    scene.lose("server3", 0);
+fn untraced_server_makes_the_majority_unknown() {
+    let mut scenario = Scenario::new();
+    scenario.lose("server3", 0);
     let request = request(1, 1, (0, 0), &[entry(1, 1, "v")]);
     for to in [2, 3] {
         let request = AppendRequest { to: Some(to), ..request.clone() };
-        scene.at(0, &Action::AppendEntriesRequestSent(request));
+        scenario.at(0, &Action::AppendEntriesRequestSent(request));
     }
     let answer = AppendResponse { success: false, ..AppendResponse::default() };
-    scene.at(1, &Action::AppendEntriesResponseSent(answer));
-    scene.at(0, &Action::AppendEntriesRequestSent(AppendRequest { leader_commit: 1, ..request }));
-    scene.leaves_open(log::COMMIT_NEEDS_MAJORITY, &[]);
+    scenario.at(1, &Action::AppendEntriesResponseSent(answer));
+    scenario
+        .at(0, &Action::AppendEntriesRequestSent(AppendRequest { leader_commit: 1, ..request }));
+    scenario.assert_unknown(log::COMMIT_NEEDS_MAJORITY, &[]);
 }
 
 /// The tracing server was restarted in the middle of a term.
 #[test]
-fn answers_that_are_older_than_the_trace_are_left_open() {
-    let mut scene = Scene::new();
+fn responses_before_the_trace_make_the_majority_unknown() {
+    let mut scenario = Scenario::new();
     let first = request(1, 1, (0, 0), &[entry(1, 1, "v")]);
-    scene.append(0, 1, &first);
-    let older = scene.records.len();
-    scene.append(0, 2, &AppendRequest { leader_commit: 1, ..first });
-    scene.records.drain(..older);
-    scene.at(1, &start(2, None));
-    let verdict = scene.verdict_with_gaps(log::COMMIT_NEEDS_MAJORITY);
+    scenario.append(0, 1, &first);
+    let older = scenario.records.len();
+    scenario.append(0, 2, &AppendRequest { leader_commit: 1, ..first });
+    scenario.records.drain(..older);
+    scenario.at(1, &start(2, None));
+    let verdict = scenario.verdict_with_gaps(log::COMMIT_NEEDS_MAJORITY);
     assert!(matches!(verdict, Verdict::Unknown(_)), "{verdict:?}");
 }
 
 #[test]
-fn a_token_that_was_never_made_is_found() {
-    let mut scene = right();
+fn token_that_was_never_generated_is_found() {
+    let mut scenario = correct_trace();
     let made_up = Token { sender: "server1".into(), trace_id: 9, clock: Default::default() };
-    scene.receive(2, &made_up);
-    scene.breaks(terms::TOKEN_WAS_SENT, "server3 receives a token that was never generated by server1");
+    scenario.receive(2, &made_up);
+    scenario.assert_broken(
+        terms::TOKEN_WAS_SENT,
+        "server3 receives a token that was never generated by server1",
+    );
     // The token refers either to an existing record that generated no token, or to a missing
     // record.
     let names = |number| {
         let mut clock = VectorClock::new();
         clock.set(&"server1".into(), number);
-        let mut scene = right();
-        scene.receive(2, &Token { clock, ..made_up.clone() });
-        scene
+        let mut scenario = correct_trace();
+        scenario.receive(2, &Token { clock, ..made_up.clone() });
+        scenario
     };
-    names(1).breaks_all_the_same(terms::TOKEN_WAS_SENT);
-    let mut scene = names(2);
-    scene.records.retain(|record| *record.identity != *"server1" || record.own() != 1);
-    scene.breaks_all_the_same(terms::TOKEN_WAS_SENT);
-    names(999).leaves_open(terms::TOKEN_WAS_SENT, &[("server1", 1)]);
+    names(1).assert_still_broken(terms::TOKEN_WAS_SENT);
+    let mut scenario = names(2);
+    scenario.records.retain(|record| *record.identity != *"server1" || record.own() != 1);
+    scenario.assert_still_broken(terms::TOKEN_WAS_SENT);
+    names(999).assert_unknown(terms::TOKEN_WAS_SENT, &[("server1", 1)]);
 }
 
 /// The number of a node's records before its first one with this tag.
-fn count_before(scene: &Scene, who: &str, tag: &str) -> u64 {
-    let own = scene.records.iter().filter(|record| *record.identity == *who);
+fn count_before(scenario: &Scenario, who: &str, tag: &str) -> u64 {
+    let own = scenario.records.iter().filter(|record| *record.identity == *who);
     own.take_while(|record| *record.tag != *tag).count() as u64
 }
 
 /// The leader is killed after responding to the client, but before sending its records.
 #[test]
-fn what_a_killed_leader_took_along_is_left_open() {
-    let mut scene = right();
-    scene.at(CLIENT, &put(3, "w"));
-    scene.pass(CLIENT, 0);
-    let clock = scene.nodes[0].clock().clone();
-    scene.at(0, &committed(3, "w"));
-    scene.pass(0, CLIENT);
-    scene.at(CLIENT, &put_result(3));
+fn lost_leader_records_make_the_commit_unknown() {
+    let mut scenario = correct_trace();
+    scenario.at(CLIENT, &put(3, "w"));
+    scenario.pass(CLIENT, 0);
+    let clock = scenario.nodes[0].clock().clone();
+    scenario.at(0, &committed(3, "w"));
+    scenario.pass(0, CLIENT);
+    scenario.at(CLIENT, &put_result(3));
     // The lost records are the commit and the response's token.
-    scene.restart(0, &clock);
-    scene.leaves_open(operations::RESULT_AFTER_COMMIT, &[("server1", 2)]);
-    scene.lose("server1", clock.get("server1"));
-    scene.leaves_open(operations::RESULT_AFTER_COMMIT, &[("server1", 2)]);
-    scene.leaves_open(terms::TOKEN_WAS_SENT, &[("server1", 1)]);
+    scenario.restart(0, &clock);
+    scenario.assert_unknown(operations::RESULT_AFTER_COMMIT, &[("server1", 2)]);
+    scenario.lose("server1", clock.get("server1"));
+    scenario.assert_unknown(operations::RESULT_AFTER_COMMIT, &[("server1", 2)]);
+    scenario.assert_unknown(terms::TOKEN_WAS_SENT, &[("server1", 1)]);
 }
 
 /// Records lost before a request cannot contain its commit.
 #[test]
-fn what_was_lost_before_the_question_excuses_nothing() {
-    let mut scene = right();
-    let clock = scene.nodes[0].clock().clone();
-    scene.pass(0, CLIENT);
-    scene.restart(0, &clock);
-    scene.at(CLIENT, &put(3, "w"));
-    scene.at(CLIENT, &put_result(3));
-    scene.breaks_all_the_same(operations::RESULT_AFTER_COMMIT);
+fn records_lost_before_the_request_do_not_hide_a_violation() {
+    let mut scenario = correct_trace();
+    let clock = scenario.nodes[0].clock().clone();
+    scenario.pass(0, CLIENT);
+    scenario.restart(0, &clock);
+    scenario.at(CLIENT, &put(3, "w"));
+    scenario.at(CLIENT, &put_result(3));
+    scenario.assert_still_broken(operations::RESULT_AFTER_COMMIT);
 }
 
 /// Clients do not commit, so their lost records cannot contain a commit.
 #[test]
-fn what_another_client_took_along_excuses_no_result() {
-    let mut scene = right();
+fn lost_client_records_do_not_hide_a_violation() {
+    let mut scenario = correct_trace();
     let asks = Action::Get { client_id: "2".into(), op_id: 1, key: "k".into() };
-    scene.at(OTHER_CLIENT, &asks);
-    let after = scene.nodes[OTHER_CLIENT].clock().get("client2");
-    scene.at(CLIENT, &put(3, "w"));
-    scene.pass(OTHER_CLIENT, CLIENT);
-    scene.at(CLIENT, &put_result(3));
-    scene.lose("client2", after);
-    scene.breaks_all_the_same(operations::RESULT_AFTER_COMMIT);
+    scenario.at(OTHER_CLIENT, &asks);
+    let after = scenario.nodes[OTHER_CLIENT].clock().get("client2");
+    scenario.at(CLIENT, &put(3, "w"));
+    scenario.pass(OTHER_CLIENT, CLIENT);
+    scenario.at(CLIENT, &put_result(3));
+    scenario.lose("client2", after);
+    scenario.assert_still_broken(operations::RESULT_AFTER_COMMIT);
 }
 
 /// Records lost before a leader's election cannot contain responses to its requests.
 #[test]
-fn answers_that_were_lost_before_the_term_excuse_nothing() {
-    let mut scene = Scene::new();
-    let clock = scene.nodes[1].clock().clone();
-    scene.pass(1, 0);
-    scene.restart(1, &clock);
+fn records_lost_before_the_election_do_not_hide_a_violation() {
+    let mut scenario = Scenario::new();
+    let clock = scenario.nodes[1].clock().clone();
+    scenario.pass(1, 0);
+    scenario.restart(1, &clock);
     let answer = AppendResponse { term: 0, success: true, ..AppendResponse::default() };
-    scene.at(2, &Action::AppendEntriesResponseSent(answer));
-    scene.at(0, &Action::BecameLeader { server_id: 1, term: Some(1) });
+    scenario.at(2, &Action::AppendEntriesResponseSent(answer));
+    scenario.at(0, &Action::BecameLeader { server_id: 1, term: Some(1) });
     let request = request(1, 1, (0, 0), &[entry(1, 1, "v")]);
-    scene.at(0, &Action::AppendEntriesRequestSent(request.clone()));
-    scene.at(0, &Action::AppendEntriesRequestSent(AppendRequest { leader_commit: 1, ..request }));
-    scene.breaks_all_the_same(log::COMMIT_NEEDS_MAJORITY);
+    scenario.at(0, &Action::AppendEntriesRequestSent(request.clone()));
+    scenario
+        .at(0, &Action::AppendEntriesRequestSent(AppendRequest { leader_commit: 1, ..request }));
+    scenario.assert_still_broken(log::COMMIT_NEEDS_MAJORITY);
 }
 
 /// A leader learned the commit index from its predecessor, and then lost those records.
 #[test]
-fn answers_that_a_killed_leader_had_heard_of_are_left_open() {
-    let mut scene = Scene::new();
+fn lost_leader_records_make_the_majority_unknown() {
+    let mut scenario = Scenario::new();
     let first = request(1, 2, (0, 0), &[entry(1, 1, "v")]);
-    let clock = scene.nodes[0].clock().clone();
-    scene.append(1, 2, &first);
-    scene.pass(2, 0);
-    scene.pass(0, 1);
-    scene.restart(0, &clock);
+    let clock = scenario.nodes[0].clock().clone();
+    scenario.append(1, 2, &first);
+    scenario.pass(2, 0);
+    scenario.pass(0, 1);
+    scenario.restart(0, &clock);
     let next = AppendRequest { leader_commit: 1, ..request(2, 1, (1, 1), &[]) };
-    scene.at(0, &Action::AppendEntriesRequestSent(next));
-    scene.leaves_open(log::COMMIT_NEEDS_MAJORITY, &[("server1", 2)]);
+    scenario.at(0, &Action::AppendEntriesRequestSent(next));
+    scenario.assert_unknown(log::COMMIT_NEEDS_MAJORITY, &[("server1", 2)]);
 }
 
 /// A server without any remaining records also acknowledged.
 #[test]
-fn answers_of_a_server_without_records_are_left_open() {
-    let mut scene = right();
-    scene.lose("server2", 0);
-    let known = scene.records.iter().filter(|record| *record.identity == *"server1");
+fn server_without_records_makes_the_majority_unknown() {
+    let mut scenario = correct_trace();
+    scenario.lose("server2", 0);
+    let known = scenario.records.iter().filter(|record| *record.identity == *"server1");
     let known = known.map(|record| record.clock.get("server2")).max().unwrap();
-    scene.leaves_open(log::COMMIT_NEEDS_MAJORITY, &[("server2", known)]);
+    scenario.assert_unknown(log::COMMIT_NEEDS_MAJORITY, &[("server2", known)]);
     // An additional host without records would count as a fourth server, and two of four are no
     // majority.
-    let mut scene = Scene::new();
-    scene.at(1, &Action::AppendEntriesResponseSent(AppendResponse::default()));
+    let mut scenario = Scenario::new();
+    scenario.at(1, &Action::AppendEntriesResponseSent(AppendResponse::default()));
     let request = request(1, 1, (0, 0), &[entry(1, 1, "v")]);
-    scene.at(0, &Action::AppendEntriesRequestSent(request.clone()));
-    scene.pass(OTHER_CLIENT, 0);
-    scene.at(0, &Action::AppendEntriesRequestSent(AppendRequest { leader_commit: 1, ..request }));
-    scene.lose("client2", 0);
-    scene.breaks_all_the_same(log::COMMIT_NEEDS_MAJORITY);
+    scenario.at(0, &Action::AppendEntriesRequestSent(request.clone()));
+    scenario.pass(OTHER_CLIENT, 0);
+    scenario
+        .at(0, &Action::AppendEntriesRequestSent(AppendRequest { leader_commit: 1, ..request }));
+    scenario.lose("client2", 0);
+    scenario.assert_still_broken(log::COMMIT_NEEDS_MAJORITY);
 }
 
 #[test]
-fn answers_that_a_killed_follower_took_along_are_left_open() {
-    let scene = || {
-        let mut scene = right();
-        let after = count_before(&scene, "server2", "AppendEntriesResponseSent");
-        scene.lose("server2", after);
-        scene
+fn lost_follower_records_make_the_majority_unknown() {
+    let scenario = || {
+        let mut scenario = correct_trace();
+        let after = count_before(&scenario, "server2", "AppendEntriesResponseSent");
+        scenario.lose("server2", after);
+        scenario
     };
-    scene().leaves_open(log::COMMIT_NEEDS_MAJORITY, &[("server2", 2)]);
+    scenario().assert_unknown(log::COMMIT_NEEDS_MAJORITY, &[("server2", 2)]);
     // Even with that acknowledgement, there would be only two of four.
-    let mut scene = scene();
-    scene.at(CLIENT, &start(4, None));
-    scene.breaks_all_the_same(log::COMMIT_NEEDS_MAJORITY);
+    let mut scenario = scenario();
+    scenario.at(CLIENT, &start(4, None));
+    scenario.assert_still_broken(log::COMMIT_NEEDS_MAJORITY);
 }
 
 #[test]
-fn puts_that_a_killed_client_took_along_are_left_open() {
-    let mut scene = right();
-    let after = scene.nodes[CLIENT].clock().get("client1");
-    scene.at(CLIENT, &put(3, "w"));
-    scene.pass(CLIENT, 1);
-    scene.at(1, &read(1, "w"));
-    assert_eq!(scene.verdict(operations::READ_OF_A_PUT), Verdict::Held);
-    scene.lose("client1", after);
-    scene.leaves_open(operations::READ_OF_A_PUT, &[("client1", 2)]);
+fn lost_client_records_make_a_read_unknown() {
+    let mut scenario = correct_trace();
+    let after = scenario.nodes[CLIENT].clock().get("client1");
+    scenario.at(CLIENT, &put(3, "w"));
+    scenario.pass(CLIENT, 1);
+    scenario.at(1, &read(1, "w"));
+    assert_eq!(scenario.verdict(operations::READ_OF_A_PUT), Verdict::Held);
+    scenario.lose("client1", after);
+    scenario.assert_unknown(operations::READ_OF_A_PUT, &[("client1", 2)]);
 }
 
 /// A killed server has lost the records of a put that is still on its disk.
 #[test]
-fn puts_that_a_killed_server_had_heard_of_are_left_open() {
-    let mut scene = right();
-    let clock = scene.nodes[0].clock().clone();
-    scene.at(OTHER_CLIENT, &put(1, "w"));
-    scene.pass(OTHER_CLIENT, 0);
-    scene.pass(0, 1);
-    scene.restart(0, &clock);
-    scene.nodes[CLIENT] = Tracer::new("client3");
-    scene.pass(0, CLIENT);
-    scene.at(CLIENT, &read(1, "w"));
-    scene.leaves_open(operations::READ_OF_A_PUT, &[("server1", 2)]);
+fn lost_server_records_make_a_read_unknown() {
+    let mut scenario = correct_trace();
+    let clock = scenario.nodes[0].clock().clone();
+    scenario.at(OTHER_CLIENT, &put(1, "w"));
+    scenario.pass(OTHER_CLIENT, 0);
+    scenario.pass(0, 1);
+    scenario.restart(0, &clock);
+    scenario.nodes[CLIENT] = Tracer::new("client3");
+    scenario.pass(0, CLIENT);
+    scenario.at(CLIENT, &read(1, "w"));
+    scenario.assert_unknown(operations::READ_OF_A_PUT, &[("server1", 2)]);
 }
 
 /// Clocks of other programs may contain arbitrary counts.
 #[test]
 fn missing_records_are_counted_within_bounds() {
-    let log = Log::from_records(right().records);
+    let log = Log::from_records(correct_trace().records);
     let history = History::new(&log);
-    let count = right().records.iter().filter(|it| *it.identity == *"server1").count() as u64;
+    let count =
+        correct_trace().records.iter().filter(|it| *it.identity == *"server1").count() as u64;
     assert_eq!(history.missing_count("server1", 0, count), 0);
     assert_eq!(history.missing_count("server1", 0, u64::MAX), u64::MAX - count);
     assert_eq!(history.missing_count("nobody", 2, 4), 2);
@@ -555,10 +568,10 @@ fn missing_records_are_counted_within_bounds() {
 }
 
 #[test]
-fn clocks_without_order_are_refused() {
-    let mut scene = right();
-    scene.records.push(scene.records[0].clone());
-    let log = Log::from_records(scene.records);
+fn unordered_clocks_are_rejected() {
+    let mut scenario = correct_trace();
+    scenario.records.push(scenario.records[0].clone());
+    let log = Log::from_records(scenario.records);
     let line = log.records.len() as u64;
     assert_eq!(judge(&log).unwrap_err(), JudgeError::Clocks { line });
 }
@@ -566,14 +579,14 @@ fn clocks_without_order_are_refused() {
 /// Any input is either rejected, or can be checked and rendered.
 #[test]
 fn damaged_traces_are_refused_or_judged() {
-    let mut scene = Scene::new();
-    scene.at(0, &Action::BecameLeader { server_id: 1, term: Some(2) });
-    scene.at(CLIENT, &put(1, "a")).pass(CLIENT, 0);
-    scene.append(0, 1, &request(2, 1, (0, 0), &[entry(1, 2, "a")]));
-    scene.at(0, &Action::CommitAdvanced { server_id: 1, index: 1 });
-    scene.at(1, &Action::LogTruncated { server_id: 2, first_index: 1 });
-    scene.at(2, &Action::SnapshotInstalled { server_id: 3, index: 1, term: 2 });
-    let log = Log::from_records(scene.records);
+    let mut scenario = Scenario::new();
+    scenario.at(0, &Action::BecameLeader { server_id: 1, term: Some(2) });
+    scenario.at(CLIENT, &put(1, "a")).pass(CLIENT, 0);
+    scenario.append(0, 1, &request(2, 1, (0, 0), &[entry(1, 2, "a")]));
+    scenario.at(0, &Action::CommitAdvanced { server_id: 1, index: 1 });
+    scenario.at(1, &Action::LogTruncated { server_id: 2, first_index: 1 });
+    scenario.at(2, &Action::SnapshotInstalled { server_id: 3, index: 1, term: 2 });
+    let log = Log::from_records(scenario.records);
     read_mutated(&[log.to_json_lines(), crate::shiviz::write_log(&log)], 1000, |bytes| {
         let Ok(log) = Log::read(bytes) else { return };
         drop((crate::verify::verify(&log), judge(&log), crate::shiviz::windows(&log, 5)));
@@ -587,7 +600,7 @@ fn damaged_traces_are_refused_or_judged() {
 }
 
 #[test]
-fn the_viewer_says_what_each_rule_demands() {
+fn viewer_describes_every_rule() {
     let rules = include_str!("../../../../viewer/rules.js");
     let is_missing = |name: &str| !rules.contains(&format!("\n  \"{name}\": \""));
     let missing = RULES.iter().map(|rule| rule.name).find(|name| is_missing(name));

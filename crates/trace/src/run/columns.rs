@@ -42,12 +42,12 @@ impl Column {
     }
 
     /// Writes the delta from the previous number of `owner`, which is initially 0.
-    pub(super) fn difference(&mut self, owner: u16, number: u64) {
+    pub(super) fn delta(&mut self, owner: u16, number: u64) {
         let number = number.min(NUMBER_MAX);
         let before = self.before.insert(owner, number).unwrap_or(0);
-        let folded =
+        let zigzag =
             if before <= number { (number - before) << 1 } else { ((before - number) << 1) - 1 };
-        self.put(folded);
+        self.put(zigzag);
     }
 }
 
@@ -84,13 +84,13 @@ impl<'a> ColumnReader<'a> {
     }
 
     /// Reads the next delta-encoded number of `owner`.
-    pub(super) fn difference(&mut self, owner: u16) -> Option<u64> {
-        let folded = self.plain()?;
+    pub(super) fn delta(&mut self, owner: u16) -> Option<u64> {
+        let zigzag = self.plain()?;
         let before = self.before.get(&owner).copied().unwrap_or(0);
-        let number = if folded & 1 == 0 {
-            before.checked_add(folded >> 1)?
+        let number = if zigzag & 1 == 0 {
+            before.checked_add(zigzag >> 1)?
         } else {
-            before.checked_sub((folded >> 1) + 1)?
+            before.checked_sub((zigzag >> 1) + 1)?
         };
         self.before.insert(owner, number);
         Some(number)
@@ -109,28 +109,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_read_back() {
+    fn numbers_and_deltas_round_trip() {
         let numbers = [0, 1, 127, 128, 5, 16_384, 3, 1 << 40, 7, NUMBER_MAX, 0, NUMBER_MAX - 1];
         let mut plain = Column::default();
-        let mut difference = Column::default();
+        let mut delta = Column::default();
         for (number, owner) in numbers.into_iter().zip([0, 1].into_iter().cycle()) {
             plain.plain(number);
-            difference.difference(owner, number);
+            delta.delta(owner, number);
         }
         let mut read = ColumnReader::new(&plain.bytes);
         assert!(numbers.iter().all(|number| read.plain() == Some(*number)));
-        let mut read = ColumnReader::new(&difference.bytes);
+        let mut read = ColumnReader::new(&delta.bytes);
         for (number, owner) in numbers.into_iter().zip([0, 1].into_iter().cycle()) {
-            assert_eq!(read.difference(owner), Some(number));
+            assert_eq!(read.delta(owner), Some(number));
         }
         assert_eq!((read.plain(), plain.count), (None, numbers.len()));
     }
 
     #[test]
-    fn rubbish_is_refused() {
+    fn malformed_input_is_rejected() {
         assert_eq!(ColumnReader::new(&[0x80]).plain(), None);
         assert_eq!(ColumnReader::new(&[0xff; 9]).plain(), None);
-        assert_eq!(ColumnReader::new(&[1]).difference(0), None, "the delta would be negative");
+        assert_eq!(ColumnReader::new(&[1]).delta(0), None, "the delta would be negative");
         assert_eq!(ColumnReader::new(&[1, 2]).take(3), None);
     }
 }

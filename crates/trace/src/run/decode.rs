@@ -118,8 +118,8 @@ impl<'a> Decoder<'a> {
         self.read(name, ColumnReader::byte)
     }
 
-    fn difference(&mut self, name: &str, owner: NodeId) -> Decoded<u64> {
-        self.read(name, |column| column.difference(owner.0))
+    fn delta(&mut self, name: &str, owner: NodeId) -> Decoded<u64> {
+        self.read(name, |column| column.delta(owner.0))
     }
 
     fn node(&mut self, name: &str) -> Decoded<NodeId> {
@@ -156,7 +156,7 @@ impl<'a> Decoder<'a> {
     fn events(&mut self) -> Decoded<Vec<Event>> {
         let mut events = Vec::new();
         for number in 0..self.count("event.at") {
-            let at = self.difference("event.at", NodeId(0))?;
+            let at = self.delta("event.at", NodeId(0))?;
             let node = self.node("event.node")?;
             let shape = usize_of(self.plain("event.shape")?)?;
             let back = usize_of(self.plain("event.cause")?)?;
@@ -186,7 +186,7 @@ impl<'a> Decoder<'a> {
                 let number = self.plain(&column)?;
                 Value::Text(self.string(number, &column)?)
             } else {
-                Value::Number(self.difference(&column, node)?)
+                Value::Number(self.delta(&column, node)?)
             };
             fields.push(Field { name: Cow::Owned(name), value });
         }
@@ -195,7 +195,7 @@ impl<'a> Decoder<'a> {
 
     fn changes(&mut self, events: &mut [Event]) -> Decoded<()> {
         for _ in 0..self.count("change.kind") {
-            let number = usize_of(self.difference("change.event", NodeId(0))?)?;
+            let number = usize_of(self.delta("change.event", NodeId(0))?)?;
             let wrong = || bad_column("change.event");
             let event = events.get_mut(number).ok_or_else(wrong)?;
             let change = self.change(event.node)?;
@@ -207,7 +207,7 @@ impl<'a> Decoder<'a> {
     fn change(&mut self, owner: NodeId) -> Decoded<Change> {
         let kind = self.byte("change.kind")?;
         let wrong = || bad_column("change.kind");
-        let mut one = |name: &str| self.difference(name, owner);
+        let mut one = |name: &str| self.delta(name, owner);
         Ok(match kind {
             1 => Change::Role(variant(&ROLES, one("change.role")?, "change.role")?),
             2 => Change::Term(one("change.term")?),
@@ -239,7 +239,7 @@ impl<'a> Decoder<'a> {
 
     fn band(&mut self) -> Decoded<Band> {
         let kind = variant(&BAND_KINDS, self.byte("band.kind")?, "band.kind")?;
-        let from = self.difference("band.from", NodeId(0))?;
+        let from = self.delta("band.from", NodeId(0))?;
         let to = from.saturating_add(self.plain("band.length")?);
         let text = self.plain("band.text")?;
         let text = self.string(text, "band.text")?;
@@ -250,13 +250,13 @@ impl<'a> Decoder<'a> {
 
     fn operation(&mut self) -> Decoded<Operation> {
         let client = self.node("operation.client")?;
-        let number = self.difference("operation.number", client)?;
+        let number = self.delta("operation.number", client)?;
         let (text, answer) = (self.plain("operation.text")?, self.plain("operation.answer")?);
-        let from = self.difference("operation.from", NodeId(0))?;
+        let from = self.delta("operation.from", NodeId(0))?;
         let to = self.plain("operation.to")?;
         let outcome = variant(&OUTCOMES, self.byte("operation.outcome")?, "operation.outcome")?;
         let point = self.plain("operation.point")?;
-        let index = self.difference("operation.index", NodeId(0))?;
+        let index = self.delta("operation.index", NodeId(0))?;
         let count = self.plain("operation.key-count")?;
         let mut keys = Vec::new();
         for _ in 0..count {

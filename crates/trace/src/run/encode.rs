@@ -128,7 +128,7 @@ impl Encoder {
         let number = self.event_count;
         self.event_count += 1;
         let shape = self.shape(event);
-        self.column("event.at").difference(0, event.at);
+        self.column("event.at").delta(0, event.at);
         self.column("event.node").plain(u64::from(event.node.0));
         self.column("event.shape").plain(shape);
         let back = event.cause.map_or(0, |cause| number - u64::from(cause.0));
@@ -136,8 +136,8 @@ impl Encoder {
         self.column("event.fate").byte(fate_byte(event.fate));
         for (place, field) in event.fields.iter().enumerate() {
             let name = format!("field.{shape}.{place}");
-            match shown(&field.value) {
-                Value::Number(number) => self.column(&name).difference(event.node.0, number),
+            match stored(&field.value) {
+                Value::Number(number) => self.column(&name).delta(event.node.0, number),
                 Value::Text(text) => {
                     let string = self.string(&text);
                     self.column(&name).plain(string);
@@ -145,7 +145,7 @@ impl Encoder {
             }
         }
         for change in &event.changes {
-            self.column("change.event").difference(0, number);
+            self.column("change.event").delta(0, number);
             self.change(event.node.0, change);
         }
     }
@@ -153,7 +153,7 @@ impl Encoder {
     fn shape(&mut self, event: &Event) -> u64 {
         let field = |field: &Field| ShapeField {
             name: field.name.to_string(),
-            text: matches!(shown(&field.value), Value::Text(_)),
+            text: matches!(stored(&field.value), Value::Text(_)),
         };
         let fields = event.fields.iter().map(field).collect();
         let shape = Shape { kind: event.kind.to_string(), fields };
@@ -171,11 +171,11 @@ impl Encoder {
         let (kind, numbers) = change_numbers(change);
         self.column("change.kind").byte(kind);
         for (name, number) in numbers.into_iter().flatten() {
-            self.column(name).difference(node, number);
+            self.column(name).delta(node, number);
         }
         if let Change::LogAppend(entry) = change {
             let (text, key) = (self.string(&entry.text), self.string(&entry.key));
-            self.column("append.text").difference(node, text);
+            self.column("append.text").delta(node, text);
             self.column("append.key").plain(key);
         }
     }
@@ -183,7 +183,7 @@ impl Encoder {
     fn band(&mut self, band: &Band) {
         let text = self.string(&band.text);
         self.column("band.kind").byte(band.kind as u8);
-        self.column("band.from").difference(0, band.from);
+        self.column("band.from").delta(0, band.from);
         self.column("band.length").plain(band.to.saturating_sub(band.from));
         self.column("band.text").plain(text);
         self.column("band.node-count").plain(band.nodes.len() as u64);
@@ -197,14 +197,14 @@ impl Encoder {
         let (text, answer) = (self.string(&operation.text), self.string(&operation.answer));
         let after = |at: Option<u64>| at.map_or(0, |at| at.saturating_sub(*from) + 1);
         self.column("operation.client").plain(u64::from(client.0));
-        self.column("operation.number").difference(client.0, *number);
+        self.column("operation.number").delta(client.0, *number);
         self.column("operation.text").plain(text);
         self.column("operation.answer").plain(answer);
-        self.column("operation.from").difference(0, *from);
+        self.column("operation.from").delta(0, *from);
         self.column("operation.to").plain(after(*to));
         self.column("operation.outcome").byte(*outcome as u8);
         self.column("operation.point").plain(after(point.map(|point| point.at)));
-        self.column("operation.index").difference(0, point.map_or(0, |point| point.index));
+        self.column("operation.index").delta(0, point.map_or(0, |point| point.index));
         self.column("operation.key-count").plain(operation.keys.len() as u64);
         for key in &operation.keys {
             let key = self.string(key);
@@ -222,7 +222,7 @@ impl Encoder {
 }
 
 /// The stored form of a value. Numbers that are too large for a browser become text.
-fn shown(value: &Value) -> Value {
+fn stored(value: &Value) -> Value {
     match value {
         Value::Number(number) if NUMBER_MAX < *number => Value::Text(number.to_string().into()),
         Value::Number(_) | Value::Text(_) => value.clone(),

@@ -23,7 +23,7 @@ pub(crate) fn small() -> Run {
 
 /// A valid run passes, and each violated invariant has its own error.
 #[test]
-fn broken_invariants_are_named() {
+fn violated_invariants_are_reported() {
     assert_eq!(small().check(), Ok(()));
     let broken = |break_it: &dyn Fn(&mut Run)| {
         let mut run = small();
@@ -96,7 +96,7 @@ fn full() -> Run {
 }
 
 #[test]
-fn run_reads_back() {
+fn run_round_trips_through_encoding_and_page() {
     for run in [small(), full(), Run::new("nothing", Clock::Logical)] {
         assert_eq!(Run::decode(&run.encode()), Ok(run));
     }
@@ -106,7 +106,7 @@ fn run_reads_back() {
 }
 
 #[test]
-fn great_numbers_are_text() {
+fn numbers_too_large_for_javascript_become_text() {
     let mut run = small();
     run.events[0].fields[1].value = Value::Number(u64::MAX);
     let read = Run::decode(&run.encode()).unwrap();
@@ -127,7 +127,7 @@ fn compress_and_decode(bytes: &[u8]) -> Result<Run, RunDecodeError> {
 
 /// Corruption at any byte yields an error or a different run, never a panic.
 #[test]
-fn damage_is_no_panic() {
+fn corruption_never_panics() {
     let bytes = decompressed(&full());
     for at in 0..bytes.len() {
         let mut damaged = bytes.clone();
@@ -138,7 +138,7 @@ fn damage_is_no_panic() {
 }
 
 #[test]
-fn page_asks_for_nothing() {
+fn page_references_no_external_resource() {
     let page = page(&[&full()]);
     for word in ["http://", "https://", "src=", "@import"] {
         assert!(!page.contains(word), "the page contains {word}");

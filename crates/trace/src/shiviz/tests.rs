@@ -14,7 +14,7 @@ coord {\"coord\":3, \"server1\":4}
 ";
 
 #[test]
-fn logs_come_back() {
+fn go_log_round_trips_exactly() {
     let log = Log::read(GOLDEN.as_bytes()).unwrap();
     assert_eq!(log.records.len(), 3);
     assert_eq!(log.records[2].trace_id, 8_421_746_193_027_290_841);
@@ -34,7 +34,7 @@ fn a_body_is_one_line() {
 }
 
 #[test]
-fn other_programs_events_are_kept() {
+fn foreign_events_round_trip_as_text() {
     let text = format!("{HEADER_EVENT_FIRST}\n\nsent \"x\"\na {{\"a\":1}}\n");
     let log = Log::read(text.as_bytes()).unwrap();
     assert_eq!(log.lines, [3]);
@@ -42,7 +42,7 @@ fn other_programs_events_are_kept() {
 }
 
 #[test]
-fn errors_say_where() {
+fn errors_report_line_and_column() {
     let error = Log::read(GOLDEN.replace("\"coord\":3", "coord:3").as_bytes()).unwrap_err();
     assert_eq!((error.line, error.column), (7, 8));
     let error = Log::read(b"(?<event>.*)\n\nx\n").unwrap_err();
@@ -51,7 +51,7 @@ fn errors_say_where() {
 }
 
 /// Two nodes that pass tokens back and forth, `count` times in total.
-fn talk(count: usize) -> Log {
+fn ping_pong(count: usize) -> Log {
     let (mut a, mut b) = (Tracer::new("a"), Tracer::new("b"));
     let mut records = Vec::new();
     for _ in 0..count {
@@ -75,8 +75,8 @@ fn shiviz_accepts(text: &str) {
 /// The windows contain each event once. Each is valid on its own: clocks start at 1, have no gaps,
 /// and name only hosts in the window.
 #[test]
-fn windows_keep_shivizs_rules() {
-    let log = talk(50);
+fn windows_are_valid_for_shiviz() {
+    let log = ping_pong(50);
     for size in [1, 2, 3, 7, 99, 100, 101] {
         let windows = windows(&log, size).unwrap();
         assert_eq!(windows.len(), 100_usize.div_ceil(size));
@@ -86,7 +86,7 @@ fn windows_keep_shivizs_rules() {
     }
     assert_eq!(windows(&log, 5_000).unwrap(), [write_log(&log)]);
     // A log that begins in the middle and has lost a record.
-    let mut holes = talk(50);
+    let mut holes = ping_pong(50);
     holes.records.drain(..7);
     holes.records.remove(20);
     holes.lines.truncate(holes.records.len());
@@ -96,14 +96,14 @@ fn windows_keep_shivizs_rules() {
 /// Records are collected in any order; a window never shows an effect before its cause.
 #[test]
 fn windows_are_in_causal_order() {
-    let mut log = talk(4);
+    let mut log = ping_pong(4);
     // All of b's records are collected before any of a's.
     log.records.sort_by(|one, other| other.identity.cmp(&one.identity));
     windows(&log, 3).unwrap().iter().for_each(|window| shiviz_accepts(window));
 }
 
 #[test]
-fn names_become_words() {
+fn spaces_in_names_are_replaced() {
     let mut tracer = Tracer::new("server one");
     let log = Log::from_records(vec![tracer.create_trace(1)]);
     let window = windows(&log, 10).unwrap().remove(0);
@@ -116,7 +116,7 @@ fn names_become_words() {
 }
 
 #[test]
-fn cycles_are_refused() {
+fn cycles_and_unordered_clocks_are_rejected() {
     let text = format!("{HEADER}\n\na {{\"a\":1, \"b\":1}}\nx\nb {{\"a\":1, \"b\":1}}\ny\n");
     let log = Log::read(text.as_bytes()).unwrap();
     assert_eq!(windows(&log, 10), Err(WindowError::Cycle { line: 3 }));

@@ -26,7 +26,7 @@ fn govectors_tokens_are_read_in_any_order() {
 }
 
 #[test]
-fn numbers_of_every_size_come_back() {
+fn numbers_of_every_size_round_trip() {
     for count in [1, 127, 128, 255, 256, 65_535, 65_536, u64::from(u32::MAX), 1 << 32, u64::MAX] {
         let a = Identity::from("a");
         let clock = VectorClock::from_iter([(Arc::clone(&a), count)]);
@@ -37,7 +37,7 @@ fn numbers_of_every_size_come_back() {
 
 /// A clock of many nodes has a longer header.
 #[test]
-fn clocks_of_many_nodes_come_back() {
+fn clocks_of_many_nodes_round_trip() {
     let names = (0..300).map(|n| (Identity::from(format!("node-with-a-rather-long-name-{n}")), 7));
     let token = Token { sender: "a".into(), trace_id: 1, clock: names.collect() };
     assert_eq!(Token::decode(&token.encode()).unwrap(), token);
@@ -45,7 +45,7 @@ fn clocks_of_many_nodes_come_back() {
 
 /// Truncated or corrupted tokens cause errors, never panics.
 #[test]
-fn rubbish_is_refused() {
+fn malformed_input_is_rejected() {
     for size in 0..FIRST.len() {
         assert!(Token::decode(&FIRST[..size]).is_err(), "cut at {size}");
     }

@@ -13,7 +13,7 @@ fn problems(lines: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn right_clocks_have_no_fault() {
+fn valid_clocks_pass_in_any_collection_order() {
     let lines = [r#"a {"a":1}"#, r#"b {"a":1,"b":1}"#, r#"a {"a":2}"#, r#"a {"a":3,"b":1}"#];
     assert!(problems(&lines).is_empty());
     let lines = [r#"b {"a":1,"b":1}"#, r#"a {"a":1}"#, r#"a {"a":2}"#];

@@ -98,7 +98,7 @@ fn reads_do_not_wait_for_the_disk() {
 
 /// After shrinking and regrowing the file, truncated blocks read as zeroes without an error.
 #[test]
-fn blocks_cut_off_come_back_empty() {
+fn truncated_blocks_read_as_zeroes_after_regrowth() {
     let backend = opened(&[]).unwrap();
     let mut block = [7; 4096];
     backend.set_len(8 * BLOCK_SIZE).unwrap();
@@ -116,7 +116,7 @@ fn blocks_cut_off_come_back_empty() {
 
 /// An externally truncated file is rejected, but an intentionally shrunk one is accepted.
 #[test]
-fn a_lost_end_is_found_out() {
+fn external_truncation_is_detected() {
     let disk = SimDisk::default();
     let file = disk.create("table").unwrap();
     let table = reopened(&disk).unwrap();
@@ -153,7 +153,7 @@ fn read(table: &Backend, block: u64) -> Result<u8, String> {
 
 /// A stale block matches its stale checksum, but not the seal.
 #[test]
-fn a_block_that_was_lost_with_its_checksum_is_found_out() {
+fn lost_write_of_block_and_checksum_is_detected() {
     let [_, second, third] = three_commits();
     assert_eq!(read(&opened(&third).unwrap(), 3), Ok(3));
     // Lose everything that the third commit wrote, except the header.
@@ -165,7 +165,7 @@ fn a_block_that_was_lost_with_its_checksum_is_found_out() {
 /// If the newest header is lost, the previous commit is fully readable. An even older header, whose
 /// checksums have been overwritten, is rejected.
 #[test]
-fn a_lost_header_leaves_the_commit_before_or_none() {
+fn lost_header_yields_previous_commit_or_error() {
     let [first, second, third] = three_commits();
     let before = [&second[..SECTOR_BYTES], &third[SECTOR_BYTES..]].concat();
     let table = opened(&before).unwrap();
@@ -178,7 +178,7 @@ fn a_lost_header_leaves_the_commit_before_or_none() {
 
 /// The remains of an interrupted commit are overwritten by the next one and never take effect.
 #[test]
-fn a_commit_that_was_cut_short_leaves_nothing() {
+fn interrupted_commit_has_no_effect() {
     let [_, second, third] = three_commits();
     let disk = SimDisk::default();
     disk.set_contents("table", &[&second[..SECTOR_BYTES], &third[SECTOR_BYTES..]].concat());
@@ -196,7 +196,7 @@ fn a_commit_that_was_cut_short_leaves_nothing() {
 /// A header read on open may exist only in the page cache. It is made durable before the previous
 /// header's checksums are overwritten.
 #[test]
-fn a_header_that_was_found_is_made_durable_first() {
+fn existing_header_is_synced_before_checksums_change() {
     let [_, _, third] = three_commits();
     let (sender, changes) = mpsc::channel();
     let file = SimDisk::default().set_contents("table", &third);
@@ -212,7 +212,7 @@ fn a_header_that_was_found_is_made_durable_first() {
 }
 
 #[test]
-fn another_format_is_refused() {
+fn other_format_version_is_rejected() {
     let [_, _, mut table] = three_commits();
     table[HEADER_FORMAT][0] = 1;
     let sector: &mut [u8; SECTOR_BYTES] = (&mut table[..SECTOR_BYTES]).try_into().unwrap();
@@ -225,7 +225,7 @@ fn another_format_is_refused() {
 /// The header does not require an unsynced length, because a crash may lose the extension but keep
 /// the header.
 #[test]
-fn a_growth_that_was_not_synced_is_not_demanded() {
+fn header_does_not_require_unsynced_growth() {
     let disk = SimDisk::default();
     let file = disk.create("table").unwrap();
     let table = reopened(&disk).unwrap();
