@@ -139,7 +139,6 @@ mod tests {
         );
     }
 
-    /// Forking does not advance the parent, and different labels give different streams.
     #[test]
     fn forks_are_independent() {
         let mut parent = Prng::new(7);

@@ -11,15 +11,15 @@ use crate::{Position, disk::DiskError};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum TableId {
     /// 17-byte revision key → protobuf `KeyValue`, as in etcd's backend.
-    Records,
+    Records = 0,
     /// Client id → session with its window of results.
-    Sessions,
+    Sessions = 1,
     /// Single values: applied position, configuration, compaction, cluster version.
-    Meta,
+    Meta = 2,
     /// Lease id → its TTL.
-    Leases,
+    Leases = 3,
     /// Users, roles, and whether authentication is on.
-    Auth,
+    Auth = 4,
 }
 
 /// Key in [`TableId::Meta`] of the applied position: term then index, `u64` little-endian each.

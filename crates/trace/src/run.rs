@@ -142,7 +142,7 @@ pub enum Value {
     Text(Arc<str>),
 }
 
-/// The delivery status of a message.
+/// A message's delivery status. Recorded runs store the variant's position, so do not reorder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Fate {

@@ -9,7 +9,7 @@ const EDGES: [u64; 8] =
     [0, 1, 0x7f, 0x7fff_ffff, 0xffff_ffff, i64::MAX.cast_unsigned(), 1 << 63, u64::MAX];
 
 /// The upper bound on repetitions of a slice.
-const REPEAT_COUNT_MAX: u64 = 20;
+const REPEAT_COUNT_MAX: usize = 20;
 
 /// Returns a copy with one to four mutations: flipped bits, a removed, inserted or repeated slice,
 /// or a huge number in binary or decimal form.
@@ -38,7 +38,7 @@ fn mutate(bytes: &mut Vec<u8>, prng: &mut Prng) {
             bytes.splice(place..place, random);
         }
         5 => {
-            let repeated = bytes[part(bytes, prng)].repeat(below_u64(REPEAT_COUNT_MAX, prng));
+            let repeated = bytes[part(bytes, prng)].repeat(below(REPEAT_COUNT_MAX, prng));
             bytes.splice(place..place, repeated);
         }
         6 => {
@@ -61,7 +61,7 @@ fn part(bytes: &[u8], prng: &mut Prng) -> Range<usize> {
 /// Overwrites 1, 2, 4 or 8 bytes with a boundary value, in either byte order.
 fn put_number(bytes: &mut Vec<u8>, place: usize, prng: &mut Prng) {
     let size = 1 << prng.below(4);
-    let mut number = edge(prng).to_le_bytes()[..size].to_vec();
+    let mut number = prng.one_of(&EDGES).to_le_bytes()[..size].to_vec();
     if prng.chance(1, 2) {
         number.reverse();
     }
@@ -73,17 +73,9 @@ fn put_number(bytes: &mut Vec<u8>, place: usize, prng: &mut Prng) {
 fn put_digits(bytes: &mut Vec<u8>, place: usize, prng: &mut Prng) {
     let Some(begin) = (place..bytes.len()).find(|at| bytes[*at].is_ascii_digit()) else { return };
     let digits = bytes[begin..].iter().take_while(|byte| byte.is_ascii_digit()).count();
-    bytes.splice(begin..begin + digits, edge(prng).to_string().into_bytes());
-}
-
-fn edge(prng: &mut Prng) -> u64 {
-    prng.one_of(&EDGES)
+    bytes.splice(begin..begin + digits, prng.one_of(&EDGES).to_string().into_bytes());
 }
 
 fn below(bound: usize, prng: &mut Prng) -> usize {
-    below_u64(bound as u64, prng)
-}
-
-fn below_u64(bound: u64, prng: &mut Prng) -> usize {
-    usize::try_from(prng.below(bound)).expect("the bound fits in usize")
+    usize::try_from(prng.below(bound as u64)).expect("the bound fits in usize")
 }

@@ -52,7 +52,6 @@ fn version_1_encoding_is_still_decoded() {
     assert!(Members::decode(writer.finish()).is_err());
 }
 
-/// Decoding never panics on a flipped byte, and only returns valid configurations.
 #[test]
 fn damaged_configurations_do_not_panic() {
     let bytes = joint().encode();

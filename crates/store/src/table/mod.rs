@@ -94,12 +94,8 @@ impl Store {
             .set_cache_size(options.cache_size_bytes)
             .create_with_backend(backend);
         let quick_repair_from_bytes = options.quick_repair_from_bytes;
-        match opened {
-            Ok(database) => {
-                Ok(Self { disk: disk.handle(), database, blocks, quick_repair_from_bytes })
-            }
-            Err(error) => Err(fault(&blocks, &error).into()),
-        }
+        let database = opened.map_err(|error| fault(&blocks, &error))?;
+        Ok(Self { disk: disk.handle(), database, blocks, quick_repair_from_bytes })
     }
 
     fn fault(&self, error: &dyn fmt::Display) -> Damage {
@@ -146,14 +142,6 @@ impl Store {
             }),
             Err(error) => Err(self.fault(&error)),
         }
-    }
-
-    fn read(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, Damage> {
-        let read = || -> Result<_, redb::Error> {
-            let rows = self.database.begin_read()?.open_table(definition(table))?;
-            Ok(rows.get(key)?.map(|value| Bytes::copy_from_slice(value.value())))
-        };
-        read().map_err(|error| self.fault(&error))
     }
 
     /// Closes the database, and returns any failure of the final commit, which redb cannot report.

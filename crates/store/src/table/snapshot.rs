@@ -119,7 +119,7 @@ impl Export {
                 if 0 < count && size_bytes < rows.len() + key.value().len() + value.value().len() {
                     return Ok((rows, count, Some(cursor)));
                 }
-                rows.u8(table_to_u8(table)).bytes(key.value()).bytes(value.value());
+                rows.u8(table as u8).bytes(key.value()).bytes(value.value());
                 count += 1;
                 cursor.after = Some(key.value().to_vec());
             }
@@ -328,18 +328,8 @@ fn decode_head(reader: &mut Reader) -> Result<(Position, Option<Members>), Decod
     Ok((position, members))
 }
 
-fn table_to_u8(table: TableId) -> u8 {
-    match table {
-        TableId::Records => 0,
-        TableId::Sessions => 1,
-        TableId::Meta => 2,
-        TableId::Leases => 3,
-        TableId::Auth => 4,
-    }
-}
-
 fn table_from_u8(byte: u8) -> Result<TableId, DecodeError> {
-    let found = TableId::ALL.into_iter().find(|table| table_to_u8(*table) == byte);
+    let found = TableId::ALL.into_iter().find(|table| *table as u8 == byte);
     found.ok_or_else(|| DecodeError::Unknown { what: "row table", value: byte.into() })
 }
 

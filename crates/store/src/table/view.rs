@@ -14,7 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use kvraft_base::{Damage, Records, RowVisitor, TableId};
-use redb::{ReadOnlyTable, ReadTransaction, ReadableDatabase};
+use redb::{ReadOnlyTable, ReadTransaction, ReadableDatabase as _, ReadableDatabase};
 
 use super::{Store, definition};
 
@@ -42,8 +42,7 @@ impl TableView {
     }
 
     fn rows(&self, table: TableId) -> Result<&Rows, Damage> {
-        let place = TableId::ALL.iter().position(|other| *other == table);
-        let cell = &self.tables[place.expect("ALL holds every table")];
+        let cell = &self.tables[table as usize];
         if let Some(rows) = cell.get() {
             return Ok(rows);
         }
@@ -73,7 +72,11 @@ impl Records for TableView {
 /// Each call opens its own transaction.
 impl Records for Store {
     fn read(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, Damage> {
-        Self::read(self, table, key)
+        let read = || -> Result<_, redb::Error> {
+            let rows = self.database.begin_read()?.open_table(definition(table))?;
+            Ok(rows.get(key)?.map(|value| Bytes::copy_from_slice(value.value())))
+        };
+        read().map_err(|error| self.fault(&error))
     }
 
     fn scan(

@@ -11,19 +11,23 @@ use crate::{
     },
 };
 
+/// Runs the workload on a copy of `disk` that loses power after `at` operations.
+fn run_until(at: u64, disk: &SimDisk, chunks: &[bytes::Bytes]) -> (SimDisk, Model) {
+    let (disk, mut model) = (disk.copy(), Model::new());
+    disk.lose_power_after(at);
+    let result = run(&disk, chunks, &mut model);
+    assert!(result.is_ok() || disk.has_lost_power(), "failed without a disk fault: {result:?}");
+    (disk, model)
+}
+
 /// For any failing operation and any loss of unsynced data: all synced data survives, no unwritten
 /// data appears, and the directory remains usable.
 #[test]
 fn synced_data_survives_power_loss_at_any_operation() {
     let chunks = snapshot();
     let formatted = formatted().after_crash(Loss::All);
-    let mut at = 0;
-    loop {
-        let disk = formatted.copy();
-        disk.lose_power_after(at);
-        let mut model = Model::new();
-        let result = run(&disk, &chunks, &mut model);
-        assert!(result.is_ok() || disk.has_lost_power(), "failed without a disk fault: {result:?}");
+    for at in 0.. {
+        let (disk, model) = run_until(at, &formatted, &chunks);
         for loss in losses(at, 3) {
             let context = format!("operation {at}, {loss:?}");
             let mut model = model.clone();
@@ -31,11 +35,9 @@ fn synced_data_survives_power_loss_at_any_operation() {
             check_and_use(&next, &mut model, &format!("{context}, second restart"));
         }
         if !disk.has_lost_power() {
-            break;
+            return assert!(at > 300, "the workload has shrunk to {at} operations");
         }
-        at += 1;
     }
-    assert!(300 < at, "the workload has shrunk to {at} operations");
 }
 
 #[test]
@@ -43,10 +45,7 @@ fn recovered_state_survives_a_later_power_loss() {
     let chunks = snapshot();
     let formatted = formatted().after_crash(Loss::All);
     for at in 0..450 {
-        let disk = formatted.copy();
-        disk.lose_power_after(at);
-        let mut model = Model::new();
-        let _failed = run(&disk, &chunks, &mut model).is_err();
+        let (disk, mut model) = run_until(at, &formatted, &chunks);
         let alive = disk.after_restart();
         let context = format!("operation {at}");
         let opened = open(&alive, &OPTIONS, None).unwrap();
@@ -67,10 +66,7 @@ fn interrupted_recovery_can_be_repeated() {
     let formatted = formatted().after_crash(Loss::All);
     let mut prng = Prng::new(11);
     for at in (0..450).step_by(5) {
-        let disk = formatted.copy();
-        disk.lose_power_after(at);
-        let mut model = Model::new();
-        let _failed = run(&disk, &chunks, &mut model).is_err();
+        let (disk, model) = run_until(at, &formatted, &chunks);
         let crashed = disk.after_crash(Loss::Torn(at));
         let mut cut = 0;
         loop {

@@ -110,9 +110,8 @@ fn damage_to_checkpointed_entries_loses_nothing() {
 /// former length. The damaged data is never used again.
 #[test]
 fn a_damaged_log_is_repaired_by_appending() {
-    let (disk, log, states) = small_journal();
+    let (mut disk, log, states) = small_journal();
     disk.flip(&disk.segments()[1], 700, 1);
-    let mut disk = disk;
     let first = opened(&disk);
     let kept = log_of(&first).len();
     assert!(0 < kept && kept < log.len());
@@ -188,8 +187,7 @@ fn truncating_an_incomplete_log_keeps_the_attested_index() {
     assert_eq!((at.recovered.last.index, at.recovered.attested), (Index(2), Index(4)));
 }
 
-/// If only a vote at the end of a segment is damaged, it is recovered from the next segment, and
-/// the damage is still reported.
+/// The vote is recovered from the next segment's header.
 #[test]
 fn damaged_vote_between_segments_is_reported() {
     let disk = formatted();
@@ -238,8 +236,7 @@ fn recorded_commit_index_raises_the_attested_index() {
     assert_eq!(at.recovered.attested, Index(2));
 }
 
-/// A flipped byte in the table causes an error or has no effect. It never yields a wrong value or
-/// "not found".
+/// Each flip either causes an error or has no effect.
 #[test]
 fn flipped_table_bytes_never_yield_wrong_rows() {
     let disk = formatted();

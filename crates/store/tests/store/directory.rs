@@ -55,8 +55,7 @@ fn newer_formats_are_rejected_with_the_required_version() {
     let sum = checksum_seeded(1, &bytes[..508]).to_le_bytes();
     bytes[508..512].copy_from_slice(&sum);
     disk.set_contents(path, &bytes);
-    let error = open_error(&disk);
-    assert_eq!(error, OpenError::Newer { path: path.into(), needed: 9, supported: 1 });
+    assert_eq!(open_error(&disk), OpenError::Newer { path: path.into(), needed: 9, supported: 1 });
 }
 
 #[test]

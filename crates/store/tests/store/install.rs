@@ -65,7 +65,6 @@ fn check(disk: &SimDisk, context: &str) -> bool {
     installed
 }
 
-/// Cuts the power at every operation of an install, with unsynced data lost, kept or torn.
 #[test]
 fn install_is_atomic_under_power_loss() {
     let (before, chunks) = (before_install(), snapshot());
@@ -187,8 +186,7 @@ fn damage_below_the_table_does_not_reset_the_journal() {
     assert!(0 < whole && 0 < refused, "{whole} whole, {refused} refused");
 }
 
-/// When a journal that is damaged at the table's position restarts there, the later entries remain
-/// attested.
+/// The journal is damaged at the table's position, so it restarts there.
 #[test]
 fn restarted_journal_still_attests_later_entries() {
     let (disk, log) = checkpointed();

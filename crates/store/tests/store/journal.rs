@@ -25,7 +25,6 @@ fn indexes(entries: Option<Vec<Entry>>) -> Option<Vec<u64>> {
     entries.map(|entries| entries.iter().map(|entry| entry.index.0).collect())
 }
 
-/// Reads span segments, respect the byte limit, and require a matching preceding position.
 #[test]
 fn reads_check_their_range_and_preceding_position() {
     let disk = formatted();
@@ -127,8 +126,7 @@ fn a_journal_without_its_newest_segment_is_refused() {
     assert!(error.to_string().contains(&newest), "{error}");
 }
 
-/// Release removes whole segments and keeps the rest readable. A released file is reused, and its
-/// old batches are ignored.
+/// The remaining segments stay readable, and a reused file's old batches are ignored.
 #[test]
 fn released_segment_files_are_reused() {
     let disk = formatted();
@@ -152,10 +150,8 @@ fn released_segment_files_are_reused() {
     drop(at);
     let disk = disk.after_crash(Loss::All);
     let mut unreadable = 0;
-    dump(&disk, &mut |item| {
-        unreadable += u64::from(matches!(item, DumpItem::Unreadable { .. }));
-    })
-    .unwrap();
+    let is_unreadable = |item| matches!(item, DumpItem::Unreadable { .. });
+    dump(&disk, &mut |item| unreadable += u64::from(is_unreadable(item))).unwrap();
     assert!(0 < unreadable, "the recycled file still has stale batches");
     let at = opened(&disk);
     assert_eq!(at.recovered.notes, []);
@@ -179,8 +175,6 @@ fn release_respects_truncation_across_segments() {
     assert_eq!(left.unwrap().last().unwrap().position(), position(2, 8));
 }
 
-/// A reset restarts the log. Later entries remain attested unless the old log had a different term
-/// at the reset position.
 #[test]
 fn reset_keeps_the_attested_index_unless_terms_conflict() {
     for (snapshot, attested) in
@@ -216,7 +210,6 @@ fn failure_poisons_the_journal() {
     assert_eq!(indexes(read), Some(vec![2]));
 }
 
-/// A dump shows every entry, reports damage, and modifies nothing.
 #[test]
 fn dump_reports_damage() {
     let disk = formatted();
@@ -303,11 +296,8 @@ fn optional_entries_are_limited_in_bytes() {
     for index in 1..=100 {
         let entries = vec![entry(1, index, 900)];
         append_synced(&mut at, hard_state(1, 1, 0), None, entries);
-        let needs = Needs {
-            after: Index(index.saturating_sub(4)),
-            useful_after: Index::ZERO,
-            is_scarce: false,
-        };
+        let after = Index(index.saturating_sub(4));
+        let needs = Needs { after, useful_after: Index::ZERO, is_scarce: false };
         let released = at.journal.trim(needs).unwrap();
         assert!(released.index <= needs.after, "{released} is needed after {index}");
         let size: usize = disk.segments().iter().map(|path| disk.contents(path).len()).sum();

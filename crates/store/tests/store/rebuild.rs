@@ -156,7 +156,6 @@ fn only_the_newest_damaged_table_is_kept() {
     assert_eq!(kept, 2, "{:?}", disk.paths());
 }
 
-/// If the journal has released its first entries, the server opens without its state.
 #[test]
 fn rebuild_with_released_entries_waits_for_a_snapshot() {
     let (disk, log) = used(&[1, 2, 3], 15);

@@ -83,8 +83,7 @@ fn rewrite_survives_power_loss_at_any_operation() {
     let filled = filled(80, 100);
     let before = opened(&filled.copy()).table;
     let before = (before.applied(), rows(&before.reader()));
-    let mut at = 0;
-    loop {
+    for at in 0.. {
         let disk = filled.copy();
         disk.lose_power_after(at);
         let mut states = vec![before.clone()];
@@ -99,11 +98,9 @@ fn rewrite_survives_power_loss_at_any_operation() {
             commit(&mut opened, 60, &mut vec![found]).unwrap();
         }
         if !disk.has_lost_power() {
-            break;
+            return assert!(at > 200, "the workload has shrunk to {at} operations");
         }
-        at += 1;
     }
-    assert!(200 < at, "the workload has shrunk to {at} operations");
 }
 
 /// The file shrinks to the size of its rows, and existing readers can still read the old file.
@@ -160,7 +157,6 @@ fn space_estimate_is_close_to_actual_use() {
     }
 }
 
-/// A table filled by small checkpoints uses no more space than one filled at once.
 #[test]
 fn small_checkpoints_fill_their_pages() {
     let disk = formatted();

@@ -22,10 +22,11 @@ fn filled(disk: &SimDisk) -> Table {
     let entries: Vec<Entry> = (1..=50).map(|index| entry(1, index, 100)).collect();
     table.commit(&checkpoint(&entries)).unwrap();
     let members = Members::new([MemberId(1), MemberId(2)]).unwrap();
-    let put = |table, key: &'static [u8], value: &'static [u8]| TableOp::Put {
+    let copy = Bytes::copy_from_slice;
+    let put = |table, key: &[u8], value: &[u8]| TableOp::Put {
         table,
-        key: Bytes::from_static(key),
-        value: Bytes::from_static(value),
+        key: copy(key),
+        value: copy(value),
     };
 
     let ops = vec![
@@ -33,18 +34,13 @@ fn filled(disk: &SimDisk) -> Table {
         put(TableId::Leases, b"l", b""),
         put(TableId::Leases, b"l", b"lease"),
         TableOp::Delete { table: TableId::Records, key: key(7) },
-        TableOp::Put {
-            table: TableId::Meta,
-            key: Bytes::from_static(META_MEMBERS),
-            value: members.encode(),
-        },
+        put(TableId::Meta, META_MEMBERS, &members.encode()),
         applied_row(position(2, 60)),
     ];
     table.commit(&Checkpoint { applied: position(2, 60), ops }).unwrap();
     table
 }
 
-/// Ops are applied in order to their tables, and survive a power loss.
 #[test]
 fn commit_is_durable_and_complete() {
     let disk = formatted();

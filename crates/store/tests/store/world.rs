@@ -385,7 +385,7 @@ pub(crate) fn check_and_use(disk: &SimDisk, model: &mut Model, context: &str) ->
 pub(crate) fn open_with_flipped_bytes(
     disk: &SimDisk,
     stride: usize,
-    mut look: impl FnMut(&SimDisk, Opened, &str),
+    mut inspect: impl FnMut(&SimDisk, Opened, &str),
 ) -> u64 {
     let mut refused = 0;
     for path in disk.segments() {
@@ -395,7 +395,7 @@ pub(crate) fn open_with_flipped_bytes(
             disk.flip(&path, offset, 1 << (offset % 8));
             let context = format!("{path} at {offset}");
             match open(&disk, &OPTIONS, None) {
-                Ok(at) => look(&disk, at, &context),
+                Ok(at) => inspect(&disk, at, &context),
                 Err(OpenError::HardStateLost { .. }) => refused += 1,
                 Err(error) => panic!("{context}: {error}"),
             }

@@ -47,7 +47,6 @@ fn bodies_match_the_go_format() {
     );
 }
 
-/// Go writes an empty list as `null`, and new fields are optional.
 #[test]
 fn null_lists_and_missing_fields_are_accepted() {
     let body = r#"{"Term":1,"LeaderId":2,"PrevLogIndex":0,"PrevLogTerm":0,"Entries":null,

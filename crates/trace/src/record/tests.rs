@@ -64,7 +64,6 @@ fn malformed_input_is_rejected() {
     assert!(Log::read(format!("{deep}\n").as_bytes()).is_err());
 }
 
-/// A trace with more nodes than host ids is rejected, not miscounted.
 #[test]
 fn traces_of_too_many_nodes_are_refused() {
     let line = |number| LINE.replace("server1", &format!("n{number}")) + "\n";

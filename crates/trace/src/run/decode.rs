@@ -160,7 +160,7 @@ impl<'a> Decoder<'a> {
             let node = self.node("event.node")?;
             let shape = usize_of(self.plain("event.shape")?)?;
             let back = usize_of(self.plain("event.cause")?)?;
-            let fate = fate(self.byte("event.fate")?);
+            let fate = FATES.get(usize::from(self.byte("event.fate")?)).copied().flatten();
             let (kind, fields) = self.fields(shape, node)?;
             let wrong = || bad_column("event.cause");
             let cause = match back {
@@ -293,15 +293,6 @@ fn optional(number: u64) -> Decoded<Option<NodeId>> {
     u16::try_from(node).map(|node| Some(NodeId(node))).map_err(wrong)
 }
 
-fn fate(byte: u8) -> Option<Fate> {
-    match byte {
-        1 => Some(Fate::Delivered),
-        2 => Some(Fate::Lost),
-        3 => Some(Fate::Pending),
-        _ => None,
-    }
-}
-
 /// Decodes an enum that is stored as the index of its variant.
 fn variant<T: Copy>(variants: &[T], index: impl Into<u64>, column: &str) -> Decoded<T> {
     let found = usize::try_from(index.into()).ok().and_then(|index| variants.get(index));
@@ -309,6 +300,8 @@ fn variant<T: Copy>(variants: &[T], index: impl Into<u64>, column: &str) -> Deco
 }
 
 const ROLES: [Role; 4] = [Role::Follower, Role::PreCandidate, Role::Candidate, Role::Leader];
+const FATES: [Option<Fate>; 4] =
+    [None, Some(Fate::Delivered), Some(Fate::Lost), Some(Fate::Pending)];
 const POWERS: [Power; 3] = [Power::Up, Power::Down, Power::Paused];
 const OUTCOMES: [Outcome; 3] = [Outcome::Ok, Outcome::Failed, Outcome::Unknown];
 const BAND_KINDS: [BandKind; 6] = [

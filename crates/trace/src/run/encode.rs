@@ -20,7 +20,7 @@ use std::{collections::BTreeMap, io::Write, sync::Arc};
 use flate2::{Compression, write::GzEncoder};
 
 use super::{
-    Band, Change, Event, Fate, Field, Operation, Run, Value, Violation,
+    Band, Change, Event, Field, Operation, Run, Value, Violation,
     columns::{Column, NUMBER_MAX},
     header::{ColumnSize, Header, Shape, ShapeField},
 };
@@ -133,7 +133,7 @@ impl Encoder {
         self.column("event.shape").plain(shape);
         let back = event.cause.map_or(0, |cause| number - u64::from(cause.0));
         self.column("event.cause").plain(back);
-        self.column("event.fate").byte(fate_byte(event.fate));
+        self.column("event.fate").byte(event.fate.map_or(0, |fate| fate as u8 + 1));
         for (place, field) in event.fields.iter().enumerate() {
             let name = format!("field.{shape}.{place}");
             match stored(&field.value) {
@@ -257,14 +257,5 @@ fn change_numbers(change: &Change) -> (u8, [Option<(&'static str, u64)>; 3]) {
         ),
         Change::ProgressEnd => (12, [None; 3]),
         Change::Power(power) => (13, one("change.power", *power as u64)),
-    }
-}
-
-fn fate_byte(fate: Option<Fate>) -> u8 {
-    match fate {
-        None => 0,
-        Some(Fate::Delivered) => 1,
-        Some(Fate::Lost) => 2,
-        Some(Fate::Pending) => 3,
     }
 }

@@ -21,7 +21,6 @@ pub(crate) fn small() -> Run {
     run
 }
 
-/// A valid run passes, and each violated invariant has its own error.
 #[test]
 fn violated_invariants_are_reported() {
     assert_eq!(small().check(), Ok(()));
@@ -125,7 +124,6 @@ fn compress_and_decode(bytes: &[u8]) -> Result<Run, RunDecodeError> {
     Run::decode(&gzip.finish().unwrap())
 }
 
-/// Corruption at any byte yields an error or a different run, never a panic.
 #[test]
 fn corruption_never_panics() {
     let bytes = decompressed(&full());

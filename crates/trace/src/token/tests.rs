@@ -43,7 +43,6 @@ fn clocks_of_many_nodes_round_trip() {
     assert_eq!(Token::decode(&token.encode()).unwrap(), token);
 }
 
-/// Truncated or corrupted tokens cause errors, never panics.
 #[test]
 fn malformed_input_is_rejected() {
     for size in 0..FIRST.len() {

@@ -96,7 +96,6 @@ fn reads_do_not_wait_for_the_disk() {
     table.set_len(4 * BLOCK_SIZE).unwrap();
 }
 
-/// After shrinking and regrowing the file, truncated blocks read as zeroes without an error.
 #[test]
 fn truncated_blocks_read_as_zeroes_after_regrowth() {
     let backend = opened(&[]).unwrap();
@@ -176,7 +175,6 @@ fn lost_header_yields_previous_commit_or_error() {
     assert!(text.contains("a write was lost"), "{text}");
 }
 
-/// The remains of an interrupted commit are overwritten by the next one and never take effect.
 #[test]
 fn interrupted_commit_has_no_effect() {
     let [_, second, third] = three_commits();
