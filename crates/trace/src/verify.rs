@@ -29,7 +29,10 @@ pub enum Fault {
     #[error("{host} is missing from its own clock")]
     NotInOwn { host: String },
     /// Records of a node are missing.
-    #[error("hole: {host} counts {found} where {expected} comes next; {} missing", records(found - expected))]
+    #[error(
+        "hole: {host} counts {found} where {expected} comes next; {} missing",
+        records(found - expected)
+    )]
     Hole { host: String, expected: u64, found: u64 },
     /// A node's own count does not increase.
     #[error("clock decreased: {host} counts {found} after {before}")]

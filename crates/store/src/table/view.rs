@@ -14,7 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use kvraft_base::{Damage, Records, RowVisitor, TableId};
-use redb::{ReadOnlyTable, ReadTransaction, ReadableDatabase as _, ReadableDatabase};
+use redb::{ReadOnlyTable, ReadTransaction, ReadableDatabase};
 
 use super::{Store, definition};
 
