@@ -87,7 +87,7 @@ fn errors_say_where() {
     fs::write(&file, log(3).replace("\"server1\":2}", "\"server1\":1}")).unwrap();
     let verified = trace(&["verify", file.to_str().unwrap()]);
     assert_eq!(verified.status.code(), Some(100));
-    assert!(out(&verified).contains("line 3: step back: server1 counts 1 after 1"));
+    assert!(out(&verified).contains("line 3: clock decreased: server1 counts 1 after 1"));
     let checked = trace(&["check", file.to_str().unwrap()]);
     assert_eq!(checked.status.code(), Some(1));
 
