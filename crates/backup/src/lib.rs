@@ -142,7 +142,7 @@ pub enum BackupError {
 impl BackupError {
     /// Whether the only cause of the error is a full disk.
     #[must_use]
-    pub fn is_want_of_room(&self) -> bool {
+    pub fn is_out_of_space(&self) -> bool {
         match self {
             Self::Directory(OpenError::Disk(error))
             | Self::State(StateError::Damage(Damage::Disk(error))) => {

@@ -20,7 +20,7 @@ use kvraft_bolt::Bolt;
 use kvraft_kv::{
     Accounts, LEASE_TTL_S_MAX, LeaseTime, Metadata, Record, Values, Versions, lease_row,
 };
-use kvraft_store::{Filling, Identity};
+use kvraft_store::{Identity, RestoreWriter};
 
 use super::{
     AUTH, BackupError, CONSISTENT_INDEX, FINISHED_COMPACTION, KEY, LEASE, META, Progress, RowSink,
@@ -235,7 +235,7 @@ pub fn restore(
     progress: &mut Progress<'_>,
 ) -> Result<Restored, BackupError> {
     let mut copy = RestoreState {
-        filling: Filling::begin(disk)?,
+        filling: RestoreWriter::begin(disk)?,
         leases: BTreeSet::new(),
         without_lease: BTreeMap::new(),
         last: (0, 0),
@@ -301,7 +301,7 @@ fn cluster_id(new: &NewCluster, values: Values, sums: [u32; 3]) -> ClusterId {
 
 /// The state of copying rows from the file into the table.
 struct RestoreState {
-    filling: Filling,
+    filling: RestoreWriter,
     leases: BTreeSet<i64>,
     /// Keys whose newest record so far references a missing lease.
     without_lease: BTreeMap<Box<[u8]>, i64>,

@@ -45,8 +45,15 @@ impl DiskError {
     /// Whether the operation only ran out of space. Unlike after a failed sync, previously written
     /// data is intact.
     #[must_use]
-    pub fn is_want_of_room(&self) -> bool {
+    pub fn is_out_of_space(&self) -> bool {
         self.kind == DiskErrorKind::Full && !self.operation.starts_with("sync")
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `is_out_of_space`")]
+    #[must_use]
+    pub fn is_want_of_room(&self) -> bool {
+        self.is_out_of_space()
     }
 }
 

@@ -84,7 +84,7 @@ pub const fn peer_frame_cost(size_bytes: usize) -> usize {
 /// Whether a frame of this size fits in a queue with a limit of `limit` bytes, excluding the
 /// reserve. `queued` is the total [`peer_frame_cost`] of the queued frames.
 #[must_use]
-pub const fn peer_frame_finds_room(size_bytes: usize, queued: usize, limit: usize) -> bool {
+pub const fn peer_frame_fits(size_bytes: usize, queued: usize, limit: usize) -> bool {
     let small = size_bytes <= PEER_SMALL_FRAME_SIZE_BYTES_MAX;
     let reserve = if small { PEER_RESERVE_SIZE_BYTES } else { 0 };
     queued + peer_frame_cost(size_bytes) <= limit + reserve

@@ -1,7 +1,7 @@
 //! The journal lane: performs one fsync per turn, then reports the last durable write.
 
 use kvraft_base::{Entry, Index, WriteId};
-use kvraft_store::{Journal, Room};
+use kvraft_store::{Journal, SpaceMonitor};
 
 use crate::{
     fatal::Fatal,
@@ -15,7 +15,7 @@ use crate::{
 #[derive(Debug)]
 pub struct JournalLane {
     journal: Journal,
-    room: Room,
+    room: SpaceMonitor,
     /// Free space is sampled again after this many bytes are written.
     look_size_bytes: u64,
     /// Bytes written since the last sample.
@@ -30,7 +30,7 @@ impl JournalLane {
     /// Creates a lane for an open journal. The disk counts as nearly full with less than `reserve`
     /// bytes free. The table contains all entries up to `checkpointed`.
     #[must_use]
-    pub fn new(journal: Journal, room: Room, reserve: u64, checkpointed: Index) -> Self {
+    pub fn new(journal: Journal, room: SpaceMonitor, reserve: u64, checkpointed: Index) -> Self {
         let look_size_bytes = reserve / LOOK_PART;
         Self { journal, room, look_size_bytes, unseen_size_bytes: 0, checkpointed, failed: false }
     }

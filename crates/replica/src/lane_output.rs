@@ -9,7 +9,7 @@ use kvraft_kv::{
     RequestError, RequestLimits, Response, WatchOut, WatchResponse,
 };
 use kvraft_raft::{Change, Fetch, Membership, Refusal};
-use kvraft_store::{Directories, Needs, TableReader};
+use kvraft_store::{Directories, RetentionBounds, TableReader};
 
 use crate::{
     fatal::Fatal,
@@ -302,7 +302,7 @@ pub enum JournalIn {
     /// Releases entries that are no longer needed, and reports the free space.
     Release {
         /// The entries that must or may be retained.
-        needs: Needs,
+        needs: RetentionBounds,
         /// The last index in the newest checkpoint.
         checkpointed: Index,
     },

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kvraft_base::{Entry, Index, Instant, MemberId, Members, Position, Term, Ticket};
 use kvraft_kv::{Kv, RequestLimits, Versions};
 use kvraft_raft::{Input, Output, Raft, Refusal, SnapshotRequest, Status};
-use kvraft_store::{Needs, TableReader};
+use kvraft_store::{RetentionBounds, TableReader};
 
 use crate::{
     forwards::Forwards,
@@ -543,6 +543,6 @@ impl Node {
             .map_or(self.checkpoint_previous.index, |pin| pin.min(self.checkpoint_previous.index));
         let retained = self.checkpoint.index.0.saturating_sub(self.options.retain_count);
         let useful_after = if is_scarce { after } else { after.min(Index(retained)) };
-        self.tick_disk_space(now, Some(Needs { after, useful_after, is_scarce }), out);
+        self.tick_disk_space(now, Some(RetentionBounds { after, useful_after, is_scarce }), out);
     }
 }

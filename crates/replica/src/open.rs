@@ -5,7 +5,9 @@ use kvraft_base::{
 };
 use kvraft_kv::{StateError, Unsupported, Versions, WatchHub, WatchOptions};
 use kvraft_raft::{Config, Raft, Start, StartError};
-use kvraft_store::{Identity, Note, OpenError, Opened, Options, ReservedDisk, Room, TableError};
+use kvraft_store::{
+    Identity, Note, OpenError, Opened, Options, ReservedDisk, SpaceMonitor, TableError,
+};
 
 use crate::{
     journal_lane::JournalLane,
@@ -216,7 +218,7 @@ pub fn open(disk: &dyn Disk, options: OpenOptions, now: Now) -> Result<Replica, 
     node.on_limits(machine.kv().limits());
     node.learn_leases(machine.kv().leases());
     let reserve = options.store.reserve_size_bytes;
-    let room = Room::new(disk, reserve);
+    let room = SpaceMonitor::new(disk, reserve);
     let journal = JournalLane::new(opened.journal, room, reserve, applied.index);
     if let Some(left) = journal.room() {
         node.learn_room(left);

@@ -276,7 +276,7 @@ impl TableLane {
         };
         let answer = match incoming.take(chunk.seq, chunk.bytes) {
             Ok(answer) => answer,
-            Err(error @ ImportError::Table(_)) if !error.is_want_of_room() => {
+            Err(error @ ImportError::Table(_)) if !error.is_out_of_space() => {
                 return Err(error.into()); // Our disk.
             }
             Err(ImportError::Table(_)) => return self.refuse_incoming(now),
@@ -306,7 +306,7 @@ impl TableLane {
         self.rewriting.give_up()?;
         let free_bytes = self.disk.free_bytes().unwrap_or(u64::MAX);
         let import = match Import::begin(self.disk.as_ref(), first.position) {
-            Err(error) if ImportError::from(error.clone()).is_want_of_room() => {
+            Err(error) if ImportError::from(error.clone()).is_out_of_space() => {
                 self.lacks_room = Some(Lack::new(now, free_bytes));
                 return Ok(false);
             }
@@ -379,7 +379,7 @@ impl TableLane {
             Ok(kv) => Box::new(kv),
             Err(error) => {
                 match error {
-                    StateError::Damage(Damage::Disk(error)) if error.is_want_of_room() => {
+                    StateError::Damage(Damage::Disk(error)) if error.is_out_of_space() => {
                         self.lacks_room = Some(lack);
                     }
                     StateError::Damage(defect @ Damage::Lost { .. }) => {
@@ -395,12 +395,12 @@ impl TableLane {
         let installed = if keeps_log { import.install_keeping_log() } else { import.install() };
         match installed {
             Ok(()) => {}
-            Err(error @ ImportError::Table(_)) if !error.is_want_of_room() => {
+            Err(error @ ImportError::Table(_)) if !error.is_out_of_space() => {
                 return Err(error.into());
             }
             Err(error) => {
                 // The snapshot is invalid or the disk is full. Nothing has been replaced yet.
-                self.lacks_room = error.is_want_of_room().then_some(lack);
+                self.lacks_room = error.is_out_of_space().then_some(lack);
                 out.push(LaneOutput::Node(NodeIn::InstallRefused(position)));
                 return Ok(());
             }

@@ -224,8 +224,8 @@ pub enum ImportError {
 impl ImportError {
     /// Whether the disk lacks space for the snapshot. The existing data is unchanged.
     #[must_use]
-    pub fn is_want_of_room(&self) -> bool {
-        matches!(self, Self::Table(TableError::Damage(Damage::Disk(it))) if it.is_want_of_room())
+    pub fn is_out_of_space(&self) -> bool {
+        matches!(self, Self::Table(TableError::Damage(Damage::Disk(it))) if it.is_out_of_space())
     }
 }
 

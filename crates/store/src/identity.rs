@@ -12,7 +12,7 @@ use kvraft_base::{
 };
 
 use crate::{
-    OpenError, error::found, filling::refuse_unfinished, journal, new_cluster, small_file, table,
+    OpenError, error::found, journal, new_cluster, restore::refuse_unfinished, small_file, table,
 };
 
 /// Version of the on-disk formats that this build writes, and the newest it reads.

@@ -11,7 +11,7 @@
 //!   ([`Table`]);
 //! - `peers`: the data directory ids of known peers;
 //! - `install`: the position of a received snapshot, while it replaces the table and the journal;
-//! - `restore`: a marker, while a new directory is populated with rows ([`Filling`]);
+//! - `restore`: a marker, while a new directory is populated with rows ([`RestoreWriter`]);
 //! - `refound`: the new identity, while the directory is converted to a new cluster
 //!   ([`form_new_cluster`]);
 //! - `table.rebuild`: a marker, once damage was detected in the table;
@@ -29,7 +29,6 @@
 
 mod dump;
 mod error;
-mod filling;
 mod identity;
 mod install;
 mod journal;
@@ -38,18 +37,19 @@ mod open;
 mod peers;
 mod rebuild;
 mod reserve;
+mod restore;
 mod small_file;
 mod sole_voter;
 mod table;
 
 pub use dump::{DumpItem, dump};
 pub use error::{ImportError, OpenError, TableError};
-pub use filling::{FILLING_PATH, Filling, refuse_unfinished};
 pub use identity::{FORMAT_VERSION, Identity, format, is_formatted, read_identity, reformat};
-pub use journal::{Journal, Needs};
+pub use journal::{Journal, RetentionBounds};
 pub use new_cluster::form_new_cluster;
 pub use open::{Note, Opened, Options, Recovered, open};
 pub use peers::Directories;
 pub use rebuild::rebuild;
-pub use reserve::{ReservedDisk, Room};
+pub use reserve::{ReservedDisk, SpaceMonitor};
+pub use restore::{RESTORE_MARKER_PATH, RestoreWriter, refuse_unfinished};
 pub use table::{Export, Import, Rewrite, Space, Table, TableReader, TableView};

@@ -17,13 +17,13 @@ use kvraft_base::{
 use crate::{
     Identity, Journal, OpenError, Table, TableError,
     error::found,
-    filling::FILLING_PATH,
     identity::{IDENTITY_PATH, IDENTITY_TEMP_PATH, read_identity},
     install::{InstallMarker, MARKER_PATH, MARKER_TEMP_PATH, clear_marker, read_marker},
     journal,
     new_cluster::{self, NEW_CLUSTER_TEMP_PATH},
     peers::{Directories, PEERS_TEMP_PATH, read_peers},
     rebuild,
+    restore::RESTORE_MARKER_PATH,
     sole_voter::is_sole_voter,
     table::{TABLE_PATH, TABLE_TEMP_PATH},
 };
@@ -278,7 +278,7 @@ pub fn open(
         MARKER_TEMP_PATH,
         NEW_CLUSTER_TEMP_PATH,
         PEERS_TEMP_PATH,
-        FILLING_PATH,
+        RESTORE_MARKER_PATH,
     ] {
         if found(disk.remove(path))?.is_some() {
             notes.push(Note::LeftoverRemoved { path: path.into() });

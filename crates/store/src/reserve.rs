@@ -21,13 +21,13 @@ const FILE_SIZE_DIVISOR: u64 = 4;
 
 /// Measures a server's free disk space and maintains its reserve file.
 #[derive(Debug)]
-pub struct Room {
+pub struct SpaceMonitor {
     disk: Box<dyn Disk>,
     /// Size of the file.
     file_size: u64,
 }
 
-impl Room {
+impl SpaceMonitor {
     /// Creates a monitor for a disk that is nearly full below `reserve` free bytes. 0 disables the
     /// reserve.
     #[must_use]
@@ -93,7 +93,7 @@ fn retry_when_full<T>(
     act: impl Fn() -> Result<T, DiskError>,
 ) -> Result<T, DiskError> {
     match act() {
-        Err(error) if error.is_want_of_room() => {}
+        Err(error) if error.is_out_of_space() => {}
         done => return done,
     }
     // Another lane may have removed it a moment ago.

@@ -1,8 +1,8 @@
 //! The data directory that a restore fills.
 //!
 //! Invariant: from [`Target::claim`] until the data is complete, the directory holds the marker
-//! [`FILLING_PATH`], on which servers refuse to start. So a killed restore never leaves a directory
-//! that starts empty.
+//! [`RESTORE_MARKER_PATH`], which prevents servers from starting. So a killed restore never leaves
+//! a directory that starts empty.
 
 use std::{
     ffi::OsString,
@@ -13,13 +13,13 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use kvraft_server::{LOCK_FILE, RealDisk};
-use kvraft_store::FILLING_PATH;
+use kvraft_store::RESTORE_MARKER_PATH;
 
 use crate::file::{parent_of, sync_directory};
 
 /// The files that an interrupted restore can leave.
 const LEFT_BEHIND: [&str; 6] =
-    [FILLING_PATH, LOCK_FILE, "identity.new", "journal", "table", "table.new"];
+    [RESTORE_MARKER_PATH, LOCK_FILE, "identity.new", "journal", "table", "table.new"];
 
 /// The state of the directory before the restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,7 +67,7 @@ impl<'a> Target<'a> {
 
     fn undo(&self, origin: Origin) -> Result<()> {
         // The restore removes the marker before the copy is verified.
-        if !self.path.join(FILLING_PATH).exists() {
+        if !self.path.join(RESTORE_MARKER_PATH).exists() {
             mark(self.path)?;
             drop(fs::remove_file(self.path.join("identity")));
             sync_directory(self.path)?;
@@ -81,7 +81,7 @@ impl<'a> Target<'a> {
             }
             Origin::Empty => {
                 fs::remove_file(self.path.join(LOCK_FILE))?;
-                fs::remove_file(self.path.join(FILLING_PATH))?;
+                fs::remove_file(self.path.join(RESTORE_MARKER_PATH))?;
             }
             Origin::Interrupted => {}
         }
@@ -102,7 +102,7 @@ fn list(path: &Path) -> io::Result<Vec<OsString>> {
 
 fn reject_other_files(path: &Path) -> Result<()> {
     let names = list(path)?;
-    let is_ours = names.iter().any(|name| name == FILLING_PATH)
+    let is_ours = names.iter().any(|name| name == RESTORE_MARKER_PATH)
         && names.iter().all(|name| LEFT_BEHIND.iter().any(|left| name == left));
     ensure!(is_ours, "{} is not empty: choose another --data-dir", path.display());
     Ok(())
@@ -125,13 +125,14 @@ fn staging_path(path: &Path) -> Result<PathBuf> {
 }
 
 fn mark(path: &Path) -> Result<()> {
-    kvraft_server::create_file(&path.join(FILLING_PATH))?.sync()?;
+    kvraft_server::create_file(&path.join(RESTORE_MARKER_PATH))?.sync()?;
     sync_directory(path)
 }
 
 /// Removes everything except the marker and the lock.
 fn clear(path: &Path) -> io::Result<()> {
-    for name in list(path)?.iter().filter(|name| *name != FILLING_PATH && *name != LOCK_FILE) {
+    for name in list(path)?.iter().filter(|name| *name != RESTORE_MARKER_PATH && *name != LOCK_FILE)
+    {
         let path = path.join(name);
         if path.is_dir() { fs::remove_dir_all(path)? } else { fs::remove_file(path)? }
     }
@@ -154,7 +155,7 @@ mod tests {
             assert!(kvraft_server::read_identity(path).is_err(), "servers refuse the directory");
             // The state in which the verification of the copy fails.
             fs::create_dir(path.join("journal")).unwrap();
-            fs::rename(path.join(FILLING_PATH), path.join("identity")).unwrap();
+            fs::rename(path.join(RESTORE_MARKER_PATH), path.join("identity")).unwrap();
             drop(target);
         }
         assert!(link.is_symlink() && list(&folder).unwrap().is_empty());
@@ -167,7 +168,7 @@ mod tests {
         let root = root.path();
         let rejection = || Target::claim(root).err().map(|error| error.to_string());
         let running = Target::claim(root).unwrap();
-        let filling = kvraft_store::Filling::begin(&running.disk).unwrap();
+        let filling = kvraft_store::RestoreWriter::begin(&running.disk).unwrap();
         assert!(rejection().unwrap().contains("another process"));
         drop(filling);
         running.keep();

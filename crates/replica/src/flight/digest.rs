@@ -8,7 +8,7 @@
 //! Invariant: digests exclude payloads, so they stay valid when payloads are omitted or redacted.
 
 use kvraft_base::checksum;
-use kvraft_store::Needs;
+use kvraft_store::RetentionBounds;
 
 use crate::{
     frame::Frame,
@@ -73,7 +73,7 @@ fn add_output(digest: &mut Digest, output: &LaneOutput) {
             digest.add_all(&numbers);
         }
         LaneOutput::Journal(JournalIn::Release { needs, checkpointed }) => {
-            let Needs { after, useful_after, is_scarce } = needs;
+            let RetentionBounds { after, useful_after, is_scarce } = needs;
             digest.add_all(&[2, after.0, useful_after.0, u64::from(*is_scarce), checkpointed.0]);
         }
         LaneOutput::Journal(JournalIn::Reset { position, members: _ }) => {

@@ -20,7 +20,7 @@ use std::{collections::BTreeMap, time::Duration};
 use kvraft_base::{Entry, EntryKind, Instant, MemberId};
 use kvraft_kv::Footprint;
 use kvraft_raft::{Body, Message};
-use kvraft_store::Needs;
+use kvraft_store::RetentionBounds;
 use serde::{Deserialize, Serialize};
 
 use super::Node;
@@ -65,7 +65,7 @@ pub(super) struct DiskSpace {
     /// Peers whose disk is nearly full, with the expiry time of their notification.
     peers: BTreeMap<MemberId, Instant>,
     /// The retention bounds last sent to the journal.
-    needs: Needs,
+    needs: RetentionBounds,
 }
 
 impl DiskSpace {
@@ -83,7 +83,7 @@ impl DiskSpace {
             look_at: Instant::ZERO,
             is_told_next: false,
             peers: BTreeMap::new(),
-            needs: Needs::default(),
+            needs: RetentionBounds::default(),
         }
     }
 
@@ -218,7 +218,7 @@ impl Node {
     pub(super) fn tick_disk_space(
         &mut self,
         now: Instant,
-        needs: Option<Needs>,
+        needs: Option<RetentionBounds>,
         out: &mut Vec<LaneOutput>,
     ) {
         let it = &mut self.disk_space;

@@ -125,7 +125,7 @@ pub(crate) fn no_room_to_defragment(error: &DiskError) -> Status {
 /// A backup was not written.
 pub(crate) fn backup_failed(error: &BackupError) -> Status {
     let text = format!("kvraft: the backup was not written: {error}");
-    match error.is_want_of_room() {
+    match error.is_out_of_space() {
         true => Status::resource_exhausted(text),
         false => Status::internal(text),
     }

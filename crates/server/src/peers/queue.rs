@@ -54,7 +54,7 @@ impl Queue {
         let is_oversized = frame.len() > limits::FRAME_SIZE_BYTES_MAX;
         let has_room = match is_oversized {
             true => state.size_bytes <= limit,
-            false => limits::peer_frame_finds_room(frame.len(), state.size_bytes, limit),
+            false => limits::peer_frame_fits(frame.len(), state.size_bytes, limit),
         };
         if !has_room {
             return Err(SendError::Full);

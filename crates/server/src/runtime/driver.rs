@@ -360,7 +360,7 @@ impl Driver {
         let size = limits::peer_frame_cost(frame.len());
         let before = self.peer_frames_size.fetch_add(size, Ordering::Relaxed);
         let most = limits::PEER_INBOX_SIZE_BYTES_MAX;
-        let room = limits::peer_frame_finds_room(frame.len(), before, most);
+        let room = limits::peer_frame_fits(frame.len(), before, most);
         if room {
             self.core.put(CoreIn::Lane(LaneIn::Node(NodeIn::Frame { from, frame })));
         } else {

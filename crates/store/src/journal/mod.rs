@@ -42,7 +42,7 @@ use self::layout::{
     BatchHeader, Parsed, SECTOR, SegmentHeader, SegmentKind, batch_size, encode_batch, parse_batch,
     segment_path, spare_path,
 };
-pub use self::release::Needs;
+pub use self::release::RetentionBounds;
 use self::segment_files::{FILL_BYTES, create_segment, recycle_segment};
 pub(crate) use self::{
     layout::DIR,

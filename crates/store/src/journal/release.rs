@@ -16,7 +16,7 @@ use super::{Journal, Segment, layout::DIR, segment_path, spare_path};
 
 /// Bounds on the required and optional parts of the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Needs {
+pub struct RetentionBounds {
     /// Entries after this index are required, for this server's next start or by a follower that is
     /// receiving a snapshot.
     pub after: Index,
@@ -33,11 +33,11 @@ impl Journal {
     ///
     /// # Errors
     /// Disk errors, after which the journal rejects all further use.
-    pub fn trim(&mut self, needs: Needs) -> Result<Position, DiskError> {
+    pub fn trim(&mut self, needs: RetentionBounds) -> Result<Position, DiskError> {
         self.guarded("release", |journal| journal.try_trim(needs))
     }
 
-    fn try_trim(&mut self, needs: Needs) -> Result<Position, DiskError> {
+    fn try_trim(&mut self, needs: RetentionBounds) -> Result<Position, DiskError> {
         self.is_scarce = needs.is_scarce;
         if needs.is_scarce {
             self.rotate_if_obsolete(needs.after)?;
@@ -50,7 +50,7 @@ impl Journal {
     }
 
     /// Returns the number of oldest segments to release, and the position before the remaining log.
-    fn releasable(&self, needs: Needs) -> Result<Option<(usize, Position)>, DiskError> {
+    fn releasable(&self, needs: RetentionBounds) -> Result<Option<(usize, Position)>, DiskError> {
         // `behind` is the number of optional bytes retained if the journal begins with segment
         // `first`.
         let (mut first, mut behind) = self.location_after(needs.after);

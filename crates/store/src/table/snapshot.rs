@@ -264,7 +264,7 @@ impl Import {
     fn replace(self, marked: bool) -> Result<(), ImportError> {
         let disk = self.fill.disk.handle();
         self.try_replace(marked).inspect_err(|error| {
-            if error.is_want_of_room() {
+            if error.is_out_of_space() {
                 // If this fails too, recovery or the next import removes the file.
                 drop(remove_temp(&*disk));
             }

@@ -2,7 +2,7 @@
 
 use kvraft_base::{Entry, HardState, Index, MemberId, Position};
 use kvraft_simdisk::SimDisk;
-use kvraft_store::{DumpItem, Needs, Note, OpenError, Options, dump, open};
+use kvraft_store::{DumpItem, Note, OpenError, Options, RetentionBounds, dump, open};
 
 use crate::{
     disk::{DiskExt, Loss},
@@ -297,7 +297,7 @@ fn optional_entries_are_limited_in_bytes() {
         let entries = vec![entry(1, index, 900)];
         append_synced(&mut at, hard_state(1, 1, 0), None, entries);
         let after = Index(index.saturating_sub(4));
-        let needs = Needs { after, useful_after: Index::ZERO, is_scarce: false };
+        let needs = RetentionBounds { after, useful_after: Index::ZERO, is_scarce: false };
         let released = at.journal.trim(needs).unwrap();
         assert!(released.index <= needs.after, "{released} is needed after {index}");
         let size: usize = disk.segments().iter().map(|path| disk.contents(path).len()).sum();
@@ -306,7 +306,7 @@ fn optional_entries_are_limited_in_bytes() {
         assert!(size <= (3 + 2 + 1) * 4096, "{size} bytes after {index}");
     }
     assert!(at.journal.released().index < Index(92), "some optional entries are retained");
-    let needs = Needs { after: Index(96), useful_after: Index(96), is_scarce: true };
+    let needs = RetentionBounds { after: Index(96), useful_after: Index(96), is_scarce: true };
     let released = at.journal.trim(needs).unwrap();
     assert!(Index(92) < released.index && released.index <= Index(96), "{released}");
     assert!(!disk.paths().iter().any(|path| path.ends_with(".old")));

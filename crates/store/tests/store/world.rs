@@ -7,7 +7,7 @@ use kvraft_base::{
 };
 use kvraft_simdisk::SimDisk;
 use kvraft_store::{
-    Identity, Import, Journal, Needs, OpenError, Opened, Options, Table, format, open,
+    Identity, Import, Journal, OpenError, Opened, Options, RetentionBounds, Table, format, open,
 };
 
 use crate::disk::{DiskExt, Loss};
@@ -406,5 +406,5 @@ pub(crate) fn open_with_flipped_bytes(
 
 /// Releases the whole segments up to `upto`.
 pub(crate) fn release(journal: &mut Journal, upto: Index) -> Result<Position, DiskError> {
-    journal.trim(Needs { after: upto, useful_after: upto, is_scarce: false })
+    journal.trim(RetentionBounds { after: upto, useful_after: upto, is_scarce: false })
 }

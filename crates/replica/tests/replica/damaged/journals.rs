@@ -15,7 +15,7 @@ use kvraft_base::{
     Members, Position, Prng, TableId, TableOp, Term, Write, WriteId, Writer, checksum_seeded,
 };
 use kvraft_simdisk::{CrashPolicy, DiskCosts, SimDisk};
-use kvraft_store::{Identity, Needs, Opened, Options, Recovered, dump, format, open};
+use kvraft_store::{Identity, Opened, Options, Recovered, RetentionBounds, dump, format, open};
 
 /// The leader appends, and the follower writes the missing entries. Arguments: count, size, flags.
 pub(crate) const APPEND: u8 = 0;
@@ -146,7 +146,10 @@ impl World {
         if after < upto {
             commit(follower, self.log[place(upto) - 1].position());
         }
-        follower.journal.trim(Needs { after, useful_after: after, is_scarce }).expect(WORKS);
+        follower
+            .journal
+            .trim(RetentionBounds { after, useful_after: after, is_scarce })
+            .expect(WORKS);
     }
 
     fn snapshot(&mut self, follower: &mut Opened, count: u8) {
@@ -251,7 +254,9 @@ impl World {
             let (hard_state, after) = (recovered.hard_state, recovered.applied.index);
             let write = Write { id: WriteId(1), hard_state, truncate_from: None, entries: vec![] };
             journal.append(&write).expect(WORKS);
-            journal.trim(Needs { after, useful_after: after, is_scarce: false }).expect(WORKS);
+            journal
+                .trim(RetentionBounds { after, useful_after: after, is_scarce: false })
+                .expect(WORKS);
         }
         true
     }

@@ -13,25 +13,25 @@ use crate::{
 };
 
 /// Name of the restore marker file.
-pub const FILLING_PATH: &str = "restore";
+pub const RESTORE_MARKER_PATH: &str = "restore";
 
 /// A data directory that is being restored.
 #[derive(Debug)]
-pub struct Filling {
+pub struct RestoreWriter {
     disk: Box<dyn Disk>,
     fill: TableBuilder,
 }
 
-impl Filling {
+impl RestoreWriter {
     /// Starts a restore into a directory without data. The marker file may already exist.
     ///
     /// # Errors
     /// The same as [`crate::format`].
     pub fn begin(disk: &dyn Disk) -> Result<Self, OpenError> {
-        if disk.list("")?.iter().any(|name| name != FILLING_PATH) {
+        if disk.list("")?.iter().any(|name| name != RESTORE_MARKER_PATH) {
             prepare(disk)?;
         }
-        disk.create(FILLING_PATH)?.sync()?;
+        disk.create(RESTORE_MARKER_PATH)?.sync()?;
         disk.sync_dir("")?;
         disk.create_dir(journal::DIR)?;
         disk.sync_dir("")?;
@@ -58,7 +58,7 @@ impl Filling {
         journal::create_first(&*disk, identity, position, hard_state)?;
         fill.finish(position)?;
         write_identity(&*disk, identity)?;
-        disk.remove(FILLING_PATH)?;
+        disk.remove(RESTORE_MARKER_PATH)?;
         Ok(disk.sync_dir("")?)
     }
 }
@@ -68,8 +68,8 @@ impl Filling {
 /// # Errors
 /// [`OpenError::Unfinished`], and disk failures.
 pub fn refuse_unfinished(disk: &dyn Disk) -> Result<(), OpenError> {
-    match found(disk.open(FILLING_PATH))? {
-        Some(_) => Err(OpenError::Unfinished { path: FILLING_PATH.into() }),
+    match found(disk.open(RESTORE_MARKER_PATH))? {
+        Some(_) => Err(OpenError::Unfinished { path: RESTORE_MARKER_PATH.into() }),
         None => Ok(()),
     }
 }
