@@ -3,18 +3,18 @@
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use kvraft_proto::{
     etcdserverpb::{
-        Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-        compare::TargetUnion, kv_client::KvClient, request_op::Request as Op,
+        Compare, DeleteRangeRequest, RequestOp, TxnRequest, compare::TargetUnion,
+        kv_client::KvClient, request_op::Request as Op,
     },
     kvraft::v1::{ChangesRequest, TopRequest, activity_client::ActivityClient},
 };
 use serde_json::json;
 use tonic::codec::CompressionEncoding;
 
-use super::{TEST_TIME_MAX, channel, gateway, lone_config, run};
+use super::{apply, channel, gateway, put_request, range_request, start_single};
 
 fn put(key: &'static str) -> Op {
-    Op::RequestPut(PutRequest { key: key.into(), ..PutRequest::default() })
+    Op::RequestPut(put_request(key, ""))
 }
 
 fn delete(key: &'static str) -> Op {
@@ -25,20 +25,18 @@ fn branch<const N: usize>(operations: [Op; N]) -> Vec<RequestOp> {
     operations.map(|operation| RequestOp { request: Some(operation) }).into()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(server_test)]
 async fn transaction_records_only_the_changes_it_made() {
-    let directory = tempfile::tempdir().unwrap();
-    let config = lone_config(directory.path());
-    let server = run(&config).await;
+    let (server, config, _directory) = start_single(|_| {}).await;
     let mut kv = KvClient::new(channel(&config));
-    kv.put(PutRequest { key: "old".into(), ..PutRequest::default() }).await.unwrap();
+    kv.put(put_request("old", "")).await.unwrap();
     let target_union = Some(TargetUnion::Version(7));
     let failing = TxnRequest {
         compare: vec![Compare { key: "missing".into(), target_union, ..Compare::default() }],
         success: branch([put("skipped")]),
         failure: branch([put("nested")]),
     };
-    let read = Op::RequestRange(RangeRequest { key: "old".into(), ..RangeRequest::default() });
+    let read = Op::RequestRange(range_request("old"));
     let success = branch([read, delete("missing"), delete("old"), Op::RequestTxn(failing)]);
     kv.txn(TxnRequest { success, ..TxnRequest::default() }).await.unwrap();
 
@@ -51,14 +49,12 @@ async fn transaction_records_only_the_changes_it_made() {
     server.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(server_test)]
 async fn json_and_compressed_requests_are_tracked() {
-    let directory = tempfile::tempdir().unwrap();
-    let config = lone_config(directory.path());
-    let server = run(&config).await;
+    let (server, config, _directory) = start_single(|_| {}).await;
     let mut gzip = KvClient::new(channel(&config)).send_compressed(CompressionEncoding::Gzip);
-    let put_request = PutRequest { key: "gzip/a".into(), ..PutRequest::default() };
-    gzip.put(put_request.clone()).await.unwrap();
+    let request = put_request("gzip/a", "");
+    gzip.put(request.clone()).await.unwrap();
     let delete = DeleteRangeRequest { key: "gzip/a".into(), ..DeleteRangeRequest::default() };
     gzip.delete_range(delete).await.unwrap();
     let txn = TxnRequest { success: branch([put("gzip/b")]), ..TxnRequest::default() };
@@ -78,12 +74,11 @@ async fn json_and_compressed_requests_are_tracked() {
     assert_eq!(found[3..], [("json/a", false), ("json/a", true), ("json/b", false)]);
 
     // Requests are sampled, so repeat them until both folders are counted.
-    let counted = async {
-        while activity.top(TopRequest::default()).await.unwrap().into_inner().folders.len() < 2 {
-            gzip.put(put_request.clone()).await.unwrap();
-            gateway::call(&server, "/v3/kv/put", &a).await;
-        }
-    };
-    tokio::time::timeout(TEST_TIME_MAX, counted).await.unwrap();
+
+    while activity.top(TopRequest::default()).await.unwrap().into_inner().folders.len() < 2 {
+        gzip.put(request.clone()).await.unwrap();
+        gateway::call(&server, "/v3/kv/put", &a).await;
+    }
+
     server.stop().await;
 }

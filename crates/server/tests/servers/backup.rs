@@ -10,9 +10,10 @@ use kvraft_proto::etcdserverpb::{
 };
 use kvraft_server::{RealDisk, Server, ServerConfig};
 use sha2::{Digest as _, Sha256};
+use tempfile::TempDir;
 use tonic::{Code, transport::Channel};
 
-use super::{TEST_TIME_MAX, channel, lone_config, run};
+use super::{TEST_TIME_MAX, apply, channel, put_request, start_single};
 
 type Maintenance = MaintenanceClient<Channel>;
 
@@ -20,14 +21,11 @@ type Maintenance = MaintenanceClient<Channel>;
 const KEY_COUNT: u32 = 4000;
 
 async fn start(
-    directory: &Path,
-    set: impl FnOnce(&mut ServerConfig),
-) -> (Server, KvClient<Channel>, Maintenance) {
-    let mut config = lone_config(directory);
-    set(&mut config);
-    let server = run(&config).await;
+    change: impl FnOnce(&mut ServerConfig),
+) -> (Server, KvClient<Channel>, Maintenance, TempDir) {
+    let (server, config, directory) = start_single(change).await;
     let channel = channel(&config);
-    (server, KvClient::new(channel.clone()), MaintenanceClient::new(channel))
+    (server, KvClient::new(channel.clone()), MaintenanceClient::new(channel), directory)
 }
 
 async fn put(kv: &mut KvClient<Channel>, number: u32) {
@@ -36,18 +34,16 @@ async fn put(kv: &mut KvClient<Channel>, number: u32) {
 }
 
 /// The chunks match etcd's format, and the restored data has the server's hash.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(server_test)]
 async fn a_running_server_is_saved() {
-    let directory = tempfile::tempdir().unwrap();
     // A backup must not wait for a periodic checkpoint.
     let set = |config: &mut ServerConfig| config.limits.checkpoint_interval = 10 * TEST_TIME_MAX;
-    let (server, mut kv, mut maintenance) = start(directory.path(), set).await;
+    let (server, mut kv, mut maintenance, directory) = start(set).await;
     for number in 0..100 {
         put(&mut kv, number).await;
     }
     let hash = maintenance.hash_kv(HashKvRequest { revision: 0 }).await.unwrap().into_inner().hash;
-    let begun = tokio::time::timeout(TEST_TIME_MAX, maintenance.snapshot(SnapshotRequest {}));
-    let mut parts = begun.await.unwrap().unwrap().into_inner();
+    let mut parts = maintenance.snapshot(SnapshotRequest {}).await.unwrap().into_inner();
     let mut blobs = Vec::new();
     while let Some(part) = parts.message().await.unwrap() {
         assert_eq!(part.version, "3.6.0");
@@ -74,10 +70,9 @@ async fn a_running_server_is_saved() {
 }
 
 /// Concurrent backups are all complete, although only one is written at a time.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(server_test)]
 async fn backups_wait_for_one_another() {
-    let directory = tempfile::tempdir().unwrap();
-    let (server, mut kv, maintenance) = start(directory.path(), |_| {}).await;
+    let (server, mut kv, maintenance, _directory) = start(|_| {}).await;
     for number in 0..KEY_COUNT {
         put(&mut kv, number).await;
     }
@@ -107,13 +102,11 @@ fn snapshot_file_count(directory: &Path) -> usize {
 }
 
 #[cfg(target_os = "linux")]
-#[tokio::test(flavor = "multi_thread")]
+#[apply(server_test)]
 async fn stalled_clients_hold_at_most_two_snapshot_files() {
-    let directory = tempfile::tempdir().unwrap();
-    let (server, mut kv, _) = start(directory.path(), |_| {}).await;
+    let (server, mut kv, _, directory) = start(|_| {}).await;
     for key in ["a", "b"] {
-        let (key, value) = (key.into(), vec![7; 1 << 20].into());
-        kv.put(PutRequest { key, value, ..PutRequest::default() }).await.unwrap();
+        kv.put(put_request(key, vec![7; 1 << 20])).await.unwrap();
     }
     let endpoint = Channel::from_shared(format!("http://{}", server.local_addr())).unwrap();
     let endpoint = endpoint.initial_stream_window_size(64 << 10);
@@ -128,7 +121,7 @@ async fn stalled_clients_hold_at_most_two_snapshot_files() {
     for number in 0..3 {
         put(&mut kv, number).await;
         // The status that the server publishes can lag behind the response to the put.
-        kv.put(PutRequest { key: "c".into(), ..PutRequest::default() }).await.unwrap();
+        kv.put(put_request("c", "")).await.unwrap();
         stalled.extend(futures::future::join_all([begin(), begin(), begin()]).await);
         assert!((1..=2).contains(&snapshot_file_count(directory.path())));
     }
@@ -148,10 +141,9 @@ async fn stalled_clients_hold_at_most_two_snapshot_files() {
 }
 
 /// A client that stops reading neither blocks shutdown nor keeps the data directory locked.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(server_test)]
 async fn a_server_stops_beside_a_slow_client() {
-    let directory = tempfile::tempdir().unwrap();
-    let (server, mut kv, mut maintenance) = start(directory.path(), |_| {}).await;
+    let (server, mut kv, mut maintenance, directory) = start(|_| {}).await;
     for number in 0..KEY_COUNT {
         put(&mut kv, number).await;
     }
@@ -163,11 +155,10 @@ async fn a_server_stops_beside_a_slow_client() {
 }
 
 /// A backup that would use the disk reserve is rejected, and the server keeps running.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(server_test)]
 async fn a_backup_leaves_the_reserve_alone() {
-    let directory = tempfile::tempdir().unwrap();
     let reserve = |config: &mut ServerConfig| config.limits.disk_reserve = 1 << 60;
-    let (server, _, mut maintenance) = start(directory.path(), reserve).await;
+    let (server, _, mut maintenance, _directory) = start(reserve).await;
     let refusal = maintenance.snapshot(SnapshotRequest {}).await.unwrap_err();
     assert_eq!(refusal.code(), Code::ResourceExhausted, "{refusal}");
     assert!(refusal.message().contains("no space"), "{refusal}");

@@ -9,15 +9,17 @@ use std::sync::Arc;
 use kvraft_base::ClusterId;
 use kvraft_proto::etcdserverpb::{
     CompactionRequest, DefragmentRequest, DeleteRangeRequest, DowngradeRequest, HashKvRequest,
-    LeaseGrantRequest, LeaseRevokeRequest, MemberListRequest, PutRequest, RangeRequest,
-    RangeResponse, StatusRequest, cluster_client::ClusterClient, kv_client::KvClient,
-    lease_client::LeaseClient, maintenance_client::MaintenanceClient,
+    LeaseGrantRequest, LeaseRevokeRequest, MemberListRequest, RangeRequest, RangeResponse,
+    StatusRequest, cluster_client::ClusterClient, kv_client::KvClient, lease_client::LeaseClient,
+    maintenance_client::MaintenanceClient,
 };
 use kvraft_server::{Server, ServerConfig};
 use tempfile::TempDir;
 use tonic::{Code, Status};
 
-use super::{TEST_TIME_MAX, cluster_configs, free_address, run, soon};
+use super::{
+    apply, cluster_configs, free_address, put_request, range_request, run, soon, stop_all,
+};
 
 struct Cluster {
     configs: Vec<ServerConfig>,
@@ -56,12 +58,7 @@ impl Cluster {
 
     async fn put(&self, at: usize, key: &str, value: &str) -> Result<i64, Status> {
         let mut kv = KvClient::connect(self.url(at)).await.unwrap();
-        let put = PutRequest {
-            key: key.to_owned().into(),
-            value: value.to_owned().into(),
-            ..PutRequest::default()
-        };
-        let response = kv.put(put).await?.into_inner();
+        let response = kv.put(put_request(key, value)).await?.into_inner();
         let header = response.header.unwrap();
         assert_eq!(header.cluster_id, 77);
         assert_eq!(header.member_id, self.configs[at].member.0);
@@ -71,8 +68,7 @@ impl Cluster {
 
     async fn range(&self, at: usize, key: &str) -> Result<RangeResponse, Status> {
         let mut kv = KvClient::connect(self.url(at)).await.unwrap();
-        let range = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
-        Ok(kv.range(range).await?.into_inner())
+        Ok(kv.range(range_request(key)).await?.into_inner())
     }
 
     /// Returns the hash at a revision, once the server has reached it.
@@ -87,22 +83,14 @@ impl Cluster {
     }
 
     async fn stop(&mut self) {
-        for server in &mut self.servers {
-            if let Some(server) = server.take() {
-                server.stop().await;
-            }
-        }
+        stop_all(self.servers.iter_mut().filter_map(Option::take)).await;
     }
 }
 
 /// A put on one follower is readable on the other. Puts continue after the leader stops. It
 /// restarts and catches up, and all hashes match.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn cluster_survives_its_leader() {
-    tokio::time::timeout(TEST_TIME_MAX, survive_leader()).await.unwrap();
-}
-
-async fn survive_leader() {
     let mut cluster = Cluster::start().await;
     let leader = cluster.leader().await;
     let (one, other) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -127,12 +115,8 @@ async fn survive_leader() {
 }
 
 /// Invalid requests fail with etcd's codes and messages, and valid ones succeed.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn refusals_and_answers_are_those_of_etcd() {
-    tokio::time::timeout(TEST_TIME_MAX, refuse_and_answer()).await.unwrap();
-}
-
-async fn refuse_and_answer() {
     let mut cluster = Cluster::start().await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
@@ -145,12 +129,12 @@ async fn refuse_and_answer() {
     assert_eq!(refused.message(), "etcdserver: request is too large");
 
     let mut kv = KvClient::connect(cluster.url(follower)).await.unwrap();
-    let key: bytes::Bytes = "k".into();
-    let future = RangeRequest { key: key.clone(), revision: 99, ..RangeRequest::default() };
+
+    let future = RangeRequest { revision: 99, ..range_request("k") };
     let refused = kv.range(future).await.unwrap_err();
     assert_eq!(refused.code(), Code::OutOfRange);
     assert_eq!(refused.message(), "etcdserver: mvcc: required revision is a future revision");
-    let unsorted = RangeRequest { key, sort_order: 9, ..RangeRequest::default() };
+    let unsorted = RangeRequest { sort_order: 9, ..range_request("k") };
     let refused = kv.range(unsorted).await.unwrap_err();
     assert_eq!(refused.message(), "etcdserver: invalid sort option");
 
@@ -179,12 +163,8 @@ async fn refuse_and_answer() {
 }
 
 /// Startup errors name their cause and leave nothing behind that blocks the next start.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn start_errors_name_the_culprit() {
-    tokio::time::timeout(TEST_TIME_MAX, fail_to_start()).await.unwrap();
-}
-
-async fn fail_to_start() {
     let mut cluster = Cluster::start().await;
     let start = |config| Server::start_with(config, Arc::new(|_: &kvraft_replica::Fatal| ()));
     let taken = start(cluster.configs[0].clone()).await.err().unwrap().to_string();
@@ -204,18 +184,13 @@ async fn fail_to_start() {
 
 /// A physical compaction returns once the data is gone from the contacted server's table.
 /// Defragmentation then shrinks the file to fit its rows.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn removed_values_give_their_room_back() {
-    tokio::time::timeout(TEST_TIME_MAX, give_room_back()).await.unwrap();
-}
-
-async fn give_room_back() {
     let mut cluster = Cluster::start().await;
     cluster.leader().await;
     let mut kv = KvClient::connect(cluster.url(0)).await.unwrap();
     for at in 0..40 {
-        let (key, value) = (format!("k{at}").into(), vec![7; 100_000].into());
-        kv.put(PutRequest { key, value, ..PutRequest::default() }).await.unwrap();
+        kv.put(put_request(&format!("k{at}"), vec![7; 100_000])).await.unwrap();
     }
     let all = DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false };
     let revision = kv.delete_range(all).await.unwrap().into_inner().header.unwrap().revision;
@@ -227,7 +202,6 @@ async fn give_room_back() {
     let status = maintenance.status(StatusRequest {}).await.unwrap().into_inner();
     assert!(status.db_size < 1_000_000, "{status:?}");
     assert!(status.db_size_in_use <= status.db_size, "{status:?}");
-    let put = PutRequest { key: "after".into(), value: "1".into(), ..PutRequest::default() };
-    kv.put(put).await.unwrap();
+    kv.put(put_request("after", "1")).await.unwrap();
     cluster.stop().await;
 }

@@ -1,21 +1,27 @@
 //! Tests real servers that know only their coordinator's address: they join, elect a leader,
 //! receive hints, and keep working without it.
 
-use std::{collections::BTreeSet, net::SocketAddr, path::Path, sync::Mutex, time::Duration};
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+    sync::Mutex,
+    time::Duration,
+};
 
+use futures::future::join_all;
 use kvraft_client::{Client, ask_leader};
-use kvraft_proto::etcdserverpb::{PutRequest, kv_client::KvClient};
+use kvraft_proto::etcdserverpb::kv_client::KvClient;
 use kvraft_server::{
     Collector, CollectorConfig, CoordConfig, CoordServer, Server, ServerConfig, join_coordinator,
-    read_identity,
 };
 use kvraft_trace::{
     record::{Log, Record},
     verify::verify,
 };
-use kvraft_wait::until;
 
-use super::{TEST_TIME_MAX, free_address, leader_of, run};
+use super::{
+    TEST_TIME_MAX, apply, connect, free_address, leader_of, put_request, run, stop_all, until,
+};
 
 static TOLD: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
@@ -29,91 +35,64 @@ fn coord_config(lie_interval_ms: Option<u64>) -> CoordConfig {
     }
 }
 
-/// Starts a server as `kvraft server --coord` does.
-async fn start(directory: &Path, coord: SocketAddr, addresses: [SocketAddr; 2]) -> Server {
-    start_tracing(directory, coord, addresses, None).await
+/// Starts three servers concurrently.
+async fn start_all(directory: &Path, coord: &CoordConfig) -> Vec<Server> {
+    join_all(["0", "1", "2"].map(|name| start(directory.join(name), coord))).await
 }
 
-async fn start_tracing(
-    directory: &Path,
-    coord: SocketAddr,
-    addresses: [SocketAddr; 2],
-    tracing_server: Option<SocketAddr>,
-) -> Server {
-    let [client, peer] = addresses;
-    let mut config = ServerConfig::alone(directory.to_owned(), client, peer);
-    config.tracing_server = tracing_server.map(|address| address.to_string());
+/// Starts a new server as `kvraft server --coord` does.
+async fn start(directory: PathBuf, coord_config: &CoordConfig) -> Server {
+    let (coord, client, peer) = (coord_config.listen_servers, free_address(), free_address());
+    let mut config = ServerConfig::alone(directory, client, peer);
+    config.tracing_server.clone_from(&coord_config.tracing_server);
     config.coord = Some(coord.to_string());
     config.heartbeat_interval = Duration::from_millis(100);
     config.election_timeout = Duration::from_secs(1);
-    match read_identity(directory).unwrap() {
-        Some(identity) => {
-            (config.member, config.cluster) = (identity.member, identity.cluster);
-            config.members.clear();
-        }
-        None => {
-            let (peer, client) = (peer.to_string(), client.to_string());
-            let joined = join_coordinator(&coord.to_string(), "", &peer, &client).await.unwrap();
-            (config.member, config.cluster) = (joined.member, joined.cluster);
-            config.members = joined.members;
-        }
-    }
+
+    let (peer, client) = (peer.to_string(), client.to_string());
+    let joined = join_coordinator(&coord.to_string(), "", &peer, &client).await.unwrap();
+    (config.member, config.cluster) = (joined.member, joined.cluster);
+    config.members = joined.members;
     run(&config).await
 }
 
 async fn put(server: &Server, key: &str) {
-    let url = format!("http://{}", server.local_addr());
-    let mut kv = KvClient::connect(url).await.unwrap();
-    let put = PutRequest { key: key.to_owned().into(), ..PutRequest::default() };
-    kv.put(put).await.unwrap();
+    KvClient::new(connect(server)).put(put_request(key, "")).await.unwrap();
 }
 
 /// Three servers join through one address, and a fourth is rejected. The coordinator reports the
 /// leader. The cluster works without it, and a new coordinator recognizes the servers by their
 /// data.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(server_test)]
 async fn servers_join_and_go_on_without_their_coordinator() {
-    let test = async {
-        let directory = tempfile::tempdir().unwrap();
-        let config = coord_config(None);
-        let tell = |line: &str| TOLD.lock().unwrap().push(line.to_owned());
-        let coordinator = CoordServer::start(config.clone(), "t".into(), tell).await.unwrap();
-        let coord = config.listen_servers;
-        let folder = |number: u64| directory.path().join(number.to_string());
-        let addresses: Vec<_> = (0..3).map(|_| [free_address(), free_address()]).collect();
-        let (one, two, three) = (folder(0), folder(1), folder(2));
-        let (a, b, c) = tokio::join!(
-            start(&one, coord, addresses[0]),
-            start(&two, coord, addresses[1]),
-            start(&three, coord, addresses[2]),
-        );
-        let servers = vec![a, b, c];
-        let leader = leader_of(&servers).await;
-        put(&servers[leader], "with").await;
-        let asked = ask_leader(&config.listen_clients.to_string(), "client1").await.unwrap();
-        assert_eq!(asked.client, servers[leader].local_addr().to_string());
-        assert_eq!(asked.endpoints.len(), 3);
-        let refused = join_coordinator(&coord.to_string(), "", "127.0.0.1:1", "127.0.0.1:2").await;
-        assert!(refused.unwrap_err().to_string().contains("all 3 servers have joined"));
+    let directory = tempfile::tempdir().unwrap();
+    let config = coord_config(None);
+    let tell = |line: &str| TOLD.lock().unwrap().push(line.to_owned());
+    let coordinator = CoordServer::start(config.clone(), "t".into(), tell).await.unwrap();
+    let coord = config.listen_servers;
+    let servers = start_all(directory.path(), &config).await;
+    let leader = leader_of(&servers).await;
+    put(&servers[leader], "with").await;
+    let asked = ask_leader(&config.listen_clients.to_string(), "client1").await.unwrap();
+    assert_eq!(asked.client, servers[leader].local_addr().to_string());
+    assert_eq!(asked.endpoints.len(), 3);
+    let refused = join_coordinator(&coord.to_string(), "", "127.0.0.1:1", "127.0.0.1:2").await;
+    assert!(refused.unwrap_err().to_string().contains("all 3 servers have joined"));
 
-        coordinator.stop().await;
-        put(&servers[leader], "without").await;
-        let mut again = config.clone();
-        again.listen_clients = free_address();
-        let coordinator = CoordServer::start(again.clone(), "u".into(), tell).await.unwrap();
-        let asked = ask_leader(&again.listen_clients.to_string(), "client1").await.unwrap();
-        assert_eq!(asked.client, servers[leader].local_addr().to_string());
-        for server in servers {
-            server.stop().await;
-        }
-        coordinator.stop().await;
-        let told = TOLD.lock().unwrap();
-        let said = |text: &str| told.iter().any(|line| line == text);
-        assert!(said("Join process completed"), "{told:?}");
-        assert!(said("ServerClusterView: 1, 2, 3,"), "{told:?}");
-        assert!(told.iter().any(|line| line.starts_with("New leader: ")), "{told:?}");
-    };
-    tokio::time::timeout(TEST_TIME_MAX, test).await.unwrap();
+    coordinator.stop().await;
+    put(&servers[leader], "without").await;
+    let mut again = config.clone();
+    again.listen_clients = free_address();
+    let coordinator = CoordServer::start(again.clone(), "u".into(), tell).await.unwrap();
+    let asked = ask_leader(&again.listen_clients.to_string(), "client1").await.unwrap();
+    assert_eq!(asked.client, servers[leader].local_addr().to_string());
+    stop_all(servers).await;
+    coordinator.stop().await;
+    let told = TOLD.lock().unwrap();
+    let said = |text: &str| told.iter().any(|line| line == text);
+    assert!(said("Join process completed"), "{told:?}");
+    assert!(said("ServerClusterView: 1, 2, 3,"), "{told:?}");
+    assert!(told.iter().any(|line| line.starts_with("New leader: ")), "{told:?}");
 }
 
 /// Checks that each of two puts has its own trace id, from the client to the leader and back.
@@ -142,72 +121,59 @@ fn leaders_are_announced_after_their_election(log: &Log) {
 }
 
 /// Messages between the coordinator and the servers and clients are traced with consistent clocks.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(server_test)]
 async fn joins_and_hints_are_in_the_trace() {
-    let test = async {
-        let directory = tempfile::tempdir().unwrap();
-        let output_file = directory.path().join("trace_output.log");
-        let collector = CollectorConfig {
-            listen: free_address(),
-            output_file: output_file.clone(),
-            shiviz_output_file: directory.path().join("shiviz_output.log"),
-        };
-        let collector = Collector::start(collector).await.unwrap();
-        let tracing = Some(collector.local_address());
-        // Make the coordinator lie, so that it sends hints.
-        let mut config = coord_config(Some(50));
-        config.tracing_server = Some(collector.local_address().to_string());
-        let coordinator = CoordServer::start(config.clone(), "t".into(), |_| {}).await.unwrap();
-        let coord = config.listen_servers;
-        let folder = |number: u64| directory.path().join(number.to_string());
-        let (one, two, three) = (folder(0), folder(1), folder(2));
-        let (a, b, c) = tokio::join!(
-            start_tracing(&one, coord, [free_address(), free_address()], tracing),
-            start_tracing(&two, coord, [free_address(), free_address()], tracing),
-            start_tracing(&three, coord, [free_address(), free_address()], tracing),
-        );
-        let mut servers = vec![a, b, c];
-        let client = Client::builder()
-            .coordinator(config.listen_clients.to_string())
-            .wait_for_all()
-            .trace_to(collector.local_address().to_string(), "client1")
-            .request_timeout(TEST_TIME_MAX);
-        let client = client.connect().await.unwrap();
-        client.put("k", "v").await.unwrap();
-        let traced = async |tag: &str| {
-            let trace = || std::fs::read_to_string(&output_file).unwrap_or_default();
-            until(async || trace().contains(tag)).await;
-        };
-        traced("ServerFailRecvd").await;
-        let leader = leader_of(&servers).await;
-        servers.remove(leader).stop().await;
-        leader_of(&servers).await;
-        client.put("k", "w").await.unwrap();
-        traced("LeaderNodeUpdateRecvd").await;
-        client.close().await.unwrap();
-        for server in servers {
-            server.stop().await;
-        }
-        coordinator.stop().await;
-        collector.stop().await.unwrap();
-        let log = Log::read(std::fs::read(output_file).unwrap().as_slice()).unwrap();
-        assert_eq!(verify(&log), []);
-        let count = |tag: &str| log.records.iter().filter(|it| it.tag.as_ref() == tag).count();
-        for tag in ["ServerJoining", "ServerJoiningRecvd", "ServerJoined", "ServerJoinedRecvd"] {
-            assert_eq!(count(tag), 3, "{tag}");
-        }
-        for tag in ["AllServersJoined", "LeaderReconfigDone", "LeaderReqRecvd", "LeaderRes"] {
-            assert!(0 < count(tag), "{tag}");
-        }
-        assert!(0 < count("ServerFailRecvd") && 0 < count("NewClusterView"));
-        assert!(0 < count("LeaderNodeUpdateRecvd"), "the client heard of the new leader");
-        each_put_is_a_trace(&log);
-        leaders_are_announced_after_their_election(&log);
-        let knows = |tag: &str, whom: &str| {
-            let mut told = log.records.iter().filter(|it| it.tag.as_ref() == tag);
-            told.any(|it| 0 < it.clock.get(whom))
-        };
-        assert!(knows("LeaderReqRecvd", "client1") && knows("LeaderResRecvd", "coord"));
+    let directory = tempfile::tempdir().unwrap();
+    let output_file = directory.path().join("trace_output.log");
+    let collector = CollectorConfig {
+        listen: free_address(),
+        output_file: output_file.clone(),
+        shiviz_output_file: directory.path().join("shiviz_output.log"),
     };
-    tokio::time::timeout(TEST_TIME_MAX, test).await.unwrap();
+    let collector = Collector::start(collector).await.unwrap();
+
+    // Make the coordinator lie, so that it sends hints.
+    let mut config = coord_config(Some(50));
+    config.tracing_server = Some(collector.local_address().to_string());
+    let coordinator = CoordServer::start(config.clone(), "t".into(), |_| {}).await.unwrap();
+    let mut servers = start_all(directory.path(), &config).await;
+    let client = Client::builder()
+        .coordinator(config.listen_clients.to_string())
+        .wait_for_all()
+        .trace_to(collector.local_address().to_string(), "client1")
+        .request_timeout(TEST_TIME_MAX);
+    let client = client.connect().await.unwrap();
+    client.put("k", "v").await.unwrap();
+    let traced = async |tag: &str| {
+        let trace = || std::fs::read_to_string(&output_file).unwrap_or_default();
+        until(async || trace().contains(tag)).await;
+    };
+    traced("ServerFailRecvd").await;
+    let leader = leader_of(&servers).await;
+    servers.remove(leader).stop().await;
+    leader_of(&servers).await;
+    client.put("k", "w").await.unwrap();
+    traced("LeaderNodeUpdateRecvd").await;
+    client.close().await.unwrap();
+    stop_all(servers).await;
+    coordinator.stop().await;
+    collector.stop().await.unwrap();
+    let log = Log::read(std::fs::read(output_file).unwrap().as_slice()).unwrap();
+    assert_eq!(verify(&log), []);
+    let count = |tag: &str| log.records.iter().filter(|it| it.tag.as_ref() == tag).count();
+    for tag in ["ServerJoining", "ServerJoiningRecvd", "ServerJoined", "ServerJoinedRecvd"] {
+        assert_eq!(count(tag), 3, "{tag}");
+    }
+    for tag in ["AllServersJoined", "LeaderReconfigDone", "LeaderReqRecvd", "LeaderRes"] {
+        assert!(0 < count(tag), "{tag}");
+    }
+    assert!(0 < count("ServerFailRecvd") && 0 < count("NewClusterView"));
+    assert!(0 < count("LeaderNodeUpdateRecvd"), "the client heard of the new leader");
+    each_put_is_a_trace(&log);
+    leaders_are_announced_after_their_election(&log);
+    let knows = |tag: &str, whom: &str| {
+        let mut told = log.records.iter().filter(|it| it.tag.as_ref() == tag);
+        told.any(|it| 0 < it.clock.get(whom))
+    };
+    assert!(knows("LeaderReqRecvd", "client1") && knows("LeaderResRecvd", "coord"));
 }

@@ -5,11 +5,10 @@ use std::net::SocketAddr;
 
 use futures::{StreamExt as _, stream};
 use kvraft_proto::etcdserverpb::{
-    LeaseKeepAliveRequest, RangeRequest, WatchRequest, kv_client::KvClient,
-    lease_client::LeaseClient, watch_client::WatchClient,
+    LeaseKeepAliveRequest, WatchRequest, kv_client::KvClient, lease_client::LeaseClient,
+    watch_client::WatchClient,
 };
 use kvraft_server::{Server, ServerConfig};
-use kvraft_wait::until;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::{
@@ -19,7 +18,9 @@ use tokio::{
 };
 use tonic::codegen::http::Request;
 
-use super::{TEST_TIME_MAX, free_address, lone_config, run};
+use super::{
+    apply, connect, free_address, range_request, read_all, send_http, start_single, until,
+};
 
 async fn start() -> (Server, TempDir) {
     start_with(|_| {}).await
@@ -27,24 +28,13 @@ async fn start() -> (Server, TempDir) {
 
 /// Starts a server with a modified configuration.
 async fn start_with(change: impl FnOnce(&mut ServerConfig)) -> (Server, TempDir) {
-    let directory = tempfile::tempdir().unwrap();
-    let mut config = lone_config(directory.path());
-    change(&mut config);
-    let server = run(&config).await;
+    let (server, _, directory) = start_single(change).await;
     until(async || ask(&server, "GET /readyz", "").await.0 == 200).await;
     (server, directory)
 }
 
 async fn send(server: &Server, what: &str, body: &str) -> TcpStream {
-    send_to(server.local_addr(), what, body).await
-}
-
-async fn send_to(address: SocketAddr, what: &str, body: &str) -> TcpStream {
-    let mut stream = TcpStream::connect(address).await.unwrap();
-    let size = body.len();
-    let head = format!("{what} HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Length: {size}");
-    stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).await.unwrap();
-    stream
+    send_http(server.local_addr(), what, body).await
 }
 
 /// Sends a request and returns the response's status and body.
@@ -53,8 +43,7 @@ async fn ask(server: &Server, what: &str, body: &str) -> (u16, String) {
 }
 
 async fn ask_at(address: SocketAddr, what: &str, body: &str) -> (u16, String) {
-    let mut answer = String::new();
-    send_to(address, what, body).await.read_to_string(&mut answer).await.unwrap();
+    let answer = read_all(send_http(address, what, body).await).await;
     let (head, body) = answer.split_once("\r\n\r\n").unwrap();
     (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
 }
@@ -68,12 +57,8 @@ pub(super) async fn call(server: &Server, path: &str, body: &Value) -> (u16, Val
     (status, body)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn json_is_as_etcd_writes_and_reads_it() {
-    tokio::time::timeout(TEST_TIME_MAX, speak_json()).await.unwrap();
-}
-
-async fn speak_json() {
     let (server, _directory) = start().await;
     let refused = |code: i32, text: &str| json!({ "code": code, "error": text, "message": text });
     let pair = json!({ "key": "Zm9v", "create_revision": "2", "mod_revision": "2", "version": "1",
@@ -125,12 +110,8 @@ async fn speak_json() {
     server.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn a_watch_is_a_chunk_for_each_message() {
-    tokio::time::timeout(TEST_TIME_MAX, watch()).await.unwrap();
-}
-
-async fn watch() {
     let (server, _directory) = start().await;
     let mut watch = send(&server, "POST /v3/watch", r#"{"create_request":{"key":"YQ=="}}"#).await;
     let mut told = String::new();
@@ -164,30 +145,21 @@ async fn watch() {
 }
 
 /// A polling client cannot end a stream itself, so it sets a timeout.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn streams_end_when_the_client_wants() {
-    tokio::time::timeout(TEST_TIME_MAX, watch_for_a_second()).await.unwrap();
-}
-
-async fn watch_for_a_second() {
     let (server, _directory) = start().await;
     for path in ["/v3/watch", "/v3/election/observe"] {
         let body = r#"{"create_request":{"key":"YQ=="}}"#;
         // `X-Rest` absorbs the HTTP version that `send` appends.
         let what = format!("POST {path} HTTP/1.1\r\nGrpc-Timeout: 1S\r\nX-Rest:");
-        let mut told = String::new();
-        send(&server, &what, body).await.read_to_string(&mut told).await.unwrap();
+        let told = read_all(send(&server, &what, body).await).await;
         assert!(told.contains(r#""message":"context deadline exceeded""#), "{told}");
     }
     server.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn probes_and_prometheus_are_answered() {
-    tokio::time::timeout(TEST_TIME_MAX, probe()).await.unwrap();
-}
-
-async fn probe() {
     let (server, _directory) = start().await;
     let (_, version) = ask(&server, "GET /version", "").await;
     let version: Value = serde_json::from_str(&version).unwrap();
@@ -213,9 +185,7 @@ async fn probe() {
         assert!(answered == status && body.contains(expected), "{what}: {answered} {body}");
     }
     // An endpoint that ends with a slash.
-    let mut answer = String::new();
-    let mut stream = send(&server, "POST //v3/kv/range?a=//b", "").await;
-    stream.read_to_string(&mut answer).await.unwrap();
+    let answer = read_all(send(&server, "POST //v3/kv/range?a=//b", "").await).await;
     assert!(answer.starts_with("HTTP/1.1 307 "), "{answer}");
     assert!(answer.contains("\r\nlocation: /v3/kv/range?a=//b\r\n"), "{answer}");
 
@@ -247,7 +217,7 @@ async fn probe() {
 }
 
 /// HAProxy sends OPTIONS by default, and `nc -N` closes its side right after the request.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn load_balancer_and_shell_probes_succeed_on_every_port() {
     let metrics = free_address();
     let (server, _directory) = start_with(|it| it.listen_metrics_plain = vec![metrics]).await;
@@ -259,9 +229,7 @@ async fn load_balancer_and_shell_probes_succeed_on_every_port() {
             let mut stream = TcpStream::connect(address).await.unwrap();
             stream.write_all(format!("{probe} {ending}").as_bytes()).await.unwrap();
             stream.shutdown().await.unwrap();
-            let mut response = String::new();
-            let read = tokio::time::timeout(TEST_TIME_MAX, stream.read_to_string(&mut response));
-            read.await.unwrap().unwrap();
+            let response = read_all(stream).await;
             assert_eq!(response.split(' ').nth(1), Some("200"), "{probe} {ending:?}: {response}");
             let is_complete = !response.contains("# HELP") || response.contains("\nprocess_");
             assert!(is_complete, "{response}");
@@ -273,18 +241,14 @@ async fn load_balancer_and_shell_probes_succeed_on_every_port() {
     let mut watch = send(&server, "POST /v3/watch", r#"{"create_request":{"key":"YQ=="}}"#).await;
     watch.read_u8().await.unwrap();
     watch.shutdown().await.unwrap();
-    drop(tokio::time::timeout(TEST_TIME_MAX, watch.read_to_end(&mut Vec::new())).await.unwrap());
+    drop(watch.read_to_end(&mut Vec::new()).await);
     server.stop().await;
 }
 
 /// Alerts track server failures. Client disconnects and writes rejected for lack of space must not
 /// count.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn what_clients_do_is_counted_as_by_etcd() {
-    tokio::time::timeout(TEST_TIME_MAX, go_and_write()).await.unwrap();
-}
-
-async fn go_and_write() {
     let (server, _directory) = start_with(|config| config.limits.disk_reserve = 1 << 60).await;
     let url = format!("http://{}", server.local_addr());
     let clients = Runtime::new().unwrap();
@@ -333,12 +297,8 @@ async fn ends_with_headers(address: SocketAddr, method: &str, path: &str) -> boo
 }
 
 /// An unread response holds memory until its client disconnects.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn answers_count_until_they_are_read() {
-    tokio::time::timeout(TEST_TIME_MAX, leave_unread()).await.unwrap();
-}
-
-async fn leave_unread() {
     let (server, _directory) = start_with(|config| config.limits.unread_size = 1 << 20).await;
     // Much more than a client buffers before it reads.
     let value = "A".repeat(800_000);
@@ -354,10 +314,9 @@ async fn leave_unread() {
     let range = json!({ "key": "YQ==" });
     let read = || call(&server, "/v3/kv/range", &range);
     assert_eq!(read().await.0, 429);
-    let url = format!("http://{}", server.local_addr());
-    let mut streams = KvClient::connect(url).await.unwrap();
-    let range = RangeRequest { key: "a".into(), ..RangeRequest::default() };
-    let refused = streams.range_stream(range).await.unwrap().into_inner().message().await;
+    let mut streams = KvClient::new(connect(&server));
+    let refused =
+        streams.range_stream(range_request("a")).await.unwrap().into_inner().message().await;
     assert!(refused.unwrap_err().message().contains("unread-size"));
     drop(unread);
     connection.abort();
@@ -367,15 +326,15 @@ async fn leave_unread() {
 
 /// Extra client addresses serve the full API. The metrics address serves probes and Prometheus, but
 /// no keys.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn further_ports_serve_what_they_are_for() {
     let (clients, metrics) = (free_address(), free_address());
-    let start = start_with(|config| {
+    let (server, _directory) = start_with(|config| {
         config.listen_client_also = vec![clients];
         config.listen_metrics_plain = vec![metrics];
         config.host_whitelist = vec!["x".to_owned()];
-    });
-    let (server, _directory) = tokio::time::timeout(TEST_TIME_MAX, start).await.unwrap();
+    })
+    .await;
     for (path, of_clients, of_metrics) in [
         ("GET /metrics", 200, 200),
         ("GET /readyz", 200, 200),

@@ -19,7 +19,7 @@ use tempfile::TempDir;
 use tokio::net::TcpStream;
 use tonic::{codegen::http::Request, transport::Channel};
 
-use super::{TEST_TIME_MAX, channel, lone_config, run, soon};
+use super::{apply, channel, put_request, soon, start_single};
 
 /// Small and large values, more than all buffers between server and client hold.
 const VALUE_SIZES: [usize; 8] = [700_000, 10, 1_200_000, 0, 30_000, 700_001, 700_002, 500];
@@ -36,10 +36,8 @@ struct Fixture {
 impl Fixture {
     /// The budget admits one streamed response at a time.
     async fn start() -> Self {
-        let directory = tempfile::tempdir().unwrap();
-        let mut config = lone_config(directory.path());
-        config.limits.unread_size = 8 << 20;
-        let (server, channel) = (run(&config).await, channel(&config));
+        let (server, config, directory) = start_single(|it| it.limits.unread_size = 8 << 20).await;
+        let channel = channel(&config);
         let mut kv = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
         let mut pairs = Vec::new();
         for (number, size) in (0..).zip(VALUE_SIZES) {
@@ -132,12 +130,8 @@ fn pairs_of(txn: pb::TxnResponse) -> Vec<KeyValue> {
     pairs.collect()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn every_transport_streams_ranges_and_transactions() {
-    tokio::time::timeout(TEST_TIME_MAX, read_everywhere()).await.unwrap();
-}
-
-async fn read_everywhere() {
     let mut fixture = Fixture::start().await;
     let pairs = fixture.pairs.clone();
     let newest = pb::RangeRequest { sort_order: 2, sort_target: 3, limit: 7, ..all() };
@@ -170,12 +164,8 @@ async fn read_everywhere() {
     fixture.server.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn writes_stream_their_previous_pairs() {
-    tokio::time::timeout(TEST_TIME_MAX, write_with_previous()).await.unwrap();
-}
-
-async fn write_with_previous() {
     let mut fixture = Fixture::start().await;
     let pairs = fixture.pairs.clone();
     let (key, value) = (pairs[2].key.clone(), pairs[2].value.clone());
@@ -207,12 +197,8 @@ async fn write_with_previous() {
     fixture.server.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn a_slow_client_gets_its_revision_after_a_compaction() {
-    tokio::time::timeout(TEST_TIME_MAX, compact_beside_a_slow_client()).await.unwrap();
-}
-
-async fn compact_beside_a_slow_client() {
     let mut fixture = Fixture::start().await;
     let stalled = fixture.call("Range", &all(), false).await;
     let delete = pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false };
@@ -232,15 +218,10 @@ async fn compact_beside_a_slow_client() {
 }
 
 /// The revision is too large for one chunk, and for the budget.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn stalled_json_watchers_do_not_exhaust_the_budget() {
-    tokio::time::timeout(TEST_TIME_MAX, watch_a_large_revision()).await.unwrap();
-}
-
-async fn watch_a_large_revision() {
     let mut fixture = Fixture::start().await;
-    let (key, value) = ("kz".into(), vec![7; 1_400_000].into());
-    fixture.kv.put(pb::PutRequest { key, value, ..Default::default() }).await.unwrap();
+    fixture.kv.put(put_request("kz", vec![7; 1_400_000])).await.unwrap();
     let request = br#"{"create_request":{"key":"aw==","range_end":"bA==","prev_kv":true}}"#;
     let mut watchers = Vec::new();
     for _ in 0..3 {

@@ -3,21 +3,20 @@
 
 use kvraft_proto::{
     etcdserverpb::{
-        LeaseGrantRequest, PutRequest, RangeRequest, StatusRequest, kv_client::KvClient,
-        lease_client::LeaseClient, maintenance_client::MaintenanceClient,
+        LeaseGrantRequest, StatusRequest, kv_client::KvClient, lease_client::LeaseClient,
+        maintenance_client::MaintenanceClient,
     },
     v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient},
 };
 use kvraft_server::{Server, ServerConfig};
-use kvraft_wait::until;
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 use tonic::{Status, transport::Channel};
 
 use super::{
-    TEST_TIME_MAX, channel, cluster_configs, lone_config,
+    TEST_TIME_MAX, apply, channel, cluster_configs,
     proxy::{Cut, make_cuttable},
-    run,
+    put_request, range_request, run, start_single, stop_all, until,
 };
 
 /// Clients of the lock `name`, identified by their lease ids.
@@ -50,8 +49,7 @@ impl Clients {
 
     /// Returns the version of a lease's lock key: the number of writes since its creation.
     async fn version(&self, lease: i64) -> i64 {
-        let key = format!("name/{lease:x}").into();
-        let range = RangeRequest { key, ..RangeRequest::default() };
+        let range = range_request(&format!("name/{lease:x}"));
         let answer = KvClient::new(self.0.clone()).range(range).await.unwrap();
         answer.into_inner().kvs.first().map_or(0, |kv| kv.version)
     }
@@ -82,70 +80,59 @@ async fn start(directory: &TempDir, cut: &Cut) -> (Vec<Server>, Vec<ServerConfig
 
 /// A client waits at a server that gets partitioned, cancels, and acquires the lock through another
 /// server. When the partition heals, the first server must not release the lock.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn a_server_that_was_cut_off_takes_no_lock_away() {
-    let test = async {
-        let directory = tempfile::tempdir().unwrap();
-        let ways = Cut::new(false);
-        let (servers, configs) = start(&directory, &ways).await;
-        let (cut, other) = (Clients::of(&configs[0]), Clients::of(&configs[1]));
-        let (holder, waiter, third) = (1, 2, 3);
-        other.grant(&[holder, waiter, third]).await;
-        other.lock(holder).await.unwrap().unwrap();
-        let first_call = cut.lock(waiter);
-        other.wait_for_version(waiter, 1).await;
+    let directory = tempfile::tempdir().unwrap();
+    let ways = Cut::new(false);
+    let (servers, configs) = start(&directory, &ways).await;
+    let (cut, other) = (Clients::of(&configs[0]), Clients::of(&configs[1]));
+    let (holder, waiter, third) = (1, 2, 3);
+    other.grant(&[holder, waiter, third]).await;
+    other.lock(holder).await.unwrap().unwrap();
+    let first_call = cut.lock(waiter);
+    other.wait_for_version(waiter, 1).await;
 
-        ways.send_replace(true);
-        // Messages from the others to the first server are now lost.
-        until(async || cut.leader().await == 0 && other.leader().await >= 2).await;
-        first_call.abort();
-        let second_call = other.lock(waiter);
-        other.wait_for_version(waiter, 2).await;
-        other.unlock(holder).await;
-        second_call.await.unwrap().unwrap();
-        let third_call = other.lock(third);
-        other.wait_for_version(third, 1).await;
+    ways.send_replace(true);
+    // Messages from the others to the first server are now lost.
+    until(async || cut.leader().await == 0 && other.leader().await >= 2).await;
+    first_call.abort();
+    let second_call = other.lock(waiter);
+    other.wait_for_version(waiter, 2).await;
+    other.unlock(holder).await;
+    second_call.await.unwrap().unwrap();
+    let third_call = other.lock(third);
+    other.wait_for_version(third, 1).await;
 
-        ways.send_replace(false);
-        // This put is queued behind the first server's own requests, so it completes after them.
-        let put = PutRequest { key: "k".into(), ..PutRequest::default() };
-        KvClient::new(cut.0.clone()).put(put).await.unwrap();
-        assert_ne!(other.version(waiter).await, 0, "the lock is held");
-        assert!(!third_call.is_finished());
-        other.unlock(waiter).await;
-        third_call.await.unwrap().unwrap();
-        for server in servers {
-            server.stop().await;
-        }
-    };
-    tokio::time::timeout(TEST_TIME_MAX, test).await.unwrap();
+    ways.send_replace(false);
+    // This put is queued behind the first server's own requests, so it completes after them.
+    KvClient::new(cut.0.clone()).put(put_request("k", "")).await.unwrap();
+    assert_ne!(other.version(waiter).await, 0, "the lock is held");
+    assert!(!third_call.is_finished());
+    other.unlock(waiter).await;
+    third_call.await.unwrap().unwrap();
+    stop_all(servers).await;
 }
 
 /// Calls with the same lease share one queue position. It lasts until the last call is cancelled,
 /// and while one holds the lock.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn a_place_is_left_when_nobody_waits_there() {
-    let test = async {
-        let directory = tempfile::tempdir().unwrap();
-        let config = lone_config(directory.path());
-        let server = run(&config).await;
-        let clients = Clients::of(&config);
-        let (holder, waiter) = (1, 2);
-        clients.grant(&[holder, waiter]).await;
-        clients.lock(holder).await.unwrap().unwrap();
-        clients.lock(holder).await.unwrap().unwrap();
+    let (server, config, _directory) = start_single(|_| {}).await;
+    let clients = Clients::of(&config);
+    let (holder, waiter) = (1, 2);
+    clients.grant(&[holder, waiter]).await;
+    clients.lock(holder).await.unwrap().unwrap();
+    clients.lock(holder).await.unwrap().unwrap();
 
-        let first_call = clients.lock(waiter);
-        clients.wait_for_version(waiter, 1).await;
-        let second_call = clients.lock(waiter);
-        clients.wait_for_version(waiter, 2).await;
-        second_call.abort();
-        clients.wait_for_version(waiter, 0).await;
+    let first_call = clients.lock(waiter);
+    clients.wait_for_version(waiter, 1).await;
+    let second_call = clients.lock(waiter);
+    clients.wait_for_version(waiter, 2).await;
+    second_call.abort();
+    clients.wait_for_version(waiter, 0).await;
 
-        clients.unlock(holder).await;
-        let refused = first_call.await.unwrap().unwrap_err();
-        assert_eq!(refused.message(), "mutex: session is expired");
-        server.stop().await;
-    };
-    tokio::time::timeout(TEST_TIME_MAX, test).await.unwrap();
+    clients.unlock(holder).await;
+    let refused = first_call.await.unwrap().unwrap_err();
+    assert_eq!(refused.message(), "mutex: session is expired");
+    server.stop().await;
 }

@@ -2,6 +2,18 @@
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
+/// Turns an async function into a test that fails after [`TEST_TIME_MAX`].
+macro_rules! server_test {
+    ($(#[$attribute:meta])* async fn $name:ident() { $($body:tt)* }) => {
+        $(#[$attribute])*
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn $name() {
+            let test = async { $($body)* };
+            tokio::time::timeout($crate::TEST_TIME_MAX, test).await.expect("the test timed out");
+        }
+    };
+}
+
 mod activity;
 mod backup;
 mod cluster;
@@ -20,14 +32,23 @@ mod tls;
 mod tracing;
 mod undone;
 
-use std::{path::Path, sync::Arc};
+use std::{net::SocketAddr, path::Path, sync::Arc};
 
 use kvraft_base::{ClusterId, MemberId};
 use kvraft_ports::free_address;
+use kvraft_proto::etcdserverpb::{
+    PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, watch_request::RequestUnion,
+};
 use kvraft_replica::Fatal;
 use kvraft_server::{MemberConfig, Server, ServerConfig};
-use kvraft_wait::{TEST_TIME_MAX, soon};
-use tonic::transport::Channel;
+use kvraft_wait::{TEST_TIME_MAX, soon, until};
+use macro_rules_attribute::apply;
+use tempfile::TempDir;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+};
+use tonic::{Request, transport::Channel};
 
 /// Configures a single server with its data in the subdirectory `data`.
 fn lone_config(directory: &Path) -> ServerConfig {
@@ -61,6 +82,28 @@ async fn run(config: &ServerConfig) -> Server {
     Server::start_with(config.clone(), on_fatal).await.unwrap()
 }
 
+/// Starts a single server with a modified configuration.
+async fn start_single(change: impl FnOnce(&mut ServerConfig)) -> (Server, ServerConfig, TempDir) {
+    let directory = tempfile::tempdir().unwrap();
+    let mut config = lone_config(directory.path());
+    change(&mut config);
+    (run(&config).await, config, directory)
+}
+
+async fn run_all(configs: &[ServerConfig]) -> Vec<Server> {
+    futures::future::join_all(configs.iter().map(run)).await
+}
+
+async fn stop_all(servers: impl IntoIterator<Item = Server>) {
+    for server in servers {
+        server.stop().await;
+    }
+}
+
+fn connect(server: &Server) -> Channel {
+    Channel::from_shared(format!("http://{}", server.local_addr())).unwrap().connect_lazy()
+}
+
 fn channel(config: &ServerConfig) -> Channel {
     let url = format!("http://{}", config.listen_client);
     Channel::from_shared(url).unwrap().connect_lazy()
@@ -68,4 +111,44 @@ fn channel(config: &ServerConfig) -> Channel {
 
 async fn leader_of(servers: &[Server]) -> usize {
     soon(async || servers.iter().position(Server::is_leader)).await
+}
+
+fn put_request(key: &str, value: impl Into<Vec<u8>>) -> PutRequest {
+    PutRequest { key: key.to_owned().into(), value: value.into().into(), ..PutRequest::default() }
+}
+
+fn range_request(key: &str) -> RangeRequest {
+    RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() }
+}
+
+fn watch_request(key: &str, start_revision: i64) -> WatchRequest {
+    let key = key.to_owned().into();
+    let create = WatchCreateRequest { key, start_revision, ..WatchCreateRequest::default() };
+    WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
+}
+
+fn with_token<T>(message: T, token: &str) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("token", token.parse().unwrap());
+    request
+}
+
+/// Sends an HTTP/1.1 request. `line` is the method and the path.
+async fn send_http(address: SocketAddr, line: &str, body: &str) -> TcpStream {
+    let mut stream = TcpStream::connect(address).await.unwrap();
+    let head = format!("{line} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n");
+    let request = format!("{head}Content-Length: {}\r\n\r\n{body}", body.len());
+    stream.write_all(request.as_bytes()).await.unwrap();
+    stream
+}
+
+async fn read_all(mut stream: TcpStream) -> String {
+    let mut text = String::new();
+    stream.read_to_string(&mut text).await.unwrap();
+    text
+}
+
+/// Returns the whole response, including its status line and headers.
+async fn http_get(address: SocketAddr, path: &str) -> String {
+    read_all(send_http(address, &format!("GET {path}"), "").await).await
 }

@@ -15,23 +15,23 @@ use kvraft_base::MemberId;
 use kvraft_proto::{
     METADATA_OUTCOME, METADATA_PROMOTE,
     etcdserverpb::{
-        Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberPromoteRequest,
-        MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, PutRequest, RangeRequest,
-        SnapshotRequest, StatusRequest, WatchRequest, cluster_client::ClusterClient,
-        kv_client::KvClient, maintenance_client::MaintenanceClient, watch_client::WatchClient,
+        LeaseGrantRequest, Member, MemberAddRequest, MemberAddResponse, MemberListRequest,
+        MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest,
+        RangeRequest, SnapshotRequest, StatusRequest, WatchRequest, cluster_client::ClusterClient,
+        kv_client::KvClient, lease_client::LeaseClient, maintenance_client::MaintenanceClient,
+        watch_client::WatchClient,
     },
 };
 use kvraft_replica::Fatal;
 use kvraft_server::{JoinInfo, Server, ServerConfig};
 use tempfile::TempDir;
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-    task::JoinHandle,
-};
+use tokio::task::JoinHandle;
 use tonic::{Code, Request, Status, transport::Channel};
 
-use super::{TEST_TIME_MAX, channel, cluster_configs, free_address, soon};
+use super::{
+    apply, channel, cluster_configs, free_address, http_get, put_request, range_request, soon,
+    stop_all, until,
+};
 
 /// Transient errors during membership changes.
 const TRANSIENT: [&str; 2] = [
@@ -90,10 +90,8 @@ impl Fleet {
         self.servers.remove(&id).unwrap().stop().await;
     }
 
-    async fn stop(mut self) {
-        while let Some((_, server)) = self.servers.pop_first() {
-            server.stop().await;
-        }
+    async fn stop(self) {
+        stop_all(self.servers.into_values()).await;
     }
 
     fn channel(&self, id: u64) -> Channel {
@@ -183,7 +181,7 @@ impl Fleet {
     }
 
     async fn until_removed(&self, id: u64) {
-        soon(async || self.removed.lock().unwrap().contains(&id).then_some(())).await;
+        until(async || self.removed.lock().unwrap().contains(&id)).await;
     }
 }
 
@@ -207,7 +205,7 @@ impl Writer {
     /// Waits until `more` additional keys are acknowledged.
     async fn go_on(&self, more: u64) {
         let before = self.count.load(Relaxed);
-        soon(async || (before + more <= self.count.load(Relaxed)).then_some(())).await;
+        until(async || before + more <= self.count.load(Relaxed)).await;
     }
 
     /// Stops the writer and returns the number of acknowledged keys.
@@ -227,11 +225,7 @@ async fn write(endpoints: Arc<Mutex<Vec<Channel>>>, count: Arc<AtomicU64>, stop:
                 let endpoints = endpoints.lock().unwrap();
                 endpoints[turn % endpoints.len()].clone()
             };
-            let put = PutRequest {
-                key: format!("k{number}").into(),
-                value: format!("v{number}").into(),
-                ..PutRequest::default()
-            };
+            let put = put_request(&format!("k{number}"), format!("v{number}"));
             let mut kv = KvClient::new(channel);
             // A removed server may never respond.
             let done = tokio::time::timeout(Duration::from_secs(1), kv.put(put)).await;
@@ -249,403 +243,351 @@ async fn write(endpoints: Arc<Mutex<Vec<Channel>>>, count: Arc<AtomicU64>, stop:
 async fn assert_kept(channel: Channel, count: u64) {
     let mut kv = KvClient::new(channel);
     for number in 0..count {
-        let range = RangeRequest { key: format!("k{number}").into(), ..RangeRequest::default() };
-        let read = kv.range(range).await.unwrap().into_inner();
+        let read = kv.range(range_request(&format!("k{number}"))).await.unwrap().into_inner();
         assert_eq!(read.kvs.len(), 1, "k{number} of {count} is lost");
         assert_eq!(read.kvs[0].value, format!("v{number}"));
     }
 }
 
-async fn within<T>(test: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TEST_TIME_MAX, test).await.expect("the test must end in time")
-}
-
 /// Three servers grow to five and shrink to three new ones while a client writes. Removed leaders
 /// transfer leadership, removed servers exit, and no acknowledged write is lost.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn a_cluster_moves_to_other_servers_under_load() {
-    within(async {
-        let mut fleet = Fleet::start(3).await;
-        fleet.leader().await;
-        let writer = Writer::start(vec![fleet.channel(1), fleet.channel(2), fleet.channel(3)]);
-        for expected in [4, 5] {
-            // Any member accepts the request.
-            let asked = fleet.leader().await % 3 + 1;
-            let id = fleet.join(asked, true).await;
-            assert_eq!(id, expected);
-            writer.endpoints.lock().unwrap().push(fleet.channel(id));
-            fleet.until_voter(id).await;
-            writer.go_on(10).await;
-        }
-        // Remove the leader, then its successor.
-        for _ in 0..2 {
-            let leader = fleet.leader().await;
-            fleet.remove(leader).await;
-            writer.go_on(10).await;
-        }
-        let id = fleet.join(fleet.leader().await, true).await;
-        assert_eq!(id, 6);
+    let mut fleet = Fleet::start(3).await;
+    fleet.leader().await;
+    let writer = Writer::start(vec![fleet.channel(1), fleet.channel(2), fleet.channel(3)]);
+    for expected in [4, 5] {
+        // Any member accepts the request.
+        let asked = fleet.leader().await % 3 + 1;
+        let id = fleet.join(asked, true).await;
+        assert_eq!(id, expected);
         writer.endpoints.lock().unwrap().push(fleet.channel(id));
         fleet.until_voter(id).await;
-        while let Some(founder) = fleet.servers.keys().copied().find(|id| *id <= 3) {
-            fleet.remove(founder).await;
-        }
-        while 3 < fleet.servers.len() {
-            let leader = fleet.leader().await;
-            fleet.remove(leader).await;
-        }
         writer.go_on(10).await;
-        let count = writer.finish().await;
-        for id in fleet.servers.keys() {
-            assert!(3 < *id, "only new servers are left");
-            assert_kept(fleet.channel(*id), count).await;
-        }
-        fleet.stop().await;
-    })
-    .await;
+    }
+    // Remove the leader, then its successor.
+    for _ in 0..2 {
+        let leader = fleet.leader().await;
+        fleet.remove(leader).await;
+        writer.go_on(10).await;
+    }
+    let id = fleet.join(fleet.leader().await, true).await;
+    assert_eq!(id, 6);
+    writer.endpoints.lock().unwrap().push(fleet.channel(id));
+    fleet.until_voter(id).await;
+    while let Some(founder) = fleet.servers.keys().copied().find(|id| *id <= 3) {
+        fleet.remove(founder).await;
+    }
+    while 3 < fleet.servers.len() {
+        let leader = fleet.leader().await;
+        fleet.remove(leader).await;
+    }
+    writer.go_on(10).await;
+    let count = writer.finish().await;
+    for id in fleet.servers.keys() {
+        assert!(3 < *id, "only new servers are left");
+        assert_kept(fleet.channel(*id), count).await;
+    }
+    fleet.stop().await;
 }
 
 /// A server stopped while joining resumes without the join settings, and all members eventually
 /// learn its name.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn a_joiner_is_restarted() {
-    within(async {
-        let mut fleet = Fleet::start(3).await;
-        let leader = fleet.leader().await;
-        let id = fleet.join(leader, true).await;
-        fleet.halt(id).await;
-        fleet.configs.get_mut(&id).unwrap().join = None;
-        fleet.run(id).await;
-        fleet.until_voter(id).await;
-        let mut maintenance = MaintenanceClient::new(fleet.channel(id));
-        let status = maintenance.status(StatusRequest {}).await.unwrap().into_inner();
-        assert!(!status.is_learner);
-        for asked in [1, 2, 3, id] {
-            let members = soon(async || {
-                let members = fleet.list(asked).await;
-                let complete = |member: &Member| !member.client_ur_ls.is_empty();
-                members.iter().all(complete).then_some(members)
-            })
-            .await;
-            for member in members {
-                let config = &fleet.configs[&member.id];
-                assert_eq!(member.name, format!("m{}", member.id));
-                assert_eq!(member.client_ur_ls, [format!("http://{}", config.listen_client)]);
-                assert_eq!(member.peer_ur_ls, [format!("http://{}", config.listen_peer)]);
-            }
+    let mut fleet = Fleet::start(3).await;
+    let leader = fleet.leader().await;
+    let id = fleet.join(leader, true).await;
+    fleet.halt(id).await;
+    fleet.configs.get_mut(&id).unwrap().join = None;
+    fleet.run(id).await;
+    fleet.until_voter(id).await;
+    let mut maintenance = MaintenanceClient::new(fleet.channel(id));
+    let status = maintenance.status(StatusRequest {}).await.unwrap().into_inner();
+    assert!(!status.is_learner);
+    for asked in [1, 2, 3, id] {
+        let members = soon(async || {
+            let members = fleet.list(asked).await;
+            let complete = |member: &Member| !member.client_ur_ls.is_empty();
+            members.iter().all(complete).then_some(members)
+        })
+        .await;
+        for member in members {
+            let config = &fleet.configs[&member.id];
+            assert_eq!(member.name, format!("m{}", member.id));
+            assert_eq!(member.client_ur_ls, [format!("http://{}", config.listen_client)]);
+            assert_eq!(member.peer_ur_ls, [format!("http://{}", config.listen_peer)]);
         }
-        fleet.stop().await;
-    })
-    .await;
+    }
+    fleet.stop().await;
 }
 
 /// A joined server that has not reached any peer must not serve an empty store. It still reports
 /// itself live, because a restart would not help.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn a_joiner_that_is_cut_off_shows_no_empty_store() {
-    within(async {
-        let mut fleet = Fleet::start(1).await;
-        fleet.leader().await;
-        let put = PutRequest { key: "k0".into(), value: "v0".into(), ..PutRequest::default() };
-        KvClient::new(fleet.channel(1)).put(put).await.unwrap();
-        let id = fleet.admit(1, false).await;
-        fleet.halt(1).await;
-        // A server with data would respond long before the request timeout.
-        let config = fleet.configs.get_mut(&id).unwrap();
-        config.heartbeat_interval = Duration::from_millis(20);
-        config.election_timeout = Duration::from_millis(100);
-        config.request_timeout = Some(Duration::from_secs(2));
-        let address = config.listen_client;
-        fleet.run(id).await;
-        let mut kv = KvClient::new(fleet.channel(id));
-        let range = RangeRequest { key: "k0".into(), serializable: true, ..Default::default() };
-        let refused = kv.range(range.clone()).await.unwrap_err();
-        assert_eq!(refused.message(), "etcdserver: request timed out");
-        let mut maintenance = MaintenanceClient::new(fleet.channel(id));
-        assert!(maintenance.snapshot(SnapshotRequest {}).await.is_err(), "it would be empty");
-        let mut probe = TcpStream::connect(address).await.unwrap();
-        let request = b"GET /livez HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
-        probe.write_all(request).await.unwrap();
-        let mut said = String::new();
-        probe.read_to_string(&mut said).await.unwrap();
-        assert!(said.starts_with("HTTP/1.1 200 "), "{said}");
-        fleet.run(1).await;
-        let found = soon(async || kv.range(range.clone()).await.ok()).await.into_inner();
-        assert_eq!(found.kvs[0].value, "v0");
-        fleet.stop().await;
-    })
-    .await;
+    let mut fleet = Fleet::start(1).await;
+    fleet.leader().await;
+    KvClient::new(fleet.channel(1)).put(put_request("k0", "v0")).await.unwrap();
+    let id = fleet.admit(1, false).await;
+    fleet.halt(1).await;
+    // A server with data would respond long before the request timeout.
+    let config = fleet.configs.get_mut(&id).unwrap();
+    config.heartbeat_interval = Duration::from_millis(20);
+    config.election_timeout = Duration::from_millis(100);
+    config.request_timeout = Some(Duration::from_secs(2));
+    let address = config.listen_client;
+    fleet.run(id).await;
+    let mut kv = KvClient::new(fleet.channel(id));
+    let range = RangeRequest { key: "k0".into(), serializable: true, ..Default::default() };
+    let refused = kv.range(range.clone()).await.unwrap_err();
+    assert_eq!(refused.message(), "etcdserver: request timed out");
+    let mut maintenance = MaintenanceClient::new(fleet.channel(id));
+    assert!(maintenance.snapshot(SnapshotRequest {}).await.is_err(), "it would be empty");
+    let said = http_get(address, "/livez").await;
+    assert!(said.starts_with("HTTP/1.1 200 "), "{said}");
+    fleet.run(1).await;
+    let found = soon(async || kv.range(range.clone()).await.ok()).await.into_inner();
+    assert_eq!(found.kvs[0].value, "v0");
+    fleet.stop().await;
 }
 
 /// A server that is slow to catch up sends clients to other servers, but still reports its status.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn a_server_that_catches_up_sends_clients_to_the_others() {
-    within(async {
-        let mut fleet = Fleet::start(1).await;
-        fleet.leader().await;
-        let id = fleet.admit(1, false).await;
-        let config = fleet.configs.get_mut(&id).unwrap();
-        // Without queue space for a read, it cannot discover that it has caught up.
-        config.limits.waiting_size = 1;
-        config.request_timeout = Some(Duration::from_millis(200));
-        fleet.run(id).await;
-        let mut maintenance = MaintenanceClient::new(fleet.channel(id));
-        soon(async || {
-            let status = maintenance.status(StatusRequest {}).await.unwrap().into_inner();
-            (status.leader != 0).then_some(())
-        })
-        .await;
-        let put = PutRequest { key: "k".into(), ..PutRequest::default() };
-        let refused_put = KvClient::new(fleet.channel(id)).put(put).await.unwrap_err();
-        let requests = futures::stream::pending::<WatchRequest>();
-        let refused_watch = WatchClient::new(fleet.channel(id)).watch(requests).await.unwrap_err();
-        for refused in [refused_put, refused_watch] {
-            assert_eq!(refused.code(), Code::Unavailable);
-            // etcd's Go client retries a write only after this exact message.
-            assert_eq!(refused.message(), "there is no connection available");
-            assert_eq!(refused.metadata().get(METADATA_OUTCOME).unwrap(), "failed");
-        }
-        fleet.stop().await;
+    let mut fleet = Fleet::start(1).await;
+    fleet.leader().await;
+    let id = fleet.admit(1, false).await;
+    let config = fleet.configs.get_mut(&id).unwrap();
+    // Without queue space for a read, it cannot discover that it has caught up.
+    config.limits.waiting_size = 1;
+    config.request_timeout = Some(Duration::from_millis(200));
+    fleet.run(id).await;
+    let mut maintenance = MaintenanceClient::new(fleet.channel(id));
+    soon(async || {
+        let status = maintenance.status(StatusRequest {}).await.unwrap().into_inner();
+        (status.leader != 0).then_some(())
     })
     .await;
+    let refused_put = KvClient::new(fleet.channel(id)).put(put_request("k", "")).await.unwrap_err();
+    let requests = futures::stream::pending::<WatchRequest>();
+    let refused_watch = WatchClient::new(fleet.channel(id)).watch(requests).await.unwrap_err();
+    for refused in [refused_put, refused_watch] {
+        assert_eq!(refused.code(), Code::Unavailable);
+        // etcd's Go client retries a write only after this exact message.
+        assert_eq!(refused.message(), "there is no connection available");
+        assert_eq!(refused.metadata().get(METADATA_OUTCOME).unwrap(), "failed");
+    }
+    fleet.stop().await;
 }
 
 /// Unlike etcd's learners, a learner serves the same requests as any server.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn a_learner_serves_writes_and_reads() {
-    within(async {
-        let mut fleet = Fleet::start(1).await;
-        fleet.leader().await;
-        let learner = fleet.join(1, false).await;
-        let mut kv = KvClient::new(fleet.channel(learner));
-        let put = PutRequest { key: "k0".into(), value: "v0".into(), ..PutRequest::default() };
-        kv.put(put).await.unwrap();
-        assert_kept(fleet.channel(learner), 1).await;
-        let is_learner = |member: &Member| member.id == learner && member.is_learner;
-        assert!(fleet.list(learner).await.iter().any(is_learner));
-        fleet.stop().await;
-    })
-    .await;
+    let mut fleet = Fleet::start(1).await;
+    fleet.leader().await;
+    let learner = fleet.join(1, false).await;
+    let mut kv = KvClient::new(fleet.channel(learner));
+    kv.put(put_request("k0", "v0")).await.unwrap();
+    assert_kept(fleet.channel(learner), 1).await;
+    let is_learner = |member: &Member| member.id == learner && member.is_learner;
+    assert!(fleet.list(learner).await.iter().any(is_learner));
+    fleet.stop().await;
 }
 
 /// A server that was removed while down learns of its removal on every later start.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn a_removed_server_is_told_when_it_comes_back() {
-    within(async {
-        let mut fleet = Fleet::start(3).await;
-        let gone = fleet.leader().await;
-        fleet.halt(gone).await;
-        let leader = fleet.leader().await;
-        soon(async || {
-            let removed =
-                fleet.cluster(leader).member_remove(MemberRemoveRequest { id: gone }).await;
-            removed.ok()
-        })
-        .await;
-        for _ in 0..2 {
-            fleet.run(gone).await;
-            fleet.until_removed(gone).await;
-            fleet.halt(gone).await;
-            fleet.removed.lock().unwrap().clear();
-        }
-        let refused = fleet.cluster(leader).member_remove(MemberRemoveRequest { id: gone }).await;
-        assert_eq!(refused.unwrap_err().message(), "etcdserver: member not found");
-        fleet.stop().await;
+    let mut fleet = Fleet::start(3).await;
+    let gone = fleet.leader().await;
+    fleet.halt(gone).await;
+    let leader = fleet.leader().await;
+    soon(async || {
+        let removed = fleet.cluster(leader).member_remove(MemberRemoveRequest { id: gone }).await;
+        removed.ok()
     })
     .await;
+    for _ in 0..2 {
+        fleet.run(gone).await;
+        fleet.until_removed(gone).await;
+        fleet.halt(gone).await;
+        fleet.removed.lock().unwrap().clear();
+    }
+    let refused = fleet.cluster(leader).member_remove(MemberRemoveRequest { id: gone }).await;
+    assert_eq!(refused.unwrap_err().message(), "etcdserver: member not found");
+    fleet.stop().await;
 }
 
 /// Two of three founders are removed and restarted on empty disks with their usual settings. As a
 /// majority of the initial members, they could otherwise found a second cluster.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn removed_founders_with_empty_disks_end() {
-    within(async {
-        let mut fleet = Fleet::start(3).await;
-        for id in [2, 3] {
-            fleet.remove(id).await;
-            let config = fleet.configs.get_mut(&id).unwrap();
-            std::fs::remove_dir_all(&config.data_dir).unwrap();
-            // Much longer than it takes to learn of the removal, even on a slow machine.
-            config.election_timeout = Duration::from_secs(10);
-        }
-        // Restart server 1, because it keeps contacting removed members for a short time.
-        fleet.halt(1).await;
-        fleet.run(1).await;
-        fleet.leader().await;
-        fleet.list(1).await;
-        fleet.removed.lock().unwrap().clear();
-        fleet.run(2).await;
-        fleet.run(3).await;
-        fleet.until_removed(2).await;
-        fleet.until_removed(3).await;
-        fleet.stop().await;
-    })
-    .await;
+    let mut fleet = Fleet::start(3).await;
+    for id in [2, 3] {
+        fleet.remove(id).await;
+        let config = fleet.configs.get_mut(&id).unwrap();
+        std::fs::remove_dir_all(&config.data_dir).unwrap();
+        // Much longer than it takes to learn of the removal, even on a slow machine.
+        config.election_timeout = Duration::from_secs(10);
+    }
+    // Restart server 1, because it keeps contacting removed members for a short time.
+    fleet.halt(1).await;
+    fleet.run(1).await;
+    fleet.leader().await;
+    fleet.list(1).await;
+    fleet.removed.lock().unwrap().clear();
+    fleet.run(2).await;
+    fleet.run(3).await;
+    fleet.until_removed(2).await;
+    fleet.until_removed(3).await;
+    fleet.stop().await;
 }
 
 /// A server that was down while all others were replaced is contacted by the new members, although
 /// none of the members that it knows still runs.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn a_server_that_knows_nobody_any_more_is_found() {
-    within(async {
-        let mut fleet = Fleet::start(1).await;
-        fleet.leader().await;
-        let sleeper = fleet.join(1, false).await;
-        // Ensure that it has a membership that can become stale.
-        fleet.list(sleeper).await;
-        fleet.halt(sleeper).await;
-        let successor = fleet.join(1, true).await;
-        fleet.until_voter(successor).await;
-        fleet.remove(1).await;
-        fleet.run(sleeper).await;
-        let ids = soon(async || {
-            let request = MemberListRequest { linearizable: true };
-            let list = fleet.cluster(sleeper).member_list(request).await.ok()?;
-            Some(list.into_inner().members.iter().map(|member| member.id).collect::<Vec<_>>())
-        })
-        .await;
-        assert_eq!(ids, [sleeper, successor]);
-        fleet.stop().await;
+    let mut fleet = Fleet::start(1).await;
+    fleet.leader().await;
+    let sleeper = fleet.join(1, false).await;
+    // Ensure that it has a membership that can become stale.
+    fleet.list(sleeper).await;
+    fleet.halt(sleeper).await;
+    let successor = fleet.join(1, true).await;
+    fleet.until_voter(successor).await;
+    fleet.remove(1).await;
+    fleet.run(sleeper).await;
+    let ids = soon(async || {
+        let request = MemberListRequest { linearizable: true };
+        let list = fleet.cluster(sleeper).member_list(request).await.ok()?;
+        Some(list.into_inner().members.iter().map(|member| member.id).collect::<Vec<_>>())
     })
     .await;
+    assert_eq!(ids, [sleeper, successor]);
+    fleet.stop().await;
 }
 
 /// A stopping leader transfers leadership, so another server leads as soon as it exits. Otherwise
 /// leader leases would delay the election by an election timeout.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn a_stopped_leader_hands_over() {
-    within(async {
-        let election_timeout = Duration::from_secs(4);
-        let mut fleet = Fleet::start_with(3, |config| ServerConfig {
-            election_timeout,
-            lease_reads: true,
-            ..config
-        })
-        .await;
-        let leader = fleet.leader().await;
-        let others = (1..=3).filter(|id| *id != leader).map(|id| fleet.channel(id)).collect();
-        let writer = Writer::start(others);
-        writer.go_on(10).await;
-        fleet.halt(leader).await;
-        // The old leader has heard from its successor, which reports itself as leader a moment
-        // later. Count attempts, because a slow machine makes them longer, not fewer.
-        let mut attempts = 0..50;
-        let next = soon(async || {
-            attempts.next().expect("its successor leads already");
-            fleet.servers.iter().find(|it| it.1.is_leader()).map(|it| *it.0)
-        })
-        .await;
-        writer.go_on(10).await;
-        let count = writer.finish().await;
-        assert_kept(fleet.channel(next), count).await;
-        fleet.stop().await;
+    let election_timeout = Duration::from_secs(4);
+    let mut fleet = Fleet::start_with(3, |config| ServerConfig {
+        election_timeout,
+        lease_reads: true,
+        ..config
     })
     .await;
+    let leader = fleet.leader().await;
+    let others = (1..=3).filter(|id| *id != leader).map(|id| fleet.channel(id)).collect();
+    let writer = Writer::start(others);
+    writer.go_on(10).await;
+    fleet.halt(leader).await;
+    // The old leader has heard from its successor, which reports itself as leader a moment
+    // later. Count attempts, because a slow machine makes them longer, not fewer.
+    let mut attempts = 0..50;
+    let next = soon(async || {
+        attempts.next().expect("its successor leads already");
+        fleet.servers.iter().find(|it| it.1.is_leader()).map(|it| *it.0)
+    })
+    .await;
+    writer.go_on(10).await;
+    let count = writer.finish().await;
+    assert_kept(fleet.channel(next), count).await;
+    fleet.stop().await;
 }
 
 /// Leadership moves to the requested member, and only the leader accepts the request.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn leadership_is_moved() {
-    within(async {
-        let fleet = Fleet::start(3).await;
-        let leader = fleet.leader().await;
-        let other = leader % 3 + 1;
-        let ask = async |asked, target_id| {
-            let mut maintenance = MaintenanceClient::new(fleet.channel(asked));
-            let moved = maintenance.move_leader(MoveLeaderRequest { target_id }).await;
-            moved.map(drop).map_err(|status| (status.code(), status.message().to_owned()))
-        };
-        let error = |text: &str| Err((Code::FailedPrecondition, format!("etcdserver: {text}")));
-        assert_eq!(ask(other, other).await, error("not leader"));
-        assert_eq!(ask(leader, 99).await, error("bad leader transferee"));
-        assert_eq!(ask(leader, leader).await, Ok(()));
-        assert_eq!(ask(leader, other).await, Ok(()));
-        assert_eq!(fleet.leader().await, other);
-        fleet.stop().await;
-    })
-    .await;
+    let fleet = Fleet::start(3).await;
+    let leader = fleet.leader().await;
+    let other = leader % 3 + 1;
+    let ask = async |asked, target_id| {
+        let mut maintenance = MaintenanceClient::new(fleet.channel(asked));
+        let moved = maintenance.move_leader(MoveLeaderRequest { target_id }).await;
+        moved.map(drop).map_err(|status| (status.code(), status.message().to_owned()))
+    };
+    let error = |text: &str| Err((Code::FailedPrecondition, format!("etcdserver: {text}")));
+    assert_eq!(ask(other, other).await, error("not leader"));
+    assert_eq!(ask(leader, 99).await, error("bad leader transferee"));
+    assert_eq!(ask(leader, leader).await, Ok(()));
+    assert_eq!(ask(leader, other).await, Ok(()));
+    assert_eq!(fleet.leader().await, other);
+    fleet.stop().await;
 }
 
 /// Invalid membership changes fail with etcd's codes and messages. A moved server is reached at its
 /// new address once the cluster knows it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn members_are_refused_and_moved_as_in_etcd() {
-    within(async {
-        let mut fleet = Fleet::start(3).await;
-        let leader = fleet.leader().await;
-        let moving = leader % 3 + 1;
-        let mut cluster = fleet.cluster(leader);
-        let told = |status: Status| (status.code(), status.message().to_owned());
-        let error = |code, text: &str| (code, format!("etcdserver: {text}"));
-        let taken = fleet.add(leader, fleet.configs[&moving].listen_peer, true).await.unwrap_err();
-        assert_eq!(told(taken), error(Code::FailedPrecondition, "Peer URLs already exists"));
-        let peer_ur_ls = vec!["10.0.0.1:2380".to_owned()];
-        let bad = MemberAddRequest { peer_ur_ls, is_learner: false };
-        let bad = cluster.member_add(bad).await.unwrap_err();
-        assert_eq!(told(bad), error(Code::InvalidArgument, "given member URLs are invalid"));
-        let unknown = cluster.member_remove(MemberRemoveRequest { id: 99 }).await.unwrap_err();
-        assert_eq!(told(unknown), error(Code::NotFound, "member not found"));
-        let voter = cluster.member_promote(MemberPromoteRequest { id: moving }).await.unwrap_err();
-        let text = "can only promote a learner member";
-        assert_eq!(told(voter), error(Code::FailedPrecondition, text));
+    let mut fleet = Fleet::start(3).await;
+    let leader = fleet.leader().await;
+    let moving = leader % 3 + 1;
+    let mut cluster = fleet.cluster(leader);
+    let told = |status: Status| (status.code(), status.message().to_owned());
+    let error = |code, text: &str| (code, format!("etcdserver: {text}"));
+    let taken = fleet.add(leader, fleet.configs[&moving].listen_peer, true).await.unwrap_err();
+    assert_eq!(told(taken), error(Code::FailedPrecondition, "Peer URLs already exists"));
+    let peer_ur_ls = vec!["10.0.0.1:2380".to_owned()];
+    let bad = MemberAddRequest { peer_ur_ls, is_learner: false };
+    let bad = cluster.member_add(bad).await.unwrap_err();
+    assert_eq!(told(bad), error(Code::InvalidArgument, "given member URLs are invalid"));
+    let unknown = cluster.member_remove(MemberRemoveRequest { id: 99 }).await.unwrap_err();
+    assert_eq!(told(unknown), error(Code::NotFound, "member not found"));
+    let voter = cluster.member_promote(MemberPromoteRequest { id: moving }).await.unwrap_err();
+    let text = "can only promote a learner member";
+    assert_eq!(told(voter), error(Code::FailedPrecondition, text));
 
-        let address = free_address();
-        let peer_ur_ls = vec![format!("http://{address}")];
-        let added = MemberAddRequest { peer_ur_ls, is_learner: true };
-        let added = cluster.member_add(added).await.unwrap().into_inner();
-        let learner = added.member.unwrap();
-        assert!(learner.is_learner && learner.name.is_empty() && added.members.len() == 4);
-        assert_eq!(learner.peer_ur_ls, [format!("http://{address}")]);
-        let behind = MemberPromoteRequest { id: learner.id };
-        let behind = cluster.member_promote(behind).await.unwrap_err();
-        let text = "can only promote a learner member which is in sync with leader";
-        assert_eq!(told(behind), error(Code::FailedPrecondition, text));
-        let remove = MemberRemoveRequest { id: learner.id };
-        assert_eq!(cluster.member_remove(remove).await.unwrap().into_inner().members.len(), 3);
+    let address = free_address();
+    let peer_ur_ls = vec![format!("http://{address}")];
+    let added = MemberAddRequest { peer_ur_ls, is_learner: true };
+    let added = cluster.member_add(added).await.unwrap().into_inner();
+    let learner = added.member.unwrap();
+    assert!(learner.is_learner && learner.name.is_empty() && added.members.len() == 4);
+    assert_eq!(learner.peer_ur_ls, [format!("http://{address}")]);
+    let behind = MemberPromoteRequest { id: learner.id };
+    let behind = cluster.member_promote(behind).await.unwrap_err();
+    let text = "can only promote a learner member which is in sync with leader";
+    assert_eq!(told(behind), error(Code::FailedPrecondition, text));
+    let remove = MemberRemoveRequest { id: learner.id };
+    assert_eq!(cluster.member_remove(remove).await.unwrap().into_inner().members.len(), 3);
 
-        // A new voter keeps its assigned id, because it remains a learner until it has started.
-        let peer_ur_ls = vec![format!("http://{address}")];
-        let added = cluster.member_add(MemberAddRequest { peer_ur_ls, is_learner: false }).await;
-        let voter = added.unwrap().into_inner().member.unwrap();
-        assert!(!voter.is_learner);
-        let listed = fleet.list(leader).await.into_iter().find(|member| member.id == voter.id);
-        assert!(listed.unwrap().is_learner);
-        cluster.member_remove(MemberRemoveRequest { id: voter.id }).await.unwrap();
+    // A new voter keeps its assigned id, because it remains a learner until it has started.
+    let peer_ur_ls = vec![format!("http://{address}")];
+    let added = cluster.member_add(MemberAddRequest { peer_ur_ls, is_learner: false }).await;
+    let voter = added.unwrap().into_inner().member.unwrap();
+    assert!(!voter.is_learner);
+    let listed = fleet.list(leader).await.into_iter().find(|member| member.id == voter.id);
+    assert!(listed.unwrap().is_learner);
+    cluster.member_remove(MemberRemoveRequest { id: voter.id }).await.unwrap();
 
-        fleet.halt(moving).await;
-        let unhealthy = soon(async || {
-            // Retry until the leader has noticed the closed connection.
-            let add = fleet.add(leader, free_address(), true).await;
-            add.err()
-        })
-        .await;
-        assert_eq!(told(unhealthy), error(Code::Unavailable, "unhealthy cluster"));
-        let unhealthy = cluster.member_remove(MemberRemoveRequest { id: leader }).await;
-        assert_eq!(told(unhealthy.unwrap_err()), error(Code::Unavailable, "unhealthy cluster"));
-
-        let elsewhere = free_address();
-        fleet.configs.get_mut(&moving).unwrap().listen_peer = elsewhere;
-        let peer_ur_ls = vec![format!("http://{elsewhere}")];
-        let update = MemberUpdateRequest { id: moving, peer_ur_ls };
-        cluster.member_update(update).await.unwrap();
-        fleet.run(moving).await;
-        let put = PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() };
-        KvClient::new(fleet.channel(moving)).put(put).await.unwrap();
-        fleet.stop().await;
+    fleet.halt(moving).await;
+    let unhealthy = soon(async || {
+        // Retry until the leader has noticed the closed connection.
+        let add = fleet.add(leader, free_address(), true).await;
+        add.err()
     })
     .await;
+    assert_eq!(told(unhealthy), error(Code::Unavailable, "unhealthy cluster"));
+    let unhealthy = cluster.member_remove(MemberRemoveRequest { id: leader }).await;
+    assert_eq!(told(unhealthy.unwrap_err()), error(Code::Unavailable, "unhealthy cluster"));
+
+    let elsewhere = free_address();
+    fleet.configs.get_mut(&moving).unwrap().listen_peer = elsewhere;
+    let peer_ur_ls = vec![format!("http://{elsewhere}")];
+    let update = MemberUpdateRequest { id: moving, peer_ur_ls };
+    cluster.member_update(update).await.unwrap();
+    fleet.run(moving).await;
+    KvClient::new(fleet.channel(moving)).put(put_request("k", "v")).await.unwrap();
+    fleet.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn member_that_is_added_at_once_and_never_starts_does_not_block_leases() {
-    use kvraft_proto::etcdserverpb::{LeaseGrantRequest, lease_client::LeaseClient};
-
-    within(async {
-        let fleet = Fleet::start(1).await;
-        let leader = fleet.leader().await;
-        fleet.add(leader, free_address(), false).await.unwrap();
-        let mut leases = LeaseClient::new(fleet.channel(leader));
-        leases.lease_grant(LeaseGrantRequest { ttl: 60, id: 0 }).await.unwrap();
-    })
-    .await;
+    let fleet = Fleet::start(1).await;
+    let leader = fleet.leader().await;
+    fleet.add(leader, free_address(), false).await.unwrap();
+    let mut leases = LeaseClient::new(fleet.channel(leader));
+    leases.lease_grant(LeaseGrantRequest { ttl: 60, id: 0 }).await.unwrap();
 }

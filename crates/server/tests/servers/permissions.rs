@@ -10,12 +10,10 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures::{Stream, StreamExt as _, stream};
 use kvraft_proto::DESCRIPTORS;
 use kvraft_proto::etcdserverpb::{
-    LeaseKeepAliveRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest,
-    WatchResponse, kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient,
-    watch_request::RequestUnion,
+    LeaseKeepAliveRequest, WatchRequest, WatchResponse, lease_client::LeaseClient,
+    watch_client::WatchClient,
 };
 use kvraft_server::{AuthToken, JwtSettings, Server, ServerConfig};
-use kvraft_wait::until;
 use prost_reflect::{DescriptorPool, DynamicMessage};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -24,10 +22,13 @@ use tokio::{
     net::TcpStream,
     sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
 };
-use tonic::{Code, Request, Streaming, client::Grpc, transport::Endpoint};
+use tonic::{Code, Request, Streaming, client::Grpc};
 use tonic_prost::ProstCodec;
 
-use super::{TEST_TIME_MAX, cluster_configs, run, soon};
+use super::{
+    TEST_TIME_MAX, apply, cluster_configs, connect, http_get, run, soon, stop_all, until,
+    watch_request, with_token,
+};
 
 /// Starts a cluster of `count` servers.
 async fn start(count: u64) -> (Vec<Server>, TempDir) {
@@ -80,8 +81,7 @@ async fn call_grpc(server: &Server, path: &'static str, body: &Value, token: &st
     let method = service.unwrap().methods().find(|method| method.name() == name).unwrap();
     let message = DynamicMessage::deserialize(method.input(), body).unwrap();
     let request = if token.is_empty() { Request::new(message) } else { with_token(message, token) };
-    let endpoint = Endpoint::from_shared(format!("http://{}", server.local_addr())).unwrap();
-    let mut client = Grpc::new(endpoint.connect().await.unwrap());
+    let mut client = Grpc::new(connect(server));
     client.ready().await.unwrap();
     let (path, codec) = (path.parse().unwrap(), ProstCodec::<_, ()>::default());
     let answer =
@@ -167,12 +167,8 @@ async fn prepare(server: &Server) {
     call("auth/enable", json!({})).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn every_call_is_allowed_to_whom_etcd_allows_it() {
-    tokio::time::timeout(TEST_TIME_MAX, judge_every_call()).await.unwrap();
-}
-
-async fn judge_every_call() {
     let (servers, _directory) = start(1).await;
     let server = &servers[0];
     prepare(server).await;
@@ -202,81 +198,15 @@ async fn judge_every_call() {
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     // Probes need no credentials.
-    let mut stream = TcpStream::connect(server.local_addr()).await.unwrap();
-    let probe = b"GET /readyz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
-    stream.write_all(probe).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
+    let answer = http_get(server.local_addr(), "/readyz").await;
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
     assert!(400 < count, "the table has rows: {count}");
-    for server in servers {
-        server.stop().await;
-    }
-}
-
-fn with_token<T>(message: T, token: &str) -> Request<T> {
-    let mut request = Request::new(message);
-    request.metadata_mut().insert("token", token.parse().unwrap());
-    request
-}
-
-fn range(key: &str) -> RangeRequest {
-    RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_token_counts_at_every_server_until_the_password_changes() {
-    tokio::time::timeout(TEST_TIME_MAX, use_a_token_everywhere()).await.unwrap();
-}
-
-async fn use_a_token_everywhere() {
-    let (servers, _directory) = start(3).await;
-    prepare(&servers[0]).await;
-    let (user, root) = (login(&servers[1], "u").await, login(&servers[2], "root").await);
-    let mut clients = Vec::new();
-    for server in &servers {
-        clients.push(KvClient::connect(format!("http://{}", server.local_addr())).await.unwrap());
-    }
-    for client in &mut clients {
-        client.range(with_token(range("a1"), &user)).await.unwrap();
-        let refused = client.range(with_token(range("x"), &user)).await.unwrap_err();
-        assert_eq!(refused.code(), Code::PermissionDenied);
-        let stream = client.range_stream(with_token(range("x"), &user)).await;
-        let refused = match stream {
-            Ok(stream) => stream.into_inner().message().await.unwrap_err(),
-            Err(refused) => refused,
-        };
-        assert_eq!(refused.code(), Code::PermissionDenied);
-    }
-    // Changes to unrelated roles do not affect the client.
-    done(&servers[0], "auth/role/add", json!({ "name": "other" }), &root).await;
-    let put = PutRequest { key: "a1".into(), ..PutRequest::default() };
-    for client in &mut clients {
-        client.put(with_token(put.clone(), &user)).await.unwrap();
-    }
-    let body = json!({ "name": "u", "password": "new" });
-    done(&servers[0], "auth/user/changepw", body, &root).await;
-    for client in &mut clients {
-        let refused = client.put(with_token(put.clone(), &user)).await.unwrap_err();
-        assert_eq!(refused.code(), Code::Unauthenticated);
-        client.range(with_token(range("x"), &root)).await.unwrap();
-    }
-    done(&servers[1], "auth/disable", json!({}), &root).await;
-    done(&servers[1], "auth/enable", json!({}), "").await;
-    let refused = clients[1].range(with_token(range("x"), &root)).await.unwrap_err();
-    assert_eq!(refused.code(), Code::Unauthenticated, "they end when authentication is turned off");
-    for server in servers {
-        server.stop().await;
-    }
+    stop_all(servers).await;
 }
 
 /// A token kept in use at one server stays valid at another.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn a_token_in_use_lives_at_every_server() {
-    tokio::time::timeout(TEST_TIME_MAX, change_servers()).await.unwrap();
-}
-
-async fn change_servers() {
     let time_to_live = Duration::from_secs(3);
     let (servers, _directory) =
         start_with(2, |config, _| config.auth_token_ttl = time_to_live).await;
@@ -295,15 +225,7 @@ async fn change_servers() {
             break;
         }
     }
-    for server in servers {
-        server.stop().await;
-    }
-}
-
-/// A password change invalidates a stolen `root` token.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_json_web_token_ends_with_its_password() {
-    tokio::time::timeout(TEST_TIME_MAX, change_a_password()).await.unwrap();
+    stop_all(servers).await;
 }
 
 fn use_jwt(config: &mut ServerConfig, directory: &Path, time_to_live: Duration) {
@@ -314,7 +236,9 @@ fn use_jwt(config: &mut ServerConfig, directory: &Path, time_to_live: Duration) 
         AuthToken::Jwt(JwtSettings { sign_method, public_key: None, private_key, time_to_live });
 }
 
-async fn change_a_password() {
+/// A password change invalidates a stolen `root` token.
+#[apply(server_test)]
+async fn a_json_web_token_ends_with_its_password() {
     let (servers, _directory) =
         start_with(1, |config, directory| use_jwt(config, directory, TEST_TIME_MAX)).await;
     let server = &servers[0];
@@ -323,7 +247,7 @@ async fn change_a_password() {
     // A client cannot replace a stream's token, so on a stream the token stands for its user.
     let (requests, mut answers) = watch(server, &stolen).await;
     let mut created = async || {
-        requests.send(create("a1")).unwrap();
+        requests.send(watch_request("a1", 0)).unwrap();
         answers.message().await.unwrap().unwrap()
     };
     assert_eq!(created().await.cancel_reason, "");
@@ -343,15 +267,12 @@ async fn change_a_password() {
     }
     let new = login(server, "root").await;
     done(server, "auth/role/add", json!({ "name": "three" }), &new).await;
-    for server in servers {
-        server.stop().await;
-    }
+    stop_all(servers).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn expired_token_is_rejected_on_open_streams() {
-    let both = async { tokio::join!(outlive_a_token(true), outlive_a_token(false)) };
-    tokio::time::timeout(TEST_TIME_MAX, both).await.unwrap();
+    tokio::join!(outlive_a_token(true), outlive_a_token(false));
 }
 
 async fn outlive_a_token(is_jwt: bool) {
@@ -363,14 +284,13 @@ async fn outlive_a_token(is_jwt: bool) {
     .await;
     let server = servers.remove(0);
     prepare(&server).await;
-    let url = format!("http://{}", server.local_addr());
-    let mut leases = LeaseClient::connect(url).await.unwrap();
+    let mut leases = LeaseClient::new(connect(&server));
     let renewal = LeaseKeepAliveRequest { id: 78 };
     // On a busy machine the token may expire before its first use. Then the next one is tried.
     let (token, creations, mut watching, renewals, mut renewed) = soon(async || {
         let token = login(&server, "u").await;
         let (creations, mut watching) = watch(&server, &token).await;
-        creations.send(create("a1")).unwrap();
+        creations.send(watch_request("a1", 0)).unwrap();
         let is_created = !watching.message().await.unwrap().unwrap().canceled;
         let (renewals, sent) = request_stream();
         renewals.send(renewal).unwrap();
@@ -388,7 +308,7 @@ async fn outlive_a_token(is_jwt: bool) {
             break;
         }
     }
-    creations.send(create("c")).unwrap();
+    creations.send(watch_request("c", 0)).unwrap();
     let rejection = watching.message().await.unwrap().unwrap();
     assert!(rejection.canceled && rejection.cancel_reason.ends_with("invalid auth token"));
     renewals.send(renewal).unwrap();
@@ -413,34 +333,19 @@ fn request_stream<T>() -> (UnboundedSender<T>, impl Stream<Item = T>) {
     (requests, sent)
 }
 
-fn create(key: &str) -> WatchRequest {
-    WatchRequest {
-        request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
-            key: key.to_owned().into(),
-            ..WatchCreateRequest::default()
-        })),
-    }
-}
-
 /// Opens a watch stream and returns its request sender and its responses.
 async fn watch(
     server: &Server,
     token: &str,
 ) -> (UnboundedSender<WatchRequest>, Streaming<WatchResponse>) {
     let (requests, sent) = request_stream();
-    let url = format!("http://{}", server.local_addr());
-    let mut watch = WatchClient::connect(url).await.unwrap();
-    let answers = watch.watch(with_token(sent, token)).await.unwrap();
+    let answers = WatchClient::new(connect(server)).watch(with_token(sent, token)).await.unwrap();
     (requests, answers.into_inner())
 }
 
 /// A server without quorum still authenticates users, so an operator can inspect it and back it up.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn without_a_quorum_a_server_knows_its_users() {
-    tokio::time::timeout(TEST_TIME_MAX, ask_without_a_quorum()).await.unwrap();
-}
-
-async fn ask_without_a_quorum() {
     let (mut servers, _directory) = start(2).await;
     prepare(&servers[0]).await;
     let user = login(&servers[1], "u").await;
@@ -452,9 +357,8 @@ async fn ask_without_a_quorum() {
     let range = encoded(json!({ "key": "@a1", "serializable": true }));
     done(&servers[0], "kv/range", range, &user).await;
     // As in etcd, the watch is created and receives events once there is a leader.
-    let url = format!("http://{}", servers[0].local_addr());
-    let mut watch = WatchClient::connect(url).await.unwrap();
-    let requests = stream::iter([create("a1")]).chain(stream::pending());
+    let mut watch = WatchClient::new(connect(&servers[0]));
+    let requests = stream::iter([watch_request("a1", 0)]).chain(stream::pending());
     let mut answers = watch.watch(with_token(requests, &user)).await.unwrap().into_inner();
     let created = answers.message().await.unwrap().unwrap();
     assert!(created.created && !created.canceled, "{created:?}");
@@ -462,19 +366,15 @@ async fn ask_without_a_quorum() {
     servers.pop().unwrap().stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn a_watch_ends_with_its_permission() {
-    tokio::time::timeout(TEST_TIME_MAX, lose_a_permission()).await.unwrap();
-}
-
-async fn lose_a_permission() {
     let (servers, _directory) = start(1).await;
     let server = &servers[0];
     prepare(server).await;
     let (user, root) = (login(server, "u").await, login(server, "root").await);
     let (requests, mut answers) = watch(server, &user).await;
-    requests.send(create("a1")).unwrap();
-    requests.send(create("c")).unwrap();
+    requests.send(watch_request("a1", 0)).unwrap();
+    requests.send(watch_request("c", 0)).unwrap();
     for watch_id in [0, 1] {
         let created = answers.message().await.unwrap().unwrap();
         assert!(created.created && !created.canceled && created.watch_id == watch_id);
@@ -499,7 +399,5 @@ async fn lose_a_permission() {
     assert!(told[0].canceled && told[0].events.is_empty() && told[0].cancel_reason == reason);
     assert_eq!((told[1].canceled, told[1].events.len()), (false, 1), "the other one goes on");
     drop(requests);
-    for server in servers {
-        server.stop().await;
-    }
+    stop_all(servers).await;
 }

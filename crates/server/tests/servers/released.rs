@@ -7,38 +7,32 @@ use std::{fs::File, net::SocketAddr, path::Path};
 
 use flate2::read::GzDecoder;
 use kvraft_proto::etcdserverpb::{
-    HashKvRequest, PutRequest, kv_client::KvClient, maintenance_client::MaintenanceClient,
+    HashKvRequest, kv_client::KvClient, maintenance_client::MaintenanceClient,
 };
 use kvraft_server::{Server, ServerConfig};
 use kvraft_wait::soon;
 
-use super::{TEST_TIME_MAX, run};
+use super::{apply, put_request, run_all, stop_all};
 
 /// Revision 88, compacted at 50.
 const HASH_47C66C8: u32 = 1_061_995_563;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn format_1_opens_and_goes_on() {
     let directory = tempfile::tempdir().unwrap();
     unpack("47c66c8", directory.path());
     let configs = configs(&directory.path().join("released-1"));
     // Run twice, to check that this build can reopen its own writes.
     for life in 0..2 {
-        let mut servers = Vec::new();
-        for config in &configs {
-            servers.push(run(config).await);
-        }
+        let servers = run_all(&configs).await;
         let addresses: Vec<SocketAddr> = servers.iter().map(Server::local_addr).collect();
-        let looked_at = async {
-            for address in &addresses {
-                assert_eq!(hash(*address).await, HASH_47C66C8, "life {life}, {address}");
-            }
-            put(addresses[0]).await;
-        };
-        tokio::time::timeout(TEST_TIME_MAX, looked_at).await.unwrap();
-        for server in servers {
-            server.stop().await;
+
+        for address in &addresses {
+            assert_eq!(hash(*address).await, HASH_47C66C8, "life {life}, {address}");
         }
+        put(addresses[0]).await;
+
+        stop_all(servers).await;
         for config in &configs {
             // The table must not need a rebuild, which would lose data if the log had been
             // truncated.
@@ -79,6 +73,14 @@ async fn hash(address: SocketAddr) -> u32 {
 
 async fn put(address: SocketAddr) {
     let mut client = KvClient::connect(format!("http://{address}")).await.unwrap();
-    let put = PutRequest { key: "new".into(), value: "value".into(), ..PutRequest::default() };
-    assert!(88 < client.put(put).await.unwrap().into_inner().header.unwrap().revision);
+    assert!(
+        88 < client
+            .put(put_request("new", "value"))
+            .await
+            .unwrap()
+            .into_inner()
+            .header
+            .unwrap()
+            .revision
+    );
 }

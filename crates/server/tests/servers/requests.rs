@@ -9,15 +9,13 @@ use kvraft_proto::{
     etcdserverpb::{
         AuthEnableRequest, AuthStatusRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
         AuthenticateRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest,
-        LeaseStatus, LeaseTimeToLiveRequest, PutRequest, RangeRequest, WatchCreateRequest,
-        WatchRequest, auth_client::AuthClient, kv_client::KvClient, lease_client::LeaseClient,
-        watch_client::WatchClient, watch_request::RequestUnion,
+        LeaseStatus, LeaseTimeToLiveRequest, PutRequest, RangeRequest, auth_client::AuthClient,
+        kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient,
     },
     v3electionpb::{CampaignRequest, election_client::ElectionClient},
     v3lockpb::{LockRequest, lock_client::LockClient},
 };
 use kvraft_server::{Retention, Server};
-use kvraft_wait::until;
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -33,7 +31,10 @@ use tonic_health::{
     pb::{HealthCheckRequest, health_client::HealthClient},
 };
 
-use super::{TEST_TIME_MAX, channel, cluster_configs, lone_config, run};
+use super::{
+    TEST_TIME_MAX, apply, channel, cluster_configs, connect, http_get, lone_config, put_request,
+    range_request, run, until, watch_request, with_token,
+};
 
 /// Starts only the first server of a cluster of `size`.
 async fn start(size: u64) -> (Server, String, TempDir) {
@@ -43,23 +44,23 @@ async fn start(size: u64) -> (Server, String, TempDir) {
     (server, url, directory)
 }
 
+fn require_leader<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("hasleader", "true".parse().unwrap());
+    request
+}
+
 fn put(value: &str) -> PutRequest {
-    PutRequest { key: "k".into(), value: value.to_owned().into(), ..PutRequest::default() }
+    put_request("k", value)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn without_a_leader_nobody_waits_who_does_not_want_to() {
-    tokio::time::timeout(TEST_TIME_MAX, ask_without_leader()).await.unwrap();
-}
-
-async fn ask_without_leader() {
     let (server, url, _directory) = start(2).await;
     let mut kv = KvClient::connect(url.clone()).await.unwrap();
     let range = RangeRequest { key: "k".into(), serializable: true, ..RangeRequest::default() };
     kv.range(range.clone()).await.unwrap();
-    let mut with_leader = Request::new(range);
-    with_leader.metadata_mut().insert("hasleader", "true".parse().unwrap());
-    let refused = kv.range(with_leader).await.unwrap_err();
+    let refused = kv.range(require_leader(range)).await.unwrap_err();
     assert_eq!((refused.code(), refused.message()), (Code::Unavailable, "etcdserver: no leader"));
 
     // The liveness check passes, to avoid a restart. The KV service's check fails, to divert
@@ -85,12 +86,8 @@ async fn ask_without_leader() {
 }
 
 /// A client that keeps a lease alive needs time to try another server.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn long_without_a_leader_nobody_waits_for_one_anew() {
-    tokio::time::timeout(TEST_TIME_MAX, keep_alive_without_leader()).await.unwrap();
-}
-
-async fn keep_alive_without_leader() {
     let directory = tempfile::tempdir().unwrap();
     let mut config = cluster_configs(directory.path(), 2).remove(0);
     config.request_timeout = Some(config.election_timeout * 2);
@@ -121,25 +118,17 @@ async fn keep_alive_without_leader() {
 
 /// Holds a stream that requires a leader until the server ends it.
 async fn keep_alive_until_refused(leases: &mut LeaseClient<Channel>) {
-    let mut requests = Request::new(futures::stream::pending::<LeaseKeepAliveRequest>());
-    requests.metadata_mut().insert("hasleader", "true".parse().unwrap());
+    let requests = require_leader(futures::stream::pending::<LeaseKeepAliveRequest>());
     let mut answers = leases.lease_keep_alive(requests).await.unwrap().into_inner();
     assert_eq!(answers.message().await.unwrap_err().code(), Code::Unavailable);
 }
 
 /// A leader may be elected soon, and rejected clients give up.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn long_without_a_leader_a_watch_still_begins() {
-    tokio::time::timeout(TEST_TIME_MAX, watch_without_leader()).await.unwrap();
-}
-
-async fn watch_without_leader() {
     let (server, url, _directory) = start(2).await;
     keep_alive_until_refused(&mut LeaseClient::connect(url.clone()).await.unwrap()).await;
-    let create = WatchCreateRequest { key: "k".into(), start_revision: 1, ..Default::default() };
-    let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let mut requests = Request::new(futures::stream::iter([create]));
-    requests.metadata_mut().insert("hasleader", "true".parse().unwrap());
+    let requests = require_leader(futures::stream::iter([watch_request("k", 1)]));
     let mut watches = WatchClient::connect(url).await.unwrap();
     let mut told = watches.watch(requests).await.unwrap().into_inner();
     assert!(told.message().await.unwrap().unwrap().created);
@@ -147,31 +136,24 @@ async fn watch_without_leader() {
 }
 
 /// An operator who repairs a broken cluster needs to see its leases.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn leases_are_listed_without_a_leader() {
-    let test = async {
-        let directory = tempfile::tempdir().unwrap();
-        let mut configs = cluster_configs(directory.path(), 2);
-        // A request that waited for a leader would outlast the test.
-        configs[0].request_timeout = Some(TEST_TIME_MAX * 2);
-        let (server, other) = (run(&configs[0]).await, run(&configs[1]).await);
-        let mut leases = LeaseClient::new(channel(&configs[0]));
-        leases.lease_grant(LeaseGrantRequest { ttl: 6000, id: 7 }).await.unwrap();
-        other.stop().await;
-        let listed = leases.lease_leases(LeaseLeasesRequest {}).await.unwrap().into_inner();
-        assert_eq!(listed.leases, [LeaseStatus { id: 7 }]);
-        server.stop().await;
-    };
-    tokio::time::timeout(TEST_TIME_MAX, test).await.unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let mut configs = cluster_configs(directory.path(), 2);
+    // A request that waited for a leader would outlast the test.
+    configs[0].request_timeout = Some(TEST_TIME_MAX * 2);
+    let (server, other) = (run(&configs[0]).await, run(&configs[1]).await);
+    let mut leases = LeaseClient::new(channel(&configs[0]));
+    leases.lease_grant(LeaseGrantRequest { ttl: 6000, id: 7 }).await.unwrap();
+    other.stop().await;
+    let listed = leases.lease_leases(LeaseLeasesRequest {}).await.unwrap().into_inner();
+    assert_eq!(listed.leases, [LeaseStatus { id: 7 }]);
+    server.stop().await;
 }
 
 /// etcd's client repeats the keep-alives of all leases every half second until they are answered.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn many_keep_alives_may_wait_for_a_leader() {
-    tokio::time::timeout(TEST_TIME_MAX, keep_many_alive_without_leader()).await.unwrap();
-}
-
-async fn keep_many_alive_without_leader() {
     let (server, _, _directory) = start(2).await;
     let mut sent = raw_request(1, "/etcdserverpb.Lease/LeaseKeepAlive", "localhost", &[], &[]);
     sent.truncate(sent.len() - 9);
@@ -183,12 +165,8 @@ async fn keep_many_alive_without_leader() {
     server.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn who_watches_the_health_is_told_of_the_stop() {
-    tokio::time::timeout(TEST_TIME_MAX, watch_health()).await.unwrap();
-}
-
-async fn watch_health() {
     let (server, url, _directory) = start(1).await;
     let mut health = HealthClient::new(Endpoint::new(url).unwrap().connect().await.unwrap());
     let mut told = health.watch(HealthCheckRequest::default()).await.unwrap().into_inner();
@@ -201,12 +179,8 @@ async fn watch_health() {
     assert_eq!(told.message().await.unwrap(), None);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn leases_are_kept_alive_where_nothing_else_finds_room() {
-    tokio::time::timeout(TEST_TIME_MAX, keep_alive_without_room()).await.unwrap();
-}
-
-async fn keep_alive_without_room() {
     let (server, url, directory) = start(1).await;
     let mut leases = LeaseClient::connect(url.clone()).await.unwrap();
     leases.lease_grant(LeaseGrantRequest { ttl: 6000, id: 7 }).await.unwrap();
@@ -218,7 +192,7 @@ async fn keep_alive_without_room() {
     config.limits.waiting_size = 1;
     config.auto_compaction = Some(Retention::Time(Duration::from_secs(1)));
     let server = run(&config).await;
-    let channel = Endpoint::new(format!("http://{}", server.local_addr())).unwrap().connect_lazy();
+    let channel = connect(&server);
     let refused = KvClient::new(channel.clone()).put(put("v")).await.unwrap_err();
     assert_eq!(refused.message(), "etcdserver: too many requests");
     // A request can be rejected before its body is complete, and this body never completes.
@@ -238,32 +212,19 @@ async fn keep_alive_without_room() {
     connection.read_exact(&mut answer).await.unwrap();
     assert_eq!(&answer, b"HTTP/1.1 429");
     // The restarted server has to look up the token's user.
-    let requests = futures::stream::iter([LeaseKeepAliveRequest { id: 7 }]);
-    let mut requests = Request::new(requests);
-    requests.metadata_mut().insert("token", token.parse().unwrap());
+    let requests = with_token(futures::stream::iter([LeaseKeepAliveRequest { id: 7 }]), &token);
     let answers = LeaseClient::new(channel).lease_keep_alive(requests).await;
     let answer = answers.unwrap().into_inner().message().await.unwrap().unwrap();
     assert_eq!((answer.id, answer.ttl), (7, 6000));
     // The server's own auto-compaction is not rejected either.
-    until(async || {
-        let mut connection = TcpStream::connect(server.local_addr()).await.unwrap();
-        let request = b"GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
-        connection.write_all(request).await.unwrap();
-        let mut page = String::new();
-        connection.read_to_string(&mut page).await.unwrap();
-        page.contains("\netcd_debugging_mvcc_compact_revision 2\n")
-    })
-    .await;
+    let compacted = "\netcd_debugging_mvcc_compact_revision 2\n";
+    until(async || http_get(server.local_addr(), "/metrics").await.contains(compacted)).await;
     server.stop().await;
 }
 
 /// After "too many requests", etcd's clients give up.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn writes_wait_while_there_is_too_much_to_do() {
-    tokio::time::timeout(TEST_TIME_MAX, write_much_at_once()).await.unwrap();
-}
-
-async fn write_much_at_once() {
     let directory = tempfile::tempdir().unwrap();
     let mut config = lone_config(directory.path());
     // The leader accepts one write at a time.
@@ -281,12 +242,8 @@ async fn write_much_at_once() {
 
 /// For key access, any user change invalidates a JSON Web Token. A running stream continues,
 /// because its client cannot supply a new token.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn a_long_range_outlives_its_token() {
-    tokio::time::timeout(TEST_TIME_MAX, read_while_users_change()).await.unwrap();
-}
-
-async fn read_while_users_change() {
     let directory = tempfile::tempdir().unwrap();
     let secret = directory.path().join("secret");
     std::fs::write(&secret, "secret").unwrap();
@@ -298,15 +255,10 @@ async fn read_while_users_change() {
     // Much more than the server sends ahead.
     let mut kv = KvClient::connect(url.clone()).await.unwrap();
     for number in 10..70 {
-        let put = PutRequest { key: format!("k{number}").into(), ..put(&"v".repeat(300_000)) };
-        kv.put(put).await.unwrap();
+        kv.put(put_request(&format!("k{number}"), "v".repeat(300_000))).await.unwrap();
     }
-    let range = |token: &str| {
-        let range = RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
-        let mut range = Request::new(range);
-        range.metadata_mut().insert("token", token.parse().unwrap());
-        range
-    };
+    let all = RangeRequest { range_end: "l".into(), ..range_request("k") };
+    let range = |token: &str| with_token(all.clone(), token);
     // While authentication is off, any token will do.
     let mut parts = kv.range_stream(range("old")).await.unwrap().into_inner();
     while parts.message().await.unwrap().is_some() {}
@@ -317,8 +269,7 @@ async fn read_while_users_change() {
         if count == 0 {
             let name = "alice".to_owned();
             let user = AuthUserAddRequest { name, password: "a".to_owned(), ..Default::default() };
-            let mut user = Request::new(user);
-            user.metadata_mut().insert("token", token.parse().unwrap());
+            let user = with_token(user, &token);
             AuthClient::connect(url.clone()).await.unwrap().user_add(user).await.unwrap();
         }
         count += part.range_response.unwrap().kvs.len();
@@ -340,12 +291,8 @@ async fn log_in(url: String) -> String {
     auth.authenticate(AuthenticateRequest { name, password }).await.unwrap().into_inner().token
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn unusual_requests_are_served() {
-    tokio::time::timeout(TEST_TIME_MAX, ask_unusually()).await.unwrap();
-}
-
-async fn ask_unusually() {
     let (server, url, _directory) = start(1).await;
     until(async || server.is_leader()).await;
     let mut plain = KvClient::connect(url.clone()).await.unwrap();
@@ -353,13 +300,11 @@ async fn ask_unusually() {
         KvClient::connect(url.clone()).await.unwrap().send_compressed(CompressionEncoding::Gzip);
     let value = "value ".repeat(20_000);
     packed.put(put(&value)).await.unwrap();
-    let range = RangeRequest { key: "k".into(), ..RangeRequest::default() };
+    let range = range_request("k");
     let found = plain.range(range).await.unwrap().into_inner().kvs;
     assert_eq!(found[0].value, value);
 
-    let mut talkative = Request::new(put("v"));
-    talkative.metadata_mut().insert("token", "t".repeat(100_000).parse().unwrap());
-    plain.put(talkative).await.unwrap();
+    plain.put(with_token(put("v"), &"t".repeat(100_000))).await.unwrap();
 
     for client in [&mut plain, &mut packed] {
         let refused = client.put(put(&"x".repeat(3 << 20))).await.unwrap_err();
@@ -394,8 +339,7 @@ async fn compress_everything(channel: Channel) {
     let mut auth = AuthClient::new(channel.clone()).send_compressed(gzip);
     auth.auth_status(AuthStatusRequest {}).await.unwrap();
     let mut watches = WatchClient::new(channel).send_compressed(gzip);
-    let create = WatchCreateRequest { key: "k".into(), ..WatchCreateRequest::default() };
-    let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let create = watch_request("k", 0);
     let mut told = watches.watch(futures::stream::iter([create])).await.unwrap().into_inner();
     assert!(told.message().await.unwrap().unwrap().created);
 }
@@ -404,7 +348,7 @@ async fn compress_everything(channel: Channel) {
 /// truncated message is not applied.
 async fn put_in_pieces(address: SocketAddr, kv: &mut KvClient<Channel>) {
     let message = b"\0\0\0\0\x08\x0a\x01p\x12\x03abc";
-    let range = RangeRequest { key: "p".into(), ..RangeRequest::default() };
+    let range = range_request("p");
     for (version, size) in (1..).zip([1, 4, 6, 13]) {
         for message in [&message[..], &message[..12]] {
             let mut sent = raw_request(1, "/etcdserverpb.KV/Put", "localhost", &[], &[]);

@@ -3,18 +3,14 @@
 use std::time::Duration;
 
 use kvraft_proto::etcdserverpb::{
-    AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest,
-    RequestOp, StatusRequest, TxnRequest, alarm_request::AlarmAction, kv_client::KvClient,
+    AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, RequestOp, StatusRequest,
+    TxnRequest, alarm_request::AlarmAction, kv_client::KvClient,
     maintenance_client::MaintenanceClient, request_op::Request as Op,
 };
 use kvraft_wait::soon;
 use tonic::{Code, Status};
 
-use super::{channel, lone_config, run};
-
-fn put() -> PutRequest {
-    PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() }
-}
+use super::{apply, channel, lone_config, put_request, range_request, run, start_single};
 
 fn delete() -> DeleteRangeRequest {
     DeleteRangeRequest { key: "k".into(), ..DeleteRangeRequest::default() }
@@ -32,7 +28,7 @@ fn is_refused<T: std::fmt::Debug>(result: Result<T, Status>) {
 
 /// A table over its quota rejects puts until data is deleted and compacted. No alarm has to be
 /// disarmed.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(server_test)]
 async fn a_quota_ends_by_itself() {
     let directory = tempfile::tempdir().unwrap();
     let mut config = lone_config(directory.path());
@@ -40,27 +36,25 @@ async fn a_quota_ends_by_itself() {
     config.limits.checkpoint_interval = Duration::from_millis(50);
     let server = run(&config).await;
     let mut kv = KvClient::new(channel(&config));
-    let large = PutRequest { value: vec![7; 1 << 20].into(), ..put() };
+    let large = put_request("k", vec![7; 1 << 20]);
     let refusal = soon(async || kv.put(large.clone()).await.err()).await;
     is_refused::<()>(Err(refusal));
     let deleted = kv.delete_range(delete()).await.unwrap().into_inner();
     let revision = deleted.header.unwrap().revision;
     kv.compact(CompactionRequest { revision, physical: false }).await.unwrap();
-    soon(async || kv.put(put()).await.ok()).await;
+    soon(async || kv.put(put_request("k", "v")).await.ok()).await;
     server.stop().await;
 }
 
 /// With a reserve larger than any disk, the server rejects only requests that write a value.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(server_test)]
 async fn what_writes_a_value_is_refused_as_by_etcd() {
-    let directory = tempfile::tempdir().unwrap();
-    let mut config = lone_config(directory.path());
-    config.limits.disk_reserve = 1 << 60;
-    let server = run(&config).await;
+    let (server, mut config, _directory) =
+        start_single(|it| it.limits.disk_reserve = 1 << 60).await;
     let mut kv = KvClient::new(channel(&config));
-    is_refused(kv.put(put()).await);
-    is_refused(kv.txn(txn(Op::RequestPut(put()))).await);
-    let range = RangeRequest { key: "k".into(), ..RangeRequest::default() };
+    is_refused(kv.put(put_request("k", "v")).await);
+    is_refused(kv.txn(txn(Op::RequestPut(put_request("k", "v")))).await);
+    let range = range_request("k");
     assert_eq!(kv.range(range).await.unwrap().into_inner().count, 0);
     kv.delete_range(delete()).await.unwrap();
     kv.txn(txn(Op::RequestDeleteRange(delete()))).await.unwrap();
@@ -83,6 +77,6 @@ async fn what_writes_a_value_is_refused_as_by_etcd() {
     config.limits.disk_reserve = 0;
     let server = run(&config).await;
     let mut kv = KvClient::new(channel(&config));
-    kv.put(put()).await.unwrap();
+    kv.put(put_request("k", "v")).await.unwrap();
     server.stop().await;
 }

@@ -1,15 +1,12 @@
 //! The streams, requests and probes of a stalled server.
 
-use std::{
-    net::SocketAddr,
-    sync::{Arc, Mutex, mpsc},
-};
+use std::sync::{Arc, Mutex, mpsc};
 
 use futures::{StreamExt as _, stream};
 use kvraft_proto::{
     etcdserverpb::{
-        LeaseGrantRequest, LeaseKeepAliveRequest, MemberRemoveRequest, PutRequest, RangeRequest,
-        WatchCreateRequest, WatchRequest, cluster_client::ClusterClient, kv_client::KvClient,
+        LeaseGrantRequest, LeaseKeepAliveRequest, MemberRemoveRequest, WatchCreateRequest,
+        WatchRequest, cluster_client::ClusterClient, kv_client::KvClient,
         lease_client::LeaseClient, watch_client::WatchClient, watch_request::RequestUnion,
     },
     v3electionpb::{LeaderRequest, election_client::ElectionClient},
@@ -17,31 +14,13 @@ use kvraft_proto::{
 };
 use kvraft_replica::Fatal;
 use kvraft_server::Server;
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-};
+use tokio::io::AsyncReadExt as _;
 use tonic::{Code, Status, Streaming};
 
-use super::{TEST_TIME_MAX, channel, cluster_configs, run, soon};
-
-async fn send_http(address: SocketAddr, line: &str, body: &str) -> TcpStream {
-    let mut stream = TcpStream::connect(address).await.unwrap();
-    let head = format!("{line} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n");
-    let request = format!("{head}Content-Length: {}\r\n\r\n{body}", body.len());
-    stream.write_all(request.as_bytes()).await.unwrap();
-    stream
-}
-
-async fn read_all(mut stream: TcpStream) -> String {
-    let mut text = String::new();
-    stream.read_to_string(&mut text).await.unwrap();
-    text
-}
-
-async fn get(address: SocketAddr, path: &str) -> String {
-    read_all(send_http(address, &format!("GET {path}"), "").await).await
-}
+use super::{
+    TEST_TIME_MAX, apply, channel, cluster_configs, http_get, put_request, range_request, read_all,
+    run, run_all, send_http, soon, stop_all, until,
+};
 
 async fn end_of<T>(mut responses: Streaming<T>) -> Status {
     loop {
@@ -68,7 +47,7 @@ async fn block_the_core() {
     let others = [run(&configs[0]).await, run(&configs[1]).await];
     let server = Server::start_with(configs[2].clone(), Arc::new(block)).await.unwrap();
     let (address, connection) = (server.local_addr(), channel(&configs[2]));
-    soon(async || get(address, "/readyz").await.starts_with("HTTP/1.1 200").then_some(())).await;
+    until(async || http_get(address, "/readyz").await.starts_with("HTTP/1.1 200")).await;
 
     let mut leases = LeaseClient::new(connection.clone());
     for id in [1, 2] {
@@ -79,7 +58,7 @@ async fn block_the_core() {
     let second = LockRequest { name: "lock".into(), lease: 2 };
     let lock = tokio::spawn(async move { locks.lock(second).await.unwrap_err() });
     let mut kv = KvClient::new(connection.clone());
-    let queued = RangeRequest { key: "lock/2".into(), ..RangeRequest::default() };
+    let queued = range_request("lock/2");
     while kv.range(queued.clone()).await.unwrap().into_inner().count == 0 {}
     let renewals = stream::iter([LeaseKeepAliveRequest { id: 1 }]).chain(stream::pending());
     let mut keep_alive = leases.lease_keep_alive(renewals).await.unwrap().into_inner();
@@ -108,35 +87,27 @@ async fn block_the_core() {
         assert!(status.code() == Code::Unavailable && status.message().contains(cause), "{status}");
     }
     assert!(read_all(json).await.contains(cause));
-    let readiness = get(address, "/readyz").await;
+    let readiness = http_get(address, "/readyz").await;
     assert!(readiness.starts_with("HTTP/1.1 503") && readiness.contains(cause), "{readiness}");
     let rejection = kv.range(queued).await.unwrap_err();
     assert_eq!(rejection.message(), "there is no connection available");
     drop(release);
-    for server in others.into_iter().chain([server]) {
-        server.stop().await;
-    }
+    stop_all(others.into_iter().chain([server])).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn full_follower_steps_aside_without_an_alarm() {
-    tokio::time::timeout(TEST_TIME_MAX, fill_a_follower()).await.unwrap();
-}
-
-async fn fill_a_follower() {
     let directory = tempfile::tempdir().unwrap();
     let mut configs = cluster_configs(directory.path(), 3);
     configs[2].limits.disk_reserve = 1 << 60;
-    let servers = [run(&configs[0]).await, run(&configs[1]).await, run(&configs[2]).await];
+    let servers = run_all(&configs).await;
     let (healthy, full) = (servers[0].local_addr(), servers[2].local_addr());
     let cause = "stalled: the disk is nearly full";
-    soon(async || get(full, "/readyz").await.contains(cause).then_some(())).await;
-    let put = PutRequest { key: "k".into(), ..PutRequest::default() };
+    until(async || http_get(full, "/readyz").await.contains(cause)).await;
+    let put = put_request("k", "");
     let mut kv = KvClient::new(channel(&configs[0]));
     soon(async || kv.put(put.clone()).await.ok()).await;
-    soon(async || get(healthy, "/health").await.starts_with("HTTP/1.1 200").then_some(())).await;
-    soon(async || get(full, "/health").await.contains("STALLED").then_some(())).await;
-    for server in servers {
-        server.stop().await;
-    }
+    until(async || http_get(healthy, "/health").await.starts_with("HTTP/1.1 200")).await;
+    until(async || http_get(full, "/health").await.contains("STALLED")).await;
+    stop_all(servers).await;
 }

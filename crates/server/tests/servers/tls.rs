@@ -11,7 +11,6 @@ use kvraft_base::MemberId;
 use kvraft_client::{Client, Error, proto::etcdserverpb::AlarmRequest};
 use kvraft_server::{Server, ServerConfig, TlsSettings, ask_members, check_tls, probe_peer};
 use kvraft_tls::{Acceptor, Connector, HANDSHAKE_MAX, LOOK_INTERVAL, TlsVersion};
-use kvraft_wait::until;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType,
     IsCa, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber, date_time_ymd,
@@ -22,7 +21,9 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-use super::{TEST_TIME_MAX, cluster_configs, free_address, lone_config, run};
+use super::{
+    TEST_TIME_MAX, apply, cluster_configs, free_address, lone_config, run, run_all, stop_all, until,
+};
 
 /// Timeout for a client that is expected to be rejected.
 const REFUSAL_TIME: Duration = Duration::from_secs(2);
@@ -95,6 +96,13 @@ impl Authority {
     }
 }
 
+/// Creates a test directory with the CA "ours".
+fn authority() -> (TempDir, Authority) {
+    let directory = tempfile::tempdir().unwrap();
+    let ours = Authority::new(directory.path(), "ours");
+    (directory, ours)
+}
+
 /// The expiry year of valid certificates.
 const YEAR_FAR: i32 = 2200;
 
@@ -127,14 +135,9 @@ async fn try_to_put(url: &str, tls: &TlsSettings, patience: Duration) -> Result<
 }
 
 /// Only clients with an unexpired, unrevoked certificate from the CA are served.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn clients_are_let_in_by_their_certificates() {
-    tokio::time::timeout(TEST_TIME_MAX, let_in()).await.unwrap();
-}
-
-async fn let_in() {
-    let directory = tempfile::tempdir().unwrap();
-    let ours = Authority::new(directory.path(), "ours");
+    let (directory, ours) = authority();
     let other = Authority::new(directory.path(), "other");
     let server = TlsSettings { crl_file: ours.revoke(7), ..ours.issue("server", 1, YEAR_FAR) };
     let (server, address) = start_alone(&directory, server).await;
@@ -172,8 +175,7 @@ async fn let_in() {
 /// The configuration check reports an expired certificate.
 #[test]
 fn an_expired_certificate_is_named() {
-    let directory = tempfile::tempdir().unwrap();
-    let ours = Authority::new(directory.path(), "ours");
+    let (directory, ours) = authority();
     let check = |last_year| {
         let client_tls = ours.issue("server", 1, last_year);
         check_tls(&ServerConfig { client_tls, ..lone_config(directory.path()) })
@@ -185,8 +187,7 @@ fn an_expired_certificate_is_named() {
 
 #[test]
 fn check_verifies_own_certificates() {
-    let directory = tempfile::tempdir().unwrap();
-    let ours = Authority::new(directory.path(), "ours");
+    let (directory, ours) = authority();
     let good = ours.issue("server", 1, YEAR_FAR);
     let foreign = Authority::new(directory.path(), "other").issue("server", 1, YEAR_FAR);
     let foreign = TlsSettings { trusted_ca_file: good.trusted_ca_file.clone(), ..foreign };
@@ -212,14 +213,9 @@ fn check_verifies_own_certificates() {
 }
 
 /// The client certificate's common name is the user, except through the gateway.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn a_certificate_says_who_its_client_is() {
-    tokio::time::timeout(TEST_TIME_MAX, log_in_by_certificate()).await.unwrap();
-}
-
-async fn log_in_by_certificate() {
-    let directory = tempfile::tempdir().unwrap();
-    let ours = Authority::new(directory.path(), "ours");
+    let (directory, ours) = authority();
     let files = ours.issue("server", 1, YEAR_FAR);
     let (server, address) = start_alone(&directory, files.clone()).await;
     let root = ours.issue("root", 2, YEAR_FAR);
@@ -265,12 +261,8 @@ async fn log_in_by_certificate() {
 }
 
 /// New certificates and a new CA take effect without a restart. Invalid files are ignored.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn certificates_are_renewed_while_the_server_runs() {
-    tokio::time::timeout(TEST_TIME_MAX, renew()).await.unwrap();
-}
-
-async fn renew() {
     let directory = tempfile::tempdir().unwrap();
     let old = Authority::new(directory.path(), "old");
     let new = Authority::new(directory.path(), "new");
@@ -300,14 +292,9 @@ async fn renew() {
     server.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn a_certificate_is_revoked_while_the_server_runs() {
-    tokio::time::timeout(TEST_TIME_MAX, revoke()).await.unwrap();
-}
-
-async fn revoke() {
-    let directory = tempfile::tempdir().unwrap();
-    let ours = Authority::new(directory.path(), "ours");
+    let (directory, ours) = authority();
     let files = TlsSettings { crl_file: ours.revoke(7), ..ours.issue("server", 1, YEAR_FAR) };
     let (server, address) = start_alone(&directory, files).await;
     let (url, client) = (format!("https://{address}"), ours.issue("me", 2, YEAR_FAR));
@@ -319,7 +306,7 @@ async fn revoke() {
     server.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn a_handshake_that_stalls_is_ended() {
     let directory = tempfile::tempdir().unwrap();
     let files = Authority::new(directory.path(), "ours").issue("server", 1, YEAR_FAR);
@@ -346,22 +333,15 @@ fn cluster(
 }
 
 /// With self-signed certificates, all traffic is encrypted but not authenticated.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn servers_make_certificates_for_themselves() {
-    tokio::time::timeout(TEST_TIME_MAX, encrypt()).await.unwrap();
-}
-
-async fn encrypt() {
     let directory = tempfile::tempdir().unwrap();
     let made = TlsSettings { self_signed: true, ..TlsSettings::default() };
-    let mut servers = Vec::new();
     let (plain, metrics) = (free_address(), free_address());
     let mut configs = cluster(&directory, 2, |_| (made.clone(), made.clone()));
     configs[0].listen_client_plain = vec![plain];
     (configs[0].listen_metrics, configs[0].listen_metrics_tls) = (Some(metrics), true);
-    for config in &configs {
-        servers.push(run(config).await);
-    }
+    let servers = run_all(&configs).await;
     let url = format!("https://{}", servers[0].local_addr());
     let trusting = TlsSettings { skip_verify: true, ..TlsSettings::default() };
     put(&url, &trusting).await;
@@ -378,20 +358,13 @@ async fn encrypt() {
     let careful = Authority::new(directory.path(), "other").issue("me", 1, YEAR_FAR);
     let error = refusal(&url, &careful).await;
     assert!(error.contains("unknown authority"), "{error}");
-    for server in servers {
-        server.stop().await;
-    }
+    stop_all(servers).await;
 }
 
 /// A server rejects revoked and unlisted peers in both directions, and elects a leader with others.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn peers_are_verified_in_both_directions() {
-    tokio::time::timeout(TEST_TIME_MAX, elect()).await.unwrap();
-}
-
-async fn elect() {
-    let directory = tempfile::tempdir().unwrap();
-    let ours = Authority::new(directory.path(), "ours");
+    let (directory, ours) = authority();
     let configs = cluster(&directory, 3, |name| {
         let tls = ours.issue(name, 1, YEAR_FAR);
         let allowed_cn = vec!["m1".to_owned(), "m2".to_owned(), "revoked".to_owned()];
@@ -422,20 +395,13 @@ async fn elect() {
     // In plain text, nobody learns who is there, but that somebody is.
     let cluster = configs[0].cluster;
     assert!(probe_peer(&address, cluster, MemberId(2), MemberId(1), TEST_TIME_MAX).await);
-    for server in [one, other] {
-        server.stop().await;
-    }
+    stop_all([one, other]).await;
 }
 
 /// A client without a TLS version in common with the server is rejected.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(server_test)]
 async fn versions_can_be_chosen() {
-    tokio::time::timeout(TEST_TIME_MAX, choose_versions()).await.unwrap();
-}
-
-async fn choose_versions() {
-    let directory = tempfile::tempdir().unwrap();
-    let ours = Authority::new(directory.path(), "ours");
+    let (directory, ours) = authority();
     let server = ours.issue("server", 1, YEAR_FAR);
     let newest = TlsSettings { min_version: Some(TlsVersion::Tls13), ..server };
     let (server, address) = start_alone(&directory, newest).await;

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::SocketAddr, path::Path};
 
 use kvraft_proto::{
     METADATA_ACKED, METADATA_CLIENT, METADATA_OP, METADATA_TRACE,
-    etcdserverpb::{PutRequest, RangeRequest, kv_client::KvClient},
+    etcdserverpb::kv_client::KvClient,
     kvraft::v1::{OpenRequest, session_client::SessionClient},
 };
 use kvraft_server::{Collector, CollectorConfig, Server, ServerConfig};
@@ -18,10 +18,12 @@ use kvraft_trace::{
     tracer::Tracer,
     verify::verify,
 };
-use kvraft_wait::until;
 use tempfile::TempDir;
 
-use super::{TEST_TIME_MAX, cluster_configs, free_address, leader_of, run};
+use super::{
+    apply, cluster_configs, free_address, leader_of, put_request, range_request, run, stop_all,
+    until,
+};
 
 struct Cluster {
     configs: Vec<ServerConfig>,
@@ -73,9 +75,7 @@ impl Client {
         self.record(&action);
         let (token, record) = self.tracer.generate_token(99);
         self.lines.push(record.to_json());
-        let put =
-            PutRequest { key: key.clone().into(), value: value.into(), ..PutRequest::default() };
-        let mut request = tonic::Request::new(put);
+        let mut request = tonic::Request::new(put_request(&key, value));
         let metadata = request.metadata_mut();
         metadata.insert(METADATA_CLIENT, self.id.into());
         metadata.insert(METADATA_OP, self.op.into());
@@ -149,102 +149,88 @@ fn leaders_are_elected_first(log: &Log) {
 }
 
 /// End to end: puts through every server, a leader restart, and all rules checked on the trace.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(server_test)]
 async fn what_servers_record_keeps_every_rule() {
-    let test = async {
-        let directory = tempfile::tempdir().unwrap();
-        let config = CollectorConfig {
-            listen: free_address(),
-            output_file: directory.path().join("trace_output.log"),
-            shiviz_output_file: directory.path().join("shiviz_output.log"),
-        };
-        let collector = Collector::start(config.clone()).await.unwrap();
-        let mut cluster = Cluster::start(collector.local_address()).await;
-        let leader = leader_of(&cluster.servers).await;
-        let mut sessions = SessionClient::connect(cluster.url(leader)).await.unwrap();
-        let id = sessions.open(OpenRequest { ttl_ms: 0 }).await.unwrap().into_inner().client_id;
-        let mut client = Client { tracer: Tracer::new("client1"), lines: Vec::new(), id, op: 0 };
-        for number in 0..9 {
-            // Also put through followers, which forward the request.
-            client.put(&cluster.url(number % 3), &format!("k{number}"), "v").await;
-        }
-        cluster.restart(leader).await;
-        leader_of(&cluster.servers).await;
-        for number in 0..3 {
-            client.put(&cluster.url(number), "again", "w").await;
-        }
-        let mut kv = KvClient::connect(cluster.url(0)).await.unwrap();
-        kv.range(RangeRequest { key: "again".into(), ..RangeRequest::default() }).await.unwrap();
-        for server in cluster.servers.drain(..) {
-            server.stop().await;
-        }
-        let count = collector.stop().await.unwrap();
-
-        let log = read(&config.output_file);
-        assert_eq!(log.records.len() as u64, count);
-        assert_eq!(log.records, read(&config.shiviz_output_file).records);
-        // The client's records are kept separately, so merge them in.
-        let text = log.to_json_lines() + &client.lines.join("\n") + "\n";
-        let log = Log::read(text.as_bytes()).unwrap();
-        assert_eq!(verify(&log), [], "clocks go on over the restart");
-        rules_are_kept(&log);
-        leaders_are_elected_first(&log);
-        for tag in TAGS {
-            assert!(log.records.iter().any(|record| record.tag.as_ref() == tag), "{tag}");
-        }
-        shiviz::windows(&log, 500).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let config = CollectorConfig {
+        listen: free_address(),
+        output_file: directory.path().join("trace_output.log"),
+        shiviz_output_file: directory.path().join("shiviz_output.log"),
     };
-    tokio::time::timeout(TEST_TIME_MAX, test).await.unwrap();
+    let collector = Collector::start(config.clone()).await.unwrap();
+    let mut cluster = Cluster::start(collector.local_address()).await;
+    let leader = leader_of(&cluster.servers).await;
+    let mut sessions = SessionClient::connect(cluster.url(leader)).await.unwrap();
+    let id = sessions.open(OpenRequest { ttl_ms: 0 }).await.unwrap().into_inner().client_id;
+    let mut client = Client { tracer: Tracer::new("client1"), lines: Vec::new(), id, op: 0 };
+    for number in 0..9 {
+        // Also put through followers, which forward the request.
+        client.put(&cluster.url(number % 3), &format!("k{number}"), "v").await;
+    }
+    cluster.restart(leader).await;
+    leader_of(&cluster.servers).await;
+    for number in 0..3 {
+        client.put(&cluster.url(number), "again", "w").await;
+    }
+    let mut kv = KvClient::connect(cluster.url(0)).await.unwrap();
+    kv.range(range_request("again")).await.unwrap();
+    stop_all(cluster.servers.drain(..)).await;
+    let count = collector.stop().await.unwrap();
+
+    let log = read(&config.output_file);
+    assert_eq!(log.records.len() as u64, count);
+    assert_eq!(log.records, read(&config.shiviz_output_file).records);
+    // The client's records are kept separately, so merge them in.
+    let text = log.to_json_lines() + &client.lines.join("\n") + "\n";
+    let log = Log::read(text.as_bytes()).unwrap();
+    assert_eq!(verify(&log), [], "clocks go on over the restart");
+    rules_are_kept(&log);
+    leaders_are_elected_first(&log);
+    for tag in TAGS {
+        assert!(log.records.iter().any(|record| record.tag.as_ref() == tag), "{tag}");
+    }
+    shiviz::windows(&log, 500).unwrap();
 }
 
 /// Servers keep serving while the tracing server is absent, starts, stops and restarts. No record
 /// is lost.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(server_test)]
 async fn servers_never_wait_for_the_tracing_server() {
-    let test = async {
-        let directory = tempfile::tempdir().unwrap();
-        let config = |name: &str, listen| CollectorConfig {
-            listen,
-            output_file: directory.path().join(format!("{name}.log")),
-            shiviz_output_file: directory.path().join(format!("{name}-shiviz.log")),
-        };
-        let address = free_address();
-        let cluster = Cluster::start(address).await;
-        let leader = leader_of(&cluster.servers).await;
-        let mut kv = KvClient::connect(cluster.url(leader)).await.unwrap();
-        let put = |value: &str| PutRequest {
-            key: "k".into(),
-            value: value.to_owned().into(),
-            ..PutRequest::default()
-        };
-        kv.put(put("before")).await.unwrap();
-        let collector = Collector::start(config("first", address)).await.unwrap();
-        let wait_for = async |name: &str, value: &str| {
-            let path = directory.path().join(format!("{name}.log"));
-            let committed = |line: &str| {
-                line.contains("PutCommitted") && line.contains(&format!("\"Value\":\"{value}\""))
-            };
-            until(async || std::fs::read_to_string(&path).unwrap().lines().any(committed)).await;
-        };
-        wait_for("first", "before").await;
-        collector.stop().await.unwrap();
-        kv.put(put("meanwhile")).await.unwrap();
-        let collector = Collector::start(config("second", address)).await.unwrap();
-        kv.put(put("after")).await.unwrap();
-        wait_for("second", "after").await;
-        for server in cluster.servers {
-            server.stop().await;
-        }
-        collector.stop().await.unwrap();
-        let first = std::fs::read_to_string(directory.path().join("first.log")).unwrap();
-        let second = std::fs::read_to_string(directory.path().join("second.log")).unwrap();
-        // Records in flight when the first collector stopped may have reached both.
-        let mut lines: Vec<&str> = first.lines().chain(second.lines()).collect();
-        let mut seen = BTreeSet::new();
-        lines.retain(|line| seen.insert(*line));
-        let text = lines.join("\n") + "\n";
-        assert_eq!(verify(&Log::read(text.as_bytes()).unwrap()), []);
-        assert!(second.contains("meanwhile"));
+    let directory = tempfile::tempdir().unwrap();
+    let config = |name: &str, listen| CollectorConfig {
+        listen,
+        output_file: directory.path().join(format!("{name}.log")),
+        shiviz_output_file: directory.path().join(format!("{name}-shiviz.log")),
     };
-    tokio::time::timeout(TEST_TIME_MAX, test).await.unwrap();
+    let address = free_address();
+    let cluster = Cluster::start(address).await;
+    let leader = leader_of(&cluster.servers).await;
+    let mut kv = KvClient::connect(cluster.url(leader)).await.unwrap();
+    let put = |value: &str| put_request("k", value);
+    kv.put(put("before")).await.unwrap();
+    let collector = Collector::start(config("first", address)).await.unwrap();
+    let wait_for = async |name: &str, value: &str| {
+        let path = directory.path().join(format!("{name}.log"));
+        let committed = |line: &str| {
+            line.contains("PutCommitted") && line.contains(&format!("\"Value\":\"{value}\""))
+        };
+        until(async || std::fs::read_to_string(&path).unwrap().lines().any(committed)).await;
+    };
+    wait_for("first", "before").await;
+    collector.stop().await.unwrap();
+    kv.put(put("meanwhile")).await.unwrap();
+    let collector = Collector::start(config("second", address)).await.unwrap();
+    kv.put(put("after")).await.unwrap();
+    wait_for("second", "after").await;
+    stop_all(cluster.servers).await;
+    collector.stop().await.unwrap();
+    let first = std::fs::read_to_string(directory.path().join("first.log")).unwrap();
+    let second = std::fs::read_to_string(directory.path().join("second.log")).unwrap();
+    // Records in flight when the first collector stopped may have reached both.
+    let mut lines: Vec<&str> = first.lines().chain(second.lines()).collect();
+    let mut seen = BTreeSet::new();
+    lines.retain(|line| seen.insert(*line));
+    let text = lines.join("\n") + "\n";
+    assert_eq!(verify(&Log::read(text.as_bytes()).unwrap()), []);
+    assert!(second.contains("meanwhile"));
 }

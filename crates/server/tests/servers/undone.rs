@@ -4,17 +4,16 @@
 use std::time::Duration;
 
 use kvraft_proto::etcdserverpb::{
-    MemberListRequest, MemberRemoveRequest, MoveLeaderRequest, PutRequest,
-    cluster_client::ClusterClient, kv_client::KvClient, maintenance_client::MaintenanceClient,
+    MemberListRequest, MemberRemoveRequest, MoveLeaderRequest, cluster_client::ClusterClient,
+    kv_client::KvClient, maintenance_client::MaintenanceClient,
 };
 use kvraft_server::{Server, ServerConfig};
-use kvraft_wait::until;
 use tempfile::TempDir;
 
 use super::{
     TEST_TIME_MAX, channel, cluster_configs,
     proxy::{Cut, make_cuttable},
-    run, soon,
+    put_request, run, run_all, soon, stop_all, until,
 };
 
 /// Long enough to send the leader a request before it detects the partition.
@@ -30,8 +29,7 @@ async fn have_lead(servers: &[Option<Server>], configs: &[ServerConfig], wanted:
             drop(MaintenanceClient::new(channel(&configs[leader])).move_leader(request).await);
             return None;
         }
-        let put = PutRequest { key: b"k"[..].into(), ..Default::default() };
-        KvClient::new(channel(&configs[wanted])).put(put).await.ok()
+        KvClient::new(channel(&configs[wanted])).put(put_request("k", "")).await.ok()
     })
     .await;
 }
@@ -77,10 +75,7 @@ async fn a_change_that_was_undone_is_not_waited_for() {
         let cut = Cut::new(false);
         let mut configs = configure(&directory, &cut).await;
         configs[0].request_timeout = Some(TEST_TIME_MAX * 10);
-        let mut servers = Vec::new();
-        for config in &configs {
-            servers.push(Some(run(config).await));
-        }
+        let mut servers: Vec<_> = run_all(&configs).await.into_iter().map(Some).collect();
         let removal = remove_in_vain(&servers, &configs, &cut).await;
         // Connect the other two directly, so that they elect a leader.
         for at in [1, 2] {
@@ -99,9 +94,7 @@ async fn a_change_that_was_undone_is_not_waited_for() {
         // The test would time out long before the request.
         let error = removal.await.unwrap().unwrap_err();
         assert!(error.message().contains("previous leader failure"), "{error}");
-        for server in servers.into_iter().flatten() {
-            server.stop().await;
-        }
+        stop_all(servers.into_iter().flatten()).await;
     };
     tokio::time::timeout(TEST_TIME_MAX, test).await.expect("the cluster goes on");
 }
@@ -114,10 +107,7 @@ async fn who_leads_reaches_a_server_that_does_not_know_it_any_more() {
         let directory = tempfile::tempdir().unwrap();
         let cut = Cut::new(false);
         let configs = configure(&directory, &cut).await;
-        let mut servers = Vec::new();
-        for config in &configs {
-            servers.push(Some(run(config).await));
-        }
+        let mut servers: Vec<_> = run_all(&configs).await.into_iter().map(Some).collect();
         let removal = remove_in_vain(&servers, &configs, &cut).await;
         servers[0].take().unwrap().stop().await;
         assert!(removal.await.unwrap().is_err(), "nobody can have agreed");
@@ -130,9 +120,7 @@ async fn who_leads_reaches_a_server_that_does_not_know_it_any_more() {
         let mut cluster = ClusterClient::new(channel(&configs[0]));
         let list = cluster.member_list(MemberListRequest { linearizable: true }).await.unwrap();
         assert_eq!(list.into_inner().members.len(), 3);
-        for server in servers.into_iter().flatten() {
-            server.stop().await;
-        }
+        stop_all(servers.into_iter().flatten()).await;
     };
     tokio::time::timeout(TEST_TIME_MAX, test).await.expect("the cluster goes on");
 }

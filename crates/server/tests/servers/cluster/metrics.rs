@@ -5,44 +5,38 @@ use std::time::Duration;
 use futures::stream;
 use kvraft_proto::etcdserverpb::{
     AlarmRequest, AlarmType, CompactionRequest, DefragmentRequest, LeaseGrantRequest,
-    LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, RangeRequest, SnapshotRequest,
-    WatchCreateRequest, WatchRequest, alarm_request::AlarmAction, kv_client::KvClient,
-    lease_client::LeaseClient, maintenance_client::MaintenanceClient, watch_client::WatchClient,
-    watch_request::RequestUnion,
+    LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, SnapshotRequest,
+    alarm_request::AlarmAction, kv_client::KvClient, lease_client::LeaseClient,
+    maintenance_client::MaintenanceClient, watch_client::WatchClient,
 };
 use kvraft_server::ServerConfig;
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-};
 
-use crate::{TEST_TIME_MAX, channel, cluster_configs, leader_of, lone_config, run, soon};
+use crate::{
+    apply, channel, cluster_configs, http_get, leader_of, put_request, range_request, run, run_all,
+    soon, start_single, stop_all, until, watch_request,
+};
 
 /// Returns the sum of the samples that start with `prefix`.
 async fn sum(config: &ServerConfig, prefix: &str) -> u64 {
-    let mut socket = TcpStream::connect(config.listen_client).await.unwrap();
-    socket.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.unwrap();
-    let mut page = String::new();
-    socket.read_to_string(&mut page).await.unwrap();
+    let page = http_get(config.listen_client, "/metrics").await;
     let samples: Vec<_> = page.lines().filter(|line| line.starts_with(prefix)).collect();
     assert!(!samples.is_empty(), "{prefix} is missing");
     samples.iter().map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
 }
 
 async fn wait_for(config: &ServerConfig, prefix: &str, is_expected: impl Fn(u64) -> bool) {
-    let reached = soon(async || is_expected(sum(config, prefix).await).then_some(()));
-    assert!(tokio::time::timeout(TEST_TIME_MAX, reached).await.is_ok(), "{prefix}");
+    // Expires before the test's own timeout, so that the failure names the metric.
+    let reached = until(async || is_expected(sum(config, prefix).await));
+    assert!(tokio::time::timeout(crate::TEST_TIME_MAX / 2, reached).await.is_ok(), "{prefix}");
 }
 
 fn put(size_bytes: usize) -> PutRequest {
-    PutRequest { key: "k".into(), value: vec![7; size_bytes].into(), ..PutRequest::default() }
+    put_request("k", vec![7; size_bytes])
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(server_test)]
 async fn client_operations_are_counted() {
-    let directory = tempfile::tempdir().unwrap();
-    let config = lone_config(directory.path());
-    let server = run(&config).await;
+    let (server, config, _directory) = start_single(|_| {}).await;
     let mut kv = KvClient::new(channel(&config));
     let mut leases = LeaseClient::new(channel(&config));
     let mut maintenance = MaintenanceClient::new(channel(&config));
@@ -57,8 +51,7 @@ async fn client_operations_are_counted() {
     for _ in 0..4 {
         kv.put(put(1000)).await.unwrap();
     }
-    let create = WatchCreateRequest { key: "k".into(), start_revision: 1, ..Default::default() };
-    let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let create = watch_request("k", 1);
     let watch = WatchClient::new(channel(&config)).watch(stream::iter([create])).await;
     wait_for(&config, "etcd_debugging_mvcc_events_total", |count| count == 4).await;
     drop(watch);
@@ -94,7 +87,7 @@ async fn client_operations_are_counted() {
     server.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(server_test)]
 async fn lost_peers_snapshots_and_failed_reads_are_counted() {
     let directory = tempfile::tempdir().unwrap();
     let mut configs = cluster_configs(directory.path(), 3);
@@ -105,7 +98,7 @@ async fn lost_peers_snapshots_and_failed_reads_are_counted() {
         config.limits.checkpoint_size = 4 << 10;
         config.limits.log_window_size = 16 << 10;
     }
-    let mut servers = futures::future::join_all(configs.iter().map(run)).await;
+    let mut servers = run_all(&configs).await;
     let mut kv = KvClient::new(channel(&configs[0]));
     // Every member has been connected and has data.
     for config in &configs {
@@ -123,15 +116,13 @@ async fn lost_peers_snapshots_and_failed_reads_are_counted() {
     servers.push(run(&configs[2]).await);
     wait_for(&configs[2], "etcd_network_snapshot_receive_success", |count| count > 0).await;
     let sent = async |at: usize| sum(&configs[at], "etcd_network_snapshot_send_success").await;
-    soon(async || (sent(0).await + sent(1).await > 0).then_some(())).await;
+    until(async || sent(0).await + sent(1).await > 0).await;
     let leader = &configs[leader_of(&servers).await];
     wait_for(leader, "etcd_network_snapshot_send_inflights_total", |count| count == 0).await;
 
-    for server in servers.split_off(1) {
-        server.stop().await;
-    }
+    stop_all(servers.split_off(1)).await;
     let failed = sum(&configs[0], "etcd_server_read_indexes_failed_total").await;
-    kv.range(RangeRequest { key: "k".into(), ..RangeRequest::default() }).await.unwrap_err();
+    kv.range(range_request("k")).await.unwrap_err();
     wait_for(&configs[0], "etcd_server_read_indexes_failed_total", |count| count > failed).await;
     servers.remove(0).stop().await;
 }

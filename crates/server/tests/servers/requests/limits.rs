@@ -1,29 +1,26 @@
 //! Raised request limits, and alarms raised through the API.
 
-use bytes::Bytes;
 use futures::stream;
 use kvraft_base::limits::REQUEST_SIZE_BYTES_CEILING;
 use kvraft_proto::etcdserverpb::{
-    AlarmRequest, AlarmType, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp,
-    StatusRequest, TxnRequest, WatchCreateRequest, WatchRequest, alarm_request::AlarmAction,
-    kv_client::KvClient, maintenance_client::MaintenanceClient, request_op::Request as Op,
-    watch_client::WatchClient, watch_request::RequestUnion,
+    AlarmRequest, AlarmType, DeleteRangeRequest, PutRequest, RequestOp, StatusRequest, TxnRequest,
+    alarm_request::AlarmAction, kv_client::KvClient, maintenance_client::MaintenanceClient,
+    request_op::Request as Op, watch_client::WatchClient,
 };
-use kvraft_server::{FLIGHT_DIRECTORY, Server, ServerConfig, flight_files};
+use kvraft_server::{FLIGHT_DIRECTORY, ServerConfig, flight_files};
 use tonic::{Code, transport::Channel};
 
-use crate::{channel, cluster_configs, leader_of, lone_config, run, soon};
+use crate::{
+    apply, channel, cluster_configs, leader_of, lone_config, put_request, range_request, run,
+    run_all, soon, stop_all, watch_request,
+};
 
 fn kv(config: &ServerConfig) -> KvClient<Channel> {
     KvClient::new(channel(config)).max_decoding_message_size(usize::MAX)
 }
 
 fn put(key: &str, size_bytes: usize) -> PutRequest {
-    PutRequest {
-        key: key.to_owned().into(),
-        value: vec![7; size_bytes].into(),
-        ..Default::default()
-    }
+    put_request(key, vec![7; size_bytes])
 }
 
 fn puts(count: usize) -> TxnRequest {
@@ -31,24 +28,16 @@ fn puts(count: usize) -> TxnRequest {
     TxnRequest { success: (0..count).map(op).collect(), ..TxnRequest::default() }
 }
 
-async fn start(configs: &[ServerConfig]) -> Vec<Server> {
-    futures::future::join_all(configs.iter().map(run)).await
-}
-
-async fn stop(servers: Vec<Server>) {
-    futures::future::join_all(servers.into_iter().map(Server::stop)).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
+#[apply(server_test)]
 async fn limits_of_one_member_apply_to_all_members() {
     let directory = tempfile::tempdir().unwrap();
     let mut configs = cluster_configs(directory.path(), 3);
     configs[0].limits.max_request_bytes = REQUEST_SIZE_BYTES_CEILING as u64;
     configs[0].limits.max_txn_ops = 10_000;
-    let servers = start(&configs).await;
-    let is_raised = async |config| kv(config).txn(puts(129)).await.ok();
+    let servers = run_all(&configs).await;
+
     for config in &configs {
-        soon(async || is_raised(config).await).await;
+        soon(async || kv(config).txn(puts(129)).await.ok()).await;
     }
     // A follower without the setting forwards the requests.
     let follower = &configs[if leader_of(&servers).await == 1 { 2 } else { 1 }];
@@ -61,23 +50,20 @@ async fn limits_of_one_member_apply_to_all_members() {
     let refused = kv(follower).txn(puts(10_001)).await.unwrap_err();
     assert_eq!(refused.message(), "etcdserver: too many operations in txn request");
 
-    let key = Bytes::from("large");
-    let range = RangeRequest { key: key.clone(), ..RangeRequest::default() };
-    let read = soon(async || kv(&configs[0]).range(range.clone()).await.ok()).await;
+    let read = soon(async || kv(&configs[0]).range(range_request("large")).await.ok()).await;
     assert!(read.into_inner().kvs[0].value == large.value);
 
     let start_revision = written.into_inner().header.unwrap().revision;
-    let create = WatchCreateRequest { key, start_revision, ..WatchCreateRequest::default() };
-    let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let request = watch_request("large", start_revision);
     let mut watch = WatchClient::new(channel(follower)).max_decoding_message_size(usize::MAX);
     let mut responses = watch.watch(stream::iter([request])).await.unwrap().into_inner();
     let event = soon(async || responses.message().await.unwrap().unwrap().events.pop()).await;
     assert!(event.kv.unwrap().value == large.value);
     drop(responses);
-    stop(servers).await;
+    stop_all(servers).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(server_test)]
 async fn first_request_waits_for_the_configured_limits() {
     let directory = tempfile::tempdir().unwrap();
     let mut config = lone_config(directory.path());
@@ -90,7 +76,7 @@ async fn first_request_waits_for_the_configured_limits() {
     server.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(server_test)]
 async fn flight_recorder_resumes_after_a_request_larger_than_its_ring() {
     let directory = tempfile::tempdir().unwrap();
     let mut config = lone_config(directory.path());
@@ -99,21 +85,21 @@ async fn flight_recorder_resumes_after_a_request_larger_than_its_ring() {
     let server = run(&config).await;
     soon(async || kv(&config).put(put("k", 9 << 20)).await.ok()).await;
     let marker = "written after the large request";
-    let is_recorded = soon(async || {
+    soon(async || {
         kv(&config).put(put(marker, 1)).await.ok()?;
         let (_, newest) = flight_files(&config.data_dir.join(FLIGHT_DIRECTORY)).ok()?.pop()?;
         let bytes = std::fs::read(newest).ok()?;
         String::from_utf8_lossy(&bytes).contains(marker).then_some(())
-    });
-    tokio::time::timeout(crate::TEST_TIME_MAX, is_recorded).await.unwrap();
+    })
+    .await;
     server.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(server_test)]
 async fn raised_alarm_rejects_writes_on_all_members_until_it_is_disarmed() {
     let directory = tempfile::tempdir().unwrap();
     let configs = cluster_configs(directory.path(), 2);
-    let servers = start(&configs).await;
+    let servers = run_all(&configs).await;
     let alarm = async |at: usize, action: AlarmAction, kind: AlarmType| {
         let request = AlarmRequest { action: action.into(), member_id: 9, alarm: kind.into() };
         let mut client = MaintenanceClient::new(channel(&configs[at]));
@@ -130,7 +116,7 @@ async fn raised_alarm_rejects_writes_on_all_members_until_it_is_disarmed() {
         assert_eq!(kv.put(put("k", 1)).await.unwrap_err().code(), code);
         let delete = DeleteRangeRequest { key: "k".into(), ..DeleteRangeRequest::default() };
         assert_eq!(kv.delete_range(delete).await.is_ok(), kind == AlarmType::Nospace);
-        kv.range(RangeRequest { key: "k".into(), ..RangeRequest::default() }).await.unwrap();
+        kv.range(range_request("k")).await.unwrap();
         assert_eq!(alarm(1, AlarmAction::Get, AlarmType::None).await, [(9, kind)]);
         let status = MaintenanceClient::new(channel(&configs[1])).status(StatusRequest {}).await;
         assert_eq!(status.unwrap().into_inner().errors, [format!("memberID:9 alarm:{name}")]);
@@ -139,5 +125,5 @@ async fn raised_alarm_rejects_writes_on_all_members_until_it_is_disarmed() {
         assert_eq!(alarm(0, AlarmAction::Deactivate, kind).await, []);
         kv.put(put("k", 1)).await.unwrap();
     }
-    stop(servers).await;
+    stop_all(servers).await;
 }
