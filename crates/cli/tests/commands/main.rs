@@ -1,6 +1,6 @@
 //! Tests the CLI with real processes, as users and scripts run it.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod backup;
 mod bad_input;

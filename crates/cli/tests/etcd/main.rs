@@ -1,6 +1,6 @@
 //! Tests that etcd's launch configurations and dashboards work unchanged with kvraft.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod containers;
 mod file;

@@ -35,7 +35,7 @@ async fn put(kv: &mut KvClient<Channel>, number: u32) {
 
 /// The chunks match etcd's format, and the restored data has the server's hash.
 #[apply(server_test)]
-async fn a_running_server_is_saved() {
+async fn snapshot_restores_to_the_same_hash() {
     // A backup must not wait for a periodic checkpoint.
     let set = |config: &mut ServerConfig| config.limits.checkpoint_interval = 10 * TEST_TIME_MAX;
     let (server, mut kv, mut maintenance, directory) = start(set).await;
@@ -71,7 +71,7 @@ async fn a_running_server_is_saved() {
 
 /// Concurrent backups are all complete, although only one is written at a time.
 #[apply(server_test)]
-async fn backups_wait_for_one_another() {
+async fn concurrent_snapshots_are_complete() {
     let (server, mut kv, maintenance, _directory) = start(|_| {}).await;
     for number in 0..KEY_COUNT {
         put(&mut kv, number).await;
@@ -86,9 +86,9 @@ async fn backups_wait_for_one_another() {
         assert_eq!(last, sum.finalize()[..]);
     };
     // Abandoned backups do not block the others.
-    let given_up = maintenance.clone().snapshot(SnapshotRequest {}).await.unwrap();
+    let abandoned = maintenance.clone().snapshot(SnapshotRequest {}).await.unwrap();
     let unread = maintenance.clone().snapshot(SnapshotRequest {}).await.unwrap();
-    drop((given_up, unread));
+    drop((abandoned, unread));
     futures::join!(save(), save(), save(), save());
     server.stop().await;
 }
@@ -142,7 +142,7 @@ async fn stalled_clients_hold_at_most_two_snapshot_files() {
 
 /// A client that stops reading neither blocks shutdown nor keeps the data directory locked.
 #[apply(server_test)]
-async fn a_server_stops_beside_a_slow_client() {
+async fn slow_snapshot_client_does_not_block_shutdown() {
     let (server, mut kv, mut maintenance, directory) = start(|_| {}).await;
     for number in 0..KEY_COUNT {
         put(&mut kv, number).await;
@@ -156,7 +156,7 @@ async fn a_server_stops_beside_a_slow_client() {
 
 /// A backup that would use the disk reserve is rejected, and the server keeps running.
 #[apply(server_test)]
-async fn a_backup_leaves_the_reserve_alone() {
+async fn snapshot_does_not_use_the_disk_reserve() {
     let reserve = |config: &mut ServerConfig| config.limits.disk_reserve = 1 << 60;
     let (server, _, mut maintenance, _directory) = start(reserve).await;
     let refusal = maintenance.snapshot(SnapshotRequest {}).await.unwrap_err();

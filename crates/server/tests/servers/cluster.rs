@@ -116,7 +116,7 @@ async fn cluster_survives_its_leader() {
 
 /// Invalid requests fail with etcd's codes and messages, and valid ones succeed.
 #[apply(server_test)]
-async fn refusals_and_answers_are_those_of_etcd() {
+async fn errors_and_responses_match_etcd() {
     let mut cluster = Cluster::start().await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
@@ -164,7 +164,7 @@ async fn refusals_and_answers_are_those_of_etcd() {
 
 /// Startup errors name their cause and leave nothing behind that blocks the next start.
 #[apply(server_test)]
-async fn start_errors_name_the_culprit() {
+async fn startup_errors_name_their_cause() {
     let mut cluster = Cluster::start().await;
     let start = |config| Server::start_with(config, Arc::new(|_: &kvraft_replica::Fatal| ()));
     let taken = start(cluster.configs[0].clone()).await.err().unwrap().to_string();
@@ -185,7 +185,7 @@ async fn start_errors_name_the_culprit() {
 /// A physical compaction returns once the data is gone from the contacted server's table.
 /// Defragmentation then shrinks the file to fit its rows.
 #[apply(server_test)]
-async fn removed_values_give_their_room_back() {
+async fn compaction_and_defragmentation_free_space() {
     let mut cluster = Cluster::start().await;
     cluster.leader().await;
     let mut kv = KvClient::connect(cluster.url(0)).await.unwrap();

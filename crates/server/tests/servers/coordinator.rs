@@ -23,7 +23,7 @@ use super::{
     TEST_TIME_MAX, apply, connect, free_address, leader_of, put_request, run, stop_all, until,
 };
 
-static TOLD: Mutex<Vec<String>> = Mutex::new(Vec::new());
+static LOG: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 fn coord_config(lie_interval_ms: Option<u64>) -> CoordConfig {
     CoordConfig {
@@ -64,18 +64,18 @@ async fn put(server: &Server, key: &str) {
 /// leader. The cluster works without it, and a new coordinator recognizes the servers by their
 /// data.
 #[apply(server_test)]
-async fn servers_join_and_go_on_without_their_coordinator() {
+async fn servers_join_and_continue_without_their_coordinator() {
     let directory = tempfile::tempdir().unwrap();
     let config = coord_config(None);
-    let tell = |line: &str| TOLD.lock().unwrap().push(line.to_owned());
-    let coordinator = CoordServer::start(config.clone(), "t".into(), tell).await.unwrap();
+    let log_line = |line: &str| LOG.lock().unwrap().push(line.to_owned());
+    let coordinator = CoordServer::start(config.clone(), "t".into(), log_line).await.unwrap();
     let coord = config.listen_servers;
     let servers = start_all(directory.path(), &config).await;
     let leader = leader_of(&servers).await;
     put(&servers[leader], "with").await;
-    let asked = ask_leader(&config.listen_clients.to_string(), "client1").await.unwrap();
-    assert_eq!(asked.client, servers[leader].local_addr().to_string());
-    assert_eq!(asked.endpoints.len(), 3);
+    let info = ask_leader(&config.listen_clients.to_string(), "client1").await.unwrap();
+    assert_eq!(info.client, servers[leader].local_addr().to_string());
+    assert_eq!(info.endpoints.len(), 3);
     let refused = join_coordinator(&coord.to_string(), "", "127.0.0.1:1", "127.0.0.1:2").await;
     assert!(refused.unwrap_err().to_string().contains("all 3 servers have joined"));
 
@@ -83,20 +83,20 @@ async fn servers_join_and_go_on_without_their_coordinator() {
     put(&servers[leader], "without").await;
     let mut again = config.clone();
     again.listen_clients = free_address();
-    let coordinator = CoordServer::start(again.clone(), "u".into(), tell).await.unwrap();
-    let asked = ask_leader(&again.listen_clients.to_string(), "client1").await.unwrap();
-    assert_eq!(asked.client, servers[leader].local_addr().to_string());
+    let coordinator = CoordServer::start(again.clone(), "u".into(), log_line).await.unwrap();
+    let info = ask_leader(&again.listen_clients.to_string(), "client1").await.unwrap();
+    assert_eq!(info.client, servers[leader].local_addr().to_string());
     stop_all(servers).await;
     coordinator.stop().await;
-    let told = TOLD.lock().unwrap();
-    let said = |text: &str| told.iter().any(|line| line == text);
-    assert!(said("Join process completed"), "{told:?}");
-    assert!(said("ServerClusterView: 1, 2, 3,"), "{told:?}");
-    assert!(told.iter().any(|line| line.starts_with("New leader: ")), "{told:?}");
+    let lines = LOG.lock().unwrap();
+    let is_logged = |text: &str| lines.iter().any(|line| line == text);
+    assert!(is_logged("Join process completed"), "{lines:?}");
+    assert!(is_logged("ServerClusterView: 1, 2, 3,"), "{lines:?}");
+    assert!(lines.iter().any(|line| line.starts_with("New leader: ")), "{lines:?}");
 }
 
 /// Checks that each of two puts has its own trace id, from the client to the leader and back.
-fn each_put_is_a_trace(log: &Log) {
+fn assert_one_trace_per_put(log: &Log) {
     let of = |tag: &str| {
         let records = log.records.iter().filter(|it| *it.tag == *tag);
         records.map(|it| it.trace_id).collect::<BTreeSet<_>>()
@@ -108,7 +108,7 @@ fn each_put_is_a_trace(log: &Log) {
     }
 }
 
-fn leaders_are_announced_after_their_election(log: &Log) {
+fn assert_leaders_announced_after_election(log: &Log) {
     let of = |tag: &'static str| log.records.iter().filter(move |it| *it.tag == *tag);
     for announced in of("LeaderReconfigDone") {
         let is_known = |elected: &Record| {
@@ -132,7 +132,7 @@ async fn joins_and_hints_are_in_the_trace() {
     };
     let collector = Collector::start(collector).await.unwrap();
 
-    // Make the coordinator lie, so that it sends hints.
+    // Make the coordinator report false failures, so that it sends hints.
     let mut config = coord_config(Some(50));
     config.tracing_server = Some(collector.local_address().to_string());
     let coordinator = CoordServer::start(config.clone(), "t".into(), |_| {}).await.unwrap();
@@ -168,12 +168,12 @@ async fn joins_and_hints_are_in_the_trace() {
         assert!(0 < count(tag), "{tag}");
     }
     assert!(0 < count("ServerFailRecvd") && 0 < count("NewClusterView"));
-    assert!(0 < count("LeaderNodeUpdateRecvd"), "the client heard of the new leader");
-    each_put_is_a_trace(&log);
-    leaders_are_announced_after_their_election(&log);
+    assert!(0 < count("LeaderNodeUpdateRecvd"), "the client recorded the new leader");
+    assert_one_trace_per_put(&log);
+    assert_leaders_announced_after_election(&log);
     let knows = |tag: &str, whom: &str| {
-        let mut told = log.records.iter().filter(|it| it.tag.as_ref() == tag);
-        told.any(|it| 0 < it.clock.get(whom))
+        let mut lines = log.records.iter().filter(|it| it.tag.as_ref() == tag);
+        lines.any(|it| 0 < it.clock.get(whom))
     };
     assert!(knows("LeaderReqRecvd", "client1") && knows("LeaderResRecvd", "coord"));
 }

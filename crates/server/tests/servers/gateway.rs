@@ -29,36 +29,39 @@ async fn start() -> (Server, TempDir) {
 /// Starts a server with a modified configuration.
 async fn start_with(change: impl FnOnce(&mut ServerConfig)) -> (Server, TempDir) {
     let (server, _, directory) = start_single(change).await;
-    until(async || ask(&server, "GET /readyz", "").await.0 == 200).await;
+    until(async || fetch(&server, "GET /readyz", "").await.0 == 200).await;
     (server, directory)
 }
 
-async fn send(server: &Server, what: &str, body: &str) -> TcpStream {
-    send_http(server.local_addr(), what, body).await
+async fn send(server: &Server, method_path: &str, body: &str) -> TcpStream {
+    send_http(server.local_addr(), method_path, body).await
 }
 
 /// Sends a request and returns the response's status and body.
-async fn ask(server: &Server, what: &str, body: &str) -> (u16, String) {
-    ask_at(server.local_addr(), what, body).await
+async fn fetch(server: &Server, method_path: &str, body: &str) -> (u16, String) {
+    fetch_at(server.local_addr(), method_path, body).await
 }
 
-async fn ask_at(address: SocketAddr, what: &str, body: &str) -> (u16, String) {
-    let answer = read_all(send_http(address, what, body).await).await;
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+async fn fetch_at(address: SocketAddr, method_path: &str, body: &str) -> (u16, String) {
+    let response = read_all(send_http(address, method_path, body).await).await;
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
     (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
 }
 
 /// Posts JSON and returns the status and the body without its `header` field.
 pub(super) async fn call(server: &Server, path: &str, body: &Value) -> (u16, Value) {
-    let (status, body) = ask(server, &format!("POST {path}"), &body.to_string()).await;
+    let (status, body) = fetch(server, &format!("POST {path}"), &body.to_string()).await;
     let mut body: Value = serde_json::from_str(&body).unwrap();
     let header = body.as_object_mut().unwrap().remove("header");
-    assert!(header.is_none_or(|header| header["cluster_id"].is_string()), "numbers are text");
+    assert!(
+        header.is_none_or(|header| header["cluster_id"].is_string()),
+        "64-bit numbers are encoded as strings"
+    );
     (status, body)
 }
 
 #[apply(server_test)]
-async fn json_is_as_etcd_writes_and_reads_it() {
+async fn json_encoding_matches_etcd() {
     let (server, _directory) = start().await;
     let refused = |code: i32, text: &str| json!({ "code": code, "error": text, "message": text });
     let pair = json!({ "key": "Zm9v", "create_revision": "2", "mod_revision": "2", "version": "1",
@@ -99,41 +102,41 @@ async fn json_is_as_etcd_writes_and_reads_it() {
         ("kv/lease/revoke", json!({ "ID": 7 }), 200, json!({})),
         ("nothing", json!({}), 404, refused(5, "Not Found")),
     ] {
-        let answer = call(&server, &format!("/v3/{path}"), &body).await;
-        assert_eq!(answer, (status, expected), "{path} {body}");
+        let response = call(&server, &format!("/v3/{path}"), &body).await;
+        assert_eq!(response, (status, expected), "{path} {body}");
     }
     for bad in ["{", "[]", "\u{0}", &"[".repeat(1000), r#"{"key":"!"}"#, r#"{"limit":"9e99"}"#] {
-        assert_eq!(ask(&server, "POST /v3/kv/range", bad).await.0, 400, "{bad}");
+        assert_eq!(fetch(&server, "POST /v3/kv/range", bad).await.0, 400, "{bad}");
     }
     let large = format!(r#"{{"key":"{}"}}"#, "A".repeat(5 << 20));
-    assert_eq!(ask(&server, "POST /v3/kv/put", &large).await.0, 429);
+    assert_eq!(fetch(&server, "POST /v3/kv/put", &large).await.0, 429);
     server.stop().await;
 }
 
 #[apply(server_test)]
-async fn a_watch_is_a_chunk_for_each_message() {
+async fn watch_sends_one_chunk_per_message() {
     let (server, _directory) = start().await;
     let mut watch = send(&server, "POST /v3/watch", r#"{"create_request":{"key":"YQ=="}}"#).await;
-    let mut told = String::new();
+    let mut received = String::new();
     for expected in [r#""created":true}}"#, r#""events":[{"kv":{"key":"YQ==","#, "server stopped"] {
-        while !told.contains(expected) {
+        while !received.contains(expected) {
             let mut buffer = [0; 4096];
             let size = watch.read(&mut buffer).await.unwrap();
-            assert!(0 < size, "the stream has ended: {told}");
-            told.push_str(str::from_utf8(&buffer[..size]).unwrap());
+            assert!(0 < size, "the stream has ended: {received}");
+            received.push_str(str::from_utf8(&buffer[..size]).unwrap());
         }
         if expected.contains("created") {
             call(&server, "/v3/kv/put", &json!({ "key": "YQ==" })).await;
         } else if expected.contains("events") {
-            let (_, page) = ask(&server, "GET /metrics", "").await;
+            let (_, page) = fetch(&server, "GET /metrics", "").await;
             assert!(page.contains("\netcd_debugging_mvcc_watcher_total 1\n"), "{page}");
             assert!(page.contains("\netcd_mvcc_put_total 1\n"), "{page}");
             tokio::spawn(server.stop());
             break;
         }
     }
-    watch.read_to_string(&mut told).await.unwrap();
-    let (head, body) = told.split_once("\r\n\r\n").unwrap();
+    watch.read_to_string(&mut received).await.unwrap();
+    let (head, body) = received.split_once("\r\n\r\n").unwrap();
     assert!(head.contains("\r\nx-accel-buffering: no"), "{head}");
     // Sizes and messages alternate until the final, empty chunk.
     let lines: Vec<_> = body.split("\r\n").collect();
@@ -146,22 +149,22 @@ async fn a_watch_is_a_chunk_for_each_message() {
 
 /// A polling client cannot end a stream itself, so it sets a timeout.
 #[apply(server_test)]
-async fn streams_end_when_the_client_wants() {
+async fn streams_end_at_the_client_timeout() {
     let (server, _directory) = start().await;
     for path in ["/v3/watch", "/v3/election/observe"] {
         let body = r#"{"create_request":{"key":"YQ=="}}"#;
         // `X-Rest` absorbs the HTTP version that `send` appends.
-        let what = format!("POST {path} HTTP/1.1\r\nGrpc-Timeout: 1S\r\nX-Rest:");
-        let told = read_all(send(&server, &what, body).await).await;
-        assert!(told.contains(r#""message":"context deadline exceeded""#), "{told}");
+        let method_path = format!("POST {path} HTTP/1.1\r\nGrpc-Timeout: 1S\r\nX-Rest:");
+        let received = read_all(send(&server, &method_path, body).await).await;
+        assert!(received.contains(r#""message":"context deadline exceeded""#), "{received}");
     }
     server.stop().await;
 }
 
 #[apply(server_test)]
-async fn probes_and_prometheus_are_answered() {
+async fn probes_and_metrics_are_served() {
     let (server, _directory) = start().await;
-    let (_, version) = ask(&server, "GET /version", "").await;
+    let (_, version) = fetch(&server, "GET /version", "").await;
     let version: Value = serde_json::from_str(&version).unwrap();
     let parts = version["etcdserver"].as_str().unwrap().split('.').map(str::parse::<u32>);
     assert_eq!(parts.filter(Result::is_ok).count(), 3, "{version}");
@@ -169,7 +172,7 @@ async fn probes_and_prometheus_are_answered() {
     assert_eq!(version["etcdcluster"], format!("{minor}.0"));
 
     let healthy = r#"{"health":"true","reason":""}"#;
-    for (what, status, expected) in [
+    for (method_path, status, expected) in [
         ("GET /health", 200, healthy),
         ("GET /health?serializable=true", 200, healthy),
         ("GET /livez", 200, "ok\n"),
@@ -181,18 +184,18 @@ async fn probes_and_prometheus_are_answered() {
         ("POST /health", 405, "Method Not Allowed"),
         ("GET /v3/kv/range", 501, "Method Not Allowed"),
     ] {
-        let (answered, body) = ask(&server, what, "").await;
-        assert!(answered == status && body.contains(expected), "{what}: {answered} {body}");
+        let (actual, body) = fetch(&server, method_path, "").await;
+        assert!(actual == status && body.contains(expected), "{method_path}: {actual} {body}");
     }
     // An endpoint that ends with a slash.
-    let answer = read_all(send(&server, "POST //v3/kv/range?a=//b", "").await).await;
-    assert!(answer.starts_with("HTTP/1.1 307 "), "{answer}");
-    assert!(answer.contains("\r\nlocation: /v3/kv/range?a=//b\r\n"), "{answer}");
+    let response = read_all(send(&server, "POST //v3/kv/range?a=//b", "").await).await;
+    assert!(response.starts_with("HTTP/1.1 307 "), "{response}");
+    assert!(response.contains("\r\nlocation: /v3/kv/range?a=//b\r\n"), "{response}");
 
     assert!(ends_with_headers(server.local_addr(), "HEAD", "/health").await);
     assert!(!ends_with_headers(server.local_addr(), "GET", "/health").await);
 
-    let (_, page) = ask(&server, "GET /metrics", "").await;
+    let (_, page) = fetch(&server, "GET /metrics", "").await;
     for sample in [
         "etcd_server_has_leader 1",
         "etcd_server_leader_changes_seen_total 1",
@@ -248,7 +251,7 @@ async fn load_balancer_and_shell_probes_succeed_on_every_port() {
 /// Alerts track server failures. Client disconnects and writes rejected for lack of space must not
 /// count.
 #[apply(server_test)]
-async fn what_clients_do_is_counted_as_by_etcd() {
+async fn client_errors_do_not_count_as_server_failures() {
     let (server, _directory) = start_with(|config| config.limits.disk_reserve = 1 << 60).await;
     let url = format!("http://{}", server.local_addr());
     let clients = Runtime::new().unwrap();
@@ -276,7 +279,7 @@ async fn what_clients_do_is_counted_as_by_etcd() {
     while !expected.iter().all(|sample| page.contains(sample)) {
         let mut failed = page.lines().filter(|line| line.contains("grpc_code=\"Unknown\""));
         assert!(failed.all(|line| line.ends_with(" 0")), "{page}");
-        page = ask(&server, "GET /metrics", "").await.1;
+        page = fetch(&server, "GET /metrics", "").await.1;
     }
     assert!(page.contains("\netcd_server_proposals_failed_total 0\n"), "{page}");
     server.stop().await;
@@ -298,7 +301,7 @@ async fn ends_with_headers(address: SocketAddr, method: &str, path: &str) -> boo
 
 /// An unread response holds memory until its client disconnects.
 #[apply(server_test)]
-async fn answers_count_until_they_are_read() {
+async fn unread_responses_hold_their_memory() {
     let (server, _directory) = start_with(|config| config.limits.unread_size = 1 << 20).await;
     // Much more than a client buffers before it reads.
     let value = "A".repeat(800_000);
@@ -327,7 +330,7 @@ async fn answers_count_until_they_are_read() {
 /// Extra client addresses serve the full API. The metrics address serves probes and Prometheus, but
 /// no keys.
 #[apply(server_test)]
-async fn further_ports_serve_what_they_are_for() {
+async fn extra_ports_serve_only_their_routes() {
     let (clients, metrics) = (free_address(), free_address());
     let (server, _directory) = start_with(|config| {
         config.listen_client_also = vec![clients];
@@ -341,13 +344,13 @@ async fn further_ports_serve_what_they_are_for() {
         ("GET /version", 200, 200),
         ("POST /v3/maintenance/status", 200, 404),
     ] {
-        assert_eq!(ask_at(clients, path, "").await.0, of_clients, "{path}");
-        assert_eq!(ask_at(metrics, path, "").await.0, of_metrics, "{path}");
+        assert_eq!(fetch_at(clients, path, "").await.0, of_clients, "{path}");
+        assert_eq!(fetch_at(metrics, path, "").await.0, of_metrics, "{path}");
     }
     let mut page = TcpStream::connect(clients).await.unwrap();
     page.write_all(b"GET /version HTTP/1.1\r\nHost: evil\r\n\r\n").await.unwrap();
-    let mut answer = [0; 12];
-    page.read_exact(&mut answer).await.unwrap();
-    assert_eq!(&answer, b"HTTP/1.1 421");
+    let mut response = [0; 12];
+    page.read_exact(&mut response).await.unwrap();
+    assert_eq!(&response, b"HTTP/1.1 421");
     server.stop().await;
 }

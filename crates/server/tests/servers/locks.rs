@@ -50,8 +50,8 @@ impl Clients {
     /// Returns the version of a lease's lock key: the number of writes since its creation.
     async fn version(&self, lease: i64) -> i64 {
         let range = range_request(&format!("name/{lease:x}"));
-        let answer = KvClient::new(self.0.clone()).range(range).await.unwrap();
-        answer.into_inner().kvs.first().map_or(0, |kv| kv.version)
+        let response = KvClient::new(self.0.clone()).range(range).await.unwrap();
+        response.into_inner().kvs.first().map_or(0, |kv| kv.version)
     }
 
     async fn wait_for_version(&self, lease: i64, wanted: i64) {
@@ -81,10 +81,10 @@ async fn start(directory: &TempDir, cut: &Cut) -> (Vec<Server>, Vec<ServerConfig
 /// A client waits at a server that gets partitioned, cancels, and acquires the lock through another
 /// server. When the partition heals, the first server must not release the lock.
 #[apply(server_test)]
-async fn a_server_that_was_cut_off_takes_no_lock_away() {
+async fn partitioned_server_does_not_release_a_held_lock() {
     let directory = tempfile::tempdir().unwrap();
-    let ways = Cut::new(false);
-    let (servers, configs) = start(&directory, &ways).await;
+    let partition = Cut::new(false);
+    let (servers, configs) = start(&directory, &partition).await;
     let (cut, other) = (Clients::of(&configs[0]), Clients::of(&configs[1]));
     let (holder, waiter, third) = (1, 2, 3);
     other.grant(&[holder, waiter, third]).await;
@@ -92,7 +92,7 @@ async fn a_server_that_was_cut_off_takes_no_lock_away() {
     let first_call = cut.lock(waiter);
     other.wait_for_version(waiter, 1).await;
 
-    ways.send_replace(true);
+    partition.send_replace(true);
     // Messages from the others to the first server are now lost.
     until(async || cut.leader().await == 0 && other.leader().await >= 2).await;
     first_call.abort();
@@ -103,7 +103,7 @@ async fn a_server_that_was_cut_off_takes_no_lock_away() {
     let third_call = other.lock(third);
     other.wait_for_version(third, 1).await;
 
-    ways.send_replace(false);
+    partition.send_replace(false);
     // This put is queued behind the first server's own requests, so it completes after them.
     KvClient::new(cut.0.clone()).put(put_request("k", "")).await.unwrap();
     assert_ne!(other.version(waiter).await, 0, "the lock is held");
@@ -116,7 +116,7 @@ async fn a_server_that_was_cut_off_takes_no_lock_away() {
 /// Calls with the same lease share one queue position. It lasts until the last call is cancelled,
 /// and while one holds the lock.
 #[apply(server_test)]
-async fn a_place_is_left_when_nobody_waits_there() {
+async fn cancelled_waiter_leaves_the_queue() {
     let (server, config, _directory) = start_single(|_| {}).await;
     let clients = Clients::of(&config);
     let (holder, waiter) = (1, 2);

@@ -1,6 +1,6 @@
 //! Tests real in-process servers, on loopback and on disk, as seen by clients, operators and peers.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
 /// Turns an async function into a test that fails after [`TEST_TIME_MAX`].
 macro_rules! server_test {
@@ -18,6 +18,7 @@ mod activity;
 mod backup;
 mod cluster;
 mod coordinator;
+mod disk_space;
 mod gateway;
 mod large_responses;
 mod locks;
@@ -26,11 +27,10 @@ mod permissions;
 mod proxy;
 mod released;
 mod requests;
-mod room;
 mod stalls;
 mod tls;
 mod tracing;
-mod undone;
+mod uncommitted_membership;
 
 use std::{net::SocketAddr, path::Path, sync::Arc};
 
@@ -51,7 +51,7 @@ use tokio::{
 use tonic::{Request, transport::Channel};
 
 /// Configures a single server with its data in the subdirectory `data`.
-fn lone_config(directory: &Path) -> ServerConfig {
+fn single_config(directory: &Path) -> ServerConfig {
     ServerConfig::alone(directory.join("data"), free_address(), free_address())
 }
 
@@ -85,7 +85,7 @@ async fn run(config: &ServerConfig) -> Server {
 /// Starts a single server with a modified configuration.
 async fn start_single(change: impl FnOnce(&mut ServerConfig)) -> (Server, ServerConfig, TempDir) {
     let directory = tempfile::tempdir().unwrap();
-    let mut config = lone_config(directory.path());
+    let mut config = single_config(directory.path());
     change(&mut config);
     (run(&config).await, config, directory)
 }

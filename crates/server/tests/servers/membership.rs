@@ -106,23 +106,23 @@ impl Fleet {
         soon(async || self.servers.iter().find(|(_, it)| it.is_leader()).map(|(id, _)| *id)).await
     }
 
-    /// Returns the member list according to the server `asked`.
-    async fn list(&self, asked: u64) -> Vec<Member> {
+    /// Returns the member list according to the server `via`.
+    async fn list(&self, via: u64) -> Vec<Member> {
         let request = MemberListRequest { linearizable: true };
-        self.cluster(asked).member_list(request).await.unwrap().into_inner().members
+        self.cluster(via).member_list(request).await.unwrap().into_inner().members
     }
 
     /// Adds a learner and starts it. With `promote`, it becomes a voter once it has caught up.
-    async fn join(&mut self, asked: u64, promote: bool) -> u64 {
-        let id = self.admit(asked, promote).await;
+    async fn join(&mut self, via: u64, promote: bool) -> u64 {
+        let id = self.admit(via, promote).await;
         self.run(id).await;
         id
     }
 
     /// Adds a learner without starting it.
-    async fn admit(&mut self, asked: u64, promote: bool) -> u64 {
+    async fn admit(&mut self, via: u64, promote: bool) -> u64 {
         let peer = free_address();
-        let added = self.add(asked, peer, promote).await.unwrap();
+        let added = self.add(via, peer, promote).await.unwrap();
         let id = added.member.unwrap().id;
         let name = format!("m{id}");
         let config = ServerConfig {
@@ -141,14 +141,14 @@ impl Fleet {
 
     async fn add(
         &self,
-        asked: u64,
+        via: u64,
         peer: SocketAddr,
         promote: bool,
     ) -> Result<MemberAddResponse, Status> {
         let peer_ur_ls = vec![format!("http://{peer}")];
         let mut request = Request::new(MemberAddRequest { peer_ur_ls, is_learner: true });
         request.metadata_mut().insert(METADATA_PROMOTE, promote.to_string().parse().unwrap());
-        self.cluster(asked).member_add(request).await.map(tonic::Response::into_inner)
+        self.cluster(via).member_add(request).await.map(tonic::Response::into_inner)
     }
 
     /// Waits until the leader lists a member as a voter.
@@ -163,8 +163,8 @@ impl Fleet {
     /// Removes a member and waits until its server has exited.
     async fn remove(&mut self, id: u64) {
         soon(async || {
-            let asked = self.leader().await;
-            match self.cluster(asked).member_remove(MemberRemoveRequest { id }).await {
+            let via = self.leader().await;
+            match self.cluster(via).member_remove(MemberRemoveRequest { id }).await {
                 Ok(response) => {
                     let members = response.into_inner().members;
                     assert!(members.iter().all(|member| member.id != id));
@@ -203,7 +203,7 @@ impl Writer {
     }
 
     /// Waits until `more` additional keys are acknowledged.
-    async fn go_on(&self, more: u64) {
+    async fn wait_for_keys(&self, more: u64) {
         let before = self.count.load(Relaxed);
         until(async || before + more <= self.count.load(Relaxed)).await;
     }
@@ -240,7 +240,7 @@ async fn write(endpoints: Arc<Mutex<Vec<Channel>>>, count: Arc<AtomicU64>, stop:
 }
 
 /// Asserts that every acknowledged key is readable from this server.
-async fn assert_kept(channel: Channel, count: u64) {
+async fn assert_all_readable(channel: Channel, count: u64) {
     let mut kv = KvClient::new(channel);
     for number in 0..count {
         let read = kv.range(range_request(&format!("k{number}"))).await.unwrap().into_inner();
@@ -258,18 +258,18 @@ async fn a_cluster_moves_to_other_servers_under_load() {
     let writer = Writer::start(vec![fleet.channel(1), fleet.channel(2), fleet.channel(3)]);
     for expected in [4, 5] {
         // Any member accepts the request.
-        let asked = fleet.leader().await % 3 + 1;
-        let id = fleet.join(asked, true).await;
+        let via = fleet.leader().await % 3 + 1;
+        let id = fleet.join(via, true).await;
         assert_eq!(id, expected);
         writer.endpoints.lock().unwrap().push(fleet.channel(id));
         fleet.until_voter(id).await;
-        writer.go_on(10).await;
+        writer.wait_for_keys(10).await;
     }
     // Remove the leader, then its successor.
     for _ in 0..2 {
         let leader = fleet.leader().await;
         fleet.remove(leader).await;
-        writer.go_on(10).await;
+        writer.wait_for_keys(10).await;
     }
     let id = fleet.join(fleet.leader().await, true).await;
     assert_eq!(id, 6);
@@ -282,11 +282,11 @@ async fn a_cluster_moves_to_other_servers_under_load() {
         let leader = fleet.leader().await;
         fleet.remove(leader).await;
     }
-    writer.go_on(10).await;
+    writer.wait_for_keys(10).await;
     let count = writer.finish().await;
     for id in fleet.servers.keys() {
         assert!(3 < *id, "only new servers are left");
-        assert_kept(fleet.channel(*id), count).await;
+        assert_all_readable(fleet.channel(*id), count).await;
     }
     fleet.stop().await;
 }
@@ -294,7 +294,7 @@ async fn a_cluster_moves_to_other_servers_under_load() {
 /// A server stopped while joining resumes without the join settings, and all members eventually
 /// learn its name.
 #[apply(server_test)]
-async fn a_joiner_is_restarted() {
+async fn joining_server_resumes_after_restart() {
     let mut fleet = Fleet::start(3).await;
     let leader = fleet.leader().await;
     let id = fleet.join(leader, true).await;
@@ -305,9 +305,9 @@ async fn a_joiner_is_restarted() {
     let mut maintenance = MaintenanceClient::new(fleet.channel(id));
     let status = maintenance.status(StatusRequest {}).await.unwrap().into_inner();
     assert!(!status.is_learner);
-    for asked in [1, 2, 3, id] {
+    for via in [1, 2, 3, id] {
         let members = soon(async || {
-            let members = fleet.list(asked).await;
+            let members = fleet.list(via).await;
             let complete = |member: &Member| !member.client_ur_ls.is_empty();
             members.iter().all(complete).then_some(members)
         })
@@ -325,7 +325,7 @@ async fn a_joiner_is_restarted() {
 /// A joined server that has not reached any peer must not serve an empty store. It still reports
 /// itself live, because a restart would not help.
 #[apply(server_test)]
-async fn a_joiner_that_is_cut_off_shows_no_empty_store() {
+async fn isolated_new_server_does_not_serve_an_empty_store() {
     let mut fleet = Fleet::start(1).await;
     fleet.leader().await;
     KvClient::new(fleet.channel(1)).put(put_request("k0", "v0")).await.unwrap();
@@ -343,9 +343,9 @@ async fn a_joiner_that_is_cut_off_shows_no_empty_store() {
     let refused = kv.range(range.clone()).await.unwrap_err();
     assert_eq!(refused.message(), "etcdserver: request timed out");
     let mut maintenance = MaintenanceClient::new(fleet.channel(id));
-    assert!(maintenance.snapshot(SnapshotRequest {}).await.is_err(), "it would be empty");
-    let said = http_get(address, "/livez").await;
-    assert!(said.starts_with("HTTP/1.1 200 "), "{said}");
+    assert!(maintenance.snapshot(SnapshotRequest {}).await.is_err(), "the snapshot would be empty");
+    let text_ = http_get(address, "/livez").await;
+    assert!(text_.starts_with("HTTP/1.1 200 "), "{text_}");
     fleet.run(1).await;
     let found = soon(async || kv.range(range.clone()).await.ok()).await.into_inner();
     assert_eq!(found.kvs[0].value, "v0");
@@ -354,7 +354,7 @@ async fn a_joiner_that_is_cut_off_shows_no_empty_store() {
 
 /// A server that is slow to catch up sends clients to other servers, but still reports its status.
 #[apply(server_test)]
-async fn a_server_that_catches_up_sends_clients_to_the_others() {
+async fn catching_up_server_rejects_clients() {
     let mut fleet = Fleet::start(1).await;
     fleet.leader().await;
     let id = fleet.admit(1, false).await;
@@ -389,7 +389,7 @@ async fn a_learner_serves_writes_and_reads() {
     let learner = fleet.join(1, false).await;
     let mut kv = KvClient::new(fleet.channel(learner));
     kv.put(put_request("k0", "v0")).await.unwrap();
-    assert_kept(fleet.channel(learner), 1).await;
+    assert_all_readable(fleet.channel(learner), 1).await;
     let is_learner = |member: &Member| member.id == learner && member.is_learner;
     assert!(fleet.list(learner).await.iter().any(is_learner));
     fleet.stop().await;
@@ -397,7 +397,7 @@ async fn a_learner_serves_writes_and_reads() {
 
 /// A server that was removed while down learns of its removal on every later start.
 #[apply(server_test)]
-async fn a_removed_server_is_told_when_it_comes_back() {
+async fn removed_server_exits_after_restart() {
     let mut fleet = Fleet::start(3).await;
     let gone = fleet.leader().await;
     fleet.halt(gone).await;
@@ -421,7 +421,7 @@ async fn a_removed_server_is_told_when_it_comes_back() {
 /// Two of three founders are removed and restarted on empty disks with their usual settings. As a
 /// majority of the initial members, they could otherwise found a second cluster.
 #[apply(server_test)]
-async fn removed_founders_with_empty_disks_end() {
+async fn removed_founders_with_empty_disks_exit() {
     let mut fleet = Fleet::start(3).await;
     for id in [2, 3] {
         fleet.remove(id).await;
@@ -446,31 +446,31 @@ async fn removed_founders_with_empty_disks_end() {
 /// A server that was down while all others were replaced is contacted by the new members, although
 /// none of the members that it knows still runs.
 #[apply(server_test)]
-async fn a_server_that_knows_nobody_any_more_is_found() {
+async fn server_with_stale_membership_is_contacted() {
     let mut fleet = Fleet::start(1).await;
     fleet.leader().await;
-    let sleeper = fleet.join(1, false).await;
+    let stale = fleet.join(1, false).await;
     // Ensure that it has a membership that can become stale.
-    fleet.list(sleeper).await;
-    fleet.halt(sleeper).await;
+    fleet.list(stale).await;
+    fleet.halt(stale).await;
     let successor = fleet.join(1, true).await;
     fleet.until_voter(successor).await;
     fleet.remove(1).await;
-    fleet.run(sleeper).await;
+    fleet.run(stale).await;
     let ids = soon(async || {
         let request = MemberListRequest { linearizable: true };
-        let list = fleet.cluster(sleeper).member_list(request).await.ok()?;
+        let list = fleet.cluster(stale).member_list(request).await.ok()?;
         Some(list.into_inner().members.iter().map(|member| member.id).collect::<Vec<_>>())
     })
     .await;
-    assert_eq!(ids, [sleeper, successor]);
+    assert_eq!(ids, [stale, successor]);
     fleet.stop().await;
 }
 
 /// A stopping leader transfers leadership, so another server leads as soon as it exits. Otherwise
 /// leader leases would delay the election by an election timeout.
 #[apply(server_test)]
-async fn a_stopped_leader_hands_over() {
+async fn stopping_leader_transfers_leadership() {
     let election_timeout = Duration::from_secs(4);
     let mut fleet = Fleet::start_with(3, |config| ServerConfig {
         election_timeout,
@@ -481,19 +481,19 @@ async fn a_stopped_leader_hands_over() {
     let leader = fleet.leader().await;
     let others = (1..=3).filter(|id| *id != leader).map(|id| fleet.channel(id)).collect();
     let writer = Writer::start(others);
-    writer.go_on(10).await;
+    writer.wait_for_keys(10).await;
     fleet.halt(leader).await;
-    // The old leader has heard from its successor, which reports itself as leader a moment
-    // later. Count attempts, because a slow machine makes them longer, not fewer.
+    // The old leader has received a message from its successor, which reports itself as leader a
+    // moment later. Count attempts, because a slow machine makes them longer, not fewer.
     let mut attempts = 0..50;
     let next = soon(async || {
-        attempts.next().expect("its successor leads already");
+        attempts.next().expect("the successor must be leader by now");
         fleet.servers.iter().find(|it| it.1.is_leader()).map(|it| *it.0)
     })
     .await;
-    writer.go_on(10).await;
+    writer.wait_for_keys(10).await;
     let count = writer.finish().await;
-    assert_kept(fleet.channel(next), count).await;
+    assert_all_readable(fleet.channel(next), count).await;
     fleet.stop().await;
 }
 
@@ -503,16 +503,16 @@ async fn leadership_is_moved() {
     let fleet = Fleet::start(3).await;
     let leader = fleet.leader().await;
     let other = leader % 3 + 1;
-    let ask = async |asked, target_id| {
-        let mut maintenance = MaintenanceClient::new(fleet.channel(asked));
+    let transfer = async |via, target_id| {
+        let mut maintenance = MaintenanceClient::new(fleet.channel(via));
         let moved = maintenance.move_leader(MoveLeaderRequest { target_id }).await;
         moved.map(drop).map_err(|status| (status.code(), status.message().to_owned()))
     };
     let error = |text: &str| Err((Code::FailedPrecondition, format!("etcdserver: {text}")));
-    assert_eq!(ask(other, other).await, error("not leader"));
-    assert_eq!(ask(leader, 99).await, error("bad leader transferee"));
-    assert_eq!(ask(leader, leader).await, Ok(()));
-    assert_eq!(ask(leader, other).await, Ok(()));
+    assert_eq!(transfer(other, other).await, error("not leader"));
+    assert_eq!(transfer(leader, 99).await, error("bad leader transferee"));
+    assert_eq!(transfer(leader, leader).await, Ok(()));
+    assert_eq!(transfer(leader, other).await, Ok(()));
     assert_eq!(fleet.leader().await, other);
     fleet.stop().await;
 }
@@ -520,24 +520,24 @@ async fn leadership_is_moved() {
 /// Invalid membership changes fail with etcd's codes and messages. A moved server is reached at its
 /// new address once the cluster knows it.
 #[apply(server_test)]
-async fn members_are_refused_and_moved_as_in_etcd() {
+async fn membership_errors_and_updates_match_etcd() {
     let mut fleet = Fleet::start(3).await;
     let leader = fleet.leader().await;
     let moving = leader % 3 + 1;
     let mut cluster = fleet.cluster(leader);
-    let told = |status: Status| (status.code(), status.message().to_owned());
+    let code_and_text = |status: Status| (status.code(), status.message().to_owned());
     let error = |code, text: &str| (code, format!("etcdserver: {text}"));
     let taken = fleet.add(leader, fleet.configs[&moving].listen_peer, true).await.unwrap_err();
-    assert_eq!(told(taken), error(Code::FailedPrecondition, "Peer URLs already exists"));
+    assert_eq!(code_and_text(taken), error(Code::FailedPrecondition, "Peer URLs already exists"));
     let peer_ur_ls = vec!["10.0.0.1:2380".to_owned()];
     let bad = MemberAddRequest { peer_ur_ls, is_learner: false };
     let bad = cluster.member_add(bad).await.unwrap_err();
-    assert_eq!(told(bad), error(Code::InvalidArgument, "given member URLs are invalid"));
+    assert_eq!(code_and_text(bad), error(Code::InvalidArgument, "given member URLs are invalid"));
     let unknown = cluster.member_remove(MemberRemoveRequest { id: 99 }).await.unwrap_err();
-    assert_eq!(told(unknown), error(Code::NotFound, "member not found"));
+    assert_eq!(code_and_text(unknown), error(Code::NotFound, "member not found"));
     let voter = cluster.member_promote(MemberPromoteRequest { id: moving }).await.unwrap_err();
     let text = "can only promote a learner member";
-    assert_eq!(told(voter), error(Code::FailedPrecondition, text));
+    assert_eq!(code_and_text(voter), error(Code::FailedPrecondition, text));
 
     let address = free_address();
     let peer_ur_ls = vec![format!("http://{address}")];
@@ -549,7 +549,7 @@ async fn members_are_refused_and_moved_as_in_etcd() {
     let behind = MemberPromoteRequest { id: learner.id };
     let behind = cluster.member_promote(behind).await.unwrap_err();
     let text = "can only promote a learner member which is in sync with leader";
-    assert_eq!(told(behind), error(Code::FailedPrecondition, text));
+    assert_eq!(code_and_text(behind), error(Code::FailedPrecondition, text));
     let remove = MemberRemoveRequest { id: learner.id };
     assert_eq!(cluster.member_remove(remove).await.unwrap().into_inner().members.len(), 3);
 
@@ -569,9 +569,12 @@ async fn members_are_refused_and_moved_as_in_etcd() {
         add.err()
     })
     .await;
-    assert_eq!(told(unhealthy), error(Code::Unavailable, "unhealthy cluster"));
+    assert_eq!(code_and_text(unhealthy), error(Code::Unavailable, "unhealthy cluster"));
     let unhealthy = cluster.member_remove(MemberRemoveRequest { id: leader }).await;
-    assert_eq!(told(unhealthy.unwrap_err()), error(Code::Unavailable, "unhealthy cluster"));
+    assert_eq!(
+        code_and_text(unhealthy.unwrap_err()),
+        error(Code::Unavailable, "unhealthy cluster")
+    );
 
     let elsewhere = free_address();
     fleet.configs.get_mut(&moving).unwrap().listen_peer = elsewhere;
@@ -584,7 +587,7 @@ async fn members_are_refused_and_moved_as_in_etcd() {
 }
 
 #[apply(server_test)]
-async fn member_that_is_added_at_once_and_never_starts_does_not_block_leases() {
+async fn unstarted_member_does_not_block_leases() {
     let fleet = Fleet::start(1).await;
     let leader = fleet.leader().await;
     fleet.add(leader, free_address(), false).await.unwrap();

@@ -57,19 +57,19 @@ async fn call(server: &Server, path: &str, body: &Value, token: &str) -> Value {
     let head = format!("POST /v3/{path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{token}");
     let request = format!("{head}Content-Length: {size}\r\n\r\n{body}");
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = BufReader::new(stream);
+    let mut response = BufReader::new(stream);
     let mut line = String::new();
     while line != "\r\n" {
         line.clear();
-        answer.read_line(&mut line).await.unwrap();
+        response.read_line(&mut line).await.unwrap();
     }
     let mut text = String::new();
     if ["watch", "lease/keepalive", "maintenance/snapshot", "election/observe"].contains(&path) {
         // A chunk: its size, and one line.
-        answer.read_line(&mut line).await.unwrap();
-        answer.read_line(&mut text).await.unwrap();
+        response.read_line(&mut line).await.unwrap();
+        response.read_line(&mut text).await.unwrap();
     } else {
-        answer.read_to_string(&mut text).await.unwrap();
+        response.read_to_string(&mut text).await.unwrap();
     }
     serde_json::from_str(&text).unwrap()
 }
@@ -84,45 +84,45 @@ async fn call_grpc(server: &Server, path: &'static str, body: &Value, token: &st
     let mut client = Grpc::new(connect(server));
     client.ready().await.unwrap();
     let (path, codec) = (path.parse().unwrap(), ProstCodec::<_, ()>::default());
-    let answer =
+    let response =
         async { client.server_streaming(request, path, codec).await?.into_inner().message().await };
-    match answer.await {
+    match response.await {
         Ok(_) => json!({}),
         Err(status) => json!({ "code": status.code() as i32, "message": status.message() }),
     }
 }
 
 /// Calls a method and asserts that it succeeds.
-async fn done(server: &Server, path: &str, body: Value, token: &str) -> Value {
-    let answer = call(server, path, &body, token).await;
-    assert_eq!(said(&answer), "ok", "{path} {body}: {answer}");
-    answer
+async fn call_ok(server: &Server, path: &str, body: Value, token: &str) -> Value {
+    let response = call(server, path, &body, token).await;
+    assert_eq!(outcome(&response), "ok", "{path} {body}: {response}");
+    response
 }
 
 async fn login(server: &Server, user: &str) -> String {
     let body = json!({ "name": user, "password": user });
-    done(server, "auth/authenticate", body, "").await["token"].as_str().unwrap().to_owned()
+    call_ok(server, "auth/authenticate", body, "").await["token"].as_str().unwrap().to_owned()
 }
 
 /// Returns the permission table's name for this response.
-fn said(answer: &Value) -> String {
-    let error = if answer["error"].is_object() { &answer["error"] } else { answer };
-    let reason = answer["result"]["cancel_reason"].as_str();
+fn outcome(response: &Value) -> String {
+    let error = if response["error"].is_object() { &response["error"] } else { response };
+    let reason = response["result"]["cancel_reason"].as_str();
     let (code, text) = match (error["code"].as_i64(), reason) {
         (Some(code), _) => (Some(code), error["message"].as_str().unwrap()),
         (None, Some(reason)) => (None, reason.rsplit("desc = ").next().unwrap()),
         (None, None) => return "ok".to_owned(),
     };
-    for (name, its_code, its_text) in [
+    for (name, known_code, known_text) in [
         ("name", 3, "etcdserver: user name is empty"),
         ("token", 16, "etcdserver: invalid auth token"),
         ("denied", 7, "etcdserver: permission denied"),
         ("failed", 3, "etcdserver: authentication failed, invalid user ID or password"),
     ] {
         match code {
-            _ if text != its_text => {}
+            _ if text != known_text => {}
             None => return name.to_owned(),
-            Some(code) if code == its_code => return name.to_owned(),
+            Some(code) if code == known_code => return name.to_owned(),
             Some(code) if code == i64::from(Code::Unknown as i32) => return format!("?{name}"),
             Some(_) => {}
         }
@@ -147,7 +147,7 @@ fn encoded(value: Value) -> Value {
 
 /// Creates the users and keys that the table refers to.
 async fn prepare(server: &Server) {
-    let call = async |path, body| drop(done(server, path, encoded(body), "").await);
+    let call = async |path, body| drop(call_ok(server, path, encoded(body), "").await);
     for user in ["root", "u", "stranger"] {
         call("auth/user/add", json!({ "name": user, "password": user })).await;
     }
@@ -168,7 +168,7 @@ async fn prepare(server: &Server) {
 }
 
 #[apply(server_test)]
-async fn every_call_is_allowed_to_whom_etcd_allows_it() {
+async fn permissions_of_every_call_match_etcd() {
     let (servers, _directory) = start(1).await;
     let server = &servers[0];
     prepare(server).await;
@@ -184,29 +184,29 @@ async fn every_call_is_allowed_to_whom_etcd_allows_it() {
         let mut columns = line.split(" | ");
         let (path, body) = (columns.next().unwrap(), columns.next().unwrap());
         let body = encoded(serde_json::from_str(body).unwrap());
-        for (place, expected) in columns.enumerate().filter(|(_, expected)| *expected != "-") {
-            let found = said(&match path.starts_with('/') {
-                true => call_grpc(server, path, &body, &tokens[place]).await,
-                false => call(server, path, &body, &tokens[place]).await,
+        for (column, expected) in columns.enumerate().filter(|(_, expected)| *expected != "-") {
+            let found = outcome(&match path.starts_with('/') {
+                true => call_grpc(server, path, &body, &tokens[column]).await,
+                false => call(server, path, &body, &tokens[column]).await,
             });
             let is_refused = ["name", "token", "denied"].contains(&found.as_str());
             if found != expected && (expected != "any" || is_refused) {
-                wrong.push(format!("column {place}, {found}: {line}"));
+                wrong.push(format!("column {column}, {found}: {line}"));
             }
             count += 1;
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     // Probes need no credentials.
-    let answer = http_get(server.local_addr(), "/readyz").await;
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    let response = http_get(server.local_addr(), "/readyz").await;
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
     assert!(400 < count, "the table has rows: {count}");
     stop_all(servers).await;
 }
 
 /// A token kept in use at one server stays valid at another.
 #[apply(server_test)]
-async fn a_token_in_use_lives_at_every_server() {
+async fn token_use_extends_its_life_on_every_server() {
     let time_to_live = Duration::from_secs(3);
     let (servers, _directory) =
         start_with(2, |config, _| config.auth_token_ttl = time_to_live).await;
@@ -221,7 +221,7 @@ async fn a_token_in_use_lives_at_every_server() {
             given.elapsed() > time_to_live
         })
         .await;
-        if said(&call(&servers[1], "kv/range", &range, &user).await) == "ok" {
+        if outcome(&call(&servers[1], "kv/range", &range, &user).await) == "ok" {
             break;
         }
     }
@@ -238,35 +238,35 @@ fn use_jwt(config: &mut ServerConfig, directory: &Path, time_to_live: Duration) 
 
 /// A password change invalidates a stolen `root` token.
 #[apply(server_test)]
-async fn a_json_web_token_ends_with_its_password() {
+async fn password_change_invalidates_jwt() {
     let (servers, _directory) =
         start_with(1, |config, directory| use_jwt(config, directory, TEST_TIME_MAX)).await;
     let server = &servers[0];
     prepare(server).await;
     let stolen = login(server, "root").await;
     // A client cannot replace a stream's token, so on a stream the token stands for its user.
-    let (requests, mut answers) = watch(server, &stolen).await;
+    let (requests, mut responses) = watch(server, &stolen).await;
     let mut created = async || {
         requests.send(watch_request("a1", 0)).unwrap();
-        answers.message().await.unwrap().unwrap()
+        responses.message().await.unwrap().unwrap()
     };
     assert_eq!(created().await.cancel_reason, "");
     for role in ["one", "two"] {
-        done(server, "auth/role/add", json!({ "name": role }), &stolen).await;
+        call_ok(server, "auth/role/add", json!({ "name": role }), &stolen).await;
     }
     assert_eq!(created().await.cancel_reason, "");
     let body = json!({ "name": "root", "password": "root" });
-    done(server, "auth/user/changepw", body, &stolen).await;
+    call_ok(server, "auth/user/changepw", body, &stolen).await;
     assert!(created().await.cancel_reason.ends_with("invalid auth token"));
     for (path, body) in [
         ("auth/role/add", json!({ "name": "three" })),
         ("maintenance/snapshot", json!({})),
         ("maintenance/status", json!({})),
     ] {
-        assert_eq!(said(&call(server, path, &body, &stolen).await), "token", "{path}");
+        assert_eq!(outcome(&call(server, path, &body, &stolen).await), "token", "{path}");
     }
     let new = login(server, "root").await;
-    done(server, "auth/role/add", json!({ "name": "three" }), &new).await;
+    call_ok(server, "auth/role/add", json!({ "name": "three" }), &new).await;
     stop_all(servers).await;
 }
 
@@ -304,7 +304,7 @@ async fn outlive_a_token(is_jwt: bool) {
     let read = encoded(json!({ "key": "@a1" }));
     loop {
         tokio::time::sleep(time_to_live * 5 / 4).await;
-        if said(&call(&server, "kv/range", &read, &token).await) == "token" {
+        if outcome(&call(&server, "kv/range", &read, &token).await) == "token" {
             break;
         }
     }
@@ -316,7 +316,7 @@ async fn outlive_a_token(is_jwt: bool) {
     // As in etcd, the existing watcher continues.
     soon(async || {
         let token = login(&server, "u").await;
-        (said(&call(&server, "kv/put", &read, &token).await) == "ok").then_some(())
+        (outcome(&call(&server, "kv/put", &read, &token).await) == "ok").then_some(())
     })
     .await;
     assert_eq!(watching.message().await.unwrap().unwrap().events.len(), 1);
@@ -339,65 +339,71 @@ async fn watch(
     token: &str,
 ) -> (UnboundedSender<WatchRequest>, Streaming<WatchResponse>) {
     let (requests, sent) = request_stream();
-    let answers = WatchClient::new(connect(server)).watch(with_token(sent, token)).await.unwrap();
-    (requests, answers.into_inner())
+    let responses = WatchClient::new(connect(server)).watch(with_token(sent, token)).await.unwrap();
+    (requests, responses.into_inner())
 }
 
 /// A server without quorum still authenticates users, so an operator can inspect it and back it up.
 #[apply(server_test)]
-async fn without_a_quorum_a_server_knows_its_users() {
+async fn authentication_works_without_quorum() {
     let (mut servers, _directory) = start(2).await;
     prepare(&servers[0]).await;
     let user = login(&servers[1], "u").await;
     servers.pop().unwrap().stop().await;
     let root = login(&servers[0], "root").await;
-    done(&servers[0], "maintenance/status", json!({}), &root).await;
-    done(&servers[0], "maintenance/snapshot", json!({}), &root).await;
+    call_ok(&servers[0], "maintenance/status", json!({}), &root).await;
+    call_ok(&servers[0], "maintenance/snapshot", json!({}), &root).await;
     // This server has not seen that token yet.
     let range = encoded(json!({ "key": "@a1", "serializable": true }));
-    done(&servers[0], "kv/range", range, &user).await;
+    call_ok(&servers[0], "kv/range", range, &user).await;
     // As in etcd, the watch is created and receives events once there is a leader.
     let mut watch = WatchClient::new(connect(&servers[0]));
     let requests = stream::iter([watch_request("a1", 0)]).chain(stream::pending());
-    let mut answers = watch.watch(with_token(requests, &user)).await.unwrap().into_inner();
-    let created = answers.message().await.unwrap().unwrap();
+    let mut responses = watch.watch(with_token(requests, &user)).await.unwrap().into_inner();
+    let created = responses.message().await.unwrap().unwrap();
     assert!(created.created && !created.canceled, "{created:?}");
-    drop(answers);
+    drop(responses);
     servers.pop().unwrap().stop().await;
 }
 
 #[apply(server_test)]
-async fn a_watch_ends_with_its_permission() {
+async fn revoked_permission_cancels_watch() {
     let (servers, _directory) = start(1).await;
     let server = &servers[0];
     prepare(server).await;
     let (user, root) = (login(server, "u").await, login(server, "root").await);
-    let (requests, mut answers) = watch(server, &user).await;
+    let (requests, mut responses) = watch(server, &user).await;
     requests.send(watch_request("a1", 0)).unwrap();
     requests.send(watch_request("c", 0)).unwrap();
     for watch_id in [0, 1] {
-        let created = answers.message().await.unwrap().unwrap();
+        let created = responses.message().await.unwrap().unwrap();
         assert!(created.created && !created.canceled && created.watch_id == watch_id);
     }
     let put = async |key: &str| {
         let body = encoded(json!({ "key": format!("@{key}"), "value": "@1" }));
-        done(server, "kv/put", body, &root).await;
+        call_ok(server, "kv/put", body, &root).await;
     };
     put("a1").await;
-    let told = answers.message().await.unwrap().unwrap();
-    assert_eq!((told.watch_id, told.events.len()), (0, 1));
+    let updates = responses.message().await.unwrap().unwrap();
+    assert_eq!((updates.watch_id, updates.events.len()), (0, 1));
     let body = encoded(json!({ "role": "r", "key": "@a", "range_end": "@b" }));
-    done(server, "auth/role/revoke", body, &root).await;
+    call_ok(server, "auth/role/revoke", body, &root).await;
     put("a1").await;
     put("c").await;
-    let mut told: Vec<WatchResponse> = Vec::new();
-    while told.len() < 2 {
-        told.push(answers.message().await.unwrap().unwrap());
+    let mut updates: Vec<WatchResponse> = Vec::new();
+    while updates.len() < 2 {
+        updates.push(responses.message().await.unwrap().unwrap());
     }
-    told.sort_by_key(|told| told.watch_id);
+    updates.sort_by_key(|updates| updates.watch_id);
     let reason = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
-    assert!(told[0].canceled && told[0].events.is_empty() && told[0].cancel_reason == reason);
-    assert_eq!((told[1].canceled, told[1].events.len()), (false, 1), "the other one goes on");
+    assert!(
+        updates[0].canceled && updates[0].events.is_empty() && updates[0].cancel_reason == reason
+    );
+    assert_eq!(
+        (updates[1].canceled, updates[1].events.len()),
+        (false, 1),
+        "the other watch continues"
+    );
     drop(requests);
     stop_all(servers).await;
 }

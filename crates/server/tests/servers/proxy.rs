@@ -18,7 +18,7 @@ pub(super) type Cut = watch::Sender<bool>;
 pub(super) async fn make_cuttable(configs: &mut [ServerConfig], at: usize, cut: &Cut) {
     let front = free_address();
     let listener = TcpListener::bind(front).await.unwrap();
-    tokio::spawn(pass_on(listener, configs[at].listen_peer, cut.clone()));
+    tokio::spawn(forward(listener, configs[at].listen_peer, cut.clone()));
     for config in configs {
         config.members[at].peer = front.to_string();
     }
@@ -26,7 +26,7 @@ pub(super) async fn make_cuttable(configs: &mut [ServerConfig], at: usize, cut: 
 
 /// Forwards connections until they are cut. A cut connection stays open, but its in-flight data
 /// never arrives.
-async fn pass_on(listener: TcpListener, target: SocketAddr, cut: Cut) {
+async fn forward(listener: TcpListener, target: SocketAddr, cut: Cut) {
     loop {
         let (mut source, _) = listener.accept().await.unwrap();
         let mut is_cut = cut.subscribe();

@@ -18,17 +18,17 @@ use super::{apply, put_request, run_all, stop_all};
 const HASH_47C66C8: u32 = 1_061_995_563;
 
 #[apply(server_test)]
-async fn format_1_opens_and_goes_on() {
+async fn format_1_opens_and_accepts_writes() {
     let directory = tempfile::tempdir().unwrap();
     unpack("47c66c8", directory.path());
     let configs = configs(&directory.path().join("released-1"));
     // Run twice, to check that this build can reopen its own writes.
-    for life in 0..2 {
+    for round in 0..2 {
         let servers = run_all(&configs).await;
         let addresses: Vec<SocketAddr> = servers.iter().map(Server::local_addr).collect();
 
         for address in &addresses {
-            assert_eq!(hash(*address).await, HASH_47C66C8, "life {life}, {address}");
+            assert_eq!(hash(*address).await, HASH_47C66C8, "round {round}, {address}");
         }
         put(addresses[0]).await;
 

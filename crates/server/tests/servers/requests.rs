@@ -32,8 +32,8 @@ use tonic_health::{
 };
 
 use super::{
-    TEST_TIME_MAX, apply, channel, cluster_configs, connect, http_get, lone_config, put_request,
-    range_request, run, until, watch_request, with_token,
+    TEST_TIME_MAX, apply, channel, cluster_configs, connect, http_get, put_request, range_request,
+    run, single_config, until, watch_request, with_token,
 };
 
 /// Starts only the first server of a cluster of `size`.
@@ -55,7 +55,7 @@ fn put(value: &str) -> PutRequest {
 }
 
 #[apply(server_test)]
-async fn without_a_leader_nobody_waits_who_does_not_want_to() {
+async fn require_leader_and_deadlines_are_respected_without_leader() {
     let (server, url, _directory) = start(2).await;
     let mut kv = KvClient::connect(url.clone()).await.unwrap();
     let range = RangeRequest { key: "k".into(), serializable: true, ..RangeRequest::default() };
@@ -78,16 +78,16 @@ async fn without_a_leader_nobody_waits_who_does_not_want_to() {
     let message = b"\0\0\0\0\x06\x0a\x01k\x12\x01v";
     let fields = [("grpc-timeout", "100m")];
     let put = raw_request(1, "/etcdserverpb.KV/Put", "localhost", &fields, message);
-    let answer = raw_answer(server.local_addr(), &put, 1).await;
-    assert_eq!(answer.kind, HEADERS);
+    let response = raw_response(server.local_addr(), &put, 1).await;
+    assert_eq!(response.kind, HEADERS);
     // etcd's Go client retries a write if "deadline exceeded" arrives before its own deadline.
-    assert!(answer.payload.windows(UNAVAILABLE.len()).any(|it| it == UNAVAILABLE));
+    assert!(response.payload.windows(UNAVAILABLE.len()).any(|it| it == UNAVAILABLE));
     server.stop().await;
 }
 
 /// A client that keeps a lease alive needs time to try another server.
 #[apply(server_test)]
-async fn long_without_a_leader_nobody_waits_for_one_anew() {
+async fn lease_calls_fail_fast_after_long_leader_loss() {
     let directory = tempfile::tempdir().unwrap();
     let mut config = cluster_configs(directory.path(), 2).remove(0);
     config.request_timeout = Some(config.election_timeout * 2);
@@ -108,10 +108,10 @@ async fn long_without_a_leader_nobody_waits_for_one_anew() {
     };
     tokio::select! {
         biased;
-        asked = leases.lease_time_to_live(LeaseTimeToLiveRequest { id: 7, keys: false }) => {
-            assert_eq!(asked.unwrap_err().message(), "etcdserver: no leader");
+        result = leases.lease_time_to_live(LeaseTimeToLiveRequest { id: 7, keys: false }) => {
+            assert_eq!(result.unwrap_err().message(), "etcdserver: no leader");
         }
-        _ = later_put => panic!("a question about a lease waits for a leader twice"),
+        _ = later_put => panic!("the lease query waited for a leader twice"),
     }
     server.stop().await;
 }
@@ -119,19 +119,19 @@ async fn long_without_a_leader_nobody_waits_for_one_anew() {
 /// Holds a stream that requires a leader until the server ends it.
 async fn keep_alive_until_refused(leases: &mut LeaseClient<Channel>) {
     let requests = require_leader(futures::stream::pending::<LeaseKeepAliveRequest>());
-    let mut answers = leases.lease_keep_alive(requests).await.unwrap().into_inner();
-    assert_eq!(answers.message().await.unwrap_err().code(), Code::Unavailable);
+    let mut responses = leases.lease_keep_alive(requests).await.unwrap().into_inner();
+    assert_eq!(responses.message().await.unwrap_err().code(), Code::Unavailable);
 }
 
 /// A leader may be elected soon, and rejected clients give up.
 #[apply(server_test)]
-async fn long_without_a_leader_a_watch_still_begins() {
+async fn watch_is_created_after_long_leader_loss() {
     let (server, url, _directory) = start(2).await;
     keep_alive_until_refused(&mut LeaseClient::connect(url.clone()).await.unwrap()).await;
     let requests = require_leader(futures::stream::iter([watch_request("k", 1)]));
     let mut watches = WatchClient::connect(url).await.unwrap();
-    let mut told = watches.watch(requests).await.unwrap().into_inner();
-    assert!(told.message().await.unwrap().unwrap().created);
+    let mut responses = watches.watch(requests).await.unwrap().into_inner();
+    assert!(responses.message().await.unwrap().unwrap().created);
     server.stop().await;
 }
 
@@ -161,26 +161,26 @@ async fn many_keep_alives_may_wait_for_a_leader() {
     let frame = [&[0, 0, 15, DATA, 0, 0, 0, 0, 1], &message[..]].concat();
     sent.extend(frame.repeat(60_000));
     sent.extend(status_request(3, "localhost"));
-    assert_eq!(raw_answer(server.local_addr(), &sent, 3).await.kind, HEADERS);
+    assert_eq!(raw_response(server.local_addr(), &sent, 3).await.kind, HEADERS);
     server.stop().await;
 }
 
 #[apply(server_test)]
-async fn who_watches_the_health_is_told_of_the_stop() {
+async fn health_watch_reports_shutdown() {
     let (server, url, _directory) = start(1).await;
     let mut health = HealthClient::new(Endpoint::new(url).unwrap().connect().await.unwrap());
-    let mut told = health.watch(HealthCheckRequest::default()).await.unwrap().into_inner();
+    let mut responses = health.watch(HealthCheckRequest::default()).await.unwrap().into_inner();
     let status = ServingStatus::Serving as i32;
-    assert_eq!(told.message().await.unwrap().unwrap().status, status);
+    assert_eq!(responses.message().await.unwrap().unwrap().status, status);
     tokio::spawn(server.stop());
     let status = ServingStatus::NotServing as i32;
-    assert_eq!(told.message().await.unwrap().unwrap().status, status);
+    assert_eq!(responses.message().await.unwrap().unwrap().status, status);
     // An aborted stream would return an error here.
-    assert_eq!(told.message().await.unwrap(), None);
+    assert_eq!(responses.message().await.unwrap(), None);
 }
 
 #[apply(server_test)]
-async fn leases_are_kept_alive_where_nothing_else_finds_room() {
+async fn keep_alive_succeeds_while_request_queue_is_full() {
     let (server, url, directory) = start(1).await;
     let mut leases = LeaseClient::connect(url.clone()).await.unwrap();
     leases.lease_grant(LeaseGrantRequest { ttl: 6000, id: 7 }).await.unwrap();
@@ -203,19 +203,19 @@ async fn leases_are_kept_alive_where_nothing_else_finds_room() {
             sent.extend([0, 0x0a, 0, DATA, 0, 0, 0, 0, 1]);
             sent.extend(part);
         }
-        assert_eq!(raw_answer(server.local_addr(), &sent, 1).await.kind, HEADERS, "{path}");
+        assert_eq!(raw_response(server.local_addr(), &sent, 1).await.kind, HEADERS, "{path}");
     }
     let mut connection = TcpStream::connect(server.local_addr()).await.unwrap();
     let head = "POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nContent-Length: 9999\r\n\r\n";
     connection.write_all(&[head.as_bytes(), &[b' '; 5000]].concat()).await.unwrap();
-    let mut answer = [0; 12];
-    connection.read_exact(&mut answer).await.unwrap();
-    assert_eq!(&answer, b"HTTP/1.1 429");
+    let mut response = [0; 12];
+    connection.read_exact(&mut response).await.unwrap();
+    assert_eq!(&response, b"HTTP/1.1 429");
     // The restarted server has to look up the token's user.
     let requests = with_token(futures::stream::iter([LeaseKeepAliveRequest { id: 7 }]), &token);
-    let answers = LeaseClient::new(channel).lease_keep_alive(requests).await;
-    let answer = answers.unwrap().into_inner().message().await.unwrap().unwrap();
-    assert_eq!((answer.id, answer.ttl), (7, 6000));
+    let responses = LeaseClient::new(channel).lease_keep_alive(requests).await;
+    let response = responses.unwrap().into_inner().message().await.unwrap().unwrap();
+    assert_eq!((response.id, response.ttl), (7, 6000));
     // The server's own auto-compaction is not rejected either.
     let compacted = "\netcd_debugging_mvcc_compact_revision 2\n";
     until(async || http_get(server.local_addr(), "/metrics").await.contains(compacted)).await;
@@ -224,9 +224,9 @@ async fn leases_are_kept_alive_where_nothing_else_finds_room() {
 
 /// After "too many requests", etcd's clients give up.
 #[apply(server_test)]
-async fn writes_wait_while_there_is_too_much_to_do() {
+async fn writes_wait_under_backpressure() {
     let directory = tempfile::tempdir().unwrap();
-    let mut config = lone_config(directory.path());
+    let mut config = single_config(directory.path());
     // The leader accepts one write at a time.
     config.limits.uncommitted_size = 1;
     config.request_timeout = Some(TEST_TIME_MAX);
@@ -247,7 +247,7 @@ async fn a_long_range_outlives_its_token() {
     let directory = tempfile::tempdir().unwrap();
     let secret = directory.path().join("secret");
     std::fs::write(&secret, "secret").unwrap();
-    let mut config = lone_config(directory.path());
+    let mut config = single_config(directory.path());
     let auth_token = format!("jwt,sign-method=HS256,ttl=1h,priv-key={}", secret.display());
     config.auth_token = auth_token.parse().unwrap();
     let server = run(&config).await;
@@ -296,17 +296,17 @@ async fn unusual_requests_are_served() {
     let (server, url, _directory) = start(1).await;
     until(async || server.is_leader()).await;
     let mut plain = KvClient::connect(url.clone()).await.unwrap();
-    let mut packed =
+    let mut compressed =
         KvClient::connect(url.clone()).await.unwrap().send_compressed(CompressionEncoding::Gzip);
     let value = "value ".repeat(20_000);
-    packed.put(put(&value)).await.unwrap();
+    compressed.put(put(&value)).await.unwrap();
     let range = range_request("k");
     let found = plain.range(range).await.unwrap().into_inner().kvs;
     assert_eq!(found[0].value, value);
 
     plain.put(with_token(put("v"), &"t".repeat(100_000))).await.unwrap();
 
-    for client in [&mut plain, &mut packed] {
+    for client in [&mut plain, &mut compressed] {
         let refused = client.put(put(&"x".repeat(3 << 20))).await.unwrap_err();
         assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
         assert!(refused.message().contains("larger than max"), "{refused}");
@@ -315,8 +315,8 @@ async fn unusual_requests_are_served() {
     let address = server.local_addr();
     let lists = ["#initially=[127.0.0.1:1;127.0.0.1:2]", "127.0.0.1:1,127.0.0.1:2"];
     for authority in ["", "http://127.0.0.1:1", "[::1]:1"].into_iter().chain(lists) {
-        let answer = raw_answer(address, &status_request(1, authority), 1).await;
-        assert_eq!(answer.kind, HEADERS, "{authority:?}");
+        let response = raw_response(address, &status_request(1, authority), 1).await;
+        assert_eq!(response.kind, HEADERS, "{authority:?}");
     }
     let by_ipv6 = Endpoint::new(url.clone()).unwrap().origin("http://[::1]:1".parse().unwrap());
     KvClient::new(by_ipv6.connect_lazy()).put(put("v")).await.unwrap();
@@ -340,8 +340,8 @@ async fn compress_everything(channel: Channel) {
     auth.auth_status(AuthStatusRequest {}).await.unwrap();
     let mut watches = WatchClient::new(channel).send_compressed(gzip);
     let create = watch_request("k", 0);
-    let mut told = watches.watch(futures::stream::iter([create])).await.unwrap().into_inner();
-    assert!(told.message().await.unwrap().unwrap().created);
+    let mut responses = watches.watch(futures::stream::iter([create])).await.unwrap().into_inner();
+    assert!(responses.message().await.unwrap().unwrap().created);
 }
 
 /// A message is one put however it is fragmented, even with the end of stream in its own frame. A
@@ -358,7 +358,7 @@ async fn put_in_pieces(address: SocketAddr, kv: &mut KvClient<Channel>) {
                 sent.extend(piece);
             }
             sent.extend(end);
-            assert_eq!(raw_answer(address, &sent, 1).await.kind, HEADERS);
+            assert_eq!(raw_response(address, &sent, 1).await.kind, HEADERS);
             let found = kv.range(range.clone()).await.unwrap().into_inner().kvs;
             assert_eq!((&found[0].value[..], found[0].version), (&b"abc"[..], version));
         }
@@ -376,7 +376,7 @@ async fn cancel_many(address: SocketAddr) {
         sent.extend(CANCEL.to_be_bytes());
     }
     sent.extend(status_request(2001, "localhost"));
-    assert_eq!(raw_answer(address, &sent, 2001).await.kind, HEADERS);
+    assert_eq!(raw_response(address, &sent, 2001).await.kind, HEADERS);
 }
 
 fn status_request(stream: u32, authority: &str) -> Vec<u8> {
@@ -421,7 +421,7 @@ async fn read_frame(connection: &mut TcpStream) -> Frame {
 }
 
 /// Returns the first response frame on `stream`, or the frame that ends the connection.
-async fn raw_answer(address: SocketAddr, sent: &[u8], stream: u32) -> Frame {
+async fn raw_response(address: SocketAddr, sent: &[u8], stream: u32) -> Frame {
     let mut connection = TcpStream::connect(address).await.unwrap();
     connection.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
     // Wait for the server's settings and window, without which a client may send little.

@@ -36,7 +36,7 @@ async fn blocked_core_ends_all_streams_and_fails_readiness() {
     tokio::time::timeout(TEST_TIME_MAX, block_the_core()).await.unwrap();
 }
 
-/// The handler of fatal errors runs inside a turn. This one blocks, and a removal triggers it.
+/// The fatal-error handler runs on the core thread. This one blocks, and a removal triggers it.
 async fn block_the_core() {
     let directory = tempfile::tempdir().unwrap();
     let configs = cluster_configs(directory.path(), 3);

@@ -22,7 +22,8 @@ use tokio::{
 };
 
 use super::{
-    TEST_TIME_MAX, apply, cluster_configs, free_address, lone_config, run, run_all, stop_all, until,
+    TEST_TIME_MAX, apply, cluster_configs, free_address, run, run_all, single_config, stop_all,
+    until,
 };
 
 /// Timeout for a client that is expected to be rejected.
@@ -108,7 +109,7 @@ const YEAR_FAR: i32 = 2200;
 
 /// Starts one server with these certificates for clients.
 async fn start_alone(directory: &TempDir, client_tls: TlsSettings) -> (Server, SocketAddr) {
-    let config = ServerConfig { client_tls, ..lone_config(directory.path()) };
+    let config = ServerConfig { client_tls, ..single_config(directory.path()) };
     (run(&config).await, config.listen_client)
 }
 
@@ -128,15 +129,15 @@ async fn refusal(url: &str, tls: &TlsSettings) -> String {
     }
 }
 
-async fn try_to_put(url: &str, tls: &TlsSettings, patience: Duration) -> Result<(), Error> {
-    let builder = Client::builder().endpoints([url]).tls(tls.clone()).request_timeout(patience);
+async fn try_to_put(url: &str, tls: &TlsSettings, time_max: Duration) -> Result<(), Error> {
+    let builder = Client::builder().endpoints([url]).tls(tls.clone()).request_timeout(time_max);
     let client = builder.connect_timeout(TEST_TIME_MAX).build().unwrap();
     client.put("k", "v").await.map(drop)
 }
 
 /// Only clients with an unexpired, unrevoked certificate from the CA are served.
 #[apply(server_test)]
-async fn clients_are_let_in_by_their_certificates() {
+async fn client_certificates_are_verified() {
     let (directory, ours) = authority();
     let other = Authority::new(directory.path(), "other");
     let server = TlsSettings { crl_file: ours.revoke(7), ..ours.issue("server", 1, YEAR_FAR) };
@@ -147,38 +148,38 @@ async fn clients_are_let_in_by_their_certificates() {
     put(&https, &good).await;
     put(&address.to_string(), &good).await;
     let stranger = other.issue("stranger", 3, YEAR_FAR);
-    let believer =
+    let untrusted =
         TlsSettings { trusted_ca_file: good.trusted_ca_file.clone(), ..stranger.clone() };
-    let nobody = TlsSettings { cert_file: None, key_file: None, ..good.clone() };
+    let anonymous = TlsSettings { cert_file: None, key_file: None, ..good.clone() };
     for (tls, expected) in [
-        (believer, "UnknownCA"),
-        (nobody, "CertificateRequired"),
+        (untrusted, "UnknownCA"),
+        (anonymous, "CertificateRequired"),
         (ours.issue("revoked", 7, YEAR_FAR), "CertificateRevoked"),
         (ours.issue("expired", 8, 2020), "CertificateExpired"),
-        // The client does not believe the server.
+        // The client does not trust the server's CA.
         (stranger, "unknown authority"),
     ] {
         let error = refusal(&https, &tls).await;
         assert!(error.contains(expected), "{expected}: {error}");
     }
-    let daring = TlsSettings { skip_verify: true, trusted_ca_file: None, ..good.clone() };
-    put(&https, &daring).await;
+    let unverified = TlsSettings { skip_verify: true, trusted_ca_file: None, ..good.clone() };
+    put(&https, &unverified).await;
 
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(b"GET /health HTTP/1.1\r\nHost: h\r\n\r\n").await.unwrap();
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).await.ok();
-    assert!(matches!(answer[..], [21, 3, _, 0, 2, 2, _]), "only a fatal TLS alert: {answer:?}");
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).await.ok();
+    assert!(matches!(response[..], [21, 3, _, 0, 2, 2, _]), "only a fatal TLS alert: {response:?}");
     server.stop().await;
 }
 
 /// The configuration check reports an expired certificate.
 #[test]
-fn an_expired_certificate_is_named() {
+fn check_reports_expired_certificate() {
     let (directory, ours) = authority();
     let check = |last_year| {
         let client_tls = ours.issue("server", 1, last_year);
-        check_tls(&ServerConfig { client_tls, ..lone_config(directory.path()) })
+        check_tls(&ServerConfig { client_tls, ..single_config(directory.path()) })
     };
     check(YEAR_FAR).unwrap();
     let error = check(2020).unwrap_err().to_string();
@@ -214,7 +215,7 @@ fn check_verifies_own_certificates() {
 
 /// The client certificate's common name is the user, except through the gateway.
 #[apply(server_test)]
-async fn a_certificate_says_who_its_client_is() {
+async fn certificate_authenticates_its_user() {
     let (directory, ours) = authority();
     let files = ours.issue("server", 1, YEAR_FAR);
     let (server, address) = start_alone(&directory, files.clone()).await;
@@ -226,10 +227,10 @@ async fn a_certificate_says_who_its_client_is() {
         let head = format!("POST /v3/{path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n");
         let request = format!("{head}Content-Length: {}\r\n\r\n{body}", body.len());
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         // The server may close the connection without a TLS shutdown.
-        stream.read_to_end(&mut answer).await.ok();
-        String::from_utf8(answer).unwrap()
+        stream.read_to_end(&mut response).await.ok();
+        String::from_utf8(response).unwrap()
     };
     for user in ["root", "guest"] {
         let body = format!(r#"{{"name":"{user}","options":{{"no_password":true}}}}"#);
@@ -239,10 +240,10 @@ async fn a_certificate_says_who_its_client_is() {
     assert!(call("auth/enable", "{}").await.contains("200 OK"));
     assert!(call("auth/user/list", "{}").await.contains("user name is empty"));
     let error = refusal(&format!("https://{address}"), &root).await;
-    assert!(error.contains("user name is empty"), "as long as nobody has said so: {error}");
+    assert!(error.contains("user name is empty"), "without client-cert-auth: {error}");
     server.stop().await;
 
-    let config = lone_config(directory.path());
+    let config = single_config(directory.path());
     let config = ServerConfig { client_tls: files, client_cert_auth: true, ..config };
     let url = format!("https://{}", config.listen_client);
     let server = run(&config).await;
@@ -307,7 +308,7 @@ async fn a_certificate_is_revoked_while_the_server_runs() {
 }
 
 #[apply(server_test)]
-async fn a_handshake_that_stalls_is_ended() {
+async fn stalled_handshake_times_out() {
     let directory = tempfile::tempdir().unwrap();
     let files = Authority::new(directory.path(), "ours").issue("server", 1, YEAR_FAR);
     let (server, address) = start_alone(&directory, files).await;
@@ -334,11 +335,11 @@ fn cluster(
 
 /// With self-signed certificates, all traffic is encrypted but not authenticated.
 #[apply(server_test)]
-async fn servers_make_certificates_for_themselves() {
+async fn servers_generate_self_signed_certificates() {
     let directory = tempfile::tempdir().unwrap();
-    let made = TlsSettings { self_signed: true, ..TlsSettings::default() };
+    let generated = TlsSettings { self_signed: true, ..TlsSettings::default() };
     let (plain, metrics) = (free_address(), free_address());
-    let mut configs = cluster(&directory, 2, |_| (made.clone(), made.clone()));
+    let mut configs = cluster(&directory, 2, |_| (generated.clone(), generated.clone()));
     configs[0].listen_client_plain = vec![plain];
     (configs[0].listen_metrics, configs[0].listen_metrics_tls) = (Some(metrics), true);
     let servers = run_all(&configs).await;
@@ -352,11 +353,11 @@ async fn servers_make_certificates_for_themselves() {
     let mut stream = connector.connect(&metrics.to_string(), stream).await.unwrap();
     let request = b"GET /livez HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
     stream.write_all(request).await.unwrap();
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).await.ok();
-    assert!(answer.starts_with(b"HTTP/1.1 200 "), "{answer:?}");
-    let careful = Authority::new(directory.path(), "other").issue("me", 1, YEAR_FAR);
-    let error = refusal(&url, &careful).await;
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).await.ok();
+    assert!(response.starts_with(b"HTTP/1.1 200 "), "{response:?}");
+    let verifying = Authority::new(directory.path(), "other").issue("me", 1, YEAR_FAR);
+    let error = refusal(&url, &verifying).await;
     assert!(error.contains("unknown authority"), "{error}");
     stop_all(servers).await;
 }
@@ -392,7 +393,7 @@ async fn peers_are_verified_in_both_directions() {
     let list = Client::builder().endpoints([url]).tls(client).build().unwrap().member_list().await;
     let urls = list.unwrap().members.into_iter().flat_map(|member| member.peer_ur_ls);
     assert!(urls.into_iter().all(|url| url.starts_with("https://127.0.0.1:")));
-    // In plain text, nobody learns who is there, but that somebody is.
+    // A plain-text probe cannot identify the peer, but detects that it is running.
     let cluster = configs[0].cluster;
     assert!(probe_peer(&address, cluster, MemberId(2), MemberId(1), TEST_TIME_MAX).await);
     stop_all([one, other]).await;
@@ -400,7 +401,7 @@ async fn peers_are_verified_in_both_directions() {
 
 /// A client without a TLS version in common with the server is rejected.
 #[apply(server_test)]
-async fn versions_can_be_chosen() {
+async fn tls_versions_and_ciphers_are_configurable() {
     let (directory, ours) = authority();
     let server = ours.issue("server", 1, YEAR_FAR);
     let newest = TlsSettings { min_version: Some(TlsVersion::Tls13), ..server };

@@ -82,8 +82,8 @@ impl Client {
         metadata.insert(METADATA_ACKED, (self.op - 1).into());
         metadata.insert(METADATA_TRACE, token.to_base64().parse().unwrap());
         let mut kv = KvClient::connect(url.to_owned()).await.unwrap();
-        let answer = kv.put(request).await.unwrap();
-        let token = answer.metadata().get(METADATA_TRACE).unwrap().to_str().unwrap();
+        let response = kv.put(request).await.unwrap();
+        let token = response.metadata().get(METADATA_TRACE).unwrap().to_str().unwrap();
         let token = Token::from_base64(token).unwrap();
         self.lines.push(self.tracer.receive_token(&token).to_json());
         self.record(&Action::PutResultRecvd { op_id, key, client_id: None });
@@ -114,7 +114,7 @@ const TAGS: [&str; 15] = [
 ];
 
 /// Asserts that no rule is violated and that the required rules were evaluated.
-fn rules_are_kept(log: &Log) {
+fn assert_rules_hold(log: &Log) {
     let judged = rules::judge(log).unwrap();
     let broken: Vec<_> =
         judged.iter().filter(|(_, verdict)| matches!(verdict, Verdict::Broken(_))).collect();
@@ -135,7 +135,7 @@ fn rules_are_kept(log: &Log) {
 }
 
 /// Asserts that no server replicates in a term before recording that it leads that term.
-fn leaders_are_elected_first(log: &Log) {
+fn assert_leaders_elected_first(log: &Log) {
     let mut leads = BTreeSet::new();
     for record in &log.records {
         let body: serde_json::Value = serde_json::from_str(&record.body).unwrap();
@@ -150,7 +150,7 @@ fn leaders_are_elected_first(log: &Log) {
 
 /// End to end: puts through every server, a leader restart, and all rules checked on the trace.
 #[apply(server_test)]
-async fn what_servers_record_keeps_every_rule() {
+async fn server_traces_satisfy_every_rule() {
     let directory = tempfile::tempdir().unwrap();
     let config = CollectorConfig {
         listen: free_address(),
@@ -183,9 +183,9 @@ async fn what_servers_record_keeps_every_rule() {
     // The client's records are kept separately, so merge them in.
     let text = log.to_json_lines() + &client.lines.join("\n") + "\n";
     let log = Log::read(text.as_bytes()).unwrap();
-    assert_eq!(verify(&log), [], "clocks go on over the restart");
-    rules_are_kept(&log);
-    leaders_are_elected_first(&log);
+    assert_eq!(verify(&log), [], "vector clocks continue across the restart");
+    assert_rules_hold(&log);
+    assert_leaders_elected_first(&log);
     for tag in TAGS {
         assert!(log.records.iter().any(|record| record.tag.as_ref() == tag), "{tag}");
     }

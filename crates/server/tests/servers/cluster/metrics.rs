@@ -1,4 +1,4 @@
-//! etcd's metrics follow what a cluster does.
+//! Tests that etcd's metrics reflect the cluster's activity.
 
 use std::time::Duration;
 

@@ -11,8 +11,8 @@ use kvraft_server::{FLIGHT_DIRECTORY, ServerConfig, flight_files};
 use tonic::{Code, transport::Channel};
 
 use crate::{
-    apply, channel, cluster_configs, leader_of, lone_config, put_request, range_request, run,
-    run_all, soon, stop_all, watch_request,
+    apply, channel, cluster_configs, leader_of, put_request, range_request, run, run_all,
+    single_config, soon, stop_all, watch_request,
 };
 
 fn kv(config: &ServerConfig) -> KvClient<Channel> {
@@ -66,7 +66,7 @@ async fn limits_of_one_member_apply_to_all_members() {
 #[apply(server_test)]
 async fn first_request_waits_for_the_configured_limits() {
     let directory = tempfile::tempdir().unwrap();
-    let mut config = lone_config(directory.path());
+    let mut config = single_config(directory.path());
     config.limits.max_request_bytes = 4 << 20;
     config.request_timeout = Some(crate::TEST_TIME_MAX);
     let server = run(&config).await;
@@ -79,7 +79,7 @@ async fn first_request_waits_for_the_configured_limits() {
 #[apply(server_test)]
 async fn flight_recorder_resumes_after_a_request_larger_than_its_ring() {
     let directory = tempfile::tempdir().unwrap();
-    let mut config = lone_config(directory.path());
+    let mut config = single_config(directory.path());
     config.limits.max_request_bytes = 10 << 20;
     config.flight_recorder = 4 << 20;
     let server = run(&config).await;

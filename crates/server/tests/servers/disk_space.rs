@@ -10,7 +10,7 @@ use kvraft_proto::etcdserverpb::{
 use kvraft_wait::soon;
 use tonic::{Code, Status};
 
-use super::{apply, channel, lone_config, put_request, range_request, run, start_single};
+use super::{apply, channel, put_request, range_request, run, single_config, start_single};
 
 fn delete() -> DeleteRangeRequest {
     DeleteRangeRequest { key: "k".into(), ..DeleteRangeRequest::default() }
@@ -20,7 +20,7 @@ fn txn(request: Op) -> TxnRequest {
     TxnRequest { success: vec![RequestOp { request: Some(request) }], ..TxnRequest::default() }
 }
 
-fn is_refused<T: std::fmt::Debug>(result: Result<T, Status>) {
+fn assert_no_space<T: std::fmt::Debug>(result: Result<T, Status>) {
     let status = result.unwrap_err();
     assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
     assert_eq!(status.message(), "etcdserver: mvcc: database space exceeded");
@@ -29,16 +29,16 @@ fn is_refused<T: std::fmt::Debug>(result: Result<T, Status>) {
 /// A table over its quota rejects puts until data is deleted and compacted. No alarm has to be
 /// disarmed.
 #[apply(server_test)]
-async fn a_quota_ends_by_itself() {
+async fn quota_clears_after_compaction() {
     let directory = tempfile::tempdir().unwrap();
-    let mut config = lone_config(directory.path());
+    let mut config = single_config(directory.path());
     config.limits.quota = 4 << 20;
     config.limits.checkpoint_interval = Duration::from_millis(50);
     let server = run(&config).await;
     let mut kv = KvClient::new(channel(&config));
     let large = put_request("k", vec![7; 1 << 20]);
     let refusal = soon(async || kv.put(large.clone()).await.err()).await;
-    is_refused::<()>(Err(refusal));
+    assert_no_space::<()>(Err(refusal));
     let deleted = kv.delete_range(delete()).await.unwrap().into_inner();
     let revision = deleted.header.unwrap().revision;
     kv.compact(CompactionRequest { revision, physical: false }).await.unwrap();
@@ -48,12 +48,12 @@ async fn a_quota_ends_by_itself() {
 
 /// With a reserve larger than any disk, the server rejects only requests that write a value.
 #[apply(server_test)]
-async fn what_writes_a_value_is_refused_as_by_etcd() {
+async fn full_disk_rejects_only_value_writes() {
     let (server, mut config, _directory) =
         start_single(|it| it.limits.disk_reserve = 1 << 60).await;
     let mut kv = KvClient::new(channel(&config));
-    is_refused(kv.put(put_request("k", "v")).await);
-    is_refused(kv.txn(txn(Op::RequestPut(put_request("k", "v")))).await);
+    assert_no_space(kv.put(put_request("k", "v")).await);
+    assert_no_space(kv.txn(txn(Op::RequestPut(put_request("k", "v")))).await);
     let range = range_request("k");
     assert_eq!(kv.range(range).await.unwrap().into_inner().count, 0);
     kv.delete_range(delete()).await.unwrap();
@@ -61,14 +61,14 @@ async fn what_writes_a_value_is_refused_as_by_etcd() {
     kv.compact(CompactionRequest { revision: 1, physical: false }).await.unwrap();
     let mut maintenance = MaintenanceClient::new(channel(&config));
     let alarms = maintenance.alarm(AlarmRequest::default()).await.unwrap().into_inner().alarms;
-    let told: Vec<_> = alarms.iter().map(|alarm| (alarm.member_id, alarm.alarm())).collect();
-    assert_eq!(told, [(config.member.0, AlarmType::Nospace)]);
+    let listed: Vec<_> = alarms.iter().map(|alarm| (alarm.member_id, alarm.alarm())).collect();
+    assert_eq!(listed, [(config.member.0, AlarmType::Nospace)]);
     for (kind, count) in [(AlarmType::Nospace, 1), (AlarmType::Corrupt, 0)] {
         for action in [AlarmAction::Get, AlarmAction::Deactivate] {
             let (member_id, action) = (config.member.0, action.into());
             let request = AlarmRequest { action, member_id, alarm: kind.into() };
-            let told = maintenance.alarm(request).await.unwrap().into_inner().alarms;
-            assert_eq!(told.len(), count, "{request:?}");
+            let listed = maintenance.alarm(request).await.unwrap().into_inner().alarms;
+            assert_eq!(listed.len(), count, "{request:?}");
         }
     }
     let status = maintenance.status(StatusRequest {}).await.unwrap().into_inner();

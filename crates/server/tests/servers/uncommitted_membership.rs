@@ -1,5 +1,5 @@
-//! Tests on real servers that an uncommitted membership change isolates no server, least of all the
-//! leader that has to undo it.
+//! Tests on real servers that an uncommitted membership change isolates no server, including the
+//! leader that has to overwrite it.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use super::{
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Transfers leadership to the running server `wanted`.
-async fn have_lead(servers: &[Option<Server>], configs: &[ServerConfig], wanted: usize) {
+async fn make_leader(servers: &[Option<Server>], configs: &[ServerConfig], wanted: usize) {
     soon(async || {
         let leads = |server: &Option<Server>| server.as_ref().is_some_and(Server::is_leader);
         let leader = servers.iter().position(leads)?;
@@ -48,15 +48,15 @@ async fn configure(directory: &TempDir, cut: &Cut) -> Vec<ServerConfig> {
 
 /// Makes the first server the leader and has it append the removal of member 3 to its own log only.
 /// The links stay cut.
-async fn remove_in_vain(
+async fn append_uncommitted_removal(
     servers: &[Option<Server>],
     configs: &[ServerConfig],
     cut: &Cut,
 ) -> tokio::task::JoinHandle<Result<(), tonic::Status>> {
     // The first server may remove the third only while it reaches the second. Taking over
     // leadership from the second ensures that.
-    have_lead(servers, configs, 1).await;
-    have_lead(servers, configs, 0).await;
+    make_leader(servers, configs, 1).await;
+    make_leader(servers, configs, 0).await;
     cut.send_replace(true);
     let mut cluster = ClusterClient::new(channel(&configs[0]));
     let removal = tokio::spawn(async move {
@@ -67,16 +67,16 @@ async fn remove_in_vain(
     removal
 }
 
-/// An undone change is reported as unknown immediately, not only at its timeout.
+/// An overwritten change is reported as unknown immediately, not only at its timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_change_that_was_undone_is_not_waited_for() {
+async fn overwritten_change_fails_before_its_timeout() {
     let test = async {
         let directory = tempfile::tempdir().unwrap();
         let cut = Cut::new(false);
         let mut configs = configure(&directory, &cut).await;
         configs[0].request_timeout = Some(TEST_TIME_MAX * 10);
         let mut servers: Vec<_> = run_all(&configs).await.into_iter().map(Some).collect();
-        let removal = remove_in_vain(&servers, &configs, &cut).await;
+        let removal = append_uncommitted_removal(&servers, &configs, &cut).await;
         // Connect the other two directly, so that they elect a leader.
         for at in [1, 2] {
             servers[at].take().unwrap().stop().await;
@@ -89,38 +89,38 @@ async fn a_change_that_was_undone_is_not_waited_for() {
             servers[at] = Some(run(&configs[at]).await);
         }
 
-        have_lead(&servers, &configs, 2).await;
+        make_leader(&servers, &configs, 2).await;
         cut.send_replace(false);
         // The test would time out long before the request.
         let error = removal.await.unwrap().unwrap_err();
         assert!(error.message().contains("previous leader failure"), "{error}");
         stop_all(servers.into_iter().flatten()).await;
     };
-    tokio::time::timeout(TEST_TIME_MAX, test).await.expect("the cluster goes on");
+    tokio::time::timeout(TEST_TIME_MAX, test).await.expect("the test timed out");
 }
 
 /// The leader of {1, 2, 3} appends the removal of 3 to its own log only, and stops. 3 becomes
 /// leader. When 1 restarts, its configuration excludes 3, and 2 is down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn who_leads_reaches_a_server_that_does_not_know_it_any_more() {
+async fn leader_reaches_server_whose_configuration_excludes_it() {
     let test = async {
         let directory = tempfile::tempdir().unwrap();
         let cut = Cut::new(false);
         let configs = configure(&directory, &cut).await;
         let mut servers: Vec<_> = run_all(&configs).await.into_iter().map(Some).collect();
-        let removal = remove_in_vain(&servers, &configs, &cut).await;
+        let removal = append_uncommitted_removal(&servers, &configs, &cut).await;
         servers[0].take().unwrap().stop().await;
-        assert!(removal.await.unwrap().is_err(), "nobody can have agreed");
+        assert!(removal.await.unwrap().is_err(), "the removal cannot have reached a quorum");
         cut.send_replace(false);
-        have_lead(&servers, &configs, 2).await;
+        make_leader(&servers, &configs, 2).await;
         servers[1].take().unwrap().stop().await;
         servers[0] = Some(run(&configs[0]).await);
         // The quorum needs both servers, although 1 does not consider 3 a member.
-        have_lead(&servers, &configs, 2).await;
+        make_leader(&servers, &configs, 2).await;
         let mut cluster = ClusterClient::new(channel(&configs[0]));
         let list = cluster.member_list(MemberListRequest { linearizable: true }).await.unwrap();
         assert_eq!(list.into_inner().members.len(), 3);
         stop_all(servers.into_iter().flatten()).await;
     };
-    tokio::time::timeout(TEST_TIME_MAX, test).await.expect("the cluster goes on");
+    tokio::time::timeout(TEST_TIME_MAX, test).await.expect("the test timed out");
 }
