@@ -7,8 +7,24 @@ use std::{
     time::{Duration, Instant},
 };
 
+pub use macro_rules_attribute::apply;
+
 /// A timeout that ends a hung test, but not a slow one.
 pub const TEST_TIME_MAX: Duration = Duration::from_secs(300);
+
+/// Turns an async function into a test that fails after [`TEST_TIME_MAX`]. Write
+/// `#[apply(bounded_test)]` in place of `#[tokio::test]`.
+#[macro_export]
+macro_rules! bounded_test {
+    ($(#[$attribute:meta])* async fn $name:ident() { $($body:tt)* }) => {
+        $(#[$attribute])*
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn $name() {
+            let test = async { $($body)* };
+            tokio::time::timeout($crate::TEST_TIME_MAX, test).await.expect("the test timed out");
+        }
+    };
+}
 
 /// Polls `attempt` until it returns a value.
 ///

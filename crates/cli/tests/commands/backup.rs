@@ -5,16 +5,16 @@ use std::{
     io::Read as _,
     net::TcpListener,
     path::Path,
-    process::{Command, Stdio},
+    process::{Command, Output, Stdio},
 };
 
-use crate::nodes::{KVRAFT, Node, Running, found, nodes, run, signal, text};
+use crate::nodes::{
+    KVRAFT, Node, Running, assert_fails, assert_succeeds, found, nodes, run, signal, success, text,
+};
 
-/// Runs a command and returns whether it succeeded, and its combined output.
-fn ask(arguments: &[&str]) -> (bool, String) {
-    let output = run(arguments);
-    let said = [output.stdout, output.stderr].concat();
-    (output.status.success(), String::from_utf8(said).unwrap())
+/// Runs `restore` or `import`.
+fn load(command: &str, source: &Path, data: &Path, flags: &[&str]) -> Output {
+    run(&[&[command, text(source), "--data-dir", text(data)], flags].concat())
 }
 
 fn unpack(packed: &[u8], to: &Path) {
@@ -30,46 +30,38 @@ fn unpack(packed: &[u8], to: &Path) {
 fn a_cluster_goes_on_from_its_backup() {
     let mut nodes = nodes("backup", 4);
     found(&mut nodes[..3], &[]);
-    nodes[0].wait(&["put", "color", "blue"], |said| said == "OK\n");
+    nodes[0].put("color", "blue");
     nodes[0].wait(&["user", "add", "root:r"], |said| said.contains("created"));
     nodes[0].wait(&["auth", "enable"], |said| said.contains("Enabled"));
     let endpoints = format!("{},{}", nodes[1].client, nodes[0].client);
     let file = nodes[0].data.with_extension("db");
     let backup = ["backup", text(&file), "--endpoints", &endpoints, "--user", "root:r"];
-    let (done, said) = ask(&backup);
-    assert!(done, "{said}");
-    let (done, said) = ask(&backup);
-    assert!(!done && said.contains("--overwrite"), "{said}");
-    let (done, said) = ask(&[&backup[..], &["--overwrite"]].concat());
-    assert!(done, "{said}");
+    success(&run(&backup));
+    assert_fails(&run(&backup), &["--overwrite"]);
+    success(&run(&[&backup[..], &["--overwrite"]].concat()));
 
-    let data = text(&nodes[0].data).to_owned();
-    let (done, said) = ask(&["export", text(&file), "--data-dir", &data, "--overwrite"]);
-    assert!(!done && said.contains("another process"), "{said}");
+    let (data, new) = (nodes[0].data.clone(), nodes[3].data.clone());
+    let export = ["export", text(&file), "--data-dir", text(&data), "--overwrite"];
+    assert_fails(&run(&export), &["another process"]);
     nodes[..3].iter_mut().for_each(Node::kill);
     let damaged = file.with_extension("damaged");
     let mut bytes = fs::read(&file).unwrap();
     bytes[9000] ^= 1;
     fs::write(&damaged, bytes).unwrap();
-    let (done, said) = ask(&["restore", text(&damaged), "--data-dir", &data]);
-    assert!(!done && said.contains("is not empty"), "before the file is read: {said}");
-    let new = text(&nodes[3].data).to_owned();
-    let (done, said) = ask(&["restore", text(&damaged), "--data-dir", &new]);
-    assert!(!done && said.contains("damaged"), "{said}");
+    // The directory is checked before the file is read.
+    assert_fails(&load("restore", &damaged, &data, &[]), &["is not empty"]);
+
+    assert_fails(&load("restore", &damaged, &new, &[]), &["damaged"]);
     assert!(!nodes[3].data.exists());
     let bytes = fs::read(&file).unwrap();
     fs::write(&damaged, &bytes[..bytes.len() - 32]).unwrap();
-    let (done, said) = ask(&["restore", text(&damaged), "--data-dir", &new]);
-    assert!(!done && said.contains("checksum at its end is missing"), "{said}");
+    assert_fails(&load("restore", &damaged, &new, &[]), &["checksum at its end is missing"]);
     let forced = nodes[3].data.with_extension("forced");
-    let (done, said) =
-        ask(&["restore", text(&damaged), "--data-dir", text(&forced), "--skip-hash-check"]);
-    assert!(done && said.contains("not verified"), "{said}");
-    let (done, said) = ask(&["restore", &data, "--data-dir", &new]);
-    assert!(!done && said.contains("kvraft export"), "{said}");
+    let output = load("restore", &damaged, &forced, &["--skip-hash-check"]);
+    assert_succeeds(&output, &["not verified"]);
+    assert_fails(&load("restore", &data, &new, &[]), &["kvraft export"]);
 
-    let (done, said) = ask(&["restore", text(&file), "--data-dir", &new, "--name", "s3"]);
-    assert!(done, "{said}");
+    success(&load("restore", &file, &new, &["--name", "s3"]));
     nodes[3].start(&[]);
     nodes[3].wait(&["get", "color", "--user", "root:r"], |said| said == "color\nblue\n");
     nodes[3].wait(&["member", "list", "--user", "root:r"], |list| list.contains(&nodes[3].peer));
@@ -107,27 +99,23 @@ fn the_data_directory_of_an_etcd_is_taken_over() {
     );
     unpack(samples.0, &etcd.join("member/snap/db"));
     let import = ["import", text(&etcd), "--data-dir", text(&nodes[0].data)];
-    let (done, said) = ask(&import);
-    assert!(!done && said.contains("--skip-wal"), "without its log: {said}");
+    // The WAL is missing.
+    assert_fails(&run(&import), &["--skip-wal"]);
     // The WAL is also looked up when only the database is named. Here it is unreadable.
     let database = etcd.join("member/snap/db");
     fs::create_dir_all(etcd.join("member/wal/0.wal")).unwrap();
-    let (done, said) = ask(&["import", text(&database), "--data-dir", text(&nodes[0].data)]);
-    assert!(!done && said.contains("0.wal"), "{said}");
+    assert_fails(&load("import", &database, &nodes[0].data, &[]), &["0.wal"]);
     fs::remove_dir(etcd.join("member/wal/0.wal")).unwrap();
     let copy = etcd.with_extension("copy");
     let bytes = fs::read(&database).unwrap();
     fs::write(&copy, &bytes[..bytes.len() - 32]).unwrap();
     let new = nodes[0].data.with_extension("new");
     let members = ["--name", "a", "--initial-cluster", "a=127.0.0.1:2380,b=127.0.0.2:2380"];
-    let import_copy = ["import", text(&copy), "--data-dir", text(&new)];
-    let (done, said) = ask(&[import_copy, members].concat());
-    assert!(done && said.contains("has no checksum"), "{said}");
-    assert!(said.contains("for each other member, too, with its own --name"), "{said}");
+    let notes = ["has no checksum", "for each other member, too, with its own --name"];
+    assert_succeeds(&load("import", &copy, &new, &members), &notes);
     unpack(samples.1, &etcd.join("member/wal/0.wal"));
-    let (done, said) = ask(&import);
-    assert!(done && said.contains("revision 17") && said.contains("hash 3779582133"), "{said}");
-    assert!(said.contains("Users: 2, roles: 1; authentication is off"), "{said}");
+    let summary = ["revision 17", "hash 3779582133", "Users: 2, roles: 1; authentication is off"];
+    assert_succeeds(&run(&import), &summary);
 }
 
 /// The sample is from etcd 3.4.23. Its snapshot file has five v2 keys; its log then deletes three
@@ -135,7 +123,7 @@ fn the_data_directory_of_an_etcd_is_taken_over() {
 #[test]
 fn import_refuses_to_drop_v2_keys() {
     let nodes = nodes("import-v2", 1);
-    let (etcd, data) = (nodes[0].data.with_extension("etcd"), text(&nodes[0].data));
+    let (etcd, data) = (nodes[0].data.with_extension("etcd"), &nodes[0].data);
     let database = etcd.join("member/snap/db");
     unpack(include_bytes!("../../../../testdata/etcd-3.4/db.gz"), &database);
     let snap = include_bytes!("../../../../testdata/etcd-3.4/store.snap.gz");
@@ -143,14 +131,11 @@ fn import_refuses_to_drop_v2_keys() {
     let log = include_bytes!("../../../../testdata/etcd-3.4/log.wal.gz");
     unpack(log, &etcd.join("member/wal/0.wal"));
     let keys = r#"v2 API (3: "/gone", "/late", "/service/leader")"#;
-    let (done, said) = ask(&["import", text(&etcd), "--data-dir", data]);
-    assert!(!done && said.contains(keys) && said.contains("--skip-v2"), "{said}");
-    let (done, said) = ask(&["import", text(&etcd), "--data-dir", data, "--skip-v2"]);
-    assert!(done && said.contains(keys) && said.contains("revision 4"), "{said}");
+    assert_fails(&load("import", &etcd, data, &[]), &[keys, "--skip-v2"]);
+    assert_succeeds(&load("import", &etcd, data, &["--skip-v2"]), &[keys, "revision 4"]);
     let (copy, new) = (etcd.with_extension("db"), etcd.with_extension("new"));
     fs::copy(database, &copy).unwrap();
-    let (done, said) = ask(&["import", text(&copy), "--data-dir", text(&new)]);
-    assert!(done && said.contains("cannot hold keys of the v2 API"), "{said}");
+    assert_succeeds(&load("import", &copy, &new, &[]), &["cannot hold keys of the v2 API"]);
 }
 
 #[test]

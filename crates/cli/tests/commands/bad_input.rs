@@ -11,7 +11,7 @@ use std::{
 
 use serde_json::Value;
 
-use crate::nodes::{KVRAFT, Running, folder, run};
+use crate::nodes::{KVRAFT, Running, folder, run, success};
 
 /// A server on OS-assigned ports, killed on drop.
 struct Server {
@@ -279,9 +279,7 @@ fn full_disk_ends_the_server_and_loses_nothing() {
 fn configuration_errors_name_file_and_key() {
     let root = folder("bad-input-configuration");
     let path = root.join("server.toml");
-    let good = run(&["server", "--print-config", "--data-dir", "data"]);
-    assert!(good.status.success(), "{good:?}");
-    let good = String::from_utf8(good.stdout).unwrap();
+    let good = success(&run(&["server", "--print-config", "--data-dir", "data"]));
     let name = path.to_str().unwrap();
     let cases = [
         (good.replace("heartbeat-interval", "heartbeat"), "did you mean `heartbeat-interval`?"),

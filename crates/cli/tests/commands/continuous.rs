@@ -19,7 +19,9 @@ use kvraft_client::{
 };
 use kvraft_server::RealDisk;
 
-use crate::nodes::{KVRAFT, Node, Running, found, nodes, run, text};
+use crate::nodes::{
+    KVRAFT, Node, Running, assert_fails, assert_succeeds, combined, found, nodes, run, text,
+};
 
 /// A running continuous backup.
 struct Backup {
@@ -47,8 +49,7 @@ impl Backup {
     fn wait(&mut self, server: &Node, until: impl Fn(&Archive) -> bool) {
         server.wait_for(|| {
             if self.running.0.try_wait().unwrap().is_some() {
-                let log = fs::read_to_string(self.folder.with_extension("backup-log")).unwrap();
-                panic!("it has ended: {log}");
+                panic!("the backup exited: {}", self.log());
             }
             let disk = RealDisk::inspect(&self.folder).map_err(|error| error.to_string())?;
             let archive = Archive::open(&disk).unwrap();
@@ -56,11 +57,8 @@ impl Backup {
         });
     }
 
-    fn wait_until_told(&self, server: &Node, text: &str) {
-        server.wait_for(|| {
-            let log = fs::read_to_string(self.folder.with_extension("backup-log")).unwrap();
-            if log.contains(text) { Ok(()) } else { Err(format!("{text:?} is not in {log:?}")) }
-        });
+    fn log(&self) -> String {
+        fs::read_to_string(self.folder.with_extension("backup-log")).unwrap()
     }
 
     fn wait_for_revision(&mut self, server: &Node, revision: i64) {
@@ -120,7 +118,7 @@ async fn compare(folder: &Path, place: &mut Node, revision: i64, seen: &Seen) {
     let data = text(&place.data).to_owned();
     let output =
         run(&["restore", text(folder), "--revision", &revision.to_string(), "--data-dir", &data]);
-    let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    let said = combined(&output);
     let (kvs, hash) = &seen[&revision];
     assert!(said.contains(&format!("revision {revision}, ")), "{said}");
     assert!(said.contains(&format!("hash {hash} (HashKV)")), "{hash}: {said}");
@@ -141,7 +139,7 @@ async fn any_revision_of_a_server_is_restored() {
     let (server, place) = nodes.split_at_mut(1);
     found(server, &[]);
     let server = &mut server[0];
-    server.wait(&["put", "first", "1"], |said| said == "OK\n");
+    server.put("first", "1");
     let client = Client::builder().endpoints([&server.client]).build().unwrap();
     let (folder, mut prng, mut seen) =
         (server.data.with_extension("backups"), Prng::new(11), Seen::new());
@@ -161,9 +159,9 @@ async fn any_revision_of_a_server_is_restored() {
     backup.wait_for_revision(server, last);
 
     server.kill();
-    backup.wait_until_told(server, "backup paused");
+    server.wait_for_text("backup paused", || backup.log());
     server.start(&[]);
-    backup.wait_until_told(server, "backup resumed");
+    server.wait_for_text("backup resumed", || backup.log());
     server.wait(&["get", "x"], |_| true);
     let last = change(&client, &mut prng, 20, &mut seen).await;
     server.wait(&["user", "add", "root:r"], |said| said.contains("created"));
@@ -190,17 +188,13 @@ async fn any_revision_of_a_server_is_restored() {
     let data = text(&place[0].data).to_owned();
     drop(fs::remove_dir_all(&data));
     let lost = (last + 1).to_string();
-    let output = run(&["restore", text(&folder), "--revision", &lost, "--data-dir", &data]);
-    let said = String::from_utf8(output.stderr).unwrap();
-    assert!(said.contains(&format!("to {last}, and those from {gone} on")), "{said}");
-    let output =
-        run(&["restore", text(&folder), "--at", "2020-01-01T00:00:00Z", "--data-dir", &data]);
-    let said = String::from_utf8(output.stderr).unwrap();
-    assert!(said.contains("the backup begins with revision 2 at 20"), "{said}");
-    let output =
-        run(&["restore", text(&folder), "--at", "2100-01-01T00:00:00Z", "--data-dir", &data]);
-    let said = String::from_utf8(output.stdout).unwrap();
-    assert!(said.contains(&format!("revision {newest}, ")), "{said}");
+    let restore =
+        |flag: &str, at: &str| run(&["restore", text(&folder), flag, at, "--data-dir", &data]);
+    let saved = format!("to {last}, and those from {gone} on");
+    assert_fails(&restore("--revision", &lost), &[&saved]);
+    let begin = "the backup begins with revision 2 at 20";
+    assert_fails(&restore("--at", "2020-01-01T00:00:00Z"), &[begin]);
+    assert_succeeds(&restore("--at", "2100-01-01T00:00:00Z"), &[&format!("revision {newest}, ")]);
 
     // Expired backups are deleted immediately, because the disk may be full.
     drop(backup);
@@ -228,7 +222,7 @@ async fn authentication_and_leases_are_restored_without_key_changes() {
     // A later revision shows that these changes are saved.
     client.put("later", "1").await.unwrap();
     backup.wait_for_revision(server, 2);
-    backup.wait_until_told(server, ", lag ");
+    server.wait_for_text(", lag ", || backup.log());
     drop(backup);
 
     let restore = ["restore", text(&folder), "--revision", "1", "--data-dir", text(&nodes[1].data)];

@@ -15,7 +15,7 @@ use std::{
 use futures::TryStreamExt as _;
 use kvraft_client::{Client, Error};
 
-use crate::nodes::{KVRAFT, Node, Running, TEST_TIME_MAX, found, nodes, signal};
+use crate::nodes::{KVRAFT, Node, Running, TEST_TIME_MAX, cluster, signal, stderr, success};
 
 /// A server, with helpers that run commands against it.
 struct Store(Node);
@@ -38,10 +38,7 @@ impl Store {
     /// Runs a command, asserts success, and returns its stdout.
     #[track_caller]
     fn say(&self, arguments: &[&str]) -> String {
-        let output = self.ask(arguments);
-        let errors = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{arguments:?}: {errors}");
-        String::from_utf8(output.stdout).unwrap()
+        success(&self.ask(arguments))
     }
 
     /// Starts a long-running command.
@@ -78,10 +75,7 @@ impl Following {
 
 /// Starts a cluster of `count` servers and waits until it serves.
 fn stores(name: &str, count: usize) -> Vec<Store> {
-    let mut nodes = nodes(&format!("coordination-{name}"), count);
-    found(&mut nodes, &[]);
-    nodes[0].wait(&["put", "first", "1"], |said| said == "OK\n");
-    nodes.into_iter().map(Store).collect()
+    cluster(&format!("coordination-{name}"), count).into_iter().map(Store).collect()
 }
 
 fn store(name: &str) -> Store {
@@ -133,12 +127,11 @@ fn a_watch_of_compacted_history_says_what_to_do() {
     }
     store.say(&["compact", "4"]);
     let output = store.ask(&["watch", "a", "--rev", "2"]);
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
+    let said = stderr(&output);
     assert!(said.contains("--rev 4") && said.contains("compacted"), "{said}");
     assert_eq!(output.status.code(), Some(1));
 }
 
-/// Covers a lease's lifecycle through the CLI.
 #[test]
 fn a_lease_is_granted_renewed_and_revoked() {
     let store = store("lease");
@@ -165,7 +158,6 @@ fn a_lease_is_granted_renewed_and_revoked() {
     }
 }
 
-/// A lock has one holder. The next waiter acquires it when the holder is killed.
 #[test]
 fn a_lock_changes_hands_when_its_holder_is_killed() {
     let store = store("lock");
@@ -286,7 +278,6 @@ fn a_server_that_is_silent_holds_nobody() {
     }
 }
 
-/// A candidate is elected, and listeners observe it.
 #[test]
 fn an_election_has_a_leader_whom_others_see() {
     let store = store("elect");

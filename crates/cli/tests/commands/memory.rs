@@ -5,10 +5,14 @@ use std::process::{Command, Stdio};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use kvraft_client::Client;
-use tokio::{net::TcpStream, time::timeout};
+use kvraft_wait::{apply, bounded_test};
+use tokio::net::TcpStream;
 use tonic::codegen::http::Request;
 
-use crate::nodes::{KVRAFT, Running, TEST_TIME_MAX, folder};
+use crate::{
+    nodes::{KVRAFT, TEST_TIME_MAX},
+    surroundings::Server,
+};
 
 /// The kernel refuses the server any writable memory beyond this, including its thread stacks.
 const DATA_LIMIT_MIB: usize = 384;
@@ -59,35 +63,32 @@ fn peak_resident_mib(process: u32) -> usize {
     peak.trim_end_matches("kB").trim().parse::<usize>().unwrap() >> 10
 }
 
-#[tokio::test]
+#[apply(bounded_test)]
 async fn large_responses_take_turns_under_a_memory_cap() {
-    let port = kvraft_ports::free_ports(2).unwrap();
-    let (clients, peers) = (format!("127.0.0.1:{port}"), format!("127.0.0.1:{}", port + 1));
     let capped = format!("ulimit -d {} && exec \"$@\"", DATA_LIMIT_MIB << 10);
     let mut command = Command::new("sh");
-    command.args(["-c", &capped, "sh", KVRAFT, "server", "--listen-client", &clients]);
+    command.args(["-c", &capped, "sh", KVRAFT, "server"]);
     command.args(["--set", "limits.unread-size=64MiB", "--set", "limits.table-cache-size=8MiB"]);
-    command.args(["--listen-peer", &peers, "--data-dir"]).arg(folder("memory").join("data"));
+
     // Otherwise the number of thread stacks depends on the machine.
-    command.env("TOKIO_WORKER_THREADS", "2").stdin(Stdio::null()).stderr(Stdio::null());
-    let server = Running(command.spawn().unwrap());
-    let test = async {
-        let client = Client::builder().endpoints([&clients]).request_timeout(TEST_TIME_MAX);
-        let client = client.build().unwrap();
-        for number in 0..VALUE_COUNT {
-            client.put(format!("k{number}"), vec![7; VALUE_SIZE_BYTES]).await.unwrap();
-        }
-        let mut waiting: FuturesUnordered<_> =
-            (0..CLIENT_COUNT).map(|number| begin_response(&clients, number)).collect();
-        // Eight clients stall at any time. Each one that disconnects admits another.
-        let mut stalled = Vec::new();
-        while let Some(body) = waiting.next().await {
-            stalled.insert(0, body);
-            stalled.truncate(8);
-        }
-        client.put("small", "requests are still served").await.unwrap();
-    };
-    timeout(TEST_TIME_MAX, test).await.unwrap();
-    let peak = peak_resident_mib(server.0.id());
+    command.env("TOKIO_WORKER_THREADS", "2");
+    let Server { running, clients } = Server::start("memory", command, Stdio::null());
+
+    let client = Client::builder().endpoints([&clients]).request_timeout(TEST_TIME_MAX);
+    let client = client.build().unwrap();
+    for number in 0..VALUE_COUNT {
+        client.put(format!("k{number}"), vec![7; VALUE_SIZE_BYTES]).await.unwrap();
+    }
+    let mut waiting: FuturesUnordered<_> =
+        (0..CLIENT_COUNT).map(|number| begin_response(&clients, number)).collect();
+    // Eight clients stall at any time. Each one that disconnects admits another.
+    let mut stalled = Vec::new();
+    while let Some(body) = waiting.next().await {
+        stalled.insert(0, body);
+        stalled.truncate(8);
+    }
+    client.put("small", "requests are still served").await.unwrap();
+
+    let peak = peak_resident_mib(running.0.id());
     assert!(peak <= RESIDENT_MIB_MAX, "the server used {peak} MiB");
 }

@@ -78,10 +78,27 @@ impl Node {
         })
     }
 
+    /// Retries a put until it succeeds.
+    pub(crate) fn put(&self, key: &str, value: &str) {
+        self.wait(&["put", key, value], |output| output == "OK\n");
+    }
+
+    pub(crate) fn log(&self) -> String {
+        fs::read_to_string(self.data.with_extension("log")).unwrap()
+    }
+
+    /// Waits until the text that `read` returns contains `expected`.
+    pub(crate) fn wait_for_text(&self, expected: &str, mut read: impl FnMut() -> String) -> String {
+        self.wait_for(|| match read() {
+            text if text.contains(expected) => Ok(text),
+            text => Err(format!("{expected:?} is not in {text}")),
+        })
+    }
+
     /// Retries `attempt` until it succeeds.
     pub(crate) fn wait_for<T>(&self, attempt: impl FnMut() -> Result<T, String>) -> T {
-        let log = || fs::read_to_string(self.data.with_extension("log")).unwrap();
-        retry(TEST_TIME_MAX, attempt).unwrap_or_else(|error| panic!("{error}\nits log:\n{}", log()))
+        retry(TEST_TIME_MAX, attempt)
+            .unwrap_or_else(|error| panic!("{error}\nlog:\n{}", self.log()))
     }
 }
 
@@ -91,6 +108,44 @@ pub(crate) fn text(path: &Path) -> &str {
 
 pub(crate) fn run(arguments: &[&str]) -> Output {
     Command::new(KVRAFT).args(arguments).stdin(Stdio::null()).output().unwrap()
+}
+
+pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
+    tokio::runtime::Runtime::new().unwrap().block_on(future)
+}
+
+pub(crate) fn stdout(output: &Output) -> String {
+    String::from_utf8(output.stdout.clone()).unwrap()
+}
+
+pub(crate) fn stderr(output: &Output) -> String {
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+pub(crate) fn combined(output: &Output) -> String {
+    stdout(output) + &stderr(output)
+}
+
+/// Asserts that a command succeeded, and returns its stdout.
+#[track_caller]
+pub(crate) fn success(output: &Output) -> String {
+    assert!(output.status.success(), "{}", combined(output));
+    stdout(output)
+}
+
+/// Asserts that a command succeeded, and that its combined output contains all of `texts`.
+#[track_caller]
+pub(crate) fn assert_succeeds(output: &Output, texts: &[&str]) {
+    let all = success(output) + &stderr(output);
+    assert!(texts.iter().all(|text| all.contains(text)), "expected {texts:?} in {all}");
+}
+
+/// Asserts that a command failed, and that its combined output contains all of `texts`.
+#[track_caller]
+pub(crate) fn assert_fails(output: &Output, texts: &[&str]) {
+    let all = combined(output);
+    assert!(!output.status.success(), "the command succeeded: {all}");
+    assert!(texts.iter().all(|text| all.contains(text)), "expected {texts:?} in {all}");
 }
 
 /// Creates an empty directory for a test.
@@ -127,4 +182,12 @@ pub(crate) fn found(nodes: &mut [Node], more: &[&str]) {
     for node in nodes {
         node.start(&[&first, more].concat());
     }
+}
+
+/// Starts a new cluster, and waits until it has stored the key `first`.
+pub(crate) fn cluster(name: &str, count: usize) -> Vec<Node> {
+    let mut nodes = nodes(name, count);
+    found(&mut nodes, &[]);
+    nodes[0].put("first", "1");
+    nodes
 }

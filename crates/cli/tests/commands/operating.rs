@@ -11,7 +11,18 @@ use std::{
 
 use kvraft_client::{Client, NewMember};
 
-use crate::nodes::{KVRAFT, found, nodes, run};
+use crate::nodes::{KVRAFT, Node, block_on, found, nodes, run, stderr, stdout, success};
+
+/// Starts three servers, and waits until each lists all client addresses, which it also returns.
+fn three_servers(name: &str) -> (Vec<Node>, Vec<String>) {
+    let mut nodes = nodes(name, 3);
+    found(&mut nodes, &[]);
+    let clients: Vec<String> = nodes.iter().map(|node| node.client.clone()).collect();
+    for node in &nodes {
+        node.wait(&["member", "list"], |list| clients.iter().all(|client| list.contains(client)));
+    }
+    (nodes, clients)
+}
 
 /// Adds a voter to a single server, as `etcdctl member add` does. Writes continue before the second
 /// server starts, and it votes afterwards.
@@ -19,10 +30,9 @@ use crate::nodes::{KVRAFT, found, nodes, run};
 fn a_single_server_grows_by_a_voter() {
     let mut nodes = nodes("grow", 2);
     nodes[0].start(&[]);
-    nodes[0].wait(&["put", "k", "before"], |said| said == "OK\n");
+    nodes[0].put("k", "before");
     let (first, peer) = (nodes[0].client.clone(), nodes[1].peer.clone());
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let added = runtime.block_on(async {
+    let added = block_on(async {
         let client = Client::builder().endpoints([&first]).build().unwrap();
         client.member_add([&peer], NewMember::Voter).await.unwrap()
     });
@@ -31,8 +41,7 @@ fn a_single_server_grows_by_a_voter() {
     assert!(added.members.contains(&member) && added.members.len() == 2);
 
     let put = |value| {
-        let said = run(&["put", "k", value, "--endpoints", &first, "--command-timeout", "2m"]);
-        assert!(said.status.success(), "{}", String::from_utf8_lossy(&said.stderr));
+        success(&run(&["put", "k", value, "--endpoints", &first, "--command-timeout", "2m"]));
     };
     put("not started");
     nodes[1].start(&["--join", &first]);
@@ -42,18 +51,13 @@ fn a_single_server_grows_by_a_voter() {
         put("started");
         votes(list)
     });
-    nodes[1].wait(&["put", "k", "both"], |said| said == "OK\n");
+    nodes[1].put("k", "both");
 }
 
 /// Servers configured only with peer addresses exchange their client addresses.
 #[test]
 fn every_server_knows_where_clients_reach_all() {
-    let mut nodes = nodes("addresses", 3);
-    found(&mut nodes, &[]);
-    let clients: Vec<String> = nodes.iter().map(|node| node.client.clone()).collect();
-    for node in &nodes {
-        node.wait(&["member", "list"], |list| clients.iter().all(|client| list.contains(client)));
-    }
+    let (nodes, clients) = three_servers("addresses");
     // One endpoint is enough to show all servers, but `-w simple` lists only the named ones.
     nodes[0].wait(&["status"], |said| clients.iter().all(|client| said.contains(client)));
     nodes[0].wait(&["status", "-w", "simple"], |said| said.lines().count() == 1);
@@ -64,18 +68,12 @@ fn every_server_knows_where_clients_reach_all() {
 /// given only one endpoint.
 #[test]
 fn a_lost_majority_is_named() {
-    let mut nodes = nodes("majority", 3);
-    found(&mut nodes, &[]);
-    let clients: Vec<String> = nodes.iter().map(|node| node.client.clone()).collect();
-    nodes[0].wait(&["member", "list"], |list| clients.iter().all(|client| list.contains(client)));
+    let (mut nodes, clients) = three_servers("majority");
     nodes[1].kill();
     nodes[2].kill();
-    let said = nodes[0].wait_for(|| {
-        let output = nodes[0].ask(&["put", "k", "v", "--command-timeout", "1s"]);
-        let said = String::from_utf8(output.stderr).unwrap();
-        // Retry until the server has noticed the loss of quorum.
-        if said.contains("no leader") { Ok(said) } else { Err(said) }
-    });
+    // Retry until the server has noticed the loss of quorum.
+    let put = ["put", "k", "v", "--command-timeout", "1s"];
+    let said = nodes[0].wait_for_text("no leader", || stderr(&nodes[0].ask(&put)));
     assert!(said.contains(&format!("These answer: {}.", clients[0])), "{said}");
     let silent = said.lines().find(|line| line.starts_with("Not responding: ")).unwrap();
     assert!(silent.contains(&clients[1]) && silent.contains(&clients[2]), "{said}");
@@ -98,9 +96,9 @@ fn killed_servers_take_no_step_back() {
     let mut nodes = nodes("back", 1);
     let node = &mut nodes[0];
     node.start(&[]);
-    node.wait(&["put", "k", "first"], |said| said == "OK\n");
+    node.put("k", "first");
     node.wait(&["bench", "put", "--clients", "8", "--duration", "1s"], |_| true);
-    node.wait(&["put", "k", "last"], |said| said == "OK\n");
+    node.put("k", "last");
     node.kill();
     node.start(&[]);
     let said = node.wait(&["get", "k", "--consistency", "s", "--print-value-only"], |_| true);
@@ -113,7 +111,7 @@ fn half_a_data_directory_is_refused() {
     let mut nodes = nodes("half", 1);
     let node = &mut nodes[0];
     node.start(&[]);
-    node.wait(&["put", "k", "v"], |said| said == "OK\n");
+    node.put("k", "v");
     node.kill();
     for (part, named) in
         [("identity", "identity: no such file"), ("journal", "journal: no such directory")]
@@ -121,10 +119,7 @@ fn half_a_data_directory_is_refused() {
         let (path, aside) = (node.data.join(part), node.data.with_extension(part));
         fs::rename(&path, &aside).unwrap();
         node.start(&[]);
-        node.wait_for(|| {
-            let log = fs::read_to_string(node.data.with_extension("log")).unwrap();
-            if log.contains(named) { Ok(()) } else { Err(named.to_owned()) }
-        });
+        node.wait_for_text(named, || node.log());
         node.kill();
         assert!(!path.exists(), "{part} was made anew");
         fs::rename(&aside, &path).unwrap();
@@ -136,14 +131,10 @@ fn half_a_data_directory_is_refused() {
 /// Any one server can report who made a change, whichever server handled it.
 #[test]
 fn who_changed_a_key_is_known() {
-    let mut nodes = nodes("who", 3);
-    found(&mut nodes, &[]);
-    let clients: Vec<String> = nodes.iter().map(|node| node.client.clone()).collect();
-    nodes[0].wait(&["member", "list"], |list| clients.iter().all(|client| list.contains(client)));
-    nodes[1].wait(&["put", "jobs/7", "v"], |said| said == "OK\n");
+    let (nodes, _) = three_servers("who");
+    nodes[1].put("jobs/7", "v");
     nodes[2].wait(&["del", "jobs/", "--prefix"], |said| said == "1\n");
-    let said = nodes[0].ask(&["who", "jobs/7"]);
-    let said = String::from_utf8(said.stdout).unwrap();
+    let said = stdout(&nodes[0].ask(&["who", "jobs/7"]));
     let [put, delete] = ["put", "delete prefix"].map(|what| said.find(what).unwrap());
     assert!(delete < put, "the newest comes first: {said}");
     assert!(said.contains("127.0.0.1:"), "{said}");

@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use crate::nodes::run;
+use crate::nodes::{run, success};
 
 fn readme() -> String {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
@@ -27,9 +27,7 @@ fn the_sample_of_a_simulation_is_what_is_printed() {
     let readme = readme();
     let shown = sample(&readme, "$ kvraft sim -n 5 --seed 42");
     assert!(!shown.is_empty(), "the sample is there");
-    let output = run(&["sim", "-n", "5", "--seed", "42"]);
-    assert!(output.status.success());
-    let printed = String::from_utf8(output.stdout).unwrap();
+    let printed = success(&run(&["sim", "-n", "5", "--seed", "42"]));
     let printed: Vec<&str> = printed.lines().map(without_duration).collect();
     let shown: Vec<&str> = shown.into_iter().map(without_duration).collect();
     assert_eq!(printed, shown, "copy the new sample into README.md");

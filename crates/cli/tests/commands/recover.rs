@@ -1,23 +1,24 @@
 //! Tests recovery from permanent loss of quorum: one of three servers continues alone with all its
 //! data and grows back to three. Also tests which member id a server with an empty directory gets.
 
-use std::fs;
+use std::{fs, process::Output};
 
 use kvraft_client::{Client, NewMember};
 use kvraft_wait::soon;
 use serde_json::Value;
 
-use crate::nodes::{Node, first_members, found, nodes, run, text};
+use crate::nodes::{
+    Node, assert_fails, assert_succeeds, block_on, combined, first_members, found, nodes, run,
+    success, text,
+};
 
 /// A store's hash at a revision.
 fn hash(node: &Node, revision: i64) -> u32 {
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    let asked = async {
+    block_on(async {
         let client = Client::builder().endpoints([&node.client]).build().unwrap();
         let (endpoint, _) = client.endpoints().next().unwrap();
         client.hash_kv(endpoint, revision).await.unwrap().hash
-    };
-    runtime.block_on(asked)
+    })
 }
 
 /// Returns the revision and key count from a linearizable read.
@@ -28,12 +29,9 @@ fn count(node: &Node) -> (i64, i64) {
     (answer["header"]["revision"].as_i64().unwrap(), answer["count"].as_i64().unwrap())
 }
 
-fn recover(node: &Node, more: &[&str]) -> (bool, String) {
+fn recover(node: &Node, more: &[&str]) -> Output {
     let arguments = ["recover", "--force-new-cluster", "--data-dir", text(&node.data)];
-    let output = run(&[&arguments, more].concat());
-    let mut said = String::from_utf8(output.stdout).unwrap();
-    said.push_str(std::str::from_utf8(&output.stderr).unwrap());
-    (output.status.success(), said)
+    run(&[&arguments, more].concat())
 }
 
 /// Recovery keeps every key and revision, is rejected while a quorum responds, asks for
@@ -43,7 +41,7 @@ fn one_of_three_goes_on_alone() {
     let mut nodes = nodes("recover", 5);
     found(&mut nodes[..3], &[]);
     for at in 0..20 {
-        nodes[0].wait(&["put", &format!("k{at}"), &format!("v{at}")], |said| said == "OK\n");
+        nodes[0].put(&format!("k{at}"), &format!("v{at}"));
     }
     nodes[0].wait(&["del", "k3"], |said| said == "1\n");
     let before = count(&nodes[0]);
@@ -51,45 +49,43 @@ fn one_of_three_goes_on_alone() {
     // The linearizable read above ensures that this server has applied the revision.
     let state = hash(&nodes[0], before.0);
 
-    let (done, said) = recover(&nodes[0], &["--yes"]);
-    assert!(!done && said.contains("another process"), "{said}");
+    assert_fails(&recover(&nodes[0], &["--yes"]), &["another process"]);
     nodes[0].kill();
-    let (done, said) = recover(&nodes[0], &["--yes"]);
-    assert!(!done && said.contains("refused") && said.contains("quorum"), "{said}");
+    assert_fails(&recover(&nodes[0], &["--yes"]), &["refused", "quorum"]);
     nodes[1].kill();
-    let (done, said) = recover(&nodes[0], &["--yes"]);
-    assert!(!done && said.contains("(s2) form a quorum"), "{said}");
+    assert_fails(&recover(&nodes[0], &["--yes"]), &["(s2) form a quorum"]);
     nodes[2].kill();
     fs::remove_dir_all(&nodes[1].data).unwrap();
-    let (done, said) = recover(&nodes[0], &[]);
-    assert!(!done && said.contains("the cluster was not changed"), "{said}");
+    assert_fails(&recover(&nodes[0], &[]), &["the cluster was not changed"]);
     // A server that returns without its disk responds, but does not count towards a quorum.
     let first = first_members(&nodes[..3]);
     nodes[1].start(&["--initial-cluster-token", "t", "--initial-cluster", &first, "--auto-tls"]);
-    nodes[0].wait_for(|| match recover(&nodes[0], &[]) {
-        (false, said) if said.contains("(s1) did not report whether it has data") => Ok(()),
-        (_, said) => Err(said),
-    });
+    let refusal = |more: &[&str]| {
+        let output = recover(&nodes[0], more);
+        assert_fails(&output, &[]);
+        combined(&output)
+    };
+    nodes[0].wait_for_text("(s1) did not report whether it has data", || refusal(&[]));
     let at_it = ["--endpoints", &nodes[1].client, "--insecure-skip-tls-verify"];
-    nodes[0].wait_for(|| match recover(&nodes[0], &at_it) {
-        (false, said) if said.contains("Without data: ") && said.contains("not a quorum") => Ok(()),
-        (_, said) => Err(said),
+    nodes[0].wait_for(|| match refusal(&at_it) {
+        said if said.contains("Without data: ") && said.contains("not a quorum") => Ok(()),
+        said => Err(said),
     });
     nodes[1].kill();
     fs::remove_dir_all(&nodes[1].data).unwrap();
-    let (done, said) = recover(&nodes[0], &["--yes", "--cluster-id", "4711"]);
-    assert!(done && said.contains("are lost, even if they were acknowledged"), "{said}");
-    let (done, said) = recover(&nodes[0], &["--yes"]);
-    assert!(done && said.contains("already a single-member cluster"), "{said}");
-
-    assert!(said.contains("as before, but with --cluster-id 0x1267"), "{said}");
+    let output = recover(&nodes[0], &["--yes", "--cluster-id", "4711"]);
+    assert_succeeds(&output, &["are lost, even if they were acknowledged"]);
+    let output = recover(&nodes[0], &["--yes"]);
+    assert_succeeds(
+        &output,
+        &["already a single-member cluster", "as before, but with --cluster-id 0x1267"],
+    );
     let before_it = ["--initial-cluster-token", "t", "--initial-cluster", &first];
     nodes[0].start(&[&before_it[..], &["--cluster-id", "0x1267"]].concat());
     assert_eq!(count(&nodes[0]), before);
     assert_eq!(hash(&nodes[0], before.0), state);
     // Its recordings from both clusters replay as one run, even together with an old server's.
-    let replayed = run(&["replay", text(&nodes[0].data), text(&nodes[2].data)]);
-    assert!(replayed.status.success(), "{replayed:?}");
+    success(&run(&["replay", text(&nodes[0].data), text(&nodes[2].data)]));
     grow_again(&mut nodes, before, state);
 }
 
@@ -103,7 +99,7 @@ fn grow_again(nodes: &mut [Node], before: (i64, i64), state: u32) {
         let is_voter = |line: &str| line.contains(&voter) && line.ends_with("false");
         nodes[0].wait(&["member", "list"], |said| said.lines().any(is_voter));
     }
-    nodes[4].wait(&["put", "after", "all"], |said| said == "OK\n");
+    nodes[4].put("after", "all");
     let now = (before.0 + 1, before.1 + 1);
     for at in [0, 3, 4] {
         assert_eq!(count(&nodes[at]), now);
@@ -121,18 +117,14 @@ fn grow_again(nodes: &mut [Node], before: (i64, i64), state: u32) {
     let listen = [nodes[4].client.as_str(), &nodes[4].peer];
     let arguments = ["server", "--name", "s4", "--data-dir", text(&nodes[4].data), "--join"];
     let own = [nodes[3].client.as_str(), "--listen-client", listen[0], "--listen-peer", listen[1]];
-    let refused = run(&[&arguments[..], &own].concat());
-    let said = String::from_utf8(refused.stderr).unwrap();
-    assert!(!refused.status.success() && said.contains("has lost its data"), "{said}");
+    assert_fails(&run(&[&arguments[..], &own].concat()), &["has lost its data"]);
 }
 
 /// Adds a voter as `etcdctl member add` does without `--learner`. `kvraft member add` cannot do
 /// this.
 fn add_voter(endpoint: &str, peer: &str) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let client = Client::builder().endpoints([endpoint]);
-    runtime.block_on(async {
-        let client = client.build().unwrap();
+    block_on(async {
+        let client = Client::builder().endpoints([endpoint]).build().unwrap();
         // The request is rejected until every voter is connected.
         soon(async || client.member_add([peer], NewMember::Voter).await.ok()).await;
     });
@@ -158,5 +150,5 @@ fn a_voter_that_was_added_keeps_its_id() {
     let is_voter = |line: &str| line.starts_with(&own) && line.ends_with("false");
     let list = nodes[0].wait(&["member", "list"], |said| said.lines().any(is_voter));
     assert_eq!(list.lines().count(), 3, "{list}");
-    nodes[2].wait(&["put", "k", "v"], |said| said == "OK\n");
+    nodes[2].put("k", "v");
 }

@@ -10,7 +10,7 @@ use std::{
 
 use expect_test::expect_file;
 
-use crate::nodes::{KVRAFT, found, nodes};
+use crate::nodes::{KVRAFT, found, nodes, success};
 
 fn assert_page(name: &str, text: &str) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
@@ -21,8 +21,7 @@ fn assert_page(name: &str, text: &str) {
 fn append_help(command: &[&str], page: &mut String) {
     // The help shows the values of environment variables, and wraps at `COLUMNS`.
     let output = Command::new(KVRAFT).args(command).arg("--help").env_clear().output().unwrap();
-    assert!(output.status.success(), "{output:?}");
-    let help = String::from_utf8(output.stdout).unwrap();
+    let help = success(&output);
     let lines: Vec<_> = help.lines().map(str::trim_end).filter(|line| !line.is_empty()).collect();
     let title = [&["kvraft"], command].concat().join(" ");
     page.push_str(&format!("\n## {title}\n\n```text\n{}\n```\n", lines.join("\n")));

@@ -16,7 +16,7 @@ use kvraft_client::{
 use sha2::{Digest as _, Sha256};
 use tokio::net::TcpSocket;
 
-use crate::nodes::{KVRAFT, Node, Running, first_members, nodes, run, text};
+use crate::nodes::{KVRAFT, Node, Running, first_members, nodes, run, success, text};
 
 const REVISION: i64 = 109;
 const KEY_COUNT: usize = 32;
@@ -78,9 +78,7 @@ async fn continuous_backup_restores_an_earlier_revision() {
 fn unpack(node: &Node) -> PathBuf {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../testdata/released/3c798cb8.tar.gz");
     let folder = node.data.parent().unwrap();
-    assert!(
-        Command::new("tar").args(["-xzf", path, "-C", text(folder)]).status().unwrap().success()
-    );
+    success(&Command::new("tar").args(["-xzf", path, "-C", text(folder)]).output().unwrap());
     folder.join("released-2")
 }
 
@@ -103,8 +101,7 @@ fn start_as_etcd(node: &Node, members: &str) -> Running {
 }
 
 fn restore(source: &Path, flags: &[&str], node: &mut Node) {
-    let output = run(&[&["restore", text(source), "--data-dir", text(&node.data)], flags].concat());
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    success(&run(&[&["restore", text(source), "--data-dir", text(&node.data)], flags].concat()));
     node.start(&[]);
 }
 

@@ -66,10 +66,6 @@ fn applied(node: &Node) -> u64 {
     status[0]["Status"]["raftAppliedIndex"].as_u64().unwrap()
 }
 
-fn put(node: &Node, key: &str, value: &str) {
-    node.wait(&["put", key, value], |said| said == "OK\n");
-}
-
 /// Overwrites a key with `--prev-kv`, which reads the table, then compares and swaps it.
 fn swap(node: &Node, key: &str, value: &str) {
     node.wait(&["put", key, &format!("{value}-2"), "--prev-kv"], |said| said.contains(value));
@@ -89,7 +85,7 @@ fn incident(nodes: &mut [Node]) {
     let endpoints: Vec<_> = nodes.iter().map(|node| node.client.clone()).collect();
     let endpoints = endpoints.join(",");
     for (at, node) in nodes.iter().enumerate() {
-        put(node, &format!("{KEY}-{at}"), &format!("{SECRET}-{at}"));
+        node.put(&format!("{KEY}-{at}"), &format!("{SECRET}-{at}"));
     }
     let first = applied(&nodes[2]);
     let mut load = Command::new(KVRAFT);

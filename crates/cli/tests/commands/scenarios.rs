@@ -13,17 +13,16 @@ use std::{
 };
 
 use kvraft_client::{Builder, Client, Outcome, RetryPolicy};
-use kvraft_wait::{soon, until};
+use kvraft_wait::{apply, bounded_test, soon, until};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{
         TcpListener, TcpStream,
         tcp::{OwnedReadHalf, OwnedWriteHalf},
     },
-    time::timeout,
 };
 
-use crate::nodes::{self, KVRAFT, Running, TEST_TIME_MAX, signal};
+use crate::nodes::{self, KVRAFT, Running, TEST_TIME_MAX, signal, success};
 
 /// The servers of one cluster, by index. Server 1 has index 0.
 struct Cluster {
@@ -133,11 +132,7 @@ fn assert_rules(trace: &str, killed: &str) {
 }
 
 fn run(arguments: &[&str]) -> String {
-    let output = nodes::run(arguments);
-    let errors = String::from_utf8_lossy(&output.stderr);
-    let said = String::from_utf8(output.stdout).unwrap();
-    assert!(output.status.success(), "{arguments:?}: {said} {errors}");
-    said
+    success(&nodes::run(arguments))
 }
 
 fn key(number: usize) -> String {
@@ -154,160 +149,143 @@ async fn put_and_get(client: &Client, number: usize) {
     assert_eq!((&found.value[..], found.version), (value(number).as_bytes(), 1));
 }
 
-async fn bounded(test: impl Future<Output = ()>) {
-    timeout(TEST_TIME_MAX, test).await.unwrap();
-}
-
 /// With `wait_for_all`, a client waits until all three servers have joined.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(bounded_test)]
 async fn a_client_waits_until_all_have_joined() {
-    bounded(async {
-        let mut cluster = Cluster::new("join", 3, None);
-        cluster.start(0);
-        cluster.start(1);
-        let other = cluster.builder().connect().await.unwrap();
-        put_and_get(&other, 1).await;
-        // The two servers have a quorum, so a client that did not wait would connect first.
-        let mut waiting = Box::pin(cluster.builder().wait_for_all().connect());
-        tokio::select! {
-            _ = &mut waiting => panic!("the client connected without server 3"),
-            () = async { for number in 2..20 { put_and_get(&other, number).await } } => {}
-        }
-        cluster.start(2);
-        let client = waiting.await.unwrap();
-        put_and_get(&client, 0).await;
-    })
-    .await;
+    let mut cluster = Cluster::new("join", 3, None);
+    cluster.start(0);
+    cluster.start(1);
+    let other = cluster.builder().connect().await.unwrap();
+    put_and_get(&other, 1).await;
+    // The two servers have a quorum, so a client that did not wait would connect first.
+    let mut waiting = Box::pin(cluster.builder().wait_for_all().connect());
+    tokio::select! {
+        _ = &mut waiting => panic!("the client connected without server 3"),
+        () = async { for number in 2..20 { put_and_get(&other, number).await } } => {}
+    }
+    cluster.start(2);
+    let client = waiting.await.unwrap();
+    put_and_get(&client, 0).await;
 }
 
 /// The leader is killed during 20 puts and gets. A survivor leads a later term with its own no-op,
 /// the logs agree and contain every put in order, and the trace violates no rule.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(bounded_test)]
 async fn the_leader_dies_in_the_middle() {
-    bounded(async {
-        let tracing = format!("127.0.0.1:{}", kvraft_ports::free_ports(1).unwrap());
-        let mut cluster = Cluster::new("leader", 3, Some(tracing.clone()));
-        let trace = cluster.root.join("trace_output.log");
-        let mut command = Command::new(KVRAFT);
-        command.args(["tracing-server", "--listen", &tracing, "--output-file"]).arg(&trace);
-        command.arg("--shiviz-output-file").arg(cluster.root.join("shiviz_output.log"));
-        let tracing_server = Running::start(&mut command, &cluster.root.join("tracing.log"));
-        (0..3).for_each(|at| cluster.start(at));
-        let builder = cluster.builder().trace_to(tracing, "client1").wait_for_all();
-        let client = builder.connect().await.unwrap();
-        let leader = cluster.leader(&client).await;
-        for number in 0..13 {
-            put_and_get(&client, number).await;
-        }
-        let late = client.clone();
-        let put = tokio::spawn(async move { put_and_get(&late, 13).await });
-        cluster.kill(leader);
-        put.await.unwrap();
-        for number in 14..20 {
-            put_and_get(&client, number).await;
-        }
-        let next = cluster.leader(&client).await;
-        assert_ne!(next, leader);
-        client.close().await.unwrap();
-        let survivors: Vec<usize> = (0..3).filter(|at| *at != leader).collect();
-        let logs: Vec<_> = survivors.iter().map(|at| cluster.log_of(*at)).collect();
-        let common = logs[0].len().min(logs[1].len());
-        assert_eq!(logs[0][..common - 1], logs[1][..common - 1], "logs agree");
-        let puts: Vec<&String> =
-            logs[0].iter().filter(|line| line.contains("Entry=Put(")).collect();
-        for number in 0..20 {
-            let name = format!("Entry=Put({},{})", key(number), value(number));
-            assert!(puts.iter().any(|line| line.contains(&name)), "{name} in {puts:#?}");
-        }
-        let noops = logs[0].iter().filter(|line| line.contains("Entry=No-Op")).count();
-        assert!(2 <= noops, "{:#?}", logs[0]);
-        stop(tracing_server);
-        let trace = trace.to_str().unwrap();
-        run(&["trace", "verify", trace]);
-        assert_rules(trace, &format!("server{}", leader + 1));
-        let text = fs::read_to_string(trace).unwrap();
-        let of_client = |tag: &str| {
-            let tag = format!("\"Tag\":\"{tag}\"");
-            text.lines().filter(|it| it.contains("\"client1\",") && it.contains(&tag)).count()
-        };
-        for (tag, count) in [("KvslibStart", 1), ("KvslibStop", 1), ("LeaderReq", 2)] {
-            assert!(count <= of_client(tag), "{tag}");
-        }
-        for tag in ["Put", "PutResultRecvd", "Get", "GetResultRecvd"] {
-            assert_eq!(of_client(tag), 20, "{tag}: a retry is not recorded again");
-        }
-        assert!(1 <= of_client("LeaderResRecvd") && 1 <= of_client("ReceiveTokenTrace"));
-    })
-    .await;
+    let tracing = format!("127.0.0.1:{}", kvraft_ports::free_ports(1).unwrap());
+    let mut cluster = Cluster::new("leader", 3, Some(tracing.clone()));
+    let trace = cluster.root.join("trace_output.log");
+    let mut command = Command::new(KVRAFT);
+    command.args(["tracing-server", "--listen", &tracing, "--output-file"]).arg(&trace);
+    command.arg("--shiviz-output-file").arg(cluster.root.join("shiviz_output.log"));
+    let tracing_server = Running::start(&mut command, &cluster.root.join("tracing.log"));
+    (0..3).for_each(|at| cluster.start(at));
+    let builder = cluster.builder().trace_to(tracing, "client1").wait_for_all();
+    let client = builder.connect().await.unwrap();
+    let leader = cluster.leader(&client).await;
+    for number in 0..13 {
+        put_and_get(&client, number).await;
+    }
+    let late = client.clone();
+    let put = tokio::spawn(async move { put_and_get(&late, 13).await });
+    cluster.kill(leader);
+    put.await.unwrap();
+    for number in 14..20 {
+        put_and_get(&client, number).await;
+    }
+    let next = cluster.leader(&client).await;
+    assert_ne!(next, leader);
+    client.close().await.unwrap();
+    let survivors: Vec<usize> = (0..3).filter(|at| *at != leader).collect();
+    let logs: Vec<_> = survivors.iter().map(|at| cluster.log_of(*at)).collect();
+    let common = logs[0].len().min(logs[1].len());
+    assert_eq!(logs[0][..common - 1], logs[1][..common - 1], "logs agree");
+    let puts: Vec<&String> = logs[0].iter().filter(|line| line.contains("Entry=Put(")).collect();
+    for number in 0..20 {
+        let name = format!("Entry=Put({},{})", key(number), value(number));
+        assert!(puts.iter().any(|line| line.contains(&name)), "{name} in {puts:#?}");
+    }
+    let noops = logs[0].iter().filter(|line| line.contains("Entry=No-Op")).count();
+    assert!(2 <= noops, "{:#?}", logs[0]);
+    stop(tracing_server);
+    let trace = trace.to_str().unwrap();
+    run(&["trace", "verify", trace]);
+    assert_rules(trace, &format!("server{}", leader + 1));
+    let text = fs::read_to_string(trace).unwrap();
+    let of_client = |tag: &str| {
+        let tag = format!("\"Tag\":\"{tag}\"");
+        text.lines().filter(|it| it.contains("\"client1\",") && it.contains(&tag)).count()
+    };
+    for (tag, count) in [("KvslibStart", 1), ("KvslibStop", 1), ("LeaderReq", 2)] {
+        assert!(count <= of_client(tag), "{tag}");
+    }
+    for tag in ["Put", "PutResultRecvd", "Get", "GetResultRecvd"] {
+        assert_eq!(of_client(tag), 20, "{tag}: a retry is not recorded again");
+    }
+    assert!(1 <= of_client("LeaderResRecvd") && 1 <= of_client("ReceiveTokenTrace"));
 }
 
 /// With two of three servers down, operations stay pending. They complete when one restarts.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(bounded_test)]
 async fn without_a_quorum_operations_stay_open() {
-    bounded(async {
-        let mut cluster = Cluster::all("quorum", 3, None);
-        let client = cluster.client().await;
-        put_and_get(&client, 0).await;
-        let leader = cluster.leader(&client).await;
-        let (one, other) = ((leader + 1) % 3, (leader + 2) % 3);
-        cluster.kill(one);
-        cluster.kill(other);
-        let capacity = NonZeroUsize::new(4).unwrap();
-        let (pipeline, mut results) = client.pipeline(capacity).await.unwrap();
-        let put = pipeline.put(key(1), value(1)).await.unwrap();
-        let get = pipeline.get(key(0)).await.unwrap();
-        // The leader steps down after an election timeout without a quorum.
-        tokio::select! {
-            _ = results.recv() => panic!("an operation completed without a quorum"),
-            () = until(async || client.find_leader().await.is_none()) => {}
-        }
-        cluster.start(one);
-        for _ in [put, get] {
-            let completed = results.recv().await.unwrap();
-            match completed.result.unwrap() {
-                Outcome::Put(_) => assert_eq!(completed.op, put),
-                Outcome::Get(found) => {
-                    assert_eq!((completed.op, &found.unwrap().value[..]), (get, &b"val0"[..]));
-                }
-                other => panic!("{other:?}"),
+    let mut cluster = Cluster::all("quorum", 3, None);
+    let client = cluster.client().await;
+    put_and_get(&client, 0).await;
+    let leader = cluster.leader(&client).await;
+    let (one, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    cluster.kill(one);
+    cluster.kill(other);
+    let capacity = NonZeroUsize::new(4).unwrap();
+    let (pipeline, mut results) = client.pipeline(capacity).await.unwrap();
+    let put = pipeline.put(key(1), value(1)).await.unwrap();
+    let get = pipeline.get(key(0)).await.unwrap();
+    // The leader steps down after an election timeout without a quorum.
+    tokio::select! {
+        _ = results.recv() => panic!("an operation completed without a quorum"),
+        () = until(async || client.find_leader().await.is_none()) => {}
+    }
+    cluster.start(one);
+    for _ in [put, get] {
+        let completed = results.recv().await.unwrap();
+        match completed.result.unwrap() {
+            Outcome::Put(_) => assert_eq!(completed.op, put),
+            Outcome::Get(found) => {
+                assert_eq!((completed.op, &found.unwrap().value[..]), (get, &b"val0"[..]));
             }
+            other => panic!("{other:?}"),
         }
-        let found = client.get(key(1)).await.unwrap().unwrap();
-        assert_eq!(found.version, 1, "done once");
-    })
-    .await;
+    }
+    let found = client.get(key(1)).await.unwrap().unwrap();
+    assert_eq!(found.version, 1, "done once");
 }
 
 /// The leader and one follower of five are paused. Another server becomes leader and has all
 /// acknowledged writes. The two resume as followers and catch up.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(bounded_test)]
 async fn two_of_five_fall_silent() {
-    bounded(async {
-        let cluster = Cluster::all("partition", 5, None);
-        let client = cluster.client().await;
-        for number in 0..10 {
-            put_and_get(&client, number).await;
-        }
-        let leader = cluster.leader(&client).await;
-        let silent = [leader, (leader + 1) % 5];
-        silent.iter().for_each(|at| cluster.signal(*at, "STOP"));
-        let others: Vec<_> =
-            (0..5).filter(|at| !silent.contains(at)).map(|at| cluster.client_address(at)).collect();
-        let beside = cluster.builder().endpoints(others.clone()).connect().await.unwrap();
-        for number in 10..20 {
-            put_and_get(&beside, number).await;
-        }
-        let next = beside.find_leader().await.unwrap();
-        assert_ne!(others[next.0], cluster.client_address(leader));
-        silent.iter().for_each(|at| cluster.signal(*at, "CONT"));
-        let old = cluster.builder().endpoints([cluster.client_address(leader)]);
-        let old = old.connect().await.unwrap();
-        for number in 0..20 {
-            let found = old.get(key(number)).await.unwrap().unwrap();
-            assert_eq!(&found.value[..], value(number).as_bytes());
-        }
-    })
-    .await;
+    let cluster = Cluster::all("partition", 5, None);
+    let client = cluster.client().await;
+    for number in 0..10 {
+        put_and_get(&client, number).await;
+    }
+    let leader = cluster.leader(&client).await;
+    let silent = [leader, (leader + 1) % 5];
+    silent.iter().for_each(|at| cluster.signal(*at, "STOP"));
+    let others: Vec<_> =
+        (0..5).filter(|at| !silent.contains(at)).map(|at| cluster.client_address(at)).collect();
+    let beside = cluster.builder().endpoints(others.clone()).connect().await.unwrap();
+    for number in 10..20 {
+        put_and_get(&beside, number).await;
+    }
+    let next = beside.find_leader().await.unwrap();
+    assert_ne!(others[next.0], cluster.client_address(leader));
+    silent.iter().for_each(|at| cluster.signal(*at, "CONT"));
+    let old = cluster.builder().endpoints([cluster.client_address(leader)]);
+    let old = old.connect().await.unwrap();
+    for number in 0..20 {
+        let found = old.get(key(number)).await.unwrap().unwrap();
+        assert_eq!(&found.value[..], value(number).as_bytes());
+    }
 }
 
 /// Proxies connections to a server, and drops its responses while `is_mute` is set.
@@ -334,51 +312,45 @@ async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, is_cut: Arc<Atom
 
 /// The leader commits a put and dies before its response arrives. The retry returns the same
 /// response, and the put takes effect once.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(bounded_test)]
 async fn the_same_put_twice() {
-    bounded(async {
-        let mut cluster = Cluster::all("duplicate", 3, None);
-        let outside = cluster.client().await;
-        let leader = cluster.leader(&outside).await;
-        let is_mute = Arc::new(AtomicBool::new(false));
-        let port = kvraft_ports::free_ports(1).unwrap();
-        let listener = TcpListener::bind(("127.0.0.1", port)).await.unwrap();
-        let to = cluster.client_address(leader);
-        tokio::spawn(relay(listener, to, Arc::clone(&is_mute)));
-        let mut endpoints = cluster.endpoints();
-        endpoints[leader] = format!("127.0.0.1:{port}");
-        endpoints.rotate_left(leader);
-        let client = cluster.builder().endpoints(endpoints).connect().await.unwrap();
-        client.put("other", "x").await.unwrap();
-        is_mute.store(true, Ordering::SeqCst);
-        let asked = client.clone();
-        let put = tokio::spawn(async move { asked.put("k", "v").await });
-        let committed = soon(async || outside.get("k").await.unwrap()).await.mod_revision;
-        cluster.kill(leader);
-        let answer = put.await.unwrap().unwrap();
-        assert_eq!(answer.header.unwrap().revision, committed, "the same answer");
-        let found = client.get("k").await.unwrap().unwrap();
-        assert_eq!((found.version, found.mod_revision), (1, committed));
-    })
-    .await;
+    let mut cluster = Cluster::all("duplicate", 3, None);
+    let outside = cluster.client().await;
+    let leader = cluster.leader(&outside).await;
+    let is_mute = Arc::new(AtomicBool::new(false));
+    let port = kvraft_ports::free_ports(1).unwrap();
+    let listener = TcpListener::bind(("127.0.0.1", port)).await.unwrap();
+    let to = cluster.client_address(leader);
+    tokio::spawn(relay(listener, to, Arc::clone(&is_mute)));
+    let mut endpoints = cluster.endpoints();
+    endpoints[leader] = format!("127.0.0.1:{port}");
+    endpoints.rotate_left(leader);
+    let client = cluster.builder().endpoints(endpoints).connect().await.unwrap();
+    client.put("other", "x").await.unwrap();
+    is_mute.store(true, Ordering::SeqCst);
+    let asked = client.clone();
+    let put = tokio::spawn(async move { asked.put("k", "v").await });
+    let committed = soon(async || outside.get("k").await.unwrap()).await.mod_revision;
+    cluster.kill(leader);
+    let answer = put.await.unwrap().unwrap();
+    assert_eq!(answer.header.unwrap().revision, committed, "the same answer");
+    let found = client.get("k").await.unwrap().unwrap();
+    assert_eq!((found.version, found.mod_revision), (1, committed));
 }
 
 /// The command prints the same output as the test of KVRaft (Go).
-#[tokio::test(flavor = "multi_thread")]
+#[apply(bounded_test)]
 async fn logs_are_replicated() {
-    bounded(async {
-        let cluster = Cluster::all("replication", 3, None);
-        let endpoints = cluster.endpoints().join(",");
-        // Run twice, to check that leftovers of the first run do not interfere.
-        for _ in 0..2 {
-            let said = run(&["replication-test", "--endpoints", &endpoints]);
-            let lines: Vec<&str> = said.lines().collect();
-            assert_eq!(lines.len(), 23, "{said}");
-            assert_eq!(lines[0], "Test 1 Put Passed with key=1, val=10 ");
-            assert_eq!(lines[10], "Test 1 Get Passed: expected value: 10, got 10 ");
-            assert_eq!(lines[20], "Test 1 Get Passed: expected value: , got  ");
-            assert_eq!(lines[22], "Test 1 Get Passed: expected value: 10000, got 10000 ");
-        }
-    })
-    .await;
+    let cluster = Cluster::all("replication", 3, None);
+    let endpoints = cluster.endpoints().join(",");
+    // Run twice, to check that leftovers of the first run do not interfere.
+    for _ in 0..2 {
+        let said = run(&["replication-test", "--endpoints", &endpoints]);
+        let lines: Vec<&str> = said.lines().collect();
+        assert_eq!(lines.len(), 23, "{said}");
+        assert_eq!(lines[0], "Test 1 Put Passed with key=1, val=10 ");
+        assert_eq!(lines[10], "Test 1 Get Passed: expected value: 10, got 10 ");
+        assert_eq!(lines[20], "Test 1 Get Passed: expected value: , got  ");
+        assert_eq!(lines[22], "Test 1 Get Passed: expected value: 10000, got 10000 ");
+    }
 }

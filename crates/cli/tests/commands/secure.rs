@@ -4,7 +4,9 @@ use std::{fs, path::Path, process::Command};
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, KeyUsagePurpose};
 
-use crate::nodes::{KVRAFT, Node, Running, first_members, found, nodes, run, text};
+use crate::nodes::{
+    KVRAFT, Node, Running, combined, first_members, found, nodes, run, success, text,
+};
 
 /// Starts an auxiliary process. The first argument names its log file.
 fn start(arguments: &[&str], directory: &Path) -> Running {
@@ -48,7 +50,7 @@ impl Files {
 /// Runs a command and returns its combined output, as `Err` if it failed.
 fn said(server: &Node, arguments: &[&str]) -> Result<String, String> {
     let output = server.ask(arguments);
-    let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    let said = combined(&output);
     if output.status.success() { Ok(said) } else { Err(said) }
 }
 
@@ -122,8 +124,7 @@ fn documented_certificates_secure_a_cluster() {
         (1..=3).fold(recipe.to_owned(), |it, n| it.replace(&format!("10.0.0.{n}"), "127.0.0.1"));
     let mut nodes = nodes("secure-recipe", 3);
     let directory = nodes[0].data.parent().unwrap().to_path_buf();
-    let made = Command::new("sh").args(["-ec", &recipe]).current_dir(&directory).output().unwrap();
-    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+    success(&Command::new("sh").args(["-ec", &recipe]).current_dir(&directory).output().unwrap());
 
     let path = |name: &str| text(&directory.join(name)).to_owned();
     let (ca, members) = (path("ca.crt"), first_members(&nodes));

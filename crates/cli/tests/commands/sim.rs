@@ -4,14 +4,10 @@ use std::{
     fs,
     io::{BufRead as _, BufReader, Read as _},
     path::PathBuf,
-    process::{Command, Output, Stdio},
+    process::{Command, Stdio},
 };
 
-use crate::nodes::{KVRAFT, folder, run, signal};
-
-fn said(output: &Output) -> String {
-    String::from_utf8(output.stdout.clone()).unwrap()
-}
+use crate::nodes::{KVRAFT, folder, run, signal, stdout};
 
 /// Returns a file path in a fresh test directory.
 fn file(name: &str) -> PathBuf {
@@ -21,7 +17,7 @@ fn file(name: &str) -> PathBuf {
 /// The verdict comes first, and each event line names a seed that shows it.
 #[test]
 fn a_sweep_begins_with_its_verdict() {
-    let text = said(&run(&["sim", "--seeds", "0..4", "--jobs", "1"]));
+    let text = stdout(&run(&["sim", "--seeds", "0..4", "--jobs", "1"]));
     assert!(text.starts_with("clean: no rule was broken in 4 seeds\n"), "{text}");
     let elected = text.lines().find(|line| line.contains("a leader was elected")).unwrap();
     assert!(elected.contains("in 4 of 4 seeds") && elected.contains("--seed "), "{elected}");
@@ -46,7 +42,7 @@ fn an_interrupted_sweep_tells_what_there_is() {
 #[test]
 fn there_is_nothing_to_shrink_in_a_clean_run() {
     let output = run(&["sim", "--seed", "42", "--profile", "quiet", "--shrink"]);
-    assert!(said(&output).ends_with("nothing to shrink: the run broke no rule\n"), "{output:?}");
+    assert!(stdout(&output).ends_with("nothing to shrink: the run broke no rule\n"), "{output:?}");
 }
 
 /// A shrunk run's files show what was lost and explain their numbers.
@@ -59,7 +55,7 @@ fn a_shrunk_run_explains_itself() {
     let (plan, out) = (plan.to_str().unwrap(), folder.to_str().unwrap());
     let output = run(&["sim", "--plan", plan, "--shrink", "--out", out]);
     assert_eq!(output.status.code(), Some(100));
-    assert!(said(&output).ends_with(&format!("page:     {out}/run.html\n")), "{output:?}");
+    assert!(stdout(&output).ends_with(&format!("page:     {out}/run.html\n")), "{output:?}");
     let read = |name: &str| fs::read_to_string(folder.join(name)).unwrap();
     assert!(read("run.plan").contains("network-loss 950000  # of a million frames"));
     assert!(read("run.html").contains(&format!("<title>{out}/run.plan</title>")));
@@ -112,7 +108,7 @@ fn the_plan_reference_lists_every_form() {
 fn the_example_is_a_page() {
     let page = file("example.html");
     let output = run(&["sim", "--example", "--html", page.to_str().unwrap()]);
-    assert!(said(&output).contains("Two servers lead in one term"), "{output:?}");
+    assert!(stdout(&output).contains("Two servers lead in one term"), "{output:?}");
     assert!(fs::read_to_string(&page).unwrap().contains("Two leaders in one term"));
 }
 
@@ -127,7 +123,7 @@ fn the_documented_history_is_linearizable() {
     let document = include_str!("../../../../docs/guides/simulation.md");
     let lines: Vec<&str> = document.lines().filter(|line| line.starts_with("{\"at\"")).collect();
     let output = check(&lines.join("\n"));
-    assert!(output.status.success() && said(&output).starts_with("5 operations"), "{output:?}");
+    assert!(output.status.success() && stdout(&output).starts_with("5 operations"), "{output:?}");
     assert_eq!(check("").status.code(), Some(1), "nothing was recorded");
 }
 
@@ -142,6 +138,6 @@ fn a_stale_read_is_told_in_a_sentence() {
     fs::write(&history, text).unwrap();
     let output = run(&["check", history.to_str().unwrap()]);
     let expected = "client 2 read nothing, although a=1 had been acknowledged before";
-    assert!(said(&output).contains(expected), "{output:?}");
+    assert!(stdout(&output).contains(expected), "{output:?}");
     assert_eq!(output.status.code(), Some(100));
 }

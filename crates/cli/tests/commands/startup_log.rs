@@ -35,7 +35,7 @@ fn a_peer_that_stays_unreachable_is_reported_after_a_grace_period() {
     let founding = ["--initial-cluster-token", "t", "--initial-cluster", &members];
     node.start(&[&founding[..], &["--heartbeat-interval", "20ms"]].concat());
     let lines = node.wait_for(|| {
-        let log = fs::read_to_string(node.data.with_extension("log")).unwrap();
+        let log = node.log();
         let about_peer = log.lines().filter(|line| line.contains(&absent));
         let lines: Vec<_> = about_peer.map(str::to_owned).collect();
         if lines.iter().any(|line| line.contains("WARN")) { Ok(lines) } else { Err(log) }

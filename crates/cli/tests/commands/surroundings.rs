@@ -14,14 +14,14 @@ use kvraft_wait::until;
 use crate::nodes::{KVRAFT, Running, TEST_TIME_MAX, folder};
 
 /// A server that does not outlive its test.
-struct Server {
-    running: Running,
-    clients: String,
+pub(crate) struct Server {
+    pub(crate) running: Running,
+    pub(crate) clients: String,
 }
 
 impl Server {
     /// Starts a server. `program` must ultimately run `kvraft server`.
-    fn start(name: &str, mut program: Command, log: impl Into<Stdio>) -> Self {
+    pub(crate) fn start(name: &str, mut program: Command, log: impl Into<Stdio>) -> Self {
         let port = kvraft_ports::free_ports(2).unwrap();
         let (clients, peers) = (format!("127.0.0.1:{port}"), format!("127.0.0.1:{}", port + 1));
         program.args(["--listen-client", &clients, "--listen-peer", &peers, "--data-dir"]);

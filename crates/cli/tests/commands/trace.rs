@@ -5,14 +5,10 @@ use std::{
     process::{Command, Output},
 };
 
-use crate::nodes::{KVRAFT, folder, run};
+use crate::nodes::{KVRAFT, folder, run, stdout, success};
 
 fn trace(arguments: &[&str]) -> Output {
     run(&[&["trace"], arguments].concat())
-}
-
-fn out(output: &Output) -> String {
-    String::from_utf8(output.stdout.clone()).unwrap()
 }
 
 /// Builds a trace of two nodes with `count` events each.
@@ -39,24 +35,24 @@ fn traces_are_converted() {
     let shiviz = trace(&["convert", "--to", "shiviz", file]);
     assert!(shiviz.status.success());
     assert!(
-        out(&shiviz).ends_with("server2 {\"server2\":4}\n9223372036854775808 NoOpRequest {}\n")
+        stdout(&shiviz).ends_with("server2 {\"server2\":4}\n9223372036854775808 NoOpRequest {}\n")
     );
     let other = dir.join("shiviz_output.log");
     fs::write(&other, &shiviz.stdout).unwrap();
     let back = trace(&["convert", "--to", "json", other.to_str().unwrap()]);
-    assert_eq!(out(&back), log(4));
+    assert_eq!(stdout(&back), log(4));
     let windows = dir.join("run.log");
     let windows = windows.to_str().unwrap();
     let written = trace(&["convert", "--to", "shiviz", "--window", "3", file, "-o", windows]);
-    assert_eq!(out(&written).lines().count(), 3);
+    assert_eq!(stdout(&written).lines().count(), 3);
     let window = fs::read_to_string(dir.join("run.2.log")).unwrap();
     assert!(window.contains("server1 {\"server1\":1}"), "{window}");
     assert!(!trace(&["convert", "--to", "shiviz", "--window", "3", file]).status.success());
-    let text = out(&trace(&["convert", "--to", "text", file]));
+    let text = stdout(&trace(&["convert", "--to", "text", file]));
     assert!(text.contains("server2 NoOpRequest trace=9223372036854775808"), "{text}");
-    let html = out(&trace(&["convert", "--to", "html", file]));
+    let html = stdout(&trace(&["convert", "--to", "html", file]));
     assert!(html.starts_with("<!doctype html>"));
-    let perfetto = out(&trace(&["convert", "--to", "perfetto", file]));
+    let perfetto = stdout(&trace(&["convert", "--to", "perfetto", file]));
     let json: serde_json::Value = serde_json::from_str(&perfetto).unwrap();
     assert!(10 < json["traceEvents"].as_array().unwrap().len());
 }
@@ -87,7 +83,7 @@ fn errors_say_where() {
     fs::write(&file, log(3).replace("\"server1\":2}", "\"server1\":1}")).unwrap();
     let verified = trace(&["verify", file.to_str().unwrap()]);
     assert_eq!(verified.status.code(), Some(100));
-    assert!(out(&verified).contains("line 3: clock decreased: server1 counts 1 after 1"));
+    assert!(stdout(&verified).contains("line 3: clock decreased: server1 counts 1 after 1"));
     let checked = trace(&["check", file.to_str().unwrap()]);
     assert_eq!(checked.status.code(), Some(1));
 
@@ -95,7 +91,7 @@ fn errors_say_where() {
     assert_eq!(trace(&["verify", file.to_str().unwrap()]).status.code(), Some(0));
     let checked = trace(&["check", file.to_str().unwrap()]);
     assert_eq!(checked.status.code(), Some(0));
-    assert!(out(&checked).contains("not applicable  one-leader-per-term"));
+    assert!(stdout(&checked).contains("not applicable  one-leader-per-term"));
 }
 
 /// A simulated run's trace satisfies Raft's rules and has consistent clocks.
@@ -103,18 +99,17 @@ fn errors_say_where() {
 fn simulated_runs_write_traces() {
     let dir = folder("trace-sim");
     let folder = dir.to_str().unwrap();
-    let run = run(&["sim", "--seed", "7", "--trace-dir", folder]);
-    assert!(run.status.success(), "{}", String::from_utf8_lossy(&run.stderr));
+    success(&run(&["sim", "--seed", "7", "--trace-dir", folder]));
     let file = dir.join("trace_output.log");
     let verified = trace(&["verify", file.to_str().unwrap()]);
-    assert_eq!(verified.status.code(), Some(0), "{}", out(&verified));
+    assert_eq!(verified.status.code(), Some(0), "{}", stdout(&verified));
     let checked = trace(&["check", file.to_str().unwrap()]);
-    let said = out(&checked);
+    let said = stdout(&checked);
     assert_eq!(checked.status.code(), Some(0), "{said}");
     for rule in ["one-leader-per-term", "log-matching", "leader-completeness"] {
         assert!(said.contains(&format!("kept            {rule}")), "{said}");
     }
     let shiviz = dir.join("shiviz_output.log");
     let back = trace(&["convert", "--to", "json", shiviz.to_str().unwrap()]);
-    assert_eq!(out(&back), fs::read_to_string(&file).unwrap());
+    assert_eq!(stdout(&back), fs::read_to_string(&file).unwrap());
 }

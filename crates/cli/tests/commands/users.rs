@@ -12,7 +12,7 @@ use kvraft_client::{
     proto::authpb::{Permission, permission::Type},
 };
 
-use crate::nodes::{KVRAFT, Node, TEST_TIME_MAX, found, nodes, text};
+use crate::nodes::{KVRAFT, Node, TEST_TIME_MAX, cluster, nodes, success, text};
 
 /// A transcript of commands, prefixed with `$`, and the output of etcdctl 3.7 for each.
 const SESSION: &str = "\
@@ -88,10 +88,7 @@ Authentication Disabled
 ";
 
 fn node(name: &str) -> Node {
-    let mut nodes = nodes(&format!("users-{name}"), 1);
-    found(&mut nodes, &[]);
-    nodes[0].wait(&["put", "first", "1"], |said| said == "OK\n");
-    nodes.remove(0)
+    cluster(&format!("users-{name}"), 1).remove(0)
 }
 
 /// Runs a command that reads `input`.
@@ -107,10 +104,7 @@ fn ask(node: &Node, arguments: &[&str], input: &str) -> Output {
 
 #[track_caller]
 fn say(node: &Node, arguments: &[&str], input: &str) -> String {
-    let output = ask(node, arguments, input);
-    let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{arguments:?}: {errors}");
-    String::from_utf8(output.stdout).unwrap()
+    success(&ask(node, arguments, input))
 }
 
 #[track_caller]

@@ -11,7 +11,7 @@ use kvraft_proto::{
 use serde_json::json;
 use tonic::codec::CompressionEncoding;
 
-use super::{apply, channel, gateway, put_request, range_request, start_single};
+use super::{apply, bounded_test, channel, gateway, put_request, range_request, start_single};
 
 fn put(key: &'static str) -> Op {
     Op::RequestPut(put_request(key, ""))
@@ -25,7 +25,7 @@ fn branch<const N: usize>(operations: [Op; N]) -> Vec<RequestOp> {
     operations.map(|operation| RequestOp { request: Some(operation) }).into()
 }
 
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn transaction_records_only_the_changes_it_made() {
     let (server, config, _directory) = start_single(|_| {}).await;
     let mut kv = KvClient::new(channel(&config));
@@ -49,7 +49,7 @@ async fn transaction_records_only_the_changes_it_made() {
     server.stop().await;
 }
 
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn json_and_compressed_requests_are_tracked() {
     let (server, config, _directory) = start_single(|_| {}).await;
     let mut gzip = KvClient::new(channel(&config)).send_compressed(CompressionEncoding::Gzip);

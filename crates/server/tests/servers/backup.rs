@@ -13,7 +13,7 @@ use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
 use tonic::{Code, transport::Channel};
 
-use super::{TEST_TIME_MAX, apply, channel, put_request, start_single};
+use super::{TEST_TIME_MAX, apply, bounded_test, channel, put_request, start_single};
 
 type Maintenance = MaintenanceClient<Channel>;
 
@@ -34,7 +34,7 @@ async fn put(kv: &mut KvClient<Channel>, number: u32) {
 }
 
 /// The chunks match etcd's format, and the restored data has the server's hash.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn snapshot_restores_to_the_same_hash() {
     // A backup must not wait for a periodic checkpoint.
     let set = |config: &mut ServerConfig| config.limits.checkpoint_interval = 10 * TEST_TIME_MAX;
@@ -70,7 +70,7 @@ async fn snapshot_restores_to_the_same_hash() {
 }
 
 /// Concurrent backups are all complete, although only one is written at a time.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn concurrent_snapshots_are_complete() {
     let (server, mut kv, maintenance, _directory) = start(|_| {}).await;
     for number in 0..KEY_COUNT {
@@ -102,7 +102,7 @@ fn snapshot_file_count(directory: &Path) -> usize {
 }
 
 #[cfg(target_os = "linux")]
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn stalled_clients_hold_at_most_two_snapshot_files() {
     let (server, mut kv, _, directory) = start(|_| {}).await;
     for key in ["a", "b"] {
@@ -141,7 +141,7 @@ async fn stalled_clients_hold_at_most_two_snapshot_files() {
 }
 
 /// A client that stops reading neither blocks shutdown nor keeps the data directory locked.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn slow_snapshot_client_does_not_block_shutdown() {
     let (server, mut kv, mut maintenance, directory) = start(|_| {}).await;
     for number in 0..KEY_COUNT {
@@ -155,7 +155,7 @@ async fn slow_snapshot_client_does_not_block_shutdown() {
 }
 
 /// A backup that would use the disk reserve is rejected, and the server keeps running.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn snapshot_does_not_use_the_disk_reserve() {
     let reserve = |config: &mut ServerConfig| config.limits.disk_reserve = 1 << 60;
     let (server, _, mut maintenance, _directory) = start(reserve).await;

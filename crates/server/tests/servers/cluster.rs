@@ -18,7 +18,8 @@ use tempfile::TempDir;
 use tonic::{Code, Status};
 
 use super::{
-    apply, cluster_configs, free_address, put_request, range_request, run, soon, stop_all,
+    apply, bounded_test, cluster_configs, free_address, put_request, range_request, run, soon,
+    stop_all,
 };
 
 struct Cluster {
@@ -89,7 +90,7 @@ impl Cluster {
 
 /// A put on one follower is readable on the other. Puts continue after the leader stops. It
 /// restarts and catches up, and all hashes match.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn cluster_survives_its_leader() {
     let mut cluster = Cluster::start().await;
     let leader = cluster.leader().await;
@@ -115,7 +116,7 @@ async fn cluster_survives_its_leader() {
 }
 
 /// Invalid requests fail with etcd's codes and messages, and valid ones succeed.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn errors_and_responses_match_etcd() {
     let mut cluster = Cluster::start().await;
     let leader = cluster.leader().await;
@@ -163,7 +164,7 @@ async fn errors_and_responses_match_etcd() {
 }
 
 /// Startup errors name their cause and leave nothing behind that blocks the next start.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn startup_errors_name_their_cause() {
     let mut cluster = Cluster::start().await;
     let start = |config| Server::start_with(config, Arc::new(|_: &kvraft_replica::Fatal| ()));
@@ -184,7 +185,7 @@ async fn startup_errors_name_their_cause() {
 
 /// A physical compaction returns once the data is gone from the contacted server's table.
 /// Defragmentation then shrinks the file to fit its rows.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn compaction_and_defragmentation_free_space() {
     let mut cluster = Cluster::start().await;
     cluster.leader().await;

@@ -11,16 +11,15 @@ use std::{
 use futures::future::join_all;
 use kvraft_client::{Client, ask_leader};
 use kvraft_proto::etcdserverpb::kv_client::KvClient;
-use kvraft_server::{
-    Collector, CollectorConfig, CoordConfig, CoordServer, Server, ServerConfig, join_coordinator,
-};
+use kvraft_server::{Collector, CoordConfig, CoordServer, Server, ServerConfig, join_coordinator};
 use kvraft_trace::{
     record::{Log, Record},
     verify::verify,
 };
 
 use super::{
-    TEST_TIME_MAX, apply, connect, free_address, leader_of, put_request, run, stop_all, until,
+    TEST_TIME_MAX, apply, bounded_test, connect, free_address, leader_of, put_request, run,
+    stop_all, tracing::collector_config, until,
 };
 
 static LOG: Mutex<Vec<String>> = Mutex::new(Vec::new());
@@ -63,7 +62,7 @@ async fn put(server: &Server, key: &str) {
 /// Three servers join through one address, and a fourth is rejected. The coordinator reports the
 /// leader. The cluster works without it, and a new coordinator recognizes the servers by their
 /// data.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn servers_join_and_continue_without_their_coordinator() {
     let directory = tempfile::tempdir().unwrap();
     let config = coord_config(None);
@@ -121,15 +120,11 @@ fn assert_leaders_announced_after_election(log: &Log) {
 }
 
 /// Messages between the coordinator and the servers and clients are traced with consistent clocks.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn joins_and_hints_are_in_the_trace() {
     let directory = tempfile::tempdir().unwrap();
-    let output_file = directory.path().join("trace_output.log");
-    let collector = CollectorConfig {
-        listen: free_address(),
-        output_file: output_file.clone(),
-        shiviz_output_file: directory.path().join("shiviz_output.log"),
-    };
+    let collector = collector_config(directory.path(), "trace", free_address());
+    let output_file = collector.output_file.clone();
     let collector = Collector::start(collector).await.unwrap();
 
     // Make the coordinator report false failures, so that it sends hints.
@@ -171,9 +166,9 @@ async fn joins_and_hints_are_in_the_trace() {
     assert!(0 < count("LeaderNodeUpdateRecvd"), "the client recorded the new leader");
     assert_one_trace_per_put(&log);
     assert_leaders_announced_after_election(&log);
-    let knows = |tag: &str, whom: &str| {
+    let knows = |tag: &str, tracer: &str| {
         let mut lines = log.records.iter().filter(|it| it.tag.as_ref() == tag);
-        lines.any(|it| 0 < it.clock.get(whom))
+        lines.any(|it| 0 < it.clock.get(tracer))
     };
     assert!(knows("LeaderReqRecvd", "client1") && knows("LeaderResRecvd", "coord"));
 }

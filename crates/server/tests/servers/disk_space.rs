@@ -10,7 +10,9 @@ use kvraft_proto::etcdserverpb::{
 use kvraft_wait::soon;
 use tonic::{Code, Status};
 
-use super::{apply, channel, put_request, range_request, run, single_config, start_single};
+use super::{
+    apply, bounded_test, channel, put_request, range_request, run, single_config, start_single,
+};
 
 fn delete() -> DeleteRangeRequest {
     DeleteRangeRequest { key: "k".into(), ..DeleteRangeRequest::default() }
@@ -28,7 +30,7 @@ fn assert_no_space<T: std::fmt::Debug>(result: Result<T, Status>) {
 
 /// A table over its quota rejects puts until data is deleted and compacted. No alarm has to be
 /// disarmed.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn quota_clears_after_compaction() {
     let directory = tempfile::tempdir().unwrap();
     let mut config = single_config(directory.path());
@@ -47,7 +49,7 @@ async fn quota_clears_after_compaction() {
 }
 
 /// With a reserve larger than any disk, the server rejects only requests that write a value.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn full_disk_rejects_only_value_writes() {
     let (server, mut config, _directory) =
         start_single(|it| it.limits.disk_reserve = 1 << 60).await;

@@ -19,7 +19,8 @@ use tokio::{
 use tonic::codegen::http::Request;
 
 use super::{
-    apply, connect, free_address, range_request, read_all, send_http, start_single, until,
+    apply, bounded_test, connect, free_address, range_request, read_all, send_http, start_single,
+    until,
 };
 
 async fn start() -> (Server, TempDir) {
@@ -60,7 +61,7 @@ pub(super) async fn call(server: &Server, path: &str, body: &Value) -> (u16, Val
     (status, body)
 }
 
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn json_encoding_matches_etcd() {
     let (server, _directory) = start().await;
     let refused = |code: i32, text: &str| json!({ "code": code, "error": text, "message": text });
@@ -113,7 +114,7 @@ async fn json_encoding_matches_etcd() {
     server.stop().await;
 }
 
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn watch_sends_one_chunk_per_message() {
     let (server, _directory) = start().await;
     let mut watch = send(&server, "POST /v3/watch", r#"{"create_request":{"key":"YQ=="}}"#).await;
@@ -148,7 +149,7 @@ async fn watch_sends_one_chunk_per_message() {
 }
 
 /// A polling client cannot end a stream itself, so it sets a timeout.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn streams_end_at_the_client_timeout() {
     let (server, _directory) = start().await;
     for path in ["/v3/watch", "/v3/election/observe"] {
@@ -161,7 +162,7 @@ async fn streams_end_at_the_client_timeout() {
     server.stop().await;
 }
 
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn probes_and_metrics_are_served() {
     let (server, _directory) = start().await;
     let (_, version) = fetch(&server, "GET /version", "").await;
@@ -220,7 +221,7 @@ async fn probes_and_metrics_are_served() {
 }
 
 /// HAProxy sends OPTIONS by default, and `nc -N` closes its side right after the request.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn load_balancer_and_shell_probes_succeed_on_every_port() {
     let metrics = free_address();
     let (server, _directory) = start_with(|it| it.listen_metrics_plain = vec![metrics]).await;
@@ -250,7 +251,7 @@ async fn load_balancer_and_shell_probes_succeed_on_every_port() {
 
 /// Alerts track server failures. Client disconnects and writes rejected for lack of space must not
 /// count.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn client_errors_do_not_count_as_server_failures() {
     let (server, _directory) = start_with(|config| config.limits.disk_reserve = 1 << 60).await;
     let url = format!("http://{}", server.local_addr());
@@ -300,7 +301,7 @@ async fn ends_with_headers(address: SocketAddr, method: &str, path: &str) -> boo
 }
 
 /// An unread response holds memory until its client disconnects.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn unread_responses_hold_their_memory() {
     let (server, _directory) = start_with(|config| config.limits.unread_size = 1 << 20).await;
     // Much more than a client buffers before it reads.
@@ -329,7 +330,7 @@ async fn unread_responses_hold_their_memory() {
 
 /// Extra client addresses serve the full API. The metrics address serves probes and Prometheus, but
 /// no keys.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn extra_ports_serve_only_their_routes() {
     let (clients, metrics) = (free_address(), free_address());
     let (server, _directory) = start_with(|config| {

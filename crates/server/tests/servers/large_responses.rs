@@ -19,7 +19,7 @@ use tempfile::TempDir;
 use tokio::net::TcpStream;
 use tonic::{codegen::http::Request, transport::Channel};
 
-use super::{apply, channel, put_request, soon, start_single};
+use super::{apply, bounded_test, channel, put_request, soon, start_single};
 
 /// Small and large values, more than all buffers between server and client hold.
 const VALUE_SIZES: [usize; 8] = [700_000, 10, 1_200_000, 0, 30_000, 700_001, 700_002, 500];
@@ -130,7 +130,7 @@ fn pairs_of(txn: pb::TxnResponse) -> Vec<KeyValue> {
     pairs.collect()
 }
 
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn every_transport_streams_ranges_and_transactions() {
     let mut fixture = Fixture::start().await;
     let pairs = fixture.pairs.clone();
@@ -164,7 +164,7 @@ async fn every_transport_streams_ranges_and_transactions() {
     fixture.server.stop().await;
 }
 
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn writes_stream_their_previous_pairs() {
     let mut fixture = Fixture::start().await;
     let pairs = fixture.pairs.clone();
@@ -197,7 +197,7 @@ async fn writes_stream_their_previous_pairs() {
     fixture.server.stop().await;
 }
 
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn a_slow_client_gets_its_revision_after_a_compaction() {
     let mut fixture = Fixture::start().await;
     let stalled = fixture.call("Range", &all(), false).await;
@@ -218,7 +218,7 @@ async fn a_slow_client_gets_its_revision_after_a_compaction() {
 }
 
 /// The revision is too large for one chunk, and for the budget.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn stalled_json_watchers_do_not_exhaust_the_budget() {
     let mut fixture = Fixture::start().await;
     fixture.kv.put(put_request("kz", vec![7; 1_400_000])).await.unwrap();

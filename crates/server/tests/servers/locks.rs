@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 use tonic::{Status, transport::Channel};
 
 use super::{
-    TEST_TIME_MAX, apply, channel, cluster_configs,
+    TEST_TIME_MAX, apply, bounded_test, channel, cluster_configs,
     proxy::{Cut, make_cuttable},
     put_request, range_request, run, start_single, stop_all, until,
 };
@@ -80,7 +80,7 @@ async fn start(directory: &TempDir, cut: &Cut) -> (Vec<Server>, Vec<ServerConfig
 
 /// A client waits at a server that gets partitioned, cancels, and acquires the lock through another
 /// server. When the partition heals, the first server must not release the lock.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn partitioned_server_does_not_release_a_held_lock() {
     let directory = tempfile::tempdir().unwrap();
     let partition = Cut::new(false);
@@ -115,7 +115,7 @@ async fn partitioned_server_does_not_release_a_held_lock() {
 
 /// Calls with the same lease share one queue position. It lasts until the last call is cancelled,
 /// and while one holds the lock.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn cancelled_waiter_leaves_the_queue() {
     let (server, config, _directory) = start_single(|_| {}).await;
     let clients = Clients::of(&config);

@@ -2,18 +2,6 @@
 
 #![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
-/// Turns an async function into a test that fails after [`TEST_TIME_MAX`].
-macro_rules! server_test {
-    ($(#[$attribute:meta])* async fn $name:ident() { $($body:tt)* }) => {
-        $(#[$attribute])*
-        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        async fn $name() {
-            let test = async { $($body)* };
-            tokio::time::timeout($crate::TEST_TIME_MAX, test).await.expect("the test timed out");
-        }
-    };
-}
-
 mod activity;
 mod backup;
 mod cluster;
@@ -41,8 +29,8 @@ use kvraft_proto::etcdserverpb::{
 };
 use kvraft_replica::Fatal;
 use kvraft_server::{MemberConfig, Server, ServerConfig};
-use kvraft_wait::{TEST_TIME_MAX, soon, until};
-use macro_rules_attribute::apply;
+use kvraft_wait::{TEST_TIME_MAX, apply, bounded_test, soon, until};
+
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},

@@ -29,8 +29,8 @@ use tokio::task::JoinHandle;
 use tonic::{Code, Request, Status, transport::Channel};
 
 use super::{
-    apply, channel, cluster_configs, free_address, http_get, put_request, range_request, soon,
-    stop_all, until,
+    apply, bounded_test, channel, cluster_configs, free_address, http_get, put_request,
+    range_request, soon, stop_all, until,
 };
 
 /// Transient errors during membership changes.
@@ -251,7 +251,7 @@ async fn assert_all_readable(channel: Channel, count: u64) {
 
 /// Three servers grow to five and shrink to three new ones while a client writes. Removed leaders
 /// transfer leadership, removed servers exit, and no acknowledged write is lost.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn a_cluster_moves_to_other_servers_under_load() {
     let mut fleet = Fleet::start(3).await;
     fleet.leader().await;
@@ -293,7 +293,7 @@ async fn a_cluster_moves_to_other_servers_under_load() {
 
 /// A server stopped while joining resumes without the join settings, and all members eventually
 /// learn its name.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn joining_server_resumes_after_restart() {
     let mut fleet = Fleet::start(3).await;
     let leader = fleet.leader().await;
@@ -324,7 +324,7 @@ async fn joining_server_resumes_after_restart() {
 
 /// A joined server that has not reached any peer must not serve an empty store. It still reports
 /// itself live, because a restart would not help.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn isolated_new_server_does_not_serve_an_empty_store() {
     let mut fleet = Fleet::start(1).await;
     fleet.leader().await;
@@ -344,8 +344,8 @@ async fn isolated_new_server_does_not_serve_an_empty_store() {
     assert_eq!(refused.message(), "etcdserver: request timed out");
     let mut maintenance = MaintenanceClient::new(fleet.channel(id));
     assert!(maintenance.snapshot(SnapshotRequest {}).await.is_err(), "the snapshot would be empty");
-    let text_ = http_get(address, "/livez").await;
-    assert!(text_.starts_with("HTTP/1.1 200 "), "{text_}");
+    let livez = http_get(address, "/livez").await;
+    assert!(livez.starts_with("HTTP/1.1 200 "), "{livez}");
     fleet.run(1).await;
     let found = soon(async || kv.range(range.clone()).await.ok()).await.into_inner();
     assert_eq!(found.kvs[0].value, "v0");
@@ -353,7 +353,7 @@ async fn isolated_new_server_does_not_serve_an_empty_store() {
 }
 
 /// A server that is slow to catch up sends clients to other servers, but still reports its status.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn catching_up_server_rejects_clients() {
     let mut fleet = Fleet::start(1).await;
     fleet.leader().await;
@@ -382,7 +382,7 @@ async fn catching_up_server_rejects_clients() {
 }
 
 /// Unlike etcd's learners, a learner serves the same requests as any server.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn a_learner_serves_writes_and_reads() {
     let mut fleet = Fleet::start(1).await;
     fleet.leader().await;
@@ -396,7 +396,7 @@ async fn a_learner_serves_writes_and_reads() {
 }
 
 /// A server that was removed while down learns of its removal on every later start.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn removed_server_exits_after_restart() {
     let mut fleet = Fleet::start(3).await;
     let gone = fleet.leader().await;
@@ -420,7 +420,7 @@ async fn removed_server_exits_after_restart() {
 
 /// Two of three founders are removed and restarted on empty disks with their usual settings. As a
 /// majority of the initial members, they could otherwise found a second cluster.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn removed_founders_with_empty_disks_exit() {
     let mut fleet = Fleet::start(3).await;
     for id in [2, 3] {
@@ -445,7 +445,7 @@ async fn removed_founders_with_empty_disks_exit() {
 
 /// A server that was down while all others were replaced is contacted by the new members, although
 /// none of the members that it knows still runs.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn server_with_stale_membership_is_contacted() {
     let mut fleet = Fleet::start(1).await;
     fleet.leader().await;
@@ -469,7 +469,7 @@ async fn server_with_stale_membership_is_contacted() {
 
 /// A stopping leader transfers leadership, so another server leads as soon as it exits. Otherwise
 /// leader leases would delay the election by an election timeout.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn stopping_leader_transfers_leadership() {
     let election_timeout = Duration::from_secs(4);
     let mut fleet = Fleet::start_with(3, |config| ServerConfig {
@@ -498,7 +498,7 @@ async fn stopping_leader_transfers_leadership() {
 }
 
 /// Leadership moves to the requested member, and only the leader accepts the request.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn leadership_is_moved() {
     let fleet = Fleet::start(3).await;
     let leader = fleet.leader().await;
@@ -519,7 +519,7 @@ async fn leadership_is_moved() {
 
 /// Invalid membership changes fail with etcd's codes and messages. A moved server is reached at its
 /// new address once the cluster knows it.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn membership_errors_and_updates_match_etcd() {
     let mut fleet = Fleet::start(3).await;
     let leader = fleet.leader().await;
@@ -586,7 +586,7 @@ async fn membership_errors_and_updates_match_etcd() {
     fleet.stop().await;
 }
 
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn unstarted_member_does_not_block_leases() {
     let fleet = Fleet::start(1).await;
     let leader = fleet.leader().await;

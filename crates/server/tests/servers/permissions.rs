@@ -10,8 +10,8 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures::{Stream, StreamExt as _, stream};
 use kvraft_proto::DESCRIPTORS;
 use kvraft_proto::etcdserverpb::{
-    LeaseKeepAliveRequest, WatchRequest, WatchResponse, lease_client::LeaseClient,
-    watch_client::WatchClient,
+    LeaseKeepAliveRequest, WatchRequest, WatchResponse, kv_client::KvClient,
+    lease_client::LeaseClient, watch_client::WatchClient,
 };
 use kvraft_server::{AuthToken, JwtSettings, Server, ServerConfig};
 use prost_reflect::{DescriptorPool, DynamicMessage};
@@ -26,8 +26,8 @@ use tonic::{Code, Request, Streaming, client::Grpc};
 use tonic_prost::ProstCodec;
 
 use super::{
-    TEST_TIME_MAX, apply, cluster_configs, connect, http_get, run, soon, stop_all, until,
-    watch_request, with_token,
+    TEST_TIME_MAX, apply, bounded_test, cluster_configs, connect, http_get, put_request,
+    range_request, run, soon, stop_all, until, watch_request, with_token,
 };
 
 /// Starts a cluster of `count` servers.
@@ -167,7 +167,7 @@ async fn prepare(server: &Server) {
     call("auth/enable", json!({})).await;
 }
 
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn permissions_of_every_call_match_etcd() {
     let (servers, _directory) = start(1).await;
     let server = &servers[0];
@@ -204,8 +204,45 @@ async fn permissions_of_every_call_match_etcd() {
     stop_all(servers).await;
 }
 
+#[apply(bounded_test)]
+async fn token_is_valid_on_every_server_until_password_changes() {
+    let (servers, _directory) = start(3).await;
+    prepare(&servers[0]).await;
+    let (user, root) = (login(&servers[1], "u").await, login(&servers[2], "root").await);
+    let mut clients: Vec<_> = servers.iter().map(|it| KvClient::new(connect(it))).collect();
+    for client in &mut clients {
+        client.range(with_token(range_request("a1"), &user)).await.unwrap();
+        let refused = client.range(with_token(range_request("x"), &user)).await.unwrap_err();
+        assert_eq!(refused.code(), Code::PermissionDenied);
+        let stream = client.range_stream(with_token(range_request("x"), &user)).await;
+        let refused = match stream {
+            Ok(stream) => stream.into_inner().message().await.unwrap_err(),
+            Err(refused) => refused,
+        };
+        assert_eq!(refused.code(), Code::PermissionDenied);
+    }
+    // Changes to unrelated roles do not affect the client.
+    call_ok(&servers[0], "auth/role/add", json!({ "name": "other" }), &root).await;
+    let put = put_request("a1", "");
+    for client in &mut clients {
+        client.put(with_token(put.clone(), &user)).await.unwrap();
+    }
+    let body = json!({ "name": "u", "password": "new" });
+    call_ok(&servers[0], "auth/user/changepw", body, &root).await;
+    for client in &mut clients {
+        let refused = client.put(with_token(put.clone(), &user)).await.unwrap_err();
+        assert_eq!(refused.code(), Code::Unauthenticated);
+        client.range(with_token(range_request("x"), &root)).await.unwrap();
+    }
+    call_ok(&servers[1], "auth/disable", json!({}), &root).await;
+    call_ok(&servers[1], "auth/enable", json!({}), "").await;
+    let refused = clients[1].range(with_token(range_request("x"), &root)).await.unwrap_err();
+    assert_eq!(refused.code(), Code::Unauthenticated, "disabling authentication revokes tokens");
+    stop_all(servers).await;
+}
+
 /// A token kept in use at one server stays valid at another.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn token_use_extends_its_life_on_every_server() {
     let time_to_live = Duration::from_secs(3);
     let (servers, _directory) =
@@ -237,7 +274,7 @@ fn use_jwt(config: &mut ServerConfig, directory: &Path, time_to_live: Duration) 
 }
 
 /// A password change invalidates a stolen `root` token.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn password_change_invalidates_jwt() {
     let (servers, _directory) =
         start_with(1, |config, directory| use_jwt(config, directory, TEST_TIME_MAX)).await;
@@ -270,7 +307,7 @@ async fn password_change_invalidates_jwt() {
     stop_all(servers).await;
 }
 
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn expired_token_is_rejected_on_open_streams() {
     tokio::join!(outlive_a_token(true), outlive_a_token(false));
 }
@@ -344,7 +381,7 @@ async fn watch(
 }
 
 /// A server without quorum still authenticates users, so an operator can inspect it and back it up.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn authentication_works_without_quorum() {
     let (mut servers, _directory) = start(2).await;
     prepare(&servers[0]).await;
@@ -366,7 +403,7 @@ async fn authentication_works_without_quorum() {
     servers.pop().unwrap().stop().await;
 }
 
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn revoked_permission_cancels_watch() {
     let (servers, _directory) = start(1).await;
     let server = &servers[0];

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use kvraft_server::ServerConfig;
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    io::copy,
     net::{TcpListener, TcpStream},
     sync::watch,
 };
@@ -32,27 +32,14 @@ async fn forward(listener: TcpListener, target: SocketAddr, cut: Cut) {
         let mut is_cut = cut.subscribe();
         tokio::spawn(async move {
             let Ok(mut target) = TcpStream::connect(target).await else { return };
-            let (mut from_source, mut from_target) = (vec![0; 16 * 1024], vec![0; 16 * 1024]);
-            loop {
-                let moved = tokio::select! {
-                    biased;
-                    () = until(&mut is_cut, true) => {
-                        // Close the connection once the link heals, so that the peer reconnects.
-                        until(&mut is_cut, false).await;
-                        return;
-                    }
-                    count = source.read(&mut from_source) => match count {
-                        Ok(count) if 0 < count => target.write_all(&from_source[..count]).await,
-                        _ => return,
-                    },
-                    count = target.read(&mut from_target) => match count {
-                        Ok(count) if 0 < count => source.write_all(&from_target[..count]).await,
-                        _ => return,
-                    },
-                };
-                if moved.is_err() {
-                    return;
-                }
+            let (mut from_source, mut to_source) = source.split();
+            let (mut from_target, mut to_target) = target.split();
+            tokio::select! {
+                biased;
+                // Close the connection once the link heals, so that the peer reconnects.
+                () = until(&mut is_cut, true) => until(&mut is_cut, false).await,
+                _ = copy(&mut from_source, &mut to_target) => {}
+                _ = copy(&mut from_target, &mut to_source) => {}
             }
         });
     }

@@ -12,12 +12,12 @@ use kvraft_proto::etcdserverpb::{
 use kvraft_server::{Server, ServerConfig};
 use kvraft_wait::soon;
 
-use super::{apply, put_request, run_all, stop_all};
+use super::{apply, bounded_test, put_request, run_all, stop_all};
 
 /// Revision 88, compacted at 50.
 const HASH_47C66C8: u32 = 1_061_995_563;
 
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn format_1_opens_and_accepts_writes() {
     let directory = tempfile::tempdir().unwrap();
     unpack("47c66c8", directory.path());

@@ -32,8 +32,8 @@ use tonic_health::{
 };
 
 use super::{
-    TEST_TIME_MAX, apply, channel, cluster_configs, connect, http_get, put_request, range_request,
-    run, single_config, until, watch_request, with_token,
+    TEST_TIME_MAX, apply, bounded_test, channel, cluster_configs, connect, http_get, put_request,
+    range_request, run, single_config, until, watch_request, with_token,
 };
 
 /// Starts only the first server of a cluster of `size`.
@@ -54,7 +54,7 @@ fn put(value: &str) -> PutRequest {
     put_request("k", value)
 }
 
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn require_leader_and_deadlines_are_respected_without_leader() {
     let (server, url, _directory) = start(2).await;
     let mut kv = KvClient::connect(url.clone()).await.unwrap();
@@ -86,7 +86,7 @@ async fn require_leader_and_deadlines_are_respected_without_leader() {
 }
 
 /// A client that keeps a lease alive needs time to try another server.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn lease_calls_fail_fast_after_long_leader_loss() {
     let directory = tempfile::tempdir().unwrap();
     let mut config = cluster_configs(directory.path(), 2).remove(0);
@@ -124,7 +124,7 @@ async fn keep_alive_until_refused(leases: &mut LeaseClient<Channel>) {
 }
 
 /// A leader may be elected soon, and rejected clients give up.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn watch_is_created_after_long_leader_loss() {
     let (server, url, _directory) = start(2).await;
     keep_alive_until_refused(&mut LeaseClient::connect(url.clone()).await.unwrap()).await;
@@ -136,7 +136,7 @@ async fn watch_is_created_after_long_leader_loss() {
 }
 
 /// An operator who repairs a broken cluster needs to see its leases.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn leases_are_listed_without_a_leader() {
     let directory = tempfile::tempdir().unwrap();
     let mut configs = cluster_configs(directory.path(), 2);
@@ -152,7 +152,7 @@ async fn leases_are_listed_without_a_leader() {
 }
 
 /// etcd's client repeats the keep-alives of all leases every half second until they are answered.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn many_keep_alives_may_wait_for_a_leader() {
     let (server, _, _directory) = start(2).await;
     let mut sent = raw_request(1, "/etcdserverpb.Lease/LeaseKeepAlive", "localhost", &[], &[]);
@@ -165,7 +165,7 @@ async fn many_keep_alives_may_wait_for_a_leader() {
     server.stop().await;
 }
 
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn health_watch_reports_shutdown() {
     let (server, url, _directory) = start(1).await;
     let mut health = HealthClient::new(Endpoint::new(url).unwrap().connect().await.unwrap());
@@ -179,7 +179,7 @@ async fn health_watch_reports_shutdown() {
     assert_eq!(responses.message().await.unwrap(), None);
 }
 
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn keep_alive_succeeds_while_request_queue_is_full() {
     let (server, url, directory) = start(1).await;
     let mut leases = LeaseClient::connect(url.clone()).await.unwrap();
@@ -223,7 +223,7 @@ async fn keep_alive_succeeds_while_request_queue_is_full() {
 }
 
 /// After "too many requests", etcd's clients give up.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn writes_wait_under_backpressure() {
     let directory = tempfile::tempdir().unwrap();
     let mut config = single_config(directory.path());
@@ -242,7 +242,7 @@ async fn writes_wait_under_backpressure() {
 
 /// For key access, any user change invalidates a JSON Web Token. A running stream continues,
 /// because its client cannot supply a new token.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn a_long_range_outlives_its_token() {
     let directory = tempfile::tempdir().unwrap();
     let secret = directory.path().join("secret");
@@ -291,7 +291,7 @@ async fn log_in(url: String) -> String {
     auth.authenticate(AuthenticateRequest { name, password }).await.unwrap().into_inner().token
 }
 
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn unusual_requests_are_served() {
     let (server, url, _directory) = start(1).await;
     until(async || server.is_leader()).await;

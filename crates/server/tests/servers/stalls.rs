@@ -18,8 +18,8 @@ use tokio::io::AsyncReadExt as _;
 use tonic::{Code, Status, Streaming};
 
 use super::{
-    TEST_TIME_MAX, apply, channel, cluster_configs, http_get, put_request, range_request, read_all,
-    run, run_all, send_http, soon, stop_all, until,
+    TEST_TIME_MAX, apply, bounded_test, channel, cluster_configs, http_get, put_request,
+    range_request, read_all, run, run_all, send_http, soon, stop_all, until,
 };
 
 async fn end_of<T>(mut responses: Streaming<T>) -> Status {
@@ -95,7 +95,7 @@ async fn block_the_core() {
     stop_all(others.into_iter().chain([server])).await;
 }
 
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn full_follower_steps_aside_without_an_alarm() {
     let directory = tempfile::tempdir().unwrap();
     let mut configs = cluster_configs(directory.path(), 3);

@@ -22,8 +22,8 @@ use tokio::{
 };
 
 use super::{
-    TEST_TIME_MAX, apply, cluster_configs, free_address, run, run_all, single_config, stop_all,
-    until,
+    TEST_TIME_MAX, apply, bounded_test, cluster_configs, free_address, run, run_all, single_config,
+    stop_all, until,
 };
 
 /// Timeout for a client that is expected to be rejected.
@@ -136,7 +136,7 @@ async fn try_to_put(url: &str, tls: &TlsSettings, time_max: Duration) -> Result<
 }
 
 /// Only clients with an unexpired, unrevoked certificate from the CA are served.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn client_certificates_are_verified() {
     let (directory, ours) = authority();
     let other = Authority::new(directory.path(), "other");
@@ -214,7 +214,7 @@ fn check_verifies_own_certificates() {
 }
 
 /// The client certificate's common name is the user, except through the gateway.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn certificate_authenticates_its_user() {
     let (directory, ours) = authority();
     let files = ours.issue("server", 1, YEAR_FAR);
@@ -262,7 +262,7 @@ async fn certificate_authenticates_its_user() {
 }
 
 /// New certificates and a new CA take effect without a restart. Invalid files are ignored.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn certificates_are_renewed_while_the_server_runs() {
     let directory = tempfile::tempdir().unwrap();
     let old = Authority::new(directory.path(), "old");
@@ -293,7 +293,7 @@ async fn certificates_are_renewed_while_the_server_runs() {
     server.stop().await;
 }
 
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn a_certificate_is_revoked_while_the_server_runs() {
     let (directory, ours) = authority();
     let files = TlsSettings { crl_file: ours.revoke(7), ..ours.issue("server", 1, YEAR_FAR) };
@@ -307,7 +307,7 @@ async fn a_certificate_is_revoked_while_the_server_runs() {
     server.stop().await;
 }
 
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn stalled_handshake_times_out() {
     let directory = tempfile::tempdir().unwrap();
     let files = Authority::new(directory.path(), "ours").issue("server", 1, YEAR_FAR);
@@ -334,7 +334,7 @@ fn cluster(
 }
 
 /// With self-signed certificates, all traffic is encrypted but not authenticated.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn servers_generate_self_signed_certificates() {
     let directory = tempfile::tempdir().unwrap();
     let generated = TlsSettings { self_signed: true, ..TlsSettings::default() };
@@ -363,7 +363,7 @@ async fn servers_generate_self_signed_certificates() {
 }
 
 /// A server rejects revoked and unlisted peers in both directions, and elects a leader with others.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn peers_are_verified_in_both_directions() {
     let (directory, ours) = authority();
     let configs = cluster(&directory, 3, |name| {
@@ -400,7 +400,7 @@ async fn peers_are_verified_in_both_directions() {
 }
 
 /// A client without a TLS version in common with the server is rejected.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn tls_versions_and_ciphers_are_configurable() {
     let (directory, ours) = authority();
     let server = ours.issue("server", 1, YEAR_FAR);

@@ -21,8 +21,8 @@ use kvraft_trace::{
 use tempfile::TempDir;
 
 use super::{
-    apply, cluster_configs, free_address, leader_of, put_request, range_request, run, stop_all,
-    until,
+    apply, bounded_test, cluster_configs, free_address, leader_of, put_request, range_request, run,
+    stop_all, until,
 };
 
 struct Cluster {
@@ -90,6 +90,16 @@ impl Client {
     }
 }
 
+/// Configures a tracing server that writes `NAME.log` and `NAME-shiviz.log`.
+pub(super) fn collector_config(
+    directory: &Path,
+    name: &str,
+    listen: SocketAddr,
+) -> CollectorConfig {
+    let file = |suffix| directory.join(format!("{name}{suffix}.log"));
+    CollectorConfig { listen, output_file: file(""), shiviz_output_file: file("-shiviz") }
+}
+
 fn read(path: &Path) -> Log {
     Log::read(&std::fs::read(path).unwrap()).unwrap()
 }
@@ -149,14 +159,10 @@ fn assert_leaders_elected_first(log: &Log) {
 }
 
 /// End to end: puts through every server, a leader restart, and all rules checked on the trace.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn server_traces_satisfy_every_rule() {
     let directory = tempfile::tempdir().unwrap();
-    let config = CollectorConfig {
-        listen: free_address(),
-        output_file: directory.path().join("trace_output.log"),
-        shiviz_output_file: directory.path().join("shiviz_output.log"),
-    };
+    let config = collector_config(directory.path(), "trace", free_address());
     let collector = Collector::start(config.clone()).await.unwrap();
     let mut cluster = Cluster::start(collector.local_address()).await;
     let leader = leader_of(&cluster.servers).await;
@@ -194,14 +200,10 @@ async fn server_traces_satisfy_every_rule() {
 
 /// Servers keep serving while the tracing server is absent, starts, stops and restarts. No record
 /// is lost.
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn servers_never_wait_for_the_tracing_server() {
     let directory = tempfile::tempdir().unwrap();
-    let config = |name: &str, listen| CollectorConfig {
-        listen,
-        output_file: directory.path().join(format!("{name}.log")),
-        shiviz_output_file: directory.path().join(format!("{name}-shiviz.log")),
-    };
+    let config = |name: &str, listen| collector_config(directory.path(), name, listen);
     let address = free_address();
     let cluster = Cluster::start(address).await;
     let leader = leader_of(&cluster.servers).await;

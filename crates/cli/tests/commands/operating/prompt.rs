@@ -33,11 +33,8 @@ impl<'a> Terminal<'a> {
     }
 
     fn wait_for(&self, expected: &str) {
-        self.node.wait_for(|| {
-            let screen = fs::read(self.node.data.with_extension("screen")).unwrap();
-            let screen = String::from_utf8_lossy(&screen).into_owned();
-            if screen.contains(expected) { Ok(()) } else { Err(screen) }
-        });
+        let screen = || fs::read(self.node.data.with_extension("screen")).unwrap();
+        self.node.wait_for_text(expected, || String::from_utf8_lossy(&screen()).into_owned());
     }
 
     /// Returns all keys as soon as `last` exists.

@@ -12,8 +12,8 @@ use kvraft_proto::etcdserverpb::{
 use kvraft_server::ServerConfig;
 
 use crate::{
-    apply, channel, cluster_configs, http_get, leader_of, put_request, range_request, run, run_all,
-    soon, start_single, stop_all, until, watch_request,
+    apply, bounded_test, channel, cluster_configs, http_get, leader_of, put_request, range_request,
+    run, run_all, soon, start_single, stop_all, until, watch_request,
 };
 
 /// Returns the sum of the samples that start with `prefix`.
@@ -34,7 +34,7 @@ fn put(size_bytes: usize) -> PutRequest {
     put_request("k", vec![7; size_bytes])
 }
 
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn client_operations_are_counted() {
     let (server, config, _directory) = start_single(|_| {}).await;
     let mut kv = KvClient::new(channel(&config));
@@ -87,7 +87,7 @@ async fn client_operations_are_counted() {
     server.stop().await;
 }
 
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn lost_peers_snapshots_and_failed_reads_are_counted() {
     let directory = tempfile::tempdir().unwrap();
     let mut configs = cluster_configs(directory.path(), 3);

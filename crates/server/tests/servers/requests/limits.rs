@@ -11,8 +11,8 @@ use kvraft_server::{FLIGHT_DIRECTORY, ServerConfig, flight_files};
 use tonic::{Code, transport::Channel};
 
 use crate::{
-    apply, channel, cluster_configs, leader_of, put_request, range_request, run, run_all,
-    single_config, soon, stop_all, watch_request,
+    apply, bounded_test, channel, cluster_configs, leader_of, put_request, range_request, run,
+    run_all, single_config, soon, stop_all, watch_request,
 };
 
 fn kv(config: &ServerConfig) -> KvClient<Channel> {
@@ -28,7 +28,7 @@ fn puts(count: usize) -> TxnRequest {
     TxnRequest { success: (0..count).map(op).collect(), ..TxnRequest::default() }
 }
 
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn limits_of_one_member_apply_to_all_members() {
     let directory = tempfile::tempdir().unwrap();
     let mut configs = cluster_configs(directory.path(), 3);
@@ -63,7 +63,7 @@ async fn limits_of_one_member_apply_to_all_members() {
     stop_all(servers).await;
 }
 
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn first_request_waits_for_the_configured_limits() {
     let directory = tempfile::tempdir().unwrap();
     let mut config = single_config(directory.path());
@@ -76,7 +76,7 @@ async fn first_request_waits_for_the_configured_limits() {
     server.stop().await;
 }
 
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn flight_recorder_resumes_after_a_request_larger_than_its_ring() {
     let directory = tempfile::tempdir().unwrap();
     let mut config = single_config(directory.path());
@@ -95,7 +95,7 @@ async fn flight_recorder_resumes_after_a_request_larger_than_its_ring() {
     server.stop().await;
 }
 
-#[apply(server_test)]
+#[apply(bounded_test)]
 async fn raised_alarm_rejects_writes_on_all_members_until_it_is_disarmed() {
     let directory = tempfile::tempdir().unwrap();
     let configs = cluster_configs(directory.path(), 2);
