@@ -27,12 +27,12 @@ fn unpack(packed: &[u8], to: &Path) {
 /// A backup restores to a new cluster, including users. Existing data is not overwritten, and a
 /// damaged backup is rejected.
 #[test]
-fn a_cluster_goes_on_from_its_backup() {
+fn backup_restores_to_a_new_cluster() {
     let mut nodes = nodes("backup", 4);
     found(&mut nodes[..3], &[]);
     nodes[0].put("color", "blue");
-    nodes[0].wait(&["user", "add", "root:r"], |said| said.contains("created"));
-    nodes[0].wait(&["auth", "enable"], |said| said.contains("Enabled"));
+    nodes[0].wait(&["user", "add", "root:r"], |printed| printed.contains("created"));
+    nodes[0].wait(&["auth", "enable"], |printed| printed.contains("Enabled"));
     let endpoints = format!("{},{}", nodes[1].client, nodes[0].client);
     let file = nodes[0].data.with_extension("db");
     let backup = ["backup", text(&file), "--endpoints", &endpoints, "--user", "root:r"];
@@ -63,15 +63,15 @@ fn a_cluster_goes_on_from_its_backup() {
 
     success(&load("restore", &file, &new, &["--name", "s3"]));
     nodes[3].start(&[]);
-    nodes[3].wait(&["get", "color", "--user", "root:r"], |said| said == "color\nblue\n");
+    nodes[3].wait(&["get", "color", "--user", "root:r"], |printed| printed == "color\nblue\n");
     nodes[3].wait(&["member", "list", "--user", "root:r"], |list| list.contains(&nodes[3].peer));
-    let said = nodes[3].ask(&["get", "color"]);
-    assert!(!said.status.success(), "authentication is on, as it was");
+    let printed = nodes[3].execute(&["get", "color"]);
+    assert!(!printed.status.success(), "authentication stays enabled");
 }
 
 /// An interrupted backup removes its partial file, which would otherwise fill the disk.
 #[test]
-fn a_backup_that_is_stopped_removes_its_file() {
+fn interrupted_backup_removes_its_file() {
     let nodes = nodes("backup-stopped", 1);
     let folder = nodes[0].data.parent().unwrap();
     let count = || fs::read_dir(folder).unwrap().count();
@@ -90,7 +90,7 @@ fn a_backup_that_is_stopped_removes_its_file() {
 
 /// An imported etcd data directory has the hash that etcd reported.
 #[test]
-fn the_data_directory_of_an_etcd_is_taken_over() {
+fn etcd_data_directory_is_imported() {
     let nodes = nodes("import", 1);
     let etcd = nodes[0].data.with_extension("etcd");
     let samples = (

@@ -21,10 +21,10 @@ struct Server {
 
 impl Server {
     fn start(data: &Path) -> Self {
-        Self::start_through(&mut command(data))
+        Self::start_command(&mut command(data))
     }
 
-    fn start_through(command: &mut Command) -> Self {
+    fn start_command(command: &mut Command) -> Self {
         let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
         let mut log = BufReader::new(child.stderr.take().unwrap()).lines();
         let clients = log.find_map(|line| {
@@ -52,19 +52,20 @@ fn command(data: &Path) -> Command {
 
 /// Asserts a failure without a panic, with a message that contains all of `texts`.
 #[track_caller]
-fn refused(output: &Output, texts: &[&str]) {
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success(), "it was accepted: {said}");
-    assert!(output.status.code().is_some(), "ended by a signal: {said}");
-    assert!(!said.contains("panicked"), "{said}");
-    let message = said.lines().filter(|line| !line.starts_with('{')).collect::<Vec<_>>().join("\n");
+fn assert_rejected(output: &Output, texts: &[&str]) {
+    let printed = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success(), "the command succeeded: {printed}");
+    assert!(output.status.code().is_some(), "killed by a signal: {printed}");
+    assert!(!printed.contains("panicked"), "{printed}");
+    let message =
+        printed.lines().filter(|line| !line.starts_with('{')).collect::<Vec<_>>().join("\n");
     for text in texts {
-        assert!(message.contains(text), "{message:?} does not say {text:?}");
+        assert!(message.contains(text), "{message:?} does not contain {text:?}");
     }
 }
 
 /// Creates a data directory with `key-0` to `key-9` and kills its server.
-fn used(name: &str) -> PathBuf {
+fn populated(name: &str) -> PathBuf {
     let data = folder(name).join("data");
     let server = Server::start(&data);
     for number in 0..10 {
@@ -88,123 +89,126 @@ fn flip(path: &Path, at: usize) {
 }
 
 #[test]
-fn requests_are_refused_in_etcds_words() {
+fn invalid_requests_fail_with_etcd_messages() {
     let server = Server::start(&folder("bad-input-requests").join("data"));
-    refused(&server.run(&["put", "", "v"]), &["etcdserver: key is not provided"]);
-    refused(&server.run(&["get", ""]), &["etcdserver: key is not provided"]);
+    assert_rejected(&server.run(&["put", "", "v"]), &["etcdserver: key is not provided"]);
+    assert_rejected(&server.run(&["get", ""]), &["etcdserver: key is not provided"]);
     let future = "etcdserver: mvcc: required revision is a future revision";
-    refused(&server.run(&["get", "k", "--rev", "99"]), &[future]);
+    assert_rejected(&server.run(&["get", "k", "--rev", "99"]), &[future]);
     for value in ["1", "2", "3"] {
         assert!(server.run(&["put", "k", value]).status.success());
     }
     assert!(server.run(&["compact", "3"]).status.success());
     let compacted = "etcdserver: mvcc: required revision has been compacted";
-    refused(&server.run(&["get", "k", "--rev", "2"]), &[compacted]);
-    refused(&server.run(&["compact", "3"]), &[compacted]);
-    refused(&server.run(&["get", "k", "--order", "SIDEWAYS"]), &["SIDEWAYS", "--order"]);
+    assert_rejected(&server.run(&["get", "k", "--rev", "2"]), &[compacted]);
+    assert_rejected(&server.run(&["compact", "3"]), &[compacted]);
+    assert_rejected(&server.run(&["get", "k", "--order", "SIDEWAYS"]), &["SIDEWAYS", "--order"]);
 
     let mut put = Command::new(KVRAFT);
     put.args(["put", "large", "--endpoints", &server.clients]);
     let mut put = put.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     put.stdin.take().unwrap().write_all(&vec![b'x'; 1_600_000]).unwrap();
-    refused(&put.wait_with_output().unwrap(), &["etcdserver: request is too large"]);
+    assert_rejected(&put.wait_with_output().unwrap(), &["etcdserver: request is too large"]);
 }
 
 #[test]
-fn what_cannot_be_reached_is_named() {
+fn unreachable_endpoint_is_reported() {
     // Port 1 is never allocated, so nothing listens there.
-    let nobody = "127.0.0.1:1";
+    let closed_port = "127.0.0.1:1";
     for command in [&["get", "k"][..], &["status"]] {
-        let asked =
-            run(&[command, &["--endpoints", nobody, "--command-timeout", "300ms"]].concat());
-        refused(&asked, &[nobody]);
+        let output =
+            run(&[command, &["--endpoints", closed_port, "--command-timeout", "300ms"]].concat());
+        assert_rejected(&output, &[closed_port]);
     }
-    refused(&run(&["get", "k", "--endpoints", "no colon"]), &["no colon"]);
-    refused(&run(&["get", "k", "--endpoints", "a:99999"]), &["from 1 to 65535"]);
-    refused(&run(&["get", "k", "--endpoints", ","]), &["endpoint"]);
-    refused(&run(&["get", "k", "--command-timeout", "5"]), &["--command-timeout", "5s"]);
+    assert_rejected(&run(&["get", "k", "--endpoints", "no colon"]), &["no colon"]);
+    assert_rejected(&run(&["get", "k", "--endpoints", "a:99999"]), &["from 1 to 65535"]);
+    assert_rejected(&run(&["get", "k", "--endpoints", ","]), &["endpoint"]);
+    assert_rejected(&run(&["get", "k", "--command-timeout", "5"]), &["--command-timeout", "5s"]);
 }
 
 /// Environment files often contain variables without a value.
 #[test]
-fn empty_variables_are_none() {
+fn empty_variables_are_ignored() {
     let mut get = Command::new(KVRAFT);
     get.args(["get", "k", "--command-timeout", "300ms"]).env("KVRAFT_ENDPOINTS", "127.0.0.1:1");
     for name in ["COORD", "CACERT", "CERT", "KEY", "USER", "PASSWORD", "INSECURE_SKIP_TLS_VERIFY"] {
         get.env(format!("KVRAFT_{name}"), "");
     }
-    refused(&get.output().unwrap(), &["No server responds"]);
+    assert_rejected(&get.output().unwrap(), &["No server responds"]);
     // This enables TLS, but there is still no server.
     get.env("KVRAFT_INSECURE_SKIP_TLS_VERIFY", "1");
-    refused(&get.output().unwrap(), &["127.0.0.1:1"]);
+    assert_rejected(&get.output().unwrap(), &["127.0.0.1:1"]);
 }
 
 #[test]
-fn port_in_use_is_named() {
+fn port_in_use_is_reported() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     let data = folder("bad-input-port").join("data");
     let server = command(&data).args(["--set", &format!("listen-client={address}")]).output();
-    refused(&server.unwrap(), &["cannot listen for clients", &address]);
+    assert_rejected(&server.unwrap(), &["cannot listen for clients", &address]);
     let server = command(&data).args(["--set", &format!("listen-peer={address}")]).output();
-    refused(&server.unwrap(), &["cannot listen for peers", &address]);
+    assert_rejected(&server.unwrap(), &["cannot listen for peers", &address]);
     let port = address.rsplit(':').next().unwrap();
-    refused(&run(&["cluster", "--base-port", port]), &[port, "--base-port"]);
+    assert_rejected(&run(&["cluster", "--base-port", port]), &[port, "--base-port"]);
 }
 
 #[test]
-fn unusable_directory_is_named() {
+fn unusable_directory_is_reported() {
     let root = folder("bad-input-directory");
     let file = root.join("file");
     fs::write(&file, "x").unwrap();
     let below = file.join("data");
     let name = below.to_str().unwrap();
-    refused(&command(&below).output().unwrap(), &[name]);
-    refused(&run(&["cluster", "--data-dir", name]), &[name]);
-    refused(&run(&["log", name]), &[name]);
+    assert_rejected(&command(&below).output().unwrap(), &[name]);
+    assert_rejected(&run(&["cluster", "--data-dir", name]), &[name]);
+    assert_rejected(&run(&["log", name]), &[name]);
     // Not even root can create a directory there.
-    refused(&command(Path::new("/proc/kvraft")).output().unwrap(), &["/proc/kvraft"]);
+    assert_rejected(&command(Path::new("/proc/kvraft")).output().unwrap(), &["/proc/kvraft"]);
     // Unrelated files are not mistaken for a cluster's data.
     let name = root.to_str().unwrap();
-    refused(&run(&["cluster", "--data-dir", name]), &[name, "was not created by `kvraft cluster`"]);
-    refused(&run(&["log", name]), &[name]);
+    assert_rejected(
+        &run(&["cluster", "--data-dir", name]),
+        &[name, "was not created by `kvraft cluster`"],
+    );
+    assert_rejected(&run(&["log", name]), &[name]);
 }
 
 #[test]
-fn foreign_and_newer_directories_are_named() {
-    let data = used("bad-input-foreign");
+fn foreign_and_newer_directories_are_rejected() {
+    let data = populated("bad-input-foreign");
     let name = data.to_str().unwrap();
     let other = command(&data).args(["--cluster-id", "7"]).output().unwrap();
     let stored = kvraft_server::read_identity(&data).unwrap().unwrap().cluster.0;
-    refused(&other, &[name, &format!("cluster {stored}"), "member 1 of cluster 7."]);
+    assert_rejected(&other, &[name, &format!("cluster {stored}"), "member 1 of cluster 7."]);
     let other = command(&data).args(["--member", "2"]).output().unwrap();
-    refused(&other, &[name, "member 1", "member 2"]);
+    assert_rejected(&other, &[name, "member 1", "member 2"]);
 
     let identity = data.join("identity");
     let bytes = fs::read(&identity).unwrap();
     flip(&identity, 30);
-    refused(&command(&data).output().unwrap(), &[name, "identity", "checksum"]);
+    assert_rejected(&command(&data).output().unwrap(), &[name, "identity", "checksum"]);
     fs::write(&identity, &bytes[..10]).unwrap();
-    refused(&command(&data).output().unwrap(), &[name, "identity"]);
+    assert_rejected(&command(&data).output().unwrap(), &[name, "identity"]);
     // The format version and minimum reader version follow the magic. The checksum comes last.
     let mut newer = bytes[..bytes.len() - 4].to_vec();
     newer[8..16].copy_from_slice(&[9, 0, 0, 0, 9, 0, 0, 0]);
     let sum = kvraft_base::checksum(&newer);
     newer.extend(sum.to_le_bytes());
     fs::write(&identity, newer).unwrap();
-    refused(&command(&data).output().unwrap(), &[name, "identity", "format 9"]);
+    assert_rejected(&command(&data).output().unwrap(), &[name, "identity", "format 9"]);
 
     fs::write(&identity, bytes).unwrap();
     let server = Server::start(&data);
     assert_eq!(server.run(&["get", "key-9"]).stdout, b"key-9\nvalue\n");
     let second = command(&data).output().unwrap();
-    refused(&second, &[name, "another process"]);
+    assert_rejected(&second, &[name, "another process"]);
 }
 
 /// `kvraft log` names the damaged part, and the server does not serve the remainder.
 #[test]
-fn damaged_journal_is_named() {
-    let data = used("bad-input-damage");
+fn damaged_journal_is_reported() {
+    let data = populated("bad-input-damage");
     let path = segment(&data);
     let at = fs::read(&path).unwrap().windows(5).position(|bytes| bytes == b"key-3").unwrap();
     flip(&path, at);
@@ -213,7 +217,7 @@ fn damaged_journal_is_named() {
     let printed = String::from_utf8_lossy(&log.stdout);
     let file = path.file_name().unwrap().to_str().unwrap();
     assert!(printed.contains("DAMAGED") && printed.contains(file), "{printed}");
-    assert!(printed.contains("Put(key-9,value)"), "what follows is printed: {printed}");
+    assert!(printed.contains("Put(key-9,value)"), "later entries are printed: {printed}");
 
     // A single server has no peer to repair from, so it serves nothing rather than partial data.
     let server = Server::start(&data);
@@ -228,8 +232,8 @@ fn damaged_journal_is_named() {
 
 /// A truncated table is set aside and rebuilt from the journal.
 #[test]
-fn table_cut_short_is_set_aside() {
-    let data = used("bad-input-table");
+fn truncated_table_is_rebuilt() {
+    let data = populated("bad-input-table");
     let table = data.join("table");
     let bytes = fs::read(&table).unwrap();
     for length in [1000, bytes.len() / 2, bytes.len() - 1] {
@@ -244,15 +248,15 @@ fn table_cut_short_is_set_aside() {
 /// On a full disk, simulated by a file size limit, the server exits and names the file. Once there
 /// is space, every acknowledged write is present.
 #[test]
-fn full_disk_ends_the_server_and_loses_nothing() {
-    let data = used("bad-input-full");
+fn full_disk_stops_the_server_without_data_loss() {
+    let data = populated("bad-input-full");
     let limit = fs::metadata(segment(&data)).unwrap().len().div_ceil(512).max(4096);
     let script = format!("trap '' XFSZ; ulimit -f {limit}; exec \"$@\"");
     let plain = command(&data);
     let mut limited = Command::new("sh");
     limited.args(["-c", &script, "sh"]).arg(plain.get_program()).args(plain.get_args());
     limited.args(["--set", "limits.journal-segment-size=1GiB"]).stdin(Stdio::null());
-    let mut server = Server::start_through(&mut limited);
+    let mut server = Server::start_command(&mut limited);
     let value = "v".repeat(100_000);
     let mut acknowledged = 0;
     let failure = loop {
@@ -261,11 +265,11 @@ fn full_disk_ends_the_server_and_loses_nothing() {
             break put;
         }
         acknowledged += 1;
-        assert!(acknowledged < 5_000, "the limit is never met");
+        assert!(acknowledged < 5_000, "the limit was never reached");
     };
-    refused(&failure, &["error:"]);
+    assert_rejected(&failure, &["error:"]);
     let ended = server.running.0.wait().unwrap();
-    assert_eq!(ended.code(), Some(1), "a server that cannot write ends");
+    assert_eq!(ended.code(), Some(1), "a server that cannot write must exit");
 
     let server = Server::start(&data);
     let count = server.run(&["get", "more-", "--prefix", "--count-only"]).stdout;
@@ -292,23 +296,29 @@ fn configuration_errors_name_file_and_key() {
     ];
     for (text, expected) in cases {
         fs::write(&path, text).unwrap();
-        refused(&run(&["server", "--config", name]), &[name, expected]);
+        assert_rejected(&run(&["server", "--config", name]), &[name, expected]);
     }
-    refused(&run(&["server", "--config", "/nowhere.toml"]), &["/nowhere.toml"]);
-    refused(&run(&["server", "--set", "limits.x=1"]), &["--set", "limits.x=1"]);
-    refused(&run(&["server", "--heartbeat-interval", "3x"]), &["--heartbeat-interval", "3x"]);
-    refused(&run(&["server", "--log-level", "a=b=c", "--data-dir", name]), &["log level", "a=b=c"]);
+    assert_rejected(&run(&["server", "--config", "/nowhere.toml"]), &["/nowhere.toml"]);
+    assert_rejected(&run(&["server", "--set", "limits.x=1"]), &["--set", "limits.x=1"]);
+    assert_rejected(
+        &run(&["server", "--heartbeat-interval", "3x"]),
+        &["--heartbeat-interval", "3x"],
+    );
+    assert_rejected(
+        &run(&["server", "--log-level", "a=b=c", "--data-dir", name]),
+        &["log level", "a=b=c"],
+    );
     let misspelt = &["log level", "\"verbose\" is no level"];
-    refused(&run(&["server", "--log-level", "verbose"]), misspelt);
-    refused(&run(&["server", "--set", "log-level=verbose"]), misspelt);
-    refused(&run(&["cluster", "-n", "8"]), &["8", "1..=7"]);
+    assert_rejected(&run(&["server", "--log-level", "verbose"]), misspelt);
+    assert_rejected(&run(&["server", "--set", "log-level=verbose"]), misspelt);
+    assert_rejected(&run(&["cluster", "-n", "8"]), &["8", "1..=7"]);
     assert_eq!(run(&["fly"]).status.code(), Some(2));
 }
 
 /// An invalid plan is rejected with the offending line and word. A valid plan replays to the same
 /// result.
 #[test]
-fn plans_are_read_or_refused() {
+fn plans_are_validated() {
     let root = folder("bad-input-plan");
     let path = root.join("run.plan");
     let name = path.to_str().unwrap();
@@ -326,10 +336,10 @@ fn plans_are_read_or_refused() {
     ] {
         fs::write(&path, text).unwrap();
         let output = run(&["sim", "--plan", name]);
-        refused(&output, &[name, "line ", expected]);
+        assert_rejected(&output, &[name, "line ", expected]);
         assert_eq!(output.status.code(), Some(2));
     }
-    refused(&run(&["sim", "--plan", "/nowhere.plan"]), &["/nowhere.plan"]);
+    assert_rejected(&run(&["sim", "--plan", "/nowhere.plan"]), &["/nowhere.plan"]);
 }
 
 /// `/dev/zero` never ends, and the sparse file is larger than every limit.
@@ -350,11 +360,11 @@ fn oversized_input_is_rejected() {
         (&["trace", "verify", sparse], "1024 MiB"),
         (&["trace", "verify", "/dev/zero"], "256 MiB"),
     ] {
-        refused(&run(arguments), &["input is larger than", limit]);
+        assert_rejected(&run(arguments), &["input is larger than", limit]);
     }
     fs::remove_file(sparse).unwrap();
 
     let mut command = Command::new(KVRAFT);
     command.args(client).args(["--user", "name"]).stdin(fs::File::open("/dev/zero").unwrap());
-    refused(&command.output().unwrap(), &["the limit for a password"]);
+    assert_rejected(&command.output().unwrap(), &["the limit for a password"]);
 }

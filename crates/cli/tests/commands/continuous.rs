@@ -53,7 +53,11 @@ impl Backup {
             }
             let disk = RealDisk::inspect(&self.folder).map_err(|error| error.to_string())?;
             let archive = Archive::open(&disk).unwrap();
-            if until(&archive) { Ok(()) } else { Err("the backup lacks something".into()) }
+            if until(&archive) {
+                Ok(())
+            } else {
+                Err("the archive does not satisfy the condition yet".into())
+            }
         });
     }
 
@@ -69,9 +73,9 @@ impl Backup {
 }
 
 /// Maps each revision to its keys and the hash of all records up to it.
-type Seen = BTreeMap<i64, (Vec<KeyValue>, u32)>;
+type States = BTreeMap<i64, (Vec<KeyValue>, u32)>;
 
-async fn see(client: &Client, revision: i64) -> (Vec<KeyValue>, u32) {
+async fn state_at(client: &Client, revision: i64) -> (Vec<KeyValue>, u32) {
     let all =
         RangeRequest { key: "\0".into(), range_end: "\0".into(), revision, ..Default::default() };
     let kvs = client.range(all).await.unwrap().kvs;
@@ -80,7 +84,7 @@ async fn see(client: &Client, revision: i64) -> (Vec<KeyValue>, u32) {
 }
 
 /// Makes random changes and records the state after each.
-async fn change(client: &Client, prng: &mut Prng, count: u32, seen: &mut Seen) -> i64 {
+async fn change(client: &Client, prng: &mut Prng, count: u32, states: &mut States) -> i64 {
     let mut last = 0;
     for _ in 0..count {
         let key = |prng: &mut Prng| format!("k{}", prng.below(8));
@@ -107,42 +111,42 @@ async fn change(client: &Client, prng: &mut Prng, count: u32, seen: &mut Seen) -
             _ => client.put_with(put(prng)).await.unwrap().header,
         };
         last = header.unwrap().revision;
-        seen.insert(last, see(client, last).await);
+        states.insert(last, state_at(client, last).await);
     }
     last
 }
 
 /// Restores a revision and compares it with the recorded state.
-async fn compare(folder: &Path, place: &mut Node, revision: i64, seen: &Seen) {
-    drop(fs::remove_dir_all(&place.data));
-    let data = text(&place.data).to_owned();
+async fn compare(folder: &Path, target: &mut Node, revision: i64, states: &States) {
+    drop(fs::remove_dir_all(&target.data));
+    let data = text(&target.data).to_owned();
     let output =
         run(&["restore", text(folder), "--revision", &revision.to_string(), "--data-dir", &data]);
-    let said = combined(&output);
-    let (kvs, hash) = &seen[&revision];
-    assert!(said.contains(&format!("revision {revision}, ")), "{said}");
-    assert!(said.contains(&format!("hash {hash} (HashKV)")), "{hash}: {said}");
-    place.start(&[]);
-    place.wait(&["get", "x"], |_| true);
-    let client = Client::builder().endpoints([&place.client]).build().unwrap();
-    assert_eq!(&see(&client, revision).await.0, kvs, "revision {revision}");
+    let printed = combined(&output);
+    let (kvs, hash) = &states[&revision];
+    assert!(printed.contains(&format!("revision {revision}, ")), "{printed}");
+    assert!(printed.contains(&format!("hash {hash} (HashKV)")), "{hash}: {printed}");
+    target.start(&[]);
+    target.wait(&["get", "x"], |_| true);
+    let client = Client::builder().endpoints([&target.client]).build().unwrap();
+    assert_eq!(&state_at(&client, revision).await.0, kvs, "revision {revision}");
     let lease = client.lease_time_to_live(1, false).await.unwrap();
     assert_eq!(lease.granted_ttl, 5000);
-    place.kill();
+    target.kill();
 }
 
 /// Every saved revision restores exactly, despite kills of the backup and the server, user changes
 /// and compaction.
 #[tokio::test(flavor = "multi_thread")]
-async fn any_revision_of_a_server_is_restored() {
+async fn any_saved_revision_can_be_restored() {
     let mut nodes = nodes("continuous", 2);
-    let (server, place) = nodes.split_at_mut(1);
+    let (server, target) = nodes.split_at_mut(1);
     found(server, &[]);
     let server = &mut server[0];
     server.put("first", "1");
     let client = Client::builder().endpoints([&server.client]).build().unwrap();
-    let (folder, mut prng, mut seen) =
-        (server.data.with_extension("backups"), Prng::new(11), Seen::new());
+    let (folder, mut prng, mut states) =
+        (server.data.with_extension("backups"), Prng::new(11), States::new());
     let grant = async |id| {
         let request = LeaseGrantRequest { id, ttl: 5000 * id };
         client.lease_grant_with(request).await.unwrap();
@@ -152,9 +156,9 @@ async fn any_revision_of_a_server_is_restored() {
     backup.wait_for_revision(server, 2);
     // The base snapshot does not contain this lease.
     grant(2).await;
-    change(&client, &mut prng, 30, &mut seen).await;
+    change(&client, &mut prng, 30, &mut states).await;
     drop(backup);
-    let last = change(&client, &mut prng, 20, &mut seen).await;
+    let last = change(&client, &mut prng, 20, &mut states).await;
     let mut backup = Backup::start(&folder, server);
     backup.wait_for_revision(server, last);
 
@@ -163,13 +167,13 @@ async fn any_revision_of_a_server_is_restored() {
     server.start(&[]);
     server.wait_for_text("backup resumed", || backup.log());
     server.wait(&["get", "x"], |_| true);
-    let last = change(&client, &mut prng, 20, &mut seen).await;
-    server.wait(&["user", "add", "root:r"], |said| said.contains("created"));
+    let last = change(&client, &mut prng, 20, &mut states).await;
+    server.wait(&["user", "add", "root:r"], |printed| printed.contains("created"));
     backup.wait(server, |archive| 1 < archive.bases().len());
     backup.wait_for_revision(server, last);
     drop(backup);
 
-    let gone = change(&client, &mut prng, 10, &mut seen).await;
+    let gone = change(&client, &mut prng, 10, &mut states).await;
     client.compact(gone, false).await.unwrap();
     // Block the path of the new base. Changes must be saved without waiting for it.
     let in_the_way = folder.join("base.part");
@@ -179,13 +183,13 @@ async fn any_revision_of_a_server_is_restored() {
     fs::remove_dir(&in_the_way).unwrap();
     let mut backup = Backup::start(&folder, server);
     backup.wait(server, |archive| 2 < archive.bases().len());
-    let newest = change(&client, &mut prng, 10, &mut seen).await;
+    let newest = change(&client, &mut prng, 10, &mut states).await;
     backup.wait_for_revision(server, newest);
 
     for revision in [4, 20, 40, last - 3, last, newest] {
-        compare(&folder, &mut place[0], revision, &seen).await;
+        compare(&folder, &mut target[0], revision, &states).await;
     }
-    let data = text(&place[0].data).to_owned();
+    let data = text(&target[0].data).to_owned();
     drop(fs::remove_dir_all(&data));
     let lost = (last + 1).to_string();
     let restore =
@@ -208,7 +212,7 @@ async fn authentication_and_leases_are_restored_without_key_changes() {
     let mut nodes = nodes("continuous-metadata", 2);
     found(&mut nodes[..1], &[]);
     let server = &nodes[0];
-    server.wait(&["user", "add", "root:r"], |said| said.contains("created"));
+    server.wait(&["user", "add", "root:r"], |printed| printed.contains("created"));
     let connect = |node: &Node| Client::builder().endpoints([&node.client]).user("root", "r");
     let client = connect(server).build().unwrap();
     client.auth().user_grant_role("root", "root").await.unwrap();
@@ -229,7 +233,7 @@ async fn authentication_and_leases_are_restored_without_key_changes() {
     assert!(run(&restore).status.success());
     nodes[1].start(&[]);
     nodes[1].wait(&["get", "x", "--user", "root:r"], |_| true);
-    assert!(!nodes[1].ask(&["get", "x"]).status.success(), "authentication is on");
+    assert!(!nodes[1].execute(&["get", "x"]).status.success(), "authentication is on");
     let leases = connect(&nodes[1]).build().unwrap().lease_list().await.unwrap().leases;
     assert_eq!(leases.iter().map(|lease| lease.id).collect::<Vec<_>>(), [2]);
 }

@@ -31,39 +31,39 @@ impl Store {
         command
     }
 
-    fn ask(&self, arguments: &[&str]) -> Output {
+    fn execute(&self, arguments: &[&str]) -> Output {
         self.command(arguments).output().unwrap()
     }
 
     /// Runs a command, asserts success, and returns its stdout.
     #[track_caller]
-    fn say(&self, arguments: &[&str]) -> String {
-        success(&self.ask(arguments))
+    fn succeed(&self, arguments: &[&str]) -> String {
+        success(&self.execute(arguments))
     }
 
     /// Starts a long-running command.
-    fn follow(&self, arguments: &[&str]) -> Following {
+    fn follow(&self, arguments: &[&str]) -> Streaming {
         let mut command = self.command(arguments);
         let mut child = command.stdin(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        Following { running: Running(child), lines }
+        Streaming { running: Running(child), lines }
     }
 }
 
 /// A running command whose output is read line by line.
-struct Following {
+struct Streaming {
     running: Running,
     lines: Lines<BufReader<ChildStdout>>,
 }
 
-impl Following {
+impl Streaming {
     #[track_caller]
     fn next(&mut self, count: usize) -> Vec<String> {
         let lines: Vec<_> = self.lines.by_ref().take(count).map(Result::unwrap).collect();
         if lines.len() < count {
             let mut errors = String::new();
             self.running.0.stderr.take().unwrap().read_to_string(&mut errors).unwrap();
-            panic!("it has ended after {lines:?}: {errors}");
+            panic!("the command exited after {lines:?}: {errors}");
         }
         lines
     }
@@ -89,21 +89,21 @@ fn client(stores: &[Store]) -> Client {
 
 /// Covers etcdctl's event format, several watches in one process, and running a command per event.
 #[test]
-fn events_are_printed_and_handed_over() {
+fn watch_prints_events_and_runs_commands() {
     let store = store("watch");
     let mut watch = store.follow(&["watch", "a", "--rev", "1", "--prev-kv"]);
-    store.say(&["put", "a", "1"]);
-    store.say(&["put", "a", "two words"]);
-    store.say(&["del", "a"]);
+    store.succeed(&["put", "a", "1"]);
+    store.succeed(&["put", "a", "two words"]);
+    store.succeed(&["del", "a"]);
     let expected = "PUT a 1 PUT a 1 a two,words DELETE a two,words a ";
     let expected: Vec<_> = expected.split(' ').map(|word| word.replace(',', " ")).collect();
     assert_eq!(watch.next(expected.len()), expected);
 
     let show = "echo $ETCD_WATCH_EVENT_TYPE $ETCD_WATCH_KEY $ETCD_WATCH_VALUE; \
                 test $ETCD_WATCH_EVENT_TYPE = '\"PUT\"'";
-    let output = store.ask(&["watch", "a", "--rev", "1", "--", "sh", "-c", show]);
-    let said = String::from_utf8(output.stdout).unwrap();
-    let handed_over: Vec<_> = said.lines().filter(|line| line.starts_with('"')).collect();
+    let output = store.execute(&["watch", "a", "--rev", "1", "--", "sh", "-c", show]);
+    let printed = String::from_utf8(output.stdout).unwrap();
+    let handed_over: Vec<_> = printed.lines().filter(|line| line.starts_with('"')).collect();
     assert_eq!(handed_over, [r#""PUT" "a" "1""#, r#""PUT" "a" "two words""#, r#""DELETE" "a" """#]);
     assert!(String::from_utf8_lossy(&output.stderr).contains("sh failed: exit status: 1"));
     assert_eq!(output.status.code(), Some(1));
@@ -112,7 +112,7 @@ fn events_are_printed_and_handed_over() {
     let mut stdin = watches.running.0.stdin.take().unwrap();
     stdin.write_all(b"watch a --rev 2\nwatch\nwatch b --prefix --rev 2\n").unwrap();
     assert_eq!(watches.next(3), ["PUT", "a", "1"]);
-    store.say(&["put", "bb", "3"]);
+    store.succeed(&["put", "bb", "3"]);
     assert_eq!(watches.next(9)[6..], ["PUT", "bb", "3"]);
     drop(stdin);
     assert!(watches.running.0.wait().unwrap().success());
@@ -120,55 +120,58 @@ fn events_are_printed_and_handed_over() {
 
 /// A watch that starts in compacted history reports the earliest available revision.
 #[test]
-fn a_watch_of_compacted_history_says_what_to_do() {
+fn compacted_watch_suggests_a_revision() {
     let store = store("compacted");
     for value in ["1", "2", "3"] {
-        store.say(&["put", "a", value]);
+        store.succeed(&["put", "a", value]);
     }
-    store.say(&["compact", "4"]);
-    let output = store.ask(&["watch", "a", "--rev", "2"]);
-    let said = stderr(&output);
-    assert!(said.contains("--rev 4") && said.contains("compacted"), "{said}");
+    store.succeed(&["compact", "4"]);
+    let output = store.execute(&["watch", "a", "--rev", "2"]);
+    let printed = stderr(&output);
+    assert!(printed.contains("--rev 4") && printed.contains("compacted"), "{printed}");
     assert_eq!(output.status.code(), Some(1));
 }
 
 #[test]
 fn a_lease_is_granted_renewed_and_revoked() {
     let store = store("lease");
-    let granted = store.say(&["lease", "grant", "100"]);
+    let granted = store.succeed(&["lease", "grant", "100"]);
     assert!(granted.ends_with(" granted with TTL(100s)\n"), "{granted}");
     let id = granted.split(' ').nth(1).unwrap();
-    store.say(&["put", "a", "1", "--lease", id]);
-    assert_eq!(store.say(&["lease", "list"]), format!("found 1 leases\n{id}\n"));
-    let left = store.say(&["lease", "timetolive", id, "--keys"]);
+    store.succeed(&["put", "a", "1", "--lease", id]);
+    assert_eq!(store.succeed(&["lease", "list"]), format!("found 1 leases\n{id}\n"));
+    let left = store.succeed(&["lease", "timetolive", id, "--keys"]);
     assert!(left.ends_with(", attached keys([a])\n"), "{left}");
-    let renewed = store.say(&["lease", "keep-alive", id, "--once"]);
+    let renewed = store.succeed(&["lease", "keep-alive", id, "--once"]);
     assert_eq!(renewed, format!("lease {id} keepalived with TTL(100)\n"));
     let mut renewals = store.follow(&["lease", "keep-alive", id]);
     assert_eq!(renewals.next(1).join("\n") + "\n", renewed);
 
-    assert_eq!(store.say(&["lease", "revoke", id]), format!("lease {id} revoked\n"));
-    assert_eq!(store.say(&["get", "", "--prefix", "--count-only"]), "1\n");
-    assert_eq!(store.say(&["lease", "timetolive", id]), format!("lease {id} already expired\n"));
+    assert_eq!(store.succeed(&["lease", "revoke", id]), format!("lease {id} revoked\n"));
+    assert_eq!(store.succeed(&["get", "", "--prefix", "--count-only"]), "1\n");
+    assert_eq!(
+        store.succeed(&["lease", "timetolive", id]),
+        format!("lease {id} already expired\n")
+    );
     let gone = format!("lease {id} expired or revoked.\n");
-    assert_eq!(store.say(&["lease", "keep-alive", id]), gone);
+    assert_eq!(store.succeed(&["lease", "keep-alive", id]), gone);
     for arguments in [["lease", "revoke", id], ["lease", "grant", "0"], ["lease", "revoke", "xyz"]]
     {
-        assert!(!store.ask(&arguments).status.success(), "{arguments:?}");
+        assert!(!store.execute(&arguments).status.success(), "{arguments:?}");
     }
 }
 
 #[test]
-fn a_lock_changes_hands_when_its_holder_is_killed() {
+fn next_waiter_acquires_lock_after_holder_is_killed() {
     let store = store("lock");
-    let output = store.ask(&["lock", "l", "sh", "-c", "echo $ETCD_LOCK_KEY; exit 3"]);
+    let output = store.execute(&["lock", "l", "sh", "-c", "echo $ETCD_LOCK_KEY; exit 3"]);
     assert!(output.stdout.starts_with(b"l/"));
-    assert_eq!(output.status.code(), Some(3), "that of the command");
+    assert_eq!(output.status.code(), Some(3), "the command's exit code is returned");
 
     let mut first = store.follow(&["lock", "l", "--ttl", "2"]);
     let held = first.next(1);
     let mut second = store.follow(&["lock", "l"]);
-    let queue = || store.say(&["get", "l/", "--prefix", "--keys-only"]);
+    let queue = || store.succeed(&["get", "l/", "--prefix", "--keys-only"]);
     while queue().lines().filter(|line| line.starts_with("l/")).count() < 2 {}
     assert!(queue().contains(&held[0]));
     drop(first);
@@ -184,35 +187,35 @@ fn busy(before: &str) -> String {
 
 /// A signal to the `lock` process alone reaches the command and all its children.
 #[test]
-fn a_command_under_a_lock_is_told_to_stop() {
+fn lock_forwards_signals_to_its_command() {
     let store = store("stop");
-    let within = busy("trap 'echo told; exit 0' INT TERM HUP");
+    let within = busy("trap 'echo signalled; exit 0' INT TERM HUP");
     let script = "trap 'exit 7' INT TERM HUP; sh -c \"$0\"";
     for signal in ["INT", "TERM", "HUP"] {
         let mut lock = store.follow(&["lock", "job", "--", "sh", "-c", script, &within]);
         assert_eq!(lock.next(1), ["up"]);
         lock.signal(signal);
-        assert_eq!(lock.next(1), ["told"]);
+        assert_eq!(lock.next(1), ["signalled"]);
         assert_eq!(lock.running.0.wait().unwrap().code(), Some(7));
     }
 }
 
 /// The command must not keep running alongside the next holder.
 #[test]
-fn a_command_that_has_lost_its_lock_is_told_to_stop() {
+fn losing_the_lock_terminates_the_command() {
     let store = store("lost");
-    let script = busy("echo $ETCD_LOCK_KEY; trap 'echo told; exit 0' TERM");
+    let script = busy("echo $ETCD_LOCK_KEY; trap 'echo signalled; exit 0' TERM");
     let arguments = ["lock", "l", "--ttl", "10", "--stop-when-lost", "--", "sh", "-c", &script];
     let mut revoked = store.follow(&arguments);
     let lease = revoked.next(2)[0].replace("l/", "");
-    store.say(&["lease", "revoke", &lease]);
-    assert_eq!(revoked.next(1), ["told"]);
+    store.succeed(&["lease", "revoke", &lease]);
+    assert_eq!(revoked.next(1), ["signalled"]);
     assert_eq!(revoked.running.0.wait().unwrap().code(), Some(125));
 
     let mut killed = store.follow(&arguments);
     killed.next(2);
     killed.running.0.kill().unwrap();
-    assert_eq!(killed.next(1), ["told"]);
+    assert_eq!(killed.next(1), ["signalled"]);
 }
 
 /// Stdin and exit codes behave as they do without the lock.
@@ -223,7 +226,7 @@ fn a_command_under_a_lock_has_its_input_and_exit_code() {
     lock.running.0.stdin.take().unwrap().write_all(b"in\n").unwrap();
     assert_eq!(lock.next(1), ["in"]);
     assert!(lock.running.0.wait().unwrap().success());
-    let code = |arguments: &[&str]| store.ask(arguments).status.code();
+    let code = |arguments: &[&str]| store.execute(arguments).status.code();
     assert_eq!(code(&["lock", "l", "/no/such/program"]), Some(127));
     assert_eq!(code(&["lock", "l", "/dev/null"]), Some(126));
     assert_eq!(code(&["lock", "l", "--endpoints", "127.0.0.1:1", "true"]), Some(125));
@@ -231,7 +234,7 @@ fn a_command_under_a_lock_has_its_input_and_exit_code() {
 
 /// A holder releases the name on SIGHUP, as when an ssh connection drops.
 #[test]
-fn a_name_is_free_when_its_holder_is_hung_up() {
+fn sighup_releases_lock_and_leadership() {
     let store = store("hangup");
     for arguments in [&["lock", "l", "--ttl", "600"][..], &["elect", "l", "me", "--ttl", "600"]] {
         let mut holder = store.follow(arguments);
@@ -240,21 +243,21 @@ fn a_name_is_free_when_its_holder_is_hung_up() {
         holder.signal("TERM");
         holder.signal("HUP");
         assert!(holder.running.0.wait().unwrap().success());
-        assert_eq!(store.say(&["get", "l/", "--prefix"]), "");
+        assert_eq!(store.succeed(&["get", "l/", "--prefix"]), "");
     }
 }
 
 /// An ordinary key under a lock's prefix blocks the lock forever, so the waiter must report that
 /// key.
 #[test]
-fn whoever_waits_is_told_for_whom() {
+fn waiter_reports_the_current_holder() {
     let store = store("waiting");
     for arguments in [&["lock", "l"][..], &["elect", "l", "me"]] {
-        store.say(&["put", "l/data", "1"]);
+        store.succeed(&["put", "l/data", "1"]);
         let mut waiting = store.follow(arguments);
         let mut errors = BufReader::new(waiting.running.0.stderr.take().unwrap()).lines();
         assert_eq!(errors.next().unwrap().unwrap(), "waiting for the current holder l/data");
-        store.say(&["del", "l/data"]);
+        store.succeed(&["del", "l/data"]);
         assert!(waiting.next(1)[0].starts_with("l/"));
         waiting.signal("TERM");
         assert!(waiting.running.0.wait().unwrap().success());
@@ -264,7 +267,7 @@ fn whoever_waits_is_told_for_whom() {
 /// Signals keep their default action while there is nothing to release. Uses SIGTERM, because a
 /// shell's background processes ignore SIGINT.
 #[test]
-fn a_server_that_is_silent_holds_nobody() {
+fn signal_ends_wait_for_unresponsive_server() {
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = server.local_addr().unwrap().to_string();
     for arguments in [["lock", "l", "true"], ["elect", "e", "me"]] {
@@ -279,7 +282,7 @@ fn a_server_that_is_silent_holds_nobody() {
 }
 
 #[test]
-fn an_election_has_a_leader_whom_others_see() {
+fn listeners_observe_the_elected_leader() {
     let store = store("elect");
     let mut listener = store.follow(&["elect", "e", "--listen"]);
     let mut first = store.follow(&["elect", "e", "one", "--ttl", "2"]);
@@ -290,7 +293,7 @@ fn an_election_has_a_leader_whom_others_see() {
     drop(first);
     assert_eq!(second.next(2)[1], "two");
     assert_eq!(listener.next(2)[1], "two");
-    assert!(!store.ask(&["elect", "e"]).status.success(), "a proposal is missing");
+    assert!(!store.execute(&["elect", "e"]).status.success(), "a proposal is missing");
 }
 
 /// A watch receives every write once and in order, even if its server is killed.
@@ -339,7 +342,7 @@ async fn a_lock_has_one_holder() {
         tokio::spawn(async move {
             let lease = client.lease(Duration::from_secs(60)).await.unwrap();
             let lock = lease.lock("l").await.unwrap();
-            assert!(!is_held.swap(true, Ordering::SeqCst), "two hold the lock");
+            assert!(!is_held.swap(true, Ordering::SeqCst), "two clients hold the lock");
             client.put("working", "1").await.unwrap();
             is_held.store(false, Ordering::SeqCst);
             let revision = lock.revision();
@@ -376,7 +379,7 @@ async fn a_lock_has_one_holder() {
 
 /// A leader whose lease was revoked cannot proclaim any more.
 #[tokio::test]
-async fn a_deposed_leader_is_told() {
+async fn deposed_leader_cannot_proclaim() {
     let stores = stores("deposed", 1);
     let client = client(&stores);
     let lease = client.lease(Duration::from_secs(60)).await.unwrap();
@@ -394,7 +397,7 @@ async fn a_deposed_leader_is_told() {
 
 /// A single-session client cannot write after another client has closed its session.
 #[tokio::test]
-async fn a_client_is_shut_out_with_its_session() {
+async fn closing_its_session_fences_a_client() {
     let stores = stores("session", 1);
     let server =
         || Client::builder().endpoints([&stores[0].0.client]).request_timeout(TEST_TIME_MAX);

@@ -6,6 +6,7 @@ mod backup;
 mod bad_input;
 mod continuous;
 mod coordination;
+mod environment;
 #[cfg(target_os = "linux")]
 mod memory;
 mod nodes;
@@ -19,6 +20,5 @@ mod scenarios;
 mod secure;
 mod sim;
 mod startup_log;
-mod surroundings;
 mod trace;
 mod users;

@@ -10,8 +10,8 @@ use tokio::net::TcpStream;
 use tonic::codegen::http::Request;
 
 use crate::{
+    environment::Server,
     nodes::{KVRAFT, TEST_TIME_MAX},
-    surroundings::Server,
 };
 
 /// The kernel refuses the server any writable memory beyond this, including its thread stacks.
@@ -64,7 +64,7 @@ fn peak_resident_mib(process: u32) -> usize {
 }
 
 #[apply(bounded_test)]
-async fn large_responses_take_turns_under_a_memory_cap() {
+async fn large_responses_stay_within_the_memory_limit() {
     let capped = format!("ulimit -d {} && exec \"$@\"", DATA_LIMIT_MIB << 10);
     let mut command = Command::new("sh");
     command.args(["-c", &capped, "sh", KVRAFT, "server"]);

@@ -61,20 +61,20 @@ impl Node {
     }
 
     /// Runs `kvraft` against this server.
-    pub(crate) fn ask(&self, arguments: &[&str]) -> Output {
+    pub(crate) fn execute(&self, arguments: &[&str]) -> Output {
         run(&[arguments, &["--endpoints", &self.client]].concat())
     }
 
     /// Retries a command until it succeeds and its output satisfies `until`.
     pub(crate) fn wait(&self, arguments: &[&str], until: impl Fn(&str) -> bool) -> String {
         self.wait_for(|| {
-            let output = self.ask(arguments);
-            let said = String::from_utf8(output.stdout).unwrap();
-            if output.status.success() && until(&said) {
-                return Ok(said);
+            let output = self.execute(arguments);
+            let printed = String::from_utf8(output.stdout).unwrap();
+            if output.status.success() && until(&printed) {
+                return Ok(printed);
             }
             let errors = String::from_utf8_lossy(&output.stderr);
-            Err(format!("{arguments:?}: {said} {errors}"))
+            Err(format!("{arguments:?}: {printed} {errors}"))
         })
     }
 

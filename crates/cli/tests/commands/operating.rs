@@ -37,7 +37,7 @@ fn a_single_server_grows_by_a_voter() {
         client.member_add([&peer], NewMember::Voter).await.unwrap()
     });
     let member = added.member.unwrap();
-    assert!(!member.is_learner, "it is what was asked for");
+    assert!(!member.is_learner, "the response reports a voter, as requested");
     assert!(added.members.contains(&member) && added.members.len() == 2);
 
     let put = |value| {
@@ -56,27 +56,27 @@ fn a_single_server_grows_by_a_voter() {
 
 /// Servers configured only with peer addresses exchange their client addresses.
 #[test]
-fn every_server_knows_where_clients_reach_all() {
+fn servers_exchange_client_addresses() {
     let (nodes, clients) = three_servers("addresses");
     // One endpoint is enough to show all servers, but `-w simple` lists only the named ones.
-    nodes[0].wait(&["status"], |said| clients.iter().all(|client| said.contains(client)));
-    nodes[0].wait(&["status", "-w", "simple"], |said| said.lines().count() == 1);
-    nodes[0].wait(&["status", "-w", "table"], |said| said.contains(" leads in term "));
+    nodes[0].wait(&["status"], |printed| clients.iter().all(|client| printed.contains(client)));
+    nodes[0].wait(&["status", "-w", "simple"], |printed| printed.lines().count() == 1);
+    nodes[0].wait(&["status", "-w", "table"], |printed| printed.contains(" leads in term "));
 }
 
 /// Without quorum, the CLI reports that and lists the reachable and unreachable servers, even when
 /// given only one endpoint.
 #[test]
-fn a_lost_majority_is_named() {
+fn loss_of_quorum_is_reported() {
     let (mut nodes, clients) = three_servers("majority");
     nodes[1].kill();
     nodes[2].kill();
     // Retry until the server has noticed the loss of quorum.
     let put = ["put", "k", "v", "--command-timeout", "1s"];
-    let said = nodes[0].wait_for_text("no leader", || stderr(&nodes[0].ask(&put)));
-    assert!(said.contains(&format!("These answer: {}.", clients[0])), "{said}");
-    let silent = said.lines().find(|line| line.starts_with("Not responding: ")).unwrap();
-    assert!(silent.contains(&clients[1]) && silent.contains(&clients[2]), "{said}");
+    let printed = nodes[0].wait_for_text("no leader", || stderr(&nodes[0].execute(&put)));
+    assert!(printed.contains(&format!("These answer: {}.", clients[0])), "{printed}");
+    let silent = printed.lines().find(|line| line.starts_with("Not responding: ")).unwrap();
+    assert!(silent.contains(&clients[1]) && silent.contains(&clients[2]), "{printed}");
 
     // A watcher also reports the loss of the leader, and the recovery.
     let mut watch = Command::new(KVRAFT);
@@ -92,7 +92,7 @@ fn a_lost_majority_is_named() {
 
 /// A killed server returns no older data after its restart, even for serializable reads.
 #[test]
-fn killed_servers_take_no_step_back() {
+fn restart_after_kill_serves_no_stale_data() {
     let mut nodes = nodes("back", 1);
     let node = &mut nodes[0];
     node.start(&[]);
@@ -101,13 +101,13 @@ fn killed_servers_take_no_step_back() {
     node.put("k", "last");
     node.kill();
     node.start(&[]);
-    let said = node.wait(&["get", "k", "--consistency", "s", "--print-value-only"], |_| true);
-    assert_eq!(said, "last\n");
+    let printed = node.wait(&["get", "k", "--consistency", "s", "--print-value-only"], |_| true);
+    assert_eq!(printed, "last\n");
 }
 
 /// A data directory with a missing part is rejected with that part's name, and left unchanged.
 #[test]
-fn half_a_data_directory_is_refused() {
+fn incomplete_data_directory_is_rejected() {
     let mut nodes = nodes("half", 1);
     let node = &mut nodes[0];
     node.start(&[]);
@@ -121,49 +121,49 @@ fn half_a_data_directory_is_refused() {
         node.start(&[]);
         node.wait_for_text(named, || node.log());
         node.kill();
-        assert!(!path.exists(), "{part} was made anew");
+        assert!(!path.exists(), "{part} was recreated");
         fs::rename(&aside, &path).unwrap();
     }
     node.start(&[]);
-    node.wait(&["get", "k", "--print-value-only"], |said| said == "v\n");
+    node.wait(&["get", "k", "--print-value-only"], |printed| printed == "v\n");
 }
 
 /// Any one server can report who made a change, whichever server handled it.
 #[test]
-fn who_changed_a_key_is_known() {
+fn who_reports_changes_from_all_servers() {
     let (nodes, _) = three_servers("who");
     nodes[1].put("jobs/7", "v");
-    nodes[2].wait(&["del", "jobs/", "--prefix"], |said| said == "1\n");
-    let said = stdout(&nodes[0].ask(&["who", "jobs/7"]));
-    let [put, delete] = ["put", "delete prefix"].map(|what| said.find(what).unwrap());
-    assert!(delete < put, "the newest comes first: {said}");
-    assert!(said.contains("127.0.0.1:"), "{said}");
-    let said = nodes[0].ask(&["who", "jobs/7", "-w", "json"]).stdout;
-    let changes: serde_json::Value = serde_json::from_slice(&said).unwrap();
+    nodes[2].wait(&["del", "jobs/", "--prefix"], |printed| printed == "1\n");
+    let printed = stdout(&nodes[0].execute(&["who", "jobs/7"]));
+    let [put, delete] = ["put", "delete prefix"].map(|what| printed.find(what).unwrap());
+    assert!(delete < put, "the newest comes first: {printed}");
+    assert!(printed.contains("127.0.0.1:"), "{printed}");
+    let printed = nodes[0].execute(&["who", "jobs/7", "-w", "json"]).stdout;
+    let changes: serde_json::Value = serde_json::from_slice(&printed).unwrap();
     assert_eq!(changes[1]["key"], "am9icy83", "{changes}");
-    let other = nodes[0].ask(&["who", "jobs"]);
-    assert!(!other.status.success(), "nobody has changed this key");
+    let other = nodes[0].execute(&["who", "jobs"]);
+    assert!(!other.status.success(), "this key was never changed");
 
     // Only a sample of requests is recorded.
-    nodes[1].wait(&["top", "--once"], |said| {
-        (0..20).for_each(|_| drop(nodes[1].ask(&["get", "jobs/8"])));
-        said.contains("jobs/") && said.contains("127.0.0.1:")
+    nodes[1].wait(&["top", "--once"], |printed| {
+        (0..20).for_each(|_| drop(nodes[1].execute(&["get", "jobs/8"])));
+        printed.contains("jobs/") && printed.contains("127.0.0.1:")
     });
 }
 
 /// `who` uses the given endpoints, not the advertised addresses. A key that ended with its lease is
 /// not attributed to a client.
 #[test]
-fn who_is_answered_through_the_endpoints() {
+fn who_uses_the_given_endpoints() {
     let mut nodes = nodes("who-endpoints", 1);
     // Port 1 is never allocated, so nothing listens there.
     found(&mut nodes, &["--advertise-client", "127.0.0.1:1"]);
     let node = &nodes[0];
     let granted = node.wait(&["lease", "grant", "60"], |_| true);
     let lease = granted.split(' ').nth(1).unwrap();
-    node.wait(&["put", "k", "v", "--lease", lease], |said| said == "OK\n");
+    node.wait(&["put", "k", "v", "--lease", lease], |printed| printed == "OK\n");
     node.wait(&["lease", "revoke", lease], |_| true);
-    let said = node.ask(&["who", "k"]);
-    let errors = String::from_utf8(said.stderr).unwrap();
-    assert!(said.status.success() && errors.contains("its lease has ended"), "{errors}");
+    let printed = node.execute(&["who", "k"]);
+    let errors = String::from_utf8(printed.stderr).unwrap();
+    assert!(printed.status.success() && errors.contains("its lease has ended"), "{errors}");
 }

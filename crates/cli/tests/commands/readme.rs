@@ -23,10 +23,10 @@ fn without_duration(line: &str) -> &str {
 }
 
 #[test]
-fn the_sample_of_a_simulation_is_what_is_printed() {
+fn simulation_sample_matches_output() {
     let readme = readme();
     let shown = sample(&readme, "$ kvraft sim -n 5 --seed 42");
-    assert!(!shown.is_empty(), "the sample is there");
+    assert!(!shown.is_empty(), "README.md has no sample");
     let printed = success(&run(&["sim", "-n", "5", "--seed", "42"]));
     let printed: Vec<&str> = printed.lines().map(without_duration).collect();
     let shown: Vec<&str> = shown.into_iter().map(without_duration).collect();
@@ -34,21 +34,21 @@ fn the_sample_of_a_simulation_is_what_is_printed() {
 }
 
 #[test]
-fn every_command_that_is_named_exists() {
+fn every_mentioned_command_exists() {
     let readme = readme();
     let named = readme.split("kvraft ").skip(1).filter_map(|after| after.split_whitespace().next());
     let named = named.map(|word| word.trim_matches(|c: char| !c.is_ascii_alphanumeric()));
-    let mut asked = 0;
+    let mut count = 0;
     for command in named {
         // Skip `put|range|mixed` and ordinary prose, which are not commands.
         let Some(first) = command.split('|').next().filter(|word| is_command(&readme, word)) else {
             continue;
         };
-        asked += 1;
+        count += 1;
         let output = run(&["help", first]);
-        assert!(output.status.success(), "README.md names `kvraft {first}`, which is no command");
+        assert!(output.status.success(), "README.md mentions the unknown command `kvraft {first}`");
     }
-    assert!(10 < asked, "the README was understood: {asked} commands");
+    assert!(10 < count, "found only {count} commands in README.md");
 }
 
 /// Whether `word` follows `kvraft` in code.

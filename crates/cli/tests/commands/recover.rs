@@ -24,9 +24,9 @@ fn hash(node: &Node, revision: i64) -> u32 {
 /// Returns the revision and key count from a linearizable read.
 fn count(node: &Node) -> (i64, i64) {
     let arguments = ["get", "", "--prefix", "--count-only", "-w", "json"];
-    let said = node.wait(&arguments, |_| true);
-    let answer: Value = serde_json::from_str(&said).unwrap();
-    (answer["header"]["revision"].as_i64().unwrap(), answer["count"].as_i64().unwrap())
+    let printed = node.wait(&arguments, |_| true);
+    let response: Value = serde_json::from_str(&printed).unwrap();
+    (response["header"]["revision"].as_i64().unwrap(), response["count"].as_i64().unwrap())
 }
 
 fn recover(node: &Node, more: &[&str]) -> Output {
@@ -37,13 +37,13 @@ fn recover(node: &Node, more: &[&str]) -> Output {
 /// Recovery keeps every key and revision, is rejected while a quorum responds, asks for
 /// confirmation, locks out the old servers, and allows growing back to three.
 #[test]
-fn one_of_three_goes_on_alone() {
+fn single_survivor_recovers_the_cluster() {
     let mut nodes = nodes("recover", 5);
     found(&mut nodes[..3], &[]);
     for at in 0..20 {
         nodes[0].put(&format!("k{at}"), &format!("v{at}"));
     }
-    nodes[0].wait(&["del", "k3"], |said| said == "1\n");
+    nodes[0].wait(&["del", "k3"], |printed| printed == "1\n");
     let before = count(&nodes[0]);
     assert_eq!(before.1, 19);
     // The linearizable read above ensures that this server has applied the revision.
@@ -66,10 +66,10 @@ fn one_of_three_goes_on_alone() {
         combined(&output)
     };
     nodes[0].wait_for_text("(s1) did not report whether it has data", || refusal(&[]));
-    let at_it = ["--endpoints", &nodes[1].client, "--insecure-skip-tls-verify"];
-    nodes[0].wait_for(|| match refusal(&at_it) {
-        said if said.contains("Without data: ") && said.contains("not a quorum") => Ok(()),
-        said => Err(said),
+    let endpoint_flags = ["--endpoints", &nodes[1].client, "--insecure-skip-tls-verify"];
+    nodes[0].wait_for(|| match refusal(&endpoint_flags) {
+        printed if printed.contains("Without data: ") && printed.contains("not a quorum") => Ok(()),
+        printed => Err(printed),
     });
     nodes[1].kill();
     fs::remove_dir_all(&nodes[1].data).unwrap();
@@ -80,8 +80,8 @@ fn one_of_three_goes_on_alone() {
         &output,
         &["already a single-member cluster", "as before, but with --cluster-id 0x1267"],
     );
-    let before_it = ["--initial-cluster-token", "t", "--initial-cluster", &first];
-    nodes[0].start(&[&before_it[..], &["--cluster-id", "0x1267"]].concat());
+    let founding_flags = ["--initial-cluster-token", "t", "--initial-cluster", &first];
+    nodes[0].start(&[&founding_flags[..], &["--cluster-id", "0x1267"]].concat());
     assert_eq!(count(&nodes[0]), before);
     assert_eq!(hash(&nodes[0], before.0), state);
     // Its recordings from both clusters replay as one run, even together with an old server's.
@@ -97,7 +97,7 @@ fn grow_again(nodes: &mut [Node], before: (i64, i64), state: u32) {
         nodes[at].start(&["--join", &through]);
         let voter = format!(", started, s{at}, ");
         let is_voter = |line: &str| line.contains(&voter) && line.ends_with("false");
-        nodes[0].wait(&["member", "list"], |said| said.lines().any(is_voter));
+        nodes[0].wait(&["member", "list"], |printed| printed.lines().any(is_voter));
     }
     nodes[4].put("after", "all");
     let now = (before.0 + 1, before.1 + 1);
@@ -105,10 +105,10 @@ fn grow_again(nodes: &mut [Node], before: (i64, i64), state: u32) {
         assert_eq!(count(&nodes[at]), now);
         assert_eq!(hash(&nodes[at], before.0), state);
     }
-    let status = nodes[2].ask(&["get", "after"]);
+    let status = nodes[2].execute(&["get", "after"]);
     assert!(!status.status.success(), "a server of the old cluster serves nothing");
     nodes[0].kill();
-    nodes[3].wait(&["get", "after", "--print-value-only"], |said| said == "all\n");
+    nodes[3].wait(&["get", "after", "--print-value-only"], |printed| printed == "all\n");
     // A new server that has lost its data must not come back as the same member.
     nodes[4].kill();
     fs::remove_dir_all(&nodes[4].data).unwrap();
@@ -137,10 +137,10 @@ fn a_voter_that_was_added_keeps_its_id() {
     let mut nodes = nodes("join", 3);
     found(&mut nodes[..2], &[]);
     let started = ", started, s1, ";
-    nodes[0].wait(&["member", "list"], |said| said.contains(started));
+    nodes[0].wait(&["member", "list"], |printed| printed.contains(started));
     let peer = nodes[2].peer.clone();
     add_voter(&nodes[0].client, &peer);
-    let list = nodes[0].wait(&["member", "list"], |said| said.contains(", unstarted, , "));
+    let list = nodes[0].wait(&["member", "list"], |printed| printed.contains(", unstarted, , "));
     let unstarted = list.lines().find(|line| line.contains(", unstarted, , ")).unwrap();
     let voter = unstarted.split(',').next().unwrap();
     assert!(unstarted.contains(&peer) && unstarted.ends_with("true"), "{list}");
@@ -148,7 +148,7 @@ fn a_voter_that_was_added_keeps_its_id() {
     nodes[2].start(&["--join", &through]);
     let own = format!("{voter}, started, s2, ");
     let is_voter = |line: &str| line.starts_with(&own) && line.ends_with("false");
-    let list = nodes[0].wait(&["member", "list"], |said| said.lines().any(is_voter));
+    let list = nodes[0].wait(&["member", "list"], |printed| printed.lines().any(is_voter));
     assert_eq!(list.lines().count(), 3, "{list}");
     nodes[2].put("k", "v");
 }

@@ -38,16 +38,16 @@ fn steps(node: &Node) -> impl Iterator<Item = Step> {
     segments.flat_map(|segment| segment.steps().filter_map(Result::ok))
 }
 
-/// Waits until a recorded turn satisfies `is_so`.
-fn wait_recorded(node: &Node, what: &str, is_so: impl Fn(&Step) -> bool) {
-    node.wait_for(|| match steps(node).any(|step| is_so(&step)) {
+/// Waits until a recorded turn satisfies `predicate`.
+fn wait_recorded(node: &Node, what: &str, predicate: impl Fn(&Step) -> bool) {
+    node.wait_for(|| match steps(node).any(|step| predicate(&step)) {
         true => Ok(()),
         false => Err(format!("{what} is not recorded")),
     });
 }
 
 /// Waits until the server has checkpointed everything up to `index`.
-fn wait_settled(node: &Node, index: u64) {
+fn wait_checkpointed(node: &Node, index: u64) {
     let settles = |input: &MachineIn| matches!(input, MachineIn::Checkpointed(position) if index <= position.index.0);
     wait_recorded(node, "a checkpoint", |step| step.turn.machine.iter().any(settles));
 }
@@ -61,21 +61,21 @@ fn wait_applied(node: &Node, index: u64) {
 
 /// The last entry that the server has applied.
 fn applied(node: &Node) -> u64 {
-    let said = node.wait(&["status", "-w", "json"], |_| true);
-    let status: Value = serde_json::from_str(&said).unwrap();
+    let printed = node.wait(&["status", "-w", "json"], |_| true);
+    let status: Value = serde_json::from_str(&printed).unwrap();
     status[0]["Status"]["raftAppliedIndex"].as_u64().unwrap()
 }
 
 /// Overwrites a key with `--prev-kv`, which reads the table, then compares and swaps it.
 fn swap(node: &Node, key: &str, value: &str) {
-    node.wait(&["put", key, &format!("{value}-2"), "--prev-kv"], |said| said.contains(value));
+    node.wait(&["put", key, &format!("{value}-2"), "--prev-kv"], |printed| printed.contains(value));
     let mut txn = Command::new(KVRAFT);
     txn.args(["txn", "--endpoints", &node.client]).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut txn = txn.spawn().unwrap();
     let script = format!("value(\"{key}\") = \"{value}-2\"\n\nput {key} {value}-3\n\n\n");
     txn.stdin.take().unwrap().write_all(script.as_bytes()).unwrap();
-    let said = txn.wait_with_output().unwrap().stdout;
-    assert!(String::from_utf8_lossy(&said).starts_with("SUCCESS"));
+    let printed = txn.wait_with_output().unwrap().stdout;
+    assert!(String::from_utf8_lossy(&printed).starts_with("SUCCESS"));
 }
 
 /// Puts through every server, kills and restarts one under load, and reads checkpointed values from
@@ -94,12 +94,12 @@ fn incident(nodes: &mut [Node]) {
     let mut load = load.spawn().unwrap();
     let is_under_way = |line: &str| line.parse().is_ok_and(|count: u32| 200 < count);
     let count = ["get", "", "--prefix", "--count-only"];
-    nodes[1].wait(&count, |said| said.lines().any(is_under_way));
+    nodes[1].wait(&count, |printed| printed.lines().any(is_under_way));
     nodes[0].kill();
     // Ignore the exit status: some requests must fail when a server is killed.
     let _ = load.wait().unwrap();
     nodes[0].start(&RECORDER);
-    nodes.iter().for_each(|node| wait_settled(node, first));
+    nodes.iter().for_each(|node| wait_checkpointed(node, first));
     for (at, node) in nodes.iter().enumerate() {
         swap(node, &format!("{KEY}-{at}"), &format!("{SECRET}-{at}"));
     }
@@ -109,7 +109,7 @@ fn incident(nodes: &mut [Node]) {
 }
 
 #[test]
-fn a_killed_cluster_runs_again_to_the_same_digests() {
+fn replay_of_killed_cluster_yields_the_same_digests() {
     let mut nodes = nodes("replay", 3);
     incident(&mut nodes);
     let root = nodes[0].data.parent().unwrap().to_owned();
@@ -119,36 +119,36 @@ fn a_killed_cluster_runs_again_to_the_same_digests() {
     let page = root.join("run.html");
     let data: Vec<&str> = nodes.iter().map(|node| text(&node.data)).collect();
     let replayed = run(&[&["replay", "--html", text(&page), "--to", "text"], &data[..]].concat());
-    let said = equal(&replayed);
-    assert!(said.contains("the server was killed"), "{said}");
-    assert!(!said.contains(" 0 digests"), "{said}");
+    let printed = assert_replay_matches(&replayed);
+    assert!(printed.contains("the server was killed"), "{printed}");
+    assert!(!printed.contains(" 0 digests"), "{printed}");
     let shown = String::from_utf8_lossy(&replayed.stdout);
     for what in ["BecameLeader", "AppendAnswer", "Start", "Kill", SECRET, KEY] {
-        assert!(shown.contains(what), "{what} is not shown: {said}");
+        assert!(shown.contains(what), "{what} is not shown: {printed}");
     }
     assert!(fs::read_to_string(&page).unwrap().contains("application/x-kvraft-run"));
-    states_are_alike(&said);
-    values_are_redacted(&root, &data);
-    damage_is_told(&nodes[1].data);
+    assert_states_match(&printed);
+    assert_redaction(&root, &data);
+    assert_damage_is_reported(&nodes[1].data);
 }
 
 /// Asserts that the replay matches the recordings of all three servers.
-fn equal(replayed: &Output) -> String {
-    let said = String::from_utf8(replayed.stderr.clone()).unwrap();
-    assert!(replayed.status.success(), "{said}");
-    assert_eq!(said.matches(": equal").count(), 3, "{said}");
-    said
+fn assert_replay_matches(replayed: &Output) -> String {
+    let printed = String::from_utf8(replayed.stderr.clone()).unwrap();
+    assert!(replayed.status.success(), "{printed}");
+    assert_eq!(printed.matches(": equal").count(), 3, "{printed}");
+    printed
 }
 
 /// Asserts that servers at the same applied index have the same state.
-fn states_are_alike(said: &str) {
-    let states = said.lines().filter_map(|line| line.split_once(": at index "));
+fn assert_states_match(printed: &str) {
+    let states = printed.lines().filter_map(|line| line.split_once(": at index "));
     let mut states: Vec<&str> = states.map(|(_, state)| state).collect();
-    assert!(!states.is_empty(), "{said}");
+    assert!(!states.is_empty(), "{printed}");
     states.sort_unstable();
     let indexes: BTreeSet<_> = states.iter().filter_map(|state| state.split(' ').next()).collect();
     states.dedup();
-    assert_eq!(states.len(), indexes.len(), "{said}");
+    assert_eq!(states.len(), indexes.len(), "{printed}");
 }
 
 /// Counts the files under `folder` that contain `what`.
@@ -163,7 +163,7 @@ fn count(folder: &Path, what: &str) -> usize {
     files(folder).into_iter().map(holds).sum()
 }
 
-fn values_are_redacted(root: &Path, data: &[&str]) {
+fn assert_redaction(root: &Path, data: &[&str]) {
     for folder in data {
         let flight = Path::new(folder).join("flight");
         assert!(0 < count(&flight, SECRET) && 0 < count(&flight, KEY), "{folder}");
@@ -175,39 +175,39 @@ fn values_are_redacted(root: &Path, data: &[&str]) {
         let mut arguments = vec!["replay", "--redact", text(&copy), "--html", text(&page)];
         arguments.extend(more);
         let redacted = run(&[&arguments, data].concat());
-        let said = equal(&redacted);
-        assert!(said.contains("it is redacted"), "{said}");
-        assert_eq!(count(&folder, SECRET), 0, "{said}");
-        assert_eq!(0 < count(&folder, KEY), keys_stay, "{said}");
+        let printed = assert_replay_matches(&redacted);
+        assert!(printed.contains("it is redacted"), "{printed}");
+        assert_eq!(count(&folder, SECRET), 0, "{printed}");
+        assert_eq!(0 < count(&folder, KEY), keys_stay, "{printed}");
         let refused = run(&[&arguments, data].concat());
-        assert_eq!(refused.status.code(), Some(2), "a copy is not written over another");
+        assert_eq!(refused.status.code(), Some(2), "an existing copy is not overwritten");
 
         // The recipient of a redacted copy can replay it and see what happened.
         let copies = files(&copy);
         let copies: Vec<&str> = copies.iter().map(|copy| text(copy)).collect();
         let replayed = run(&[&["replay", "--to", "text"], &copies[..]].concat());
-        equal(&replayed);
+        assert_replay_matches(&replayed);
         let shown = String::from_utf8_lossy(&replayed.stdout);
         for what in ["BecameLeader", "AppendAnswer", "Start", "Put("] {
-            assert!(shown.contains(what), "{what} is not shown: {said}");
+            assert!(shown.contains(what), "{what} is not shown: {printed}");
         }
         assert!(!shown.contains(SECRET) && shown.contains(KEY) == keys_stay);
     }
 }
 
-fn damage_is_told(data: &Path) {
+fn assert_damage_is_reported(data: &Path) {
     let last = files(&data.join("flight")).pop().unwrap();
     let mut bytes = fs::read(&last).unwrap();
     let at = bytes.len() - 5;
     bytes[at] ^= 1;
     fs::write(last, bytes).unwrap();
     let replayed = run(&["replay", text(data)]);
-    let said = String::from_utf8_lossy(&replayed.stderr);
-    assert!(replayed.status.success(), "{said}");
-    assert!(said.contains("at offset") && said.contains("does not match"), "{said}");
+    let printed = String::from_utf8_lossy(&replayed.stderr);
+    assert!(replayed.status.success(), "{printed}");
+    assert!(printed.contains("at offset") && printed.contains("does not match"), "{printed}");
 
     let nothing = run(&["replay", text(&data.join("journal"))]);
-    let said = String::from_utf8_lossy(&nothing.stderr);
-    assert_eq!(nothing.status.code(), Some(2), "{said}");
-    assert!(said.contains("no recording"), "{said}");
+    let printed = String::from_utf8_lossy(&nothing.stderr);
+    assert_eq!(nothing.status.code(), Some(2), "{printed}");
+    assert!(printed.contains("no recording"), "{printed}");
 }

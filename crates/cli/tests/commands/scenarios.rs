@@ -128,7 +128,7 @@ fn assert_rules(trace: &str, killed: &str) {
     let open = checked.lines().filter(|line| line.starts_with("  "));
     let mut missing = open.flat_map(|line| line.split("; ").skip(1));
     assert!(missing.all(|who| who.ends_with(&format!(" missing of {killed}"))), "{checked}");
-    assert!(!checked.contains("… and"), "too much is left open to be looked at: {checked}");
+    assert!(!checked.contains("… and"), "the list of undecided cases is truncated: {checked}");
 }
 
 fn run(arguments: &[&str]) -> String {
@@ -171,7 +171,7 @@ async fn a_client_waits_until_all_have_joined() {
 /// The leader is killed during 20 puts and gets. A survivor leads a later term with its own no-op,
 /// the logs agree and contain every put in order, and the trace violates no rule.
 #[apply(bounded_test)]
-async fn the_leader_dies_in_the_middle() {
+async fn operations_survive_leader_failure() {
     let tracing = format!("127.0.0.1:{}", kvraft_ports::free_ports(1).unwrap());
     let mut cluster = Cluster::new("leader", 3, Some(tracing.clone()));
     let trace = cluster.root.join("trace_output.log");
@@ -227,7 +227,7 @@ async fn the_leader_dies_in_the_middle() {
 
 /// With two of three servers down, operations stay pending. They complete when one restarts.
 #[apply(bounded_test)]
-async fn without_a_quorum_operations_stay_open() {
+async fn operations_stay_pending_without_quorum() {
     let mut cluster = Cluster::all("quorum", 3, None);
     let client = cluster.client().await;
     put_and_get(&client, 0).await;
@@ -256,13 +256,13 @@ async fn without_a_quorum_operations_stay_open() {
         }
     }
     let found = client.get(key(1)).await.unwrap().unwrap();
-    assert_eq!(found.version, 1, "done once");
+    assert_eq!(found.version, 1, "the put is applied once");
 }
 
 /// The leader and one follower of five are paused. Another server becomes leader and has all
 /// acknowledged writes. The two resume as followers and catch up.
 #[apply(bounded_test)]
-async fn two_of_five_fall_silent() {
+async fn cluster_survives_two_paused_servers_of_five() {
     let cluster = Cluster::all("partition", 5, None);
     let client = cluster.client().await;
     for number in 0..10 {
@@ -294,13 +294,13 @@ async fn relay(listener: TcpListener, to: String, is_mute: Arc<AtomicBool>) {
         let Ok(server) = TcpStream::connect(&to).await else { continue };
         let (from_client, to_client) = client.into_split();
         let (from_server, to_server) = server.into_split();
-        tokio::spawn(carry(from_server, to_client, Arc::clone(&is_mute)));
-        tokio::spawn(carry(from_client, to_server, Arc::default()));
+        tokio::spawn(copy_unless_cut(from_server, to_client, Arc::clone(&is_mute)));
+        tokio::spawn(copy_unless_cut(from_client, to_server, Arc::default()));
     }
 }
 
 /// Copies bytes in one direction, and discards them while `is_cut` is set.
-async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, is_cut: Arc<AtomicBool>) {
+async fn copy_unless_cut(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, is_cut: Arc<AtomicBool>) {
     let mut bytes = vec![0; 1 << 16];
     while let Ok(count) = from.read(&mut bytes).await {
         let is_lost = is_cut.load(Ordering::SeqCst);
@@ -313,7 +313,7 @@ async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, is_cut: Arc<Atom
 /// The leader commits a put and dies before its response arrives. The retry returns the same
 /// response, and the put takes effect once.
 #[apply(bounded_test)]
-async fn the_same_put_twice() {
+async fn retried_put_is_applied_once() {
     let mut cluster = Cluster::all("duplicate", 3, None);
     let outside = cluster.client().await;
     let leader = cluster.leader(&outside).await;
@@ -328,12 +328,12 @@ async fn the_same_put_twice() {
     let client = cluster.builder().endpoints(endpoints).connect().await.unwrap();
     client.put("other", "x").await.unwrap();
     is_mute.store(true, Ordering::SeqCst);
-    let asked = client.clone();
-    let put = tokio::spawn(async move { asked.put("k", "v").await });
+    let writer = client.clone();
+    let put = tokio::spawn(async move { writer.put("k", "v").await });
     let committed = soon(async || outside.get("k").await.unwrap()).await.mod_revision;
     cluster.kill(leader);
-    let answer = put.await.unwrap().unwrap();
-    assert_eq!(answer.header.unwrap().revision, committed, "the same answer");
+    let response = put.await.unwrap().unwrap();
+    assert_eq!(response.header.unwrap().revision, committed, "the retry returns the same response");
     let found = client.get("k").await.unwrap().unwrap();
     assert_eq!((found.version, found.mod_revision), (1, committed));
 }
@@ -345,9 +345,9 @@ async fn logs_are_replicated() {
     let endpoints = cluster.endpoints().join(",");
     // Run twice, to check that leftovers of the first run do not interfere.
     for _ in 0..2 {
-        let said = run(&["replication-test", "--endpoints", &endpoints]);
-        let lines: Vec<&str> = said.lines().collect();
-        assert_eq!(lines.len(), 23, "{said}");
+        let printed = run(&["replication-test", "--endpoints", &endpoints]);
+        let lines: Vec<&str> = printed.lines().collect();
+        assert_eq!(lines.len(), 23, "{printed}");
         assert_eq!(lines[0], "Test 1 Put Passed with key=1, val=10 ");
         assert_eq!(lines[10], "Test 1 Get Passed: expected value: 10, got 10 ");
         assert_eq!(lines[20], "Test 1 Get Passed: expected value: , got  ");

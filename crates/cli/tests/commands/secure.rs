@@ -38,26 +38,26 @@ impl Files {
         Self { ca, cert, key: write("me.key", key.serialize_pem()) }
     }
 
-    fn of_service(&self) -> [&str; 6] {
+    fn server_flags(&self) -> [&str; 6] {
         ["--cert-file", &self.cert, "--key-file", &self.key, "--trusted-ca-file", &self.ca]
     }
 
-    fn of_client(&self) -> [&str; 6] {
+    fn client_flags(&self) -> [&str; 6] {
         ["--cacert", &self.ca, "--cert", &self.cert, "--key", &self.key]
     }
 }
 
 /// Runs a command and returns its combined output, as `Err` if it failed.
-fn said(server: &Node, arguments: &[&str]) -> Result<String, String> {
-    let output = server.ask(arguments);
-    let said = combined(&output);
-    if output.status.success() { Ok(said) } else { Err(said) }
+fn try_run(server: &Node, arguments: &[&str]) -> Result<String, String> {
+    let output = server.execute(arguments);
+    let printed = combined(&output);
+    if output.status.success() { Ok(printed) } else { Err(printed) }
 }
 
 /// A server without a member list joins through its coordinator, a client discovers it there, and
 /// all are traced.
 #[test]
-fn coordinator_and_tracing_server_speak_tls() {
+fn coordinator_and_tracing_server_use_tls() {
     let mut nodes = nodes("secure-coord", 3);
     let directory = nodes[0].data.parent().unwrap().to_path_buf();
     let files = Files::write(&directory);
@@ -65,7 +65,7 @@ fn coordinator_and_tracing_server_speak_tls() {
     let tracing = format!("https://{}", nodes[2].client);
 
     let listen = ["tracing-server", "--listen", &nodes[2].client];
-    let _tracing = start(&[&listen[..], &files.of_service()].concat(), &directory);
+    let _tracing = start(&[&listen[..], &files.server_flags()].concat(), &directory);
     // The configuration file uses relative paths.
     let settings = "cert-file = \"me.crt\"\nkey-file = \"me.key\"\ntrusted-ca-file = \"ca.crt\"\n";
     let file = directory.join("coord.toml");
@@ -77,17 +77,21 @@ fn coordinator_and_tracing_server_speak_tls() {
     let Files { ca, cert, key } = &files;
     let peers = ["--peer-cert-file", cert, "--peer-key-file", key, "--peer-trusted-ca-file", ca];
     let more = ["--coord", &coord, "--tracing-server", &tracing];
-    nodes[0].start(&[&files.of_service()[..], &peers, &more].concat());
+    nodes[0].start(&[&files.server_flags()[..], &peers, &more].concat());
 
     let (server, url) = (&nodes[0], format!("https://{to_clients}"));
-    let put = |coord| [&["put", "k", "v", "--coord", coord][..], &files.of_client()].concat();
-    server.wait(&put(&url), |said| said == "OK\n");
-    let plain = said(server, &put(&to_clients)).unwrap_err();
+    let put = |coord| [&["put", "k", "v", "--coord", coord][..], &files.client_flags()].concat();
+    server.wait(&put(&url), |printed| printed == "OK\n");
+    let plain = try_run(server, &put(&to_clients)).unwrap_err();
     assert!(plain.contains("coordinator"), "{plain}");
     server.wait_for(|| {
         let trace = fs::read_to_string(directory.join("trace_output.log")).unwrap_or_default();
         let has_both = trace.contains("\"server1\"") && trace.contains("\"coord\"");
-        if has_both { Ok(()) } else { Err(format!("the trace lacks something: {trace}")) }
+        if has_both {
+            Ok(())
+        } else {
+            Err(format!("the trace lacks a server or the coordinator: {trace}"))
+        }
     });
 }
 
@@ -96,21 +100,21 @@ fn coordinator_and_tracing_server_speak_tls() {
 fn the_load_generator_logs_in_over_tls() {
     let mut nodes = nodes("secure-bench", 1);
     let files = Files::write(nodes[0].data.parent().unwrap());
-    found(&mut nodes, &files.of_service());
-    let (server, client) = (&nodes[0], files.of_client());
+    found(&mut nodes, &files.server_flags());
+    let (server, client) = (&nodes[0], files.client_flags());
     server.wait(&[&["user", "add", "root:r"][..], &client].concat(), |_| true);
     server.wait(&[&["auth", "enable"][..], &client].concat(), |_| true);
     for operation in ["mixed", "watch", "lease"] {
         let few = ["--key-space", "10", "--leases", "10", "--duration", "200ms", "-w", "json"];
         let bench = [&["bench", operation][..], &few, &client].concat();
-        let report = said(server, &[&bench[..], &["--user", "root:r"]].concat()).unwrap();
+        let report = try_run(server, &[&bench[..], &["--user", "root:r"]].concat()).unwrap();
         assert!(report.contains("\"errors\":{}"), "{report}");
-        let refused = said(server, &bench).unwrap_err();
+        let refused = try_run(server, &bench).unwrap_err();
         // Without `client-cert-auth`, a certificate does not authenticate a user.
         assert!(refused.contains("user name is empty"), "{refused}");
     }
     let stranger = ["bench", "put", "--cert", &files.cert, "--key", &files.key];
-    let refused = said(server, &stranger).unwrap_err();
+    let refused = try_run(server, &stranger).unwrap_err();
     assert!(refused.contains("unknown authority"), "{refused}");
 }
 

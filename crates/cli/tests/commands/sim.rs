@@ -24,7 +24,7 @@ fn a_sweep_begins_with_its_verdict() {
 }
 
 #[test]
-fn an_interrupted_sweep_tells_what_there_is() {
+fn interrupted_sweep_reports_partial_results() {
     let mut command = Command::new(KVRAFT);
     command.args(["sim", "--seeds", "0..100000000", "--jobs", "1", "--slow-seconds", "0"]);
     let mut sweep = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
@@ -47,7 +47,7 @@ fn there_is_nothing_to_shrink_in_a_clean_run() {
 
 /// A shrunk run's files show what was lost and explain their numbers.
 #[test]
-fn a_shrunk_run_explains_itself() {
+fn shrunk_run_writes_annotated_files() {
     let plan = file("loss.plan");
     let folder = plan.with_file_name("shrunk");
     let text = "set servers 3\nset network-loss 950000\n";
@@ -63,7 +63,7 @@ fn a_shrunk_run_explains_itself() {
 }
 
 #[test]
-fn names_that_do_not_exist_are_answered_with_those_that_do() {
+fn unknown_names_list_the_valid_ones() {
     let plan = file("wrong.plan");
     let name = plan.to_str().unwrap();
     let errors = |text: &str| {
@@ -105,7 +105,7 @@ fn the_plan_reference_lists_every_form() {
 }
 
 #[test]
-fn the_example_is_a_page() {
+fn example_is_written_as_html() {
     let page = file("example.html");
     let output = run(&["sim", "--example", "--html", page.to_str().unwrap()]);
     assert!(stdout(&output).contains("Two servers lead in one term"), "{output:?}");
@@ -128,7 +128,7 @@ fn the_documented_history_is_linearizable() {
 }
 
 #[test]
-fn a_stale_read_is_told_in_a_sentence() {
+fn stale_read_is_explained() {
     let history = file("stale.jsonl");
     let text = r#"{"at":1,"client":1,"op":1,"invoke":{"put":{"key":"a","value":"1"}}}
 {"at":2,"client":1,"op":1,"ok":{"revision":2,"answers":["put"]}}

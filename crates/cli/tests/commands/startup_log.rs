@@ -16,7 +16,7 @@ fn a_healthy_local_cluster_starts_without_warnings() {
     let _cluster = Running::start(&mut command, &log);
     for node in &nodes {
         nodes[0].wait_for(|| {
-            node.ask(&["put", "k", "v"]).status.success().then_some(()).ok_or_else(String::new)
+            node.execute(&["put", "k", "v"]).status.success().then_some(()).ok_or_else(String::new)
         });
     }
     let log = nodes[0].wait_for(|| {

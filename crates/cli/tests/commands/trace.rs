@@ -71,14 +71,17 @@ fn a_closed_pipe_ends_quietly() {
 
 /// Errors name the file, line and column. Violations exit with code 100.
 #[test]
-fn errors_say_where() {
+fn errors_report_their_position() {
     let dir = folder("trace-errors");
     let file = dir.join("bad.log");
     fs::write(&file, format!("{}{{\"TracerIdentity\":7}}\n", log(1))).unwrap();
     let failed = trace(&["verify", file.to_str().unwrap()]);
-    let said = String::from_utf8(failed.stderr).unwrap();
+    let printed = String::from_utf8(failed.stderr).unwrap();
     assert_eq!(failed.status.code(), Some(1));
-    assert!(said.contains("bad.log is not a trace: line 3, column 19: invalid type"), "{said}");
+    assert!(
+        printed.contains("bad.log is not a trace: line 3, column 19: invalid type"),
+        "{printed}"
+    );
 
     fs::write(&file, log(3).replace("\"server1\":2}", "\"server1\":1}")).unwrap();
     let verified = trace(&["verify", file.to_str().unwrap()]);
@@ -104,10 +107,10 @@ fn simulated_runs_write_traces() {
     let verified = trace(&["verify", file.to_str().unwrap()]);
     assert_eq!(verified.status.code(), Some(0), "{}", stdout(&verified));
     let checked = trace(&["check", file.to_str().unwrap()]);
-    let said = stdout(&checked);
-    assert_eq!(checked.status.code(), Some(0), "{said}");
+    let printed = stdout(&checked);
+    assert_eq!(checked.status.code(), Some(0), "{printed}");
     for rule in ["one-leader-per-term", "log-matching", "leader-completeness"] {
-        assert!(said.contains(&format!("kept            {rule}")), "{said}");
+        assert!(printed.contains(&format!("kept            {rule}")), "{printed}");
     }
     let shiviz = dir.join("shiviz_output.log");
     let back = trace(&["convert", "--to", "json", shiviz.to_str().unwrap()]);

@@ -92,7 +92,7 @@ fn node(name: &str) -> Node {
 }
 
 /// Runs a command that reads `input`.
-fn ask(node: &Node, arguments: &[&str], input: &str) -> Output {
+fn execute(node: &Node, arguments: &[&str], input: &str) -> Output {
     let mut command = Command::new(KVRAFT);
     command.args(arguments).env("KVRAFT_ENDPOINTS", &node.client);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -103,13 +103,13 @@ fn ask(node: &Node, arguments: &[&str], input: &str) -> Output {
 }
 
 #[track_caller]
-fn say(node: &Node, arguments: &[&str], input: &str) -> String {
-    success(&ask(node, arguments, input))
+fn succeed(node: &Node, arguments: &[&str], input: &str) -> String {
+    success(&execute(node, arguments, input))
 }
 
 #[track_caller]
 fn refusal(node: &Node, arguments: &[&str], input: &str) -> String {
-    let output = ask(node, arguments, input);
+    let output = execute(node, arguments, input);
     assert!(!output.status.success(), "{arguments:?}");
     String::from_utf8(output.stderr).unwrap()
 }
@@ -121,28 +121,28 @@ fn client(node: &Node, user: &str, password: &str) -> Client {
 
 /// The commands print what etcdctl prints.
 #[test]
-fn commands_look_like_etcdctls() {
+fn output_matches_etcdctl() {
     let node = node("commands");
-    let mut said = String::new();
+    let mut printed = String::new();
     for line in SESSION.lines().filter_map(|line| line.strip_prefix("$ ")) {
         let words: Vec<&str> = line.split(' ').collect();
-        said.push_str(&format!("$ {line}\n{}", say(&node, &words, "")));
+        printed.push_str(&format!("$ {line}\n{}", succeed(&node, &words, "")));
     }
-    assert_eq!(said, SESSION);
+    assert_eq!(printed, SESSION);
 }
 
 /// Without a terminal, passwords are read from stdin. Errors explain the fix.
 #[test]
 fn passwords_are_read_and_not_shown() {
     let node = node("passwords");
-    let added = say(&node, &["user", "add", "root", "--interactive=false"], "first\n");
+    let added = succeed(&node, &["user", "add", "root", "--interactive=false"], "first\n");
     assert_eq!(added, "User root created\n");
-    say(&node, &["auth", "enable"], "");
+    succeed(&node, &["auth", "enable"], "");
 
     let error = refusal(&node, &["get", "first"], "");
     assert!(error.contains("user name is empty") && error.contains("--user NAME"), "{error}");
     // `status` succeeds, because health checks only need to know that the server responds.
-    let status = ask(&node, &["status"], "");
+    let status = execute(&node, &["status"], "");
     let errors = String::from_utf8_lossy(&status.stderr);
     assert!(status.status.success() && errors.contains("user name is empty"), "{errors}");
     let error = refusal(&node, &["backup", text(&node.data.with_extension("db"))], "");
@@ -151,12 +151,12 @@ fn passwords_are_read_and_not_shown() {
     assert!(error.contains("a password is required"), "{error}");
     let error = refusal(&node, &["--user", "root:wrong", "get", "first"], "");
     assert!(error.contains("authentication failed") && !error.contains("wrong"), "{error}");
-    assert_eq!(say(&node, &["--user", "root", "get", "first"], "first\n"), "first\n1\n");
+    assert_eq!(succeed(&node, &["--user", "root", "get", "first"], "first\n"), "first\n1\n");
 
     // The new password comes first, as for etcdctl.
-    let changed = say(&node, &["--user", "root", "user", "passwd", "root"], "second\nfirst\n");
+    let changed = succeed(&node, &["--user", "root", "user", "passwd", "root"], "second\nfirst\n");
     assert_eq!(changed, "Password updated\n");
-    let status = say(&node, &["--user", "root:second", "auth", "status", "-w", "json"], "");
+    let status = succeed(&node, &["--user", "root:second", "auth", "status", "-w", "json"], "");
     assert!(status.contains(r#""enabled":true,"authRevision":"#), "{status}");
 
     let mut help = Command::new(KVRAFT);
@@ -170,7 +170,7 @@ fn passwords_are_read_and_not_shown() {
     let settings = format!("user = \"root\"\npassword-file = {:?}\n", text(&file));
     std::fs::write(&config, settings).unwrap();
     let script = ["client", "--config", text(&config)];
-    assert_eq!(say(&node, &script, "get first\n"), "first\n1\n");
+    assert_eq!(succeed(&node, &script, "get first\n"), "first\n1\n");
 }
 
 /// Permission changes apply to a connected client, which logs in again when necessary.
@@ -237,8 +237,8 @@ async fn permissions_change_while_a_client_is_connected() {
 fn a_server_joins_as_root() {
     let mut nodes = nodes("join-as-root", 2);
     nodes[0].start(&[]);
-    nodes[0].wait(&["user", "add", "root:r"], |said| said.contains("created"));
-    nodes[0].wait(&["auth", "enable"], |said| said.contains("Enabled"));
+    nodes[0].wait(&["user", "add", "root:r"], |printed| printed.contains("created"));
+    nodes[0].wait(&["auth", "enable"], |printed| printed.contains("Enabled"));
     let first = nodes[0].client.clone();
     nodes[1].start(&["--join", &first, "--user", "root:r"]);
     let list = ["--user", "root:r", "member", "list", "-w", "simple"];

@@ -53,11 +53,12 @@ fn assert_is_a_cluster(servers: &[(Process, String)]) {
     let (first, client) = &servers[0];
     first.wait_for(|| kvraft(&["put", "k", "v", "--endpoints", client]));
     for (server, client) in servers {
-        let ask = ["get", "k", "--print-value-only", "--endpoints", client];
-        assert_eq!(server.wait_for(|| kvraft(&ask)), "v\n");
+        let execute = ["get", "k", "--print-value-only", "--endpoints", client];
+        assert_eq!(server.wait_for(|| kvraft(&execute)), "v\n");
         // Tools that launch etcd wait for this log message.
-        let said = "ready to serve client requests";
-        server.wait_for(|| if server.log().contains(said) { Ok(()) } else { Err(said.into()) });
+        let printed = "ready to serve client requests";
+        server
+            .wait_for(|| if server.log().contains(printed) { Ok(()) } else { Err(printed.into()) });
     }
 }
 
@@ -155,7 +156,7 @@ fn variables_alone_make_a_cluster() {
 /// All addresses have changed and there is no leader to distribute them, so the servers use their
 /// flags.
 #[test]
-fn servers_that_have_all_moved_find_each_other() {
+fn cluster_restarts_after_all_addresses_change() {
     let folder = folder("moved");
     let before = run_in(&folder, by_variables());
     assert_is_a_cluster(&before);

@@ -21,7 +21,7 @@ fn assert_has(config: &str, lines: &[&str]) {
 
 /// As in etcd, the file overrides everything else. Ignored flags are reported.
 #[test]
-fn a_configuration_file_takes_the_place_of_flags() {
+fn configuration_file_overrides_flags() {
     let folder = folder("file");
     fs::write(folder.join("etcd.yml"), read("testdata/etcd/etcd.conf.yml")).unwrap();
     let variables = [("ETCD_CONFIG_FILE", "etcd.yml"), ("ETCD_DATA_DIR", "/none")];
@@ -52,7 +52,7 @@ fn check_reports_all_problems_and_ignored_keys_at_once() {
 
 /// A server started from the printed configuration also joins, instead of founding a cluster.
 #[test]
-fn a_server_that_is_to_join_prints_that() {
+fn printed_configuration_keeps_join_settings() {
     let folder = folder("printed");
     let line = "--name b --data-dir /none/b --initial-cluster-state existing \
                 --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380 \
@@ -68,7 +68,7 @@ fn a_server_that_is_to_join_prints_that() {
 
 /// Line endings, byte order marks and UTF-16 do not change a file's meaning.
 #[test]
-fn a_file_is_read_however_it_was_saved() {
+fn file_encodings_are_accepted() {
     let folder = folder("saved");
     let text = "name: a\r\ndata-dir: d\r\n";
     let utf_16 = text.encode_utf16().flat_map(u16::to_le_bytes);

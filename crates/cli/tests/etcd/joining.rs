@@ -20,17 +20,18 @@ fn a_member_that_was_added_starts_without_a_user() {
         Launch::new(&line, &[]).start(&folder, name)
     };
     let founder = launch("1", &client, &peer, &format!("--initial-cluster 1=http://{peer}"));
-    let ask = |arguments: &[&str]| kvraft(&[arguments, &["--endpoints", &client]].concat());
-    founder.wait_for(|| ask(&["user", "add", "root:r"]));
-    ask(&["auth", "enable"]).unwrap();
+    let execute = |arguments: &[&str]| kvraft(&[arguments, &["--endpoints", &client]].concat());
+    founder.wait_for(|| execute(&["user", "add", "root:r"]));
+    execute(&["auth", "enable"]).unwrap();
     let user = ["--user", "root:r"];
-    founder.wait_for(|| ask(&[&["member", "add", "2", "--peer", &own_peer][..], &user].concat()));
+    founder
+        .wait_for(|| execute(&[&["member", "add", "2", "--peer", &own_peer][..], &user].concat()));
     let members = format!(
         "--initial-cluster 1=http://{peer},2=http://{own_peer} --initial-cluster-state existing"
     );
     let joined = launch("2", &own_client, &own_peer, &members);
     joined.wait_for(|| {
-        let list = ask(&[&["member", "list", "-w", "simple"][..], &user].concat())?;
+        let list = execute(&[&["member", "list", "-w", "simple"][..], &user].concat())?;
         let is_voter = |line: &str| line.contains(&own_client) && line.ends_with(", false");
         if list.lines().any(is_voter) { Ok(()) } else { Err(list) }
     });

@@ -115,22 +115,26 @@ impl Drop for Process {
 pub(crate) fn kvraft(arguments: &[&str]) -> Result<String, String> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvraft"));
     let output = command.args(arguments).stdin(Stdio::null()).output().unwrap();
-    let [said, errors] = [output.stdout, output.stderr].map(|it| String::from_utf8(it).unwrap());
-    if output.status.success() { Ok(said) } else { Err(format!("{arguments:?}: {said}{errors}")) }
+    let [printed, errors] = [output.stdout, output.stderr].map(|it| String::from_utf8(it).unwrap());
+    if output.status.success() {
+        Ok(printed)
+    } else {
+        Err(format!("{arguments:?}: {printed}{errors}"))
+    }
 }
 
 /// Sends a plain HTTP GET and returns the body if the status is 200.
 pub(crate) fn get(address: &str, path: &str) -> Result<String, String> {
-    let ask = || {
+    let execute = || {
         let mut stream = TcpStream::connect(address)?;
         stream.set_read_timeout(Some(TEST_TIME_MAX))?;
         write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).map(|_| answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response).map(|_| response)
     };
-    let answer = ask().map_err(|error: std::io::Error| error.to_string())?;
-    match answer.split_once("\r\n\r\n") {
+    let response = execute().map_err(|error: std::io::Error| error.to_string())?;
+    match response.split_once("\r\n\r\n") {
         Some((head, body)) if head.starts_with("HTTP/1.1 200 ") => Ok(body.to_owned()),
-        _ => Err(answer),
+        _ => Err(response),
     }
 }

@@ -73,25 +73,25 @@ fn the_static_pods_of_kubeadm_make_a_cluster() {
     }
     let file = |name: &str| certificates.join(name).to_str().unwrap().to_owned();
     let (ca, certificate, key) = (file("ca.crt"), file("client.crt"), file("client.key"));
-    let ask = |command: &[&str], client: &str| {
+    let execute = |command: &[&str], client: &str| {
         let tls = ["--cacert", &ca, "--cert", &certificate, "--key", &key];
         kvraft(&[command, &["--endpoints", &format!("https://{client}")], &tls].concat())
     };
     for client in [address(0), address(4)] {
-        server.wait_for(|| ask(&["put", "k", "v"], &client));
+        server.wait_for(|| execute(&["put", "k", "v"], &client));
         let url = format!("https://{client}");
         let anyone = ["put", "k", "v", "--endpoints", &url, "--cacert", &ca];
         kvraft(&[&anyone[..], &["--command-timeout", "2s"]].concat()).unwrap_err();
     }
 
     let add = ["member", "add", "other", "--learner", "--peer", &address(7)];
-    server.wait_for(|| ask(&add, &address(0)));
+    server.wait_for(|| execute(&add, &address(0)));
     let pod = KUBEADM.replace("10.0.0.1", "10.0.0.2").replace("--name=node", "--name=other");
     let (old, new) = ("node=https://10.0.0.2:2380", "node=https://10.0.0.1:2380,other=https://");
     let pod = pod.replace(old, &format!("{new}10.0.0.2:2380 --initial-cluster-state=existing"));
     let other = Launch::new(&pod, &[]).at(&places("other", 2)).start(&folder, "other");
-    other.wait_for(|| ask(&["member", "promote", "other"], &address(0)));
-    assert_eq!(other.wait_for(|| ask(&["get", "k", "--print-value-only"], &address(6))), "v\n");
+    other.wait_for(|| execute(&["member", "promote", "other"], &address(0)));
+    assert_eq!(other.wait_for(|| execute(&["get", "k", "--print-value-only"], &address(6))), "v\n");
 }
 
 /// The unit sets variables, passes no extra flags, and waits for the readiness notification.

@@ -9,7 +9,7 @@ use crate::launch::{Launch, folder, free_ports, get, read};
 
 /// The metrics used by Grafana dashboard 3070 and etcd's own dashboards and alert rules, with the
 /// labels that queries select or group by.
-const ASKED_FOR: &[(&str, &[&str])] = &[
+const QUERIED: &[(&str, &[&str])] = &[
     ("etcd_debugging_mvcc_db_total_size_in_bytes", &[]),
     ("etcd_disk_backend_commit_duration_seconds_bucket", &["le"]),
     ("etcd_disk_wal_fsync_duration_seconds_bucket", &["le"]),
@@ -36,7 +36,7 @@ const ASKED_FOR: &[(&str, &[&str])] = &[
 ];
 
 /// Label values that those queries select.
-const CHOSEN: [&str; 4] = [
+const SELECTED_LABELS: [&str; 4] = [
     "grpc_service=\"etcdserverpb.Lease\",grpc_type=\"bidi_stream\"",
     "grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\"",
     "grpc_code=\"DeadlineExceeded\",grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\"",
@@ -70,20 +70,20 @@ fn page(test: &str, more: &str) -> String {
 }
 
 #[test]
-fn dashboards_and_alerts_of_etcd_find_what_they_ask_for() {
+fn metrics_of_etcd_dashboards_and_alerts_exist() {
     let page = page("extensive", "--metrics extensive");
-    for (asked, expected) in ASKED_FOR {
-        let sample = page.lines().find(|line| name(line) == *asked);
-        let sample = sample.unwrap_or_else(|| panic!("{asked} is not in {page}"));
+    for (metric, expected) in QUERIED {
+        let sample = page.lines().find(|line| name(line) == *metric);
+        let sample = sample.unwrap_or_else(|| panic!("{metric} is not in {page}"));
         assert_eq!(labels(sample), expected.iter().copied().collect(), "{sample}");
     }
-    for chosen in CHOSEN {
+    for chosen in SELECTED_LABELS {
         assert!(page.contains(chosen), "no sample has {chosen}");
     }
 }
 
 #[test]
-fn times_of_calls_cost_a_flag_as_in_etcd() {
+fn call_durations_require_extensive_metrics() {
     let page = page("basic", "");
     assert!(page.contains("grpc_server_handled_total"), "{page}");
     assert!(!page.contains("grpc_server_handling_seconds"), "{page}");
@@ -108,7 +108,7 @@ fn labels_of_query(query: &str) -> impl Iterator<Item = &str> {
 }
 
 #[test]
-fn our_dashboard_finds_what_it_asks_for() {
+fn metrics_of_our_dashboard_exist() {
     let page = page("ours", "--metrics extensive");
     let dashboard: Value = serde_json::from_str(&read("packaging/dashboard.json")).unwrap();
     let panels = dashboard["panels"].as_array().unwrap();
@@ -118,7 +118,7 @@ fn our_dashboard_finds_what_it_asks_for() {
         let mut served = BTreeSet::from(["instance", "job", "To"]);
         for metric in metrics(query) {
             let announced = format!("# TYPE {} ", metric.trim_end_matches("_bucket"));
-            assert!(page.contains(&announced), "{metric} is not served, but asked for: {query}");
+            assert!(page.contains(&announced), "{metric} is queried, but not served: {query}");
             served.extend(page.lines().filter(|line| name(line) == metric).flat_map(labels));
         }
         let in_legend =

@@ -51,7 +51,7 @@ fn paste_runs_line_by_line(name: &str, paste: fn(&str) -> String) {
     terminal.send(&paste("# comment\rput a 1\rput cache 2\rdel cache\rstatus\rput done1 x"));
     assert_eq!(terminal.keys_after("done1"), "a config/db done1");
 
-    // The first transaction loses its condition to a typing error.
+    // The first transaction has a typo in its condition, so it must not run.
     let txns = "txn\rvalu(\"a\") = \"9\"\r\rdel a\r\r\rtxn\r\rput b 2\r\r\rput done2 x";
     terminal.send(&paste(txns));
     assert_eq!(terminal.keys_after("done2"), "a b config/db done1 done2");

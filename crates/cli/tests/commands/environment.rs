@@ -46,26 +46,26 @@ fn kvraft_server() -> Command {
 
 /// The log's partition is full.
 #[tokio::test]
-async fn a_full_log_stops_nothing() {
+async fn full_log_does_not_stop_the_server() {
     let full = File::options().write(true).open("/dev/full").unwrap();
-    let server = Server::start("surroundings-full", kvraft_server(), full);
+    let server = Server::start("environment-full", kvraft_server(), full);
     server.client().await.put("k", "v").await.unwrap();
 }
 
 /// The log collector has exited.
 #[tokio::test]
-async fn a_closed_log_stops_nothing() {
-    let mut server = Server::start("surroundings-closed", kvraft_server(), Stdio::piped());
+async fn closed_log_does_not_stop_the_server() {
+    let mut server = Server::start("environment-closed", kvraft_server(), Stdio::piped());
     drop(server.running.0.stderr.take());
     server.client().await.put("k", "v").await.unwrap();
 }
 
-/// The log collector stops reading for a while. When it continues, it learns how much is missing.
+/// The log collector stops reading for a while. Afterwards, the log reports the dropped lines.
 #[tokio::test]
-async fn a_log_that_nobody_reads_stops_nothing() {
+async fn unread_log_does_not_stop_the_server() {
     let mut command = kvraft_server();
     command.args(["--log-level", "trace"]);
-    let mut server = Server::start("surroundings-unread", command, Stdio::piped());
+    let mut server = Server::start("environment-unread", command, Stdio::piped());
     let client = server.client().await;
     // Each logs some 20 KiB.
     for number in 0..300 {
@@ -82,8 +82,8 @@ async fn clients_cannot_take_all_open_files() {
     let mut limited = Command::new("sh");
     limited.args(["-c", "ulimit -n 100 && exec \"$0\" server \"$@\"", KVRAFT]);
     limited.args(["--set", "limits.journal-segment-size=4KiB"]);
-    let log = folder("surroundings-files-log").join("log");
-    let server = Server::start("surroundings-files", limited, File::create(&log).unwrap());
+    let log = folder("environment-files-log").join("log");
+    let server = Server::start("environment-files", limited, File::create(&log).unwrap());
     let client = server.client().await;
     let many: Vec<_> = (0..130).map(|_| TcpStream::connect(&server.clients).unwrap()).collect();
     for _ in 0..20 {
