@@ -291,7 +291,7 @@ fn configuration_errors_name_file_and_key() {
         (good.replace("\"64MiB\"", "\"64MB\""), "\"64MB\" is not a size"),
         (good.replace("\"100ms\"", "\"900ms\""), "heartbeat-interval = 900ms"),
         (good.replace("127.0.0.1:2379", "localhost"), "listen-client"),
-        (good.replace("\"info\"", "\"inof\""), "\"inof\" is no level; write error, warn, info"),
+        (good.replace("\"info\"", "\"inof\""), "\"inof\" is not a level; expected error, warn"),
         ("=".to_owned(), "line 1"),
     ];
     for (text, expected) in cases {
@@ -308,7 +308,7 @@ fn configuration_errors_name_file_and_key() {
         &run(&["server", "--log-level", "a=b=c", "--data-dir", name]),
         &["log level", "a=b=c"],
     );
-    let misspelt = &["log level", "\"verbose\" is no level"];
+    let misspelt = &["log level", "\"verbose\" is not a level"];
     assert_rejected(&run(&["server", "--log-level", "verbose"]), misspelt);
     assert_rejected(&run(&["server", "--set", "log-level=verbose"]), misspelt);
     assert_rejected(&run(&["cluster", "-n", "8"]), &["8", "1..=7"]);

@@ -74,7 +74,7 @@ fn loss_of_quorum_is_reported() {
     // Retry until the server has noticed the loss of quorum.
     let put = ["put", "k", "v", "--command-timeout", "1s"];
     let printed = nodes[0].wait_for_text("no leader", || stderr(&nodes[0].execute(&put)));
-    assert!(printed.contains(&format!("These answer: {}.", clients[0])), "{printed}");
+    assert!(printed.contains(&format!("Responding: {}.", clients[0])), "{printed}");
     let silent = printed.lines().find(|line| line.starts_with("Not responding: ")).unwrap();
     assert!(silent.contains(&clients[1]) && silent.contains(&clients[2]), "{printed}");
 

@@ -127,7 +127,7 @@ fn assert_rules(trace: &str, killed: &str) {
     }
     let open = checked.lines().filter(|line| line.starts_with("  "));
     let mut missing = open.flat_map(|line| line.split("; ").skip(1));
-    assert!(missing.all(|who| who.ends_with(&format!(" missing of {killed}"))), "{checked}");
+    assert!(missing.all(|who| who.ends_with(&format!(" missing from {killed}"))), "{checked}");
     assert!(!checked.contains("… and"), "the list of undecided cases is truncated: {checked}");
 }
 
