@@ -230,7 +230,7 @@ fn damaged_journal_is_reported() {
     assert!(is_advised);
 }
 
-/// A truncated table is set aside and rebuilt from the journal.
+/// The damaged file is set aside, and the table is rebuilt from the journal.
 #[test]
 fn truncated_table_is_rebuilt() {
     let data = populated("bad-input-table");

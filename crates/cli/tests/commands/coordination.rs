@@ -377,7 +377,7 @@ async fn a_lock_has_one_holder() {
     assert!(revisions.len() == 4 && held < revisions[0]);
 }
 
-/// A leader whose lease was revoked cannot proclaim any more.
+/// The leader's lease is revoked.
 #[tokio::test]
 async fn deposed_leader_cannot_proclaim() {
     let stores = stores("deposed", 1);

@@ -119,7 +119,6 @@ fn client(node: &Node, user: &str, password: &str) -> Client {
     builder.user(user, password).build().unwrap()
 }
 
-/// The commands print what etcdctl prints.
 #[test]
 fn output_matches_etcdctl() {
     let node = node("commands");

@@ -300,7 +300,7 @@ async fn ends_with_headers(address: SocketAddr, method: &str, path: &str) -> boo
     response.body().is_end_stream()
 }
 
-/// An unread response holds memory until its client disconnects.
+/// The memory is released when the client disconnects.
 #[apply(bounded_test)]
 async fn unread_responses_hold_their_memory() {
     let (server, _directory) = start_with(|config| config.limits.unread_size = 1 << 20).await;

@@ -173,7 +173,6 @@ async fn client_certificates_are_verified() {
     server.stop().await;
 }
 
-/// The configuration check reports an expired certificate.
 #[test]
 fn check_reports_expired_certificate() {
     let (directory, ours) = authority();

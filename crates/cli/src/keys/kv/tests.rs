@@ -108,7 +108,7 @@ fn transaction_errors_quote_the_line_and_give_the_reason() {
     assert!(refusal("mod(\"k\") = \"x\"").contains("\"x\" is not a number"));
     assert!(refusal("mod(\"k\") ~ \"1\"").contains("unknown operator ~"));
     assert!(refusal("mod(k) = 1").starts_with("malformed comparison: mod(k) = 1"));
-    assert!(refusal("mod(\"k\") = \"1\" x").contains("what is \"x\"?"));
+    assert!(refusal("mod(\"k\") = \"1\" x").contains("(unexpected \"x\")"));
     assert!(refusal("\nfetch k").contains("unrecognized subcommand 'fetch'"));
     assert!(refusal("\nput").contains("not provided: <KEY>"));
     assert_eq!(refusal("\nput k"), "bad operation: put k: put needs a key and a value");
