@@ -103,13 +103,13 @@ impl EndConditions {
 
     /// Waits until the stream must end, and returns the reason. Cancel-safe.
     pub(super) async fn reached(&mut self) -> Status {
-        let Self { service, leader_known, leaderless_time_max, lost_at, deadline } = self;
+        let Self { service, leader_known, leaderless_time_max: time_max, lost_at, deadline } = self;
         tokio::select! {
             // A stall takes priority, because etcd's clients do not retry after "no leader".
             biased;
             () = service.0.stopping.cancelled() => errors::stopped(Certainty::Unknown),
             status = service.stalled() => status,
-            () = leader_lost(leader_known, *leaderless_time_max, lost_at) => service.leaderless_status(),
+            () = leader_lost(leader_known, *time_max, lost_at) => service.leaderless_status(),
             Some(()) = OptionFuture::from(deadline.map(sleep_until)) => {
                 Status::deadline_exceeded("context deadline exceeded")
             }

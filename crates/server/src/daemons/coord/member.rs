@@ -245,7 +245,10 @@ impl CoordinatorLink {
         loop {
             let is_requested = tokio::select! {
                 _ = ticks.tick() => false,
-                changed = leader_known.changed() => if changed.is_ok() { false } else { return Ok(()) },
+                changed = leader_known.changed() => match changed {
+                    Ok(()) => false,
+                    Err(_) => return Ok(()),
+                },
                 () = pending.log_state_requested.notified() => true,
             };
             let report = self.report();

@@ -35,8 +35,11 @@ impl Clock {
 
 /// Loom's locks with the interface of `parking_lot`.
 struct Mutex<T>(loom::sync::Mutex<T>);
-struct MutexGuard<'a, T>(Option<loom::sync::MutexGuard<'a, T>>);
-struct Condvar(loom::sync::Condvar);
+struct MutexGuard<'a, T>(Option<loom::sync::MutexGuard<'a, T>>, &'a Mutex<T>);
+
+/// Holds its only waiter. Loom's own `Condvar` keeps the guard while it waits, and dropping that
+/// guard after a deadlock aborts the process.
+struct Condvar(Mutex<Option<loom::thread::Thread>>);
 
 impl<T> Mutex<T> {
     fn new(value: T) -> Self {
@@ -44,7 +47,7 @@ impl<T> Mutex<T> {
     }
 
     fn lock(&self) -> MutexGuard<'_, T> {
-        MutexGuard(self.0.lock().ok())
+        MutexGuard(self.0.lock().ok(), self)
     }
 }
 
@@ -64,15 +67,20 @@ impl<T> DerefMut for MutexGuard<'_, T> {
 
 impl Condvar {
     fn new() -> Self {
-        Self(loom::sync::Condvar::new())
+        Self(Mutex::new(None))
     }
 
     fn notify_one(&self) {
-        self.0.notify_one();
+        let waiter = self.0.lock().take();
+        waiter.inspect(|thread| thread.unpark());
     }
 
     fn wait_for<T>(&self, guard: &mut MutexGuard<'_, T>, _timeout: Duration) {
-        guard.0 = self.0.wait(guard.0.take().unwrap()).ok();
+        // Loom does not switch threads between these steps, so no notification is missed.
+        *self.0.lock() = Some(loom::thread::current());
+        guard.0 = None;
+        loom::thread::park();
+        *guard = guard.1.lock();
     }
 }
 

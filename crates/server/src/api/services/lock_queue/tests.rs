@@ -132,8 +132,8 @@ impl Store for Cluster {
     }
 }
 
-/// Returns the first successful result within the client's timeout. Unless `aborts_others` is set, the
-/// remaining calls keep running.
+/// Returns the first successful result within the client's timeout. Unless `aborts_others` is set,
+/// the remaining calls keep running.
 async fn first_of_calls<T: Send + 'static>(
     cluster: &Cluster,
     aborts_others: bool,
